@@ -46,7 +46,7 @@ use section::{Setting, SettingsSection};
 pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Write};
 pub use value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 
-/// Why a configuration was refused.
+/// Why a configuration was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The file could not be read.
@@ -57,26 +57,26 @@ pub enum Error {
         source: std::io::Error,
     },
     /// The file is not YAML, or a key or value in it is wrong.
-    #[error("configuration {path}: {what}")]
+    #[error("configuration {path}: {message}")]
     File {
         path: PathBuf,
         /// The problem, with its line number.
-        what: String,
+        message: String,
     },
-    #[error("flag --{flag}: {what}")]
+    #[error("flag --{flag}: {message}")]
     Flag {
         /// The flag without its dashes.
         flag: String,
-        what: String,
+        message: String,
     },
-    #[error("environment variable {name}: {what}")]
-    Variable { name: String, what: String },
+    #[error("environment variable {name}: {message}")]
+    Variable { name: String, message: String },
     /// A value is out of range, or values contradict each other.
-    #[error("setting {key}: {what}")]
+    #[error("setting {key}: {message}")]
     InvalidSetting {
         /// The setting's dotted path.
         key: String,
-        what: String,
+        message: String,
     },
 }
 
@@ -125,13 +125,13 @@ impl fmt::Display for SettingOrigin {
 
 impl SettingOrigin {
     /// Builds an error that points at this origin.
-    fn error(&self, key: &str, what: String) -> Error {
+    fn error(&self, key: &str, message: String) -> Error {
         match self {
             Self::File { path, line } => {
-                Error::File { path: path.clone(), what: format!("line {line}: {key}: {what}") }
+                Error::File { path: path.clone(), message: format!("line {line}: {key}: {message}") }
             }
-            Self::Variable => Error::Variable { name: variable_name(key), what },
-            Self::Flag => Error::Flag { flag: flag_name(key), what },
+            Self::Variable => Error::Variable { name: variable_name(key), message },
+            Self::Flag => Error::Flag { flag: flag_name(key), message },
         }
     }
 }
@@ -155,29 +155,30 @@ impl Config {
         let (mut config, mut warnings, mut origins) = (Self::default(), Vec::new(), Origins::new());
         if let Some(path) = file {
             let text = std::fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
-            let read = yaml::read(&text, variables).map_err(|what| Error::File { path: path.to_owned(), what })?;
-            (config, warnings) = (read.config, read.warnings);
+            let parsed =
+                yaml::read(&text, variables).map_err(|message| Error::File { path: path.to_owned(), message })?;
+            (config, warnings) = (parsed.config, parsed.warnings);
             config.rule_files.0.iter_mut().for_each(|pattern| *pattern = resolve_path(path, pattern));
             if !config.web_config_file.is_empty() {
                 config.web_config_file = resolve_path(path, &config.web_config_file);
             }
             config.alerting.files_mut().for_each(|file| *file = resolve_path(path, &file.display().to_string()).into());
             let origin = |(key, line)| (key, SettingOrigin::File { path: path.to_owned(), line });
-            origins.extend(read.lines.into_iter().map(origin));
+            origins.extend(parsed.lines.into_iter().map(origin));
         }
         let variables =
             keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
         let variables: Vec<_> = variables.map(|(text, key)| (SettingOrigin::Variable, key, text)).collect();
         let flags = flags.iter().map(|(key, text)| (SettingOrigin::Flag, key.clone(), text.clone()));
         for (origin, key, text) in variables.into_iter().chain(flags) {
-            config.set(&key, &text).map_err(|what| origin.error(&key, what))?;
+            config.set(&key, &text).map_err(|message| origin.error(&key, message))?;
             origins.insert(key, origin);
         }
         if origins.contains_key("roles") {
             warnings.push("the setting roles has no effect and can be removed: every node runs all roles".to_owned());
         }
         let with_origin = |error| match error {
-            Error::InvalidSetting { key, what } if origins.contains_key(&key) => origins[&key].error(&key, what),
+            Error::InvalidSetting { key, message } if origins.contains_key(&key) => origins[&key].error(&key, message),
             other => other,
         };
         config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
@@ -232,44 +233,45 @@ impl Config {
             check_bounds(limits, &format!("overrides.{tenant}."))?;
         }
         self.check_retention()?;
-        let bound = |key: &str, what: &str| Err(Error::InvalidSetting { key: key.to_owned(), what: what.to_owned() });
+        let invalid =
+            |key: &str, message: &str| Err(Error::InvalidSetting { key: key.to_owned(), message: message.to_owned() });
         let has_port = |peer: &str| peer.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
         if let Some(peer) = self.join.split_terminator(',').find(|peer| peer.contains('/') || !has_port(peer.trim())) {
-            return bound("join", &format!("expected a gRPC address such as node-1:9095, got {peer:?}"));
+            return invalid("join", &format!("expected a gRPC address such as node-1:9095, got {peer:?}"));
         }
         if self.grpc == self.http && self.grpc.port() != 0 {
-            return bound("grpc", "must differ from the address of http");
+            return invalid("grpc", "must differ from the address of http");
         }
         if self.query.max_bytes > self.query.max_total_bytes {
-            return bound("query.max_bytes", "one query may not take more than all of them (query.max_total_bytes)");
+            return invalid("query.max_bytes", "one query may not take more than all of them (query.max_total_bytes)");
         }
         if self.raft.segment_bytes > self.raft.snapshot_log_bytes {
-            return bound("raft.segment_bytes", "a segment may not be larger than raft.snapshot_log_bytes");
+            return invalid("raft.segment_bytes", "a segment may not be larger than raft.snapshot_log_bytes");
         }
         if self.write.max_body_bytes > self.write.max_inflight_bytes {
-            return bound("write.max_body_bytes", "one body may not be larger than write.max_inflight_bytes");
+            return invalid("write.max_body_bytes", "one body may not be larger than write.max_inflight_bytes");
         }
         let is_url =
             |text: &str| url::Url::parse(text).is_ok_and(|u| matches!(u.scheme(), "http" | "https") && u.has_host());
         if !self.external_url.is_empty() && !is_url(&self.external_url) {
-            let what = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);
-            return bound("external_url", &what);
+            let message = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);
+            return invalid("external_url", &message);
         }
-        if let Some(what) = self.alerting.validation_error() {
-            return bound("alerting", &what);
+        if let Some(message) = self.alerting.validation_error() {
+            return invalid("alerting", &message);
         }
-        if let (false, Err(what)) = (self.rule_files_tenant.is_empty(), TenantId::new(&self.rule_files_tenant)) {
-            return bound("rule_files_tenant", &what);
+        if let (false, Err(message)) = (self.rule_files_tenant.is_empty(), TenantId::new(&self.rule_files_tenant)) {
+            return invalid("rule_files_tenant", &message);
         }
-        let owner = &self.self_monitoring.tenant;
-        if let (false, Err(what)) = (owner.is_empty(), TenantId::new(owner)) {
-            return bound("self_monitoring.tenant", &what);
+        let monitoring_tenant = &self.self_monitoring.tenant;
+        if let (false, Err(message)) = (monitoring_tenant.is_empty(), TenantId::new(monitoring_tenant)) {
+            return invalid("self_monitoring.tenant", &message);
         }
         let tls = &self.grpc_tls;
         let files = [("cert_file", &tls.cert_file), ("key_file", &tls.key_file), ("ca_file", &tls.ca_file)];
         let missing = files.iter().find(|(_, file)| file.is_empty());
         if let (Some((name, _)), true) = (missing, *tls != GrpcTls::default()) {
-            return bound(
+            return invalid(
                 &format!("grpc_tls.{name}"),
                 "is empty: TLS between nodes needs cert_file, key_file and ca_file",
             );
@@ -283,8 +285,8 @@ impl Config {
         let mut all = std::iter::once(("limits.".to_owned(), &self.limits)).chain(tenants);
         match all.find(|(_, limits)| limits.retention_ms().is_some_and(|ms| ms < WINDOW_MS)) {
             Some((prefix, _)) => {
-                let what = "must be 0s, which keeps samples for ever, or at least 2h".to_owned();
-                Err(Error::InvalidSetting { key: format!("{prefix}retention"), what })
+                let message = "must be 0s, which keeps samples for ever, or at least 2h".to_owned();
+                Err(Error::InvalidSetting { key: format!("{prefix}retention"), message })
             }
             None => Ok(()),
         }
@@ -348,15 +350,15 @@ fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(
             outcome = Some(setting.value.set(text));
         }
     });
-    outcome.unwrap_or_else(|| Err(unknown(key, &keys_of(section))))
+    outcome.unwrap_or_else(|| Err(unknown_key_message(key, &keys_of(section))))
 }
 
 /// Builds the message for an unknown key, suggesting a similar known key if there is one.
-fn unknown<S: AsRef<str>>(key: &str, known: &[S]) -> String {
+fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
     let similarity = |name: &str| {
         let whole = strsim::normalized_damerau_levenshtein(key, name);
         // Compare the last segments too, to recognise a key in the wrong section.
-        let last = strsim::normalized_damerau_levenshtein(last_word(key), last_word(name)) * 0.9;
+        let last = strsim::normalized_damerau_levenshtein(last_segment(key), last_segment(name)) * 0.9;
         whole.max(last)
     };
     let best = known.iter().map(|name| (similarity(name.as_ref()), name.as_ref())).max_by(|a, b| a.0.total_cmp(&b.0));
@@ -366,16 +368,16 @@ fn unknown<S: AsRef<str>>(key: &str, known: &[S]) -> String {
     }
 }
 
-fn last_word(key: &str) -> &str {
+fn last_segment(key: &str) -> &str {
     key.rsplit('.').next().unwrap_or(key)
 }
 
 fn check_bounds(section: &mut impl SettingsSection, prefix: &str) -> Result<(), Error> {
     let mut first = None;
     section.visit(prefix, &mut |setting| {
-        if let (false, Some((min, max)), None) = (setting.inside, &setting.bound, &first) {
-            let what = format!("must be from {min} to {max}, is {}", setting.value.show());
-            first = Some(Error::InvalidSetting { key: setting.key, what });
+        if let (false, Some((min, max)), None) = (setting.is_in_range, &setting.bound, &first) {
+            let message = format!("must be from {min} to {max}, is {}", setting.value.show());
+            first = Some(Error::InvalidSetting { key: setting.key, message });
         }
     });
     first.map_or(Ok(()), Err)

@@ -85,7 +85,7 @@ pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow
         }
         node = RunningNode::start(config, metrics) => node.map_err(|e| repair::explain_corruption(&data_dir, e))?,
     };
-    let (fatal, refused) = (node.host.clone(), Arc::clone(&node.refused));
+    let (host, rejection_reason) = (node.host.clone(), Arc::clone(&node.rejection_reason));
     tokio::select! {
         signal = stop => {
             tracing::info!(signal, "stopping");
@@ -96,8 +96,8 @@ pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow
             Ok(()) => Err(anyhow!("BUG: a background task ended; acknowledged writes are on disk")),
             Err(e) => Err(anyhow!("a background task failed: {e}; acknowledged writes are on disk")),
         },
-        reason = fatal.fatal() => Err(anyhow!("{reason}; acknowledged writes are on disk, restart the node")),
-        why = refused.wait() => Err(PermanentFailure(why.clone()).into()),
+        reason = host.fatal() => Err(anyhow!("{reason}; acknowledged writes are on disk, restart the node")),
+        rejection = rejection_reason.wait() => Err(PermanentFailure(rejection.clone()).into()),
     }
 }
 
@@ -109,18 +109,18 @@ type HttpServerTask = tokio::task::JoinHandle<std::io::Result<()>>;
 async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Sender<()>, HttpServerTask, SocketAddr)> {
     let (address, config_error) = (config.http, |e: http::WebError| config::Error::InvalidSetting {
         key: "web_config_file".into(),
-        what: e.to_string(),
+        message: e.to_string(),
     });
     let web = WebConfig::open(&config.web_config_file).map_err(config_error)?;
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("listen on {address} (setting http)"))?;
-    let (front, bound) = (StartupRouter::default(), listener.local_addr()?);
-    if !(bound.ip().is_loopback() || web.needs_login()) {
+    let (startup_router, bound) = (StartupRouter::default(), listener.local_addr()?);
+    if !(bound.ip().is_loopback() || web.requires_authentication()) {
         let hint = "set web_config_file, or let only a proxy reach this address";
         tracing::warn!(address = %bound, hint, "HTTP authentication is off: every client has full access");
     }
     let (stop, stopped) = oneshot::channel();
-    let server = http::serve(listener, front.router(), web.clone(), async move {
+    let server = http::serve(listener, startup_router.router(), web.clone(), async move {
         // Dropping the sender also stops the server.
         let _ = stopped.await;
     });
@@ -130,7 +130,7 @@ async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Send
             never = web.watch() => match never {},
         }
     };
-    Ok((front, stop, tokio::spawn(server), bound))
+    Ok((startup_router, stop, tokio::spawn(server), bound))
 }
 
 /// A running node.
@@ -147,7 +147,7 @@ pub struct RunningNode {
     queries: Arc<Queries>,
     notifier: Arc<Notifier>,
     /// Set to the reason if the cluster rejects this node.
-    refused: Arc<SetOnce<String>>,
+    rejection_reason: Arc<SetOnce<String>>,
     _lock: data_dir::DataDirLock,
 }
 
@@ -156,17 +156,18 @@ impl RunningNode {
     pub async fn start(config: impl Into<LiveConfig>, mut root: telemetry::RootRegistry) -> anyhow::Result<Self> {
         let cluster_clock = Arc::new(ClusterClock::new(Arc::new(SystemClock::new())));
         let clock: Arc<dyn Clock> = Arc::clone(&cluster_clock) as _;
-        let (config, began): (LiveConfig, _) = (config.into(), clock.monotonic());
+        let (config, started_at): (LiveConfig, _) = (config.into(), clock.monotonic());
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
-        let (front, stop_http, http, address) = listen(&config).await?;
+        let (startup_router, stop_http, http, address) = listen(&config).await?;
         let metrics = Metrics::register(root.modules());
         let mut background = JoinSet::new();
         let tls = Tls::open(&config.grpc_tls, Arc::clone(&clock), root.modules()).await?;
         if let Some(tls) = tls.clone() {
             background.spawn(tls.watch());
         }
-        let refused = Arc::new(SetOnce::new());
-        let components = Components::open(config, clock, metrics, tls, Arc::clone(&refused), &mut background).await?;
+        let rejection_reason = Arc::new(SetOnce::new());
+        let components =
+            Components::open(config, clock, metrics, tls, Arc::clone(&rejection_reason), &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
         let shards = components.start_shards(&mut background).await?;
         components.persist_horizons(&mut background);
@@ -182,8 +183,8 @@ impl RunningNode {
             background.spawn(background::ingest_own_metrics(Arc::clone(&ingest), telemetry.clone(), me, views));
         }
         let ready = Arc::new(Readiness::default());
-        let notifier = Arc::clone(&rules.tools.notifier);
-        front.open(http::router(Arc::new(AppState {
+        let notifier = Arc::clone(&rules.context.notifier);
+        startup_router.open(http::router(Arc::new(AppState {
             ingest: Arc::clone(&ingest),
             compactor,
             queries: Arc::clone(&queries),
@@ -197,9 +198,9 @@ impl RunningNode {
         })));
         tokio::select! {
             () = components.catch_up() => {}
-            why = refused.wait() => return Err(PermanentFailure(why.clone()).into()),
+            reason = rejection_reason.wait() => return Err(PermanentFailure(reason.clone()).into()),
         }
-        let took = components.clock.monotonic().saturating_sub(began);
+        let took = components.clock.monotonic().saturating_sub(started_at);
         tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms = took.as_millis() as u64, "started");
         components.report_readiness(&ready, &mut background);
         let (host, peers) = (components.host, components.meta.peers);
@@ -215,7 +216,7 @@ impl RunningNode {
             ingest,
             queries,
             notifier,
-            refused,
+            rejection_reason,
             _lock: lock,
         })
     }

@@ -140,10 +140,10 @@ impl World {
             shards: shards(self.shards.iter().filter(has).cloned()),
             tables,
             meta: self.views.clone(),
-            recent: None,
+            meta_barrier: None,
             blocks,
             config: Default::default(),
-            remote: RemoteHeads::new(ask, Arc::new(SystemClock::new())).with_pauses(&[1, 1]),
+            remote: RemoteHeads::new(ask, Arc::new(SystemClock::new())).with_backoff(&[1, 1]),
             evaluate,
         };
         let options = QueryOptions {

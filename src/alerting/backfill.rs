@@ -39,7 +39,7 @@ const BATCH_WEIGHT: usize = 500_000;
 const MAX_CONSECUTIVE_FAILURES: usize = 100;
 /// Delay before retrying after a transient error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits on this node's unfinished jobs and, below, on the jobs it lists.
+/// Per-node limits on unfinished jobs and on listed jobs.
 const MAX_UNFINISHED_JOBS: usize = 20;
 const MAX_LISTED_JOBS: usize = 100;
 
@@ -60,7 +60,7 @@ pub enum JobState {
     /// Queued behind another job.
     Waiting,
     Running,
-    /// All samples are stored.
+    /// The job ran to its end. Individual evaluations may have failed.
     Done,
     /// Stopped on request.
     Stopped,
@@ -105,11 +105,11 @@ impl BackfillJob {
     /// Moves the job to a final state. Returns `false`, and changes nothing, if it had already finished.
     fn finish(&self, state: JobState) -> bool {
         let mut progress = self.progress.lock();
-        let is_open = matches!(progress.state, JobState::Waiting | JobState::Running);
-        if is_open {
+        let is_unfinished = matches!(progress.state, JobState::Waiting | JobState::Running);
+        if is_unfinished {
             progress.state = state;
         }
-        is_open
+        is_unfinished
     }
 }
 
@@ -142,7 +142,7 @@ impl Backfills {
             let matching = state.groups.iter().filter(|(key, _)| spec.matches(key));
             matching.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
         };
-        let rules = groups.iter().map(|(_, group)| recording_rules(&group.definition)).sum();
+        let rules = groups.iter().map(|(_, group)| count_recording_rules(&group.definition)).sum();
         if rules == 0 {
             return Err(Error::new(Kind::NotFound, "no recording rule matches the request"));
         }
@@ -171,7 +171,6 @@ impl Backfills {
         Ok(job)
     }
 
-    /// The jobs of a tenant.
     pub fn jobs_of(&self, tenant: &TenantId) -> Vec<Arc<BackfillJob>> {
         let jobs = self.jobs.lock();
         jobs.by_id.values().map(|(job, _)| job).filter(|job| job.spec.tenant == *tenant).cloned().collect()
@@ -193,7 +192,7 @@ impl BackfillSpec {
     }
 }
 
-fn recording_rules(definition: &Definition) -> usize {
+fn count_recording_rules(definition: &Definition) -> usize {
     definition.group.rules.iter().filter(|rule| matches!(rule.kind, RuleKind::Record(_))).count()
 }
 
@@ -214,12 +213,12 @@ async fn run(
         }
     }
     let (tenant, BackfillProgress { samples, failed, failure, .. }) = (job.spec.tenant.as_str(), job.progress());
-    if let Some(why) = failure.filter(|_| samples == 0) {
-        outcome = outcome.and(Err(why));
+    if let Some(reason) = failure.filter(|_| samples == 0) {
+        outcome = outcome.and(Err(reason));
     }
     match &outcome {
         Ok(()) => tracing::info!(job = job.id, tenant, samples, failed, "backfill of rules finished"),
-        Err(why) => tracing::warn!(job = job.id, tenant, samples, why, "backfill of rules failed"),
+        Err(reason) => tracing::warn!(job = job.id, tenant, samples, why = reason, "backfill of rules failed"),
     }
     job.finish(outcome.map_or_else(JobState::Failed, |()| JobState::Done));
 }
@@ -240,9 +239,10 @@ impl GroupBackfill<'_> {
     /// Backfills the rules in order. An error names the rule that failed.
     async fn run(&self) -> Result<(), String> {
         let rules = CompiledRule::compile_group(&self.definition.group, self.context.parse)?;
-        for (rule, written) in rules.iter().zip(&self.definition.group.rules).filter(|(rule, _)| rule.alert.is_none()) {
-            let named = |why| format!("group {:?}, rule {:?}: {why}", self.key.name, rule.name);
-            self.record(rule, &written.expr).await.map_err(named)?;
+        for (rule, rule_spec) in rules.iter().zip(&self.definition.group.rules).filter(|(rule, _)| rule.alert.is_none())
+        {
+            let with_rule_name = |reason| format!("group {:?}, rule {:?}: {reason}", self.key.name, rule.name);
+            self.record(rule, &rule_spec.expr).await.map_err(with_rule_name)?;
             self.job.update_progress(|progress| {
                 progress.rules_done += 1;
                 progress.evaluated_to = None;
@@ -255,28 +255,30 @@ impl GroupBackfill<'_> {
         let (grid, interval) = (self.key.grid(self.definition), self.definition.interval_ms);
         let [first, last] = self.job.spec.range.map(|t| grid.slot_at(t));
         let mut slot = if first < self.job.spec.range[0] { grid.after(first) } else { first };
-        let (mut slots, mut failures) = (SLOTS_PER_QUERY[0], 0);
+        let (mut slots_per_query, mut failures) = (SLOTS_PER_QUERY[0], 0);
         let (mut recorder, mut batch) = (Recorder::new(rule), Batch::default());
         while slot <= last {
-            let end = slot.saturating_add((slots - 1) * interval).min(last);
+            let end = slot.saturating_add((slots_per_query - 1) * interval).min(last);
             let offset = self.definition.query_offset_ms;
             let times = StepGrid { start: slot - offset, end: end - offset, step: interval };
             let recorded = match self.query(expr, times).await {
                 Ok(found) => recorder.record(found, times),
-                Err(why) => Err(why),
+                Err(reason) => Err(reason),
             };
             match recorded {
                 Ok(series) => {
-                    series.into_iter().for_each(|(labels, one)| push(&mut batch, &self.key.tenant, &labels, one));
+                    series
+                        .into_iter()
+                        .for_each(|(labels, samples)| push(&mut batch, &self.key.tenant, &labels, samples));
                     failures = 0;
                 }
                 // A shorter range may stay within the query limits, or isolate the one slot that fails.
                 Err(_) if times.len() > 1 => {
-                    slots = (slots / 2).max(1);
+                    slots_per_query = (slots_per_query / 2).max(1);
                     continue;
                 }
-                Err(why) => {
-                    self.record_failure(rule, why);
+                Err(reason) => {
+                    self.record_failure(rule, reason);
                     failures += 1;
                     if failures >= MAX_CONSECUTIVE_FAILURES {
                         break;
@@ -287,15 +289,15 @@ impl GroupBackfill<'_> {
                 self.store(std::mem::take(&mut batch)).await?;
             }
             self.job.update_progress(|progress| progress.evaluated_to = Some(end));
-            (slot, slots) = (grid.after(end), (slots * 2).min(SLOTS_PER_QUERY[1]));
+            (slot, slots_per_query) = (grid.after(end), (slots_per_query * 2).min(SLOTS_PER_QUERY[1]));
         }
         self.store(batch).await
     }
 
-    fn record_failure(&self, rule: &CompiledRule, why: String) {
+    fn record_failure(&self, rule: &CompiledRule, reason: String) {
         self.job.update_progress(|progress| {
             progress.failed += 1;
-            progress.failure = Some(format!("group {:?}, rule {:?}: {why}", self.key.name, rule.name));
+            progress.failure = Some(format!("group {:?}, rule {:?}: {reason}", self.key.name, rule.name));
         });
     }
 

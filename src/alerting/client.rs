@@ -14,7 +14,7 @@ use crate::error::{Error, HasKind, Kind};
 use crate::meta;
 use crate::raft::{Group, GroupId, Host};
 
-/// How long a request waits for the replica on a starting node and, below, the polling interval.
+/// How long a request waits for the local replica on a starting node.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -36,11 +36,11 @@ impl Client {
 
     /// Waits briefly for the local replica. A node that has just started or joined does not have one yet.
     pub async fn wait_for_replica(&self) -> Result<(), Error> {
-        let began = self.meta.clock.monotonic();
+        let started_at = self.meta.clock.monotonic();
         loop {
             let group_exists = self.meta.views.current().groups.contains_key(&GroupId::ALERTING);
             match self.group_client() {
-                Err(e) if group_exists && self.meta.clock.monotonic() - began >= START_TIMEOUT => return Err(e),
+                Err(e) if group_exists && self.meta.clock.monotonic() - started_at >= START_TIMEOUT => return Err(e),
                 Err(_) if group_exists => tokio::time::sleep(START_POLL_INTERVAL).await,
                 _ => return Ok(()),
             }
@@ -64,7 +64,7 @@ impl Client {
 
     /// Waits until the local replica has applied every command acknowledged before this call.
     pub async fn barrier(&self) -> Result<(), Error> {
-        let waited = self.group_client()?.barrier().await;
-        waited.map(drop).map_err(|e| Error::new(e.kind(), e.to_string()))
+        let result = self.group_client()?.barrier().await;
+        result.map(drop).map_err(|e| Error::new(e.kind(), e.to_string()))
     }
 }

@@ -101,20 +101,20 @@ pub(crate) fn is_known(entry: &[u8]) -> bool {
 /// Applies an entry. Returns `None` if the entry needs a later release.
 pub(super) fn apply(state: &mut State, index: u64, entry: &[u8]) -> Option<Bytes> {
     let mut r = ByteReader::new(entry);
-    let known = is_known(entry).then(|| Some((r.byte("version").ok()?, r.byte("command").ok()?))).flatten()?;
-    let (_, apply) = COMMANDS.iter().find(|(kind, _)| *kind == known.1)?;
+    let header = is_known(entry).then(|| Some((r.byte("version").ok()?, r.byte("command").ok()?))).flatten()?;
+    let (_, apply) = COMMANDS.iter().find(|(kind, _)| *kind == header.1)?;
     state.applied = index;
-    let answer =
+    let response =
         apply(state, index, &mut r).unwrap_or_else(|e| reply::<()>(Err(CommandRejection::Invalid(e.to_string()))));
-    Some(answer.into())
+    Some(response.into())
 }
 
 pub(super) fn reply<A: CommandReply>(outcome: Result<A, CommandRejection>) -> Vec<u8> {
     let mut out = Vec::new();
     match outcome {
-        Ok(answer) => {
+        Ok(payload) => {
             out.push(0);
-            answer.put(&mut out);
+            payload.put(&mut out);
         }
         Err(CommandRejection::Gone) => out.push(1),
         Err(CommandRejection::Stale) => out.push(2),
@@ -206,7 +206,7 @@ impl Command for AdoptGroup {
 impl AdoptGroup {
     fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
-        let alerts = state.alerts_elsewhere(&key, &definition);
+        let alerts = state.alerts_in_other_groups(&key, &definition);
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
         state.adopt(&key, alerts);
         Ok(reply(Ok(())))
@@ -377,7 +377,7 @@ impl Decide {
     ) -> Result<Vec<u8>, Malformed> {
         let group = match state.group_for_decision(&base.key, base.version, base.position) {
             Ok(group) => group,
-            Err(refusal) => return Ok(reply::<()>(Err(refusal))),
+            Err(rejection) => return Ok(reply::<()>(Err(rejection))),
         };
         let before = &group.rules[group.definition.step(at.step)];
         let rules = before.iter().map(|before| read_rule(r, before)).collect::<Result<_, _>>()?;

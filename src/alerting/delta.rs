@@ -75,13 +75,13 @@ pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) 
     for (labels, alert) in &rule.alerts {
         dictionary.put(out, labels);
         let old = before.alerts.get(labels);
-        let [times, result] =
+        let [times_changed, result_changed] =
             [old.map(|old| old.times) != Some(alert.times), old.map(|old| &old.result) != Some(&alert.result)];
-        out.push(u8::from(times) | u8::from(result) << 1);
-        if times {
+        out.push(u8::from(times_changed) | u8::from(result_changed) << 1);
+        if times_changed {
             put_times(out, &alert.times);
         }
-        if result {
+        if result_changed {
             put_labels(out, &alert.result);
         }
         put_sample(out, &alert.value);
@@ -90,7 +90,7 @@ pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) 
 
 /// Decodes the output of [`put_rule`], given the same `before`.
 pub(super) fn read_rule(r: &mut ByteReader<'_>, before: &RuleState) -> Result<RuleState, Malformed> {
-    let (evaluated_at, took_us) = (read_time(r)?, r.varint("microseconds")?);
+    let (evaluated_at, elapsed_us) = (read_time(r)?, r.varint("microseconds")?);
     let error = read_bool(r)?.then(|| r.str("error").map(str::to_owned)).transpose()?;
     let written_t = read_time(r)?;
     let mut dictionary = LabelDictionary::new(before.series.iter().map(|(labels, _)| labels));
@@ -102,14 +102,14 @@ pub(super) fn read_rule(r: &mut ByteReader<'_>, before: &RuleState) -> Result<Ru
     let mut alerts = BTreeMap::new();
     for _ in 0..r.count("alerts")? {
         let labels = dictionary.read(r)?;
-        let (old, changed) = (before.alerts.get(&labels), r.byte("changes")?);
+        let (old, change_flags) = (before.alerts.get(&labels), r.byte("changes")?);
         let missing = || r.malformed("alert");
-        let times = if changed & 1 == 0 { old.ok_or_else(missing)?.times } else { read_times(r)? };
+        let times = if change_flags & 1 == 0 { old.ok_or_else(missing)?.times } else { read_times(r)? };
         let missing = || r.malformed("alert");
-        let result = if changed & 2 == 0 { old.ok_or_else(missing)?.result.clone() } else { read_labels(r)? };
+        let result = if change_flags & 2 == 0 { old.ok_or_else(missing)?.result.clone() } else { read_labels(r)? };
         alerts.insert(labels, Alert { times, result, value: read_sample(r)? });
     }
-    Ok(RuleState { evaluated_at, duration_us: took_us, error, written_t, series, alerts, ended })
+    Ok(RuleState { evaluated_at, duration_us: elapsed_us, error, written_t, series, alerts, ended })
 }
 
 /// Appends an optional timestamp.
@@ -124,14 +124,14 @@ pub(super) fn read_time(r: &mut ByteReader<'_>) -> Result<Option<i64>, Malformed
 
 fn put_times(out: &mut Vec<u8>, times: &AlertTimes) {
     put_zigzag(out, times.active_at);
-    [times.fired_at, times.kept_since, times.resolved_at].into_iter().for_each(|t| put_time(out, t));
+    [times.fired_at, times.keep_firing_since, times.resolved_at].into_iter().for_each(|t| put_time(out, t));
 }
 
 fn read_times(r: &mut ByteReader<'_>) -> Result<AlertTimes, Malformed> {
     Ok(AlertTimes {
         active_at: r.zigzag("time")?,
         fired_at: read_time(r)?,
-        kept_since: read_time(r)?,
+        keep_firing_since: read_time(r)?,
         resolved_at: read_time(r)?,
     })
 }

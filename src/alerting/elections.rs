@@ -81,22 +81,22 @@ impl State {
         let HaReplica { tenant, cluster, name } = replica;
         let key = (tenant, cluster);
         let elected = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms };
-        if let Some(now) = self.elected.get_mut(&key) {
-            if now.replica == elected.replica {
+        if let Some(current) = self.elected.get_mut(&key) {
+            if current.replica == elected.replica {
                 // A small step back is skew between nodes and is ignored; a large one is a clock correction.
-                let is_late = now.seen_ms > seen_ms && !is_apart(now.seen_ms, seen_ms, FAILOVER_MS);
-                now.seen_ms = if is_late { now.seen_ms } else { seen_ms };
-            } else if is_apart(now.seen_ms, seen_ms, FAILOVER_MS) {
-                *now = elected;
+                let is_late = current.seen_ms > seen_ms && !differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS);
+                current.seen_ms = if is_late { current.seen_ms } else { seen_ms };
+            } else if differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS) {
+                *current = elected;
             } else {
                 return Ok(false);
             }
             return Ok(true);
         }
-        let is_old = |(tenant, _): &HaClusterKey, one: &ElectedReplica| {
-            *tenant == key.0 && seen_ms.saturating_sub(one.seen_ms) >= CLUSTER_EXPIRY_MS
+        let is_expired = |(tenant, _): &HaClusterKey, entry: &ElectedReplica| {
+            *tenant == key.0 && seen_ms.saturating_sub(entry.seen_ms) >= CLUSTER_EXPIRY_MS
         };
-        self.elected.retain(|cluster, one| !is_old(cluster, one));
+        self.elected.retain(|cluster, entry| !is_expired(cluster, entry));
         let count = self.elected.keys().filter(|(tenant, _)| *tenant == key.0).count() as u64;
         if count >= max_clusters {
             let message =
@@ -110,7 +110,7 @@ impl State {
 
 /// Whether two times differ by at least `ms` in either direction. A timestamp from a wrong clock must not keep an idle
 /// replica elected.
-fn is_apart(a: i64, b: i64, ms: i64) -> bool {
+fn differ_by_at_least(a: i64, b: i64, ms: i64) -> bool {
     a.abs_diff(b) >= ms.unsigned_abs()
 }
 
@@ -139,34 +139,35 @@ impl ReplicaElections {
 
     async fn decide(&self, replica: HaReplica, max_clusters: u64) -> Result<bool, Error> {
         let (now, key) = (self.client.meta.clock.now_ms(), (replica.tenant.clone(), replica.cluster.clone()));
-        let known = self.client.state.read().elected.get(&key).cloned();
-        let observe = ObserveReplica { replica, seen_ms: now, max_clusters };
-        match known {
-            Some(one) if one.replica == observe.replica.name => {
-                let is_due = self.client.meta.clock.is_compared() && is_apart(now, one.seen_ms, REFRESH_INTERVAL_MS);
+        let elected = self.client.state.read().elected.get(&key).cloned();
+        let command = ObserveReplica { replica, seen_ms: now, max_clusters };
+        match elected {
+            Some(current) if current.replica == command.replica.name => {
+                let is_due = self.client.meta.clock.is_synchronised()
+                    && differ_by_at_least(now, current.seen_ms, REFRESH_INTERVAL_MS);
                 if is_due && self.refreshing.lock().insert(key.clone()) {
-                    self.refresh(key, observe);
+                    self.refresh(key, command);
                 }
                 Ok(true)
             }
-            Some(one) if !is_apart(now, one.seen_ms, FAILOVER_MS) => Ok(false),
-            _ => self.elect(observe).await,
+            Some(current) if !differ_by_at_least(now, current.seen_ms, FAILOVER_MS) => Ok(false),
+            _ => self.elect(command).await,
         }
     }
 
     /// Updates the elected replica's last-seen time in the background, so its samples are not delayed.
-    fn refresh(&self, key: HaClusterKey, observe: ObserveReplica) {
+    fn refresh(&self, key: HaClusterKey, command: ObserveReplica) {
         let (client, refreshing) = (self.client.clone(), Arc::clone(&self.refreshing));
         tokio::spawn(async move {
-            if let Err(e) = client.propose(&observe).await {
+            if let Err(e) = client.propose(&command).await {
                 tracing::debug!(cluster = key.1, error = %e, "cannot update the last-seen time of an HA replica");
             }
             refreshing.lock().remove(&key);
         });
     }
 
-    async fn elect(&self, observe: ObserveReplica) -> Result<bool, Error> {
-        if !self.client.meta.clock.is_compared() {
+    async fn elect(&self, command: ObserveReplica) -> Result<bool, Error> {
+        if !self.client.meta.clock.is_synchronised() {
             return Err(Error::new(Kind::Unavailable, "this node is still comparing its clock with the others"));
         }
         self.client.wait_for_replica().await?;
@@ -174,10 +175,10 @@ impl ReplicaElections {
             let message = "some nodes run a release without the HA tracker: upgrade them";
             return Err(Error::new(Kind::Unavailable, message));
         }
-        let answer = self.client.propose(&observe).await?;
-        let is_elected = answer.map_err(|refusal| Error::new(Kind::Invalid, refusal.to_string()))? == 1;
+        let response = self.client.propose(&command).await?;
+        let is_elected = response.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string()))? == 1;
         if is_elected {
-            let HaReplica { tenant, cluster, name } = &observe.replica;
+            let HaReplica { tenant, cluster, name } = &command.replica;
             tracing::info!(%tenant, cluster, replica = name, "elected an HA replica");
         }
         Ok(is_elected)
@@ -186,28 +187,28 @@ impl ReplicaElections {
     /// Exports the elected replica of a cluster that sends samples to this node.
     fn export_metric(&self, replica: &HaReplica) {
         let state = self.client.state.read();
-        let Some(one) = state.elected.get(&(replica.tenant.clone(), replica.cluster.clone())) else { return };
+        let Some(elected) = state.elected.get(&(replica.tenant.clone(), replica.cluster.clone())) else { return };
         let labels = |name: &str| HaReplicaLabels {
             tenant: replica.tenant.to_string(),
             cluster: replica.cluster.clone(),
             replica: name.to_owned(),
         };
         let cluster = (replica.tenant.clone(), replica.cluster.clone());
-        if let Some(before) =
-            self.exported.lock().insert(cluster, one.replica.clone()).filter(|name| *name != one.replica)
+        if let Some(previous) =
+            self.exported.lock().insert(cluster, elected.replica.clone()).filter(|name| *name != elected.replica)
         {
-            self.metrics.elected.remove(&labels(&before));
+            self.metrics.elected.remove(&labels(&previous));
         }
-        self.metrics.elected.get_or_create(&labels(&one.replica)).set(one.since_ms as f64 / 1000.0);
+        self.metrics.elected.get_or_create(&labels(&elected.replica)).set(elected.since_ms as f64 / 1000.0);
     }
 }
 
 impl HaElections for ReplicaElections {
     fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>> {
         async move {
-            let decided = self.decide(replica.clone(), max_clusters).await;
+            let result = self.decide(replica.clone(), max_clusters).await;
             self.export_metric(&replica);
-            decided
+            result
         }
         .boxed()
     }

@@ -76,8 +76,8 @@ struct RuleEvaluation<'a> {
 impl RuleEvaluation<'_> {
     /// Treats all active alerts as present. A pending alert that the query did not return makes no progress towards
     /// `for`, because its condition is unconfirmed.
-    fn hold_unseen(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
-        let last = self.group.rules[self.number].evaluated_at.max(self.group.gap.map(|jump| jump.to));
+    fn keep_absent_alerts_active(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
+        let last = self.group.rules[self.number].evaluated_at.max(self.group.gap.map(|gap| gap.to));
         for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
             if present_labels.insert(labels.clone()) && alert.state() == AlertState::Pending {
                 alert.active_at += self.slot - last.unwrap_or(self.slot);
@@ -101,7 +101,7 @@ impl RuleEvaluator {
         let evaluated: Vec<Vec<RuleState>> =
             stream::iter(batches).buffered(MAX_CONCURRENT_BATCHES).try_collect().await?;
         let mut states: Vec<RuleState> = evaluated.into_iter().flatten().collect();
-        end_series(group, rules, at, &mut states);
+        mark_ended_series(group, rules, at, &mut states);
         Ok(states)
     }
 
@@ -114,7 +114,7 @@ impl RuleEvaluator {
         slot: i64,
         batch: Range<usize>,
     ) -> Result<Vec<RuleState>, Error> {
-        let template_results = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
+        let batch_results = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
             let queries = rules[batch.clone()].iter().map(|rule| Arc::clone(&rule.query)).collect();
             let at = slot - group.definition.query_offset_ms;
             self.querier
@@ -124,24 +124,17 @@ impl RuleEvaluator {
             vec![None]
         };
         let mut states = Vec::with_capacity(batch.len());
-        for (number, template_result) in batch.zip(template_results) {
+        for (number, result) in batch.zip(batch_results) {
             states.push(
-                self.rule(RuleEvaluation {
-                    tenant,
-                    group,
-                    number,
-                    rule: &rules[number],
-                    slot,
-                    batch_result: template_result,
-                })
-                .await?,
+                self.rule(RuleEvaluation { tenant, group, number, rule: &rules[number], slot, batch_result: result })
+                    .await?,
             );
         }
         Ok(states)
     }
 
     async fn rule(&self, mut eval: RuleEvaluation<'_>) -> Result<RuleState, Error> {
-        let (began, t) = (self.clock.monotonic(), eval.slot - eval.group.definition.query_offset_ms);
+        let (started_at, t) = (self.clock.monotonic(), eval.slot - eval.group.definition.query_offset_ms);
         let before = &eval.group.rules[eval.number];
         let (results, query_time) = match eval.batch_result.take() {
             Some(timed) => timed,
@@ -153,13 +146,13 @@ impl RuleEvaluator {
         let outcome = match (results.and_then(rule_samples), &eval.rule.alert) {
             (Err(reason), _) => Err(reason),
             (Ok(results), None) => eval.rule.record(results).map(|series| {
-                let mut series: Vec<_> = series.into_iter().map(|one| (one.labels, one.value)).collect();
+                let mut series: Vec<_> = series.into_iter().map(|sample| (sample.labels, sample.value)).collect();
                 series.sort_by(|a, b| a.0.cmp(&b.0));
                 (series, BTreeMap::new())
             }),
             (Ok(results), Some(alert)) => self.alerts(&eval, alert, results).await?.map(|alerts| (Vec::new(), alerts)),
         };
-        let duration_us = (query_time + self.clock.monotonic().saturating_sub(began)).as_micros() as u64;
+        let duration_us = (query_time + self.clock.monotonic().saturating_sub(started_at)).as_micros() as u64;
         let evaluated = RuleState { evaluated_at: Some(eval.slot), duration_us, ..RuleState::default() };
         Ok(match outcome {
             // Sample timestamps must increase, so some slots produce none after the query offset grows.
@@ -169,9 +162,9 @@ impl RuleEvaluator {
             Ok((series, alerts)) => RuleState { series, alerts, written_t: Some(t), ..evaluated },
             // Keep the rule's series: a failed evaluation does not show that they ended.
             Err(reason) => {
-                let is_limit = reason.starts_with("exceeded limit") && eval.rule.alert.is_some();
+                let exceeds_limit = reason.starts_with("exceeded limit") && eval.rule.alert.is_some();
                 let mut alerts = eval.group.alerts_before(eval.number).into_owned();
-                if is_limit {
+                if exceeds_limit {
                     resolve_all(&mut alerts, eval.slot);
                 }
                 let (written_t, series) = (before.written_t, before.series.clone());
@@ -195,7 +188,7 @@ impl RuleEvaluator {
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
         if eval.group.may_miss_samples(eval.slot) {
-            eval.hold_unseen(&mut times, &mut present_labels);
+            eval.keep_absent_alerts_active(&mut times, &mut present_labels);
         }
         if let Err(reason) = advance(&mut times, &present_labels, eval.slot, alert.timing) {
             return Ok(Err(reason));
@@ -255,7 +248,7 @@ impl RuleEvaluator {
         Ok(template_result)
     }
 
-    /// Expands an alert's labels and annotations at a slot or, if it is absent there, at the last slot it was present.
+    /// Expands an alert's labels and annotations at the last slot, up to `slot`, at which it was present.
     pub async fn describe(
         &self,
         tenant: &TenantId,
@@ -263,14 +256,14 @@ impl RuleEvaluator {
         rule: &CompiledRule,
         (alert, slot): (&Alert, i64),
     ) -> Result<PresentAlert, Error> {
-        let none = || Error::new(Kind::Internal, "BUG: a recording rule has an alert");
-        let compiled = rule.alert.as_ref().ok_or_else(none)?;
+        let missing_alert = || Error::new(Kind::Internal, "BUG: a recording rule has an alert");
+        let compiled = rule.alert.as_ref().ok_or_else(missing_alert)?;
         let result = [RuleSample { labels: alert.result.clone(), value: alert.value.clone() }];
         let slot = last_present(&alert.times, compiled.timing, slot, definition.interval_ms);
         let mut template_results = TemplateQueryResults::new();
         loop {
             match compiled.present(&rule.name, &result, slot, &self.template_env, &template_results) {
-                Ok(Ok(mut present)) => return present.pop().ok_or_else(none),
+                Ok(Ok(mut present)) => return present.pop().ok_or_else(missing_alert),
                 Ok(Err(reason)) => return Err(Error::new(Kind::Internal, reason)),
                 Err(NeedsQuery(query)) => {
                     let template_result = self.template_result(tenant, definition, &query, slot).await?;
@@ -313,11 +306,11 @@ fn resolve_all(alerts: &mut BTreeMap<Labels, Alert>, slot: i64) {
 
 /// The last slot up to `slot` at which an alert was present.
 fn last_present(times: &AlertTimes, timing: AlertTiming, slot: i64, interval_ms: i64) -> i64 {
-    let kept_ms = (timing.keep_firing_ms + interval_ms - 1) / interval_ms * interval_ms;
-    match (times.kept_since, times.resolved_at) {
+    let keep_firing_span_ms = (timing.keep_firing_ms + interval_ms - 1) / interval_ms * interval_ms;
+    match (times.keep_firing_since, times.resolved_at) {
         (Some(since), _) => since - interval_ms,
-        // An alert resolved after `slot` lost its rule, and was present until then.
-        (None, Some(at)) if at >= times.active_at && at <= slot => at - kept_ms - interval_ms,
+        // A resolution after `slot` means that the rule was removed, so the alert was still present at `slot`.
+        (None, Some(at)) if at >= times.active_at && at <= slot => at - keep_firing_span_ms - interval_ms,
         _ => slot,
     }
 }
@@ -338,7 +331,7 @@ fn batches(step: Range<usize>, rules: &[CompiledRule], states: &[RuleState]) -> 
         let duration_us = state.evaluated_at.map_or(SHARED_BUDGET_US, |_| state.duration_us);
         if let Some(last) = batches.last_mut() {
             let budget_us =
-                if reads.iter().all(|one| last.reads.contains(one)) { SHARED_BUDGET_US } else { BATCH_BUDGET_US };
+                if reads.iter().all(|hash| last.reads.contains(hash)) { SHARED_BUDGET_US } else { BATCH_BUDGET_US };
             if last.duration_us.saturating_add(duration_us) < budget_us {
                 (last.rules.end, last.duration_us) = (number + 1, last.duration_us + duration_us);
                 last.reads.extend(reads);
@@ -356,13 +349,13 @@ fn series_of(group: &RuleGroup, number: usize, rule: &CompiledRule, state: &Rule
         None => state.series.iter().map(|(labels, _)| labels.clone()).collect(),
         Some(_) => {
             let labels = super::definition::labels_of(&group.definition.group, &group.definition.group.rules[number]);
-            alert_series(&rule.name, &labels, &state.alert_times()).into_iter().map(|one| one.labels).collect()
+            alert_series(&rule.name, &labels, &state.alert_times()).into_iter().map(|sample| sample.labels).collect()
         }
     }
 }
 
 /// Fills in `ended` with the series that no rule of the step produces any more.
-fn end_series(group: &RuleGroup, rules: &[CompiledRule], at: StepPosition, states: &mut [RuleState]) {
+fn mark_ended_series(group: &RuleGroup, rules: &[CompiledRule], at: StepPosition, states: &mut [RuleState]) {
     let range = group.definition.step(at.step);
     let t = Some(at.slot - group.definition.query_offset_ms);
     let mut produced: HashSet<Labels> = HashSet::new();
@@ -392,9 +385,9 @@ mod tests {
 
     #[test]
     fn templates_use_the_last_slot_at_which_an_alert_was_present() {
-        let at = |keep_firing_ms: i64, kept_since: Option<i64>, resolved_at: Option<i64>| {
+        let at = |keep_firing_ms: i64, keep_firing_since: Option<i64>, resolved_at: Option<i64>| {
             let timing = AlertTiming { hold_ms: 0, keep_firing_ms, limit: 0 };
-            let times = AlertTimes { active_at: 100_000, fired_at: Some(100_000), kept_since, resolved_at };
+            let times = AlertTimes { active_at: 100_000, fired_at: Some(100_000), keep_firing_since, resolved_at };
             last_present(&times, timing, 200_000, 10_000)
         };
         assert_eq!(at(0, None, None), 200_000);

@@ -44,7 +44,7 @@ const MAX_SLEEP_MS: i64 = 10_000;
 const START_ALIGNMENT: (i64, i64) = (30, 1000);
 /// How often to check for a fresh pulse once a slot is due.
 const PULSE_POLL_INTERVAL_MS: i64 = 100;
-/// Missed slots up to this age are still evaluated.
+/// A group that is further behind than this skips to its newest slot instead of catching up.
 const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
 /// Slots that precede the end of an outage by more than this are skipped. Senders deliver those samples later, so
 /// queries would find nothing.
@@ -109,8 +109,8 @@ impl RulerContext {
                     self.notifier.track(key, &group, &rules);
                     return Some((group, rules));
                 }
-                Err(why) => {
-                    tracing::error!(group = key.label(), why, "rules cannot be evaluated by this release");
+                Err(reason) => {
+                    tracing::error!(group = key.label(), why = reason, "rules cannot be evaluated by this release");
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
@@ -126,7 +126,7 @@ impl RulerContext {
 
     /// Evaluates and proposes consecutive steps. Returns `false` if it stopped because of a failure.
     async fn run_steps(&self, key: &GroupKey, mut group: Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) -> bool {
-        let (grid, mut refused, mut late_at) = (key.grid(&group.definition), BTreeMap::new(), None);
+        let (grid, mut write_errors, mut warned_lag_ms) = (key.grid(&group.definition), BTreeMap::new(), None);
         loop {
             let first = || StepPosition { slot: grid.after(grid.slot_at(self.clock.now_ms())), step: 0 };
             let at = group.next(key).unwrap_or_else(first);
@@ -134,12 +134,12 @@ impl RulerContext {
                 return true;
             }
             let base = DecisionBase { key: key.clone(), version: group.version, position: group.position };
-            if let Some(to) = self.skip_to(key, &group, at) {
+            if let Some(to) = self.last_slot_to_skip(key, &group, at) {
                 tracing::warn!(group = key.label(), from = at.slot, to, "skipping rule evaluations");
                 return matches!(self.client.propose(&SkipSlots { base, to }).await, Ok(Ok(())));
             }
             let results = match self.evaluator.step(key, &group, rules, at).await {
-                Ok(results) => with_write_errors(results, group.definition.step(at.step), &refused),
+                Ok(results) => with_write_errors(results, group.definition.step(at.step), &write_errors),
                 Err(e) => {
                     tracing::debug!(group = key.label(), slot = at.slot, error = %e, "rules cannot be evaluated yet");
                     return false;
@@ -154,8 +154,8 @@ impl RulerContext {
             }
             match self.propose_decision(&decision).await {
                 Ok(Ok(())) => {}
-                Ok(Err(refusal)) => {
-                    tracing::debug!(group = key.label(), slot = at.slot, %refusal, "rule results were rejected");
+                Ok(Err(rejection)) => {
+                    tracing::debug!(group = key.label(), slot = at.slot, refusal = %rejection, "rule results were rejected");
                     return false;
                 }
                 Err(e) => {
@@ -168,13 +168,13 @@ impl RulerContext {
             log_failures(key, &before, &group, at);
             self.metrics.record_decision(key, &group, at);
             let step = group.definition.step(at.step);
-            refused.retain(|rule, _| !step.contains(rule));
-            refused.extend(self.writer.write(key, &group, at).await);
+            write_errors.retain(|rule, _| !step.contains(rule));
+            write_errors.extend(self.writer.write(key, &group, at).await);
             let is_newest = grid.after(at.slot) > self.clock.now_ms();
             if at.step == group.definition.last_step() && is_newest {
                 self.notifier.queue_due_alerts(key, &group, rules);
             }
-            warn_if_late(key, self.clock.now_ms(), at, &mut late_at);
+            warn_if_late(key, self.clock.now_ms(), at, &mut warned_lag_ms);
         }
     }
 
@@ -188,26 +188,27 @@ impl RulerContext {
         if decision.bytes() <= self.part_bytes || !self.supports_parts() {
             return self.client.propose(decision).await;
         }
-        let (parts, end) = decision.split(rng::random_u64(), self.part_bytes);
+        let (parts, commit) = decision.split(rng::random_u64(), self.part_bytes);
         for part in parts {
-            if let Err(refusal) = self.client.propose(&part).await? {
-                return Ok(Err(refusal));
+            if let Err(rejection) = self.client.propose(&part).await? {
+                return Ok(Err(rejection));
             }
         }
-        self.client.propose(&end).await
+        self.client.propose(&commit).await
     }
 
     /// Waits until a slot is due. Returns `false` if the group's definition changed in the meantime.
     async fn wait_for_slot(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> bool {
         let mut redefined = self.redefined.subscribe();
-        let due = due(at.slot, group.definition.interval_ms);
+        let start_time = start_time(at.slot, group.definition.interval_ms);
         loop {
             if self.client.state.read().groups.get(key).is_none_or(|now| now.version != group.version) {
                 return false;
             }
             let now = self.clock.now_ms();
-            let remaining_ms = due - now;
-            if remaining_ms <= 0 && self.has_samples(at.slot, now).is_some() && self.senders_caught_up(group, now) {
+            let remaining_ms = start_time - now;
+            if remaining_ms <= 0 && self.was_available_at(at.slot, now).is_some() && self.senders_caught_up(group, now)
+            {
                 return true;
             }
             let delay = remaining_ms.max(PULSE_POLL_INTERVAL_MS).min(MAX_SLEEP_MS - now.rem_euclid(MAX_SLEEP_MS));
@@ -219,10 +220,10 @@ impl RulerContext {
 
     /// Whether the shards were accepting samples at `slot`. Returns `None` while an outstanding pulse could change the
     /// result.
-    fn has_samples(&self, slot: i64, now: i64) -> Option<bool> {
+    fn was_available_at(&self, slot: i64, now: i64) -> Option<bool> {
         let state = self.client.state.read();
-        let has = slot > state.available_since_ms(now)? - OUTAGE_TOLERANCE_MS;
-        (has || state.all_pulses_fresh(now)).then_some(has)
+        let is_available = slot > state.available_since_ms(now)? - OUTAGE_TOLERANCE_MS;
+        (is_available || state.all_pulses_fresh(now)).then_some(is_available)
     }
 
     /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
@@ -233,48 +234,48 @@ impl RulerContext {
     }
 
     /// The last slot to skip, or `None` if `at` should be evaluated.
-    fn skip_to(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> Option<i64> {
+    fn last_slot_to_skip(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> Option<i64> {
         if at.step != 0 || group.position.is_none() {
             return None;
         }
         let (grid, now) = (key.grid(&group.definition), self.clock.now_ms());
         let newest = grid.slot_at(now);
-        let late = (newest - at.slot > MAX_CATCH_UP_MS).then(|| grid.slot_at(newest - 1));
-        let in_outage = self.has_samples(at.slot, now) == Some(false);
+        let lag_end = (newest - at.slot > MAX_CATCH_UP_MS).then(|| grid.slot_at(newest - 1));
+        let in_outage = self.was_available_at(at.slot, now) == Some(false);
         let available_since = self.client.state.read().available_since_ms(now).filter(|_| in_outage);
         let outage_end = available_since.map(|since| grid.slot_at(since - OUTAGE_TOLERANCE_MS));
-        late.max(outage_end).filter(|to| *to >= at.slot)
+        lag_end.max(outage_end).filter(|to| *to >= at.slot)
     }
 }
 
 /// The time at which the evaluation of a slot starts, in milliseconds.
-fn due(slot: i64, interval_ms: i64) -> i64 {
-    let slack = (interval_ms / START_ALIGNMENT.0).clamp(1, START_ALIGNMENT.1);
-    slot.saturating_add(slack - 1).div_euclid(slack) * slack
+fn start_time(slot: i64, interval_ms: i64) -> i64 {
+    let alignment_ms = (interval_ms / START_ALIGNMENT.0).clamp(1, START_ALIGNMENT.1);
+    slot.saturating_add(alignment_ms - 1).div_euclid(alignment_ms) * alignment_ms
 }
 
 /// Marks rules as failed if the shards rejected their previous results, because queries will not find those samples.
 fn with_write_errors(
     mut results: Vec<RuleState>,
     step: Range<usize>,
-    refused: &BTreeMap<usize, String>,
+    write_errors: &BTreeMap<usize, String>,
 ) -> Vec<RuleState> {
     for (rule, state) in step.zip(&mut results) {
-        state.error = state.error.take().or_else(|| refused.get(&rule).cloned());
+        state.error = state.error.take().or_else(|| write_errors.get(&rule).cloned());
     }
     results
 }
 
 /// Warns each time a group falls another [`LAG_WARNING_MS`] behind. A group catches up after an outage, but never if
 /// its evaluation takes longer than its interval.
-fn warn_if_late(key: &GroupKey, now: i64, at: StepPosition, late_at: &mut Option<i64>) {
-    let late_ms = now - at.slot;
-    if late_ms < LAG_WARNING_MS {
-        *late_at = None;
-    } else if late_at.is_none_or(|last| late_ms >= last + LAG_WARNING_MS) {
-        *late_at = Some(late_ms);
+fn warn_if_late(key: &GroupKey, now: i64, at: StepPosition, warned_lag_ms: &mut Option<i64>) {
+    let lag_ms = now - at.slot;
+    if lag_ms < LAG_WARNING_MS {
+        *warned_lag_ms = None;
+    } else if warned_lag_ms.is_none_or(|last| lag_ms >= last + LAG_WARNING_MS) {
+        *warned_lag_ms = Some(lag_ms);
         let hint = "if this persists, the group takes longer than its interval: split it or raise the interval";
-        tracing::warn!(group = key.label(), late_s = late_ms / 1000, hint, "rules are evaluated late");
+        tracing::warn!(group = key.label(), late_s = lag_ms / 1000, hint, "rules are evaluated late");
     }
 }
 

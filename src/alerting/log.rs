@@ -78,8 +78,9 @@ impl AlertLog {
     /// Records the state changes of a rule's alerts at slot `at`.
     pub(super) fn record_changes(&mut self, at: i64, before: &RuleState, after: &RuleState) {
         for (labels, alert) in &after.alerts {
-            let (was, state) = (before.alerts.get(labels).map(|alert| alert.times.state()), alert.times.state());
-            if was.unwrap_or(AlertState::Inactive) != state {
+            let (previous_state, state) =
+                (before.alerts.get(labels).map(|alert| alert.times.state()), alert.times.state());
+            if previous_state.unwrap_or(AlertState::Inactive) != state {
                 self.push(AlertEvent::Changed { at, labels: labels.clone(), state });
             }
         }

@@ -95,10 +95,10 @@ impl AlertingStateHandle {
 pub(crate) struct Machine(AlertingStateHandle);
 
 impl Machine {
-    /// An empty state, published as `shared`.
-    pub(crate) fn new(shared: AlertingStateHandle) -> Self {
-        shared.clear();
-        Self(shared)
+    /// An empty state, published as `handle`.
+    pub(crate) fn new(handle: AlertingStateHandle) -> Self {
+        handle.clear();
+        Self(handle)
     }
 }
 
@@ -159,10 +159,10 @@ fn version_of(state: &State) -> u8 {
 fn encode_elections(state: &State) -> Vec<u8> {
     let mut out = Vec::new();
     put_varint(&mut out, state.elected.len() as u64);
-    for ((tenant, cluster), one) in &state.elected {
-        [tenant.as_str(), cluster, &one.replica].iter().for_each(|text| put_str(&mut out, text));
-        put_zigzag(&mut out, one.since_ms);
-        put_zigzag(&mut out, one.seen_ms);
+    for ((tenant, cluster), elected) in &state.elected {
+        [tenant.as_str(), cluster, &elected.replica].iter().for_each(|text| put_str(&mut out, text));
+        put_zigzag(&mut out, elected.since_ms);
+        put_zigzag(&mut out, elected.seen_ms);
     }
     out
 }

@@ -65,7 +65,7 @@ pub struct Metrics {
     missed: Family<RuleGroupLabels, Counter>,
     interval: Family<RuleGroupLabels, FloatGauge>,
     duration: Family<RuleGroupLabels, FloatGauge>,
-    last: Family<RuleGroupLabels, FloatGauge>,
+    last_evaluation: Family<RuleGroupLabels, FloatGauge>,
     evaluation_seconds: DurationHistogram,
     group_seconds: DurationHistogram,
     samples: Family<RuleGroupLabels, Gauge>,
@@ -76,9 +76,8 @@ pub struct Metrics {
     queued: Family<AlertmanagerLabels, Gauge>,
     pub(super) discovered: Gauge,
     pub(super) elected: Family<HaReplicaLabels, FloatGauge>,
-    /// Whether the last reload succeeded and, below, the time of the last success.
-    is_loaded: Gauge,
-    loaded_at: FloatGauge,
+    reload_successful: Gauge,
+    reload_success_timestamp: FloatGauge,
 }
 
 impl Metrics {
@@ -109,14 +108,14 @@ impl Metrics {
             unit(),
             m.duration.clone(),
         );
-        let (each, all) = (m.evaluation_seconds.0.clone(), m.group_seconds.0.clone());
-        rules.register_with_unit("evaluation_duration", "Duration of rule evaluations", unit(), each);
-        rules.register_with_unit("group_duration", "Duration of rule group evaluations", unit(), all);
+        let (rule_durations, group_durations) = (m.evaluation_seconds.0.clone(), m.group_seconds.0.clone());
+        rules.register_with_unit("evaluation_duration", "Duration of rule evaluations", unit(), rule_durations);
+        rules.register_with_unit("group_duration", "Duration of rule group evaluations", unit(), group_durations);
         rules.register_with_unit(
             "group_last_evaluation_timestamp",
             "Time of the last evaluation",
             unit(),
-            m.last.clone(),
+            m.last_evaluation.clone(),
         );
         rules.register("group_last_evaluation_samples", "Samples produced by the last evaluation", m.samples.clone());
         rules.register("group_rules", "Number of rules in the group", m.rules.clone());
@@ -131,9 +130,9 @@ impl Metrics {
             m.discovered.clone(),
         );
         let config = registry.sub_registry_with_prefix("prometheus_config_last_reload");
-        config.register("successful", "Whether the last reload succeeded", m.is_loaded.clone());
+        config.register("successful", "Whether the last reload succeeded", m.reload_successful.clone());
         let help = "Time of the last successful reload";
-        config.register_with_unit("success_timestamp", help, Unit::Seconds, m.loaded_at.clone());
+        config.register_with_unit("success_timestamp", help, Unit::Seconds, m.reload_success_timestamp.clone());
     }
 
     pub(super) fn written(&self, samples: u64, refused: u64) {
@@ -155,7 +154,7 @@ impl Metrics {
         self.iterations.get_or_create(&labels).inc();
         self.missed.get_or_create(&labels).inner().store(group.missed, Ordering::Relaxed);
         self.interval.get_or_create(&labels).set(definition.interval_ms as f64 / 1e3);
-        self.last.get_or_create(&labels).set(at.slot as f64 / 1e3);
+        self.last_evaluation.get_or_create(&labels).set(at.slot as f64 / 1e3);
         self.rules.get_or_create(&labels).set(group.rules.len() as i64);
         let duration_us = group.rules.iter().map(|rule| rule.duration_us).sum();
         self.group_seconds.observe_us(duration_us);
@@ -170,7 +169,7 @@ impl Metrics {
         for family in [&self.samples, &self.rules] {
             family.remove(&labels);
         }
-        for family in [&self.interval, &self.duration, &self.last] {
+        for family in [&self.interval, &self.duration, &self.last_evaluation] {
             family.remove(&labels);
         }
         for family in [&self.evaluations, &self.failures, &self.iterations, &self.missed] {
@@ -180,14 +179,14 @@ impl Metrics {
 
     /// Whether the last reload succeeded, and the time of the last success in seconds.
     pub fn last_reload(&self) -> (bool, f64) {
-        (self.is_loaded.get() == 1, self.loaded_at.get())
+        (self.reload_successful.get() == 1, self.reload_success_timestamp.get())
     }
 
     /// Records a reload: its time on success, `None` on failure.
     pub(super) fn record_reload(&self, at_ms: Option<i64>) {
-        self.is_loaded.set(i64::from(at_ms.is_some()));
+        self.reload_successful.set(i64::from(at_ms.is_some()));
         if let Some(ms) = at_ms {
-            self.loaded_at.set(ms as f64 / 1e3);
+            self.reload_success_timestamp.set(ms as f64 / 1e3);
         }
     }
 

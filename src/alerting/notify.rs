@@ -75,7 +75,7 @@ struct TrackedGroup {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
     /// The slot at which each alert was last queued.
-    sent: HashMap<(usize, Labels), i64>,
+    last_queued: HashMap<(usize, Labels), i64>,
     /// The last slot, or the time of the last overdue resend.
     at: i64,
 }
@@ -83,10 +83,10 @@ struct TrackedGroup {
 impl TrackedGroup {
     fn new(group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) -> Self {
         let at = group.position.map_or(0, |position| position.slot);
-        Self { group: Arc::clone(group), rules: Arc::clone(rules), sent: HashMap::new(), at }
+        Self { group: Arc::clone(group), rules: Arc::clone(rules), last_queued: HashMap::new(), at }
     }
 
-    fn pair(&self) -> (Arc<RuleGroup>, Arc<Vec<CompiledRule>>) {
+    fn group_and_rules(&self) -> (Arc<RuleGroup>, Arc<Vec<CompiledRule>>) {
         (Arc::clone(&self.group), Arc::clone(&self.rules))
     }
 }
@@ -165,7 +165,7 @@ impl Notifier {
     /// Resends the firing alerts of groups that currently cannot be evaluated, so Alertmanager does not resolve them.
     fn send_overdue(&self) {
         let (now, mut due) = (self.clock.now_ms(), Vec::new());
-        self.withdrawn.lock().retain(|_, one| now - one.at <= WITHDRAWN_RETENTION_MS);
+        self.withdrawn.lock().retain(|_, entry| now - entry.at <= WITHDRAWN_RETENTION_MS);
         for (key, tracked) in self.latest.lock().iter_mut() {
             let overdue_after_ms = RESEND_MS + 2 * tracked.group.definition.interval_ms;
             if now - tracked.at <= overdue_after_ms {
@@ -197,10 +197,10 @@ impl Notifier {
         self.targets.addresses()
     }
 
-    /// Records that the pulse proposed at time `proposed` has committed.
-    pub(super) fn record_pulse(&self, proposed: Duration) {
+    /// Records that the pulse proposed at time `proposed_at` has committed.
+    pub(super) fn record_pulse(&self, proposed_at: Duration) {
         let mut last_pulse_at = self.last_pulse_at.lock();
-        *last_pulse_at = (*last_pulse_at).max(Some(proposed));
+        *last_pulse_at = (*last_pulse_at).max(Some(proposed_at));
     }
 
     /// When the last committed pulse was proposed.
@@ -216,19 +216,19 @@ impl Notifier {
     /// Queues the alerts that are due after a group's newest slot.
     pub(super) fn queue_due_alerts(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
         let Some(slot) = group.position.map(|position| position.slot) else { return };
-        let (mut due, before) = (Vec::new(), self.latest.lock().get(key).map(TrackedGroup::pair));
+        let (mut due, before) = (Vec::new(), self.latest.lock().get(key).map(TrackedGroup::group_and_rules));
         {
             let mut latest = self.latest.lock();
             let tracked = latest.entry(key.clone()).or_insert_with(|| TrackedGroup::new(group, rules));
             (tracked.group, tracked.rules, tracked.at) = (Arc::clone(group), Arc::clone(rules), slot);
-            tracked.sent.retain(|(rule, labels), _| {
+            tracked.last_queued.retain(|(rule, labels), _| {
                 group.rules.get(*rule).is_some_and(|rule| rule.alerts.contains_key(labels))
             });
             for (rule, state) in group.rules.iter().enumerate() {
                 for (labels, alert) in &state.alerts {
-                    let last = tracked.sent.get(&(rule, labels.clone())).copied();
+                    let last = tracked.last_queued.get(&(rule, labels.clone())).copied();
                     if is_due(alert, last, slot) {
-                        tracked.sent.insert((rule, labels.clone()), slot);
+                        tracked.last_queued.insert((rule, labels.clone()), slot);
                         due.push(AlertKey { group: key.clone(), rule, labels: labels.clone() });
                     }
                 }
@@ -244,7 +244,7 @@ impl Notifier {
     pub(super) fn untrack(&self, key: &GroupKey) {
         let before = self.latest.lock().remove(key);
         if let Some(before) = before.filter(|_| self.client.state.group(key).is_none()) {
-            self.withdraw(key, &before.pair());
+            self.withdraw(key, &before.group_and_rules());
         }
         self.metrics.remove_group(key);
     }
@@ -254,26 +254,28 @@ impl Notifier {
         self.latest.lock().clear();
     }
 
-    /// Withdraws alerts whose rules were replaced before this node evaluated anything. Another process sent them.
+    /// Withdraws the alerts of rules that were replaced at start-up. An earlier process sent them, so this one does not
+    /// track them.
     pub async fn withdraw_replaced(&self, before: &BTreeMap<GroupKey, Arc<RuleGroup>>, parse: ParseOptions) {
-        let fires = |group: &RuleGroup| {
+        let has_firing_alerts = |group: &RuleGroup| {
             let mut alerts = group.rules.iter().flat_map(|rule| rule.alerts.values());
             alerts.any(|alert| alert.times.state() == AlertState::Firing)
         };
-        let is_replaced =
-            |key: &GroupKey, version: u64| self.client.state.group(key).is_none_or(|now| now.version != version);
+        let is_replaced = |key: &GroupKey, version: u64| {
+            self.client.state.group(key).is_none_or(|current| current.version != version)
+        };
         let replaced: Vec<_> =
-            before.iter().filter(|(key, group)| fires(group) && is_replaced(key, group.version)).collect();
+            before.iter().filter(|(key, group)| has_firing_alerts(group) && is_replaced(key, group.version)).collect();
         if replaced.is_empty() {
             return;
         }
         // Discovery may still be running just after start-up.
-        let found = async {
+        let discovery = async {
             while self.alertmanagers()[0].is_empty() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(DISCOVERY_TIMEOUT, found).await.is_err() {
+        if tokio::time::timeout(DISCOVERY_TIMEOUT, discovery).await.is_err() {
             return;
         }
         for (key, group) in replaced {
@@ -285,16 +287,16 @@ impl Notifier {
 
     /// Resolves the firing alerts of a replaced group, unless another rule of the tenant still fires them.
     fn withdraw(&self, key: &GroupKey, (group, rules): &(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)) {
-        let fires = |alert: &Alert| alert.times.state() == AlertState::Firing;
+        let is_firing = |alert: &Alert| alert.times.state() == AlertState::Firing;
         let still_firing: HashSet<Labels> = {
             let state = self.client.state.read();
             let of_tenant = state.groups.iter().filter(|(other, _)| other.tenant == key.tenant);
             let alerts = of_tenant.flat_map(|(_, group)| &group.rules).flat_map(|rule| &rule.alerts);
-            alerts.filter(|(_, alert)| fires(alert)).map(|(labels, _)| labels.clone()).collect()
+            alerts.filter(|(_, alert)| is_firing(alert)).map(|(labels, _)| labels.clone()).collect()
         };
         let (at, mut due) = (self.clock.now_ms(), Vec::new());
         for (rule, state) in group.rules.iter().enumerate() {
-            let firing = state.alerts.iter().filter(|(_, alert)| fires(alert));
+            let firing = state.alerts.iter().filter(|(_, alert)| is_firing(alert));
             let gone = firing.map(|(labels, _)| labels).filter(|labels| !still_firing.contains(*labels));
             due.extend(gone.map(|labels| AlertKey { group: key.clone(), rule, labels: labels.clone() }));
         }
@@ -311,7 +313,7 @@ impl Notifier {
     /// Looks up a firing or recently resolved alert of an owned group, or a withdrawn alert.
     fn find(&self, key: &AlertKey) -> Option<TrackedAlert> {
         let alert = |group: &RuleGroup| group.rules.get(key.rule)?.alerts.get(&key.labels).cloned();
-        let latest = self.latest.lock().get(&key.group).map(|tracked| (tracked.pair(), tracked.at));
+        let latest = self.latest.lock().get(&key.group).map(|tracked| (tracked.group_and_rules(), tracked.at));
         if let Some(((group, rules), queued_at)) = latest
             && let Some(alert) = alert(&group).filter(has_fired)
         {
@@ -393,7 +395,7 @@ mod tests {
     #[test]
     fn changes_are_sent_at_once_and_resent_every_minute() {
         let due = |fired: Option<i64>, resolved: Option<i64>, last: Option<i64>, slot: i64| {
-            let times = AlertTimes { active_at: 0, fired_at: fired, kept_since: None, resolved_at: resolved };
+            let times = AlertTimes { active_at: 0, fired_at: fired, keep_firing_since: None, resolved_at: resolved };
             is_due(&Alert { times, result: Labels::empty(), value: Sample::Float(1.0) }, last, slot)
         };
         assert!(!due(None, None, None, 5_000), "it is pending");
@@ -405,7 +407,7 @@ mod tests {
         );
         assert!(due(Some(20_000), None, Some(10_000), 20_000), "it fires again");
         let again =
-            AlertTimes { active_at: 15_000, fired_at: Some(5_000), kept_since: None, resolved_at: Some(10_000) };
+            AlertTimes { active_at: 15_000, fired_at: Some(5_000), keep_firing_since: None, resolved_at: Some(10_000) };
         let again = Alert { times: again, result: Labels::empty(), value: Sample::Float(1.0) };
         assert_eq!(again.times.state(), AlertState::Pending);
         assert!(is_due(&again, Some(5_000), 15_000) && !is_due(&again, Some(10_000), 15_000), "it was resolved before");

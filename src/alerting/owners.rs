@@ -67,12 +67,12 @@ impl Assignment {
         let (owners, newest) = (Owners::of(state), state.groups.values().map(|group| group.version).max());
         let definitions = (state.groups.len(), newest);
         let groups = definitions != self.definitions;
-        let changed = AssignmentChanges { groups, owners: groups || owners != self.owners };
+        let changes = AssignmentChanges { groups, owners: groups || owners != self.owners };
         self.definitions = definitions;
-        if changed.owners {
+        if changes.owners {
             self.owned_groups = state.groups.keys().filter(|key| owners.owner_of(key) == Some(me)).cloned().collect();
             self.owners = owners;
         }
-        changed
+        changes
     }
 }

@@ -43,14 +43,14 @@ impl RelabelRule {
 
     /// Applies the rule. Returns `false` if the label set is dropped.
     fn apply(&self, labels: &mut LabelMap) -> bool {
-        let of = |name: &String| labels.get(name).map_or("", String::as_str);
-        let value = self.config.source_labels.iter().map(of).collect::<Vec<_>>().join(&self.config.separator);
+        let label_value = |name: &String| labels.get(name).map_or("", String::as_str);
+        let value = self.config.source_labels.iter().map(label_value).collect::<Vec<_>>().join(&self.config.separator);
         let target = &self.config.target_label;
         match self.config.action {
             RelabelAction::Keep => return self.pattern.matches(&value),
             RelabelAction::Drop => return !self.pattern.matches(&value),
-            RelabelAction::KeepEqual => return of(target) == value,
-            RelabelAction::DropEqual => return of(target) != value,
+            RelabelAction::KeepEqual => return label_value(target) == value,
+            RelabelAction::DropEqual => return label_value(target) != value,
             RelabelAction::Replace => {
                 let name = self.replacer.replace(&value, &self.target);
                 if let Some((name, text)) = name.zip(self.replacer.replace(&value, &self.replacement)) {

@@ -138,16 +138,16 @@ impl RuleFiles {
         let (count, mut files) = (groups.len(), SetFiles { node: self.me, digest: 0, groups });
         files.digest = xxh3_128(&files.encode());
         client.barrier().await?;
-        let before = client.state.read().files.get(&self.me).copied();
-        let is_new = match before {
+        let previous_digest = client.state.read().files.get(&self.me).copied();
+        let is_new = match previous_digest {
             None => force || count > 0,
-            Some(before) => force || before != files.digest,
+            Some(previous_digest) => force || previous_digest != files.digest,
         };
         if !is_new {
             return Ok(());
         }
         let proposed = client.propose(&files).await?;
-        proposed.map_err(|refusal| Error::new(Kind::Invalid, refusal.to_string()))?;
+        proposed.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string()))?;
         tracing::info!(groups = count, "rule files loaded");
         Ok(())
     }

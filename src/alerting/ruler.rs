@@ -64,8 +64,8 @@ impl Ruler {
         loop {
             tokio::time::sleep(self.until_next_tick()).await;
             self.tick(&mut ruler_state);
-            while let Some(ended) = ruler_state.tasks.try_join_next() {
-                if let Err(e) = ended
+            while let Some(result) = ruler_state.tasks.try_join_next() {
+                if let Err(e) = result
                     && e.is_panic()
                 {
                     tracing::error!(error = %e, "rule evaluation panicked, restarting it");
@@ -76,8 +76,8 @@ impl Ruler {
 
     /// Time until the next multiple of [`TICK_INTERVAL`] in cluster time, so ticks coincide with group evaluations.
     fn until_next_tick(&self) -> Duration {
-        let every = TICK_INTERVAL.as_millis() as i64;
-        Duration::from_millis((every - self.context.clock.now_ms().rem_euclid(every)).unsigned_abs())
+        let interval_ms = TICK_INTERVAL.as_millis() as i64;
+        Duration::from_millis((interval_ms - self.context.clock.now_ms().rem_euclid(interval_ms)).unsigned_abs())
     }
 
     fn tick(&self, ruler_state: &mut RulerState) {
@@ -88,11 +88,11 @@ impl Ruler {
         let has_recent_pulse =
             context.notifier.last_pulse().is_some_and(|at| now.saturating_sub(at) < OUTAGE_THRESHOLD);
         let has_leaders = self.shards.all().iter().all(|shard| shard.group.leader().is_some());
-        let now_ms = context.clock.is_compared().then(|| context.clock.now_ms());
+        let now_ms = context.clock.is_synchronised().then(|| context.clock.now_ms());
         let since = now_ms.map(|now| context.client.state.read().inherited_availability_ms(now));
         ruler_state.update_availability((has_recent_pulse, has_leaders), now, since);
         let Some(group) = context.client.group() else { return ruler_state.stop(context) };
-        let (pulses, reassigned) = {
+        let (pulses, changes) = {
             let state = context.client.state.read();
             // Keep running until the alerts of the last removed rules are resolved.
             if state.groups.is_empty() && ruler_state.owned.is_empty() && context.notifier.is_drained() {
@@ -101,7 +101,7 @@ impl Ruler {
             }
             (state.nodes.clone(), ruler_state.assignment.update(&state, self.me))
         };
-        if reassigned.groups {
+        if changes.groups {
             context.redefined.send_replace(());
         }
         if ruler_state.last_pulse_at.is_none_or(|last| now.saturating_sub(last) + TICK_INTERVAL / 2 >= PULSE_INTERVAL) {
@@ -119,7 +119,7 @@ impl Ruler {
             }
         }
         let has_missing_tasks = ruler_state.owned.len() < ruler_state.assignment.owned_groups.len();
-        if reassigned.owners || has_missing_tasks || ruler_state.owned.values().any(AbortHandle::is_finished) {
+        if changes.owners || has_missing_tasks || ruler_state.owned.values().any(AbortHandle::is_finished) {
             self.assign(ruler_state);
         }
     }
@@ -128,16 +128,16 @@ impl Ruler {
     fn assign(&self, ruler_state: &mut RulerState) {
         let (context, RulerState { owned, tasks, assignment, .. }) = (&self.context, ruler_state);
         owned.retain(|key, task| {
-            let stays = assignment.owned_groups.contains(key) && !task.is_finished();
-            if !stays {
+            let keep = assignment.owned_groups.contains(key) && !task.is_finished();
+            if !keep {
                 task.abort();
                 context.notifier.untrack(key);
             }
-            stays
+            keep
         });
         for key in &assignment.owned_groups {
-            let begin = || tasks.spawn((self.run_group)(Arc::clone(context), key.clone()));
-            owned.entry(key.clone()).or_insert_with(begin);
+            let spawn_task = || tasks.spawn((self.run_group)(Arc::clone(context), key.clone()));
+            owned.entry(key.clone()).or_insert_with(spawn_task);
         }
         context.metrics.owned.set(owned.len() as i64);
     }
@@ -146,11 +146,12 @@ impl Ruler {
         let context = Arc::clone(&self.context);
         let now = context.clock.now_ms();
         let available_since_ms = ruler_state.available_since_ms.unwrap_or(now);
-        let beat = RecordPulse { node: self.me, wall_ms: context.clock.machine_ms(), now_ms: now, available_since_ms };
+        let command =
+            RecordPulse { node: self.me, wall_ms: context.clock.machine_ms(), now_ms: now, available_since_ms };
         ruler_state.tasks.spawn(async move {
-            let began = context.clock.monotonic();
-            match tokio::time::timeout(PROPOSAL_TIMEOUT, context.client.propose(&beat)).await {
-                Ok(Ok(_)) => context.notifier.record_pulse(began),
+            let proposed_at = context.clock.monotonic();
+            match tokio::time::timeout(PROPOSAL_TIMEOUT, context.client.propose(&command)).await {
+                Ok(Ok(_)) => context.notifier.record_pulse(proposed_at),
                 Ok(Err(e)) => tracing::debug!(error = %e, "cannot propose a pulse to the alerting group"),
                 Err(_) => tracing::debug!("cannot propose a pulse to the alerting group: timed out"),
             }

@@ -216,7 +216,7 @@ impl RuleGroup {
             RuleKind::Alert(alert) => {
                 let labels = labels_of(&self.definition.group, definition);
                 let series = alert_series(&alert.name, &labels, &state.alert_times());
-                series.into_iter().map(|one| (one.labels, one.value)).collect()
+                series.into_iter().map(|sample| (sample.labels, sample.value)).collect()
             }
         }
     }
@@ -242,7 +242,7 @@ impl State {
         live.map(|pulse| pulse.available_since_ms).min()
     }
 
-    /// The start of availability to report for a node that has only `now` found all shards available. It inherits the
+    /// The start of availability for a node whose shards have just become available at `now`. The node inherits the
     /// earliest time from the live nodes; otherwise a rolling restart would look like an outage.
     pub fn inherited_availability_ms(&self, now: i64) -> i64 {
         // A node that has not confirmed availability reports the time of its pulse.
@@ -347,11 +347,11 @@ impl State {
         }
         let mut inheritable = ReplacedRules::new(old_rules);
         let mut rules: BTreeMap<&GroupKey, Vec<Option<RuleState>>> = BTreeMap::new();
-        for exactly in [true, false] {
+        for is_exact in [true, false] {
             for (key, definition) in &new {
                 let found = rules.entry(key).or_insert_with(|| vec![None; definition.group.rules.len()]);
                 for (rule, state) in definition.group.rules.iter().zip(found).filter(|(_, state)| state.is_none()) {
-                    *state = inheritable.take(&RuleIdentity::of(&key.tenant, definition, rule, exactly), key);
+                    *state = inheritable.take(&RuleIdentity::of(&key.tenant, definition, rule, is_exact), key);
                 }
             }
         }
@@ -374,7 +374,11 @@ impl State {
 
 impl State {
     /// For each rule of a definition, returns the alerts of an identical rule in the tenant's other groups.
-    pub(super) fn alerts_elsewhere(&self, key: &GroupKey, definition: &Definition) -> Vec<BTreeMap<Labels, Alert>> {
+    pub(super) fn alerts_in_other_groups(
+        &self,
+        key: &GroupKey,
+        definition: &Definition,
+    ) -> Vec<BTreeMap<Labels, Alert>> {
         let identity = |definition: &Definition, rule: &Rule| RuleIdentity::of(&key.tenant, definition, rule, true);
         let others = self.groups.iter().filter(|(other, _)| other.tenant == key.tenant && *other != key);
         let mut known: HashMap<RuleIdentity, &RuleState> = HashMap::new();
@@ -410,13 +414,13 @@ struct ReplacedRule {
 struct RuleIdentity(Vec<u8>);
 
 impl RuleIdentity {
-    /// Covers the whole rule if `exactly`, otherwise only its kind, name and labels.
-    fn of(tenant: &TenantId, definition: &Definition, rule: &Rule, exactly: bool) -> Self {
+    /// Covers the whole rule if `is_exact`, otherwise only its kind, name and labels.
+    fn of(tenant: &TenantId, definition: &Definition, rule: &Rule, is_exact: bool) -> Self {
         let labels = labels_of(&definition.group, rule);
-        let kind = matches!(rule.kind, RuleKind::Alert(_));
-        let text = match exactly {
+        let is_alert = matches!(rule.kind, RuleKind::Alert(_));
+        let text = match is_exact {
             true => format!("{tenant}\n{labels:?}\n{rule:?}"),
-            false => format!("{tenant}\n{labels:?}\n{kind}\n{}", rule.name()),
+            false => format!("{tenant}\n{labels:?}\n{is_alert}\n{}", rule.name()),
         };
         Self(text.into_bytes())
     }
@@ -431,10 +435,10 @@ struct ReplacedRules {
 impl ReplacedRules {
     fn new(remaining: Vec<ReplacedRule>) -> Self {
         let mut by_identity: HashMap<RuleIdentity, Vec<usize>> = HashMap::new();
-        for (at, one) in remaining.iter().enumerate() {
-            let rule = &one.group.definition.group.rules[one.rule];
-            for exactly in [true, false] {
-                let identity = RuleIdentity::of(&one.key.tenant, &one.group.definition, rule, exactly);
+        for (at, replaced) in remaining.iter().enumerate() {
+            let rule = &replaced.group.definition.group.rules[replaced.rule];
+            for is_exact in [true, false] {
+                let identity = RuleIdentity::of(&replaced.key.tenant, &replaced.group.definition, rule, is_exact);
                 by_identity.entry(identity).or_default().push(at);
             }
         }
@@ -445,8 +449,8 @@ impl ReplacedRules {
     fn take(&mut self, identity: &RuleIdentity, key: &GroupKey) -> Option<RuleState> {
         let candidates: Vec<usize> =
             self.by_identity.get(identity)?.iter().copied().filter(|at| self.remaining[*at].is_some()).collect();
-        let is_same = |at: &&usize| self.remaining[**at].as_ref().is_some_and(|remaining| remaining.key == *key);
-        let at = *candidates.iter().find(is_same).or(candidates.first())?;
+        let is_same_group = |at: &&usize| self.remaining[**at].as_ref().is_some_and(|remaining| remaining.key == *key);
+        let at = *candidates.iter().find(is_same_group).or(candidates.first())?;
         self.remaining[at].take().map(|remaining| remaining.group.rules[remaining.rule].clone())
     }
 

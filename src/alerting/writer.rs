@@ -33,17 +33,17 @@ impl RuleResultWriter {
     /// rejections, by rule index.
     pub async fn write(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> BTreeMap<usize, String> {
         let step = group.definition.step(at.step);
-        if self.store(key, batch_of(&key.tenant, group, at, step.clone())).await.is_none() {
+        if self.store(key, build_batch(&key.tenant, group, at, step.clone())).await.is_none() {
             return BTreeMap::new();
         }
         // Write each rule separately to find the rejected ones. Rewriting stored samples changes nothing.
-        let mut refused = BTreeMap::new();
+        let mut write_errors = BTreeMap::new();
         for rule in step {
-            if let Some(why) = self.store(key, batch_of(&key.tenant, group, at, rule..rule + 1)).await {
-                refused.insert(rule, why);
+            if let Some(reason) = self.store(key, build_batch(&key.tenant, group, at, rule..rule + 1)).await {
+                write_errors.insert(rule, reason);
             }
         }
-        refused
+        write_errors
     }
 
     /// Stores samples, retrying transient errors. Returns the reason if any were rejected.
@@ -51,7 +51,7 @@ impl RuleResultWriter {
         while !batch.series.is_empty() {
             // Pass a clone, because enforcing limits removes samples from the batch.
             let outcome = self.ingest.store(&key.tenant, &mut batch.clone(), Rejections::default()).await;
-            let why = match outcome {
+            let reason = match outcome {
                 Ok(outcome) if is_head_full(&outcome.rejected) => "heads are full".to_owned(),
                 Ok(outcome) => {
                     self.metrics.written(outcome.samples, outcome.rejected.total());
@@ -60,7 +60,7 @@ impl RuleResultWriter {
                 Err(e) if matches!(e.kind(), Kind::Unavailable) => e.to_string(),
                 Err(e) => return Some(format!("results cannot be stored: {e}")),
             };
-            tracing::debug!(group = key.label(), why, "cannot store rule results, retrying");
+            tracing::debug!(group = key.label(), why = reason, "cannot store rule results, retrying");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         None
@@ -72,7 +72,7 @@ fn is_head_full(rejected: &Rejections) -> bool {
 }
 
 /// Collects the samples and stale markers of `rules` at a position.
-fn batch_of(tenant: &TenantId, group: &RuleGroup, at: StepPosition, rules: Range<usize>) -> Batch {
+fn build_batch(tenant: &TenantId, group: &RuleGroup, at: StepPosition, rules: Range<usize>) -> Batch {
     let (mut batch, mut seen) = (Batch::default(), HashSet::new());
     let t = at.slot - group.definition.query_offset_ms;
     for number in rules {

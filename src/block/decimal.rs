@@ -4,17 +4,17 @@
 //!
 //! *Not here:* stale markers, which are stored as nulls (`samples`).
 
-/// Highest power of ten used; 10²² is the last one a double holds exactly.
+/// Highest power of ten used. It must be exact as a double, which holds up to 10²².
 const MAX_SCALE: usize = 18;
 
 /// Largest scaled integer a double holds exactly.
 const MAX_SCALED: f64 = 9_007_199_254_740_992.0;
 
-/// Largest unscaled integer accepted, so that multiplying by the divisor never overflows.
+/// Largest unscaled integer accepted, so that multiplying by the common divisor never overflows.
 const MAX_INTEGER: i64 = 1 << 62;
 
 /// Adding and then subtracting this rounds a double below 2⁵¹ to an integer, without a call into libm.
-const ROUNDER: f64 = 6_755_399_441_055_744.0;
+const ROUNDING_BIAS: f64 = 6_755_399_441_055_744.0;
 
 const POW10: [f64; MAX_SCALE + 1] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18];
@@ -50,11 +50,11 @@ pub(crate) fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
         out.truncate(from);
         return None;
     };
-    let mul = divide_out(&mut out[from..]);
+    let mul = divide_by_gcd(&mut out[from..]);
     Some(Decimal { scale: scale as u8, mul })
 }
 
-/// The common case: all values are integers.
+/// Handles the common case, in which all values are integers. Leaves partial output in `out` on failure.
 fn try_integers(values: &[f64], out: &mut Vec<i64>) -> bool {
     for &v in values {
         let n = v as i64;
@@ -70,7 +70,7 @@ fn try_integers(values: &[f64], out: &mut Vec<i64>) -> bool {
 fn try_scaled(values: &[f64], out: &mut Vec<i64>, from: usize) -> Option<usize> {
     let mut scale = 1;
     for &v in values {
-        while at_scale(v, scale).is_none() {
+        while to_scaled_integer(v, scale).is_none() {
             scale += 1;
             if scale > MAX_SCALE || (v * POW10[scale]).abs() > MAX_SCALED || !v.is_finite() {
                 return None;
@@ -79,21 +79,21 @@ fn try_scaled(values: &[f64], out: &mut Vec<i64>, from: usize) -> Option<usize> 
     }
     out.truncate(from);
     for &v in values {
-        out.push(at_scale(v, scale)?);
+        out.push(to_scaled_integer(v, scale)?);
     }
     Some(scale)
 }
 
 #[inline]
-fn at_scale(v: f64, scale: usize) -> Option<i64> {
+fn to_scaled_integer(v: f64, scale: usize) -> Option<i64> {
     let x = v * POW10[scale];
-    let n = if x.abs() < ROUNDER / 4.0 { ((x + ROUNDER) - ROUNDER) as i64 } else { x.round() as i64 };
+    let n = if x.abs() < ROUNDING_BIAS / 4.0 { ((x + ROUNDING_BIAS) - ROUNDING_BIAS) as i64 } else { x.round() as i64 };
     let exact = (n as f64 / POW10[scale]).to_bits() == v.to_bits() && x.abs() <= MAX_SCALED;
     exact.then_some(n)
 }
 
 /// Divides the integers by their greatest common divisor and returns the divisor.
-fn divide_out(integers: &mut [i64]) -> i64 {
+fn divide_by_gcd(integers: &mut [i64]) -> i64 {
     let mut common = 0u64;
     for n in integers.iter() {
         common = gcd(n.unsigned_abs(), common);

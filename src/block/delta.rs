@@ -59,7 +59,7 @@ impl<'a> DeltaReader<'a> {
 
     /// Passes the next `n` values to `each`, in batches.
     pub(super) fn take(&mut self, mut n: usize, mut each: impl FnMut(&[i64])) -> Result<(), String> {
-        self.count(n)?;
+        self.consume(n)?;
         while n > 0 {
             if self.at == self.decoded.len() {
                 self.decode(self.left + n)?;
@@ -73,9 +73,9 @@ impl<'a> DeltaReader<'a> {
     }
 
     pub(super) fn skip(&mut self, mut n: usize) -> Result<(), String> {
-        self.count(n)?;
-        let ready = n.min(self.decoded.len() - self.at);
-        (self.at, n) = (self.at + ready, n - ready);
+        self.consume(n)?;
+        let buffered = n.min(self.decoded.len() - self.at);
+        (self.at, n) = (self.at + buffered, n - buffered);
         while n > 0 {
             self.unpack(self.left + n)?;
             let deltas = &self.decoded;
@@ -93,7 +93,7 @@ impl<'a> DeltaReader<'a> {
         Ok(())
     }
 
-    fn count(&mut self, n: usize) -> Result<(), String> {
+    fn consume(&mut self, n: usize) -> Result<(), String> {
         self.left =
             self.left.checked_sub(n).ok_or_else(|| format!("expected {n} integers, only {} are left", self.left))?;
         Ok(())
@@ -136,13 +136,13 @@ impl<'a> DeltaReader<'a> {
             return Err(format!("invalid bit width {width}"));
         }
         let padded_len = self.miniblock / 8 * usize::from(width);
-        let count = self.miniblock.min(left);
+        let value_count = self.miniblock.min(left);
         // The last miniblock may be unpadded.
-        let used = (count * usize::from(width)).div_ceil(8);
+        let used = (value_count * usize::from(width)).div_ceil(8);
         if used > self.bytes.len() {
             return Err("truncated delta block".into());
         }
-        self.decoded.resize(count, 0);
+        self.decoded.resize(value_count, 0);
         self.at = 0;
         // Pass the following bytes too, because values are loaded a word at a time.
         unpack(self.bytes, usize::from(width), &mut self.decoded);

@@ -77,7 +77,7 @@ impl RowDirectory {
         Ok(())
     }
 
-    /// Returns the rows of the series in `wanted` (ascending) that may have a sample in `range`.
+    /// Returns the rows that may have a sample in `range`, for the ascending series ids in `wanted`.
     pub(crate) fn hits(&self, wanted: &[u32], range: TimeRange) -> Vec<RowHit> {
         let mut hits = Vec::new();
         let (Some(first), Some(last)) = (self.series.first(), self.series.last()) else { return hits };

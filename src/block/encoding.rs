@@ -58,8 +58,8 @@ pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties>
         .set_data_page_row_count_limit(UNLIMITED)
         .set_data_page_size_limit(UNLIMITED)
         .set_dictionary_page_size_limit(UNLIMITED);
-    let delta = |p: WriterPropertiesBuilder, column: &str| plain_scalar(p, column, Encoding::DELTA_BINARY_PACKED);
-    let built = match kind {
+    let delta = |p: WriterPropertiesBuilder, column: &str| with_scalar_column(p, column, Encoding::DELTA_BINARY_PACKED);
+    let builder = match kind {
         FileKind::Series => series_properties(base, zstd),
         FileKind::Timelines => {
             let p = delta(base, "timeline_id");
@@ -69,27 +69,27 @@ pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties>
             let p = slice_properties(base, zstd);
             let p = list(p, "value_i.list.element", zstd, Encoding::DELTA_BINARY_PACKED);
             let p = list(p, "value_f.list.element", zstd, Encoding::PLAIN);
-            created(p, zstd)
+            with_created_column(p, zstd)
         }
-        FileKind::Histograms => {
-            created(slice_properties(base, zstd), zstd).set_write_batch_size(64).set_data_page_row_count_limit(4)
-        }
+        FileKind::Histograms => with_created_column(slice_properties(base, zstd), zstd)
+            .set_write_batch_size(64)
+            .set_data_page_row_count_limit(4),
         FileKind::Exemplars => delta(base, "series_id").set_compression(zstd).set_data_page_row_count_limit(1024),
     };
-    Ok(built.build())
+    Ok(builder.build())
 }
 
 /// Configures the columns shared by samples and histograms.
 fn slice_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
-    let p = plain_scalar(p, "series_id", Encoding::DELTA_BINARY_PACKED);
-    let p = plain_scalar(p, "timeline_id", Encoding::DELTA_BINARY_PACKED);
+    let p = with_scalar_column(p, "series_id", Encoding::DELTA_BINARY_PACKED);
+    let p = with_scalar_column(p, "timeline_id", Encoding::DELTA_BINARY_PACKED);
     // These take one page per row group and are read once and cached (`directory`), so compression pays off.
     p.set_compression(zstd)
 }
 
 fn series_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
-    let p = plain_scalar(p, "series_id", Encoding::DELTA_BINARY_PACKED);
-    let p = plain_scalar(p, "series_hash", Encoding::PLAIN);
+    let p = with_scalar_column(p, "series_id", Encoding::DELTA_BINARY_PACKED);
+    let p = with_scalar_column(p, "series_hash", Encoding::PLAIN);
     p.set_compression(zstd)
         .set_column_compression(ColumnPath::from("series_hash"), Compression::UNCOMPRESSED)
         .set_statistics_enabled(EnabledStatistics::Page)
@@ -97,13 +97,13 @@ fn series_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPro
         .set_data_page_row_count_limit(8192)
 }
 
-fn created(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
+fn with_created_column(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
     let p = list(p, "created.list.element", zstd, Encoding::DELTA_BINARY_PACKED);
     // The null count lets a reader skip row groups without start timestamps.
     p.set_column_statistics_enabled(path("created.list.element"), EnabledStatistics::Chunk)
 }
 
-fn plain_scalar(p: WriterPropertiesBuilder, column: &str, encoding: Encoding) -> WriterPropertiesBuilder {
+fn with_scalar_column(p: WriterPropertiesBuilder, column: &str, encoding: Encoding) -> WriterPropertiesBuilder {
     p.set_column_dictionary_enabled(path(column), false).set_column_encoding(path(column), encoding)
 }
 

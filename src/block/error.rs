@@ -11,8 +11,8 @@ use crate::error::{HasKind, Kind};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A file is malformed.
-    #[error("read block file {path}: {what}")]
-    Corrupt { path: String, what: String },
+    #[error("read block file {path}: {reason}")]
+    Corrupt { path: String, reason: String },
     /// The object store failed.
     #[error("fetch block file {path}: {source}")]
     Store {
@@ -21,8 +21,8 @@ pub enum Error {
         source: object_store::Error,
     },
     /// The writer received series or timestamps out of order, or invalid options.
-    #[error("write block {block}: {what}")]
-    Input { block: String, what: String },
+    #[error("write block {block}: {reason}")]
+    Input { block: String, reason: String },
     /// The Parquet encoder failed.
     #[error("encode block {block}")]
     Encode {

@@ -59,8 +59,8 @@ impl OpenFile {
             let bytes = fetch(&*store, &file, file.size - tail..file.size).await?;
             match catch_decoder_panic(&file, || parse_footer(&bytes, file.size))? {
                 Ok(metadata) => return Ok(Self { store, file, metadata }),
-                Err(ParquetError::NeedMoreData(want)) if want as u64 > tail && want as u64 <= file.size => {
-                    tail = want as u64;
+                Err(ParquetError::NeedMoreData(needed)) if needed as u64 > tail && needed as u64 <= file.size => {
+                    tail = needed as u64;
                 }
                 Err(e) => return Err(corrupt(&file, e)),
             }
@@ -152,10 +152,10 @@ impl OpenFile {
     }
 
     /// Fetches byte ranges, coalescing those that are close together.
-    pub(crate) async fn fetch(&self, mut want: Vec<Range<u64>>) -> Result<SparseFile> {
-        want.sort_unstable_by_key(|r| r.start);
+    pub(crate) async fn fetch(&self, mut wanted: Vec<Range<u64>>) -> Result<SparseFile> {
+        wanted.sort_unstable_by_key(|r| r.start);
         let mut merged: Vec<Range<u64>> = Vec::new();
-        for range in want {
+        for range in wanted {
             match merged.last_mut() {
                 Some(last) if range.start <= last.end.saturating_add(COALESCE_GAP) => {
                     last.end = last.end.max(range.end)
@@ -295,10 +295,10 @@ async fn fetch(store: &dyn ObjectStore, file: &FileRef, range: Range<u64>) -> Re
         // Object stores reject empty ranges.
         return Err(corrupt(file, "file is empty"));
     }
-    let want = range.end - range.start;
+    let wanted = range.end - range.start;
     let bytes = store.get_range(&file.path, range).await.map_err(|source| store_error(file, source))?;
-    if bytes.len() as u64 != want {
-        return Err(corrupt(file, format!("requested {want} bytes, received {}", bytes.len())));
+    if bytes.len() as u64 != wanted {
+        return Err(corrupt(file, format!("requested {wanted} bytes, received {}", bytes.len())));
     }
     Ok(bytes)
 }
@@ -308,7 +308,7 @@ fn store_error(file: &FileRef, source: object_store::Error) -> Error {
 }
 
 fn corrupt(file: &FileRef, reason: impl ToString) -> Error {
-    Error::Corrupt { path: file.path.to_string(), what: reason.to_string() }
+    Error::Corrupt { path: file.path.to_string(), reason: reason.to_string() }
 }
 
 /// Runs a decoder and converts a panic to an error: corrupt pages can trigger assertions in the `parquet` crate.

@@ -35,9 +35,9 @@ impl HistogramRows {
     /// Adds one row; its scalars are pushed to `rows` by the caller. `starts` is empty or as long as `histograms`.
     pub(crate) fn push(&mut self, histograms: impl Iterator<Item = Arc<Histogram>>, starts: &[i64]) {
         self.histograms.extend(histograms);
-        let any = starts.iter().any(|s| *s != 0);
-        self.has_created.push(any);
-        if any {
+        let has_start = starts.iter().any(|s| *s != 0);
+        self.has_created.push(has_start);
+        if has_start {
             self.created.extend_from_slice(starts);
         }
     }
@@ -107,20 +107,20 @@ fn structs(histograms: &[Arc<Histogram>]) -> Result<StructArray> {
     Ok(StructArray::try_new(histogram_fields(), columns, None)?)
 }
 
-fn float_lists(histograms: &[Arc<Histogram>], of: fn(&Histogram) -> &Vec<f64>) -> Result<ArrayRef> {
+fn float_lists(histograms: &[Arc<Histogram>], field: fn(&Histogram) -> &Vec<f64>) -> Result<ArrayRef> {
     let mut values = Float64Builder::new();
     for h in histograms {
-        values.append_slice(of(h));
+        values.append_slice(field(h));
     }
-    list_of("element", Arc::new(values.finish()), histograms.iter().map(|h| of(h).len()), None)
+    list_of("element", Arc::new(values.finish()), histograms.iter().map(|h| field(h).len()), None)
 }
 
-fn spans(histograms: &[Arc<Histogram>], of: fn(&Histogram) -> &Vec<Span>) -> Result<ArrayRef> {
-    let all = || histograms.iter().flat_map(|h| of(h));
+fn spans(histograms: &[Arc<Histogram>], field: fn(&Histogram) -> &Vec<Span>) -> Result<ArrayRef> {
+    let all = || histograms.iter().flat_map(|h| field(h));
     let offset: ArrayRef = Arc::new(Int32Array::from_iter_values(all().map(|s| s.offset)));
     let length: ArrayRef = Arc::new(Int32Array::from_iter_values(all().map(|s| s.length as i32)));
     let values = StructArray::try_new(span_fields(), vec![offset, length], None)?;
-    list_of("element", Arc::new(values), histograms.iter().map(|h| of(h).len()), None)
+    list_of("element", Arc::new(values), histograms.iter().map(|h| field(h).len()), None)
 }
 
 /// Decodes the histograms of a batch, one list per row.
@@ -157,9 +157,9 @@ struct StructReader<'a> {
 }
 
 impl<'a> StructReader<'a> {
-    fn new(of: &'a StructArray) -> std::result::Result<Self, String> {
+    fn new(array: &'a StructArray) -> std::result::Result<Self, String> {
         let column = |name: &str| {
-            let found = of.column_by_name(name).filter(|c| c.null_count() == 0);
+            let found = array.column_by_name(name).filter(|c| c.null_count() == 0);
             found.ok_or_else(|| format!("histogram field {name} is missing or contains nulls"))
         };
         let wrong_type = |name: &str| format!("histogram field {name} has the wrong type");

@@ -79,13 +79,13 @@ impl SeriesIndex {
         for i in 0..rows {
             let (hash, min_ts, max_ts) = batch.scalars(i);
             let from = self.pairs.len();
-            let (symbols, pairs, mut failed) = (&mut self.symbols, &mut self.pairs, None);
+            let (symbols, pairs, mut error) = (&mut self.symbols, &mut self.pairs, None);
             batch.labels(i, |name, value| match (symbols.intern(name), symbols.intern(value)) {
                 (Ok(name), Ok(value)) => pairs.push((name, value)),
-                (Err(e), _) | (_, Err(e)) => failed = Some(e),
+                (Err(e), _) | (_, Err(e)) => error = Some(e),
             })?;
-            if let Some(failed) = failed {
-                return Err(failed);
+            if let Some(error) = error {
+                return Err(error);
             }
             self.pairs[from..].sort_unstable_by(|a, b| self.symbols.get(a.0).cmp(self.symbols.get(b.0)));
             self.check_row(from)?;
@@ -139,7 +139,7 @@ impl SeriesIndex {
     /// Returns, in ascending order, the rows that match all matchers and may have a sample in `range`.
     pub(crate) fn matching(&self, matchers: &[Matcher], range: TimeRange) -> Vec<u32> {
         let mut out = Vec::new();
-        self.for_matching(matchers, |row| {
+        self.for_each_match(matchers, |row| {
             let (min_ts, max_ts) = self.times[row as usize];
             if range.overlaps(&TimeRange::new(min_ts, max_ts)) {
                 out.push(row);
@@ -160,7 +160,7 @@ impl SeriesIndex {
                 seen[*name as usize] = true;
             }
         }
-        self.names_of(seen)
+        self.resolve_symbols(seen)
     }
 
     /// Returns the values of label `name` in the series that match all matchers and may have a sample in `range`.
@@ -179,11 +179,11 @@ impl SeriesIndex {
                 }
             }
         }
-        self.names_of(seen)
+        self.resolve_symbols(seen)
     }
 
     /// Resolves the symbols marked in `seen`, in unspecified order.
-    fn names_of(&self, seen: Vec<bool>) -> impl Iterator<Item = &str> {
+    fn resolve_symbols(&self, seen: Vec<bool>) -> impl Iterator<Item = &str> {
         (0u32..).zip(seen).filter(|(_, seen)| *seen).map(|(symbol, _)| self.symbols.get(symbol))
     }
 
@@ -193,25 +193,25 @@ impl SeriesIndex {
         16 + self.row(row).iter().map(|(name, value)| text(*name) + text(*value)).sum::<usize>()
     }
 
-    fn for_matching(&self, matchers: &[Matcher], mut each: impl FnMut(u32)) {
-        let (on_metric, others): (Vec<&Matcher>, Vec<&Matcher>) =
+    fn for_each_match(&self, matchers: &[Matcher], mut each: impl FnMut(u32)) {
+        let (metric_matchers, others): (Vec<&Matcher>, Vec<&Matcher>) =
             matchers.iter().partition(|m| &*m.name == METRIC_NAME);
-        let mut tests = Vec::with_capacity(others.len());
+        let mut label_matchers = Vec::with_capacity(others.len());
         for matcher in others {
             match self.symbols.find(&matcher.name) {
-                Some(name) => tests.push(MemoMatcher::new(matcher, name, self.symbols.ends.len())),
+                Some(name) => label_matchers.push(MemoMatcher::new(matcher, name, self.symbols.ends.len())),
                 None if matcher.matches_empty() => {}
                 None => return,
             }
         }
         for (i, (start, metric)) in self.runs.iter().enumerate() {
             let metric = metric.map_or("", |m| self.symbols.get(m));
-            if !on_metric.iter().all(|m| m.matches(metric)) {
+            if !metric_matchers.iter().all(|m| m.matches(metric)) {
                 continue;
             }
             let end = self.runs.get(i + 1).map_or(self.len() as u32, |(next, _)| *next);
             for row in *start..end {
-                if tests.iter_mut().all(|t| t.passes(self.value(row, Some(t.name)), &self.symbols)) {
+                if label_matchers.iter_mut().all(|t| t.is_match(self.value(row, Some(t.name)), &self.symbols)) {
                     each(row);
                 }
             }
@@ -255,7 +255,7 @@ impl<'a> MemoMatcher<'a> {
         Self { matcher, name, matches_absent: matcher.matches_empty(), results: vec![0; symbols] }
     }
 
-    fn passes(&mut self, value: Option<u32>, symbols: &BlockSymbols) -> bool {
+    fn is_match(&mut self, value: Option<u32>, symbols: &BlockSymbols) -> bool {
         let Some(value) = value else { return self.matches_absent };
         let results = &mut self.results[value as usize];
         if *results == 0 {

@@ -19,7 +19,7 @@ pub struct Key<'a> {
     leading: [&'a str; LEADING.len()],
     labels: &'a Labels,
     le: &'a str,
-    /// `le` as a number, or infinity if it is not numeric; the text breaks ties.
+    /// `le` as a number: -∞ if it is absent, +∞ if it is not numeric. The text breaks ties.
     bound: f64,
 }
 

@@ -53,8 +53,8 @@ pub(crate) struct PackedSelection {
     /// Index of the first series of each batch, ascending from 0.
     batches: Vec<usize>,
     /// Bytes of the largest batch once it is decoded.
-    largest_batch: usize,
-    /// Each batch has its own lock, so decoding blocks only the readers of that batch.
+    largest_batch_bytes: usize,
+    /// Decoded batches by index. Each has its own lock, so only readers of the same batch wait for its decoding.
     open: Mutex<HashMap<usize, Arc<Mutex<Option<DecodedSeriesBatch>>>>>,
     /// Empty buffers for reuse, so that a query over many series allocates only for its first batch.
     spare: Mutex<Vec<DecodedSamples>>,
@@ -75,11 +75,11 @@ impl PackedSelection {
             range,
             series_count,
             batches,
-            largest_batch: 0,
+            largest_batch_bytes: 0,
             open: Mutex::default(),
             spare: Mutex::default(),
         };
-        packed.largest_batch = packed.batch_bytes().into_iter().max().unwrap_or(0);
+        packed.largest_batch_bytes = packed.batch_bytes().into_iter().max().unwrap_or(0);
         packed
     }
 
@@ -112,14 +112,14 @@ impl PackedSelection {
     }
 
     fn take(&self, at: usize, out: &mut Columns) -> Result<()> {
-        let number = self.batch_of(at);
-        let first = self.batches[number];
-        let slot = Arc::clone(self.open.lock().entry(number).or_default());
+        let batch_index = self.batch_of(at);
+        let first = self.batches[batch_index];
+        let slot = Arc::clone(self.open.lock().entry(batch_index).or_default());
         let mut batch = slot.lock();
         let batch = match &mut *batch {
             Some(batch) => batch,
             empty => {
-                let end = self.batches.get(number + 1).copied().unwrap_or(self.series_count);
+                let end = self.batches.get(batch_index + 1).copied().unwrap_or(self.series_count);
                 let series = self.decode(first..end)?;
                 let left = series.iter().filter(|s| !s.is_empty()).count();
                 empty.insert(DecodedSeriesBatch { series: series.into_iter().map(Some).collect(), left })
@@ -136,7 +136,7 @@ impl PackedSelection {
         };
         batch.left -= 1;
         if batch.left == 0 {
-            self.open.lock().remove(&number);
+            self.open.lock().remove(&batch_index);
         }
         samples.move_to(out);
         samples.clear();
@@ -148,7 +148,7 @@ impl PackedSelection {
     }
 
     fn decode(&self, positions: Range<usize>) -> Result<Vec<DecodedSamples>> {
-        let mut found = self.recycled(positions.len());
+        let mut found = self.take_buffers(positions.len());
         for file in &self.files {
             if found.iter().all(DecodedSamples::is_empty) {
                 file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut found })?;
@@ -167,7 +167,7 @@ impl PackedSelection {
     }
 
     /// Returns `n` empty buffers, reusing spare ones where available.
-    fn recycled(&self, n: usize) -> Vec<DecodedSamples> {
+    fn take_buffers(&self, n: usize) -> Vec<DecodedSamples> {
         let mut spare = self.spare.lock();
         let kept = spare.len().saturating_sub(n);
         let mut series = spare.split_off(kept);
@@ -178,7 +178,7 @@ impl PackedSelection {
     /// Heap bytes held, with one batch decoded.
     fn heap_bytes(&self) -> usize {
         let files: usize = self.files.iter().map(PackedFile::heap_bytes).sum();
-        files + 8 * self.batches.capacity() + self.largest_batch
+        files + 8 * self.batches.capacity() + self.largest_batch_bytes
     }
 }
 
@@ -187,9 +187,9 @@ impl PackedSelection {
 fn batches(files: &[PackedFile]) -> Vec<usize> {
     let mut starts = vec![0];
     let (mut start, mut last) = (0, None);
-    for (number, (file, plan)) in files.iter().flat_map(|f| f.plans.iter().map(move |p| (f, p))).enumerate() {
+    for (plan_index, (file, plan)) in files.iter().flat_map(|f| f.plans.iter().map(move |p| (f, p))).enumerate() {
         for (hit, page) in plan.pages(&file.rows.file) {
-            let new_page = last.replace((number, page)) != Some((number, page));
+            let new_page = last.replace((plan_index, page)) != Some((plan_index, page));
             // Later row groups hold other slices of the same series.
             if hit.series_index > start
                 && (new_page && hit.series_index - start >= MIN_BATCH_SERIES

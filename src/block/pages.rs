@@ -93,7 +93,7 @@ enum PageValues<'p> {
 impl RowValues<'_, '_> {
     /// Skips `n` non-null values.
     pub(super) fn skip(&mut self, n: usize) -> Result<(), String> {
-        self.count(n)?;
+        self.consume(n)?;
         match self.values {
             PageValues::Integers(reader) => reader.skip(n),
             PageValues::Doubles(bytes) => doubles(bytes, n).map(drop),
@@ -106,7 +106,7 @@ impl RowValues<'_, '_> {
 
     /// Appends the next `n` non-null values to `out`, mapping integers through `convert`.
     pub(super) fn take(&mut self, n: usize, out: &mut Vec<f64>, convert: impl Fn(i64) -> f64) -> Result<(), String> {
-        self.count(n)?;
+        self.consume(n)?;
         match self.values {
             PageValues::Integers(reader) => reader.take(n, |integers| out.extend(integers.iter().map(|i| convert(*i)))),
             PageValues::Doubles(bytes) => {
@@ -126,7 +126,7 @@ impl RowValues<'_, '_> {
         Ok(out)
     }
 
-    fn count(&mut self, n: usize) -> Result<(), String> {
+    fn consume(&mut self, n: usize) -> Result<(), String> {
         self.left = self.left.checked_sub(n).ok_or("a row has fewer values than its timeline has timestamps")?;
         Ok(())
     }
@@ -179,8 +179,8 @@ impl ListColumn {
                 let page = self.pages.partition_point(|p| p.first_row_index <= i64::from(wanted[at])).checked_sub(1);
                 let page = page.ok_or_else(|| format!("row {} of {} is in no page", wanted[at], self.kind.name()))?;
                 let end = self.pages.get(page + 1).map_or(i64::from(self.rows), |next| next.first_row_index);
-                let here = wanted[at..].partition_point(|row| i64::from(*row) < end);
-                if here == 0 {
+                let rows_in_page = wanted[at..].partition_point(|row| i64::from(*row) < end);
+                if rows_in_page == 0 {
                     return Err(format!("row {} of {} is in no page", wanted[at], self.kind.name()));
                 }
                 let location = &self.pages[page];
@@ -188,9 +188,9 @@ impl ListColumn {
                     |reason: String| format!("column {}, page at {}: {reason}", self.kind.name(), location.offset);
                 let header = scratch.load(bytes, location, self.compressed).map_err(page_error)?;
                 let first = u32::try_from(location.first_row_index).map_err(|e| page_error(e.to_string()))?;
-                let rows = wanted[at..at + here].iter().map(|row| row - first);
+                let rows = wanted[at..at + rows_in_page].iter().map(|row| row - first);
                 self.read_page(&scratch.page, header, rows, |i, row| each(at + i, row)).map_err(page_error)?;
-                at += here;
+                at += rows_in_page;
             }
             scratch.page.shrink_to(MAX_RETAINED_BYTES);
             Ok(())

@@ -51,17 +51,17 @@ pub struct BlockReader {
 impl BlockReader {
     /// Reads the series file and the other files' footers.
     pub async fn open(store: Arc<dyn ObjectStore>, files: Vec<FileRef>) -> Result<Self> {
-        let of = |kind| files.iter().find(|f| f.kind == kind).cloned();
-        let open_file = async |kind| match of(kind) {
+        let file_of_kind = |kind| files.iter().find(|f| f.kind == kind).cloned();
+        let open_file = async |kind| match file_of_kind(kind) {
             Some(file) => OpenFile::open(Arc::clone(&store), file).await.map(Some),
             None => Ok(None),
         };
-        let rows = async |kind| match of(kind) {
+        let open_rows_file = async |kind| match file_of_kind(kind) {
             Some(file) => RowsFile::open(Arc::clone(&store), file).await.map(|f| Some(Arc::new(f))),
             None => Ok(None),
         };
         let index = async {
-            match of(FileKind::Series) {
+            match file_of_kind(FileKind::Series) {
                 Some(file) => read_index(Arc::clone(&store), file).await,
                 None => Ok(SeriesIndex::default()),
             }
@@ -69,8 +69,8 @@ impl BlockReader {
         let (index, timelines, samples, histograms, exemplars) = futures::try_join!(
             index,
             open_file(FileKind::Timelines),
-            rows(FileKind::Samples),
-            rows(FileKind::Histograms),
+            open_rows_file(FileKind::Samples),
+            open_rows_file(FileKind::Histograms),
             open_file(FileKind::Exemplars)
         )?;
         Ok(Self { index, timelines, samples, histograms, exemplars })

@@ -43,8 +43,8 @@ impl DecodedSamples {
     }
 
     pub(crate) fn last(&self) -> Option<i64> {
-        let of_lines = || self.timelines.iter().rev().find_map(|timeline| timeline.last());
-        self.columns.timestamps.last().or_else(of_lines).copied()
+        let last_in_timelines = || self.timelines.iter().rev().find_map(|timeline| timeline.last());
+        self.columns.timestamps.last().or_else(last_in_timelines).copied()
     }
 
     pub(crate) fn append_to(&self, out: &mut Columns) {
@@ -93,15 +93,18 @@ impl DecodeTarget<'_> {
 
 impl RowGroupPlan {
     pub(crate) fn new(file: &OpenFile, group: usize, kind: FileKind, hits: Vec<RowHit>) -> Self {
-        let which = |keep: &dyn Fn(&RowHit) -> bool| -> Vec<usize> {
+        let hit_indexes = |keep: &dyn Fn(&RowHit) -> bool| -> Vec<usize> {
             hits.iter().enumerate().filter(|(_, h)| keep(h)).map(|(i, _)| i).collect()
         };
         let mut columns = match kind {
-            FileKind::Histograms => vec![("histogram", which(&|_| true))],
-            _ => vec![("value_i", which(&|h| h.decimal.is_some())), ("value_f", which(&|h| h.decimal.is_none()))],
+            FileKind::Histograms => vec![("histogram", hit_indexes(&|_| true))],
+            _ => vec![
+                ("value_i", hit_indexes(&|h| h.decimal.is_some())),
+                ("value_f", hit_indexes(&|h| h.decimal.is_none())),
+            ],
         };
         if has_created(file, group) {
-            columns.push(("created", which(&|_| true)));
+            columns.push(("created", hit_indexes(&|_| true)));
         }
         columns.retain(|(_, hits)| !hits.is_empty());
         Self { group, hits, columns }
@@ -141,7 +144,7 @@ impl RowGroupPlan {
             self.hits[from..to].iter().map(|h| timelines.get(&h.timeline)).collect();
         let timelines = timelines.ok_or_else(|| file.corrupt("rows refer to missing timelines"))?;
         // The offset of each hit's first sample in its series, needed for start timestamps, which are decoded last.
-        let begins: Vec<usize> = self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
+        let sample_offsets: Vec<usize> = self.hits[from..to].iter().map(|h| target.samples_mut(h).len()).collect();
         for (name, hits) in &self.columns {
             let hits = &hits[hits.partition_point(|i| *i < from)..hits.partition_point(|i| *i < to)];
             if hits.is_empty() {
@@ -154,7 +157,7 @@ impl RowGroupPlan {
             let mut next = hits.iter();
             file.decode(bytes, self.group, &[name], &self.rows(hits), |batch| {
                 let rows: Vec<usize> = next.by_ref().take(batch.num_rows()).copied().collect();
-                let rows = rows.iter().map(|i| (&self.hits[*i], timelines[*i - from], begins[*i - from]));
+                let rows = rows.iter().map(|i| (&self.hits[*i], timelines[*i - from], sample_offsets[*i - from]));
                 if *name == "histogram" {
                     for ((hit, timeline, _), row) in rows.zip(histograms::decode(batch)?) {
                         push_histograms(timeline, &row, &mut target.samples_mut(hit).columns)?;

@@ -27,9 +27,9 @@ pub(crate) struct SampleRows {
     integers: Vec<i64>,
     /// Values of the other rows, back to back, without stale markers.
     doubles: Vec<f64>,
-    /// Positions of stale markers within their rows, back to back, and how many each row has.
+    /// Positions of stale markers within their rows, back to back. `stale_counts` has the number per row.
     stale: Vec<u32>,
-    stale_in: Vec<u32>,
+    stale_counts: Vec<u32>,
     /// Concatenated start timestamps of the rows that have any; 0 means that a sample has none.
     created: Vec<i64>,
     has_created: Vec<bool>,
@@ -50,7 +50,7 @@ impl SampleRows {
         self.rows.push(series_id, timestamps, timeline_id, metric);
         let stale_before = self.stale.len();
         self.stale.extend((0u32..).zip(values).filter(|(_, v)| is_stale(**v)).map(|(i, _)| i));
-        self.stale_in.push((self.stale.len() - stale_before) as u32);
+        self.stale_counts.push((self.stale.len() - stale_before) as u32);
         let live = if self.stale.len() == stale_before {
             values
         } else {
@@ -91,16 +91,16 @@ impl SampleRows {
         &self,
         group: &mut RowGroup<'_>,
         values: &[T::T],
-        decimals: bool,
+        is_decimal_column: bool,
         page_rows: usize,
     ) -> Result<()> {
         let mut column = encoding::next_column(group)?;
         let mut levels = Levels::default();
         let (mut rows_in_page, mut from, mut to, mut stale_at) = (0, 0, 0, 0);
         for i in 0..self.rows.len() {
-            let stale = &self.stale[stale_at..stale_at + self.stale_in[i] as usize];
+            let stale = &self.stale[stale_at..stale_at + self.stale_counts[i] as usize];
             stale_at += stale.len();
-            if self.decimal[i].is_some() != decimals {
+            if self.decimal[i].is_some() != is_decimal_column {
                 levels.push_null();
                 continue;
             }
@@ -126,7 +126,7 @@ impl SampleRows {
 fn write_created(
     group: &mut RowGroup<'_>,
     rows: &SliceRows,
-    has: &[bool],
+    has_created: &[bool],
     created: &[i64],
     page_rows: usize,
 ) -> Result<()> {
@@ -135,7 +135,7 @@ fn write_created(
     let mut values = Vec::new();
     let (mut rows_in_page, mut from) = (0, 0);
     for i in 0..rows.len() {
-        if !has[i] {
+        if !has_created[i] {
             levels.push_null();
             continue;
         }

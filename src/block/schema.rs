@@ -80,8 +80,8 @@ impl FileKind {
     }
 
     /// The inverse of [`FileKind::as_str`].
-    pub fn parse(word: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|k| k.as_str() == word)
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|k| k.as_str() == name)
     }
 }
 
@@ -225,12 +225,12 @@ pub fn delta_schema_json(promoted: &[Arc<str>]) -> String {
     json!({"type": "struct", "fields": fields}).to_string()
 }
 
-fn delta_field(name: &str, of: Value, nullable: bool) -> Value {
-    json!({"name": name, "type": of, "nullable": nullable, "metadata": {}})
+fn delta_field(name: &str, field_type: Value, nullable: bool) -> Value {
+    json!({"name": name, "type": field_type, "nullable": nullable, "metadata": {}})
 }
 
-fn delta_type(of: &DataType) -> Value {
-    match of {
+fn delta_type(data_type: &DataType) -> Value {
+    match data_type {
         DataType::Utf8 => json!("string"),
         DataType::Boolean => json!("boolean"),
         DataType::Int8 => json!("byte"),

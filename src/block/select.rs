@@ -71,7 +71,7 @@ fn group_overlaps(file: &OpenFile, group: usize, (first, last): (u32, u32), rang
             _ => None,
         }
     };
-    let series = bounds("series_id").is_none_or(|(lo, hi)| lo <= i64::from(last) && i64::from(first) <= hi);
-    let from = bounds("min_ts").is_none_or(|(lo, _)| lo <= range.end);
-    series && from && bounds("max_ts").is_none_or(|(_, hi)| range.start <= hi)
+    let overlaps_series = bounds("series_id").is_none_or(|(lo, hi)| lo <= i64::from(last) && i64::from(first) <= hi);
+    let starts_by_range_end = bounds("min_ts").is_none_or(|(lo, _)| lo <= range.end);
+    overlaps_series && starts_by_range_end && bounds("max_ts").is_none_or(|(_, hi)| range.start <= hi)
 }

@@ -56,8 +56,8 @@ pub(crate) fn encode(
         promoted.iter().zip(&used).filter(|(_, used)| **used).map(|(n, _)| Arc::clone(n)).collect();
     let promoted: PromotedColumns<'_> = names.iter().enumerate().map(|(i, name)| (&**name, i)).collect();
     let fields = file_schema(FileKind::Series, &names).fields;
-    let stored = |name: &str| tenant.is_none() || name != "series_hash";
-    let schema = Arc::new(Schema::new(fields.iter().filter(|f| stored(f.name())).cloned().collect::<Vec<_>>()));
+    let is_stored = |name: &str| tenant.is_none() || name != "series_hash";
+    let schema = Arc::new(Schema::new(fields.iter().filter(|f| is_stored(f.name())).cloned().collect::<Vec<_>>()));
     let mut file = encoding::new_arrow_file(&schema, encoding::properties(FileKind::Series, level)?)?;
     if let Some(tenant) = tenant {
         file.append_key_value_metadata(KeyValue::new(TENANT_KEY.to_owned(), tenant.to_string()));
@@ -80,12 +80,12 @@ fn columns(
     rows: &[SeriesFileRow],
     first: usize,
     block: &str,
-    hashes: bool,
+    store_hashes: bool,
     promoted: &PromotedColumns<'_>,
 ) -> Vec<ArrayRef> {
     let ids = first as i32..(first + rows.len()) as i32;
-    let times = |of: fn(&SeriesFileRow) -> i64| {
-        TimestampMillisecondArray::from_iter_values(rows.iter().map(of)).with_timezone("UTC")
+    let times = |field: fn(&SeriesFileRow) -> i64| {
+        TimestampMillisecondArray::from_iter_values(rows.iter().map(field)).with_timezone("UTC")
     };
     let mut values: Vec<Vec<Option<&str>>> = vec![vec![None; rows.len()]; promoted.len()];
     for (i, row) in rows.iter().enumerate() {
@@ -99,7 +99,7 @@ fn columns(
         Arc::new(StringArray::from_iter_values(rows.iter().map(|_| block))),
         Arc::new(Int32Array::from_iter_values(ids)),
     ];
-    if hashes {
+    if store_hashes {
         columns.push(Arc::new(Int64Array::from_iter_values(rows.iter().map(|r| r.hash as i64))));
     }
     columns.push(Arc::new(times(|r| r.min_ts)));

@@ -73,7 +73,7 @@ impl FileSizes {
 
 /// Returns a leaf's path without Parquet's wrapper groups for lists and maps.
 fn name(path: &[String]) -> String {
-    let words: Vec<&str> =
+    let parts: Vec<&str> =
         path.iter().map(String::as_str).filter(|p| !["list", "element", "key_value"].contains(p)).collect();
-    words.join(".")
+    parts.join(".")
 }

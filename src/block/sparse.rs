@@ -100,9 +100,9 @@ pub(crate) struct SparseReader {
 }
 
 impl Read for SparseReader {
-    fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
-        let Ok(bytes) = self.file.read(self.at, into.len()) else { return Ok(0) };
-        into[..bytes.len()].copy_from_slice(&bytes);
+    fn read(&mut self, buf: &mut [u8]) -> std::io::Result<usize> {
+        let Ok(bytes) = self.file.read(self.at, buf.len()) else { return Ok(0) };
+        buf[..bytes.len()].copy_from_slice(&bytes);
         self.at += bytes.len() as u64;
         Ok(bytes.len())
     }

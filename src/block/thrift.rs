@@ -50,7 +50,7 @@ impl PageHeader {
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let mut out = Self::default();
         let mut negative = false;
-        let mut walk = ThriftWalker {
+        let mut walker = ThriftWalker {
             rest: bytes,
             integer: |parent, field, n: i64| {
                 let size = u64::try_from(n);
@@ -66,8 +66,8 @@ impl PageHeader {
                 }
             },
         };
-        walk.fields(0, MAX_DEPTH)?;
-        out.len = bytes.len() - walk.rest.len();
+        walker.fields(0, MAX_DEPTH)?;
+        out.len = bytes.len() - walker.rest.len();
         (!negative).then_some(out)
     }
 }
@@ -159,7 +159,7 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
         Some(())
     }
 
-    fn list(&mut self, of: i16, depth: u32) -> Option<()> {
+    fn list(&mut self, parent: i16, depth: u32) -> Option<()> {
         let depth = depth.checked_sub(1)?;
         let head = self.byte()?;
         let len = match head >> 4 {
@@ -173,7 +173,7 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
         for _ in 0..len {
             match head & 15 {
                 kind::TRUE | kind::FALSE => self.skip(1)?,
-                kind::STRUCT => self.fields(of, depth)?,
+                kind::STRUCT => self.fields(parent, depth)?,
                 kind => self.value(i16::MIN, 0, kind, depth)?,
             }
         }

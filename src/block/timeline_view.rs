@@ -34,9 +34,9 @@ impl TimelineView {
         let timestamps = match &*runs {
             [run] if run.len() == len => all,
             runs => {
-                let mut seen = Vec::with_capacity(runs.iter().map(Range::len).sum());
-                runs.iter().for_each(|run| seen.extend_from_slice(&all[run.clone()]));
-                seen
+                let mut selected = Vec::with_capacity(runs.iter().map(Range::len).sum());
+                runs.iter().for_each(|run| selected.extend_from_slice(&all[run.clone()]));
+                selected
             }
         };
         Self { len, runs, timestamps: Arc::new(timestamps) }
@@ -72,11 +72,11 @@ pub(super) async fn read_timelines(
             if !timestamps.is_sorted_by(|a, b| a < b) {
                 return Err("timestamps of a timeline are not strictly ascending".into());
             }
-            let line = TimelineView::new(timestamps, selection);
+            let view = TimelineView::new(timestamps, selection);
             // Evenly spaced timestamps take almost no space in a file, so limit their number. Unselected ones have
             // already been dropped.
-            left = left.checked_sub(line.timestamps.len()).ok_or("too many timestamps for one read")?;
-            out.insert(ids[i], line);
+            left = left.checked_sub(view.timestamps.len()).ok_or("too many timestamps for one read")?;
+            out.insert(ids[i], view);
             Ok(())
         })
     };

@@ -174,7 +174,7 @@ impl<F> FileInProgress<F> {
         Self { file, rows: 0, stats: FileBounds { min_ts: i64::MAX, max_ts: i64::MIN, ..FileBounds::default() } }
     }
 
-    fn count(&mut self, rows: &slices::SliceRows) -> std::result::Result<(), ParquetError> {
+    fn record_rows(&mut self, rows: &slices::SliceRows) -> std::result::Result<(), ParquetError> {
         self.rows += rows.len() as u64;
         self.stats.samples += rows.len.iter().map(|n| u64::from(*n)).sum::<u64>();
         self.stats.min_ts = rows.min_ts.iter().copied().fold(self.stats.min_ts, i64::min);
@@ -198,8 +198,8 @@ pub struct BlockWriter {
     options: WriterOptions,
     name: ByteArray,
     series: Vec<SeriesFileRow>,
-    /// First series of the current row groups.
-    group_from: usize,
+    /// Index of the first series in the buffered row groups.
+    group_start: usize,
     group_values: usize,
     timelines: Timelines,
     sample_rows: BTreeMap<i64, SampleRows>,
@@ -213,12 +213,12 @@ pub struct BlockWriter {
 
 impl BlockWriter {
     pub fn new(options: WriterOptions) -> Result<Self> {
-        options.check().map_err(|reason| Error::Input { block: options.block.to_string(), what: reason })?;
+        options.check().map_err(|message| Error::Input { block: options.block.to_string(), reason: message })?;
         Ok(Self {
             name: ByteArray::from(&*options.block.0),
             options,
             series: Vec::new(),
-            group_from: 0,
+            group_start: 0,
             group_values: 0,
             timelines: Timelines::default(),
             sample_rows: BTreeMap::new(),
@@ -252,14 +252,15 @@ impl BlockWriter {
         }
         let buckets = input.samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len());
         self.group_values += input.samples.len() + buckets.sum::<usize>();
-        if self.series.len() - self.group_from >= self.options.row_group_rows || self.group_values >= MAX_GROUP_VALUES {
+        if self.series.len() - self.group_start >= self.options.row_group_rows || self.group_values >= MAX_GROUP_VALUES
+        {
             self.flush_row_groups()?;
         }
         Ok(())
     }
 
     fn check(&self, input: &SeriesInput<'_>) -> Result<()> {
-        let invalid = |reason: String| Err(Error::Input { block: self.options.block.to_string(), what: reason });
+        let invalid = |message: String| Err(Error::Input { block: self.options.block.to_string(), reason: message });
         if let Some(last) = self.series.last()
             && Key::new(&last.labels) >= Key::new(input.labels)
         {
@@ -274,11 +275,11 @@ impl BlockWriter {
         if !samples.timestamps.is_sorted_by(|a, b| a < b) {
             return invalid(format!("timestamps of series {} are not strictly ascending", input.labels));
         }
-        let fits = samples.values.len() == samples.len()
+        let is_consistent = samples.values.len() == samples.len()
             && (samples.starts.is_empty() || samples.starts.len() == samples.len())
             && samples.histograms.is_sorted_by(|a, b| a.0 < b.0)
             && samples.histograms.last().is_none_or(|(i, _)| (*i as usize) < samples.len());
-        if !fits || self.series.len() >= i32::MAX as usize {
+        if !is_consistent || self.series.len() >= i32::MAX as usize {
             return invalid(format!("columns of series {} differ in length", input.labels));
         }
         Ok(())
@@ -323,14 +324,14 @@ impl BlockWriter {
 
     /// Writes the buffered rows: one row group per slice, in time order.
     fn flush_row_groups(&mut self) -> Result<()> {
-        (self.group_from, self.group_values) = (self.series.len(), 0);
+        (self.group_start, self.group_values) = (self.series.len(), 0);
         self.try_flush_row_groups().map_err(|source| self.encode_error(source))
     }
 
     fn try_flush_row_groups(&mut self) -> std::result::Result<(), ParquetError> {
         for rows in std::mem::take(&mut self.sample_rows).into_values() {
-            let open = match &mut self.samples {
-                Some(open) => open,
+            let output = match &mut self.samples {
+                Some(output) => output,
                 none => {
                     let properties = encoding::properties(FileKind::Samples, self.options.level)?;
                     none.insert(FileInProgress::new(encoding::new_file(
@@ -339,12 +340,12 @@ impl BlockWriter {
                     )?))
                 }
             };
-            rows.write(&mut open.file, &self.name, self.options.page_rows)?;
-            open.count(&rows.rows)?;
+            rows.write(&mut output.file, &self.name, self.options.page_rows)?;
+            output.record_rows(&rows.rows)?;
         }
         for rows in std::mem::take(&mut self.histogram_rows).into_values() {
-            let open = match &mut self.histograms {
-                Some(open) => open,
+            let output = match &mut self.histograms {
+                Some(output) => output,
                 none => {
                     let properties = encoding::properties(FileKind::Histograms, self.options.level)?;
                     none.insert(FileInProgress::new(encoding::new_arrow_file(
@@ -353,8 +354,8 @@ impl BlockWriter {
                     )?))
                 }
             };
-            rows.write(&mut open.file, &self.options.block.0)?;
-            open.count(&rows.rows)?;
+            rows.write(&mut output.file, &self.options.block.0)?;
+            output.record_rows(&rows.rows)?;
         }
         Ok(())
     }

@@ -40,8 +40,8 @@ pub(super) fn completions(args: &CompletionsArgs) -> anyhow::Result<()> {
 
 pub(super) fn man(args: &ManArgs) -> anyhow::Result<()> {
     let directory = &args.directory;
-    let written = std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(Cli::command(), directory));
-    written.with_context(|| format!("write manual pages to {}", directory.display()))
+    let result = std::fs::create_dir_all(directory).and_then(|()| clap_mangen::generate_to(Cli::command(), directory));
+    result.with_context(|| format!("write manual pages to {}", directory.display()))
 }
 
 #[cfg(test)]

@@ -145,9 +145,9 @@ impl ClusterClient {
                 self.check_copies_kept(std::slice::from_ref(&node), &copies).await?;
                 self.change("drain", vec![("node", node.clone()), copies.parameter()]).await?;
                 print(&format!("{node} no longer accepts replicas\n"))?;
-                let empty =
+                let done_message =
                     format!("{node} has no replicas: `metrolith cluster remove {node}` removes it from the cluster");
-                self.report_progress(ChangeGoal::Empty(node), wait, &empty).await
+                self.report_progress(ChangeGoal::Empty(node), wait, &done_message).await
             }
             Command::Activate { node, wait } => {
                 self.change("activate", vec![("node", node.clone())]).await?;
@@ -198,15 +198,15 @@ impl ClusterClient {
     }
 
     /// Reports the remaining work, or waits until it is done.
-    async fn report_progress(&self, goal: ChangeGoal, wait: WaitArgs, reached: &str) -> anyhow::Result<()> {
+    async fn report_progress(&self, goal: ChangeGoal, wait: WaitArgs, done_message: &str) -> anyhow::Result<()> {
         if wait.wait {
             progress::wait(&goal, async || self.view().await).await?;
-            return print(&format!("{reached}\n"));
+            return print(&format!("{done_message}\n"));
         }
         match self.view().await {
             Ok(view) => match goal.remaining(&view) {
-                Some(missing) => print(&format!("{missing}. See `metrolith cluster status`, or use --wait\n")),
-                None => print(&format!("{reached}\n")),
+                Some(remaining) => print(&format!("{remaining}. See `metrolith cluster status`, or use --wait\n")),
+                None => print(&format!("{done_message}\n")),
             },
             // The change itself succeeded.
             Err(e) => print(&server::without_passwords(&format!("cannot fetch the progress of the change: {e:#}\n"))),

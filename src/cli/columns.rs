@@ -32,19 +32,19 @@ pub(super) fn aligned(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<Cow<'_, str>>> =
         rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
     let columns = rows.first().map_or(0, Vec::len);
-    let number = |cell: &str| cell == "–" || cell.split(' ').next().is_some_and(|word| word.parse::<f64>().is_ok());
+    let is_number = |cell: &str| cell == "–" || cell.split(' ').next().is_some_and(|word| word.parse::<f64>().is_ok());
     let shape: Vec<(usize, bool)> = (0..columns)
         .map(|c| {
             let width = rows.iter().map(|row| row[c].chars().count()).max().unwrap_or(0);
-            (width, c > 0 && rows.iter().skip(1).all(|row| number(&row[c])))
+            (width, c > 0 && rows.iter().skip(1).all(|row| is_number(&row[c])))
         })
         .collect();
     let mut out = String::new();
     for row in &rows {
         let mut line = String::new();
-        for (cell, (width, right)) in row.iter().zip(&shape) {
+        for (cell, (width, is_right_aligned)) in row.iter().zip(&shape) {
             let pad = " ".repeat(width - cell.chars().count());
-            line.push_str(&if *right { format!("{pad}{cell}  ") } else { format!("{cell}{pad}  ") });
+            line.push_str(&if *is_right_aligned { format!("{pad}{cell}  ") } else { format!("{cell}{pad}  ") });
         }
         out.push_str(line.trim_end());
         out.push('\n');

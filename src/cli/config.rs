@@ -38,7 +38,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             for warning in &loaded.warnings {
                 eprintln!("warning: {warning}");
             }
-            let invalid = |key: &str, reason: String| config::Error::InvalidSetting { key: key.into(), what: reason };
+            let invalid =
+                |key: &str, reason: String| config::Error::InvalidSetting { key: key.into(), message: reason };
             let bucket = &loaded.config.bucket;
             // Opening a local bucket would create its directory.
             if !bucket.is_empty() && !bucket.starts_with("file://") {

@@ -148,9 +148,9 @@ pub(crate) async fn drive(args: Args) -> anyhow::Result<LoadReport> {
     let run = Arc::new(prepare(&args, clock.clone())?);
     let servers: Vec<String> = run.urls.iter().map(|url| url.origin().ascii_serialization()).collect();
     eprintln!("writing {} series to {} at {}", run.series, tenant_name(&args), servers.join(", "));
-    let began = clock.monotonic();
+    let start = clock.monotonic();
     let workers: Vec<_> = (0..run.workers).map(|w| tokio::spawn(Arc::clone(&run).work(w))).collect();
-    let show = tokio::spawn(progress(Arc::clone(&run)));
+    let progress_task = tokio::spawn(show_progress(Arc::clone(&run)));
     let stop = tokio::spawn({
         let run = Arc::clone(&run);
         async move {
@@ -167,26 +167,26 @@ pub(crate) async fn drive(args: Args) -> anyhow::Result<LoadReport> {
             outcome = outcome.and(result);
         }
     }
-    show.abort();
+    progress_task.abort();
     stop.abort();
     if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K");
     }
     outcome?;
-    Ok(run.stats.report(run.series, clock.monotonic() - began))
+    Ok(run.stats.report(run.series, clock.monotonic() - start))
 }
 
 /// Updates a progress line twice a second if standard error is a terminal.
-async fn progress(run: Arc<LoadRun>) {
+async fn show_progress(run: Arc<LoadRun>) {
     if !std::io::stderr().is_terminal() {
         return;
     }
-    let (mut before, mut at) = (0, run.clock.monotonic());
+    let (mut previous_acked, mut previous_time) = (0, run.clock.monotonic());
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let now = run.clock.monotonic();
-        let (line, acked) = run.stats.line(run.series, before, now - at);
-        (before, at) = (acked, now);
+        let (line, acked) = run.stats.line(run.series, previous_acked, now - previous_time);
+        (previous_acked, previous_time) = (acked, now);
         eprint!("\r\x1b[K{line}");
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     if log.segments() == 0 {
         bail!("the log in {} has no segments. {}", args.data_dir.display(), log.repair_blocker().unwrap_or_default());
     }
-    let checked = log.check()?;
+    let recoveries = log.check()?;
     if log.torn_bytes() > 0 {
         print(&format!(
             "the last write is incomplete: {} bytes at the end. Either the node was killed before it was \
@@ -53,13 +53,13 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             log.torn_bytes()
         ))?;
     }
-    if log.damage().is_empty() && checked.iter().all(|outcome| outcome.lost == 0) {
+    if log.damage().is_empty() && recoveries.iter().all(|outcome| outcome.lost == 0) {
         let up_to = if log.torn_bytes() > 0 { " up to that write" } else { "" };
-        let entries: u64 = checked.iter().map(|outcome| outcome.entries).sum();
+        let entries: u64 = recoveries.iter().map(|outcome| outcome.entries).sum();
         return print(&format!(
             "the log is intact{up_to}: {} segments, {} groups, {entries} entries since their snapshots\n",
             log.segments(),
-            checked.len()
+            recoveries.len()
         ));
     }
     for damage in log.damage() {
@@ -69,18 +69,21 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     }
     match args.command {
         Command::Check => {
-            print(&checked.iter().map(text).collect::<String>())?;
+            print(&recoveries.iter().map(text).collect::<String>())?;
             match log.repair_blocker() {
                 None => bail!("the log is damaged: `metrolith log repair` keeps the intact entries"),
-                Some(hindrance) => bail!("the log is damaged; {hindrance}"),
+                Some(reason) => bail!("the log is damaged; {reason}"),
             }
         }
         Command::Repair => {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-            let (outcomes, damaged) = runtime.block_on(log.repair())?;
+            let (outcomes, backup_dir) = runtime.block_on(log.repair())?;
             print(&outcomes.iter().map(text).collect::<String>())?;
-            print(&format!("repaired. The damaged log is in {}: remove it when no longer needed\n", damaged.display()))
+            print(&format!(
+                "repaired. The damaged log is in {}: remove it when no longer needed\n",
+                backup_dir.display()
+            ))
         }
     }
 }

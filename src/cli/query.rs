@@ -80,9 +80,9 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let request = QueryForm::new(&args, SystemClock::new().now_ms())?;
     let body = runtime.block_on(send_query(&args, &request, Duration::from_millis(timeout.unsigned_abs())))?;
     let reply = response::parse(&body)?;
-    for (word, texts) in [("warning", &reply.warnings), ("info", &reply.infos)] {
+    for (severity, texts) in [("warning", &reply.warnings), ("info", &reply.infos)] {
         for text in texts {
-            eprintln!("{word}: {}", printable(text));
+            eprintln!("{severity}: {}", printable(text));
         }
     }
     let stdout = std::io::stdout();
@@ -109,10 +109,10 @@ struct Screen {
 
 impl Screen {
     fn of(stdout: &std::io::Stdout) -> Self {
-        let terminal = stdout.is_terminal();
+        let is_terminal = stdout.is_terminal();
         let width = terminal_size::terminal_size().map_or(100, |(width, _)| usize::from(width.0));
-        let colour = terminal && std::env::var_os("NO_COLOR").is_none();
-        Self { width: if terminal { width.max(40) } else { 100 }, colour }
+        let colour = is_terminal && std::env::var_os("NO_COLOR").is_none();
+        Self { width: if is_terminal { width.max(40) } else { 100 }, colour }
     }
 }
 
@@ -125,18 +125,18 @@ struct QueryForm {
 
 impl QueryForm {
     fn new(args: &Args, now_ms: i64) -> anyhow::Result<Self> {
-        let at = |text: &Option<String>, flag: &str, fallback: i64| match text {
+        let time_or_default = |text: &Option<String>, flag: &str, fallback: i64| match text {
             Some(text) => time::parse_ms(text, now_ms).with_context(|| format!("--{flag}")),
             None => Ok(fallback),
         };
         let mut form = vec![("query", args.expr.clone()), ("timeout", args.timeout.clone())];
-        let ranged = args.start.is_some() || args.end.is_some() || args.step.is_some();
-        if !ranged && (args.format != QueryFormat::Plot || args.time.is_some()) {
-            form.push(("time", time::seconds(at(&args.time, "time", now_ms)?)));
+        let is_range = args.start.is_some() || args.end.is_some() || args.step.is_some();
+        if !is_range && (args.format != QueryFormat::Plot || args.time.is_some()) {
+            form.push(("time", time::seconds(time_or_default(&args.time, "time", now_ms)?)));
             return Ok(Self { path: "query", form });
         }
-        let end = at(&args.end, "end", now_ms)?;
-        let start = at(&args.start, "start", end - 3_600_000)?;
+        let end = time_or_default(&args.end, "end", now_ms)?;
+        let start = time_or_default(&args.start, "start", end - 3_600_000)?;
         if end < start {
             bail!("--end is before --start");
         }

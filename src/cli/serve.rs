@@ -75,11 +75,11 @@ impl clap::Args for Args {
 
 impl clap::FromArgMatches for Args {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = |key: &String| matches.value_source(key) == Some(ValueSource::CommandLine);
+        let is_given = |key: &String| matches.value_source(key) == Some(ValueSource::CommandLine);
         let flags = docs::flags()
             .into_iter()
             .map(|(key, ..)| key)
-            .filter(given)
+            .filter(is_given)
             .filter_map(|key| Some((matches.get_one::<String>(&key)?.clone(), key)))
             .map(|(text, key)| (key, text))
             .collect();
@@ -98,16 +98,17 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let memory = container::memory_limit();
     let load = move || {
         let mut loaded = Config::load(args.config.as_deref(), &environment::process_variable, &args.flags)?;
-        let fitted = memory.map_or_else(Vec::new, |bytes| loaded.fit_into(bytes));
-        Ok::<_, config::Error>((loaded, fitted))
+        let reduced_settings = memory.map_or_else(Vec::new, |bytes| loaded.fit_into(bytes));
+        Ok::<_, config::Error>((loaded, reduced_settings))
     };
-    let (loaded, fitted) = load()?;
+    let (loaded, reduced_settings) = load()?;
     let filter = telemetry::init_logs(&loaded.config.log)?;
     for warning in &loaded.warnings {
         tracing::warn!("configuration: {warning}");
     }
-    if let (Some(bytes), false) = (memory, fitted.is_empty()) {
-        let settings = fitted.iter().map(|(name, size)| format!("{name}={size}")).collect::<Vec<_>>().join(" ");
+    if let (Some(bytes), false) = (memory, reduced_settings.is_empty()) {
+        let settings =
+            reduced_settings.iter().map(|(name, size)| format!("{name}={size}")).collect::<Vec<_>>().join(" ");
         tracing::info!(memory = %ByteSize(bytes), settings, "reduced defaults to fit the container's memory limit");
     }
     descriptors::raise_limit();

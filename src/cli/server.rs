@@ -32,22 +32,22 @@ const AUTHORIZATION_VARIABLE: &str = "METROLITH_AUTHORIZATION";
 
 /// Masks the passwords of all URLs in `text`.
 pub(super) fn without_passwords(text: &str) -> String {
-    let mut shown = String::new();
+    let mut out = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
         let end = after.find(['/', ' ', ',', ')']).unwrap_or(after.len());
         let login = after[..end].rsplit_once('@').and_then(|(login, _)| login.split_once(':'));
-        shown += before;
-        shown += "://";
+        out += before;
+        out += "://";
         rest = match login {
             Some((user, password)) => {
-                shown += &format!("{user}:***");
+                out += &format!("{user}:***");
                 &after[user.len() + 1 + password.len()..]
             }
             None => after,
         };
     }
-    shown + rest
+    out + rest
 }
 
 /// Returns a client builder with the authorisation and proxy settings for these servers.
@@ -59,11 +59,13 @@ pub(super) fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
         None => false,
     };
     let mut builder = ClientBuilder::new();
-    if let Ok(login) = std::env::var(AUTHORIZATION_VARIABLE) {
-        let mut login: HeaderValue =
-            login.trim().parse().with_context(|| format!("{AUTHORIZATION_VARIABLE} cannot be sent as a header"))?;
-        login.set_sensitive(true);
-        builder = builder.default_headers([(AUTHORIZATION, login)].into_iter().collect());
+    if let Ok(authorization) = std::env::var(AUTHORIZATION_VARIABLE) {
+        let mut authorization: HeaderValue = authorization
+            .trim()
+            .parse()
+            .with_context(|| format!("{AUTHORIZATION_VARIABLE} cannot be sent as a header"))?;
+        authorization.set_sensitive(true);
+        builder = builder.default_headers([(AUTHORIZATION, authorization)].into_iter().collect());
     }
     Ok(if urls.split(',').all(is_loopback) { builder.no_proxy() } else { builder })
 }

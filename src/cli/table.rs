@@ -139,8 +139,8 @@ struct BucketTables {
 }
 
 impl BucketTables {
-    fn new(common: &BucketArgs) -> anyhow::Result<Self> {
-        let url = &config::bucket_url(&common.bucket).context("--bucket")?;
+    fn new(args: &BucketArgs) -> anyhow::Result<Self> {
+        let url = &config::bucket_url(&args.bucket).context("--bucket")?;
         // Opening would create the directory. For a reader, a missing directory means that the URL is wrong.
         if let Some(dir) = url.strip_prefix("file://") {
             let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;
@@ -163,17 +163,21 @@ impl BucketTables {
 
     /// Finds a tenant's table by tenant name.
     async fn table_of(&self, name: &str) -> anyhow::Result<TableDir> {
-        let known = self.all().await?;
-        if let Some(table) = known.iter().find(|table| table.tenant().as_str() == name) {
+        let tables = self.all().await?;
+        if let Some(table) = tables.iter().find(|table| table.tenant().as_str() == name) {
             return Ok(table.clone());
         }
-        let names: Vec<&str> = known.iter().map(|table| table.tenant().as_str()).collect();
-        bail!("no table of tenant {name:?} in bucket {}; tenants: {}", self.bucket.url(), nearest(name, &names, 10));
+        let names: Vec<&str> = tables.iter().map(|table| table.tenant().as_str()).collect();
+        bail!(
+            "no table of tenant {name:?} in bucket {}; tenants: {}",
+            self.bucket.url(),
+            similar_names(name, &names, 10)
+        );
     }
 }
 
 /// Lists up to `limit` of `names`, most similar to `name` first.
-fn nearest(name: &str, names: &[&str], limit: usize) -> String {
+fn similar_names(name: &str, names: &[&str], limit: usize) -> String {
     let mut scored: Vec<(f64, &str)> =
         names.iter().map(|n| (strsim::normalized_damerau_levenshtein(name, n), *n)).collect();
     scored.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(b.1)));

@@ -220,8 +220,8 @@ impl Compactor {
         let inputs = self.open(&job).await?;
         let (dir, naming) = (snapshot.dir().clone(), OutputNaming { start: job.start, length: job.length, sequence });
         let rewriter = BlockRewriter { dir, naming, bucket: self.bucket.clone(), modified_ms: uploaded_ms };
-        let merging = async move { rewriter.run(inputs).await };
-        let adds = work::offload(merging).await.map_err(|_| CompactError::Stopping)??;
+        let rewrite = async move { rewriter.run(inputs).await };
+        let adds = work::offload(rewrite).await.map_err(|_| CompactError::Stopping)??;
         let bytes_out: u64 = adds.iter().map(|add| add.size).sum();
         crash::point("compact-uploaded");
         if !lease.is_valid() {
@@ -240,14 +240,14 @@ impl Compactor {
     }
 
     async fn open(&self, job: &CompactionJob) -> Result<Vec<MergeInput>, CompactError> {
-        let opened = job.blocks.clone().into_iter().map(|block| async move {
+        let inputs = job.blocks.clone().into_iter().map(|block| async move {
             let block_error = |source| CompactError::Block { block: block.name.clone(), source };
             let store: Arc<dyn ObjectStore> = Arc::clone(self.bucket.store());
             let reader =
                 BlockReader::open(store, block.file_refs().map_err(block_error)?).await.map_err(block_error)?;
             Ok::<_, CompactError>(MergeInput { name: block.name.clone(), rank: rank(&block), reader })
         });
-        stream::iter(opened).buffered(OPEN_CONCURRENCY).try_collect().await
+        stream::iter(inputs).buffered(OPEN_CONCURRENCY).try_collect().await
     }
 
     pub(super) async fn commit(
@@ -294,10 +294,10 @@ struct BlockRewriter {
 impl BlockRewriter {
     /// Splits a large period into several blocks. Each is uploaded and freed before the next one starts.
     async fn run(&self, inputs: Vec<MergeInput>) -> Result<Vec<AddFile>, CompactError> {
-        let mut merge = SeriesMerger::new(inputs).await?;
-        let (mut adds, mut open, mut samples, mut parts) = (Vec::new(), None, 0, 0);
-        while let Some(series) = merge.next().await? {
-            let writer = match &mut open {
+        let mut merger = SeriesMerger::new(inputs).await?;
+        let (mut adds, mut open_writer, mut samples, mut parts) = (Vec::new(), None, 0, 0);
+        while let Some(series) = merger.next().await? {
+            let writer = match &mut open_writer {
                 Some(writer) => writer,
                 none => none.insert(BlockWriter::new(self.options(parts)).map_err(CompactError::Write)?),
             };
@@ -310,11 +310,11 @@ impl BlockRewriter {
             writer.push(input).map_err(CompactError::Write)?;
             samples += series.samples.len() as u64;
             if samples >= MAX_BLOCK_SAMPLES {
-                self.finish(&mut open, &mut adds).await?;
+                self.finish(&mut open_writer, &mut adds).await?;
                 (samples, parts) = (0, parts + 1);
             }
         }
-        self.finish(&mut open, &mut adds).await?;
+        self.finish(&mut open_writer, &mut adds).await?;
         Ok(adds)
     }
 
@@ -325,10 +325,10 @@ impl BlockRewriter {
     }
 
     /// Uploads the block being written, if there is one.
-    async fn finish(&self, open: &mut Option<BlockWriter>, adds: &mut Vec<AddFile>) -> Result<(), CompactError> {
-        let Some(writer) = open.take() else { return Ok(()) };
+    async fn finish(&self, open_writer: &mut Option<BlockWriter>, adds: &mut Vec<AddFile>) -> Result<(), CompactError> {
+        let Some(writer) = open_writer.take() else { return Ok(()) };
         let block = writer.finish().map_err(CompactError::Write)?;
-        let stored = block.stored_name();
+        let stored_name = block.stored_name();
         let tags = BlockTags {
             range: TimeRange::new(block.min_ts, block.max_ts),
             shard: None,
@@ -340,7 +340,7 @@ impl BlockRewriter {
         };
         for file in block.files {
             let add = AddFile {
-                file: DataFile::new(RAW, file.kind.as_str(), self.naming.start, stored.clone()),
+                file: DataFile::new(RAW, file.kind.as_str(), self.naming.start, stored_name.clone()),
                 size: file.bytes.len() as u64,
                 modified_ms: self.modified_ms,
                 stats: catalog::FileStats::of(&file),

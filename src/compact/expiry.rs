@@ -36,7 +36,7 @@ impl Compactor {
     /// trusted or is not needed.
     pub(super) async fn expiry_time(&self) -> Result<Option<i64>, CompactError> {
         let state = self.views.current();
-        if state.protocol_level() < protocol::RETENTION || !self.clock.is_compared() {
+        if state.protocol_level() < protocol::RETENTION || !self.clock.is_synchronised() {
             return Ok(None);
         }
         let is_due = |now| state.time.is_none_or(|time| time.is_due(now));
@@ -51,14 +51,14 @@ impl Compactor {
         Ok(self.views.current().time.filter(|time| time.is_trusted(now)).map(|_| now))
     }
 
-    async fn record_time(&self, before: Option<RecordedTime>, now: i64) {
+    async fn record_time(&self, previous: Option<RecordedTime>, now: i64) {
         if let Err(e) = self.meta.propose(Command::RecordTime(now)).await {
             return tracing::debug!(error = %e, "cannot record the time in meta");
         }
         let jumped = |time: Option<RecordedTime>| time.and_then(|time| time.jumped_ms);
         let time = self.views.current().time;
-        if self.config.has_retention() && jumped(time) != jumped(before) {
-            match before {
+        if self.config.has_retention() && jumped(time) != jumped(previous) {
+            match previous {
                 Some(RecordedTime { last_ms, .. }) => {
                     let message = "the clock has jumped: retention is paused for 24 hours, check the clock";
                     tracing::warn!(from_ms = last_ms, to_ms = now, "{message}");
@@ -113,16 +113,16 @@ impl Compactor {
             // Ignore unreachable nodes, which do not remove blocks either.
             retention.ok().filter(|retention| *retention != mine).map(|retention| (node, retention))
         });
-        let other = join_all(requests).await.into_iter().flatten().next();
+        let mismatch = join_all(requests).await.into_iter().flatten().next();
         let (now, mut mismatches) = (self.clock.monotonic(), self.retention_mismatches.lock());
-        let Some((node, theirs)) = other else {
+        let Some((node, theirs)) = mismatch else {
             mismatches.remove(tenant);
             return true;
         };
         let since = mismatches.entry(tenant.clone()).or_insert(now);
         if now.saturating_sub(*since) >= MISMATCH_GRACE_PERIOD {
             *since = now;
-            let (mine, theirs) = (Limits::shown_retention(mine), Limits::shown_retention(theirs));
+            let (mine, theirs) = (Limits::format_retention(mine), Limits::format_retention(theirs));
             let hint = "the tenant's blocks do not expire: set the same limits.retention on all nodes and reload them";
             tracing::warn!(%tenant, node = node.0, mine, theirs, hint, "retention differs between nodes");
         }

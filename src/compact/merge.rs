@@ -59,14 +59,14 @@ struct HeapEntry {
 
 impl SeriesMerger {
     pub(crate) async fn new(inputs: Vec<MergeInput>) -> Result<Self, CompactError> {
-        let mut merge = Self { inputs: Vec::with_capacity(inputs.len()), next: BinaryHeap::new() };
+        let mut merger = Self { inputs: Vec::with_capacity(inputs.len()), next: BinaryHeap::new() };
         for (i, input) in inputs.into_iter().enumerate() {
             let exemplars = input.reader.exemplars(&[] as &[Matcher], TimeRange::all()).await;
             let exemplars = exemplars.map_err(|e| input.block_error(e))?.into_iter().collect();
-            merge.inputs.push(InputCursor { input, ready: Vec::new().into_iter(), next_row: 0, exemplars });
-            merge.advance(i).await?;
+            merger.inputs.push(InputCursor { input, ready: Vec::new().into_iter(), next_row: 0, exemplars });
+            merger.advance(i).await?;
         }
-        Ok(merge)
+        Ok(merger)
     }
 
     /// The next series that has samples.
@@ -149,14 +149,14 @@ pub(super) fn merge_samples(mut parts: Vec<((u64, u64), Columns)>) -> Columns {
     out
 }
 
-/// Appends sample `i` of `part`. `follows` is true if the sample has the same predecessor in `out` as in `part`;
-/// otherwise a `NotReset` hint becomes `Unknown`.
-fn push(out: &mut Columns, part: &Columns, i: usize, follows: bool) {
+/// Appends sample `i` of `part`. `is_consecutive` is true if the sample has the same predecessor in `out` as in
+/// `part`; otherwise a `NotReset` hint becomes `Unknown`.
+fn push(out: &mut Columns, part: &Columns, i: usize, is_consecutive: bool) {
     let t = part.timestamps[i];
     match part.histograms.binary_search_by_key(&(i as u32), |(at, _)| *at) {
         Ok(at) => {
             let h = &part.histograms[at].1;
-            if !follows && h.reset_hint == ResetHint::NotReset {
+            if !is_consecutive && h.reset_hint == ResetHint::NotReset {
                 let unknown = Histogram { reset_hint: ResetHint::Unknown, ..(**h).clone() };
                 out.push_histogram(t, unknown.into());
             } else {

@@ -37,7 +37,7 @@ pub(crate) const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
 /// first length is only for tables whose retention is too short for the others.
 const PERIOD_LENGTHS_MS: [i64; 5] = [WINDOW_MS, EIGHT_HOURS_MS, DAY_MS, 7 * DAY_MS, 28 * DAY_MS];
 
-/// The sample count at which an output block is cut: about 200 MB.
+/// An output block ends once it has this many samples, which take about 200 MB.
 pub(crate) const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
 
 /// Sample limit for a block that spans more than a day. If no series share a timeline, a full scan holds this many
@@ -81,15 +81,15 @@ pub(crate) struct CompactionJob {
     pub blocks: Vec<Arc<Block>>,
 }
 
-/// Plans the jobs of a table, oldest first, for periods of up to `longest_ms`. Blocks in `except` are skipped.
+/// Plans the jobs of a table, oldest first, for periods of up to `longest_ms`. Blocks in `excluded` are skipped.
 pub(crate) fn jobs(
     table: &TableSnapshot,
     eligibility: Eligibility,
-    except: &BTreeSet<BlockName>,
+    excluded: &BTreeSet<BlockName>,
     longest_ms: i64,
 ) -> Vec<CompactionJob> {
     let blocks: Vec<_> =
-        table.blocks().iter().filter(|b| b.resolution == RAW && !except.contains(&b.name)).cloned().collect();
+        table.blocks().iter().filter(|b| b.resolution == RAW && !excluded.contains(&b.name)).cloned().collect();
     let days = if DAY_MS <= longest_ms { jobs_of_length(table, &blocks, DAY_MS, eligibility) } else { Vec::new() };
     let covered: BTreeSet<i64> = days.iter().map(|job| job.start).collect();
     let shortest = if EIGHT_HOURS_MS <= longest_ms { EIGHT_HOURS_MS } else { WINDOW_MS };
@@ -115,22 +115,22 @@ fn jobs_of_length(
     eligibility: Eligibility,
 ) -> Vec<CompactionJob> {
     let mut periods: BTreeMap<i64, Vec<Arc<Block>>> = BTreeMap::new();
-    for block in blocks.iter().filter(|block| period_of(block) <= length) {
+    for block in blocks.iter().filter(|block| period_length(block) <= length) {
         periods.entry(floor(block.tags.window_start, length)).or_default().push(Arc::clone(block));
     }
     let is_eligible = |(start, blocks): &(i64, Vec<Arc<Block>>)| {
         // A recent compaction does not indicate that more data will arrive.
         let ingested = || blocks.iter().filter(|block| is_ingested(block));
-        let written = ingested().filter_map(|b| table.written_ms(b)).max().unwrap_or(i64::MIN);
+        let last_written_ms = ingested().filter_map(|b| table.written_ms(b)).max().unwrap_or(i64::MIN);
         start.saturating_add(length) <= eligibility.ended_by_ms
             // Some senders are always days late, so their periods never stop receiving blocks.
-            && (written <= eligibility.quiet_since_ms || ingested().count() >= MAX_INPUTS)
+            && (last_written_ms <= eligibility.quiet_since_ms || ingested().count() >= MAX_INPUTS)
             && !is_fully_compacted(blocks)
             && (length <= DAY_MS || is_worth_merging(blocks))
     };
     let job = |(start, mut blocks): (i64, Vec<Arc<Block>>)| {
-        let flushes = blocks.iter().filter(|block| is_ingested(block)).count();
-        if blocks.len() > MAX_INPUTS && flushes > 1 {
+        let ingested_count = blocks.iter().filter(|block| is_ingested(block)).count();
+        if blocks.len() > MAX_INPUTS && ingested_count > 1 {
             blocks.retain(is_ingested);
             blocks.sort_by_key(|block| rank(block));
             blocks.truncate(MAX_INPUTS);
@@ -151,7 +151,7 @@ pub(crate) fn rank(block: &Block) -> (u64, u64) {
 }
 
 /// Length of the shortest period that holds all samples of a block.
-fn period_of(block: &Block) -> i64 {
+fn period_length(block: &Block) -> i64 {
     let BlockTags { window_start, range, .. } = &block.tags;
     let holds = |length: &i64| range.end < floor(*window_start, *length).saturating_add(*length);
     PERIOD_LENGTHS_MS.into_iter().find(holds).unwrap_or(PERIOD_LENGTHS_MS[PERIOD_LENGTHS_MS.len() - 1])

@@ -117,8 +117,8 @@ impl Alerting {
         let mut texts = Vec::new();
         for config in &mut self.alertmanagers {
             texts.extend([&mut config.scheme, &mut config.path_prefix]);
-            for listed in &mut config.static_configs {
-                texts.extend(listed.targets.iter_mut().chain(listed.labels.values_mut()));
+            for static_config in &mut config.static_configs {
+                texts.extend(static_config.targets.iter_mut().chain(static_config.labels.values_mut()));
             }
             texts.extend(config.dns_sd_configs.iter_mut().flat_map(|dns| &mut dns.names));
             texts.extend(config.basic_auth.iter_mut().flat_map(|basic| [&mut basic.username, &mut basic.password.0]));
@@ -254,8 +254,9 @@ pub enum RelabelAction {
 impl Alerting {
     /// Returns the first validation error, if any.
     pub fn validation_error(&self) -> Option<String> {
-        let own = self.alert_relabel_configs.iter().find_map(Relabel::validation_error);
-        own.map(|reason| format!("alert_relabel_configs: {reason}"))
+        let relabel_error = self.alert_relabel_configs.iter().find_map(Relabel::validation_error);
+        relabel_error
+            .map(|reason| format!("alert_relabel_configs: {reason}"))
             .or_else(|| self.alertmanagers.iter().find_map(Alertmanagers::validation_error))
     }
 }
@@ -287,7 +288,7 @@ impl Alertmanagers {
 
 impl Relabel {
     fn validation_error(&self) -> Option<String> {
-        let sets = matches!(
+        let needs_target_label = matches!(
             self.action,
             RelabelAction::Replace
                 | RelabelAction::KeepEqual
@@ -296,7 +297,7 @@ impl Relabel {
                 | RelabelAction::Uppercase
                 | RelabelAction::HashMod
         );
-        if sets && self.target_label.is_empty() {
+        if needs_target_label && self.target_label.is_empty() {
             return Some(format!("relabel configuration for {:?} action requires 'target_label' value", self.action));
         }
         if self.action == RelabelAction::HashMod && self.modulus == 0 {

@@ -11,38 +11,40 @@ use super::value::SettingValue;
 use super::{ByteSize, LoadedConfig};
 
 /// Percentage of the limit available to all memory settings. The rest is for threads, connections and the allocator.
-const SHARE_PERCENT: u64 = 70;
+const MEMORY_BUDGET_PERCENT: u64 = 70;
 
 impl LoadedConfig {
     /// Scales defaults down if together they exceed the available memory. Returns the changed settings and values.
     pub fn fit_into(&mut self, memory_bytes: u64) -> Vec<(&'static str, String)> {
         let config = &mut self.config;
         // A total must not drop below the explicit setting that it caps.
-        let one_query = if self.origins.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
-        let (all_queries, bodies) =
-            (ByteSize::mib(32).max(one_query), ByteSize::mib(32).max(config.write.max_body_bytes));
+        let explicit_query_limit =
+            if self.origins.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
+        let (min_query_total, min_inflight) =
+            (ByteSize::mib(32).max(explicit_query_limit), ByteSize::mib(32).max(config.write.max_body_bytes));
         let settings: [(&str, &mut ByteSize, ByteSize); 6] = [
             ("head.max_memory_bytes", &mut config.head.max_memory_bytes, ByteSize::mib(64)),
-            ("query.max_total_bytes", &mut config.query.max_total_bytes, all_queries),
+            ("query.max_total_bytes", &mut config.query.max_total_bytes, min_query_total),
             ("query.max_bytes", &mut config.query.max_bytes, ByteSize::mib(16)),
             ("query.results_cache_bytes", &mut config.query.results_cache_bytes, ByteSize::mib(1)),
             ("store.cache_memory_bytes", &mut config.store.cache_memory_bytes, ByteSize::mib(8)),
-            ("write.max_inflight_bytes", &mut config.write.max_inflight_bytes, bodies),
+            ("write.max_inflight_bytes", &mut config.write.max_inflight_bytes, min_inflight),
         ];
         // The per-query limit is already part of `query.max_total_bytes`.
         let counts_towards_total = |name: &str| name != "query.max_bytes";
-        let all: u64 = settings.iter().filter(|(name, ..)| counts_towards_total(name)).map(|(_, size, _)| size.0).sum();
-        let budget = memory_bytes / 100 * SHARE_PERCENT;
-        if all <= budget {
+        let total: u64 =
+            settings.iter().filter(|(name, ..)| counts_towards_total(name)).map(|(_, size, _)| size.0).sum();
+        let budget = memory_bytes / 100 * MEMORY_BUDGET_PERCENT;
+        if total <= budget {
             return Vec::new();
         }
         let mut changed = Vec::new();
         for (name, size, min) in settings.into_iter().filter(|(name, ..)| !self.origins.contains_key(*name)) {
-            let part = (u128::from(size.0) * u128::from(budget) / u128::from(all.max(1))) as u64;
+            let part = (u128::from(size.0) * u128::from(budget) / u128::from(total.max(1))) as u64;
             // Whole MiB are easier to read.
-            let fitting = ByteSize((part >> 20 << 20).max(min.0));
-            if fitting < *size {
-                *size = fitting;
+            let scaled_size = ByteSize((part >> 20 << 20).max(min.0));
+            if scaled_size < *size {
+                *size = scaled_size;
                 changed.push((name, size.show()));
             }
         }
@@ -64,7 +66,7 @@ fn limit_of(groups: &str, root: &Path) -> Option<u64> {
         let (controllers, path) = (parts.next()?, parts.next()?.trim_start_matches('/'));
         let (root, file) = match controllers {
             "" => (root.to_owned(), "memory.max"),
-            one if one.split(',').any(|name| name == "memory") => (root.join("memory"), "memory.limit_in_bytes"),
+            list if list.split(',').any(|name| name == "memory") => (root.join("memory"), "memory.limit_in_bytes"),
             _ => return None,
         };
         // The limits of ancestor cgroups apply too. Inside a container, its own cgroup is the root.

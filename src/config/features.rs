@@ -59,15 +59,15 @@ impl SettingValue for Features {
         let mut features = Self::default();
         for name in text.split([',', LIST_SEPARATOR]).map(str::trim).filter(|name| !name.is_empty()) {
             let known = FEATURES.iter().find(|(_, n)| *n == name);
-            features = features.with(known.ok_or_else(|| unknown(name))?.0);
+            features = features.with(known.ok_or_else(|| unknown_feature_message(name))?.0);
         }
         *self = features;
         Ok(())
     }
 
     fn show(&self) -> String {
-        let on = FEATURES.iter().filter(|(feature, _)| self.has(*feature));
-        on.map(|(_, name)| *name).collect::<Vec<_>>().join(",")
+        let enabled = FEATURES.iter().filter(|(feature, _)| self.has(*feature));
+        enabled.map(|(_, name)| *name).collect::<Vec<_>>().join(",")
     }
 
     fn kind(&self) -> &'static str {
@@ -75,7 +75,7 @@ impl SettingValue for Features {
     }
 }
 
-fn unknown(name: &str) -> String {
+fn unknown_feature_message(name: &str) -> String {
     let similarity = |known: &str| strsim::normalized_damerau_levenshtein(name, known);
     let best = FEATURES.iter().map(|(_, known)| (similarity(known), known)).max_by(|a, b| a.0.total_cmp(&b.0));
     match best {

@@ -181,7 +181,7 @@ impl Reload {
             ("alerting", old.alerting != new.alerting),
             ("external_labels", old.external_labels != new.external_labels),
         ];
-        let structured = structured.into_iter().filter(|(_, is_new)| *is_new).map(|(name, _)| name);
+        let structured = structured.into_iter().filter(|(_, has_changed)| *has_changed).map(|(name, _)| name);
         let needs_restart: Vec<&str> = pending.keys().map(String::as_str).chain(structured).collect();
         if !needs_restart.is_empty() {
             let settings = needs_restart.join(", ");

@@ -15,7 +15,7 @@ pub(crate) struct Setting<'a> {
     /// The allowed minimum and maximum, formatted.
     pub bound: Option<(String, String)>,
     /// Whether the current value is in range.
-    pub inside: bool,
+    pub is_in_range: bool,
 }
 
 /// A struct of settings.
@@ -26,12 +26,13 @@ pub(crate) trait SettingsSection {
     fn groups(each: &mut dyn FnMut(&'static str, &'static str));
 }
 
-/// Defines a struct of settings: `name: Type = default[, within min, max];`, then nested sections.
+/// Defines a struct of settings: `name: Type = default[, within min, max];`, then nested `sections`, then under
+/// `besides` the structured fields that only the file can set.
 macro_rules! section {
     (
         $(#[doc = $doc:literal])+
         pub struct $name:ident {
-            $($(#[doc = $fdoc:literal])+ $field:ident: $ty:ty = $default:expr $(, within $least:expr, $most:expr)?;)*
+            $($(#[doc = $fdoc:literal])+ $field:ident: $ty:ty = $default:expr $(, within $min:expr, $max:expr)?;)*
         }
         $(sections { $($(#[doc = $sdoc:literal])+ $sub:ident: $subty:ty;)* })?
         $(besides { $($(#[doc = $odoc:literal])+ $other:ident: $oty:ty;)* })?
@@ -58,13 +59,13 @@ macro_rules! section {
             fn visit(&mut self, prefix: &str, each: &mut dyn FnMut($crate::config::section::Setting<'_>)) {
                 $(
                     #[allow(unused_mut, unused_assignments)]
-                    let (mut bound, mut inside) = (None, true);
+                    let (mut bound, mut is_in_range) = (None, true);
                     $(
-                        let (least, most): ($ty, $ty) = ($least, $most);
-                        inside = (&least..=&most).contains(&&self.$field);
+                        let (min, max): ($ty, $ty) = ($min, $max);
+                        is_in_range = (&min..=&max).contains(&&self.$field);
                         bound = Some((
-                            $crate::config::value::SettingValue::show(&least),
-                            $crate::config::value::SettingValue::show(&most),
+                            $crate::config::value::SettingValue::show(&min),
+                            $crate::config::value::SettingValue::show(&max),
                         ));
                     )?
                     each($crate::config::section::Setting {
@@ -72,7 +73,7 @@ macro_rules! section {
                         doc: concat!($($fdoc, "\n"),+),
                         value: &mut self.$field,
                         bound,
-                        inside,
+                        is_in_range,
                     });
                 )*
                 $($(

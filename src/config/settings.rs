@@ -316,11 +316,11 @@ impl Limits {
 
     /// The maximum time span of a block, limited because a block is only removed once its newest sample expires.
     pub fn longest_block_ms(&self) -> i64 {
-        self.retention_ms().map_or(i64::MAX, |kept| kept / 8)
+        self.retention_ms().map_or(i64::MAX, |retention_ms| retention_ms / 8)
     }
 
     /// Formats a retention as in the configuration file.
-    pub fn shown_retention(ms: Option<i64>) -> String {
+    pub fn format_retention(ms: Option<i64>) -> String {
         format_duration_ms(ms.unwrap_or(0))
     }
 }

@@ -16,7 +16,7 @@ use super::alerting::Alerting;
 use super::environment::{Variables, expand};
 use super::section::SettingsSection;
 use super::value::LIST_SEPARATOR;
-use super::{Config, keys_of, set_in, unknown};
+use super::{Config, keys_of, set_in, unknown_key_message};
 use crate::model::TenantId;
 
 #[derive(Debug)]
@@ -56,7 +56,8 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         let limits = config.overrides.entry(name).or_insert_with(|| config.limits.clone());
         let known = keys_of(limits);
         if !known.contains(&key) {
-            warnings.push(format!("line {line}: overrides of {tenant}: {} (ignored)", unknown(&key, &known)));
+            warnings
+                .push(format!("line {line}: overrides of {tenant}: {} (ignored)", unknown_key_message(&key, &known)));
             continue;
         }
         set_in(limits, &key, &text).map_err(|reason| format!("line {line}: overrides of {tenant}: {key}: {reason}"))?;
@@ -98,8 +99,8 @@ fn parse_raw(text: &str) -> Result<RawConfig, String> {
     if text.split(['\n', '\r']).all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
         return Ok(out);
     }
-    let walk = ConfigVisitor { position: YamlScope::Top, known: &known, groups: &groups, out: &mut out };
-    serde_saphyr::with_deserializer_from_str(text, |de| walk.deserialize(de))
+    let visitor = ConfigVisitor { position: YamlScope::Top, known: &known, groups: &groups, out: &mut out };
+    serde_saphyr::with_deserializer_from_str(text, |de| visitor.deserialize(de))
         .map_err(|e| strip_duplicate_location(&e.without_snippet().to_string().replace(DUPLICATE_KEY_HINT, "")))?;
     Ok(out)
 }
@@ -205,9 +206,9 @@ fn canonical_name(key: &str) -> &str {
 }
 
 /// Settings that may be lists.
-const LISTS: [&str; 3] = ["join", "rule_files", "query.features"];
+const LIST_SETTINGS: [&str; 3] = ["join", "rule_files", "query.features"];
 
-/// A string or a list of strings, joined for `Value::set`.
+/// A string or a list of strings, joined for `SettingValue::set`.
 #[derive(Default)]
 struct OneOrMany(String);
 
@@ -259,10 +260,10 @@ impl ConfigVisitor<'_> {
 
     fn setting<'de, A: MapAccess<'de>>(&mut self, key: String, line: u64, map: &mut A) -> Result<(), A::Error> {
         if !self.known.contains(&key) {
-            return Err(A::Error::custom(format!("line {line}: {}", unknown(&key, self.known))));
+            return Err(A::Error::custom(format!("line {line}: {}", unknown_key_message(&key, self.known))));
         }
         // A missing value is the empty string.
-        let text = match LISTS.contains(&key.as_str()) {
+        let text = match LIST_SETTINGS.contains(&key.as_str()) {
             true => map.next_value::<Option<OneOrMany>>()?.unwrap_or_default().0,
             false => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?.unwrap_or_default(),
         };

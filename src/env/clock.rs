@@ -35,12 +35,12 @@ pub trait Clock: Send + Sync + 'static {
         self.now_ms()
     }
     /// Signed distance of `ms` from the interval of plausible current times, in milliseconds; 0 inside it.
-    fn off_by(&self, ms: i64) -> i64 {
+    fn deviation_ms(&self, ms: i64) -> i64 {
         let (now, latest) = (self.now_ms(), self.latest_ms());
         if ms < now { ms - now } else { (ms - latest).max(0) }
     }
     /// Whether the time can be trusted. A cluster node must first compare its clock with the other nodes.
-    fn is_compared(&self) -> bool {
+    fn is_synchronised(&self) -> bool {
         true
     }
     /// CPU time used by this thread so far, if available.
@@ -116,7 +116,7 @@ impl ClusterClock {
     fn time_with_offset(&self, offset_ms: &AtomicI64) -> i64 {
         match offset_ms.load(Ordering::Relaxed) {
             UNKNOWN => self.machine.now_ms(),
-            offsets => self.machine.monotonic().as_millis() as i64 + offsets,
+            offset => self.machine.monotonic().as_millis() as i64 + offset,
         }
     }
 }
@@ -138,7 +138,7 @@ impl Clock for ClusterClock {
         self.machine.machine_ms()
     }
 
-    fn is_compared(&self) -> bool {
+    fn is_synchronised(&self) -> bool {
         self.offset_ms[0].load(Ordering::Relaxed) != UNKNOWN
     }
 

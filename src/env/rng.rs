@@ -28,26 +28,26 @@ impl Rng for SystemRng {
 }
 
 thread_local! {
-    static FIXED: Cell<Option<u64>> = const { Cell::new(None) };
+    static SEEDED_STATE: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
 /// Makes [`random_u64`] on this thread return the sequence of `seed`. A simulation runs on one thread.
 #[cfg(any(test, feature = "testkit"))]
 pub(crate) fn seed_thread(seed: u64) {
-    FIXED.set(Some(seed));
+    SEEDED_STATE.set(Some(seed));
 }
 
 /// Whether this thread is seeded, and therefore runs a simulation.
 pub(crate) fn is_seeded() -> bool {
-    FIXED.get().is_some()
+    SEEDED_STATE.get().is_some()
 }
 
 /// Returns a system random number, or the next in the sequence if the thread is seeded.
 pub(crate) fn random_u64() -> u64 {
-    let Some(state) = FIXED.get() else { return rand::random() };
+    let Some(state) = SEEDED_STATE.get() else { return rand::random() };
     let sequence = SeededRng::new(state);
     let next = sequence.next_u64();
-    FIXED.set(Some(sequence.state.into_inner()));
+    SEEDED_STATE.set(Some(sequence.state.into_inner()));
     next
 }
 

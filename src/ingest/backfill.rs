@@ -58,7 +58,7 @@ impl Ingest {
         let max_lateness = max_lateness_ms(limits);
         let stored = self.stored.get().ok_or(IngestError::NoShards)?;
         let newest = stored.newest(tenant.clone()).await.map_err(IngestError::ReadStored)?;
-        if newest.is_some_and(|newest| newest > now) && !self.clock.is_compared() {
+        if newest.is_some_and(|newest| newest > now) && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
         let mut cutoff = window_start(now - HISTORY_MS);

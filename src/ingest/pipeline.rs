@@ -150,7 +150,7 @@ impl Ingest {
         let (now, early) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
         let times = (self.clock.latest_ms(), self.retention_start_ms(limits, now));
         let oldest = admit(batch, limits, times, &mut rejected);
-        if rejected.count(Reason::TooFarInFuture) > early && !self.clock.is_compared() {
+        if rejected.count(Reason::TooFarInFuture) > early && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();
@@ -171,7 +171,7 @@ impl Ingest {
     /// The oldest timestamp within retention at `now`. A clock that is not trusted to expire data rejects no samples
     /// either.
     fn retention_start_ms(&self, limits: &Limits, now: i64) -> i64 {
-        let time = || self.distributor.context.views.current().time.filter(|_| self.clock.is_compared());
+        let time = || self.distributor.context.views.current().time.filter(|_| self.clock.is_synchronised());
         let retention = limits.retention_ms().filter(|_| time().is_some_and(|time| time.is_trusted(now)));
         retention.map_or(i64::MIN, |kept| now.saturating_sub(kept))
     }

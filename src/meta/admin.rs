@@ -105,7 +105,7 @@ impl ClusterAdmin<'_> {
             });
             let (members, reachable) = tokio::join!(join_all(requests), self.meta.reachable_nodes());
             let dependence = NodeDependence::on(nodes, &members, &reachable);
-            let Some(objection) = dependence.objection(&list(nodes), force) else { return Ok(()) };
+            let Some(objection) = dependence.objection(&format_nodes(nodes), force) else { return Ok(()) };
             if !force || dependence.sole_copy > 0 || self.meta.clock.monotonic() >= deadline {
                 return Err(conflict(objection));
             }
@@ -133,22 +133,22 @@ impl ClusterAdmin<'_> {
     }
 
     /// Abandons the shards that do not respond, losing their unflushed data. New shards on reachable nodes take over
-    /// their series. Nodes in `gone` get none of them, even if reachable.
-    async fn abandon_unreachable_shards(&self, gone: &BTreeSet<NodeId>) -> Result<(), Error> {
+    /// their series. Nodes in `removed_nodes` get none of them, even if reachable.
+    async fn abandon_unreachable_shards(&self, removed_nodes: &BTreeSet<NodeId>) -> Result<(), Error> {
         let clock = &self.meta.clock;
         let accepts_replicas =
-            |node: &Node| !gone.contains(&node.id) && !node.is_lost() && node.status == NodeStatus::Active;
+            |node: &Node| !removed_nodes.contains(&node.id) && !node.is_lost() && node.status == NodeStatus::Active;
         if !self.meta.views.current().nodes.values().any(accepts_replicas) {
             return Err(conflict(format!(
                 "no node accepts replicas except {}: start or activate one first",
-                list(gone)
+                format_nodes(removed_nodes)
             )));
         }
         let (others, reason) =
-            (|node: &Node| !gone.contains(&node.id), "cannot abandon shards that another node may hold");
+            (|node: &Node| !removed_nodes.contains(&node.id), "cannot abandon shards that another node may hold");
         self.check_reachable(&others, reason).await?;
         // Drain the nodes, so that they also get no replicas of shards that other nodes create meanwhile.
-        for node in gone {
+        for node in removed_nodes {
             self.propose(Command::SetNodeStatus(*node, NodeStatus::Draining)).await?;
         }
         let deadline = clock.monotonic() + ELECTION_WAIT;
@@ -156,21 +156,23 @@ impl ClusterAdmin<'_> {
         let mut unresponsive = self.unreachable_shards().await;
         while !unresponsive.is_empty() && clock.monotonic() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let still = self.unreachable_shards().await;
-            unresponsive.retain(|group| still.contains(group));
+            let still_unreachable = self.unreachable_shards().await;
+            unresponsive.retain(|group| still_unreachable.contains(group));
         }
         // Another node may have failed meanwhile.
         self.check_reachable(&others, reason).await?;
         let state = self.meta.views.current();
         let newest = state.shard_map;
         // A shard that is moving entirely onto the removed nodes is lost too.
-        let is_over = |(group, placement): (&GroupId, &Placement)| {
-            unresponsive.contains(group) || placement.voting_nodes().is_subset(gone)
+        let is_lost_shard = |(group, placement): (&GroupId, &Placement)| {
+            unresponsive.contains(group) || placement.voting_nodes().is_subset(removed_nodes)
         };
-        let of_newest = |group: &GroupId| shard_of_group(*group).is_some_and(|(epoch, _)| epoch == newest.epoch);
-        if state.groups.iter().filter(|(group, _)| of_newest(group)).any(is_over) {
+        let is_in_newest_epoch =
+            |group: &GroupId| shard_of_group(*group).is_some_and(|(epoch, _)| epoch == newest.epoch);
+        if state.groups.iter().filter(|(group, _)| is_in_newest_epoch(group)).any(is_lost_shard) {
             let available = self.meta.reachable_nodes().await;
-            self.begin_epoch(newest.shards, &|node| available.contains(&node) && !gone.contains(&node)).await?;
+            self.begin_epoch(newest.shards, &|node| available.contains(&node) && !removed_nodes.contains(&node))
+                .await?;
         }
         for group in &unresponsive {
             tracing::warn!(group = group.0, "abandoning an unreachable shard, its unflushed samples are lost");
@@ -203,9 +205,9 @@ impl ClusterAdmin<'_> {
     async fn begin_epoch(&self, shards: u32, available: &(dyn Fn(NodeId) -> bool + Sync)) -> Result<(), Error> {
         let state = self.meta.views.current();
         let epoch = Epoch(state.shard_map.epoch.0 + 1);
-        let mut fresh = || ReplicaId(self.rng.next_u64());
+        let mut new_replica_id = || ReplicaId(self.rng.next_u64());
         let available = |node| available(node) && !state.nodes.get(&node).is_some_and(Node::is_lost);
-        let shards = placement::place_epoch(&state, epoch, shards, &available, &mut fresh);
+        let shards = placement::place_epoch(&state, epoch, shards, &available, &mut new_replica_id);
         if shards.is_empty() {
             return Err(conflict("all nodes are draining: run `cluster activate` on one first".to_owned()));
         }
@@ -241,7 +243,7 @@ impl ClusterAdmin<'_> {
     async fn propose(&self, command: Command) -> Result<(), Error> {
         match self.meta.propose(command).await? {
             MetaReply::Done => Ok(()),
-            MetaReply::Refused(refusal) => Err(refused(&refusal)),
+            MetaReply::Refused(refusal) => Err(refusal_error(&refusal)),
             MetaReply::Committed(_) | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
                 Err(Error::new(Kind::Internal, "unexpected reply from meta"))
             }
@@ -264,13 +266,17 @@ struct NodeDependence {
 impl NodeDependence {
     /// `members` has one element per group: `None` if the group does not respond.
     fn on(nodes: &BTreeSet<NodeId>, members: &[Option<Members>], reachable: &BTreeSet<NodeId>) -> Self {
-        let count = |is: &dyn Fn(&Members) -> bool| members.iter().flatten().filter(|members| is(members)).count();
-        let stays = |on: &&NodeId| !nodes.contains(on) && reachable.contains(on);
+        let count = |predicate: &dyn Fn(&Members) -> bool| {
+            members.iter().flatten().filter(|members| predicate(members)).count()
+        };
+        let is_remaining = |on: &&NodeId| !nodes.contains(on) && reachable.contains(on);
         Self {
             // Count voters only: a node's meta learner is removed along with the node.
             groups: count(&|group| group.voters.values().any(|on| nodes.contains(on))),
             sole_copy: count(&|group| group.voters.values().all(|on| nodes.contains(on))),
-            without_majority: count(&|group| group.voters.values().filter(stays).count() * 2 <= group.voters.len()),
+            without_majority: count(&|group| {
+                group.voters.values().filter(is_remaining).count() * 2 <= group.voters.len()
+            }),
             unresponsive: members.iter().filter(|members| members.is_none()).count(),
         }
     }
@@ -301,16 +307,16 @@ impl NodeDependence {
 }
 
 /// Formats nodes for an error message.
-fn list(nodes: &BTreeSet<NodeId>) -> String {
+fn format_nodes(nodes: &BTreeSet<NodeId>) -> String {
     let ids: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
     ids.join(" and ")
 }
 
 fn conflict(text: String) -> Error {
-    refused(&Refusal::Conflict(text))
+    refusal_error(&Refusal::Conflict(text))
 }
 
-fn refused(refusal: &Refusal) -> Error {
+fn refusal_error(refusal: &Refusal) -> Error {
     Error::new(refusal.kind(), refusal.to_string())
 }
 

@@ -28,7 +28,7 @@ pub(crate) async fn check_new_node(meta: &Client, address: &str, meta_replica: R
         ));
     }
     check_addresses(&meta.views.current(), address)?;
-    peers::listens(address, PROBE_TIMEOUT).await.map_err(|e| {
+    peers::check_listening(address, PROBE_TIMEOUT).await.map_err(|e| {
         let text = format!("cannot connect to the node's advertised address {address} (setting grpc_advertise): {e}");
         Error::new(Kind::Unavailable, text)
     })
@@ -57,11 +57,11 @@ fn host(address: &str) -> Option<IpAddr> {
 /// disk.
 async fn live_node_at_address(meta: &Client, address: &str, meta_replica: ReplicaId) -> Option<NodeId> {
     let state = meta.views.current();
-    let same = state.nodes.values().find(|node| node.grpc == address && node.meta_replica != Some(meta_replica))?;
-    let mut client = meta.peers.client(same.id).ok()?;
+    let existing = state.nodes.values().find(|node| node.grpc == address && node.meta_replica != Some(meta_replica))?;
+    let mut client = meta.peers.client(existing.id).ok()?;
     let response = tokio::time::timeout(PROBE_TIMEOUT, client.ping(PingRequest {})).await;
     // A fresh node at that address rejects requests addressed to the old one.
-    matches!(response, Ok(Ok(_))).then_some(same.id)
+    matches!(response, Ok(Ok(_))).then_some(existing.id)
 }
 
 #[cfg(test)]

@@ -59,12 +59,12 @@ impl Client {
     pub async fn propose_entry(&self, entry: Bytes) -> Result<Bytes, RaftError> {
         let deadline = self.clock.monotonic() + LEADER_WAIT;
         loop {
-            let refused = match self.propose_once(&entry).await {
+            let last_error = match self.propose_once(&entry).await {
                 Err(e @ (RaftError::NotLeader { .. } | RaftError::Unavailable { .. })) => e,
                 outcome => return outcome,
             };
             if self.clock.monotonic() >= deadline {
-                return Err(refused);
+                return Err(last_error);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -121,8 +121,8 @@ impl Client {
                 None => {
                     let mut members = Members::default();
                     for m in reply.members {
-                        let side = if m.votes { &mut members.voters } else { &mut members.learners };
-                        side.insert(ReplicaId(m.replica), NodeId(m.node));
+                        let replicas = if m.votes { &mut members.voters } else { &mut members.learners };
+                        replicas.insert(ReplicaId(m.replica), NodeId(m.node));
                     }
                     return Some(members);
                 }
@@ -162,7 +162,7 @@ impl Client {
 
     /// Whether `node` should stop retrying a rejected announcement. A member stays in the cluster even if the name it
     /// requests is taken.
-    pub async fn is_final(&self, refusal: &Refusal, node: NodeId) -> bool {
+    pub async fn is_permanent_refusal(&self, refusal: &Refusal, node: NodeId) -> bool {
         match refusal {
             // The local view may be stale.
             Refusal::Conflict(_) => self.barrier().await.is_ok() && !self.views.current().has_node(node),

@@ -35,7 +35,7 @@ pub enum Command {
     Init(Init),
     /// Registers a tenant before its first flush.
     RegisterTenant(TenantId),
-    /// Decides the next version of one or more tables.
+    /// Commits the next version of one or more tables.
     Commit(Commit),
     /// Records that these tables were copied to the bucket up to these versions.
     Copied(Vec<(TenantId, u64)>),
@@ -62,7 +62,8 @@ pub enum Command {
         /// The placement of each shard, in shard order.
         shards: Vec<Placement>,
     },
-    /// Records that a shard of an old epoch is sealed and empty. The epoch is retired with its last shard.
+    /// Records that a shard of an old epoch is sealed and empty, or abandoned. The epoch is retired with its last
+    /// shard. For the alerting group, drops its placement so that it is created again.
     Emptied(GroupId),
     /// Grants a lease unless another node holds it.
     Lease {

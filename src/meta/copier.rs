@@ -65,16 +65,16 @@ impl Copier {
     /// Copies until the state machine is gone or the future is dropped, which is safe at any point.
     pub async fn run(mut self) {
         let mut wait = self.backoff.0;
-        let mut caught_up = self.clock.monotonic();
+        let mut caught_up_at = self.clock.monotonic();
         loop {
             let state = self.views.current();
             // Update the metrics before copying, because backups wait for the backlog to reach zero.
-            self.report_backlog(caught_up);
+            self.report_backlog(caught_up_at);
             if state.backlog().0 > 0 && !(self.is_leader)() {
                 // Leadership changes are not signalled, so poll.
                 self.metrics.blocked.clear();
                 tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-                caught_up = self.clock.monotonic();
+                caught_up_at = self.clock.monotonic();
                 continue;
             }
             if (self.is_leader)() && self.upgrade(&state).await {
@@ -84,7 +84,7 @@ impl Copier {
                 match self.round(&state).await {
                     true => wait = self.backoff.0,
                     false => {
-                        self.report_backlog(caught_up);
+                        self.report_backlog(caught_up_at);
                         tokio::time::sleep(wait).await;
                         // One table that cannot be copied must not hold up the others.
                         let copied =
@@ -95,8 +95,8 @@ impl Copier {
                     }
                 }
             }
-            caught_up = self.clock.monotonic();
-            self.report_backlog(caught_up);
+            caught_up_at = self.clock.monotonic();
+            self.report_backlog(caught_up_at);
             if self.views.changed().await.is_none() {
                 return;
             }
@@ -105,27 +105,28 @@ impl Copier {
 
     /// Tries once to copy everything pending in `state`. Returns whether all of it was copied and recorded in meta.
     pub async fn round(&self, state: &State) -> bool {
-        let behind = state.tables.iter().filter(|(_, table)| !table.pending.is_empty());
-        let work: Vec<_> = behind.map(|(tenant, table)| (tenant.clone(), table.clone())).collect();
+        let pending_tables = state.tables.iter().filter(|(_, table)| !table.pending.is_empty());
+        let work: Vec<_> = pending_tables.map(|(tenant, table)| (tenant.clone(), table.clone())).collect();
         let tables = work.len();
         let copies: Vec<(TenantId, Option<u64>, bool)> = stream::iter(work)
             .map(|(tenant, table)| async move {
-                let reached = self.copy_table(&tenant, &table).await;
-                (tenant, reached, reached == table.version)
+                let last_copied = self.copy_table(&tenant, &table).await;
+                (tenant, last_copied, last_copied == table.version)
             })
             .buffer_unordered(TABLES_IN_FLIGHT)
             .collect()
             .await;
         let complete = copies.iter().filter(|(_, _, complete)| *complete).count() == tables;
-        let copied: Vec<_> = copies.into_iter().filter_map(|(tenant, reached, _)| Some((tenant, reached?))).collect();
+        let copied: Vec<_> =
+            copies.into_iter().filter_map(|(tenant, last_copied, _)| Some((tenant, last_copied?))).collect();
         if copied.is_empty() {
             return complete;
         }
         let entry = Command::Copied(copied.clone()).encode();
-        match (self.propose)(entry).await.map(|answer| MetaReply::decode(&answer)) {
+        match (self.propose)(entry).await.map(|reply| MetaReply::decode(&reply)) {
             Ok(Ok(MetaReply::Done)) => {}
-            Ok(answer) => {
-                tracing::error!(?answer, "meta refused the copied table versions");
+            Ok(reply) => {
+                tracing::error!(answer = ?reply, "meta refused the copied table versions");
                 return false;
             }
             Err(e) => {
@@ -135,11 +136,11 @@ impl Copier {
             }
         }
         // A flush adds a version to every tenant's table in its shard, so many checkpoints fall due together.
-        let due = |(tenant, reached): (TenantId, u64)| async move {
+        let write_checkpoint = |(tenant, last_copied): (TenantId, u64)| async move {
             let Some(table) = state.tables.get(&tenant) else { return };
-            self.checkpoint_if_due(&table.dir(&tenant), table.copied, reached).await;
+            self.checkpoint_if_due(&table.dir(&tenant), table.copied, last_copied).await;
         };
-        stream::iter(copied).for_each_concurrent(TABLES_IN_FLIGHT, due).await;
+        stream::iter(copied).for_each_concurrent(TABLES_IN_FLIGHT, write_checkpoint).await;
         complete
     }
 
@@ -148,14 +149,14 @@ impl Copier {
         let schema = upgrade::schema_for(state, &self.schema);
         let Some(commit) = upgrade::next_commit(state, &schema, self.clock.now_ms()) else { return false };
         let tables = commit.tables.len();
-        match (self.propose)(Command::Commit(commit).encode()).await.map(|answer| MetaReply::decode(&answer)) {
+        match (self.propose)(Command::Commit(commit).encode()).await.map(|reply| MetaReply::decode(&reply)) {
             Ok(Ok(MetaReply::Committed(committed))) if !committed.repeat => {
                 tracing::info!(tables, schema = schema.version, "upgraded tables to the newest schema");
                 true
             }
             // Another node was faster or is now the leader; retry on the next state change.
-            answer => {
-                tracing::debug!(?answer, tables, "schema upgrade postponed");
+            reply => {
+                tracing::debug!(answer = ?reply, tables, "schema upgrade postponed");
                 false
             }
         }
@@ -163,11 +164,11 @@ impl Copier {
 
     /// Copies a table's versions in order until one fails. Returns the last version copied, if any.
     async fn copy_table(&self, tenant: &TenantId, table: &Table) -> Option<u64> {
-        let (dir, mut reached) = (table.dir(tenant), None);
+        let (dir, mut last_copied) = (table.dir(tenant), None);
         for (version, content) in table.pending() {
             match write_version(&self.bucket, &self.store_metrics, &dir, version, content).await {
                 Ok(written) => {
-                    reached = Some(version);
+                    last_copied = Some(version);
                     self.metrics.blocked(tenant, 0);
                     if written == VersionWrite::Created {
                         self.metrics.copied.inc();
@@ -189,12 +190,12 @@ impl Copier {
                 }
             }
         }
-        reached
+        last_copied
     }
 
     /// Writes a checkpoint when the versions copied passed a multiple of [`checkpoint::VERSION_INTERVAL`].
-    async fn checkpoint_if_due(&self, dir: &TableDir, before: Option<u64>, reached: u64) {
-        let at = reached / checkpoint::VERSION_INTERVAL * checkpoint::VERSION_INTERVAL;
+    async fn checkpoint_if_due(&self, dir: &TableDir, before: Option<u64>, last_copied: u64) {
+        let at = last_copied / checkpoint::VERSION_INTERVAL * checkpoint::VERSION_INTERVAL;
         if at == 0 || before >= Some(at) {
             return;
         }
@@ -215,11 +216,11 @@ impl Copier {
         }
     }
 
-    fn report_backlog(&self, caught_up: Duration) {
+    fn report_backlog(&self, caught_up_at: Duration) {
         let (versions, bytes) = self.views.current().backlog();
         self.metrics.backlog_versions.set(versions as i64);
         self.metrics.backlog_bytes.set(bytes as i64);
-        let age = if versions == 0 { Duration::ZERO } else { self.clock.monotonic().saturating_sub(caught_up) };
+        let age = if versions == 0 { Duration::ZERO } else { self.clock.monotonic().saturating_sub(caught_up_at) };
         self.metrics.backlog_age.set(age.as_secs_f64());
     }
 }

@@ -29,7 +29,7 @@ impl HorizonKeeper {
     pub async fn run(mut self, mut file: HorizonFile) {
         let mut seen = BTreeMap::new();
         loop {
-            self.follow(&mut seen).await;
+            self.update_horizons(&mut seen).await;
             let changed = self.tables.horizons().take_unsaved();
             if !changed.is_empty() {
                 file = match self.save(file, changed).await {
@@ -45,7 +45,7 @@ impl HorizonKeeper {
     }
 
     /// Updates the horizons of tables that changed since `seen`.
-    async fn follow(&self, seen: &mut BTreeMap<TenantId, Arc<Table>>) {
+    async fn update_horizons(&self, seen: &mut BTreeMap<TenantId, Arc<Table>>) {
         let state = self.views.current();
         for (tenant, table) in &state.tables {
             if seen.get(tenant).is_some_and(|before| Arc::ptr_eq(before, table)) {
@@ -63,12 +63,12 @@ impl HorizonKeeper {
     /// Returns `None` if the process is shutting down.
     async fn save(&self, mut file: HorizonFile, changed: BTreeMap<TenantId, Horizon>) -> Option<HorizonFile> {
         let tables = Arc::clone(&self.tables);
-        let saving = disk::blocking(&*self.disk, move || {
+        let task = disk::blocking(&*self.disk, move || {
             if let Err(e) = file.save(&changed, || tables.horizons().all()) {
                 tracing::warn!(error = %e, "table versions could not be saved for the next start");
             }
             file
         });
-        saving.await.ok()
+        task.await.ok()
     }
 }

@@ -39,11 +39,11 @@ pub struct Leases {
 #[derive(Default)]
 struct LeaseTracker {
     /// The leases that this node holds or is acquiring.
-    mine: BTreeSet<String>,
+    owned_names: BTreeSet<String>,
     /// The start time of the last committed renewal.
     renewed: Duration,
     /// Number of gaps between renewals that were long enough to lose the leases.
-    losses: u64,
+    lapses: u64,
     /// Each holder's last renewal, and when this node first saw it.
     observed: BTreeMap<NodeId, (u64, Duration)>,
 }
@@ -52,7 +52,7 @@ struct LeaseTracker {
 pub struct LeaseGuard {
     leases: Arc<Leases>,
     name: String,
-    losses: u64,
+    lapses: u64,
 }
 
 impl Leases {
@@ -62,15 +62,15 @@ impl Leases {
 
     /// Acquires a lease; `None` if it is already held, on this node or another.
     pub async fn acquire(self: &Arc<Self>, name: &str) -> Result<Option<LeaseGuard>, Error> {
-        if !self.tracker.lock().mine.insert(name.to_owned()) {
+        if !self.tracker.lock().owned_names.insert(name.to_owned()) {
             return Ok(None);
         }
         // Create the guard first, so that the lease is released even if the reply is lost.
-        let mut guard = LeaseGuard { leases: Arc::clone(self), name: name.to_owned(), losses: 0 };
+        let mut guard = LeaseGuard { leases: Arc::clone(self), name: name.to_owned(), lapses: 0 };
         let state = self.meta.views.current();
-        let began = self.meta.clock.monotonic();
+        let started_at = self.meta.clock.monotonic();
         let expired_renewal = match state.leases.get(name).filter(|lease| lease.node != self.me) {
-            Some(lease) => match self.tracker.lock().expired_renewal(lease.node, began) {
+            Some(lease) => match self.tracker.lock().expired_renewal(lease.node, started_at) {
                 None => return Ok(None),
                 renewal => renewal,
             },
@@ -79,7 +79,7 @@ impl Leases {
         let command = Command::Lease { name: name.to_owned(), node: self.me, expired_renewal };
         match self.meta.propose(command).await? {
             MetaReply::Leased(_) => {
-                guard.losses = self.tracker.lock().renewed(began);
+                guard.lapses = self.tracker.lock().renewed(started_at);
                 Ok(Some(guard))
             }
             MetaReply::Refused(Refusal::LeaseHeld(_)) => Ok(None),
@@ -91,9 +91,9 @@ impl Leases {
     /// Renews held leases and releases dropped ones, until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         loop {
-            let again = tokio::time::timeout(RENEW_INTERVAL, self.dropped.notified());
+            let wakeup = tokio::time::timeout(RENEW_INTERVAL, self.dropped.notified());
             // A timeout and a notification are handled alike.
-            let _ = again.await;
+            let _ = wakeup.await;
             let (state, now) = (self.meta.views.current(), self.meta.clock.monotonic());
             self.tracker.lock().observe(&state, now);
             if let Err(e) = self.renew_and_release(&state, now).await {
@@ -104,7 +104,8 @@ impl Leases {
 
     async fn renew_and_release(&self, state: &State, now: Duration) -> Result<(), Error> {
         let owned = state.leases.iter().filter(|(_, lease)| lease.node == self.me);
-        let (kept, dropped): (Vec<_>, Vec<_>) = owned.partition(|(name, _)| self.tracker.lock().mine.contains(*name));
+        let (kept, dropped): (Vec<_>, Vec<_>) =
+            owned.partition(|(name, _)| self.tracker.lock().owned_names.contains(*name));
         for (name, lease) in dropped {
             self.meta.propose(Command::Release { name: name.clone(), fence: lease.fence }).await?;
         }
@@ -117,11 +118,11 @@ impl Leases {
 }
 
 impl LeaseTracker {
-    /// Records a committed renewal and returns the updated `losses`.
-    fn renewed(&mut self, began: Duration) -> u64 {
-        self.losses += u64::from(began.saturating_sub(self.renewed) >= LEASE_VALIDITY);
-        self.renewed = self.renewed.max(began);
-        self.losses
+    /// Records a committed renewal and returns the updated `lapses`.
+    fn renewed(&mut self, started_at: Duration) -> u64 {
+        self.lapses += u64::from(started_at.saturating_sub(self.renewed) >= LEASE_VALIDITY);
+        self.renewed = self.renewed.max(started_at);
+        self.lapses
     }
 
     /// Records new renewals by lease holders.
@@ -146,13 +147,13 @@ impl LeaseGuard {
     /// Whether the lease is still valid.
     pub fn is_valid(&self) -> bool {
         let (now, tracker) = (self.leases.meta.clock.monotonic(), self.leases.tracker.lock());
-        now.saturating_sub(tracker.renewed) < LEASE_VALIDITY && tracker.losses == self.losses
+        now.saturating_sub(tracker.renewed) < LEASE_VALIDITY && tracker.lapses == self.lapses
     }
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
-        self.leases.tracker.lock().mine.remove(&self.name);
+        self.leases.tracker.lock().owned_names.remove(&self.name);
         self.leases.dropped.notify_one();
     }
 }

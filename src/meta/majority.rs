@@ -18,27 +18,27 @@ impl State {
     /// The shards that have no majority of replicas on `reachable` nodes.
     pub fn without_majority(&self, reachable: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
         let shards = self.groups.iter().filter(|(group, _)| group.shard().is_some() && !self.emptied.contains(group));
-        let lacks = shards.filter(|(_, placement)| {
+        let affected = shards.filter(|(_, placement)| {
             let available = placement.replicas.values().filter(|node| reachable.contains(node)).count();
             available * 2 <= placement.replicas.len()
         });
-        lacks.map(|(group, _)| *group).collect()
+        affected.map(|(group, _)| *group).collect()
     }
 
-    /// Describes the shards in `lacking` and their unreachable nodes; `None` if `lacking` is empty.
-    pub fn describe_quorum_loss(&self, lacking: &BTreeSet<GroupId>, reachable: &BTreeSet<NodeId>) -> Option<String> {
-        let (first, more) = (lacking.first()?.name(), lacking.len() - 1);
-        let placements = lacking.iter().filter_map(|group| self.groups.get(group));
+    /// Describes the shards in `groups` and their unreachable nodes; `None` if `groups` is empty.
+    pub fn describe_quorum_loss(&self, groups: &BTreeSet<GroupId>, reachable: &BTreeSet<NodeId>) -> Option<String> {
+        let (first, more) = (groups.first()?.name(), groups.len() - 1);
+        let placements = groups.iter().filter_map(|group| self.groups.get(group));
         let nodes: BTreeSet<NodeId> = placements.flat_map(|placement| placement.voting_nodes()).collect();
         let unreachable: Vec<String> = nodes.difference(reachable).map(|node| self.name_of(*node)).collect();
-        let who = match unreachable.len().saturating_sub(MAX_LISTED_NODES) {
+        let names = match unreachable.len().saturating_sub(MAX_LISTED_NODES) {
             0 => unreachable.join(", "),
             others => format!("{} and {others} others", unreachable[..MAX_LISTED_NODES].join(", ")),
         };
         let verb = if unreachable.len() == 1 { "does" } else { "do" };
         Some(match more {
-            0 => format!("{first}: no majority of its replicas answers ({who} {verb} not)"),
-            more => format!("{first} and {more} more: no majority of their replicas answers ({who} {verb} not)"),
+            0 => format!("{first}: no majority of its replicas answers ({names} {verb} not)"),
+            more => format!("{first} and {more} more: no majority of their replicas answers ({names} {verb} not)"),
         })
     }
 

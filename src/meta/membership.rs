@@ -28,13 +28,14 @@ pub(crate) enum MembershipStep {
 /// replica there: the placement moved away and back before the voter left, and a node has only one replica per group. A
 /// learner is replaced instead, because its node may never have started it and the leader would wait for ever.
 pub(crate) fn attainable(desired: &Placement, members: &Members) -> Placement {
-    let stays = |node: &NodeId| {
-        let on = |(_, at): &(&ReplicaId, &NodeId)| *at == node;
-        members.voters.iter().find(on).map(|(replica, _)| *replica)
+    let existing_voter = |node: &NodeId| {
+        let is_on_node = |(_, at): &(&ReplicaId, &NodeId)| *at == node;
+        members.voters.iter().find(is_on_node).map(|(replica, _)| *replica)
     };
-    let known = |(replica, node): (&ReplicaId, &NodeId)| (stays(node).unwrap_or(*replica), *node);
-    let preferred = desired.preferred.map(|replica| desired.replicas.get(&replica).and_then(stays).unwrap_or(replica));
-    let [replicas, learners] = [&desired.replicas, &desired.learners].map(|side| side.iter().map(known).collect());
+    let resolve = |(replica, node): (&ReplicaId, &NodeId)| (existing_voter(node).unwrap_or(*replica), *node);
+    let preferred =
+        desired.preferred.map(|replica| desired.replicas.get(&replica).and_then(existing_voter).unwrap_or(replica));
+    let [replicas, learners] = [&desired.replicas, &desired.learners].map(|set| set.iter().map(resolve).collect());
     Placement { replicas, learners, preferred }
 }
 
@@ -58,32 +59,35 @@ pub(crate) fn next(
     responsive.voters.retain(|replica, _| *replica == me || !never_responded.contains(replica));
     let desired = &attainable(desired, &responsive);
     let is_caught_up = |replica: &ReplicaId| *replica == me || caught_up.contains(replica);
-    let present = |replica: &ReplicaId| members.voters.contains_key(replica) || members.learners.contains_key(replica);
-    let ready = !desired.replicas.is_empty() && desired.replicas.keys().all(|r| present(r) && is_caught_up(r));
+    let is_member =
+        |replica: &ReplicaId| members.voters.contains_key(replica) || members.learners.contains_key(replica);
+    let is_ready = !desired.replicas.is_empty() && desired.replicas.keys().all(|r| is_member(r) && is_caught_up(r));
     let voters: BTreeSet<ReplicaId> = desired.replicas.keys().copied().collect();
     if members.is_joint() {
         // First finish the joint change left by another leader. A new leader has no replication progress yet, so wait
         // for a majority of both voter sets; otherwise entries would end up on fewer nodes.
-        let able: BTreeSet<ReplicaId> = members.voters.keys().copied().filter(|r| is_caught_up(r)).collect();
-        let holds = |side: &BTreeSet<ReplicaId>| side.intersection(&able).count() * 2 > side.len();
-        if ready {
+        let caught_up_voters: BTreeSet<ReplicaId> =
+            members.voters.keys().copied().filter(|r| is_caught_up(r)).collect();
+        let has_majority =
+            |voter_set: &BTreeSet<ReplicaId>| voter_set.intersection(&caught_up_voters).count() * 2 > voter_set.len();
+        if is_ready {
             return MembershipStep::ChangeVoters(voters);
         }
-        return if members.voter_sets.iter().all(holds) {
-            MembershipStep::ChangeVoters(able)
+        return if members.voter_sets.iter().all(has_majority) {
+            MembershipStep::ChangeVoters(caught_up_voters)
         } else {
             MembershipStep::Nothing
         };
     }
     let all = || desired.replicas.iter().chain(&desired.learners);
-    if let Some((replica, node)) = all().find(|(replica, _)| !present(replica)) {
+    if let Some((replica, node)) = all().find(|(replica, _)| !is_member(replica)) {
         return MembershipStep::AddLearner(*replica, *node);
     }
     let voters_match = members.voters.keys().eq(desired.replicas.keys());
-    if !voters_match && ready {
+    if !voters_match && is_ready {
         // A departing leader transfers leadership first if it can, to spare the group an election timeout.
-        let takes_over = |replica: &ReplicaId| members.voters.get(replica).is_some_and(|node| may_lead(*node));
-        let next_leader = desired.preferred.into_iter().chain(voters.iter().copied()).find(takes_over);
+        let can_lead = |replica: &ReplicaId| members.voters.get(replica).is_some_and(|node| may_lead(*node));
+        let next_leader = desired.preferred.into_iter().chain(voters.iter().copied()).find(can_lead);
         return match next_leader {
             Some(next_leader) if !voters.contains(&me) => MembershipStep::TransferLeader(next_leader),
             _ => MembershipStep::ChangeVoters(voters),

@@ -19,7 +19,7 @@ pub struct TableLabels {
 
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
-    /// Table versions decided but not known to be in the bucket.
+    /// Table versions committed but not known to be in the bucket.
     pub backlog_versions: Gauge,
     /// Total size of the versions in the backlog.
     pub backlog_bytes: Gauge,

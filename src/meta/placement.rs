@@ -33,13 +33,13 @@ pub(crate) const MAX_MOVES: usize = 4;
 pub(crate) const META_VOTERS: usize = 5;
 
 /// Returns up to [`MAX_MOVES`] placement changes. The caller plans again once the groups have converged. `live` reports
-/// node liveness, with a grace period; `fresh` generates unused replica ids.
+/// node liveness, with a grace period; `new_replica_id` generates unused replica ids.
 pub(crate) fn plan(
     state: &State,
     live: &dyn Fn(NodeId) -> bool,
-    fresh: &mut dyn FnMut() -> ReplicaId,
+    new_replica_id: &mut dyn FnMut() -> ReplicaId,
 ) -> Vec<(GroupId, Placement)> {
-    let mut plan = PlacementPlan::new(state, live, fresh);
+    let mut plan = PlacementPlan::new(state, live, new_replica_id);
     plan.plan_meta();
     plan.plan_alerting();
     plan.plan_shards();
@@ -54,9 +54,9 @@ pub(crate) fn place_epoch(
     epoch: Epoch,
     shards: u32,
     live: &dyn Fn(NodeId) -> bool,
-    fresh: &mut dyn FnMut() -> ReplicaId,
+    new_replica_id: &mut dyn FnMut() -> ReplicaId,
 ) -> Vec<Placement> {
-    let mut plan = PlacementPlan::new(state, live, fresh);
+    let mut plan = PlacementPlan::new(state, live, new_replica_id);
     if plan.usable.is_empty() {
         return Vec::new();
     }
@@ -74,9 +74,9 @@ pub(crate) fn place_epoch(
 pub(crate) fn place_alerting(
     state: &State,
     live: &dyn Fn(NodeId) -> bool,
-    fresh: &mut dyn FnMut() -> ReplicaId,
+    new_replica_id: &mut dyn FnMut() -> ReplicaId,
 ) -> Option<Placement> {
-    let mut plan = PlacementPlan::new(state, live, fresh);
+    let mut plan = PlacementPlan::new(state, live, new_replica_id);
     let chosen = plan.choose(GroupId::ALERTING, &BTreeSet::new(), META_VOTERS, false);
     plan.change(GroupId::ALERTING, &chosen);
     plan.changes.remove(&GroupId::ALERTING).filter(|placement| !placement.replicas.is_empty())
@@ -84,7 +84,7 @@ pub(crate) fn place_alerting(
 
 struct PlacementPlan<'a> {
     state: &'a State,
-    fresh: &'a mut dyn FnMut() -> ReplicaId,
+    new_replica_id: &'a mut dyn FnMut() -> ReplicaId,
     /// The live nodes that accept replicas.
     usable: BTreeMap<NodeId, &'a Node>,
     live: BTreeSet<NodeId>,
@@ -96,12 +96,12 @@ struct PlacementPlan<'a> {
 }
 
 /// The odd number at or below `n`: an even number of voters survives no more failures than one voter less.
-fn odd(n: usize) -> usize {
+fn round_down_to_odd(n: usize) -> usize {
     n.saturating_sub(1 - n % 2)
 }
 
 impl<'a> PlacementPlan<'a> {
-    fn new(state: &'a State, live: &dyn Fn(NodeId) -> bool, fresh: &'a mut dyn FnMut() -> ReplicaId) -> Self {
+    fn new(state: &'a State, live: &dyn Fn(NodeId) -> bool, new_replica_id: &'a mut dyn FnMut() -> ReplicaId) -> Self {
         let live: BTreeSet<NodeId> = state.nodes.keys().copied().filter(|node| live(*node)).collect();
         let usable = |node: &&Node| node.status == NodeStatus::Active && live.contains(&node.id);
         let usable = state.nodes.values().filter(usable).map(|node| (node.id, node)).collect();
@@ -111,7 +111,7 @@ impl<'a> PlacementPlan<'a> {
             *load.entry(*node).or_default() += 1;
         }
         let (shards, replication) = (shards.count(), state.replication.max(1) as usize);
-        Self { state, fresh, usable, live, load, shards, replication, changes: BTreeMap::new() }
+        Self { state, new_replica_id, usable, live, load, shards, replication, changes: BTreeMap::new() }
     }
 
     fn is_full(&self) -> bool {
@@ -140,7 +140,7 @@ impl<'a> PlacementPlan<'a> {
 
     /// Maximum number of shard replicas that a node should hold.
     fn share(&self) -> usize {
-        let replicas = self.shards * odd(self.replication.min(self.usable.len()));
+        let replicas = self.shards * round_down_to_odd(self.replication.min(self.usable.len()));
         replicas.div_ceil(self.usable.len().max(1)) + 1
     }
 
@@ -153,11 +153,12 @@ impl<'a> PlacementPlan<'a> {
             return;
         }
         // Nodes that never announced their meta replica cannot be placed.
-        let known = |node: &NodeId| self.state.nodes.get(node).and_then(|n| n.meta_replica).map(|r| (r, *node));
+        let meta_replica_of =
+            |node: &NodeId| self.state.nodes.get(node).and_then(|n| n.meta_replica).map(|r| (r, *node));
         let chosen = self.choose(META, &before.voting_nodes(), META_VOTERS, false);
-        let replicas: BTreeMap<ReplicaId, NodeId> = chosen.iter().filter_map(known).collect();
+        let replicas: BTreeMap<ReplicaId, NodeId> = chosen.iter().filter_map(meta_replica_of).collect();
         let others = self.state.nodes.keys().filter(|node| !chosen.contains(node));
-        let learners = others.filter_map(known).collect();
+        let learners = others.filter_map(meta_replica_of).collect();
         let preferred = before.preferred.filter(|replica| replicas.contains_key(replica));
         let after = Placement { replicas, learners, preferred };
         if after != before && !after.replicas.is_empty() {
@@ -176,7 +177,7 @@ impl<'a> PlacementPlan<'a> {
             return;
         }
         let chosen = self.choose(group, &before.voting_nodes(), META_VOTERS, false);
-        let mut replica = |node: &NodeId| (before.replica_on(*node).unwrap_or_else(|| (self.fresh)()), *node);
+        let mut replica = |node: &NodeId| (before.replica_on(*node).unwrap_or_else(|| (self.new_replica_id)()), *node);
         let replicas: BTreeMap<ReplicaId, NodeId> = chosen.iter().map(&mut replica).collect();
         let others = self.state.nodes.values().filter(|node| !node.is_lost() && !chosen.contains(&node.id));
         let learners = others.map(|node| replica(&node.id)).collect();
@@ -204,8 +205,9 @@ impl<'a> PlacementPlan<'a> {
     fn balance_load(&mut self) {
         while !self.is_full() {
             let share = self.share();
-            let heavy: Vec<NodeId> = self.usable.keys().copied().filter(|node| self.load(*node) > share).collect();
-            let Some((group, from, to)) = heavy.into_iter().find_map(|node| self.find_replica_move(node, share)) else {
+            let overloaded: Vec<NodeId> = self.usable.keys().copied().filter(|node| self.load(*node) > share).collect();
+            let Some((group, from, to)) = overloaded.into_iter().find_map(|node| self.find_replica_move(node, share))
+            else {
                 return;
             };
             let mut chosen = self.placement(group).voting_nodes();
@@ -225,9 +227,14 @@ impl<'a> PlacementPlan<'a> {
             }
             let zones = self.zones(&nodes);
             let zone_count = |node: NodeId| zones.get(self.zone(node)).copied().unwrap_or_default();
-            let light = |node: &NodeId| self.load(*node) < share && self.load(*node) + 1 < self.load(from);
-            let fits = |node: &NodeId| self.zone(*node) == self.zone(from) || zone_count(*node) < zone_count(from);
-            let to = self.usable.keys().copied().filter(|node| !nodes.contains(node) && light(node) && fits(node));
+            let has_capacity = |node: &NodeId| self.load(*node) < share && self.load(*node) + 1 < self.load(from);
+            let keeps_zone_spread =
+                |node: &NodeId| self.zone(*node) == self.zone(from) || zone_count(*node) < zone_count(from);
+            let to = self
+                .usable
+                .keys()
+                .copied()
+                .filter(|node| !nodes.contains(node) && has_capacity(node) && keeps_zone_spread(node));
             let to = to.min_by(|a, b| self.distance(group, *a, true).total_cmp(&self.distance(group, *b, true)))?;
             Some((self.distance(group, to, true), group, to))
         });
@@ -235,7 +242,13 @@ impl<'a> PlacementPlan<'a> {
     }
 
     /// Chooses the nodes for a group's voters, starting from the current ones.
-    fn choose(&self, group: GroupId, current: &BTreeSet<NodeId>, max_voters: usize, weigh: bool) -> BTreeSet<NodeId> {
+    fn choose(
+        &self,
+        group: GroupId,
+        current: &BTreeSet<NodeId>,
+        max_voters: usize,
+        weigh_by_load: bool,
+    ) -> BTreeSet<NodeId> {
         if !current.is_empty() && !self.has_majority(current) {
             return current.clone();
         }
@@ -245,23 +258,23 @@ impl<'a> PlacementPlan<'a> {
         let active = |n: &Node| n.status == NodeStatus::Active && !n.is_lost();
         let active = |node: &NodeId| self.state.nodes.get(node).is_some_and(active);
         let mut unavailable: Vec<NodeId> = others.into_iter().filter(active).collect();
-        let wanted = odd(max_voters.min(self.usable.len() + unavailable.len()));
+        let wanted = round_down_to_odd(max_voters.min(self.usable.len() + unavailable.len()));
         // Never remove a healthy replica because another node lost its disk.
         let has_lost = current.iter().any(|node| self.state.nodes.get(node).is_some_and(Node::is_lost));
         if wanted == 0 || (has_lost && wanted < chosen.len()) {
             return current.clone();
         }
         while chosen.len() < wanted {
-            match self.best(group, &chosen, weigh).or_else(|| unavailable.pop()) {
+            match self.best_node(group, &chosen, weigh_by_load).or_else(|| unavailable.pop()) {
                 Some(node) => chosen.insert(node),
                 None => break,
             };
         }
         while chosen.len() > wanted {
-            let Some(worst) = self.worst(group, &chosen, weigh) else { break };
-            chosen.remove(&worst);
+            let Some(worst_node) = self.worst_node(group, &chosen, weigh_by_load) else { break };
+            chosen.remove(&worst_node);
         }
-        while let Some((from, to)) = self.better_spread(group, &chosen, weigh) {
+        while let Some((from, to)) = self.find_zone_move(group, &chosen, weigh_by_load) {
             chosen.remove(&from);
             chosen.insert(to);
         }
@@ -269,10 +282,11 @@ impl<'a> PlacementPlan<'a> {
     }
 
     /// The usable node that should be added.
-    fn best(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh: bool) -> Option<NodeId> {
+    fn best_node(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh_by_load: bool) -> Option<NodeId> {
         let zones = self.zones(chosen);
-        let rank =
-            |node: NodeId| (zones.get(self.zone(node)).copied().unwrap_or_default(), self.distance(group, node, weigh));
+        let rank = |node: NodeId| {
+            (zones.get(self.zone(node)).copied().unwrap_or_default(), self.distance(group, node, weigh_by_load))
+        };
         let free = self.usable.keys().copied().filter(|node| !chosen.contains(node));
         free.min_by(|a, b| {
             let (a, b) = (rank(*a), rank(*b));
@@ -281,30 +295,35 @@ impl<'a> PlacementPlan<'a> {
     }
 
     /// The node that should be left out.
-    fn worst(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh: bool) -> Option<NodeId> {
+    fn worst_node(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh_by_load: bool) -> Option<NodeId> {
         let zones = self.zones(chosen);
         let rank = |node: NodeId| {
             let unavailable = !self.usable.contains_key(&node);
             (
                 unavailable,
                 zones.get(self.zone(node)).copied().unwrap_or_default(),
-                if weigh { self.load(node) } else { 0 },
+                if weigh_by_load { self.load(node) } else { 0 },
             )
         };
         chosen.iter().copied().max_by(|a, b| {
-            let far = || self.distance(group, *a, false).total_cmp(&self.distance(group, *b, false));
-            rank(*a).cmp(&rank(*b)).then_with(far)
+            let by_distance = || self.distance(group, *a, false).total_cmp(&self.distance(group, *b, false));
+            rank(*a).cmp(&rank(*b)).then_with(by_distance)
         })
     }
 
     /// Finds a move (from, to) that improves the zone spread.
-    fn better_spread(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh: bool) -> Option<(NodeId, NodeId)> {
+    fn find_zone_move(
+        &self,
+        group: GroupId,
+        chosen: &BTreeSet<NodeId>,
+        weigh_by_load: bool,
+    ) -> Option<(NodeId, NodeId)> {
         let zones = self.zones(chosen);
         let zone_count = |node: NodeId| zones.get(self.zone(node)).copied().unwrap_or_default();
-        let to = self.best(group, chosen, weigh)?;
+        let to = self.best_node(group, chosen, weigh_by_load)?;
         let max_per_zone = zones.values().copied().max()?;
         let from: BTreeSet<NodeId> = chosen.iter().copied().filter(|node| zone_count(*node) == max_per_zone).collect();
-        let from = self.worst(group, &from, weigh)?;
+        let from = self.worst_node(group, &from, weigh_by_load)?;
         (zone_count(to) + 2 <= max_per_zone).then_some((from, to))
     }
 
@@ -326,13 +345,13 @@ impl<'a> PlacementPlan<'a> {
     }
 
     /// Scores a node for a group, lower being better: rendezvous hashing, optionally weighted by spare capacity.
-    fn distance(&self, group: GroupId, node: NodeId, weigh: bool) -> f64 {
+    fn distance(&self, group: GroupId, node: NodeId, weigh_by_load: bool) -> f64 {
         let mut key = [0; 16];
         key[..8].copy_from_slice(&group.0.to_le_bytes());
         key[8..].copy_from_slice(&node.0.to_le_bytes());
         // 53 bits, above 0 and below 1.
         let unit = ((xxh3_64(&key) >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
-        let capacity = if weigh { self.share().saturating_sub(self.load(node)) as f64 } else { 1.0 };
+        let capacity = if weigh_by_load { self.share().saturating_sub(self.load(node)) as f64 } else { 1.0 };
         -unit.ln() / capacity.max(0.001)
     }
 
@@ -342,7 +361,7 @@ impl<'a> PlacementPlan<'a> {
         let mut after = before.clone();
         after.replicas.retain(|_, node| nodes.contains(node));
         for node in nodes.iter().filter(|node| before.replica_on(**node).is_none()) {
-            after.replicas.insert((self.fresh)(), *node);
+            after.replicas.insert((self.new_replica_id)(), *node);
         }
         after.preferred = before.preferred.filter(|replica| after.replicas.contains_key(replica));
         if group.shard().is_some() {

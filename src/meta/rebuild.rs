@@ -31,31 +31,31 @@ pub(crate) struct RestoredBucket {
 /// Reads the newest version of every table in the bucket. A node calls this before it bootstraps a cluster.
 pub(crate) async fn restore(tables: &Tables) -> Result<RestoredBucket, Error> {
     let found = tables.all().await?;
-    if let Some(two) = found.windows(2).find(|two| two[0].tenant() == two[1].tenant()) {
-        let reason = format!("it belongs to the same tenant as {}; move one of them out of the bucket", two[0]);
-        return Err(Error::corrupt(&two[1], reason));
+    if let Some(pair) = found.windows(2).find(|pair| pair[0].tenant() == pair[1].tenant()) {
+        let reason = format!("it belongs to the same tenant as {}; move one of them out of the bucket", pair[0]);
+        return Err(Error::corrupt(&pair[1], reason));
     }
     let read = |dir: TableDir| async move { tables.latest(&dir).await };
     let snapshots: Vec<Arc<TableSnapshot>> =
         stream::iter(found).map(read).buffered(TABLES_IN_FLIGHT).try_collect().await?;
     for snapshot in &snapshots {
         let (dir, tenant) = (snapshot.dir(), snapshot.tenant());
-        let made_in = TableDir::new(tenant, DirEncoding::of_table(snapshot.table_id()));
-        if *dir != made_in {
-            return Err(Error::corrupt(dir, format!("the table was created in {made_in}; move it back there")));
+        let original_dir = TableDir::new(tenant, DirEncoding::of_table(snapshot.table_id()));
+        if *dir != original_dir {
+            return Err(Error::corrupt(dir, format!("the table was created in {original_dir}; move it back there")));
         }
         if let Some(commit) = snapshot.foreign() {
             let (tenant, bucket) = (snapshot.tenant().clone(), tables.bucket().url().to_owned());
             return Err(Error::Foreign { tenant, bucket, commit: commit.clone() });
         }
     }
-    let tables: Vec<RestoredTable> = snapshots.iter().filter_map(|snapshot| restored(snapshot)).collect();
+    let tables: Vec<RestoredTable> = snapshots.iter().filter_map(|snapshot| restored_table(snapshot)).collect();
     let apps = tables.iter().flat_map(|table| &table.transactions);
     let newest = apps.filter_map(|(app, _)| layout::parse_flush_app_id(app)).map(|(epoch, _)| epoch.0).max();
     Ok(RestoredBucket { epoch: Epoch(newest.map_or(1, |epoch| epoch + 1)), tables })
 }
 
-fn restored(snapshot: &TableSnapshot) -> Option<RestoredTable> {
+fn restored_table(snapshot: &TableSnapshot) -> Option<RestoredTable> {
     Some(RestoredTable {
         tenant: snapshot.tenant().clone(),
         table_id: snapshot.table_id().to_owned(),

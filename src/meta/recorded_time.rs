@@ -1,14 +1,14 @@
 //! The time last recorded in meta, which protects retention against clock jumps.
 //!
 //! *Invariants:* all functions are pure. After a jump, caused by a clock change or a long outage, no samples expire for
-//! [`WAIT_MS`] on the new clock. This lets an operator notice a wrong clock before data is lost.
+//! [`EXPIRY_PAUSE_MS`] on the new clock. This lets an operator notice a wrong clock before data is lost.
 //!
 //! *Not here:* which data expires (`compact::expiry`).
 
 /// A larger difference between two recorded times counts as a jump.
-const JUMP_MS: i64 = 2 * 24 * 3_600_000;
+const JUMP_THRESHOLD_MS: i64 = 2 * 24 * 3_600_000;
 /// How long expiry is suspended after a jump.
-const WAIT_MS: i64 = 24 * 3_600_000;
+const EXPIRY_PAUSE_MS: i64 = 24 * 3_600_000;
 /// How often the time is recorded.
 const INTERVAL_MS: i64 = 3_600_000;
 
@@ -32,7 +32,8 @@ impl RecordedTime {
 
     /// Whether `now_ms` can be trusted for expiring samples.
     pub fn is_trusted(&self, now_ms: i64) -> bool {
-        !self.is_far_from(now_ms) && self.jumped_ms.is_none_or(|jumped| now_ms.saturating_sub(jumped) >= WAIT_MS)
+        !self.is_far_from(now_ms)
+            && self.jumped_ms.is_none_or(|jumped| now_ms.saturating_sub(jumped) >= EXPIRY_PAUSE_MS)
     }
 
     /// Whether the time should be recorded again.
@@ -41,7 +42,7 @@ impl RecordedTime {
     }
 
     fn is_far_from(&self, now_ms: i64) -> bool {
-        now_ms.abs_diff(self.last_ms) > JUMP_MS as u64
+        now_ms.abs_diff(self.last_ms) > JUMP_THRESHOLD_MS as u64
     }
 }
 

@@ -73,8 +73,8 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     for (tenant, table) in &state.tables {
         w.text(tenant.as_str()).text(&table.id).optional(table.version).optional(table.copied);
         w.number(u64::from(table.schema_version)).number(table.transactions.len() as u64);
-        for (app, decided) in &table.transactions {
-            w.text(app).number(decided.sequence).number(decided.version);
+        for (app, transaction) in &table.transactions {
+            w.text(app).number(transaction.sequence).number(transaction.version);
         }
         w.number(table.pending.len() as u64);
         for content in &table.pending {

@@ -98,7 +98,7 @@ pub struct State {
 pub struct Table {
     /// The Delta id; empty before the first version.
     pub id: String,
-    /// The newest version decided.
+    /// The newest committed version.
     pub version: Option<u64>,
     /// The newest version known to be in the bucket.
     pub copied: Option<u64>,
@@ -163,7 +163,7 @@ impl State {
             Command::RemoveNode { node, force } => self.remove_node(node, force),
             Command::Place { changes, based_on } => self.place(changes, based_on),
             Command::Reshard { epoch, shards } => self.reshard(epoch, shards),
-            Command::Emptied(group) => self.shard_emptied(group),
+            Command::Emptied(group) => self.mark_emptied(group),
             Command::Lease { name, node, expired_renewal } => self.lease(name, node, expired_renewal),
             Command::Release { name, fence } => Ok(self.release(&name, fence)),
             Command::RenewLeases(node) => Ok(self.renew(node)),
@@ -191,7 +191,7 @@ impl State {
             Some(id) => return Err(Refusal::OtherCluster(id.to_string())),
             None => {}
         }
-        self.first_node(&init)?;
+        self.register_first_node(&init)?;
         self.cluster = Some(init.cluster);
         for restored in init.tables {
             for (app, sequence) in &restored.transactions {
@@ -199,13 +199,13 @@ impl State {
                 *last = (*last).max(*sequence);
             }
             let version = restored.version;
-            let decided = |(app, sequence)| (app, TableTransaction { sequence, version });
+            let to_transaction = |(app, sequence)| (app, TableTransaction { sequence, version });
             let table = Table {
                 id: restored.table_id,
                 version: Some(version),
                 copied: Some(version),
                 schema_version: restored.schema_version,
-                transactions: restored.transactions.into_iter().map(decided).collect(),
+                transactions: restored.transactions.into_iter().map(to_transaction).collect(),
                 pending: VecDeque::new(),
             };
             self.tables.insert(restored.tenant, Arc::new(table));
@@ -228,30 +228,31 @@ impl State {
         }
         self.check_backlog(&commit)?;
         self.check_directories(&commit)?;
-        let versions = commit.tables.iter().map(|t| (t.tenant.clone(), self.decide(&commit, t))).collect();
+        let versions = commit.tables.iter().map(|t| (t.tenant.clone(), self.append_version(&commit, t))).collect();
         self.applications.insert(commit.app, commit.sequence);
         Ok(Committed { versions, repeat: false })
     }
 
     /// Rejects a commit that would exceed a backlog limit. An empty backlog accepts a commit of any size.
     fn check_backlog(&self, commit: &Commit) -> Result<(), Refusal> {
-        let is_full = |waiting: u64, more: u64, limit: u64| waiting > 0 && waiting + more > limit;
-        let (waiting, more) = (self.backlog().1, commit.tables.iter().map(|t| t.lines.len() as u64).sum());
+        let is_full =
+            |backlog_bytes: u64, added_bytes: u64, limit: u64| backlog_bytes > 0 && backlog_bytes + added_bytes > limit;
+        let (backlog_bytes, added_bytes) = (self.backlog().1, commit.tables.iter().map(|t| t.lines.len() as u64).sum());
         // Nodes of the first release apply the lower limit to all tables together, and all replicas must agree.
         let limit = if commit.schema.rules.is_some() { ALL_PENDING_MAX_BYTES } else { PENDING_MAX_BYTES };
-        if is_full(waiting, more, limit) {
-            return Err(Refusal::Backlog(waiting));
+        if is_full(backlog_bytes, added_bytes, limit) {
+            return Err(Refusal::Backlog(backlog_bytes));
         }
         for change in commit.tables.iter().filter(|_| commit.schema.rules.is_some()) {
-            let waiting = self.tables.get(&change.tenant).map_or(0, |table| table.pending_bytes());
-            if is_full(waiting, change.lines.len() as u64, PENDING_MAX_BYTES) {
-                return Err(Refusal::TableBacklog { tenant: change.tenant.to_string(), bytes: waiting });
+            let backlog_bytes = self.tables.get(&change.tenant).map_or(0, |table| table.pending_bytes());
+            if is_full(backlog_bytes, change.lines.len() as u64, PENDING_MAX_BYTES) {
+                return Err(Refusal::TableBacklog { tenant: change.tenant.to_string(), bytes: backlog_bytes });
             }
         }
         Ok(())
     }
 
-    /// Rejects a commit whose proposer assumed the old directory spelling for a table that uses the new one.
+    /// Rejects a commit whose proposer assumed the old directory encoding for a table that uses the new one.
     fn check_directories(&self, commit: &Commit) -> Result<(), Refusal> {
         let is_elsewhere = |tenant: &TenantId| {
             let table = self.tables.get(tenant).filter(|table| table.version.is_some());
@@ -270,11 +271,11 @@ impl State {
     /// Replies to a retried commit with versions that contain it.
     fn repeat(&self, commit: &Commit, last: u64) -> Result<Committed, Refusal> {
         let version = |table: &TableCommit| {
-            let decided = self.tables.get(&table.tenant).and_then(|t| t.transactions.get(&commit.app));
-            let held = decided
+            let transaction = self.tables.get(&table.tenant).and_then(|t| t.transactions.get(&commit.app));
+            let matching = transaction
                 .filter(|d| d.sequence == commit.sequence || (d.sequence > commit.sequence && commit.sequence < last));
-            match held {
-                Some(decided) => Ok((table.tenant.clone(), decided.version)),
+            match matching {
+                Some(transaction) => Ok((table.tenant.clone(), transaction.version)),
                 None => Err(Refusal::NotARepeat(table.tenant.to_string())),
             }
         };
@@ -282,15 +283,15 @@ impl State {
     }
 
     /// Creates the next version of one table.
-    fn decide(&mut self, commit: &Commit, change: &TableCommit) -> u64 {
+    fn append_version(&mut self, commit: &Commit, change: &TableCommit) -> u64 {
         let cluster = self.cluster;
         let table = Arc::make_mut(self.tables.entry(change.tenant.clone()).or_default());
         let is_new = table.version.is_none();
         let mut content = BytesMut::new();
         if is_new {
-            // Nodes of the first release support only the percent spelling.
-            let spelling = if commit.schema.rules.is_some() { DirEncoding::At } else { DirEncoding::Percent };
-            table.id = table_id(cluster, &change.tenant, spelling);
+            // Nodes of the first release support only the percent encoding.
+            let encoding = if commit.schema.rules.is_some() { DirEncoding::At } else { DirEncoding::Percent };
+            table.id = table_id(cluster, &change.tenant, encoding);
         }
         if is_new || commit.schema.version > table.schema_version {
             content.extend_from_slice(&table_lines(&table.id, &commit.schema, commit.timestamp_ms, is_new));
@@ -329,9 +330,12 @@ impl State {
         for (tenant, table) in &self.tables {
             let versions = table.version.map_or(0, |v| v + 1) - table.copied.map_or(0, |v| v + 1);
             assert_eq!(versions, table.pending.len() as u64, "BUG: pending contents of {tenant}");
-            for (app, decided) in &table.transactions {
-                assert!(Some(decided.version) <= table.version, "BUG: transaction of {app} after the table's version");
-                assert!(Some(&decided.sequence) <= self.applications.get(app), "BUG: sequence of {app} is missing");
+            for (app, transaction) in &table.transactions {
+                assert!(
+                    Some(transaction.version) <= table.version,
+                    "BUG: transaction of {app} after the table's version"
+                );
+                assert!(Some(&transaction.sequence) <= self.applications.get(app), "BUG: sequence of {app} is missing");
             }
         }
         self.check_cluster();
@@ -340,10 +344,10 @@ impl State {
 }
 
 /// Derives a table's Delta id, a UUID that is the same on every replica.
-fn table_id(cluster: Option<ClusterId>, tenant: &TenantId, spelling: DirEncoding) -> String {
+fn table_id(cluster: Option<ClusterId>, tenant: &TenantId, encoding: DirEncoding) -> String {
     let mut seed = cluster.map(|id| id.0.as_bytes().to_vec()).unwrap_or_default();
     seed.extend_from_slice(tenant.as_str().as_bytes());
-    spelling.table_id(xxh3_128(&seed).to_be_bytes())
+    encoding.table_id(xxh3_128(&seed).to_be_bytes())
 }
 
 #[cfg(test)]

@@ -34,10 +34,10 @@ impl Sweep<'_> {
         let tenants: Vec<TenantId> = self.views.current().tables.keys().cloned().collect();
         for tenant in tenants {
             match self.table(&tenant, log_retention(&tenant)).await {
-                Ok(swept) => {
-                    total.removed += swept.removed;
-                    total.waiting += swept.waiting;
-                    total.foreign += swept.foreign;
+                Ok(stats) => {
+                    total.removed += stats.removed;
+                    total.waiting += stats.waiting;
+                    total.foreign += stats.foreign;
                 }
                 Err(e) => tracing::warn!(%tenant, error = %e, "sweep of a table failed, the next pass tries again"),
             }

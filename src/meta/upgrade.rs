@@ -52,7 +52,7 @@ fn empty_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Commit {
 
 /// Returns the directory for files of `tenant` that will be committed with `schema`.
 ///
-/// If the directory has two possible spellings, the table is created before the first upload. All nodes then agree on
+/// If the directory has two possible encodings, the table is created before the first upload. All nodes then agree on
 /// the directory, whichever node or release got there first.
 pub(crate) async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantId) -> Result<TableDir, Error> {
     while needs_encoding(tenant) && schema.rules.is_some() {

@@ -39,15 +39,15 @@ pub(super) struct Announcer {
     pub meta: meta::Client,
     pub me: NodeIdentity,
     /// Set to the reason once the node must exit.
-    pub refused: Arc<SetOnce<String>>,
+    pub rejection_reason: Arc<SetOnce<String>>,
 }
 
 impl Announcer {
     /// Runs until dropped.
     pub(super) async fn run(self) {
-        let why = self.refusal().await;
+        let reason = self.refusal().await;
         // Only this task sets the cell.
-        let _ = self.refused.set(why);
+        let _ = self.rejection_reason.set(reason);
         std::future::pending().await
     }
 
@@ -77,11 +77,11 @@ impl Announcer {
                 }
                 Ok(false) => {}
                 // Groups may still need this node's vote.
-                Err(why) if has_announced => {
-                    tracing::info!(why, "the cluster has removed this node: it can be stopped");
+                Err(reason) if has_announced => {
+                    tracing::info!(why = reason, "the cluster has removed this node: it can be stopped");
                     return std::future::pending().await;
                 }
-                Err(why) => return format!("the cluster does not take this node back: {why}. {REJOIN_HINT}"),
+                Err(reason) => return format!("the cluster does not take this node back: {reason}. {REJOIN_HINT}"),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -113,7 +113,7 @@ impl Announcer {
         };
         match reply {
             Ok(MetaReply::Refused(refusal)) => {
-                if self.meta.is_final(&refusal, self.me.node()).await {
+                if self.meta.is_permanent_refusal(&refusal, self.me.node()).await {
                     return Err(refusal.to_string());
                 }
                 tracing::warn!(%refusal, "the cluster refused this node's name");

@@ -133,7 +133,7 @@ impl Sweeper {
     /// Sweeps every table periodically.
     pub(crate) async fn run(self) {
         let interval = self.config.store.gc_interval;
-        let (mut wait, mut was_ours) = (interval.min(FIRST_SWEEP_DELAY), false);
+        let (mut wait, mut was_owned) = (interval.min(FIRST_SWEEP_DELAY), false);
         loop {
             tokio::time::sleep(wait).await;
             wait = interval;
@@ -141,11 +141,11 @@ impl Sweeper {
             if !self.meta.group.is_leader() {
                 continue;
             }
-            if let Err(reason) = self.check_ownership(was_ours).await {
+            if let Err(reason) = self.check_ownership(was_owned).await {
                 tracing::error!(bucket = self.bucket.url(), reason, "skipping the sweep: ownership check failed");
                 continue;
             }
-            was_ours = true;
+            was_owned = true;
             let (bucket, tables, views) = (&self.bucket, &self.tables, &self.meta.views);
             let now_ms = match bucket.conservative_now_ms(&*self.clock).await {
                 Ok(now_ms) => now_ms,
@@ -156,12 +156,12 @@ impl Sweeper {
             };
             let sweep =
                 Sweep { bucket, tables, views, metrics: &self.metrics, now_ms, grace: self.config.store.gc_age };
-            let swept = sweep.run(|tenant| self.log_retention(tenant)).await;
+            let stats = sweep.run(|tenant| self.log_retention(tenant)).await;
             self.remove_staged(now_ms).await;
             tracing::info!(
-                removed = swept.removed,
-                waiting = swept.waiting,
-                foreign = swept.foreign,
+                removed = stats.removed,
+                waiting = stats.waiting,
+                foreign = stats.foreign,
                 "swept the bucket"
             );
         }
@@ -189,12 +189,12 @@ impl Sweeper {
     }
 
     /// Checks that this cluster owns the bucket, because another cluster's files would look like orphans. A bucket that
-    /// was unavailable at start-up is first checked here. If it `was_ours` and now has no owner, it was swapped or is
+    /// was unavailable at start-up is first checked here. If it `was_owned` and now has no owner, it was swapped or is
     /// not mounted.
-    async fn check_ownership(&self, was_ours: bool) -> Result<(), String> {
+    async fn check_ownership(&self, was_owned: bool) -> Result<(), String> {
         let cluster = self.meta.views.current().cluster.ok_or("this node has no cluster yet")?.to_string();
         let owner = match self.bucket.owner().await {
-            Ok(None) if !was_ours && bucket::may_claim(&self.bucket) => self.bucket.claim(&cluster).await.map(Some),
+            Ok(None) if !was_owned && bucket::may_claim(&self.bucket) => self.bucket.claim(&cluster).await.map(Some),
             owner => owner,
         };
         match owner {

@@ -62,15 +62,20 @@ impl BootstrapBarrier {
 
     /// Records a join request, and returns the reason why the sender must retry.
     fn handle_join(&self, request: &JoinRequest) -> String {
-        let (node, here) = (&request.grpc_address, self.list.join(","));
+        let (node, local_list) = (&request.grpc_address, self.list.join(","));
         if request.node != 0 {
             // The sender is already a member and is only announcing its address.
             return "this node has no cluster yet".to_owned();
         }
         if request.join != self.list {
-            let there = request.join.join(",");
-            let text = format!("join lists differ: this node has {here}, {node} has {there}");
-            tracing::warn!(node, there, here, "setting join differs on another node: cannot create a cluster with it");
+            let remote_list = request.join.join(",");
+            let text = format!("join lists differ: this node has {local_list}, {node} has {remote_list}");
+            tracing::warn!(
+                node,
+                there = remote_list,
+                here = local_list,
+                "setting join differs on another node: cannot create a cluster with it"
+            );
             return text;
         }
         let mut missing = self.missing.lock();
@@ -105,9 +110,9 @@ pub(super) async fn join_or_await_bootstrap(
     }
     let barrier = Arc::new(BootstrapBarrier::new(join_list));
     let server_barrier = Arc::clone(&barrier);
-    let waiting = PreJoinService::new(move |request: &JoinRequest| server_barrier.handle_join(request));
+    let service = PreJoinService::new(move |request: &JoinRequest| server_barrier.handle_join(request));
     let socket = socket.try_clone().context("share the gRPC socket")?;
-    let server = socket.serve(peers::server().add_service(waiting.server()), true);
+    let server = socket.serve(peers::server().add_service(service.server()), true);
     tracing::info!(others = ?join_list.others, "joining the other nodes' cluster, or creating one if they have none");
     tokio::select! {
         biased;

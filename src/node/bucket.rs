@@ -30,7 +30,7 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Opens the bucket recorded in the node's identity. The configured bucket is used instead if there is no cluster yet,
 /// or if this cluster owns it: the bucket has then been moved, possibly along with the data directory.
 pub(super) async fn open(config: &Config, identity: Option<&NodeIdentity>) -> anyhow::Result<Bucket> {
-    let config_error = |e: store::Error| config::Error::InvalidSetting { key: "bucket".into(), what: e.to_string() };
+    let config_error = |e: store::Error| config::Error::InvalidSetting { key: "bucket".into(), message: e.to_string() };
     let Some(me) = identity.filter(|me| !me.bucket.is_empty()) else {
         return Ok(Bucket::open(&config.bucket).map_err(config_error)?);
     };
@@ -66,32 +66,32 @@ pub(super) async fn resolve_location(
     if me.bucket.is_empty() || me.bucket == bucket.url() {
         return Ok((bucket, me));
     }
-    let (state, named) = (meta.views.current(), bucket.url().to_owned());
-    let used = if state.bucket.is_empty() { me.bucket.clone() } else { state.bucket.clone() };
-    if used != named && state.nodes.len() > 1 {
-        if is_owned_by(&used, &me.cluster).await {
+    let (state, new_url) = (meta.views.current(), bucket.url().to_owned());
+    let current_url = if state.bucket.is_empty() { me.bucket.clone() } else { state.bucket.clone() };
+    if current_url != new_url && state.nodes.len() > 1 {
+        if is_owned_by(&current_url, &me.cluster).await {
             bail!(PermanentFailure(format!(
-                "setting bucket: {named} is a copy of {used}, which the cluster uses. Set bucket to {used}; or, to \
-                 move it, stop all nodes, update the copy and remove {} from {used}",
+                "setting bucket: {new_url} is a copy of {current_url}, which the cluster uses. Set bucket to {current_url}; or, to \
+                 move it, stop all nodes, update the copy and remove {} from {current_url}",
                 layout::OWNER
             )));
         }
         if state.protocol_level() < protocol::MOVED_BUCKET {
-            bail!("cannot move the bucket from {used} to {named}: upgrade all nodes first");
+            bail!("cannot move the bucket from {current_url} to {new_url}: upgrade all nodes first");
         }
     }
-    if used != named {
+    if current_url != new_url {
         // The replayed log may not have the newest table versions yet.
         meta.barrier().await.context("check the bucket's new location, which needs a majority of the nodes")?;
-        check_up_to_date(&bucket, &meta.views.current(), &used).await?;
-        match meta.propose(Command::MoveBucket(named.clone())).await? {
+        check_up_to_date(&bucket, &meta.views.current(), &current_url).await?;
+        match meta.propose(Command::MoveBucket(new_url.clone())).await? {
             MetaReply::Done => {}
             reply => bail!("BUG: meta rejected the bucket's new location: {reply:?}"),
         }
     }
-    me.bucket = named;
+    me.bucket = new_url;
     me.write(&config.data_dir)?;
-    tracing::info!(from = used, to = me.bucket, "the bucket has moved");
+    tracing::info!(from = current_url, to = me.bucket, "the bucket has moved");
     Ok((bucket, me))
 }
 

@@ -54,14 +54,14 @@ impl ClockSynchroniser {
         let mut wrong_count = 0;
         loop {
             self.compare();
-            let off = self.clock.off_by(self.clock.machine_ms());
-            self.metrics.offset.set(off as f64 / 1000.0);
-            wrong_count = if off.abs() > CLOCK_TOLERANCE_MS { wrong_count + 1 } else { 0 };
+            let offset_ms = self.clock.deviation_ms(self.clock.machine_ms());
+            self.metrics.offset.set(offset_ms as f64 / 1000.0);
+            wrong_count = if offset_ms.abs() > CLOCK_TOLERANCE_MS { wrong_count + 1 } else { 0 };
             if wrong_count == WARN_AFTER_COMPARISONS {
                 let what = "the clock of this machine is wrong: this node will lead no shard until it is corrected";
-                tracing::warn!(ahead_seconds = off / 1000, "{what}");
+                tracing::warn!(ahead_seconds = offset_ms / 1000, "{what}");
             }
-            tokio::time::sleep(COMPARE_INTERVALS[usize::from(self.clock.is_compared())]).await;
+            tokio::time::sleep(COMPARE_INTERVALS[usize::from(self.clock.is_synchronised())]).await;
         }
     }
 
@@ -77,15 +77,15 @@ impl ClockSynchroniser {
         // Releases below this protocol level do not report their clocks.
         let reports_clock = |node: &&crate::meta::Node| protocol::level_of(&node.version) >= protocol::CLOCKS;
         let nodes = state.nodes.values().filter(reports_clock).count();
-        if let Some(possible) = median_bounds(clocks, nodes) {
-            self.clock.set_offsets(clamp_estimate(self.clock.offsets(), possible));
+        if let Some(bounds) = median_bounds(clocks, nodes) {
+            self.clock.set_offsets(clamp_estimate(self.clock.offsets(), bounds));
         }
     }
 }
 
 /// Clamps the previous estimate to the possible range.
 fn clamp_estimate(before: Option<[i64; 2]>, [earliest, latest]: [i64; 2]) -> [i64; 2] {
-    before.unwrap_or([earliest, latest]).map(|ahead| ahead.clamp(earliest, latest))
+    before.unwrap_or([earliest, latest]).map(|offset| offset.clamp(earliest, latest))
 }
 
 /// Bounds the median of `nodes` clocks, given the available readings. Returns `None` without a majority.
@@ -133,12 +133,12 @@ mod tests {
     fn a_clock_that_jumps_does_not_move_the_time_of_the_cluster() {
         let machine = Arc::new(ManualClock::at(1_000_000));
         let clock = ClusterClock::new(machine.clone());
-        assert!(!clock.is_compared());
+        assert!(!clock.is_synchronised());
         assert_eq!(clock.now_ms(), 1_000_000);
         // A manual clock's monotonic time is its wall time.
         clock.set_offsets([5, 15_000]);
         machine.set(2_000_000);
         assert_eq!((clock.now_ms(), clock.latest_ms(), clock.machine_ms()), (2_000_005, 2_015_000, 2_000_000));
-        assert_eq!([2_000_000, 2_000_005, 2_015_000, 2_016_000].map(|t| clock.off_by(t)), [-5, 0, 0, 1000]);
+        assert_eq!([2_000_000, 2_000_005, 2_015_000, 2_016_000].map(|t| clock.deviation_ms(t)), [-5, 0, 0, 1000]);
     }
 }

@@ -143,7 +143,7 @@ impl Components {
         clock: Arc<dyn Clock>,
         metrics: Metrics,
         tls: Option<Tls>,
-        refused: Arc<SetOnce<String>>,
+        rejection_reason: Arc<SetOnce<String>>,
         background: &mut JoinSet<()>,
     ) -> anyhow::Result<Self> {
         let (peers, socket) = (Peers::over(tls.clone()), GrpcSocket::open(&config, tls).await?);
@@ -162,8 +162,8 @@ impl Components {
             HostOptions::new(config.data_dir.join(startup::RAFT_DIR), startup::node_of(identity.as_ref()));
         options.segment_bytes = config.raft.segment_bytes.0;
         options.snapshot_log_bytes = config.raft.snapshot_log_bytes.0;
-        let pace = config.raft.snapshot_send_bytes_per_second.0;
-        let router = Arc::new(Router::over(peers.clone()).with_snapshot_rate(pace));
+        let snapshot_rate = config.raft.snapshot_send_bytes_per_second.0;
+        let router = Arc::new(Router::over(peers.clone()).with_snapshot_rate(snapshot_rate));
         let (disk, rng) = (Arc::new(SystemDisk), Arc::new(SystemRng));
         let host = Host::open_with_router(options, disk, Arc::clone(&clock), rng, metrics.raft.clone(), router)
             .await
@@ -190,13 +190,14 @@ impl Components {
             }
         });
         background.spawn(startup::sync_addresses(peers, meta.views.clone()));
-        let rejection = Arc::clone(&refused);
-        let announcer = Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), refused };
+        let rejection = Arc::clone(&rejection_reason);
+        let announcer =
+            Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), rejection_reason };
         // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
         background.spawn(announcer.run());
         tokio::select! {
-            entered = startup::wait_until_member(&meta, &me, &clock) => entered?,
-            why = rejection.wait() => return Err(PermanentFailure(why.clone()).into()),
+            result = startup::wait_until_member(&meta, &me, &clock) => result?,
+            reason = rejection.wait() => return Err(PermanentFailure(reason.clone()).into()),
         }
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
         Ok(Self::new(config, me, service, bucket, metrics, background))
@@ -237,7 +238,7 @@ impl Components {
             host: host.clone(),
             probes: meta.peers.probes(),
             clock: Arc::clone(&clock),
-            after: self.config.raft.quiesce_after.max(quiesce::MIN_IDLE_TIME),
+            idle_timeout: self.config.raft.quiesce_after.max(quiesce::MIN_IDLE_TIME),
             metrics: self.metrics.raft.clone(),
         };
         let (views, peers) = (meta.views.clone(), meta.peers.clone());
@@ -303,9 +304,9 @@ impl Components {
     /// How long windows wait for late samples. Later samples form a late generation, and their day is compacted again.
     /// The cap stops one tenant that may be a year late from delaying all flushes.
     pub(super) fn out_of_order_ms(&self) -> i64 {
-        let widest = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
-        let all = self.config.overrides.values().map(widest);
-        all.fold(widest(&self.config.limits), i64::max).min(MAX_LATE_WAIT_MS)
+        let window_ms = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
+        let all = self.config.overrides.values().map(window_ms);
+        all.fold(window_ms(&self.config.limits), i64::max).min(MAX_LATE_WAIT_MS)
     }
 
     pub(super) fn schema() -> TableSchema {
@@ -417,11 +418,11 @@ impl Components {
             shards,
             tables: Arc::clone(&self.tables),
             meta: self.meta.views.clone(),
-            recent: Some(meta::MetaBarrier::new(self.meta.clone())),
+            meta_barrier: Some(meta::MetaBarrier::new(self.meta.clone())),
             blocks: BlockReaders::new(store, readers as usize),
             config: self.config.clone(),
             remote: RemoteHeads::new(read_head_rpc(self.meta.peers.clone(), heads), Arc::clone(&self.clock))
-                .watching(self.meta.clone()),
+                .with_quorum_check(self.meta.clone()),
             evaluate: Some(evaluate_rpc(self.meta.peers.clone())),
         };
         let options = QueryOptions {

@@ -22,8 +22,8 @@ use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::raft::{Group, Host, ReplicaId};
 
-/// Connection timeout and, below, the delays before reconnecting: a dying process does not close all sockets at once.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+/// Delays between connection attempts, because a dying process does not close all its sockets at once.
 const RECONNECT_DELAYS: [Duration; 3] =
     [Duration::from_millis(5), Duration::from_millis(20), Duration::from_millis(80)];
 
@@ -67,20 +67,20 @@ impl Failover {
                 continue;
             }
             failed_over.retain(|_, at| now.saturating_sub(*at) < FAILOVER_COOLDOWN);
-            let hangs = |node: &NodeId| {
-                let unresponsive = probes.of(*node).map(|pulse| now.saturating_sub(pulse.at));
-                unresponsive.is_some_and(|unresponsive| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&unresponsive))
+            let is_hung = |node: &NodeId| {
+                let probe_age = probes.of(*node).map(|probe| now.saturating_sub(probe.at));
+                probe_age.is_some_and(|probe_age| (HANG_RANGE[0]..HANG_RANGE[1]).contains(&probe_age))
                     && !failed_over.contains_key(node)
             };
-            let hanging: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(hangs).collect();
-            failed_over.extend(hanging.iter().map(|node| (*node, now)));
-            join_all(hanging.into_iter().map(|node| self.take_over(node))).await;
+            let hung_nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(is_hung).collect();
+            failed_over.extend(hung_nodes.iter().map(|node| (*node, now)));
+            join_all(hung_nodes.into_iter().map(|node| self.take_over(node))).await;
         }
     }
 
     async fn watch_connections(&self) {
         loop {
-            self.peers.contact_lost().await;
+            self.peers.wait_for_disconnect().await;
             let nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().collect();
             let unresponsive = nodes.into_iter().filter(|node| *node != self.me && !self.peers.has_contact(*node));
             join_all(unresponsive.map(|node| self.take_over_if_dead(node))).await;
@@ -95,9 +95,13 @@ impl Failover {
     }
 
     async fn take_over(&self, node: NodeId) {
-        let led = |group: &Group| group.leader().filter(|(_, on)| *on == node).map(|(replica, _)| replica);
-        let leaderless: Vec<(Group, ReplicaId)> =
-            self.host.groups().into_iter().filter_map(|group| led(&group).map(|leader| (group, leader))).collect();
+        let leader_on_node = |group: &Group| group.leader().filter(|(_, on)| *on == node).map(|(replica, _)| replica);
+        let leaderless: Vec<(Group, ReplicaId)> = self
+            .host
+            .groups()
+            .into_iter()
+            .filter_map(|group| leader_on_node(&group).map(|leader| (group, leader)))
+            .collect();
         if leaderless.is_empty() {
             return;
         }
@@ -119,11 +123,13 @@ impl Failover {
 }
 
 /// Stands for election in a group whose leader is dead, when it is this replica's turn.
-async fn campaign(group: Group, dead: ReplicaId) {
+async fn campaign(group: Group, dead_leader: ReplicaId) {
     let voters = group.members().voters;
-    let Some(turn) = voters.into_keys().filter(|id| *id != dead).position(|id| id == group.replica()) else { return };
+    let Some(turn) = voters.into_keys().filter(|id| *id != dead_leader).position(|id| id == group.replica()) else {
+        return;
+    };
     tokio::time::sleep(CAMPAIGN_STAGGER * turn as u32).await;
-    if group.leader().is_some_and(|(leader, _)| leader == dead)
+    if group.leader().is_some_and(|(leader, _)| leader == dead_leader)
         && let Err(e) = group.force_election().await
     {
         tracing::debug!(group = group.id().0, error = %e, "cannot start an election");

@@ -39,7 +39,7 @@ pub(super) async fn join(peers: &Peers, addresses: &[String], request: &JoinRequ
     loop {
         for address in addresses {
             match send_request(peers, address, request).await? {
-                JoinOutcome::Accepted(reply) => return joined(reply),
+                JoinOutcome::Accepted(reply) => return parse_join_reply(reply),
                 JoinOutcome::Rejected(refusal) => {
                     return Err(PermanentFailure(format!("join {address}: {}", refusal.why)).into());
                 }
@@ -111,7 +111,7 @@ async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> an
     })
 }
 
-fn joined(reply: JoinReply) -> anyhow::Result<JoinedCluster> {
+fn parse_join_reply(reply: JoinReply) -> anyhow::Result<JoinedCluster> {
     if reply.node == 0 || reply.cluster.is_empty() || reply.meta_replica == 0 {
         bail!("the join response has no node id: does the cluster run a different release?");
     }

@@ -52,12 +52,12 @@ impl Prober {
     }
 
     async fn probe(&self, node: NodeId, probes: &PeerProbes) -> NodeId {
-        let at = self.clock.monotonic();
+        let sent_at = self.clock.monotonic();
         if let Ok(Ok(wall_ms)) = tokio::time::timeout(PROBE_TIMEOUT, self.peers.clock_of(node, PROBE_TIMEOUT)).await {
             // Assume that the remote clock was read halfway through the round trip.
-            let read = (at + self.clock.monotonic()) / 2;
-            let ahead_ms = (wall_ms != 0).then(|| wall_ms - read.as_millis() as i64);
-            probes.record(node, PeerProbe { at, ahead_ms });
+            let read_at = (sent_at + self.clock.monotonic()) / 2;
+            let ahead_ms = (wall_ms != 0).then(|| wall_ms - read_at.as_millis() as i64);
+            probes.record(node, PeerProbe { at: sent_at, ahead_ms });
         }
         node
     }

@@ -31,7 +31,7 @@ pub(super) struct Quiescer {
     pub probes: PeerProbes,
     pub clock: Arc<dyn Clock>,
     /// Idle time after which a follower quiesces.
-    pub after: Duration,
+    pub idle_timeout: Duration,
     pub metrics: Metrics,
 }
 
@@ -61,13 +61,13 @@ struct QuiesceInputs {
     has_live_leader: bool,
 }
 
-fn decide(now: QuiesceInputs, after: Duration) -> QuiesceAction {
-    let QuiesceInputs { is_quiesced, idle, is_leader, all_caught_up, has_live_leader } = now;
+fn decide(inputs: QuiesceInputs, idle_timeout: Duration) -> QuiesceAction {
+    let QuiesceInputs { is_quiesced, idle, is_leader, all_caught_up, has_live_leader } = inputs;
     match (is_quiesced, is_leader) {
         (true, false) if !has_live_leader => QuiesceAction::Wake,
         (true, true) if !all_caught_up => QuiesceAction::Wake,
-        (false, false) if has_live_leader && idle >= after => QuiesceAction::Quiesce,
-        (false, true) if all_caught_up && idle >= after * 2 => QuiesceAction::Quiesce,
+        (false, false) if has_live_leader && idle >= idle_timeout => QuiesceAction::Quiesce,
+        (false, true) if all_caught_up && idle >= idle_timeout * 2 => QuiesceAction::Quiesce,
         _ => QuiesceAction::Stay,
     }
 }
@@ -103,9 +103,9 @@ impl Quiescer {
             is_quiesced: false,
         });
         if observed.activity != activity {
-            let woken =
+            let was_quiesced =
                 std::mem::replace(observed, ObservedActivity { activity, since: now, is_quiesced: false }).is_quiesced;
-            if woken {
+            if was_quiesced {
                 group.set_timers_enabled(true);
             }
             return;
@@ -118,7 +118,7 @@ impl Quiescer {
             all_caught_up: is_leader && group.is_fully_replicated(),
             has_live_leader: group.leader().is_some_and(|(_, node)| alive(node)),
         };
-        let action = decide(inputs, self.after);
+        let action = decide(inputs, self.idle_timeout);
         if action != QuiesceAction::Stay {
             observed.is_quiesced = action == QuiesceAction::Quiesce;
             observed.since = now;

@@ -63,35 +63,35 @@ impl Reconciler {
             let now = self.clock.monotonic();
             contacts.update(self.meta.group.is_leader().then(|| self.meta.group.time_since_response()), now);
             // Groups with a dead node never converge, so the wait is limited.
-            let waited = now.saturating_sub(placed_at) > CONVERGENCE_TIMEOUT;
+            let has_timed_out = now.saturating_sub(placed_at) > CONVERGENCE_TIMEOUT;
             if self.meta.group.is_leader()
-                && (waited || self.has_converged(&state))
+                && (has_timed_out || self.has_converged(&state))
                 && self.propose_placements(&state, |replica| contacts.unresponsive_for(replica, now)).await
             {
                 placed_at = now;
             }
-            let mut led: Vec<(Group, Placement)> = (state.groups.iter())
+            let mut led_groups: Vec<(Group, Placement)> = (state.groups.iter())
                 .filter_map(|(id, desired)| Some((self.host.group(*id).filter(Group::is_leader)?, desired.clone())))
                 .collect();
-            let clock_is_wrong = self.clock.off_by(self.clock.machine_ms()).abs() > CLOCK_TOLERANCE_MS;
+            let clock_is_wrong = self.clock.deviation_ms(self.clock.machine_ms()).abs() > CLOCK_TOLERANCE_MS;
             let may_lead = |node| {
-                let off = self.meta.peers.probes().clock_off_by(node, &*self.clock);
-                off.is_none_or(|off| off.abs() <= CLOCK_TOLERANCE_MS)
+                let offset_ms = self.meta.peers.probes().clock_deviation_ms(node, &*self.clock);
+                offset_ms.is_none_or(|offset_ms| offset_ms.abs() <= CLOCK_TOLERANCE_MS)
             };
             if self.host.is_stalled() || clock_is_wrong {
-                let others: TransferTargets<'_> = (&self.meta.peers, &may_lead);
-                if tokio::time::timeout(STEP_TIMEOUT, transfer_all_leadership(&self.host, others)).await.is_err() {
+                let targets: TransferTargets<'_> = (&self.meta.peers, &may_lead);
+                if tokio::time::timeout(STEP_TIMEOUT, transfer_all_leadership(&self.host, targets)).await.is_err() {
                     tracing::debug!(clock_is_wrong, "this node is unfit to lead, but leadership transfer timed out");
                 }
                 if self.host.is_stalled() {
                     // This node rejects proposals until it has disk space again; other nodes still accept them.
                     continue;
                 }
-                led.retain(|(group, _)| group.is_leader());
+                led_groups.retain(|(group, _)| group.is_leader());
             }
-            self.report_bootstrapped(&state, &led, &mut bootstrapping_since, now).await;
+            self.report_bootstrapped(&state, &led_groups, &mut bootstrapping_since, now).await;
             let step = |(group, desired)| take_step(group, desired, (&self.meta.peers, &may_lead), &cooldowns, now);
-            stream::iter(led).for_each_concurrent(MAX_CONCURRENT_CHANGES, step).await;
+            stream::iter(led_groups).for_each_concurrent(MAX_CONCURRENT_CHANGES, step).await;
         }
     }
 
@@ -101,20 +101,21 @@ impl Reconciler {
     async fn report_bootstrapped(
         &self,
         state: &State,
-        led: &[(Group, Placement)],
+        led_groups: &[(Group, Placement)],
         since: &mut BTreeMap<GroupId, Duration>,
         now: Duration,
     ) {
         let bootstrapping: Vec<_> =
-            led.iter().filter(|(group, _)| state.initial_members.contains_key(&group.id())).collect();
+            led_groups.iter().filter(|(group, _)| state.initial_members.contains_key(&group.id())).collect();
         since.retain(|id, _| bootstrapping.iter().any(|(group, _)| group.id() == *id));
         let is_bootstrapped = |(group, desired): &&&(Group, Placement)| {
             let waited = now.saturating_sub(*since.entry(group.id()).or_insert(now));
             let caught_up = group.caught_up();
-            let following = desired.replicas.keys().filter(|r| **r == group.replica() || caught_up.contains(r)).count();
-            let enough =
+            let caught_up_count =
+                desired.replicas.keys().filter(|r| **r == group.replica() || caught_up.contains(r)).count();
+            let required =
                 if waited < self.replace_after { desired.replicas.len() } else { desired.replicas.len() / 2 + 1 };
-            following >= enough
+            caught_up_count >= required
         };
         let bootstrapped: Vec<GroupId> =
             bootstrapping.iter().filter(is_bootstrapped).map(|(group, _)| group.id()).collect();
@@ -156,10 +157,10 @@ impl Reconciler {
             };
             !other.is_some_and(is_unreachable)
         };
-        let mut fresh = || ReplicaId(SystemRng.next_u64().max(1));
+        let mut new_replica_id = || ReplicaId(SystemRng.next_u64().max(1));
         if state.protocol_level() >= protocol::ALERTING
             && !state.groups.contains_key(&GroupId::ALERTING)
-            && let Some(placement) = placement::place_alerting(state, &live, &mut fresh)
+            && let Some(placement) = placement::place_alerting(state, &live, &mut new_replica_id)
         {
             match self.meta.propose(Command::CreateAlerting(placement)).await {
                 Ok(_) => tracing::info!("created the alerting group"),
@@ -167,7 +168,7 @@ impl Reconciler {
             }
             return true;
         }
-        let changes = placement::plan(state, &live, &mut fresh);
+        let changes = placement::plan(state, &live, &mut new_replica_id);
         if changes.is_empty() {
             return false;
         }
@@ -211,13 +212,13 @@ struct TransferCooldowns(Mutex<BTreeMap<GroupId, Duration>>);
 
 impl TransferCooldowns {
     /// Returns whether a transfer is allowed now, and records it if so.
-    fn due(&self, group: GroupId, now: Duration) -> bool {
+    fn try_acquire(&self, group: GroupId, now: Duration) -> bool {
         let mut cooldowns = self.0.lock();
-        let due = cooldowns.get(&group).is_none_or(|at| now.saturating_sub(*at) >= TRANSFER_COOLDOWN);
-        if due {
+        let try_acquire = cooldowns.get(&group).is_none_or(|at| now.saturating_sub(*at) >= TRANSFER_COOLDOWN);
+        if try_acquire {
             cooldowns.insert(group, now);
         }
-        due
+        try_acquire
     }
 }
 
@@ -228,11 +229,11 @@ pub(super) type TransferTargets<'a> = (&'a Peers, &'a (dyn Fn(NodeId) -> bool + 
 async fn take_step(
     group: Group,
     desired: Placement,
-    others: TransferTargets<'_>,
+    targets: TransferTargets<'_>,
     cooldowns: &TransferCooldowns,
     now: Duration,
 ) {
-    if let Ok(Err(e)) = tokio::time::timeout(STEP_TIMEOUT, step(&group, &desired, others, cooldowns, now)).await {
+    if let Ok(Err(e)) = tokio::time::timeout(STEP_TIMEOUT, step(&group, &desired, targets, cooldowns, now)).await {
         tracing::debug!(group = group.id().0, error = %e, "membership change failed, retrying");
     }
 }
@@ -259,7 +260,7 @@ async fn step(
         MembershipStep::TransferLeader(replica) => {
             // A transfer to a node that has just died would leave the group leaderless until the next election.
             let Some(node) = members.voters.get(&replica) else { return Ok(()) };
-            if !peers.is_reachable(*node, PROBE_TIMEOUT).await || !cooldowns.due(group.id(), now) {
+            if !peers.is_reachable(*node, PROBE_TIMEOUT).await || !cooldowns.try_acquire(group.id(), now) {
                 return Ok(());
             }
             tracing::info!(group = group.id().0, %replica, "transferring leadership");
@@ -270,9 +271,9 @@ async fn step(
 
 /// Transfers the leadership of all groups led by this node and waits for completion. Skips groups with no eligible
 /// target.
-pub(super) async fn transfer_all_leadership(host: &Host, others: TransferTargets<'_>) {
+pub(super) async fn transfer_all_leadership(host: &Host, targets: TransferTargets<'_>) {
     let groups = host.groups();
-    join_all(groups.iter().filter(|group| group.is_leader()).map(|group| transfer_leadership(group, others))).await;
+    join_all(groups.iter().filter(|group| group.is_leader()).map(|group| transfer_leadership(group, targets))).await;
 }
 
 async fn transfer_leadership(group: &Group, (peers, may_lead): TransferTargets<'_>) {
@@ -280,8 +281,8 @@ async fn transfer_leadership(group: &Group, (peers, may_lead): TransferTargets<'
     let is_eligible = |replica: &ReplicaId, node: &NodeId| {
         *replica != group.replica() && caught_up.contains(replica) && may_lead(*node)
     };
-    let others = members.voters.into_iter().filter(|(replica, node)| is_eligible(replica, node));
-    let ready = stream::iter(others).filter(|(_, node)| peers.is_reachable(*node, PROBE_TIMEOUT));
+    let candidates = members.voters.into_iter().filter(|(replica, node)| is_eligible(replica, node));
+    let ready = stream::iter(candidates).filter(|(_, node)| peers.is_reachable(*node, PROBE_TIMEOUT));
     let Some((transferee, _)) = pin!(ready).next().await else { return };
     if let Err(e) = group.transfer_leader(transferee).await {
         tracing::debug!(group = group.id().0, error = %e, "leadership transfer failed");
@@ -319,8 +320,11 @@ mod tests {
     #[test]
     fn leadership_transfers_have_a_cooldown_per_group() {
         let cooldowns = TransferCooldowns::default();
-        let due = |group, at| cooldowns.due(GroupId(group), secs(at));
-        assert_eq!([due(1, 0), due(1, 4), due(2, 4), due(1, 5), due(1, 9)], [true, false, true, true, false]);
+        let try_acquire = |group, at| cooldowns.try_acquire(GroupId(group), secs(at));
+        assert_eq!(
+            [try_acquire(1, 0), try_acquire(1, 4), try_acquire(2, 4), try_acquire(1, 5), try_acquire(1, 9)],
+            [true, false, true, true, false]
+        );
     }
 
     #[test]

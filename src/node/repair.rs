@@ -79,9 +79,9 @@ impl StoppedLog {
         let lock = DataDirLock::acquire(data_dir)?;
         let mut salvage = Salvage::read(disk(), dir, clock(), metrics())?;
         let (mut machine, views) = meta::MetaMachine::new();
-        let replayed = replay(&mut salvage, META, &mut machine)?;
+        let summary = replay(&mut salvage, META, &mut machine)?;
         let data_dir = data_dir.to_owned();
-        Ok(Self { salvage, data_dir, state: views.current(), meta: (machine, replayed), _lock: lock })
+        Ok(Self { salvage, data_dir, state: views.current(), meta: (machine, summary), _lock: lock })
     }
 
     pub(crate) fn segments(&self) -> usize {
@@ -107,10 +107,10 @@ impl StoppedLog {
     pub(crate) fn check(&mut self) -> anyhow::Result<Vec<GroupRecovery>> {
         let all = self.salvage.groups();
         let outcome = |id| {
-            let replayed = self.salvage.replay(id, &mut |_| Ok(()))?;
+            let summary = self.salvage.replay(id, &mut |_| Ok(()))?;
             match id.kind() {
-                GroupKind::Shard(..) if replayed.lost > 0 => Ok(self.replay_shard(id)?.0),
-                _ => Ok(GroupRecovery::of(id, &replayed)),
+                GroupKind::Shard(..) if summary.lost > 0 => Ok(self.replay_shard(id)?.0),
+                _ => Ok(GroupRecovery::of(id, &summary)),
             }
         };
         all.into_iter().map(outcome).collect()
@@ -142,8 +142,8 @@ impl StoppedLog {
             self.compare_with_bucket().await?;
         }
         for id in self.salvage.groups().into_iter().filter(|id| *id != META) {
-            let (outcome, replayed, state) = self.replay_group(id)?;
-            log.add(&self.salvage, id, &replayed, state).await?;
+            let (outcome, summary, state) = self.replay_group(id)?;
+            log.add(&self.salvage, id, &summary, state).await?;
             outcomes.push(outcome);
         }
         log.finish()?;
@@ -151,38 +151,38 @@ impl StoppedLog {
     }
 
     fn replay_shard(&mut self, id: GroupId) -> anyhow::Result<(GroupRecovery, ReplaySummary, SalvagedShard)> {
-        let mut remains = SalvagedShard::new(SystemRng.next_u64());
-        let replayed = self.salvage.replay(id, &mut |step| {
+        let mut salvaged = SalvagedShard::new(SystemRng.next_u64());
+        let summary = self.salvage.replay(id, &mut |step| {
             match step {
-                ReplayStep::Restore(from) => remains.restore(from)?,
-                ReplayStep::Entry(index, entry) => remains.apply(index, entry),
-                ReplayStep::Lost(_) => remains.mark_gap(),
+                ReplayStep::Restore(from) => salvaged.restore(from)?,
+                ReplayStep::Entry(index, entry) => salvaged.apply(index, entry),
+                ReplayStep::Lost(_) => salvaged.mark_gap(),
             }
             Ok(())
         })?;
         Ok((
-            GroupRecovery { lost_samples: remains.lost_samples, ..GroupRecovery::of(id, &replayed) },
-            replayed,
-            remains,
+            GroupRecovery { lost_samples: salvaged.lost_samples, ..GroupRecovery::of(id, &summary) },
+            summary,
+            salvaged,
         ))
     }
 
     fn replay_group(&mut self, id: GroupId) -> anyhow::Result<(GroupRecovery, ReplaySummary, SnapshotWriter)> {
         let GroupKind::Shard(epoch, shard) = id.kind() else {
             let mut machine = alerting::Machine::new(alerting::AlertingStateHandle::default());
-            let replayed = replay(&mut self.salvage, id, &mut machine)?;
-            return Ok((GroupRecovery::of(id, &replayed), replayed, machine.snapshot()?));
+            let summary = replay(&mut self.salvage, id, &mut machine)?;
+            return Ok((GroupRecovery::of(id, &summary), summary, machine.snapshot()?));
         };
-        let (outcome, replayed, remains) = self.replay_shard(id)?;
+        let (outcome, summary, salvaged) = self.replay_shard(id)?;
         let version = |tenant: &str| {
             let table = self.state.tables.iter().find(|(known, _)| known.as_str() == tenant);
             table.and_then(|(_, table)| table.version)
         };
-        if let Some((tenant, _)) = remains.tables().iter().find(|(tenant, flushed)| version(tenant) < Some(*flushed)) {
+        if let Some((tenant, _)) = salvaged.tables().iter().find(|(tenant, flushed)| version(tenant) < Some(*flushed)) {
             bail!("the log has lost a version of the table of tenant {tenant}. {}", self.bucket_recovery_hint());
         }
         let flushed = self.state.applications.get(&flush_app_id(epoch, shard)).copied().unwrap_or(0);
-        Ok((outcome, replayed, remains.finish(flushed)?))
+        Ok((outcome, summary, salvaged.finish(flushed)?))
     }
 
     /// Fails if the bucket has catalog versions that meta has lost, because new commits would reuse their numbers.
@@ -235,12 +235,12 @@ fn copy_ownership(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()>
     let owner = fs::metadata(old).with_context(|| format!("stat {}", old.display()))?;
     let mut paths = vec![data_dir.join("lock"), new.to_owned()];
     while let Some(path) = paths.pop() {
-        let given = std::os::unix::fs::chown(&path, Some(owner.uid()), Some(owner.gid()));
-        given.with_context(|| format!("chown {} to the owner of {}", path.display(), old.display()))?;
+        let result = std::os::unix::fs::chown(&path, Some(owner.uid()), Some(owner.gid()));
+        result.with_context(|| format!("chown {} to the owner of {}", path.display(), old.display()))?;
         if path.is_dir() {
-            let inside =
+            let children =
                 fs::read_dir(&path).and_then(|all| all.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>, _>>());
-            paths.extend(inside.with_context(|| format!("list {}", path.display()))?);
+            paths.extend(children.with_context(|| format!("list {}", path.display()))?);
         }
     }
     Ok(())
@@ -263,14 +263,14 @@ const PEER_RECOVERY_HINT: &str =
     "move its data directory away, and start it with join set to another node (see docs/backup.md)";
 
 impl GroupRecovery {
-    fn of(id: GroupId, replayed: &ReplaySummary) -> Self {
-        Self { group: id.name(), entries: replayed.entries, lost: replayed.lost, lost_samples: 0 }
+    fn of(id: GroupId, summary: &ReplaySummary) -> Self {
+        Self { group: id.name(), entries: summary.entries, lost: summary.lost, lost_samples: 0 }
     }
 }
 
 /// Replays a group, skipping lost entries. This works where each command names the state that it changes.
 fn replay(salvage: &mut Salvage, id: GroupId, machine: &mut dyn StateMachine) -> anyhow::Result<ReplaySummary> {
-    let replayed = salvage.replay(id, &mut |step| {
+    let summary = salvage.replay(id, &mut |step| {
         match step {
             ReplayStep::Restore(from) => machine.restore(from)?,
             ReplayStep::Entry(index, entry) => drop(machine.apply(index, entry)),
@@ -278,5 +278,5 @@ fn replay(salvage: &mut Salvage, id: GroupId, machine: &mut dyn StateMachine) ->
         }
         Ok(())
     });
-    Ok(replayed?)
+    Ok(summary?)
 }

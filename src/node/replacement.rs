@@ -16,7 +16,6 @@ use crate::meta::{self, Node, Placement, State};
 use crate::model::NodeId;
 use crate::raft::{GroupId, Host};
 
-/// The check interval and, below, the number of checks between progress messages.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CHECKS_PER_LOG_LINE: u32 = 60;
 
@@ -53,9 +52,9 @@ impl ReplacementNode {
             if checks % CHECKS_PER_LOG_LINE == 0 {
                 let groups = waiting_for.len();
                 tracing::info!(groups, "not ready: groups still rely on the disk that this node lost");
-                let still_waiting = self.leaderless(waiting_for.keys()).await;
-                unrecoverable = unresponsive.intersection(&still_waiting).copied().collect();
-                unresponsive = still_waiting;
+                let leaderless_groups = self.leaderless(waiting_for.keys()).await;
+                unrecoverable = unresponsive.intersection(&leaderless_groups).copied().collect();
+                unresponsive = leaderless_groups;
             }
             checks += 1;
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -81,11 +80,11 @@ impl ReplacementNode {
     /// Returns the groups still to wait for, each with its number of consecutive checks without a response.
     async fn still_waiting(&self, groups: &BTreeMap<GroupId, u32>) -> BTreeMap<GroupId, u32> {
         let state = self.meta.views.current();
-        let requests = groups.iter().map(|(group, unresponsive)| async {
+        let requests = groups.iter().map(|(group, missed_checks)| async {
             match self.relies_on_lost_disk(&state, *group).await {
                 Some(false) => None,
                 Some(true) => Some((*group, 0)),
-                None => Some((*group, *unresponsive + 1)),
+                None => Some((*group, *missed_checks + 1)),
             }
         });
         join_all(requests).await.into_iter().flatten().collect()
@@ -97,7 +96,7 @@ impl ReplacementNode {
             return Some(false);
         };
         // This local check is cheap, and sufficient until most groups have moved.
-        let is_missing = placement.voting_nodes().contains(&self.me) && !self.votes_in(group);
+        let is_missing = placement.voting_nodes().contains(&self.me) && !self.is_voter_in(group);
         if is_missing || lost_replicas(state, placement) > 0 {
             return Some(true);
         }
@@ -107,7 +106,7 @@ impl ReplacementNode {
         Some(members.voters.values().any(is_lost))
     }
 
-    fn votes_in(&self, group: GroupId) -> bool {
+    fn is_voter_in(&self, group: GroupId) -> bool {
         let members = self.host.group(group).map(|group| group.members());
         members.is_some_and(|members| members.voters.values().any(|on| *on == self.me))
     }

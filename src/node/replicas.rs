@@ -73,33 +73,36 @@ impl ReplicaManager {
     pub(super) async fn reconcile(&self, state: &State) -> Result<(), RaftError> {
         let desired = self.desired(state);
         self.resume().await?;
-        let mut confirmed = false;
+        let mut is_view_confirmed = false;
         for (group, replica) in &desired {
             let initial_members =
                 state.initial_members.get(group).filter(|initial_members| initial_members.contains_key(replica));
             // An initial member that lost power before storing its membership must bootstrap again. Otherwise it would
             // wait for a leader, for ever if all members did the same.
-            let here = self.host.group(*group).filter(|here| here.replica() == *replica && here.is_blank());
-            if self.host.stored_replica(*group).is_some() && (initial_members.is_none() || here.is_none()) {
+            let local_replica = self
+                .host
+                .group(*group)
+                .filter(|local_replica| local_replica.replica() == *replica && local_replica.is_blank());
+            if self.host.stored_replica(*group).is_some() && (initial_members.is_none() || local_replica.is_none()) {
                 continue;
             }
-            if !std::mem::replace(&mut confirmed, true) {
+            if !std::mem::replace(&mut is_view_confirmed, true) {
                 self.meta.barrier().await?;
                 if self.meta.views.current().groups != state.groups {
                     // The view was stale. The new one triggers another pass at once.
                     return Ok(());
                 }
             }
-            let founds = initial_members.is_some();
+            let is_initial_member = initial_members.is_some();
             let members = |initial_members: &BTreeMap<ReplicaId, NodeId>| {
                 initial_members.iter().map(|(id, node)| (*id, Peer { node: *node })).collect()
             };
-            match (here, initial_members.map(members)) {
-                (Some(here), Some(members)) => here.bootstrap(&members).await?,
+            match (local_replica, initial_members.map(members)) {
+                (Some(local_replica), Some(members)) => local_replica.bootstrap(&members).await?,
                 (_, Some(members)) => self.start(*group, Bootstrap::Members { replica: *replica, members }).await?,
                 (_, None) => self.start(*group, Bootstrap::Joining { replica: *replica }).await?,
             }
-            tracing::info!(group = group.0, %replica, founds, "replica started");
+            tracing::info!(group = group.0, %replica, founds = is_initial_member, "replica started");
         }
         for group in self.host.stored_groups().into_iter().filter(|group| *group != META) {
             let Some(replica) = self.host.stored_replica(group) else { continue };
@@ -124,8 +127,9 @@ impl ReplicaManager {
 
     /// The replicas placed on this node.
     fn desired(&self, state: &State) -> BTreeMap<GroupId, ReplicaId> {
-        let here = |(group, placement): (&GroupId, &meta::Placement)| Some((*group, placement.replica_on(self.me)?));
-        state.groups.iter().filter(|(group, _)| **group != META).filter_map(here).collect()
+        let local_replica =
+            |(group, placement): (&GroupId, &meta::Placement)| Some((*group, placement.replica_on(self.me)?));
+        state.groups.iter().filter(|(group, _)| **group != META).filter_map(local_replica).collect()
     }
 
     async fn start(&self, id: GroupId, bootstrap: Bootstrap) -> Result<(), RaftError> {

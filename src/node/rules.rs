@@ -53,7 +53,7 @@ impl Components {
         background.spawn(Arc::clone(&ruler_context.notifier).run());
         background.spawn(watch_rule_files(files.clone(), self.config.clone(), Arc::clone(&ruler_context)));
         background.spawn(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), shards, run_group }.run());
-        Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), tools: ruler_context, files })
+        Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), context: ruler_context, files })
     }
 
     /// Builds the ruler's dependencies. `connect` builds the transports to Alertmanagers.
@@ -91,7 +91,7 @@ impl Components {
             client,
             evaluator,
             writer: RuleResultWriter { ingest: Arc::clone(ingest), metrics: metrics.clone() },
-            notifier: Arc::new(notifier.map_err(|why| anyhow!("setting alerting: {why}"))?),
+            notifier: Arc::new(notifier.map_err(|reason| anyhow!("setting alerting: {reason}"))?),
             clock,
             parse: parse_options(config.query.features),
             redefined: watch::Sender::new(()),

@@ -98,10 +98,10 @@ pub(super) async fn identify(
     peers: &Peers,
     socket: &GrpcSocket,
 ) -> anyhow::Result<Option<NodeIdentity>> {
-    let known = NodeIdentity::read(&config.data_dir)?;
+    let stored = NodeIdentity::read(&config.data_dir)?;
     let join_list = JoinList::parse(&config.join, &socket.address);
-    let provisional = match known {
-        Some(known) if known.is_member() => return Ok(Some(known)),
+    let provisional = match stored {
+        Some(stored) if stored.is_member() => return Ok(Some(stored)),
         Some(provisional) => provisional,
         None if join_list.is_empty() => return Ok(None),
         // A joining node gets its id before it has a log, so this node was interrupted while bootstrapping.
@@ -252,9 +252,9 @@ pub(super) async fn wait_until_member(
         }
         // Ids are sequential and a node is listed as soon as it has one, so this node was removed.
         if state.next_node > me.node().0 {
-            let why =
+            let reason =
                 format!("the cluster does not take this node back: node {} was removed. {REJOIN_HINT}", me.node());
-            return Err(PermanentFailure(why).into());
+            return Err(PermanentFailure(reason).into());
         }
         if clock.monotonic().saturating_sub(logged_at) >= WAIT_LOG_INTERVAL {
             logged_at = clock.monotonic();

@@ -44,26 +44,26 @@ pub fn decompress_zstd(data: &[u8], max_bytes: usize) -> io::Result<Vec<u8>> {
 
 /// Compresses a request's payload with snappy.
 pub(super) fn compress_request(mut kind: What) -> What {
-    if let Some((part, uncompressed)) = compressible_payload(&mut kind)
-        && part.len() > COMPRESSION_THRESHOLD
-        && let Some(packed) = if_smaller(part, Encoder::new().compress_vec(part))
+    if let Some((payload, uncompressed)) = compressible_payload(&mut kind)
+        && payload.len() > COMPRESSION_THRESHOLD
+        && let Some(compressed) = if_smaller(payload, Encoder::new().compress_vec(payload))
     {
-        *uncompressed = part.len() as u64;
-        *part = packed.into();
+        *uncompressed = payload.len() as u64;
+        *payload = compressed.into();
     }
     kind
 }
 
 /// Decompresses a request's payload, if it is compressed.
 pub fn decompress_request(mut kind: What) -> Result<What, String> {
-    if let Some((part, uncompressed)) = compressible_payload(&mut kind)
+    if let Some((payload, uncompressed)) = compressible_payload(&mut kind)
         && *uncompressed > 0
     {
-        let length = decompress_len(part).map_err(|e| e.to_string())?;
+        let length = decompress_len(payload).map_err(|e| e.to_string())?;
         if length as u64 != *uncompressed || length > MESSAGE_BYTES {
             return Err(format!("decompressed size is {length}, should be {uncompressed} and at most {MESSAGE_BYTES}"));
         }
-        *part = Decoder::new().decompress_vec(part).map_err(|e| e.to_string())?.into();
+        *payload = Decoder::new().decompress_vec(payload).map_err(|e| e.to_string())?.into();
         *uncompressed = 0;
     }
     Ok(kind)
@@ -96,10 +96,10 @@ mod tests {
         (0..4000).flat_map(|n| f64::from(n % 50).to_le_bytes()).collect()
     }
 
-    fn part(kind: &What) -> (Bytes, u64) {
+    fn payload(kind: &What) -> (Bytes, u64) {
         let mut kind = kind.clone();
-        let (part, uncompressed) = compressible_payload(&mut kind).unwrap();
-        (part.clone(), *uncompressed)
+        let (payload, uncompressed) = compressible_payload(&mut kind).unwrap();
+        (payload.clone(), *uncompressed)
     }
 
     #[test]
@@ -107,7 +107,7 @@ mod tests {
         let append = AppendRequest { group: 7, shards: 12, section: values().into(), ..AppendRequest::default() };
         for kind in [raft(values()), What::Append(append)] {
             let packed = compress_request(kind.clone());
-            let (bytes, uncompressed) = part(&packed);
+            let (bytes, uncompressed) = payload(&packed);
             assert!(bytes.len() * 3 < values().len(), "{}", bytes.len());
             assert_eq!(uncompressed, values().len() as u64);
             assert_eq!(decompress_request(packed).unwrap(), kind);

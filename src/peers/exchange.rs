@@ -64,20 +64,20 @@ struct PendingRequestGuard<'a> {
 impl Exchange {
     /// Starts an exchange. `open` turns the request stream into the response stream; requests can be queued meanwhile.
     /// `closed` is notified when the stream ends.
-    pub(super) fn begin<F, A>(open: impl FnOnce(CoalescingStream<RequestStream>) -> F, closed: Arc<Notify>) -> Arc<Self>
+    pub(super) fn start<F, A>(open: impl FnOnce(CoalescingStream<RequestStream>) -> F, closed: Arc<Notify>) -> Arc<Self>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
         A: Stream<Item = Result<Answer, Status>> + Send + Unpin + 'static,
     {
         let (requests, queued) = mpsc::channel(MAX_QUEUED);
         let pending = Arc::new(PendingRequests(Mutex::new(Ok(HashMap::new()))));
-        let (opened, listening) = (open(CoalescingStream::new(RequestStream(queued))), Arc::clone(&pending));
+        let (connection, dispatcher) = (open(CoalescingStream::new(RequestStream(queued))), Arc::clone(&pending));
         tokio::spawn(async move {
-            let ended = match opened.await {
-                Ok(responses) => listening.listen(responses).await,
+            let ended = match connection.await {
+                Ok(responses) => dispatcher.dispatch_all(responses).await,
                 Err(status) => status,
             };
-            listening.end(&ended);
+            dispatcher.end(&ended);
             closed.notify_one();
         });
         Arc::new(Self { requests, next_id: AtomicU64::new(0), pending })
@@ -91,7 +91,7 @@ impl Exchange {
     /// Sends a request and awaits the response. `timeout` is only passed to the peer; the caller must enforce it.
     pub(super) async fn call(&self, what: question::What, timeout: Duration) -> ExchangeResult {
         let number = self.next_id.fetch_add(1, Ordering::Relaxed);
-        let (sender, response_result) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         match &mut *self.pending.0.lock() {
             Ok(pending) => pending.insert(number, sender),
             Err(ended) => return Err(ended.clone()),
@@ -100,7 +100,7 @@ impl Exchange {
         let (patience_ms, what) = (patience_ms(timeout), compression::compress_request(what));
         // If the stream has ended, the receiver below reports the error.
         let _ = self.requests.send(Question { number, patience_ms, what: Some(what) }).await;
-        response_result.await.unwrap_or_else(|_| Err(Status::unavailable("the stream was dropped")))
+        receiver.await.unwrap_or_else(|_| Err(Status::unavailable("the stream was dropped")))
     }
 }
 
@@ -161,7 +161,7 @@ impl<S: Stream<Item: Unpin> + Unpin> Stream for CoalescingStream<S> {
 
 impl PendingRequests {
     /// Dispatches responses until the stream ends, and returns its final status.
-    async fn listen(&self, mut responses: impl Stream<Item = Result<Answer, Status>> + Unpin) -> Status {
+    async fn dispatch_all(&self, mut responses: impl Stream<Item = Result<Answer, Status>> + Unpin) -> Status {
         while let Some(answer) = responses.next().await {
             match answer {
                 Ok(answer) => self.dispatch(answer),
@@ -178,10 +178,10 @@ impl PendingRequests {
         let _ = waiter.send(response_result(answer));
     }
 
-    fn end(&self, ended: &Status) {
-        let before = std::mem::replace(&mut *self.0.lock(), Err(ended.clone()));
+    fn end(&self, status: &Status) {
+        let before = std::mem::replace(&mut *self.0.lock(), Err(status.clone()));
         for waiter in before.into_iter().flatten().map(|(_, waiter)| waiter) {
-            let _ = waiter.send(Err(ended.clone()));
+            let _ = waiter.send(Err(status.clone()));
         }
     }
 }
@@ -214,7 +214,7 @@ mod tests {
             assert!(sender.send((requests, answer)).is_ok());
             Ok(futures::stream::poll_fn(move |cx| responses.poll_recv(cx)))
         };
-        let exchange = Exchange::begin(open, Arc::default());
+        let exchange = Exchange::start(open, Arc::default());
         (exchange, response_result.await.unwrap())
     }
 

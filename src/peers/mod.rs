@@ -136,7 +136,7 @@ struct PeerRegistry {
     clients: HashMap<NodeId, Client>,
     exchanges: HashMap<NodeId, Arc<Exchange>>,
     /// Notified when an exchange ends.
-    lost: Arc<Notify>,
+    exchange_closed: Arc<Notify>,
     probes: PeerProbes,
     /// Replaces real connections in simulations.
     simulated: Option<SimulatedHandler>,
@@ -304,9 +304,9 @@ impl Peers {
     }
 
     /// Resolves when the stream to any node has ended. Notifications may be late, but the last one is never lost.
-    pub async fn contact_lost(&self) {
-        let lost = Arc::clone(&self.0.read().lost);
-        lost.notified().await;
+    pub async fn wait_for_disconnect(&self) {
+        let exchange_closed = Arc::clone(&self.0.read().exchange_closed);
+        exchange_closed.notified().await;
     }
 
     /// Whether a stream is open to a node.
@@ -326,7 +326,7 @@ impl Peers {
             return Ok(Arc::clone(open));
         }
         let open = move |questions| async move { client.exchange(questions).await.map(tonic::Response::into_inner) };
-        let exchange = Exchange::begin(open, Arc::clone(&registry.lost));
+        let exchange = Exchange::start(open, Arc::clone(&registry.exchange_closed));
         registry.exchanges.insert(node, Arc::clone(&exchange));
         Ok(exchange)
     }
@@ -342,8 +342,8 @@ impl Peers {
         let Some(me) = self.me() else { return Err(Status::unavailable("this node is still starting")) };
         let value = |key| metadata.get(key).and_then(|v: &MetadataValue<Ascii>| v.to_str().ok());
         if value(CLUSTER) != Some(&me.cluster) {
-            let of = value(CLUSTER).unwrap_or("none");
-            return Err(Status::failed_precondition(format!("this node is in cluster {}, not {of}", me.cluster)));
+            let cluster = value(CLUSTER).unwrap_or("none");
+            return Err(Status::failed_precondition(format!("this node is in cluster {}, not {cluster}", me.cluster)));
         }
         match value(TO) {
             Some(to) if to == me.node.0.to_string() => Ok(()),
@@ -373,7 +373,7 @@ pub fn server() -> Server {
 }
 
 /// Checks that an address accepts TCP connections.
-pub async fn listens(address: &str, timeout: Duration) -> io::Result<()> {
+pub async fn check_listening(address: &str, timeout: Duration) -> io::Result<()> {
     tokio::time::timeout(timeout, TcpStream::connect(address)).await??;
     Ok(())
 }

@@ -42,20 +42,20 @@ impl PeerProbes {
         self.0.read().get(&node).copied()
     }
 
-    /// Whether a node's last successful probe is more recent than `within`.
-    pub fn is_alive(&self, node: NodeId, now: Duration, within: Duration) -> bool {
-        self.of(node).is_some_and(|probe| now.saturating_sub(probe.at) < within)
+    /// Whether a node's last successful probe is more recent than `max_age`.
+    pub fn is_alive(&self, node: NodeId, now: Duration, max_age: Duration) -> bool {
+        self.of(node).is_some_and(|probe| now.saturating_sub(probe.at) < max_age)
     }
 
     /// The offset of a node's clock from cluster time, in milliseconds, if the node reports its clock.
-    pub fn clock_off_by(&self, node: NodeId, clock: &dyn Clock) -> Option<i64> {
+    pub fn clock_deviation_ms(&self, node: NodeId, clock: &dyn Clock) -> Option<i64> {
         let ahead = self.of(node)?.ahead_ms?;
-        Some(clock.off_by(clock.monotonic().as_millis() as i64 + ahead))
+        Some(clock.deviation_ms(clock.monotonic().as_millis() as i64 + ahead))
     }
 
-    /// The clock offsets (`ahead_ms`) of all probes more recent than `within`.
-    pub fn clocks(&self, now: Duration, within: Duration) -> Vec<i64> {
-        let fresh = |probe: &&PeerProbe| now.saturating_sub(probe.at) < within;
+    /// The clock offsets (`ahead_ms`) of all probes more recent than `max_age`.
+    pub fn clocks(&self, now: Duration, max_age: Duration) -> Vec<i64> {
+        let fresh = |probe: &&PeerProbe| now.saturating_sub(probe.at) < max_age;
         self.0.read().values().filter(fresh).filter_map(|probe| probe.ahead_ms).collect()
     }
 }

@@ -95,14 +95,14 @@ impl Tls {
 
     /// Periodically reloads the files and logs failures. Never returns.
     pub async fn watch(self) {
-        let mut before = None;
+        let mut previous_failure = None;
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let failure = self.reload().await.err();
-            if let Some(e) = failure.as_ref().filter(|_| failure != before) {
+            if let Some(e) = failure.as_ref().filter(|_| failure != previous_failure) {
                 tracing::warn!(error = %e, "new certificates cannot be used, keeping the previous ones");
             }
-            before = failure;
+            previous_failure = failure;
             let HandshakeFailures { count, last } = std::mem::take(&mut *self.0.failures.lock());
             if count > 0 {
                 tracing::warn!(count, last, "no TLS with other nodes");
@@ -144,7 +144,7 @@ impl Tls {
         let tcp = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??;
         tcp.set_nodelay(true)?;
         let handshake = timeout(HANDSHAKE_TIMEOUT, self.0.keys.load_full().client.connect(name, tcp)).await;
-        handshake.map_err(io::Error::from).flatten().map_err(|e| self.failed(&format!("to {address}"), &e))
+        handshake.map_err(io::Error::from).flatten().map_err(|e| self.record_failure(&format!("to {address}"), &e))
     }
 
     /// Performs the handshake on each incoming connection and yields the authenticated ones.
@@ -173,16 +173,16 @@ impl Tls {
             }
             Ok(TlsConnection(stream))
         });
-        handshake.map_err(|e| self.failed(&format!("from {from}"), &e)).ok()
+        handshake.map_err(|e| self.record_failure(&format!("from {from}"), &e)).ok()
     }
 
     /// Records a failed handshake and returns an error with a readable reason.
-    fn failed(&self, which: &str, e: &io::Error) -> io::Error {
+    fn record_failure(&self, peer: &str, e: &io::Error) -> io::Error {
         let tls = e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>());
         let reason = tls.map_or_else(|| e.to_string(), describe_error);
         let mut failures = self.0.failures.lock();
         failures.count += 1;
-        failures.last = format!("{which}: {reason}");
+        failures.last = format!("{peer}: {reason}");
         io::Error::other(reason)
     }
 }

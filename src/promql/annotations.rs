@@ -47,7 +47,7 @@ impl Severity {
 /// A deduplicated set of annotations.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Annotations {
-    /// Keyed by severity and text, without prefix or position. Storage warnings never have either.
+    /// Keyed by severity and text. The prefix and position are added when rendering, except to storage warnings.
     entries: BTreeMap<(Severity, Box<str>), AnnotationOrigin>,
     /// Approximate size of `entries`.
     bytes: usize,
@@ -98,8 +98,11 @@ impl Annotations {
             AnnotationOrigin::Storage => None,
             AnnotationOrigin::Expression(span, _) => Some(*span),
         };
-        let (few, many) = if self.len() < other.len() { (self, other) } else { (other, self) };
-        few.entries.iter().all(|(key, origin)| many.entries.get(key).is_none_or(|o| span_of(o) == span_of(origin)))
+        let (smaller, larger) = if self.len() < other.len() { (self, other) } else { (other, self) };
+        smaller
+            .entries
+            .iter()
+            .all(|(key, origin)| larger.entries.get(key).is_none_or(|o| span_of(o) == span_of(origin)))
     }
 
     /// Whether no annotation was dropped.
@@ -109,11 +112,11 @@ impl Annotations {
 
     /// Lists all annotations with their spans; `None` if any was dropped, came from storage or carries extra data.
     pub fn plain(&self) -> Option<Vec<(Severity, &str, Span)>> {
-        let each = self.entries.iter().map(|((severity, text), origin)| match origin {
+        let entries = self.entries.iter().map(|((severity, text), origin)| match origin {
             AnnotationOrigin::Expression(span, None) => Some((*severity, &**text, *span)),
             _ => None,
         });
-        each.collect::<Option<_>>().filter(|_| self.is_whole())
+        entries.collect::<Option<_>>().filter(|_| self.is_whole())
     }
 
     /// Adds a warning about the expression at `span`; `text` is without prefix and position.
@@ -127,12 +130,12 @@ impl Annotations {
     }
 
     /// Adds an info about corrected buckets, merged with an earlier one of the same text.
-    pub fn forced_monotonicity(&mut self, span: Span, text: impl Into<Box<str>>, mut found: ForcedMonotonicity) {
+    pub fn forced_monotonicity(&mut self, span: Span, text: impl Into<Box<str>>, mut corrections: ForcedMonotonicity) {
         let key = (Severity::Info, text.into());
         if let Some(AnnotationOrigin::Expression(_, Some(earlier))) = self.entries.get(&key) {
-            found.merge(earlier);
+            corrections.merge(earlier);
         }
-        self.insert(key, AnnotationOrigin::Expression(span, Some(found)));
+        self.insert(key, AnnotationOrigin::Expression(span, Some(corrections)));
     }
 
     /// Adds a storage warning, which is rendered verbatim.
@@ -144,7 +147,9 @@ impl Annotations {
     pub fn merge(&mut self, other: Annotations) {
         for ((severity, text), origin) in other.entries {
             match origin {
-                AnnotationOrigin::Expression(span, Some(found)) => self.forced_monotonicity(span, text, found),
+                AnnotationOrigin::Expression(span, Some(corrections)) => {
+                    self.forced_monotonicity(span, text, corrections)
+                }
                 origin => self.insert((severity, text), origin),
             }
         }
@@ -195,8 +200,8 @@ fn render_one(severity: Severity, text: &str, origin: &AnnotationOrigin, query: 
     match origin {
         AnnotationOrigin::Storage => text.to_owned(),
         AnnotationOrigin::Expression(span, None) => format!("{prefix}{text} ({})", position(query, *span)),
-        AnnotationOrigin::Expression(span, Some(found)) => {
-            format!("{prefix}{text}, {} ({})", render_monotonicity(found), position(query, *span))
+        AnnotationOrigin::Expression(span, Some(corrections)) => {
+            format!("{prefix}{text}, {} ({})", render_monotonicity(corrections), position(query, *span))
         }
     }
 }
@@ -205,15 +210,15 @@ fn position(query: &str, span: Span) -> String {
     LineCol::of(query, span.start).map_or_else(|| "invalid position".to_owned(), |at| at.to_string())
 }
 
-fn render_monotonicity(found: &ForcedMonotonicity) -> String {
+fn render_monotonicity(corrections: &ForcedMonotonicity) -> String {
     format!(
         "from buckets {} to {}, with a max diff of {}, over {} samples from {} to {}",
-        format_g(found.buckets.0),
-        format_g(found.buckets.1),
-        format_g_precision(found.max_diff, 2),
-        found.samples,
-        utc(found.steps.0),
-        utc(found.steps.1)
+        format_g(corrections.buckets.0),
+        format_g(corrections.buckets.1),
+        format_g_precision(corrections.max_diff, 2),
+        corrections.samples,
+        utc(corrections.steps.0),
+        utc(corrections.steps.1)
     )
 }
 

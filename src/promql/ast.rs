@@ -337,8 +337,8 @@ impl Ast {
     pub fn depth(&self) -> usize {
         let mut depths = vec![0usize; self.nodes.len()];
         for at in 0..self.nodes.len() {
-            let below = self.children(ExprId(at as u32)).iter().map(|child| depths[child.0 as usize]).max();
-            depths[at] = below.unwrap_or(0) + 1;
+            let max_child_depth = self.children(ExprId(at as u32)).iter().map(|child| depths[child.0 as usize]).max();
+            depths[at] = max_child_depth.unwrap_or(0) + 1;
         }
         depths.get(self.root.0 as usize).copied().unwrap_or(0)
     }
@@ -356,8 +356,8 @@ impl Ast {
 
     /// Heap bytes held, compiled patterns included.
     pub fn heap_bytes(&self) -> usize {
-        let own: usize = self.nodes.iter().map(|node| node.expr.heap_bytes()).sum();
-        self.text.len() + size_of::<Node>() * self.nodes.capacity() + own
+        let node_bytes: usize = self.nodes.iter().map(|node| node.expr.heap_bytes()).sum();
+        self.text.len() + size_of::<Node>() * self.nodes.capacity() + node_bytes
     }
 
     fn type_of(&self, expr: &Expr) -> ValueType {

@@ -54,8 +54,8 @@ fn enter(ast: &Ast, id: ExprId, tasks: &mut Vec<CheckTask>) -> Result<(), RawPar
             tasks.push(CheckTask::Enter(aggregate.expr));
             tasks.push(CheckTask::Expect { operand: aggregate.expr, expected, role: OperandRole::Aggregation });
             if let Some(operand) = aggregate.param {
-                let counts = aggregate.op == AggregateOp::CountValues;
-                let expected = if counts { ValueType::String } else { ValueType::Scalar };
+                let is_count_values = aggregate.op == AggregateOp::CountValues;
+                let expected = if is_count_values { ValueType::String } else { ValueType::Scalar };
                 tasks.push(CheckTask::Enter(operand));
                 tasks.push(CheckTask::Expect { operand, expected, role: OperandRole::Parameter });
             }
@@ -112,8 +112,8 @@ fn expect(ast: &Ast, operand: ExprId, expected: ValueType, role: OperandRole) ->
 
 fn check_selector(selector: &VectorSelector, span: Span) -> Result<(), RawParseError> {
     if let Some(name) = &selector.name {
-        let inside = &selector.matchers[..selector.matchers.len().saturating_sub(1)];
-        return match inside.iter().find(|m| *m.name == *METRIC_NAME) {
+        let braced_matchers = &selector.matchers[..selector.matchers.len().saturating_sub(1)];
+        return match braced_matchers.iter().find(|m| *m.name == *METRIC_NAME) {
             None => Ok(()),
             Some(duplicate) => {
                 let names = format!("{} or {}", Quoted(name), Quoted(&duplicate.value));
@@ -177,8 +177,8 @@ fn check_binary(ast: &mut Ast, id: ExprId) -> Result<(), RawParseError> {
     if binary.return_bool && !op.is_comparison() {
         return Err(RawParseError::new(operator(), "bool modifier can only be used on comparison operators"));
     }
-    let scalars = left == ValueType::Scalar && right == ValueType::Scalar;
-    if op.is_comparison() && !binary.return_bool && scalars {
+    let both_scalars = left == ValueType::Scalar && right == ValueType::Scalar;
+    if op.is_comparison() && !binary.return_bool && both_scalars {
         return Err(RawParseError::new(operator(), "comparisons between scalars must use BOOL modifier"));
     }
     let Some(matching) = &binary.matching else { return Ok(()) };
@@ -192,27 +192,27 @@ fn check_binary(ast: &mut Ast, id: ExprId) -> Result<(), RawParseError> {
             return Err(RawParseError::new(ast.span(operand), message));
         }
     }
-    let fills = matching.fill_left.is_some() || matching.fill_right.is_some();
-    let vectors = left == ValueType::Vector && right == ValueType::Vector;
-    let mistake = match vectors {
+    let has_fill = matching.fill_left.is_some() || matching.fill_right.is_some();
+    let both_vectors = left == ValueType::Vector && right == ValueType::Vector;
+    let error_message = match both_vectors {
         false if !matching.labels.is_empty() => "vector matching only allowed between instant vectors".to_owned(),
-        false if fills => "filling in missing series only allowed between instant vectors".to_owned(),
+        false if has_fill => "filling in missing series only allowed between instant vectors".to_owned(),
         false if op.is_set() => format!("set operator \"{op}\" not allowed in binary scalar expression"),
         true if op.is_set() && matching.cardinality != Cardinality::OneToOne => {
             format!("no grouping allowed for \"{op}\" operation")
         }
-        true if op.is_set() && fills => "filling in missing series not allowed for set operators".to_owned(),
-        _ => return complete_matching(ast, id, vectors),
+        true if op.is_set() && has_fill => "filling in missing series not allowed for set operators".to_owned(),
+        _ => return complete_matching(ast, id, both_vectors),
     };
-    Err(RawParseError::new(span, mistake))
+    Err(RawParseError::new(span, error_message))
 }
 
 /// Only vectors are matched, and set operators match many to many.
-fn complete_matching(ast: &mut Ast, id: ExprId, vectors: bool) -> Result<(), RawParseError> {
+fn complete_matching(ast: &mut Ast, id: ExprId, both_vectors: bool) -> Result<(), RawParseError> {
     if let Expr::Binary(binary) = ast.expr_mut(id) {
         match &mut binary.matching {
-            Some(matching) if vectors && binary.op.is_set() => matching.cardinality = Cardinality::ManyToMany,
-            Some(_) if vectors => {}
+            Some(matching) if both_vectors && binary.op.is_set() => matching.cardinality = Cardinality::ManyToMany,
+            Some(_) if both_vectors => {}
             matching => *matching = None,
         }
     }

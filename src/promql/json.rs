@@ -55,8 +55,8 @@ impl Ast {
     pub fn to_json(&self) -> String {
         let mut out = String::new();
         let mut stack = vec![PrintItem::Node(self.root)];
-        while let Some(piece) = stack.pop() {
-            match piece {
+        while let Some(item) = stack.pop() {
+            match item {
                 PrintItem::Text(text) => out.push_str(&text),
                 PrintItem::Fixed(text) => out.push_str(text),
                 PrintItem::Node(id) => {

@@ -222,8 +222,8 @@ impl<'a> Lexer<'a> {
             '.' if self.peek().is_some_and(|c| c.is_ascii_digit()) => return self.number_or_duration(),
             _ => {
                 let function = if is_alpha(c) { self.duration_function() } else { None };
-                let wrong = || format!("unexpected character in duration expression: {}", quoted_char(Some(c)));
-                return function.ok_or_else(|| self.error(wrong()));
+                let message = || format!("unexpected character in duration expression: {}", quoted_char(Some(c)));
+                return function.ok_or_else(|| self.error(message()));
             }
         })
     }

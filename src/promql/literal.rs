@@ -72,23 +72,23 @@ fn underscores_separate_digits(text: &str) -> bool {
 
 /// The value of a duration token (`1h30m`) in seconds.
 pub(super) fn duration_seconds(text: &str) -> Result<f64, String> {
-    let wrong = || format!("not a valid duration string: {}", Quoted(text));
+    let invalid = || format!("not a valid duration string: {}", Quoted(text));
     let out_of_range = || "duration out of range".to_owned();
     let (mut rest, mut total, mut next_unit) = (text, 0u64, 0);
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
-        let number: u64 = rest[..digits].parse().map_err(|_| wrong())?;
+        let number: u64 = rest[..digits].parse().map_err(|_| invalid())?;
         rest = &rest[digits..];
         let (unit, after) = rest.split_at(rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len()));
         if unit.is_empty() {
-            return Err(wrong());
+            return Err(invalid());
         }
         let at = UNITS
             .iter()
             .position(|(name, _)| *name == unit)
             .ok_or_else(|| format!("unknown unit {} in duration {}", Quoted(unit), Quoted(text)))?;
         if at < next_unit {
-            return Err(wrong());
+            return Err(invalid());
         }
         next_unit = at + 1;
         rest = after;

@@ -44,7 +44,7 @@ impl MemorySource {
                 return Err(format!("{labels}: out of order sample at {t}, newest is {last}"));
             }
             if t == last {
-                return if is_newest(columns, point) {
+                return if equals_last_sample(columns, point) {
                     Ok(())
                 } else {
                     Err(format!("{labels}: duplicate sample for timestamp {t}"))
@@ -87,7 +87,7 @@ impl MemorySource {
     }
 }
 
-fn is_newest(columns: &Columns, point: &Point) -> bool {
+fn equals_last_sample(columns: &Columns, point: &Point) -> bool {
     let at = columns.len() - 1;
     match (point, columns.histogram(at)) {
         (Point::Float(v), None) => v.to_bits() == columns.values[at].to_bits(),
@@ -105,19 +105,19 @@ fn hint_for(columns: &Columns, t: i64, h: &Histogram) -> ResetHint {
     if h.reset_hint == ResetHint::Gauge {
         return ResetHint::Gauge;
     }
-    let (Some((_, before)), Some(&last)) = (columns.histograms.last(), columns.timestamps.last()) else {
+    let (Some((_, previous)), Some(&last)) = (columns.histograms.last(), columns.timestamps.last()) else {
         return ResetHint::Unknown;
     };
-    let begins = !ends_with_histogram(columns)
-        || before.reset_hint == ResetHint::Gauge
+    let starts_chunk = !ends_with_histogram(columns)
+        || previous.reset_hint == ResetHint::Gauge
         || h.reset_hint == ResetHint::Reset
-        || (before.is_stale() && !h.is_stale())
+        || (previous.is_stale() && !h.is_stale())
         || t.div_euclid(CHUNK_SPAN_MS) != last.div_euclid(CHUNK_SPAN_MS)
-        || before.schema != h.schema
-        || before.zero_threshold != h.zero_threshold
-        || before.custom_values != h.custom_values
-        || detect_reset(&Histogram { reset_hint: ResetHint::Unknown, ..h.clone() }, before);
-    if begins { ResetHint::Unknown } else { ResetHint::NotReset }
+        || previous.schema != h.schema
+        || previous.zero_threshold != h.zero_threshold
+        || previous.custom_values != h.custom_values
+        || detect_reset(&Histogram { reset_hint: ResetHint::Unknown, ..h.clone() }, previous);
+    if starts_chunk { ResetHint::Unknown } else { ResetHint::NotReset }
 }
 
 /// Yields all requested samples as a single chunk.

@@ -115,7 +115,7 @@ impl Ast {
         for at in 0..self.nodes.len() {
             lengths[at] = print_items(self, ExprId(at as u32))
                 .iter()
-                .map(|piece| match piece {
+                .map(|item| match item {
                     PrintItem::Text(text) => text.len(),
                     PrintItem::Fixed(text) => text.len(),
                     PrintItem::Node(child) => lengths[child.0 as usize],
@@ -128,11 +128,11 @@ impl Ast {
 
 fn push_indent(out: &mut String, level: usize) {
     const SPACES: &str = "                                                                ";
-    let mut left = 2 * level;
-    while left > 0 {
-        let part = left.min(SPACES.len());
+    let mut remaining = 2 * level;
+    while remaining > 0 {
+        let part = remaining.min(SPACES.len());
         out.push_str(&SPACES[..part]);
-        left -= part;
+        remaining -= part;
     }
 }
 

@@ -29,8 +29,8 @@ impl fmt::Display for Ast {
     /// Prints the query on one line.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut stack = vec![PrintItem::Node(self.root)];
-        while let Some(piece) = stack.pop() {
-            match piece {
+        while let Some(item) = stack.pop() {
+            match item {
                 PrintItem::Text(text) => f.write_str(&text)?,
                 PrintItem::Fixed(text) => f.write_str(text)?,
                 PrintItem::Node(id) => stack.extend(print_items(self, id).into_iter().rev()),

@@ -49,13 +49,13 @@ fn number(text: &str) -> Result<f64, String> {
     text.parse().map_err(|_| format!("invalid number {text:?}"))
 }
 
-fn times(text: &str) -> Result<usize, String> {
+fn repeat_count(text: &str) -> Result<usize, String> {
     let n: usize = text.parse().map_err(|_| format!("invalid repetition {text:?}"))?;
     if n > VALUES_LIMIT { Err("too many values".into()) } else { Ok(n) }
 }
 
 /// Offset of the increment's sign, skipping a leading sign and exponent signs.
-fn increment(text: &str) -> Option<usize> {
+fn increment_offset(text: &str) -> Option<usize> {
     let bytes = text.as_bytes();
     (1..bytes.len()).find(|i| matches!(bytes[*i], b'+' | b'-') && !matches!(bytes[i - 1], b'e' | b'E'))
 }
@@ -65,7 +65,7 @@ fn floats<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a s
     let (item, rest) = text.split_at(end);
     let float = |v: f64| Some(ParsedValue { point: Point::Float(v), has_hint: false });
     let (base, count) = match item.split_once('x') {
-        Some((base, count)) => (base, Some(times(count)?)),
+        Some((base, count)) => (base, Some(repeat_count(count)?)),
         None => (item, None),
     };
     if base == "_" {
@@ -76,7 +76,7 @@ fn floats<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a s
         out.push(float(number(base)?));
         return Ok(rest);
     };
-    let Some(at) = increment(base) else {
+    let Some(at) = increment_offset(base) else {
         out.extend(std::iter::repeat_n(float(number(base)?), count + 1));
         return Ok(rest);
     };
@@ -97,7 +97,7 @@ fn histograms<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&
     let end = |rest: &str| rest.find(char::is_whitespace).unwrap_or(rest.len());
     if let Some(count) = rest.strip_prefix('x') {
         let (count, rest) = count.split_at(end(count));
-        (0..=times(count)?).for_each(|_| push(&current, has_hint));
+        (0..=repeat_count(count)?).for_each(|_| push(&current, has_hint));
         return Ok(rest);
     }
     let Some(sign) = rest.chars().next().filter(|c| matches!(c, '+' | '-')) else {
@@ -112,7 +112,7 @@ fn histograms<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&
     }
     has_hint = step_hint;
     push(&current, has_hint);
-    for _ in 0..times(count)? {
+    for _ in 0..repeat_count(count)? {
         let combined = if sign == '+' { histogram::add(&current, &step) } else { histogram::sub(&current, &step) };
         current = combined.map_err(|_| "incompatible histograms")?.histogram;
         if has_hint {
@@ -188,14 +188,14 @@ pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
     let mut out = Vec::new();
     for item in text.split_whitespace() {
         let (base, count) = match item.rsplit_once('x') {
-            Some((base, count)) => (base, Some(times(count)?)),
+            Some((base, count)) => (base, Some(repeat_count(count)?)),
             None => (item, None),
         };
         if base == "_" {
             out.extend(std::iter::repeat_n(None, count.unwrap_or(1)));
             continue;
         }
-        let (mut v, step) = match increment(base) {
+        let (mut v, step) = match increment_offset(base) {
             Some(at) => (duration(&base[..at])?, duration(&base[at..])?),
             None => (duration(base)?, 0),
         };

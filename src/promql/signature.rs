@@ -11,13 +11,13 @@ use super::value_type::ValueType::{self, Matrix, Scalar, String, Vector};
 pub struct Function {
     pub id: FunctionName,
     pub name: &'static str,
-    /// Types of the declared arguments; where `variadic` is not 0 the last one is optional and may be repeated.
+    /// Types of the declared arguments. If `variadic` is not 0, the last one is optional and may be repeated.
     pub args: &'static [ValueType],
     /// 0: exactly `args`; n > 0: the last argument is given up to n times; −1: any number of times.
     pub variadic: i32,
     /// Type of the result.
     pub returns: ValueType,
-    /// Refused unless experimental functions are enabled.
+    /// Rejected unless experimental functions are enabled.
     pub experimental: bool,
 }
 

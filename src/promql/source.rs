@@ -25,10 +25,10 @@ pub trait SampleCursor: Send {
     /// Clears `out` and fills it with the next samples (a chunk's worth); `false` when there are none left.
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error>;
 
-    /// Appends all remaining samples to `out`; `piece` is a scratch buffer.
-    fn read_into(&mut self, out: &mut Columns, piece: &mut Columns) -> Result<(), Error> {
-        while self.next(piece)? {
-            out.append(piece);
+    /// Appends all remaining samples to `out`.
+    fn read_into(&mut self, out: &mut Columns, scratch: &mut Columns) -> Result<(), Error> {
+        while self.next(scratch)? {
+            out.append(scratch);
         }
         Ok(())
     }

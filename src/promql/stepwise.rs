@@ -86,8 +86,8 @@ struct StepContext {
 /// Returns how far after a step its newest input sample can lie, in milliseconds. `step` is the query's step, and the
 /// AST's durations must already be folded.
 pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, StepDependency> {
-    let on_range = |e: &Expr| matches!(e, Expr::Duration(d) if matches!(d.op, DurationOp::Step | DurationOp::Range));
-    if ast.nodes.iter().any(|node| on_range(&node.expr)) {
+    let uses_range = |e: &Expr| matches!(e, Expr::Duration(d) if matches!(d.op, DurationOp::Step | DurationOp::Range));
+    if ast.nodes.iter().any(|node| uses_range(&node.expr)) {
         return Err(StepDependency::Range);
     }
     let (contexts, reach) = contexts(ast, step, options)?;
@@ -113,14 +113,14 @@ fn contexts(
     contexts[ast.root.0 as usize] = Some(StepContext { step, ahead: 0, in_subquery: false });
     for at in (0..ast.nodes.len()).rev() {
         let Some(context) = contexts[at] else { continue };
-        let mut below = context;
+        let mut child_context = context;
         match ast.expr(ExprId(at as u32)) {
             Expr::Vector(vs) => {
                 if vs.shift.at.is_some() {
                     return Err(StepDependency::Range);
                 }
                 let after = if vs.smoothed { options.lookback } else { 0 };
-                let ahead = ahead_of(context.ahead, vs.shift.offset_ms).saturating_add(after);
+                let ahead = add_future_offset(context.ahead, vs.shift.offset_ms).saturating_add(after);
                 reach = reach.max(Some(ahead));
             }
             Expr::Subquery(sub) => {
@@ -130,21 +130,21 @@ fn contexts(
                 if context.step > sub.range_ms {
                     return Err(StepDependency::Gaps);
                 }
-                let ahead = ahead_of(context.ahead, sub.shift.offset_ms);
+                let ahead = add_future_offset(context.ahead, sub.shift.offset_ms);
                 let step = if sub.step_ms > 0 { sub.step_ms } else { options.subquery_step };
-                below = StepContext { step, ahead, in_subquery: true };
+                child_context = StepContext { step, ahead, in_subquery: true };
             }
             _ => {}
         }
         for child in ast.children(ExprId(at as u32)) {
-            contexts[child.0 as usize] = Some(below);
+            contexts[child.0 as usize] = Some(child_context);
         }
     }
     Ok((contexts, reach))
 }
 
 /// Accumulates negative (future) offsets. Positive offsets do not cancel them.
-fn ahead_of(ahead: i64, offset: i64) -> i64 {
+fn add_future_offset(ahead: i64, offset: i64) -> i64 {
     ahead.saturating_add(offset.saturating_neg().max(0))
 }
 
@@ -163,10 +163,11 @@ impl PropertyInference<'_> {
         match self.ast.expr(id) {
             Expr::Number { .. } | Expr::String(_) | Expr::Duration(_) => Ok(VectorProperties::PLAIN),
             Expr::Vector(vs) => {
-                let named = |m: &crate::model::Matcher| {
+                let pins_name = |m: &crate::model::Matcher| {
                     *m.name == *METRIC_NAME && m.op == MatchOp::Equal && !m.value.is_empty()
                 };
-                let names = if vs.matchers.iter().any(named) { MetricNameCount::One } else { MetricNameCount::Many };
+                let names =
+                    if vs.matchers.iter().any(pins_name) { MetricNameCount::One } else { MetricNameCount::Many };
                 Ok(VectorProperties { names, ordered: true, hints: true })
             }
             Expr::Matrix(ms) => Ok(self.get(ms.vector)),
@@ -182,18 +183,22 @@ impl PropertyInference<'_> {
     fn binary(&self, b: &Binary) -> Result<VectorProperties, StepDependency> {
         let is_vector = |id: ExprId| self.ast.value_type(id) == ValueType::Vector;
         let (l, r) = (self.get(b.lhs), self.get(b.rhs));
-        let renamed = changes_meaning(b.op) || b.return_bool;
+        let drops_name = changes_meaning(b.op) || b.return_bool;
         match (is_vector(b.lhs), is_vector(b.rhs)) {
             (false, false) => Ok(VectorProperties::PLAIN),
-            (true, false) if renamed => l.nameless(),
+            (true, false) if drops_name => l.nameless(),
             (true, false) => Ok(l),
-            (false, true) if renamed => r.nameless(),
+            (false, true) if drops_name => r.nameless(),
             (false, true) => Ok(r),
             (true, true) => {
-                let included = b.matching.as_ref().is_some_and(|m| m.include.iter().any(|name| is_reserved(name)));
+                let includes_reserved =
+                    b.matching.as_ref().is_some_and(|m| m.include.iter().any(|name| is_reserved(name)));
                 let nameless = l.names == MetricNameCount::None && r.names == MetricNameCount::None;
-                let names =
-                    if (renamed || nameless) && !included { MetricNameCount::None } else { MetricNameCount::Many };
+                let names = if (drops_name || nameless) && !includes_reserved {
+                    MetricNameCount::None
+                } else {
+                    MetricNameCount::Many
+                };
                 Ok(VectorProperties { hints: l.hints || r.hints, ..l }.grouped(names))
             }
         }

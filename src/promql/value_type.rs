@@ -1,7 +1,5 @@
 //! The four types of PromQL values.
 //!
-//! *Invariants:* none.
-//!
 //! *Not here:* values themselves (`exec`).
 
 use std::fmt;

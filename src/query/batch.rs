@@ -51,24 +51,25 @@ impl Queries {
         let QueryBatch { tenant, sources, at, queries } = batch;
         let (count, times) = (queries.len(), Times::Instant(at));
         let text = queries.iter().map(|query| &*query.text).collect::<Vec<_>>().join("\n");
-        let (engine, language, metrics) = (self.engine(None, false), self.parse_options(), self.metrics.clone());
+        let (engine, parser_options, metrics) = (self.engine(None, false), self.parse_options(), self.metrics.clone());
         let clock = Arc::clone(&self.clock);
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let Some(first) = queries.first().cloned() else { return Ok::<_, QueryError>(Vec::new()) };
-            let (source, timer) = (querier.source(active).of_tenants(&sources).shared(), StageTimer::new(&clock));
+            let (source, timer) =
+                (querier.source(active).with_source_tenants(&sources).with_selection_cache(), StageTimer::new(&clock));
             let mut evaluator =
-                QueryEvaluator { engine, language, ast: first, source, active, runtime, metrics, timer };
-            let answer = |query: &Arc<Ast>| {
-                let began = clock.monotonic();
+                QueryEvaluator { engine, parser_options, ast: first, source, active, runtime, metrics, timer };
+            let outcome = |query: &Arc<Ast>| {
+                let started = clock.monotonic();
                 evaluator.ast = Arc::clone(query);
-                let answer = definitive_result(evaluator.run(times).map(|result| result.value));
-                answer.map(|answer| (answer, clock.monotonic().saturating_sub(began)))
+                let outcome = definitive_result(evaluator.run(times).map(|result| result.value));
+                outcome.map(|outcome| (outcome, clock.monotonic().saturating_sub(started)))
             };
-            Ok(queries.iter().map(answer).collect())
+            Ok(queries.iter().map(outcome).collect())
         };
         let job = QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) };
         match self.job(job, None, work).await {
-            Ok(done) => done.value,
+            Ok(output) => output.value,
             Err(e) => {
                 tracing::debug!(error = %e, "query batch failed, running its queries individually");
                 vec![None; count]

@@ -26,7 +26,7 @@ const MAX_CONCURRENT_OPENS: usize = 16;
 
 type OpenFuture = BoxFuture<'static, Result<Arc<BlockReader>, Error>>;
 
-/// Readers by the key of the block's first file (block names repeat between tenants).
+/// Caches readers by the key of the block's first file, because block names repeat across tenants.
 pub struct BlockReaders {
     store: Arc<dyn ObjectStore>,
     open: Cache<Path, Arc<BlockReader>>,

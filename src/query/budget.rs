@@ -104,7 +104,7 @@ impl QueryBudget {
     }
 
     /// Returns a cancellation check for regex matchers.
-    pub fn stopped(&self) -> CancelCheck {
+    pub fn cancel_check(&self) -> CancelCheck {
         let cancel = self.cancel.clone();
         Arc::new(move || cancel.check().is_err())
     }
@@ -117,29 +117,29 @@ impl QueryBudget {
     /// Runs `work` with a callback that charges bytes before they are allocated, and releases them afterwards. Fails if
     /// a charge was rejected.
     pub fn with_temporary_charge<T>(&self, work: impl FnOnce(&dyn Fn(usize) -> bool) -> T) -> Result<T, Error> {
-        let (lent, refused) = (Cell::new(0), Cell::new(None));
+        let (charged_bytes, rejection) = (Cell::new(0), Cell::new(None));
         let outcome = work(&|bytes| match self.charge(bytes as u64) {
             Ok(()) => {
-                lent.set(lent.get() + bytes as u64);
+                charged_bytes.set(charged_bytes.get() + bytes as u64);
                 true
             }
             Err(e) => {
-                refused.set(Some(e));
+                rejection.set(Some(e));
                 false
             }
         });
-        self.release(lent.get());
-        refused.into_inner().map_or(Ok(outcome), Err)
+        self.release(charged_bytes.get());
+        rejection.into_inner().map_or(Ok(outcome), Err)
     }
 
     fn add(&self, bytes: u64) -> Result<(), Error> {
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let all = self.node.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let node_held = self.node.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let message = if held > self.limit {
             format!("query holds {held} bytes, query.max_bytes is {}", self.limit)
-        } else if all > self.node.limit {
+        } else if node_held > self.node.limit {
             let limit = self.node.limit;
-            format!("queries of this node hold {all} bytes, query.max_total_bytes is {limit}: try again later")
+            format!("queries of this node hold {node_held} bytes, query.max_total_bytes is {limit}: try again later")
         } else {
             self.peak.fetch_max(held, Ordering::Relaxed);
             return Ok(());
@@ -259,8 +259,8 @@ impl Drop for QueryBudget {
 
 /// Returns matchers whose regexes abort when the query is cancelled.
 pub(super) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Matcher> {
-    let stopped = budget.stopped();
-    matchers.iter().map(|m| m.until(&stopped)).collect()
+    let cancel_check = budget.cancel_check();
+    matchers.iter().map(|m| m.until(&cancel_check)).collect()
 }
 
 #[cfg(test)]

@@ -67,8 +67,8 @@ impl From<Interrupted> for Error {
 
 /// Converts a storage error to a query error that never blames the client.
 pub(super) fn storage_error(e: impl HasKind + std::error::Error + 'static) -> Error {
-    if let Some(away) = BucketUnavailable::find_in(&e) {
-        return Error::new(Kind::Unavailable, away.to_string());
+    if let Some(unavailable) = BucketUnavailable::find_in(&e) {
+        return Error::new(Kind::Unavailable, unavailable.to_string());
     }
     let kind = match e.kind() {
         Kind::NotFound | Kind::Invalid => Kind::Internal,

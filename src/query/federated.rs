@@ -24,13 +24,14 @@ impl Querier {
         request: &SelectRequest,
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
-        let (of_tenants, matchers): (Vec<Matcher>, Vec<Matcher>) =
+        let (tenant_matchers, matchers): (Vec<Matcher>, Vec<Matcher>) =
             request.matchers.iter().cloned().partition(|matcher| &*matcher.name == TENANT_LABEL);
         let (request, mut all) = (SelectRequest { matchers, sight: request.sight }, SeriesSet::default());
-        for tenant in tenants.iter().filter(|tenant| of_tenants.iter().all(|matcher| matcher.matches(tenant.as_str())))
+        for tenant in
+            tenants.iter().filter(|tenant| tenant_matchers.iter().all(|matcher| matcher.matches(tenant.as_str())))
         {
             let found = self.select(local, tenant, &request, budget).await?;
-            all.series.extend(found.series.into_iter().map(|series| labelled(series, tenant)));
+            all.series.extend(found.series.into_iter().map(|series| with_tenant_label(series, tenant)));
             all.warnings.extend(found.warnings);
         }
         all.series.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
@@ -38,11 +39,11 @@ impl Querier {
     }
 }
 
-fn labelled(series: SelectedSeries, tenant: &TenantId) -> SelectedSeries {
+fn with_tenant_label(series: SelectedSeries, tenant: &TenantId) -> SelectedSeries {
     let mut labels = series.labels.to_builder();
-    let before = series.labels.get(TENANT_LABEL);
-    if !before.is_empty() {
-        labels.set(ORIGINAL_LABEL, before);
+    let original = series.labels.get(TENANT_LABEL);
+    if !original.is_empty() {
+        labels.set(ORIGINAL_LABEL, original);
     }
     labels.set(TENANT_LABEL, tenant.as_str());
     // Positions and batch numbers are not comparable across tenants.

@@ -47,7 +47,7 @@ use crate::promql::plan::PlanNode;
 use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse_within};
 
-/// Maximum bytes and regular expressions of a query that is parsed before it has a permit.
+/// Maximum length in bytes, and number of regular expressions, of a query that is parsed before it has a permit.
 const EAGER_PARSE_LIMITS: (usize, usize) = (16 << 10, 8);
 
 /// Largest AST that is kept while a query waits for a permit.
@@ -204,11 +204,13 @@ impl Queries {
         let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, no_cache, partial } =
             request;
         let kind = if matches!(times, Times::Instant(_)) { QueryKind::Instant } else { QueryKind::Range };
-        let (times, is_hidden) = self.visible_times(&tenant, times).inspect_err(|_| self.metrics.refused(kind))?;
+        let (times, is_hidden) =
+            self.visible_times(&tenant, times).inspect_err(|_| self.metrics.record_rejected(kind))?;
         let (options, max_ast_bytes) = (self.parse_options(), self.options.limits.max_bytes / AST_BUDGET_DIVISOR);
         let parse_eagerly = text.len() <= EAGER_PARSE_LIMITS.0 && text.matches('~').count() <= EAGER_PARSE_LIMITS.1;
         let ast = parse_eagerly.then(|| {
-            parse_and_check(&text, times, options, max_ast_bytes, &|_| true).inspect_err(|_| self.metrics.refused(kind))
+            parse_and_check(&text, times, options, max_ast_bytes, &|_| true)
+                .inspect_err(|_| self.metrics.record_rejected(kind))
         });
         let mut ast = ast.transpose()?;
         let lookback = lookback_ms.unwrap_or(self.options.lookback_ms);
@@ -227,16 +229,16 @@ impl Queries {
             let ast = match ast.take() {
                 Some(ast) => ast,
                 None => {
-                    let read = budget.with_temporary_charge(|admit| {
+                    let parsed = budget.with_temporary_charge(|admit| {
                         parse_and_check(&active.job.text, times, options, max_ast_bytes, admit)
                     });
-                    read.map_err(EvalError::Bytes)??
+                    parsed.map_err(EvalError::Bytes)??
                 }
             };
             charge(budget, ast.heap_bytes())?;
-            let (ast, source) = (Arc::new(ast), querier.source(active).of_tenants(&sources).partial(partial));
+            let (ast, source) = (Arc::new(ast), querier.source(active).with_source_tenants(&sources).partial(partial));
             let mut evaluator =
-                QueryEvaluator { engine, language: options, ast, source, active, runtime, metrics, timer };
+                QueryEvaluator { engine, parser_options: options, ast, source, active, runtime, metrics, timer };
             let result = match cached {
                 Some((results, cache_request)) => {
                     let settled = unless_cancelled(&active.stop, querier.settled(&active.job.tenant, budget, now));
@@ -260,24 +262,24 @@ impl Queries {
         let Times::Range(grid) = times else { return Ok((times, false)) };
         let limits = self.querier.config.limits_of(tenant);
         let oldest = QueryScope::of(&limits, self.clock.now_ms()).oldest_ms;
-        let hidden = (0..grid.len()).take_while(|step| grid.at(*step) < oldest).count();
-        if hidden == grid.len() {
+        let hidden_steps = (0..grid.len()).take_while(|step| grid.at(*step) < oldest).count();
+        if hidden_steps == grid.len() {
             return Ok((times, true));
         }
-        let start = grid.at(hidden);
+        let start = grid.at(hidden_steps);
         check_length(&limits, start, grid.end).map_err(EvalError::Storage)?;
         Ok((Times::Range(StepGrid { start, ..grid }), false))
     }
 
     /// Builds an engine with a request's lookback and sample counting.
     pub(super) fn engine(&self, lookback_ms: Option<i64>, count_samples: bool) -> Engine {
-        let on = |feature| self.options.features.has(feature);
+        let is_enabled = |feature| self.options.features.has(feature);
         Engine::new(EngineOptions {
             lookback: lookback_ms.unwrap_or(self.options.lookback_ms),
             limits: self.options.limits,
-            delayed_name_removal: on(Feature::DelayedNameRemoval),
-            use_start_timestamps: on(Feature::UseStartTimestamps),
-            type_and_unit_labels: on(Feature::TypeAndUnitLabels),
+            delayed_name_removal: is_enabled(Feature::DelayedNameRemoval),
+            use_start_timestamps: is_enabled(Feature::UseStartTimestamps),
+            type_and_unit_labels: is_enabled(Feature::TypeAndUnitLabels),
             count_samples,
             ..EngineOptions::default()
         })
@@ -302,9 +304,10 @@ impl Queries {
             () => engine.reach(ast, grid).map_err(BypassReason::Entangled),
         };
         let scope = QueryScope::of(&self.querier.config.limits_of(tenant), self.clock.now_ms());
-        let sees_all = |reach: &i64| grid.start.saturating_sub(*reach) > scope.oldest_ms || scope.oldest_ms == i64::MIN;
-        let reach = reach.and_then(|reach| if sees_all(&reach) { Ok(reach) } else { Err(BypassReason::Hidden) });
-        let reach = reach.inspect_err(|reason| self.metrics.bypassed(*reason)).ok()?;
+        let is_within_scope =
+            |reach: &i64| grid.start.saturating_sub(*reach) > scope.oldest_ms || scope.oldest_ms == i64::MIN;
+        let reach = reach.and_then(|reach| if is_within_scope(&reach) { Ok(reach) } else { Err(BypassReason::Hidden) });
+        let reach = reach.inspect_err(|reason| self.metrics.record_cache_bypass(*reason)).ok()?;
         let (tenant, query) = (tenant.clone(), ast.to_string().into());
         let key = ResultsKey {
             tenant,
@@ -328,8 +331,7 @@ struct CachingOptions {
 /// Evaluates a query, or several sub-ranges of it in sequence.
 pub(super) struct QueryEvaluator<'a> {
     pub(super) engine: Engine,
-    /// Options the query was parsed with.
-    pub(super) language: ParseOptions,
+    pub(super) parser_options: ParseOptions,
     pub(super) ast: Arc<Ast>,
     pub(super) source: TenantSource,
     pub(super) active: &'a ActiveQuery,
@@ -343,8 +345,8 @@ impl QueryEvaluator<'_> {
         self.timer.next();
         let (engine, ast, cancel) = (&self.engine, &self.ast, &self.active.cancel);
         let budget = &self.active.budget;
-        let planned = ast.nodes.iter().filter(|n| !matches!(n.expr, Expr::Paren(_))).count();
-        let plan = with_charge(budget, PLAN_BYTES_PER_NODE * planned, || Ok(engine.plan(ast, times)?))?;
+        let plan_nodes = ast.nodes.iter().filter(|n| !matches!(n.expr, Expr::Paren(_))).count();
+        let plan = with_charge(budget, PLAN_BYTES_PER_NODE * plan_nodes, || Ok(engine.plan(ast, times)?))?;
         charge(budget, plan.heap_bytes())?;
         let result = match self.evaluate_distributed(&plan, times) {
             Some(result) => result,

@@ -44,16 +44,16 @@ struct CollectedSeries {
 impl SeriesCollector {
     /// Adds the series of a shard's head. All heads must be added before any block.
     pub fn add_head(&mut self, epoch: u64, found: Vec<HeadSeries>) {
-        let runs = found.into_iter().map(|one| {
+        let runs = found.into_iter().map(|series| {
             // Head samples were committed after all of the shard's samples in blocks.
-            let (labels, rank, range) = (one.labels.clone(), (epoch, IN_HEAD), one.bounds());
-            (labels, SampleRun { rank, range, cursor: Box::new(HeadSampleCursor(one.into_cursor())) })
+            let (labels, rank, range) = (series.labels.clone(), (epoch, IN_HEAD), series.bounds());
+            (labels, SampleRun { rank, range, cursor: Box::new(HeadSampleCursor(series.into_cursor())) })
         });
         if self.index.is_none() && *self.epoch.get_or_insert(epoch) == epoch {
             // No series is in two heads of an epoch.
-            self.series.extend(runs.map(|(labels, piece)| CollectedSeries { labels, runs: vec![piece], batch: 0 }));
+            self.series.extend(runs.map(|(labels, run)| CollectedSeries { labels, runs: vec![run], batch: 0 }));
         } else {
-            runs.for_each(|(labels, piece)| self.found(&labels).runs.push(piece));
+            runs.for_each(|(labels, run)| self.found(&labels).runs.push(run));
         }
     }
 
@@ -73,27 +73,27 @@ impl SeriesCollector {
     pub fn add_block(&mut self, rank: CommitOrder, found: Vec<PackedSeries>) {
         self.blocks += 1;
         let blocks = self.blocks;
-        for one in found {
-            let found = self.found(&one.labels);
+        for packed in found {
+            let found = self.found(&packed.labels);
             if found.batch == 0 {
                 // Only identity matters. Batches of different blocks get different numbers until the counter wraps.
-                found.batch = (blocks << BLOCK_SHIFT).wrapping_add(one.batch() as u32).max(1);
+                found.batch = (blocks << BLOCK_SHIFT).wrapping_add(packed.batch() as u32).max(1);
             }
-            let piece = SampleRun { rank, range: one.span, cursor: Box::new(BlockSampleCursor(Some(one))) };
-            found.runs.push(piece);
+            let run = SampleRun { rank, range: packed.span, cursor: Box::new(BlockSampleCursor(Some(packed))) };
+            found.runs.push(run);
         }
     }
 
     /// Returns all series, each with one cursor over its runs and the partition assigned by `partition`.
     pub fn into_series(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
-        let merged = |found: CollectedSeries| SelectedSeries {
-            partition: partition(&found.labels),
-            labels: found.labels,
+        let to_selected = |collected: CollectedSeries| SelectedSeries {
+            partition: partition(&collected.labels),
+            labels: collected.labels,
             place: 0,
-            batch: found.batch,
-            cursor: merge(found.runs),
+            batch: collected.batch,
+            cursor: merge(collected.runs),
         };
-        let mut series: Vec<SelectedSeries> = self.series.into_iter().map(merged).collect();
+        let mut series: Vec<SelectedSeries> = self.series.into_iter().map(to_selected).collect();
         series.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
         assign_block_order(&mut series);
         series

@@ -94,7 +94,7 @@ pub(super) struct LocalShards {
     /// Restricts the read to these partitions.
     pub(super) only: Option<ShardSubset>,
     /// Set if the client allows a partial response.
-    pub(super) gaps: Option<Arc<MissingData>>,
+    pub(super) missing_data: Option<Arc<MissingData>>,
 }
 
 /// Warnings about the data missing from a partial response.
@@ -109,28 +109,30 @@ impl LocalShards {
 
     /// Restricts reads to some partitions; `None` unless all of them are local.
     pub(super) fn restricted(&self, only: ShardSubset) -> Option<Self> {
-        let all_here = only.shards().all(|shard| self.has(only.group(shard)));
+        let is_all_local = only.shards().all(|shard| self.has(only.group(shard)));
         let is_wanted = |(epoch, shard)| epoch == only.map.epoch && only.has(shard);
         let wanted = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);
         let shards = self.shards.iter().filter(wanted).cloned().collect();
-        all_here.then_some(Self { shards, current: self.current, only: Some(only), gaps: None })
+        is_all_local.then_some(Self { shards, current: self.current, only: Some(only), missing_data: None })
     }
 
-    /// Allows a partial response if `gaps` is set.
-    pub(super) fn with_gaps(self, gaps: Option<Arc<MissingData>>) -> Self {
-        Self { gaps, ..self }
+    /// Allows a partial response if `missing_data` is set.
+    pub(super) fn with_missing_data(self, missing_data: Option<Arc<MissingData>>) -> Self {
+        Self { missing_data, ..self }
     }
 
     /// Whether a partial response may skip the data that `e` reports as unavailable. If so, records a warning.
     pub(super) fn skip_unavailable(&self, e: &Error) -> bool {
-        let Some(gaps) = self.gaps.as_ref().filter(|_| e.kind == Kind::Unavailable) else { return false };
-        gaps.0.lock().insert(format!("partial answer: {}", e.message));
+        let Some(missing_data) = self.missing_data.as_ref().filter(|_| e.kind == Kind::Unavailable) else {
+            return false;
+        };
+        missing_data.0.lock().insert(format!("partial answer: {}", e.message));
         true
     }
 
     /// Warnings for the data skipped so far.
     pub(super) fn warnings(&self) -> Vec<String> {
-        self.gaps.as_ref().map_or_else(Vec::new, |gaps| gaps.0.lock().iter().cloned().collect())
+        self.missing_data.as_ref().map_or_else(Vec::new, |missing_data| missing_data.0.lock().iter().cloned().collect())
     }
 }
 
@@ -138,19 +140,19 @@ impl Querier {
     /// Waits until this node has applied all acknowledged writes and has the current shard map. A replica that cannot
     /// get a read index is treated as absent, so its shard is read from another node.
     pub(super) async fn barrier(&self) -> LocalShards {
-        self.remote.while_watched(self.ready_shards()).await
+        self.remote.with_quorum_probes(self.ready_shards()).await
     }
 
     async fn ready_shards(&self) -> LocalShards {
         // Skip learners: the query would have to wait for them to catch up.
         let mut shards = Vec::clone(&self.shards.all());
-        shards.retain(|shard| shard.group.votes());
-        let recent = self.recent.as_ref();
-        let meta = recent.and_then(meta::MetaBarrier::group);
+        shards.retain(|shard| shard.group.is_voter());
+        let meta_barrier = self.meta_barrier.as_ref();
+        let meta = meta_barrier.and_then(meta::MetaBarrier::group);
         let groups: Vec<&Group> = shards.iter().map(|shard| &shard.group).chain(meta).collect();
         let statuses = ReplicaStatuses::fetch(&groups).await;
         // Catch up with meta, or the shards of a newer epoch would be missed.
-        let current = OptionFuture::from(recent.map(|recent| recent.catch_up(&statuses))).await;
+        let current = OptionFuture::from(meta_barrier.map(|meta_barrier| meta_barrier.catch_up(&statuses))).await;
         let state = self.meta.current();
         // Skip retired shards: their other replicas may be gone, and the read index would stall.
         shards.retain(|shard| !has_retired(&state, shard));
@@ -160,13 +162,13 @@ impl Querier {
         let caught_up = join_all(behind.into_iter().map(|shard| async move {
             let index = async { shard.group.read_index_by(statuses).await.map_err(storage_error) };
             let found = self.remote.unless_quorum_lost(&[shard.group.id()], index).await;
-            let absent =
+            let log_failure =
                 |e| tracing::debug!(group = %shard.group.id(), error = %e, "no read index, trying other replicas");
-            found.map_err(absent).is_ok().then_some(shard)
+            found.map_err(log_failure).is_ok().then_some(shard)
         }));
         ready.extend(caught_up.await.into_iter().flatten());
         ready.sort_by_key(|shard| shard.group.id());
-        LocalShards { shards: ready, current: current == Some(true), only: None, gaps: None }
+        LocalShards { shards: ready, current: current == Some(true), only: None, missing_data: None }
     }
 
     /// Calls `from_head` on every head with the matchers still to apply (none for remote parts, which are already
@@ -194,7 +196,7 @@ impl Querier {
         };
         let mut parts = parts.into_iter().peekable();
         // Each part's memory is released as soon as it has been visited.
-        let of_part =
+        let read_part =
             |part: RemotePart<'_>, from_head: &mut dyn FnMut(&mut HeadReader<'_>, &[Matcher]) -> T| HeadRead {
                 group: part.group,
                 flushed: part.flushed,
@@ -206,7 +208,7 @@ impl Querier {
         for shard in &local.shards {
             let group = shard.group.id();
             while let Some(part) = parts.next_if(|part| part.group < group) {
-                found.push(of_part(part, &mut from_head));
+                found.push(read_part(part, &mut from_head));
             }
             let mut locked = LockedShard(shard.state.read());
             let in_head = from_head(&mut HeadReader::new(&mut locked, query.tenant), query.matchers);
@@ -220,14 +222,14 @@ impl Querier {
                 found: in_head,
             });
         }
-        found.extend(parts.map(|part| of_part(part, &mut from_head)));
+        found.extend(parts.map(|part| read_part(part, &mut from_head)));
         // A sealed shard in the newest known epoch means that its series continue in a later one.
-        let newest = state.shard_map.epoch.0;
-        if !local.current && found.iter().any(|head| head.sealed && head.epoch() == newest) {
+        let newest_epoch = state.shard_map.epoch.0;
+        if !local.current && found.iter().any(|head| head.sealed && head.epoch() == newest_epoch) {
             let message = "this node has not learnt of the cluster's newest shards, and meta is unavailable";
-            let unknown = Error::new(Kind::Unavailable, message);
-            if !local.skip_unavailable(&unknown) {
-                return Err(unknown);
+            let error = Error::new(Kind::Unavailable, message);
+            if !local.skip_unavailable(&error) {
+                return Err(error);
             }
         }
         Ok(found)
@@ -270,42 +272,44 @@ impl Querier {
     }
 
     /// Returns the tenant's table at a version that includes everything `heads` have flushed. The catalog is read only
-    /// if the horizon is not `enough`.
+    /// if `is_sufficient` rejects the horizon.
     async fn table<T>(
         &self,
         tenant: &TenantId,
         heads: &[HeadRead<T>],
-        enough: impl Fn(&Horizon) -> bool,
+        is_sufficient: impl Fn(&Horizon) -> bool,
     ) -> Result<TableLookup, Error> {
-        let flushed = heads.iter().filter_map(|h| h.table_version).max();
-        let state = match flushed {
-            Some(version) => self.meta_with(tenant, version).await?,
+        let flushed_version = heads.iter().filter_map(|h| h.table_version).max();
+        let state = match flushed_version {
+            Some(version) => self.wait_for_table_version(tenant, version).await?,
             None => self.meta.current(),
         };
         let pending = state.tables.get(tenant).cloned();
-        let decided = pending.as_ref().and_then(|t| t.version);
-        let (Some(version), Some(dir)) = (decided.max(flushed), pending.as_ref().map(|t| t.dir(tenant))) else {
+        let committed_version = pending.as_ref().and_then(|t| t.version);
+        let (Some(version), Some(dir)) =
+            (committed_version.max(flushed_version), pending.as_ref().map(|t| t.dir(tenant)))
+        else {
             // The tenant has never flushed. Cache nothing for it: clients can invent any number of tenant names.
             return Ok(TableLookup::None);
         };
         let pending = move |v| pending.as_ref().and_then(|t| t.pending_at(v));
-        let horizon = self.tables.horizon(&dir, version, &pending).filter(&enough);
+        let horizon = self.tables.horizon(&dir, version, &pending).filter(&is_sufficient);
         // A horizon cached on disk may belong to a table version that the cluster no longer has.
-        let is_decided = |horizon: &Horizon| {
+        let is_committed = |horizon: &Horizon| {
             let state = self.meta.current();
             state.tables.get(tenant).and_then(|table| table.version) >= Some(horizon.version)
         };
-        if let Some(horizon) = horizon.filter(is_decided) {
+        if let Some(horizon) = horizon.filter(is_committed) {
             return Ok(TableLookup::HorizonOnly(horizon));
         }
         Box::pin(self.tables.at(&dir, Some(version), pending)).await.map(TableLookup::Read).map_err(storage_error)
     }
 
     /// Waits until meta's state includes `version`, whose content may not be in the bucket yet.
-    async fn meta_with(&self, tenant: &TenantId, version: u64) -> Result<Arc<meta::State>, Error> {
+    async fn wait_for_table_version(&self, tenant: &TenantId, version: u64) -> Result<Arc<meta::State>, Error> {
         let mut views = self.meta.clone();
-        let waited = tokio::time::timeout(META_CATCH_UP_TIMEOUT, views.table_at(tenant, version)).await;
-        waited.ok().flatten().ok_or_else(|| {
+        let result = tokio::time::timeout(META_CATCH_UP_TIMEOUT, views.table_at(tenant, version)).await;
+        result.ok().flatten().ok_or_else(|| {
             let message = format!("version {version} of the table of tenant {tenant} is not known to this node yet");
             Error::new(Kind::Unavailable, message)
         })

@@ -37,7 +37,7 @@ impl Queries {
         E: From<Interrupted> + std::fmt::Display + Send + 'static,
     {
         let active = self.begin(job);
-        let recorder = JobRecorder { queries: self, active: &active, open: true };
+        let recorder = JobRecorder { queries: self, active: &active, is_pending: true };
         let outcome = self.run_with_timeout(&active, timeout, work).await;
         match &outcome {
             Ok(_) => recorder.end(JobOutcome::Succeeded),
@@ -131,25 +131,25 @@ impl Queries {
 struct JobRecorder<'a> {
     queries: &'a Queries,
     active: &'a ActiveQuery,
-    open: bool,
+    is_pending: bool,
 }
 
 impl JobRecorder<'_> {
-    fn end(mut self, ended: JobOutcome<'_>) {
-        self.record(ended);
+    fn end(mut self, outcome: JobOutcome<'_>) {
+        self.record(outcome);
     }
 
-    fn record(&mut self, ended: JobOutcome<'_>) {
-        self.open = false;
-        let took = self.queries.clock.monotonic().saturating_sub(self.active.since);
-        self.queries.metrics.finished(self.active, took, matches!(ended, JobOutcome::Succeeded));
-        self.queries.slow.record(self.active, took, ended);
+    fn record(&mut self, outcome: JobOutcome<'_>) {
+        self.is_pending = false;
+        let elapsed = self.queries.clock.monotonic().saturating_sub(self.active.since);
+        self.queries.metrics.record_finished(self.active, elapsed, matches!(outcome, JobOutcome::Succeeded));
+        self.queries.slow.record(self.active, elapsed, outcome);
     }
 }
 
 impl Drop for JobRecorder<'_> {
     fn drop(&mut self) {
-        if self.open {
+        if self.is_pending {
             self.record(JobOutcome::Abandoned);
         }
     }

@@ -50,14 +50,14 @@ impl<T: Eq + Hash + LookupSize> LookupResults<'_, T> {
         items.into_iter().try_for_each(|item| {
             let bytes = item.bytes();
             // Duplicates are charged zero bytes, which still checks for cancellation.
-            let new = self.all.insert(item);
-            self.charges.charge(if new { bytes as u64 } else { 0 })
+            let is_new = self.all.insert(item);
+            self.charges.charge(if is_new { bytes as u64 } else { 0 })
         })
     }
 }
 
 impl LookupResults<'_, String> {
-    fn extend_texts<'t>(&mut self, texts: impl Iterator<Item = &'t str>) -> Result<(), Error> {
+    fn extend_from_strs<'t>(&mut self, texts: impl Iterator<Item = &'t str>) -> Result<(), Error> {
         texts.map(str::to_owned).try_for_each(|text| self.extend([text]))
     }
 }
@@ -97,7 +97,7 @@ impl Querier {
             })
         };
         let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
-            found.extend_texts(block.label_names(matchers, range))
+            found.extend_from_strs(block.label_names(matchers, range))
         };
         self.look_up(tenant, selectors, (range, HeadPartKind::Names), budget, from_head, from_block).await
     }
@@ -116,7 +116,7 @@ impl Querier {
             head.label_values(name, matchers, range, |value| found.extend([value.to_owned()]))
         };
         let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
-            found.extend_texts(block.label_values(name, matchers, range))
+            found.extend_from_strs(block.label_values(name, matchers, range))
         };
         self.look_up(tenant, selectors, (range, HeadPartKind::Values(name)), budget, from_head, from_block).await
     }
@@ -166,9 +166,9 @@ impl Querier {
             found.map(|()| rows)
         };
         let heads = self.read_heads(&local, query, budget, in_head).await?;
-        for elsewhere in heads.iter().filter(|head| !local.has(head.group)) {
+        for remote_head in heads.iter().filter(|head| !local.has(head.group)) {
             // Strings from remote heads are not shared with a local head, so charge them.
-            let rows = elsewhere.found.iter().flatten();
+            let rows = remote_head.found.iter().flatten();
             budget.charge(rows.map(|row| row.metric.len() + row.help.len() + row.unit.len()).sum::<usize>() as u64)?;
         }
         let rows = heads.into_iter().map(|h| h.found).collect::<Result<Vec<_>, Error>>()?;
@@ -194,8 +194,8 @@ impl Querier {
             let query = HeadQuery { tenant, want: HeadPartKind::Exemplars, matchers, range };
             let in_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.exemplars(matchers, range);
             let (heads, blocks) = self.read(&local, query, budget, in_head).await?;
-            for one in heads.into_iter().flat_map(|head| head.found) {
-                add_exemplars(&mut all, one.labels, one.exemplars, budget)?;
+            for series in heads.into_iter().flat_map(|head| head.found) {
+                add_exemplars(&mut all, series.labels, series.exemplars, budget)?;
             }
             for block in blocks {
                 let reader = self.blocks.open(&block).await?;
@@ -219,19 +219,18 @@ fn add_exemplars(
     exemplars: Vec<Exemplar>,
     budget: &QueryBudget,
 ) -> Result<(), Error> {
-    let own: usize = exemplars.iter().map(|e| size_of::<Exemplar>() + e.labels.heap_bytes()).sum();
-    budget.charge((labels.bytes() + own) as u64)?;
+    let exemplar_bytes: usize = exemplars.iter().map(|e| size_of::<Exemplar>() + e.labels.heap_bytes()).sum();
+    budget.charge((labels.bytes() + exemplar_bytes) as u64)?;
     all.entry(labels).or_default().extend(exemplars);
     Ok(())
 }
 
-/// Without selectors everything matches.
+/// Returns one empty selector, which matches every series, if there are no selectors.
 #[allow(clippy::mutable_key_type, reason = "matchers are hashed by name, comparison and value alone")]
 fn distinct_selectors(selectors: &[Vec<Matcher>], budget: &QueryBudget) -> Vec<Vec<Matcher>> {
     if selectors.is_empty() {
         return vec![Vec::new()];
     }
-    // Skip duplicate selectors.
     let mut seen = HashSet::new();
     selectors.iter().filter(|m| seen.insert(*m)).map(|m| cancellable(m, budget)).collect()
 }

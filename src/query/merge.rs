@@ -27,34 +27,35 @@ pub(crate) struct SampleRun {
 }
 
 /// Returns one cursor over all runs.
-pub(crate) fn merge(mut pieces: Vec<SampleRun>) -> Box<dyn SampleCursor> {
-    if pieces.len() == 1
-        && let Some(only) = pieces.pop()
-    {
-        return only.cursor;
-    }
-    pieces.sort_by_key(|p| (p.range.start, p.rank));
-    let mut groups: Vec<(TimeRange, Vec<SampleRun>)> = Vec::new();
-    for piece in pieces {
-        match groups.last_mut() {
-            Some((range, group)) if range.overlaps(&piece.range) => {
-                range.end = range.end.max(piece.range.end);
-                group.push(piece);
-            }
-            _ => groups.push((piece.range, vec![piece])),
-        }
-    }
-    let mut runs: Vec<Box<dyn SampleCursor>> = groups.into_iter().map(|(_, group)| run_of(group)).collect();
+pub(crate) fn merge(mut runs: Vec<SampleRun>) -> Box<dyn SampleCursor> {
     if runs.len() == 1
         && let Some(only) = runs.pop()
     {
+        return only.cursor;
+    }
+    runs.sort_by_key(|p| (p.range.start, p.rank));
+    let mut groups: Vec<(TimeRange, Vec<SampleRun>)> = Vec::new();
+    for run in runs {
+        match groups.last_mut() {
+            Some((range, group)) if range.overlaps(&run.range) => {
+                range.end = range.end.max(run.range.end);
+                group.push(run);
+            }
+            _ => groups.push((run.range, vec![run])),
+        }
+    }
+    let mut cursors: Vec<Box<dyn SampleCursor>> =
+        groups.into_iter().map(|(_, group)| merge_overlapping(group)).collect();
+    if cursors.len() == 1
+        && let Some(only) = cursors.pop()
+    {
         return only;
     }
-    runs.reverse();
-    Box::new(Chain { rest: runs })
+    cursors.reverse();
+    Box::new(Chain { rest: cursors })
 }
 
-fn run_of(mut group: Vec<SampleRun>) -> Box<dyn SampleCursor> {
+fn merge_overlapping(mut group: Vec<SampleRun>) -> Box<dyn SampleCursor> {
     if group.len() == 1
         && let Some(only) = group.pop()
     {
@@ -81,15 +82,15 @@ impl SampleCursor for Chain {
         Ok(false)
     }
 
-    fn read_into(&mut self, out: &mut Columns, piece: &mut Columns) -> Result<(), Error> {
+    fn read_into(&mut self, out: &mut Columns, scratch: &mut Columns) -> Result<(), Error> {
         while let Some(mut current) = self.rest.pop() {
-            current.read_into(out, piece)?;
+            current.read_into(out, scratch)?;
         }
         Ok(())
     }
 
     fn fork(&self) -> Box<dyn SampleCursor> {
-        Box::new(Self { rest: self.rest.iter().map(|piece| piece.fork()).collect() })
+        Box::new(Self { rest: self.rest.iter().map(|cursor| cursor.fork()).collect() })
     }
 }
 
@@ -117,14 +118,14 @@ impl BufferedCursor {
         Ok(Some(self.columns.timestamps[self.at]))
     }
 
-    /// Consumes the next sample and appends it to `out`, if given. `follows` is true if the previous output sample also
-    /// came from this input; otherwise a `NotReset` hint no longer holds.
-    fn advance(&mut self, out: Option<&mut Columns>, follows: bool) {
+    /// Consumes the next sample and appends it to `out`, if given. `is_consecutive` is true if the previous output
+    /// sample also came from this input; otherwise a `NotReset` hint no longer holds.
+    fn advance(&mut self, out: Option<&mut Columns>, is_consecutive: bool) {
         let i = self.at;
         let histogram = self.columns.histograms.get(self.histogram_at).filter(|(n, _)| *n as usize == i);
         if let Some(out) = out {
             match histogram {
-                Some((_, h)) if !follows && h.reset_hint == ResetHint::NotReset => {
+                Some((_, h)) if !is_consecutive && h.reset_hint == ResetHint::NotReset => {
                     let unknown = Histogram { reset_hint: ResetHint::Unknown, ..(**h).clone() };
                     out.push_histogram(self.columns.timestamps[i], Arc::new(unknown));
                 }

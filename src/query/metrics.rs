@@ -137,10 +137,10 @@ impl Metrics {
         m
     }
 
-    pub fn finished(&self, active: &ActiveQuery, took: Duration, succeeded: bool) {
+    pub fn record_finished(&self, active: &ActiveQuery, elapsed: Duration, succeeded: bool) {
         let outcome = if succeeded { QueryOutcomeLabel::Answered } else { QueryOutcomeLabel::Failed };
         self.queries.get_or_create(&QueryLabels { kind: active.job.kind, outcome }).inc();
-        self.seconds.observe(took.as_secs_f64());
+        self.seconds.observe(elapsed.as_secs_f64());
         let fetched = active.fetched.totals();
         self.samples.inc_by(active.cost.lock().samples);
         self.fetched_bytes.inc_by(fetched.bytes);
@@ -148,7 +148,7 @@ impl Metrics {
     }
 
     /// Counts a query rejected before it started, such as invalid PromQL.
-    pub fn refused(&self, kind: QueryKind) {
+    pub fn record_rejected(&self, kind: QueryKind) {
         self.queries.get_or_create(&QueryLabels { kind, outcome: QueryOutcomeLabel::Failed }).inc();
     }
 
@@ -158,7 +158,7 @@ impl Metrics {
     }
 
     /// Counts a range query that bypassed the results cache.
-    pub fn bypassed(&self, reason: BypassReason) {
+    pub fn record_cache_bypass(&self, reason: BypassReason) {
         let labels = CacheLabels { outcome: CacheOutcome::Bypassed, reason: Some(reason) };
         self.cache_requests.get_or_create(&labels).inc();
     }

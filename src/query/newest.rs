@@ -43,7 +43,7 @@ impl Queries {
                 let set = runtime.block_on(source.select(&SelectRequest { matchers, sight }))?;
                 active.record_cost(|s| s.series += set.series.len() as u64);
                 for mut series in set.series {
-                    let Some((t, sample)) = last_of(series.cursor.as_mut(), &mut columns)? else { continue };
+                    let Some((t, sample)) = last_sample(series.cursor.as_mut(), &mut columns)? else { continue };
                     let labels = series.labels;
                     charges.charge((2 * size_of::<NewestSample>() + 2 * labels.heap_bytes()) as u64)?;
                     active.record_cost(|s| s.samples += 1);
@@ -61,7 +61,7 @@ impl Queries {
     }
 }
 
-fn last_of(cursor: &mut dyn SampleCursor, columns: &mut Columns) -> Result<Option<(i64, Sample)>, Error> {
+fn last_sample(cursor: &mut dyn SampleCursor, columns: &mut Columns) -> Result<Option<(i64, Sample)>, Error> {
     let mut last = None;
     while cursor.next(columns)? {
         let Some(i) = columns.len().checked_sub(1) else { continue };

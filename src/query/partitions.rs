@@ -13,18 +13,18 @@ use crate::raft::GroupId;
 pub(super) struct ShardSubset {
     pub(super) map: ShardMap,
     /// Indexed by shard id.
-    chosen: Box<[bool]>,
+    is_selected: Box<[bool]>,
 }
 
 impl ShardSubset {
-    /// Selects the shards of `map` for which `chosen` returns true.
-    pub(super) fn of(map: ShardMap, chosen: impl Fn(ShardId) -> bool) -> Self {
-        Self { map, chosen: map.ids().map(chosen).collect() }
+    /// Selects the shards of `map` for which `is_selected` returns true.
+    pub(super) fn of(map: ShardMap, is_selected: impl Fn(ShardId) -> bool) -> Self {
+        Self { map, is_selected: map.ids().map(is_selected).collect() }
     }
 
     /// The selected shards, ascending.
     pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
-        self.map.ids().zip(&self.chosen).filter(|(_, chosen)| **chosen).map(|(shard, _)| shard)
+        self.map.ids().zip(&self.is_selected).filter(|(_, is_selected)| **is_selected).map(|(shard, _)| shard)
     }
 
     /// The group of one of the map's shards.
@@ -33,11 +33,11 @@ impl ShardSubset {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !self.chosen.contains(&true)
+        !self.is_selected.contains(&true)
     }
 
     pub(super) fn has(&self, shard: ShardId) -> bool {
-        self.chosen.get(shard.0 as usize) == Some(&true)
+        self.is_selected.get(shard.0 as usize) == Some(&true)
     }
 
     /// Whether a series hash belongs to a selected shard.
@@ -47,7 +47,7 @@ impl ShardSubset {
 }
 
 /// Returns the shard map if exactly one epoch is live.
-pub(super) fn only_map(state: &meta::State) -> Option<ShardMap> {
+pub(super) fn sole_shard_map(state: &meta::State) -> Option<ShardMap> {
     let [map] = state.epochs[..] else { return None };
     Some(map)
 }

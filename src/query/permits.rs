@@ -30,7 +30,7 @@ struct SemaphoreState {
     waiting: usize,
     next: u64,
     /// Tenants with waiters, next to be served first.
-    turns: VecDeque<TenantId>,
+    tenant_order: VecDeque<TenantId>,
     /// Each tenant's waiters, oldest first: sequence number and wake-up channel.
     queues: HashMap<TenantId, VecDeque<(u64, oneshot::Sender<()>)>>,
 }
@@ -51,42 +51,47 @@ struct PermitWaiter<'a> {
 impl FairSemaphore {
     /// Creates a semaphore with `permits` permits and capacity for `queue` waiters.
     pub(super) fn new(permits: usize, queue: usize) -> Arc<Self> {
-        let state =
-            SemaphoreState { free: permits, waiting: 0, next: 0, turns: VecDeque::new(), queues: HashMap::new() };
+        let state = SemaphoreState {
+            free: permits,
+            waiting: 0,
+            next: 0,
+            tenant_order: VecDeque::new(),
+            queues: HashMap::new(),
+        };
         Arc::new(Self { queue, state: Mutex::new(state) })
     }
 
     /// Waits for a permit, or fails if the queue is full. Dropping the future leaves the queue.
     pub(super) async fn acquire(self: &Arc<Self>, tenant: &TenantId) -> Result<FairPermit, Error> {
-        let Some(mut waiting) = self.enter(tenant)? else { return Ok(FairPermit(Arc::clone(self))) };
-        match (&mut waiting.granted).await {
+        let Some(mut waiter) = self.acquire_or_enqueue(tenant)? else { return Ok(FairPermit(Arc::clone(self))) };
+        match (&mut waiter.granted).await {
             Ok(()) => Ok(FairPermit(Arc::clone(self))),
-            Err(_) => Err(self.full()),
+            Err(_) => Err(self.queue_full_error()),
         }
     }
 
     /// Takes a free permit (`None`) or joins the queue.
-    fn enter<'a>(&'a self, tenant: &'a TenantId) -> Result<Option<PermitWaiter<'a>>, Error> {
+    fn acquire_or_enqueue<'a>(&'a self, tenant: &'a TenantId) -> Result<Option<PermitWaiter<'a>>, Error> {
         let mut state = self.state.lock();
         if state.free > 0 {
             state.free -= 1;
             return Ok(None);
         }
         if state.waiting >= self.queue && !state.evict_waiter(tenant) {
-            return Err(self.full());
+            return Err(self.queue_full_error());
         }
         let (grant, granted) = oneshot::channel();
         let number = state.next;
         state.next += 1;
         state.waiting += 1;
         if !state.queues.contains_key(tenant) {
-            state.turns.push_back(tenant.clone());
+            state.tenant_order.push_back(tenant.clone());
         }
         state.queues.entry(tenant.clone()).or_default().push_back((number, grant));
         Ok(Some(PermitWaiter { permits: self, tenant, number, granted }))
     }
 
-    fn full(&self) -> Error {
+    fn queue_full_error(&self) -> Error {
         let message = format!("{} queries are queued on this node (query.max_queued): try again later", self.queue);
         Error::new(Kind::Unavailable, message)
     }
@@ -95,13 +100,13 @@ impl FairSemaphore {
 impl SemaphoreState {
     /// Hands a released permit to the next waiter.
     fn release(&mut self) {
-        while let Some(tenant) = self.turns.pop_front() {
+        while let Some(tenant) = self.tenant_order.pop_front() {
             let Some(queue) = self.queues.get_mut(&tenant) else { continue };
             let first = queue.pop_front();
             if queue.is_empty() {
                 self.queues.remove(&tenant);
             } else {
-                self.turns.push_back(tenant);
+                self.tenant_order.push_back(tenant);
             }
             if let Some((_, grant)) = first {
                 self.waiting -= 1;
@@ -115,9 +120,10 @@ impl SemaphoreState {
 
     /// Evicts the newest waiter of the tenant with the longest queue, unless `tenant`'s queue would be as long.
     fn evict_waiter(&mut self, tenant: &TenantId) -> bool {
-        let own = self.queues.get(tenant).map_or(0, VecDeque::len);
+        let own_len = self.queues.get(tenant).map_or(0, VecDeque::len);
         let longest = self.queues.iter().max_by_key(|(_, queue)| queue.len());
-        let Some(longest) = longest.filter(|(_, queue)| queue.len() > own + 1).map(|(tenant, _)| tenant.clone()) else {
+        let Some(longest) = longest.filter(|(_, queue)| queue.len() > own_len + 1).map(|(tenant, _)| tenant.clone())
+        else {
             return false;
         };
         let last = self.queues.get_mut(&longest).and_then(VecDeque::pop_back);
@@ -126,14 +132,14 @@ impl SemaphoreState {
     }
 
     /// Removes a waiter; returns `false` if it was no longer queued.
-    fn leave(&mut self, tenant: &TenantId, number: u64) -> bool {
+    fn remove_waiter(&mut self, tenant: &TenantId, number: u64) -> bool {
         let Some(queue) = self.queues.get_mut(tenant) else { return false };
         let Ok(at) = queue.binary_search_by_key(&number, |(number, _)| *number) else { return false };
         queue.remove(at);
         self.waiting -= 1;
         if queue.is_empty() {
             self.queues.remove(tenant);
-            self.turns.retain(|other| other != tenant);
+            self.tenant_order.retain(|other| other != tenant);
         }
         true
     }
@@ -143,7 +149,7 @@ impl Drop for PermitWaiter<'_> {
     fn drop(&mut self) {
         let mut state = self.permits.state.lock();
         // The waiter may have been granted a permit since it was last polled.
-        if !state.leave(self.tenant, self.number) && self.granted.try_recv().is_ok() {
+        if !state.remove_waiter(self.tenant, self.number) && self.granted.try_recv().is_ok() {
             state.release();
         }
     }
@@ -229,7 +235,7 @@ mod tests {
         let std::task::Poll::Ready(Ok(permit)) = poll!(&mut taking) else { panic!("{name} is next") };
         assert_eq!(order(permit, waiting).await, ["a2"]);
         let state = permits.state.lock();
-        assert_eq!((state.free, state.waiting, state.turns.len(), state.queues.len()), (1, 0, 0, 0));
+        assert_eq!((state.free, state.waiting, state.tenant_order.len(), state.queues.len()), (1, 0, 0, 0));
     }
 
     #[tokio::test]

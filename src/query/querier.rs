@@ -18,7 +18,7 @@ pub struct Querier {
     /// Local view of meta, with the committed table versions.
     pub meta: Views,
     /// Catches up with meta before each read. Without it, reads use the local view as it is.
-    pub recent: Option<meta::MetaBarrier>,
+    pub meta_barrier: Option<meta::MetaBarrier>,
     pub blocks: BlockReaders,
     /// Provides tenant limits, such as how late samples may arrive.
     pub config: LiveConfig,

@@ -67,9 +67,9 @@ impl Queries {
         queries: Vec<ReadQuery>,
     ) -> mpsc::Receiver<Result<Bytes, Error>> {
         let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
-        let (own, ended) = (Arc::clone(self), frames.clone());
+        let (this, error_sender) = (Arc::clone(self), frames.clone());
         tokio::spawn(async move {
-            let work = own.job(job, None, move |querier, active, runtime| {
+            let work = this.job(job, None, move |querier, active, runtime| {
                 let source = querier.source(active);
                 queries.into_iter().enumerate().try_for_each(|(index, query)| {
                     let found = select(&source, query, active, runtime)?;
@@ -79,11 +79,11 @@ impl Queries {
             // If the receiver closes, the job is dropped, which cancels it.
             let outcome = tokio::select! {
                 outcome = work => outcome.map(|_| ()),
-                () = ended.closed() => return,
+                () = error_sender.closed() => return,
             };
             if let Err(e) = outcome {
                 // The receiver may be gone, in which case the error is irrelevant.
-                let _ = ended.send(Err(e)).await;
+                let _ = error_sender.send(Err(e)).await;
             }
         });
         receiver
@@ -126,7 +126,7 @@ fn for_each(
 fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Error> {
     let (mut out, mut columns, mut samples) = (Vec::new(), Columns::default(), 0);
     for mut series in found.series {
-        let mut one = wire::TimeSeries { labels: labels_of(&series.labels), ..wire::TimeSeries::default() };
+        let mut encoded_series = wire::TimeSeries { labels: labels_of(&series.labels), ..wire::TimeSeries::default() };
         let mut held = 0;
         for_each(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             samples += 1;
@@ -139,25 +139,25 @@ fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Err
                     let bytes = (2 * size_of::<wire::Histogram>() + h.heap_bytes()) as u64;
                     active.budget.charge(bytes)?;
                     held += bytes;
-                    one.histograms.push(histogram_of(timestamp, h));
+                    encoded_series.histograms.push(histogram_of(timestamp, h));
                 }
                 None => {
-                    if one.samples.len() == one.samples.capacity() {
+                    if encoded_series.samples.len() == encoded_series.samples.capacity() {
                         // The `Vec` doubles, and both allocations exist while it grows.
-                        let bytes = (size_of::<wire::Sample>() * (2 * one.samples.len()).max(4)) as u64;
+                        let bytes = (size_of::<wire::Sample>() * (2 * encoded_series.samples.len()).max(4)) as u64;
                         active.budget.charge(bytes)?;
                         held += bytes;
                     }
-                    one.samples.push(wire::Sample { timestamp, value: columns.values[i] });
+                    encoded_series.samples.push(wire::Sample { timestamp, value: columns.values[i] });
                 }
             }
             Ok(())
         })?;
-        if !one.samples.is_empty() || !one.histograms.is_empty() {
-            let bytes = one.encoded_len() as u64;
+        if !encoded_series.samples.is_empty() || !encoded_series.histograms.is_empty() {
+            let bytes = encoded_series.encoded_len() as u64;
             // The output buffer may double too.
             active.budget.charge(2 * bytes)?;
-            message::encode(1, &one, &mut out);
+            message::encode(1, &encoded_series, &mut out);
             active.budget.release(bytes);
         }
         active.budget.release(held);
@@ -174,14 +174,14 @@ fn send_chunks(
     let mut columns = Columns::default();
     for mut series in found.series {
         let mut frame = ChunkFrame { labels: labels_of(&series.labels), chunks: Vec::new(), bytes: 0, query_index };
-        let mut packer = PrometheusEncoder::default();
+        let mut encoder = PrometheusEncoder::default();
         for_each(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             let t = columns.timestamps[i];
-            let done = match histogram {
-                Some(h) => packer.push_histogram(t, h),
-                None => packer.push_float(t, columns.values[i]),
+            let full_chunk = match histogram {
+                Some(h) => encoder.push_histogram(t, h),
+                None => encoder.push_float(t, columns.values[i]),
             };
-            if let Some(chunk) = done {
+            if let Some(chunk) = full_chunk {
                 frame.push(chunk);
                 if frame.bytes >= FRAME_BYTES {
                     return send(frame.take());
@@ -189,7 +189,7 @@ fn send_chunks(
             }
             Ok(())
         })?;
-        if let Some(chunk) = packer.finish() {
+        if let Some(chunk) = encoder.finish() {
             frame.push(chunk);
             send(frame.take())?;
         }
@@ -203,12 +203,12 @@ fn send(
     active: &ActiveQuery,
     runtime: &Handle,
 ) -> Result<(), Error> {
-    let gone = || Error::new(Kind::Cancelled, "remote read cancelled or client disconnected");
+    let cancelled_error = || Error::new(Kind::Cancelled, "remote read cancelled or client disconnected");
     runtime.block_on(async {
         tokio::select! {
             biased;
-            () = active.stop.cancelled() => Err(gone()),
-            sent = frames.send(Ok(frame)) => sent.map_err(|_| gone()),
+            () = active.stop.cancelled() => Err(cancelled_error()),
+            sent = frames.send(Ok(frame)) => sent.map_err(|_| cancelled_error()),
         }
     })
 }
@@ -275,6 +275,6 @@ fn histogram_of(timestamp: i64, h: &Histogram) -> wire::Histogram {
 }
 
 fn deltas(counts: &[f64]) -> Vec<i64> {
-    let before = std::iter::once(0.0).chain(counts.iter().copied());
-    counts.iter().zip(before).map(|(now, before)| *now as i64 - before as i64).collect()
+    let previous = std::iter::once(0.0).chain(counts.iter().copied());
+    counts.iter().zip(previous).map(|(count, previous)| *count as i64 - previous as i64).collect()
 }

@@ -1,4 +1,4 @@
-//! Caches finished steps of range queries, so that later queries evaluate only the missing steps.
+//! Caches settled steps of range queries, so that later queries evaluate only the missing steps.
 //!
 //! *Invariants:* a result that uses cached steps is bit-identical to a full evaluation. If a sub-range fails, the full
 //! range is evaluated. The cache uses at most `query.results_cache_bytes`, and one query at most a quarter of that.
@@ -121,11 +121,11 @@ impl ResultsCache {
         if runs.iter().any(|run| run.from.is_some())
             && let Some(result) = assemble(request, extents, &runs, active, evaluate)?
         {
-            let missed = runs.iter().filter(|run| run.from.is_none());
-            let outcome = if missed.clone().count() > 0 { CacheOutcome::Partial } else { CacheOutcome::Hit };
+            let gaps = runs.iter().filter(|run| run.from.is_none());
+            let outcome = if gaps.clone().count() > 0 { CacheOutcome::Partial } else { CacheOutcome::Hit };
             self.metrics.cached(outcome);
             let until = request.settled(settled);
-            if missed.clone().any(|run| run.steps.first <= until) {
+            if gaps.clone().any(|run| run.steps.first <= until) {
                 self.store(request, settled, &result);
             }
             return Ok(result);
@@ -157,8 +157,8 @@ impl ResultsCache {
         if new.bytes() > limit {
             return;
         }
-        let before = self.cached.lock().get(&request.key).filter(|cached| cached.history == settled.history);
-        let extents = add_extent(request, before.as_ref().map_or(&[], |cached| &cached.extents), new, limit);
+        let existing = self.cached.lock().get(&request.key).filter(|cached| cached.history == settled.history);
+        let extents = add_extent(request, existing.as_ref().map_or(&[], |cached| &cached.extents), new, limit);
         let bytes = request.key.bytes() + extents.iter().map(|e| e.bytes()).sum::<usize>();
         let cached = Arc::new(CachedExtents { history: settled.history, extents });
         let (removed, evicted, held) = {
@@ -174,7 +174,7 @@ impl ResultsCache {
 /// Returns the steps of each extent that the query may use now.
 fn usable(request: &CacheRequest, settled: Settled, extents: &[Arc<Extent>]) -> Vec<UsableSteps> {
     let (all, until) = (request.steps(), request.settled(settled));
-    let of = |(at, extent): (usize, &Arc<Extent>)| {
+    let usable_steps = |(at, extent): (usize, &Arc<Extent>)| {
         let settled = StepRange { last: extent.steps.last.min(until), ..extent.steps };
         let fits = match &extent.annotated {
             // Annotation positions refer to the exact query text.
@@ -183,7 +183,7 @@ fn usable(request: &CacheRequest, settled: Settled, extents: &[Arc<Extent>]) -> 
         };
         fits.then_some(UsableSteps { extent: at, steps: settled, indivisible: extent.annotated.is_some() })
     };
-    extents.iter().enumerate().filter_map(of).collect()
+    extents.iter().enumerate().filter_map(usable_steps).collect()
 }
 
 /// Assembles the result from extents and evaluated gaps. Returns `None` if the full range must be evaluated instead.
@@ -208,13 +208,13 @@ fn assemble(
                 extent.annotated.as_ref().map(|run_annotations| run_annotations.annotations.clone()).unwrap_or_default()
             }
             None => match evaluate(request.key.alignment.grid(run.steps)) {
-                Ok(QueryResult { value: QueryValue::Matrix(series), annotations, stats: of_run })
-                    if !of_run.entangled =>
+                Ok(QueryResult { value: QueryValue::Matrix(series), annotations, stats: run_stats })
+                    if !run_stats.entangled =>
                 {
                     evaluated.push(Some(series));
-                    stats.samples_read += of_run.samples_read;
-                    stats.series_read += of_run.series_read;
-                    stats.peak_samples = stats.peak_samples.max(of_run.peak_samples);
+                    stats.samples_read += run_stats.samples_read;
+                    stats.series_read += run_stats.series_read;
+                    stats.peak_samples = stats.peak_samples.max(run_stats.peak_samples);
                     annotations
                 }
                 Err(e @ QueryError::Eval(EvalError::Cancelled | EvalError::TimedOut)) => return Err(e),
@@ -232,19 +232,19 @@ fn assemble(
         SeriesSlice { series: evaluated.as_deref().unwrap_or(cached), times: request.times(run.steps) }
     });
     let parts: Vec<SeriesSlice<'_>> = parts.collect();
-    active.record_cost(|spent| spent.cached_steps = cached_steps);
+    active.record_cost(|cost| cost.cached_steps = cached_steps);
     Ok(Some(QueryResult { value: QueryValue::Matrix(join(&parts)), annotations, stats }))
 }
 
 /// Adds `new`, of at most `limit` bytes, to a key's extents and joins it with those it touches.
-fn add_extent(request: &CacheRequest, before: &[Arc<Extent>], new: Arc<Extent>, limit: usize) -> Vec<Arc<Extent>> {
+fn add_extent(request: &CacheRequest, existing: &[Arc<Extent>], new: Arc<Extent>, limit: usize) -> Vec<Arc<Extent>> {
     let (joined, mut others): (Arc<Extent>, Vec<Arc<Extent>>) = match &new.annotated {
         // Annotations cover the exact extent, so it is not joined. Equal steps can only come from a concurrent query.
-        Some(_) => (Arc::clone(&new), before.iter().filter(|e| e.steps != new.steps).cloned().collect()),
+        Some(_) => (Arc::clone(&new), existing.iter().filter(|e| e.steps != new.steps).cloned().collect()),
         None => {
             let touches = |e: &&Arc<Extent>| e.annotated.is_none() && e.steps.touches(new.steps);
-            let (near, far): (Vec<_>, Vec<_>) = before.iter().partition(touches);
-            (Arc::new(joined(request, &new, &near)), far.into_iter().cloned().collect())
+            let (adjacent, disjoint): (Vec<_>, Vec<_>) = existing.iter().partition(touches);
+            (Arc::new(joined(request, &new, &adjacent)), disjoint.into_iter().cloned().collect())
         }
     };
     let joined = if joined.bytes() > limit { new } else { joined };
@@ -262,21 +262,21 @@ fn add_extent(request: &CacheRequest, before: &[Arc<Extent>], new: Arc<Extent>, 
 }
 
 /// Extends `new` with the earlier and later steps of adjacent extents.
-fn joined(request: &CacheRequest, new: &Extent, near: &[&Arc<Extent>]) -> Extent {
-    let own = new.steps;
-    let before = near.iter().filter(|e| e.steps.first < own.first).min_by_key(|e| e.steps.first);
-    let after = near.iter().filter(|e| e.steps.last > own.last).max_by_key(|e| e.steps.last);
-    let mut steps = own;
-    let mut parts = vec![SeriesSlice { series: &new.series, times: request.times(own) }];
+fn joined(request: &CacheRequest, new: &Extent, adjacent: &[&Arc<Extent>]) -> Extent {
+    let new_steps = new.steps;
+    let before = adjacent.iter().filter(|e| e.steps.first < new_steps.first).min_by_key(|e| e.steps.first);
+    let after = adjacent.iter().filter(|e| e.steps.last > new_steps.last).max_by_key(|e| e.steps.last);
+    let mut steps = new_steps;
+    let mut parts = vec![SeriesSlice { series: &new.series, times: request.times(new_steps) }];
     if let Some(after) = after {
-        steps.last = after.steps.last.min(own.first.saturating_add(MAX_STEPS - 1)).max(own.last);
-        let times = request.times(StepRange { first: own.last + 1, last: steps.last });
+        steps.last = after.steps.last.min(new_steps.first.saturating_add(MAX_STEPS - 1)).max(new_steps.last);
+        let times = request.times(StepRange { first: new_steps.last + 1, last: steps.last });
         parts.push(SeriesSlice { series: &after.series, times });
     }
     if let Some(before) = before {
         // Drop the oldest steps, because dashboards move forward in time.
-        steps.first = before.steps.first.max(steps.last.saturating_sub(MAX_STEPS - 1)).min(own.first);
-        let times = request.times(StepRange { first: steps.first, last: own.first - 1 });
+        steps.first = before.steps.first.max(steps.last.saturating_sub(MAX_STEPS - 1)).min(new_steps.first);
+        let times = request.times(StepRange { first: steps.first, last: new_steps.first - 1 });
         parts.insert(0, SeriesSlice { series: &before.series, times });
     }
     Extent { steps, series: join(&parts), annotated: None }

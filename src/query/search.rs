@@ -51,7 +51,7 @@ pub(crate) struct Hit {
 
 impl Search {
     /// Returns the first `limit` matches and whether there are more. Checks `budget` for cancellation between names.
-    pub(crate) fn pick(
+    pub(crate) fn find_matches(
         &self,
         names: BTreeSet<String>,
         order: Order,
@@ -85,11 +85,11 @@ impl Search {
             return Some(1.0);
         }
         let name = self.characters(name);
-        let accepted = terms.iter().filter_map(|term| self.score_of(term, &name));
+        let accepted = terms.iter().filter_map(|term| self.score_term(term, &name));
         accepted.reduce(f64::max)
     }
 
-    fn score_of(&self, term: &[char], name: &[char]) -> Option<f64> {
+    fn score_term(&self, term: &[char], name: &[char]) -> Option<f64> {
         if name.starts_with(term) {
             return Some(1.0);
         }
@@ -108,7 +108,7 @@ impl Search {
 /// run lengths, minus the fraction of the text skipped before and between runs, and half the fraction after them.
 fn subsequence(term: &[char], text: &[char]) -> f64 {
     let (Some(first), Some(last_start)) = (term.first(), text.len().checked_sub(term.len())) else { return 0.0 };
-    let share = 1.0 / text.len() as f64;
+    let char_weight = 1.0 / text.len() as f64;
     let mut best: Option<f64> = None;
     for start in (0..=last_start).filter(|i| text[*i] == *first) {
         let (mut score, mut at, mut matched, mut end) = (0.0, start, 0, 0);
@@ -117,14 +117,14 @@ fn subsequence(term: &[char], text: &[char]) -> f64 {
             at += gap;
             let run = text[at..].iter().zip(&term[matched..]).take_while(|(a, b)| a == b).count();
             let skipped = at - end;
-            score += (run * run) as f64 - skipped as f64 * share;
+            score += (run * run) as f64 - skipped as f64 * char_weight;
             (at, matched, end) = (at + run, matched + run, at + run);
         }
         if matched < term.len() {
             // If the term does not match from this start, it cannot match from a later one.
             break;
         }
-        score -= (text.len() - end) as f64 * share * 0.5;
+        score -= (text.len() - end) as f64 * char_weight * 0.5;
         best = Some(best.map_or(score, |b| b.max(score)));
     }
     best.map_or(0.0, |score| score.max(0.0) / (term.len() * term.len()) as f64)
@@ -137,20 +137,20 @@ fn jaro_winkler(a: &[char], b: &[char]) -> f64 {
     }
     let distance = (long.len() / 2).saturating_sub(1);
     let mut taken = vec![false; long.len()];
-    let mut of_short = Vec::new();
+    let mut short_matches = Vec::new();
     for (i, c) in short.iter().enumerate() {
         let near = i.saturating_sub(distance)..(i + distance + 1).min(long.len());
         if let Some(j) = near.into_iter().find(|j| !taken[*j] && long[*j] == *c) {
             taken[j] = true;
-            of_short.push(*c);
+            short_matches.push(*c);
         }
     }
-    if of_short.is_empty() {
+    if short_matches.is_empty() {
         return 0.0;
     }
-    let of_long = long.iter().zip(&taken).filter(|(_, taken)| **taken).map(|(c, _)| *c);
-    let transposed = of_short.iter().zip(of_long).filter(|(a, b)| **a != *b).count() as f64;
-    let matches = of_short.len() as f64;
+    let long_matches = long.iter().zip(&taken).filter(|(_, taken)| **taken).map(|(c, _)| *c);
+    let transposed = short_matches.iter().zip(long_matches).filter(|(a, b)| **a != *b).count() as f64;
+    let matches = short_matches.len() as f64;
     let jaro =
         (matches / short.len() as f64 + matches / long.len() as f64 + (matches - transposed / 2.0) / matches) / 3.0;
     let prefix = short.iter().zip(long).take(4).take_while(|(a, b)| a == b).count();
@@ -199,7 +199,7 @@ mod tests {
         let all = names(&["Up", "go_up_total", "node_load", "unrelated_thing", "up"]);
         let found = |s: &Search, order, limit| {
             let budget = QueryBudget::new(NodeBudget::new(0), 0, CancelToken::default());
-            let (hits, more) = s.pick(all.clone(), order, limit, &budget).unwrap();
+            let (hits, more) = s.find_matches(all.clone(), order, limit, &budget).unwrap();
             (hits.into_iter().map(|h| h.name).collect::<Vec<_>>(), more)
         };
         let s = search(&["up", "node"], Algorithm::Subsequence, 0.5, true);

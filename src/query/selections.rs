@@ -21,9 +21,9 @@ impl Selections {
 
     /// Caches `found` and returns a fork of it.
     pub(super) fn insert(&self, request: &SelectRequest, found: SeriesSet) -> SeriesSet {
-        let given = fork(&found);
+        let copy = fork(&found);
         self.0.lock().push((request.clone(), found));
-        given
+        copy
     }
 }
 

@@ -22,7 +22,7 @@ pub struct HistoryVersion {
     pub epoch: u64,
     /// Number of shards whose head has not seen the tenant and would accept a sample of any age. Heads never forget a
     /// tenant, so such a write lowers this number for good.
-    pub open: usize,
+    pub shards_without_tenant: usize,
     /// The last table version that changed the tenant's past samples.
     pub table: Option<u64>,
 }
@@ -37,7 +37,7 @@ pub struct Settled {
 }
 
 impl Querier {
-    /// How far the samples of a tenant are settled `now` (milliseconds).
+    /// Returns how far a tenant's samples are settled at `now`, in milliseconds.
     pub async fn settled(&self, tenant: &TenantId, budget: &QueryBudget, now: i64) -> Result<Settled, Error> {
         // A shard whose first sample of the tenant was acknowledged before the query must not be overlooked.
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
@@ -45,16 +45,19 @@ impl Querier {
             |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);
         let heads = self.read_heads(&local, query, budget, newest).await?;
         let table = self.history(tenant, &heads).await?;
-        let known = || heads.iter().filter_map(|head| head.found);
-        let late = leader_max_lateness_ms(&self.config.limits_of(tenant));
+        let newest_per_head = || heads.iter().filter_map(|head| head.found);
+        let max_lateness_ms = leader_max_lateness_ms(&self.config.limits_of(tenant));
         // A head accepts samples up to the lateness limit behind its newest one. A newest sample in the future does not
         // move that limit past the present (`Shard::lateness`).
-        let newest = known().map(|newest| newest.min(now)).min();
-        let until = newest.map_or(i64::MIN, |newest| newest.saturating_sub(late).saturating_sub(1));
+        let newest = newest_per_head().map(|newest| newest.min(now)).min();
+        let until = newest.map_or(i64::MIN, |newest| newest.saturating_sub(max_lateness_ms).saturating_sub(1));
         // Older samples can only be written directly to the table, which changes the history.
         let enforces_lateness = self.meta.current().protocol_level() >= protocol::LATENESS;
         let until = if enforces_lateness { until.max(oldest_in_heads(now) - 1) } else { until };
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();
-        Ok(Settled { until, history: HistoryVersion { epoch, open: heads.len() - known().count(), table } })
+        Ok(Settled {
+            until,
+            history: HistoryVersion { epoch, shards_without_tenant: heads.len() - newest_per_head().count(), table },
+        })
     }
 }

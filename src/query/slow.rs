@@ -23,9 +23,9 @@ pub struct SlowLog {
 
 impl SlowLog {
     /// Logs the query if its duration reached the threshold.
-    pub fn record(&self, active: &ActiveQuery, took: Duration, ended: JobOutcome<'_>) {
+    pub fn record(&self, active: &ActiveQuery, elapsed: Duration, job_outcome: JobOutcome<'_>) {
         let threshold = self.config.slow_log_threshold();
-        if threshold.is_zero() || took < threshold {
+        if threshold.is_zero() || elapsed < threshold {
             return;
         }
         let (cost, fetched) = (*active.cost.lock(), active.fetched.totals());
@@ -35,22 +35,22 @@ impl SlowLog {
             Some(Times::Range(StepGrid { start, end, step })) => (Some(start), Some(end), Some(step)),
             None => (None, None, None),
         };
-        let (outcome, error) = match ended {
+        let (outcome, error) = match job_outcome {
             JobOutcome::Succeeded => ("answered", None),
-            JobOutcome::Failed(error) => ("failed", Some(shortened(error))),
+            JobOutcome::Failed(error) => ("failed", Some(truncate_text(error))),
             JobOutcome::Abandoned => ("abandoned", None),
         };
         tracing::warn!(
             id = %active.id,
             tenant = active.job.tenant.as_str(),
             kind = active.job.kind.as_str(),
-            query = shortened(&active.job.text),
+            query = truncate_text(&active.job.text),
             start_ms = start,
             end_ms = end,
             step_ms = step,
             outcome,
             error,
-            took_ms = ms(took),
+            took_ms = ms(elapsed),
             queue_ms = ms(cost.queue),
             prepare_ms = ms(cost.prepare),
             evaluate_ms = ms(cost.evaluate),
@@ -69,7 +69,7 @@ impl SlowLog {
 }
 
 /// Truncates `text` to the limit, at a character boundary.
-fn shortened(text: &str) -> &str {
+fn truncate_text(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }
 
@@ -79,8 +79,8 @@ mod tests {
 
     #[test]
     fn a_text_is_cut_between_characters() {
-        assert_eq!(shortened("up"), "up");
+        assert_eq!(truncate_text("up"), "up");
         let long = format!("{}é", "x".repeat(MAX_TEXT_BYTES - 1));
-        assert_eq!(shortened(&long).len(), MAX_TEXT_BYTES - 1);
+        assert_eq!(truncate_text(&long).len(), MAX_TEXT_BYTES - 1);
     }
 }

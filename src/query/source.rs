@@ -32,7 +32,7 @@ use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::error::storage_error;
 use super::gather::{SERIES_BYTES, SeriesCollector};
 use super::heads::{HeadRead, LocalShards, MissingData};
-use super::partitions::{Partitioner, ShardSubset, only_map};
+use super::partitions::{Partitioner, ShardSubset, sole_shard_map};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::selections::Selections;
@@ -60,7 +60,7 @@ impl Querier {
             budget: Arc::clone(&active.budget),
             stop: active.stop.clone(),
             barrier: OnceCell::new(),
-            gaps: None,
+            missing_data: None,
             source_tenants: Vec::new(),
             selections: None,
         }
@@ -79,30 +79,32 @@ impl Querier {
         let matchers = cancellable(&request.matchers, budget);
         let mut charges = BatchedCharge::new(budget);
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-            head.select_within(matchers, selection, |one| charges.charge((one.bytes() + SERIES_BYTES) as u64))
+            head.select_within(matchers, selection, |head_series| {
+                charges.charge((head_series.bytes() + SERIES_BYTES) as u64)
+            })
         };
         let query = HeadQuery { tenant, want: HeadPartKind::Samples, matchers: &matchers, range };
         let (heads, blocks) = self.read(local, query, budget, from_head).await?;
-        let mut gathered = SeriesCollector::default();
+        let mut collector = SeriesCollector::default();
         for head in heads {
-            gathered.add_head(head.epoch(), head.found?);
+            collector.add_head(head.epoch(), head.found?);
         }
         if !blocks.is_empty() {
             // Boxed, like other rare paths, to keep the future of every select small.
-            Box::pin(self.add_blocks(&mut gathered, blocks, (&matchers, selection, local), budget)).await?;
+            Box::pin(self.add_blocks(&mut collector, blocks, (&matchers, selection, local), budget)).await?;
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
-        let map = local.only.as_ref().map(|only| only.map).or_else(|| only_map(&self.meta.current()));
+        let map = local.only.as_ref().map(|only| only.map).or_else(|| sole_shard_map(&self.meta.current()));
         let partitioner = Partitioner::new(map, tenant);
-        let series = gathered.into_series(|labels| partitioner.of(labels));
+        let series = collector.into_series(|labels| partitioner.of(labels));
         budget.check_series(series.len() as u64)?;
         Ok(SeriesSet { series, warnings: local.warnings() })
     }
 
     async fn add_blocks(
         &self,
-        gathered: &mut SeriesCollector,
+        collector: &mut SeriesCollector,
         blocks: Vec<Arc<Block>>,
         (matchers, selection, local): (&[Matcher], SampleSelection, &LocalShards),
         budget: &QueryBudget,
@@ -110,18 +112,18 @@ impl Querier {
         let only = &local.only;
         let read = |block: Arc<Block>| async move {
             let reader = self.blocks.open(&block).await?;
-            let before = AtomicU64::new(0);
+            let charged_bytes = AtomicU64::new(0);
             let admit = |bytes: usize| {
-                before.fetch_add(bytes as u64, Ordering::Relaxed);
+                charged_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
                 budget.charge(bytes as u64).map_err(block::Error::Refused)
             };
             let wanted = |hash| only.as_ref().is_none_or(|only| only.has_hash(hash));
             let found = reader.select_hashes(matchers, selection, wanted, &admit).await.map_err(storage_error)?;
             // The memory needed for decoding is known only now.
-            let shared = found.first().map_or(0, PackedSeries::shared_bytes);
-            let each = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
-            let bytes = (shared + found.iter().map(each).sum::<usize>()) as u64;
-            budget.charge(bytes.saturating_sub(before.into_inner()))?;
+            let shared_size = found.first().map_or(0, PackedSeries::shared_bytes);
+            let series_bytes = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
+            let bytes = (shared_size + found.iter().map(series_bytes).sum::<usize>()) as u64;
+            budget.charge(bytes.saturating_sub(charged_bytes.into_inner()))?;
             Ok::<_, Error>((block, found))
         };
         let reads = blocks.into_iter().map(|block| async move {
@@ -132,7 +134,7 @@ impl Querier {
         });
         let read: Vec<_> = stream::iter(reads).buffered(BLOCKS_IN_FLIGHT).try_collect().await?;
         for (block, found) in read.into_iter().flatten() {
-            gathered.add_block((block.tags.epoch.map_or(0, |e| e.0), block.tags.sequence), found);
+            collector.add_block((block.tags.epoch.map_or(0, |e| e.0), block.tags.sequence), found);
         }
         Ok(())
     }
@@ -172,7 +174,7 @@ pub struct TenantSource {
     stop: CancellationToken,
     barrier: OnceCell<LocalShards>,
     /// Set if the client allows a partial response.
-    gaps: Option<Arc<MissingData>>,
+    missing_data: Option<Arc<MissingData>>,
     /// Tenants to read instead of `tenant`, if not empty.
     source_tenants: Vec<TenantId>,
     /// Set if a batch of queries shares this source.
@@ -181,12 +183,12 @@ pub struct TenantSource {
 
 impl TenantSource {
     /// Reads `tenants`, if not empty, instead of the query's own tenant.
-    pub(super) fn of_tenants(self, tenants: &[TenantId]) -> Self {
+    pub(super) fn with_source_tenants(self, tenants: &[TenantId]) -> Self {
         Self { source_tenants: tenants.to_vec(), ..self }
     }
 
     /// Caches selections, so that a batch of queries reads identical ones once.
-    pub(super) fn shared(self) -> Self {
+    pub(super) fn with_selection_cache(self) -> Self {
         Self { selections: Some(Selections::default()), ..self }
     }
 
@@ -197,12 +199,12 @@ impl TenantSource {
 
     /// If `allowed`, skips unavailable data with a warning.
     pub(super) fn partial(self, allowed: bool) -> Self {
-        Self { gaps: allowed.then(Arc::default), ..self }
+        Self { missing_data: allowed.then(Arc::default), ..self }
     }
 
     /// Whether a partial response is allowed.
     pub(super) fn is_partial(&self) -> bool {
-        self.gaps.is_some()
+        self.missing_data.is_some()
     }
 
     /// Passes the read barrier once per query: all selectors see at least the writes acknowledged when the first began.
@@ -210,13 +212,13 @@ impl TenantSource {
         match self.barrier.get() {
             Some(local) => local,
             None => {
-                let begin = || async { self.querier.barrier().await.with_gaps(self.gaps.clone()) };
+                let begin = || async { self.querier.barrier().await.with_missing_data(self.missing_data.clone()) };
                 Box::pin(self.barrier.get_or_init(begin)).await
             }
         }
     }
 
-    /// Awaits `reading` unless the query is cancelled. Retries against an unavailable bucket outlast any client.
+    /// Awaits `reading` unless the query is cancelled: retries against an unavailable bucket would outlast the client.
     pub(super) async fn unless_cancelled<T>(
         &self,
         reading: impl Future<Output = Result<T, Error>>,

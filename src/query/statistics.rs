@@ -31,7 +31,7 @@ pub struct Statistics {
     /// Distinct pairs of label name and value.
     pub label_pairs: u64,
     pub chunks: u64,
-    /// From the oldest sample of the heads to the newest of the tenant, milliseconds.
+    /// From the oldest sample of any tenant in the heads to this tenant's newest sample, in milliseconds.
     pub range: Option<TimeRange>,
     /// Metrics with the most series.
     pub series_by_metric: Vec<NamedCount>,
@@ -123,12 +123,12 @@ impl Querier {
 }
 
 fn rank(labels: &HashMap<String, LabelValueCounts, FixedState>, top: usize, out: &mut Statistics) {
-    let each = |of: &dyn Fn(&str, &LabelValueCounts) -> u64| {
-        highest(labels.iter().map(|(name, values)| (name.clone(), of(name, values))), top)
+    let top_labels_by = |measure: &dyn Fn(&str, &LabelValueCounts) -> u64| {
+        highest(labels.iter().map(|(name, values)| (name.clone(), measure(name, values))), top)
     };
     out.label_pairs = labels.values().map(|v| v.len() as u64).sum();
-    out.values_by_label = each(&|_, values| values.len() as u64);
-    out.bytes_by_label = each(&|_, values| values.iter().map(|(value, n)| value.len() as u64 * n).sum());
+    out.values_by_label = top_labels_by(&|_, values| values.len() as u64);
+    out.bytes_by_label = top_labels_by(&|_, values| values.iter().map(|(value, n)| value.len() as u64 * n).sum());
     let metrics = labels.get(METRIC_NAME).into_iter().flatten();
     // Allocate strings only for the entries returned.
     let metrics = highest(metrics.map(|(value, n)| (value, *n)), top).into_iter();

@@ -70,7 +70,7 @@ impl Querier {
 
     /// Reads the stored samples of the series in `samples`, over the time range of that batch.
     async fn stored_at(&self, tenant: &TenantId, samples: &Batch, budget: &QueryBudget) -> Result<StoredValues, Error> {
-        let (mut stored, mut piece) = (StoredValues::default(), Columns::default());
+        let (mut stored, mut scratch) = (StoredValues::default(), Columns::default());
         let (Some(first), Some(last)) = (samples.times().min(), samples.times().max()) else { return Ok(stored) };
         let local = self.barrier().await;
         let wanted: HashMap<Labels, u64> = samples
@@ -78,9 +78,9 @@ impl Querier {
             .iter()
             .filter_map(|row| Some((Labels::from_canonical(samples.labels_of(row))?, row.hash)))
             .collect();
-        let exactly = |labels: &Labels| labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
+        let exact_matchers = |labels: &Labels| labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
         let selectors: Vec<Vec<Matcher>> = if wanted.len() <= MAX_EXACT_SELECTORS {
-            wanted.keys().map(exactly).collect()
+            wanted.keys().map(exact_matchers).collect()
         } else {
             let metrics: BTreeSet<&str> = wanted.keys().map(Labels::metric).collect();
             metrics.into_iter().map(|metric| vec![Matcher::equal(METRIC_NAME, metric)]).collect()
@@ -90,7 +90,7 @@ impl Querier {
             for mut series in self.select(&local, tenant, &request, budget).await?.series {
                 // A series whose labels are a superset of another's matches both selectors.
                 if let Some(hash) = wanted.get(&series.labels).filter(|hash| !stored.0.contains_key(hash)) {
-                    series.cursor.read_into(stored.0.entry(*hash).or_default(), &mut piece)?;
+                    series.cursor.read_into(stored.0.entry(*hash).or_default(), &mut scratch)?;
                 }
             }
         }

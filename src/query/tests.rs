@@ -34,7 +34,7 @@ fn querier(shards: Shards, meta: Views, registry: &mut Registry) -> Querier {
     let blocks = BlockReaders::new(Arc::clone(bucket.store()), 1 << 20);
     let tables = Arc::new(Tables::new(bucket, store::Metrics::register(registry)));
     let remote = RemoteHeads::new(Arc::new(|_, _| Box::pin(futures::stream::empty())), Arc::new(SystemClock::new()));
-    Querier { shards, tables, meta, recent: None, blocks, config: Default::default(), remote, evaluate: None }
+    Querier { shards, tables, meta, meta_barrier: None, blocks, config: Default::default(), remote, evaluate: None }
 }
 
 /// A query frontend with no data and a concurrency of one.

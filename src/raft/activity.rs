@@ -1,8 +1,8 @@
 //! Detects idle groups, and switches a replica's Raft timers on and off.
 //!
-//! *Invariants:* two equal [`ReplicaActivity`] values mean that this replica saw no proposal, apply, vote, membership change
-//! or candidacy in between. Candidacies count because a candidate may have lost entries that a quiesced replica still
-//! has, and the election cannot succeed until that replica wakes.
+//! *Invariants:* two equal [`ReplicaActivity`] values mean that this replica saw no proposal, apply, vote, membership
+//! change or vote request in between. Vote requests count because a candidate may have lost entries that a quiesced
+//! replica still has, and the election cannot succeed until that replica wakes.
 //!
 //! *Not here:* when a group may quiesce (`node::quiesce`).
 
@@ -21,7 +21,7 @@ pub struct ReplicaActivity {
     last: Option<LogId>,
     applied: Option<LogId>,
     members: Option<LogId>,
-    candidacies: u64,
+    vote_requests: u64,
 }
 
 impl Group {
@@ -33,8 +33,8 @@ impl Group {
         };
         let data = self.inner.raft.data_metrics();
         let data = data.borrow_watched();
-        let candidacies = self.inner.candidacies.load(Ordering::Relaxed);
-        ReplicaActivity { vote, leader, last: data.last_log, applied: data.last_applied, members, candidacies }
+        let vote_requests = self.inner.vote_requests.load(Ordering::Relaxed);
+        ReplicaActivity { vote, leader, last: data.last_log, applied: data.last_applied, members, vote_requests }
     }
 
     /// Whether this leader has applied its entire log and replicated it to every member; `false` on a non-leader.
@@ -42,7 +42,7 @@ impl Group {
         let data = self.inner.raft.data_metrics();
         let data = data.borrow_watched();
         let Some(replication) = &data.replication else { return false };
-        data.last_applied == data.last_log && replication.values().all(|reached| *reached == data.last_log)
+        data.last_applied == data.last_log && replication.values().all(|matched| *matched == data.last_log)
     }
 
     /// Whether the group has no other replica.

@@ -112,7 +112,7 @@ pub(crate) fn put_voters(out: &mut Vec<u8>, configs: &[BTreeSet<u64>]) {
     }
 }
 
-/// Reads what [`put_voters`] wrote.
+/// The inverse of [`put_voters`].
 pub(crate) fn voters(input: &mut ByteCursor<'_>) -> Option<Vec<BTreeSet<u64>>> {
     let mut configs = Vec::new();
     for _ in 0..input.count(4)? {
@@ -136,7 +136,7 @@ pub(crate) fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     }
 }
 
-/// Reads what [`put_membership`] wrote.
+/// The inverse of [`put_membership`].
 pub(crate) fn membership(input: &mut ByteCursor<'_>) -> Option<Membership> {
     if input.u8()? != VERSION {
         return None;
@@ -156,14 +156,14 @@ pub(crate) fn put_snapshot_meta(out: &mut Vec<u8>, last: Option<&LogId>, members
     put_membership(out, membership.membership());
 }
 
-/// Reads what [`put_snapshot_meta`] wrote.
+/// The inverse of [`put_snapshot_meta`].
 pub(crate) fn snapshot_meta(bytes: &[u8]) -> Option<(Option<LogId>, StoredMembership)> {
     let mut input = ByteCursor(bytes);
     let last = input.option(ByteCursor::log_id)?;
-    let at = input.option(ByteCursor::log_id)?;
+    let membership_log_id = input.option(ByteCursor::log_id)?;
     // An uninitialised group has no voter set, which `Membership::new` rejects.
-    let members = if at.is_none() { Membership::default() } else { membership(&mut input)? };
-    Some((last, StoredMembership::new(at, members)))
+    let members = if membership_log_id.is_none() { Membership::default() } else { membership(&mut input)? };
+    Some((last, StoredMembership::new(membership_log_id, members)))
 }
 
 pub(crate) fn put_checkpoint(out: &mut Vec<u8>, checkpoint: &GroupCheckpoint) {
@@ -180,7 +180,7 @@ pub(crate) fn put_checkpoint(out: &mut Vec<u8>, checkpoint: &GroupCheckpoint) {
     put_log_id(out, checkpoint.committed.as_ref());
 }
 
-/// Reads what [`put_checkpoint`] wrote.
+/// The inverse of [`put_checkpoint`].
 pub(crate) fn checkpoint(bytes: &[u8]) -> Option<GroupCheckpoint> {
     let mut input = ByteCursor(bytes);
     if input.u8()? != VERSION {

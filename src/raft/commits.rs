@@ -25,15 +25,15 @@ type Request = AppendEntriesRequest<TypeConfig>;
 pub(crate) struct CommitCoalescer<S> {
     inner: Fuse<S>,
     /// A delayed request that carries only a commit index.
-    held: Option<Request>,
-    /// The deadline of `held`; allocated when a request is first delayed.
-    until: Option<Pin<Box<Sleep>>>,
-    waits: bool,
+    delayed: Option<Request>,
+    /// The deadline of `delayed`; allocated when a request is first delayed.
+    timer: Option<Pin<Box<Sleep>>>,
+    is_timer_armed: bool,
 }
 
 impl<S: Stream<Item = Request>> CommitCoalescer<S> {
     pub(crate) fn new(inner: S) -> Self {
-        Self { inner: inner.fuse(), held: None, until: None, waits: false }
+        Self { inner: inner.fuse(), delayed: None, timer: None, is_timer_armed: false }
     }
 }
 
@@ -44,23 +44,23 @@ impl<S: Stream<Item = Request> + Unpin> Stream for CommitCoalescer<S> {
         let this = &mut *self;
         loop {
             match this.inner.poll_next_unpin(cx) {
-                Poll::Ready(Some(next)) if next.entries.is_empty() => this.held = Some(next),
+                Poll::Ready(Some(next)) if next.entries.is_empty() => this.delayed = Some(next),
                 Poll::Ready(next) => {
-                    let held = this.held.take();
-                    this.waits = false;
-                    return Poll::Ready(next.or(held));
+                    let delayed = this.delayed.take();
+                    this.is_timer_armed = false;
+                    return Poll::Ready(next.or(delayed));
                 }
-                Poll::Pending if this.held.is_none() => return Poll::Pending,
+                Poll::Pending if this.delayed.is_none() => return Poll::Pending,
                 Poll::Pending => break,
             }
         }
-        let until = this.until.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
-        if !std::mem::replace(&mut this.waits, true) {
-            until.as_mut().reset(Instant::now() + LINGER);
+        let timer = this.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(LINGER)));
+        if !std::mem::replace(&mut this.is_timer_armed, true) {
+            timer.as_mut().reset(Instant::now() + LINGER);
         }
-        std::task::ready!(until.as_mut().poll(cx));
-        this.waits = false;
-        Poll::Ready(this.held.take())
+        std::task::ready!(timer.as_mut().poll(cx));
+        this.is_timer_armed = false;
+        Poll::Ready(this.delayed.take())
     }
 }
 

@@ -25,7 +25,7 @@ pub(crate) struct LogContext {
     pub(crate) stopping: AtomicBool,
     usage: Mutex<LogUsage>,
     /// Notified when a new segment is started.
-    pub(crate) grown: Notify,
+    pub(crate) segment_started: Notify,
 }
 
 /// The log's newest segment and total size.
@@ -34,7 +34,7 @@ pub(crate) struct LogUsage {
     pub(crate) newest: u64,
     pub(crate) live_bytes: u64,
     /// Segments up to this number must be deleted to meet the size limit.
-    pub(crate) due: Option<u64>,
+    pub(crate) trim_up_to: Option<u64>,
 }
 
 impl LogContext {
@@ -46,7 +46,7 @@ impl LogContext {
             stalled: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             usage: Mutex::default(),
-            grown: Notify::new(),
+            segment_started: Notify::new(),
         })
     }
 
@@ -58,9 +58,9 @@ impl LogContext {
     /// Reports a fatal failure; only the first is stored.
     pub(crate) fn fail(&self, reason: String) {
         tracing::error!(reason, "the log or one of its groups failed, the node must stop");
-        self.fatal.send_if_modified(|kept| {
-            let first = kept.is_none();
-            kept.get_or_insert(reason);
+        self.fatal.send_if_modified(|stored| {
+            let first = stored.is_none();
+            stored.get_or_insert(reason);
             first
         });
     }
@@ -100,9 +100,9 @@ impl LogContext {
                     self.set_stalled(true);
                     std::thread::sleep(FULL_DISK_RETRY);
                 }
-                done => {
+                result => {
                     self.set_stalled(false);
-                    return done;
+                    return result;
                 }
             }
         }
@@ -116,7 +116,7 @@ impl LogContext {
         self.metrics.log_segments.set(segments as i64);
         self.metrics.log_live.set(usage.live_bytes as i64);
         if std::mem::replace(&mut *self.usage.lock(), usage).newest != usage.newest {
-            self.grown.notify_one();
+            self.segment_started.notify_one();
         }
     }
 

@@ -28,9 +28,9 @@ impl Host {
         let raft = self.replica(group, message.to)?;
         let request = RaftRequest::decode(&message.body).ok_or_else(|| unreadable(group))?;
         if !matches!(request, RaftRequest::Append(_))
-            && let Some(here) = self.group(group)
+            && let Some(local_replica) = self.group(group)
         {
-            here.inner.candidacies.fetch_add(1, Ordering::Relaxed);
+            local_replica.inner.vote_requests.fetch_add(1, Ordering::Relaxed);
         }
         let reply = handle_request(&raft, request).await.map_err(|e| self.replica_error(group, e))?;
         Ok(RaftMessage { body: reply.encode(), ..message })
@@ -59,7 +59,7 @@ impl Host {
     /// unnoticed.
     fn replica_error(&self, group: GroupId, e: OpenraftError) -> RaftError {
         match (e, self.group(group)) {
-            (OpenraftError::Fatal(e), Some(here)) => here.fatal(&e),
+            (OpenraftError::Fatal(e), Some(local_replica)) => local_replica.fatal(&e),
             (e, _) => RaftError::Unavailable { group, reason: e.to_string() },
         }
     }
@@ -74,10 +74,12 @@ impl Host {
         snapshot: Snapshot,
     ) -> Result<SnapshotResponse<TypeConfig>, OpenraftError> {
         let last = snapshot.meta.last_log_id;
-        let holds = |last: &LogId| {
-            self.group(group).is_some_and(|here| here.inner.log.state.lock().id_at(last.index()).as_ref() == Some(last))
+        let has_entry = |last: &LogId| {
+            self.group(group).is_some_and(|local_replica| {
+                local_replica.inner.log.state.lock().id_at(last.index()).as_ref() == Some(last)
+            })
         };
-        if last.as_ref().is_some_and(holds) {
+        if last.as_ref().is_some_and(has_entry) {
             let request = AppendEntriesRequest { vote, prev_log_id: last, entries: vec![], leader_commit: last };
             match raft.append_entries(request).await? {
                 AppendEntriesResponse::Success => return Ok(SnapshotResponse::new(vote)),

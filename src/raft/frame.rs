@@ -17,13 +17,13 @@ pub(crate) const HEADER: usize = 56;
 pub(crate) const MAX_PAYLOAD: usize = 64 << 20;
 
 /// Bytes at the front of a frame that its CRC does not cover: length and CRC.
-const BEFORE_CRC: usize = 8;
+const CRC_INPUT_OFFSET: usize = 8;
 
-/// This frame is the first of a group commit.
+/// Flag: this frame is the first of a group commit.
 const FIRST_OF_BATCH: u8 = 1;
-/// The log id of this frame is `None`.
+/// Flag: the log id of this frame is `None`.
 const NO_LOG_ID: u8 = 2;
-/// The vote is committed.
+/// Flag: the vote is committed.
 const VOTE_COMMITTED: u8 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,14 +141,14 @@ impl BatchBuf {
         if at == 0 {
             head.flags |= FIRST_OF_BATCH;
         }
-        self.bytes.extend_from_slice(&[0; BEFORE_CRC]);
+        self.bytes.extend_from_slice(&[0; CRC_INPUT_OFFSET]);
         self.bytes.extend_from_slice(&[head.kind as u8, head.flags, 0, 0, 0, 0, 0, 0]);
         for n in [self.batch, head.group.0, head.term, head.node, head.index] {
             self.bytes.extend_from_slice(&n.to_le_bytes());
         }
         write(&mut self.bytes);
         let payload = self.bytes.len() - at - HEADER;
-        let sum = crc(self.segment, &self.bytes[at + BEFORE_CRC..]) ^ payload as u32;
+        let sum = crc(self.segment, &self.bytes[at + CRC_INPUT_OFFSET..]) ^ payload as u32;
         self.bytes[at..at + 4].copy_from_slice(&(payload as u32).to_le_bytes());
         self.bytes[at + 4..at + 8].copy_from_slice(&sum.to_le_bytes());
         self.bytes.resize(at + size(payload), 0);
@@ -195,7 +195,7 @@ pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
     let (payload, sum) = (input.u32()? as usize, input.u32()?);
     let kind = FrameKind::of(input.u8()?)?;
     let end = HEADER.checked_add(payload)?;
-    if sum != crc(segment, bytes.get(BEFORE_CRC..end)?) ^ payload as u32 {
+    if sum != crc(segment, bytes.get(CRC_INPUT_OFFSET..end)?) ^ payload as u32 {
         return None;
     }
     let flags = input.u8()?;

@@ -36,19 +36,19 @@ use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::proto::v1::ReadIndexRequest;
 
-/// Retry interval and attempt limit of a proposal that waits for the leader's lease to be renewed.
-const LEASE_RETRY: Duration = Duration::from_millis(20);
+/// Retry interval and attempt limit of a proposal that waits for the leader lease to be renewed.
+const LEASE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const LEASE_RETRIES: usize = 100;
 
 /// For reads: total wait for a leader, retry interval, and timeout of one request.
 const READ_MAX_WAIT: Duration = Duration::from_secs(5);
-const READ_RETRY: Duration = Duration::from_millis(25);
+const READ_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to wait for a snapshot or purge after triggering it.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Entries retained before a snapshot for slightly lagging followers.
+/// Number of entries that a purge keeps although the snapshot covers them, for slightly lagging followers.
 const KEEP_FOR_FOLLOWERS: u64 = 128;
 
 /// A proposal that took effect.
@@ -76,7 +76,7 @@ pub(crate) struct GroupInner {
     pub(crate) inflight_limit: usize,
     pub(crate) barrier: Mutex<Barrier>,
     /// Number of vote, pre-vote and leadership transfer requests received.
-    pub(crate) candidacies: AtomicU64,
+    pub(crate) vote_requests: AtomicU64,
     /// Whether this replica sends heartbeats while it leads.
     pub(crate) timers_enabled: AtomicBool,
     /// Whether a task is retrying a leadership transfer.
@@ -160,7 +160,7 @@ impl Group {
             }
             // A read index request contacts the followers, which renews the lease.
             if self.leader_read_index().await.is_err() {
-                tokio::time::sleep(LEASE_RETRY).await;
+                tokio::time::sleep(LEASE_RETRY_INTERVAL).await;
             }
         }
         Err(self.unavailable("the leader's lease could not be renewed"))
@@ -183,13 +183,13 @@ impl Group {
         };
         if start {
             let group = self.clone();
-            tokio::spawn(async move { group.rounds().await });
+            tokio::spawn(async move { group.run_rounds().await });
         }
         receiver.await.unwrap_or_else(|_| Err(self.unavailable("group is stopping")))
     }
 
     /// Runs rounds until no reader is waiting. A reader may only use a round that began after it arrived.
-    async fn rounds(&self) {
+    async fn run_rounds(&self) {
         loop {
             let waiting = {
                 let mut barrier = self.inner.barrier.lock();
@@ -211,40 +211,41 @@ impl Group {
     async fn round(&self) -> ReadIndexResult {
         let deadline = self.inner.shared.clock.monotonic() + READ_MAX_WAIT;
         loop {
-            let refused = match self.try_read_index().await {
+            let last_error = match self.try_read_index().await {
                 Err(e @ (RaftError::NotLeader { .. } | RaftError::Unavailable { .. })) => e,
                 result => return result,
             };
-            let alone = self.inner.router.peers().is_none();
+            let has_no_peers = self.inner.router.peers().is_none();
             // Retrying on a stopped replica is futile; the caller may try another node.
-            let stopped = self.check_running().is_err();
-            if alone || stopped || self.inner.shared.clock.monotonic() >= deadline {
-                return Err(refused);
+            let is_stopped = self.check_running().is_err();
+            if has_no_peers || is_stopped || self.inner.shared.clock.monotonic() >= deadline {
+                return Err(last_error);
             }
-            tokio::time::sleep(READ_RETRY).await;
+            tokio::time::sleep(READ_RETRY_INTERVAL).await;
         }
     }
 
     /// Obtains a read index from the leader, local or remote, and waits until it is applied locally.
     async fn try_read_index(&self) -> ReadIndexResult {
-        let (group, refused) = match self.leader_read_index().await {
+        let (group, leader_hint) = match self.leader_read_index().await {
             Err(RaftError::NotLeader { group, leader }) => (group, leader),
             result => return result,
         };
-        let elsewhere = refused.filter(|(replica, _)| *replica != self.replica()).zip(self.inner.router.peers());
-        let Some(((_, peer), peers)) = elsewhere else {
-            return Err(RaftError::NotLeader { group, leader: refused });
+        let remote_leader =
+            leader_hint.filter(|(replica, _)| *replica != self.replica()).zip(self.inner.router.peers());
+        let Some(((_, peer), peers)) = remote_leader else {
+            return Err(RaftError::NotLeader { group, leader: leader_hint });
         };
         let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
         let response = self.remote_read_index(peer.node, peers);
         let response = tokio::time::timeout(READ_TIMEOUT, response).await;
         let index = response.map_err(|_| unreachable(&"timed out"))??;
-        self.applied_at_least(index).await?;
+        self.wait_until_applied(index).await?;
         Ok(index)
     }
 
     /// Waits until this replica has applied the committed entry at `index`.
-    pub(crate) async fn applied_at_least(&self, index: u64) -> Result<(), RaftError> {
+    pub(crate) async fn wait_until_applied(&self, index: u64) -> Result<(), RaftError> {
         let wait = self.inner.raft.wait(Some(READ_MAX_WAIT));
         let applied = wait.applied_index_at_least(Some(index), "read index").await;
         applied.map(drop).map_err(|_| self.unavailable("the local replica did not catch up with its leader in time"))
@@ -292,7 +293,7 @@ impl Group {
         let index = self.snapshot().await?;
         if !self.purge(index).await? {
             // Retained entries must be served to any follower: openraft sends no snapshot in their place.
-            self.inner.log.leave_behind(self.purge_limit(index));
+            self.inner.log.record_blocked_purge(self.purge_limit(index));
             self.purge(index).await?;
         }
         Ok(index)
@@ -314,7 +315,7 @@ impl Group {
 
     /// Lowers `upto` to retain the entries needed by replicas that are receiving a snapshot.
     fn purge_limit(&self, upto: u64) -> u64 {
-        self.inner.log.needed_after().map_or(upto, |covered| upto.min(covered))
+        self.inner.log.retained_after().map_or(upto, |covered| upto.min(covered))
     }
 
     /// Returns whether the purge has completed. It waits for followers that are reading the log, so it may finish

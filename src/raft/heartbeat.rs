@@ -18,15 +18,15 @@ use super::transport::Raft;
 
 /// Triggers heartbeats on every leader whose timers are enabled, until `groups` returns `None` (the host was dropped).
 pub(super) async fn run(interval: Duration, groups: impl Fn() -> Option<Vec<Group>>) {
-    let mut beats = tokio::time::interval(interval);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticks = tokio::time::interval(interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        beats.tick().await;
+        ticks.tick().await;
         let Some(groups) = groups() else { return };
-        let beating = |group: &&Group| {
+        let needs_heartbeat = |group: &&Group| {
             group.inner.timers_enabled.load(Ordering::Relaxed) && group.is_leader() && !group.is_sole_replica()
         };
-        for group in groups.iter().filter(beating) {
+        for group in groups.iter().filter(needs_heartbeat) {
             // Do not wait if the group's queue is full or its task has ended. `unconstrained` is needed because tokio
             // allows a task only 128 channel sends per poll, which would starve the remaining groups.
             let _ = tokio::task::unconstrained(group.inner.raft.trigger().heartbeat()).now_or_never();
@@ -43,7 +43,7 @@ pub(super) fn is_sole_voter(raft: &Raft, replica: u64) -> bool {
 }
 
 /// Disables ticks while the replica leads a single-replica group, where they would only cost CPU time.
-pub(super) async fn tick_when_not_alone(raft: Raft, replica: u64) {
+pub(super) async fn tick_while_replicated(raft: Raft, replica: u64) {
     let mut changes = raft.server_metrics();
     loop {
         let leads_alone = is_sole_voter(&raft, replica) && raft.is_leader();

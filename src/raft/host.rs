@@ -27,7 +27,7 @@ use tokio::task::JoinHandle;
 use super::context::LogContext;
 use super::error::RaftError;
 use super::group::{self, Group};
-use super::heartbeat::{self, is_sole_voter, tick_when_not_alone};
+use super::heartbeat::{self, is_sole_voter, tick_while_replicated};
 use super::index::GroupLog;
 use super::log::Log;
 use super::machine::MachineAdapter;
@@ -146,16 +146,17 @@ impl Host {
             cache_bytes: options.cache_bytes,
             recycle: true,
         };
-        let (opening, with, dir) = (disk.clone(), shared.clone(), options.dir.clone());
+        let (log_disk, context, dir) = (disk.clone(), shared.clone(), options.dir.clone());
         let open = move || {
-            let made = opening.create_dir(&dir.join("snapshots"));
-            made.map_err(RaftError::disk(format!("create snapshot directory in {}", dir.display())))?;
-            let cleared = snapshot::remove_leftovers(&*opening, &dir.join("snapshots"));
+            let created = log_disk.create_dir(&dir.join("snapshots"));
+            created.map_err(RaftError::disk(format!("create snapshot directory in {}", dir.display())))?;
+            let cleared = snapshot::remove_leftovers(&*log_disk, &dir.join("snapshots"));
             cleared.map_err(RaftError::disk(format!("remove unfinished snapshots in {}", dir.display())))?;
-            let log = Log::open(Arc::clone(&opening), dir.join("log"), writer, with)?;
+            let log = Log::open(Arc::clone(&log_disk), dir.join("log"), writer, context)?;
             // A log without groups may have been lost, so the snapshots are kept in that case.
             if !log.groups().is_empty() {
-                let removed = snapshot::remove_orphans(&*opening, &dir.join("snapshots"), |id| log.group(id).is_some());
+                let removed =
+                    snapshot::remove_orphans(&*log_disk, &dir.join("snapshots"), |id| log.group(id).is_some());
                 removed.map_err(RaftError::disk(format!("remove old snapshots in {}", dir.display())))?;
             }
             Ok(log)
@@ -188,7 +189,7 @@ impl Host {
             while let Some(inner) = weak.upgrade() {
                 let shared = inner.shared.clone();
                 Self { inner }.trim().await;
-                shared.grown.notified().await;
+                shared.segment_started.notified().await;
             }
         }));
         Ok(host)
@@ -241,7 +242,7 @@ impl Host {
                 log,
                 shared: inner.shared.clone(),
                 applied,
-                candidacies: AtomicU64::new(0),
+                vote_requests: AtomicU64::new(0),
                 timers_enabled: AtomicBool::new(true),
                 is_transferring: AtomicBool::new(false),
                 router: inner.router.clone(),
@@ -257,7 +258,7 @@ impl Host {
             group.shutdown().await;
             return Err(e);
         }
-        tokio::spawn(tick_when_not_alone(raft, group.inner.log.replica));
+        tokio::spawn(tick_while_replicated(raft, group.inner.log.replica));
         Ok(group)
     }
 
@@ -270,14 +271,15 @@ impl Host {
         let inner = &*self.inner;
         let (replica, members) = match bootstrap {
             Bootstrap::Resume => {
-                let none = || RaftError::NoSuchGroup { group: id, reason: "is not in the log of this node".into() };
-                return Ok((inner.log.group(id).ok_or_else(none)?, None));
+                let not_found =
+                    || RaftError::NoSuchGroup { group: id, reason: "is not in the log of this node".into() };
+                return Ok((inner.log.group(id).ok_or_else(not_found)?, None));
             }
             Bootstrap::Members { replica, members } => {
                 (replica.0, members.into_iter().map(|(replica, peer)| (replica.0, peer)).collect())
             }
             Bootstrap::Joining { replica } => {
-                return Ok((self.log_of(id, replica.0).await?, None));
+                return Ok((self.open_group_log(id, replica.0).await?, None));
             }
             Bootstrap::SingleVoter => {
                 let known = inner.log.group(id).map(|log| log.replica);
@@ -285,11 +287,11 @@ impl Host {
                 (replica, BTreeMap::from([(replica, Peer { node: inner.options.node })]))
             }
         };
-        Ok((self.log_of(id, replica).await?, Some(members)))
+        Ok((self.open_group_log(id, replica).await?, Some(members)))
     }
 
     /// Returns a replica's log, creating it if necessary.
-    pub(super) async fn log_of(&self, id: GroupId, replica: u64) -> Result<Arc<GroupLog>, RaftError> {
+    pub(super) async fn open_group_log(&self, id: GroupId, replica: u64) -> Result<Arc<GroupLog>, RaftError> {
         match self.inner.log.group(id) {
             Some(log) if log.replica == replica => Ok(log),
             Some(log) => {
@@ -313,11 +315,11 @@ impl Host {
     }
 
     pub(crate) fn replica(&self, group: GroupId, replica: u64) -> Result<Raft, RaftError> {
-        let none = || {
+        let not_found = || {
             let reason = format!("replica {} is not on this node", ReplicaId(replica));
             RaftError::NoSuchGroup { group, reason }
         };
-        self.inner.router.replica(group, replica).ok_or_else(none)
+        self.inner.router.replica(group, replica).ok_or_else(not_found)
     }
 
     pub(crate) fn snapshots(&self, id: GroupId) -> Snapshots {
@@ -350,30 +352,33 @@ impl Host {
 
     /// Releases the oldest segments if the log exceeds its size limit.
     async fn trim(&self) {
-        let Some(due) = self.inner.shared.usage().due else { return };
-        let pinning = || self.groups().into_iter().filter(|group| group.inner.log.oldest_segment() <= due);
-        stream::iter(pinning())
+        let Some(trim_up_to) = self.inner.shared.usage().trim_up_to else { return };
+        let pinning_groups =
+            || self.groups().into_iter().filter(|group| group.inner.log.oldest_segment() <= trim_up_to);
+        stream::iter(pinning_groups())
             .for_each_concurrent(SNAPSHOT_CONCURRENCY, async |group| {
                 let released = match group.snapshot_now().await {
-                    Ok(_) if group.inner.log.oldest_segment() <= due => group.release_log().await,
-                    done => done,
+                    Ok(_) if group.inner.log.oldest_segment() <= trim_up_to => group.release_log().await,
+                    result => result,
                 };
                 if let Err(e) = released {
                     tracing::warn!(group = group.id().0, error = %e, "could not shorten the log");
                 }
             })
             .await;
-        let stuck: Vec<_> = pinning().map(|group| group.inner.log.clone()).collect();
-        if let Err(e) = self.carry_over(&stuck, due).await {
+        let stuck: Vec<_> = pinning_groups().map(|group| group.inner.log.clone()).collect();
+        if let Err(e) = self.carry_over(&stuck, trim_up_to).await {
             tracing::warn!(error = %e, "could not shorten the log");
         }
     }
 
     /// Rewrites entries still needed after a snapshot (no quorum, or a slow but steady follower) at the end of the log,
     /// oldest first. Moves at most half a segment per new segment, so that it cannot keep triggering itself.
-    async fn carry_over(&self, stuck: &[Arc<GroupLog>], due: u64) -> io::Result<()> {
+    async fn carry_over(&self, stuck: &[Arc<GroupLog>], trim_up_to: u64) -> io::Result<()> {
         let mut budget = self.inner.options.segment_bytes / 2;
-        while let Some(oldest) = stuck.iter().map(|log| log.oldest_segment()).min().filter(|oldest| *oldest <= due) {
+        while let Some(oldest) =
+            stuck.iter().map(|log| log.oldest_segment()).min().filter(|oldest| *oldest <= trim_up_to)
+        {
             let before = budget;
             for log in stuck {
                 while budget > 0 {
@@ -457,7 +462,7 @@ fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
         enable_pre_vote: Some(true),
         // A restarted leader that resumed its old term could serve reads from a regressed state.
         enable_leader_restore: Some(false),
-        // Single-replica groups need no ticks; `tick_when_not_alone` enables them.
+        // Single-replica groups need no ticks; `tick_while_replicated` enables them.
         enable_tick: false,
         ..Config::default()
     };
@@ -469,21 +474,21 @@ async fn activate(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result
     let (id, raft) = (group.id(), &group.inner.raft);
     let failed = |e: &dyn std::fmt::Display| RaftError::fatal(format!("start group {id}: {e}"));
     let initialized = raft.is_initialized().await.map_err(|e| failed(&e))?;
-    let alone = match members {
+    let is_sole_replica = match members {
         Some(members) if !initialized => {
-            let alone = members.len() == 1;
+            let is_sole_replica = members.len() == 1;
             group.initialize(members).await?;
-            alone
+            is_sole_replica
         }
         _ => {
-            let alone = is_sole_voter(raft, group.inner.log.replica);
-            if alone {
+            let is_sole_replica = is_sole_voter(raft, group.inner.log.replica);
+            if is_sole_replica {
                 raft.trigger().elect(false).await.map_err(|e| failed(&e))?;
             }
-            alone
+            is_sole_replica
         }
     };
-    if !alone {
+    if !is_sole_replica {
         raft.runtime_config().tick(true);
         return Ok(());
     }

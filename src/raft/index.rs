@@ -58,7 +58,7 @@ pub(crate) struct GroupLog {
 pub(crate) struct LogRetentionGuard {
     log: Arc<GroupLog>,
     replica: u64,
-    begun: Instant,
+    started_at: Instant,
     pub(crate) was_sent: bool,
 }
 
@@ -67,7 +67,7 @@ impl Drop for LogRetentionGuard {
         let mut recipients = self.log.recipients.lock();
         match recipients.get_mut(&self.replica) {
             Some((_, until)) if self.was_sent => {
-                *until = Some(Instant::now() + MIN_CATCH_UP_TIME.max(self.begun.elapsed()))
+                *until = Some(Instant::now() + MIN_CATCH_UP_TIME.max(self.started_at.elapsed()))
             }
             _ => drop(recipients.remove(&self.replica)),
         }
@@ -81,7 +81,7 @@ pub(crate) struct GroupState {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<LogId>,
     /// `committed` has moved since it was last written.
-    pub(crate) committed_is_new: bool,
+    pub(crate) is_committed_dirty: bool,
     pub(crate) purged: Option<LogId>,
     pub(crate) first: u64,
     pub(crate) slots: VecDeque<EntrySlot>,
@@ -104,7 +104,7 @@ impl GroupLog {
     }
 
     /// Records that this is the only replica and has applied everything before `next`.
-    pub(crate) fn applied_alone(&self, next: u64) {
+    pub(crate) fn allow_eviction_below(&self, next: u64) {
         self.evictable_below.store(next, Ordering::Relaxed);
     }
 
@@ -115,18 +115,18 @@ impl GroupLog {
 
     /// Records that a reading follower blocks the purge up to `index`. Followers still behind the previous blocked
     /// purge now receive a snapshot instead of entries; the others have until the next call.
-    pub(crate) fn leave_behind(&self, index: u64) {
+    pub(crate) fn record_blocked_purge(&self, index: u64) {
         self.snapshot_below.store(self.blocked_purge.swap(index, Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// Retains the entries after a snapshot while it is being sent to `replica`.
     pub(crate) fn retain_for(self: &Arc<Self>, replica: u64, covered: Option<&LogId>) -> LogRetentionGuard {
         self.recipients.lock().insert(replica, (covered.map_or(0, LogId::index), None));
-        LogRetentionGuard { log: self.clone(), replica, begun: Instant::now(), was_sent: false }
+        LogRetentionGuard { log: self.clone(), replica, started_at: Instant::now(), was_sent: false }
     }
 
     /// The index after which snapshot recipients need entries; `None` if there are no recipients.
-    pub(crate) fn needed_after(&self) -> Option<u64> {
+    pub(crate) fn retained_after(&self) -> Option<u64> {
         let (mut recipients, now) = (self.recipients.lock(), Instant::now());
         recipients.retain(|_, (_, until)| until.is_none_or(|until| until > now));
         recipients.values().map(|(covered, _)| *covered).min()
@@ -176,7 +176,7 @@ impl GroupLog {
     }
 
     /// Records that the entries after `last` were truncated.
-    pub(crate) fn truncated(&self, last: Option<&LogId>) {
+    pub(crate) fn record_truncation(&self, last: Option<&LogId>) {
         self.flushed.fetch_min(next_index(last), Ordering::AcqRel);
     }
 
@@ -242,8 +242,8 @@ impl GroupState {
         if self.purged >= Some(upto) {
             return VecDeque::new();
         }
-        let gone = (upto.index() + 1).saturating_sub(self.first).min(self.slots.len() as u64);
-        let rest = self.slots.split_off(gone as usize);
+        let purge_count = (upto.index() + 1).saturating_sub(self.first).min(self.slots.len() as u64);
+        let rest = self.slots.split_off(purge_count as usize);
         self.first = self.first.max(upto.index() + 1);
         self.purged = Some(upto);
         std::mem::replace(&mut self.slots, rest)

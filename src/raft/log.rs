@@ -59,17 +59,17 @@ impl Log {
         let wake = disk.device_time().map(|_| Arc::new(Notify::new()));
         let segments = Segments::new(disk, dir.clone());
         let recovered = recover::recover(&segments, &shared)?;
-        shared.metrics.log_cut.inc_by(recovered.cut_bytes);
-        if recovered.cut_bytes > 0 {
+        shared.metrics.log_cut.inc_by(recovered.truncated_bytes);
+        if recovered.truncated_bytes > 0 {
             tracing::info!(
-                bytes = recovered.cut_bytes,
+                bytes = recovered.truncated_bytes,
                 "truncated an incomplete write at the end of the log: the node was killed mid-write, or it is corrupt"
             );
         }
         let groups = recovered.groups;
-        let begun =
+        let started =
             LogWriter::start(segments, options, shared.clone(), &groups, recovered.segments, recovered.last_batch);
-        let writer = begun.map_err(RaftError::disk(format!("begin a log segment in {}", dir.display())))?;
+        let writer = started.map_err(RaftError::disk(format!("begin a log segment in {}", dir.display())))?;
         let (queue, ops) = mpsc::channel();
         let thread = match wake.clone() {
             Some(wake) => {
@@ -133,8 +133,8 @@ impl Log {
             for entry in &entries {
                 let leader = *entry.log_id.committed_leader_id();
                 let slot = EntrySlot { leader, cached: Some(entry.clone()), location: None };
-                state.push(entry.log_id.index(), slot).map_err(|want| {
-                    io::Error::other(format!("BUG: append entry {}, expected index {want}", entry.log_id.index()))
+                state.push(entry.log_id.index(), slot).map_err(|expected| {
+                    io::Error::other(format!("BUG: append entry {}, expected index {expected}", entry.log_id.index()))
                 })?;
             }
             self.send(LogOp { group: group.clone(), kind: LogOpKind::Append(entries), done })
@@ -156,9 +156,9 @@ impl Log {
     /// first, so it would prefer a log that ends before the snapshot but in a higher term.
     pub(crate) fn align_with_snapshot(&self, group: &Arc<GroupLog>, snapshot: LogId) -> io::Result<()> {
         let state = group.state.lock();
-        let (holds, purged) = (state.id_at(snapshot.index()) == Some(snapshot), state.purged);
+        let (has_entry, purged) = (state.id_at(snapshot.index()) == Some(snapshot), state.purged);
         drop(state);
-        if holds || purged.is_some_and(|purged| purged.index() >= snapshot.index()) {
+        if has_entry || purged.is_some_and(|purged| purged.index() >= snapshot.index()) {
             return Ok(());
         }
         self.truncate_after(group, purged)?;
@@ -203,7 +203,7 @@ impl Log {
     pub(crate) fn save_committed(group: &GroupLog, committed: Option<LogId>) {
         let mut state = group.state.lock();
         state.committed = committed;
-        state.committed_is_new = true;
+        state.is_committed_dirty = true;
     }
 
     /// Reads the available entries in `from..to`: about `budget` bytes at most, but at least one entry.
@@ -219,7 +219,7 @@ impl Log {
             let mut bytes = 0;
             for index in from..to {
                 let Some(slot) = state.slots.get((index - state.first) as usize) else { break };
-                let (one, size) = match (&slot.cached, &slot.location) {
+                let (source, size) = match (&slot.cached, &slot.location) {
                     (Some(entry), _) => (EntrySource::Cached(entry.clone()), frame::entry_size(entry)),
                     (None, Some(location)) => {
                         (EntrySource::Stored(LogId::new(slot.leader, index), location.clone()), location.len as usize)
@@ -230,10 +230,10 @@ impl Log {
                 if bytes > budget && !found.is_empty() {
                     break;
                 }
-                found.push_back(one);
+                found.push_back(source);
             }
         }
-        let read = found.into_iter().map(|one| match one {
+        let read = found.into_iter().map(|source| match source {
             EntrySource::Cached(entry) => Ok(entry),
             EntrySource::Stored(id, location) => self.read_stored(group.id, &id, &location),
         });

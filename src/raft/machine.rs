@@ -86,15 +86,15 @@ impl MachineAdapter {
         }
         self.last = from.meta.last_log_id;
         self.membership = from.meta.last_membership.clone();
-        self.progress();
+        self.publish_progress();
         Ok(())
     }
 
-    fn progress(&self) {
+    fn publish_progress(&self) {
         let next = next_index(self.last.as_ref());
         self.applied.next.store(next, Ordering::Release);
         if self.membership.membership().nodes().nth(1).is_none() {
-            self.group.applied_alone(next);
+            self.group.allow_eviction_below(next);
         }
         self.lag.set(Log::lag(&self.group, self.last.as_ref()) as i64);
     }
@@ -124,7 +124,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
             };
             self.last = Some(entry.log_id);
             // Publish the applied index first, so that the proposer sees it on receiving the reply.
-            self.progress();
+            self.publish_progress();
             self.shared.metrics.applied.inc();
             if let Some(responder) = responder {
                 responder.send(reply);
@@ -145,8 +145,8 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     }
 
     async fn install_snapshot(&mut self, _: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
-        let own = self.current.lock().as_ref().is_some_and(|current| current.is(&snapshot));
-        let snapshot = if own {
+        let is_current = self.current.lock().as_ref().is_some_and(|current| current.is_same_file(&snapshot));
+        let snapshot = if is_current {
             snapshot
         } else {
             let snapshots = self.snapshots.clone();
@@ -163,10 +163,10 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
 }
 
 /// Replaces the current snapshot unless it is newer: one may have been received while a local one was being built.
-fn replace_if_newer(current: &Mutex<Option<SnapshotFile>>, made: SnapshotFile) {
+fn replace_if_newer(current: &Mutex<Option<SnapshotFile>>, snapshot: SnapshotFile) {
     let mut current = current.lock();
-    if current.as_ref().is_none_or(|current| current.meta.last_log_id <= made.meta.last_log_id) {
-        *current = Some(made);
+    if current.as_ref().is_none_or(|current| current.meta.last_log_id <= snapshot.meta.last_log_id) {
+        *current = Some(snapshot);
     }
 }
 
@@ -186,7 +186,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotJob {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let writer = self.writer.get_mut().take().ok_or_else(|| io::Error::other("BUG: snapshot built twice"))?;
         let (snapshots, meta) = (self.snapshots.clone(), self.meta.clone());
-        let begun = self.shared.clock.monotonic();
+        let started_at = self.shared.clock.monotonic();
         let save = move || snapshots.save(&meta, writer?);
         let saved = self.snapshots.blocking(save).await;
         let metrics = &self.shared.metrics;
@@ -195,7 +195,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotJob {
         })?;
         metrics.snapshots.inc();
         metrics.snapshot_bytes.inc_by(file.body_bytes);
-        metrics.snapshot_seconds.observe(self.shared.clock.monotonic().saturating_sub(begun).as_secs_f64());
+        metrics.snapshot_seconds.observe(self.shared.clock.monotonic().saturating_sub(started_at).as_secs_f64());
         replace_if_newer(&self.current, file.clone());
         Ok(Snapshot { meta: file.meta.clone(), snapshot: file })
     }

@@ -45,10 +45,11 @@ type ChangeResult = Result<(), RaftError>;
 
 fn members_in(stored: &StoredMembership) -> Members {
     let members = stored.membership();
-    let votes: BTreeSet<u64> = members.voter_ids().collect();
+    let voter_ids: BTreeSet<u64> = members.voter_ids().collect();
     let all = members.nodes().map(|(id, peer)| (ReplicaId(*id), peer.node));
-    let (voters, learners) = all.partition(|(id, _)| votes.contains(&id.0));
-    let voter_sets = members.get_joint_config().iter().map(|side| side.iter().copied().map(ReplicaId).collect());
+    let (voters, learners) = all.partition(|(id, _)| voter_ids.contains(&id.0));
+    let voter_sets =
+        members.get_joint_config().iter().map(|voter_set| voter_set.iter().copied().map(ReplicaId).collect());
     Members { voters, learners, voter_sets: voter_sets.collect() }
 }
 
@@ -97,11 +98,11 @@ impl Group {
     }
 
     /// Whether this replica is a voter in its latest membership; `false` while it is a learner or not yet added.
-    pub fn votes(&self) -> bool {
+    pub fn is_voter(&self) -> bool {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let sides = metrics.membership_config.membership().get_joint_config();
-        sides.iter().any(|side| side.contains(&self.replica().0))
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        voter_sets.iter().any(|voter_set| voter_set.contains(&self.replica().0))
     }
 
     /// The replicas that have caught up with this leader; empty on a non-leader.
@@ -110,9 +111,9 @@ impl Group {
         let metrics = metrics.borrow_watched();
         let last = metrics.last_log.map_or(0, |id| id.index());
         let Some(replication) = &metrics.replication else { return BTreeSet::new() };
-        let close =
-            |reached: &Option<super::types::LogId>| reached.is_some_and(|id| id.index() + MAX_CAUGHT_UP_LAG >= last);
-        replication.iter().filter(|(_, reached)| close(reached)).map(|(id, _)| ReplicaId(*id)).collect()
+        let is_caught_up =
+            |matched: &Option<super::types::LogId>| matched.is_some_and(|id| id.index() + MAX_CAUGHT_UP_LAG >= last);
+        replication.iter().filter(|(_, matched)| is_caught_up(matched)).map(|(id, _)| ReplicaId(*id)).collect()
     }
 
     /// Time since each replica last responded to this leader (`None` if it never has); empty on a non-leader.
@@ -127,7 +128,7 @@ impl Group {
     pub fn never_responded(&self) -> BTreeSet<ReplicaId> {
         self.time_since_response()
             .into_iter()
-            .filter(|(_, silent)| silent.is_none())
+            .filter(|(_, elapsed)| elapsed.is_none())
             .map(|(replica, _)| replica)
             .collect()
     }
@@ -186,11 +187,11 @@ impl Group {
 
     async fn retry_transfer(self, to: ReplicaId) {
         let vote = || self.inner.log.state.lock().vote;
-        let leads = vote();
+        let initial_vote = vote();
         loop {
             tokio::time::sleep(TRANSFER_RETRY_INTERVAL).await;
-            let over = vote() != leads || !self.is_leader();
-            if over || self.inner.raft.trigger().transfer_leader(to.0).await.is_err() {
+            let is_finished = vote() != initial_vote || !self.is_leader();
+            if is_finished || self.inner.raft.trigger().transfer_leader(to.0).await.is_err() {
                 break;
             }
         }
@@ -205,11 +206,11 @@ impl Group {
             Ok(_) => Ok(()),
             Err(Failed::Fatal(e)) => Err(self.fatal(&e)),
             Err(Failed::APIError(ClientWriteError::ForwardToLeader(f))) => Err(self.not_leader(f)),
-            Err(Failed::APIError(e)) => Err(self.refused::<ClientWriteError<TypeConfig>>(&e)),
+            Err(Failed::APIError(e)) => Err(self.change_error::<ClientWriteError<TypeConfig>>(&e)),
         }
     }
 
-    fn refused<E: std::fmt::Display>(&self, e: &E) -> RaftError {
+    fn change_error<E: std::fmt::Display>(&self, e: &E) -> RaftError {
         self.unavailable(&format!("change members: {e}"))
     }
 }

@@ -29,7 +29,7 @@ pub(crate) struct RecoveredLog {
     pub(crate) segments: Vec<(Arc<Segment>, u64)>,
     pub(crate) last_batch: u64,
     /// Bytes of a torn group commit that were truncated.
-    pub(crate) cut_bytes: u64,
+    pub(crate) truncated_bytes: u64,
 }
 
 /// The state built from the frames replayed so far.
@@ -56,7 +56,7 @@ pub(crate) struct RecoveredGroup {
 pub(crate) fn recover(segments: &Segments, shared: &LogContext) -> Result<RecoveredLog, RaftError> {
     segments.remove_leftovers()?;
     let numbers = segments.numbers()?;
-    let (mut replay, mut read, mut cut_bytes) = (Replay::default(), Vec::new(), 0);
+    let (mut replay, mut recovered_segments, mut truncated_bytes) = (Replay::default(), Vec::new(), 0);
     let mut previous: Option<(u64, u64)> = None;
     for (at, &number) in numbers.iter().enumerate() {
         let is_last = at + 1 == numbers.len();
@@ -79,40 +79,40 @@ pub(crate) fn recover(segments: &Segments, shared: &LogContext) -> Result<Recove
             }
             Some(_) => {}
         }
-        let expected_end = if is_last { None } else { Some(end_before(segments, numbers[at + 1])?) };
+        let expected_end = if is_last { None } else { Some(previous_segment_end(segments, numbers[at + 1])?) };
         let segment = Arc::new(segment);
         let end = replay.segment(&segment, &bytes, expected_end).map_err(corrupt)?;
         let segment = if is_last {
-            cut_bytes = trailing(&bytes[end..]);
+            truncated_bytes = len_without_zeros(&bytes[end..]);
             // After a crash the tail may be readable yet not durable, so replace the segment with a synced copy.
             let copy = shared.wait_for_space(|| segments.create(header, &bytes[HEADER..end], false));
             let what = format!("rewrite log segment {}", segments.path(number).display());
             let copy = Arc::new(copy.map_err(RaftError::disk(what))?);
-            replay.moved(&segment, &copy);
+            replay.relocate_entries(&segment, &copy);
             copy
         } else {
             segment
         };
-        read.push((segment, end as u64));
+        recovered_segments.push((segment, end as u64));
         previous = Some((number, end as u64));
     }
-    let settle = |(id, group): (GroupId, RecoveredGroup)| {
+    let into_group_log = |(id, group): (GroupId, RecoveredGroup)| {
         let replica = group.replica;
         let corrupt = |reason| RaftError::corrupt(segments.dir().display(), format!("group {id}: {reason}"));
         Ok(GroupLog::new(id, replica, group.into_state().map_err(corrupt)?))
     };
-    let groups = replay.groups.into_iter().map(settle).collect::<Result<_, RaftError>>()?;
-    Ok(RecoveredLog { groups, segments: read, last_batch: replay.last_batch, cut_bytes })
+    let groups = replay.groups.into_iter().map(into_group_log).collect::<Result<_, RaftError>>()?;
+    Ok(RecoveredLog { groups, segments: recovered_segments, last_batch: replay.last_batch, truncated_bytes })
 }
 
 /// The end offset of the segment before `number`.
-fn end_before(segments: &Segments, number: u64) -> Result<u64, RaftError> {
+fn previous_segment_end(segments: &Segments, number: u64) -> Result<u64, RaftError> {
     let damaged = || RaftError::corrupt(segments.path(number).display(), "bad segment header");
     Ok(segments.header(number)?.ok_or_else(damaged)?.previous_end)
 }
 
 /// The length of `bytes` without trailing zeros, which is the size of a torn commit's remains.
-pub(crate) fn trailing(bytes: &[u8]) -> u64 {
+pub(crate) fn len_without_zeros(bytes: &[u8]) -> u64 {
     bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at as u64 + 1)
 }
 
@@ -124,21 +124,21 @@ impl Replay {
         let stop = end.map_or(bytes.len(), |e| e as usize);
         while at < stop {
             let frame = bytes.get(at..).and_then(|rest| frame::parse(rest, segment.number));
-            let fits = |f: &Frame<'_>| {
+            let is_in_sequence = |f: &Frame<'_>| {
                 let next = f.head.is_first_of_batch() && f.head.batch == self.last_batch + 1;
                 next || (f.head.batch == self.last_batch && !f.head.is_first_of_batch())
             };
             // A final frame without its padding also counts as torn.
             let is_complete = |f: &Frame<'_>| at + f.size <= bytes.len();
-            let Some(frame) = frame.filter(fits).filter(is_complete) else {
+            let Some(frame) = frame.filter(is_in_sequence).filter(is_complete) else {
                 return match end {
                     Some(_) => Err(format!("bad frame at byte {at} of {stop}")),
-                    None => self.torn(bytes, at, segment.number),
+                    None => self.check_torn_tail(bytes, at, segment.number),
                 };
             };
             self.last_batch = frame.head.batch;
             self.apply(&frame, Self::location(segment, at, &frame))
-                .map_err(|why| format!("frame at byte {at}: {why}"))?;
+                .map_err(|reason| format!("frame at byte {at}: {reason}"))?;
             at += frame.size;
         }
         if end.is_some_and(|e| e as usize != at) { Err(format!("frames end at byte {at}, not {stop}")) } else { Ok(at) }
@@ -152,7 +152,7 @@ impl Replay {
 
     /// Returns `at` as the end of the log if the bad frame there belongs to the last group commit. It may continue the
     /// current commit or be the first frame of the next (which may even parse, if only its padding is torn).
-    pub(crate) fn torn(&self, bytes: &[u8], at: usize, segment: u64) -> Result<usize, String> {
+    pub(crate) fn check_torn_tail(&self, bytes: &[u8], at: usize, segment: u64) -> Result<usize, String> {
         // Payloads may resemble long frames that are costly to checksum, so only plausible commit numbers are checked.
         let possible = self.last_batch + 1..=self.last_batch + 1 + (bytes.len() / frame::HEADER) as u64;
         let mut probe = at;
@@ -170,7 +170,7 @@ impl Replay {
     }
 
     /// Points the entries of segment `from` at its copy `to`.
-    fn moved(&mut self, from: &Arc<Segment>, to: &Arc<Segment>) {
+    fn relocate_entries(&mut self, from: &Arc<Segment>, to: &Arc<Segment>) {
         for group in self.groups.values_mut() {
             let locations = group.entries.values_mut().filter_map(|slot| slot.location.as_mut());
             for location in locations.filter(|location| Arc::ptr_eq(&location.segment, from)) {
@@ -223,12 +223,12 @@ impl Replay {
     }
 
     fn checkpoint(&mut self, group: GroupId, payload: &[u8]) -> Result<(), String> {
-        let check = codec::checkpoint(payload).ok_or("unreadable checkpoint")?;
+        let saved = codec::checkpoint(payload).ok_or("unreadable checkpoint")?;
         self.checkpointed.insert(group);
-        let known = self.groups.entry(group).or_default();
-        (known.replica, known.vote, known.committed) = (check.replica, check.vote, check.committed);
-        if let Some(purged) = check.purged {
-            known.purge(purged);
+        let recovered = self.groups.entry(group).or_default();
+        (recovered.replica, recovered.vote, recovered.committed) = (saved.replica, saved.vote, saved.committed);
+        if let Some(purged) = saved.purged {
+            recovered.purge(purged);
         }
         Ok(())
     }
@@ -259,15 +259,16 @@ impl RecoveredGroup {
     /// Returns the group's final state, or an error if its entries have a gap.
     fn into_state(self) -> Result<GroupState, String> {
         let first = next_index(self.purged.as_ref());
-        if let Some((want, found)) = (first..).zip(self.entries.keys()).find(|(want, found)| want != *found) {
-            return Err(format!("entry {want} is missing, found {found}"));
+        if let Some((expected, found)) = (first..).zip(self.entries.keys()).find(|(expected, found)| expected != *found)
+        {
+            return Err(format!("entry {expected} is missing, found {found}"));
         }
         let slots = self.entries.into_values().collect();
         let mut state = GroupState { vote: self.vote, purged: self.purged, first, slots, ..Default::default() };
         // A commit record may reach the disk before its entries, which may be lost or may have replaced the entries
         // found here. The commit index is then unknown until a leader sends it.
-        let here = self.committed.filter(|committed| state.id_at(committed.index()) == Some(*committed));
-        state.committed = if self.committed.is_some() { here.or(state.purged) } else { None };
+        let verified = self.committed.filter(|committed| state.id_at(committed.index()) == Some(*committed));
+        state.committed = if self.committed.is_some() { verified.or(state.purged) } else { None };
         Ok(state)
     }
 }

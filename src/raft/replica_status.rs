@@ -82,7 +82,7 @@ impl Group {
             let stopped = |_| self.unavailable("the local replica is stopped");
             self.inner.raft.append_entries(request).await.map_err(stopped)?;
         }
-        self.applied_at_least(index).await?;
+        self.wait_until_applied(index).await?;
         Ok(index)
     }
 
@@ -91,17 +91,18 @@ impl Group {
     fn replica_status(&self) -> Option<ReplicaStatus> {
         let (group, replica) = (self.id(), self.replica().0);
         // Check leadership before reading the vote: a restarted leader leads again only under a new vote.
-        let leads = self.is_leader();
+        let is_leader = self.is_leader();
         let (vote, committed) = {
             let state = self.inner.log.state.lock();
             (state.vote?, state.committed)
         };
         // A leader's commit index is reliable only once it has committed an entry of its own. The index is recorded
         // before entries are applied, and therefore before they are acknowledged.
-        let known = committed
-            .filter(|last| leads && vote.leader_id.node_id == replica && *last.committed_leader_id() == vote.leader_id);
-        let lead = known.map(|committed| LeaderStatus { committed, voters: self.voters() });
-        Some(ReplicaStatus { group, replica, vote, leadership: lead })
+        let confirmed_commit = committed.filter(|last| {
+            is_leader && vote.leader_id.node_id == replica && *last.committed_leader_id() == vote.leader_id
+        });
+        let leader_status = confirmed_commit.map(|committed| LeaderStatus { committed, voters: self.voters() });
+        Some(ReplicaStatus { group, replica, vote, leadership: leader_status })
     }
 
     /// The voter sets. They may predate a recent change, which is safe because old and new majorities overlap.
@@ -112,7 +113,7 @@ impl Group {
     }
 
     /// Adds the nodes of the other voters to `into`.
-    fn other_nodes(&self, into: &mut BTreeSet<NodeId>) {
+    fn collect_voter_nodes(&self, into: &mut BTreeSet<NodeId>) {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let members = metrics.membership_config.membership();
@@ -128,7 +129,7 @@ impl ReplicaStatuses {
         let Some(first) = groups.first() else { return statuses };
         let ids: Vec<GroupId> = groups.iter().map(|group| group.id()).collect();
         let mut nodes = BTreeSet::new();
-        groups.iter().for_each(|group| group.other_nodes(&mut nodes));
+        groups.iter().for_each(|group| group.collect_voter_nodes(&mut nodes));
         let wire_ids = || ids.iter().map(|group| group.0).collect();
         let mut requests: FuturesUnordered<_> = match first.inner.router.peers() {
             Some(peers) => nodes.iter().map(|node| peers.replica_statuses(*node, wire_ids(), STATUS_TIMEOUT)).collect(),
@@ -158,16 +159,16 @@ impl ReplicaStatuses {
     /// The vote and commit index of the group's leader, if a majority supports it.
     fn confirmed_leader(&self, group: GroupId) -> Option<(Vote, LogId)> {
         let reported = self.0.get(&group)?;
-        let proves = |status: &&ReplicaStatus| {
+        let has_majority_support = |status: &&ReplicaStatus| {
             let supports = |replica: &u64| {
                 let mut own = reported.iter().filter(|other| other.replica == *replica);
                 own.any(|other| other.vote.leader_id == status.vote.leader_id)
             };
             let majority = |voters: &BTreeSet<u64>| voters.iter().filter(|v| supports(v)).count() * 2 > voters.len();
-            status.leadership.as_ref().is_some_and(|lead| lead.voters.iter().all(majority))
+            status.leadership.as_ref().is_some_and(|leader_status| leader_status.voters.iter().all(majority))
         };
-        let leader = reported.iter().filter(proves).max_by_key(|status| status.vote.leader_id)?;
-        leader.leadership.as_ref().map(|lead| (leader.vote, lead.committed))
+        let leader = reported.iter().filter(has_majority_support).max_by_key(|status| status.vote.leader_id)?;
+        leader.leadership.as_ref().map(|leader_status| (leader.vote, leader_status.committed))
     }
 }
 
@@ -204,11 +205,11 @@ fn decode(bytes: &[u8]) -> Option<Vec<ReplicaStatus>> {
     let mut statuses = Vec::new();
     for _ in 0..input.count(MIN_STATUS_BYTES)? {
         let (group, replica, vote) = (GroupId(input.u64()?), input.u64()?, input.vote()?);
-        let lead = match input.option(ByteCursor::log_id)? {
+        let leader_status = match input.option(ByteCursor::log_id)? {
             Some(committed) => Some(LeaderStatus { committed, voters: codec::voters(&mut input)? }),
             None => None,
         };
-        statuses.push(ReplicaStatus { group, replica, vote, leadership: lead });
+        statuses.push(ReplicaStatus { group, replica, vote, leadership: leader_status });
     }
     input.end()?;
     Some(statuses)
@@ -267,13 +268,15 @@ mod tests {
 
     fn replica_status() -> impl Strategy<Value = ReplicaStatus> {
         let sets = prop::collection::vec(prop::collection::btree_set(any::<u64>(), 0..4), 0..3);
-        let lead = prop::option::of((0..MAX_COUNTER, any::<u64>(), 0..MAX_COUNTER, sets));
-        (any::<u64>(), any::<u64>(), 0..MAX_COUNTER, lead).prop_map(|(group, replica, term, lead)| ReplicaStatus {
-            group: GroupId(group),
-            replica,
-            vote: vote(term, replica),
-            leadership: lead
-                .map(|(term, node, index, voters)| LeaderStatus { committed: log_id(term, node, index), voters }),
+        let leader_status = prop::option::of((0..MAX_COUNTER, any::<u64>(), 0..MAX_COUNTER, sets));
+        (any::<u64>(), any::<u64>(), 0..MAX_COUNTER, leader_status).prop_map(|(group, replica, term, leader_status)| {
+            ReplicaStatus {
+                group: GroupId(group),
+                replica,
+                vote: vote(term, replica),
+                leadership: leader_status
+                    .map(|(term, node, index, voters)| LeaderStatus { committed: log_id(term, node, index), voters }),
+            }
         })
     }
 

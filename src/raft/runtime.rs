@@ -61,8 +61,8 @@ impl AsyncRuntime for Runtime {
 
     fn thread_rng() -> Self::ThreadLocalRng {
         // openraft draws only a few numbers per group and election, so a new generator per draw is cheap enough.
-        let drawn = SeededRuntime::scope(rng::random_u64(), async { SeededRuntime::thread_rng() }).now_or_never();
-        drawn.unwrap_or_else(|| unreachable!("BUG: the future is always ready"))
+        let generator = SeededRuntime::scope(rng::random_u64(), async { SeededRuntime::thread_rng() }).now_or_never();
+        generator.unwrap_or_else(|| unreachable!("BUG: the future is always ready"))
     }
 
     fn new(threads: usize) -> Self {

@@ -17,7 +17,7 @@ use super::error::RaftError;
 use super::frame::{self, FrameHeader, FrameKind};
 use super::log::{Log, read_entry};
 use super::metrics::Metrics;
-use super::recover::{RecoveredGroup, Replay, trailing};
+use super::recover::{RecoveredGroup, Replay, len_without_zeros};
 use super::segment::{HEADER, Segment, SegmentHeader, Segments};
 use super::snapshot::{SnapshotFile, Snapshots};
 use super::state_machine::SnapshotWriter;
@@ -83,7 +83,7 @@ impl Salvage {
         let (numbers, mut replay, mut damage) = (segments.numbers()?, Replay::default(), Vec::new());
         let mut torn_bytes = 0;
         for (at, &number) in numbers.iter().enumerate() {
-            let mut damaged = |from: usize, to: usize| {
+            let mut on_damage = |from: usize, to: usize| {
                 damage.push(Damage { file: segments.path(number), from: from as u64, to: to as u64 });
             };
             let file = segments.open(number)?;
@@ -91,7 +91,7 @@ impl Salvage {
             let header = SegmentHeader::parse(&bytes).filter(|header| header.number == number);
             match header {
                 Some(header) => replay.last_batch = replay.last_batch.max(header.previous_batch),
-                None => damaged(0, HEADER.min(bytes.len())),
+                None => on_damage(0, HEADER.min(bytes.len())),
             }
             // The next segment's header records where this one ends.
             let next = match numbers.get(at + 1).filter(|next| **next == number + 1) {
@@ -99,9 +99,9 @@ impl Salvage {
                 None => None,
             };
             let end = next.map(|next| next.previous_end as usize);
-            torn_bytes = replay.read_intact(&Arc::new(Segment { number, file }), &bytes, end, &mut damaged);
+            torn_bytes = replay.read_intact(&Arc::new(Segment { number, file }), &bytes, end, &mut on_damage);
         }
-        let gaps = numbers.windows(2).flat_map(|two| two[0] + 1..two[1]);
+        let gaps = numbers.windows(2).flat_map(|pair| pair[0] + 1..pair[1]);
         damage.extend(gaps.take(1000).map(|number| Damage { file: segments.path(number), from: 0, to: u64::MAX }));
         let (shared, segments) = (LogContext::new(clock, metrics), numbers.len());
         Ok(Self { damage, segments, torn_bytes, disk, dir, shared, groups: replay.groups })
@@ -114,45 +114,47 @@ impl Salvage {
         all
     }
 
-    /// Hands the newest snapshot of a group and the entries after it to `each`.
+    /// Passes the newest snapshot of a group and the entries after it to `on_step`.
     pub fn replay(
         &mut self,
         id: GroupId,
-        each: &mut dyn FnMut(ReplayStep<'_>) -> io::Result<()>,
+        on_step: &mut dyn FnMut(ReplayStep<'_>) -> io::Result<()>,
     ) -> Result<ReplaySummary, RaftError> {
         let failed = || RaftError::disk(format!("replay {}", id.name()));
-        let mut replayed = ReplaySummary::default();
+        let mut summary = ReplaySummary::default();
         if let Some(snapshot) = self.newest_snapshot(id)? {
-            each(ReplayStep::Restore(&mut io::BufReader::new(snapshot.reader()))).map_err(failed())?;
-            (replayed.last, replayed.membership) = (snapshot.meta.last_log_id, snapshot.meta.last_membership);
+            on_step(ReplayStep::Restore(&mut io::BufReader::new(snapshot.reader()))).map_err(failed())?;
+            (summary.last, summary.membership) = (snapshot.meta.last_log_id, snapshot.meta.last_membership);
         }
-        let Some(recovered) = self.groups.get(&id) else { return Ok(replayed) };
-        let mut next = next_index(replayed.last.as_ref());
+        let Some(recovered) = self.groups.get(&id) else { return Ok(summary) };
+        let mut next = next_index(summary.last.as_ref());
         for (index, slot) in recovered.entries.range(next..) {
-            replayed.gap(&mut next, *index, each).map_err(failed())?;
+            summary.report_gap(&mut next, *index, on_step).map_err(failed())?;
             let location =
                 slot.location.as_ref().ok_or_else(|| RaftError::fatal("BUG: a replayed entry has no location"))?;
             let entry = read_entry(id, &LogId::new(slot.leader, *index), location).map_err(failed())?;
             match entry.payload {
                 Payload::Blank => {}
-                Payload::Normal(Command(bytes)) => each(ReplayStep::Entry(*index, &bytes)).map_err(failed())?,
-                Payload::Membership(m) => replayed.membership = StoredMembership::new(Some(entry.log_id), m),
+                Payload::Normal(Command(bytes)) => on_step(ReplayStep::Entry(*index, &bytes)).map_err(failed())?,
+                Payload::Membership(m) => summary.membership = StoredMembership::new(Some(entry.log_id), m),
             }
-            (replayed.last, next) = (Some(entry.log_id), index + 1);
-            replayed.entries += 1;
+            (summary.last, next) = (Some(entry.log_id), index + 1);
+            summary.entries += 1;
         }
         // An undamaged log may simply not have received all committed entries yet.
         let committed = recovered.committed.filter(|_| !self.damage.is_empty());
-        replayed.gap(&mut next, next_index(recovered.purged.max(committed).as_ref()), each).map_err(failed())?;
-        if next > next_index(replayed.last.as_ref()) {
+        summary
+            .report_gap(&mut next, next_index(recovered.purged.max(committed).as_ref()), on_step)
+            .map_err(failed())?;
+        if next > next_index(summary.last.as_ref()) {
             // The indexes of entries lost at the end must not be reused.
             let first = LeaderId { term: 1, node_id: recovered.replica };
-            let last = replayed.last.map(|last| *last.committed_leader_id());
+            let last = summary.last.map(|last| *last.committed_leader_id());
             let leader = recovered.vote.map(|vote| vote.leader_id).into_iter().chain(last).chain([first]);
             let leader = leader.max_by_key(|leader| leader.term).unwrap_or(first);
-            replayed.last = Some(LogId::new(leader, next - 1));
+            summary.last = Some(LogId::new(leader, next - 1));
         }
-        Ok(replayed)
+        Ok(summary)
     }
 
     /// The newest intact snapshot of a group.
@@ -179,15 +181,15 @@ impl Salvage {
 
 impl ReplaySummary {
     /// Reports the entries in `next..upto` as lost, if there are any.
-    fn gap(
+    fn report_gap(
         &mut self,
         next: &mut u64,
         upto: u64,
-        each: &mut dyn FnMut(ReplayStep<'_>) -> io::Result<()>,
+        on_step: &mut dyn FnMut(ReplayStep<'_>) -> io::Result<()>,
     ) -> io::Result<()> {
         let lost = upto.saturating_sub(*next);
         (self.lost, *next) = (self.lost + lost, upto.max(*next));
-        if lost > 0 { each(ReplayStep::Lost(lost)) } else { Ok(()) }
+        if lost > 0 { on_step(ReplayStep::Lost(lost)) } else { Ok(()) }
     }
 }
 
@@ -205,14 +207,14 @@ fn read_sectors(file: &dyn DiskFile) -> io::Result<Vec<u8>> {
 }
 
 impl Replay {
-    /// Applies the intact frames of a segment, up to `end` if known, and reports the ranges between them to `damaged`.
+    /// Applies the intact frames of a segment, up to `end` if known, and passes the other ranges to `on_damage`.
     /// Returns the size of an incomplete final write, which an ordinary crash can also leave.
     fn read_intact(
         &mut self,
         segment: &Arc<Segment>,
         bytes: &[u8],
         end: Option<usize>,
-        damaged: &mut dyn FnMut(usize, usize),
+        on_damage: &mut dyn FnMut(usize, usize),
     ) -> u64 {
         let (mut at, mut bad_from) = (HEADER, None);
         let stop = end.map_or(bytes.len(), |end| end.min(bytes.len()));
@@ -224,18 +226,21 @@ impl Replay {
             match frame.filter(|frame| frame.head.has_valid_counters() && at + frame.size <= bytes.len()) {
                 Some(frame) => {
                     if let Some(from) = bad_from.take() {
-                        damaged(from, at);
+                        on_damage(from, at);
                     }
                     self.last_batch = frame.head.batch;
                     self.prepare_for(&frame.head);
                     if self.apply(&frame, Self::location(segment, at, &frame)).is_err() {
-                        damaged(at, at + frame.size);
+                        on_damage(at, at + frame.size);
                     }
                     at += frame.size;
                 }
                 // A commit interrupted by a crash is not damage.
-                None if bad_from.is_none() && end.is_none() && self.torn(bytes, at, segment.number).is_ok() => {
-                    return trailing(&bytes[at..]);
+                None if bad_from.is_none()
+                    && end.is_none()
+                    && self.check_torn_tail(bytes, at, segment.number).is_ok() =>
+                {
+                    return len_without_zeros(&bytes[at..]);
                 }
                 None => {
                     bad_from.get_or_insert(at);
@@ -244,7 +249,7 @@ impl Replay {
             }
         }
         if let (Some(from), Some(_)) = (bad_from, end) {
-            damaged(from, stop);
+            on_damage(from, stop);
         }
         0
     }
@@ -290,8 +295,8 @@ impl NewLog {
     ) -> Result<Self, RaftError> {
         let options = LogWriterOptions { segment_bytes: 64 << 20, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
         let (shared, snapshots) = (LogContext::new(clock, metrics), dir.join("snapshots"));
-        let made = disk.create_dir(&snapshots);
-        made.map_err(RaftError::disk(format!("create snapshot directory {}", snapshots.display())))?;
+        let created = disk.create_dir(&snapshots);
+        created.map_err(RaftError::disk(format!("create snapshot directory {}", snapshots.display())))?;
         let log = Log::open(Arc::clone(&disk), dir.join("log"), options, Arc::clone(&shared))?;
         Ok(Self { disk, dir, shared, log, node })
     }
@@ -301,31 +306,32 @@ impl NewLog {
         &self,
         salvage: &Salvage,
         id: GroupId,
-        replayed: &ReplaySummary,
+        summary: &ReplaySummary,
         state: SnapshotWriter,
     ) -> Result<(), RaftError> {
         let failed = || RaftError::disk(format!("write {} into {}", id.name(), self.dir.display()));
         let Some(recovered) = salvage.groups.get(&id) else { return Ok(()) };
         let group = self.log.create_group(id, recovered.replica).await.map_err(failed())?;
         // The term of a replica's vote is never below that of its last entry.
-        let held = replayed.last.map(|last| Vote { leader_id: *last.committed_leader_id(), committed: false });
+        let last_entry_vote =
+            summary.last.map(|last| Vote { leader_id: *last.committed_leader_id(), committed: false });
         let term = |vote: &Vote| vote.leader_id.term;
-        if let Some(vote) = [recovered.vote, held].into_iter().flatten().max_by_key(term) {
+        if let Some(vote) = [recovered.vote, last_entry_vote].into_iter().flatten().max_by_key(term) {
             self.log.save_vote(&group, vote).await.map_err(failed())?;
         }
-        let Some(last) = replayed.last else { return Ok(()) };
-        let last_membership = match replayed.membership.voter_ids().next() {
-            Some(_) => replayed.membership.clone(),
+        let Some(last) = summary.last else { return Ok(()) };
+        let last_membership = match summary.membership.voter_ids().next() {
+            Some(_) => summary.membership.clone(),
             // The membership was lost with the first entries. Recreate it, or no leader could be elected.
             None => {
                 let (voters, peers) = (
                     BTreeSet::from([recovered.replica]),
                     BTreeMap::from([(recovered.replica, Peer { node: self.node })]),
                 );
-                let alone = Membership::new(vec![voters], peers);
+                let single_voter = Membership::new(vec![voters], peers);
                 StoredMembership::new(
                     Some(last),
-                    alone.map_err(|e| RaftError::fatal(format!("BUG: single-voter membership: {e}")))?,
+                    single_voter.map_err(|e| RaftError::fatal(format!("BUG: single-voter membership: {e}")))?,
                 )
             }
         };

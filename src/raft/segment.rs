@@ -84,8 +84,8 @@ impl Segments {
         for name in self.names()?.iter().filter(|name| name.ends_with(".log")) {
             let number = u64::from_str_radix(name.trim_end_matches(".log"), 16).ok();
             let number = number.filter(|number| self.path(*number) == self.dir.join(name));
-            let other = || RaftError::corrupt(self.dir.join(name).display(), "invalid segment file name");
-            numbers.push(number.ok_or_else(other)?);
+            let invalid_name = || RaftError::corrupt(self.dir.join(name).display(), "invalid segment file name");
+            numbers.push(number.ok_or_else(invalid_name)?);
         }
         numbers.sort_unstable();
         Ok(numbers)

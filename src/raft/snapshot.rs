@@ -52,12 +52,12 @@ pub(crate) struct Snapshots {
     dir: PathBuf,
     group: GroupId,
     /// Serialises renames, because a replica may build one snapshot while installing another.
-    naming: Arc<Mutex<()>>,
+    rename_lock: Arc<Mutex<()>>,
 }
 
 impl Snapshots {
     pub(crate) fn new(disk: Arc<dyn Disk>, shared: Arc<LogContext>, dir: PathBuf, group: GroupId) -> Self {
-        Self { disk, shared, dir, group, naming: Arc::default() }
+        Self { disk, shared, dir, group, rename_lock: Arc::default() }
     }
 
     /// Runs disk-bound `work` without blocking async tasks.
@@ -91,7 +91,7 @@ impl Snapshots {
     /// Opens and verifies a snapshot.
     pub(crate) fn open_verified(&self, path: &Path) -> Result<SnapshotFile, RaftError> {
         let found = SnapshotFile::open(&*self.disk, path, self.group)?;
-        found.check(path)?;
+        found.verify_body(path)?;
         Ok(found)
     }
 
@@ -165,21 +165,21 @@ impl Snapshots {
     /// Durably renames a complete file to its final name, and removes all but the newest snapshot.
     fn name(&self, temp: &Path, meta: &SnapshotMeta) -> io::Result<()> {
         let name = self.name_of(meta);
-        let _naming = self.naming.lock();
+        let _naming = self.rename_lock.lock();
         self.retry_if_full(true, || self.disk.rename(temp, &self.dir.join(&name)))?;
         self.retry_if_full(true, || self.disk.sync_dir(&self.dir))?;
         self.remove_others(&self.names()?.pop().unwrap_or(name))
     }
 
-    /// Runs `attempt`; if `waits` is set, retries while the disk is full.
-    fn retry_if_full<T>(&self, waits: bool, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    /// Runs `attempt`; if `waits_for_space` is set, retries while the disk is full.
+    fn retry_if_full<T>(&self, waits_for_space: bool, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         let mut warned = false;
         loop {
             let e = match attempt() {
                 Err(e) if e.kind() == io::ErrorKind::StorageFull => e,
-                done => return done,
+                result => return result,
             };
-            if !waits || self.shared.is_stopping() {
+            if !waits_for_space || self.shared.is_stopping() {
                 return Err(e);
             }
             if !warned {
@@ -191,8 +191,8 @@ impl Snapshots {
         }
     }
 
-    /// Creates a snapshot file and writes its header. If `waits` is set, all writes wait for space on a full disk.
-    fn create(&self, path: &Path, meta: SnapshotMeta, waits: bool) -> io::Result<BodyWriter> {
+    /// Creates a snapshot file and writes its header. With `waits_for_space`, writes retry on a full disk.
+    fn create(&self, path: &Path, meta: SnapshotMeta, waits_for_space: bool) -> io::Result<BodyWriter> {
         let mut encoded_meta = Vec::new();
         codec::put_snapshot_meta(&mut encoded_meta, meta.last_log_id.as_ref(), &meta.last_membership);
         let mut head = MAGIC.to_vec();
@@ -201,10 +201,10 @@ impl Snapshots {
         head.extend_from_slice(&crc32fast::hash(&encoded_meta).to_le_bytes());
         head.extend_from_slice(&encoded_meta);
 
-        let file = self.retry_if_full(waits, || self.disk.create(path))?;
-        self.retry_if_full(waits, || file.write_at(0, &head))?;
+        let file = self.retry_if_full(waits_for_space, || self.disk.create(path))?;
+        self.retry_if_full(waits_for_space, || file.write_at(0, &head))?;
         let (body_at, buf, crc) = (head.len() as u64, Vec::with_capacity(CHUNK), crc32fast::Hasher::new());
-        Ok(BodyWriter { snapshots: self.clone(), waits, file, meta, body_at, at: body_at, buf, crc })
+        Ok(BodyWriter { snapshots: self.clone(), waits_for_space, file, meta, body_at, at: body_at, buf, crc })
     }
 }
 
@@ -250,7 +250,7 @@ impl Drop for TempFileGuard {
 struct BodyWriter {
     snapshots: Snapshots,
     /// Whether writes wait for space on a full disk.
-    waits: bool,
+    waits_for_space: bool,
     file: Arc<dyn DiskFile>,
     meta: SnapshotMeta,
     body_at: u64,
@@ -275,7 +275,7 @@ impl BodyWriter {
     }
 
     fn append(&self, bytes: &[u8]) -> io::Result<()> {
-        self.snapshots.retry_if_full(self.waits, || self.file.write_at(self.at, bytes))
+        self.snapshots.retry_if_full(self.waits_for_space, || self.file.write_at(self.at, bytes))
     }
 }
 
@@ -332,7 +332,7 @@ impl SnapshotFile {
     }
 
     /// Reads the entire body to verify its checksum.
-    fn check(&self, path: &Path) -> Result<(), RaftError> {
+    fn verify_body(&self, path: &Path) -> Result<(), RaftError> {
         match io::copy(&mut self.reader(), &mut io::sink()) {
             Ok(_) => Ok(()),
             Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(RaftError::corrupt(path.display(), e.to_string())),
@@ -343,11 +343,11 @@ impl SnapshotFile {
     /// Returns a reader over the state machine's bytes.
     pub(crate) fn reader(&self) -> SnapshotReader {
         let (at, end) = (self.body_at, self.body_at + self.body_bytes);
-        SnapshotReader { file: self.file.clone(), at, end, read: crc32fast::Hasher::new(), written: self.body_crc }
+        SnapshotReader { file: self.file.clone(), at, end, read: crc32fast::Hasher::new(), expected_crc: self.body_crc }
     }
 
     /// Whether both are the same file.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_file(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.file, &other.file)
     }
 }
@@ -357,9 +357,9 @@ pub(crate) struct SnapshotReader {
     file: Arc<dyn DiskFile>,
     at: u64,
     end: u64,
-    /// The running checksum, to be compared with the stored checksum in `written`.
+    /// The running checksum, to be compared with the stored checksum in `expected_crc`.
     read: crc32fast::Hasher,
-    written: u32,
+    expected_crc: u32,
 }
 
 impl Read for SnapshotReader {
@@ -374,7 +374,7 @@ impl Read for SnapshotReader {
         }
         self.at += n as u64;
         self.read.update(&buf[..n]);
-        if self.at == self.end && self.read.clone().finalize() != self.written {
+        if self.at == self.end && self.read.clone().finalize() != self.expected_crc {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "body checksum mismatch"));
         }
         Ok(n)

@@ -24,13 +24,13 @@ impl ByteThrottle {
         if self.bytes_per_second == 0 {
             return;
         }
-        let turn = {
+        let start = {
             let mut free_at = self.free_at.lock();
-            let turn = free_at.map_or_else(Instant::now, |at| at.max(Instant::now()));
-            *free_at = Some(turn + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64));
-            turn
+            let start = free_at.map_or_else(Instant::now, |at| at.max(Instant::now()));
+            *free_at = Some(start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second as f64));
+            start
         };
-        tokio::time::sleep_until(turn).await;
+        tokio::time::sleep_until(start).await;
     }
 }
 

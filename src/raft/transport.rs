@@ -246,8 +246,8 @@ pub(crate) async fn handle_request(raft: &Raft, request: RaftRequest) -> Result<
 
 /// Scales the timeout with the message size. With a fixed timeout, a large entry on a slow link would be resent for
 /// ever and never acknowledged.
-fn request_timeout(empty: Duration, bytes: usize) -> Duration {
-    empty + Duration::from_millis((bytes / SLOW_LINK_BYTES_PER_MS) as u64)
+fn request_timeout(base: Duration, bytes: usize) -> Duration {
+    base + Duration::from_millis((bytes / SLOW_LINK_BYTES_PER_MS) as u64)
 }
 
 impl RaftNetworkFactory<TypeConfig> for LinkFactory {

@@ -177,7 +177,7 @@ pub(crate) fn put_snapshot_head(vote: &Vote, meta: &SnapshotMeta) -> Bytes {
     out.into()
 }
 
-/// Reads what [`put_snapshot_head`] wrote.
+/// The inverse of [`put_snapshot_head`].
 pub(crate) fn snapshot_head(bytes: &Bytes) -> Option<(Vote, SnapshotMeta)> {
     let mut input = ByteCursor(bytes);
     if input.u8()? != VERSION {

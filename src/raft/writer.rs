@@ -77,7 +77,7 @@ impl LogOp {
 /// A group's state as of the end of the log.
 struct GroupTail {
     group: Arc<GroupLog>,
-    check: GroupCheckpoint,
+    checkpoint: GroupCheckpoint,
     /// One more than the last entry's index.
     next: u64,
 }
@@ -96,7 +96,7 @@ pub(crate) struct LogWriter {
     segments: Segments,
     options: LogWriterOptions,
     shared: Arc<LogContext>,
-    known: HashMap<GroupId, GroupTail>,
+    tails: HashMap<GroupId, GroupTail>,
     /// Older segments, oldest first, with their lengths.
     old: VecDeque<(Arc<Segment>, u64)>,
     active: Arc<Segment>,
@@ -121,12 +121,12 @@ impl LogWriter {
         let header = SegmentHeader { number: previous + 1, previous_end, previous_batch: last_batch };
         let active = Arc::new(shared.wait_for_space(|| segments.create(header, &[], false))?);
         let buf = BatchBuf { bytes: Vec::new(), segment: active.number, batch: last_batch + 1 };
-        let known = groups.iter().map(|group| (group.id, GroupTail::of(group))).collect();
+        let tails = groups.iter().map(|group| (group.id, GroupTail::of(group))).collect();
         let mut this = Self {
             segments,
             options,
             shared,
-            known,
+            tails,
             old: old.into(),
             active,
             end: HEADER as u64,
@@ -134,8 +134,8 @@ impl LogWriter {
             cached: VecDeque::new(),
             cached_bytes: 0,
         };
-        this.put_checkpoints();
-        this.shared.wait_for_space(|| this.put())?;
+        this.encode_checkpoints();
+        this.shared.wait_for_space(|| this.write_buffer())?;
         this.sync()?;
         this.delete_unused_segments()?;
         Ok(this)
@@ -146,7 +146,7 @@ impl LogWriter {
         let mut ops = Vec::new();
         let mut next = None;
         while let Some(first) = next.take().or_else(|| queue.recv().ok()) {
-            let bytes = gather(first, queue, &mut ops, &mut next);
+            let bytes = dequeue_batch(first, queue, &mut ops, &mut next);
             let written = self.write(&mut ops, bytes);
             let durable = written.and_then(|locations| self.sync().map(|()| locations));
             self.complete_batch(&mut ops, durable);
@@ -166,7 +166,7 @@ impl LogWriter {
                 }
                 Err(TryRecvError::Disconnected) => return,
             };
-            let bytes = gather(first, &queue, &mut ops, &mut next);
+            let bytes = dequeue_batch(first, &queue, &mut ops, &mut next);
             let written = self.write(&mut ops, bytes);
             tokio::time::sleep(self.segments.device_time().unwrap_or_default()).await;
             let durable = written.and_then(|locations| self.sync().map(|()| locations));
@@ -216,7 +216,7 @@ impl LogWriter {
         metrics.log_entries.inc_by(entries);
         metrics.log_batch_entries.observe(entries as f64);
         metrics.log_batch_bytes.observe(self.buf.bytes.len() as f64);
-        self.shared.wait_for_space(|| self.put())?;
+        self.shared.wait_for_space(|| self.write_buffer())?;
         Ok(locations)
     }
 
@@ -224,11 +224,11 @@ impl LogWriter {
     fn encode(&mut self, op: &mut LogOp, locations: &mut VecDeque<(u64, u32)>) -> u64 {
         let id = op.group.id;
         if matches!(op.kind, LogOpKind::Created) {
-            self.known.insert(id, GroupTail::of(&op.group));
+            self.tails.insert(id, GroupTail::of(&op.group));
         }
         // Queued operations of a deleted group write nothing, even if a new group has the same id.
-        let known = self.known.get_mut(&id).filter(|known| Arc::ptr_eq(&known.group, &op.group));
-        let Some(known) = known else {
+        let tail = self.tails.get_mut(&id).filter(|tail| Arc::ptr_eq(&tail.group, &op.group));
+        let Some(tail) = tail else {
             if let LogOpKind::Append(entries) | LogOpKind::CarryOver(entries) = &mut op.kind {
                 entries.clear();
             }
@@ -239,7 +239,7 @@ impl LogWriter {
                 for entry in entries {
                     let (at, len) = self.buf.push_entry(id, entry);
                     locations.push_back((self.end + at as u64, len as u32));
-                    known.next = known.next.max(entry.log_id.index() + 1);
+                    tail.next = tail.next.max(entry.log_id.index() + 1);
                 }
                 return entries.len() as u64;
             }
@@ -247,23 +247,23 @@ impl LogWriter {
                 let leader = vote.leader_id;
                 let head = FrameHeader::new(FrameKind::Vote, id).with_vote(leader.term, leader.node_id, vote.committed);
                 self.buf.push(head, |_| {});
-                known.check.vote = Some(*vote);
+                tail.checkpoint.vote = Some(*vote);
             }
             LogOpKind::TruncateAfter(last, _) => {
                 self.buf.push(FrameHeader::new(FrameKind::TruncateAfter, id).with_log_id(last.as_ref()), |_| {});
-                known.next = known.next.min(last.map_or(0, |l| l.index() + 1));
+                tail.next = tail.next.min(last.map_or(0, |l| l.index() + 1));
             }
             LogOpKind::Purged(upto, _) => {
                 self.buf.push(FrameHeader::new(FrameKind::Purged, id).with_log_id(Some(upto)), |_| {});
-                known.check.purged = known.check.purged.max(Some(*upto));
-                known.next = known.next.max(upto.index() + 1);
+                tail.checkpoint.purged = tail.checkpoint.purged.max(Some(*upto));
+                tail.next = tail.next.max(upto.index() + 1);
             }
             LogOpKind::Created => {
                 self.buf.push(FrameHeader::new(FrameKind::GroupCreated, id).with_replica(op.group.replica), |_| {});
             }
             LogOpKind::Deleted => {
                 self.buf.push(FrameHeader::new(FrameKind::GroupDeleted, id), |_| {});
-                self.known.remove(&id);
+                self.tails.remove(&id);
             }
             LogOpKind::Flush => {}
         }
@@ -272,28 +272,28 @@ impl LogWriter {
 
     /// Adds the newest commit index to the batch, provided that its entry is in the log.
     fn encode_committed(&mut self, group: &GroupLog) {
-        let known = self.known.get_mut(&group.id).filter(|known| std::ptr::eq(&*known.group, group));
-        let Some(known) = known else { return };
+        let tail = self.tails.get_mut(&group.id).filter(|tail| std::ptr::eq(&*tail.group, group));
+        let Some(tail) = tail else { return };
         let mut state = group.state.lock();
-        let Some(committed) = state.committed.filter(|c| state.committed_is_new && c.index() < known.next) else {
+        let Some(committed) = state.committed.filter(|c| state.is_committed_dirty && c.index() < tail.next) else {
             return;
         };
-        state.committed_is_new = false;
-        known.check.committed = Some(committed);
+        state.is_committed_dirty = false;
+        tail.checkpoint.committed = Some(committed);
         self.buf.push(FrameHeader::new(FrameKind::Committed, group.id).with_log_id(Some(&committed)), |_| {});
     }
 
-    fn put_checkpoints(&mut self) {
-        let mut all: Vec<&GroupTail> = self.known.values().collect();
-        all.sort_unstable_by_key(|known| known.group.id);
-        for known in all {
-            let head = FrameHeader::new(FrameKind::Checkpoint, known.group.id);
-            self.buf.push(head, |out| codec::put_checkpoint(out, &known.check));
+    fn encode_checkpoints(&mut self) {
+        let mut all: Vec<&GroupTail> = self.tails.values().collect();
+        all.sort_unstable_by_key(|tail| tail.group.id);
+        for tail in all {
+            let head = FrameHeader::new(FrameKind::Checkpoint, tail.group.id);
+            self.buf.push(head, |out| codec::put_checkpoint(out, &tail.checkpoint));
         }
     }
 
-    /// Writes the batch. On `StorageFull` nothing has changed and it may be tried again.
-    fn put(&self) -> io::Result<()> {
+    /// Writes the buffer without syncing it. After `StorageFull` the write may be retried.
+    fn write_buffer(&self) -> io::Result<()> {
         if self.buf.bytes.is_empty() { Ok(()) } else { self.active.file.write_at(self.end, &self.buf.bytes) }
     }
 
@@ -302,11 +302,11 @@ impl LogWriter {
         if self.buf.bytes.is_empty() {
             return Ok(());
         }
-        let begun = self.shared.clock.monotonic();
+        let started_at = self.shared.clock.monotonic();
         // Every sync error is fatal, because the content of the disk is unknown afterwards.
         self.active.file.sync().map_err(|e| io::Error::other(format!("sync: {e}")))?;
         let metrics = &self.shared.metrics;
-        metrics.log_fsync.observe(self.shared.clock.monotonic().saturating_sub(begun).as_secs_f64());
+        metrics.log_fsync.observe(self.shared.clock.monotonic().saturating_sub(started_at).as_secs_f64());
         metrics.log_written.inc_by(self.buf.bytes.len() as u64);
         self.end += self.buf.bytes.len() as u64;
         self.buf.bytes.clear();
@@ -326,7 +326,7 @@ impl LogWriter {
         self.old.push_back((full, self.end));
         self.end = HEADER as u64;
         self.buf.segment = number;
-        self.put_checkpoints();
+        self.encode_checkpoints();
         Ok(())
     }
 
@@ -353,7 +353,7 @@ impl LogWriter {
             LogOpKind::Created | LogOpKind::Deleted | LogOpKind::Flush => {}
             LogOpKind::Vote(vote) => op.group.state.lock().vote = Some(vote),
             LogOpKind::TruncateAfter(last, slots) => {
-                op.group.truncated(last.as_ref());
+                op.group.record_truncation(last.as_ref());
                 drop(slots);
             }
             LogOpKind::Purged(upto, slots) => {
@@ -389,21 +389,21 @@ impl LogWriter {
             }
         }
         let live_bytes = self.old.iter().map(|(_, len)| len).sum::<u64>() + self.end;
-        let mut left = live_bytes;
-        let due = self.old.iter().take_while(|(_, len)| {
-            let too_long = left > self.options.log_bytes;
-            left -= len;
+        let mut remaining_bytes = live_bytes;
+        let trim_up_to = self.old.iter().take_while(|(_, len)| {
+            let too_long = remaining_bytes > self.options.log_bytes;
+            remaining_bytes -= len;
             too_long
         });
-        let due = due.last().map(|(segment, _)| segment.number);
-        self.shared.set_usage(LogUsage { newest: self.active.number, live_bytes, due }, self.old.len() + 1);
+        let trim_up_to = trim_up_to.last().map(|(segment, _)| segment.number);
+        self.shared.set_usage(LogUsage { newest: self.active.number, live_bytes, trim_up_to }, self.old.len() + 1);
         Ok(())
     }
 }
 
 /// Dequeues up to one group commit into `ops` and returns its estimated size. An operation that does not fit goes into
 /// `next`.
-fn gather(first: LogOp, queue: &Receiver<LogOp>, ops: &mut Vec<LogOp>, next: &mut Option<LogOp>) -> usize {
+fn dequeue_batch(first: LogOp, queue: &Receiver<LogOp>, ops: &mut Vec<LogOp>, next: &mut Option<LogOp>) -> usize {
     let mut bytes = first.size();
     ops.push(first);
     while let Ok(op) = queue.try_recv() {
@@ -420,12 +420,12 @@ fn gather(first: LogOp, queue: &Receiver<LogOp>, ops: &mut Vec<LogOp>, next: &mu
 impl GroupTail {
     fn of(group: &Arc<GroupLog>) -> Self {
         let state = group.state.lock();
-        let check = GroupCheckpoint {
+        let checkpoint = GroupCheckpoint {
             replica: group.replica,
             vote: state.vote,
             purged: state.purged,
             committed: state.committed,
         };
-        Self { group: group.clone(), check, next: state.next() }
+        Self { group: group.clone(), checkpoint, next: state.next() }
     }
 }

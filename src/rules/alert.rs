@@ -53,7 +53,7 @@ pub struct AlertTimes {
     /// When it began to fire.
     pub fired_at: Option<i64>,
     /// When the alert became absent while firing, which starts `keep_firing_for`.
-    pub kept_since: Option<i64>,
+    pub keep_firing_since: Option<i64>,
     /// When it was resolved. An alert that is pending again keeps its previous `fired_at` and `resolved_at`, in case an
     /// Alertmanager missed the resolution.
     pub resolved_at: Option<i64>,
@@ -75,12 +75,12 @@ impl AlertTimes {
 
     /// Updates a present alert: it fires if `hold_ms` has elapsed, and is pending otherwise.
     fn update_present(&mut self, now: i64, hold_ms: i64) {
-        self.kept_since = None;
-        let fires = self.state() == AlertState::Firing;
+        self.keep_firing_since = None;
+        let is_firing = self.state() == AlertState::Firing;
         if now - self.active_at >= hold_ms {
-            self.fired_at = if fires { self.fired_at } else { Some(now) };
+            self.fired_at = if is_firing { self.fired_at } else { Some(now) };
             self.resolved_at = None;
-        } else if fires || self.resolved_at.is_some_and(|at| now - at > RESOLVED_RETENTION_MS) {
+        } else if is_firing || self.resolved_at.is_some_and(|at| now - at > RESOLVED_RETENTION_MS) {
             (self.fired_at, self.resolved_at) = (None, None);
         }
     }
@@ -109,8 +109,8 @@ pub(crate) fn advance(
     timing: AlertTiming,
 ) -> Result<(), String> {
     for labels in present {
-        let begun = AlertTimes { active_at: now, ..AlertTimes::default() };
-        let alert = alerts.entry(labels.clone()).or_insert(begun);
+        let new_alert = AlertTimes { active_at: now, ..AlertTimes::default() };
+        let alert = alerts.entry(labels.clone()).or_insert(new_alert);
         if !alert.is_active() {
             alert.active_at = now;
         }
@@ -134,7 +134,7 @@ fn update_absent(alert: &mut AlertTimes, now: i64, keep_firing_ms: i64) -> bool 
             alert.resolved_at.is_some_and(|at| now - at <= RESOLVED_RETENTION_MS)
         }
         AlertState::Firing => {
-            let since = *alert.kept_since.get_or_insert(now);
+            let since = *alert.keep_firing_since.get_or_insert(now);
             if now - since >= keep_firing_ms {
                 alert.resolved_at = Some(now);
             }
@@ -153,11 +153,11 @@ pub(crate) fn alert_series(name: &str, rule_labels: &BTreeMap<String, String>, a
             builder.set(name, value);
         }
         builder.set(ALERT_NAME, name);
-        let mut since = builder.clone();
+        let mut for_state_builder = builder.clone();
         let state = alert.state().as_str();
         let labels = builder.set(METRIC_NAME, ALERTS).set("alertstate", state).build();
         series.push(RuleSample { labels, value: Sample::Float(1.0) });
-        let labels = since.set(METRIC_NAME, ALERTS_FOR_STATE).build();
+        let labels = for_state_builder.set(METRIC_NAME, ALERTS_FOR_STATE).build();
         series.push(RuleSample { labels, value: Sample::Float(alert.active_at.div_euclid(1000) as f64) });
     }
     series

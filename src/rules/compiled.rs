@@ -89,7 +89,7 @@ impl CompiledRule {
 
     /// Converts the query results of a recording rule into its series.
     pub fn record(&self, results: Vec<RuleSample>) -> Result<Vec<RuleSample>, String> {
-        let named = |result: RuleSample| {
+        let apply_labels = |result: RuleSample| {
             let mut labels = result.labels.to_builder();
             labels.set(METRIC_NAME, &self.name);
             for (name, value) in &self.labels {
@@ -97,8 +97,8 @@ impl CompiledRule {
             }
             RuleSample { labels: labels.build(), value: result.value }
         };
-        let series: Vec<RuleSample> = results.into_iter().map(named).collect();
-        if !are_unique(series.iter().map(|one| &one.labels)) {
+        let series: Vec<RuleSample> = results.into_iter().map(apply_labels).collect();
+        if !are_unique(series.iter().map(|sample| &sample.labels)) {
             return Err("vector contains metrics with the same labelset after applying rule labels".into());
         }
         let count = series.len() as i64;

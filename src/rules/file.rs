@@ -126,8 +126,9 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
     let groups: Vec<GroupSpec> = nodes.iter().map(|node| group(&mut decoder, node, &mut validator)).collect();
     if let Err(reason) = decoder.finish() {
         // Prometheus decodes a file twice and reports this error both times.
-        let again = if root.tag() == "!!map" { None } else { Some(reason.replace(FILE, "rulefmt.ruleGroups")) };
-        return Err([Some(reason), again].into_iter().flatten().collect::<Vec<_>>().join("\n"));
+        let repeated_error =
+            if root.tag() == "!!map" { None } else { Some(reason.replace(FILE, "rulefmt.ruleGroups")) };
+        return Err([Some(reason), repeated_error].into_iter().flatten().collect::<Vec<_>>().join("\n"));
     }
     let mut errors = Vec::new();
     let mut names = HashSet::new();
@@ -248,22 +249,22 @@ impl RuleValidator {
             positions: names.iter().map(|name| position(name)).collect(),
             detail,
         };
-        let mut all = Vec::new();
+        let mut errors = Vec::new();
         match (record.is_empty(), alert.name.is_empty()) {
             (false, false) => {
-                all.push(invalid(&["record", "alert"], "only one of 'record' and 'alert' must be set".into()));
+                errors.push(invalid(&["record", "alert"], "only one of 'record' and 'alert' must be set".into()));
             }
-            (true, true) => all.push(invalid(&["record", "alert"], "one of 'record' or 'alert' must be set".into())),
+            (true, true) => errors.push(invalid(&["record", "alert"], "one of 'record' or 'alert' must be set".into())),
             _ => {}
         }
         if expr.is_empty() {
-            all.push(invalid(&["expr"], "field 'expr' must be set in rule".into()));
+            errors.push(invalid(&["expr"], "field 'expr' must be set in rule".into()));
         } else if let Err(e) = parse(expr, self.options.parse) {
-            all.push(invalid(&["expr"], format!("could not parse expression: {e}")));
+            errors.push(invalid(&["expr"], format!("could not parse expression: {e}")));
         }
         if !record.is_empty() {
             let recording = self.recording(record, alert);
-            all.extend(recording.into_iter().map(|detail| invalid(&["record"], detail)));
+            errors.extend(recording.into_iter().map(|detail| invalid(&["record"], detail)));
         }
         let mut others = Vec::new();
         self.labels(labels, &mut others);
@@ -280,26 +281,26 @@ impl RuleValidator {
             others.extend(templates("label", labels));
             others.extend(templates("annotation", &alert.annotations));
         }
-        all.extend(others.into_iter().map(|detail| invalid(&[], detail)));
-        all
+        errors.extend(others.into_iter().map(|detail| invalid(&[], detail)));
+        errors
     }
 
     fn recording(&self, record: &str, alert: &AlertRule) -> Vec<String> {
-        let mut all = Vec::new();
+        let mut errors = Vec::new();
         let fields = [
             ("annotations", !alert.annotations.is_empty()),
             ("for", alert.hold_ms != 0),
             ("keep_firing_for", alert.keep_firing_ms != 0),
         ];
         let set = fields.into_iter().filter(|(_, is_set)| *is_set);
-        all.extend(set.map(|(field, _)| format!("invalid field '{field}' in recording rule")));
+        errors.extend(set.map(|(field, _)| format!("invalid field '{field}' in recording rule")));
         if self.options.legacy_names && !is_legacy_metric_name(record) {
-            all.push(format!("invalid recording rule name: {record}"));
+            errors.push(format!("invalid recording rule name: {record}"));
         }
         if record.contains(['{', '}']) {
-            all.push(format!("braces present in the recording rule name; should it be in expr?: {record}"));
+            errors.push(format!("braces present in the recording rule name; should it be in expr?: {record}"));
         }
-        all
+        errors
     }
 }
 

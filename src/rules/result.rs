@@ -21,7 +21,7 @@ pub struct RuleSample {
 pub(crate) fn rule_samples(value: QueryValue) -> Result<Vec<RuleSample>, String> {
     match value {
         QueryValue::Vector(samples) => {
-            Ok(samples.into_iter().map(|one| RuleSample { labels: one.labels, value: one.sample }).collect())
+            Ok(samples.into_iter().map(|item| RuleSample { labels: item.labels, value: item.sample }).collect())
         }
         QueryValue::Scalar(_, v) => Ok(vec![RuleSample { labels: Labels::empty(), value: column::Sample::Float(v) }]),
         _ => Err("rule result is not a vector or scalar".into()),
@@ -38,9 +38,9 @@ pub(crate) fn template_value(value: &column::Sample) -> TemplateValue {
 
 /// Converts a query result for the `query` template function.
 pub(crate) fn to_template_result(value: QueryValue) -> TemplateQueryResult {
-    let sample = |one: RuleSample| {
-        let labels = string_map(one.labels.iter());
-        Arc::new(TemplateSample { labels, value: template_value(&one.value) })
+    let sample = |item: RuleSample| {
+        let labels = string_map(item.labels.iter());
+        Arc::new(TemplateSample { labels, value: template_value(&item.value) })
     };
     Ok(Arc::new(rule_samples(value)?.into_iter().map(sample).collect()))
 }

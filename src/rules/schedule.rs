@@ -95,17 +95,17 @@ fn depends_on(query: &Ast, rules: &[CompiledRule]) -> bool {
 }
 
 fn selects(matchers: &[Matcher], rule: &CompiledRule) -> bool {
-    let of = |label: &'static str| matchers.iter().filter(move |matcher| &*matcher.name == label);
-    if of(METRIC_NAME).next().is_none() {
+    let matchers_for = |label: &'static str| matchers.iter().filter(move |matcher| &*matcher.name == label);
+    if matchers_for(METRIC_NAME).next().is_none() {
         // A selector without a metric name can match any series.
         return true;
     }
-    let matches_name = |name: &str| of(METRIC_NAME).all(|matcher| matcher.matches(name));
+    let matches_name = |name: &str| matchers_for(METRIC_NAME).all(|matcher| matcher.matches(name));
     match rule.alert {
         None => matches_name(&rule.name),
         Some(_) => {
             (matches_name(ALERTS) || matches_name(ALERTS_FOR_STATE))
-                && of(ALERT_NAME).all(|matcher| matcher.matches(&rule.name))
+                && matchers_for(ALERT_NAME).all(|matcher| matcher.matches(&rule.name))
         }
     }
 }

@@ -210,9 +210,9 @@ impl Bucket {
     async fn denied_or_missing(&self, key: &Path, denied: object_store::Error) -> object_store::Error {
         let path = key.to_string();
         // Keys are already encoded. If the offset does not parse, the entire folder is listed.
-        let before = Path::parse(&path[..path.floor_char_boundary(path.len().saturating_sub(1))]).unwrap_or_default();
+        let offset = Path::parse(&path[..path.floor_char_boundary(path.len().saturating_sub(1))]).unwrap_or_default();
         let folder = Path::from_iter(key.parts().take(key.parts().count().saturating_sub(1)));
-        let mut found = self.store.list_with_offset(Some(&folder), &before);
+        let mut found = self.store.list_with_offset(Some(&folder), &offset);
         while let Some(object) = found.next().await {
             match object {
                 Ok(object) if object.location == *key => return denied,
@@ -298,12 +298,12 @@ impl Bucket {
             }
             Err(e) => return Err(step("written conditionally", Error::bucket("create", &key, e))),
         };
-        let mut listed = self.list(&Path::from(layout::PROBE), None);
-        let mut seen = false;
-        while let Some(object) = listed.next().await {
-            seen |= object.map_err(|e| step("listed", e))?.location == key;
+        let mut listing = self.list(&Path::from(layout::PROBE), None);
+        let mut is_listed = false;
+        while let Some(object) = listing.next().await {
+            is_listed |= object.map_err(|e| step("listed", e))?.location == key;
         }
-        if !seen {
+        if !is_listed {
             tracing::warn!(bucket = %self.url, "bucket listing omits an object that was just written");
         }
         self.delete(&key).await.map_err(|e| step("deleted from", e))?;

@@ -155,9 +155,9 @@ impl CachedStore {
         self.inner.cache.close().await.map_err(failed)
     }
 
-    fn count(&self, pick: fn(&FetchStats) -> &AtomicU64, n: usize) {
+    fn add_to_query_stats(&self, counter: fn(&FetchStats) -> &AtomicU64, n: usize) {
         if let Some(stats) = fetch_stats::current() {
-            pick(&stats).fetch_add(n as u64, Ordering::Relaxed);
+            counter(&stats).fetch_add(n as u64, Ordering::Relaxed);
         }
     }
 
@@ -194,8 +194,8 @@ impl CachedStore {
         }
         self.inner.metrics.cache_hits.inc_by(parts.len() as u64);
         self.inner.metrics.cache_misses.inc_by(missing.len() as u64);
-        self.count(|s| &s.cache_hits, parts.len());
-        self.count(|s| &s.cache_misses, missing.len());
+        self.add_to_query_stats(|s| &s.cache_hits, parts.len());
+        self.add_to_query_stats(|s| &s.cache_misses, missing.len());
         if !missing.is_empty() {
             let fetches = self.fetches(location, file, &missing);
             let waits = fetches.into_iter().map(|(part, first, fetch)| async move { (part, first, fetch.await) });
@@ -220,8 +220,8 @@ impl CachedStore {
             }
         }
         self.inner.metrics.cache_shared.inc_by(fetches.len() as u64);
-        let near = |a: &u64, b: &u64| b - a <= 1 + MAX_GAP_PARTS;
-        for run in unclaimed.chunk_by(near) {
+        let is_near = |a: &u64, b: &u64| b - a <= 1 + MAX_GAP_PARTS;
+        for run in unclaimed.chunk_by(is_near) {
             let mut rest = run;
             while let Some(&first) = rest.first() {
                 let (request, later) = rest.split_at(rest.partition_point(|part| part - first < MAX_PARTS_PER_FETCH));

@@ -20,8 +20,8 @@ impl Bucket {
     async fn now_ms(&self) -> Result<i64, Error> {
         let key = Path::from(layout::CLOCK);
         self.put(&key, Bytes::from_static(b"It says what the clock of this bucket shows.\n")).await?;
-        let mut listed = self.list(&Path::from(layout::METADATA_DIR), None);
-        while let Some(object) = listed.try_next().await? {
+        let mut listing = self.list(&Path::from(layout::METADATA_DIR), None);
+        while let Some(object) = listing.try_next().await? {
             if object.location == key {
                 return Ok(object.last_modified.timestamp_millis());
             }

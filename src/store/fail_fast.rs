@@ -64,11 +64,11 @@ impl CircuitBreaker {
         *self.0.lock() = (Some(Instant::now()), None);
     }
 
-    /// Records the timeout of a read that started waiting at `began`.
-    fn record_timeout(&self, began: Instant) {
+    /// Records the timeout of a read that started waiting at `started`.
+    fn record_timeout(&self, started: Instant) {
         let mut breaker = self.0.lock();
         // If other reads succeeded meanwhile, one slow read does not indicate an outage.
-        if breaker.0.is_none_or(|last| last < began) {
+        if breaker.0.is_none_or(|last| last < started) {
             breaker.1 = Some(Instant::now() + COOLDOWN);
         }
     }
@@ -95,7 +95,7 @@ fn timeout_reason() -> String {
 fn classify_error(url: &Arc<str>, e: object_store::Error) -> object_store::Error {
     match e {
         object_store::Error::Generic { source, .. } => unavailable(url, root_cause(&*source)),
-        response => response,
+        other => other,
     }
 }
 
@@ -113,9 +113,9 @@ impl ObjectStore for FailFastStore {
         if self.breaker.is_open() {
             return Err(unavailable(&self.url, timeout_reason()));
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let Ok(response) = timeout(IDLE_TIMEOUT, self.inner.get_opts(key, options)).await else {
-            self.breaker.record_timeout(began);
+            self.breaker.record_timeout(started);
             return Err(unavailable(&self.url, timeout_reason()));
         };
         let mut result = response.map_err(|e| classify_error(&self.url, e))?;
@@ -125,9 +125,9 @@ impl ObjectStore for FailFastStore {
             let with_timeout = stream::try_unfold(chunks, move |mut chunks| {
                 let (url, breaker) = (Arc::clone(&url), Arc::clone(&breaker));
                 async move {
-                    let began = Instant::now();
+                    let started = Instant::now();
                     let Ok(chunk) = timeout(IDLE_TIMEOUT, chunks.try_next()).await else {
-                        breaker.record_timeout(began);
+                        breaker.record_timeout(started);
                         return Err(unavailable(&url, timeout_reason()));
                     };
                     let chunk = chunk.map_err(|e| classify_error(&url, e))?;

@@ -186,14 +186,14 @@ impl ObjectStore for FaultyStore {
         match self.fault(StoreOp::List, prefix.unwrap_or(&Path::default())) {
             Fault::None => {
                 let modified_at = Arc::clone(&self.modified_at);
-                let dated = move |mut object: ObjectMeta| {
+                let backdate = move |mut object: ObjectMeta| {
                     let ago = modified_at(&object.location).map(|at| object.last_modified.timestamp_millis() - at);
                     if let Some(ago) = ago.and_then(|ago| u64::try_from(ago).ok()) {
                         object.last_modified -= Duration::from_millis(ago);
                     }
                     object
                 };
-                self.inner.list(prefix).map_ok(dated).boxed()
+                self.inner.list(prefix).map_ok(backdate).boxed()
             }
             _ => futures::stream::once(async { Err(injected_error("refused")) }).boxed(),
         }

@@ -83,9 +83,9 @@ pub(crate) async fn candidates(
 ) -> Result<SweepCandidates, Error> {
     let (objects, checkpoints, entries) = Default::default();
     let mut found = SweepCandidates { dir: dir.clone(), objects, checkpoints, entries, foreign: 0, now_ms, grace };
-    let mut listed = bucket.list(&layout::table(dir), None);
+    let mut listing = bucket.list(&layout::table(dir), None);
     let log = layout::log(dir);
-    while let Some(object) = listed.try_next().await? {
+    while let Some(object) = listing.try_next().await? {
         let is_old = is_older_than(object.last_modified.timestamp_millis(), now_ms, grace);
         if object.location.prefix_matches(&log) {
             match layout::parse_log_name(object.location.filename().unwrap_or_default()) {
@@ -129,7 +129,7 @@ pub(crate) async fn sweep(
 ) -> Result<SweepStats, Error> {
     let SweepCandidates { now_ms, grace, .. } = candidates;
     assert!(snapshot.dir() == &candidates.dir, "BUG: swept with another table's snapshot");
-    let mut swept = SweepStats { foreign: candidates.foreign, ..SweepStats::default() };
+    let mut stats = SweepStats { foreign: candidates.foreign, ..SweepStats::default() };
     let mut deleter = ObjectDeleter { bucket, metrics, removed: 0, failures: 0 };
     for (object, file, origin) in candidates.objects {
         let relative = file.relative();
@@ -142,18 +142,18 @@ pub(crate) async fn sweep(
         let in_grace_period =
             snapshot.removed_at(&relative).is_some_and(|removed| !is_older_than(removed, now_ms, grace));
         if in_grace_period || !(is_decided || is_epoch_retired) {
-            swept.waiting += 1;
+            stats.waiting += 1;
             continue;
         }
         deleter.remove(&object.location).await?;
     }
     let entries = if log_retention == LogRetention::All { BTreeSet::new() } else { candidates.entries };
     trim_log(&mut deleter, &candidates.dir, &candidates.checkpoints, &entries).await?;
-    swept.removed = deleter.removed;
-    Ok(swept)
+    stats.removed = deleter.removed;
+    Ok(stats)
 }
 
-/// Deletes the `checkpoints` and `entries` that precede the newest superseded one of `checkpoints`.
+/// Keeps the hinted checkpoint and the last of `checkpoints` before it. Deletes all older `checkpoints` and `entries`.
 async fn trim_log(
     deleter: &mut ObjectDeleter<'_>,
     dir: &TableDir,

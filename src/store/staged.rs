@@ -20,26 +20,26 @@ pub(crate) struct RemovalStats {
 
 /// Deletes the staging files under the bucket's tables that were last modified before `before_ms`.
 pub(crate) fn remove(bucket: &Path, before_ms: i64) -> RemovalStats {
-    let (mut removed, mut pending) = (RemovalStats::default(), vec![bucket.join(layout::TABLES)]);
+    let (mut stats, mut pending) = (RemovalStats::default(), vec![bucket.join(layout::TABLES)]);
     while let Some(dir) = pending.pop() {
         let entries = std::fs::read_dir(&dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
         // Ignore `NotFound`: files may be deleted concurrently.
         let mut record_failure = |path: PathBuf, e: io::Error| {
             if e.kind() != io::ErrorKind::NotFound {
-                removed.failure = Some((path, e));
+                stats.failure = Some((path, e));
             }
         };
         let entries = entries.map_err(|e| record_failure(dir, e)).unwrap_or_default();
         for entry in entries {
             match visit(&entry, before_ms) {
                 Ok(VisitedEntry::Directory) => pending.push(entry.path()),
-                Ok(VisitedEntry::Removed) => removed.files += 1,
+                Ok(VisitedEntry::Removed) => stats.files += 1,
                 Ok(VisitedEntry::Other) => {}
                 Err(e) => record_failure(entry.path(), e),
             }
         }
     }
-    removed
+    stats
 }
 
 enum VisitedEntry {

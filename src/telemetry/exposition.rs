@@ -19,14 +19,14 @@ impl Exposition {
         let (mut best, mut best_weight) = (Self::Prometheus, 0.0);
         for range in accept.unwrap_or_default().split(',') {
             let mut parts = range.split(';').map(str::trim);
-            let form = match parts.next() {
+            let exposition = match parts.next() {
                 Some("application/openmetrics-text") => Self::OpenMetrics,
                 Some("text/plain" | "text/*" | "*/*") => Self::Prometheus,
                 _ => continue,
             };
             let weight = parts.find_map(|p| p.strip_prefix("q=")).map_or(1.0, |q| q.parse().unwrap_or(0.0));
             if weight > best_weight {
-                (best, best_weight) = (form, weight);
+                (best, best_weight) = (exposition, weight);
             }
         }
         best
@@ -56,7 +56,7 @@ pub(super) fn to_prometheus(openmetrics: &str) -> String {
                 "unknown" => ("", "untyped"),
                 _ => ("", kind),
             };
-            if let Some((_, help)) = help.take().filter(|(of, _)| *of == name) {
+            if let Some((_, help)) = help.take().filter(|(help_name, _)| *help_name == name) {
                 out.extend(["# HELP ", name, suffix, " ", help, "\n"]);
             }
             out.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
@@ -71,10 +71,10 @@ pub(super) fn to_prometheus(openmetrics: &str) -> String {
 pub(super) fn filter_by_label(openmetrics: &str, label: &str, value: &str) -> String {
     // Quotes inside label values are escaped, so neither pattern can match there.
     let (first, later) = (format!("{{{label}=\""), format!(",{label}=\""));
-    let own = format!("{value}\"");
+    let expected = format!("{value}\"");
     let is_other = |line: &str| {
         let found = line.split_once(&first).or_else(|| line.split_once(&later));
-        !line.starts_with('#') && found.is_some_and(|(_, rest)| !rest.starts_with(&own))
+        !line.starts_with('#') && found.is_some_and(|(_, rest)| !rest.starts_with(&expected))
     };
     openmetrics.split_inclusive('\n').filter(|line| !is_other(line)).collect()
 }

@@ -95,8 +95,8 @@ impl Visit for PairWriter<'_> {
 }
 
 fn write_value(to: &mut impl Write, value: &str) -> fmt::Result {
-    let plain = |c: char| !c.is_whitespace() && !c.is_control() && c != '"' && c != '=';
-    if !value.is_empty() && value.chars().all(plain) {
+    let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && c != '"' && c != '=';
+    if !value.is_empty() && value.chars().all(is_plain) {
         return to.write_str(value);
     }
     to.write_char('"')?;

@@ -36,7 +36,7 @@ impl Collector for ProcessCollector {
         if let Ok(fds) = fs::read_dir("/proc/self/fd") {
             gauge(&mut to, "process_open_fds", "Open file descriptors", fds.count() as f64)?;
         }
-        if let Some((allocated, resident)) = allocator() {
+        if let Some((allocated, resident)) = allocator_stats() {
             gauge(&mut to, "metrolith_memory_allocated_bytes", "Bytes currently allocated", allocated)?;
             gauge(&mut to, "metrolith_memory_resident_bytes", "Resident bytes held by the allocator", resident)?;
         }
@@ -72,7 +72,7 @@ impl ProcStat {
         Some(Self { resident_bytes: kib.parse::<f64>().ok()? * 1024.0, ..stat })
     }
 
-    /// Fields are counted from the last `)`: the name before it may hold anything.
+    /// Fields are counted from the last `)`, because the process name before it may contain spaces and parentheses.
     fn parse(text: &str) -> Option<Self> {
         let fields: Vec<f64> =
             text.rsplit_once(')')?.1.split_whitespace().map(|field| field.parse().unwrap_or(f64::NAN)).collect();
@@ -93,7 +93,7 @@ fn boot_seconds() -> Option<f64> {
 }
 
 /// Allocated and resident bytes as jemalloc counts them; its statistics are cached until the epoch advances.
-fn allocator() -> Option<(f64, f64)> {
+fn allocator_stats() -> Option<(f64, f64)> {
     tikv_jemalloc_ctl::epoch::advance().ok()?;
     let allocated = tikv_jemalloc_ctl::stats::allocated::read().ok()?;
     let resident = tikv_jemalloc_ctl::stats::resident::read().ok()?;

@@ -55,7 +55,7 @@ pub struct StoredSource {
     blocks: Vec<(u64, BlockReader)>,
     /// The load that is not committed yet.
     rows: Vec<Row>,
-    /// Series whose newest sample is a histogram.
+    /// For each series, whether its newest sample is a histogram.
     histograms: HashMap<Labels, bool>,
 }
 
@@ -107,16 +107,16 @@ impl StoredSource {
 
 /// Uploads a block and opens it.
 async fn open(block: blocks::FlushBlock) -> Result<BlockReader, Error> {
-    let failed = |e: &dyn std::fmt::Display| Error::new(error::Kind::Internal, e.to_string());
+    let internal_error = |e: &dyn std::fmt::Display| Error::new(error::Kind::Internal, e.to_string());
     let store: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     let mut files = Vec::new();
     for (add, bytes) in block.files {
         let path = Path::from(add.file.relative());
-        let kind = FileKind::parse(&add.file.kind).ok_or_else(|| failed(&"unknown kind of file"))?;
-        store.put(&path, bytes.into()).await.map_err(|e| failed(&e))?;
+        let kind = FileKind::parse(&add.file.kind).ok_or_else(|| internal_error(&"unknown kind of file"))?;
+        store.put(&path, bytes.into()).await.map_err(|e| internal_error(&e))?;
         files.push(FileRef { kind, path, size: add.size });
     }
-    BlockReader::open(store, files).await.map_err(|e| failed(&e))
+    BlockReader::open(store, files).await.map_err(|e| internal_error(&e))
 }
 
 impl Storage for StoredSource {
@@ -160,14 +160,14 @@ impl Storage for StoredSource {
 impl Source for StoredSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async move {
-            let mut gathered = SeriesCollector::default();
-            gathered.add_head(EPOCH.0, self.head.select(&self.tenant, &request.matchers, request.sight));
+            let mut collector = SeriesCollector::default();
+            collector.add_head(EPOCH.0, self.head.select(&self.tenant, &request.matchers, request.sight));
             for (sequence, block) in &self.blocks {
                 let found = block.select_packed(&request.matchers, request.sight).await;
                 let found = found.map_err(|e| Error::new(error::Kind::Internal, e.to_string()))?;
-                gathered.add_block((EPOCH.0, *sequence), found);
+                collector.add_block((EPOCH.0, *sequence), found);
             }
-            Ok(SeriesSet { series: gathered.into_series(|_| 0), warnings: Vec::new() })
+            Ok(SeriesSet { series: collector.into_series(|_| 0), warnings: Vec::new() })
         })
     }
 }

@@ -33,7 +33,7 @@ impl<'a> Recorder<'a> {
         result: QueryValue,
         steps: StepGrid,
     ) -> Result<BTreeMap<Labels, RecordedSamples>, String> {
-        let mut series = self.named(result)?;
+        let mut series = self.apply_rule_labels(result)?;
         self.check_limit(&series)?;
         for labels in &self.open {
             series.entry(labels.clone()).or_default();
@@ -55,14 +55,14 @@ impl<'a> Recorder<'a> {
     }
 
     /// Applies the rule's metric name and labels to a query result.
-    fn named(&self, result: QueryValue) -> Result<BTreeMap<Labels, RecordedSamples>, String> {
+    fn apply_rule_labels(&self, result: QueryValue) -> Result<BTreeMap<Labels, RecordedSamples>, String> {
         let QueryValue::Matrix(result) = result else { return Err("rule result is not a vector or scalar".into()) };
         let mut series: BTreeMap<Labels, RecordedSamples> = BTreeMap::new();
-        for one in result {
-            let floats = one.floats.into_iter().map(|(t, v)| (t, Sample::Float(v)));
-            let histograms = one.histograms.into_iter().map(|(t, h)| (t, Sample::Histogram(h)));
-            let named = self.rule.record(vec![RuleSample { labels: one.labels, value: Sample::Float(0.0) }])?;
-            for RuleSample { labels, .. } in named {
+        for input in result {
+            let floats = input.floats.into_iter().map(|(t, v)| (t, Sample::Float(v)));
+            let histograms = input.histograms.into_iter().map(|(t, h)| (t, Sample::Histogram(h)));
+            let relabelled = self.rule.record(vec![RuleSample { labels: input.labels, value: Sample::Float(0.0) }])?;
+            for RuleSample { labels, .. } in relabelled {
                 let samples = series.entry(labels).or_default();
                 for (t, sample) in floats.clone().chain(histograms.clone()) {
                     if samples.insert(t, sample).is_some() {

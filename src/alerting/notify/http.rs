@@ -52,12 +52,12 @@ async fn send(
     request = request.header("X-Scope-OrgID", tenant.as_str());
     if let Some(basic) = &config.basic_auth {
         let password =
-            secret(&basic.password.0, basic.password_file.as_deref()).await.map_err(DeliveryError::Failed)?;
+            read_secret(&basic.password.0, basic.password_file.as_deref()).await.map_err(DeliveryError::Failed)?;
         request = request.basic_auth(&basic.username, Some(password));
     }
     if let Some(auth) = &config.authorization {
         let credentials =
-            secret(&auth.credentials.0, auth.credentials_file.as_deref()).await.map_err(DeliveryError::Failed)?;
+            read_secret(&auth.credentials.0, auth.credentials_file.as_deref()).await.map_err(DeliveryError::Failed)?;
         request = request.header(AUTHORIZATION, format!("{} {credentials}", auth.kind));
     }
     let response = request.send().await.map_err(|e| DeliveryError::Failed(crate::error::root_cause(&e)))?;
@@ -65,14 +65,14 @@ async fn send(
         status if status.is_success() => Ok(()),
         status => {
             let message = format!("answered {status}: {}", response.text().await.unwrap_or_default().trim());
-            let is_final = status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS;
-            Err(if is_final { DeliveryError::Refused(message) } else { DeliveryError::Failed(message) })
+            let is_permanent = status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS;
+            Err(if is_permanent { DeliveryError::Refused(message) } else { DeliveryError::Failed(message) })
         }
     }
 }
 
 /// Returns the current content of `file` if set, otherwise `text`.
-async fn secret(text: &str, file: Option<&Path>) -> Result<String, String> {
+async fn read_secret(text: &str, file: Option<&Path>) -> Result<String, String> {
     let Some(file) = file else { return Ok(text.to_owned()) };
     let read = tokio::fs::read_to_string(file).await;
     read.map(|text| text.trim().to_owned()).map_err(|e| format!("read {}: {e}", file.display()))
@@ -94,8 +94,8 @@ fn client(config: &Alertmanagers) -> Result<reqwest::Client, String> {
         builder = builder.tls_certs_only(ca_certs);
     }
     if let (Some(cert), Some(key)) = (cert_file, key_file) {
-        let both = [read(cert)?, read(key)?].concat();
-        builder = builder.identity(reqwest::Identity::from_pem(&both).map_err(describe)?);
+        let identity_pem = [read(cert)?, read(key)?].concat();
+        builder = builder.identity(reqwest::Identity::from_pem(&identity_pem).map_err(describe)?);
     }
     builder.tls_danger_accept_invalid_certs(*insecure_skip_verify).build().map_err(describe)
 }

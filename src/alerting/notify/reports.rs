@@ -42,9 +42,9 @@ impl DeliveryRecorder {
         notifier: &Notifier,
         url: &str,
         alerts: &[(AlertKey, AlertTransitions)],
-        sent: &Result<(), DeliveryError>,
+        outcome: &Result<(), DeliveryError>,
     ) {
-        let error: Option<String> = match sent {
+        let error: Option<String> = match outcome {
             Ok(()) => None,
             Err(DeliveryError::Refused(reason) | DeliveryError::Failed(reason)) => {
                 Some(reason.chars().take(MAX_ERROR_CHARS).collect())
@@ -73,9 +73,9 @@ impl DeliveryRecorder {
         });
         let reports: Vec<RecordDelivery> = reports.collect();
         let propose = |report| tokio::time::timeout(TIMEOUT, notifier.client.propose(report));
-        for answer in join_all(reports.iter().map(propose)).await {
-            if !matches!(answer, Ok(Ok(Ok(())))) {
-                tracing::debug!(url, ?answer, "cannot record a notification in the alert log");
+        for response in join_all(reports.iter().map(propose)).await {
+            if !matches!(response, Ok(Ok(Ok(())))) {
+                tracing::debug!(url, answer = ?response, "cannot record a notification in the alert log");
             }
         }
     }

@@ -112,11 +112,11 @@ impl AlertmanagerTargets {
                     active.entry(url.clone()).or_insert_with(|| Arc::new(target()));
                 }
                 running.retain(|url: &String, task: &mut tokio::task::AbortHandle| {
-                    let stays = active.contains_key(url);
-                    if !stays {
+                    let is_active = active.contains_key(url);
+                    if !is_active {
                         task.abort();
                     }
-                    stays
+                    is_active
                 });
                 for (url, target) in &*active {
                     let (target, notifier) = (Arc::clone(target), Arc::clone(notifier));
@@ -133,7 +133,7 @@ impl AlertmanagerTargets {
     /// Discovers the URLs of a set.
     async fn discover(&self, set: &Arc<AlertmanagerSet>) -> Vec<(String, Arc<AlertmanagerSet>)> {
         let mut targets: Vec<(String, LabelMap)> = Vec::new();
-        let mut kept: Vec<(String, Arc<AlertmanagerSet>)> = Vec::new();
+        let mut urls: Vec<(String, Arc<AlertmanagerSet>)> = Vec::new();
         for list in &set.config.static_configs {
             targets.extend(list.targets.iter().map(|target| (target.clone(), list.labels.clone())));
         }
@@ -141,11 +141,11 @@ impl AlertmanagerTargets {
             for name in &dns.names {
                 match addresses(dns, name).await {
                     Ok(found) => targets.extend(found.into_iter().map(|address| (address, LabelMap::new()))),
-                    Err(why) => {
-                        tracing::warn!(name, why, "DNS lookup failed, keeping the known Alertmanagers");
+                    Err(reason) => {
+                        tracing::warn!(name, why = reason, "DNS lookup failed, keeping the known Alertmanagers");
                         let active = self.active.lock();
                         let in_set = active.values().filter(|target| Arc::ptr_eq(&target.set, set));
-                        kept.extend(in_set.map(|target| (target.url.clone(), Arc::clone(set))));
+                        urls.extend(in_set.map(|target| (target.url.clone(), Arc::clone(set))));
                     }
                 }
             }
@@ -156,22 +156,22 @@ impl AlertmanagerTargets {
                 "{}{prefix}/api/v2/alerts",
                 if prefix.starts_with('/') || prefix.is_empty() { "" } else { "/" }
             );
-            let before = format!("{scheme}://{address}{path}");
+            let original_url = format!("{scheme}://{address}{path}");
             labels.extend(
                 [("__address__", address), ("__scheme__", scheme.clone()), ("__alerts_path__", path)]
                     .map(|(n, v)| (n.to_owned(), v)),
             );
             let Some(labels) = relabel(&set.relabel, labels) else {
-                self.dropped.lock().insert(before);
+                self.dropped.lock().insert(original_url);
                 continue;
             };
             let label = |name: &str| labels.get(name).map_or("", String::as_str);
-            kept.push((
+            urls.push((
                 format!("{}://{}{}", label("__scheme__"), label("__address__"), label("__alerts_path__")),
                 Arc::clone(set),
             ));
         }
-        kept
+        urls
     }
 }
 
@@ -190,7 +190,7 @@ impl AlertmanagerTarget {
             self.is_sending.store(true, Ordering::Release);
             notifier.metrics.queued(&self.url, self.queue.lock().len() + keys.len());
             let described = join_all(keys.iter().map(|key| notifier.describe(key, &self.set))).await;
-            let described = keys.iter().cloned().zip(described).filter_map(|(key, known)| Some((key, known?)));
+            let described = keys.iter().cloned().zip(described).filter_map(|(key, payload)| Some((key, payload?)));
             let (transitions, alerts): (Vec<_>, Vec<_>) =
                 described.map(|(key, (transitions, alert))| ((key, transitions), alert)).unzip();
             if !notifier.is_alive() {
@@ -200,21 +200,22 @@ impl AlertmanagerTarget {
                 continue;
             }
             let count = alerts.len();
-            let sent = if alerts.is_empty() { Ok(()) } else { (self.set.post)(self.url.clone(), tenant, alerts).await };
-            notifier.metrics.sent(&self.url, count, &sent);
-            self.reports.record(&notifier, &self.url, &transitions, &sent).await;
-            backoff = match sent {
+            let outcome =
+                if alerts.is_empty() { Ok(()) } else { (self.set.post)(self.url.clone(), tenant, alerts).await };
+            notifier.metrics.sent(&self.url, count, &outcome);
+            self.reports.record(&notifier, &self.url, &transitions, &outcome).await;
+            backoff = match outcome {
                 Ok(()) => RETRY_BACKOFF[0],
                 // No retry: Alertmanager has stored the valid alerts and would reject the others again.
-                Err(DeliveryError::Refused(why)) => {
-                    tracing::warn!(alertmanager = self.url, alerts = count, error = why, "alerts were rejected");
+                Err(DeliveryError::Refused(reason)) => {
+                    tracing::warn!(alertmanager = self.url, alerts = count, error = reason, "alerts were rejected");
                     RETRY_BACKOFF[0]
                 }
-                Err(DeliveryError::Failed(why)) => {
+                Err(DeliveryError::Failed(reason)) => {
                     tracing::warn!(
                         alertmanager = self.url,
                         alerts = count,
-                        error = why,
+                        error = reason,
                         "sending alerts failed, trying again"
                     );
                     self.queue.lock().extend(keys);

@@ -28,14 +28,14 @@ pub(super) fn serve(
     roles: Arc<OnceLock<Roles>>,
     requests: Streaming<Question>,
 ) -> BoxStream<'static, Result<Answer, Status>> {
-    let answer = move |question: Question| {
+    let answer = move |request: Question| {
         let (host, roles) = (host.clone(), Arc::clone(&roles));
         async move {
-            let timeout = Duration::from_millis(question.patience_ms.into());
-            let wall_ms = if is_probe(question.what.as_ref()) { host.machine_ms() } else { 0 };
-            let result = tokio::time::timeout(timeout, answer(&host, roles, question.what)).await;
+            let timeout = Duration::from_millis(request.patience_ms.into());
+            let wall_ms = if is_probe(request.what.as_ref()) { host.machine_ms() } else { 0 };
+            let result = tokio::time::timeout(timeout, answer(&host, roles, request.what)).await;
             let payload = result.unwrap_or_else(|_| answer::What::Refusal("request timed out".into()));
-            Ok(Answer { number: question.number, what: Some(payload), wall_ms })
+            Ok(Answer { number: request.number, what: Some(payload), wall_ms })
         }
     };
     CoalescingStream::new(requests.map_ok(answer).try_buffer_unordered(MAX_IN_FLIGHT).boxed()).boxed()
@@ -90,11 +90,11 @@ async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<questi
 
 /// Flushes in a separate task, so that a caller's disconnect cannot interrupt the flush between steps.
 async fn flush(roles: Arc<OnceLock<Roles>>) -> answer::What {
-    let flushed = tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         let roles = roles.get().ok_or_else(|| "this node is still starting".to_owned())?;
         roles.ingest.flush_now().await.map_err(|e| e.to_string())
     });
-    match flushed.await.unwrap_or_else(|e| Err(format!("flush failed: {e}"))) {
+    match task.await.unwrap_or_else(|e| Err(format!("flush failed: {e}"))) {
         Ok(groups) => answer::What::Flush(FlushReply { groups: groups.into_iter().map(|group| group.0).collect() }),
         Err(reason) => answer::What::Refusal(reason),
     }

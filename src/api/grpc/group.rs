@@ -66,15 +66,15 @@ pub(super) async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIn
         }
         let mut members = Vec::new();
         if request.want_members {
-            let all = group.committed_members().ok_or_else(|| {
+            let committed = group.committed_members().ok_or_else(|| {
                 let reason = "its members are being changed".to_owned();
                 RaftError::Unavailable { group: group.id(), reason }
             })?;
             let member = |votes| {
                 move |(replica, node): (&ReplicaId, &NodeId)| Member { replica: replica.0, node: node.0, votes }
             };
-            members.extend(all.voters.iter().map(member(true)));
-            members.extend(all.learners.iter().map(member(false)));
+            members.extend(committed.voters.iter().map(member(true)));
+            members.extend(committed.learners.iter().map(member(false)));
         }
         Ok(ReadIndexReply { index, failure: None, members })
     };
@@ -84,8 +84,8 @@ pub(super) async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIn
 }
 
 fn group(host: &Host, id: u64) -> Result<Group, RaftError> {
-    let none = || RaftError::NoSuchGroup { group: GroupId(id), reason: "is not on this node".into() };
-    host.group(GroupId(id)).ok_or_else(none)
+    let not_found = || RaftError::NoSuchGroup { group: GroupId(id), reason: "is not on this node".into() };
+    host.group(GroupId(id)).ok_or_else(not_found)
 }
 
 fn status(e: &RaftError) -> Status {

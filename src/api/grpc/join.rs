@@ -8,7 +8,7 @@
 use crate::meta::admission::check_new_node;
 use crate::meta::{self, ClusterId, Command, JoinDetails, MetaReply, State};
 use crate::model::NodeId;
-use crate::proto::v1::failure::Kind as Wire;
+use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{Address, Failure, JoinReply, JoinRequest};
 use crate::raft::ReplicaId;
 
@@ -18,7 +18,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
         "" => None,
         id => match uuid::Uuid::parse_str(id) {
             Ok(id) => Some(ClusterId(id)),
-            Err(_) => return refuse(Wire::Invalid, format!("cluster id {id:?} is not a valid UUID")),
+            Err(_) => return refuse(FailureKind::Invalid, format!("cluster id {id:?} is not a valid UUID")),
         },
     };
     record_address(meta, &request);
@@ -45,16 +45,20 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
             // The leader has applied the join, but this node's replica may not have yet.
             let state = match meta.barrier().await {
                 Ok(_) => meta.views.current(),
-                Err(e) => return refuse(Wire::Unavailable, e.to_string()),
+                Err(e) => return refuse(FailureKind::Unavailable, e.to_string()),
             };
-            admitted(&state, node, meta_replica)
+            admission_reply(&state, node, meta_replica)
         }
         Ok(MetaReply::Refused(refusal)) => {
-            let kind = if meta.is_final(&refusal, node).await { Wire::Invalid } else { Wire::Unavailable };
+            let kind = if meta.is_permanent_refusal(&refusal, node).await {
+                FailureKind::Invalid
+            } else {
+                FailureKind::Unavailable
+            };
             refuse(kind, refusal.to_string())
         }
-        Ok(_) => refuse(Wire::Internal, "unexpected reply from meta".to_owned()),
-        Err(e) => refuse(Wire::Unavailable, e.to_string()),
+        Ok(_) => refuse(FailureKind::Internal, "unexpected reply from meta".to_owned()),
+        Err(e) => refuse(FailureKind::Unavailable, e.to_string()),
     }
 }
 
@@ -74,7 +78,7 @@ fn with_cluster_id(state: &State, reply: JoinReply) -> JoinReply {
     JoinReply { cluster: state.cluster.map(|id| id.to_string()).unwrap_or_default(), ..reply }
 }
 
-fn admitted(state: &State, node: NodeId, meta_replica: ReplicaId) -> JoinReply {
+fn admission_reply(state: &State, node: NodeId, meta_replica: ReplicaId) -> JoinReply {
     let others = state.nodes.values().filter(|other| other.id != node && !other.grpc.is_empty());
     JoinReply {
         cluster: state.cluster.map(|id| id.to_string()).unwrap_or_default(),
@@ -86,6 +90,6 @@ fn admitted(state: &State, node: NodeId, meta_replica: ReplicaId) -> JoinReply {
     }
 }
 
-pub(super) fn refuse(kind: Wire, message: String) -> JoinReply {
+pub(super) fn refuse(kind: FailureKind, message: String) -> JoinReply {
     JoinReply { failure: Some(Failure::new(kind, message)), ..JoinReply::default() }
 }

@@ -27,7 +27,7 @@ impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> PreJoinService<F> {
     }
 }
 
-fn not_yet<T>() -> Result<Response<T>, Status> {
+fn not_joined_error<T>() -> Result<Response<T>, Status> {
     Err(Status::unavailable("this node has not joined a cluster yet"))
 }
 
@@ -38,31 +38,31 @@ impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> peer_server::Peer fo
     type EvaluateStream = BoxStream<'static, Result<EvaluatePiece, Status>>;
 
     async fn exchange(&self, _: Request<Streaming<Question>>) -> Result<Response<Self::ExchangeStream>, Status> {
-        not_yet()
+        not_joined_error()
     }
 
     async fn install_snapshot(&self, _: Request<Streaming<SnapshotPiece>>) -> Result<Response<RaftMessage>, Status> {
-        not_yet()
+        not_joined_error()
     }
 
     async fn propose(&self, _: Request<ProposeRequest>) -> Result<Response<ProposeReply>, Status> {
-        not_yet()
+        not_joined_error()
     }
 
     async fn read_index(&self, _: Request<ReadIndexRequest>) -> Result<Response<ReadIndexReply>, Status> {
-        not_yet()
+        not_joined_error()
     }
 
     async fn read_head(&self, _: Request<ReadHeadRequest>) -> Result<Response<Self::ReadHeadStream>, Status> {
-        not_yet()
+        not_joined_error()
     }
 
     async fn evaluate(&self, _: Request<EvaluateRequest>) -> Result<Response<Self::EvaluateStream>, Status> {
-        not_yet()
+        not_joined_error()
     }
 
     async fn ping(&self, _: Request<PingRequest>) -> Result<Response<PingReply>, Status> {
-        not_yet()
+        not_joined_error()
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {

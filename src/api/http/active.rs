@@ -17,7 +17,7 @@ use crate::query::{ActiveQuery, QueryId};
 
 /// `GET /api/v1/status/active_queries`.
 pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
-    listed(&app, Some(&tenant))
+    list_queries(&app, Some(&tenant))
 }
 
 /// `DELETE /api/v1/status/active_queries/{id}`.
@@ -26,29 +26,29 @@ pub(super) async fn cancel(
     Tenant(tenant): Tenant,
     Path(id): Path<String>,
 ) -> Result<Response, ApiError> {
-    cancelled(&app, &id, Some(&tenant))
+    cancel_query(&app, &id, Some(&tenant))
 }
 
 /// `GET /api/v1/admin/active_queries`.
 pub(super) async fn list_all(State(app): State<App>) -> Response {
-    listed(&app, None)
+    list_queries(&app, None)
 }
 
 /// `DELETE /api/v1/admin/active_queries/{id}`.
 pub(super) async fn cancel_any(State(app): State<App>, Path(id): Path<String>) -> Result<Response, ApiError> {
-    cancelled(&app, &id, None)
+    cancel_query(&app, &id, None)
 }
 
-fn listed(app: &App, tenant: Option<&TenantId>) -> Response {
+fn list_queries(app: &App, tenant: Option<&TenantId>) -> Response {
     let queries = app.queries.active().list(tenant);
     let described: Vec<Value> = queries.iter().map(|active| describe(app, active)).collect();
     success(&described)
 }
 
-fn cancelled(app: &App, id: &str, tenant: Option<&TenantId>) -> Result<Response, ApiError> {
+fn cancel_query(app: &App, id: &str, tenant: Option<&TenantId>) -> Result<Response, ApiError> {
     let found = QueryId::parse(id).and_then(|id| app.queries.active().find(id, tenant));
-    let none = || ApiError::new(ErrorType::NotFound, format!("no active query has the id {id:?}"));
-    found.ok_or_else(none)?.cancel();
+    let not_found = || ApiError::new(ErrorType::NotFound, format!("no active query has the id {id:?}"));
+    found.ok_or_else(not_found)?.cancel();
     Ok(no_data())
 }
 

@@ -28,7 +28,7 @@ pub(super) async fn flush(State(app): State<App>) -> Response {
 /// merged, and how many tables were skipped because another node is compacting them.
 pub(super) async fn compact(State(app): State<App>) -> Response {
     match tokio::spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
-        Ok(done) => Json(serde_json::json!({ "status": "success", "data": done })).into_response(),
+        Ok(summary) => Json(serde_json::json!({ "status": "success", "data": summary })).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("compaction failed: {e}")).into_response(),
     }
 }

@@ -1,6 +1,6 @@
 //! The log of alert state changes and notifications.
 //!
-//! *Invariants:* every node returns the same events, newest first.
+//! *Invariants:* events come from the local replica of the alerting group, newest first.
 //!
 //! *Not here:* the log (`alerting::log`).
 
@@ -11,7 +11,7 @@ use axum::response::Response;
 use serde_json::{Value, json};
 
 use super::App;
-use super::params::{Params, not_a_number};
+use super::params::{Params, strconv_error};
 use super::reply::{ApiError, success};
 use super::tenant::Tenant;
 use crate::alerting::GroupKey;
@@ -29,15 +29,15 @@ pub(super) async fn alert_log(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    params.well_formed()?;
+    params.check_well_formed()?;
     let limit = match params.get("limit").map(|text| (text, text.parse::<usize>())) {
         None => DEFAULT_LIMIT,
         Some((_, Ok(limit))) => limit,
-        Some((text, Err(e))) => return Err(ApiError::parameter("limit", not_a_number("ParseUint", text, e.kind()))),
+        Some((text, Err(e))) => return Err(ApiError::parameter("limit", strconv_error("ParseUint", text, e.kind()))),
     };
     let alert = params.get("alert");
-    app.rules.tools.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
-    let state = app.rules.tools.client.state.read();
+    app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
+    let state = app.rules.context.client.state.read();
     let of_tenant = state.groups.iter().filter(|(key, _)| key.tenant == tenant);
     let mut events: Vec<(i64, Value)> = of_tenant.flat_map(|(key, group)| events_of(key, group, alert)).collect();
     drop(state);
@@ -52,12 +52,12 @@ fn events_of(key: &GroupKey, group: &RuleGroup, alert: Option<&str>) -> Vec<(i64
     if alert.is_some_and(|name| !has_alert(name)) {
         return Vec::new();
     }
-    let shown = |event: &AlertEvent| match event {
+    let to_json = |event: &AlertEvent| match event {
         AlertEvent::Changed { at, labels, state } => {
-            let of_alert = alert.is_none_or(|name| labels.get(ALERT_NAME) == name);
+            let matches_alert = alert.is_none_or(|name| labels.get(ALERT_NAME) == name);
             let labels: BTreeMap<&str, &str> = labels.iter().collect();
             let (time, state) = (format_timestamp(*at), state.as_str());
-            of_alert.then(|| {
+            matches_alert.then(|| {
                 (*at, json!({"time": time, "file": key.namespace, "group": key.name, "state": state, "labels": labels}))
             })
         }
@@ -69,5 +69,5 @@ fn events_of(key: &GroupKey, group: &RuleGroup, alert: Option<&str>) -> Vec<(i64
             Some((*at, notification))
         }
     };
-    group.log.iter().rev().filter_map(shown).collect()
+    group.log.iter().rev().filter_map(to_json).collect()
 }

@@ -21,7 +21,7 @@ pub(super) async fn begin(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    params.well_formed()?;
+    params.check_well_formed()?;
     let (now, start) = (app.queries.now_ms(), params.required_time("start")?);
     let end = params.time("end")?.unwrap_or(now).min(now);
     if end < start {
@@ -45,8 +45,8 @@ pub(super) async fn stop(
     Path(id): Path<String>,
 ) -> Result<Response, ApiError> {
     let stopped = id.parse().ok().and_then(|id| app.rules.backfills.stop(&tenant, id));
-    let none = || ApiError::new(ErrorType::NotFound, format!("no unfinished job on this node has the id {id:?}"));
-    stopped.map(|()| no_data()).ok_or_else(none)
+    let not_found = || ApiError::new(ErrorType::NotFound, format!("no unfinished job on this node has the id {id:?}"));
+    stopped.map(|()| no_data()).ok_or_else(not_found)
 }
 
 fn to_json(job: &BackfillJob) -> Value {

@@ -89,12 +89,12 @@ async fn send(
         }
     };
     let sending = async {
-        let (began, mut sent) = (Instant::now(), 0);
+        let (started_at, mut sent) = (Instant::now(), 0);
         let mut next = Some(first);
-        let mut more = true;
+        let mut has_more = true;
         loop {
-            let slowest = began + CHUNK_TIMEOUT + Duration::from_secs(sent / MIN_BYTES_PER_SECOND);
-            let deadline = slowest.min(Instant::now() + CHUNK_TIMEOUT);
+            let rate_deadline = started_at + CHUNK_TIMEOUT + Duration::from_secs(sent / MIN_BYTES_PER_SECOND);
+            let deadline = rate_deadline.min(Instant::now() + CHUNK_TIMEOUT);
             let Ok(permit) = tokio::time::timeout_at(deadline, client.reserve()).await else {
                 tracing::debug!(sent, "aborted a response: the client reads too slowly");
                 return;
@@ -107,9 +107,9 @@ async fn send(
             };
             sent += chunk.len() as u64;
             permit.send(BodyMessage::Chunk(chunk.into()));
-            if more {
+            if has_more {
                 let mut chunk = Vec::with_capacity(BODY_CHUNK_BYTES + BODY_CHUNK_BYTES / 8);
-                more = chunks.fill(&mut chunk);
+                has_more = chunks.fill(&mut chunk);
                 next = Some(chunk);
             }
         }
@@ -122,14 +122,14 @@ async fn send(
 
 pub(super) struct JsonList<I: Iterator> {
     items: I,
-    begun: bool,
+    has_started: bool,
     write: fn(&mut Vec<u8>, I::Item),
 }
 
 impl<I: Iterator> JsonList<I> {
     /// Creates a list whose items are encoded by `write`.
     pub(super) fn new(items: I, write: fn(&mut Vec<u8>, I::Item)) -> Self {
-        Self { items, begun: false, write }
+        Self { items, has_started: false, write }
     }
 }
 
@@ -137,11 +137,11 @@ impl<I: Iterator + Send + 'static> ChunkedBody for JsonList<I> {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         while out.len() < BODY_CHUNK_BYTES {
             let Some(item) = self.items.next() else {
-                out.extend_from_slice(if self.begun { b"]" } else { b"[]" });
+                out.extend_from_slice(if self.has_started { b"]" } else { b"[]" });
                 return false;
             };
-            out.push(if self.begun { b',' } else { b'[' });
-            self.begun = true;
+            out.push(if self.has_started { b',' } else { b'[' });
+            self.has_started = true;
             (self.write)(out, item);
         }
         true

@@ -32,10 +32,12 @@ pub(super) async fn label_names(
     params: Params,
 ) -> Result<Response, ApiError> {
     let top = top(&params)?;
-    let JobOutput { value: counts, .. } = counted(&app, tenant, &params).await?;
-    let named = counts.names.iter().map(|(name, values)| (name, values.len() as u64));
-    let list: Vec<Value> =
-        highest(named, top).into_iter().map(|(name, n)| json!({"label_name": name, "label_values_count": n})).collect();
+    let JobOutput { value: counts, .. } = count_labels(&app, tenant, &params).await?;
+    let value_counts = counts.names.iter().map(|(name, values)| (name, values.len() as u64));
+    let list: Vec<Value> = highest(value_counts, top)
+        .into_iter()
+        .map(|(name, n)| json!({"label_name": name, "label_values_count": n}))
+        .collect();
     let values: usize = counts.names.values().map(LabelValueCounts::len).sum();
     let body =
         json!({"label_values_count_total": values, "label_names_count": counts.names.len(), "cardinality": list});
@@ -48,13 +50,13 @@ pub(super) async fn label_values(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let wanted: Vec<&str> = params.all("label_names[]").filter(|name| !name.is_empty()).collect();
-    if wanted.is_empty() {
+    let names: Vec<&str> = params.all("label_names[]").filter(|name| !name.is_empty()).collect();
+    if names.is_empty() {
         return Err(ApiError::new(ErrorType::BadData, "'label_names[]' param is required"));
     }
     let top = top(&params)?;
-    let JobOutput { value: counts, .. } = counted(&app, tenant, &params).await?;
-    let mut labels: Vec<(u64, Value)> = wanted.iter().map(|name| describe(name, &counts, top)).collect();
+    let JobOutput { value: counts, .. } = count_labels(&app, tenant, &params).await?;
+    let mut labels: Vec<(u64, Value)> = names.iter().map(|name| describe(name, &counts, top)).collect();
     labels.sort_by_key(|(series, _)| Reverse(*series));
     let labels: Vec<Value> = labels.into_iter().map(|(_, label)| label).collect();
     Ok(Json(json!({"series_count_total": counts.series, "labels": labels})).into_response())
@@ -76,7 +78,7 @@ fn describe(name: &str, counts: &LabelCounts, top: usize) -> (u64, Value) {
     (series, label)
 }
 
-async fn counted(app: &App, tenant: TenantId, params: &Params) -> Result<JobOutput<LabelCounts>, ApiError> {
+async fn count_labels(app: &App, tenant: TenantId, params: &Params) -> Result<JobOutput<LabelCounts>, ApiError> {
     let text = params.get("selector").unwrap_or_default().to_owned();
     let matchers = match text.as_str() {
         "" => Vec::new(),

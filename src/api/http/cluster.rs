@@ -85,9 +85,9 @@ async fn all_members(app: &App, state: &meta::State, reachable: &BTreeSet<NodeId
 /// Whether no replica move is in progress or planned. Meta may or may not be waiting for an unreachable node, so an
 /// empty plan under either assumption is enough.
 fn is_settled(state: &meta::State, members: &BTreeMap<GroupId, Members>, reachable: &BTreeSet<NodeId>) -> bool {
-    let has_members = |(id, wanted): (&GroupId, &Placement)| {
+    let has_members = |(id, target): (&GroupId, &Placement)| {
         let members = members.get(id);
-        members.is_some_and(|now| !now.is_joint() && now.voters == attainable(wanted, now).replicas)
+        members.is_some_and(|current| !current.is_joint() && current.voters == attainable(target, current).replicas)
     };
     let has_no_moves = |live: &dyn Fn(NodeId) -> bool| placement::plan(state, live, &mut || ReplicaId(0)).is_empty();
     state.groups.iter().all(has_members)
@@ -98,7 +98,7 @@ fn is_settled(state: &meta::State, members: &BTreeMap<GroupId, Members>, reachab
 fn replica(app: &App, group: GroupId) -> Option<Group> {
     match group {
         meta::META => Some(app.cluster.group.clone()),
-        GroupId::ALERTING => app.rules.tools.client.group(),
+        GroupId::ALERTING => app.rules.context.client.group(),
         shard => Some(app.shards.get(shard)?.group.clone()),
     }
 }
@@ -106,16 +106,17 @@ fn replica(app: &App, group: GroupId) -> Option<Group> {
 /// Offset of a node's clock from cluster time in seconds, if known.
 fn clock_offset(app: &App, node: NodeId) -> Option<f64> {
     let (clock, me) = (&app.cluster.clock, app.cluster.peers.me().map(|me| me.node));
-    let off = match me == Some(node) {
-        true => Some(clock.off_by(clock.machine_ms())),
-        false => app.cluster.peers.probes().clock_off_by(node, &**clock),
+    let offset_ms = match me == Some(node) {
+        true => Some(clock.deviation_ms(clock.machine_ms())),
+        false => app.cluster.peers.probes().clock_deviation_ms(node, &**clock),
     };
-    off.map(|ms| ms as f64 / 1000.0)
+    offset_ms.map(|ms| ms as f64 / 1000.0)
 }
 
 fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable: bool) -> Value {
-    let voters =
-        || state.groups.iter().flat_map(|(group, placement)| placement.replicas.values().map(move |on| (group, on)));
+    let voters = || {
+        state.groups.iter().flat_map(|(group, placement)| placement.replicas.values().map(move |host| (group, host)))
+    };
     let preferred = state.groups.values().filter_map(|placement| placement.replicas.get(&placement.preferred?));
     json!({
         "id": node.id.0,
@@ -131,14 +132,14 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
         "clockOffsetSeconds": clock_offset(app, node.id),
         "version": protocol::release_of(&node.version),
         "protocolLevel": protocol::level_of(&node.version),
-        "votesInMeta": voters().any(|(group, on)| *group == meta::META && *on == node.id),
-        "replicas": voters().filter(|(group, on)| group.shard().is_some() && **on == node.id).count(),
-        "preferredIn": preferred.filter(|on| **on == node.id).count(),
+        "votesInMeta": voters().any(|(group, host)| *group == meta::META && *host == node.id),
+        "replicas": voters().filter(|(group, host)| group.shard().is_some() && **host == node.id).count(),
+        "preferredIn": preferred.filter(|host| **host == node.id).count(),
     })
 }
 
 fn describe_group(group: GroupId, placement: &Placement, members: Option<&Members>, leader: Option<NodeId>) -> Value {
-    let all = |replicas: &BTreeMap<ReplicaId, NodeId>| -> Vec<Value> {
+    let to_json = |replicas: &BTreeMap<ReplicaId, NodeId>| -> Vec<Value> {
         replicas.iter().map(|(replica, node)| json!({"replica": replica.to_string(), "node": node.0})).collect()
     };
     let shard = shard_of_group(group);
@@ -147,24 +148,24 @@ fn describe_group(group: GroupId, placement: &Placement, members: Option<&Member
         "group": group.to_string(),
         "epoch": shard.map(|(epoch, _)| epoch.0),
         "shard": shard.map(|(_, shard)| shard.0),
-        "replicas": all(&placement.replicas),
-        "learners": all(&placement.learners),
+        "replicas": to_json(&placement.replicas),
+        "learners": to_json(&placement.learners),
         "preferred": placement.preferred.and_then(|replica| placement.replicas.get(&replica)).map(|node| node.0),
         // The group's actual voters, if known.
-        "members": members.map(|members| all(&members.voters)),
+        "members": members.map(|members| to_json(&members.voters)),
         "leader": leader.map(|node| node.0),
     })
 }
 
 /// `POST /api/v1/admin/cluster/drain`: moves all replicas off the node and places no new ones on it.
 pub(super) async fn drain(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
-    let node = single_node(&named(&app, &params).await?)?;
+    let node = single_node(&resolve_nodes(&app, &params).await?)?;
     respond(admin(&app).drain(node, is_set(&params, FEWER_COPIES)?).await)
 }
 
 /// `POST /api/v1/admin/cluster/activate`: the node accepts replicas again.
 pub(super) async fn activate(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
-    let node = single_node(&named(&app, &params).await?)?;
+    let node = single_node(&resolve_nodes(&app, &params).await?)?;
     respond(admin(&app).activate(node).await)
 }
 
@@ -172,7 +173,7 @@ pub(super) async fn activate(State(app): State<App>, params: Params) -> Result<R
 pub(super) async fn remove(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let [force, lose_data, fewer_copies] =
         [is_set(&params, "force")?, is_set(&params, "lose_data")?, is_set(&params, FEWER_COPIES)?];
-    let nodes = named(&app, &params).await?;
+    let nodes = resolve_nodes(&app, &params).await?;
     let removal = match (force, lose_data) {
         (false, true) => return Err(ApiError::parameter("lose_data", "requires force")),
         (false, false) => Removal::Drained,
@@ -193,19 +194,20 @@ fn is_set(params: &Params, name: &'static str) -> Result<bool, ApiError> {
 /// `POST /api/v1/admin/cluster/reshard`: starts an epoch with the given number of shards.
 pub(super) async fn reshard(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let text = params.get("shards").ok_or_else(|| ApiError::parameter("shards", "is missing"))?;
-    let wrong = || ApiError::parameter("shards", format!("{text:?} is not a number from 1 to {SHARDS_MAX}"));
-    let shards = text.parse().ok().filter(|n| (1..=SHARDS_MAX).contains(n)).ok_or_else(wrong)?;
+    let invalid = || ApiError::parameter("shards", format!("{text:?} is not a number from 1 to {SHARDS_MAX}"));
+    let shards = text.parse().ok().filter(|n| (1..=SHARDS_MAX).contains(n)).ok_or_else(invalid)?;
     respond(admin(&app).reshard(shards).await)
 }
 
 /// Resolves the `node` parameters, after catching up with meta: a name may have passed to another node.
-async fn named(app: &App, params: &Params) -> Result<BTreeSet<NodeId>, ApiError> {
+async fn resolve_nodes(app: &App, params: &Params) -> Result<BTreeSet<NodeId>, ApiError> {
     app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
     let state = app.cluster.views.current();
-    let none = |text| ApiError::new(ErrorType::NotFound, format!("the cluster has no node {text:?}"));
-    let named = params.all("node").filter(|text| !text.is_empty());
-    let nodes: BTreeSet<_> =
-        named.map(|text| Ok(state.find_node(text).ok_or_else(|| none(text))?.id)).collect::<Result<_, ApiError>>()?;
+    let not_found = |text| ApiError::new(ErrorType::NotFound, format!("the cluster has no node {text:?}"));
+    let names = params.all("node").filter(|text| !text.is_empty());
+    let nodes: BTreeSet<_> = names
+        .map(|text| Ok(state.find_node(text).ok_or_else(|| not_found(text))?.id))
+        .collect::<Result<_, ApiError>>()?;
     if nodes.is_empty() {
         return Err(ApiError::parameter("node", "is missing, give a name or an id"));
     }

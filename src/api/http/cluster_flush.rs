@@ -23,15 +23,15 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum attempts while shards are changing leaders.
 const MAX_ATTEMPTS: u32 = 20;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How long to wait for the table logs to reach the bucket.
-const TABLE_LOG_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait for the catalogs to reach the bucket.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// `POST /api/v1/admin/cluster/flush`.
 pub(super) async fn flush(State(app): State<App>) -> Result<Response, ApiError> {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
     let work = tokio::spawn(async move {
         flush_shards(&app).await?;
-        wait_for_table_logs(&app).await
+        wait_for_catalogs(&app).await
     });
     work.await.map_err(|e| ApiError::new(ErrorType::Internal, format!("flush failed: {e}")))??;
     Ok(no_data())
@@ -70,19 +70,19 @@ fn shards_of(state: &meta::State) -> impl Iterator<Item = GroupId> + '_ {
 }
 
 /// Waits until the bucket has all table versions committed so far.
-async fn wait_for_table_logs(app: &App) -> Result<(), ApiError> {
+async fn wait_for_catalogs(app: &App) -> Result<(), ApiError> {
     app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
     let mut views = app.cluster.views.clone();
-    let decided: BTreeMap<TenantId, Option<u64>> =
+    let committed_versions: BTreeMap<TenantId, Option<u64>> =
         views.current().tables.iter().map(|(tenant, table)| (tenant.clone(), table.version)).collect();
     let missing = |state: &meta::State| {
-        let lacks = |(tenant, version): &(&TenantId, &Option<u64>)| {
+        let is_behind = |(tenant, version): &(&TenantId, &Option<u64>)| {
             state.tables.get(*tenant).is_some_and(|table| table.copied < **version)
         };
-        decided.iter().filter(lacks).count()
+        committed_versions.iter().filter(is_behind).count()
     };
-    let all = async { while missing(&views.current()) > 0 && views.changed().await.is_some() {} };
-    if tokio::time::timeout(TABLE_LOG_TIMEOUT, all).await.is_err() {
+    let wait = async { while missing(&views.current()) > 0 && views.changed().await.is_some() {} };
+    if tokio::time::timeout(CATALOG_TIMEOUT, wait).await.is_err() {
         let missing = missing(&app.cluster.views.current());
         let message = format!("the samples are flushed, but the logs of {missing} tables have not reached the bucket");
         return Err(ApiError::new(ErrorType::Unavailable, message));

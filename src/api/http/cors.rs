@@ -46,8 +46,8 @@ pub(super) async fn cors(state: State<App>, request: Request, next: Next) -> Res
 
 /// Middleware for all other routes: rejects mutating cross-origin requests.
 pub(super) async fn guard(State(app): State<App>, request: Request, next: Next) -> Response {
-    let reads = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
-    if reads || !request.headers().contains_key(header::ORIGIN) {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
+    if is_read || !request.headers().contains_key(header::ORIGIN) {
         return next.run(request).await;
     }
     let external_url = &app.ingest.config.external_url;

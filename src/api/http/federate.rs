@@ -50,15 +50,15 @@ pub(super) async fn federate(
     match app.queries.newest(job, selectors, app.queries.now_ms()).await {
         Err(e) => read_error(&e),
         Ok(JobOutput { value, active }) => {
-            let form = FederateFormat::preferred(accept);
-            let body = match form {
+            let format = FederateFormat::preferred(accept);
+            let body = match format {
                 FederateFormat::Protobuf => body_of(protobuf::FederateProtobuf::new(value, allow_utf8), active),
                 FederateFormat::Text => {
                     body_of(FederateText { rest: value.into_iter(), family: None, allow_utf8 }, active)
                 }
             };
             let mut response = Response::new(body);
-            let content_type = HeaderValue::from_static(form.content_type(allow_utf8));
+            let content_type = HeaderValue::from_static(format.content_type(allow_utf8));
             response.headers_mut().insert(header::CONTENT_TYPE, content_type);
             response
         }
@@ -79,14 +79,14 @@ impl FederateFormat {
             let mut parts = range.split(';').map(str::trim);
             let kind = parts.next().unwrap_or_default();
             let parameter = |name: &str| parts.clone().find_map(|p| p.strip_prefix(name)?.strip_prefix('='));
-            let form = match (kind, parameter("proto"), parameter("encoding")) {
+            let format = match (kind, parameter("proto"), parameter("encoding")) {
                 ("text/plain", ..) => Self::Text,
                 ("application/vnd.google.protobuf", Some(FAMILY), Some("delimited")) => Self::Protobuf,
                 _ => continue,
             };
             let weight = parameter("q").map_or(1.0, |q| q.parse().unwrap_or(0.0));
             if weight > best_weight {
-                (best, best_weight) = (form, weight);
+                (best, best_weight) = (format, weight);
             }
         }
         best
@@ -153,12 +153,12 @@ impl FederateText {
     fn write_histogram(&self, out: &mut Vec<u8>, newest: &NewestSample, h: &Histogram) {
         let filled = buckets(h);
         let mut filled = filled.iter().peekable();
-        let mut below = 0.0;
+        let mut cumulative = 0.0;
         for bound in &h.custom_values {
             while let Some(bucket) = filled.next_if(|b| b.upper <= *bound) {
-                below += bucket.count;
+                cumulative += bucket.count;
             }
-            self.write_sample(out, newest, "_bucket", Some(&format_g(*bound)), below);
+            self.write_sample(out, newest, "_bucket", Some(&format_g(*bound)), cumulative);
         }
         self.write_sample(out, newest, "_bucket", Some("+Inf"), h.count);
         self.write_sample(out, newest, "_sum", None, h.sum);
@@ -177,7 +177,7 @@ impl FederateText {
             next(out);
             self.write_family(out, labels.metric(), suffix);
         }
-        for (name, value) in own_labels(labels).chain(le.map(|le| ("le", le))) {
+        for (name, value) in labels_without_name(labels).chain(le.map(|le| ("le", le))) {
             next(out);
             self.write_name(out, name, is_legacy_label_name(name));
             out.extend_from_slice(b"=\"");
@@ -195,8 +195,8 @@ impl FederateText {
     }
 
     /// Writes a name. A non-legacy name is quoted if the client supports UTF-8, and escaped with `_` otherwise.
-    fn write_name(&self, out: &mut Vec<u8>, name: &str, plain: bool) {
-        if plain {
+    fn write_name(&self, out: &mut Vec<u8>, name: &str, is_legacy: bool) {
+        if is_legacy {
             out.extend_from_slice(name.as_bytes());
         } else if self.allow_utf8 {
             out.push(b'"');
@@ -215,7 +215,7 @@ fn escape_legacy(name: &str) -> String {
     digit_first.into_iter().chain(plain).collect()
 }
 
-fn own_labels(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
+fn labels_without_name(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter(|(name, _)| *name != METRIC_NAME)
 }
 

@@ -74,8 +74,8 @@ fn unescape(text: &[u8]) -> Result<String, String> {
                     byte
                 }
                 None => {
-                    let shown = String::from_utf8_lossy(&after[..after.len().min(2)]);
-                    return Err(format!("invalid URL escape {}", Quoted(&format!("%{shown}"))));
+                    let escape = String::from_utf8_lossy(&after[..after.len().min(2)]);
+                    return Err(format!("invalid URL escape {}", Quoted(&format!("%{escape}"))));
                 }
             },
             other => *other,
@@ -104,18 +104,18 @@ pub(super) struct MediaType {
 impl MediaType {
     pub(super) fn parse(text: &str) -> Self {
         let (name, mut rest) = text.split_at(text.find(';').unwrap_or(text.len()));
-        let mut read = Self { name: name.trim().to_ascii_lowercase(), ..Self::default() };
+        let mut media_type = Self { name: name.trim().to_ascii_lowercase(), ..Self::default() };
         while !rest.trim().is_empty() && rest.trim() != ";" {
             let Some((name, value, after)) = parameter(rest) else {
-                return Self { parameters: Vec::new(), problem: Some("mime: invalid media parameter"), ..read };
+                return Self { parameters: Vec::new(), problem: Some("mime: invalid media parameter"), ..media_type };
             };
-            if read.parameter(&name).is_some() {
-                return Self { parameters: Vec::new(), problem: Some("mime: duplicate parameter name"), ..read };
+            if media_type.parameter(&name).is_some() {
+                return Self { parameters: Vec::new(), problem: Some("mime: duplicate parameter name"), ..media_type };
             }
-            read.parameters.push((name, value));
+            media_type.parameters.push((name, value));
             rest = after;
         }
-        read
+        media_type
     }
 
     pub(super) fn parameter(&self, name: &str) -> Option<&str> {
@@ -180,8 +180,8 @@ fn parts(body: &[u8], boundary: &str) -> Option<Vec<(String, String)>> {
             let (name, value) = line.split_once(':')?;
             name.trim().eq_ignore_ascii_case("content-disposition").then(|| MediaType::parse(value))
         });
-        if let Some(about) = disposition.filter(|d| d.name == "form-data" && d.parameter("filename").is_none())
-            && let Some(name) = about.parameter("name").filter(|name| !name.is_empty())
+        if let Some(header) = disposition.filter(|d| d.name == "form-data" && d.parameter("filename").is_none())
+            && let Some(name) = header.parameter("name").filter(|name| !name.is_empty())
         {
             pairs.push((name.to_owned(), String::from_utf8_lossy(value).into_owned()));
         }

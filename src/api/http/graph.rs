@@ -26,8 +26,10 @@ const MAX_SERIES: usize = 1000;
 /// `GET /graph`.
 pub(super) async fn graph(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Response {
     let text = params.get("g0.expr").unwrap_or_default().to_owned();
-    let mut page =
-        format!("<!doctype html><meta charset=utf-8><title>Metrolith</title><h1><code>{}</code></h1>", escaped(&text));
+    let mut page = format!(
+        "<!doctype html><meta charset=utf-8><title>Metrolith</title><h1><code>{}</code></h1>",
+        escape_html(&text)
+    );
     let request = QueryRequest {
         sources: Vec::new(),
         tenant,
@@ -41,8 +43,8 @@ pub(super) async fn graph(State(app): State<App>, Tenant(tenant): Tenant, params
     };
     match app.queries.run(request).await {
         _ if text.is_empty() => page.push_str("<p>No query is given."),
-        Ok(output) => show(&mut page, &output.result.value),
-        Err(e) => page.push_str(&format!("<p>{}", escaped(&e.to_string()))),
+        Ok(output) => render_table(&mut page, &output.result.value),
+        Err(e) => page.push_str(&format!("<p>{}", escape_html(&e.to_string()))),
     }
     page.push('\n');
     let mut response = Html(page).into_response();
@@ -50,37 +52,37 @@ pub(super) async fn graph(State(app): State<App>, Tenant(tenant): Tenant, params
     response
 }
 
-fn show(page: &mut String, value: &QueryValue) {
+fn render_table(page: &mut String, value: &QueryValue) {
     let rows: Vec<(String, String)> = match value {
         QueryValue::Vector(samples) => samples
             .iter()
-            .map(|one| match &one.sample {
-                Sample::Float(v) => (one.labels.to_string(), v.to_string()),
-                Sample::Histogram(h) => (one.labels.to_string(), histogram::text(h)),
+            .map(|item| match &item.sample {
+                Sample::Float(v) => (item.labels.to_string(), v.to_string()),
+                Sample::Histogram(h) => (item.labels.to_string(), histogram::text(h)),
             })
             .collect(),
         QueryValue::Scalar(_, v) => vec![(String::new(), v.to_string())],
         QueryValue::String(_, text) => vec![(String::new(), String::from_utf8_lossy(text).into_owned())],
-        QueryValue::Matrix(series) => series.iter().map(|one| (one.labels.to_string(), String::new())).collect(),
+        QueryValue::Matrix(series) => series.iter().map(|item| (item.labels.to_string(), String::new())).collect(),
     };
-    let (shown, all) = (rows.len().min(MAX_SERIES), rows.len());
+    let (shown, total) = (rows.len().min(MAX_SERIES), rows.len());
     page.push_str("<table>");
     for (labels, value) in &rows[..shown] {
-        let _ = write!(page, "<tr><td><code>{}</code><td>{}", escaped(labels), escaped(value));
+        let _ = write!(page, "<tr><td><code>{}</code><td>{}", escape_html(labels), escape_html(value));
     }
-    let _ = write!(page, "</table><p>{shown} of {all} series now.");
+    let _ = write!(page, "</table><p>{shown} of {total} series now.");
 }
 
-fn escaped(text: &str) -> String {
+fn escape_html(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;").replace('\'', "&#39;")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::escaped;
+    use super::escape_html;
 
     #[test]
     fn untrusted_text_is_escaped() {
-        assert_eq!(escaped("a{b=\"<i>&'\"}"), "a{b=&#34;&lt;i&gt;&amp;&#39;&#34;}");
+        assert_eq!(escape_html("a{b=\"<i>&'\"}"), "a{b=&#34;&lt;i&gt;&amp;&#39;&#34;}");
     }
 }

@@ -60,9 +60,9 @@ pub(super) async fn ready(State(app): State<App>) -> Response {
     // A full disk matters only in a single-node cluster; otherwise other nodes take over leadership.
     let is_full = app.cluster.group.is_stalled() && app.cluster.views.current().nodes.len() == 1;
     if app.ready.is_ready() && !is_full {
-        let doubt =
+        let sender_warning =
             app.ingest.senders.skew(app.cluster.clock.monotonic()).map_or_else(String::new, sender_clock_warning);
-        return format!("Metrolith is ready.\n{}{doubt}", clock_warning(&*app.cluster.clock)).into_response();
+        return format!("Metrolith is ready.\n{}{sender_warning}", clock_warning(&*app.cluster.clock)).into_response();
     }
     let stopping = app.ready.phase.load(Ordering::Acquire) == STOPPING;
     let me = app.cluster.peers.me().map(|me| me.node);
@@ -83,18 +83,18 @@ pub(super) async fn ready(State(app): State<App>) -> Response {
 
 /// Returns a warning line if this machine's clock is off. The node stays ready, because it uses cluster time.
 fn clock_warning(clock: &dyn Clock) -> String {
-    let off = clock.off_by(clock.machine_ms());
-    if off.abs() <= CLOCK_TOLERANCE_MS {
+    let offset_ms = clock.deviation_ms(clock.machine_ms());
+    if offset_ms.abs() <= CLOCK_TOLERANCE_MS {
         return String::new();
     }
-    let side = if off > 0 { "ahead of" } else { "behind" };
-    format!("The clock of this machine is {} s {side} those of the other nodes: set it.\n", off.abs() / 1000)
+    let side = if offset_ms > 0 { "ahead of" } else { "behind" };
+    format!("The clock of this machine is {} s {side} those of the other nodes: set it.\n", offset_ms.abs() / 1000)
 }
 
 /// Returns the clock warning for a single-node cluster, where sample timestamps are the only reference.
-fn sender_clock_warning(doubt: SenderClockSkew) -> String {
-    let (senders, seconds) = (doubt.senders, doubt.ahead_ms.abs() / 1000);
-    let side = if doubt.ahead_ms > 0 { "ahead of" } else { "behind" };
+fn sender_clock_warning(skew: SenderClockSkew) -> String {
+    let (senders, seconds) = (skew.senders, skew.ahead_ms.abs() / 1000);
+    let side = if skew.ahead_ms > 0 { "ahead of" } else { "behind" };
     format!("The samples of all {senders} senders are {seconds} s {side} the clock of this machine: check it.\n")
 }
 
@@ -105,10 +105,10 @@ pub(super) async fn healthy() -> &'static str {
 
 /// `GET /metrics`: Prometheus text, or OpenMetrics where the caller accepts it.
 pub(super) async fn metrics(State(app): State<App>, headers: HeaderMap) -> Response {
-    let form = Exposition::from_accept(headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()));
+    let format = Exposition::from_accept(headers.get(header::ACCEPT).and_then(|v| v.to_str().ok()));
     app.ingest.observe();
-    match app.telemetry.encode(form) {
-        Ok(text) => ([(header::CONTENT_TYPE, form.content_type())], text).into_response(),
+    match app.telemetry.encode(format) {
+        Ok(text) => ([(header::CONTENT_TYPE, format.content_type())], text).into_response(),
         Err(e) => ApiError::of(&e).into_response(),
     }
 }

@@ -35,11 +35,12 @@ impl QueryData {
         let (head, result) = match value {
             QueryValue::Scalar(t, v) => {
                 // Scalars never use an exponent, unlike samples.
-                ("scalar", ResultEncoder::Scalar(at(t, |out| drop(write!(out, "\"{}\"", format_f(v))))))
+                ("scalar", ResultEncoder::Scalar(encode_timestamped(t, |out| drop(write!(out, "\"{}\"", format_f(v))))))
             }
-            QueryValue::String(t, text) => {
-                ("string", ResultEncoder::Scalar(at(t, |out| push_string(out, &String::from_utf8_lossy(&text)))))
-            }
+            QueryValue::String(t, text) => (
+                "string",
+                ResultEncoder::Scalar(encode_timestamped(t, |out| push_string(out, &String::from_utf8_lossy(&text)))),
+            ),
             QueryValue::Vector(samples) => {
                 ("vector", ResultEncoder::Vector(JsonList::new(samples.into_iter(), push_instant)))
             }
@@ -67,7 +68,7 @@ impl ChunkedBody for QueryData {
 /// Encodes a matrix. Chunks may end between samples, because a single series can be very large.
 struct Matrix {
     rest: std::vec::IntoIter<RangeSeries>,
-    begun: bool,
+    has_started: bool,
     current: Option<SeriesEncoder>,
 }
 
@@ -80,7 +81,7 @@ struct SeriesEncoder {
 
 impl Matrix {
     fn new(series: Vec<RangeSeries>) -> Self {
-        Self { rest: series.into_iter(), begun: false, current: None }
+        Self { rest: series.into_iter(), has_started: false, current: None }
     }
 }
 
@@ -95,11 +96,11 @@ impl ChunkedBody for Matrix {
                 continue;
             }
             let Some(series) = self.rest.next() else {
-                out.extend_from_slice(if self.begun { b"]" } else { b"[]" });
+                out.extend_from_slice(if self.has_started { b"]" } else { b"[]" });
                 return false;
             };
-            out.extend_from_slice(if self.begun { b",{\"metric\":" } else { b"[{\"metric\":" });
-            self.begun = true;
+            out.extend_from_slice(if self.has_started { b",{\"metric\":" } else { b"[{\"metric\":" });
+            self.has_started = true;
             push_labels(out, &series.labels);
             self.current = Some(SeriesEncoder { series, floats: 0, histograms: 0 });
         }
@@ -179,21 +180,21 @@ fn push_histogram(out: &mut Vec<u8>, t: i64, h: &Histogram) {
     // Prometheus omits the zero bucket unless its count is positive; other negative buckets are kept.
     let is_zero = |b: &Bucket| !h.is_custom() && b.lower_inclusive && b.upper_inclusive;
     for b in buckets(h).iter().filter(|b| b.count != 0.0 && (b.count > 0.0 || !is_zero(b))) {
-        let rule = match (b.lower_inclusive, b.upper_inclusive) {
+        let boundary_rule = match (b.lower_inclusive, b.upper_inclusive) {
             (false, true) => 0,
             (true, false) => 1,
             (false, false) => 2,
             (true, true) => 3,
         };
         let (lower, upper, count) = (format_json(b.lower), format_json(b.upper), format_json(b.count));
-        let _ = write!(out, "{separator}[{rule},\"{lower}\",\"{upper}\",\"{count}\"]");
+        let _ = write!(out, "{separator}[{boundary_rule},\"{lower}\",\"{upper}\",\"{count}\"]");
         separator = ",";
     }
     out.extend_from_slice(if separator == "," { b"]}]" } else { b"}]" });
 }
 
 /// Encodes `[time,value]`.
-fn at(t: i64, value: impl FnOnce(&mut Vec<u8>)) -> String {
+fn encode_timestamped(t: i64, value: impl FnOnce(&mut Vec<u8>)) -> String {
     let mut out = vec![b'['];
     push_time(&mut out, t);
     out.push(b',');

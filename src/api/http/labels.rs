@@ -32,8 +32,8 @@ pub(super) async fn series(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    params.well_formed()?;
-    if !params.has_plain("match[]") {
+    params.check_well_formed()?;
+    if !params.has_outside_multipart("match[]") {
         return Err(ApiError::new(ErrorType::BadData, "no match[] parameter provided"));
     }
     let (limit, range) = (params.limit()?, range(&params)?);
@@ -124,13 +124,13 @@ pub(super) async fn metadata(
         async move { querier.metadata(&active.job.tenant, metric.as_deref(), &active.budget).await }.boxed()
     });
     let JobOutput { value: mut rows, active } = rows.await.map_err(|e| ApiError::of(&e))?;
-    let mut rows_of: HashMap<Arc<str>, i64> = HashMap::new();
+    let mut rows_per_metric: HashMap<Arc<str>, i64> = HashMap::new();
     rows.retain(|row| {
-        let full = limit.is_some_and(|limit| rows_of.len() as i64 >= limit);
-        if full && !rows_of.contains_key(&row.metric) {
+        let is_full = limit.is_some_and(|limit| rows_per_metric.len() as i64 >= limit);
+        if is_full && !rows_per_metric.contains_key(&row.metric) {
             return false;
         }
-        let rows = rows_of.entry(Arc::clone(&row.metric)).or_default();
+        let rows = rows_per_metric.entry(Arc::clone(&row.metric)).or_default();
         *rows += 1;
         per_metric.is_none_or(|max| *rows <= max)
     });
@@ -170,8 +170,8 @@ impl ChunkedBody for MetadataEncoder {
 
 /// Parses an optional integer parameter of `metadata`.
 fn number(params: &Params, name: &str) -> Result<Option<i64>, ApiError> {
-    let wrong = |_| ApiError::new(ErrorType::BadData, format!("{name} must be a number"));
-    params.get(name).map(|text| text.parse().map_err(wrong)).transpose()
+    let invalid = |_| ApiError::new(ErrorType::BadData, format!("{name} must be a number"));
+    params.get(name).map(|text| text.parse().map_err(invalid)).transpose()
 }
 
 /// Parses `match[]` for the label endpoints, whose errors in Prometheus omit the parameter name, unlike `series`.
@@ -188,9 +188,9 @@ fn range(params: &Params) -> Result<TimeRange, ApiError> {
 }
 
 fn list<T: Send + 'static>(found: JobOutput<BTreeSet<T>>, limit: usize, write: fn(&mut Vec<u8>, T)) -> Response {
-    let over = limit > 0 && found.value.len() > limit;
-    let warnings = if over { vec![TRUNCATED.to_owned()] } else { Vec::new() };
-    let items = found.value.into_iter().take(if over { limit } else { usize::MAX });
+    let is_truncated = limit > 0 && found.value.len() > limit;
+    let warnings = if is_truncated { vec![TRUNCATED.to_owned()] } else { Vec::new() };
+    let items = found.value.into_iter().take(if is_truncated { limit } else { usize::MAX });
     enveloped(JsonList::new(items, write), &warnings, &[], found.active)
 }
 

@@ -41,8 +41,9 @@ impl<S: Send + Sync> FromRequest<S> for Params {
             Method::POST => MediaType::parse(content_type.unwrap_or_default()),
             _ => MediaType::default(),
         };
-        let (plain, parts) = (media.name == "application/x-www-form-urlencoded", media.name == "multipart/form-data");
-        let body = match plain || parts {
+        let (plain, is_multipart) =
+            (media.name == "application/x-www-form-urlencoded", media.name == "multipart/form-data");
+        let body = match plain || is_multipart {
             true => Bytes::from_request(request, state)
                 .await
                 .map_err(|e| ApiError::new(ErrorType::BadData, format!("read form: {e}")))?,
@@ -56,7 +57,7 @@ impl<S: Send + Sync> FromRequest<S> for Params {
         }
         form.read(&query).map_err(too_many)?;
         let plain = form.pairs.len();
-        if let (true, Some(boundary)) = (parts, media.parameter("boundary")) {
+        if let (true, Some(boundary)) = (is_multipart, media.parameter("boundary")) {
             form.read_parts(&body, boundary).map_err(too_many)?;
         }
         Ok(Self { form, plain })
@@ -65,7 +66,7 @@ impl<S: Send + Sync> FromRequest<S> for Params {
 
 impl Params {
     /// Fails if any parameter was malformed. Most routes skip this check, as in Prometheus.
-    pub(super) fn well_formed(&self) -> Result<(), ApiError> {
+    pub(super) fn check_well_formed(&self) -> Result<(), ApiError> {
         match &self.form.problem {
             Some(problem) => Err(ApiError::new(ErrorType::BadData, format!("error parsing form values: {problem}"))),
             None => Ok(()),
@@ -73,7 +74,7 @@ impl Params {
     }
 
     /// Whether `name` is present outside a multipart body.
-    pub(super) fn has_plain(&self, name: &str) -> bool {
+    pub(super) fn has_outside_multipart(&self, name: &str) -> bool {
         self.form.pairs[..self.plain].iter().any(|(n, _)| n == name)
     }
 
@@ -89,8 +90,8 @@ impl Params {
 
     /// Parses Unix seconds (fractions allowed) or RFC 3339 into milliseconds.
     pub(super) fn time(&self, name: &str) -> Result<Option<i64>, ApiError> {
-        let wrong = |e| ApiError::parameter(name, format!("invalid time value for '{name}': {e}"));
-        self.get(name).map(|v| parse_time(v).map_err(wrong)).transpose()
+        let invalid = |e| ApiError::parameter(name, format!("invalid time value for '{name}': {e}"));
+        self.get(name).map(|v| parse_time(v).map_err(invalid)).transpose()
     }
 
     /// Parses a required time into milliseconds.
@@ -108,7 +109,7 @@ impl Params {
         let Some(text) = self.get("limit") else { return Ok(0) };
         match text.parse::<i64>() {
             Ok(n) => usize::try_from(n).map_err(|_| ApiError::parameter("limit", "limit must be non-negative")),
-            Err(e) => Err(ApiError::parameter("limit", not_a_number("Atoi", text, e.kind()))),
+            Err(e) => Err(ApiError::parameter("limit", strconv_error("Atoi", text, e.kind()))),
         }
     }
 
@@ -132,7 +133,7 @@ impl Params {
 }
 
 /// Formats Go's error for an invalid integer, as Prometheus returns it. `conversion` names the `strconv` function.
-pub(super) fn not_a_number(conversion: &str, text: &str, problem: &IntErrorKind) -> String {
+pub(super) fn strconv_error(conversion: &str, text: &str, problem: &IntErrorKind) -> String {
     let problem = match problem {
         IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
         _ => "invalid syntax",

@@ -74,8 +74,8 @@ fn reject_or_redirect(method: &Method, uri: &Uri) -> Option<Response> {
     if path.match_indices('%').any(|(at, _)| hex_pair(&path.as_bytes()[at + 1..]).is_none()) {
         return Some((StatusCode::BAD_REQUEST, "400 Bad Request").into_response());
     }
-    let short = clean_path(path);
-    (short != path).then(|| redirect(method, &short, uri.query()))
+    let canonical = clean_path(path);
+    (canonical != path).then(|| redirect(method, &canonical, uri.query()))
 }
 
 /// A path without empty segments, `.` and `..`; a slash at the end stays (Go's `cleanPath`).
@@ -117,24 +117,24 @@ fn redirect(method: &Method, path: &str, query: Option<&str>) -> Response {
 /// Decodes percent-encoded letters, digits and underscores in the path; `None` if there are none.
 fn decode_unreserved(uri: &Uri) -> Option<Uri> {
     let path = uri.path();
-    let mut plain = String::with_capacity(path.len());
+    let mut decoded = String::with_capacity(path.len());
     let mut rest = path;
     while let Some(at) = rest.find('%') {
         let (before, escape) = rest.split_at(at);
         let (escape, after) = escape.split_at_checked(3)?;
         let byte = hex_pair(&escape.as_bytes()[1..])?;
-        plain.push_str(before);
+        decoded.push_str(before);
         match byte.is_ascii_alphanumeric() || byte == b'_' {
-            true => plain.push(char::from(byte)),
-            false => plain.push_str(escape),
+            true => decoded.push(char::from(byte)),
+            false => decoded.push_str(escape),
         }
         rest = after;
     }
-    plain.push_str(rest);
-    if plain == path {
+    decoded.push_str(rest);
+    if decoded == path {
         return None;
     }
-    let target = uri.query().map_or_else(|| plain.clone(), |query| format!("{plain}?{query}"));
+    let target = uri.query().map_or_else(|| decoded.clone(), |query| format!("{decoded}?{query}"));
     let mut parts = uri.clone().into_parts();
     parts.path_and_query = Some(target.parse().ok()?);
     Uri::from_parts(parts).ok()

@@ -125,9 +125,9 @@ fn timeout(params: &Params) -> Result<Option<Duration>, ApiError> {
 
 fn lookback(params: &Params) -> Result<Option<i64>, ApiError> {
     let Some(text) = params.get("lookback_delta") else { return Ok(None) };
-    let wrong = |e| ApiError::new(ErrorType::BadData, format!("error parsing lookback delta duration: {e}"));
+    let invalid = |e| ApiError::new(ErrorType::BadData, format!("error parsing lookback delta duration: {e}"));
     // As in Prometheus, a non-positive value selects the default.
-    parse_duration(text).map(|ns| (ns > 0).then_some(ns / NS_PER_MS as i64)).map_err(wrong)
+    parse_duration(text).map(|ns| (ns > 0).then_some(ns / NS_PER_MS as i64)).map_err(invalid)
 }
 
 /// Whether a boolean parameter is true.
@@ -142,11 +142,11 @@ async fn run(
     limit: usize,
     stats_level: StatsLevel,
 ) -> Result<Response, ApiError> {
-    let no_time = request.timeout == Some(Duration::ZERO);
+    let has_zero_timeout = request.timeout == Some(Duration::ZERO);
     match app.queries.run(request).await {
         Ok(output) => Ok(respond(output, limit, stats_level, stats::warning(params))),
         // Prometheus checks the deadline before it starts evaluating.
-        Err(QueryError::Eval(EvalError::TimedOut)) if no_time => {
+        Err(QueryError::Eval(EvalError::TimedOut)) if has_zero_timeout => {
             Err(ApiError::new(ErrorType::Timeout, "query timed out in query execution"))
         }
         Err(e) => Err(query_error(&e)),
@@ -160,9 +160,9 @@ fn respond(output: QueryOutput, limit: usize, stats_level: StatsLevel, warning: 
         QueryValue::Matrix(series) => truncate(series, limit),
         _ => false,
     };
-    // These count towards the cap on warnings too.
-    let own = truncated.then(|| TRUNCATED.to_owned()).into_iter().chain(warning);
-    own.for_each(|warning| result.annotations.storage_warning(warning));
+    // The handler's own warnings also count towards the cap on warnings.
+    let api_warnings = truncated.then(|| TRUNCATED.to_owned()).into_iter().chain(warning);
+    api_warnings.for_each(|warning| result.annotations.storage_warning(warning));
     let text = &active.job.text;
     let warnings = result.annotations.render(Severity::Warning, text, API_LIMIT);
     let infos = result.annotations.render(Severity::Info, text, API_LIMIT);
@@ -171,11 +171,11 @@ fn respond(output: QueryOutput, limit: usize, stats_level: StatsLevel, warning: 
 }
 
 fn truncate<T>(items: &mut Vec<T>, limit: usize) -> bool {
-    let over = limit > 0 && items.len() > limit;
-    if over {
+    let exceeds_limit = limit > 0 && items.len() > limit;
+    if exceeds_limit {
         items.truncate(limit);
     }
-    over
+    exceeds_limit
 }
 
 /// Maps a query error to an API error.

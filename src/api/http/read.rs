@@ -36,7 +36,7 @@ const CHUNKS_TYPE: HeaderValue =
 
 /// `POST /api/v1/read`.
 pub(super) async fn read(State(app): State<App>, Tenant(tenant): Tenant, body: Bytes) -> Response {
-    let (queries, form) = match decode(&body) {
+    let (queries, response_type) = match decode(&body) {
         Ok(decoded) => decoded,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
@@ -46,7 +46,7 @@ pub(super) async fn read(State(app): State<App>, Tenant(tenant): Tenant, body: B
     };
     let text = queries.iter().map(selector).collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Read, text, times: None };
-    let result = match form {
+    let result = match response_type {
         ResponseType::Samples => samples(&app, job, queries).await,
         ResponseType::StreamedXorChunks => chunks(&app, job, queries).await,
     };
@@ -56,11 +56,11 @@ pub(super) async fn read(State(app): State<App>, Tenant(tenant): Tenant, body: B
 async fn samples(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Response, Error> {
     let JobOutput { value: encoded, active } = app.queries.read_samples(job, queries).await?;
     active.budget.charge(snap::raw::max_compress_len(encoded.len()) as u64)?;
-    let packed = snap::raw::Encoder::new().compress_vec(&encoded);
-    let packed = packed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
+    let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
+    let compressed = compressed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
     drop(encoded);
-    active.budget.set_held(packed.capacity() as u64);
-    let mut response = Response::new(body_of(Bytes::from(packed), active));
+    active.budget.set_held(compressed.capacity() as u64);
+    let mut response = Response::new(body_of(Bytes::from(compressed), active));
     response.headers_mut().insert(header::CONTENT_TYPE, SAMPLES_TYPE);
     response.headers_mut().insert(header::CONTENT_ENCODING, HeaderValue::from_static("snappy"));
     Ok(response)
@@ -70,8 +70,8 @@ async fn chunks(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Res
     let mut frames = app.queries.read_chunks(job, queries);
     // An error before the first frame sets the status code; a later one aborts the connection.
     let first = frames.recv().await.transpose()?;
-    let rest = stream::unfold((first.map(Ok), frames), |(given, mut frames)| async move {
-        let frame = match given {
+    let rest = stream::unfold((first.map(Ok), frames), |(pending, mut frames)| async move {
+        let frame = match pending {
             Some(frame) => frame,
             None => frames.recv().await?,
         };
@@ -95,12 +95,12 @@ fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
         return Err(format!("request has {matchers} matchers, at most {MAX_MATCHERS} are taken"));
     }
     let accepted: Vec<_> = request.accepted_response_types.iter().map(|t| ResponseType::try_from(*t).ok()).collect();
-    let form = match accepted.iter().flatten().next() {
-        Some(form) => *form,
+    let response_type = match accepted.iter().flatten().next() {
+        Some(response_type) => *response_type,
         None if accepted.is_empty() => ResponseType::Samples,
         None => {
-            let wanted = &request.accepted_response_types;
-            return Err(format!("server does not support any of the requested response types: {wanted:?}"));
+            let requested = &request.accepted_response_types;
+            return Err(format!("server does not support any of the requested response types: {requested:?}"));
         }
     };
     let mut pattern_bytes = 0;
@@ -116,7 +116,7 @@ fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
         let matchers = q.matchers.iter().map(&mut bounded).collect::<Result<Vec<_>, String>>()?;
         Ok(ReadQuery { matchers, range: TimeRange::new(q.start_timestamp_ms, q.end_timestamp_ms) })
     });
-    Ok((queries.collect::<Result<_, String>>()?, form))
+    Ok((queries.collect::<Result<_, String>>()?, response_type))
 }
 
 fn matcher(m: &LabelMatcher) -> Result<Matcher, String> {

@@ -90,10 +90,10 @@ impl ApiError {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        let (word, status) = self.error_type.parts();
+        let (type_name, status) = self.error_type.parts();
         // Serialising a string cannot fail.
         let message = html_safe(&self.message).unwrap_or_default();
-        let body = format!("{{\"status\":\"error\",\"errorType\":\"{word}\",\"error\":{message}}}");
+        let body = format!("{{\"status\":\"error\",\"errorType\":\"{type_name}\",\"error\":{message}}}");
         let mut response = json_response(status, body.into());
         if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_SECONDS));

@@ -33,19 +33,19 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Ruler components used by the handlers.
 pub struct RulerHandles {
-    pub tools: std::sync::Arc<RulerContext>,
+    pub context: std::sync::Arc<RulerContext>,
     pub files: RuleFiles,
     pub backfills: Backfills,
 }
 
 /// Proposes a change. After a timeout the change may still be committed.
 async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, ApiError> {
-    let proposed = tokio::time::timeout(CHANGE_TIMEOUT, app.rules.tools.client.propose(command)).await;
-    let late = |_| {
+    let proposed = tokio::time::timeout(CHANGE_TIMEOUT, app.rules.context.client.propose(command)).await;
+    let timed_out = |_| {
         let message = "no majority of the alerting group responded in time: the change may take effect later; retry it";
         Err(Error::new(Kind::Unavailable, message))
     };
-    proposed.unwrap_or_else(late).map_err(|e| ApiError::of(&e))
+    proposed.unwrap_or_else(timed_out).map_err(|e| ApiError::of(&e))
 }
 
 fn yaml(data: &impl Serialize) -> Response {
@@ -61,7 +61,7 @@ fn not_found(message: &str) -> Response {
 
 /// The groups of a tenant by namespace.
 async fn groups(app: &App, tenant: &TenantId) -> Result<BTreeMap<String, Vec<GroupSpec>>, ApiError> {
-    let client = &app.rules.tools.client;
+    let client = &app.rules.context.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
     let state = client.state.read();
     let mut groups: BTreeMap<String, Vec<GroupSpec>> = BTreeMap::new();
@@ -71,16 +71,16 @@ async fn groups(app: &App, tenant: &TenantId) -> Result<BTreeMap<String, Vec<Gro
     Ok(groups)
 }
 
-fn shown(groups: &BTreeMap<String, Vec<GroupSpec>>) -> Response {
-    let written =
+fn groups_response(groups: &BTreeMap<String, Vec<GroupSpec>>) -> Response {
+    let serialized =
         groups.iter().map(|(namespace, groups)| (namespace, groups.iter().map(SerializedGroup::from).collect()));
-    yaml(&written.collect::<BTreeMap<&String, Vec<SerializedGroup<'_>>>>())
+    yaml(&serialized.collect::<BTreeMap<&String, Vec<SerializedGroup<'_>>>>())
 }
 
 /// Lists a tenant's groups. Returns an empty map if there are none, as Mimir does: Alloy treats 404 as a failure and
 /// then uploads no rules.
 pub(super) async fn list(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
-    Ok(shown(&groups(&app, &tenant).await?))
+    Ok(groups_response(&groups(&app, &tenant).await?))
 }
 
 /// The groups of a namespace.
@@ -91,7 +91,7 @@ pub(super) async fn namespace(
 ) -> Result<Response, ApiError> {
     let mut groups = groups(&app, &tenant).await?;
     groups.retain(|name, _| *name == namespace);
-    Ok(if groups.is_empty() { not_found("no rule groups found") } else { shown(&groups) })
+    Ok(if groups.is_empty() { not_found("no rule groups found") } else { groups_response(&groups) })
 }
 
 pub(super) async fn group(
@@ -116,30 +116,31 @@ pub(super) async fn set(
     Path(namespace): Path<String>,
     body: String,
 ) -> Result<Response, ApiError> {
-    let tools = &app.rules.tools;
-    let wrong = |reason: String| ApiError::new(ErrorType::BadData, reason.replace('\n', ", "));
-    let options = FileOptions { allows_mimir_fields: true, parse: tools.parse, ..FileOptions::default() };
-    let group = read_group(&body, options).map_err(wrong)?;
+    let context = &app.rules.context;
+    let invalid = |reason: String| ApiError::new(ErrorType::BadData, reason.replace('\n', ", "));
+    let options = FileOptions { allows_mimir_fields: true, parse: context.parse, ..FileOptions::default() };
+    let group = read_group(&body, options).map_err(invalid)?;
     if !group.source_tenants.is_empty() {
-        return Err(wrong("source_tenants: only groups of the nodes' rule files may read other tenants".into()));
+        return Err(invalid("source_tenants: only groups of the nodes' rule files may read other tenants".into()));
     }
     if group.rules.is_empty() {
-        return Err(wrong(format!("rule group '{}' has no rules", group.name)));
+        return Err(invalid(format!("rule group '{}' has no rules", group.name)));
     }
     let key = GroupKey { tenant, origin: GroupOrigin::Api, namespace, name: group.name.clone() };
     check_limits(&app, &key, &group).await?;
-    let definition = Definition::new(group, app.rules.files.defaults, tools.parse).map_err(wrong)?;
-    let adopts = tools.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
-    tools.client.barrier().await.map_err(|e| ApiError::of(&e))?;
-    // Rules that adopted alerts and have not been evaluated since keep them, like any rule of a replaced group.
-    let is_new = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
-    let has_adopted = tools.client.state.group(&key).is_some_and(|group| group.rules.iter().any(is_new));
+    let definition = Definition::new(group, app.rules.files.defaults, context.parse).map_err(invalid)?;
+    let supports_adoption = context.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
+    context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
+    // Adopting again would overwrite the alerts that a rule adopted earlier and has not evaluated yet.
+    let has_unevaluated_alerts = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
+    let has_adopted =
+        context.client.state.group(&key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));
     let command = SetGroup { key, definition };
-    let decided = match adopts && !has_adopted {
+    let result = match supports_adoption && !has_adopted {
         true => propose(&app, &AdoptGroup(command)).await?,
         false => propose(&app, &command).await?,
     };
-    decided.map_err(|refusal| wrong(refusal.to_string()))?;
+    result.map_err(|rejection| invalid(rejection.to_string()))?;
     Ok(accepted())
 }
 
@@ -167,9 +168,9 @@ async fn check_limits(app: &App, key: &GroupKey, group: &GroupSpec) -> Result<()
     }
 }
 
-async fn remove(app: &App, command: DeleteGroups, none: &str) -> Result<Response, ApiError> {
-    match propose(app, &command).await?.map_err(|refusal| ApiError::new(ErrorType::BadData, refusal.to_string()))? {
-        0 => Ok(not_found(none)),
+async fn remove(app: &App, command: DeleteGroups, not_found_message: &str) -> Result<Response, ApiError> {
+    match propose(app, &command).await?.map_err(|rejection| ApiError::new(ErrorType::BadData, rejection.to_string()))? {
+        0 => Ok(not_found(not_found_message)),
         _ => Ok(accepted()),
     }
 }
@@ -195,7 +196,7 @@ pub(super) async fn clear(
 
 /// `POST /-/reload`: reloads this node's configuration and rule files. The rules then apply to the whole cluster.
 pub(super) async fn reload(State(app): State<App>) -> Response {
-    match app.rules.files.reload(&app.ingest.config, &app.rules.tools.client).await {
+    match app.rules.files.reload(&app.ingest.config, &app.rules.context.client).await {
         Ok(()) => {
             "Reloaded. The log lists the changes, warnings, and the settings that need a restart.\n".into_response()
         }

@@ -1,6 +1,6 @@
 //! The state of rules and alerts, as Prometheus shows it.
 //!
-//! *Invariants:* every node returns the same, committed state. Annotation templates are expanded per request.
+//! *Invariants:* a node returns the committed state of its own replica. Annotation templates are expanded per request.
 //!
 //! *Not here:* changing rules (`api::http::ruler`).
 
@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::App;
-use super::params::{Params, not_a_number};
+use super::params::{Params, strconv_error};
 use super::reply::{ApiError, ErrorType, success};
 use super::tenant::Tenant;
 use crate::alerting::GroupKey;
@@ -67,14 +67,16 @@ impl<'a> RuleFilter<'a> {
     }
 
     fn includes_rule(&self, name: &str, is_alert: bool, labels: &BTreeMap<String, String>) -> bool {
-        let kind = match self.kind.as_str() {
+        let matches_kind = match self.kind.as_str() {
             "alert" => is_alert,
             "record" => !is_alert,
             _ => true,
         };
-        let of = |name: &str| labels.get(name).map_or("", String::as_str);
-        let matches = |selector: &Vec<Matcher>| selector.iter().all(|matcher| matcher.matches(of(&matcher.name)));
-        kind && (self.names.is_empty() || self.names.contains(&name))
+        let label_value = |name: &str| labels.get(name).map_or("", String::as_str);
+        let matches =
+            |selector: &Vec<Matcher>| selector.iter().all(|matcher| matcher.matches(label_value(&matcher.name)));
+        matches_kind
+            && (self.names.is_empty() || self.names.contains(&name))
             && (self.selectors.is_empty() || self.selectors.iter().any(matches))
     }
 }
@@ -85,17 +87,17 @@ pub(super) async fn rules(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    params.well_formed()?;
+    params.check_well_formed()?;
     let (filter, page) = (RuleFilter::of(&params)?, Pagination::of(&params)?);
-    app.rules.tools.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
+    app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let mut all: Vec<(GroupKey, Arc<RuleGroup>)> = {
-        let state = app.rules.tools.client.state.read();
+        let state = app.rules.context.client.state.read();
         let of_tenant = state.groups.iter().filter(|(key, _)| key.tenant == tenant && filter.includes_group(key));
         of_tenant.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
     };
     all.sort_by(|(a, _), (b, _)| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
     let (mut groups, mut next) = (Vec::new(), None);
-    for (key, group) in all.iter().skip(page.begin(&all)?) {
+    for (key, group) in all.iter().skip(page.start_index(&all)?) {
         if page.limit.is_some_and(|limit| groups.len() >= limit) {
             next = Some(token(key));
             break;
@@ -125,7 +127,7 @@ fn token(key: &GroupKey) -> String {
 impl Pagination {
     fn of(params: &Params) -> Result<Self, ApiError> {
         let (limit, token) = (params.get("group_limit"), params.get("group_next_token"));
-        let wrong = |problem: String| Err(ApiError::parameter("group_limit", problem));
+        let invalid = |problem: String| Err(ApiError::parameter("group_limit", problem));
         let limit = match limit.map(|text| (text, text.parse::<i32>())) {
             None if token.is_some() => {
                 let problem = "group_limit needs to be present in order to paginate over the groups";
@@ -133,17 +135,17 @@ impl Pagination {
             }
             None => None,
             Some((text, Err(e))) => {
-                let problem = not_a_number("ParseInt", text, e.kind());
-                return wrong(format!("group_limit needs to be a valid number: {problem}"));
+                let problem = strconv_error("ParseInt", text, e.kind());
+                return invalid(format!("group_limit needs to be a valid number: {problem}"));
             }
-            Some((_, Ok(..=0))) => return wrong("group_limit needs to be greater than 0".to_owned()),
+            Some((_, Ok(..=0))) => return invalid("group_limit needs to be greater than 0".to_owned()),
             Some((_, Ok(limit))) => Some(limit.unsigned_abs() as usize),
         };
         Ok(Self { limit, token: token.map(str::to_owned) })
     }
 
     /// Index of the page's first group.
-    fn begin(&self, all: &[(GroupKey, Arc<RuleGroup>)]) -> Result<usize, ApiError> {
+    fn start_index(&self, all: &[(GroupKey, Arc<RuleGroup>)]) -> Result<usize, ApiError> {
         let Some(wanted) = &self.token else { return Ok(0) };
         all.iter().position(|(key, _)| token(key) == *wanted).ok_or_else(|| {
             let problem = format!("invalid group_next_token '{wanted}'. were rule groups changed?");
@@ -156,7 +158,7 @@ fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
-fn evaluated(at: Option<i64>) -> String {
+fn format_evaluation_time(at: Option<i64>) -> String {
     at.map_or_else(|| NEVER.to_owned(), format_timestamp)
 }
 
@@ -168,7 +170,7 @@ fn describe_group(key: &GroupKey, group: &RuleGroup, rules: Vec<Value>) -> Value
         "interval": group.definition.interval_ms as f64 / 1e3,
         "limit": group.definition.group.limit,
         "evaluationTime": seconds(group.rules.iter().map(|rule| rule.duration_us).sum()),
-        "lastEvaluation": evaluated(group.position.map(|position| position.slot)),
+        "lastEvaluation": format_evaluation_time(group.position.map(|position| position.slot)),
     })
 }
 
@@ -179,7 +181,7 @@ async fn describe_rules(
     filter: &RuleFilter<'_>,
 ) -> Result<Vec<Value>, ApiError> {
     let definition = &group.definition.group;
-    let compiled = CompiledRule::compile_group(definition, app.rules.tools.parse);
+    let compiled = CompiledRule::compile_group(definition, app.rules.context.parse);
     let compiled = compiled.map_err(|reason| ApiError::new(ErrorType::Internal, reason))?;
     let mut rules = Vec::new();
     for (number, (rule, state)) in definition.rules.iter().zip(&group.rules).enumerate() {
@@ -188,39 +190,39 @@ async fn describe_rules(
         if !filter.includes_rule(rule.name(), is_alert, &labels) {
             continue;
         }
-        let mut shown = Map::new();
+        let mut fields = Map::new();
         let query = compiled[number].query.to_string();
         if let RuleKind::Alert(alert) = &rule.kind {
             let alerts = match filter.excludes_alerts {
                 true => Value::Null,
                 false => describe_alerts(app, key, group, (&compiled[number], state)).await?.into(),
             };
-            shown.insert("state".into(), state_of(state).into());
-            shown.insert("name".into(), alert.name.clone().into());
-            shown.insert("query".into(), query.into());
-            shown.insert("duration".into(), (alert.hold_ms as f64 / 1e3).into());
-            shown.insert("keepFiringFor".into(), (alert.keep_firing_ms as f64 / 1e3).into());
-            shown.insert("labels".into(), json!(labels));
-            shown.insert("annotations".into(), json!(alert.annotations));
-            shown.insert("alerts".into(), alerts);
+            fields.insert("state".into(), state_of(state).into());
+            fields.insert("name".into(), alert.name.clone().into());
+            fields.insert("query".into(), query.into());
+            fields.insert("duration".into(), (alert.hold_ms as f64 / 1e3).into());
+            fields.insert("keepFiringFor".into(), (alert.keep_firing_ms as f64 / 1e3).into());
+            fields.insert("labels".into(), json!(labels));
+            fields.insert("annotations".into(), json!(alert.annotations));
+            fields.insert("alerts".into(), alerts);
         } else {
-            shown.insert("name".into(), rule.name().into());
-            shown.insert("query".into(), query.into());
-            shown.insert("labels".into(), json!(labels));
+            fields.insert("name".into(), rule.name().into());
+            fields.insert("query".into(), query.into());
+            fields.insert("labels".into(), json!(labels));
         }
         let health = match (state.evaluated_at, &state.error) {
             (None, _) => "unknown",
             (_, None) => "ok",
             (_, Some(_)) => "err",
         };
-        shown.insert("health".into(), health.into());
+        fields.insert("health".into(), health.into());
         if let Some(error) = &state.error {
-            shown.insert("lastError".into(), error.clone().into());
+            fields.insert("lastError".into(), error.clone().into());
         }
-        shown.insert("evaluationTime".into(), seconds(state.duration_us).into());
-        shown.insert("lastEvaluation".into(), evaluated(state.evaluated_at).into());
-        shown.insert("type".into(), if is_alert { "alerting" } else { "recording" }.into());
-        rules.push(Value::Object(shown));
+        fields.insert("evaluationTime".into(), seconds(state.duration_us).into());
+        fields.insert("lastEvaluation".into(), format_evaluation_time(state.evaluated_at).into());
+        fields.insert("type".into(), if is_alert { "alerting" } else { "recording" }.into());
+        rules.push(Value::Object(fields));
     }
     Ok(rules)
 }
@@ -239,27 +241,27 @@ async fn describe_alerts(
     group: &RuleGroup,
     (compiled, rule): (&CompiledRule, &RuleState),
 ) -> Result<Vec<Value>, ApiError> {
-    let mut shown = Vec::new();
+    let mut alerts = Vec::new();
     let slot = rule.evaluated_at.unwrap_or(0);
     for (labels, alert) in rule.alerts.iter().filter(|(_, alert)| alert.times.is_active()) {
         let described =
-            app.rules.tools.evaluator.describe(&key.tenant, &group.definition, compiled, (alert, slot)).await;
+            app.rules.context.evaluator.describe(&key.tenant, &group.definition, compiled, (alert, slot)).await;
         let annotations = described.map_err(|e| ApiError::of(&e))?.annotations;
-        let mut one = Map::new();
-        one.insert("labels".into(), json!(texts(labels)));
-        one.insert("annotations".into(), json!(annotations));
-        one.insert("state".into(), alert.times.state().as_str().into());
-        one.insert("activeAt".into(), format_timestamp(alert.times.active_at).into());
-        if let Some(since) = alert.times.kept_since {
-            one.insert("keepFiringSince".into(), format_timestamp(since).into());
+        let mut fields = Map::new();
+        fields.insert("labels".into(), json!(label_map(labels)));
+        fields.insert("annotations".into(), json!(annotations));
+        fields.insert("state".into(), alert.times.state().as_str().into());
+        fields.insert("activeAt".into(), format_timestamp(alert.times.active_at).into());
+        if let Some(since) = alert.times.keep_firing_since {
+            fields.insert("keepFiringSince".into(), format_timestamp(since).into());
         }
-        one.insert("value".into(), format_value(&alert.value).into());
-        shown.push(Value::Object(one));
+        fields.insert("value".into(), format_value(&alert.value).into());
+        alerts.push(Value::Object(fields));
     }
-    Ok(shown)
+    Ok(alerts)
 }
 
-fn texts(labels: &Labels) -> BTreeMap<&str, &str> {
+fn label_map(labels: &Labels) -> BTreeMap<&str, &str> {
     labels.iter().collect()
 }
 
@@ -283,9 +285,9 @@ fn format_value(value: &Sample) -> String {
 
 /// `GET /api/v1/alerts`: pending and firing alerts.
 pub(super) async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
-    app.rules.tools.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
+    app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let groups: Vec<(GroupKey, Arc<RuleGroup>)> = {
-        let state = app.rules.tools.client.state.read();
+        let state = app.rules.context.client.state.read();
         let with_alerts = |(key, group): &(&GroupKey, &Arc<RuleGroup>)| {
             key.tenant == tenant && group.rules.iter().any(|rule| !rule.alerts.is_empty())
         };
@@ -293,10 +295,10 @@ pub(super) async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Re
     };
     let mut all = Vec::new();
     for (key, group) in groups {
-        let compiled = CompiledRule::compile_group(&group.definition.group, app.rules.tools.parse);
+        let compiled = CompiledRule::compile_group(&group.definition.group, app.rules.context.parse);
         let compiled = compiled.map_err(|reason| ApiError::new(ErrorType::Internal, reason))?;
-        for both in compiled.iter().zip(&group.rules).filter(|(rule, _)| rule.alert.is_some()) {
-            all.extend(describe_alerts(&app, &key, &group, both).await?);
+        for rule_and_state in compiled.iter().zip(&group.rules).filter(|(rule, _)| rule.alert.is_some()) {
+            all.extend(describe_alerts(&app, &key, &group, rule_and_state).await?);
         }
     }
     Ok(success(&json!({ "alerts": all })))
@@ -304,8 +306,8 @@ pub(super) async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Re
 
 /// `GET /api/v1/alertmanagers`.
 pub(super) async fn alertmanagers(State(app): State<App>) -> Response {
-    let shown = |urls: Vec<String>| urls.into_iter().map(|url| json!({ "url": url })).collect::<Vec<_>>();
-    let [active, dropped] = app.rules.tools.notifier.alertmanagers().map(shown);
+    let to_json = |urls: Vec<String>| urls.into_iter().map(|url| json!({ "url": url })).collect::<Vec<_>>();
+    let [active, dropped] = app.rules.context.notifier.alertmanagers().map(to_json);
     success(&json!({"activeAlertmanagers": active, "droppedAlertmanagers": dropped}))
 }
 

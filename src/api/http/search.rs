@@ -47,8 +47,8 @@ struct SearchRequest {
     range: TimeRange,
     order: Order,
     limit: usize,
-    batch: usize,
-    scores: bool,
+    batch_size: usize,
+    include_scores: bool,
     metadata: bool,
 }
 
@@ -65,7 +65,7 @@ pub(super) async fn label_names(State(app): State<App>, tenant: Tenant, params: 
 
 /// `GET|POST /api/v1/search/label_values`.
 pub(super) async fn label_values(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
-    let label = params.get("label").ok_or_else(|| bad("missing required parameter \"label\""))?;
+    let label = params.get("label").ok_or_else(|| bad_data("missing required parameter \"label\""))?;
     respond(&app, tenant, &params, "label_values", SearchTarget::Values(label.to_owned()), false).await
 }
 
@@ -78,13 +78,14 @@ async fn respond(
     metadata: bool,
 ) -> Result<Response, ApiError> {
     let search_request = search_request(params, endpoint, app.queries.now_ms(), metadata)?;
-    let (batch, scores) = (search_request.batch, search_request.scores);
+    let (batch_size, include_scores) = (search_request.batch_size, search_request.include_scores);
     let text = params.all("search[]").collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Labels, text, times: None };
     let found = app.queries.look_up(job, move |querier, active| find(querier, active, search_request, target));
     let found = found.await.map_err(|e| ApiError::of(&e))?;
-    let SearchResults { hits, more, metadata } = found.value;
-    let lines = SearchEncoder { rest: hits.into_iter(), metadata, scores, batch, more, begun: false };
+    let SearchResults { hits, has_more, metadata } = found.value;
+    let lines =
+        SearchEncoder { rest: hits.into_iter(), metadata, include_scores, batch_size, has_more, has_started: false };
     let mut response = Response::new(body_of(lines, found.active));
     let content_type = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
@@ -93,7 +94,7 @@ async fn respond(
 
 struct SearchResults {
     hits: Vec<Hit>,
-    more: bool,
+    has_more: bool,
     metadata: HashMap<String, MetadataRow>,
 }
 
@@ -110,14 +111,14 @@ fn find<'a>(
             SearchTarget::Names => querier.label_names(tenant, &selectors, range, budget).await?,
             SearchTarget::Values(label) => querier.label_values(tenant, &label, &selectors, range, budget).await?,
         };
-        let (hits, more) = search.pick(names, order, limit, budget)?;
+        let (hits, has_more) = search.find_matches(names, order, limit, budget)?;
         let mut metadata = HashMap::new();
         if search_request.metadata {
             for row in querier.metadata(tenant, None, budget).await? {
                 metadata.entry(row.metric.to_string()).or_insert(row);
             }
         }
-        Ok(SearchResults { hits, more, metadata })
+        Ok(SearchResults { hits, has_more, metadata })
     }
     .boxed()
 }
@@ -126,10 +127,10 @@ fn find<'a>(
 struct SearchEncoder {
     rest: std::vec::IntoIter<Hit>,
     metadata: HashMap<String, MetadataRow>,
-    scores: bool,
-    batch: usize,
-    more: bool,
-    begun: bool,
+    include_scores: bool,
+    batch_size: usize,
+    has_more: bool,
+    has_started: bool,
 }
 
 #[derive(Serialize)]
@@ -148,13 +149,13 @@ struct SearchRecord<'a> {
 impl ChunkedBody for SearchEncoder {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         while out.len() < BODY_CHUNK_BYTES {
-            let hits: Vec<Hit> = self.rest.by_ref().take(self.batch).collect();
-            if hits.is_empty() && self.begun {
-                let trailer = format!("{{\"status\":\"success\",\"has_more\":{}}}\n", self.more);
+            let hits: Vec<Hit> = self.rest.by_ref().take(self.batch_size).collect();
+            if hits.is_empty() && self.has_started {
+                let trailer = format!("{{\"status\":\"success\",\"has_more\":{}}}\n", self.has_more);
                 out.extend_from_slice(trailer.as_bytes());
                 return false;
             }
-            self.begun = true;
+            self.has_started = true;
             let records: Vec<SearchRecord<'_>> = hits.iter().map(|hit| self.record(hit)).collect();
             out.extend_from_slice(b"{\"results\":");
             // Writing strings and finite numbers to a Vec cannot fail.
@@ -167,12 +168,12 @@ impl ChunkedBody for SearchEncoder {
 
 impl SearchEncoder {
     fn record<'a>(&'a self, hit: &'a Hit) -> SearchRecord<'a> {
-        let about = self.metadata.get(&hit.name);
-        let text = |of: fn(&MetadataRow) -> &str| about.map(of).filter(|text| !text.is_empty());
+        let metadata_row = self.metadata.get(&hit.name);
+        let text = |of: fn(&MetadataRow) -> &str| metadata_row.map(of).filter(|text| !text.is_empty());
         SearchRecord {
             name: &hit.name,
-            score: self.scores.then_some(hit.score),
-            kind: about.map(|row| row.kind.as_str()),
+            score: self.include_scores.then_some(hit.score),
+            kind: metadata_row.map(|row| row.kind.as_str()),
             help: text(|row| &row.help),
             unit: text(|row| &row.unit),
         }
@@ -182,16 +183,16 @@ impl SearchEncoder {
 fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> Result<SearchRequest, ApiError> {
     let time = |name: &str, default: i64| match params.get(name) {
         None => Ok(default),
-        Some(text) => parse_time(text).map_err(|e| bad(format!("invalid time value for '{name}': {e}"))),
+        Some(text) => parse_time(text).map_err(|e| bad_data(format!("invalid time value for '{name}': {e}"))),
     };
     let range = TimeRange::new(time("start", now - DEFAULT_RANGE_MS)?, time("end", now)?);
-    let selectors = params.selectors().map_err(bad)?;
+    let selectors = params.selectors().map_err(bad_data)?;
     let terms: Vec<String> = params.all("search[]").map(str::to_owned).collect();
     if terms.len() > MAX_TERMS {
-        return Err(bad(format!("too many search[] parameters: {} (maximum {MAX_TERMS})", terms.len())));
+        return Err(bad_data(format!("too many search[] parameters: {} (maximum {MAX_TERMS})", terms.len())));
     }
     if let Some(long) = terms.iter().find(|term| term.len() > MAX_TERM_BYTES) {
-        return Err(bad(format!("search[] of {} bytes is too long (maximum {MAX_TERM_BYTES})", long.len())));
+        return Err(bad_data(format!("search[] of {} bytes is too long (maximum {MAX_TERM_BYTES})", long.len())));
     }
     let threshold = match params.get("fuzz_threshold") {
         None => 0,
@@ -199,44 +200,53 @@ fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> 
             .parse::<u8>()
             .ok()
             .filter(|n| *n <= 100)
-            .ok_or_else(|| bad(format!("invalid fuzz_threshold {}: must be 0-100", Quoted(text))))?,
+            .ok_or_else(|| bad_data(format!("invalid fuzz_threshold {}: must be 0-100", Quoted(text))))?,
     };
     let algorithm = match params.get("fuzz_alg") {
         None | Some("subsequence") => Algorithm::Subsequence,
         Some("jarowinkler") => Algorithm::JaroWinkler,
         Some(text) => {
             let known = "[subsequence jarowinkler]";
-            return Err(bad(format!("unsupported fuzz_alg {}: must be one of {known}", Quoted(text))));
+            return Err(bad_data(format!("unsupported fuzz_alg {}: must be one of {known}", Quoted(text))));
         }
     };
     let case_sensitive = flag(params, "case_sensitive", true)?;
-    let scores = flag(params, "include_score", false)?;
+    let include_scores = flag(params, "include_score", false)?;
     let order = order(params, endpoint, terms.is_empty())?;
     let limit = count(params, "limit")?;
     if limit > MAX_RESULTS {
-        return Err(bad(format!("limit {limit} exceeds the maximum of {MAX_RESULTS}")));
+        return Err(bad_data(format!("limit {limit} exceeds the maximum of {MAX_RESULTS}")));
     }
     let search = Search { terms, algorithm, threshold: f64::from(threshold) / 100.0, case_sensitive };
-    Ok(SearchRequest { search, selectors, range, order, limit, batch: count(params, "batch_size")?, scores, metadata })
+    Ok(SearchRequest {
+        search,
+        selectors,
+        range,
+        order,
+        limit,
+        batch_size: count(params, "batch_size")?,
+        include_scores,
+        metadata,
+    })
 }
 
 fn order(params: &Params, endpoint: &str, no_terms: bool) -> Result<Order, ApiError> {
     let (by, direction) = (params.get("sort_by"), params.get("sort_dir"));
     match (by, direction) {
-        (None, Some(_)) => return Err(bad("sort_dir is only valid when sort_by is set")),
-        (Some("score"), Some(_)) => return Err(bad("sort_dir is not supported for sort_by=score")),
+        (None, Some(_)) => return Err(bad_data("sort_dir is only valid when sort_by is set")),
+        (Some("score"), Some(_)) => return Err(bad_data("sort_dir is not supported for sort_by=score")),
         (_, None | Some("asc" | "dsc")) => {}
         (_, Some(other)) => {
-            return Err(bad(format!("invalid sort_dir {}: must be \"asc\" or \"dsc\"", Quoted(other))));
+            return Err(bad_data(format!("invalid sort_dir {}: must be \"asc\" or \"dsc\"", Quoted(other))));
         }
     }
     match by {
-        Some("score") if no_terms => Err(bad("sort_by=score requires search[] to be set")),
+        Some("score") if no_terms => Err(bad_data("sort_by=score requires search[] to be set")),
         Some("score") => Ok(Order::Score),
         Some("alpha") if direction == Some("dsc") => Ok(Order::Descending),
         None | Some("alpha") => Ok(Order::Ascending),
         Some(other) => {
-            Err(bad(format!("invalid sort_by {} for {endpoint}: must be \"alpha\" or \"score\"", Quoted(other))))
+            Err(bad_data(format!("invalid sort_by {} for {endpoint}: must be \"alpha\" or \"score\"", Quoted(other))))
         }
     }
 }
@@ -244,8 +254,8 @@ fn order(params: &Params, endpoint: &str, no_terms: bool) -> Result<Order, ApiEr
 /// Parses a result count; absent or 0 selects the default.
 fn count(params: &Params, name: &str) -> Result<usize, ApiError> {
     let Some(text) = params.get(name) else { return Ok(DEFAULT_RESULTS) };
-    let wrong = |_| bad(format!("invalid {name} {}: must be non-negative integer", Quoted(text)));
-    text.parse().map_err(wrong).map(|n: usize| if n == 0 { DEFAULT_RESULTS } else { n })
+    let invalid = |_| bad_data(format!("invalid {name} {}: must be non-negative integer", Quoted(text)));
+    text.parse().map_err(invalid).map(|n: usize| if n == 0 { DEFAULT_RESULTS } else { n })
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
@@ -254,10 +264,10 @@ fn flag(params: &Params, name: &str, default: bool) -> Result<bool, ApiError> {
         None => Ok(default),
         Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
         Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
-        Some(text) => Err(bad(format!("invalid {name} {}: must be boolean", Quoted(text)))),
+        Some(text) => Err(bad_data(format!("invalid {name} {}: must be boolean", Quoted(text)))),
     }
 }
 
-fn bad(message: impl Into<String>) -> ApiError {
+fn bad_data(message: impl Into<String>) -> ApiError {
     ApiError::new(ErrorType::BadData, message)
 }

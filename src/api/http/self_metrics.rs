@@ -26,16 +26,16 @@ pub(super) async fn self_metrics(
     params: Params,
 ) -> Result<Response, ApiError> {
     const PATTERN: &str = "metric_name_pattern";
-    let wanted = params.get(PATTERN).map(|pattern| Matcher::new("__name__", MatchOp::Regex, pattern));
-    let wanted = wanted.transpose().map_err(|e| ApiError::parameter(PATTERN, e))?;
+    let matcher = params.get(PATTERN).map(|pattern| Matcher::new("__name__", MatchOp::Regex, pattern));
+    let matcher = matcher.transpose().map_err(|e| ApiError::parameter(PATTERN, e))?;
     app.ingest.observe();
     let families = match app.ingest.config.self_monitoring.is_operator(&tenant) {
         true => app.telemetry.families(),
         false => app.telemetry.families_for(&tenant),
     };
     let families = families.map_err(|e| ApiError::of(&e))?;
-    let named = families.iter().filter(|f| wanted.as_ref().is_none_or(|m| m.matches(&f.name)));
-    Ok(success(&named.map(family).collect::<Vec<_>>()))
+    let matching = families.iter().filter(|f| matcher.as_ref().is_none_or(|m| m.matches(&f.name)));
+    Ok(success(&matching.map(family).collect::<Vec<_>>()))
 }
 
 fn family(family: &MetricFamily) -> Value {

@@ -58,18 +58,20 @@ pub(super) async fn config(State(app): State<App>) -> Response {
 
 /// `GET /api/v1/status/ha_tracker`: the elected replica of each HA pair.
 pub(super) async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
-    let client = &app.rules.tools.client;
+    let client = &app.rules.context.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
     let time = |ms: i64| jiff::Timestamp::from_millisecond(ms).map_or_else(|_| String::new(), |t| format!("{t:.3}"));
     let state = client.state.read();
-    let clusters = state.elected.iter().filter(|((of, _), _)| *of == tenant).map(|((_, cluster), one)| {
-        json!({
-            "cluster": cluster,
-            "replica": one.replica,
-            "electedAt": time(one.since_ms),
-            "lastHeardAt": time(one.seen_ms),
-        })
-    });
+    let clusters = state.elected.iter().filter(|((cluster_tenant, _), _)| *cluster_tenant == tenant).map(
+        |((_, cluster), elected)| {
+            json!({
+                "cluster": cluster,
+                "replica": elected.replica,
+                "electedAt": time(elected.since_ms),
+                "lastHeardAt": time(elected.seen_ms),
+            })
+        },
+    );
     Ok(success(&clusters.collect::<Vec<Value>>()))
 }
 
@@ -114,7 +116,7 @@ pub(super) async fn walreplay() -> Response {
 /// `GET /api/v1/features`.
 pub(super) async fn features(State(app): State<App>) -> Response {
     let options = app.queries.parse_options();
-    let on = |feature| app.queries.options().features.has(feature);
+    let is_enabled = |feature| app.queries.options().features.has(feature);
     let functions: BTreeMap<&str, bool> =
         FUNCTIONS.iter().map(|f| (f.name, !f.experimental || options.experimental_functions)).collect();
     let all = |names: &[&'static str]| names.iter().map(|name| (*name, true)).collect::<BTreeMap<_, _>>();
@@ -129,7 +131,7 @@ pub(super) async fn features(State(app): State<App>) -> Response {
             "at_modifier": true,
             "bool": true,
             "by": true,
-            "delayed_name_removal": on(Feature::DelayedNameRemoval),
+            "delayed_name_removal": is_enabled(Feature::DelayedNameRemoval),
             "duration_expr": true,
             "fill": options.fill_modifiers,
             "group_left": true,
@@ -139,10 +141,10 @@ pub(super) async fn features(State(app): State<App>) -> Response {
             "offset": true,
             "on": true,
             "per_query_lookback_delta": true,
-            "per_step_stats": on(Feature::PerStepStats),
+            "per_step_stats": is_enabled(Feature::PerStepStats),
             "subqueries": true,
-            "type_and_unit_labels": on(Feature::TypeAndUnitLabels),
-            "use_start_timestamps": on(Feature::UseStartTimestamps),
+            "type_and_unit_labels": is_enabled(Feature::TypeAndUnitLabels),
+            "use_start_timestamps": is_enabled(Feature::UseStartTimestamps),
             "without": true,
         },
         "promql_functions": functions,

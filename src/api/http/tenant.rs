@@ -33,10 +33,10 @@ impl<S: Send + Sync> FromRequestParts<S> for Tenant {
         for header in parts.headers.get_all(TENANT_HEADER) {
             let text = header.to_str().map_err(|_| invalid("not text".to_owned()))?;
             for name in text.split(',') {
-                let named = TenantId::new(name.trim()).map_err(invalid)?;
-                if let Some(other) = tenant.replace(named.clone()).filter(|other| *other != named) {
+                let id = TenantId::new(name.trim()).map_err(invalid)?;
+                if let Some(other) = tenant.replace(id.clone()).filter(|other| *other != id) {
                     let message = format!(
-                        "two tenants are named, {other} and {named}. A proxy in front must replace the client's header, not add \
+                        "two tenants are named, {other} and {id}. A proxy in front must replace the client's header, not add \
                          to it"
                     );
                     return Err(invalid(message));

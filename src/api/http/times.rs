@@ -45,12 +45,12 @@ fn rfc3339(text: &[u8]) -> Option<i64> {
     let hour = digits(&mut rest, hour_digits)?;
     let minute = digits(after(&mut rest, b':')?, 2)?;
     let second = digits(after(&mut rest, b':')?, 2)?;
-    let (mut ms, mut more) = (0, false);
+    let (mut ms, mut has_sub_millis) = (0, false);
     if let [b'.' | b',', fraction @ ..] = rest {
         let end = fraction.iter().position(|b| !b.is_ascii_digit()).unwrap_or(fraction.len());
         ms = (0..3).fold(0, |ms, at| ms * 10 + fraction[..end].get(at).map_or(0, |b| i64::from(b - b'0')));
         // Go keeps nine digits.
-        more = fraction[..end].iter().take(9).skip(3).any(|b| *b != b'0');
+        has_sub_millis = fraction[..end].iter().take(9).skip(3).any(|b| *b != b'0');
         rest = (end > 0).then(|| &fraction[end..])?;
     }
     let offset = match rest {
@@ -69,7 +69,7 @@ fn rfc3339(text: &[u8]) -> Option<i64> {
     let epoch = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
     let seconds = date.to_datetime(time).duration_since(epoch).as_secs() - offset * 60;
     // Fractions of a millisecond are truncated towards 1970.
-    Some(seconds * 1000 + ms + i64::from(more && seconds < 0))
+    Some(seconds * 1000 + ms + i64::from(has_sub_millis && seconds < 0))
 }
 
 /// Consumes a number of exactly `count` digits.
@@ -89,17 +89,17 @@ fn after<'a, 'b>(rest: &'a mut &'b [u8], expected: u8) -> Option<&'a mut &'b [u8
 
 /// Parses seconds or a Prometheus duration into nanoseconds.
 pub(super) fn parse_duration(text: &str) -> Result<i64, String> {
-    let wrong = || format!("cannot parse {} to a valid duration", Quoted(text));
+    let invalid = || format!("cannot parse {} to a valid duration", Quoted(text));
     if let Some(seconds) = parse_float(text) {
         let ns = seconds * 1e9;
         // Strictly less, because `i64::MAX as f64` rounds up to 2^63.
         let fits = ns.abs() < i64::MAX as f64;
-        return if fits { Ok(ns as i64) } else { Err(format!("{}. It overflows int64", wrong())) };
+        return if fits { Ok(ns as i64) } else { Err(format!("{}. It overflows int64", invalid())) };
     }
     if ["inf", "infinity"].contains(&text.trim_start_matches(['+', '-']).to_ascii_lowercase().as_str()) {
-        return Err(format!("{}. It overflows int64", wrong()));
+        return Err(format!("{}. It overflows int64", invalid()));
     }
-    parse_duration_ms(text).ok().and_then(|ms| ms.checked_mul(1_000_000)).ok_or_else(wrong)
+    parse_duration_ms(text).ok().and_then(|ms| ms.checked_mul(1_000_000)).ok_or_else(invalid)
 }
 
 #[cfg(test)]

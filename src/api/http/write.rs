@@ -67,7 +67,7 @@ async fn respond(
     let work = tokio::spawn(async move { read_and_write(&app, (sender, &tenant), protocol, length, body).await });
     match work.await {
         Ok(Ok(outcome)) => reply(&outcome),
-        Ok(Err(refused)) => refused.into_response(),
+        Ok(Err(failure)) => failure.into_response(),
         Err(e) => write_error(Kind::Internal, format!("write request failed: {e}")),
     }
 }
@@ -121,30 +121,31 @@ async fn read_and_write(
     }
     let mut pass = app.ingest.gate.enter(length.unwrap_or(0))?;
     let reading = async {
-        let broken = |e: axum::Error| WriteFailure::from((Kind::Invalid, format!("read body: {e}")));
+        let read_error = |e: axum::Error| WriteFailure::from((Kind::Invalid, format!("read body: {e}")));
         if length.is_some() {
-            return axum::body::to_bytes(body, limit).await.map_err(broken);
+            return axum::body::to_bytes(body, limit).await.map_err(read_error);
         }
         // The length is unknown, so reserve capacity as the chunks arrive.
-        let (mut chunks, mut all) = (body.into_data_stream(), BytesMut::new());
+        let (mut chunks, mut buffer) = (body.into_data_stream(), BytesMut::new());
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(broken)?;
-            if all.len() + chunk.len() > limit {
+            let chunk = chunk.map_err(read_error)?;
+            if buffer.len() + chunk.len() > limit {
                 return Err(too_long());
             }
             pass.grow(chunk.len())?;
-            all.extend_from_slice(&chunk);
+            buffer.extend_from_slice(&chunk);
         }
-        Ok(all.freeze())
+        Ok(buffer.freeze())
     };
-    let late =
+    let timed_out =
         |_| WriteFailure::from((Kind::Unavailable, format!("read body: timed out after {} s", BODY_TIMEOUT.as_secs())));
-    let body = tokio::time::timeout(BODY_TIMEOUT, reading).await.map_err(late)??;
+    let body = tokio::time::timeout(BODY_TIMEOUT, reading).await.map_err(timed_out)??;
     match app.ingest.write(pass, sender, tenant, protocol, &body).await {
         Err(e @ IngestError::AppendTimeout { .. }) => {
             // The request has already waited for `write.timeout`, so a short delay to diagnose the cause is acceptable.
-            let lack = app.cluster.quorum_loss().await.map_or_else(String::new, |lack| format!("; {lack}"));
-            Err((e.kind(), format!("{e}{lack}")).into())
+            let quorum_loss =
+                app.cluster.quorum_loss().await.map_or_else(String::new, |quorum_loss| format!("; {quorum_loss}"));
+            Err((e.kind(), format!("{e}{quorum_loss}")).into())
         }
         outcome => outcome.map_err(WriteFailure::from),
     }

@@ -30,27 +30,30 @@ impl ChangeGoal {
         match self {
             Self::Empty(name) => {
                 let id = view.node(name)?.id;
-                let held = view.shard_groups().filter(|group| group.member_nodes().contains(&id)).count();
+                let replicas = view.shard_groups().filter(|group| group.member_nodes().contains(&id)).count();
                 let no_destination = !view.eligible_nodes().any(|node| node.id != id);
-                let rest =
+                let outlook =
                     if no_destination { "stay until another node accepts replicas" } else { "move to other nodes" };
-                (held > 0).then(|| format!("{name} still has replicas of {}, which {rest}", shards(held)))
+                (replicas > 0)
+                    .then(|| format!("{name} still has replicas of {}, which {outlook}", format_shard_count(replicas)))
             }
             Self::Settled => match view.shard_groups().filter(|group| group.is_moving()).count() {
                 0 if view.settled == Some(false) => Some("more replicas are about to move".to_owned()),
                 0 => None,
-                moving => Some(format!("replicas of {} are moving", shards(moving))),
+                moving => Some(format!("replicas of {} are moving", format_shard_count(moving))),
             },
             Self::Retired => {
                 let is_older = |group: &&ReportedGroup| group.epoch.is_some_and(|epoch| epoch < view.epoch);
                 let older = view.groups.iter().filter(is_older).count();
-                (older > 0).then(|| format!("still to be written to the bucket: {} of earlier epochs", shards(older)))
+                (older > 0).then(|| {
+                    format!("still to be written to the bucket: {} of earlier epochs", format_shard_count(older))
+                })
             }
         }
     }
 }
 
-fn shards(n: usize) -> String {
+fn format_shard_count(n: usize) -> String {
     if n == 1 { "1 shard".to_owned() } else { format!("{n} shards") }
 }
 

@@ -12,8 +12,8 @@ pub(super) fn table(view: &ClusterStatus) -> String {
         Some(node) => cell(&node.name),
         None => id.map_or_else(|| cell(""), |id| id.to_string()),
     };
-    let mut out = view.shortages();
-    out.push_str(&view.wrong_clocks());
+    let mut out = view.format_shortages();
+    out.push_str(&view.format_clock_warnings());
     let cluster = cell(view.cluster.as_deref().unwrap_or_default());
     let cluster = columns::printable(&cluster);
     let _ = write!(out, "cluster {cluster}, {} shards in epoch {}", view.shards, view.epoch);
@@ -42,13 +42,13 @@ pub(super) fn table(view: &ClusterStatus) -> String {
     let mut rows = vec![heading(["GROUP", "REPLICAS", "LEADER", "PREFERRED"])];
     for group in &view.groups {
         let replicas = group.replicas.iter().map(|replica| name(Some(replica.node))).collect::<Vec<_>>().join(" ");
-        rows.push(vec![title(group), replicas, name(group.leader), name(group.preferred)]);
+        rows.push(vec![group_name(group), replicas, name(group.leader), name(group.preferred)]);
     }
     out.push_str(&columns::aligned(&rows));
     out
 }
 
-fn title(group: &ReportedGroup) -> String {
+fn group_name(group: &ReportedGroup) -> String {
     match group.shard {
         Some(shard) => format!("shard {shard}, epoch {}", group.epoch.unwrap_or_default()),
         None => group.group.parse().map_or_else(|_| group.group.clone(), |id| GroupId(id).name()),

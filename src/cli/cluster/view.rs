@@ -89,16 +89,19 @@ impl ReportedNode {
 }
 
 impl ClusterStatus {
-    /// A line for each node whose clock is wrong.
-    pub(super) fn wrong_clocks(&self) -> String {
+    /// Formats a warning line for each node whose clock is outside the tolerance.
+    pub(super) fn format_clock_warnings(&self) -> String {
         let mut out = String::new();
         for node in &self.nodes {
-            let off = node.clock_offset_seconds.unwrap_or_default();
-            if off.abs() * 1000.0 > CLOCK_TOLERANCE_MS as f64 {
-                let side = if off > 0.0 { "ahead of" } else { "behind" };
+            let offset = node.clock_offset_seconds.unwrap_or_default();
+            if offset.abs() * 1000.0 > CLOCK_TOLERANCE_MS as f64 {
+                let side = if offset > 0.0 { "ahead of" } else { "behind" };
                 let name = columns::printable(&node.name);
-                let _ =
-                    writeln!(out, "the clock of {name} is {:.0} s {side} those of the other nodes: set it", off.abs());
+                let _ = writeln!(
+                    out,
+                    "the clock of {name} is {:.0} s {side} those of the other nodes: set it",
+                    offset.abs()
+                );
             }
         }
         out
@@ -131,7 +134,7 @@ impl ClusterStatus {
         named.or_else(|| self.nodes.iter().find(|node| node.id.to_string() == id_or_name))
     }
 
-    /// The shards, without meta.
+    /// The groups that are shards: not meta or the alerting group.
     pub(super) fn shard_groups(&self) -> impl Iterator<Item = &ReportedGroup> {
         self.groups.iter().filter(|group| group.shard.is_some())
     }
@@ -141,31 +144,31 @@ impl ClusterStatus {
     }
 
     /// Describes shards that are unavailable or have too few copies on reachable nodes; empty if there are none.
-    pub(super) fn shortages(&self) -> String {
+    pub(super) fn format_shortages(&self) -> String {
         let wanted = copies::desired(self.replication);
         let unreachable: BTreeMap<u64, &str> =
             self.nodes.iter().filter(|node| node.is_unreachable()).map(|node| (node.id, node.name.as_str())).collect();
-        let (mut lacking, mut missed) = (BTreeMap::<usize, BTreeSet<_>>::new(), BTreeSet::new());
+        let (mut shards_by_copies, mut unreachable_holders) = (BTreeMap::<usize, BTreeSet<_>>::new(), BTreeSet::new());
         for (group, id) in self.shard_groups().filter_map(|group| Some((group, group.id()?))) {
-            let on = group.member_nodes();
-            let reachable = on.iter().filter(|node| !unreachable.contains_key(node)).count();
+            let members = group.member_nodes();
+            let reachable = members.iter().filter(|node| !unreachable.contains_key(node)).count();
             if reachable < wanted {
-                lacking.entry(reachable).or_default().insert(id);
-                missed.extend(on.iter().filter_map(|node| unreachable.get(node).copied()));
+                shards_by_copies.entry(reachable).or_default().insert(id);
+                unreachable_holders.extend(members.iter().filter_map(|node| unreachable.get(node).copied()));
             }
         }
         let mut out = self.unavailable.iter().map(|reason| format!("Not available: {reason}\n\n")).collect::<String>();
-        if lacking.is_empty() {
+        if shards_by_copies.is_empty() {
             return out;
         }
         out.push_str("Too few copies:\n");
-        for (reachable, shards) in &lacking {
+        for (reachable, shards) in &shards_by_copies {
             let _ = writeln!(out, "  {reachable} of {wanted}: {}", ShardRanges(shards));
         }
         let eligible_nodes = self.eligible_nodes().count();
-        if !missed.is_empty() {
-            let missed = missed.into_iter().collect::<Vec<_>>().join(", ");
-            let _ = writeln!(out, "  These nodes hold copies but are unreachable: {missed}");
+        if !unreachable_holders.is_empty() {
+            let unreachable_holders = unreachable_holders.into_iter().collect::<Vec<_>>().join(", ");
+            let _ = writeln!(out, "  These nodes hold copies but are unreachable: {unreachable_holders}");
         }
         match wanted.saturating_sub(eligible_nodes) {
             0 => out.push_str("  Copies are being added on other nodes, a few shards at a time\n"),
@@ -182,25 +185,30 @@ impl ClusterStatus {
         let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
         let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();
         let wanted = copies::desired(self.replication);
-        let left = copies::desired(eligible_nodes as u32).min(wanted);
-        let has_more = |group: &&ReportedGroup| group.replicas.len() > left;
-        let now = self.shard_groups().map(|group| group.replicas.len()).max().unwrap_or(0);
+        let copies_left = copies::desired(eligible_nodes as u32).min(wanted);
+        let has_more = |group: &&ReportedGroup| group.replicas.len() > copies_left;
+        let copies_now = self.shard_groups().map(|group| group.replicas.len()).max().unwrap_or(0);
         let shards: BTreeSet<_> = self.shard_groups().filter(has_more).filter_map(ReportedGroup::id).collect();
-        let is_short = left < wanted && eligible_nodes > 0 && !shards.is_empty();
-        is_short.then_some(Shortage { shards, now, left, missing_nodes: wanted - eligible_nodes.min(wanted) })
+        let is_short = copies_left < wanted && eligible_nodes > 0 && !shards.is_empty();
+        is_short.then_some(Shortage {
+            shards,
+            now: copies_now,
+            left: copies_left,
+            missing_nodes: wanted - eligible_nodes.min(wanted),
+        })
     }
 
     /// The protocol level of the cluster, and which nodes keep it from being higher.
     pub(super) fn levels(&self) -> String {
         let levels = || self.nodes.iter().map(ReportedNode::level);
-        let all = self.protocol_level.or_else(|| levels().min()).unwrap_or(0);
+        let cluster_level = self.protocol_level.or_else(|| levels().min()).unwrap_or(0);
         let newest = levels().max().unwrap_or(0);
-        if newest <= all {
-            return format!("protocol level {all}\n");
+        if newest <= cluster_level {
+            return format!("protocol level {cluster_level}\n");
         }
         let behind = self.nodes.iter().filter(|node| node.level() < newest).map(|node| node.name.as_str());
         let behind = behind.collect::<Vec<_>>().join(", ");
-        format!("protocol level {all}; {newest} once these nodes run the newer release: {behind}\n")
+        format!("protocol level {cluster_level}; {newest} once these nodes run the newer release: {behind}\n")
     }
 }
 
@@ -238,9 +246,9 @@ mod tests {
     #[test]
     fn shards_with_shortages_are_named_with_the_reason() {
         let all: Option<&[u64]> = Some(&[1, 2, 3]);
-        assert_eq!(cluster([all; 4], 0).shortages(), "");
-        assert_eq!(cluster([None; 4], 0).shortages(), "", "their membership is unknown");
-        let message = cluster([all, Some(&[1]), Some(&[1]), Some(&[2, 3])], 0).shortages();
+        assert_eq!(cluster([all; 4], 0).format_shortages(), "");
+        assert_eq!(cluster([None; 4], 0).format_shortages(), "", "their membership is unknown");
+        let message = cluster([all, Some(&[1]), Some(&[1]), Some(&[2, 3])], 0).format_shortages();
         let expected = "\
 Too few copies:
   1 of 3: shards 1-2 of epoch 1
@@ -249,7 +257,7 @@ Too few copies:
 
 ";
         assert_eq!(message, expected);
-        let message = cluster([all; 4], 2).shortages();
+        let message = cluster([all; 4], 2).format_shortages();
         let expected = "\
 Too few copies:
   2 of 3: shards 0-3 of epoch 1
@@ -259,7 +267,7 @@ Too few copies:
 ";
         assert_eq!(message, expected);
         let lost = ClusterStatus { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 0) };
-        assert_eq!(lost.shortages(), "Not available: shard 0: no majority\n\n");
+        assert_eq!(lost.format_shortages(), "Not available: shard 0: no majority\n\n");
     }
 
     #[test]

@@ -33,9 +33,9 @@ impl AckLog {
     pub(crate) fn open(path: &Path, seed: u64) -> anyhow::Result<Self> {
         let context = || format!("opening ack log {}", path.display());
         if path.exists() {
-            let (before, _) = read(path)?;
-            if before != seed {
-                bail!("ack log {} has seed {before}, not {seed}", path.display());
+            let (existing_seed, _) = read(path)?;
+            if existing_seed != seed {
+                bail!("ack log {} has seed {existing_seed}, not {seed}", path.display());
             }
             return Ok(Self(File::options().append(true).open(path).with_context(context)?));
         }
@@ -59,13 +59,13 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<(u64, Vec<Ack>)> {
     let mut acks = Vec::new();
     for (number, line) in lines.enumerate() {
         let line = line?;
-        let wrong = || format!("line {} of ack log {}: {line:?}", number + 2, path.display());
+        let invalid_line = || format!("line {} of ack log {}: {line:?}", number + 2, path.display());
         let mut numbers = line.split(' ').map(str::parse::<i64>);
         match (numbers.next(), numbers.next(), numbers.next(), numbers.next()) {
             (Some(Ok(from)), Some(Ok(to)), Some(Ok(t)), None) => {
                 acks.push(Ack { series: from as u64..to as u64, t });
             }
-            _ => bail!(wrong()),
+            _ => bail!(invalid_line()),
         }
     }
     Ok((seed, acks))

@@ -31,7 +31,7 @@ pub(super) struct RequestEncoder {
     /// Remote write 2.0: the encoded symbols common to all requests.
     symbols: Vec<u8>,
     symbol_count: u32,
-    /// Remote write 2.0: the label references of each slot of a block.
+    /// Remote write 2.0: the label references of each series of one machine and its pods.
     references: Vec<Vec<(u32, ValueRef)>>,
 }
 
@@ -44,28 +44,29 @@ enum ValueRef {
 
 impl RequestEncoder {
     pub(super) fn new(protocol: WriteProtocol, workload: &Workload) -> Self {
-        let mut numbers = HashMap::from([(String::new(), 0)]);
+        let mut symbol_ids = HashMap::from([(String::new(), 0)]);
         let mut symbols = Vec::new();
         bytes_field(&mut symbols, 4, b"");
-        let mut number = |text: &str| {
-            let next = numbers.len() as u32;
-            *numbers.entry(text.to_owned()).or_insert_with(|| {
+        let mut intern = |text: &str| {
+            let next = symbol_ids.len() as u32;
+            *symbol_ids.entry(text.to_owned()).or_insert_with(|| {
                 bytes_field(&mut symbols, 4, text.as_bytes());
                 next
             })
         };
-        let mut refer = |(name, text): &(&str, ValueTemplate)| match text {
-            ValueTemplate::Fixed(text) => (number(name), ValueRef::Symbol(number(text))),
-            ValueTemplate::Field(field) => (number(name), ValueRef::Field(*field)),
+        let mut to_reference = |(name, text): &(&str, ValueTemplate)| match text {
+            ValueTemplate::Fixed(text) => (intern(name), ValueRef::Symbol(intern(text))),
+            ValueTemplate::Field(field) => (intern(name), ValueRef::Field(*field)),
         };
-        let references = workload.block().map(|slot| slot.labels.iter().map(&mut refer).collect()).collect();
+        let references =
+            workload.machine_slots().map(|slot| slot.labels.iter().map(&mut to_reference).collect()).collect();
         Self {
             protocol,
             message: Vec::new(),
             series: Vec::new(),
             timeseries: Vec::new(),
             snappy: snap::raw::Encoder::new(),
-            symbol_count: numbers.len() as u32,
+            symbol_count: symbol_ids.len() as u32,
             symbols,
             references,
         }
@@ -103,13 +104,13 @@ impl RequestEncoder {
         message.extend_from_slice(symbols);
         timeseries.clear();
         let mut next = *symbol_count;
-        let (mut pod, mut fields) = (String::new(), [0u32; FIELDS]);
+        let (mut instance, mut fields) = (String::new(), [0u32; FIELDS]);
         let mut refs = Vec::new();
         workload.visit(range, |i, slot, target| {
             // The instance label is unique per target, and each new target needs its own symbols.
-            if target.field(TargetField::Instance) != pod {
-                pod.clear();
-                pod.push_str(target.field(TargetField::Instance));
+            if target.field(TargetField::Instance) != instance {
+                instance.clear();
+                instance.push_str(target.field(TargetField::Instance));
                 for field in ALL_FIELDS {
                     bytes_field(message, 4, target.field(field).as_bytes());
                     fields[field as usize] = next;
@@ -146,12 +147,12 @@ fn sample(series: &mut Vec<u8>, v: f64, t: i64) {
     varint(series, t as u64);
 }
 
-fn varint(into: &mut Vec<u8>, mut n: u64) {
+fn varint(out: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
-        into.push(n as u8 | 0x80);
+        out.push(n as u8 | 0x80);
         n >>= 7;
     }
-    into.push(n as u8);
+    out.push(n as u8);
 }
 
 fn varint_len(n: u64) -> usize {
@@ -163,10 +164,10 @@ fn field_len(len: usize) -> usize {
     1 + varint_len(len as u64) + len
 }
 
-fn bytes_field(into: &mut Vec<u8>, field: u8, bytes: &[u8]) {
-    into.push(field << 3 | 2);
-    varint(into, bytes.len() as u64);
-    into.extend_from_slice(bytes);
+fn bytes_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
+    out.push(field << 3 | 2);
+    varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
 }
 
 #[cfg(test)]

@@ -74,11 +74,11 @@ impl LoadRun {
         let batches = self.series.div_ceil(self.batch);
         // Spread over the interval, as scrapes of real targets are.
         let offset = if self.paced { self.interval * worker as i64 / self.workers as i64 } else { 0 };
-        let began = self.clock.monotonic();
+        let start_time = self.clock.monotonic();
         for scrape in 0..self.scrapes {
             let elapsed = scrape as i64 * self.interval;
             if self.paced {
-                self.wait(began, elapsed + offset).await;
+                self.wait(start_time, elapsed + offset).await;
             }
             for batch in (worker..batches).step_by(self.workers as usize) {
                 if self.stop.load(Ordering::Relaxed) {
@@ -94,27 +94,27 @@ impl LoadRun {
     }
 
     /// Waits until `due` milliseconds after the worker began.
-    async fn wait(&self, began: Duration, due: i64) {
-        let elapsed = (self.clock.monotonic() - began).as_millis() as i64;
+    async fn wait(&self, start_time: Duration, due: i64) {
+        let elapsed = (self.clock.monotonic() - start_time).as_millis() as i64;
         if elapsed > due + self.interval {
             self.stats.late();
         }
         // Sleep in short steps to notice `stop` promptly.
-        let mut left = due - elapsed;
-        while left > 0 && !self.stop.load(Ordering::Relaxed) {
-            tokio::time::sleep(Duration::from_millis(left.min(200) as u64)).await;
-            left = due - (self.clock.monotonic() - began).as_millis() as i64;
+        let mut remaining_ms = due - elapsed;
+        while remaining_ms > 0 && !self.stop.load(Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_millis(remaining_ms.min(200) as u64)).await;
+            remaining_ms = due - (self.clock.monotonic() - start_time).as_millis() as i64;
         }
     }
 
     /// Sends one request until it is acknowledged, refused or given up.
     async fn deliver(&self, series: Range<u64>, t: i64, body: Bytes) -> anyhow::Result<()> {
-        let (began, samples, size) = (self.clock.monotonic(), series.end - series.start, body.len() as u64);
+        let (start_time, samples, size) = (self.clock.monotonic(), series.end - series.start, body.len() as u64);
         let mut backoff = Duration::from_millis(50);
         loop {
             let (reason, retry_after) = match self.attempt(samples, body.clone()).await {
                 SendOutcome::Acked(rejected) => {
-                    self.stats.acked(samples, rejected, size, self.clock.monotonic() - began);
+                    self.stats.acked(samples, rejected, size, self.clock.monotonic() - start_time);
                     if let Some(acks) = self.acks.as_ref().filter(|_| rejected == 0) {
                         acks.lock().write(&Ack { series, t }).context("writing the ack log")?;
                     }
@@ -126,12 +126,12 @@ impl LoadRun {
                 }
                 SendOutcome::Retry(reason, retry_after) => (reason, retry_after),
             };
-            let expired = self.clock.monotonic() - began > self.retry_for;
+            let expired = self.clock.monotonic() - start_time > self.retry_for;
             if expired || self.stop.load(Ordering::Relaxed) {
                 self.stats.lost(samples, &reason);
                 return Ok(());
             }
-            self.stats.retried(&reason);
+            self.stats.record_retry(&reason);
             // Try the next server.
             self.url_index.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(retry_after.unwrap_or(backoff).min(self.retry_for)).await;

@@ -56,7 +56,7 @@ pub(super) enum ValuePattern {
 #[derive(Debug, Clone)]
 pub(super) struct SeriesSlot {
     pub(super) labels: Vec<(&'static str, ValueTemplate)>,
-    pub(super) shape: ValuePattern,
+    pub(super) pattern: ValuePattern,
     /// Shared by the series of one histogram, so that its buckets, sum and count are consistent.
     pub(super) group: u32,
     /// The metric type, as numbered in remote write.
@@ -67,7 +67,7 @@ const COUNTER: i32 = 1;
 const GAUGE: i32 = 2;
 const HISTOGRAM: i32 = 3;
 
-const APP: &[(&str, TargetField)] = &[
+const SERVICE_LABELS: &[(&str, TargetField)] = &[
     ("cluster", TargetField::Cluster),
     ("container", TargetField::Service),
     ("instance", TargetField::Instance),
@@ -76,7 +76,7 @@ const APP: &[(&str, TargetField)] = &[
     ("node", TargetField::Node),
     ("pod", TargetField::Pod),
 ];
-const MACHINE: &[(&str, TargetField)] = &[
+const MACHINE_LABELS: &[(&str, TargetField)] = &[
     ("cluster", TargetField::Cluster),
     ("instance", TargetField::Instance),
     ("node", TargetField::Node),
@@ -90,19 +90,19 @@ struct SlotListBuilder {
 }
 
 impl SlotListBuilder {
-    fn add(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], shape: ValuePattern) {
+    fn add(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], pattern: ValuePattern) {
         let fixed = |(name, value): &(&'static str, &str)| (*name, ValueTemplate::Fixed((*value).to_owned()));
         let mut labels: Vec<_> = extra.iter().map(fixed).collect();
         labels.extend(self.target.iter().map(|(name, field)| (*name, ValueTemplate::Field(*field))));
         labels.push((METRIC_NAME, ValueTemplate::Fixed(metric.to_owned())));
         labels.sort_unstable_by_key(|(name, _)| *name);
-        self.slots.push(SeriesSlot { labels, shape, group: self.group, kind });
+        self.slots.push(SeriesSlot { labels, pattern, group: self.group, kind });
     }
 
     /// Adds a series that is not part of a histogram.
-    fn single(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], shape: ValuePattern) {
+    fn add_single(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], pattern: ValuePattern) {
         self.group += 1;
-        self.add(kind, metric, extra, shape);
+        self.add(kind, metric, extra, pattern);
     }
 
     fn histogram(&mut self, metric: &str, extra: &[(&'static str, &str)], rate: f64, mean: f64) {
@@ -122,7 +122,7 @@ impl SlotListBuilder {
 
 /// The series of a machine.
 pub(super) fn machine() -> Vec<SeriesSlot> {
-    let mut list = SlotListBuilder { target: MACHINE, slots: Vec::new(), group: 0 };
+    let mut list = SlotListBuilder { target: MACHINE_LABELS, slots: Vec::new(), group: 0 };
     let job = ("job", "node-exporter");
     for cpu in ["0", "1", "2", "3", "4", "5", "6", "7"] {
         for (mode, rate) in [
@@ -135,7 +135,7 @@ pub(super) fn machine() -> Vec<SeriesSlot> {
             ("system", 0.2),
             ("user", 0.6),
         ] {
-            list.single(
+            list.add_single(
                 COUNTER,
                 "node_cpu_seconds_total",
                 &[("cpu", cpu), job, ("mode", mode)],
@@ -144,58 +144,58 @@ pub(super) fn machine() -> Vec<SeriesSlot> {
         }
     }
     for name in ["MemAvailable", "MemFree", "Cached", "Buffers", "Active", "Inactive", "Slab", "Dirty", "Mapped"] {
-        list.single(GAUGE, &format!("node_memory_{name}_bytes"), &[job], ValuePattern::Bytes(4e9));
+        list.add_single(GAUGE, &format!("node_memory_{name}_bytes"), &[job], ValuePattern::Bytes(4e9));
     }
-    list.single(GAUGE, "node_memory_MemTotal_bytes", &[job], ValuePattern::Constant(33_554_432_000.0));
+    list.add_single(GAUGE, "node_memory_MemTotal_bytes", &[job], ValuePattern::Constant(33_554_432_000.0));
     for (mount, device) in
         [("/", "/dev/nvme0n1p1"), ("/var/lib/containerd", "/dev/nvme1n1"), ("/boot/efi", "/dev/nvme0n1p15")]
     {
         let extra = [("device", device), ("fstype", "ext4"), job, ("mountpoint", mount)];
-        list.single(GAUGE, "node_filesystem_avail_bytes", &extra, ValuePattern::Bytes(8e10));
-        list.single(GAUGE, "node_filesystem_size_bytes", &extra, ValuePattern::Constant(107_361_579_008.0));
-        list.single(GAUGE, "node_filesystem_files_free", &extra, ValuePattern::Bytes(6e9));
+        list.add_single(GAUGE, "node_filesystem_avail_bytes", &extra, ValuePattern::Bytes(8e10));
+        list.add_single(GAUGE, "node_filesystem_size_bytes", &extra, ValuePattern::Constant(107_361_579_008.0));
+        list.add_single(GAUGE, "node_filesystem_files_free", &extra, ValuePattern::Bytes(6e9));
     }
     for device in ["eth0", "lo", "cni0", "veth1a2b3c"] {
         for direction in ["receive", "transmit"] {
-            let of = |counter: &str| format!("node_network_{direction}_{counter}_total");
+            let metric_name = |counter: &str| format!("node_network_{direction}_{counter}_total");
             let extra = [("device", device), job];
-            list.single(COUNTER, &of("bytes"), &extra, ValuePattern::Count(200_000.0));
-            list.single(COUNTER, &of("packets"), &extra, ValuePattern::Count(900.0));
-            list.single(COUNTER, &of("errs"), &extra, ValuePattern::Count(0.0));
-            list.single(COUNTER, &of("drop"), &extra, ValuePattern::Count(0.0));
+            list.add_single(COUNTER, &metric_name("bytes"), &extra, ValuePattern::Count(200_000.0));
+            list.add_single(COUNTER, &metric_name("packets"), &extra, ValuePattern::Count(900.0));
+            list.add_single(COUNTER, &metric_name("errs"), &extra, ValuePattern::Count(0.0));
+            list.add_single(COUNTER, &metric_name("drop"), &extra, ValuePattern::Count(0.0));
         }
     }
     for (name, level) in [("node_load1", 6.0), ("node_load5", 5.0), ("node_load15", 4.0)] {
-        list.single(GAUGE, name, &[job], ValuePattern::Level(level));
+        list.add_single(GAUGE, name, &[job], ValuePattern::Level(level));
     }
-    list.single(GAUGE, "up", &[job], ValuePattern::Constant(1.0));
+    list.add_single(GAUGE, "up", &[job], ValuePattern::Constant(1.0));
     list.slots
 }
 
 /// The series of one pod of an HTTP service.
 pub(super) fn service() -> Vec<SeriesSlot> {
-    let mut list = SlotListBuilder { target: APP, slots: Vec::new(), group: 0 };
+    let mut list = SlotListBuilder { target: SERVICE_LABELS, slots: Vec::new(), group: 0 };
     for handler in ["/api/v1/orders", "/api/v1/orders/{id}", "/api/v1/users/{id}", "/healthz"] {
         for method in ["GET", "POST"] {
             list.histogram("http_request_duration_seconds", &[("handler", handler), ("method", method)], 40.0, 0.08);
             for (code, rate) in [("200", 40.0), ("404", 0.5), ("500", 0.0)] {
                 let extra = [("code", code), ("handler", handler), ("method", method)];
-                list.single(COUNTER, "http_requests_total", &extra, ValuePattern::Count(rate));
+                list.add_single(COUNTER, "http_requests_total", &extra, ValuePattern::Count(rate));
             }
         }
     }
-    list.single(COUNTER, "process_cpu_seconds_total", &[], ValuePattern::Seconds(0.8));
-    list.single(GAUGE, "process_resident_memory_bytes", &[], ValuePattern::Bytes(3e8));
-    list.single(GAUGE, "process_open_fds", &[], ValuePattern::Bytes(300_000.0));
-    list.single(GAUGE, "process_start_time_seconds", &[], ValuePattern::Constant(1_758_000_000.42));
-    list.single(GAUGE, "go_goroutines", &[], ValuePattern::Bytes(900_000.0));
+    list.add_single(COUNTER, "process_cpu_seconds_total", &[], ValuePattern::Seconds(0.8));
+    list.add_single(GAUGE, "process_resident_memory_bytes", &[], ValuePattern::Bytes(3e8));
+    list.add_single(GAUGE, "process_open_fds", &[], ValuePattern::Bytes(300_000.0));
+    list.add_single(GAUGE, "process_start_time_seconds", &[], ValuePattern::Constant(1_758_000_000.42));
+    list.add_single(GAUGE, "go_goroutines", &[], ValuePattern::Bytes(900_000.0));
     for (quantile, level) in [("0", 0.0001), ("0.25", 0.001), ("0.5", 0.002), ("0.75", 0.005), ("1", 0.05)] {
-        list.single(GAUGE, "go_gc_duration_seconds", &[("quantile", quantile)], ValuePattern::Level(level));
+        list.add_single(GAUGE, "go_gc_duration_seconds", &[("quantile", quantile)], ValuePattern::Level(level));
     }
     for (resource, unit, value) in [("cpu", "core", 0.5), ("memory", "byte", 536_870_912.0)] {
         let extra = [("resource", resource), ("unit", unit)];
-        list.single(GAUGE, "kube_pod_container_resource_limits", &extra, ValuePattern::Constant(value));
+        list.add_single(GAUGE, "kube_pod_container_resource_limits", &extra, ValuePattern::Constant(value));
     }
-    list.single(GAUGE, "up", &[], ValuePattern::Constant(1.0));
+    list.add_single(GAUGE, "up", &[], ValuePattern::Constant(1.0));
     list.slots
 }

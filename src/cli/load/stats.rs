@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use crate::cli::columns::printable;
 
-/// Latencies in buckets 1/32 of a power of two wide.
+/// A log-linear latency histogram in microseconds, with 32 buckets per power of two.
 #[derive(Debug, Clone)]
 pub(super) struct Latencies {
     buckets: Vec<u64>,
@@ -96,7 +96,7 @@ impl LoadStats {
     }
 
     /// Records a failed request that will be retried.
-    pub(super) fn retried(&self, reason: &str) {
+    pub(super) fn record_retry(&self, reason: &str) {
         self.retries.fetch_add(1, Ordering::Relaxed);
         self.error(reason);
     }
@@ -115,10 +115,11 @@ impl LoadStats {
         self.error(reason);
     }
 
-    /// Returns the progress line and the acknowledged sample count. `before` is that count as of `since` ago.
-    pub(super) fn line(&self, series: u64, before: u64, since: Duration) -> (String, u64) {
+    /// Returns the progress line and the acknowledged sample count. `previous_acked` is the count at the previous
+    /// call, and `elapsed` the time since that call.
+    pub(super) fn line(&self, series: u64, previous_acked: u64, elapsed: Duration) -> (String, u64) {
         let acked = self.acked.load(Ordering::Relaxed);
-        let rate = (acked - before) as f64 / since.as_secs_f64().max(1e-3);
+        let rate = (acked - previous_acked) as f64 / elapsed.as_secs_f64().max(1e-3);
         let p99 = self.latencies.lock().quantile_ms(0.99);
         let [retries, rejected, lost] =
             [&self.retries, &self.rejected, &self.lost].map(|counter| counter.load(Ordering::Relaxed));

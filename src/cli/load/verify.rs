@@ -161,11 +161,11 @@ async fn fetch_samples(
     if !status.is_success() {
         bail!("{url} returned {status}: {}", body.chars().take(300).collect::<String>());
     }
-    let reply: MatrixResponse =
+    let matrix: MatrixResponse =
         serde_json::from_str(&body).with_context(|| format!("parsing the response from {url}"))?;
     let samples = |values: Vec<(f64, String)>| -> anyhow::Result<Vec<(i64, f64)>> {
         values.into_iter().map(|(seconds, v)| Ok(((seconds * 1e3).round() as i64, v.parse()?))).collect()
     };
-    let series = reply.data.result.into_iter();
-    series.map(|one| Ok((Labels::from_pairs(&one.metric).canonical().to_owned(), samples(one.values)?))).collect()
+    let series = matrix.data.result.into_iter();
+    series.map(|item| Ok((Labels::from_pairs(&item.metric).canonical().to_owned(), samples(item.values)?))).collect()
 }

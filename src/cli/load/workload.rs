@@ -21,8 +21,9 @@ const LIFETIME_SECONDS: i64 = 7 * 86_400;
 /// All series of a run.
 pub(crate) struct Workload {
     seed: u64,
-    /// The series of one machine and its pods, each as the target's index in the block and the slot.
-    block: Vec<(u32, SeriesSlot)>,
+    /// The series of one machine and its pods, each with its target's index (0 is the machine). Every machine repeats
+    /// this list.
+    machine_slots: Vec<(u32, SeriesSlot)>,
 }
 
 /// The label values of one target.
@@ -47,18 +48,18 @@ impl TargetLabels {
 
 impl Workload {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut block: Vec<_> = machine().into_iter().map(|slot| (0, slot)).collect();
+        let mut machine_slots: Vec<_> = machine().into_iter().map(|slot| (0, slot)).collect();
         for pod in 1..=PODS_PER_MACHINE as u32 {
-            block.extend(service().into_iter().map(|slot| (pod, slot)));
+            machine_slots.extend(service().into_iter().map(|slot| (pod, slot)));
         }
-        Self { seed, block }
+        Self { seed, machine_slots }
     }
 
     /// Labels of series `i`.
     pub(crate) fn labels(&self, i: u64) -> Labels {
         let (slot, number) = self.slot(i);
         let mut target = TargetLabels::default();
-        self.describe(number, &mut target);
+        self.fill_target_labels(number, &mut target);
         Labels::from_pairs(slot.labels.iter().map(|(name, text)| (*name, target.text(text))))
     }
 
@@ -67,14 +68,16 @@ impl Workload {
         let (slot, number) = self.slot(i);
         // Series of one histogram draw the same numbers, so that its buckets are cumulative.
         let series_hash = self.draw(number, slot.group.into(), 0);
-        let noise = unit(self.draw(number, slot.group.into(), t as u64));
+        let noise = to_unit_interval(self.draw(number, slot.group.into(), t as u64));
         let age =
             (t.div_euclid(1000) + (series_hash % LIFETIME_SECONDS as u64) as i64).rem_euclid(LIFETIME_SECONDS) as f64;
         // Events so far: a constant per-series rate, with up to one second of jitter.
-        let events = |rate: f64| ((age + noise) * rate * (0.1 + 0.9 * unit(series_hash.rotate_left(20)))).floor();
+        let events =
+            |rate: f64| ((age + noise) * rate * (0.1 + 0.9 * to_unit_interval(series_hash.rotate_left(20)))).floor();
         // A slow wave with a per-series period, plus noise.
-        let wave = || (age / (600.0 + 3000.0 * unit(series_hash.rotate_left(40)))).sin() * 0.3 + 0.6 + 0.1 * noise;
-        match slot.shape {
+        let wave =
+            || (age / (600.0 + 3000.0 * to_unit_interval(series_hash.rotate_left(40)))).sin() * 0.3 + 0.6 + 0.1 * noise;
+        match slot.pattern {
             ValuePattern::Count(rate) => events(rate),
             ValuePattern::Seconds(rate) => events(100.0 * rate) / 100.0,
             ValuePattern::Bytes(scale) => (scale * wave() / 4096.0).floor() * 4096.0,
@@ -90,20 +93,20 @@ impl Workload {
         let mut target = TargetLabels::default();
         for i in range {
             let (slot, number) = self.slot(i);
-            self.describe(number, &mut target);
+            self.fill_target_labels(number, &mut target);
             each(i, slot, &target);
         }
     }
 
-    /// All slots of a block, for precomputed tables.
-    pub(super) fn block(&self) -> impl Iterator<Item = &SeriesSlot> {
-        self.block.iter().map(|(_, slot)| slot)
+    /// The series of one machine and its pods, for precomputed tables.
+    pub(super) fn machine_slots(&self) -> impl Iterator<Item = &SeriesSlot> {
+        self.machine_slots.iter().map(|(_, slot)| slot)
     }
 
     fn slot(&self, i: u64) -> (&SeriesSlot, u64) {
-        let (block, at) = (i / self.block.len() as u64, (i % self.block.len() as u64) as usize);
-        let (index, slot) = &self.block[at];
-        (slot, block * (PODS_PER_MACHINE as u64 + 1) + u64::from(*index))
+        let (machine_index, at) = (i / self.machine_slots.len() as u64, (i % self.machine_slots.len() as u64) as usize);
+        let (index, slot) = &self.machine_slots[at];
+        (slot, machine_index * (PODS_PER_MACHINE as u64 + 1) + u64::from(*index))
     }
 
     fn draw(&self, target: u64, group: u64, t: u64) -> u64 {
@@ -115,7 +118,7 @@ impl Workload {
     }
 
     /// Fills in the label values of target `number`, unless `target` already holds them.
-    fn describe(&self, number: u64, target: &mut TargetLabels) {
+    fn fill_target_labels(&self, number: u64, target: &mut TargetLabels) {
         if target.number.replace(number) == Some(number) {
             return;
         }
@@ -143,7 +146,7 @@ impl Workload {
 }
 
 /// Maps a hash to a number in `0..1`.
-fn unit(hash: u64) -> f64 {
+fn to_unit_interval(hash: u64) -> f64 {
     (hash >> 11) as f64 / (1u64 << 53) as f64
 }
 

@@ -46,21 +46,21 @@ fn ranged(result: &ParsedResult, width: usize) -> String {
             row[at] = &point.value;
         }
     }
-    let widest = |at: usize| {
+    let column_width = |at: usize| {
         let values = steps.values().map(|row| row[at].chars().count());
         values.max().unwrap_or(0).max(format!("#{}", at + 1).len()) + 2
     };
     let (mut from, time_width) = (0, 25);
     while from < result.series.len() {
         let (mut to, mut used) = (from, time_width);
-        while to < result.series.len() && (to == from || used + widest(to) <= width) {
-            used += widest(to);
+        while to < result.series.len() && (to == from || used + column_width(to) <= width) {
+            used += column_width(to);
             to += 1;
         }
         let mut rows = vec![vec!["TIME".to_owned()]];
         rows[0].extend((from..to).map(|at| format!("#{}", at + 1)));
         for (ms, values) in &steps {
-            let mut row = vec![time::show(*ms as f64 / 1000.0)];
+            let mut row = vec![time::format_utc(*ms as f64 / 1000.0)];
             row.extend(values[from..to].iter().map(|v| (*v).to_owned()));
             rows.push(row);
         }

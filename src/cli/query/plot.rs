@@ -32,7 +32,7 @@ pub(super) fn draw(result: &ParsedResult, screen: Screen) -> anyhow::Result<Stri
         return Ok("nothing to draw: no series with finite values\n".to_owned());
     };
     let labels: Vec<String> =
-        (0..=4).map(|i| short(scene.y.1 - (scene.y.1 - scene.y.0) * f64::from(i) / 4.0)).collect();
+        (0..=4).map(|i| format_si(scene.y.1 - (scene.y.1 - scene.y.0) * f64::from(i) / 4.0)).collect();
     let margin = labels.iter().map(String::len).max().unwrap_or(0);
     let columns = screen.width.saturating_sub(margin + 3).max(10);
     let canvas = scene.paint(columns, screen.colour || scene.lines.len() == 1);
@@ -45,7 +45,7 @@ pub(super) fn draw(result: &ParsedResult, screen: Screen) -> anyhow::Result<Stri
         push_cells(&mut out, cells, screen.colour);
         out.push('\n');
     }
-    let (from, to) = (time::show(scene.x.0), time::show(scene.x.1));
+    let (from, to) = (time::format_utc(scene.x.0), time::format_utc(scene.x.1));
     out.push_str(&format!("{:margin$} └{}\n", "", "─".repeat(columns)));
     let gap = columns.saturating_sub(from.len() + to.len());
     let times = if gap > 0 { format!("{from}{}{to}", " ".repeat(gap)) } else { from };
@@ -161,8 +161,8 @@ fn letter(series: usize) -> char {
     char::from(b'a' + (series % 26) as u8)
 }
 
-/// A number in few characters: `1.25M`, `340µ`.
-fn short(value: f64) -> String {
+/// Formats a number with an SI suffix: `1.25M`, `340u`.
+fn format_si(value: f64) -> String {
     const UNITS: [(f64, &str); 8] =
         [(1e12, "T"), (1e9, "G"), (1e6, "M"), (1e3, "k"), (1.0, ""), (1e-3, "m"), (1e-6, "u"), (1e-9, "n")];
     if value == 0.0 {
@@ -192,7 +192,7 @@ mod tests {
             (3e20, "3.0e20"),
             (1e-12, "1.0e-12"),
         ] {
-            assert_eq!(short(value), text);
+            assert_eq!(format_si(value), text);
         }
     }
 }

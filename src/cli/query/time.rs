@@ -52,7 +52,7 @@ pub(super) fn nice_step_ms(range_ms: i64) -> i64 {
 }
 
 /// Formats a UTC time as `2026-06-01 12:00:00`, with milliseconds if they are non-zero.
-pub(super) fn show(seconds: f64) -> String {
+pub(super) fn format_utc(seconds: f64) -> String {
     let ms = (seconds * 1000.0).round() as i64;
     match jiff::Timestamp::from_millisecond(ms) {
         Ok(timestamp) => timestamp.to_string().replace('T', " ").trim_end_matches('Z').to_owned(),
@@ -96,8 +96,8 @@ mod tests {
 
     #[test]
     fn formats_times_and_seconds() {
-        assert_eq!(show(1_780_000_000.0), "2026-05-28 20:26:40");
-        assert_eq!(show(1_780_000_000.25), "2026-05-28 20:26:40.25");
+        assert_eq!(format_utc(1_780_000_000.0), "2026-05-28 20:26:40");
+        assert_eq!(format_utc(1_780_000_000.25), "2026-05-28 20:26:40.25");
         assert_eq!(seconds(-1_500), "-1.500");
         assert_eq!(seconds(NOW + 7), "1780000000.007");
         assert_eq!(duration_ms("90").unwrap(), 90_000);

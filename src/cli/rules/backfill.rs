@@ -13,7 +13,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::BackfillArgs;
-use super::server::{finish, run};
+use super::server::{exit_code, run};
 use crate::cli::columns::printable;
 use crate::cli::query::time;
 use crate::cli::server::client;
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the job and waits for it to finish.
 pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
-    finish(run(async {
+    exit_code(run(async {
         let now_ms = SystemClock::new().now_ms();
         let parse_time = |flag: &str, text: &String| {
             time::parse_ms(text, now_ms).map(time::seconds).with_context(|| format!("--{flag}"))
@@ -34,11 +34,11 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
             ("namespace", args.namespace.clone()),
             ("group", args.group.clone()),
         ];
-        let given = parameters.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let given = given.map(|(name, value)| format!("{name}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC)));
-        let started = send_request(args, Method::POST, &given.collect::<Vec<_>>().join("&")).await?;
-        let (id, mut shown) = (started["id"].clone(), String::new());
-        eprintln!("job {} backfills {} rules; it continues if this command exits", text(&id), started["rules"]);
+        let pairs = parameters.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let pairs = pairs.map(|(name, value)| format!("{name}={}", utf8_percent_encode(&value, NON_ALPHANUMERIC)));
+        let new_job = send_request(args, Method::POST, &pairs.collect::<Vec<_>>().join("&")).await?;
+        let (id, mut last_line) = (new_job["id"].clone(), String::new());
+        eprintln!("job {} backfills {} rules; it continues if this command exits", text(&id), new_job["rules"]);
         loop {
             let jobs = send_request(args, Method::GET, "").await?;
             let job = jobs.as_array().and_then(|jobs| jobs.iter().find(|job| job["id"] == id));
@@ -60,9 +60,9 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
             }
             let (done, rules, to) = (&job["rulesDone"], &job["rules"], text(&job["evaluatedTo"]));
             let line = format!("{done} of {rules} rules done, current rule at {to}; {} samples", job["samples"]);
-            if line != shown && !to.is_empty() {
+            if line != last_line && !to.is_empty() {
                 eprintln!("{line}");
-                shown = line;
+                last_line = line;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -27,8 +27,8 @@ pub(super) fn run(args: &CheckArgs) -> ExitCode {
             parse: args.reading.parse(),
             ..FileOptions::default()
         };
-        let checked = text.map_err(|e| e.to_string()).and_then(|text| read(&text, options));
-        match checked {
+        let result = text.map_err(|e| e.to_string()).and_then(|text| read(&text, options));
+        match result {
             Err(error) => {
                 has_errors = true;
                 eprintln!("  FAILED:");
@@ -38,13 +38,13 @@ pub(super) fn run(args: &CheckArgs) -> ExitCode {
                 if file.has_more_documents {
                     eprintln!("  warning: only the first YAML document of the file is read");
                 }
-                let repeated = if args.lint == Lint::None { Vec::new() } else { duplicates(&file) };
-                if repeated.is_empty() {
+                let duplicate_rules = if args.lint == Lint::None { Vec::new() } else { duplicates(&file) };
+                if duplicate_rules.is_empty() {
                     let rules: usize = file.groups.iter().map(|group| group.rules.len()).sum();
                     println!("  SUCCESS: {rules} rules found");
                 } else {
                     has_findings = true;
-                    eprintln!("  FAILED:\nlint error {}", explain(&repeated));
+                    eprintln!("  FAILED:\nlint error {}", format_duplicates(&duplicate_rules));
                 }
             }
         }
@@ -70,9 +70,9 @@ fn duplicates(file: &RuleFile) -> Vec<NameAndLabels> {
     seen.into_iter().flat_map(|(identity, count)| std::iter::repeat_n(identity, count - 1)).collect()
 }
 
-fn explain(repeated: &[NameAndLabels]) -> String {
-    let mut text = format!("{} duplicate rule(s) found.\n", repeated.len());
-    for (name, labels) in repeated {
+fn format_duplicates(duplicate_rules: &[NameAndLabels]) -> String {
+    let mut text = format!("{} duplicate rule(s) found.\n", duplicate_rules.len());
+    for (name, labels) in duplicate_rules {
         text += &format!("Metric: {}\nLabel(s):\n", printable(name));
         labels.iter().for_each(|(name, value)| text += &format!("\t{}: {}\n", printable(name), printable(value)));
     }

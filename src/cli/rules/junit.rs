@@ -18,7 +18,7 @@ pub(super) struct JunitCase {
 
 impl JunitSuite {
     /// A suite for a file that could not be loaded.
-    pub(super) fn broken(message: String) -> Self {
+    pub(super) fn load_error(message: String) -> Self {
         Self { cases: Vec::new(), error: Some(message) }
     }
 
@@ -77,7 +77,7 @@ mod tests {
         let cases = vec![JunitCase { name: "a < \"b\"".into(), failures: vec!["x & y\u{1b}".into()] }];
         let text = xml(&[
             ("t.yml".into(), JunitSuite { cases, error: None }),
-            ("u.yml".into(), JunitSuite::broken("no".into())),
+            ("u.yml".into(), JunitSuite::load_error("no".into())),
         ]);
         assert!(text.contains("<testcase name=\"a &lt; &#34;b&#34;\"><failure>x &amp; y\u{fffd}</failure></testcase>"));
         assert!(

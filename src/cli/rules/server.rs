@@ -27,7 +27,7 @@ fn options() -> FileOptions {
     FileOptions { allows_mimir_fields: true, parse: ParseOptions::all(), ..FileOptions::default() }
 }
 
-pub(super) fn finish(outcome: anyhow::Result<ExitCode>) -> ExitCode {
+pub(super) fn exit_code(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     outcome.unwrap_or_else(|e| {
         eprintln!("metrolith: {}", without_passwords(&format!("{e:#}")));
         ExitCode::FAILURE
@@ -36,7 +36,7 @@ pub(super) fn finish(outcome: anyhow::Result<ExitCode>) -> ExitCode {
 
 /// Shows the groups of a cluster.
 pub(super) fn list(args: &ServerArgs) -> ExitCode {
-    finish(run(async {
+    exit_code(run(async {
         for ((namespace, name), group) in RulesClient::new(args)?.groups().await? {
             println!("{}/{}: {} rules", printable(&namespace), printable(&name), group.rules.len());
         }
@@ -46,32 +46,32 @@ pub(super) fn list(args: &ServerArgs) -> ExitCode {
 
 /// Syncs the cluster's rule groups with the files, or only prints the changes.
 pub(super) fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
-    finish(run(async {
-        let (server, (namespaces, desired)) = (RulesClient::new(&args.server)?, groups_of(args)?);
+    exit_code(run(async {
+        let (server, (namespaces, desired)) = (RulesClient::new(&args.server)?, read_files(args)?);
         let mut existing = server.groups().await?;
         existing.retain(|(namespace, _), _| args.all_namespaces || namespaces.contains(namespace));
-        let (mut changes, mut refused) = (0, 0);
+        let (mut changes, mut rejected) = (0, 0);
         for (key, group) in desired.iter().filter(|(key, group)| existing.get(key) != Some(group)) {
             let name = format!("{}/{}", printable(&key.0), printable(&key.1));
             if !dry_run && let Err(reason) = server.set(&key.0, group).await {
                 let RequestRejected(reason) = reason.downcast()?;
                 eprintln!("{name}: {}", without_passwords(&reason));
-                refused += 1;
+                rejected += 1;
                 continue;
             }
             changes += 1;
             match existing.get(key) {
-                Some(other) => {
+                Some(current) => {
                     println!("~ {name}");
-                    show_difference(other, group)?;
+                    show_difference(current, group)?;
                 }
                 None => println!("+ {name}"),
             }
         }
         let obsolete: Vec<_> = existing.keys().filter(|key| !desired.contains_key(key)).collect();
-        if refused > 0 {
+        if rejected > 0 {
             // A rejected group may be one of these under a new name.
-            bail!("{refused} groups were rejected, so {} groups that are in no file were not deleted", obsolete.len());
+            bail!("{rejected} groups were rejected, so {} groups that are in no file were not deleted", obsolete.len());
         }
         for key in obsolete {
             if !dry_run {
@@ -101,7 +101,7 @@ fn show_difference(before: &GroupSpec, after: &GroupSpec) -> anyhow::Result<()> 
 }
 
 /// Reads the files and returns their namespaces and groups.
-fn groups_of(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, GroupsByName)> {
+fn read_files(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, GroupsByName)> {
     let (mut namespaces, mut groups) = (BTreeSet::new(), GroupsByName::new());
     for path in &args.files {
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
@@ -159,8 +159,8 @@ impl<'a> RulesClient<'a> {
             status if status.is_success() => Ok(Some(text)),
             status => {
                 let reason = format!("{url} returned {status}: {}", printable(&text));
-                let is_refused = matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY);
-                Err(if is_refused { RequestRejected(reason).into() } else { anyhow::Error::msg(reason) })
+                let is_rejected = matches!(status, StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY);
+                Err(if is_rejected { RequestRejected(reason).into() } else { anyhow::Error::msg(reason) })
             }
         }
     }

@@ -24,7 +24,7 @@ pub(super) fn run(args: &TestArgs) -> ExitCode {
     for path in &args.files {
         let name = path.display().to_string();
         println!("Unit Testing:  {}", printable(&name));
-        let suite = test_file(args, path, &patterns).unwrap_or_else(JunitSuite::broken);
+        let suite = test_file(args, path, &patterns).unwrap_or_else(JunitSuite::load_error);
         let failures: Vec<&String> = suite.failures().collect();
         if failures.is_empty() {
             println!("  SUCCESS");
@@ -58,22 +58,22 @@ fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<JunitS
     let options = FileOptions { ignores_unknown, parse, ..FileOptions::default() };
     let mut groups: Vec<GroupSpec> = Vec::new();
     for pattern in &tests.rule_files {
-        let found = matching(path, pattern)?;
+        let found = expand_glob(path, pattern)?;
         if found.is_empty() {
             eprintln!("  WARNING: no file match pattern {}", printable(pattern));
         }
         for path in found {
             let text = std::fs::read_to_string(&path).map_err(|e| format!("{}: {e}", path.display()))?;
-            let named =
+            let with_path =
                 |error: String| error.lines().map(|line| format!("{}: {line}\n", path.display())).collect::<String>();
-            groups.extend(file::read(&text, options).map_err(named)?.groups);
+            groups.extend(file::read(&text, options).map_err(with_path)?.groups);
         }
     }
-    let chosen = tests
+    let selected_tests = tests
         .tests
         .iter()
         .filter(|test| patterns.is_empty() || patterns.iter().any(|pattern| pattern.is_match(&test.name)));
-    let cases = chosen.map(|test| {
+    let cases = selected_tests.map(|test| {
         let failures = run_test(&tests, test, &groups, RunOptions { parse });
         JunitCase { name: test.name.clone(), failures }
     });
@@ -81,7 +81,7 @@ fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<JunitS
 }
 
 /// Expands a glob pattern relative to the test file.
-fn matching(test_file: &Path, pattern: &str) -> Result<Vec<std::path::PathBuf>, String> {
+fn expand_glob(test_file: &Path, pattern: &str) -> Result<Vec<std::path::PathBuf>, String> {
     let resolved = test_file.parent().unwrap_or(Path::new("")).join(pattern);
     let found = glob::glob(&resolved.to_string_lossy()).map_err(|e| format!("{pattern}: {e}"))?;
     found.map(|path| path.map_err(|e| e.to_string())).collect()
@@ -99,7 +99,7 @@ fn difference(failure: &str) -> String {
         plain.filter(|line| !line.is_empty()).collect()
     };
     let (want, got) = (lines(want), lines(got));
-    let gone = want.iter().filter(|line| !got.contains(line)).map(|line| format!("        - {line}\n"));
-    let new = got.iter().filter(|line| !want.contains(line)).map(|line| format!("        + {line}\n"));
-    format!("{}\n{}", head.trim_end(), gone.chain(new).collect::<String>())
+    let missing = want.iter().filter(|line| !got.contains(line)).map(|line| format!("        - {line}\n"));
+    let unexpected = got.iter().filter(|line| !want.contains(line)).map(|line| format!("        + {line}\n"));
+    format!("{}\n{}", head.trim_end(), missing.chain(unexpected).collect::<String>())
 }

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* only the series file and the footers of the data files are fetched.
 //!
-//! *Not here:* adding up a footer (`block::sizes`), finding the bucket (`cli::table`).
+//! *Not here:* reading sizes from a footer (`block::sizes`), finding the bucket (`cli::table`).
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -12,7 +12,7 @@ use anyhow::{Context, bail};
 use futures::future::try_join_all;
 use serde::Serialize;
 
-use super::{BucketTables, InspectArgs, TableFormat, nearest, units};
+use super::{BucketTables, InspectArgs, TableFormat, similar_names, units};
 use crate::block::{BlockReader, FileKind, FileRef, FileSizes};
 use crate::cli::columns::{aligned, printable};
 use crate::model::{TenantId, TimeRange};
@@ -68,10 +68,11 @@ struct ColumnReport {
 }
 
 pub(super) async fn run(args: &InspectArgs) -> anyhow::Result<String> {
-    let opened = BucketTables::new(&args.place)?;
-    let (tenant, block) = find(&opened, args).await?;
-    let report =
-        BlockReport::of(&opened, &tenant, &block).await.with_context(|| format!("reading block {}", block.name))?;
+    let bucket_tables = BucketTables::new(&args.place)?;
+    let (tenant, block) = find(&bucket_tables, args).await?;
+    let report = BlockReport::of(&bucket_tables, &tenant, &block)
+        .await
+        .with_context(|| format!("reading block {}", block.name))?;
     match args.place.format {
         TableFormat::Json => Ok(serde_json::to_string_pretty(&report)? + "\n"),
         TableFormat::Table => Ok(report.table()),
@@ -79,14 +80,14 @@ pub(super) async fn run(args: &InspectArgs) -> anyhow::Result<String> {
 }
 
 /// Finds a block by name. Several tenants may use the same name, because a shard flushes all tenants together.
-async fn find(opened: &BucketTables, args: &InspectArgs) -> anyhow::Result<(TenantId, Arc<Block>)> {
+async fn find(bucket_tables: &BucketTables, args: &InspectArgs) -> anyhow::Result<(TenantId, Arc<Block>)> {
     let tables = match &args.tenant {
-        Some(name) => vec![opened.table_of(name).await?],
-        None => opened.all().await?,
+        Some(name) => vec![bucket_tables.table_of(name).await?],
+        None => bucket_tables.all().await?,
     };
     let (mut found, mut names) = (Vec::new(), Vec::new());
     for dir in tables {
-        for block in opened.tables.latest(&dir).await?.blocks() {
+        for block in bucket_tables.tables.latest(&dir).await?.blocks() {
             if *block.name.0 == *args.block {
                 found.push((dir.tenant().clone(), Arc::clone(block)));
             }
@@ -100,7 +101,7 @@ async fn find(opened: &BucketTables, args: &InspectArgs) -> anyhow::Result<(Tena
             names.sort();
             names.dedup();
             let names: Vec<&str> = names.iter().map(String::as_str).collect();
-            bail!("no block {:?}; similar names: {}", args.block, nearest(&args.block, &names, NAMES_SHOWN))
+            bail!("no block {:?}; similar names: {}", args.block, similar_names(&args.block, &names, NAMES_SHOWN))
         }
         _ => {
             let tenants: Vec<&str> = found.iter().map(|(tenant, _)| tenant.as_str()).collect();
@@ -110,7 +111,7 @@ async fn find(opened: &BucketTables, args: &InspectArgs) -> anyhow::Result<(Tena
 }
 
 impl BlockReport {
-    async fn of(opened: &BucketTables, tenant: &TenantId, block: &Block) -> anyhow::Result<Self> {
+    async fn of(bucket_tables: &BucketTables, tenant: &TenantId, block: &Block) -> anyhow::Result<Self> {
         let mut files = Vec::new();
         for file in &block.files {
             let kind =
@@ -118,7 +119,7 @@ impl BlockReport {
             files.push(FileRef { kind, path: file.key.clone(), size: file.size });
         }
         files.sort_by_key(|file| file.kind);
-        let store = opened.bucket.store();
+        let store = bucket_tables.bucket.store();
         let sizes = try_join_all(files.iter().map(|f| FileSizes::read(Arc::clone(store), f.clone()))).await?;
         let reader = BlockReader::open(Arc::clone(store), files.clone()).await?;
         let mut by_metric: BTreeMap<String, u64> = BTreeMap::new();

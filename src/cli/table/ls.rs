@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* all statistics come from the catalog; no data file is opened.
 //!
-//! *Not here:* what is inside a block (`cli::table::inspect`).
+//! *Not here:* the contents of a block (`cli::table::inspect`).
 
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
@@ -49,26 +49,26 @@ struct BlockLine {
 }
 
 pub(super) async fn run(args: &LsArgs) -> anyhow::Result<String> {
-    let opened = BucketTables::new(&args.place)?;
+    let bucket_tables = BucketTables::new(&args.place)?;
     match &args.tenant {
-        None => tables(&opened, args.place.format).await,
+        None => tables(&bucket_tables, args.place.format).await,
         Some(name) => {
-            let snapshot = opened.tables.latest(&opened.table_of(name).await?).await?;
+            let snapshot = bucket_tables.tables.latest(&bucket_tables.table_of(name).await?).await?;
             let lines: Vec<BlockLine> = snapshot.blocks().iter().map(|block| BlockLine::of(block)).collect();
-            show(args.place.format, &lines, BlockLine::HEADING, BlockLine::cells)
+            render(args.place.format, &lines, BlockLine::HEADING, BlockLine::cells)
         }
     }
 }
 
-async fn tables(opened: &BucketTables, format: TableFormat) -> anyhow::Result<String> {
-    let read = |dir: TableDir| async move { opened.tables.latest(&dir).await };
+async fn tables(bucket_tables: &BucketTables, format: TableFormat) -> anyhow::Result<String> {
+    let read = |dir: TableDir| async move { bucket_tables.tables.latest(&dir).await };
     let snapshots: Vec<_> =
-        stream::iter(opened.all().await?).map(read).buffered(TABLES_IN_FLIGHT).try_collect().await?;
+        stream::iter(bucket_tables.all().await?).map(read).buffered(TABLES_IN_FLIGHT).try_collect().await?;
     let lines: Vec<TableLine> = snapshots.iter().map(|snapshot| TableLine::of(snapshot)).collect();
-    show(format, &lines, TableLine::HEADING, TableLine::cells)
+    render(format, &lines, TableLine::HEADING, TableLine::cells)
 }
 
-fn show<T: Serialize, const N: usize>(
+fn render<T: Serialize, const N: usize>(
     format: TableFormat,
     lines: &[T],
     heading: [&str; N],
@@ -83,7 +83,7 @@ fn show<T: Serialize, const N: usize>(
 }
 
 /// Number of series of a block: rows of its series file.
-fn series_of(block: &Block) -> u64 {
+fn series_count(block: &Block) -> u64 {
     block.file(FileKind::Series.as_str()).map_or(0, |file| file.rows)
 }
 
@@ -98,7 +98,7 @@ impl TableLine {
             version: snapshot.version(),
             blocks: blocks.len(),
             files: blocks.iter().map(|b| b.files.len()).sum(),
-            block_series: blocks.iter().map(|b| series_of(b)).sum(),
+            block_series: blocks.iter().map(|b| series_count(b)).sum(),
             samples: blocks.iter().map(|b| b.tags.samples).sum(),
             bytes: blocks.iter().map(|b| b.bytes()).sum(),
             first_ms: blocks.iter().map(|b| b.tags.range.start).min(),
@@ -136,7 +136,7 @@ impl BlockLine {
             epoch: block.tags.epoch.map(|epoch| epoch.0),
             generation: block.tags.generation,
             files: block.files.len(),
-            series: series_of(block),
+            series: series_count(block),
             samples: block.tags.samples,
             bytes: block.bytes(),
             first_ms: block.tags.range.start,

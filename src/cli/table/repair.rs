@@ -31,16 +31,16 @@ struct CommitReport {
 }
 
 pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
-    let opened = BucketTables::new(&args.place)?;
+    let bucket_tables = BucketTables::new(&args.place)?;
     let tables = match &args.tenant {
-        Some(name) => vec![opened.table_of(name).await?],
-        None => opened.all().await?,
+        Some(name) => vec![bucket_tables.table_of(name).await?],
+        None => bucket_tables.all().await?,
     };
     let mut found = Vec::new();
     for dir in tables {
-        let foreign = foreign::find(&opened.bucket, &dir).await?;
+        let foreign = foreign::find(&bucket_tables.bucket, &dir).await?;
         if !foreign.commits.is_empty() {
-            found.push(repair(&opened, &dir, foreign, args.yes).await?);
+            found.push(repair(&bucket_tables, &dir, foreign, args.yes).await?);
         }
     }
     if args.place.format == TableFormat::Json {
@@ -53,12 +53,12 @@ pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
 }
 
 async fn repair(
-    opened: &BucketTables,
+    bucket_tables: &BucketTables,
     dir: &TableDir,
     foreign: ForeignChanges,
-    yes: bool,
+    should_apply: bool,
 ) -> anyhow::Result<RepairReport> {
-    if yes && let Some(first) = foreign.lost.first() {
+    if should_apply && let Some(first) = foreign.lost.first() {
         bail!(
             "the table of tenant {} cannot be repaired: {} files that another tool removed from it are gone from the \
              bucket, the first is {first}. Restore them from a backup and run this command again",
@@ -66,8 +66,8 @@ async fn repair(
             foreign.lost.len()
         );
     }
-    if yes {
-        foreign::undo(&opened.bucket, dir, &foreign).await?;
+    if should_apply {
+        foreign::undo(&bucket_tables.bucket, dir, &foreign).await?;
     }
     let commits = foreign.commits.into_iter();
     Ok(RepairReport {
@@ -75,7 +75,7 @@ async fn repair(
         commits: commits.map(|c| CommitReport { version: c.version, writer: c.writer, file: c.file }).collect(),
         added_files: foreign.added,
         lost_files: foreign.lost,
-        taken_back: yes,
+        taken_back: should_apply,
     })
 }
 

@@ -221,7 +221,7 @@ fn put(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 
 impl SimDiskState {
     /// Counts an operation. Returns `true` if power is lost during it, and an error if power was already lost.
-    fn step(&mut self) -> io::Result<bool> {
+    fn count_operation(&mut self) -> io::Result<bool> {
         if self.down {
             return Err(io::Error::other("the simulated disk is down"));
         }
@@ -234,7 +234,7 @@ impl SimDiskState {
         self.names.get(path).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn finish(&self) -> io::Result<()> {
+    fn check_power(&self) -> io::Result<()> {
         if self.down { Err(io::Error::other("the simulated disk went down")) } else { Ok(()) }
     }
 
@@ -247,12 +247,12 @@ impl SimDiskState {
 impl Disk for SimDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state.lock();
-        state.step()?;
+        state.count_operation()?;
         // Always use a new inode: an existing file is truncated by relinking its name.
         let inode = state.inodes.len();
         state.inodes.push(Inode::default());
         state.change(DirChange::Link(path.to_owned(), inode), DirChange::Link(path.to_owned(), inode));
-        state.finish()?;
+        state.check_power()?;
         Ok(Arc::new(SimFile { disk: self.clone(), boot: state.boot, inode }))
     }
 
@@ -264,19 +264,19 @@ impl Disk for SimDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.step()?;
+        state.count_operation()?;
         let inode = state.inode(from)?;
         let change = || DirChange::Rename(from.to_owned(), to.to_owned(), inode);
         state.change(change(), change());
-        state.finish()
+        state.check_power()
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.step()?;
+        state.count_operation()?;
         state.inode(path)?;
         state.change(DirChange::Unlink(path.to_owned()), DirChange::Unlink(path.to_owned()));
-        state.finish()
+        state.check_power()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -291,17 +291,17 @@ impl Disk for SimDisk {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
-        let dying = state.step()?;
-        if !dying || state.rng.below(2) == 0 {
-            let (now, later) =
+        let loses_power = state.count_operation()?;
+        if !loses_power || state.rng.below(2) == 0 {
+            let (synced, unsynced) =
                 std::mem::take(&mut state.changes).into_iter().partition(|c: &DirChange| c.dir() == Some(dir));
-            state.changes = later;
-            let now: Vec<DirChange> = now;
-            for change in now {
+            state.changes = unsynced;
+            let synced: Vec<DirChange> = synced;
+            for change in synced {
                 change.apply(&mut state.durable_names);
             }
         }
-        state.finish()
+        state.check_power()
     }
 }
 
@@ -315,14 +315,14 @@ impl DiskFile for SimFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         self.check_valid(&state)?;
-        state.step()?;
+        state.count_operation()?;
         if state.full {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let inode = &mut state.inodes[self.inode];
         put(&mut inode.visible, offset as usize, bytes);
         inode.unsynced.push((offset as usize, bytes.to_vec()));
-        state.finish()
+        state.check_power()
     }
 
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
@@ -344,18 +344,18 @@ impl DiskFile for SimFile {
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.state.lock();
         self.check_valid(&state)?;
-        let dying = state.step()?;
+        let loses_power = state.count_operation()?;
         if state.failing_syncs {
             state.inodes[self.inode].unsynced.clear();
             return Err(io::Error::other("simulated EIO"));
         }
-        if !dying || state.rng.below(2) == 0 {
+        if !loses_power || state.rng.below(2) == 0 {
             let inode = &mut state.inodes[self.inode];
-            // Replayed rather than copied from `seen`: writes before a failed sync must stay lost.
+            // Replayed rather than copied from `visible`: writes before a failed sync must stay lost.
             for (offset, bytes) in std::mem::take(&mut inode.unsynced) {
                 put(&mut inode.durable, offset, &bytes);
             }
         }
-        state.finish()
+        state.check_power()
     }
 }

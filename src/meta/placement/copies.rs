@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use super::{PlacementPlan, odd};
+use super::{PlacementPlan, round_down_to_odd};
 use crate::meta::cluster::{Node, NodeStatus, shard_of_group};
 use crate::meta::command::Command;
 use crate::meta::state::State;
@@ -16,7 +16,7 @@ use crate::raft::{GroupId, ReplicaId};
 
 /// Copies per shard given enough nodes: `replication`, rounded down to an odd number.
 pub(crate) fn desired(replication: u32) -> usize {
-    odd(replication.max(1) as usize)
+    round_down_to_odd(replication.max(1) as usize)
 }
 
 /// Shards that would lose copies.
@@ -48,23 +48,23 @@ pub(crate) struct ShardRanges<'a>(pub &'a BTreeSet<(Epoch, ShardId)>);
 
 impl fmt::Display for ShardRanges<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut of_epochs: BTreeMap<Epoch, Vec<(u32, u32)>> = BTreeMap::new();
+        let mut ranges_by_epoch: BTreeMap<Epoch, Vec<(u32, u32)>> = BTreeMap::new();
         for (epoch, shard) in self.0 {
-            let ranges = of_epochs.entry(*epoch).or_default();
+            let ranges = ranges_by_epoch.entry(*epoch).or_default();
             match ranges.last_mut() {
                 Some((_, last)) if *last + 1 == shard.0 => *last = shard.0,
                 _ => ranges.push((shard.0, shard.0)),
             }
         }
         f.write_str(if self.0.len() == 1 { "shard " } else { "shards " })?;
-        for (n, (epoch, ranges)) in of_epochs.iter().enumerate() {
+        for (n, (epoch, ranges)) in ranges_by_epoch.iter().enumerate() {
             let range = |(first, last): &(u32, u32)| match first == last {
                 true => first.to_string(),
                 false => format!("{first}-{last}"),
             };
             let ranges: Vec<String> = ranges.iter().map(range).collect();
-            let and = if n == 0 { "" } else { " and " };
-            write!(f, "{and}{} of epoch {epoch}", ranges.join(", "))?;
+            let separator = if n == 0 { "" } else { " and " };
+            write!(f, "{separator}{} of epoch {epoch}", ranges.join(", "))?;
         }
         Ok(())
     }
@@ -77,13 +77,13 @@ pub(crate) fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId)
     for change in changes {
         after.apply(change.clone());
     }
-    let (before, settled) = (copies(state, live), copies(&after, live));
+    let (before, counts_after) = (copies(state, live), copies(&after, live));
     let desired = desired(state.replication);
     let mut found = Shortage { shards: BTreeSet::new(), now: 0, left: desired, missing_nodes: 0 };
-    for (group, left) in settled {
+    for (group, left) in counts_after {
         let now = state.groups.get(&group).map_or(0, |placement| placement.replicas.len());
-        let without = before.get(&group).copied().unwrap_or_default();
-        if left < now.min(without).min(desired)
+        let baseline = before.get(&group).copied().unwrap_or_default();
+        if left < now.min(baseline).min(desired)
             && let Some(shard) = shard_of_group(group)
         {
             found.shards.insert(shard);
@@ -98,13 +98,13 @@ pub(crate) fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId)
 /// The copy count of each shard once placement has converged.
 fn copies(state: &State, live: &dyn Fn(NodeId) -> bool) -> BTreeMap<GroupId, usize> {
     // Replicas are only counted, so their ids do not matter.
-    let mut fresh = || ReplicaId(0);
-    let plan = PlacementPlan::new(state, live, &mut fresh);
+    let mut new_replica_id = || ReplicaId(0);
+    let plan = PlacementPlan::new(state, live, &mut new_replica_id);
     let shards = state.groups.iter().filter(|(group, _)| group.shard().is_some());
-    let settled = shards.map(|(group, placement)| {
+    let counts = shards.map(|(group, placement)| {
         (*group, plan.choose(*group, &placement.voting_nodes(), plan.replication, true).len())
     });
-    settled.collect()
+    counts.collect()
 }
 
 #[cfg(test)]

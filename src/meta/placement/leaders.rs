@@ -17,8 +17,8 @@ impl PlacementPlan<'_> {
         let mut leader_counts = self.leader_counts();
         let groups: Vec<GroupId> = self.groups();
         for group in groups {
-            let lacks = self.preferred_node(group).is_none();
-            if lacks && let Some((replica, node)) = self.least_loaded(group, &leader_counts) {
+            let needs_leader = self.preferred_node(group).is_none();
+            if needs_leader && let Some((replica, node)) = self.least_loaded(group, &leader_counts) {
                 if !self.prefer(group, replica, max_changes) {
                     return;
                 }
@@ -60,12 +60,12 @@ impl PlacementPlan<'_> {
 
     /// The group's replica on the usable node that leads the fewest groups.
     fn least_loaded(&self, group: GroupId, leader_counts: &BTreeMap<NodeId, usize>) -> Option<(ReplicaId, NodeId)> {
-        let able = self.placement(group).replicas.iter().filter(|(_, node)| self.usable.contains_key(node));
-        let able = able.map(|(replica, node)| (*replica, *node));
-        able.min_by(|(_, a), (_, b)| {
-            let of = |node: &NodeId| leader_counts.get(node).copied().unwrap_or_default();
-            let near = || self.distance(group, *a, false).total_cmp(&self.distance(group, *b, false));
-            of(a).cmp(&of(b)).then_with(near)
+        let candidates = self.placement(group).replicas.iter().filter(|(_, node)| self.usable.contains_key(node));
+        let candidates = candidates.map(|(replica, node)| (*replica, *node));
+        candidates.min_by(|(_, a), (_, b)| {
+            let count_on = |node: &NodeId| leader_counts.get(node).copied().unwrap_or_default();
+            let by_distance = || self.distance(group, *a, false).total_cmp(&self.distance(group, *b, false));
+            count_on(a).cmp(&count_on(b)).then_with(by_distance)
         })
     }
 
@@ -74,13 +74,13 @@ impl PlacementPlan<'_> {
         &self,
         leader_counts: &BTreeMap<NodeId, usize>,
     ) -> Option<(GroupId, ReplicaId, NodeId, NodeId)> {
-        let of = |node: NodeId| leader_counts.get(&node).copied().unwrap_or_default();
+        let count_on = |node: NodeId| leader_counts.get(&node).copied().unwrap_or_default();
         let moves = self.groups().into_iter().filter_map(|group| {
             let from = self.preferred_node(group)?;
             let (replica, to) = self.least_loaded(group, leader_counts)?;
-            (of(to) + 1 < of(from)).then_some((group, replica, from, to))
+            (count_on(to) + 1 < count_on(from)).then_some((group, replica, from, to))
         });
-        moves.max_by_key(|(_, _, from, to)| of(*from) - of(*to))
+        moves.max_by_key(|(_, _, from, to)| count_on(*from) - count_on(*to))
     }
 
     /// Sets the preferred leader; returns `false` if that would exceed `max_changes`.

@@ -173,7 +173,10 @@ impl World {
             let max_voters = if *group == META { META_VOTERS } else { replication };
             let nodes = placement.voting_nodes();
             if nodes.is_subset(&usable) {
-                assert!(nodes.len() >= odd(max_voters.min(usable.len())), "group {group} could have more replicas");
+                assert!(
+                    nodes.len() >= round_down_to_odd(max_voters.min(usable.len())),
+                    "group {group} could have more replicas"
+                );
                 assert_eq!(self.spread(placement), self.best_spread(nodes.len()), "spread of group {group}: {nodes:?}");
             } else {
                 assert!(usable.is_subset(&nodes), "group {group} could do without {nodes:?}");

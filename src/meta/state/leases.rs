@@ -52,9 +52,9 @@ impl State {
     }
 
     pub(super) fn renew(&mut self, node: NodeId) -> MetaReply {
-        let now = self.applied;
+        let index = self.applied;
         if let Some(renew) = self.renewals.get_mut(&node) {
-            *renew = now;
+            *renew = index;
         }
         MetaReply::Done
     }

@@ -53,7 +53,7 @@ impl State {
     }
 
     /// Registers the first node and its replicas.
-    pub(super) fn first_node(&mut self, init: &Init) -> Result<(), Refusal> {
+    pub(super) fn register_first_node(&mut self, init: &Init) -> Result<(), Refusal> {
         check_shards(init.shards as usize)?;
         let map = ShardMap { epoch: init.epoch, shards: init.shards };
         let node = init.node.id;
@@ -179,14 +179,19 @@ impl State {
                 Err(Refusal::UnknownNode(id))
             };
         }
-        let holds = |placement: &&Placement| placement.replicas.values().any(|on| *on == id);
-        let held = self.groups.values().filter(holds).count();
-        let only = self.groups.values().filter(holds).filter(|placement| placement.replicas.len() == 1).count();
-        if held > 0 && !force {
-            return Err(Refusal::Conflict(format!("node {id} still holds replicas of {held} groups: drain it first")));
+        let has_voter = |placement: &&Placement| placement.replicas.values().any(|on| *on == id);
+        let voter_groups = self.groups.values().filter(has_voter).count();
+        let sole_voter_groups =
+            self.groups.values().filter(has_voter).filter(|placement| placement.replicas.len() == 1).count();
+        if voter_groups > 0 && !force {
+            return Err(Refusal::Conflict(format!(
+                "node {id} still holds replicas of {voter_groups} groups: drain it first"
+            )));
         }
-        if only > 0 {
-            let text = format!("node {id} holds the only replica of {only} groups: removing it would lose their data");
+        if sole_voter_groups > 0 {
+            let text = format!(
+                "node {id} holds the only replica of {sole_voter_groups} groups: removing it would lose their data"
+            );
             return Err(Refusal::Conflict(text));
         }
         let changed: Vec<(GroupId, Placement)> = (self.groups.iter())
@@ -207,8 +212,8 @@ impl State {
             if !self.has_group(*group) || self.changed_at.get(group).is_some_and(|at| *at > based_on) {
                 return Err(Refusal::Stale(*group));
             }
-            let now = self.groups.get(group).map(|now| &now.replicas);
-            if self.initial_members.contains_key(group) && now != Some(&placement.replicas) {
+            let current = self.groups.get(group).map(|current| &current.replicas);
+            if self.initial_members.contains_key(group) && current != Some(&placement.replicas) {
                 return Err(Refusal::Conflict(format!("{} is still bootstrapping", group.name())));
             }
             self.check_placement(*group, placement)?;
@@ -248,7 +253,7 @@ impl State {
     }
 
     /// Marks a shard as empty, and retires its epoch once all shards are.
-    pub(super) fn shard_emptied(&mut self, group: GroupId) -> Result<MetaReply, Refusal> {
+    pub(super) fn mark_emptied(&mut self, group: GroupId) -> Result<MetaReply, Refusal> {
         if group == GroupId::ALERTING {
             // The group lost its last copies and is abandoned; it will be bootstrapped again.
             self.groups.remove(&group);
@@ -275,17 +280,17 @@ impl State {
 
     fn retire(&mut self, epoch: Epoch) {
         self.epochs.retain(|map| map.epoch != epoch);
-        let stays = |group: &GroupId| shard_of_group(*group).is_none_or(|(of, _)| of != epoch);
-        self.groups.retain(|group, _| stays(group));
-        self.changed_at.retain(|group, _| stays(group));
-        self.initial_members.retain(|group, _| stays(group));
-        self.emptied.retain(stays);
+        let is_kept = |group: &GroupId| shard_of_group(*group).is_none_or(|(group_epoch, _)| group_epoch != epoch);
+        self.groups.retain(|group, _| is_kept(group));
+        self.changed_at.retain(|group, _| is_kept(group));
+        self.initial_members.retain(|group, _| is_kept(group));
+        self.emptied.retain(is_kept);
     }
 
     fn check_placement(&self, group: GroupId, placement: &Placement) -> Result<(), Refusal> {
         let invalid = |what: String| Err(Refusal::Invalid(format!("the placement of {} {what}", group.name())));
-        if let Some(contradiction) = placement.validation_error(group) {
-            return invalid(contradiction.to_owned());
+        if let Some(problem) = placement.validation_error(group) {
+            return invalid(problem.to_owned());
         }
         for (replica, node) in placement.replicas.iter().chain(&placement.learners) {
             match self.nodes.get(node) {

@@ -118,8 +118,8 @@ impl TlsKeys {
         let (provider, roots) = (Arc::new(aws_lc_rs::default_provider()), Arc::new(roots));
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|e| ca.invalid(e))?;
-        let expires =
-            check_own(&chain, &*verifier, name, clock).map_err(|e| certificate.invalid(describe_error(&e)))?;
+        let expires = verify_own_certificate(&chain, &*verifier, name, clock)
+            .map_err(|e| certificate.invalid(describe_error(&e)))?;
 
         let (time, invalid) = (Arc::new(TlsClock(Arc::clone(clock))), |e| files.key.invalid(e));
         let server = ServerConfig::builder_with_details(Arc::clone(&provider), Arc::clone(&time) as _);
@@ -138,7 +138,7 @@ impl TlsKeys {
 }
 
 /// Verifies this node's certificate as its peers will, and returns its expiry time.
-fn check_own(
+fn verify_own_certificate(
     chain: &[CertificateDer<'_>],
     verifier: &dyn ClientCertVerifier,
     name: Option<&ServerName<'_>>,

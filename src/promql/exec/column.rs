@@ -78,8 +78,8 @@ impl Column {
         if (0..other.values.len()).any(|step| other.has(step) && self.has(step)) {
             return false;
         }
-        for (mine, v) in self.values.iter_mut().zip(&other.values).filter(|(_, v)| !is_absent(**v)) {
-            *mine = *v;
+        for (slot, v) in self.values.iter_mut().zip(&other.values).filter(|(_, v)| !is_absent(**v)) {
+            *slot = *v;
         }
         if !other.histograms.is_empty() {
             self.histograms.extend_from_slice(&other.histograms);

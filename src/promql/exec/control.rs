@@ -90,7 +90,7 @@ pub struct Budget {
     cancel: CancelToken,
     meter: Option<Arc<dyn Meter>>,
     /// Bytes reserved from the meter; at least `bytes`.
-    metered: usize,
+    reserved_bytes: usize,
 }
 
 impl Budget {
@@ -105,7 +105,7 @@ impl Budget {
             counts: None,
             cancel: cancel.clone(),
             meter,
-            metered: 0,
+            reserved_bytes: 0,
         }
     }
 
@@ -150,17 +150,17 @@ impl Budget {
     }
 
     fn reserve_shortfall(&mut self) -> Result<(), Error> {
-        let Some(meter) = self.meter.as_ref().filter(|_| self.bytes > self.metered) else { return Ok(()) };
-        self.metered += meter.take_at_least(self.bytes - self.metered).map_err(Error::Bytes)?;
+        let Some(meter) = self.meter.as_ref().filter(|_| self.bytes > self.reserved_bytes) else { return Ok(()) };
+        self.reserved_bytes += meter.take_at_least(self.bytes - self.reserved_bytes).map_err(Error::Bytes)?;
         Ok(())
     }
 
     fn release_surplus(&mut self) {
-        let surplus = self.metered.saturating_sub(self.bytes);
+        let surplus = self.reserved_bytes.saturating_sub(self.bytes);
         if let Some(meter) = self.meter.as_ref().filter(|_| surplus >= 2 * RESERVATION_BYTES) {
             // Keep one increment, because released bytes are usually needed again.
             meter.give_back(surplus - RESERVATION_BYTES);
-            self.metered -= surplus - RESERVATION_BYTES;
+            self.reserved_bytes -= surplus - RESERVATION_BYTES;
         }
     }
 }
@@ -168,7 +168,7 @@ impl Budget {
 impl Drop for Budget {
     fn drop(&mut self) {
         if let Some(meter) = &self.meter {
-            meter.give_back(self.metered);
+            meter.give_back(self.reserved_bytes);
         }
     }
 }

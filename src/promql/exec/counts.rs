@@ -59,7 +59,7 @@ impl SampleCounts {
             }
         }
         for (step, h) in &column.histograms {
-            let floats = floats_of(h);
+            let floats = sample_weight(h);
             self.add(node, grid, *step as usize, floats, floats);
         }
     }
@@ -73,29 +73,29 @@ impl SampleCounts {
             let (floats_before, histograms_before) = (floats.hi, histograms.hi);
             floats.advance(&samples.ts, start, end);
             histograms.advance(&samples.histogram_ts, start, end);
-            let sum = |lo: usize, hi: usize| samples.histograms[lo..hi].iter().map(|h| floats_of(h)).sum::<u64>();
-            let seen = (floats.hi - floats.lo) as u64 + sum(histograms.lo, histograms.hi);
+            let sum = |lo: usize, hi: usize| samples.histograms[lo..hi].iter().map(|h| sample_weight(h)).sum::<u64>();
+            let queryable = (floats.hi - floats.lo) as u64 + sum(histograms.lo, histograms.hi);
             // Edges only advance, so samples before the previous right edge are not new.
             let new_floats = (floats.hi - floats.lo.max(floats_before)) as u64;
             let new_histograms = sum(histograms.lo.max(histograms_before), histograms.hi);
             let new = if stored { new_floats + new_histograms } else { 0 };
-            self.add(node, windows.grid, step, seen, new);
+            self.add(node, windows.grid, step, queryable, new);
         }
     }
 
-    fn add(&mut self, node: NodeId, grid: StepGrid, step: usize, seen: u64, new: u64) {
+    fn add(&mut self, node: NodeId, grid: StepGrid, step: usize, queryable: u64, new: u64) {
         match self.mappings[node.0 as usize] {
             StepMapping::Steps => {
-                self.queryable[step] += seen;
+                self.queryable[step] += queryable;
                 self.read[step] += new;
             }
             StepMapping::Once => {
-                self.queryable.iter_mut().for_each(|n| *n += seen);
+                self.queryable.iter_mut().for_each(|n| *n += queryable);
                 self.read[0] += new;
             }
             StepMapping::Subquery => {
-                let since = grid.at(step).saturating_sub(self.grid.start).max(0);
-                let first = (since as u64).div_ceil(self.grid.step.max(1) as u64) as usize;
+                let elapsed = grid.at(step).saturating_sub(self.grid.start).max(0);
+                let first = (elapsed as u64).div_ceil(self.grid.step.max(1) as u64) as usize;
                 self.read[first.min(self.grid.len() - 1)] += new;
             }
         }
@@ -103,7 +103,7 @@ impl SampleCounts {
 }
 
 /// The weight of a histogram, in float samples.
-fn floats_of(h: &Histogram) -> u64 {
+fn sample_weight(h: &Histogram) -> u64 {
     let elements =
         h.positive_spans.len() + h.negative_spans.len() + h.positive.len() + h.negative.len() + h.custom_values.len();
     ((HISTOGRAM_BYTES + 8 * elements) / FLOAT_BYTES) as u64
@@ -113,11 +113,11 @@ fn floats_of(h: &Histogram) -> u64 {
 fn mappings(plan: &Plan) -> Vec<StepMapping> {
     let mut mappings = vec![StepMapping::Steps; plan.nodes.len()];
     for at in (0..plan.nodes.len()).rev() {
-        let own = mappings[at];
+        let mapping = mappings[at];
         let op = &plan.nodes[at].op;
-        let within = match (op, own) {
+        let within = match (op, mapping) {
             (Op::Repeat(_), StepMapping::Steps) => StepMapping::Once,
-            _ => own,
+            _ => mapping,
         };
         op.inputs(|input, subquery| mappings[input.0 as usize] = if subquery { StepMapping::Subquery } else { within });
     }
@@ -136,7 +136,7 @@ mod tests {
             positive: vec![1.0; 4],
             ..Histogram::default()
         };
-        assert_eq!(floats_of(&Histogram::default()), 11);
-        assert_eq!(floats_of(&h), 13);
+        assert_eq!(sample_weight(&Histogram::default()), 11);
+        assert_eq!(sample_weight(&h), 13);
     }
 }

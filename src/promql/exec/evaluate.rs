@@ -110,7 +110,7 @@ impl<'a> Evaluation<'a> {
         Ok(())
     }
 
-    /// Annotations, costs, and whether steps are entangled ([`QueryStats::entangled`](super::result::QueryStats)).
+    /// Returns the annotations, budget and `entangled` flag ([`QueryStats::entangled`](super::result::QueryStats)).
     pub fn into_parts(self) -> (Annotations, Budget, bool) {
         (self.notes, self.budget, self.entangled)
     }
@@ -129,9 +129,9 @@ impl<'a> Evaluation<'a> {
             }
             Op::Matrix(range) => self.matrix(id, range),
             Op::Repeat(input) => self.repeat(*input, steps),
-            Op::Same(of) => {
-                self.shared_notes.repeat(*of, (plan.span(*of), node.span), &mut self.notes);
-                self.take(*of)
+            Op::Same(original) => {
+                self.shared_notes.repeat(*original, (plan.span(*original), node.span), &mut self.notes);
+                self.take(*original)
             }
             Op::ScalarBinary { op: op @ (BinaryOp::TrimUpper | BinaryOp::TrimLower), .. } => {
                 Err(Error::query(format!("operator \"{op}\" not allowed for Scalar operations")))
@@ -188,7 +188,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Like [`Evaluation::take`], but releases the bytes because the consumer reuses the columns in its own value.
-    fn take_over(&mut self, id: NodeId) -> Result<Value, Error> {
+    fn take_and_release(&mut self, id: NodeId) -> Result<Value, Error> {
         let value = self.take(id)?;
         self.budget.release(0, value.size().1);
         Ok(value)
@@ -212,14 +212,14 @@ impl<'a> Evaluation<'a> {
         ids.iter().map(|id| self.scalar(*id)).collect()
     }
 
-    fn stored(&mut self, request: usize) -> Vec<RankedSeries> {
+    fn take_fetched(&mut self, request: usize) -> Vec<RankedSeries> {
         as_stored(self.fetched.take(request))
     }
 
     fn call(&mut self, function: FunctionName, args: &[NodeId], id: NodeId) -> Result<Value, Error> {
         let plan = self.plan;
         let in_place = call::works_in_place(function);
-        let take = |a: &NodeId| if in_place { self.take_over(*a) } else { self.take(*a) };
+        let take = |a: &NodeId| if in_place { self.take_and_release(*a) } else { self.take(*a) };
         let values = args.iter().map(take).collect::<Result<Vec<_>, _>>()?;
         let spans = args.iter().map(|a| plan.span(*a)).collect();
         let node = plan.node(id);
@@ -237,7 +237,7 @@ impl<'a> Evaluation<'a> {
             let node = plan.node(at);
             // A node that is already evaluated becomes the leaf, rather than being run again as a stage.
             if self.values.has(at) {
-                break (Leaf::Ready, self.ready(at)?);
+                break (Leaf::Ready, self.take_evaluated(at)?);
             }
             if let Some(input) = node.op.streams() {
                 stages.push(self.stage(at)?);
@@ -250,22 +250,22 @@ impl<'a> Evaluation<'a> {
                     (Leaf::Ready, Vec::new())
                 }
                 Op::Select { request, windows, pick } => {
-                    (Leaf::Select { windows: *windows, pick: *pick, span: node.span }, self.stored(*request))
+                    (Leaf::Select { windows: *windows, pick: *pick, span: node.span }, self.take_fetched(*request))
                 }
                 Op::RangeCall { function, range, params } => self.range_leaf(*function, range, params)?,
-                _ => (Leaf::Ready, self.ready(at)?),
+                _ => (Leaf::Ready, self.take_evaluated(at)?),
             };
         };
         stages.reverse();
         let options = self.options;
         let (with_starts, type_labels) = (options.use_start_timestamps, options.type_and_unit_labels);
-        let rules = SeriesOptions { removal: self.removal, with_starts, type_labels };
-        Ok(Pipeline::new((leaf, series), at, stages, rules))
+        let series_options = SeriesOptions { removal: self.removal, with_starts, type_labels };
+        Ok(Pipeline::new((leaf, series), at, stages, series_options))
     }
 
     /// Takes the series of an evaluated node as pipeline input, unchanged.
-    fn ready(&mut self, id: NodeId) -> Result<Vec<RankedSeries>, Error> {
-        match self.take_over(id)? {
+    fn take_evaluated(&mut self, id: NodeId) -> Result<Vec<RankedSeries>, Error> {
+        match self.take_and_release(id)? {
             Value::Vector(v) => Ok(as_they_come(v.series)),
             _ => Err(Error::query("BUG: operand is not an instant vector")),
         }
@@ -285,7 +285,7 @@ impl<'a> Evaluation<'a> {
         let params = per_step(self.scalars(params)?, steps);
         let function = Box::new(RangeFunction::new(function, range, span, params, self.cancel)?);
         Ok(match range.input {
-            RangeInput::Stored(request) => (Leaf::Range(function), self.stored(request)),
+            RangeInput::Stored(request) => (Leaf::Range(function), self.take_fetched(request)),
             RangeInput::Subquery(inner) => {
                 let grid = self.plan.node(inner).grid;
                 (Leaf::Subquery { grid, function }, as_they_come(self.vector_or_scalar(inner)?.series))
@@ -377,10 +377,10 @@ impl<'a> Evaluation<'a> {
         let mut out: Vec<RangeSeries> = Vec::new();
         match range.input {
             RangeInput::Stored(request) => {
-                let (mut columns, mut piece) = (Columns::default(), Columns::default());
+                let (mut columns, mut scratch) = (Columns::default(), Columns::default());
                 for (_, mut series) in in_reading_order(self.fetched.take(request)) {
                     self.cancel.check()?;
-                    read_all(series.cursor.as_mut(), &mut columns, &mut piece)?;
+                    read_all(series.cursor.as_mut(), &mut columns, &mut scratch)?;
                     self.budget.samples_read += columns.len() as u64;
                     self.budget.room(columns.heap_bytes())?;
                     samples.take(&mut columns, false);
@@ -411,7 +411,7 @@ impl<'a> Evaluation<'a> {
 
     /// Repeats a single-step value at every step.
     fn repeat(&mut self, input: NodeId, steps: usize) -> Result<Value, Error> {
-        Ok(match self.take_over(input)? {
+        Ok(match self.take_and_release(input)? {
             Value::Scalar(ScalarColumn::Steps(values)) => {
                 Value::Scalar(ScalarColumn::Same(values.first().copied().unwrap_or(f64::NAN)))
             }

@@ -49,7 +49,7 @@ pub fn drop_name(labels: &Labels) -> Labels {
     rebuild(&mut String::new(), labels.iter().filter(|(n, _)| *n != METRIC_NAME))
 }
 
-/// Which labels make up a group or a signature.
+/// The labels that form a group key or a join signature.
 #[derive(Debug, Clone)]
 pub struct KeyLabels {
     /// Sorted for binary search.

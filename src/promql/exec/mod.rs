@@ -97,7 +97,7 @@ impl Default for EngineOptions {
     }
 }
 
-/// When a query is evaluated.
+/// The evaluation times of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Times {
     /// An instant query, at a timestamp in milliseconds.
@@ -221,14 +221,14 @@ impl Engine {
         cancel: &CancelToken,
         meter: Option<Arc<dyn Meter>>,
     ) -> Result<QueryResult, Error> {
-        let others = partials.values().flatten().map(|p| p.end.series_read).sum::<u64>();
+        let remote_series_read = partials.values().flatten().map(|p| p.end.series_read).sum::<u64>();
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
         evaluation.partials = partials;
         let value = evaluation.run()?;
         let (annotations, mut budget, entangled) = evaluation.into_parts();
         let value = result::finish(value, plan.grid, matches!(times, Times::Instant(_)), &mut budget)?;
         let (peak_samples, counts) = (budget.peak_samples as u64, budget.counts.take());
-        let (samples_read, series_read) = (budget.samples_read, series_read + others);
+        let (samples_read, series_read) = (budget.samples_read, series_read + remote_series_read);
         let stats = QueryStats { samples_read, peak_samples, series_read, counts, entangled };
         Ok(QueryResult { value, annotations, stats })
     }

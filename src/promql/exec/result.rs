@@ -3,7 +3,7 @@
 //! *Invariants:* matrix series are sorted by labels and have at least one sample. An instant vector is sorted by labels
 //! unless the query specifies an order.
 //!
-//! *Not here:* JSON (`api`), merging of partial results (`exec::grouping`).
+//! *Not here:* JSON (`api`), merging of partial results (`aggregation::grouping`).
 
 pub use super::column::RangeSeries;
 use super::column::{Column, Sample, ScalarColumn, Series, Value};
@@ -114,11 +114,11 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
                 budget.check()?;
                 // The column is freed only after its samples have been copied.
                 budget.room(16 * s.column.values.len())?;
-                let before = s.bytes();
-                let made = range_series(s, grid);
-                budget.release(0, before);
-                budget.hold(0, made.bytes())?;
-                matrix.push(made);
+                let column_bytes = s.bytes();
+                let converted = range_series(s, grid);
+                budget.release(0, column_bytes);
+                budget.hold(0, converted.bytes())?;
+                matrix.push(converted);
             }
             matrix.retain(|s| s.samples() > 0);
             Ok(QueryValue::Matrix(matrix))

@@ -25,7 +25,7 @@ struct UseCounted<T> {
 
 /// Stores node values until they are consumed.
 pub struct ValueStore {
-    kept: Vec<Option<UseCounted<Value>>>,
+    values: Vec<Option<UseCounted<Value>>>,
     /// Uses beyond the first.
     extra_uses: HashMap<NodeId, u32>,
 }
@@ -39,30 +39,30 @@ pub struct ConsumedValue {
 
 impl ValueStore {
     pub fn new(plan: &Plan) -> Self {
-        let kept = (0..plan.nodes.len()).map(|_| None).collect();
-        Self { kept, extra_uses: plan.shared.iter().map(|s| (s.root, s.again)).collect() }
+        let values = (0..plan.nodes.len()).map(|_| None).collect();
+        Self { values, extra_uses: plan.shared.iter().map(|s| (s.root, s.again)).collect() }
     }
 
     /// Stores a value until its last use.
     pub fn keep(&mut self, id: NodeId, value: Value) {
         let uses = 1 + self.extra_uses.get(&id).copied().unwrap_or(0);
-        self.kept[id.0 as usize] = Some(UseCounted { inner: value, uses });
+        self.values[id.0 as usize] = Some(UseCounted { inner: value, uses });
     }
 
     /// Whether the node's value is stored.
     pub fn has(&self, id: NodeId) -> bool {
-        self.kept[id.0 as usize].is_some()
+        self.values[id.0 as usize].is_some()
     }
 
     /// Consumes one use of a value.
     pub fn take(&mut self, id: NodeId) -> Option<ConsumedValue> {
-        let entry = &mut self.kept[id.0 as usize];
-        let kept = entry.as_mut()?;
-        kept.uses -= 1;
-        if kept.uses > 0 {
-            return Some(ConsumedValue { value: kept.inner.clone(), last: false });
+        let entry = &mut self.values[id.0 as usize];
+        let counted = entry.as_mut()?;
+        counted.uses -= 1;
+        if counted.uses > 0 {
+            return Some(ConsumedValue { value: counted.inner.clone(), last: false });
         }
-        entry.take().map(|kept| ConsumedValue { value: kept.inner, last: true })
+        entry.take().map(|counted| ConsumedValue { value: counted.inner, last: true })
     }
 }
 
@@ -83,11 +83,11 @@ impl FetchedSeries {
     pub fn take(&mut self, request: usize) -> Vec<SelectedSeries> {
         let entry = &mut self.0[request];
         match entry {
-            Some(kept) if kept.uses > 1 => {
-                kept.uses -= 1;
-                kept.inner.iter().map(SelectedSeries::fork).collect()
+            Some(counted) if counted.uses > 1 => {
+                counted.uses -= 1;
+                counted.inner.iter().map(SelectedSeries::fork).collect()
             }
-            _ => entry.take().map(|kept| kept.inner).unwrap_or_default(),
+            _ => entry.take().map(|counted| counted.inner).unwrap_or_default(),
         }
     }
 }
@@ -113,8 +113,8 @@ impl AnnotationRecorder {
 
     /// Call after evaluating node `at`: stores the annotations of the subexpression that ends there.
     pub fn end(&mut self, at: NodeId, notes: &mut Annotations) {
-        let Some((root, before)) = self.open.pop_if(|(root, _)| *root == at) else { return };
-        let recorded = std::mem::replace(notes, before);
+        let Some((root, earlier_notes)) = self.open.pop_if(|(root, _)| *root == at) else { return };
+        let recorded = std::mem::replace(notes, earlier_notes);
         if !recorded.is_empty() {
             notes.merge(recorded.clone());
             self.recorded.insert(root, recorded);

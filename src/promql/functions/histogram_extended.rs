@@ -68,10 +68,10 @@ impl ExtendedHistogramRate {
         found: &mut Findings,
     ) -> Option<Histogram> {
         let (first, last) = self.bounds(&points.ts[lo..hi], window)?;
-        let mut own = Findings::default();
-        match self.difference(counter, points, (lo + first, lo + last), window, &mut own) {
+        let mut window_findings = Findings::default();
+        match self.difference(counter, points, (lo + first, lo + last), window, &mut window_findings) {
             Ok(mut difference) => {
-                found.merge(own);
+                found.merge(window_findings);
                 if self.per != 0.0 {
                     difference.map(|v| v / self.per);
                 }
@@ -100,23 +100,23 @@ impl ExtendedHistogramRate {
             found.add_if(!gauge(&points.hs[first]) || !gauge(&points.hs[last]), Finding::NotGauge);
         }
         let at = |i: usize| (points.ts[i], &*points.hs[i]);
-        let between = |i: usize, t: i64, found: &mut Findings| {
+        let interpolate_at = |i: usize, t: i64, found: &mut Findings| {
             let reset = self.counter && counter.within(i, i + 2).next().is_some();
             interpolate(at(i), at(i + 1), t, reset, found).map(Cow::Owned)
         };
-        let cut_left = self.smoothed && points.ts[first] < window.start;
-        let left = match cut_left {
-            true => between(first, window.start, found)?,
+        let interpolates_left = self.smoothed && points.ts[first] < window.start;
+        let left = match interpolates_left {
+            true => interpolate_at(first, window.start, found)?,
             false => Cow::Borrowed(at(first).1),
         };
         let right = match self.smoothed && last > 0 && points.ts[last] > window.end {
-            true => between(last - 1, window.end, found)?,
+            true => interpolate_at(last - 1, window.end, found)?,
             false => Cow::Borrowed(at(last).1),
         };
         let mut out = Accumulator::of(&right);
         add(&mut out, &left, -1.0, found)?;
         if self.counter {
-            for i in counter.within(first + usize::from(cut_left), last + 1) {
+            for i in counter.within(first + usize::from(interpolates_left), last + 1) {
                 add(&mut out, &points.hs[i - 1], 1.0, found)?;
             }
         }

@@ -25,7 +25,7 @@ pub struct HistogramPoints<'a> {
 }
 
 impl HistogramPoints<'_> {
-    /// Whether the counter reset between samples `i - 1` and `i`.
+    /// Whether a counter reset occurred between samples `i - 1` and `i`.
     pub fn is_reset(&self, i: usize) -> bool {
         let (ts, starts) = (self.ts, self.starts);
         let by_start = !starts.is_empty() && is_start_reset(starts[i - 1], ts[i - 1], starts[i], ts[i]);
@@ -72,8 +72,8 @@ impl Findings {
         self.0 |= 1 << finding as u16;
     }
 
-    pub fn add_if(&mut self, holds: bool, finding: Finding) {
-        if holds {
+    pub fn add_if(&mut self, condition: bool, finding: Finding) {
+        if condition {
             self.add(finding);
         }
     }
@@ -117,7 +117,7 @@ pub struct Counter {
     /// Indexes of samples whose start timestamp overlaps the previous sample.
     overlaps: Vec<u32>,
     /// Some histogram is a gauge or differs in schema from the first.
-    varied: bool,
+    has_gauge_or_schema_change: bool,
 }
 
 impl Counter {
@@ -128,7 +128,8 @@ impl Counter {
         self.resets.extend((1..points.hs.len()).filter(|i| points.is_reset(*i)).map(|i| i as u32));
         self.overlaps.extend((1..points.hs.len()).filter(|i| points.is_overlap(*i)).map(|i| i as u32));
         let schema = points.hs.first().map(|h| h.schema);
-        self.varied = points.hs.iter().any(|h| h.reset_hint == ResetHint::Gauge || Some(h.schema) != schema);
+        self.has_gauge_or_schema_change =
+            points.hs.iter().any(|h| h.reset_hint == ResetHint::Gauge || Some(h.schema) != schema);
     }
 
     /// Indexes of the resets strictly between `lo` and `hi`.
@@ -169,12 +170,12 @@ impl Rate {
         if n < 2 && !from_start {
             return None;
         }
-        let mut own = Findings::default();
+        let mut window_findings = Findings::default();
         let outcome = match n {
             1 => Ok(Accumulator::of(first)),
-            _ => self.difference(counter, points, lo, hi, &mut own).and_then(|mut difference| {
+            _ => self.difference(counter, points, lo, hi, &mut window_findings).and_then(|mut difference| {
                 if from_start {
-                    add(&mut difference, first, 1.0, &mut own).map_err(|_| MixedSchemas::AtEdges)?;
+                    add(&mut difference, first, 1.0, &mut window_findings).map_err(|_| MixedSchemas::AtEdges)?;
                 }
                 Ok(difference)
             }),
@@ -184,16 +185,16 @@ impl Rate {
             Err(mixed) => {
                 // Other findings are reported only if the mismatch is at the edges.
                 if mixed == MixedSchemas::AtEdges {
-                    found.merge(own);
+                    found.merge(window_findings);
                 }
                 found.add(Finding::MixedSchemas);
                 return None;
             }
         };
-        found.merge(own);
-        let span = SampledInterval { first_t: points.ts[lo], last_t: points.ts[hi - 1], gaps: n - 1 };
+        found.merge(window_findings);
+        let interval = SampledInterval { first_t: points.ts[lo], last_t: points.ts[hi - 1], gaps: n - 1 };
         let start = from_start.then_some(start);
-        let factor = self.factor(span, start, window, (first.count, difference.count()));
+        let factor = self.factor(interval, start, window, (first.count, difference.count()));
         difference.map(|v| v * factor);
         let reset_hint = if n == 1 { first.reset_hint } else { ResetHint::Gauge };
         Some(Histogram { reset_hint, ..difference.finish() })
@@ -223,7 +224,7 @@ impl Rate {
         }
         // Reduce first, so that zero buckets are reconciled at the result's resolution.
         out.reduce_to(base.schema);
-        if self.counter && counter.varied {
+        if self.counter && counter.has_gauge_or_schema_change {
             for h in &points.hs[lo + 1..hi - 1] {
                 found.add_if(h.reset_hint == ResetHint::Gauge, Finding::NotCounter);
                 if h.is_custom() != base.is_custom() {
@@ -246,15 +247,15 @@ impl Rate {
 
     /// The extrapolation factor for the difference, from the part of the window that the series is assumed to cover.
     /// `counts` are the observation counts of the first sample and of the difference.
-    fn factor(self, span: SampledInterval, start: Option<i64>, window: Window, counts: (f64, f64)) -> f64 {
+    fn factor(self, interval: SampledInterval, start: Option<i64>, window: Window, counts: (f64, f64)) -> f64 {
         let seconds = |ms: i64| ms as f64 / 1000.0;
-        let mut to_start = seconds(span.first_t - window.start);
-        let mut to_end = seconds(window.end - span.last_t);
-        let mut sampled = seconds(span.last_t - span.first_t);
-        let average = if span.gaps == 0 { 0.0 } else { sampled / span.gaps as f64 };
+        let mut to_start = seconds(interval.first_t - window.start);
+        let mut to_end = seconds(window.end - interval.last_t);
+        let mut sampled = seconds(interval.last_t - interval.first_t);
+        let average = if interval.gaps == 0 { 0.0 } else { sampled / interval.gaps as f64 };
         let threshold = average * 1.1;
         if let Some(start) = start {
-            (to_start, sampled) = (0.0, seconds(span.last_t - start));
+            (to_start, sampled) = (0.0, seconds(interval.last_t - start));
         } else {
             if to_start >= threshold {
                 to_start = average / 2.0;
@@ -289,7 +290,7 @@ struct SampledInterval {
     gaps: usize,
 }
 
-/// Adds or subtracts; resets are dealt with elsewhere, so conflicting hints do not matter.
+/// Adds `sign` times `h`. Conflicting hints are ignored, because callers detect resets themselves.
 pub(super) fn add(
     to: &mut Accumulator<f64>,
     h: &Histogram,
@@ -305,20 +306,20 @@ pub(super) fn add(
 /// `irate` if `rate`, otherwise `idelta`, of samples `i - 1` and `i`.
 pub fn instant(rate: bool, points: HistogramPoints<'_>, i: usize, found: &mut Findings) -> Option<Histogram> {
     let (before, after) = (&points.hs[i - 1], &points.hs[i]);
-    let mut own = Findings::default();
+    let mut window_findings = Findings::default();
     let gauges = [before, after].map(|h| h.reset_hint == ResetHint::Gauge);
     if rate {
-        own.add_if(gauges.contains(&true), Finding::NotCounter);
+        window_findings.add_if(gauges.contains(&true), Finding::NotCounter);
     } else {
-        own.add_if(gauges.contains(&false), Finding::NotGauge);
+        window_findings.add_if(gauges.contains(&false), Finding::NotGauge);
     }
     let mut out = Accumulator::<f64>::of(after);
-    if (!rate || !points.is_reset(i)) && add(&mut out, before, -1.0, &mut own).is_err() {
-        own.add(Finding::MixedSchemas);
-        found.merge(own);
+    if (!rate || !points.is_reset(i)) && add(&mut out, before, -1.0, &mut window_findings).is_err() {
+        window_findings.add(Finding::MixedSchemas);
+        found.merge(window_findings);
         return None;
     }
-    found.merge(own);
+    found.merge(window_findings);
     let out = Histogram { reset_hint: ResetHint::Gauge, ..out.finish() };
     let seconds = (points.ts[i] - points.ts[i - 1]) as f64 / 1000.0;
     Some(if rate { divided(&out, seconds) } else { out })
@@ -327,29 +328,29 @@ pub fn instant(rate: bool, points: HistogramPoints<'_>, i: usize, found: &mut Fi
 /// `sum_over_time` if `sum`, otherwise `avg_over_time`.
 pub fn total(sum: bool, hs: &[Arc<Histogram>], found: &mut Findings) -> Option<Histogram> {
     let (first, rest) = hs.split_first()?;
-    let (mut own, mut hints) = (Findings::default(), HintsSeen::default());
+    let (mut window_findings, mut hints) = (Findings::default(), HintsSeen::default());
     hs.iter().for_each(|h| hints.see(h.reset_hint));
-    own.add_if(hints.conflict(), Finding::ConflictingResets);
-    let mut take = |added: Result<AdditionFlags, _>| match added {
+    window_findings.add_if(hints.conflict(), Finding::ConflictingResets);
+    let mut record = |added: Result<AdditionFlags, _>| match added {
         Ok(added) => {
-            own.add_if(added.bounds_reconciled, Finding::ReconciledAggregation);
+            window_findings.add_if(added.bounds_reconciled, Finding::ReconciledAggregation);
             true
         }
         Err(_) => {
             // Mixed schemas suppress all other findings.
-            own = Findings::default();
-            own.add(Finding::MixedSchemas);
+            window_findings = Findings::default();
+            window_findings.add(Finding::MixedSchemas);
             false
         }
     };
     let out = if sum {
         let mut total = Accumulator::<Compensated>::of(first);
-        rest.iter().all(|h| take(total.add(h, 1.0))).then(|| total.finish())
+        rest.iter().all(|h| record(total.add(h, 1.0))).then(|| total.finish())
     } else {
         let mut mean = HistogramMean::of(first);
-        rest.iter().all(|h| take(mean.push(h))).then(|| mean.finish())
+        rest.iter().all(|h| record(mean.push(h))).then(|| mean.finish())
     };
-    found.merge(own);
+    found.merge(window_findings);
     out
 }
 
@@ -368,13 +369,13 @@ impl MixedTransitions {
         self.at.clear();
         let (mut f, mut h) = (0, 0);
         // Whether the previous sample was a float; `None` at the start.
-        let mut before = None;
+        let mut previous_is_float = None;
         while f < floats.ts.len() || h < histograms.ts.len() {
             let is_float = match (floats.ts.get(f), histograms.ts.get(h)) {
                 (Some(float), Some(histogram)) => float < histogram,
                 (float, _) => float.is_some(),
             };
-            let differs = match (before, is_float) {
+            let differs = match (previous_is_float, is_float) {
                 (None, _) => false,
                 (Some(true), true) => float_differs(resets, floats, f),
                 (Some(false), false) if resets => histograms.is_reset(h),
@@ -386,7 +387,7 @@ impl MixedTransitions {
             }
             self.ts.push(if is_float { floats.ts[f] } else { histograms.ts[h] });
             (f, h) = if is_float { (f + 1, h) } else { (f, h + 1) };
-            before = Some(is_float);
+            previous_is_float = Some(is_float);
         }
     }
 
@@ -394,16 +395,16 @@ impl MixedTransitions {
     pub fn count(&self, start: i64, end: i64) -> f64 {
         let first = self.ts.partition_point(|t| *t <= start);
         let past_end = self.ts.partition_point(|t| *t <= end);
-        let upto = |i: usize| self.at.partition_point(|at| (*at as usize) < i);
-        upto(past_end).saturating_sub(upto(first + 1)) as f64
+        let transitions_before = |i: usize| self.at.partition_point(|at| (*at as usize) < i);
+        transitions_before(past_end).saturating_sub(transitions_before(first + 1)) as f64
     }
 
-    /// Like [`MixedTransitions::count`], but includes the newest sample in `(before, start]`. Returns `None` if there is no
-    /// sample in `(start, end]`.
-    pub fn count_anchored(&self, before: i64, start: i64, end: i64) -> Option<f64> {
+    /// Like [`MixedTransitions::count`], but includes the newest sample in `(lookback_start, start]`. Returns `None` if
+    /// there is no sample in `(start, end]`.
+    pub fn count_anchored(&self, lookback_start: i64, start: i64, end: i64) -> Option<f64> {
         let first = self.ts.partition_point(|t| *t <= start);
         let found = self.ts.get(first).is_some_and(|t| *t <= end);
-        let anchor = first.checked_sub(1).map(|i| self.ts[i]).filter(|t| *t > before);
+        let anchor = first.checked_sub(1).map(|i| self.ts[i]).filter(|t| *t > lookback_start);
         found.then(|| self.count(anchor.map_or(start, |t| t - 1), end))
     }
 }

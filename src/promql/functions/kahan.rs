@@ -62,10 +62,10 @@ impl Mean {
         }
         let (mean, mean_c) = self.as_mean();
         let (other, other_c) = after.as_mean();
-        let (own, others) = (self.count / count, after.count / count);
-        let (value, c) = add(others * other, own * mean, own * mean_c);
+        let (weight, other_weight) = (self.count / count, after.count / count);
+        let (value, c) = add(other_weight * other, weight * mean, weight * mean_c);
         // An infinite value has no compensation.
-        let c = if value.is_infinite() { c } else { c + others * other_c };
+        let c = if value.is_infinite() { c } else { c + other_weight * other_c };
         *self = Self { value, c, count, incremental: true };
     }
 

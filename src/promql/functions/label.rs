@@ -25,18 +25,18 @@ const REGEX_CACHE_LIMITS: (usize, usize) = (32, 64 << 10);
 
 /// Returns a compiled pattern, from the cache if possible.
 fn compiled(pattern: &str) -> Result<Arc<Replacer>, SyntaxError> {
-    let mut recent = REGEX_CACHE.lock();
-    let cached = recent.iter().position(|(cached, _)| **cached == *pattern);
-    if let Some((text, compiled)) = cached.and_then(|at| recent.remove(at)) {
-        recent.push_front((text, Arc::clone(&compiled)));
+    let mut cache = REGEX_CACHE.lock();
+    let cached = cache.iter().position(|(cached, _)| **cached == *pattern);
+    if let Some((text, compiled)) = cached.and_then(|at| cache.remove(at)) {
+        cache.push_front((text, Arc::clone(&compiled)));
         return Ok(compiled);
     }
-    drop(recent);
+    drop(cache);
     let compiled = Arc::new(Replacer::new(pattern)?);
     if pattern.len() + compiled.heap_bytes() <= REGEX_CACHE_LIMITS.1 {
-        let mut recent = REGEX_CACHE.lock();
-        recent.truncate(REGEX_CACHE_LIMITS.0 - 1);
-        recent.push_front((pattern.into(), Arc::clone(&compiled)));
+        let mut cache = REGEX_CACHE.lock();
+        cache.truncate(REGEX_CACHE_LIMITS.0 - 1);
+        cache.push_front((pattern.into(), Arc::clone(&compiled)));
     }
     Ok(compiled)
 }
@@ -103,9 +103,9 @@ pub fn compare_by(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
 /// `facette/natsort` except where that is inconsistent: it puts `01` and `1` each before the other; here bytes decide.
 fn natural(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
-    while let (Some((x, after_x)), Some((y, after_y))) = (run(left), run(right)) {
+    while let (Some((x, after_x)), Some((y, after_y))) = (split_run(left), split_run(right)) {
         let order = if x[0].is_ascii_digit() && y[0].is_ascii_digit() {
-            let (x, y) = (without_zeros(x), without_zeros(y));
+            let (x, y) = (trim_leading_zeros(x), trim_leading_zeros(y));
             x.len().cmp(&y.len()).then_with(|| x.cmp(y))
         } else {
             x.cmp(y)
@@ -120,12 +120,12 @@ fn natural(a: &str, b: &str) -> Ordering {
 }
 
 /// Splits off the leading run of digits or of non-digits.
-fn run(text: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_run(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let digits = text.first()?.is_ascii_digit();
     Some(text.split_at(text.iter().position(|b| b.is_ascii_digit() != digits).unwrap_or(text.len())))
 }
 
-fn without_zeros(digits: &[u8]) -> &[u8] {
+fn trim_leading_zeros(digits: &[u8]) -> &[u8] {
     let zeros = digits.iter().take_while(|b| **b == b'0').count();
     &digits[zeros..]
 }

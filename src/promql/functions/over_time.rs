@@ -80,18 +80,18 @@ pub struct Extreme {
     max: bool,
     time: bool,
     queue: VecDeque<u32>,
-    seen: usize,
+    next_index: usize,
 }
 
 impl Extreme {
     /// `max` selects the maximum rather than the minimum; `time` returns its timestamp rather than its value.
     pub fn new(max: bool, time: bool) -> Self {
-        Self { max, time, queue: VecDeque::new(), seen: 0 }
+        Self { max, time, queue: VecDeque::new(), next_index: 0 }
     }
 
     /// Whether `new` supersedes the earlier `old`. On a tie the first wins, or the last if returning timestamps.
     #[inline(always)]
-    fn beats(&self, new: f64, old: f64) -> bool {
+    fn supersedes(&self, new: f64, old: f64) -> bool {
         let strictly = if self.max { new > old } else { new < old };
         strictly || (self.time && new == old)
     }
@@ -100,22 +100,22 @@ impl Extreme {
 impl Kernel for Extreme {
     fn begin(&mut self, _points: Points<'_>) {
         self.queue.clear();
-        self.seen = 0;
+        self.next_index = 0;
     }
 
     #[inline(always)]
     fn eval(&mut self, points: Points<'_>, lo: usize, hi: usize, _window: Window) -> f64 {
-        for i in self.seen.max(lo)..hi {
+        for i in self.next_index.max(lo)..hi {
             let v = points.vs[i];
             if v.is_nan() {
                 continue;
             }
-            while self.queue.back().is_some_and(|b| self.beats(v, points.vs[*b as usize])) {
+            while self.queue.back().is_some_and(|b| self.supersedes(v, points.vs[*b as usize])) {
                 self.queue.pop_back();
             }
             self.queue.push_back(i as u32);
         }
-        self.seen = self.seen.max(hi);
+        self.next_index = self.next_index.max(hi);
         while self.queue.front().is_some_and(|f| (*f as usize) < lo) {
             self.queue.pop_front();
         }

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* results equal Prometheus' `quantile.go` for equal input; nothing panics on NaN.
 //!
-//! *Not here:* native histograms (`promql::histogram`), grouping of bucket series (`exec::classic`).
+//! *Not here:* native histograms (`promql::histogram`), grouping of bucket series (`exec::calls::classic`).
 
 use std::cmp::Ordering;
 
@@ -116,7 +116,7 @@ pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>)
             0 => f64::NEG_INFINITY,
             _ => buckets[i - 1].upper,
         };
-        let inside = b.count - rank;
+        let bucket_count = b.count - rank;
         for (edge, slot) in [(lower, &mut lower_rank), (upper, &mut upper_rank)] {
             if slot.is_none() && from >= edge {
                 *slot = Some(rank);
@@ -127,7 +127,7 @@ pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>)
                 } else if b.upper.is_infinite() {
                     rank
                 } else {
-                    rank + inside * ((edge - from) / (b.upper - from))
+                    rank + bucket_count * ((edge - from) / (b.upper - from))
                 });
             }
         }

@@ -148,14 +148,19 @@ impl Kernel for ExtrapolatedRate {
         let first_t = if from_start { start } else { points.ts[lo] };
         let last_t = points.ts[hi - 1];
         let to_start = if from_start { 0 } else { first_t - window.start };
-        let between = last_t - points.ts[lo];
-        let timing =
-            SampleTiming { to_start, between, covered: last_t - first_t, to_end: window.end - last_t, gaps: n - 1 };
+        let first_to_last = last_t - points.ts[lo];
+        let timing = SampleTiming {
+            to_start,
+            first_to_last,
+            covered: last_t - first_t,
+            to_end: window.end - last_t,
+            gaps: n - 1,
+        };
         if timing != self.timing {
             (self.timing, self.extrapolation) = (timing, Extrapolation::of(timing, self.per));
         }
-        let zero_first = if self.counter && !from_start { first } else { f64::NAN };
-        result * self.extrapolation.factor(result, zero_first, self.per)
+        let counter_first = if self.counter && !from_start { first } else { f64::NAN };
+        result * self.extrapolation.factor(result, counter_first, self.per)
     }
 }
 
@@ -164,15 +169,15 @@ impl Kernel for ExtrapolatedRate {
 struct SampleTiming {
     to_start: i64,
     /// From the first sample to the last.
-    between: i64,
-    /// Like `between`, but measured from the counter's start timestamp if that lies in the window.
+    first_to_last: i64,
+    /// Like `first_to_last`, but measured from the counter's start timestamp if that lies in the window.
     covered: i64,
     to_end: i64,
     gaps: usize,
 }
 
-/// The factor that scales last minus first sample to the part of the window that the series is assumed to cover. Cached
-/// across steps, because it costs six divisions.
+/// The factor that extrapolates the difference between the last and first sample to the part of the window that the
+/// series is assumed to cover. Cached across steps, because it costs six divisions.
 #[derive(Debug, Clone, Copy, Default)]
 struct Extrapolation {
     sampled: f64,
@@ -187,7 +192,7 @@ impl Extrapolation {
         let mut to_end = timing.to_end as f64 / 1000.0;
         let sampled = timing.covered as f64 / 1000.0;
         // A start timestamp is not a scrape, so it is excluded from the average. A single sample is not extrapolated.
-        let average = timing.between as f64 / 1000.0 / timing.gaps.max(1) as f64;
+        let average = timing.first_to_last as f64 / 1000.0 / timing.gaps.max(1) as f64;
         // Extrapolate to an edge within the threshold. Otherwise assume the series starts or ends half an interval
         // away.
         let threshold = average * 1.1;
@@ -272,14 +277,14 @@ impl Kernel for ExtendedRate {
             first += usize::from(ts[first] <= window.start);
             let end = last + usize::from(ts[last] < window.end);
             // Sum the reset corrections separately first, as Prometheus does.
-            let (mut previous, mut lost) = (left, 0.0);
+            let (mut previous, mut correction) = (left, 0.0);
             for &v in vs.get(first..end).unwrap_or_default().iter().chain([&right]) {
                 if v < previous {
-                    lost += previous;
+                    correction += previous;
                 }
                 previous = v;
             }
-            result += lost;
+            result += correction;
         }
         if self.per != 0.0 { result / self.per } else { result }
     }
@@ -331,7 +336,7 @@ impl Kernel for Transitions {
         (self.lo, self.hi) = (0, 0);
         self.at.clear();
         let starts = points.starts;
-        let counts = |i: usize| {
+        let is_transition = |i: usize| {
             let (a, b) = (points.vs[i - 1], points.vs[i]);
             if self.resets {
                 b < a
@@ -340,7 +345,7 @@ impl Kernel for Transitions {
                 b != a && !(a.is_nan() && b.is_nan())
             }
         };
-        let at: Vec<u32> = (1..points.vs.len()).filter(|i| counts(*i)).map(|i| i as u32).collect();
+        let at: Vec<u32> = (1..points.vs.len()).filter(|i| is_transition(*i)).map(|i| i as u32).collect();
         self.at = at;
     }
 

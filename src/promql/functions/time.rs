@@ -25,7 +25,7 @@ pub fn calendar(name: FunctionName) -> Option<fn(f64) -> f64> {
 
 const DAY: i64 = 86_400;
 
-/// Where Go's calendar begins: March 1 of the year -292277022400 (`absoluteYears` in its `time.go`).
+/// The start of Go's calendar: March 1 of the year -292277022400 (`absoluteYears` in its `time.go`).
 const FIRST_SECOND: i64 = -9_223_372_028_741_760_000;
 
 /// Days since 1970-01-01, and the second of that day.
@@ -37,8 +37,8 @@ fn day_and_second(t: f64) -> (i64, i64) {
         return (seconds.div_euclid(DAY), seconds.rem_euclid(DAY));
     }
     // Go counts from `FIRST_SECOND` in a `uint64`, so earlier times wrap around by 2^64 seconds.
-    let (later, day) = (i128::from(seconds) + (1 << 64), i128::from(DAY));
-    ((later / day) as i64, (later % day) as i64)
+    let (wrapped_seconds, day) = (i128::from(seconds) + (1 << 64), i128::from(DAY));
+    ((wrapped_seconds / day) as i64, (wrapped_seconds % day) as i64)
 }
 
 struct CivilTime {
@@ -78,9 +78,9 @@ fn days_in_month(c: CivilTime) -> f64 {
 }
 
 fn day_of_year(c: CivilTime) -> f64 {
-    const BEFORE: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
+    const DAYS_BEFORE_MONTH: [i64; 12] = [0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334];
     let leap_day = i64::from(c.month > 2 && is_leap(c.year));
-    (BEFORE[(c.month - 1) as usize] + leap_day + c.day) as f64
+    (DAYS_BEFORE_MONTH[(c.month - 1) as usize] + leap_day + c.day) as f64
 }
 
 #[cfg(test)]

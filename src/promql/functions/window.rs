@@ -3,7 +3,7 @@
 //! *Invariants:* windows are left-open and right-closed. Both edges only advance, so a series is traversed once
 //! regardless of the number of steps. Arithmetic never produces [`ABSENT`].
 //!
-//! *Not here:* the kernels (`rate`, `over_time`, `regression`), decoding (`exec::reader`).
+//! *Not here:* the kernels (`rate`, `over_time`, `regression`), decoding (`exec::pipeline::reader`).
 
 use crate::model::{STALE_NAN_BITS, StepGrid};
 
@@ -91,7 +91,7 @@ impl Edges {
     pub fn advance(&mut self, ts: &[i64], start: i64, end: i64) {
         self.hi = seek(ts, self.hi, end);
         self.lo = seek(ts, self.lo, start);
-        // A window before the first sample, or an empty one.
+        // Keep `lo..hi` a valid range even if `end` precedes `start`.
         self.hi = self.hi.max(self.lo);
     }
 }
@@ -134,14 +134,14 @@ pub fn run_until<K: Kernel>(
     stopped: &dyn Fn() -> bool,
 ) {
     kernel.begin(points);
-    let (mut edges, mut seen) = (Edges::default(), 0);
+    let (mut edges, mut samples_since_check) = (Edges::default(), 0);
     for (step, slot) in out.iter_mut().enumerate() {
         let window = windows.window(step);
         edges.advance(points.ts, window.start - windows.before, window.end + windows.after);
         *slot = if edges.lo < edges.hi { kernel.eval(points, edges.lo, edges.hi, window) } else { ABSENT };
-        seen += edges.hi - edges.lo;
-        if seen >= CHECK_EVERY {
-            seen = 0;
+        samples_since_check += edges.hi - edges.lo;
+        if samples_since_check >= CHECK_EVERY {
+            samples_since_check = 0;
             if stopped() {
                 return;
             }

@@ -118,13 +118,13 @@ impl<C: Cell> Accumulator<C> {
             WidenedZeroBucket { threshold: h.zero_threshold, cell: C::of(h.zero_count), positive: 0, negative: 0 };
         loop {
             if self.zero_threshold > other.threshold {
-                other = zero_of(h, self.zero_threshold);
+                other = widened_zero_bucket(h, self.zero_threshold);
             } else if other.threshold > self.zero_threshold {
-                let own =
+                let zero_bucket =
                     widened(self.zero, other.threshold, self.schema, || self.positive.iter(), || self.negative.iter());
-                (self.zero, self.zero_threshold) = (own.cell, own.threshold);
-                self.positive.drop_first(own.positive);
-                self.negative.drop_first(own.negative);
+                (self.zero, self.zero_threshold) = (zero_bucket.cell, zero_bucket.threshold);
+                self.positive.drop_first(zero_bucket.positive);
+                self.negative.drop_first(zero_bucket.negative);
             } else {
                 // The thresholds are equal, or one is NaN and they never will be.
                 return other;
@@ -205,7 +205,7 @@ pub(super) struct WidenedZeroBucket<C> {
 
 /// The zero bucket of `h` widened to `threshold`, which must be at least its current one. If `threshold` falls inside a
 /// populated bucket, it extends to the end of that bucket.
-pub(super) fn zero_of<C: Cell>(h: &Histogram, threshold: f64) -> WidenedZeroBucket<C> {
+pub(super) fn widened_zero_bucket<C: Cell>(h: &Histogram, threshold: f64) -> WidenedZeroBucket<C> {
     let cells = |spans, counts| indexed(spans, counts).map(|(at, c)| (at, C::of(c)));
     let positive = || cells(&h.positive_spans, &h.positive);
     widened(C::of(h.zero_count), threshold, h.schema, positive, || cells(&h.negative_spans, &h.negative))
@@ -218,33 +218,38 @@ fn widened<C: Cell, P: Iterator<Item = (i32, C)>, N: Iterator<Item = (i32, C)>>(
     positive: impl Fn() -> P,
     negative: impl Fn() -> N,
 ) -> WidenedZeroBucket<C> {
-    let mut wide = threshold;
+    let mut new_threshold = threshold;
     loop {
         let mut cell = zero;
-        let positive = merge_into_zero(positive(), schema, &mut wide, &mut cell);
-        let before = wide;
-        let negative = merge_into_zero(negative(), schema, &mut wide, &mut cell);
+        let positive = merge_into_zero(positive(), schema, &mut new_threshold, &mut cell);
+        let positive_threshold = new_threshold;
+        let negative = merge_into_zero(negative(), schema, &mut new_threshold, &mut cell);
         // If the negative side widened the threshold, more positive buckets may fall within it.
-        if wide <= before || before.is_nan() {
-            return WidenedZeroBucket { threshold: wide, cell, positive, negative };
+        if new_threshold <= positive_threshold || positive_threshold.is_nan() {
+            return WidenedZeroBucket { threshold: new_threshold, cell, positive, negative };
         }
     }
 }
 
-/// Merges buckets that start below `wide` into the zero bucket and returns their number. A populated bucket that
-/// straddles `wide` raises it.
-fn merge_into_zero<C: Cell>(side: impl Iterator<Item = (i32, C)>, schema: i32, wide: &mut f64, zero: &mut C) -> usize {
+/// Merges buckets that start below `new_threshold` into the zero bucket and returns their number. A populated bucket
+/// that straddles `new_threshold` raises it.
+fn merge_into_zero<C: Cell>(
+    side: impl Iterator<Item = (i32, C)>,
+    schema: i32,
+    new_threshold: &mut f64,
+    zero: &mut C,
+) -> usize {
     let mut merged = 0;
     for (at, cell) in side {
-        if exponential_bound(at.saturating_sub(1), schema) >= *wide {
+        if exponential_bound(at.saturating_sub(1), schema) >= *new_threshold {
             break;
         }
         zero.absorb(cell, 1.0);
         merged += 1;
         let upper = exponential_bound(at, schema);
-        if upper > *wide {
+        if upper > *new_threshold {
             if cell.raw() != 0.0 {
-                *wide = upper;
+                *new_threshold = upper;
             }
             break;
         }

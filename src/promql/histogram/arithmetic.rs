@@ -44,7 +44,7 @@ pub fn scaled(h: &Histogram, factor: f64) -> Histogram {
 pub fn divided(h: &Histogram, by: f64) -> Histogram {
     if by == 0.0 {
         // Division by zero drops the buckets; only count, sum and the zero bucket become Inf or NaN.
-        let bare = Histogram {
+        let without_buckets = Histogram {
             positive: Vec::new(),
             negative: Vec::new(),
             positive_spans: Vec::new(),
@@ -52,7 +52,7 @@ pub fn divided(h: &Histogram, by: f64) -> Histogram {
             custom_values: h.custom_values.clone(),
             ..*h
         };
-        return mapped(&bare, |v| v / by, false);
+        return mapped(&without_buckets, |v| v / by, false);
     }
     mapped(h, |v| v / by, by < 0.0)
 }
@@ -78,15 +78,15 @@ fn mapped(h: &Histogram, f: impl Fn(f64) -> f64, to_gauge: bool) -> Histogram {
 /// The histogram without empty buckets.
 pub fn compacted(mut h: Histogram) -> Histogram {
     for (spans, counts) in [(&mut h.positive_spans, &mut h.positive), (&mut h.negative_spans, &mut h.negative)] {
-        let joined = spans.iter().enumerate().any(|(i, s)| s.length == 0 || (i > 0 && s.offset == 0));
-        if joined || counts.contains(&0.0) {
+        let has_redundant_span = spans.iter().enumerate().any(|(i, s)| s.length == 0 || (i > 0 && s.offset == 0));
+        if has_redundant_span || counts.contains(&0.0) {
             (*spans, *counts) = Side::<f64>::of(spans, counts).into_spans();
         }
     }
     h
 }
 
-/// Whether two histograms hold the same data, bit for bit, whatever their reset hints.
+/// Whether two histograms hold the same data, bit for bit, ignoring reset hints.
 pub fn same(a: &Histogram, b: &Histogram) -> bool {
     let bits = |a: f64, b: f64| a.to_bits() == b.to_bits();
     let counts = |a: &[f64], b: &[f64]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| bits(*a, *b));

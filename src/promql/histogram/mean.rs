@@ -39,8 +39,8 @@ impl HistogramMean {
                 return Ok(added);
             }
             self.incremental = true;
-            let before = self.count - 1.0;
-            self.total.map(|v| v / before);
+            let previous_count = self.count - 1.0;
+            self.total.map(|v| v / previous_count);
         }
         let weight = (self.count - 1.0) / self.count;
         self.total.map(|v| v * weight);

@@ -57,7 +57,7 @@ fn bucket(h: &Histogram, index: BucketIndex, count: f64) -> Bucket {
 }
 
 /// Restricts the zero bucket to one sign if all other buckets have that sign.
-fn one_sided(h: &Histogram, b: &mut Bucket) {
+fn clamp_zero_bucket(h: &Histogram, b: &mut Bucket) {
     match (h.negative.is_empty(), h.positive.is_empty()) {
         (true, false) => b.lower = 0.0,
         (false, true) => b.upper = 0.0,
@@ -67,9 +67,9 @@ fn one_sided(h: &Histogram, b: &mut Bucket) {
 
 /// Advances to the bucket where the cumulative count reaches `rank`, or to the last one. Returns that bucket's index
 /// and count, and the cumulative count.
-fn locate(walk: &mut impl Iterator<Item = (BucketIndex, f64)>, rank: f64) -> (Option<(BucketIndex, f64)>, f64) {
+fn locate(buckets: &mut impl Iterator<Item = (BucketIndex, f64)>, rank: f64) -> (Option<(BucketIndex, f64)>, f64) {
     let (mut last, mut count) = (None, 0.0);
-    for (index, in_bucket) in walk {
+    for (index, in_bucket) in buckets {
         last = Some((index, in_bucket));
         if in_bucket == 0.0 {
             continue;
@@ -98,17 +98,17 @@ pub fn quantile(q: f64, h: &Histogram) -> (f64, Option<NanObservations>) {
     let mut rank = if upwards { q * h.count } else { (1.0 - q) * h.count };
     let mut total = h.count;
     let (found, mut count) = if upwards {
-        let mut walk = ascending(h);
-        let (found, count) = locate(&mut walk, rank);
+        let mut buckets = ascending(h);
+        let (found, count) = locate(&mut buckets, rank);
         if h.sum.is_nan() {
-            total = walk.fold(count.min(h.count), |total, (_, c)| total + c);
+            total = buckets.fold(count.min(h.count), |total, (_, c)| total + c);
         }
         (found, count)
     } else {
         locate(&mut descending(h), rank)
     };
-    let nothing = Bucket { lower: 0.0, upper: 0.0, lower_inclusive: false, upper_inclusive: false, count: 0.0 };
-    let mut b = found.map_or(nothing, |(index, count)| bucket(h, index, count));
+    let empty_bucket = Bucket { lower: 0.0, upper: 0.0, lower_inclusive: false, upper_inclusive: false, count: 0.0 };
+    let mut b = found.map_or(empty_bucket, |(index, count)| bucket(h, index, count));
     if h.is_custom() {
         if b.lower == f64::NEG_INFINITY {
             if b.upper <= 0.0 {
@@ -119,7 +119,7 @@ pub fn quantile(q: f64, h: &Histogram) -> (f64, Option<NanObservations>) {
             return (b.lower, None);
         }
     } else if b.lower < 0.0 && b.upper > 0.0 {
-        one_sided(h, &mut b);
+        clamp_zero_bucket(h, &mut b);
     }
     count = count.min(h.count);
     if count < rank {
@@ -161,14 +161,14 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
         return (0.0, false);
     }
     let (mut rank, mut lower_rank, mut upper_rank) = (0.0, None, None);
-    let mut walk = ascending(h);
+    let mut buckets = ascending(h);
     let mut count = 0.0;
-    for (index, in_bucket) in walk.by_ref() {
+    for (index, in_bucket) in buckets.by_ref() {
         count += in_bucket;
         let mut b = bucket(h, index, in_bucket);
         let around_zero = b.lower <= 0.0 && b.upper >= 0.0;
         if around_zero {
-            one_sided(h, &mut b);
+            clamp_zero_bucket(h, &mut b);
         }
         for (edge, slot) in [(lower, &mut lower_rank), (upper, &mut upper_rank)] {
             if slot.is_some() {
@@ -194,7 +194,7 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
     }
     let mut nan_observations = false;
     if h.sum.is_nan() {
-        count = walk.fold(count, |total, (_, c)| total + c);
+        count = buckets.fold(count, |total, (_, c)| total + c);
         nan_observations = count < h.count;
     } else {
         count = h.count;

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* nothing is allocated unless custom bounds differ.
 
-use super::accumulator::{WidenedZeroBucket, zero_of};
+use super::accumulator::{WidenedZeroBucket, widened_zero_bucket};
 use super::side::{SchemaReduction, steps};
 use crate::model::buckets::{exponential_bound, indexed};
 use crate::model::{Histogram, ResetHint, Span};
@@ -20,42 +20,45 @@ pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
         return true;
     }
     if h.is_custom() && h.custom_values != before.custom_values {
-        return shrank_between_bounds(h, before);
+        return custom_bucket_decreased(h, before);
     }
     if h.zero_threshold < before.zero_threshold {
         return true;
     }
     if h.schema == before.schema && h.zero_threshold == before.zero_threshold {
         return h.zero_count < before.zero_count
-            || side_shrank((&h.positive_spans, &h.positive), (&before.positive_spans, &before.positive))
-            || side_shrank((&h.negative_spans, &h.negative), (&before.negative_spans, &before.negative));
+            || side_decreased((&h.positive_spans, &h.positive), (&before.positive_spans, &before.positive))
+            || side_decreased((&h.negative_spans, &h.negative), (&before.negative_spans, &before.negative));
     }
-    let zero: WidenedZeroBucket<f64> = zero_of(before, h.zero_threshold);
+    let zero: WidenedZeroBucket<f64> = widened_zero_bucket(before, h.zero_threshold);
     if zero.threshold != h.zero_threshold || h.zero_count < zero.cell {
         return true;
     }
     let by = steps(before.schema, h.schema);
     let outside = |(at, _): &(i32, f64)| exponential_bound(*at, h.schema) > h.zero_threshold;
-    let now = |spans, counts| indexed(spans, counts).skip_while(move |c| !outside(c));
-    let then = |spans, counts| SchemaReduction::of(indexed(spans, counts), by).skip_while(move |c| !outside(c));
-    shrank(now(&h.positive_spans, &h.positive), then(&before.positive_spans, &before.positive))
-        || shrank(now(&h.negative_spans, &h.negative), then(&before.negative_spans, &before.negative))
+    let current = |spans, counts| indexed(spans, counts).skip_while(move |c| !outside(c));
+    let previous = |spans, counts| SchemaReduction::of(indexed(spans, counts), by).skip_while(move |c| !outside(c));
+    any_bucket_decreased(current(&h.positive_spans, &h.positive), previous(&before.positive_spans, &before.positive))
+        || any_bucket_decreased(
+            current(&h.negative_spans, &h.negative),
+            previous(&before.negative_spans, &before.negative),
+        )
 }
 
-fn side_shrank(now: (&[Span], &[f64]), then: (&[Span], &[f64])) -> bool {
-    if now.0 == then.0 {
-        return now.1.iter().zip(then.1).any(|(now, then)| now < then);
+fn side_decreased(current: (&[Span], &[f64]), previous: (&[Span], &[f64])) -> bool {
+    if current.0 == previous.0 {
+        return current.1.iter().zip(previous.1).any(|(current, previous)| current < previous);
     }
-    shrank(indexed(now.0, now.1), indexed(then.0, then.1))
+    any_bucket_decreased(indexed(current.0, current.1), indexed(previous.0, previous.1))
 }
 
 /// Whether any bucket count decreased, or a populated bucket disappeared.
-fn shrank(now: impl Iterator<Item = (i32, f64)>, then: impl Iterator<Item = (i32, f64)>) -> bool {
-    let mut now = now.peekable();
-    for (at, count) in then {
-        while now.next_if(|(i, _)| *i < at).is_some() {}
-        match now.next_if(|(i, _)| *i == at) {
-            Some((_, now)) if now < count => return true,
+fn any_bucket_decreased(current: impl Iterator<Item = (i32, f64)>, previous: impl Iterator<Item = (i32, f64)>) -> bool {
+    let mut current = current.peekable();
+    for (at, count) in previous {
+        while current.next_if(|(i, _)| *i < at).is_some() {}
+        match current.next_if(|(i, _)| *i == at) {
+            Some((_, current)) if current < count => return true,
             None if count != 0.0 => return true,
             _ => {}
         }
@@ -63,8 +66,8 @@ fn shrank(now: impl Iterator<Item = (i32, f64)>, then: impl Iterator<Item = (i32
     false
 }
 
-/// Like [`shrank`] for custom buckets, compared on the intersection of their bounds.
-fn shrank_between_bounds(h: &Histogram, before: &Histogram) -> bool {
+/// Like [`any_bucket_decreased`] for custom buckets, compared on the intersection of their bounds.
+fn custom_bucket_decreased(h: &Histogram, before: &Histogram) -> bool {
     let common = h.custom_values.iter().filter(|b| before.custom_values.contains(b));
     let bounds: Vec<f64> = common.copied().chain([f64::INFINITY]).collect();
     let counts = |h: &Histogram| {
@@ -75,7 +78,7 @@ fn shrank_between_bounds(h: &Histogram, before: &Histogram) -> bool {
         }
         out
     };
-    counts(h).iter().zip(counts(before)).any(|(now, then)| *now < then)
+    counts(h).iter().zip(counts(before)).any(|(current, previous)| *current < previous)
 }
 
 #[cfg(test)]

@@ -75,7 +75,7 @@ impl<C: Cell> Side<C> {
                 continue;
             }
             match missing.last_mut() {
-                Some((last, into)) if *last == at => into.absorb(cell, sign),
+                Some((last, last_cell)) if *last == at => last_cell.absorb(cell, sign),
                 _ => missing.push((at, cell.map(|v| sign * v))),
             }
         }
@@ -153,8 +153,8 @@ impl<C: Cell, I: Iterator<Item = (i32, C)>> Iterator for SchemaReduction<I> {
             return Some((at, cell));
         }
         let at = coarser(at, self.by);
-        while let Some((_, more)) = self.inner.next_if(|(i, _)| coarser(*i, self.by) == at) {
-            cell.absorb(more, 1.0);
+        while let Some((_, next_cell)) = self.inner.next_if(|(i, _)| coarser(*i, self.by) == at) {
+            cell.absorb(next_cell, 1.0);
         }
         Some((at, cell))
     }

@@ -40,12 +40,12 @@ impl RetainedTotals {
 /// The histogram with the observations on one side of `at`.
 pub fn trimmed(h: &Histogram, at: f64, keep: TrimSide) -> Histogram {
     let (mut out, mut retained) = (h.clone(), RetainedTotals::default());
-    let kept = |b: &Bucket, geometric: f64| {
+    let kept = |b: &Bucket, geometric_sign: f64| {
         let whole = if keep == TrimSide::Below { b.upper <= at } else { b.lower >= at };
         let split = if keep == TrimSide::Below { b.lower < at } else { b.upper > at };
         match (whole, split) {
-            (true, _) => Some((b.count, middle(b.lower, b.upper, geometric))),
-            (false, true) => Some(divide(b, at, keep, geometric)),
+            (true, _) => Some((b.count, middle(b.lower, b.upper, geometric_sign))),
+            (false, true) => Some(split_bucket(b, at, keep, geometric_sign)),
             (false, false) => None,
         }
     };
@@ -77,32 +77,32 @@ pub fn trimmed(h: &Histogram, at: f64, keep: TrimSide) -> Histogram {
 }
 
 /// The retained count and midpoint of the bucket that contains `at`.
-fn divide(b: &Bucket, at: f64, keep: TrimSide, geometric: f64) -> (f64, f64) {
+fn split_bucket(b: &Bucket, at: f64, keep: TrimSide, geometric_sign: f64) -> (f64, f64) {
     if b.lower == f64::NEG_INFINITY || b.upper == f64::INFINITY {
-        return divide_infinite(b, at, keep);
+        return split_infinite_bucket(b, at, keep);
     }
     let below = if at <= b.lower {
         0.0
     } else if at >= b.upper {
         b.count
-    } else if geometric == 0.0 {
+    } else if geometric_sign == 0.0 {
         b.count * ((at - b.lower) / (b.upper - b.lower))
     } else {
         b.count * fraction_below(b, at)
     };
     match keep {
-        TrimSide::Below => (below, middle(b.lower, at, geometric)),
-        TrimSide::Above => (b.count - below, middle(at, b.upper, geometric)),
+        TrimSide::Below => (below, middle(b.lower, at, geometric_sign)),
+        TrimSide::Above => (b.count - below, middle(at, b.upper, geometric_sign)),
     }
 }
 
 /// An infinite bucket cannot be interpolated, so it is kept in full if its infinite end is on the retained side, and
 /// dropped otherwise. The exception is a lowest bucket with a positive upper bound, which is assumed to start at 0.
-fn divide_infinite(b: &Bucket, at: f64, keep: TrimSide) -> (f64, f64) {
+fn split_infinite_bucket(b: &Bucket, at: f64, keep: TrimSide) -> (f64, f64) {
     let finite = |v: f64| if v.is_infinite() { 0.0 } else { v };
     if b.lower != f64::NEG_INFINITY {
-        let stays = keep == TrimSide::Above && at >= b.lower;
-        return if stays { (b.count, at) } else { (0.0, finite(b.lower)) };
+        let is_retained = keep == TrimSide::Above && at >= b.lower;
+        return if is_retained { (b.count, at) } else { (0.0, finite(b.lower)) };
     }
     let bounded = b.upper != f64::INFINITY;
     match keep {
@@ -138,15 +138,15 @@ fn zero_bucket(h: &Histogram, at: f64, keep: TrimSide) -> (f64, f64) {
     }
 }
 
-/// The midpoint of two bounds: the geometric mean with the sign of `geometric`, or the arithmetic mean if that is 0.
-fn middle(lower: f64, upper: f64, geometric: f64) -> f64 {
+/// The midpoint of two bounds: the geometric mean times `geometric_sign`, or the arithmetic mean if the sign is 0.
+fn middle(lower: f64, upper: f64, geometric_sign: f64) -> f64 {
     match (lower.is_infinite(), upper.is_infinite()) {
         (true, true) => 0.0,
         (true, false) if upper > 0.0 => upper / 2.0,
         (true, false) => upper,
         (false, true) => lower,
-        (false, false) if geometric == 0.0 => (lower + upper) / 2.0,
-        (false, false) => (lower * upper).abs().sqrt() * geometric,
+        (false, false) if geometric_sign == 0.0 => (lower + upper) / 2.0,
+        (false, false) => (lower * upper).abs().sqrt() * geometric_sign,
     }
 }
 

@@ -59,7 +59,7 @@ impl Parser<'_> {
     fn duration_operation(&mut self, min_precedence: u8, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let mut lhs = match self.sign()? {
             Some((negative, span)) => {
-                self.spend(span)?;
+                self.count_duration_part(span)?;
                 let operand = self.duration_operation(SIGN_PRECEDENCE + 1, context)?;
                 self.signed_duration(negative, span, operand)?
             }
@@ -87,10 +87,10 @@ impl Parser<'_> {
 
     fn duration_primary(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let token = self.peek()?;
-        self.spend(token.span)?;
+        self.count_duration_part(token.span)?;
         if let Some((value, duration, span)) = self.literal()? {
             let id = self.push(Expr::Number { value, duration }, span);
-            return self.within_range(id, span);
+            return self.check_duration_range(id, span);
         }
         match token.kind {
             TokenKind::Word(Keyword::Step) => self.duration_variable(DurationOp::Step, context),
@@ -143,12 +143,12 @@ impl Parser<'_> {
                 *value = -*value;
             }
             node.span = span;
-            return self.within_range(operand, sign);
+            return self.check_duration_range(operand, sign);
         }
         Ok(if negative { self.push_duration(DurationOp::Sub, None, Some(operand), span) } else { operand })
     }
 
-    fn within_range(&self, id: ExprId, error_span: Span) -> Result<ExprId, RawParseError> {
+    fn check_duration_range(&self, id: ExprId, error_span: Span) -> Result<ExprId, RawParseError> {
         match self.ast.expr(id) {
             Expr::Number { value, .. } if value.abs() > MAX_SECONDS || value.is_nan() => {
                 Err(RawParseError::new(error_span, "duration out of range"))
@@ -161,9 +161,9 @@ impl Parser<'_> {
         self.push(Expr::Duration(DurationExpr { op, lhs, rhs, wrapped: false }), span)
     }
 
-    fn spend(&mut self, span: Span) -> Result<(), RawParseError> {
+    fn count_duration_part(&mut self, span: Span) -> Result<(), RawParseError> {
         match self.duration_budget.checked_sub(1) {
-            Some(left) => self.duration_budget = left,
+            Some(remaining) => self.duration_budget = remaining,
             None => {
                 let message = format!("duration expression has more than {DURATION_LIMIT} parts");
                 return Err(RawParseError::new(span, message));

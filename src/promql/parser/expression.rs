@@ -240,8 +240,8 @@ impl Parser<'_> {
         matching: Matching,
     ) -> Result<ExprId, RawParseError> {
         let span = self.ast.span(lhs).to(self.ast.span(rhs));
-        let fills = matching.fill_left.is_some() || matching.fill_right.is_some();
-        if fills && !self.options.fill_modifiers {
+        let has_fill = matching.fill_left.is_some() || matching.fill_right.is_some();
+        if has_fill && !self.options.fill_modifiers {
             return Err(RawParseError::new(span, "binop fill modifiers are experimental and not enabled"));
         }
         let binary = Binary { op, lhs, rhs, return_bool, matching: Some(matching) };
@@ -300,7 +300,7 @@ impl Parser<'_> {
 
     /// The error for an unexpected token, which mentions an enclosing aggregation if there is one.
     fn unexpected_here(&self, token: Token) -> RawParseError {
-        let inside = self.stack.iter().any(|frame| matches!(frame, ParseFrame::Aggregate { .. }));
-        self.unexpected(token, if inside { AGGREGATION } else { NO_CONTEXT })
+        let in_aggregation = self.stack.iter().any(|frame| matches!(frame, ParseFrame::Aggregate { .. }));
+        self.unexpected(token, if in_aggregation { AGGREGATION } else { NO_CONTEXT })
     }
 }

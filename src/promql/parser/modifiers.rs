@@ -97,8 +97,8 @@ impl Parser<'_> {
                     match std::str::from_utf8(&name) {
                         Ok(name) if !name.is_empty() => labels.push(Arc::from(name)),
                         _ => {
-                            let problem = format!("invalid label name for grouping: {}", quote_bytes(&name));
-                            return Err(RawParseError::new(token.span, problem));
+                            let message = format!("invalid label name for grouping: {}", quote_bytes(&name));
+                            return Err(RawParseError::new(token.span, message));
                         }
                     }
                 }

@@ -103,9 +103,9 @@ impl Parser<'_> {
         };
         let seconds = if negative { -value } else { value };
         if !seconds.is_finite() || seconds >= i64::MAX as f64 || seconds <= i64::MIN as f64 {
-            let shown =
+            let text =
                 if seconds.is_finite() { format!("{seconds:.6}") } else { crate::model::number::format_f(seconds) };
-            return Err(RawParseError::new(operand, format!("timestamp out of bounds for @ modifier: {shown}")));
+            return Err(RawParseError::new(operand, format!("timestamp out of bounds for @ modifier: {text}")));
         }
         Ok(At::Time((seconds * 1000.).round() as i64))
     }
@@ -182,6 +182,6 @@ fn has_offset(shift: &Shift) -> bool {
 }
 
 fn not_shiftable(modifier: &str, span: Span) -> RawParseError {
-    let wanted = "an instant vector selector or range vector selector or a subquery";
-    RawParseError::new(span, format!("{modifier} modifier must be preceded by {wanted}"))
+    let expected = "an instant vector selector or range vector selector or a subquery";
+    RawParseError::new(span, format!("{modifier} modifier must be preceded by {expected}"))
 }

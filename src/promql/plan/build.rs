@@ -37,9 +37,9 @@ pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
         request_indexes: HashMap::new(),
         has_repeated_request: false,
         tasks: Vec::new(),
-        built: Vec::new(),
+        operands: Vec::new(),
     };
-    builder.visit_maybe_once(ast.root, grid, builder.of(ast.root).hoist);
+    builder.visit_maybe_once(ast.root, grid, builder.invariance_of(ast.root).hoist);
     while let Some(task) = builder.tasks.pop() {
         match task {
             PlanTask::Visit(id, grid) => builder.visit(id, grid),
@@ -94,22 +94,22 @@ struct PlanBuilder<'a> {
     /// Whether any request occurs more than once.
     has_repeated_request: bool,
     tasks: Vec<PlanTask>,
-    built: Vec<NodeId>,
+    operands: Vec<NodeId>,
 }
 
 impl PlanBuilder<'_> {
-    fn of(&self, id: ExprId) -> Invariance {
+    fn invariance_of(&self, id: ExprId) -> Invariance {
         self.invariance[id.0 as usize]
     }
 
     fn push(&mut self, op: Op, grid: StepGrid, span: Span) {
         let id = NodeId(self.nodes.len() as u32);
         self.nodes.push(PlanNode { op, grid, span, streamed: false });
-        self.built.push(id);
+        self.operands.push(id);
     }
 
     fn pop(&mut self) -> NodeId {
-        let id = self.built.pop();
+        let id = self.operands.pop();
         assert!(id.is_some(), "BUG: an operator was planned before its operands");
         id.unwrap_or(NodeId(0))
     }
@@ -158,10 +158,10 @@ impl PlanBuilder<'_> {
     }
 
     fn visit_binary(&mut self, id: ExprId, b: &Binary, grid: StepGrid) {
-        let whole = self.of(id).invariant;
+        let parent_is_invariant = self.invariance_of(id).invariant;
         self.tasks.push(PlanTask::Build(id, grid));
         for side in [b.rhs, b.lhs] {
-            self.visit_maybe_once(side, grid, !whole && self.of(side).hoist);
+            self.visit_maybe_once(side, grid, !parent_is_invariant && self.invariance_of(side).hoist);
         }
     }
 
@@ -191,7 +191,7 @@ impl PlanBuilder<'_> {
         {
             return self.select(vs, grid, span, pick);
         }
-        let whole = self.of(id).invariant;
+        let parent_is_invariant = self.invariance_of(id).invariant;
         self.tasks.push(PlanTask::Build(id, grid));
         // The second argument of `info` is not evaluated; it only selects the info series.
         let args = if call.function.id == FunctionName::Info { &call.args[..1] } else { &call.args[..] };
@@ -200,29 +200,29 @@ impl PlanBuilder<'_> {
             match ast.expr(arg) {
                 Expr::Matrix(_) => {}
                 Expr::Subquery(sub) => self.visit_subquery(sub, grid),
-                _ => self.visit_maybe_once(arg, grid, !whole && self.of(arg).hoist),
+                _ => self.visit_maybe_once(arg, grid, !parent_is_invariant && self.invariance_of(arg).hoist),
             }
         }
     }
 
     fn visit_subquery(&mut self, sub: &Subquery, grid: StepGrid) {
         let inner = self.subquery_grid(sub, grid);
-        self.visit_maybe_once(sub.expr, inner, self.of(sub.expr).invariant);
+        self.visit_maybe_once(sub.expr, inner, self.invariance_of(sub.expr).invariant);
     }
 
     /// A subquery's steps: the multiples of its step within the range spanned by all outer windows.
     fn subquery_grid(&self, sub: &Subquery, grid: StepGrid) -> StepGrid {
         let step = if sub.step_ms > 0 { sub.step_ms } else { self.options.subquery_step.max(1) };
-        let (first, last) = self.ends(&sub.shift, grid);
+        let (first, last) = self.first_and_last_time(&sub.shift, grid);
         let before = first.saturating_sub(sub.range_ms);
         StepGrid { start: before.div_euclid(step).saturating_add(1).saturating_mul(step), end: last, step }
     }
 
     /// The times of the first and last step, after applying `@` and `offset`.
-    fn ends(&self, shift: &Shift, grid: StepGrid) -> (i64, i64) {
+    fn first_and_last_time(&self, shift: &Shift, grid: StepGrid) -> (i64, i64) {
         let last = if grid.is_empty() { grid.end } else { grid.at(grid.len() - 1) };
-        let seen = |t: i64| self.at(shift).unwrap_or(t).saturating_sub(shift.offset_ms);
-        (seen(grid.start), seen(last))
+        let shift_time = |t: i64| self.at(shift).unwrap_or(t).saturating_sub(shift.offset_ms);
+        (shift_time(grid.start), shift_time(last))
     }
 
     fn at(&self, shift: &Shift) -> Option<i64> {
@@ -239,7 +239,7 @@ impl PlanBuilder<'_> {
 
     /// Registers a storage request for the samples in `windows` (only the last of each if `newest`); returns its index.
     fn request(&mut self, matchers: &[Matcher], shift: &Shift, windows: &Windows, newest: bool) -> usize {
-        let (first, last) = self.ends(shift, windows.grid);
+        let (first, last) = self.first_and_last_time(shift, windows.grid);
         let start = first.saturating_sub(windows.range).saturating_sub(windows.before).saturating_add(1);
         let mut range = TimeRange::new(start, last.saturating_add(windows.after));
         if windows.grid.is_empty() {
@@ -252,23 +252,23 @@ impl PlanBuilder<'_> {
         let read_windows = (newest || length < windows.grid.step).then_some(read_windows);
         let conditions = matchers.iter().map(|m| (Arc::clone(&m.name), m.op, Arc::clone(&m.value))).collect();
         let requests = &mut self.requests;
-        let number = match self.request_indexes.entry((conditions, range)) {
-            Entry::Occupied(known) => {
+        let index = match self.request_indexes.entry((conditions, range)) {
+            Entry::Occupied(entry) => {
                 self.has_repeated_request = true;
-                *known.get()
+                *entry.get()
             }
-            Entry::Vacant(free) => {
+            Entry::Vacant(slot) => {
                 requests.push(SelectRequest {
                     matchers: matchers.to_vec(),
                     sight: SampleSelection { range, windows: read_windows },
                 });
-                *free.insert(requests.len() - 1)
+                *slot.insert(requests.len() - 1)
             }
         };
-        if requests[number].sight.windows != read_windows {
-            requests[number].sight.windows = None;
+        if requests[index].sight.windows != read_windows {
+            requests[index].sight.windows = None;
         }
-        number
+        index
     }
 
     fn select(&mut self, vs: &VectorSelector, grid: StepGrid, span: Span, pick: SelectorOutput) {
@@ -310,7 +310,7 @@ impl PlanBuilder<'_> {
             Expr::Unary { expr, .. } => {
                 let input = self.pop();
                 if ast.value_type(*expr) == ValueType::Scalar {
-                    // −0 is not 0 − 0: negation is multiplication by −1 on scalars.
+                    // Multiply by −1 rather than subtract from 0, which would not negate 0 to −0.
                     self.push(Op::Number(-1.0), grid, span);
                     let rhs = self.pop();
                     Op::ScalarBinary { op: crate::promql::operator::BinaryOp::Mul, lhs: input, rhs }
@@ -394,15 +394,15 @@ impl PlanBuilder<'_> {
 
 /// The effective shift of the first selector under a node: its own combined with those of enclosing subqueries.
 fn first_shift(ast: &Ast, id: ExprId) -> Shift {
-    let within = |outer: Shift, inner: &Shift| match inner.at {
+    let combine = |outer: Shift, inner: &Shift| match inner.at {
         Some(_) => *inner,
         None => Shift { offset_ms: outer.offset_ms.saturating_add(inner.offset_ms), ..outer },
     };
     let mut stack = vec![(id, Shift::default())];
     while let Some((id, shift)) = stack.pop() {
         let inner = match ast.expr(id) {
-            Expr::Vector(vs) => return within(shift, &vs.shift),
-            Expr::Subquery(sub) => within(shift, &sub.shift),
+            Expr::Vector(vs) => return combine(shift, &vs.shift),
+            Expr::Subquery(sub) => combine(shift, &sub.shift),
             _ => shift,
         };
         stack.extend(ast.children(id).into_iter().rev().map(|child| (child, inner)));

@@ -4,7 +4,7 @@
 //! only its final aggregation.
 //!
 //! *Not here:* assigning fragments to cluster nodes (`query::remote::fragments_client`), their results
-//! (`exec::partial`).
+//! (`exec::aggregation::partial`).
 
 use std::collections::HashSet;
 

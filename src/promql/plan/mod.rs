@@ -250,14 +250,14 @@ impl Op {
     pub fn streams(&self) -> Option<NodeId> {
         match self {
             Self::Negate(input) | Self::VectorScalar { vector: input, .. } => Some(*input),
-            Self::Call { function, args } if is_series_wise(*function) => args.first().copied(),
+            Self::Call { function, args } if is_per_sample(*function) => args.first().copied(),
             _ => None,
         }
     }
 }
 
 /// Whether a function maps each sample of its first argument independently.
-fn is_series_wise(function: FunctionName) -> bool {
+fn is_per_sample(function: FunctionName) -> bool {
     use super::functions::{math, time};
     use FunctionName as F;
     math::unary(function).is_some()

@@ -22,12 +22,12 @@ use crate::promql::position::Span;
 pub(super) fn share(plan: &mut Plan) {
     let mut sharing = Sharing { nodes: Vec::with_capacity(plan.nodes.len()), ..Sharing::default() };
     // Maps old node ids to new ones.
-    let mut moved: Vec<NodeId> = Vec::with_capacity(plan.nodes.len());
+    let mut new_ids: Vec<NodeId> = Vec::with_capacity(plan.nodes.len());
     for mut node in std::mem::take(&mut plan.nodes) {
-        node.op.inputs_mut(|input| *input = moved[input.0 as usize]);
-        moved.push(sharing.push(node));
+        node.op.inputs_mut(|input| *input = new_ids[input.0 as usize]);
+        new_ids.push(sharing.push(node));
     }
-    plan.root = moved[plan.root.0 as usize];
+    plan.root = new_ids[plan.root.0 as usize];
     plan.shared = sharing.shared();
     plan.nodes = sharing.nodes;
 }
@@ -57,8 +57,8 @@ impl Sharing {
         let class = self.class_of(&node);
         let has_value = !node.streamed && !matches!(node.op, Op::Number(_) | Op::String(_) | Op::Time);
         match &mut self.first[class as usize] {
-            Some(of) if has_value => {
-                let same = PlanNode { op: Op::Same(*of), streamed: false, ..node };
+            Some(original) if has_value => {
+                let same = PlanNode { op: Op::Same(*original), streamed: false, ..node };
                 // A subtree is contiguous and ends with its root, so truncating removes exactly the duplicate.
                 self.nodes.truncate(begin as usize);
                 self.subtrees.truncate(begin as usize);
@@ -141,7 +141,7 @@ impl PlanNodeKey {
             }
             Op::Repeat(_) => self.tag(6),
             // As an input, `Op::Same` has the class of the node it refers to, not one of its own.
-            Op::Same(of) => self.tag(7).number(i64::from(of.0)),
+            Op::Same(original) => self.tag(7).number(i64::from(original.0)),
             Op::Negate(_) => self.tag(8),
             Op::ScalarBinary { op, lhs: _, rhs: _ } => self.tag(9).number(*op as i64),
             Op::VectorScalar { op, vector: _, scalar: _, scalar_left, return_bool } => {

@@ -3,7 +3,7 @@
 //! *Invariants:* buckets are dropped only under `histogram_count`, `histogram_sum` or `histogram_avg`, and never if an
 //! ancestor reads buckets or is a subquery (resets between subquery steps can only be detected from the buckets).
 //!
-//! *Not here:* dropping the buckets (`exec::reader`).
+//! *Not here:* dropping the buckets (`exec::pipeline::reader`).
 
 use super::{Op, Plan, RangeInput, SelectorOutput};
 use crate::promql::operator::BinaryOp;
@@ -22,19 +22,19 @@ pub(super) fn mark(plan: &mut Plan) {
     let mut usage = vec![HistogramUsage::default(); plan.nodes.len()];
     // Consumers follow their inputs, so reverse order walks from the root down.
     for i in (0..plan.nodes.len()).rev() {
-        let of_this = usage[i];
+        let node_usage = usage[i];
         let op = &mut plan.nodes[i].op;
-        let enough = of_this.totals && !of_this.buckets;
+        let totals_only = node_usage.totals && !node_usage.buckets;
         match op {
-            Op::Select { pick, .. } if enough && *pick == SelectorOutput::Value => *pick = SelectorOutput::Totals,
-            Op::RangeCall { range, .. } if enough => range.totals = matches!(range.input, RangeInput::Stored(_)),
+            Op::Select { pick, .. } if totals_only && *pick == SelectorOutput::Value => *pick = SelectorOutput::Totals,
+            Op::RangeCall { range, .. } if totals_only => range.totals = matches!(range.input, RangeInput::Stored(_)),
             _ => {}
         }
-        let of_inputs = HistogramUsage {
-            totals: of_this.totals || reads_totals(op),
-            buckets: of_this.buckets || reads_buckets(op),
+        let input_usage = HistogramUsage {
+            totals: node_usage.totals || reads_totals(op),
+            buckets: node_usage.buckets || reads_buckets(op),
         };
-        op.inputs(|input, _| usage[input.0 as usize] = of_inputs);
+        op.inputs(|input, _| usage[input.0 as usize] = input_usage);
     }
 }
 

@@ -30,7 +30,7 @@ use crate::query::budget::{ChargeGuard, QueryBudget};
 use crate::query::frontend::QueryEvaluator;
 use crate::query::heads::LocalShards;
 use crate::query::metrics::Distribution;
-use crate::query::partitions::{ShardSubset, only_map};
+use crate::query::partitions::{ShardSubset, sole_shard_map};
 use crate::query::querier::Querier;
 use crate::query::source::RestrictedSource;
 
@@ -74,13 +74,13 @@ impl QueryEvaluator<'_> {
             let fetched = self.engine.fetch(&source, plan, &self.active.cancel).await;
             fetched.map_err(|e| Error::new(e.kind(), e.to_string()))
         };
-        let needed: Vec<_> = missing.iter().map(|shard| meta::shard_group(map.epoch, *shard)).collect();
-        let others = self
+        let missing_groups: Vec<_> = missing.iter().map(|shard| meta::shard_group(map.epoch, *shard)).collect();
+        let remote_partials = self
             .source
             .querier
             .remote
-            .unless_quorum_lost(&needed, self.source.querier.fetch_partials(&client, missing));
-        let both = async { futures::try_join!(fetched, others) };
+            .unless_quorum_lost(&missing_groups, self.source.querier.fetch_partials(&client, missing));
+        let both = async { futures::try_join!(fetched, remote_partials) };
         let result = self.runtime.block_on(both).and_then(|(fetched, responses)| {
             self.active.record_cost(|s| s.prepare += self.timer.next());
             let (cancel, meter) = (&self.active.cancel, Arc::clone(budget) as _);
@@ -103,7 +103,7 @@ impl QueryEvaluator<'_> {
     }
 
     fn request(&self, plan: &Plan, fragments: &[Fragment], map: meta::ShardMap) -> EvaluateRequest {
-        let (options, language) = (self.engine.options(), self.language);
+        let (options, parser_options) = (self.engine.options(), self.parser_options);
         EvaluateRequest {
             version: partial::VERSION,
             tenant: self.source.tenant.as_str().to_owned(),
@@ -112,9 +112,9 @@ impl QueryEvaluator<'_> {
             end: plan.grid.end,
             step: plan.grid.step,
             lookback: options.lookback,
-            experimental_functions: language.experimental_functions,
-            extended_range_selectors: language.extended_range_selectors,
-            fill_modifiers: language.fill_modifiers,
+            experimental_functions: parser_options.experimental_functions,
+            extended_range_selectors: parser_options.extended_range_selectors,
+            fill_modifiers: parser_options.fill_modifiers,
             delayed_name_removal: options.delayed_name_removal,
             use_start_timestamps: options.use_start_timestamps,
             type_and_unit_labels: options.type_and_unit_labels,
@@ -152,7 +152,7 @@ impl Querier {
     /// Returns the shard map and the shards without a local replica; `None` if all are local or several epochs are
     /// live.
     fn missing(&self, local: &LocalShards) -> Option<(meta::ShardMap, BTreeSet<ShardId>)> {
-        let map = only_map(&self.meta.current())?;
+        let map = sole_shard_map(&self.meta.current())?;
         let missing: BTreeSet<ShardId> = map.ids().filter(|s| !local.has(meta::shard_group(map.epoch, *s))).collect();
         (!missing.is_empty()).then_some((map, missing))
     }
@@ -197,22 +197,22 @@ fn assign_shards(
     failed: &BTreeSet<NodeId>,
     avoided: &BTreeSet<NodeId>,
 ) -> Result<BTreeMap<NodeId, Vec<ShardId>>, Error> {
-    let mut left = missing.clone();
+    let mut unassigned = missing.clone();
     let mut assigned = BTreeMap::new();
-    while let Some(first) = left.first().copied() {
+    while let Some(first) = unassigned.first().copied() {
         let nodes_of = |shard: ShardId| {
             let nodes = nodes_of(state, meta::shard_group(map.epoch, shard), false).into_iter();
             let (others, preferred): (Vec<NodeId>, Vec<NodeId>) =
                 nodes.filter(|node| !failed.contains(node)).partition(|node| avoided.contains(node));
             if preferred.is_empty() { others } else { preferred }
         };
-        let has = |node: NodeId| left.iter().copied().filter(move |shard| nodes_of(*shard).contains(&node));
+        let shards_on = |node: NodeId| unassigned.iter().copied().filter(move |shard| nodes_of(*shard).contains(&node));
         // Reversed because `max_by_key` returns the last of equal elements.
-        let Some(node) = nodes_of(first).into_iter().rev().max_by_key(|node| has(*node).count()) else {
+        let Some(node) = nodes_of(first).into_iter().rev().max_by_key(|node| shards_on(*node).count()) else {
             return Err(Error::new(Kind::Unavailable, format!("no node evaluates shard {}", first.0)));
         };
-        let shards: Vec<ShardId> = has(node).collect();
-        left.retain(|shard| !shards.contains(shard));
+        let shards: Vec<ShardId> = shards_on(node).collect();
+        unassigned.retain(|shard| !shards.contains(shard));
         assigned.insert(node, shards);
     }
     Ok(assigned)
@@ -232,13 +232,13 @@ impl FragmentClient<'_> {
             }
             let bytes = piece.data.len() as u64 + u64::from(piece.raw_bytes);
             held.charge(bytes).map_err(RemoteReadError::Fatal)?;
-            let data = decompress(&piece.data, piece.raw_bytes).map_err(|e| unreadable(node, &e))?;
+            let data = decompress(&piece.data, piece.raw_bytes).map_err(|e| corrupt_response(node, &e))?;
             reader.read(&data, &mut |bytes| held.charge(bytes as u64)).map_err(RemoteReadError::Fatal)?;
             held.release(bytes);
         }
         let partials =
             reader.finish().map_err(|e| RemoteReadError::Retryable(Error::new(Kind::Unavailable, e.to_string())))?;
-        self.check(&partials, shards).map_err(|e| unreadable(node, &e))?;
+        self.check(&partials, shards).map_err(|e| corrupt_response(node, &e))?;
         held.keep();
         Ok(partials)
     }
@@ -258,7 +258,7 @@ impl FragmentClient<'_> {
     }
 }
 
-fn unreadable(node: NodeId, e: &dyn std::fmt::Display) -> RemoteReadError {
+fn corrupt_response(node: NodeId, e: &dyn std::fmt::Display) -> RemoteReadError {
     RemoteReadError::Fatal(Error::new(
         Kind::Corrupt,
         format!("node {node} sent a partial result that cannot be read: {e}"),

@@ -30,7 +30,7 @@ use crate::promql::{ParseOptions, parse_within};
 use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
 use crate::query::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
-use crate::query::partitions::{ShardSubset, only_map};
+use crate::query::partitions::{ShardSubset, sole_shard_map};
 use crate::query::querier::Querier;
 use crate::query::source::RestrictedSource;
 
@@ -49,20 +49,20 @@ enum FragmentStreamState {
 impl Queries {
     /// Serves another node's `Evaluate` request. The last message may carry a failure.
     pub fn evaluate(self: &Arc<Self>, request: EvaluateRequest) -> BoxStream<'static, EvaluatePiece> {
-        let own = Arc::clone(self);
-        let work = async move { own.partials(request).await }.boxed();
+        let this = Arc::clone(self);
+        let work = async move { this.partials(request).await }.boxed();
         stream::unfold(FragmentStreamState::Working(work), serve).boxed()
     }
 
     async fn partials(&self, request: EvaluateRequest) -> Result<EncodedPartials, Error> {
-        let requested = FragmentRequest::of(request, self.options.limits)?;
-        let engine = Engine::new(requested.options).with_helpers(Arc::clone(&self.helpers));
+        let fragment_request = FragmentRequest::of(request, self.options.limits)?;
+        let engine = Engine::new(fragment_request.options).with_helpers(Arc::clone(&self.helpers));
         let (tenant, text, times) =
-            (requested.tenant.clone(), requested.text.clone(), Some(Times::Range(requested.grid)));
+            (fragment_request.tenant.clone(), fragment_request.text.clone(), Some(Times::Range(fragment_request.grid)));
         let job = QueryJob { tenant, kind: QueryKind::Fragment, text, times };
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let before = active.budget.held();
-            let pieces = requested.pieces(&engine, querier, active, runtime)?;
+            let pieces = fragment_request.pieces(&engine, querier, active, runtime)?;
             active.budget.set_held(before + pieces.iter().map(|p| p.len() as u64).sum::<u64>());
             Ok(pieces)
         };
@@ -92,7 +92,7 @@ struct FragmentRequest {
     tenant: TenantId,
     text: String,
     grid: StepGrid,
-    language: ParseOptions,
+    parser_options: ParseOptions,
     options: EngineOptions,
     nodes: Vec<u32>,
     map: ShardMap,
@@ -100,7 +100,7 @@ struct FragmentRequest {
 }
 
 impl FragmentRequest {
-    fn of(request: EvaluateRequest, own: Limits) -> Result<Self, Error> {
+    fn of(request: EvaluateRequest, local: Limits) -> Result<Self, Error> {
         let invalid = |message: String| Error::new(Kind::Invalid, message);
         if request.version != partial::VERSION {
             let message = format!("fragment format is version {} there, {} here", request.version, partial::VERSION);
@@ -112,17 +112,17 @@ impl FragmentRequest {
             let message = format!("steps from {start} to {end} by {step}, lookback {}", request.lookback);
             return Err(invalid(message));
         }
-        let language = ParseOptions {
+        let parser_options = ParseOptions {
             experimental_functions: request.experimental_functions,
             extended_range_selectors: request.extended_range_selectors,
             fill_modifiers: request.fill_modifiers,
             long_patterns: true,
         };
         let capped =
-            |requested: u64, own: usize| usize::try_from(requested).map_or(own, |requested| requested.min(own));
+            |requested: u64, local: usize| usize::try_from(requested).map_or(local, |requested| requested.min(local));
         let limits = Limits {
-            max_samples: capped(request.max_samples, own.max_samples),
-            max_bytes: capped(request.max_bytes, own.max_bytes),
+            max_samples: capped(request.max_samples, local.max_samples),
+            max_bytes: capped(request.max_bytes, local.max_bytes),
         };
         let options = EngineOptions {
             lookback: request.lookback,
@@ -134,7 +134,7 @@ impl FragmentRequest {
         };
         let (grid, text) = (StepGrid { start, end, step }, request.query);
         let map = ShardMap { epoch: Epoch(request.epoch), shards: request.shards };
-        Ok(Self { tenant, text, grid, language, options, nodes: request.nodes, map, of: request.of })
+        Ok(Self { tenant, text, grid, parser_options, options, nodes: request.nodes, map, of: request.of })
     }
 
     /// Evaluates the requested fragments and encodes their partial results.
@@ -150,10 +150,10 @@ impl FragmentRequest {
         let source = querier.source(active);
         let local = runtime.block_on(source.local());
         let only = ShardSubset::of(self.map, |shard| self.of.contains(&shard.0));
-        let known =
-            only_map(&querier.meta.current()) == Some(self.map) && self.of.iter().all(|n| only.has(ShardId(*n)));
-        let absent = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");
-        let local = local.restricted(only).filter(|_| known).ok_or_else(absent)?;
+        let is_map_current =
+            sole_shard_map(&querier.meta.current()) == Some(self.map) && self.of.iter().all(|n| only.has(ShardId(*n)));
+        let no_replica = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");
+        let local = local.restricted(only).filter(|_| is_map_current).ok_or_else(no_replica)?;
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
         let source = RestrictedSource { source: &source, local, requests };
         let wanted = |request| fragments.iter().any(|f| f.request == request);
@@ -165,8 +165,10 @@ impl FragmentRequest {
             s.samples += partials.iter().map(|p| p.end.samples_read).sum::<u64>();
         });
         // Encoding holds the rows in memory twice.
-        let bytes =
-            partials.iter().zip(shapes(&plan, &fragments)).flat_map(|(p, of)| p.rows.iter().map(move |r| r.bytes(of)));
+        let bytes = partials
+            .iter()
+            .zip(shapes(&plan, &fragments))
+            .flat_map(|(p, shape)| p.rows.iter().map(move |r| r.bytes(shape)));
         active.budget.charge(2 * bytes.sum::<usize>() as u64)?;
         partial::pieces(&partials).ok_or_else(|| Error::new(Kind::Internal, "an annotation cannot be merged"))
     }
@@ -175,16 +177,17 @@ impl FragmentRequest {
     fn plan(&self, engine: &Engine, active: &ActiveQuery) -> Result<(Plan, Vec<Fragment>), Error> {
         let invalid = |e: &dyn std::fmt::Display| Error::new(Kind::Invalid, e.to_string());
         let max_ast_bytes = self.options.limits.max_bytes / AST_BUDGET_DIVISOR;
-        let read =
-            active.budget.with_temporary_charge(|admit| parse_within(&self.text, self.language, max_ast_bytes, admit));
-        let ast = read?.map_err(|e| invalid(&e))?;
+        let parsed = active
+            .budget
+            .with_temporary_charge(|admit| parse_within(&self.text, self.parser_options, max_ast_bytes, admit));
+        let ast = parsed?.map_err(|e| invalid(&e))?;
         active.budget.charge((ast.heap_bytes() + PLAN_BYTES_PER_NODE * ast.nodes.len()) as u64)?;
         let plan = engine.plan(&ast, Times::Range(self.grid)).map_err(|e| invalid(&e))?;
         let all = plan.fragments();
         let find = |node: &u32| all.iter().find(|f| f.node.0 == *node).copied();
         let fragments: Option<Vec<Fragment>> = self.nodes.iter().map(find).collect();
-        let other = || Error::new(Kind::Unavailable, "the query is planned in another way here");
-        fragments.map(|fragments| (plan, fragments)).ok_or_else(other)
+        let plan_mismatch = || Error::new(Kind::Unavailable, "the query is planned in another way here");
+        fragments.map(|fragments| (plan, fragments)).ok_or_else(plan_mismatch)
     }
 }
 

@@ -19,7 +19,7 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 
 use super::quorum::QuorumWatcher;
-use super::wire::{self, HeadQuery, request_of};
+use super::wire::{self, HeadQuery, encode_request};
 use crate::env::Clock;
 use crate::error::{Error, HasKind, Kind};
 use crate::head::{Head, PartReader};
@@ -32,15 +32,15 @@ use crate::raft::GroupId;
 
 /// Back-off between rounds of trying every replica: about five seconds in total.
 const BACKOFF_MS: [u64; 7] = [50, 100, 200, 400, 800, 1600, 1600];
-/// After this long, no round beyond the second starts: a reachable node that cannot read may be slow to fail.
+/// No further round starts after this long, but the second always runs. A reachable node may be slow to fail.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting query checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Polls without a message before moving on to another node: in the first round, and in later rounds. A dead node is
 /// detected sooner, because its connection closes.
 pub(crate) const MAX_IDLE_POLLS: [u32; 2] = [20, 300];
-/// How long a failed node is tried last. A failure takes half a minute to detect if only the node's bucket is
-/// unavailable.
+/// How long a failed node is tried last. It exceeds the half minute that a request takes to fail on a node whose
+/// bucket is unavailable.
 const AVOID_DURATION: Duration = Duration::from_secs(60);
 
 /// Sends a `ReadHead` request to a node.
@@ -49,8 +49,8 @@ pub type ReadHeadRpc =
 
 /// Client for the heads on other nodes.
 pub struct RemoteHeads {
-    ask: ReadHeadRpc,
-    pauses_ms: &'static [u64],
+    read_head: ReadHeadRpc,
+    backoff_ms: &'static [u64],
     clock: Arc<dyn Clock>,
     /// If `None`, reads also wait for shards without a majority.
     quorum: Option<QuorumWatcher>,
@@ -77,42 +77,42 @@ pub(crate) enum RemoteReadError {
 }
 
 impl RemoteHeads {
-    pub fn new(ask: ReadHeadRpc, clock: Arc<dyn Clock>) -> Self {
-        Self { ask, pauses_ms: &BACKOFF_MS, clock, quorum: None, avoided: Mutex::default() }
+    pub fn new(read_head: ReadHeadRpc, clock: Arc<dyn Clock>) -> Self {
+        Self { read_head, backoff_ms: &BACKOFF_MS, clock, quorum: None, avoided: Mutex::default() }
     }
 
     /// Enables failing early on shards without a majority, probing nodes through `meta`.
-    pub fn watching(self, meta: meta::Client) -> Self {
+    pub fn with_quorum_check(self, meta: meta::Client) -> Self {
         Self { quorum: Some(QuorumWatcher::new(meta)), ..self }
     }
 
-    /// Awaits `reading`, and probes the nodes meanwhile if it is slow.
-    pub(crate) async fn while_watched<T>(&self, reading: impl Future<Output = T>) -> T {
-        let Some(quorum) = &self.quorum else { return reading.await };
+    /// Awaits `future`, and probes the nodes meanwhile if it is slow.
+    pub(crate) async fn with_quorum_probes<T>(&self, future: impl Future<Output = T>) -> T {
+        let Some(quorum) = &self.quorum else { return future.await };
         tokio::select! {
             biased;
-            read = reading => read,
+            read = future => read,
             never = quorum.watch() => match never {},
         }
     }
 
-    /// Awaits `reading`, but fails if one of `groups` loses its majority first.
+    /// Awaits `future`, but fails if one of `groups` loses its majority first.
     pub(crate) async fn unless_quorum_lost<T>(
         &self,
         groups: &[GroupId],
-        reading: impl Future<Output = Result<T, Error>>,
+        future: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
-        let Some(quorum) = &self.quorum else { return reading.await };
+        let Some(quorum) = &self.quorum else { return future.await };
         tokio::select! {
             biased;
-            read = reading => read,
+            read = future => read,
             lost = quorum.lost(groups) => Err(lost),
         }
     }
 
     /// Overrides the back-off between rounds.
-    pub fn with_pauses(self, pauses_ms: &'static [u64]) -> Self {
-        Self { pauses_ms, ..self }
+    pub fn with_backoff(self, backoff_ms: &'static [u64]) -> Self {
+        Self { backoff_ms, ..self }
     }
 
     /// Marks a node to be tried last for a while.
@@ -128,8 +128,8 @@ impl RemoteHeads {
     }
 
     /// Like [`nodes_of`], with avoided nodes last.
-    fn candidates(&self, state: &meta::State, group: GroupId, all: bool) -> Vec<NodeId> {
-        let (mut nodes, avoided) = (nodes_of(state, group, all), self.avoided());
+    fn candidates(&self, state: &meta::State, group: GroupId, include_all_nodes: bool) -> Vec<NodeId> {
+        let (mut nodes, avoided) = (nodes_of(state, group, include_all_nodes), self.avoided());
         nodes.sort_by_key(|node| avoided.contains(node));
         nodes
     }
@@ -161,13 +161,13 @@ impl RemoteHeads {
         budget: &'b QueryBudget,
         meta: &Views,
     ) -> Result<RemotePart<'b>, Error> {
-        let (mut last, until) = (None, self.clock.monotonic() + RETRY_TIMEOUT);
-        for (round, pause) in self.pauses_ms.iter().copied().map(Some).chain([None]).enumerate() {
+        let (mut last_error, deadline) = (None, self.clock.monotonic() + RETRY_TIMEOUT);
+        for (round, pause) in self.backoff_ms.iter().copied().map(Some).chain([None]).enumerate() {
             // The placement may have changed since the last round.
             let state = meta.current();
             for node in self.candidates(&state, group, round > 0) {
                 budget.check()?;
-                match self.part_of((node, group), query, budget, MAX_IDLE_POLLS[round.min(1)]).await {
+                match self.fetch_part_from((node, group), query, budget, MAX_IDLE_POLLS[round.min(1)]).await {
                     Ok(part) => return Ok(part),
                     Err(RemoteReadError::Fatal(e)) => return Err(e),
                     Err(RemoteReadError::Retryable(e)) => {
@@ -176,27 +176,27 @@ impl RemoteHeads {
                         if e.kind != Kind::NotFound {
                             self.avoid(node);
                         }
-                        last = Some(format!("{}: {}", state.name_of(node), e.message));
+                        last_error = Some(format!("{}: {}", state.name_of(node), e.message));
                     }
                 }
             }
             // Always run the second round, which has a longer idle timeout.
-            let should_retry = round == 0 || self.clock.monotonic() < until;
+            let should_retry = round == 0 || self.clock.monotonic() < deadline;
             let Some(pause) = pause.filter(|_| should_retry) else { break };
             sleep(Duration::from_millis(pause), budget).await?;
         }
-        let reason = last.unwrap_or_else(|| "no node has a replica".to_owned());
+        let reason = last_error.unwrap_or_else(|| "no node has a replica".to_owned());
         Err(Error::new(Kind::Unavailable, format!("{} cannot be read: {reason}", group.name())))
     }
 
-    async fn part_of<'b>(
+    async fn fetch_part_from<'b>(
         &self,
         (node, group): (NodeId, GroupId),
         query: HeadQuery<'_>,
         budget: &'b QueryBudget,
         max_polls: u32,
     ) -> Result<RemotePart<'b>, RemoteReadError> {
-        let mut pieces = (self.ask)(node, request_of(group, query, budget.remaining()));
+        let mut pieces = (self.read_head)(node, encode_request(group, query, budget.remaining()));
         let mut held = ChargeGuard::new(budget);
         let mut reader = PartReader::default();
         let mut floors: Option<HeadFloors> = None;
@@ -208,16 +208,16 @@ impl RemoteHeads {
             }
             floors = floors.or(piece.floors);
             held.charge(wire::len(&piece)).map_err(RemoteReadError::Fatal)?;
-            let taken = wire::unpack(&piece).and_then(|data| reader.read(&data).map_err(wire::MalformedPiece::Part));
-            taken.map_err(|e| {
+            let result = wire::unpack(&piece).and_then(|data| reader.read(&data).map_err(wire::MalformedPiece::Part));
+            result.map_err(|e| {
                 let message = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());
                 RemoteReadError::Fatal(Error::new(Kind::Corrupt, message))
             })?;
             // A decoded head is larger than its wire form; the difference is known only now.
             held.charge((reader.bytes() as u64).saturating_sub(held.bytes())).map_err(RemoteReadError::Fatal)?;
         }
-        let early = || retryable(Kind::Unavailable, "the stream ended in the middle of the response");
-        let (head, floors) = reader.finish().zip(floors).ok_or_else(early)?;
+        let truncated = || retryable(Kind::Unavailable, "the stream ended in the middle of the response");
+        let (head, floors) = reader.finish().zip(floors).ok_or_else(truncated)?;
         let HeadFloors { flushed, table_version, sealed } = floors;
         Ok(RemotePart { group, flushed, table_version, sealed, head, _held: held })
     }
@@ -235,26 +235,27 @@ pub(crate) async fn next<T>(
             return Ok(piece);
         }
     }
-    let silence = POLL_INTERVAL * max_polls;
-    Err(RemoteReadError::Retryable(Error::new(Kind::Unavailable, format!("no response for {silence:?}"))))
+    let idle_time = POLL_INTERVAL * max_polls;
+    Err(RemoteReadError::Retryable(Error::new(Kind::Unavailable, format!("no response for {idle_time:?}"))))
 }
 
-/// Returns the nodes in a group's placement, rotated by group id to spread load. With `all` the other nodes follow,
-/// because a moving replica may still be on its old node.
-pub(crate) fn nodes_of(state: &meta::State, group: GroupId, all: bool) -> Vec<NodeId> {
-    let placed = state.groups.get(&group);
-    let mut nodes: Vec<NodeId> = placed.iter().flat_map(|placement| placement.replicas.values().copied()).collect();
+/// Returns the nodes in a group's placement, rotated by group id to spread load. With `include_all_nodes` the other
+/// nodes follow, because a moving replica may still be on its old node.
+pub(crate) fn nodes_of(state: &meta::State, group: GroupId, include_all_nodes: bool) -> Vec<NodeId> {
+    let group_placement = state.groups.get(&group);
+    let mut nodes: Vec<NodeId> =
+        group_placement.iter().flat_map(|placement| placement.replicas.values().copied()).collect();
     let first = group.0 as usize % nodes.len().max(1);
     nodes.rotate_left(first);
-    if all || nodes.is_empty() {
+    if include_all_nodes || nodes.is_empty() {
         let others: Vec<NodeId> = state.nodes.keys().copied().filter(|node| !nodes.contains(node)).collect();
         nodes.extend(others);
     }
     nodes
 }
 
-async fn sleep(all: Duration, budget: &QueryBudget) -> Result<(), Error> {
-    let mut left = all;
+async fn sleep(duration: Duration, budget: &QueryBudget) -> Result<(), Error> {
+    let mut left = duration;
     while !left.is_zero() {
         budget.check()?;
         let step = left.min(POLL_INTERVAL);

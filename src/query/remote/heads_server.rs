@@ -71,10 +71,10 @@ impl HeadServer {
 
     /// Streams the requested part. The last piece may carry a failure.
     pub fn serve(&self, request: ReadHeadRequest) -> BoxStream<'static, HeadPiece> {
-        let own = self.clone();
+        let this = self.clone();
         let pieces = async move {
-            match own.extract(request).await {
-                Ok(served) => served.into_pieces().left_stream(),
+            match this.extract(request).await {
+                Ok(part) => part.into_pieces().left_stream(),
                 Err(e) => stream::iter([failure(&e)]).right_stream(),
             }
         };
@@ -83,13 +83,13 @@ impl HeadServer {
 
     async fn extract(&self, request: ReadHeadRequest) -> Result<ExtractedPart, Error> {
         let group = GroupId(request.group);
-        let absent = || Error::new(Kind::NotFound, format!("no replica of {} is here", group.name()));
-        let shard = self.shards.get(group).ok_or_else(absent)?;
+        let no_replica = || Error::new(Kind::NotFound, format!("no replica of {} is here", group.name()));
+        let shard = self.shards.get(group).ok_or_else(no_replica)?;
         let max_bytes = request.max_bytes;
         let query = DecodedHeadQuery::of(request).map_err(|e| Error::new(Kind::Invalid, e))?;
         let index = tokio::time::timeout(READ_INDEX_TIMEOUT, shard.group.read_index()).await;
-        let late = |_| Error::new(Kind::Unavailable, format!("{} has no reachable leader", group.name()));
-        index.map_err(late)?.map_err(|e| Error::new(e.kind(), e.to_string()))?;
+        let no_leader = |_| Error::new(Kind::Unavailable, format!("{} has no reachable leader", group.name()));
+        index.map_err(no_leader)?.map_err(|e| Error::new(e.kind(), e.to_string()))?;
         let permit = self.permits.acquire(&query.tenant).await?;
         let cancel = CancelToken::default();
         let budget = QueryBudget::new(Arc::clone(&self.node), max_bytes, cancel.clone());

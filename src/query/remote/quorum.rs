@@ -36,25 +36,27 @@ struct QuorumProbes {
     /// End of the last round; `None` before the first.
     at: Option<Duration>,
     /// Shards without a majority, each with the start of the outage and an error message.
-    lacking: BTreeMap<GroupId, (Duration, Arc<str>)>,
+    without_quorum: BTreeMap<GroupId, (Duration, Arc<str>)>,
 }
 
 impl QuorumProbes {
     /// Returns the error message of the first of `groups` that has lacked a majority for too long.
     fn loss_reason(&self, groups: &[GroupId], now: Duration) -> Option<Arc<str>> {
         self.at.filter(|at| now.saturating_sub(*at) <= PROBE_TTL)?;
-        let lost = groups.iter().filter_map(|group| self.lacking.get(group));
+        let lost = groups.iter().filter_map(|group| self.without_quorum.get(group));
         lost.filter(|(since, _)| now.saturating_sub(*since) >= QUORUM_LOSS_TIMEOUT)
             .map(|(_, reason)| Arc::clone(reason))
             .next()
     }
 
     /// Records the shards that lacked a majority in the round started at `probed_at`.
-    fn record(&mut self, probed_at: Duration, lacking: impl IntoIterator<Item = (GroupId, String)>) {
+    fn record(&mut self, probed_at: Duration, without_quorum: impl IntoIterator<Item = (GroupId, String)>) {
         let is_continued = self.at.is_some_and(|at| probed_at.saturating_sub(at) <= PROBE_TTL);
-        let before = std::mem::take(&mut self.lacking);
-        let since = |group: GroupId| before.get(&group).filter(|_| is_continued).map_or(probed_at, |(since, _)| *since);
-        self.lacking = lacking.into_iter().map(|(group, reason)| (group, (since(group), reason.into()))).collect();
+        let previous = std::mem::take(&mut self.without_quorum);
+        let since =
+            |group: GroupId| previous.get(&group).filter(|_| is_continued).map_or(probed_at, |(since, _)| *since);
+        self.without_quorum =
+            without_quorum.into_iter().map(|(group, reason)| (group, (since(group), reason.into()))).collect();
     }
 }
 
@@ -90,11 +92,11 @@ impl QuorumWatcher {
         if probes.at.is_some_and(|at| probed_at.saturating_sub(at) < PROBE_INTERVAL) {
             return;
         }
-        let answering = self.meta.reachable_nodes().await;
+        let reachable = self.meta.reachable_nodes().await;
         let state = self.meta.views.current();
-        let lacking = state.without_majority(&answering);
-        let reasons = lacking.iter().map(|group| {
-            let reason = state.describe_quorum_loss(&[*group].into(), &answering).unwrap_or_default();
+        let without_quorum = state.without_majority(&reachable);
+        let reasons = without_quorum.iter().map(|group| {
+            let reason = state.describe_quorum_loss(&[*group].into(), &reachable).unwrap_or_default();
             (*group, reason)
         });
         probes.record(probed_at, reasons);

@@ -57,7 +57,7 @@ pub(crate) enum MalformedPiece {
 }
 
 /// Encodes a head query for a caller with `max_bytes` of budget left.
-pub(crate) fn request_of(group: GroupId, query: HeadQuery<'_>, max_bytes: u64) -> ReadHeadRequest {
+pub(crate) fn encode_request(group: GroupId, query: HeadQuery<'_>, max_bytes: u64) -> ReadHeadRequest {
     let (want, name) = match query.want {
         HeadPartKind::Samples => (WantWire::Samples, ""),
         HeadPartKind::Labels => (WantWire::Labels, ""),
@@ -94,7 +94,7 @@ impl DecodedHeadQuery {
     pub(crate) fn of(request: ReadHeadRequest) -> Result<Self, String> {
         let want =
             WantWire::try_from(request.want).map_err(|_| format!("head read kind {} is unknown", request.want))?;
-        let matchers = request.matchers.iter().map(matcher_of).collect::<Result<_, _>>()?;
+        let matchers = request.matchers.iter().map(matcher_from_wire).collect::<Result<_, _>>()?;
         // Not `TimeRange::new`: an empty range is valid and matches nothing.
         let range = TimeRange { start: request.start, end: request.end };
         Ok(Self { tenant: TenantId::new(&request.tenant)?, matchers, range, want, name: request.name })
@@ -125,7 +125,7 @@ fn matcher_to_wire(m: &Matcher) -> LabelMatcher {
     LabelMatcher { name: m.name.to_string(), op: op.into(), value: m.value.to_string() }
 }
 
-fn matcher_of(m: &LabelMatcher) -> Result<Matcher, String> {
+fn matcher_from_wire(m: &LabelMatcher) -> Result<Matcher, String> {
     let op = match Op::try_from(m.op).map_err(|_| format!("comparison {} of a matcher is unknown", m.op))? {
         Op::Equal => MatchOp::Equal,
         Op::NotEqual => MatchOp::NotEqual,

@@ -30,8 +30,8 @@ pub(crate) struct UsableSteps {
 
 /// Divides `requested`, which has at least two steps, into runs.
 pub(crate) fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
-    let mut runs = sweep(requested, usable);
-    widen(&mut runs, usable);
+    let mut runs = cover_greedily(requested, usable);
+    widen_gaps(&mut runs, usable);
     if runs.iter().filter(|run| run.from.is_none()).count() > MAX_GAPS {
         let longest = runs.iter().filter(|run| run.from.is_some()).map(|run| run.steps.count()).max();
         let mut kept = false;
@@ -40,20 +40,20 @@ pub(crate) fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun
             kept |= keep;
             run.from = run.from.filter(|_| keep);
         }
-        widen(&mut runs, usable);
+        widen_gaps(&mut runs, usable);
     }
     runs
 }
 
 /// Covers the steps greedily from the first, always with the extent that reaches farthest.
-fn sweep(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
+fn cover_greedily(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
     let (mut runs, mut next) = (Vec::new(), requested.first);
-    let offers = |u: &&UsableSteps, step: i64| {
+    let can_supply = |u: &&UsableSteps, step: i64| {
         let steps = u.steps.clip(requested);
         steps.first <= step && step <= steps.last && (!u.indivisible || u.steps.first == step && u.steps == steps)
     };
     while next <= requested.last {
-        let best = usable.iter().filter(|u| offers(u, next)).max_by_key(|u| u.steps.last);
+        let best = usable.iter().filter(|u| can_supply(u, next)).max_by_key(|u| u.steps.last);
         let (last, from) = match best {
             Some(best) => (best.steps.last.min(requested.last), Some(best.extent)),
             None => {
@@ -69,7 +69,7 @@ fn sweep(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
 }
 
 /// Widens every single-step gap at the expense of a neighbouring run.
-fn widen(runs: &mut Vec<StepRun>, usable: &[UsableSteps]) {
+fn widen_gaps(runs: &mut Vec<StepRun>, usable: &[UsableSteps]) {
     join_gaps(runs);
     let indivisible = |run: &StepRun| usable.iter().any(|u| run.from == Some(u.extent) && u.indivisible);
     for i in 0..runs.len() {
@@ -77,8 +77,8 @@ fn widen(runs: &mut Vec<StepRun>, usable: &[UsableSteps]) {
             continue;
         }
         let neighbour = if i > 0 { i - 1 } else { 1 };
-        let Some(given) = runs.get(neighbour).copied() else { continue };
-        if indivisible(&given) || given.steps.count() == 1 {
+        let Some(donor) = runs.get(neighbour).copied() else { continue };
+        if indivisible(&donor) || donor.steps.count() == 1 {
             runs[neighbour].from = None;
         } else if neighbour < i {
             runs[neighbour].steps.last -= 1;
@@ -94,11 +94,11 @@ fn widen(runs: &mut Vec<StepRun>, usable: &[UsableSteps]) {
 /// Merges adjacent gaps.
 fn join_gaps(runs: &mut Vec<StepRun>) {
     runs.dedup_by(|next, kept| {
-        let both = next.from.is_none() && kept.from.is_none();
-        if both {
+        let are_gaps = next.from.is_none() && kept.from.is_none();
+        if are_gaps {
             kept.steps.last = next.steps.last;
         }
-        both
+        are_gaps
     });
 }
 

@@ -1,4 +1,4 @@
-//! Extents of consecutive finished steps, and joining them.
+//! Extents of consecutive settled steps, and their concatenation.
 //!
 //! *Invariants:* steps are numbered by a [`StepAlignment`], so equal numbers mean equal times. Series are sorted by
 //! labels and are not empty; their samples ascend and lie on steps of the extent.
@@ -85,7 +85,7 @@ pub(crate) struct ExtentAnnotations {
     pub text: Arc<str>,
 }
 
-/// The results of consecutive finished steps.
+/// The results of consecutive settled steps.
 #[derive(Debug)]
 pub(crate) struct Extent {
     pub steps: StepRange,
@@ -127,11 +127,11 @@ impl<'a> SeriesSlice<'a> {
 
     /// Size of the samples in range, excluding labels, which are shared.
     pub(crate) fn bytes(&self) -> usize {
-        let of = |s: &'a RangeSeries| {
+        let series_bytes = |s: &'a RangeSeries| {
             let histograms = self.within(&s.histograms);
             size_of::<RangeSeries>() + 16 * (self.within(&s.floats).len() + histograms.len())
         };
-        self.series.iter().map(of).sum()
+        self.series.iter().map(series_bytes).sum()
     }
 }
 
@@ -142,18 +142,19 @@ pub(crate) fn join(parts: &[SeriesSlice<'_>]) -> Vec<RangeSeries> {
     loop {
         let heads = parts.iter().zip(&at).filter_map(|(part, at)| part.series.get(*at));
         let Some(labels) = heads.map(|s| &s.labels).min() else { return out };
-        let mut one = RangeSeries { labels: labels.clone(), ..RangeSeries::default() };
-        let of_it = |part: &SeriesSlice<'_>, at: usize| part.series.get(at).is_some_and(|s| s.labels == one.labels);
-        let members: Vec<usize> = (0..parts.len()).filter(|i| of_it(&parts[*i], at[*i])).collect();
+        let mut joined_series = RangeSeries { labels: labels.clone(), ..RangeSeries::default() };
+        let has_series =
+            |part: &SeriesSlice<'_>, at: usize| part.series.get(at).is_some_and(|s| s.labels == joined_series.labels);
+        let members: Vec<usize> = (0..parts.len()).filter(|i| has_series(&parts[*i], at[*i])).collect();
         let slices = members.iter().map(|i| (&parts[*i], &parts[*i].series[at[*i]]));
-        one.floats.reserve_exact(slices.clone().map(|(part, s)| part.within(&s.floats).len()).sum());
+        joined_series.floats.reserve_exact(slices.clone().map(|(part, s)| part.within(&s.floats).len()).sum());
         for (part, s) in slices {
-            one.floats.extend_from_slice(part.within(&s.floats));
-            one.histograms.extend_from_slice(part.within(&s.histograms));
+            joined_series.floats.extend_from_slice(part.within(&s.floats));
+            joined_series.histograms.extend_from_slice(part.within(&s.histograms));
         }
         members.into_iter().for_each(|i| at[i] += 1);
-        if !one.floats.is_empty() || !one.histograms.is_empty() {
-            out.push(one);
+        if !joined_series.floats.is_empty() || !joined_series.histograms.is_empty() {
+            out.push(joined_series);
         }
     }
 }

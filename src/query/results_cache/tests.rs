@@ -11,7 +11,7 @@ use crate::promql::position::Span;
 use crate::query::active::{ActiveQueries, QueryJob, QueryKind};
 use crate::query::budget::{NodeBudget, QueryBudget};
 
-const HISTORY: HistoryVersion = HistoryVersion { epoch: 1, open: 2, table: Some(7) };
+const HISTORY: HistoryVersion = HistoryVersion { epoch: 1, shards_without_tenant: 2, table: Some(7) };
 
 fn settled(until: i64) -> Settled {
     Settled { until, history: HISTORY }
@@ -150,7 +150,7 @@ fn a_new_history_invalidates_cached_steps() {
     bench.run(&request(0, 100), settled(1000));
     for history in [
         HistoryVersion { epoch: 2, ..HISTORY },
-        HistoryVersion { open: 3, ..HISTORY },
+        HistoryVersion { shards_without_tenant: 3, ..HISTORY },
         HistoryVersion { table: Some(8), ..HISTORY },
     ] {
         let settled = Settled { history, ..settled(1000) };

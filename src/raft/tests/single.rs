@@ -115,7 +115,7 @@ async fn a_group_without_a_majority_does_not_keep_the_log_long() {
     disk.crash();
 
     let (host, _, _) = single_replica(&disk, options(1)).await.unwrap();
-    assert_eq!(host.log_of(GroupId(9), 1).await.unwrap().flushed(), Some(0));
+    assert_eq!(host.open_group_log(GroupId(9), 1).await.unwrap().flushed(), Some(0));
     host.shutdown().await;
 }
 

@@ -33,9 +33,9 @@ pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
             function(&[Text], true, |a, _| Ok(TemplateValue::text(sprintf(super::functions::text(&a[0]), &a[1..]))))
         }
         "println" => function(&[], true, |a, _| Ok(TemplateValue::text(sprintln(a)))),
-        "html" => function(&[], true, |a, _| Ok(TemplateValue::text(html(&joined(a))))),
-        "js" => function(&[], true, |a, _| Ok(TemplateValue::text(js(&joined(a))))),
-        "urlquery" => function(&[], true, |a, _| Ok(TemplateValue::text(query_escape(&joined(a))))),
+        "html" => function(&[], true, |a, _| Ok(TemplateValue::text(html(&join_arguments(a))))),
+        "js" => function(&[], true, |a, _| Ok(TemplateValue::text(js(&join_arguments(a))))),
+        "urlquery" => function(&[], true, |a, _| Ok(TemplateValue::text(query_escape(&join_arguments(a))))),
         "eq" => function(&[Any], true, |a, _| is_equal(a).map(TemplateValue::Bool)),
         "ne" => function(&[Any, Any], false, |a, _| is_equal(a).map(|equal| TemplateValue::Bool(!equal))),
         "lt" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)? == Some(Ordering::Less)))),
@@ -46,7 +46,7 @@ pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
     }
 }
 
-fn joined(arguments: &[TemplateValue]) -> String {
+fn join_arguments(arguments: &[TemplateValue]) -> String {
     match arguments {
         [TemplateValue::Text(text)] => text.to_string(),
         _ => sprint(arguments),
@@ -154,9 +154,9 @@ fn is_equal(arguments: &[TemplateValue]) -> Result<bool, FunctionError> {
             | (TemplateValue::Duration(a), TemplateValue::Duration(b)) => a == b,
             (a, b) if a.type_name() != b.type_name() => return incompatible(a, b),
             (a, _) => {
-                let mut shown = String::new();
-                print(&mut shown, a);
-                return fail(format!("non-comparable type {shown}: {}", a.type_name()));
+                let mut printed = String::new();
+                print(&mut printed, a);
+                return fail(format!("non-comparable type {printed}: {}", a.type_name()));
             }
         };
         if equal {

@@ -96,7 +96,7 @@ impl<'a> TemplateExecutor<'a> {
         let Some(site) = self.site else {
             return Err(ExecInterrupt::Failed(format!("template: {}: {detail}", self.name)));
         };
-        let (at, shown) = match site {
+        let (at, source) = match site {
             ErrorSite::Expr(expr) => (expr.offset, expr.to_string()),
             ErrorSite::Command(command) => (command.offset, command.to_string()),
             ErrorSite::Pipeline(pipeline) => (pipeline.offset, pipeline.to_string()),
@@ -107,7 +107,7 @@ impl<'a> TemplateExecutor<'a> {
         let line = 1 + before.matches('\n').count();
         let column = before.rfind('\n').map_or(at, |newline| at - newline - 1);
         let (name, template) = (self.name, Quoted(self.template));
-        let message = format!("template: {name}:{line}:{column}: executing {template} at <{shown}>: {detail}");
+        let message = format!("template: {name}:{line}:{column}: executing {template} at <{source}>: {detail}");
         Err(ExecInterrupt::Failed(message))
     }
 
@@ -155,11 +155,11 @@ impl<'a> TemplateExecutor<'a> {
         Ok(())
     }
 
-    fn branch(&mut self, branch: &'a Branch, dot: &TemplateValue, with: bool) -> ExecResult<()> {
+    fn branch(&mut self, branch: &'a Branch, dot: &TemplateValue, is_with: bool) -> ExecResult<()> {
         let mark = self.variables.len();
         let value = self.pipeline(dot, &branch.pipeline)?;
         match value.is_true() {
-            true => self.walk(&branch.body, if with { &value } else { dot })?,
+            true => self.walk(&branch.body, if is_with { &value } else { dot })?,
             false => self.walk(&branch.otherwise, dot)?,
         }
         self.variables.truncate(mark);
@@ -168,11 +168,11 @@ impl<'a> TemplateExecutor<'a> {
 
     fn range(&mut self, branch: &'a Branch, dot: &TemplateValue) -> ExecResult<()> {
         let mark = self.variables.len();
-        let over = self.pipeline(dot, &branch.pipeline)?;
-        let Some(items) = items(&over) else {
-            let mut shown = String::new();
-            print(&mut shown, &over);
-            return self.fail(format!("range can't iterate over {shown}"));
+        let collection = self.pipeline(dot, &branch.pipeline)?;
+        let Some(items) = items(&collection) else {
+            let mut printed = String::new();
+            print(&mut printed, &collection);
+            return self.fail(format!("range can't iterate over {printed}"));
         };
         self.charge(size_of_val(&*items))?;
         if items.is_empty() {
@@ -245,24 +245,24 @@ impl<'a> TemplateExecutor<'a> {
         &mut self,
         dot: &TemplateValue,
         command: &'a TemplateCommand,
-        last: Option<TemplateValue>,
+        piped: Option<TemplateValue>,
     ) -> ExecResult<TemplateValue> {
         let Some((first, arguments)) = command.operands.split_first() else { return Ok(TemplateValue::Missing) };
         match &first.kind {
             TemplateExprKind::Function(name) => {
                 self.site = Some(ErrorSite::Expr(first));
-                self.call(dot, (name, ErrorSite::Command(command)), arguments, last)
+                self.call(dot, (name, ErrorSite::Command(command)), arguments, piped)
             }
             TemplateExprKind::Field(_) | TemplateExprKind::Chain(..) | TemplateExprKind::Variable(..) => {
-                self.field_chain(dot, first, arguments, last)
+                self.field_chain(dot, first, arguments, piped)
             }
             TemplateExprKind::Pipeline(inner) => {
-                self.not_a_function(first, arguments, last.is_some())?;
+                self.reject_arguments(first, arguments, piped.is_some())?;
                 self.pipeline(dot, inner)
             }
             other => {
                 self.site = Some(ErrorSite::Expr(first));
-                self.not_a_function(first, arguments, last.is_some())?;
+                self.reject_arguments(first, arguments, piped.is_some())?;
                 match other {
                     TemplateExprKind::Nil => self.fail("nil is not a command"),
                     _ => self.constant(dot, first),
@@ -271,8 +271,8 @@ impl<'a> TemplateExecutor<'a> {
         }
     }
 
-    fn not_a_function(&self, first: &TemplateExpr, arguments: &[TemplateExpr], has_last: bool) -> ExecResult<()> {
-        if arguments.is_empty() && !has_last {
+    fn reject_arguments(&self, first: &TemplateExpr, arguments: &[TemplateExpr], has_piped: bool) -> ExecResult<()> {
+        if arguments.is_empty() && !has_piped {
             return Ok(());
         }
         self.fail(format!("can't give argument to non-function {first}"))
@@ -295,7 +295,7 @@ impl<'a> TemplateExecutor<'a> {
         dot: &TemplateValue,
         expr: &'a TemplateExpr,
         arguments: &'a [TemplateExpr],
-        last: Option<TemplateValue>,
+        piped: Option<TemplateValue>,
     ) -> ExecResult<TemplateValue> {
         self.site = Some(ErrorSite::Expr(expr));
         let (mut value, names): (TemplateValue, &'a [Box<str>]) = match &expr.kind {
@@ -304,25 +304,25 @@ impl<'a> TemplateExecutor<'a> {
                 let known = self.variables.iter().rev().find(|(known, _)| *known == &**name);
                 let value = known.map_or(TemplateValue::Missing, |(_, value)| value.clone());
                 if names.is_empty() {
-                    self.not_a_function(expr, arguments, last.is_some())?;
+                    self.reject_arguments(expr, arguments, piped.is_some())?;
                     return Ok(value);
                 }
                 (value, names)
             }
-            TemplateExprKind::Chain(of, names) => (self.argument(dot, of, ParamType::Any)?, names),
+            TemplateExprKind::Chain(receiver, names) => (self.argument(dot, receiver, ParamType::Any)?, names),
             _ => return self.fail("no fields"),
         };
         let Some((method, fields)) = names.split_last() else { return Ok(value) };
         for name in fields {
             value = self.field(&value, name, false)?;
         }
-        let has_arguments = !arguments.is_empty() || last.is_some();
+        let has_arguments = !arguments.is_empty() || piped.is_some();
         if let TemplateValue::Time(_) | TemplateValue::Duration(_) = value {
             let mut values = Vec::new();
             for argument in arguments {
                 values.push(self.argument(dot, argument, ParamType::Any)?);
             }
-            values.extend(last);
+            values.extend(piped);
             return match call_method(&value, method, &values) {
                 Ok(Some(value)) => Ok(value),
                 Ok(None) => self.fail(format!("can't evaluate field {method} in type {}", value.type_name())),
@@ -332,9 +332,9 @@ impl<'a> TemplateExecutor<'a> {
         self.field(&value, method, has_arguments)
     }
 
-    fn field(&self, of: &TemplateValue, name: &str, has_arguments: bool) -> ExecResult<TemplateValue> {
-        let is_map = matches!(of, TemplateValue::Strings(_) | TemplateValue::Arguments(_));
-        let found = match of {
+    fn field(&self, receiver: &TemplateValue, name: &str, has_arguments: bool) -> ExecResult<TemplateValue> {
+        let is_map = matches!(receiver, TemplateValue::Strings(_) | TemplateValue::Arguments(_));
+        let found = match receiver {
             TemplateValue::Missing | TemplateValue::Nil => return Ok(TemplateValue::Missing),
             TemplateValue::Strings(map) => Some(TemplateValue::text(map.get(name).map_or("", String::as_str))),
             TemplateValue::Arguments(map) => Some(map.get(name).cloned().unwrap_or(TemplateValue::Missing)),
@@ -356,7 +356,7 @@ impl<'a> TemplateExecutor<'a> {
             Some(_) if has_arguments && is_map => self.fail(format!("{name} is not a method but has arguments")),
             Some(_) if has_arguments => self.fail(format!("{name} has arguments but cannot be invoked as function")),
             Some(value) => Ok(value),
-            None => self.fail(format!("can't evaluate field {name} in type {}", of.type_name())),
+            None => self.fail(format!("can't evaluate field {name} in type {}", receiver.type_name())),
         }
     }
 
@@ -405,19 +405,19 @@ impl<'a> TemplateExecutor<'a> {
         dot: &TemplateValue,
         (name, call_site): (&'a str, ErrorSite<'a>),
         arguments: &'a [TemplateExpr],
-        last: Option<TemplateValue>,
+        piped: Option<TemplateValue>,
     ) -> ExecResult<TemplateValue> {
-        let Some(function) = functions::named(name) else {
+        let Some(function) = functions::lookup(name) else {
             return self.fail(format!("{} is not a defined function", Quoted(name)));
         };
-        let (given, fixed) = (arguments.len() + usize::from(last.is_some()), function.fixed.len());
+        let (argument_count, fixed) = (arguments.len() + usize::from(piped.is_some()), function.fixed.len());
         match function.is_variadic {
-            true if given < fixed => {
+            true if argument_count < fixed => {
                 let have = arguments.len();
                 return self.fail(format!("wrong number of args for {name}: want at least {fixed} got {have}"));
             }
-            false if given != fixed => {
-                return self.fail(format!("wrong number of args for {name}: want {fixed} got {given}"));
+            false if argument_count != fixed => {
+                return self.fail(format!("wrong number of args for {name}: want {fixed} got {argument_count}"));
             }
             _ => {}
         }
@@ -430,15 +430,15 @@ impl<'a> TemplateExecutor<'a> {
                     return Ok(value);
                 }
             }
-            return Ok(last.unwrap_or(value));
+            return Ok(piped.unwrap_or(value));
         }
         let kind = |at: usize| function.fixed.get(at).copied().unwrap_or(ParamType::Any);
-        let mut values = Vec::with_capacity(given);
+        let mut values = Vec::with_capacity(argument_count);
         for (at, argument) in arguments.iter().enumerate() {
             values.push(self.argument(dot, argument, kind(at))?);
         }
-        if let Some(last) = last {
-            values.push(self.check_type(last, kind(given - 1))?);
+        if let Some(piped) = piped {
+            values.push(self.check_type(piped, kind(argument_count - 1))?);
         }
         // These look at one element at most, and are common in loops over large results.
         if !matches!(name, "len" | "index" | "first") {
@@ -460,12 +460,12 @@ impl<'a> TemplateExecutor<'a> {
 }
 
 /// The keys and values that `range` iterates over, or `None` if the value is not iterable.
-fn items(of: &TemplateValue) -> Option<Vec<(TemplateValue, TemplateValue)>> {
+fn items(collection: &TemplateValue) -> Option<Vec<(TemplateValue, TemplateValue)>> {
     let numbered = |values: Vec<TemplateValue>| (0..).map(TemplateValue::Int).zip(values).collect();
     let keyed = |map: &BTreeMap<String, TemplateValue>| {
         map.iter().map(|(k, v)| (TemplateValue::text(&**k), v.clone())).collect()
     };
-    Some(match of {
+    Some(match collection {
         TemplateValue::Missing | TemplateValue::Nil => Vec::new(),
         TemplateValue::List(list) => numbered(list.to_vec()),
         TemplateValue::Samples(samples) => {

@@ -4,7 +4,7 @@
 //!
 //! *Not here:* shortest float formatting (`model::number`), times (`time`).
 
-use super::time::{show_duration, show_time};
+use super::time::{display_time, format_duration};
 use super::value::{MAX_TEXT_BYTES, TemplateValue};
 use crate::model::labels::Quoted;
 use crate::model::number::{format_g, format_g_precision};
@@ -28,8 +28,8 @@ pub(super) fn print(out: &mut String, value: &TemplateValue) {
         TemplateValue::Nil => out.push_str("<nil>"),
         TemplateValue::Text(text) | TemplateValue::Histogram(text) => out.push_str(text),
         TemplateValue::Float(v) => out.push_str(&format_g(*v)),
-        TemplateValue::Time(ns) => out.push_str(&show_time(*ns)),
-        TemplateValue::Duration(ns) => out.push_str(&show_duration(*ns)),
+        TemplateValue::Time(ns) => out.push_str(&display_time(*ns)),
+        TemplateValue::Duration(ns) => out.push_str(&format_duration(*ns)),
         TemplateValue::Strings(map) => {
             let entries = map.iter().map(|(name, value)| (name, TemplateValue::text(&**value)));
             list(out, ("map[", "]"), entries.map(|(name, value)| (Some(name.as_str()), value)));
@@ -216,8 +216,8 @@ fn format_value(out: &mut String, flags: FormatFlags, verb: char, value: &Templa
     };
     match text {
         Some(text) => {
-            let cut = flags.precision.filter(|_| matches!(verb, 's' | 'v')).unwrap_or(usize::MAX);
-            pad(out, flags, &text.chars().take(cut).collect::<String>());
+            let max_chars = flags.precision.filter(|_| matches!(verb, 's' | 'v')).unwrap_or(usize::MAX);
+            pad(out, flags, &text.chars().take(max_chars).collect::<String>());
         }
         None => wrong_verb(out, flags, verb, value),
     }
@@ -267,12 +267,12 @@ fn float(out: &mut String, flags: FormatFlags, verb: char, v: f64) {
         };
         return pad(out, FormatFlags { zero: false, ..flags }, text);
     }
-    let positive = v.abs();
+    let magnitude = v.abs();
     let text = match verb {
-        'f' | 'F' => format!("{positive:.*}", flags.precision.unwrap_or(6)),
-        'e' | 'E' => scientific(positive, flags.precision.unwrap_or(6)),
-        'x' | 'X' => hexadecimal(positive, flags.precision),
-        _ => flags.precision.map_or_else(|| format_g(positive), |digits| format_g_precision(positive, digits)),
+        'f' | 'F' => format!("{magnitude:.*}", flags.precision.unwrap_or(6)),
+        'e' | 'E' => scientific(magnitude, flags.precision.unwrap_or(6)),
+        'x' | 'X' => hexadecimal(magnitude, flags.precision),
+        _ => flags.precision.map_or_else(|| format_g(magnitude), |digits| format_g_precision(magnitude, digits)),
     };
     let text = if verb.is_ascii_uppercase() { text.to_ascii_uppercase() } else { text };
     pad_number(out, flags, v.is_sign_negative(), &text);
@@ -299,8 +299,8 @@ fn hexadecimal(v: f64, precision: Option<usize>) -> String {
     }
     if let Some(dropped) = precision.filter(|digits| *digits < DIGITS).map(|digits| (DIGITS - digits) * 4) {
         let (kept, rest, half) = (mantissa >> dropped, mantissa & ((1 << dropped) - 1), 1 << (dropped - 1));
-        let up = rest > half || rest == half && kept % 2 == 1;
-        mantissa = (kept + u64::from(up)) << dropped;
+        let rounds_up = rest > half || rest == half && kept % 2 == 1;
+        mantissa = (kept + u64::from(rounds_up)) << dropped;
         if mantissa >> 53 == 1 {
             (mantissa, exponent) = (mantissa >> 1, exponent + 1);
         }
@@ -315,22 +315,22 @@ fn hexadecimal(v: f64, precision: Option<usize>) -> String {
 }
 
 fn integer(out: &mut String, flags: FormatFlags, verb: char, n: i128, value: &TemplateValue) {
-    let positive = n.unsigned_abs();
+    let magnitude = n.unsigned_abs();
     let digits = match verb {
-        'v' | 'd' => positive.to_string(),
-        'b' => format!("{positive:b}"),
-        'o' => format!("{positive:o}"),
-        'O' => format!("0o{positive:o}"),
-        'x' if flags.sharp => format!("0x{positive:x}"),
-        'X' if flags.sharp => format!("0X{positive:X}"),
-        'x' => format!("{positive:x}"),
-        'X' => format!("{positive:X}"),
+        'v' | 'd' => magnitude.to_string(),
+        'b' => format!("{magnitude:b}"),
+        'o' => format!("{magnitude:o}"),
+        'O' => format!("0o{magnitude:o}"),
+        'x' if flags.sharp => format!("0x{magnitude:x}"),
+        'X' if flags.sharp => format!("0X{magnitude:X}"),
+        'x' => format!("{magnitude:x}"),
+        'X' => format!("{magnitude:X}"),
         'c' | 'q' | 'U' => {
             let c = u32::try_from(n).ok().and_then(char::from_u32).unwrap_or(char::REPLACEMENT_CHARACTER);
             let text = match verb {
                 'c' => c.to_string(),
                 'q' => format!("'{c}'"),
-                _ => format!("U+{positive:04X}"),
+                _ => format!("U+{magnitude:04X}"),
             };
             return pad(out, flags, &text);
         }

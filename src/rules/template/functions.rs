@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::builtins;
-use super::time::show_time;
+use super::time::display_time;
 use super::value::{Strings, TemplateSample, TemplateValue};
 use crate::model::labels::Quoted;
 use crate::model::number::{format_g, format_g_precision, parse_float};
@@ -70,11 +70,11 @@ pub(super) struct TemplateFunction {
 
 /// Whether there is a function of this name.
 pub(super) fn exists(name: &str) -> bool {
-    named(name).is_some()
+    lookup(name).is_some()
 }
 
 /// Looks up a Prometheus function or a Go built-in.
-pub(super) fn named(name: &str) -> Option<TemplateFunction> {
+pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
     use ParamType::{Any, Sample, Samples, Text};
     let function = |fixed, run| Some(TemplateFunction { fixed, is_variadic: false, run });
     match name {
@@ -110,7 +110,7 @@ pub(super) fn named(name: &str) -> Option<TemplateFunction> {
         "stripPort" => function(&[Text], |a, _| {
             Ok(TemplateValue::text(split_port(text(&a[0])).map_or(text(&a[0]), |(host, _)| host)))
         }),
-        "stripDomain" => function(&[Text], |a, _| Ok(TemplateValue::text(without_domain(text(&a[0]))))),
+        "stripDomain" => function(&[Text], |a, _| Ok(TemplateValue::text(strip_domain(text(&a[0]))))),
         "graphLink" => function(&[Text], |a, _| Ok(TemplateValue::text(link(text(&a[0]), 0)))),
         "tableLink" => function(&[Text], |a, _| Ok(TemplateValue::text(link(text(&a[0]), 1)))),
         "urlQueryEscape" => function(&[Text], |a, _| Ok(TemplateValue::text(builtins::query_escape(text(&a[0]))))),
@@ -159,8 +159,8 @@ fn query(arguments: &[TemplateValue], context: &FunctionContext<'_>) -> Function
 }
 
 fn first(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
-    let none = || FunctionError::Failed("first() called on vector with no elements".into());
-    samples(&arguments[0]).first().map(|first| TemplateValue::Sample(Arc::clone(first))).ok_or_else(none)
+    let empty_error = || FunctionError::Failed("first() called on vector with no elements".into());
+    samples(&arguments[0]).first().map(|first| TemplateValue::Sample(Arc::clone(first))).ok_or_else(empty_error)
 }
 
 fn sort_by_label(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
@@ -170,14 +170,15 @@ fn sort_by_label(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> Functi
 }
 
 fn arguments(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
-    let named = arguments.iter().enumerate().map(|(i, value)| (format!("arg{i}"), value.clone()));
-    Ok(TemplateValue::Arguments(Arc::new(named.collect::<BTreeMap<_, _>>())))
+    let entries = arguments.iter().enumerate().map(|(i, value)| (format!("arg{i}"), value.clone()));
+    Ok(TemplateValue::Arguments(Arc::new(entries.collect::<BTreeMap<_, _>>())))
 }
 
 fn external_url<'a>(context: &FunctionContext<'a>) -> Result<&'a str, FunctionError> {
     // This is Prometheus's error when it has no external URL.
-    let none = || FunctionError::Failed("runtime error: invalid memory address or nil pointer dereference".into());
-    context.external_url.ok_or_else(none)
+    let missing_error =
+        || FunctionError::Failed("runtime error: invalid memory address or nil pointer dereference".into());
+    context.external_url.ok_or_else(missing_error)
 }
 
 fn path_of(url: &str) -> &str {
@@ -296,14 +297,14 @@ fn humanize_timestamp(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> F
     }
     // Prometheus truncates to milliseconds.
     let ms = nanoseconds(v, "timestamp")? / 1_000_000;
-    Ok(TemplateValue::text(show_time(ms * 1_000_000)))
+    Ok(TemplateValue::text(display_time(ms * 1_000_000)))
 }
 
 fn parse_duration(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> FunctionResult {
-    let whole = text(&arguments[0]);
-    let (sign, plain) = whole.strip_prefix('-').map_or((1.0, whole), |plain| (-1.0, plain));
-    let invalid = |_| FunctionError::Failed(format!("not a valid duration string: {}", Quoted(whole)));
-    let ms = parse_duration_ms(plain).map_err(invalid)?;
+    let input = text(&arguments[0]);
+    let (sign, unsigned) = input.strip_prefix('-').map_or((1.0, input), |unsigned| (-1.0, unsigned));
+    let invalid = |_| FunctionError::Failed(format!("not a valid duration string: {}", Quoted(input)));
+    let ms = parse_duration_ms(unsigned).map_err(invalid)?;
     Ok(TemplateValue::Float(sign * ms as f64 / 1000.0))
 }
 
@@ -321,7 +322,7 @@ fn split_port(address: &str) -> Option<(&str, &str)> {
     (!host.contains([':', '[', ']']) && !port.contains(['[', ']'])).then_some((host, port))
 }
 
-fn without_domain(address: &str) -> String {
+fn strip_domain(address: &str) -> String {
     let (host, port) = split_port(address).unwrap_or((address, ""));
     if host.parse::<IpAddr>().is_ok() {
         return address.to_owned();
@@ -352,15 +353,15 @@ fn lower(c: char) -> char {
 
 /// Converts the first letter of each word to title case.
 fn title(text: &str) -> String {
-    let separates = |c: char| match c.is_ascii() {
+    let is_separator = |c: char| match c.is_ascii() {
         true => !(c.is_ascii_alphanumeric() || c == '_'),
         false => !c.is_alphanumeric() && c.is_whitespace(),
     };
     let mut before = ' ';
     let titled = text.chars().map(|c| {
-        let begins = separates(std::mem::replace(&mut before, c));
+        let starts_word = is_separator(std::mem::replace(&mut before, c));
         match c {
-            c if !begins => c,
+            c if !starts_word => c,
             // Digraphs have their own title-case form.
             'Ǆ' | 'ǅ' | 'ǆ' => 'ǅ',
             'Ǉ' | 'ǈ' | 'ǉ' => 'ǈ',

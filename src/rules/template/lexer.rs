@@ -89,7 +89,7 @@ fn is_alphanumeric(c: char) -> bool {
 }
 
 /// A character as Go's `%#U` writes it.
-fn character(c: char) -> String {
+fn format_char(c: char) -> String {
     let code = format!("U+{:04X}", c as u32);
     let is_printable = c == ' ' || (!c.is_control() && !c.is_whitespace());
     if is_printable { format!("{code} '{c}'") } else { code }
@@ -114,7 +114,7 @@ impl<'a> TemplateLexer<'a> {
                     text: String::new(),
                 };
             }
-            if self.in_action { self.action() } else { self.outside() }
+            if self.in_action { self.action() } else { self.scan_text() }
         }
     }
 
@@ -150,7 +150,7 @@ impl<'a> TemplateLexer<'a> {
     }
 
     /// Scans the text up to the next action, and the opening delimiter.
-    fn outside(&mut self) {
+    fn scan_text(&mut self) {
         let Some(open) = self.rest().find(OPEN) else {
             if !self.rest().is_empty() {
                 self.emit(TemplateTokenKind::Text, self.rest().len());
@@ -159,11 +159,11 @@ impl<'a> TemplateLexer<'a> {
             return;
         };
         let trims = trims_left(&self.rest()[open + OPEN.len()..]);
-        let kept = if trims { self.rest()[..open].trim_end_matches(is_space).len() } else { open };
-        if kept > 0 {
-            self.emit(TemplateTokenKind::Text, kept);
+        let text_len = if trims { self.rest()[..open].trim_end_matches(is_space).len() } else { open };
+        if text_len > 0 {
+            self.emit(TemplateTokenKind::Text, text_len);
         }
-        self.skip(open - kept);
+        self.skip(open - text_len);
         let marker = if trims { 2 } else { 0 };
         if self.rest()[OPEN.len() + marker..].starts_with(COMMENT.0) {
             self.skip(OPEN.len() + marker);
@@ -178,7 +178,7 @@ impl<'a> TemplateLexer<'a> {
         let Some(end) = self.rest().find(COMMENT.1) else { return self.fail("unclosed comment") };
         self.skip(end + COMMENT.1.len());
         match self.close_len() {
-            Some((len, trims)) => self.leave(len, trims),
+            Some((len, trims)) => self.close_action(len, trims),
             None => self.fail("comment ends before closing delimiter"),
         }
     }
@@ -193,7 +193,7 @@ impl<'a> TemplateLexer<'a> {
         rest.starts_with(CLOSE).then_some((CLOSE.len(), false))
     }
 
-    fn leave(&mut self, len: usize, trims: bool) {
+    fn close_action(&mut self, len: usize, trims: bool) {
         self.skip(len);
         if trims {
             let rest = self.rest();
@@ -214,14 +214,14 @@ impl<'a> TemplateLexer<'a> {
                 line,
                 text: CLOSE.into(),
             });
-            return self.leave(len, trims);
+            return self.close_action(len, trims);
         }
         let Some(c) = self.peek() else { return self.fail("unclosed action") };
-        let follows = self.rest()[c.len_utf8()..].chars().next();
+        let next_char = self.rest()[c.len_utf8()..].chars().next();
         match c {
             c if is_space(c) => self.space(),
             '=' => self.emit(TemplateTokenKind::Assign, 1),
-            ':' if follows == Some('=') => self.emit(TemplateTokenKind::Declare, 2),
+            ':' if next_char == Some('=') => self.emit(TemplateTokenKind::Declare, 2),
             ':' => self.fail("expected :="),
             '|' => self.emit(TemplateTokenKind::Pipe, 1),
             '"' => self.quoted('"', TemplateTokenKind::Quoted, "unterminated quoted string"),
@@ -231,7 +231,7 @@ impl<'a> TemplateLexer<'a> {
                 None => self.fail("unterminated raw quoted string"),
             },
             '$' => self.name(TemplateTokenKind::Variable),
-            '.' if !follows.is_some_and(|c| c.is_ascii_digit()) => self.name(TemplateTokenKind::Field),
+            '.' if !next_char.is_some_and(|c| c.is_ascii_digit()) => self.name(TemplateTokenKind::Field),
             '.' | '+' | '-' | '0'..='9' => self.number(),
             c if is_alphanumeric(c) => self.identifier(),
             '(' => {
@@ -247,7 +247,7 @@ impl<'a> TemplateLexer<'a> {
                 }
             }
             c if c.is_ascii_graphic() => self.emit(TemplateTokenKind::Char, 1),
-            c => self.fail(format!("unrecognized character in action: {}", character(c))),
+            c => self.fail(format!("unrecognized character in action: {}", format_char(c))),
         }
     }
 
@@ -308,7 +308,7 @@ impl<'a> TemplateLexer<'a> {
     fn word(&mut self, kind: TemplateTokenKind, len: usize) {
         let after = &self.rest()[len..];
         match after.chars().next().filter(|_| !self.is_terminator(after)) {
-            Some(c) => self.fail(format!("bad character {}", character(c))),
+            Some(c) => self.fail(format!("bad character {}", format_char(c))),
             None => self.emit(kind, len),
         }
     }
@@ -334,8 +334,8 @@ impl<'a> TemplateLexer<'a> {
         len += sign;
         match rest[len..].chars().next().filter(|c| is_alphanumeric(*c)) {
             Some(c) => {
-                let wrong = Quoted(&rest[..len + c.len_utf8()]).to_string();
-                self.fail(format!("bad number syntax: {wrong}"));
+                let literal = Quoted(&rest[..len + c.len_utf8()]).to_string();
+                self.fail(format!("bad number syntax: {literal}"));
             }
             None => self.emit(TemplateTokenKind::Number, len),
         }

@@ -56,7 +56,7 @@ enum BlockEnd {
 }
 
 impl BlockEnd {
-    fn shown(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         if self == Self::End { "{{end}}" } else { "{{else}}" }
     }
 }
@@ -64,7 +64,7 @@ impl BlockEnd {
 /// A node or a list terminator.
 enum ListElement {
     Node(TemplateNode),
-    /// A definition or a comment.
+    /// A `define` action, which adds no node.
     Nothing,
     End(BlockEnd),
 }
@@ -125,9 +125,9 @@ impl TemplateParser<'_> {
         if self.depth > MAX_DEPTH {
             return self.fail(format!("nested deeper than {MAX_DEPTH}"));
         }
-        let done = work(self);
+        let result = work(self);
         self.depth -= 1;
-        done
+        result
     }
 
     fn parse_root(&mut self) -> TemplateParseResult<()> {
@@ -135,7 +135,7 @@ impl TemplateParser<'_> {
             match self.element()? {
                 ListElement::Node(node) => self.trees.root.push(node),
                 ListElement::Nothing => {}
-                ListElement::End(end) => return self.fail(format!("unexpected {}", end.shown())),
+                ListElement::End(end) => return self.fail(format!("unexpected {}", end.as_str())),
             }
         }
         Ok(())
@@ -192,16 +192,16 @@ impl TemplateParser<'_> {
     }
 
     fn loop_control(&mut self, word: &str) -> TemplateParseResult<TemplateNode> {
-        let shown = format!("{{{{{word}}}}}");
-        self.close(&shown)?;
+        let action_text = format!("{{{{{word}}}}}");
+        self.close(&action_text)?;
         if self.ranges == 0 {
-            return self.fail(format!("{shown} outside {{{{range}}}}"));
+            return self.fail(format!("{action_text} outside {{{{range}}}}"));
         }
         Ok(if word == "break" { TemplateNode::Break } else { TemplateNode::Continue })
     }
 
     fn branch(&mut self, context: &str) -> TemplateParseResult<Branch> {
-        let known = self.variables.len();
+        let scope_start = self.variables.len();
         let pipeline = self.pipeline(context, TemplateTokenKind::Close)?;
         let is_range = usize::from(context == "range");
         self.ranges += is_range;
@@ -211,7 +211,7 @@ impl TemplateParser<'_> {
             BlockEnd::End => Vec::new(),
             BlockEnd::Else => self.otherwise(context)?,
         };
-        self.variables.truncate(known);
+        self.variables.truncate(scope_start);
         Ok(Branch { pipeline, body, otherwise })
     }
 
@@ -224,7 +224,7 @@ impl TemplateParser<'_> {
         }
         match self.list()? {
             (nodes, BlockEnd::End) => Ok(nodes),
-            (_, end) => self.fail(format!("expected end; found {}", end.shown())),
+            (_, end) => self.fail(format!("expected end; found {}", end.as_str())),
         }
     }
 
@@ -250,7 +250,7 @@ impl TemplateParser<'_> {
         let outer = (std::mem::replace(&mut self.variables, vec!["$".into()]), std::mem::take(&mut self.ranges));
         let (body, end) = self.list()?;
         (self.variables, self.ranges) = outer;
-        if end == BlockEnd::End { Ok(body) } else { self.fail(format!("unexpected {} in {context}", end.shown())) }
+        if end == BlockEnd::End { Ok(body) } else { self.fail(format!("unexpected {} in {context}", end.as_str())) }
     }
 
     fn block(&mut self) -> TemplateParseResult<ListElement> {
@@ -405,8 +405,8 @@ impl TemplateParser<'_> {
             | TemplateExprKind::Float(..)
             | TemplateExprKind::Nil
             | TemplateExprKind::Dot => {
-                let shown = Quoted(&term.to_string()).to_string();
-                return self.fail(format!("unexpected . after term {shown}"));
+                let quoted = Quoted(&term.to_string()).to_string();
+                return self.fail(format!("unexpected . after term {quoted}"));
             }
             _ => TemplateExpr { offset: at, kind: TemplateExprKind::Chain(Box::new(term), names) },
         };
@@ -470,12 +470,12 @@ impl TemplateParser<'_> {
             None => (1, plain.strip_prefix('+').unwrap_or(&plain)),
         };
         let lower = digits.to_ascii_lowercase();
-        let based = |digits: &str, radix| i64::from_str_radix(digits, radix).ok();
+        let parse_radix = |digits: &str, radix| i64::from_str_radix(digits, radix).ok();
         let integer = match lower.split_at_checked(2) {
-            Some(("0x", hex)) => based(hex, 16),
-            Some(("0o", octal)) => based(octal, 8),
-            Some(("0b", binary)) => based(binary, 2),
-            _ if lower.len() > 1 && lower.starts_with('0') => based(&lower[1..], 8),
+            Some(("0x", hex)) => parse_radix(hex, 16),
+            Some(("0o", octal)) => parse_radix(octal, 8),
+            Some(("0b", binary)) => parse_radix(binary, 2),
+            _ if lower.len() > 1 && lower.starts_with('0') => parse_radix(&lower[1..], 8),
             _ => lower.parse().ok(),
         };
         if let Some(integer) = integer {

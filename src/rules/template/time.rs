@@ -69,7 +69,7 @@ fn civil(ns: i64) -> DateTime {
 }
 
 /// Formats a time like Go's `fmt`: `2015-06-23 13:19:44.128 +0000 UTC`.
-pub(super) fn show_time(ns: i64) -> String {
+pub(super) fn display_time(ns: i64) -> String {
     format_time(ns, "2006-01-02 15:04:05.999999999 -0700 MST")
 }
 
@@ -91,13 +91,13 @@ pub(super) fn format_time(ns: i64, layout: &str) -> String {
     let (mut out, mut rest) = (String::new(), layout);
     while let Some(first) = rest.chars().next() {
         if let Some(len) = fraction(rest) {
-            out.push_str(&show_fraction(time.subsec_nanosecond(), &rest[..len]));
+            out.push_str(&format_fraction(time.subsec_nanosecond(), &rest[..len]));
             rest = &rest[len..];
             continue;
         }
         match LAYOUT_ELEMENTS.into_iter().find(|part| starts_with_element(rest, part)) {
             Some(part) => {
-                out.push_str(&show_part(&time, part));
+                out.push_str(&format_element(&time, part));
                 rest = &rest[part.len()..];
             }
             None => {
@@ -123,14 +123,14 @@ fn fraction(rest: &str) -> Option<usize> {
     (!after.starts_with(|c: char| c.is_ascii_digit())).then_some(rest.len() - after.len())
 }
 
-fn show_fraction(ns: i32, layout: &str) -> String {
+fn format_fraction(ns: i32, layout: &str) -> String {
     let digits = format!("{ns:09}");
     let cut = &digits[..(layout.len() - 1).min(9)];
     let kept = if layout.ends_with('9') { cut.trim_end_matches('0') } else { cut };
     if kept.is_empty() { String::new() } else { format!("{}{kept}", &layout[..1]) }
 }
 
-fn show_part(time: &DateTime, part: &str) -> String {
+fn format_element(time: &DateTime, part: &str) -> String {
     let hour12 = match time.hour() % 12 {
         0 => 12,
         hour => hour,
@@ -166,10 +166,10 @@ fn show_part(time: &DateTime, part: &str) -> String {
 }
 
 /// Formats a duration like Go: `1h30m0s`, `1.5s`, `100ms`.
-pub(super) fn show_duration(ns: i64) -> String {
-    let (sign, positive) = (if ns < 0 { "-" } else { "" }, ns.unsigned_abs());
-    let with = |unit: u64, name: &str| {
-        let (whole, part) = (positive / unit, positive % unit);
+pub(super) fn format_duration(ns: i64) -> String {
+    let (sign, magnitude) = (if ns < 0 { "-" } else { "" }, ns.unsigned_abs());
+    let in_unit = |unit: u64, name: &str| {
+        let (whole, part) = (magnitude / unit, magnitude % unit);
         let digits = format!("{part:0width$}", width = unit.ilog10() as usize);
         let digits = digits.trim_end_matches('0');
         if digits.is_empty() || unit == 1 {
@@ -178,14 +178,14 @@ pub(super) fn show_duration(ns: i64) -> String {
             format!("{sign}{whole}.{digits}{name}")
         }
     };
-    match positive {
+    match magnitude {
         0 => "0s".into(),
-        1..1_000 => with(1, "ns"),
-        1_000..1_000_000 => with(1_000, "µs"),
-        1_000_000..1_000_000_000 => with(1_000_000, "ms"),
+        1..1_000 => in_unit(1, "ns"),
+        1_000..1_000_000 => in_unit(1_000, "µs"),
+        1_000_000..1_000_000_000 => in_unit(1_000_000, "ms"),
         _ => {
-            let (minutes, hours) = (positive / 60_000_000_000 % 60, positive / 3_600_000_000_000);
-            let seconds = show_seconds(positive % 60_000_000_000);
+            let (minutes, hours) = (magnitude / 60_000_000_000 % 60, magnitude / 3_600_000_000_000);
+            let seconds = format_seconds(magnitude % 60_000_000_000);
             match (hours, minutes) {
                 (0, 0) => format!("{sign}{seconds}s"),
                 (0, _) => format!("{sign}{minutes}m{seconds}s"),
@@ -195,7 +195,7 @@ pub(super) fn show_duration(ns: i64) -> String {
     }
 }
 
-fn show_seconds(ns: u64) -> String {
+fn format_seconds(ns: u64) -> String {
     let text = format!("{}.{:09}", ns / 1_000_000_000, ns % 1_000_000_000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
@@ -225,15 +225,15 @@ pub(super) fn call_method(
         let TemplateValue::Time(other) = arguments[0] else { return Err(expected("time.Time", &arguments[0])) };
         return Ok(Some(TemplateValue::Duration(ns.saturating_sub(other))));
     }
-    let plain = match value {
+    let result = match value {
         TemplateValue::Time(ns) => time_method(*ns, name),
         TemplateValue::Duration(ns) => duration_method(*ns, name),
         _ => None,
     };
-    if plain.is_some() {
+    if result.is_some() {
         check_arity(0)?;
     }
-    Ok(plain)
+    Ok(result)
 }
 
 fn expected(type_name: &str, value: &TemplateValue) -> String {
@@ -255,7 +255,7 @@ fn time_method(ns: i64, name: &str) -> Option<TemplateValue> {
         "Second" => TemplateValue::Int(i64::from(time.second())),
         "YearDay" => TemplateValue::Int(i64::from(time.day_of_year())),
         "Weekday" => TemplateValue::text(weekday(&time)),
-        "String" => TemplateValue::text(show_time(ns)),
+        "String" => TemplateValue::text(display_time(ns)),
         "UTC" | "Local" => TemplateValue::Time(ns),
         _ => return None,
     })
@@ -263,7 +263,7 @@ fn time_method(ns: i64, name: &str) -> Option<TemplateValue> {
 
 fn duration_method(ns: i64, name: &str) -> Option<TemplateValue> {
     Some(match name {
-        "String" => TemplateValue::text(show_duration(ns)),
+        "String" => TemplateValue::text(format_duration(ns)),
         "Hours" => TemplateValue::Float(ns as f64 / 3.6e12),
         "Minutes" => TemplateValue::Float(ns as f64 / 6e10),
         "Seconds" => TemplateValue::Float(ns as f64 / 1e9),

@@ -22,14 +22,14 @@ pub(super) fn format_alerts(alerts: &[ReportedAlert]) -> String {
         return "[]".into();
     }
     const INDENT: &str = "            ";
-    let one = |(number, ReportedAlert(labels, annotations)): (usize, &ReportedAlert)| {
+    let format_alert = |(number, ReportedAlert(labels, annotations)): (usize, &ReportedAlert)| {
         format!(
             "\n{INDENT}{number}:\n{INDENT}  Labels:{}\n{INDENT}  Annotations:{}",
             format_labels(labels),
             format_labels(annotations)
         )
     };
-    let all: Vec<String> = alerts.iter().enumerate().map(one).collect();
+    let all: Vec<String> = alerts.iter().enumerate().map(format_alert).collect();
     format!("[{}\n{INDENT}]", all.join(","))
 }
 
@@ -38,11 +38,11 @@ pub(super) fn format_samples(samples: &[RuleSample]) -> String {
     if samples.is_empty() {
         return "nil".into();
     }
-    let one = |RuleSample { labels, value }: &RuleSample| match value {
+    let format_sample = |RuleSample { labels, value }: &RuleSample| match value {
         Sample::Float(v) => format!("{} {}", format_labels(labels), scientific(*v)),
         Sample::Histogram(h) => format!("{} {}", format_labels(labels), histogram::text(h)),
     };
-    samples.iter().map(one).collect::<Vec<_>>().join(", ")
+    samples.iter().map(format_sample).collect::<Vec<_>>().join(", ")
 }
 
 /// The shortest scientific notation, with an exponent of at least two digits.

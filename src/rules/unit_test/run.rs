@@ -67,8 +67,8 @@ fn prepare<'a>(
     options: RunOptions,
 ) -> Result<(TestRun<'a>, Vec<RuleUnderTest>), String> {
     let mut seen = HashSet::new();
-    if let Some(twice) = file.order.iter().find(|name| !seen.insert(*name)) {
-        return Err(format!("group name repeated in evaluation order: {twice}"));
+    if let Some(duplicate) = file.order.iter().find(|name| !seen.insert(*name)) {
+        return Err(format!("group name repeated in evaluation order: {duplicate}"));
     }
     // Groups missing from the order have the same rank as the first listed group.
     let rank = |group: &&GroupSpec| file.order.iter().position(|name| *name == group.name).unwrap_or(0);
@@ -103,18 +103,18 @@ impl TestRun<'_> {
         };
         let times = test.alerts.iter().map(|case| case.at_ms).chain(test.queries.iter().map(|case| case.at_ms));
         let (end, mut loaded, mut failures) = (times.max().unwrap_or(0), 0, Vec::new());
-        for after in (0..=end).step_by(usize::try_from(file.interval_ms).unwrap_or(usize::MAX)) {
-            while loaded as i64 * test.interval_ms <= after {
+        for elapsed_ms in (0..=end).step_by(usize::try_from(file.interval_ms).unwrap_or(usize::MAX)) {
+            while loaded as i64 * test.interval_ms <= elapsed_ms {
                 let t = test.start_ms + loaded as i64 * test.interval_ms;
                 for (labels, points) in &series {
-                    let Some(Some(written)) = points.get(loaded) else { continue };
-                    if let Err(reason) = self.source.append(labels, t, 0, &written.point) {
+                    let Some(Some(value)) = points.get(loaded) else { continue };
+                    if let Err(reason) = self.source.append(labels, t, 0, &value.point) {
                         return vec![reason];
                     }
                 }
                 loaded += 1;
             }
-            let now = test.start_ms + after;
+            let now = test.start_ms + elapsed_ms;
             let to_error = |rule: &mut RuleUnderTest| {
                 let reason = self.evaluate(rule, now).err()?;
                 Some(format!("    rule: {}, time: {}, err: {reason}", rule.compiled.name, format_duration_ms(now)))
@@ -124,7 +124,8 @@ impl TestRun<'_> {
                 failures.extend(errors);
                 return failures;
             }
-            let due = test.alerts.iter().filter(|case| (after..after + file.interval_ms).contains(&case.at_ms));
+            let due =
+                test.alerts.iter().filter(|case| (elapsed_ms..elapsed_ms + file.interval_ms).contains(&case.at_ms));
             failures.extend(due.filter_map(|case| self.check_alerts(case, rules)));
         }
         failures.extend(test.queries.iter().filter_map(|case| self.check_query(case, file.is_fuzzy)));
@@ -188,8 +189,9 @@ impl TestRun<'_> {
             let annotations = |labels: &Labels| rule.annotations.get(labels).cloned().unwrap_or_default();
             alerts.map(|(labels, _)| ReportedAlert(labels.clone(), Labels::from_pairs(annotations(labels)))).collect()
         };
-        let named = rules.iter().filter(|rule| *rule.compiled.name == *case.name && rule.compiled.alert.is_some());
-        let mut got: Vec<ReportedAlert> = named.flat_map(firing).collect();
+        let matching_rules =
+            rules.iter().filter(|rule| *rule.compiled.name == *case.name && rule.compiled.alert.is_some());
+        let mut got: Vec<ReportedAlert> = matching_rules.flat_map(firing).collect();
         let mut want: Vec<ReportedAlert> = case
             .expected
             .iter()
@@ -206,11 +208,15 @@ impl TestRun<'_> {
         }
         let (name, at) = (&case.name, format_duration_ms(case.at_ms));
         let (want, got) = (format_alerts(&want), format_alerts(&got));
-        Some(self.named(format!("    alertname: {name}, time: {at}, \n        exp:{want}, \n        got:{got}")))
+        Some(
+            self.with_test_name(format!(
+                "    alertname: {name}, time: {at}, \n        exp:{want}, \n        got:{got}"
+            )),
+        )
     }
 
     /// Prefixes a failure message with the test's name, if it has one.
-    fn named(&self, message: String) -> String {
+    fn with_test_name(&self, message: String) -> String {
         match self.test.name.as_str() {
             "" => message,
             name => format!("    name: {name},\n{message}"),
@@ -230,7 +236,7 @@ impl TestRun<'_> {
             return None;
         }
         let (want, got) = (format_samples(&want), format_samples(&got));
-        Some(self.named(format!("{head},\n        exp: {want}\n        got: {got}")))
+        Some(self.with_test_name(format!("{head},\n        exp: {want}\n        got: {got}")))
     }
 }
 
@@ -241,7 +247,7 @@ fn expected(case: &QueryCase) -> Result<Vec<RuleSample>, String> {
         let value = match histogram.as_str() {
             "" => Sample::Float(*value),
             text => match parse_values(text).map_err(to_error)?.as_slice() {
-                [Some(one)] => match &one.point {
+                [Some(only)] => match &only.point {
                     Point::Histogram(h) => Sample::Histogram(Arc::clone(h)),
                     Point::Float(v) => return Err(to_error(format!("expected histogram, got {v}"))),
                 },
@@ -263,8 +269,8 @@ fn is_same(a: &Sample, b: &Sample, is_fuzzy: bool) -> bool {
             a == b || is_near && !a.is_nan()
         }
         (Sample::Histogram(a), Sample::Histogram(b)) => {
-            let plain = |h: &Histogram| Histogram { integer: false, ..compacted(h.clone()) };
-            plain(a) == plain(b)
+            let normalise = |h: &Histogram| Histogram { integer: false, ..compacted(h.clone()) };
+            normalise(a) == normalise(b)
         }
         _ => false,
     }

@@ -46,8 +46,8 @@ impl ReplayBase {
         is_committed: impl Fn(u64) -> bool + Send + Sync,
     ) -> Result<Self, Error> {
         let mut base = Self::empty(dir);
-        let listed = foreign::versions(bucket, dir).await?.checkpoints;
-        for version in listed.into_iter().rev().filter(|version| is_committed(*version)) {
+        let checkpoints = foreign::versions(bucket, dir).await?.checkpoints;
+        for version in checkpoints.into_iter().rev().filter(|version| is_committed(*version)) {
             if base.try_checkpoint(bucket, dir, version).await? {
                 break;
             }

@@ -104,12 +104,13 @@ pub(crate) async fn find(bucket: &Bucket, dir: &TableDir) -> Result<ForeignChang
     }
     drop(entries);
     // Ignore files that one foreign commit added and a later one removed.
-    let ours = removed.into_iter().filter(|path| !found.added.contains(path));
+    let own_files = removed.into_iter().filter(|path| !found.added.contains(path));
     let check_missing = |path: String| async move {
         let exists = bucket.exists(&layout::table_file(dir, &path)).await?;
         Ok::<_, Error>((!exists).then_some(path))
     };
-    let lost = stream::iter(ours).map(check_missing).buffered(MAX_CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await?;
+    let lost =
+        stream::iter(own_files).map(check_missing).buffered(MAX_CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await?;
     found.lost = lost.into_iter().flatten().collect();
     Ok(found)
 }
@@ -167,8 +168,8 @@ pub(crate) struct LogListing {
 /// Lists the log of a table.
 pub(crate) async fn versions(bucket: &Bucket, dir: &TableDir) -> Result<LogListing, Error> {
     let mut found = LogListing::default();
-    let mut listed = bucket.list(&layout::log(dir), None);
-    while let Some(object) = listed.try_next().await? {
+    let mut listing = bucket.list(&layout::log(dir), None);
+    while let Some(object) = listing.try_next().await? {
         match layout::parse_log_name(object.location.filename().unwrap_or_default()) {
             Some(LogFile::Entry(version)) => found.entries.insert(version),
             Some(LogFile::Checkpoint(version)) => found.checkpoints.insert(version),

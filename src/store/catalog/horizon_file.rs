@@ -78,11 +78,11 @@ impl HorizonFile {
     /// Atomically replaces the file with a new one that has one line per table.
     fn rewrite(&mut self, all: &BTreeMap<TenantId, Horizon>) -> io::Result<()> {
         let text = format!("{HEADER} {}\n{}", self.owner, encode(all));
-        let new = self.path.with_extension("new");
-        let file = self.disk.create(&new)?;
+        let temp_path = self.path.with_extension("new");
+        let file = self.disk.create(&temp_path)?;
         file.write_at(0, text.as_bytes())?;
         file.sync()?;
-        self.disk.rename(&new, &self.path)?;
+        self.disk.rename(&temp_path, &self.path)?;
         (self.bytes, self.lines, self.file) = (text.len() as u64, all.len(), Some(file));
         Ok(())
     }
@@ -126,14 +126,14 @@ fn decode_line(line: &str) -> Option<(TenantId, Horizon)> {
     if u32::from_str_radix(checksum, 16).ok()? != crc32fast::hash(line.as_bytes()) {
         return None;
     }
-    let mut words = line.splitn(4, ' ');
-    let version = words.next()?.parse().ok()?;
-    let history = match words.next()? {
+    let mut fields = line.splitn(4, ' ');
+    let version = fields.next()?.parse().ok()?;
+    let history = match fields.next()? {
         "-" => None,
         version => Some(version.parse().ok()?),
     };
-    let newest_ms = words.next()?.parse().ok()?;
-    Some((TenantId::new(words.next()?).ok()?, Horizon { version, history, newest_ms }))
+    let newest_ms = fields.next()?.parse().ok()?;
+    Some((TenantId::new(fields.next()?).ok()?, Horizon { version, history, newest_ms }))
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ impl Block {
     pub fn file_refs(&self) -> Result<Vec<FileRef>, block::Error> {
         let unknown = |file: &BlockFile| block::Error::Corrupt {
             path: file.key.to_string(),
-            what: format!("unknown kind of file {:?}", file.kind),
+            reason: format!("unknown kind of file {:?}", file.kind),
         };
         let file_ref = |file: &BlockFile| {
             let kind = FileKind::parse(&file.kind).ok_or_else(|| unknown(file))?;
@@ -267,13 +267,13 @@ impl TableSnapshot {
 /// Whether a commit deletes no samples and adds only samples flushed by the committing shard. Actions with
 /// `dataChange: false` (compactions) neither add nor delete samples.
 pub(super) fn is_flush(lines: &[ActionLine]) -> bool {
-    let flushed = |add: &Add| {
+    let is_flushed = |add: &Add| {
         let origin = add.tags.as_ref().and_then(BlockTags::from_map).and_then(|tags| tags.epoch.zip(tags.shard));
         let app = origin.map(|(epoch, shard)| layout::flush_app_id(epoch, shard));
         lines.iter().filter_map(|line| line.txn.as_ref()).any(|txn| Some(&txn.app_id) == app.as_ref())
     };
     lines.iter().all(|line| {
         line.remove.as_ref().is_none_or(|remove| !remove.data_change)
-            && line.add.as_ref().is_none_or(|add| !add.data_change || flushed(add))
+            && line.add.as_ref().is_none_or(|add| !add.data_change || is_flushed(add))
     })
 }

@@ -203,8 +203,8 @@ pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Op
     };
     let offset = hint.map(|version| layout::log_entry(dir, version));
     let mut newest = hint;
-    let mut listed = bucket.list(&layout::log(dir), offset.as_ref());
-    while let Some(object) = listed.try_next().await? {
+    let mut listing = bucket.list(&layout::log(dir), offset.as_ref());
+    while let Some(object) = listing.try_next().await? {
         let name = object.location.filename().unwrap_or_default();
         if let Some(LogFile::Entry(version)) = layout::parse_log_name(name) {
             newest = newest.max(Some(version));

@@ -17,8 +17,8 @@ use crate::promql::position::Span;
 
 /// The labels of a series' group.
 pub(super) fn group_labels(aggregate: &Aggregate, labels: &Labels) -> Labels {
-    let named = |name: &str| aggregate.grouping.iter().any(|l| **l == *name);
-    let keep = |name: &str| if aggregate.without { !named(name) && name != METRIC_NAME } else { named(name) };
+    let is_listed = |name: &str| aggregate.grouping.iter().any(|l| **l == *name);
+    let keep = |name: &str| if aggregate.without { !is_listed(name) && name != METRIC_NAME } else { is_listed(name) };
     labels.to_builder().retain(keep).build()
 }
 
@@ -46,10 +46,10 @@ struct GroupSamples<'s> {
 
 impl GroupSamples<'_> {
     /// Whether the group mixes floats and histograms. Samples after the first incompatible bucket layout are ignored.
-    fn mixed(&self) -> bool {
+    fn is_mixed(&self) -> bool {
         let Some((_, first)) = self.histograms.first() else { return false };
-        let misfit = self.histograms.iter().position(|(_, h)| h.is_custom() != first.is_custom());
-        misfit.map_or(self.floats.len(), |at| self.floats_before[at]) > 0
+        let first_incompatible = self.histograms.iter().position(|(_, h)| h.is_custom() != first.is_custom());
+        first_incompatible.map_or(self.floats.len(), |at| self.floats_before[at]) > 0
     }
 }
 
@@ -115,12 +115,12 @@ impl Evaluator<'_> {
             AggregateOp::Group => return Some(Sample::Float(1.0)),
             AggregateOp::Sum | AggregateOp::Avg if !histograms.is_empty() => {
                 // Series order matters: histograms after a float are not added, and incompatible buckets end the sum.
-                let of = if present.mixed() { SumContext::MixedGroup } else { SumContext::Group };
-                let behind_floats = present.floats_before[0] > 0;
-                let sum = (!behind_floats)
-                    .then(|| self.sum_of_histograms(histograms, op == AggregateOp::Avg, of, span))
+                let context = if present.is_mixed() { SumContext::MixedGroup } else { SumContext::Group };
+                let follows_floats = present.floats_before[0] > 0;
+                let sum = (!follows_floats)
+                    .then(|| self.sum_of_histograms(histograms, op == AggregateOp::Avg, context, span))
                     .flatten();
-                if present.mixed() {
+                if present.is_mixed() {
                     self.notes.warning(span, notes::FLOATS_AND_HISTOGRAMS_AGGREGATED);
                     return None;
                 }
@@ -139,49 +139,49 @@ impl Evaluator<'_> {
         &mut self,
         histograms: &[(&str, &Histogram)],
         average: bool,
-        of: SumContext,
+        context: SumContext,
         span: Span,
     ) -> Option<Sample> {
         let (_, first) = histograms.first()?;
         let has = |hint| histograms.iter().any(|(_, h)| h.reset_hint == hint);
-        let clash = has(crate::model::ResetHint::Reset) && has(crate::model::ResetHint::NotReset);
+        let has_conflicting_hints = has(crate::model::ResetHint::Reset) && has(crate::model::ResetHint::NotReset);
         let (mut sum, mut reconciled) = (UnpackedHistogram::of(first), false);
-        let mut moving: Option<UnpackedHistogram> = None;
+        let mut running_mean: Option<UnpackedHistogram> = None;
         for (i, (metric, h)) in histograms.iter().enumerate().skip(1) {
             let count = (i + 1) as f64;
-            let added = match &mut moving {
+            let result = match &mut running_mean {
                 None => {
                     let mut next = sum.clone();
-                    let added = next.add(h, 1.0);
+                    let result = next.add(h, 1.0);
                     if !(average && next.overflows()) {
                         sum = next;
-                        added
+                        result
                     } else {
                         let mut mean = sum.clone();
                         mean.scale(|v| v / (count - 1.0));
-                        let added = add_to_mean(&mut mean, h, count);
-                        moving = Some(mean);
-                        added
+                        let result = add_to_mean(&mut mean, h, count);
+                        running_mean = Some(mean);
+                        result
                     }
                 }
                 Some(mean) => add_to_mean(mean, h, count),
             };
-            let Ok(noticed) = added else {
-                if reconciled && of != SumContext::Window {
+            let Ok(mismatches) = result else {
+                if reconciled && context != SumContext::Window {
                     self.notes.info(span, notes::bounds_reconciled(HistogramOperation::Aggregation));
                 }
                 self.notes.warning(span, notes::exponential_and_custom(metric));
                 return None;
             };
-            reconciled |= noticed.bounds_reconciled;
+            reconciled |= mismatches.bounds_reconciled;
         }
         if reconciled {
             self.notes.info(span, notes::bounds_reconciled(HistogramOperation::Aggregation));
         }
-        if clash && of != SumContext::MixedGroup {
+        if has_conflicting_hints && context != SumContext::MixedGroup {
             self.notes.warning(span, notes::conflicting_resets(HistogramOperation::Aggregation));
         }
-        if let Some(mean) = moving {
+        if let Some(mean) = running_mean {
             return Some(Sample::Histogram(mean.to_histogram().into()));
         }
         if average {

@@ -32,7 +32,7 @@ impl Evaluator<'_> {
         }
         let series = match function {
             F::Scalar => return Ok(ReferenceValue::Scalar(only_float(&self.vector(call.args[0], grid)?, grid))),
-            F::MinOf | F::MaxOf => return self.extreme_of(call, grid),
+            F::MinOf | F::MaxOf => return self.min_or_max_of(call, grid),
             F::Vector => {
                 let steps = self.scalar(call.args[0], grid)?;
                 unlabelled(steps.into_iter().map(|(t, v)| (t, Sample::Float(v))).collect())
@@ -68,19 +68,19 @@ impl Evaluator<'_> {
     fn query_function(&self, function: FunctionName, grid: StepGrid) -> Option<BTreeMap<i64, f64>> {
         let seconds = |ms: i64| ms as f64 / 1000.0;
         let range = self.query.end - self.query.start;
-        let same = |v: f64| Some(grid.iter().map(|t| (t, v)).collect());
+        let constant = |v: f64| Some(grid.iter().map(|t| (t, v)).collect());
         match function {
             FunctionName::Time => Some(grid.iter().map(|t| (t, seconds(t))).collect()),
-            FunctionName::Pi => same(std::f64::consts::PI),
-            FunctionName::Start => same(seconds(self.query.start)),
-            FunctionName::End => same(seconds(self.query.end)),
-            FunctionName::Range => same(seconds(range)),
-            FunctionName::Step => same(if range == 0 { 0.0 } else { seconds(self.query.step) }),
+            FunctionName::Pi => constant(std::f64::consts::PI),
+            FunctionName::Start => constant(seconds(self.query.start)),
+            FunctionName::End => constant(seconds(self.query.end)),
+            FunctionName::Range => constant(seconds(range)),
+            FunctionName::Step => constant(if range == 0 { 0.0 } else { seconds(self.query.step) }),
             _ => None,
         }
     }
 
-    fn extreme_of(&mut self, call: &Call, grid: StepGrid) -> Result<ReferenceValue, Error> {
+    fn min_or_max_of(&mut self, call: &Call, grid: StepGrid) -> Result<ReferenceValue, Error> {
         let (a, b) = (self.scalar(call.args[0], grid)?, self.scalar(call.args[1], grid)?);
         let f = if call.function.id == FunctionName::MaxOf { float_math::max } else { float_math::min };
         Ok(ReferenceValue::Scalar(a.into_iter().zip(b.into_values()).map(|((t, a), b)| (t, f(a, b))).collect()))
@@ -176,8 +176,8 @@ impl Evaluator<'_> {
         for t in grid.iter() {
             let mut out = Vec::new();
             for (from, (labels, points)) in data::select(self.data, &vs.matchers).into_iter().enumerate() {
-                let seen = self.selector_time(&vs.shift, t);
-                let Some(point) = data::newest(&points, seen, self.options.lookback) else { continue };
+                let selector_t = self.selector_time(&vs.shift, t);
+                let Some(point) = data::newest(&points, selector_t, self.options.lookback) else { continue };
                 let mut dropped = false;
                 let labels = self.drop_name(labels, &mut dropped);
                 let ms = if is_start { point.start } else { point.t };
@@ -189,7 +189,7 @@ impl Evaluator<'_> {
     }
 
     /// Warns that sorting has no effect in a range query, whose result is always ordered by labels.
-    pub(super) fn note_sorting(&mut self, span: Span, grid: StepGrid) {
+    pub(super) fn warn_if_range_query(&mut self, span: Span, grid: StepGrid) {
         if grid.start != grid.end {
             self.notes.warning(span, notes::SORT_IN_RANGE_QUERY);
         }

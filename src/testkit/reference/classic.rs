@@ -32,16 +32,16 @@ struct StepHistograms {
 impl Evaluator<'_> {
     /// `histogram_quantile(q, v)` and `histogram_quantiles(v, label, q, …)`.
     pub(super) fn histogram_quantiles(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
-        let several = call.function.id == FunctionName::HistogramQuantiles;
-        let (vector, first) = if several { (call.args[0], 2) } else { (call.args[1], 0) };
-        let last = if several { call.args.len() } else { 1 };
-        let label = match several {
+        let is_multi_quantile = call.function.id == FunctionName::HistogramQuantiles;
+        let (vector, first) = if is_multi_quantile { (call.args[0], 2) } else { (call.args[1], 0) };
+        let last = if is_multi_quantile { call.args.len() } else { 1 };
+        let label = match is_multi_quantile {
             true => Some(String::from_utf8_lossy(&self.text(call.args[1], grid)?).into_owned()),
             false => None,
         };
         let mut quantiles = Vec::new();
         let mut input = None;
-        if several {
+        if is_multi_quantile {
             input = Some(self.vector(vector, grid)?);
         }
         for id in &call.args[first..last] {
@@ -66,7 +66,7 @@ impl Evaluator<'_> {
                     let mut dropped = false;
                     let labels = self.drop_name(labels, &mut dropped);
                     let labels = match &label {
-                        Some(label) => labels.to_builder().set(label, &open_metrics(q)).build(),
+                        Some(label) => labels.to_builder().set(label, &format_open_metrics(q)).build(),
                         None => labels,
                     };
                     out.push(Element { labels, dropped, sample: Sample::Float(v), from });
@@ -77,16 +77,16 @@ impl Evaluator<'_> {
         self.collect(steps)
     }
 
-    fn quantiles_of(&mut self, of: &StepHistograms, q: f64, t: i64, span: Span) -> Vec<(Labels, f64)> {
+    fn quantiles_of(&mut self, histograms: &StepHistograms, q: f64, t: i64, span: Span) -> Vec<(Labels, f64)> {
         let mut out = Vec::new();
-        for (labels, h) in &of.native {
+        for (labels, h) in &histograms.native {
             let (v, note) = native::quantile(q, h, self.annotation_metric(labels));
             note.into_iter().for_each(|text| self.notes.info(span, text));
             out.push((labels.clone(), v));
         }
-        for (labels, buckets) in &of.classic {
-            let (v, forced) = classic_quantile(q, buckets.clone());
-            if let Some((bounds, max_diff)) = forced {
+        for (labels, buckets) in &histograms.classic {
+            let (v, fix) = classic_quantile(q, buckets.clone());
+            if let Some((bounds, max_diff)) = fix {
                 let found = ForcedMonotonicity { steps: (t, t), buckets: bounds, max_diff, samples: 1 };
                 let text = notes::forced_monotonicity(self.annotation_metric(labels));
                 self.notes.forced_monotonicity(span, text, found);
@@ -163,7 +163,7 @@ impl Evaluator<'_> {
 }
 
 /// Sorts buckets and merges those with equal bounds. Returns `None` without a `+Inf` bucket.
-fn complete(mut buckets: Vec<CumulativeBucket>) -> Option<Vec<CumulativeBucket>> {
+fn coalesce_buckets(mut buckets: Vec<CumulativeBucket>) -> Option<Vec<CumulativeBucket>> {
     buckets.sort_by(|a, b| a.upper.partial_cmp(&b.upper).unwrap_or(std::cmp::Ordering::Equal));
     let mut out: Vec<CumulativeBucket> = Vec::new();
     for b in buckets {
@@ -190,7 +190,7 @@ type MonotonicityFix = ((f64, f64), f64);
 /// Raises each count to at least its predecessor. Rounding differences are not reported.
 fn force_monotonicity(buckets: &mut [CumulativeBucket]) -> Option<MonotonicityFix> {
     let mut before = buckets[0].count;
-    let mut forced: Option<MonotonicityFix> = None;
+    let mut fix: Option<MonotonicityFix> = None;
     for b in &mut buckets[1..] {
         if b.count == before {
             continue;
@@ -198,14 +198,14 @@ fn force_monotonicity(buckets: &mut [CumulativeBucket]) -> Option<MonotonicityFi
         if nearly_equal(before, b.count) {
             b.count = before;
         } else if b.count < before {
-            let ((lowest, _), max_diff) = forced.unwrap_or(((b.upper, b.upper), 0.0));
-            forced = Some(((lowest, b.upper), max_diff.max(before - b.count)));
+            let ((lowest, _), max_diff) = fix.unwrap_or(((b.upper, b.upper), 0.0));
+            fix = Some(((lowest, b.upper), max_diff.max(before - b.count)));
             b.count = before;
         } else {
             before = b.count;
         }
     }
-    forced
+    fix
 }
 
 fn classic_quantile(q: f64, buckets: Vec<CumulativeBucket>) -> (f64, Option<MonotonicityFix>) {
@@ -215,17 +215,17 @@ fn classic_quantile(q: f64, buckets: Vec<CumulativeBucket>) -> (f64, Option<Mono
     if !(0.0..=1.0).contains(&q) {
         return (if q < 0.0 { f64::NEG_INFINITY } else { f64::INFINITY }, None);
     }
-    let Some(mut buckets) = complete(buckets) else { return (f64::NAN, None) };
-    let forced = force_monotonicity(&mut buckets);
+    let Some(mut buckets) = coalesce_buckets(buckets) else { return (f64::NAN, None) };
+    let fix = force_monotonicity(&mut buckets);
     let observations = buckets[buckets.len() - 1].count;
     if buckets.len() < 2 || observations == 0.0 {
-        return (f64::NAN, forced);
+        return (f64::NAN, fix);
     }
     let rank = q * observations;
     let finite = &buckets[..buckets.len() - 1];
     let Some(at) = finite.iter().position(|b| b.count >= rank) else {
         // The rank falls in the `+Inf` bucket, whose lower bound is the best estimate.
-        return (finite[finite.len() - 1].upper, forced);
+        return (finite[finite.len() - 1].upper, fix);
     };
     let end = finite[at].upper;
     let v = match at.checked_sub(1).map(|before| finite[before]) {
@@ -236,11 +236,11 @@ fn classic_quantile(q: f64, buckets: Vec<CumulativeBucket>) -> (f64, Option<Mono
         None if end <= 0.0 => end,
         None => 0.0 + (end - 0.0) * (rank / finite[at].count),
     };
-    (v, forced)
+    (v, fix)
 }
 
 fn classic_fraction(lower: f64, upper: f64, buckets: Vec<CumulativeBucket>) -> f64 {
-    let Some(buckets) = complete(buckets) else { return f64::NAN };
+    let Some(buckets) = coalesce_buckets(buckets) else { return f64::NAN };
     let count = buckets[buckets.len() - 1].count;
     if count == 0.0 || lower.is_nan() || upper.is_nan() {
         return f64::NAN;
@@ -252,7 +252,7 @@ fn classic_fraction(lower: f64, upper: f64, buckets: Vec<CumulativeBucket>) -> f
     (rank(upper) - rank(lower)) / count
 }
 
-/// How many observations lie below a value; `None` where it is above all buckets.
+/// Returns the number of observations below `v`, or `None` if `v` is above all buckets.
 fn classic_rank(v: f64, buckets: &[CumulativeBucket]) -> Option<f64> {
     let mut rank = 0.0;
     let mut from = if buckets[0].upper <= 0.0 { f64::NEG_INFINITY } else { 0.0 };
@@ -263,8 +263,8 @@ fn classic_rank(v: f64, buckets: &[CumulativeBucket]) -> Option<f64> {
         if b.upper > v {
             // A bucket from `-Inf` cannot be interpolated and counts in full. A bucket up to `+Inf` adds nothing,
             // because the division yields zero.
-            let known = from != f64::NEG_INFINITY;
-            return Some(if known { rank + (b.count - rank) * (v - from) / (b.upper - from) } else { b.count });
+            let is_bounded = from != f64::NEG_INFINITY;
+            return Some(if is_bounded { rank + (b.count - rank) * (v - from) / (b.upper - from) } else { b.count });
         }
         rank = b.count;
         from = b.upper;
@@ -273,7 +273,7 @@ fn classic_rank(v: f64, buckets: &[CumulativeBucket]) -> Option<f64> {
 }
 
 /// Formats a float as an OpenMetrics label value.
-fn open_metrics(v: f64) -> String {
+fn format_open_metrics(v: f64) -> String {
     let text = crate::model::number::format_g(v);
     let is_whole = text.chars().all(|c| c.is_ascii_digit() || c == '-');
     if is_whole { format!("{text}.0") } else { text }

@@ -87,10 +87,10 @@ impl Evaluator<'_> {
     pub(super) fn pair(&mut self, op: BinaryOp, span: Span, lhs: &Sample, rhs: &Sample) -> PairResult {
         use BinaryOp as B;
         use Sample::{Float as F, Histogram as H};
-        let trims = matches!(op, B::TrimUpper | B::TrimLower);
+        let is_trim = matches!(op, B::TrimUpper | B::TrimLower);
         match (lhs, rhs) {
             (F(a), F(b)) if op.is_comparison() => PairResult::of_comparison(holds(op, *a, *b), lhs),
-            (F(a), F(b)) if !trims => PairResult::Sample(F(float_operator(op, *a, *b))),
+            (F(a), F(b)) if !is_trim => PairResult::Sample(F(float_operator(op, *a, *b))),
             (F(a), H(b)) if op == B::Mul => {
                 PairResult::of_histogram(UnpackedHistogram::of(&scaled(b, *a)).to_histogram())
             }
@@ -100,14 +100,14 @@ impl Evaluator<'_> {
             (H(a), F(b)) if op == B::Div => {
                 PairResult::of_histogram(UnpackedHistogram::of(&divided(a, *b)).to_histogram())
             }
-            (H(a), F(b)) if trims => PairResult::of_histogram(trimmed(a, *b, op == B::TrimUpper)),
+            (H(a), F(b)) if is_trim => PairResult::of_histogram(trimmed(a, *b, op == B::TrimUpper)),
             (H(a), H(b)) if op == B::Eq => PairResult::of_comparison(native::equal(a, b), lhs),
             (H(a), H(b)) if op == B::Ne => PairResult::of_comparison(!native::equal(a, b), lhs),
             (H(a), H(b)) if op == B::Add => self.combined(op, span, a, b),
             (H(a), H(b)) if op == B::Sub => self.combined(op, span, a, b),
             _ => {
-                let word = |s: &Sample| if matches!(s, F(_)) { "float" } else { "histogram" };
-                let operands = format!("{} {op} {}", word(lhs), word(rhs));
+                let type_name = |s: &Sample| if matches!(s, F(_)) { "float" } else { "histogram" };
+                let operands = format!("{} {op} {}", type_name(lhs), type_name(rhs));
                 let text = format!("incompatible sample types encountered for binary operator \"{op}\": {operands}");
                 self.notes.info(span, text);
                 PairResult::Unsupported
@@ -125,7 +125,7 @@ impl Evaluator<'_> {
         };
         let operation =
             if op == BinaryOp::Add { HistogramOperation::Addition } else { HistogramOperation::Subtraction };
-        if mismatches.hints_clash {
+        if mismatches.hints_conflict {
             self.notes.warning(span, notes::conflicting_resets(operation));
         }
         if mismatches.bounds_reconciled {

@@ -36,10 +36,10 @@ pub(super) struct Evaluator<'a> {
 /// Collects the selectors below `id` that need only histogram counts and sums. These lie below `histogram_count`,
 /// `_sum` or `_avg`, and below no subquery and no operator or function that reads buckets. Prometheus decodes them
 /// differently, which affects their reset hints.
-pub(super) fn without_buckets(ast: &Ast, id: ExprId, wanted: Option<bool>, out: &mut HashSet<Span>) {
+pub(super) fn without_buckets(ast: &Ast, id: ExprId, needs_buckets: Option<bool>, out: &mut HashSet<Span>) {
     use FunctionName as F;
     let buckets = match ast.expr(id) {
-        Expr::Vector(_) if wanted == Some(false) => {
+        Expr::Vector(_) if needs_buckets == Some(false) => {
             out.insert(ast.span(id));
             return;
         }
@@ -54,8 +54,8 @@ pub(super) fn without_buckets(ast: &Ast, id: ExprId, wanted: Option<bool>, out: 
         _ => None,
     };
     // Buckets are needed if any ancestor needs them.
-    let wanted = if wanted == Some(true) { wanted } else { buckets.or(wanted) };
-    ast.children(id).into_iter().for_each(|child| without_buckets(ast, child, wanted, out));
+    let needs_buckets = if needs_buckets == Some(true) { needs_buckets } else { buckets.or(needs_buckets) };
+    ast.children(id).into_iter().for_each(|child| without_buckets(ast, child, needs_buckets, out));
 }
 
 /// One series of a range vector, before it is split into windows.
@@ -68,11 +68,12 @@ pub(super) struct RangeSource {
 /// Whether an expression is step-invariant because `@` pins all its selectors.
 fn is_pinned(ast: &Ast, id: ExprId) -> bool {
     use FunctionName as F;
-    let of_step = |name| float_math::is_calendar(name) || matches!(name, F::Time | F::Timestamp | F::PredictLinear);
+    let depends_on_step =
+        |name| float_math::is_calendar(name) || matches!(name, F::Time | F::Timestamp | F::PredictLinear);
     match ast.expr(id) {
         Expr::Vector(vs) => vs.shift.at.is_some(),
         Expr::Subquery(sub) => sub.shift.at.is_some(),
-        Expr::Call(call) if of_step(call.function.id) => false,
+        Expr::Call(call) if depends_on_step(call.function.id) => false,
         _ => ast.children(id).into_iter().all(|child| is_pinned(ast, child)),
     }
 }
@@ -219,11 +220,11 @@ impl Evaluator<'_> {
             }
             let mut samples = StepSamples::new();
             for t in grid.iter() {
-                let seen = self.selector_time(&vs.shift, t);
+                let selector_t = self.selector_time(&vs.shift, t);
                 let sample = if vs.smoothed {
-                    self.smoothed_sample(labels.metric(), &points, seen, span)?
+                    self.smoothed_sample(labels.metric(), &points, selector_t, span)?
                 } else {
-                    data::newest(&points, seen, self.options.lookback).map(|p| p.sample.clone())
+                    data::newest(&points, selector_t, self.options.lookback).map(|p| p.sample.clone())
                 };
                 samples.extend(sample.map(|s| (t, s)));
             }
@@ -238,8 +239,8 @@ impl Evaluator<'_> {
     pub(super) fn subquery_grid(&self, sub: &Subquery, grid: StepGrid) -> StepGrid {
         let step = if sub.step_ms > 0 { sub.step_ms } else { self.options.subquery_step };
         let last = grid.iter().last().unwrap_or(grid.end);
-        let outside = self.selector_time(&sub.shift, grid.start) - sub.range_ms;
-        let first = (outside.div_euclid(step) + 1) * step;
+        let window_start = self.selector_time(&sub.shift, grid.start) - sub.range_ms;
+        let first = (window_start.div_euclid(step) + 1) * step;
         StepGrid { start: first, end: self.selector_time(&sub.shift, last), step }
     }
 
@@ -257,7 +258,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns the stored series of a range selector, with start timestamps if they are enabled.
-    pub(super) fn stored(&self, vs: &VectorSelector, span: Span) -> Vec<RangeSource> {
+    pub(super) fn stored_series(&self, vs: &VectorSelector, span: Span) -> Vec<RangeSource> {
         let mut found = data::select(self.data, &vs.matchers);
         if self.without_buckets.contains(&span) {
             found.iter_mut().for_each(|(_, points)| *points = data::without_buckets(points));
@@ -268,8 +269,8 @@ impl Evaluator<'_> {
         found.into_iter().map(|(labels, points)| RangeSource { labels, dropped: false, points }).collect()
     }
 
-    /// How far before and after its window a range selector reads.
-    pub(super) fn reach(&self, vs: &VectorSelector) -> (i64, i64) {
+    /// Returns how far before and after its window a range selector reads, in milliseconds.
+    pub(super) fn margins(&self, vs: &VectorSelector) -> (i64, i64) {
         let lookback = self.options.lookback;
         match (vs.anchored, vs.smoothed) {
             (true, _) => (lookback, 0),
@@ -285,7 +286,7 @@ impl Evaluator<'_> {
             Expr::Subquery(sub) => self.vector(sub.expr, self.subquery_grid(sub, grid)),
             Expr::Matrix(ms) => {
                 let Some(vs) = ast.selector(id) else { return Ok(Vec::new()) };
-                self.stored(vs, ast.span(ms.vector))
+                self.stored_series(vs, ast.span(ms.vector))
                     .into_iter()
                     .map(|source| self.matrix_series(ms, vs, source, grid.start))
                     .collect()
@@ -302,7 +303,7 @@ impl Evaluator<'_> {
         t: i64,
     ) -> Result<StepSeries, Error> {
         let end = self.selector_time(&vs.shift, t);
-        let mut window = WindowSamples::of(&source.points, end - ms.range_ms, end, self.reach(vs));
+        let mut window = WindowSamples::of(&source.points, end - ms.range_ms, end, self.margins(vs));
         if vs.anchored || vs.smoothed {
             if !window.histograms.is_empty() {
                 return Err(Error::query("smoothed and anchored modifiers do not work with native histograms"));

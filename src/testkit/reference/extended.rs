@@ -94,15 +94,15 @@ impl Evaluator<'_> {
         let mut increase = right - left;
         if is_counter {
             let inside = window.floats.iter().filter(|p| p.t > window.start && p.t < window.end).map(|p| p.v);
-            let mut lost = 0.0;
+            let mut correction = 0.0;
             let mut before = left;
             for v in inside.chain([right]) {
                 if v < before {
-                    lost += before;
+                    correction += before;
                 }
                 before = v;
             }
-            increase += lost;
+            increase += correction;
         }
         let seconds = call.range as f64 / 1000.0;
         Some(Sample::Float(if call.function == FunctionName::Rate { increase / seconds } else { increase }))
@@ -136,7 +136,7 @@ impl Evaluator<'_> {
         let mut increase = UnpackedHistogram::of(&right);
         self.subtract_histogram(call, &mut increase, &left)?;
         if is_counter {
-            self.add_lost(call, &mut increase, (first, last), &left, &right)?;
+            self.add_reset_corrections(call, &mut increase, (first, last), &left, &right)?;
         }
         if call.function == FunctionName::Rate {
             increase.scale(|v| v / (call.range as f64 / 1000.0));
@@ -146,7 +146,7 @@ impl Evaluator<'_> {
     }
 
     /// Adds back the counts lost to resets between the edges.
-    fn add_lost(
+    fn add_reset_corrections(
         &mut self,
         call: &WindowCall<'_>,
         increase: &mut UnpackedHistogram,
@@ -165,18 +165,18 @@ impl Evaluator<'_> {
             return Some(());
         }
         // The right edge replaces the last sample.
-        let mut lost: Option<UnpackedHistogram> = None;
+        let mut correction: Option<UnpackedHistogram> = None;
         for h in points[next..last].iter().map(|p| &*p.h).chain([right]) {
             if is_reset(h, before) {
-                match &mut lost {
-                    None => lost = Some(UnpackedHistogram::of(before)),
-                    Some(lost) => self.add_histogram(call, lost, before)?,
+                match &mut correction {
+                    None => correction = Some(UnpackedHistogram::of(before)),
+                    Some(correction) => self.add_histogram(call, correction, before)?,
                 }
             }
             before = h;
         }
-        match lost {
-            Some(lost) => self.add_histogram(call, increase, &lost.to_histogram()),
+        match correction {
+            Some(correction) => self.add_histogram(call, increase, &correction.to_histogram()),
             None => Some(()),
         }
     }
@@ -189,11 +189,11 @@ impl Evaluator<'_> {
         t: i64,
         is_counter: bool,
     ) -> Option<Histogram> {
-        self.between(a, b, t, is_counter, call.metric, call.span)
+        self.histogram_at(a, b, t, is_counter, call.metric, call.span)
     }
 
     /// Interpolates between two histograms at `t`. Warns and returns `None` if they are incompatible.
-    fn between(
+    fn histogram_at(
         &mut self,
         a: &HistogramPoint,
         b: &HistogramPoint,
@@ -253,7 +253,7 @@ impl Evaluator<'_> {
                 (Some(a), Some(b)) => {
                     // Interpolate as a gauge if either end is a gauge.
                     let is_counter = [a, b].iter().all(|p| p.h.reset_hint != ResetHint::Gauge);
-                    self.between(a, b, t, is_counter, metric, span).map(|h| Sample::Histogram(h.into()))
+                    self.histogram_at(a, b, t, is_counter, metric, span).map(|h| Sample::Histogram(h.into()))
                 }
                 (Some(a), None) => Some(Sample::Histogram(a.h.clone())),
                 (None, _) => None,

@@ -37,7 +37,7 @@ impl Evaluator<'_> {
         if call.args.len() < 2 {
             names = vec![Matcher::equal(METRIC_NAME, TARGET_INFO)];
         }
-        let shift = first_shift(ast, call.args[0]);
+        let shift = first_selector_shift(ast, call.args[0]);
         let wanted = wanted(&names, &data_labels)?;
         let known: Vec<Labels> = base.iter().map(|s| &s.labels).filter(|l| !is_info(&names, l)).map(target).collect();
         let known: Vec<Labels> = known.into_iter().filter(|l| !l.is_empty()).collect();
@@ -54,7 +54,7 @@ impl Evaluator<'_> {
                     out.push(element);
                     continue;
                 }
-                if let Some(labels) = with_info(&element.labels, &infos, &data_labels)? {
+                if let Some(labels) = add_info_labels(&element.labels, &infos, &data_labels)? {
                     out.push(Element { labels, ..element });
                 }
             }
@@ -114,9 +114,10 @@ fn is_info(names: &[Matcher], labels: &Labels) -> bool {
 }
 
 /// Adds the labels of the target's info series. Returns `None` if the selector requires one and none exists.
-fn with_info(base: &Labels, infos: &[InfoSample], data_labels: &[Matcher]) -> Result<Option<Labels>, Error> {
-    let own = target(base);
-    let found: Vec<&InfoSample> = infos.iter().filter(|i| !own.is_empty() && target(&i.labels) == own).collect();
+fn add_info_labels(base: &Labels, infos: &[InfoSample], data_labels: &[Matcher]) -> Result<Option<Labels>, Error> {
+    let base_target = target(base);
+    let found: Vec<&InfoSample> =
+        infos.iter().filter(|i| !base_target.is_empty() && target(&i.labels) == base_target).collect();
     if found.is_empty() {
         let all_optional = data_labels.iter().all(Matcher::matches_empty);
         return Ok(all_optional.then(|| base.clone()));
@@ -141,7 +142,7 @@ fn with_info(base: &Labels, infos: &[InfoSample], data_labels: &[Matcher]) -> Re
 }
 
 /// Returns the effective `@` and `offset` of the first selector below a node, including enclosing subqueries.
-fn first_shift(ast: &Ast, id: ExprId) -> Shift {
+fn first_selector_shift(ast: &Ast, id: ExprId) -> Shift {
     fn find(ast: &Ast, id: ExprId, outer: Shift) -> Option<Shift> {
         let inside = |inner: &Shift| match inner.at {
             Some(_) => *inner,

@@ -17,8 +17,8 @@ use crate::promql::position::Span;
 
 /// Returns the labels on which the two sides are matched.
 fn signature(matching: &Matching, labels: &Labels) -> Labels {
-    let named = |name: &str| matching.labels.iter().any(|l| **l == *name);
-    let keep = |name: &str| if matching.on { named(name) } else { !named(name) && name != METRIC_NAME };
+    let is_listed = |name: &str| matching.labels.iter().any(|l| **l == *name);
+    let keep = |name: &str| if matching.on { is_listed(name) } else { !is_listed(name) && name != METRIC_NAME };
     labels.to_builder().retain(keep).build()
 }
 
@@ -63,47 +63,47 @@ impl Evaluator<'_> {
         lhs: Vec<Element>,
         rhs: Vec<Element>,
     ) -> Result<Vec<Element>, Error> {
-        let fills = matching.fill_left.is_some() || matching.fill_right.is_some();
-        if (lhs.is_empty() && rhs.is_empty()) || (!fills && (lhs.is_empty() || rhs.is_empty())) {
+        let has_fill = matching.fill_left.is_some() || matching.fill_right.is_some();
+        if (lhs.is_empty() && rhs.is_empty()) || (!has_fill && (lhs.is_empty() || rhs.is_empty())) {
             return Ok(Vec::new());
         }
         let swapped = matching.cardinality == Cardinality::OneToMany;
         let (many, one) = if swapped { (rhs, lhs) } else { (lhs, rhs) };
         let ones = by_signature(matching, &one)?;
         let present: HashSet<Labels> = many.iter().map(|e| signature(matching, &e.labels)).collect();
-        let stand_in = |of: &Element, fill: f64| Element {
-            labels: signature(matching, &of.labels),
+        let fill_element = |counterpart: &Element, fill: f64| Element {
+            labels: signature(matching, &counterpart.labels),
             dropped: false,
             sample: Sample::Float(fill),
             // Sorts after all series of the "many" side.
-            from: of.from + usize::MAX / 2,
+            from: counterpart.from + usize::MAX / 2,
         };
         let (mut out, mut matched) = (Vec::new(), Matched::new());
-        let mut put = |this: &mut Self, many: &Element, one: &Element| -> Result<(), Error> {
-            out.extend(this.joined(binary, matching, span, (many, one), &mut matched)?);
+        let mut emit = |this: &mut Self, many: &Element, one: &Element| -> Result<(), Error> {
+            out.extend(this.join_pair(binary, matching, span, (many, one), &mut matched)?);
             Ok(())
         };
         for element in &many {
             match ones.get(&signature(matching, &element.labels)) {
-                Some(one) => put(self, element, one)?,
+                Some(one) => emit(self, element, one)?,
                 // `group_right` swaps the vectors but not the fill values: `fill_right` always fills the "one" side.
                 None => {
                     if let Some(fill) = matching.fill_right {
-                        put(self, element, &stand_in(element, fill))?;
+                        emit(self, element, &fill_element(element, fill))?;
                     }
                 }
             }
         }
         if let Some(fill) = matching.fill_left {
             for element in one.iter().filter(|e| !present.contains(&signature(matching, &e.labels))) {
-                put(self, &stand_in(element, fill), element)?;
+                emit(self, &fill_element(element, fill), element)?;
             }
         }
         Ok(out)
     }
 
     /// Combines one pair. Returns `None` if it yields no sample.
-    fn joined(
+    fn join_pair(
         &mut self,
         binary: &Binary,
         matching: &Matching,
@@ -122,17 +122,20 @@ impl Evaluator<'_> {
         if binary.return_bool {
             labels = self.drop_name(labels, &mut dropped);
         }
-        let known = matched.entry(signature(matching, &many.labels)).or_default();
+        let seen_labels = matched.entry(signature(matching, &many.labels)).or_default();
         let text = match matching.cardinality {
             Cardinality::OneToOne => "many-to-one matching must be explicit (group_left/group_right)",
             _ => "grouping labels must ensure unique matches",
         };
-        let again =
-            if matching.cardinality == Cardinality::OneToOne { !known.is_empty() } else { known.contains(&labels) };
-        if again {
+        let is_duplicate = if matching.cardinality == Cardinality::OneToOne {
+            !seen_labels.is_empty()
+        } else {
+            seen_labels.contains(&labels)
+        };
+        if is_duplicate {
             return Err(Error::query(format!("multiple matches for labels: {text}")));
         }
-        known.insert(labels.clone());
+        seen_labels.insert(labels.clone());
         Ok(outcome.sample(binary.return_bool).map(|sample| Element { labels, dropped, sample, from: many.from }))
     }
 }
@@ -150,12 +153,12 @@ fn by_signature<'a>(matching: &Matching, one: &'a [Element]) -> Result<BTreeMap<
         let group = signature(matching, &element.labels);
         let Some(first) = out.insert(group.clone(), element) else { continue };
         let side = if matching.cardinality == Cardinality::OneToMany { "left" } else { "right" };
-        let mut pair = [as_pairs(&first.labels), as_pairs(&element.labels)];
+        let mut pair = [format_labels(&first.labels), format_labels(&element.labels)];
         pair.sort();
         return Err(Error::query(format!(
             "found duplicate series for the match group {} on the {side} hand-side of the operation: [{}, {}]\
              ;many-to-many matching not allowed: matching labels must be unique on one side",
-            as_pairs(&group),
+            format_labels(&group),
             pair[0],
             pair[1]
         )));
@@ -170,8 +173,8 @@ fn result_labels(op: BinaryOp, matching: &Matching, many: &Labels, one: &Labels)
         builder.retain(|name| !is_metadata(name));
     }
     if matching.cardinality == Cardinality::OneToOne {
-        let named = |name: &str| matching.labels.iter().any(|l| **l == *name);
-        builder.retain(|name| named(name) == matching.on);
+        let is_listed = |name: &str| matching.labels.iter().any(|l| **l == *name);
+        builder.retain(|name| is_listed(name) == matching.on);
     }
     for name in &matching.include {
         builder.set(name, one.get(name));
@@ -180,7 +183,7 @@ fn result_labels(op: BinaryOp, matching: &Matching, many: &Labels, one: &Labels)
 }
 
 /// Formats a label set with `__name__` as an ordinary label.
-fn as_pairs(labels: &Labels) -> String {
+fn format_labels(labels: &Labels) -> String {
     let pair = |(name, value): (&str, &str)| match is_legacy_label_name(name) {
         true => format!("{name}={}", Quoted(value)),
         false => format!("{}={}", Quoted(name), Quoted(value)),

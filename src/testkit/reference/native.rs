@@ -70,11 +70,11 @@ fn all_buckets(h: &Histogram) -> Vec<Bucket> {
 /// Returns the buckets; for a one-sided histogram, the bucket spanning zero is clipped at zero.
 fn one_sided(h: &Histogram) -> Vec<Bucket> {
     let mut all = all_buckets(h);
-    let across = |b: &Bucket| match h.is_custom() {
+    let spans_zero = |b: &Bucket| match h.is_custom() {
         true => b.lower <= 0.0 && b.upper >= 0.0,
         false => b.lower < 0.0 && b.upper > 0.0,
     };
-    for b in all.iter_mut().filter(|b| across(b)) {
+    for b in all.iter_mut().filter(|b| spans_zero(b)) {
         if h.negative.is_empty() && !h.positive.is_empty() {
             b.lower = 0.0;
         } else if h.positive.is_empty() && !h.negative.is_empty() {
@@ -103,8 +103,8 @@ pub(super) fn quantile(q: f64, h: &Histogram, metric: &str) -> (f64, Option<Stri
     }
     let rank = if from_below { q * h.count } else { (1.0 - q) * h.count };
     let mut count = 0.0;
-    let nothing = Bucket { lower: 0.0, upper: 0.0, lower_inclusive: true, upper_inclusive: true, count: 0.0 };
-    let (mut at, mut bucket) = (0, nothing);
+    let empty_bucket = Bucket { lower: 0.0, upper: 0.0, lower_inclusive: true, upper_inclusive: true, count: 0.0 };
+    let (mut at, mut bucket) = (0, empty_bucket);
     for (i, b) in all.iter().enumerate() {
         (at, bucket) = (i, *b);
         count += b.count;
@@ -127,10 +127,10 @@ pub(super) fn quantile(q: f64, h: &Histogram, metric: &str) -> (f64, Option<Stri
             false => (bucket.upper, None),
         };
     }
-    let inside = if from_below { rank - (count - bucket.count) } else { count - rank };
+    let rank_in_bucket = if from_below { rank - (count - bucket.count) } else { count - rank };
     let found = all.iter().skip(at + 1).fold(count, |n, b| n + b.count);
     let note = (h.sum.is_nan() && found < h.count).then(|| notes::quantile_is_skewed(metric));
-    (point_in(&bucket, inside / bucket.count, h.is_custom()), note)
+    (point_in(&bucket, rank_in_bucket / bucket.count, h.is_custom()), note)
 }
 
 /// The value a fraction of the way through a bucket.
@@ -162,7 +162,7 @@ pub(super) fn fraction(lower: f64, upper: f64, h: &Histogram, metric: &str) -> (
     ((rank(upper) - rank(lower)) / h.count, note)
 }
 
-/// How many observations lie below a value; `None` where it is above all buckets.
+/// Returns the number of observations below `v`, or `None` if `v` is above all buckets.
 fn rank_of(v: f64, all: &[Bucket], is_custom: bool) -> Option<f64> {
     let mut rank = 0.0;
     for b in all {
@@ -173,8 +173,8 @@ fn rank_of(v: f64, all: &[Bucket], is_custom: bool) -> Option<f64> {
             let is_zero = b.lower <= 0.0 && b.upper >= 0.0;
             return Some(if !is_custom && !is_zero {
                 let (l, u, x) = (b.lower.abs().log2(), b.upper.abs().log2(), v.abs().log2());
-                let through = if v > 0.0 { (x - l) / (u - l) } else { 1.0 - (x - u) / (l - u) };
-                rank + b.count * through
+                let share = if v > 0.0 { (x - l) / (u - l) } else { 1.0 - (x - u) / (l - u) };
+                rank + b.count * share
             } else if b.lower == f64::NEG_INFINITY {
                 // An unbounded bucket cannot be interpolated.
                 b.count

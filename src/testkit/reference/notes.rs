@@ -7,34 +7,34 @@
 use crate::model::labels::Quoted;
 
 /// Appends the metric name to `text`, unless it is empty.
-fn of_metric(text: &str, metric: &str) -> String {
+fn with_metric_name(text: &str, metric: &str) -> String {
     if metric.is_empty() { text.to_owned() } else { format!("{text} for metric name {}", Quoted(metric)) }
 }
 
 pub(super) fn bad_bucket_label(label: &str, metric: &str) -> String {
-    of_metric(&format!("bucket label \"le\" is missing or has a malformed value of {}", Quoted(label)), metric)
+    with_metric_name(&format!("bucket label \"le\" is missing or has a malformed value of {}", Quoted(label)), metric)
 }
 
 pub(super) fn classic_and_native(metric: &str) -> String {
-    of_metric("vector contains a mix of classic and native histograms", metric)
+    with_metric_name("vector contains a mix of classic and native histograms", metric)
 }
 
 pub(super) fn forced_monotonicity(metric: &str) -> String {
     let link = "https://prometheus.io/docs/prometheus/latest/querying/functions/#histogram_quantile";
-    of_metric(&format!("input to histogram_quantile needed to be fixed for monotonicity (see {link})"), metric)
+    with_metric_name(&format!("input to histogram_quantile needed to be fixed for monotonicity (see {link})"), metric)
 }
 
 pub(super) fn quantile_is_nan(metric: &str) -> String {
-    of_metric("input to histogram_quantile has NaN observations, result is NaN", metric)
+    with_metric_name("input to histogram_quantile has NaN observations, result is NaN", metric)
 }
 
 pub(super) fn quantile_is_skewed(metric: &str) -> String {
-    of_metric("input to histogram_quantile has NaN observations, result is skewed higher", metric)
+    with_metric_name("input to histogram_quantile has NaN observations, result is skewed higher", metric)
 }
 
 pub(super) fn fraction_without_nan(metric: &str) -> String {
     let text = "input to histogram_fraction has NaN observations, which are excluded from all fractions";
-    of_metric(text, metric)
+    with_metric_name(text, metric)
 }
 
 pub(super) fn floats_and_histograms(metric: &str) -> String {
@@ -63,12 +63,12 @@ pub(super) fn start_overlaps(metric: &str) -> String {
     format!("sample has start time that overlaps with previous sample timestamp for metric {}", Quoted(metric))
 }
 
-pub(super) fn maybe_no_counter_by_name(metric: &str) -> String {
+pub(super) fn possible_non_counter_name(metric: &str) -> String {
     let text = "metric might not be a counter, name does not end in _total/_sum/_count/_bucket:";
     format!("{text} {}", Quoted(metric))
 }
 
-pub(super) fn maybe_no_counter_by_label(declared: &str, metric: &str) -> String {
+pub(super) fn possible_non_counter_label(declared: &str, metric: &str) -> String {
     let text = "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\", got";
     format!("{text} {}: {}", Quoted(declared), Quoted(metric))
 }

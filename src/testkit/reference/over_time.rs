@@ -53,11 +53,11 @@ impl Evaluator<'_> {
         if window.is_mixed() {
             self.notes.info(call.span, notes::ignored_in_range(call.metric));
         }
-        Some(Sample::Float(of_floats(call, window)))
+        Some(Sample::Float(float_over_time(call, window)))
     }
 }
 
-fn of_floats(call: &WindowCall<'_>, window: &WindowSamples) -> f64 {
+fn float_over_time(call: &WindowCall<'_>, window: &WindowSamples) -> f64 {
     use FunctionName as F;
     let values: Vec<f64> = window.floats.iter().map(|p| p.v).collect();
     match call.function {

@@ -38,7 +38,7 @@ struct RangeArgument {
     sources: Vec<RangeSource>,
     shift: Shift,
     range: i64,
-    reach: (i64, i64),
+    margins: (i64, i64),
     anchored: bool,
     smoothed: bool,
     /// The result labels for `absent_over_time`.
@@ -63,7 +63,7 @@ impl Evaluator<'_> {
             let mut samples = StepSamples::new();
             for t in grid.iter() {
                 let end = self.selector_time(&argument.shift, t);
-                let window = WindowSamples::of(&source.points, end - argument.range, end, argument.reach);
+                let window = WindowSamples::of(&source.points, end - argument.range, end, argument.margins);
                 if window.is_empty() {
                     continue;
                 }
@@ -81,7 +81,7 @@ impl Evaluator<'_> {
                 samples.extend(found.map(|sample| (t, sample)));
             }
             if !samples.is_empty() {
-                self.note_maybe_no_counter(function, &source.labels, &samples, span);
+                self.annotate_possible_non_counter(function, &source.labels, &samples, span);
                 out.push(self.range_result(function, source, samples));
             }
         }
@@ -100,10 +100,10 @@ impl Evaluator<'_> {
             Expr::Matrix(ms) => {
                 let vs = ast.selector(id).ok_or_else(|| Error::query("BUG: a range selector without a selector"))?;
                 Ok(RangeArgument {
-                    sources: self.stored(vs, ast.span(ms.vector)),
+                    sources: self.stored_series(vs, ast.span(ms.vector)),
                     shift: vs.shift,
                     range: ms.range_ms,
-                    reach: self.reach(vs),
+                    margins: self.margins(vs),
                     anchored: vs.anchored,
                     smoothed: vs.smoothed,
                     absent: absent_labels(&vs.matchers),
@@ -113,7 +113,7 @@ impl Evaluator<'_> {
                 sources: self.subquery(sub, grid)?,
                 shift: sub.shift,
                 range: sub.range_ms,
-                reach: (0, 0),
+                margins: (0, 0),
                 anchored: false,
                 smoothed: false,
                 absent: Labels::empty(),
@@ -131,7 +131,13 @@ impl Evaluator<'_> {
     }
 
     /// Adds an info annotation if `rate` or `increase` reads a metric that is not named or declared as a counter.
-    fn note_maybe_no_counter(&mut self, function: FunctionName, labels: &Labels, samples: &StepSamples, span: Span) {
+    fn annotate_possible_non_counter(
+        &mut self,
+        function: FunctionName,
+        labels: &Labels,
+        samples: &StepSamples,
+        span: Span,
+    ) {
         let metric = labels.metric();
         let is_rate = matches!(function, FunctionName::Rate | FunctionName::Increase);
         let has_float = samples.values().any(|s| matches!(s, Sample::Float(_)));
@@ -141,10 +147,10 @@ impl Evaluator<'_> {
         if self.options.type_and_unit_labels {
             let declared = labels.get("__type__");
             if !["counter", "histogram"].contains(&declared) {
-                self.notes.info(span, notes::maybe_no_counter_by_label(declared, metric));
+                self.notes.info(span, notes::possible_non_counter_label(declared, metric));
             }
         } else if !["_total", "_sum", "_count", "_bucket"].iter().any(|suffix| metric.ends_with(suffix)) {
-            self.notes.info(span, notes::maybe_no_counter_by_name(metric));
+            self.notes.info(span, notes::possible_non_counter_name(metric));
         }
     }
 

@@ -30,11 +30,11 @@ fn start_overlaps((start_before, t_before): (i64, i64), start: i64) -> bool {
     start != 0 && start < t_before && start != start_before
 }
 
-fn float_resets(a: &FloatPoint, b: &FloatPoint) -> bool {
+fn is_float_reset(a: &FloatPoint, b: &FloatPoint) -> bool {
     b.v < a.v || start_indicates_reset((a.start, a.t), (b.start, b.t))
 }
 
-fn histogram_resets(a: &HistogramPoint, b: &HistogramPoint) -> bool {
+fn is_histogram_reset(a: &HistogramPoint, b: &HistogramPoint) -> bool {
     start_indicates_reset((a.start, a.t), (b.start, b.t)) || is_reset(&b.h, &a.h)
 }
 
@@ -65,7 +65,7 @@ impl Evaluator<'_> {
             if points.windows(2).any(|w| start_overlaps((w[0].start, w[0].t), w[1].start)) {
                 self.notes.warning(call.span, notes::start_overlaps(call.metric));
             }
-            for pair in points.windows(2).filter(|w| float_resets(&w[0], &w[1])) {
+            for pair in points.windows(2).filter(|w| is_float_reset(&w[0], &w[1])) {
                 increase += pair[0].v;
             }
         }
@@ -74,8 +74,8 @@ impl Evaluator<'_> {
             // The counter was zero at its start timestamp.
             return Some(Sample::Float((increase + first.v) * factor_from_start(call, &times, first.start)));
         }
-        let zero = (is_counter && increase > 0.0 && first.v >= 0.0).then(|| first.v / increase);
-        Some(Sample::Float(increase * factor(call, &times, zero)?))
+        let zero_ratio = (is_counter && increase > 0.0 && first.v >= 0.0).then(|| first.v / increase);
+        Some(Sample::Float(increase * factor(call, &times, zero_ratio)?))
     }
 
     fn histogram_rate(&mut self, call: &WindowCall<'_>, window: &WindowSamples) -> Option<Sample> {
@@ -95,8 +95,8 @@ impl Evaluator<'_> {
             factor_from_start(call, &times, first.start)
         } else {
             let count = increase.to_histogram().count;
-            let zero = (is_counter && count > 0.0 && first.h.count >= 0.0).then(|| first.h.count / count);
-            factor(call, &times, zero)?
+            let zero_ratio = (is_counter && count > 0.0 && first.h.count >= 0.0).then(|| first.h.count / count);
+            factor(call, &times, zero_ratio)?
         };
         increase.scale(|v| v * factor);
         Some(Sample::Histogram(increase.to_histogram().into()))
@@ -116,14 +116,14 @@ impl Evaluator<'_> {
         }
         // After a reset at the second sample, the bucket layout of the first is irrelevant.
         let mut base = (*first.h).clone();
-        if is_counter && histogram_resets(first, &points[1]) {
+        if is_counter && is_histogram_reset(first, &points[1]) {
             base = empty_like(&points[1].h);
         }
         let middle = &points[1..points.len() - 1];
         let custom = |h: &Histogram| h.is_custom();
-        let fits =
+        let is_compatible =
             custom(&last.h) == custom(&base) && (!is_counter || middle.iter().all(|p| custom(&p.h) == custom(&base)));
-        if !fits {
+        if !is_compatible {
             self.notes.warning(call.span, notes::exponential_and_custom(call.metric));
             return None;
         }
@@ -140,7 +140,7 @@ impl Evaluator<'_> {
             }
             let mut before = HistogramPoint { h: base.into(), ..first.clone() };
             for point in &points[1..] {
-                if histogram_resets(&before, point) {
+                if is_histogram_reset(&before, point) {
                     self.add_histogram(call, &mut increase, &before.h)?;
                 }
                 before = point.clone();
@@ -159,7 +159,7 @@ impl Evaluator<'_> {
         to: &mut UnpackedHistogram,
         h: &Histogram,
     ) -> Option<()> {
-        self.put_histogram(call, to, h, 1.0, HistogramOperation::Addition)
+        self.add_signed_histogram(call, to, h, 1.0, HistogramOperation::Addition)
     }
 
     pub(super) fn subtract_histogram(
@@ -168,10 +168,10 @@ impl Evaluator<'_> {
         from: &mut UnpackedHistogram,
         h: &Histogram,
     ) -> Option<()> {
-        self.put_histogram(call, from, h, -1.0, HistogramOperation::Subtraction)
+        self.add_signed_histogram(call, from, h, -1.0, HistogramOperation::Subtraction)
     }
 
-    fn put_histogram(
+    fn add_signed_histogram(
         &mut self,
         call: &WindowCall<'_>,
         to: &mut UnpackedHistogram,
@@ -265,23 +265,23 @@ fn starts_inside(window: &WindowSamples, start: i64, first: i64) -> bool {
 
 /// Returns the extrapolation factor for the increase between the first and last sample. Extrapolation reaches a window
 /// edge if it is within 1.1 average sample intervals, and half an interval otherwise. It never passes the counter's
-/// zero point, which lies `zero` times the sampled duration before the first sample.
-fn factor(call: &WindowCall<'_>, times: &SampleTimes, zero: Option<f64>) -> Option<f64> {
+/// zero point, which lies `zero_ratio` times the sampled duration before the first sample.
+fn factor(call: &WindowCall<'_>, times: &SampleTimes, zero_ratio: Option<f64>) -> Option<f64> {
     if times.count < 2 {
         return None;
     }
     let sampled = (times.last - times.first) as f64 / 1000.0;
     let average = sampled / (times.count - 1) as f64;
     let threshold = average * 1.1;
-    let reached = |gap: f64| if gap >= threshold { average / 2.0 } else { gap };
-    let mut to_start = reached((times.first - call.window.start) as f64 / 1000.0);
-    if let Some(zero) = zero {
-        let to_zero = sampled * zero;
+    let extrapolate = |gap: f64| if gap >= threshold { average / 2.0 } else { gap };
+    let mut to_start = extrapolate((times.first - call.window.start) as f64 / 1000.0);
+    if let Some(zero_ratio) = zero_ratio {
+        let to_zero = sampled * zero_ratio;
         if to_zero < to_start {
             to_start = to_zero;
         }
     }
-    let to_end = reached((call.window.end - times.last) as f64 / 1000.0);
+    let to_end = extrapolate((call.window.end - times.last) as f64 / 1000.0);
     Some(per_second(call, (sampled + to_start + to_end) / sampled))
 }
 

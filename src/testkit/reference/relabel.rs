@@ -61,11 +61,11 @@ impl Evaluator<'_> {
             names.push(self.label_text(*id, "invalid label name in sort_by_label()", false)?);
         }
         let mut series = self.vector(call.args[0], grid)?;
-        self.note_sorting(span, grid);
+        self.warn_if_range_query(span, grid);
         let descending = matches!(call.function.id, FunctionName::SortDesc | FunctionName::SortByLabelDesc);
         if matches!(call.function.id, FunctionName::SortByLabel | FunctionName::SortByLabelDesc) {
             series.sort_by(|a, b| {
-                let order = by_labels(&a.labels, &b.labels, &names);
+                let order = cmp_by_labels(&a.labels, &b.labels, &names);
                 if descending { order.reverse() } else { order }
             });
             return Ok(series);
@@ -75,7 +75,7 @@ impl Evaluator<'_> {
         }
         series.retain(|s| !s.samples.is_empty());
         if grid.start == grid.end {
-            series.sort_by(|a, b| best_first(only(a), only(b), descending));
+            series.sort_by(|a, b| best_first(instant_value(a), instant_value(b), descending));
         }
         Ok(series)
     }
@@ -96,8 +96,8 @@ fn write_label(
     value::merge(series)
 }
 
-/// The value of a series of an instant query.
-fn only(series: &StepSeries) -> f64 {
+/// Returns the single float of a series in an instant query, or NaN.
+fn instant_value(series: &StepSeries) -> f64 {
     match series.samples.values().next() {
         Some(Sample::Float(v)) => *v,
         _ => f64::NAN,
@@ -105,16 +105,16 @@ fn only(series: &StepSeries) -> f64 {
 }
 
 /// Orders by the values of the named labels, then by all labels.
-fn by_labels(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
+fn cmp_by_labels(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
     let differing = names.iter().map(|name| (a.get(name), b.get(name))).find(|(x, y)| x != y);
     match differing {
-        Some((x, y)) => natural(x, y),
+        Some((x, y)) => natural_cmp(x, y),
         None => a.cmp(b),
     }
 }
 
 /// Compares two different strings in natural order: runs of digits compare as numbers.
-fn natural(a: &str, b: &str) -> Ordering {
+fn natural_cmp(a: &str, b: &str) -> Ordering {
     let (mut x, mut y) = (runs(a).into_iter(), runs(b).into_iter());
     loop {
         let (x, y) = match (x.next(), y.next()) {

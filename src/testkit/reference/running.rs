@@ -30,10 +30,10 @@ impl CompensatedSum {
 /// Returns the sum divided by the count, switching to an incremental mean if the sum overflows.
 pub(super) fn mean(values: &[f64]) -> f64 {
     let mut sum = CompensatedSum { value: values.first().copied().unwrap_or(f64::NAN), compensation: 0.0 };
-    let mut moving: Option<CompensatedSum> = None;
+    let mut running_mean: Option<CompensatedSum> = None;
     for (i, v) in values.iter().enumerate().skip(1) {
         let count = (i + 1) as f64;
-        let mean = match moving {
+        let mean = match running_mean {
             Some(mean) => mean,
             None => {
                 let next = sum.add(*v);
@@ -45,10 +45,11 @@ pub(super) fn mean(values: &[f64]) -> f64 {
             }
         };
         let q = (count - 1.0) / count;
-        moving = Some(CompensatedSum { value: q * mean.value, compensation: q * mean.compensation }.add(v / count));
+        running_mean =
+            Some(CompensatedSum { value: q * mean.value, compensation: q * mean.compensation }.add(v / count));
     }
     let count = values.len() as f64;
-    moving.map_or(sum.value / count + sum.compensation / count, CompensatedSum::total)
+    running_mean.map_or(sum.value / count + sum.compensation / count, CompensatedSum::total)
 }
 
 /// Welford's variance, with compensated summation.

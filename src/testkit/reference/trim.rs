@@ -21,10 +21,10 @@ enum Scale {
 /// The histogram without the observations above (`upper`) or below the value.
 pub(super) fn trimmed(h: &Histogram, at: f64, upper: bool) -> Histogram {
     let mut out = Histogram { integer: false, ..h.clone() };
-    let (mut count, mut sum, mut lost) = (0.0, 0.0, false);
+    let (mut count, mut sum, mut has_trimmed) = (0.0, 0.0, false);
     let mut keep = |b: &Bucket, scale| {
         let (kept, middle) = cut(b, at, upper, scale);
-        lost |= kept != b.count;
+        has_trimmed |= kept != b.count;
         count += kept;
         if kept != 0.0 {
             sum += kept * middle;
@@ -44,7 +44,7 @@ pub(super) fn trimmed(h: &Histogram, at: f64, upper: bool) -> Histogram {
             keep(&zero, Scale::Linear)
         };
     }
-    if !lost {
+    if !has_trimmed {
         return UnpackedHistogram::of(h).to_histogram();
     }
     (out.count, out.sum) = (count, sum);
@@ -95,13 +95,13 @@ fn cut(b: &Bucket, at: f64, upper: bool, scale: Scale) -> (f64, f64) {
     (b.count * share, middle)
 }
 
-/// Where in a bucket a value lies, from 0 to 1. A zero bucket without width begins at its value.
+/// Returns the position of `v` in a bucket, from 0 to 1. A value on the bound of a zero-width bucket is at 0.
 fn position(b: &Bucket, v: f64, scale: Scale) -> f64 {
     if v <= b.lower || v >= b.upper {
         return f64::from(v > b.lower);
     }
-    let of = |v: f64| if scale == Scale::Linear { v } else { v.abs().log2() };
-    (of(v) - of(b.lower)) / (of(b.upper) - of(b.lower))
+    let to_scale = |v: f64| if scale == Scale::Linear { v } else { v.abs().log2() };
+    (to_scale(v) - to_scale(b.lower)) / (to_scale(b.upper) - to_scale(b.lower))
 }
 
 /// Trims the observations above `at` from an unbounded custom bucket.

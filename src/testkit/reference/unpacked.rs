@@ -32,7 +32,7 @@ pub(super) struct UnpackedHistogram {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Mismatches {
     /// One reset hint is `Reset` and the other `NotReset`.
-    pub hints_clash: bool,
+    pub hints_conflict: bool,
     /// The custom bounds differed and were reduced to the common ones.
     pub bounds_reconciled: bool,
 }
@@ -87,11 +87,11 @@ impl UnpackedHistogram {
             return Err(Incompatible);
         }
         let mismatches =
-            Mismatches { hints_clash: self.merge_hint(other.hint), bounds_reconciled: self.bounds != other.bounds };
+            Mismatches { hints_conflict: self.merge_hint(other.hint), bounds_reconciled: self.bounds != other.bounds };
         if self.is_custom() {
-            let both: Vec<f64> = self.bounds.iter().copied().filter(|b| other.bounds.contains(b)).collect();
-            self.narrow(&both);
-            other.narrow(&both);
+            let common_bounds: Vec<f64> = self.bounds.iter().copied().filter(|b| other.bounds.contains(b)).collect();
+            self.narrow(&common_bounds);
+            other.narrow(&common_bounds);
         } else {
             while self.zero_threshold != other.zero_threshold {
                 let wide = self.zero_threshold.max(other.zero_threshold);
@@ -102,14 +102,14 @@ impl UnpackedHistogram {
             self.coarsen(schema);
             other.coarsen(schema);
         }
-        let put = |cell: &mut CompensatedSum, from: CompensatedSum| {
+        let accumulate = |cell: &mut CompensatedSum, from: CompensatedSum| {
             *cell = merged(*cell, CompensatedSum { value: sign * from.value, compensation: sign * from.compensation })
         };
-        put(&mut self.zero, other.zero);
-        put(&mut self.count, other.count);
-        put(&mut self.sum, other.sum);
+        accumulate(&mut self.zero, other.zero);
+        accumulate(&mut self.count, other.count);
+        accumulate(&mut self.sum, other.sum);
         for (into, from) in [(&mut self.positive, other.positive), (&mut self.negative, other.negative)] {
-            from.into_iter().for_each(|(i, cell)| put(into.entry(i).or_default(), cell));
+            from.into_iter().for_each(|(i, cell)| accumulate(into.entry(i).or_default(), cell));
         }
         Ok(mismatches)
     }
@@ -166,17 +166,17 @@ impl UnpackedHistogram {
     }
 
     /// Returns the smallest zero threshold at or above `threshold` that splits no populated bucket.
-    fn clear_threshold(&self, threshold: f64) -> f64 {
-        let mut clear = threshold;
+    fn aligned_threshold(&self, threshold: f64) -> f64 {
+        let mut candidate = threshold;
         loop {
-            let across = |(i, cell): (&i32, &CompensatedSum)| {
+            let split_bucket_upper = |(i, cell): (&i32, &CompensatedSum)| {
                 let (lower, upper) = (exponential_bound(i - 1, self.schema), exponential_bound(*i, self.schema));
-                (cell.total() != 0.0 && lower < clear && upper > clear).then_some(upper)
+                (cell.total() != 0.0 && lower < candidate && upper > candidate).then_some(upper)
             };
-            let found = self.positive.iter().chain(&self.negative).find_map(across);
+            let found = self.positive.iter().chain(&self.negative).find_map(split_bucket_upper);
             match found {
-                Some(upper) => clear = upper,
-                None => return clear,
+                Some(upper) => candidate = upper,
+                None => return candidate,
             }
         }
     }
@@ -186,7 +186,7 @@ impl UnpackedHistogram {
         if threshold <= self.zero_threshold {
             return;
         }
-        self.zero_threshold = self.clear_threshold(threshold);
+        self.zero_threshold = self.aligned_threshold(threshold);
         for side in [&mut self.positive, &mut self.negative] {
             for (i, cell) in std::mem::take(side) {
                 if exponential_bound(i - 1, self.schema) < self.zero_threshold {
@@ -210,27 +210,29 @@ pub(super) fn is_reset(h: &Histogram, before: &Histogram) -> bool {
     if h.count < before.count || h.is_custom() != before.is_custom() {
         return true;
     }
-    let (mut now, mut then) = (UnpackedHistogram::of(h), UnpackedHistogram::of(before));
-    if now.is_custom() {
-        let both: Vec<f64> = now.bounds.iter().copied().filter(|b| then.bounds.contains(b)).collect();
-        now.narrow(&both);
-        then.narrow(&both);
-        return shrank(&now.positive, &then.positive);
+    let (mut current, mut previous) = (UnpackedHistogram::of(h), UnpackedHistogram::of(before));
+    if current.is_custom() {
+        let common_bounds: Vec<f64> = current.bounds.iter().copied().filter(|b| previous.bounds.contains(b)).collect();
+        current.narrow(&common_bounds);
+        previous.narrow(&common_bounds);
+        return has_decreased(&current.positive, &previous.positive);
     }
     if h.schema > before.schema || h.zero_threshold < before.zero_threshold {
         return true;
     }
-    then.widen_zero(h.zero_threshold);
-    then.coarsen(h.schema);
-    then.zero_threshold != now.zero_threshold
-        || now.zero.total() < then.zero.total()
-        || shrank(&now.positive, &then.positive)
-        || shrank(&now.negative, &then.negative)
+    previous.widen_zero(h.zero_threshold);
+    previous.coarsen(h.schema);
+    previous.zero_threshold != current.zero_threshold
+        || current.zero.total() < previous.zero.total()
+        || has_decreased(&current.positive, &previous.positive)
+        || has_decreased(&current.negative, &previous.negative)
 }
 
 /// Whether any bucket has decreased, or a populated bucket has disappeared.
-fn shrank(now: &BucketCounts, then: &BucketCounts) -> bool {
-    then.iter().any(|(i, cell)| now.get(i).map_or(cell.total() != 0.0, |now| now.total() < cell.total()))
+fn has_decreased(current: &BucketCounts, previous: &BucketCounts) -> bool {
+    previous
+        .iter()
+        .any(|(i, cell)| current.get(i).map_or(cell.total() != 0.0, |current| current.total() < cell.total()))
 }
 
 /// Returns the total, preserving the sign of a zero that was never added to.

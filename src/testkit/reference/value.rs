@@ -55,14 +55,14 @@ pub(super) fn at(series: &[StepSeries], t: i64) -> Vec<Element> {
 }
 
 /// Assembles per-step vectors into series by label set. Duplicate label sets at one step are an error. A single step
-/// keeps its element order, and its duplicates unless `equal_labels_fail` is set.
-pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, equal_labels_fail: bool) -> Result<Vec<StepSeries>, Error> {
-    let single = steps.len() == 1;
+/// keeps its element order, and its duplicates unless `reject_duplicates` is set.
+pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, reject_duplicates: bool) -> Result<Vec<StepSeries>, Error> {
+    let is_single_step = steps.len() == 1;
     let mut out: Vec<(usize, StepSeries)> = Vec::new();
     for (t, elements) in steps {
         for Element { labels, dropped, sample, from } in elements {
             let known = out.iter().position(|(_, s)| s.labels == labels);
-            let known = known.filter(|_| !single || equal_labels_fail);
+            let known = known.filter(|_| !is_single_step || reject_duplicates);
             let n = known.unwrap_or_else(|| {
                 out.push((from, StepSeries { labels, dropped, samples: StepSamples::new() }));
                 out.len() - 1
@@ -73,7 +73,7 @@ pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, equal_labels_fail: bool) 
             }
         }
     }
-    if !single {
+    if !is_single_step {
         out.sort_by_key(|(from, _)| *from);
     }
     Ok(out.into_iter().map(|(_, series)| series).collect())

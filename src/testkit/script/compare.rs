@@ -78,9 +78,9 @@ pub fn check_vector(eval: &Eval, got: &[InstantSample], ordered: bool) -> Result
 
 pub fn check_matrix(want: &[ExpectedSeries], got: &[RangeSeries], grid: StepGrid) -> Result<(), String> {
     check_sorted(got)?;
-    let got_by: BTreeMap<&Labels, &RangeSeries> = got.iter().map(|s| (&s.labels, s)).collect();
+    let got_by_labels: BTreeMap<&Labels, &RangeSeries> = got.iter().map(|s| (&s.labels, s)).collect();
     for want in want {
-        let Some(got) = got_by.get(&want.labels) else {
+        let Some(got) = got_by_labels.get(&want.labels) else {
             if want.points.iter().all(Option::is_none) {
                 continue;
             }
@@ -104,18 +104,18 @@ fn check_series(want: &ExpectedSeries, got: &RangeSeries, grid: StepGrid) -> Res
     let labels = &got.labels;
     for (i, point) in want.points.iter().enumerate() {
         let t = grid.start + i as i64 * grid.step;
-        let (Some(written), true) = (point, t <= grid.end) else { continue };
-        let found = match &written.point {
+        let (Some(expected), true) = (point, t <= grid.end) else { continue };
+        let found = match &expected.point {
             Point::Float(_) => floats.next().map(|(t, v)| (*t, Sample::Float(*v))),
             Point::Histogram(_) => histograms.next().map(|(t, h)| (*t, Sample::Histogram(h.clone()))),
         };
         let Some((got_t, sample)) = found else {
-            return Err(format!("{labels}: expected {:?} at {t}, got nothing; result {got:?}", written.point));
+            return Err(format!("{labels}: expected {:?} at {t}, got nothing; result {got:?}", expected.point));
         };
         if got_t != t {
-            return Err(format!("{labels}: expected {:?} at {t}, got a sample at {got_t}", written.point));
+            return Err(format!("{labels}: expected {:?} at {t}, got a sample at {got_t}", expected.point));
         }
-        check_sample(labels, written, &sample).map_err(|e| format!("at {t}: {e}"))?;
+        check_sample(labels, expected, &sample).map_err(|e| format!("at {t}: {e}"))?;
     }
     match (floats.next(), histograms.next()) {
         (None, None) => Ok(()),
@@ -129,21 +129,21 @@ pub fn check_annotations(eval: &Eval, query: &str, got: &Annotations) -> Result<
     check_severity(&eval.info, "info", &got.render(Severity::Info, query, 0))
 }
 
-fn check_severity(want: &ExpectedAnnotations, word: &str, got: &[String]) -> Result<(), String> {
+fn check_severity(want: &ExpectedAnnotations, severity: &str, got: &[String]) -> Result<(), String> {
     if want.none && !got.is_empty() {
-        return Err(format!("expected no {word} but got {got:?}"));
+        return Err(format!("expected no {severity} but got {got:?}"));
     }
     if (want.any || !want.some.is_empty()) && got.is_empty() {
-        return Err(format!("expected a {word} but got none"));
+        return Err(format!("expected a {severity} but got none"));
     }
     if want.some.is_empty() {
         return Ok(());
     }
     if let Some(unmatched) = want.some.iter().find(|p| !got.iter().any(|g| p.matches(g))) {
-        return Err(format!("expected {word} {unmatched:?}, got {got:?}"));
+        return Err(format!("expected {severity} {unmatched:?}, got {got:?}"));
     }
     match got.iter().find(|g| !want.some.iter().any(|p| p.matches(g))) {
-        Some(extra) => Err(format!("unexpected {word} {extra:?}")),
+        Some(extra) => Err(format!("unexpected {severity} {extra:?}")),
         None => Ok(()),
     }
 }

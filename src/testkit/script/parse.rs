@@ -121,22 +121,22 @@ pub(crate) fn parse_script(text: &str) -> Result<Vec<Command>, String> {
         let end = (at..lines.len()).find(|i| lines[*i].is_empty()).unwrap_or(lines.len());
         let word = line.split_whitespace().next().unwrap_or("").to_ascii_lowercase();
         let number = at + 1;
-        let tag = |e: String| format!("line {number}: {e}");
+        let with_line = |e: String| format!("line {number}: {e}");
         if word.is_empty() {
             at += 1;
         } else if word == "clear" {
             out.push(Command { line: number, kind: CommandKind::Clear });
             at += 1;
         } else if word.starts_with("load") {
-            let load = parse_load(&lines[at..end]).map_err(tag)?;
+            let load = parse_load(&lines[at..end]).map_err(with_line)?;
             out.push(Command { line: number, kind: CommandKind::Load(load) });
             at = end;
         } else if word.starts_with("eval") {
-            let (eval, used) = parse_eval(&lines[at..end]).map_err(tag)?;
+            let (eval, used) = parse_eval(&lines[at..end]).map_err(with_line)?;
             out.push(Command { line: number, kind: CommandKind::Eval(Box::new(eval)) });
             at += used;
         } else {
-            return Err(tag(format!("invalid command {line:?}")));
+            return Err(with_line(format!("invalid command {line:?}")));
         }
     }
     Ok(out)
@@ -159,7 +159,7 @@ fn parse_load(lines: &[&str]) -> Result<Load, String> {
         }
         let points = parse_values(&line[end..])?;
         let starts = match starts.take() {
-            Some((of, starts)) if of == labels && starts.len() == points.len() => starts,
+            Some((start_labels, starts)) if start_labels == labels && starts.len() == points.len() => starts,
             Some(_) => return Err(format!("start timestamps do not match the samples of {labels}")),
             None => Vec::new(),
         };
@@ -171,8 +171,8 @@ fn parse_load(lines: &[&str]) -> Result<Load, String> {
 
 /// Parses the metric before a line's values. Stops at `{{`, which begins a histogram rather than a label list.
 fn metric(line: &str) -> Result<(Labels, usize), String> {
-    let blank = |at: &usize| line[..*at].ends_with(char::is_whitespace);
-    let end = line.match_indices("{{").map(|(at, _)| at).find(blank).unwrap_or(line.len());
+    let follows_space = |at: &usize| line[..*at].ends_with(char::is_whitespace);
+    let end = line.match_indices("{{").map(|(at, _)| at).find(follows_space).unwrap_or(line.len());
     parse_metric(&line[..end]).map_err(|e| e.to_string())
 }
 
@@ -208,12 +208,12 @@ fn parse_eval(lines: &[&str]) -> Result<(Eval, usize), String> {
         string: None,
         matrix: None,
     };
-    let fails = suffix.as_deref() == Some("fail");
-    if fails {
+    let expects_failure = suffix.as_deref() == Some("fail");
+    if expects_failure {
         eval.fail.push(Pattern::Any);
     }
     for (i, line) in lines.iter().enumerate().skip(1) {
-        if parse_expectation(line, &mut eval, fails)? {
+        if parse_expectation(line, &mut eval, expects_failure)? {
             return Ok((eval, i + 1));
         }
     }
@@ -221,13 +221,13 @@ fn parse_eval(lines: &[&str]) -> Result<(Eval, usize), String> {
 }
 
 /// Reads one line of an eval's body; `true` when it ends the block.
-fn parse_expectation(line: &str, eval: &mut Eval, fails: bool) -> Result<bool, String> {
+fn parse_expectation(line: &str, eval: &mut Eval, expects_failure: bool) -> Result<bool, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    if fails && words[0] == "expected_fail_message" {
+    if expects_failure && words[0] == "expected_fail_message" {
         eval.fail = vec![Pattern::Text(line["expected_fail_message".len()..].trim().to_owned())];
         return Ok(true);
     }
-    if fails && words[0] == "expected_fail_regexp" {
+    if expects_failure && words[0] == "expected_fail_regexp" {
         eval.fail = vec![Pattern::Regex(regex(line["expected_fail_regexp".len()..].trim())?)];
         return Ok(true);
     }
@@ -277,13 +277,13 @@ fn parse_expect(text: &str, eval: &mut Eval) -> Result<(), String> {
 
 fn bare_number(line: &str) -> Option<f64> {
     let plain = line.trim_start_matches(['+', '-']);
-    let number = plain.starts_with(|c: char| c.is_ascii_digit() || c == '.')
+    let is_number = plain.starts_with(|c: char| c.is_ascii_digit() || c == '.')
         || plain.eq_ignore_ascii_case("nan")
         || plain.eq_ignore_ascii_case("inf");
     if let Some(hex) = plain.strip_prefix("0x") {
         return u64::from_str_radix(hex, 16).ok().map(|v| v as f64);
     }
-    number.then(|| line.parse().ok()).flatten()
+    is_number.then(|| line.parse().ok()).flatten()
 }
 
 /// The text of a Go string literal.

@@ -123,10 +123,10 @@ fn run<S: Storage>(text: &str, storage: &mut S, runner: Runner<'_, S>) -> Result
 fn store(load: &Load, storage: &mut impl Storage) -> Result<(), String> {
     for series in &load.series {
         for (i, point) in series.points.iter().enumerate() {
-            let Some(written) = point else { continue };
+            let Some(value) = point else { continue };
             let t = i as i64 * load.step;
             let start = series.starts.get(i).copied().flatten().map_or(0, |d| t + d);
-            storage.append(&series.labels, t, start, &written.point)?;
+            storage.append(&series.labels, t, start, &value.point)?;
         }
     }
     if load.with_nhcb {
@@ -161,9 +161,9 @@ impl<S> Runner<'_, S> {
                 let Some(pinned) = pin(&ast, t) else { return Ok(()) };
                 let times = if t == 0 { vec![-1000, 0, 1000] } else { vec![-10 * t, 0, t / 5, t, 10 * t] };
                 for at in times {
-                    let tag = |e: String| format!("pinned to {t} and evaluated at {at}: {e}");
-                    self.check_once(eval, source, &pinned, Times::Instant(at)).map_err(tag)?;
-                    self.check_as_range(eval, source, &pinned, at).map_err(tag)?;
+                    let with_context = |e: String| format!("pinned to {t} and evaluated at {at}: {e}");
+                    self.check_once(eval, source, &pinned, Times::Instant(at)).map_err(with_context)?;
+                    self.check_as_range(eval, source, &pinned, at).map_err(with_context)?;
                 }
                 Ok(())
             }
@@ -184,17 +184,17 @@ impl<S> Runner<'_, S> {
             return Ok(());
         }
         let grid = StepGrid { start: t - 60_000, end: t + 60_000, step: 60_000 };
-        let tag = |e: String| format!("as a range query around {t}: {e}");
-        let result = (self.evaluate)(source, ast, Times::Range(grid)).map_err(tag)?;
+        let with_context = |e: String| format!("as a range query around {t}: {e}");
+        let result = (self.evaluate)(source, ast, Times::Range(grid)).map_err(with_context)?;
         if eval.ordered {
             return Ok(());
         }
-        let QueryValue::Matrix(matrix) = result.value else { return Err(tag("not a matrix".into())) };
-        check_sorted(&matrix).map_err(tag)?;
+        let QueryValue::Matrix(matrix) = result.value else { return Err(with_context("not a matrix".into())) };
+        check_sorted(&matrix).map_err(with_context)?;
         if let Some(want) = eval.scalar {
             let got = matrix.iter().flat_map(|s| &s.floats).find(|p| p.0 == t).map(|p| p.1);
             let same = got.is_some_and(|v| super::compare::floats_equal(want, v));
-            return if same { Ok(()) } else { Err(tag(format!("expected {want}, got {got:?}"))) };
+            return if same { Ok(()) } else { Err(with_context(format!("expected {want}, got {got:?}"))) };
         }
         let mut samples = Vec::new();
         for series in matrix {
@@ -203,7 +203,7 @@ impl<S> Runner<'_, S> {
             let labels = &series.labels;
             samples.extend(floats.chain(histograms).map(|sample| InstantSample { labels: labels.clone(), t, sample }));
         }
-        check_vector(eval, &samples, false).map_err(tag)
+        check_vector(eval, &samples, false).map_err(with_context)
     }
 }
 
@@ -231,9 +231,9 @@ fn pin(ast: &Ast, t: i64) -> Option<Ast> {
     while let Some(id) = stack.pop() {
         let mut descend = true;
         match pinned.expr_mut(id) {
-            Expr::Vector(vs) => fix(&mut vs.shift.at, t),
+            Expr::Vector(vs) => pin_at(&mut vs.shift.at, t),
             Expr::Subquery(sub) => {
-                fix(&mut sub.shift.at, t);
+                pin_at(&mut sub.shift.at, t);
                 descend = false;
             }
             _ => {}
@@ -245,7 +245,7 @@ fn pin(ast: &Ast, t: i64) -> Option<Ast> {
     Some(pinned)
 }
 
-fn fix(at: &mut Option<At>, t: i64) {
+fn pin_at(at: &mut Option<At>, t: i64) {
     if !matches!(at, Some(At::Time(_))) {
         *at = Some(At::Time(t));
     }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Planted;
-use super::world::{EPOCH, GROUPS, NODES, REPLICAS, World, first_groups};
+use super::world::{EPOCH, INITIAL_SHARDS, NODES, REPLICAS, World, initial_groups};
 use crate::meta::{ClusterId, Command, Init, JoinDetails, META, MetaReply, Node, Placement, protocol};
 use crate::model::NodeId;
 use crate::raft::{GroupId, Peer, ReplicaId};
@@ -51,12 +51,12 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
         node: first,
         bucket: String::new(),
         replication: REPLICAS as u32,
-        shards: GROUPS,
+        shards: INITIAL_SHARDS,
         shard_replicas: Vec::new(),
         epoch: EPOCH,
         tables: Vec::new(),
     };
-    decide(world, Command::Init(init)).await;
+    propose_until_applied(world, Command::Init(init)).await;
     for node in 2..=NODES {
         let meta_replica = Some(meta_replica(node));
         let join = JoinDetails {
@@ -66,18 +66,20 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
             meta_replica,
             ..JoinDetails::default()
         };
-        decide(world, Command::Join(join)).await;
+        propose_until_applied(world, Command::Join(join)).await;
     }
-    let shards = first_groups().map(|group| (group, placement(group, REPLICAS)));
+    let shards = initial_groups().map(|group| (group, placement(group, REPLICAS)));
     let changes = shards.chain([(META, placement(META, NODES))]).collect();
-    decide(world, Command::Place { changes, based_on: u64::MAX }).await;
+    propose_until_applied(world, Command::Place { changes, based_on: u64::MAX }).await;
 }
 
-async fn decide(world: &World, command: Command) {
+async fn propose_until_applied(world: &World, command: Command) {
     loop {
         if let Some(running) = world.running(1) {
             match running.meta.propose(command.clone()).await {
-                Ok(MetaReply::Refused(refusal)) => return world.violated("the_cluster_is_made", refusal.to_string()),
+                Ok(MetaReply::Refused(refusal)) => {
+                    return world.record_violation("the_cluster_is_made", refusal.to_string());
+                }
                 Ok(_) => return,
                 Err(e) => world.trace.event(|| format!("the cluster is not bootstrapped yet: {e}")),
             }

@@ -31,17 +31,17 @@ const EARLY_ACK_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct SimBucket {
     pub(super) store: Arc<dyn ObjectStore>,
     /// Failed requests per thousand.
-    pub(super) refused: AtomicU64,
+    pub(super) failures_per_mille: AtomicU64,
     /// The maximum latency in microseconds.
     pub(super) latency_us: AtomicU64,
-    /// Modification times in Unix milliseconds, on which deletion depends.
-    written: Mutex<BTreeMap<Path, i64>>,
+    /// Modification times in Unix milliseconds, which decide when an object may be deleted.
+    modified_at: Mutex<BTreeMap<Path, i64>>,
 }
 
 impl SimBucket {
     pub(super) fn new() -> Self {
-        let (refused, latency_us) = (AtomicU64::new(0), AtomicU64::new(NORMAL_LATENCY_US));
-        Self { store: Arc::new(InMemory::new()), refused, latency_us, written: Mutex::default() }
+        let (failures_per_mille, latency_us) = (AtomicU64::new(0), AtomicU64::new(NORMAL_LATENCY_US));
+        Self { store: Arc::new(InMemory::new()), failures_per_mille, latency_us, modified_at: Mutex::default() }
     }
 
     /// Opens the tables directly, bypassing the cluster and all faults.
@@ -55,34 +55,36 @@ impl SimBucket {
     }
 
     pub(super) fn heal(&self) {
-        self.refused.store(0, Ordering::Relaxed);
+        self.failures_per_mille.store(0, Ordering::Relaxed);
         self.latency_us.store(NORMAL_LATENCY_US, Ordering::Relaxed);
     }
 }
 
 /// Returns one process's handle to the bucket.
-pub(super) fn of_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket {
-    let (planning, pacing, dating) = (Arc::clone(world), Arc::clone(world), Arc::clone(world));
+pub(super) fn for_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket {
+    let (fault_world, latency_world, clock_world) = (Arc::clone(world), Arc::clone(world), Arc::clone(world));
     let plan = move |op, key: &Path| match alive.load(Ordering::Relaxed) {
-        true => fault(&planning, op, key),
+        true => fault(&fault_world, op, key),
         false => Fault::Reject,
     };
-    let latency = move || Duration::from_micros(pacing.rng.below(pacing.bucket.latency_us.load(Ordering::Relaxed) + 1));
-    let written = move |key: &Path| {
-        let written = dating.bucket.written.lock().get(key).copied();
-        // With the bucket's clock far in the future, the node's clock alone decides expiry.
-        if dating.planted(Planted::ExpiredByOneClock) { Some(i64::MAX / 4) } else { written }
+    let latency = move || {
+        Duration::from_micros(latency_world.rng.below(latency_world.bucket.latency_us.load(Ordering::Relaxed) + 1))
     };
-    FaultyStore::with_modified_times(Arc::clone(&world.bucket.store), plan, latency, written)
+    let modified_at = move |key: &Path| {
+        let modified_at = clock_world.bucket.modified_at.lock().get(key).copied();
+        // With the bucket's clock far in the future, the node's clock alone decides expiry.
+        if clock_world.planted(Planted::ExpiredByOneClock) { Some(i64::MAX / 4) } else { modified_at }
+    };
+    FaultyStore::with_modified_times(Arc::clone(&world.bucket.store), plan, latency, modified_at)
 }
 
 fn fault(world: &World, op: StoreOp, key: &Path) -> Fault {
     match op {
-        StoreOp::Put | StoreOp::Create => drop(world.bucket.written.lock().insert(key.clone(), world.now_ms())),
+        StoreOp::Put | StoreOp::Create => drop(world.bucket.modified_at.lock().insert(key.clone(), world.now_ms())),
         StoreOp::Delete => world.count("object removed"),
         StoreOp::Get | StoreOp::List => {}
     }
-    if world.rng.below(1000) < world.bucket.refused.load(Ordering::Relaxed) {
+    if world.rng.below(1000) < world.bucket.failures_per_mille.load(Ordering::Relaxed) {
         return match (op, world.rng.below(3)) {
             (StoreOp::Create, 0) => Fault::FalseConflict,
             (StoreOp::Put | StoreOp::Create, 1) => Fault::LostResponse,

@@ -20,7 +20,7 @@ use crate::env::{Disk, DiskFile, Rng, SeededRng, SimDisk};
 /// The size of a log frame without payload, and the offset of its kind byte.
 const EMPTY_FRAME_BYTES: usize = 56;
 const KIND_OFFSET: usize = 8;
-const VOTE: u8 = 4;
+const VOTE_FRAME_KIND: u8 = 4;
 
 /// One process's handle to a disk.
 #[derive(Clone)]
@@ -39,11 +39,11 @@ pub(super) struct NodeDisk {
 
 struct NodeFile {
     file: Arc<dyn DiskFile>,
-    on: NodeDisk,
+    node_disk: NodeDisk,
     /// Whether the file is a log segment.
-    log: bool,
+    is_log: bool,
     /// The kind of the last write.
-    last: Mutex<WriteKind>,
+    last_write: Mutex<WriteKind>,
 }
 
 #[derive(Clone, Copy)]
@@ -54,13 +54,13 @@ enum WriteKind {
 }
 
 impl NodeDisk {
-    fn check(&self) -> io::Result<()> {
+    fn check_alive(&self) -> io::Result<()> {
         if self.alive.load(Ordering::Relaxed) { Ok(()) } else { Err(io::Error::other("this process is dead")) }
     }
 
     fn file(&self, path: &Path, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        let log = path.parent().is_some_and(|dir| dir.ends_with("log"));
-        Arc::new(NodeFile { file, on: self.clone(), log, last: Mutex::new(WriteKind::Other) })
+        let is_log = path.parent().is_some_and(|dir| dir.ends_with("log"));
+        Arc::new(NodeFile { file, node_disk: self.clone(), is_log, last_write: Mutex::new(WriteKind::Other) })
     }
 
     fn run_deferred_sync(&self) -> io::Result<()> {
@@ -71,38 +71,38 @@ impl NodeDisk {
 
 impl Disk for NodeDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.check()?;
+        self.check_alive()?;
         self.run_deferred_sync()?;
         Ok(self.file(path, self.disk.create(path)?))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        self.check()?;
+        self.check_alive()?;
         Ok(self.file(path, self.disk.open(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.check()?;
+        self.check_alive()?;
         self.disk.rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.check()?;
+        self.check_alive()?;
         self.disk.remove(path)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.check()?;
+        self.check_alive()?;
         self.disk.list(dir)
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        self.check()?;
+        self.check_alive()?;
         self.disk.create_dir(dir)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.check()?;
+        self.check_alive()?;
         self.disk.sync_dir(dir)
     }
 
@@ -115,10 +115,10 @@ impl Disk for NodeDisk {
 
 impl DiskFile for NodeFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.on.run_deferred_sync()?;
-        *self.last.lock() = match bytes.get(KIND_OFFSET) {
-            Some(&VOTE) if bytes.len() == EMPTY_FRAME_BYTES => WriteKind::Vote,
-            Some(_) if offset > 0 && self.log => WriteKind::OtherFrames,
+        self.node_disk.run_deferred_sync()?;
+        *self.last_write.lock() = match bytes.get(KIND_OFFSET) {
+            Some(&VOTE_FRAME_KIND) if bytes.len() == EMPTY_FRAME_BYTES => WriteKind::Vote,
+            Some(_) if offset > 0 && self.is_log => WriteKind::OtherFrames,
             _ => WriteKind::Other,
         };
         self.file.write_at(offset, bytes)
@@ -133,13 +133,13 @@ impl DiskFile for NodeFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        let early = match *self.last.lock() {
-            WriteKind::Vote => matches!(self.on.planted, Some(Planted::AckBeforeSync | Planted::VoteNotSynced)),
-            WriteKind::OtherFrames => self.on.planted == Some(Planted::AckBeforeSync),
+        let skips_sync = match *self.last_write.lock() {
+            WriteKind::Vote => matches!(self.node_disk.planted, Some(Planted::AckBeforeSync | Planted::VoteNotSynced)),
+            WriteKind::OtherFrames => self.node_disk.planted == Some(Planted::AckBeforeSync),
             WriteKind::Other => false,
         };
-        if early {
-            *self.on.deferred_sync.lock() = Some(Arc::clone(&self.file));
+        if skips_sync {
+            *self.node_disk.deferred_sync.lock() = Some(Arc::clone(&self.file));
             return Ok(());
         }
         self.file.sync()

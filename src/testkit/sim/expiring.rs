@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::node::SimProcess;
-use super::workload::{REQUEST_TIMEOUT, select_of};
+use super::workload::{REQUEST_TIMEOUT, select_series};
 use super::world::{NODES, World};
 use crate::config::Limits;
 use crate::env::{Rng, SeededRng};
@@ -40,7 +40,7 @@ pub(super) fn is_enabled(seed: u64) -> bool {
 pub(super) async fn size(world: &World) -> u64 {
     let Some((tenant, _)) = limits(&Limits::default()) else { return 0 };
     let size = world.bucket.size(&layout::table(&TableDir::new(&tenant, DirEncoding::At))).await;
-    size.inspect_err(|e| world.violated("bucket_is_listed", e.to_string())).unwrap_or_default()
+    size.inspect_err(|e| world.record_violation("bucket_is_listed", e.to_string())).unwrap_or_default()
 }
 
 /// Runs until the simulation stops.
@@ -51,7 +51,7 @@ pub(super) async fn run(world: Arc<World>) {
     let mut acked = BTreeSet::new();
     while !world.is_stopped() {
         tokio::time::sleep(REQUEST_INTERVAL).await;
-        world.lull().await;
+        world.idle_period().await;
         let (t, node) = (world.now_ms(), 1 + rng.below(NODES));
         let Some(running) = world.running(node) else { continue };
         if rng.below(3) > 0 {
@@ -61,7 +61,7 @@ pub(super) async fn run(world: Arc<World>) {
             continue;
         }
         let matcher = Matcher::equal("__name__", NAME);
-        let read = select_of(&running, tenant.clone(), matcher, TimeRange::all());
+        let read = select_series(&running, tenant.clone(), matcher, TimeRange::all());
         let Ok(Ok(read)) = tokio::time::timeout(REQUEST_TIMEOUT, read).await else { continue };
         if !running.alive.load(Ordering::Relaxed) {
             continue;
@@ -70,9 +70,9 @@ pub(super) async fn run(world: Arc<World>) {
         // Read the clock again: time has passed during the query.
         let kept_from = world.now_ms() - RETENTION.as_millis() as i64;
         acked = acked.split_off(&kept_from);
-        if let Some(gone) = acked.range(..=t).find(|t| !found.contains(t)) {
-            let age = (world.now_ms() - gone) / 60_000;
-            world.violated("samples_are_kept", format!("node {node}: a sample is gone after {age} min"));
+        if let Some(missing) = acked.range(..=t).find(|t| !found.contains(t)) {
+            let age = (world.now_ms() - missing) / 60_000;
+            world.record_violation("samples_are_kept", format!("node {node}: a sample is gone after {age} min"));
         }
     }
 }

@@ -14,16 +14,16 @@ use super::Planted;
 use super::bucket::NORMAL_LATENCY_US;
 use super::invariants;
 use super::network::{HEALTHY_LINKS, LinkQuality};
-use super::world::{DISK_US, NODES, World};
+use super::world::{DISK_LATENCY_US, NODES, World};
 use crate::env::Rng;
 use crate::meta::META;
 use crate::raft::GroupId;
 
 const HOUR_MS: i64 = 3_600_000;
 
-/// Injects faults for `time`.
-pub(super) async fn run(world: &Arc<World>, time: Duration) {
-    let end = Instant::now() + time;
+/// Injects faults until `duration` has elapsed.
+pub(super) async fn run(world: &Arc<World>, duration: Duration) {
+    let end = Instant::now() + duration;
     let pause = Duration::from_millis([300, 1500, 4000][world.rng.below(3) as usize]);
     while Instant::now() < end {
         tokio::time::sleep(world.random_duration(pause).min(end - Instant::now())).await;
@@ -37,7 +37,7 @@ pub(super) async fn idle_periods(world: Arc<World>) {
     while !world.is_healed() && !world.config.raft.quiesce_after.is_zero() {
         tokio::time::sleep(world.random_duration(Duration::from_secs(6))).await;
         let until = Instant::now() + world.random_duration(Duration::from_secs(15));
-        *world.lull.lock() = until;
+        *world.idle_period.lock() = until;
         tokio::time::sleep_until(until).await;
         if (1..=NODES).filter_map(|id| world.running(id)).any(|running| running.quiesced.get() > 0) {
             world.count("groups quiesced");
@@ -56,18 +56,18 @@ fn group(world: &World) -> GroupId {
 }
 
 fn inject_one(world: &Arc<World>) {
-    let down = world.random_duration(Duration::from_millis([50, 1000, 6000][world.rng.below(3) as usize]));
+    let downtime = world.random_duration(Duration::from_millis([50, 1000, 6000][world.rng.below(3) as usize]));
     let fault = world.rng.below(18);
     match fault {
-        0 | 1 => crash(world, node(world), true, down, "power lost"),
-        2 => crash(world, node(world), false, down, "process killed"),
+        0 | 1 => crash(world, node(world), true, downtime, "power lost"),
+        2 => crash(world, node(world), false, downtime, "process killed"),
         3 | 4 => {
-            let leader = world.led(group(world)).map(|(id, _)| id);
-            leader.into_iter().for_each(|id| crash(world, id, true, down, "leader lost power"));
+            let leader = world.group_leader(group(world)).map(|(id, _)| id);
+            leader.into_iter().for_each(|id| crash(world, id, true, downtime, "leader lost power"));
         }
         // Only a cluster-wide power loss exposes an early acknowledgement, so never skip it when that is planted.
         5 if world.rng.below(3) > 0 && !world.planted(Planted::AckBeforeSync) => heal(world),
-        5 => (1..=NODES).for_each(|id| crash(world, id, true, world.random_duration(down), "all lost power")),
+        5 => (1..=NODES).for_each(|id| crash(world, id, true, world.random_duration(downtime), "all lost power")),
         6 => {
             let id = node(world);
             world.count("power loss scheduled");
@@ -77,9 +77,9 @@ fn inject_one(world: &Arc<World>) {
         8..=10 => heal(world),
         11 => degrade_network(world),
         12 => {
-            let slow = [DISK_US, 5_000, 60_000, 400_000][world.rng.below(4) as usize];
+            let latency_us = [DISK_LATENCY_US, 5_000, 60_000, 400_000][world.rng.below(4) as usize];
             world.count("disk slowed");
-            world.nodes[&node(world)].latency_us.store(slow, Ordering::Relaxed);
+            world.nodes[&node(world)].latency_us.store(latency_us, Ordering::Relaxed);
         }
         13 => {
             // When nodes compare clocks, a majority of clocks must stay correct.
@@ -90,24 +90,24 @@ fn inject_one(world: &Arc<World>) {
             world.count("clock jumped");
             world.nodes[&(1 + world.rng.below(nodes))].clock.skew(skew);
         }
-        14 => snapshot(world),
+        14 => trigger_snapshot(world),
         15 | 16 => bucket(world),
-        _ => transfer(world),
+        _ => transfer_leadership(world),
     }
 }
 
-fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration, reason: &'static str) {
+fn crash(world: &Arc<World>, node: u64, loses_power: bool, downtime: Duration, reason: &'static str) {
     if world.running(node).is_some() {
         world.count(reason);
-        world.crash(node, power, down, reason);
+        world.crash(node, loses_power, downtime, reason);
     }
 }
 
 /// May crash a node at a critical moment. Rarer moments pass a higher `weight`.
 pub(super) fn maybe_crash(world: &Arc<World>, node: u64, weight: u64, reason: &'static str) {
     if !world.is_healed() && world.rng.below(1000) < weight * world.crash_rate {
-        let down = world.random_duration(Duration::from_millis(500));
-        crash(world, node, true, down, reason);
+        let downtime = world.random_duration(Duration::from_millis(500));
+        crash(world, node, true, downtime, reason);
     }
 }
 
@@ -120,11 +120,12 @@ pub(super) fn maybe_pause(world: &World, node: u64) {
 
 fn partition(world: &World) {
     let side = world.rng.below(1 << NODES);
-    let on = |node: u64| side >> (node - 1) & 1 == 1;
+    let is_on_side = |node: u64| side >> (node - 1) & 1 == 1;
     let one_way = world.rng.below(2) == 0;
     let all = (1..=NODES).flat_map(|a| (1..=NODES).map(move |b| (a, b)));
-    let between = all.filter(|(a, b)| if one_way { on(*a) && !on(*b) } else { on(*a) != on(*b) });
-    world.network.cut(between);
+    let links =
+        all.filter(|(a, b)| if one_way { is_on_side(*a) && !is_on_side(*b) } else { is_on_side(*a) != is_on_side(*b) });
+    world.network.cut(links);
     world.count(if one_way { "cut one way" } else { "cut" });
     world.trace.event(|| format!("cut {side:05b}{}", if one_way { ", one way" } else { "" }));
 }
@@ -137,11 +138,11 @@ fn heal(world: &World) {
 }
 
 fn bucket(world: &World) {
-    let refused = [0, 100, 500, 1000][world.rng.below(4) as usize];
+    let failures_per_mille = [0, 100, 500, 1000][world.rng.below(4) as usize];
     let latency = [NORMAL_LATENCY_US, 100_000, 1_000_000][world.rng.below(3) as usize];
     world.count("bucket slow or failing");
-    world.trace.event(|| format!("the bucket fails {refused} of 1000 requests, latency up to {latency} us"));
-    world.bucket.refused.store(refused, Ordering::Relaxed);
+    world.trace.event(|| format!("the bucket fails {failures_per_mille} of 1000 requests, latency up to {latency} us"));
+    world.bucket.failures_per_mille.store(failures_per_mille, Ordering::Relaxed);
     world.bucket.latency_us.store(latency, Ordering::Relaxed);
 }
 
@@ -154,7 +155,7 @@ fn degrade_network(world: &World) {
 }
 
 /// Makes a random replica write a snapshot and truncate its log.
-fn snapshot(world: &Arc<World>) {
+fn trigger_snapshot(world: &Arc<World>) {
     let running = world.running(node(world));
     if let Some(replica) = running.and_then(|running| running.host.group(group(world))) {
         world.count("snapshot");
@@ -163,8 +164,8 @@ fn snapshot(world: &Arc<World>) {
     }
 }
 
-fn transfer(world: &Arc<World>) {
-    let Some((_, leader)) = world.led(group(world)) else { return };
+fn transfer_leadership(world: &Arc<World>) {
+    let Some((_, leader)) = world.group_leader(group(world)) else { return };
     let voters: Vec<_> = leader.members().voters.into_keys().collect();
     if let Some(to) = voters.get(world.rng.below(voters.len() as u64) as usize).copied() {
         world.count("leader transferred");

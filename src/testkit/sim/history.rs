@@ -16,7 +16,7 @@ pub(super) struct History {
 
 #[derive(Default)]
 struct ClientHistory {
-    tried: BTreeSet<i64>,
+    attempted: BTreeSet<i64>,
     /// Timestamps that were acknowledged, or returned by any read.
     promised: BTreeSet<i64>,
     acked: usize,
@@ -31,7 +31,7 @@ impl History {
     /// The timestamp of a client's next sample: the first one at or after `t` that it has not written yet.
     pub(super) fn next(&mut self, client: u64, mut t: i64) -> i64 {
         let client = self.clients.entry(client).or_default();
-        while !client.tried.insert(t) {
+        while !client.attempted.insert(t) {
             t += 1;
         }
         self.newest = self.newest.max(t);
@@ -66,12 +66,13 @@ impl History {
 
     /// Describes the first anomaly in a read: a sample that is out of order, duplicated, never written or has a wrong
     /// value.
-    pub(super) fn phantom(&self, client: u64, read: &[(i64, f64)]) -> Option<String> {
+    pub(super) fn find_anomaly(&self, client: u64, read: &[(i64, f64)]) -> Option<String> {
         if let Some(pair) = read.windows(2).find(|pair| pair[0].0 >= pair[1].0) {
             return Some(format!("client {client}: {} comes after {}", pair[1].0, pair[0].0));
         }
-        let tried = self.clients.get(&client).map(|c| &c.tried);
-        let wrong = |(t, v): &&(i64, f64)| !tried.is_some_and(|tried| tried.contains(t)) || *v != value(client, *t);
+        let attempted = self.clients.get(&client).map(|c| &c.attempted);
+        let wrong =
+            |(t, v): &&(i64, f64)| !attempted.is_some_and(|attempted| attempted.contains(t)) || *v != value(client, *t);
         read.iter().find(wrong).map(|(t, v)| format!("client {client} never wrote {v} at {t}"))
     }
 }

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::node::SimProcess;
-use super::workload::{OUT_OF_ORDER, select_of};
+use super::workload::{OUT_OF_ORDER, select_series};
 use super::world::{NODES, World};
 use crate::env::Rng;
 use crate::error::Kind;
@@ -37,7 +37,7 @@ struct Import {
 pub(super) async fn run(world: Arc<World>) {
     for number in 0.. {
         tokio::time::sleep(world.random_duration(MAX_PAUSE)).await;
-        world.lull().await;
+        world.idle_period().await;
         if world.is_stopped() {
             return;
         }
@@ -65,12 +65,12 @@ async fn import_once(world: &Arc<World>, tenant: TenantId) -> Option<()> {
         if outcome.samples != expected || !outcome.rejected.is_empty() {
             let (tenant, stored, rejected) = (&import.tenant, outcome.samples, &outcome.rejected);
             let details = format!("{tenant}: {stored} of {expected} {prefix}samples stored, {rejected}");
-            world.violated("imports_are_stored_whole", details);
+            world.record_violation("imports_are_stored_whole", details);
         }
     }
     import.read(world).await?;
     world.count("history imported");
-    import.too_late(world).await
+    import.check_late_samples(world).await
 }
 
 impl Import {
@@ -106,7 +106,7 @@ impl Import {
         loop {
             if let Some(running) = world.running(1 + world.rng.below(NODES)) {
                 let matcher = Matcher::equal("__name__", "imported");
-                let read = select_of(&running, self.tenant.clone(), matcher, TimeRange::all());
+                let read = select_series(&running, self.tenant.clone(), matcher, TimeRange::all());
                 let response = tokio::time::timeout(REQUEST_TIMEOUT, read).await;
                 match response.ok().filter(|_| running.alive.load(Ordering::Relaxed)) {
                     Some(Ok(read)) => {
@@ -114,7 +114,7 @@ impl Import {
                         return Some(());
                     }
                     Some(Err(e)) if !matches!(e.kind, Kind::Unavailable | Kind::Cancelled) => {
-                        world.violated("imports_are_stored_whole", format!("{}: {e}", self.tenant));
+                        world.record_violation("imports_are_stored_whole", format!("{}: {e}", self.tenant));
                         return Some(());
                     }
                     _ => {}
@@ -128,20 +128,20 @@ impl Import {
     }
 
     fn compare(&self, world: &World, read: &[(Labels, Vec<(i64, f64)>)]) {
-        let wrong = |(labels, samples): &&(Labels, Vec<(i64, f64)>)| {
+        let is_wrong = |(labels, samples): &&(Labels, Vec<(i64, f64)>)| {
             !samples.iter().map(|(t, _)| t).eq(&self.times)
                 || samples.iter().any(|(_, v)| v.to_string() != labels.get("n"))
         };
-        if read.len() as u64 != self.series || read.iter().any(|series| wrong(&series)) {
+        if read.len() as u64 != self.series || read.iter().any(|series| is_wrong(&series)) {
             let (tenant, times) = (&self.tenant, &self.times);
             let details = format!("{tenant}: {} series at {times:?} are read as {read:?}", self.series);
-            world.violated("imports_are_stored_whole", details);
+            world.record_violation("imports_are_stored_whole", details);
         }
     }
 
     /// Sends samples that are too old relative to the stored ones. Skipped when nodes compare clocks, because a node
     /// may accept them before its first comparison.
-    async fn too_late(mut self, world: &Arc<World>) -> Option<()> {
+    async fn check_late_samples(mut self, world: &Arc<World>) -> Option<()> {
         if world.compares_clocks {
             return Some(());
         }
@@ -154,7 +154,7 @@ impl Import {
         if outcome.samples != 0 || outcome.rejected.count(Reason::SampleTooOld) != self.series {
             let (tenant, stored, rejected) = (&self.tenant, outcome.samples, &outcome.rejected);
             let details = format!("{tenant}: {stored} of {} late samples stored, {rejected}", self.series);
-            world.violated("late_samples_are_judged_alike", details);
+            world.record_violation("late_samples_are_judged_alike", details);
         }
         Some(())
     }

@@ -16,7 +16,7 @@
 //! - Equal seeds give equal traces, given one seed per OS process and a single-threaded tokio runtime with paused time.
 //! - A crashed node has no outside effect: its disk and bucket operations fail, and its messages are lost.
 //!
-//! *Not here:* connections, HTTP, threads and PromQL evaluation on them; the multi-seed runner (`tests/simulate.rs`).
+//! *Not here:* real connections, HTTP and query threads; the multi-seed runner (`tests/simulate.rs`).
 
 mod bootstrap;
 mod bucket;
@@ -46,7 +46,7 @@ use crate::env::rng;
 use crate::meta::{META, shard_of_group};
 
 /// The time for in-flight messages to drain after a fault begins.
-const IN_FLIGHT: Duration = Duration::from_secs(10);
+const DRAIN_TIME: Duration = Duration::from_secs(10);
 /// How long a shard is unavailable.
 const OUTAGE: Duration = Duration::from_secs(300);
 
@@ -143,30 +143,30 @@ pub async fn without_a_shard(seed: u64) -> SimOutcome {
     let world = healthy_cluster(seed).await;
     let mut clients = rules::clients(&world);
     let began = Instant::now();
-    while world.receivers.firing(&world).is_empty() && began.elapsed() < OUTAGE {
-        tokio::time::sleep(IN_FLIGHT).await;
+    while world.alertmanagers.firing(&world).is_empty() && began.elapsed() < OUTAGE {
+        tokio::time::sleep(DRAIN_TIME).await;
     }
     let shard = world.groups().into_iter().find(|group| shard_of_group(*group).is_some());
     world.network.isolate(shard);
-    tokio::time::sleep(IN_FLIGHT).await;
-    let firing = world.receivers.firing(&world);
+    tokio::time::sleep(DRAIN_TIME).await;
+    let firing = world.alertmanagers.firing(&world);
     if firing.is_empty() {
-        world.violated("told", "no alert fires, so the test proves nothing".into());
+        world.record_violation("told", "no alert fires, so the test proves nothing".into());
     }
     tokio::time::sleep(OUTAGE).await;
     for replica in (1..=world::NODES).filter_map(|id| world.running(id)?.host.group(shard?)) {
-        if let Ok(Ok(index)) = tokio::time::timeout(IN_FLIGHT, replica.read_index()).await {
-            world.violated("shard_is_away", format!("the shard returned read index {index}"));
+        if let Ok(Ok(index)) = tokio::time::timeout(DRAIN_TIME, replica.read_index()).await {
+            world.record_violation("shard_is_away", format!("the shard returned read index {index}"));
         }
     }
-    let known = world.receivers.firing(&world);
-    if !firing.is_subset(&known) {
-        world.violated("told", format!("{firing:?} fired, but Alertmanagers have only {known:?}"));
+    let still_firing = world.alertmanagers.firing(&world);
+    if !firing.is_subset(&still_firing) {
+        world.record_violation("told", format!("{firing:?} fired, but Alertmanagers have only {still_firing:?}"));
     }
     world.network.isolate(None);
     clients.extend(workload::start(&world));
     invariants::liveness::check(&world).await;
-    end(&world, clients).await
+    finish(&world, clients).await
 }
 
 /// Checks that the cluster serves clients while meta's replicas cannot reach each other. Requires a single-threaded
@@ -181,15 +181,15 @@ pub async fn without_meta(seed: u64) -> SimOutcome {
     if let Some(running) = world.running(1)
         && running.meta.barrier().await.is_ok()
     {
-        world.violated("meta_is_away", "meta still serves reads".into());
+        world.record_violation("meta_is_away", "meta still serves reads".into());
     }
     let reads = world.outcome().reads;
     invariants::liveness::check(&world).await;
     if world.outcome().reads == reads {
-        world.violated("liveness", "no read succeeds while meta is unavailable".into());
+        world.record_violation("liveness", "no read succeeds while meta is unavailable".into());
     }
     world.network.isolate(None);
-    end(&world, clients).await
+    finish(&world, clients).await
 }
 
 /// Returns the peak size in bytes of a table with two hours of retention, log included, on the fourth and on the
@@ -204,7 +204,7 @@ pub async fn peak_table_sizes() -> (SimOutcome, [u64; 2]) {
         tokio::time::sleep(Duration::from_millis(250)).await;
         let days = (world.now_ms() - began) / 86_400_000;
         match (days, expiring::size(&world).await) {
-            (7.., _) => return (end(&world, vec![client]).await, sizes),
+            (7.., _) => return (finish(&world, vec![client]).await, sizes),
             (3, size) => sizes[0] = size.max(sizes[0]),
             (6, size) => sizes[1] = size.max(sizes[1]),
             _ => {}
@@ -213,13 +213,13 @@ pub async fn peak_table_sizes() -> (SimOutcome, [u64; 2]) {
 }
 
 /// Stops the clients and runs the final checks.
-async fn end(world: &Arc<world::World>, tasks: Vec<JoinHandle<()>>) -> SimOutcome {
+async fn finish(world: &Arc<world::World>, tasks: Vec<JoinHandle<()>>) -> SimOutcome {
     world.stop();
     for task in tasks {
         // A task that panicked has already printed its message.
         drop(task.await);
     }
-    invariants::at_the_end(world).await;
+    invariants::run_final_checks(world).await;
     world.outcome()
 }
 
@@ -239,5 +239,5 @@ pub async fn run(options: Options) -> SimOutcome {
     faults::run(&world, Duration::from_secs(options.seconds)).await;
     world.heal();
     invariants::liveness::check(&world).await;
-    end(&world, tasks).await
+    finish(&world, tasks).await
 }

@@ -144,7 +144,7 @@ impl Port {
         Arc::new(move |to, request| port.clone().call(to.0, request).boxed())
     }
 
-    /// Carries one call. Its request and its response, even if streamed, arrive completely or not at all.
+    /// Delivers one call. Its request and its response, even if streamed, arrive completely or not at all.
     async fn call(self, to: u64, request: http::Request<Body>) -> Result<http::Response<Body>, StdError> {
         let (head, body) = request.into_parts();
         let request = http::Request::from_parts(head, body.collect().await?.to_bytes());
@@ -183,23 +183,23 @@ impl Port {
         }
     }
 
-    /// Shows an outgoing Raft message to the trace and the invariants. Fails if its group is isolated.
+    /// Records an outgoing Raft message in the trace and checks its leader. Fails if its group is isolated.
     fn observe_request(&self, to: u64, message: &RaftMessage) -> Result<(), Status> {
         let world = &self.world;
         if world.network.state.lock().isolated == Some(GroupId(message.group)) {
             return Err(Status::unavailable("group is isolated"));
         }
         if self.is_alive() {
-            world.trace.note(&[self.node, to, message.group, message.body.len() as u64]);
+            world.trace.record(&[self.node, to, message.group, message.body.len() as u64]);
             if let Some(leader) = leader_of(&message.body) {
-                world.leaders.lock().leads(world, message.group, leader, (self.node, self.incarnation));
+                world.leaders.lock().record_leader(world, message.group, leader, (self.node, self.incarnation));
             }
         }
         Ok(())
     }
 }
 
-/// Runs a request on the server of `node`, and shows a vote in its response to the invariants.
+/// Runs a request on the server of `node`, and checks any vote in its response.
 async fn serve(
     world: &Arc<World>,
     node: u64,

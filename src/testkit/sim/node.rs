@@ -21,7 +21,7 @@ use super::clock::SimClock;
 use super::disk::NodeDisk;
 use super::network::{Listener, Port};
 use super::planted::flush_again;
-use super::world::{DISK_US, World};
+use super::world::{DISK_LATENCY_US, World};
 use super::{Planted, bucket, rules};
 use crate::alerting::group_task::RulerContext;
 use crate::api::grpc;
@@ -86,7 +86,7 @@ impl SimNode {
 
     /// Restores normal disk latency and ends any pause.
     pub(super) fn heal(&self) {
-        self.latency_us.store(DISK_US, Ordering::Relaxed);
+        self.latency_us.store(DISK_LATENCY_US, Ordering::Relaxed);
         *self.paused_until.lock() = Instant::now();
     }
 
@@ -100,11 +100,11 @@ impl SimNode {
 
 impl World {
     /// Pauses a node's process: it sends no messages and completes no disk operations.
-    pub(super) fn pause(&self, id: u64, time: Duration) {
+    pub(super) fn pause(&self, id: u64, duration: Duration) {
         if !self.is_healed() {
-            self.trace.event(|| format!("node {id} is paused for {} ms", time.as_millis()));
+            self.trace.event(|| format!("node {id} is paused for {} ms", duration.as_millis()));
             self.count("process paused");
-            *self.nodes[&id].paused_until.lock() = Instant::now() + time;
+            *self.nodes[&id].paused_until.lock() = Instant::now() + duration;
         }
     }
 
@@ -117,14 +117,14 @@ impl World {
                 Ok(running) => {
                     *node.running.lock() = Some(running.clone());
                     self.trace.event(|| format!("node {id} is up"));
-                    tokio::spawn(watch(self.clone(), id, running));
+                    tokio::spawn(crash_on_disk_failure(self.clone(), id, running));
                     return;
                 }
                 Err(e) => {
                     alive.store(false, Ordering::Relaxed);
                     self.network.unplug(id);
                     if !node.disk.is_down() {
-                        self.violated("nodes_stay_up", format!("node {id} cannot start: {e:#}"));
+                        self.record_violation("nodes_stay_up", format!("node {id} cannot start: {e:#}"));
                         return;
                     }
                     self.trace.event(|| format!("node {id} lost power while it started"));
@@ -194,11 +194,12 @@ impl World {
         let meta = meta::Client { group, views, peers, clock };
         let service = grpc::PeerService::new(host.clone(), meta.clone());
         self.network.plug_in(id, Listener { server: service.clone().server(), alive: alive.clone() });
-        let me =
+        let identity =
             NodeIdentity::new(bootstrap::CLUSTER.to_string(), NodeId(id), bootstrap::meta_replica(id), String::new());
-        let (bucket, quiesced) = (bucket::of_process(self, alive.clone()), metrics.raft.quiet_groups.clone());
+        let (bucket, quiesced) = (bucket::for_process(self, alive.clone()), metrics.raft.quiet_groups.clone());
         let mut tasks = JoinSet::new();
-        let mut components = Components::new(self.config.clone(), me, service, bucket.clone(), metrics, &mut tasks);
+        let mut components =
+            Components::new(self.config.clone(), identity, service, bucket.clone(), metrics, &mut tasks);
         components.copy_backoff = COPIER_BACKOFF;
         if let Some(clock) = cluster_clock {
             components.start_clock_sync(clock, &mut tasks);
@@ -215,14 +216,14 @@ impl World {
         Ok(SimProcess { alive, host, meta, shards, ingest, queries, rules, quiesced, tasks })
     }
 
-    /// Kills a node's process, with a power loss if `power` is set, and restarts it after `down`.
-    pub(super) fn crash(self: &Arc<Self>, id: u64, power: bool, down: Duration, reason: &str) {
+    /// Kills a node's process, with a power loss if `loses_power` is set, and restarts it after `downtime`.
+    pub(super) fn crash(self: &Arc<Self>, id: u64, loses_power: bool, downtime: Duration, reason: &str) {
         let node = &self.nodes[&id];
         let Some(running) = node.running.lock().take() else { return };
-        self.trace.event(|| format!("node {id} {}: {reason}", if power { "loses power" } else { "is killed" }));
+        self.trace.event(|| format!("node {id} {}: {reason}", if loses_power { "loses power" } else { "is killed" }));
         running.alive.store(false, Ordering::Relaxed);
         self.network.unplug(id);
-        if power {
+        if loses_power {
             node.disk.crash()
         } else {
             node.disk.restart()
@@ -231,10 +232,10 @@ impl World {
         let world = self.clone();
         tokio::spawn(async move {
             if tokio::time::timeout(SHUTDOWN_TIMEOUT, running.host.shutdown()).await.is_err() {
-                world.violated("nodes_stay_up", format!("node {id} does not shut down after its disk failed"));
+                world.record_violation("nodes_stay_up", format!("node {id} does not shut down after its disk failed"));
             }
             drop(running);
-            tokio::time::sleep(down).await;
+            tokio::time::sleep(downtime).await;
             if !world.is_healed() && world.rng.below(4) == 0 {
                 world.nodes[&id].disk.crash_at(1 + world.rng.below(30));
             }
@@ -245,7 +246,7 @@ impl World {
 
 /// Crashes a process whose log has failed, as `node` does; only a disk failure is a valid cause. Also polls the disk,
 /// because the log does not detect a power loss during a write to another file.
-async fn watch(world: Arc<World>, id: u64, running: SimProcess) {
+async fn crash_on_disk_failure(world: Arc<World>, id: u64, running: SimProcess) {
     let (host, alive) = (running.host.clone(), running.alive.clone());
     drop(running);
     let power_lost = async {
@@ -260,9 +261,9 @@ async fn watch(world: Arc<World>, id: u64, running: SimProcess) {
     drop(host);
     if alive.load(Ordering::Relaxed) {
         if !world.nodes[&id].disk.is_down() {
-            world.violated("nodes_stay_up", format!("node {id} failed: {reason}"));
+            world.record_violation("nodes_stay_up", format!("node {id} failed: {reason}"));
         }
-        let down = world.random_duration(Duration::from_secs(2));
-        world.crash(id, true, down, "disk failed");
+        let downtime = world.random_duration(Duration::from_secs(2));
+        world.crash(id, true, downtime, "disk failed");
     }
 }

@@ -32,9 +32,11 @@ async fn move_one(world: &World, group: GroupId) {
     let Some(running) = world.running(1 + world.rng.below(NODES)) else { return };
     let state = running.meta.views.current();
     let Some(mut placement) = state.groups.get(&group).cloned() else { return };
-    let free: Vec<u64> = (1..=NODES).filter(|node| placement.replica_on(NodeId(*node)).is_none()).collect();
+    let free_nodes: Vec<u64> = (1..=NODES).filter(|node| placement.replica_on(NodeId(*node)).is_none()).collect();
     let from = placement.replicas.keys().copied().nth(world.rng.below(REPLICAS) as usize);
-    let (Some(from), Some(to)) = (from, free.get(world.rng.below(free.len() as u64) as usize)) else { return };
+    let (Some(from), Some(to)) = (from, free_nodes.get(world.rng.below(free_nodes.len() as u64) as usize)) else {
+        return;
+    };
     placement.replicas.remove(&from);
     placement.preferred = placement.preferred.filter(|preferred| *preferred != from);
     placement.replicas.insert(ReplicaId(world.rng.next_u64()), NodeId(*to));
@@ -56,8 +58,8 @@ pub(super) async fn reshard(world: Arc<World>) {
         let epoch = Epoch(state.shard_map.epoch.0 + 1);
         let shards = place_epoch(&state, epoch, 1 + rng.below(3) as u32, &|_| true, &mut || ReplicaId(rng.next_u64()));
         let n = shards.len();
-        let begun = running.meta.propose(Command::Reshard { epoch, shards });
-        if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, begun).await {
+        let proposal = running.meta.propose(Command::Reshard { epoch, shards });
+        if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await {
             world.trace.event(|| format!("epoch {epoch} begins with {n} shards"));
             world.count("epoch begun");
         }

@@ -26,14 +26,17 @@ const SEQUENCE_OFFSET: u64 = 1 << 20;
 
 /// Flushes a shard's closed windows again whenever this node becomes its leader. Runs until dropped.
 pub(super) async fn flush_again(flusher: Arc<Flusher>) {
-    let mut led = BTreeSet::new();
+    let mut previously_led = BTreeSet::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let leads: BTreeSet<_> = flusher.shards.all().iter().filter(|s| s.group.is_leader()).map(|s| s.id).collect();
-        for shard in flusher.shards.all().iter().filter(|s| leads.contains(&s.id) && !led.contains(&s.id)) {
+        let currently_led: BTreeSet<_> =
+            flusher.shards.all().iter().filter(|s| s.group.is_leader()).map(|s| s.id).collect();
+        for shard in
+            flusher.shards.all().iter().filter(|s| currently_led.contains(&s.id) && !previously_led.contains(&s.id))
+        {
             flush_shard(&flusher, shard).await;
         }
-        led = leads;
+        previously_led = currently_led;
     }
 }
 
@@ -59,23 +62,23 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
 }
 
 /// Evaluates a group like `alerting::group_task`, but without rewriting the last decision.
-pub(super) fn forgetful_work(tools: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
+pub(super) fn run_group_without_rewrite(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
-        while let Some((group, rules)) = tools.load_group(&key).await {
-            tools.evaluate_from(&key, group, &rules).await;
+        while let Some((group, rules)) = context.load_group(&key).await {
+            context.evaluate_from(&key, group, &rules).await;
         }
     }
     .boxed()
 }
 
 /// Evaluates locally the next step of every group that is due.
-async fn evaluated(tools: &RulerContext) -> Vec<(GroupKey, Arc<RuleGroup>, StepPosition, Vec<RuleState>)> {
-    let keys: Vec<GroupKey> = tools.client.state.read().groups.keys().cloned().collect();
+async fn evaluate_due_steps(context: &RulerContext) -> Vec<(GroupKey, Arc<RuleGroup>, StepPosition, Vec<RuleState>)> {
+    let keys: Vec<GroupKey> = context.client.state.read().groups.keys().cloned().collect();
     let mut all = Vec::new();
     for key in keys {
-        let Some((group, rules)) = tools.load_group(&key).await else { continue };
-        let Some(at) = group.next(&key).filter(|at| at.slot <= tools.clock.now_ms()) else { continue };
-        if let Ok(results) = tools.evaluator.step(&key, &group, &rules, at).await {
+        let Some((group, rules)) = context.load_group(&key).await else { continue };
+        let Some(at) = group.next(&key).filter(|at| at.slot <= context.clock.now_ms()) else { continue };
+        if let Ok(results) = context.evaluator.step(&key, &group, &rules, at).await {
             all.push((key, group, at, results));
         }
     }
@@ -83,25 +86,25 @@ async fn evaluated(tools: &RulerContext) -> Vec<(GroupKey, Arc<RuleGroup>, StepP
 }
 
 /// Writes results before they are decided.
-pub(super) async fn write_early(tools: Arc<RulerContext>) {
+pub(super) async fn write_early(context: Arc<RulerContext>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        for (key, group, at, results) in evaluated(&tools).await {
-            tools.writer.write(&key, &group.with_decision(at, results), at).await;
+        for (key, group, at, results) in evaluate_due_steps(&context).await {
+            context.writer.write(&key, &group.with_decision(at, results), at).await;
         }
     }
 }
 
 /// Proposes results that mark a series stale although it is still produced.
-pub(super) async fn end_living_series(tools: Arc<RulerContext>) {
+pub(super) async fn mark_live_series_stale(context: Arc<RulerContext>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        for (key, group, at, mut results) in evaluated(&tools).await {
-            let living = results.iter().flat_map(|rule| &rule.series).map(|(labels, _)| labels.clone()).next();
-            results[0].ended.extend(living);
+        for (key, group, at, mut results) in evaluate_due_steps(&context).await {
+            let live_series = results.iter().flat_map(|rule| &rule.series).map(|(labels, _)| labels.clone()).next();
+            results[0].ended.extend(live_series);
             let base = DecisionBase { key, version: group.version, position: group.position };
             // The invariants see an accepted proposal in the state.
-            drop(tools.client.propose(&Decide::new(base, &group, at, &results)).await);
+            drop(context.client.propose(&Decide::new(base, &group, at, &results)).await);
         }
     }
 }

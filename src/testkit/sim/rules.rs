@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::Planted;
 use super::network::Port;
-use super::planted::{end_living_series, forgetful_work, write_early};
+use super::planted::{mark_live_series_stale, run_group_without_rewrite, write_early};
 use super::workload::REQUEST_TIMEOUT;
 use super::world::{NODES, World};
 use crate::alerting::command::SetFiles;
@@ -70,7 +70,7 @@ const WRITERS: u64 = 3;
 /// The length of an input series' high and low phases, in milliseconds.
 const PHASE_MS: i64 = 5_000;
 /// The maximum lateness of input samples, in milliseconds.
-const LATE_MS: u64 = 2_000;
+const MAX_LATENESS_MS: u64 = 2_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The part size in seeds that split decisions; small enough to split most of them.
 const PART_BYTES: usize = 64;
@@ -108,11 +108,11 @@ impl SimAlertmanagers {
     /// Returns the alerts that each Alertmanager considers firing.
     pub(super) fn firing(&self, world: &World) -> BTreeSet<(String, String)> {
         let (known, now) = (self.known.lock(), format_timestamp(world.now_ms()));
-        let of = |name: &String, alerts: &BTreeMap<String, ReceivedAlert>| {
+        let firing_of = |name: &String, alerts: &BTreeMap<String, ReceivedAlert>| {
             let firing = alerts.iter().filter(|(_, (_, ends))| *ends > now);
             firing.map(|(labels, _)| (name.clone(), labels.clone())).collect::<Vec<_>>()
         };
-        known.iter().flat_map(|(name, alerts)| of(name, alerts)).collect()
+        known.iter().flat_map(|(name, alerts)| firing_of(name, alerts)).collect()
     }
 
     fn receive(&self, address: &str, alerts: &[Value]) -> Result<(), DeliveryError> {
@@ -146,7 +146,7 @@ fn post(port: &Port) -> PostAlerts {
         async move {
             port.wait_while_paused().await;
             match port.is_alive() {
-                true => port.world.receivers.receive(&address, &alerts),
+                true => port.world.alertmanagers.receive(&address, &alerts),
                 false => Err(DeliveryError::Failed("this process is dead".into())),
             }
         }
@@ -201,31 +201,32 @@ async fn evaluate(source: &TenantSource, query: &Ast, times: Times) -> Result<Qu
 /// Starts the ruler of a process.
 pub(super) fn start(
     port: &Port,
-    parts: &Components,
+    components: &Components,
     (ingest, queries, shards): (&Arc<Ingest>, &Arc<Queries>, Shards),
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<Arc<RulerContext>> {
     let (world, id) = (&port.world, port.node);
     let observer = Arc::clone(world);
-    parts.alerting.observe(Box::new(move |state| observer.decisions.lock().observe(&observer, id, state)));
-    let mut tools = parts.ruler_context(ingest, Arc::new(InlineEvaluator(Arc::clone(queries))), &|_| Ok(post(port)))?;
+    components.alerting.observe(Box::new(move |state| observer.decisions.lock().observe(&observer, id, state)));
+    let mut context =
+        components.ruler_context(ingest, Arc::new(InlineEvaluator(Arc::clone(queries))), &|_| Ok(post(port)))?;
     if world.planted(Planted::SlotsByOwnClock) {
-        tools.clock = world.nodes[&id].clock.clone();
+        context.clock = world.nodes[&id].clock.clone();
     }
     if SeededRng::new(world.options.seed ^ 0x9A27).below(3) == 0 {
-        tools.part_bytes = PART_BYTES;
+        context.part_bytes = PART_BYTES;
     }
-    let tools = Arc::new(tools);
-    tasks.spawn(Arc::clone(&tools.notifier).run());
-    let work = if world.planted(Planted::NotWrittenAgain) { forgetful_work } else { run_group };
-    tasks.spawn(Ruler { me: NodeId(id), context: Arc::clone(&tools), shards, run_group: work }.run());
+    let context = Arc::new(context);
+    tasks.spawn(Arc::clone(&context.notifier).run());
+    let work = if world.planted(Planted::NotWrittenAgain) { run_group_without_rewrite } else { run_group };
+    tasks.spawn(Ruler { me: NodeId(id), context: Arc::clone(&context), shards, run_group: work }.run());
     if world.planted(Planted::WrittenBeforeDecided) {
-        tasks.spawn(write_early(Arc::clone(&tools)));
+        tasks.spawn(write_early(Arc::clone(&context)));
     }
     if world.planted(Planted::LivingSeriesEnded) {
-        tasks.spawn(end_living_series(Arc::clone(&tools)));
+        tasks.spawn(mark_live_series_stale(Arc::clone(&context)));
     }
-    Ok(tools)
+    Ok(context)
 }
 
 /// Starts the tasks that define rules, write their input and inject their faults.
@@ -234,7 +235,7 @@ pub(super) fn clients(world: &Arc<World>) -> Vec<JoinHandle<()>> {
         return Vec::new();
     }
     let writers = (0..WRITERS).map(|writer| tokio::spawn(write(world.clone(), writer)));
-    writers.chain([tokio::spawn(define(world.clone())), tokio::spawn(disturb(world.clone()))]).collect()
+    writers.chain([tokio::spawn(propose_rules(world.clone())), tokio::spawn(inject_faults(world.clone()))]).collect()
 }
 
 /// The rule file, as a node proposes it.
@@ -249,21 +250,21 @@ fn files() -> Result<SetFiles, String> {
     Ok(SetFiles { node: NodeId(1), digest: 1, groups: groups.map(group).collect::<Result<_, String>>()? })
 }
 
-async fn define(world: Arc<World>) {
+async fn propose_rules(world: Arc<World>) {
     let files = match files() {
         Ok(files) => files,
-        Err(reason) => return world.violated("rules_are_taken", reason),
+        Err(reason) => return world.record_violation("rules_are_taken", reason),
     };
     let began = Instant::now();
     for id in (1..=NODES).cycle() {
-        if let Some(tools) = world.running(id).and_then(|running| running.rules)
-            && let Ok(Ok(result)) = tokio::time::timeout(REQUEST_TIMEOUT, tools.client.propose(&files)).await
+        if let Some(context) = world.running(id).and_then(|running| running.rules)
+            && let Ok(Ok(result)) = tokio::time::timeout(REQUEST_TIMEOUT, context.client.propose(&files)).await
         {
             world.trace.event(|| format!("rules are in force: {result:?}"));
             return;
         }
         if began.elapsed() > DEFINE_TIMEOUT {
-            return world.violated("rules_are_taken", "no node accepts the rules".into());
+            return world.record_violation("rules_are_taken", "no node accepts the rules".into());
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -276,7 +277,7 @@ async fn write(world: Arc<World>, writer: u64) {
         tokio::time::sleep(Duration::from_millis(50 + rng.below(300))).await;
         let (series, node) = (rng.below(SERIES), 1 + rng.below(NODES));
         let Some(running) = world.running(node) else { continue };
-        let t = world.now_ms() - rng.below(LATE_MS) as i64;
+        let t = world.now_ms() - rng.below(MAX_LATENESS_MS) as i64;
         let is_high = (t / PHASE_MS + series as i64) % 2 == 0;
         let v = (rng.below(50) + if is_high { 51 } else { 0 }) as f64;
         let (tenant, mut batch) = (tenant(), Batch::default());
@@ -291,17 +292,17 @@ async fn write(world: Arc<World>, writer: u64) {
 }
 
 /// Pauses processes and takes Alertmanagers down until the fault phase ends.
-async fn disturb(world: Arc<World>) {
+async fn inject_faults(world: Arc<World>) {
     let rng = SeededRng::new(world.options.seed ^ 0x5711);
     while !world.is_healed() {
         tokio::time::sleep(Duration::from_millis(rng.below(3_000))).await;
-        let time = Duration::from_millis(100 + rng.below(6_000));
+        let duration = Duration::from_millis(100 + rng.below(6_000));
         if rng.below(3) == 0 {
             world.count("alertmanager unavailable");
             let name = ALERTMANAGERS[rng.below(2) as usize].to_owned();
-            world.receivers.down_until.lock().insert(name, Instant::now() + time);
+            world.alertmanagers.down_until.lock().insert(name, Instant::now() + duration);
         } else {
-            world.pause(1 + rng.below(NODES), time);
+            world.pause(1 + rng.below(NODES), duration);
         }
     }
 }

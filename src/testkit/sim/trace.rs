@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
 pub(super) struct Trace {
-    begun: Instant,
+    start: Instant,
     hash: Mutex<Xxh3>,
     print: bool,
     events: AtomicU64,
@@ -16,23 +16,23 @@ pub(super) struct Trace {
 
 impl Trace {
     pub(super) fn new(print: bool) -> Self {
-        Self { begun: Instant::now(), hash: Mutex::new(Xxh3::new()), print, events: AtomicU64::new(0) }
+        Self { start: Instant::now(), hash: Mutex::new(Xxh3::new()), print, events: AtomicU64::new(0) }
     }
 
     /// Hashes an event, and prints it if printing is enabled.
     pub(super) fn event(&self, text: impl FnOnce() -> String) {
         let text = text();
-        self.note(&[xxhash_rust::xxh3::xxh3_64(text.as_bytes())]);
+        self.record(&[xxhash_rust::xxh3::xxh3_64(text.as_bytes())]);
         if self.print {
-            println!("{:>10.3} ms  {text}", self.begun.elapsed().as_secs_f64() * 1e3);
+            println!("{:>10.3} ms  {text}", self.start.elapsed().as_secs_f64() * 1e3);
         }
     }
 
     /// Hashes an event without printing it.
-    pub(super) fn note(&self, words: &[u64]) {
+    pub(super) fn record(&self, words: &[u64]) {
         self.events.fetch_add(1, Ordering::Relaxed);
         let mut hash = self.hash.lock();
-        hash.write_u64(self.begun.elapsed().as_micros() as u64);
+        hash.write_u64(self.start.elapsed().as_micros() as u64);
         words.iter().for_each(|word| hash.write_u64(*word));
     }
 

@@ -56,12 +56,12 @@ pub(super) fn start(world: &Arc<World>) -> Vec<JoinHandle<()>> {
 }
 
 async fn write(world: Arc<World>, client: u64) {
-    let pace = Duration::from_millis([30, 100, 300][world.rng.below(3) as usize]);
+    let max_pause = Duration::from_millis([30, 100, 300][world.rng.below(3) as usize]);
     while !world.is_stopped() {
-        world.lull().await;
+        world.idle_period().await;
         // Some samples target a window that is already closed.
-        let late = if world.rng.below(8) == 0 { world.rng.below(4 * HOUR_MS) as i64 } else { 0 };
-        let t = world.history.lock().next(client, world.now_ms() - late);
+        let lateness = if world.rng.below(8) == 0 { world.rng.below(4 * HOUR_MS) as i64 } else { 0 };
+        let t = world.history.lock().next(client, world.now_ms() - lateness);
         // A client sometimes gives up, leaving the outcome of its write unknown.
         for _ in 0..1 + world.rng.below(40) {
             let node = 1 + world.rng.below(NODES);
@@ -69,7 +69,7 @@ async fn write(world: Arc<World>, client: u64) {
                 Attempt::Acked => {
                     world.history.lock().acked(client, t);
                     world.last_acked.lock().insert((client, node), Instant::now());
-                    world.trace.note(&[client, t as u64, node]);
+                    world.trace.record(&[client, t as u64, node]);
                     faults::maybe_crash(&world, node, 1, "after an acknowledgement");
                     break;
                 }
@@ -81,7 +81,7 @@ async fn write(world: Arc<World>, client: u64) {
             }
             tokio::time::sleep(world.random_duration(Duration::from_millis(100))).await;
         }
-        tokio::time::sleep(world.random_duration(pace)).await;
+        tokio::time::sleep(world.random_duration(max_pause)).await;
     }
 }
 
@@ -106,7 +106,7 @@ async fn attempt(world: &Arc<World>, client: u64, node: u64, t: i64) -> Attempt 
             Attempt::Refused
         }
         refused => {
-            world.violated("good_samples_are_taken", format!("client {client} at {t}: {refused:?}"));
+            world.record_violation("good_samples_are_taken", format!("client {client} at {t}: {refused:?}"));
             Attempt::Refused
         }
     }
@@ -115,7 +115,7 @@ async fn attempt(world: &Arc<World>, client: u64, node: u64, t: i64) -> Attempt 
 async fn read(world: Arc<World>) {
     while !world.is_stopped() {
         tokio::time::sleep(world.random_duration(Duration::from_millis(300))).await;
-        world.lull().await;
+        world.idle_period().await;
         let (client, node) = (world.rng.below(CLIENTS), 1 + world.rng.below(NODES));
         let (now, hours) = (world.now_ms(), [1, 6, 24, 24 * 365][world.rng.below(4) as usize]);
         let range = TimeRange::new(now - (world.rng.below(hours * HOUR_MS) as i64), now + HOUR_MS as i64);
@@ -132,12 +132,12 @@ async fn read(world: Arc<World>) {
 
 /// Reads a client's samples from a node.
 pub(super) async fn select(running: &SimProcess, client: u64, range: TimeRange) -> Result<Vec<(i64, f64)>, Error> {
-    let series = select_of(running, tenant(), Matcher::equal("client", &client.to_string()), range).await?;
+    let series = select_series(running, tenant(), Matcher::equal("client", &client.to_string()), range).await?;
     Ok(series.into_iter().flat_map(|(_, samples)| samples).collect())
 }
 
 /// Reads a tenant's matching series from a node.
-pub(super) async fn select_of(
+pub(super) async fn select_series(
     running: &SimProcess,
     tenant: TenantId,
     matcher: Matcher,

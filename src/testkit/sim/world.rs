@@ -38,16 +38,16 @@ use crate::store::{TableSnapshot, Tables};
 pub(super) const NODES: u64 = 5;
 pub(super) const REPLICAS: u64 = 3;
 /// Shards of the first epoch.
-pub(super) const GROUPS: u32 = 2;
+pub(super) const INITIAL_SHARDS: u32 = 2;
 pub(super) const EPOCH: Epoch = Epoch(1);
-/// A minority of `SKEWED` clocks starts with a skew of up to `SKEW_MS` milliseconds.
-const SKEWED: usize = NODES as usize / 2;
+/// This many clocks, a minority, start with a skew of up to `SKEW_MS` milliseconds.
+const SKEWED_CLOCKS: usize = NODES as usize / 2;
 const SKEW_MS: u64 = 4_000;
 /// The number of writing clients, each with one series.
 pub(super) const CLIENTS: u64 = 6;
 
 /// The latency scale of a healthy disk, in microseconds.
-pub(super) const DISK_US: u64 = 400;
+pub(super) const DISK_LATENCY_US: u64 = 400;
 
 pub(super) struct World {
     pub(super) options: Options,
@@ -72,7 +72,7 @@ pub(super) struct World {
     pub(super) flushed: Mutex<FlushedBlocks>,
     pub(super) settled: Mutex<settled_stays::SettledReads>,
     pub(super) decisions: Mutex<Decisions>,
-    pub(super) receivers: SimAlertmanagers,
+    pub(super) alertmanagers: SimAlertmanagers,
     /// Targeted crashes per thousand critical moments.
     pub(super) crash_rate: u64,
     pub(super) healed: AtomicBool,
@@ -83,7 +83,7 @@ pub(super) struct World {
     faults: Mutex<BTreeMap<&'static str, u64>>,
     violations: Mutex<Vec<(&'static str, String)>>,
     /// Clients are idle until this time.
-    pub(super) lull: Mutex<Instant>,
+    pub(super) idle_period: Mutex<Instant>,
     /// The shared generator, drawn from in event order.
     pub(super) rng: SeededRng,
     /// The generator for process pauses.
@@ -91,8 +91,8 @@ pub(super) struct World {
 }
 
 /// The groups of the first epoch's shards.
-pub(super) fn first_groups() -> impl Iterator<Item = GroupId> {
-    (0..GROUPS).map(|shard| shard_group(EPOCH, ShardId(shard)))
+pub(super) fn initial_groups() -> impl Iterator<Item = GroupId> {
+    (0..INITIAL_SHARDS).map(|shard| shard_group(EPOCH, ShardId(shard)))
 }
 
 /// Whether a seed's clocks run at normal speed and are compared, as on real nodes.
@@ -130,18 +130,18 @@ impl World {
     pub(super) fn new(options: Options) -> Arc<Self> {
         let rng = SeededRng::new(options.seed ^ 0x5EED);
         let network = Network::new(rng.next_u64());
-        let slowness = if rng.below(3) == 0 { 20_000 } else { DISK_US };
+        let disk_latency_us = if rng.below(3) == 0 { 20_000 } else { DISK_LATENCY_US };
         let breaks_rules = options.planted.is_some_and(Planted::is_about_rules);
         let expires_early = options.planted == Some(Planted::ExpiredByOneClock);
         let compares_clocks = (has_compared_clocks(options.seed) && !expires_early) || breaks_rules;
         let has_expiring = expiring::is_enabled(options.seed) || expires_early;
         let clock = || SimClock::new(compares_clocks);
         let nodes: BTreeMap<u64, SimNode> =
-            (1..=NODES).map(|id| (id, SimNode::new(rng.next_u64(), slowness, clock()))).collect();
+            (1..=NODES).map(|id| (id, SimNode::new(rng.next_u64(), disk_latency_us, clock()))).collect();
         if compares_clocks {
             let skews = SeededRng::new(options.seed ^ 0x5CE3);
             let skew = |node: &SimNode| node.clock.skew(skews.below(2 * SKEW_MS) as i64 - SKEW_MS as i64);
-            nodes.values().take(SKEWED).for_each(skew);
+            nodes.values().take(SKEWED_CLOCKS).for_each(skew);
         }
         if expires_early {
             nodes.values().for_each(|node| node.clock.skew(expiring::AHEAD_MS));
@@ -167,7 +167,7 @@ impl World {
             flushed: Mutex::default(),
             settled: Mutex::default(),
             decisions: Mutex::default(),
-            receivers: SimAlertmanagers::default(),
+            alertmanagers: SimAlertmanagers::default(),
             crash_rate,
             healed: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
@@ -175,7 +175,7 @@ impl World {
             last_acked: Mutex::default(),
             faults: Mutex::default(),
             violations: Mutex::default(),
-            lull: Mutex::new(Instant::now()),
+            idle_period: Mutex::new(Instant::now()),
             rng,
             pauses: SeededRng::new(options.seed ^ 0x9A05E),
         })
@@ -196,7 +196,7 @@ impl World {
         self.network.heal();
         self.network.set_quality(HEALTHY_LINKS);
         self.bucket.heal();
-        self.receivers.heal();
+        self.alertmanagers.heal();
         self.nodes.values().for_each(SimNode::heal);
     }
 
@@ -226,15 +226,15 @@ impl World {
     }
 
     /// Waits for the clients' idle period to end.
-    pub(super) async fn lull(&self) {
-        let until = *self.lull.lock();
+    pub(super) async fn idle_period(&self) {
+        let until = *self.idle_period.lock();
         if !self.is_healed() {
             tokio::time::sleep_until(until).await;
         }
     }
 
     /// Records an invariant violation.
-    pub(super) fn violated(&self, invariant: &'static str, details: String) {
+    pub(super) fn record_violation(&self, invariant: &'static str, details: String) {
         self.trace.event(|| format!("VIOLATION {invariant}: {details}"));
         self.violations.lock().push((invariant, details));
     }
@@ -264,33 +264,33 @@ impl World {
     }
 
     /// Like `leader`, for any group including meta.
-    pub(super) fn led(&self, group: GroupId) -> Option<(u64, Group)> {
-        let led = |id| Some((id, self.running(id)?.host.group(group).filter(Group::is_leader)?));
-        (1..=NODES).find_map(led)
+    pub(super) fn group_leader(&self, group: GroupId) -> Option<(u64, Group)> {
+        let group_leader = |id| Some((id, self.running(id)?.host.group(group).filter(Group::is_leader)?));
+        (1..=NODES).find_map(group_leader)
     }
 
     /// Returns the newest meta state on any running node.
-    pub(super) fn decided(&self) -> Arc<meta::State> {
-        let known = (1..=NODES).filter_map(|id| Some(self.running(id)?.meta.views.current()));
-        known.max_by_key(|state| state.applied).unwrap_or_default()
+    pub(super) fn meta_state(&self) -> Arc<meta::State> {
+        let states = (1..=NODES).filter_map(|id| Some(self.running(id)?.meta.views.current()));
+        states.max_by_key(|state| state.applied).unwrap_or_default()
     }
 
     /// Returns the groups of all current shards.
     pub(super) fn groups(&self) -> Vec<GroupId> {
-        self.decided().groups.keys().copied().filter(|group| group.shard().is_some()).collect()
+        self.meta_state().groups.keys().copied().filter(|group| group.shard().is_some()).collect()
     }
 
     /// Returns the clients' table at the version committed in meta; `None` while it has no version.
     pub(super) async fn table(&self) -> Option<Arc<TableSnapshot>> {
-        let table = self.decided().tables.get(&tenant()).cloned()?;
+        let table = self.meta_state().tables.get(&tenant()).cloned()?;
         let read = self.tables.at(&dir(), Some(table.version?), |version| table.pending_at(version)).await;
-        read.map_err(|e| self.violated("catalog_and_heads_cover_once", e.to_string())).ok()
+        read.map_err(|e| self.record_violation("catalog_and_heads_cover_once", e.to_string())).ok()
     }
 
     /// The clients' table as the bucket alone shows it.
     pub(super) async fn table_in_bucket(&self) -> Option<Arc<TableSnapshot>> {
         let read = self.bucket.tables().latest(&dir()).await;
-        read.map_err(|e| self.violated("catalog_and_heads_cover_once", e.to_string())).ok()
+        read.map_err(|e| self.record_violation("catalog_and_heads_cover_once", e.to_string())).ok()
     }
 
     /// The true wall time in milliseconds.

@@ -18,10 +18,10 @@ use crate::model::TenantId;
 
 /// An invalid or unreadable web configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("web configuration {path}: {what}")]
+#[error("web configuration {path}: {reason}")]
 pub struct WebError {
     pub path: String,
-    pub what: String,
+    pub reason: String,
 }
 
 impl HasKind for WebError {
@@ -121,7 +121,7 @@ impl PartialEq for WebFile {
 }
 
 impl WebFile {
-    pub(super) fn needs_login(&self) -> bool {
+    pub(super) fn requires_authentication(&self) -> bool {
         !(self.basic_auth_users.is_empty() && self.tokens.is_empty())
     }
 
@@ -131,14 +131,14 @@ impl WebFile {
 
     /// Looks up an authenticated caller. Without an `access` entry, it has all roles and tenants.
     pub(super) fn caller(&self, name: String) -> Caller {
-        let all = || Caller { name: name.clone(), roles: Role::ALL.to_vec(), tenants: Vec::new() };
-        self.callers.get(&name).cloned().unwrap_or_else(all)
+        let unrestricted = || Caller { name: name.clone(), roles: Role::ALL.to_vec(), tenants: Vec::new() };
+        self.callers.get(&name).cloned().unwrap_or_else(unrestricted)
     }
 }
 
 /// Reads the file and its certificates, whose paths are relative to the file.
 pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
-    let invalid = |what: String| WebError { path: path.display().to_string(), what };
+    let invalid = |reason: String| WebError { path: path.display().to_string(), reason };
     let text = std::fs::read_to_string(path).map_err(|e| invalid(e.to_string()))?;
     let raw: RawWebFile = match text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
         true => RawWebFile::default(),
@@ -165,7 +165,7 @@ pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
     for (name, digest) in &raw.bearer_tokens {
         let expected =
             || invalid(format!("bearer_tokens.{name}: expected the SHA-256 of the token, 64 hexadecimal digits"));
-        file.tokens.insert(bytes_of(digest).ok_or_else(expected)?, name.clone());
+        file.tokens.insert(parse_sha256_hex(digest).ok_or_else(expected)?, name.clone());
     }
     file.basic_auth_users = raw.basic_auth_users;
     for (name, Access { tenants, roles }) in raw.access {
@@ -173,14 +173,14 @@ pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
             return Err(invalid(format!("access.{name}: there is no user and no token of this name")));
         }
         let tenants = tenants.iter().map(|tenant| TenantId::new(tenant)).collect::<Result<Vec<_>, _>>();
-        let tenants = tenants.map_err(|what| invalid(format!("access.{name}.tenants: {what}")))?;
+        let tenants = tenants.map_err(|reason| invalid(format!("access.{name}.tenants: {reason}")))?;
         let roles = roles.unwrap_or_else(|| vec![Role::Read, Role::Write]);
         file.callers.insert(name.clone(), Caller { name, roles, tenants });
     }
     Ok(file)
 }
 
-fn bytes_of(hex: &str) -> Option<[u8; 32]> {
+fn parse_sha256_hex(hex: &str) -> Option<[u8; 32]> {
     let mut bytes = [0; 32];
     let digits = hex.trim().as_bytes();
     if digits.len() != 64 {

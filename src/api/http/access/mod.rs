@@ -76,7 +76,7 @@ impl WebConfig {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let path = path.clone();
             let Ok(found) = tokio::task::spawn_blocking(move || read(&path)).await else { continue };
-            match found.map_err(|e| e.to_string()).and_then(|found| self.unless_emptied(found)) {
+            match found.map_err(|e| e.to_string()).and_then(|found| self.reject_if_emptied(found)) {
                 Ok(found) if found != **self.0.current.load() => {
                     tracing::info!("reloaded the web configuration file");
                     self.0.current.store(Arc::new(found));
@@ -93,8 +93,8 @@ impl WebConfig {
     }
 
     /// Rejects an empty file in place of one with settings: a file that is being rewritten must not open the node.
-    fn unless_emptied(&self, found: WebFile) -> Result<WebFile, String> {
-        let is_open = |file: &WebFile| !file.needs_login() && file.keys.is_none();
+    fn reject_if_emptied(&self, found: WebFile) -> Result<WebFile, String> {
+        let is_open = |file: &WebFile| !file.requires_authentication() && file.keys.is_none();
         if is_open(&found) && found.headers.is_empty() && !is_open(&self.0.current.load()) {
             return Err("the file is empty: restart the node to turn off authentication and TLS".to_owned());
         }
@@ -102,8 +102,8 @@ impl WebConfig {
     }
 
     /// Whether requests must authenticate.
-    pub fn needs_login(&self) -> bool {
-        self.0.current.load().needs_login()
+    pub fn requires_authentication(&self) -> bool {
+        self.0.current.load().requires_authentication()
     }
 
     /// The TLS acceptor for new connections, if TLS is enabled.
@@ -131,7 +131,7 @@ impl WebConfig {
 
 /// Middleware that authenticates the request and adds the configured response headers.
 pub(super) async fn authenticate(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
-    let mut response = if web.needs_login() && !PUBLIC_PATHS.contains(&request.uri().path()) {
+    let mut response = if web.requires_authentication() && !PUBLIC_PATHS.contains(&request.uri().path()) {
         match web.caller(request.headers()).await {
             Some(caller) => {
                 request.extensions_mut().insert(Arc::new(caller));
@@ -196,7 +196,7 @@ impl Caller {
         match (&self.tenants[..], tenant) {
             ([], tenant) => Ok(tenant.unwrap_or_else(TenantId::anonymous)),
             ([only], None) => Ok(only.clone()),
-            (known, tenant) => {
+            (allowed, tenant) => {
                 let tenant = tenant.unwrap_or_else(TenantId::anonymous);
                 let message = || {
                     format!(
@@ -204,8 +204,8 @@ impl Caller {
                         self.name
                     )
                 };
-                let is_known = known.contains(&tenant);
-                if is_known { Ok(tenant) } else { Err(ApiError::new(ErrorType::Forbidden, message())) }
+                let is_allowed = allowed.contains(&tenant);
+                if is_allowed { Ok(tenant) } else { Err(ApiError::new(ErrorType::Forbidden, message())) }
             }
         }
     }
@@ -221,7 +221,7 @@ mod tests {
         let empty = read(file.path()).unwrap();
         std::fs::write(&file, format!("bearer_tokens: {{a: {}}}", "a".repeat(64))).unwrap();
         let web = WebConfig::open(file.path().to_str().unwrap()).unwrap();
-        assert!(web.unless_emptied(empty).is_err());
-        assert!(web.unless_emptied(read(file.path()).unwrap()).is_ok());
+        assert!(web.reject_if_emptied(empty).is_err());
+        assert!(web.reject_if_emptied(read(file.path()).unwrap()).is_ok());
     }
 }

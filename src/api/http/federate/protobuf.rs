@@ -9,7 +9,7 @@ use std::iter::Peekable;
 
 use prost::Message;
 
-use super::{escape_legacy, own_labels};
+use super::{escape_legacy, labels_without_name};
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody};
 use crate::model::buckets::buckets;
 use crate::model::histogram::Span;
@@ -44,7 +44,7 @@ impl FederateProtobuf {
     }
 
     fn metric(&self, newest: &NewestSample) -> Metric {
-        let label = own_labels(&newest.labels)
+        let label = labels_without_name(&newest.labels)
             .map(|(name, value)| LabelPair {
                 name: self.name(name, is_legacy_label_name(name)),
                 value: value.to_owned(),
@@ -58,8 +58,8 @@ impl FederateProtobuf {
         Metric { label, untyped, histogram, timestamp_ms: newest.t, ..Metric::default() }
     }
 
-    fn name(&self, name: &str, plain: bool) -> String {
-        if plain || self.allow_utf8 { name.to_owned() } else { escape_legacy(name) }
+    fn name(&self, name: &str, is_legacy: bool) -> String {
+        if is_legacy || self.allow_utf8 { name.to_owned() } else { escape_legacy(name) }
     }
 }
 
@@ -108,15 +108,15 @@ fn native(h: &Histogram) -> client::Histogram {
 fn classic(h: &Histogram) -> client::Histogram {
     let filled = buckets(h);
     let mut filled = filled.iter().peekable();
-    let mut below = 0.0;
+    let mut cumulative = 0.0;
     let mut bucket = Vec::with_capacity(h.custom_values.len() + 1);
     let count = |n: f64| if h.integer { (n as u64, 0.0) } else { (0, n) };
     for bound in h.custom_values.iter().copied().chain([f64::INFINITY]) {
         while let Some(next) = filled.next_if(|b| b.upper <= bound) {
-            below += next.count;
+            cumulative += next.count;
         }
         // The `+Inf` bucket is the total count.
-        let (cumulative_count, cumulative_count_float) = count(if bound.is_infinite() { h.count } else { below });
+        let (cumulative_count, cumulative_count_float) = count(if bound.is_infinite() { h.count } else { cumulative });
         bucket.push(Bucket { cumulative_count, cumulative_count_float, upper_bound: bound, exemplar: None });
     }
     let (sample_count, sample_count_float) = count(h.count);

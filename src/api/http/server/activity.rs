@@ -28,19 +28,19 @@ pub(super) struct ConnectionActivity {
     /// Number of requests in flight.
     requests: AtomicUsize,
     /// Time of the last read or finished request.
-    active: AtomicU64,
+    last_active: AtomicU64,
     /// Start of the wait for a complete request head.
     head: AtomicU64,
     /// Start of the wait for more of the request body.
     body: AtomicU64,
     /// Time at which writes began to block.
-    blocked: AtomicU64,
+    blocked_since: AtomicU64,
 }
 
 impl ConnectionActivity {
     pub(super) fn new() -> Self {
-        let [active, head, body, blocked] = [0, 1, 0, 0].map(AtomicU64::new);
-        Self { opened: Instant::now(), requests: AtomicUsize::new(0), active, head, body, blocked }
+        let [last_active, head, body, blocked_since] = [0, 1, 0, 0].map(AtomicU64::new);
+        Self { opened: Instant::now(), requests: AtomicUsize::new(0), last_active, head, body, blocked_since }
     }
 
     fn now(&self) -> u64 {
@@ -49,7 +49,7 @@ impl ConnectionActivity {
 
     /// Records a read; `awaits_head` is true if it ended inside a request head.
     pub(super) fn read(&self, awaits_head: bool) {
-        self.active.store(self.now(), Ordering::Relaxed);
+        self.last_active.store(self.now(), Ordering::Relaxed);
         self.body.store(0, Ordering::Relaxed);
         // Trickling bytes do not extend the head timeout.
         self.mark(&self.head, awaits_head);
@@ -61,8 +61,8 @@ impl ConnectionActivity {
     }
 
     /// Sets `since` when a condition starts, and clears it when the condition ends.
-    fn mark(&self, since: &AtomicU64, lasts: bool) {
-        match (lasts, since.load(Ordering::Relaxed)) {
+    fn mark(&self, since: &AtomicU64, is_ongoing: bool) {
+        match (is_ongoing, since.load(Ordering::Relaxed)) {
             (true, 0) => since.store(self.now(), Ordering::Relaxed),
             (true, _) | (false, 0) => {}
             (false, _) => since.store(0, Ordering::Relaxed),
@@ -70,8 +70,8 @@ impl ConnectionActivity {
     }
 
     /// Records whether a write made progress or blocked.
-    pub(super) fn wrote(&self, progressed: bool) {
-        self.mark(&self.blocked, !progressed);
+    pub(super) fn record_write(&self, progressed: bool) {
+        self.mark(&self.blocked_since, !progressed);
     }
 
     /// Records the start of a request.
@@ -81,30 +81,30 @@ impl ConnectionActivity {
 
     /// Records the end of a response.
     pub(super) fn end(&self) {
-        self.active.store(self.now(), Ordering::Relaxed);
+        self.last_active.store(self.now(), Ordering::Relaxed);
         self.requests.fetch_sub(1, Ordering::Relaxed);
     }
 
     /// Returns the reason to close the connection now, if any.
     pub(super) fn close_reason(&self, crowded: bool) -> Option<&'static str> {
         let now = self.now();
-        let longer = |since: &AtomicU64, timeout: Duration| {
+        let has_timed_out = |since: &AtomicU64, timeout: Duration| {
             let since = since.load(Ordering::Relaxed);
             since > 0 && now.saturating_sub(since) > timeout.as_millis() as u64
         };
         let idle = if crowded { CROWDED_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-        if longer(&self.blocked, WRITE_TIMEOUT) {
+        if has_timed_out(&self.blocked_since, WRITE_TIMEOUT) {
             return Some("timed out writing the response");
         }
-        if longer(&self.body, BODY_TIMEOUT) {
+        if has_timed_out(&self.body, BODY_TIMEOUT) {
             return Some("timed out reading the request body");
         }
         if self.requests.load(Ordering::Relaxed) > 0 {
             return None;
         }
         match () {
-            () if longer(&self.head, HEAD_TIMEOUT) => Some("timed out reading the request head"),
-            () if longer(&self.active, idle) => Some("idle timeout"),
+            () if has_timed_out(&self.head, HEAD_TIMEOUT) => Some("timed out reading the request head"),
+            () if has_timed_out(&self.last_active, idle) => Some("idle timeout"),
             () => None,
         }
     }
@@ -150,10 +150,10 @@ mod tests {
         let one = ConnectionActivity::new();
         one.read(false);
         one.begin();
-        one.wrote(false);
+        one.record_write(false);
         advance(WRITE_TIMEOUT).await;
-        one.wrote(true);
-        one.wrote(false);
+        one.record_write(true);
+        one.record_write(false);
         advance(WRITE_TIMEOUT).await;
         assert_eq!(one.close_reason(false), None);
         advance(SECOND).await;

@@ -53,11 +53,11 @@ impl Default for FramingState {
 #[derive(Debug, Default)]
 struct RequestHead {
     /// Bytes read but not yet forwarded.
-    seen: Vec<u8>,
+    buffered: Vec<u8>,
     /// Length of the current line so far.
     line: usize,
     /// Whether a non-empty line was seen. Empty lines before a request are skipped, as in hyper.
-    begun: bool,
+    has_started: bool,
 }
 
 impl RequestHead {
@@ -70,10 +70,10 @@ impl RequestHead {
             self.line += part.iter().filter(|b| **b != b'\r').count();
             at += part.len() + 1;
             line_end?;
-            if self.line == 0 && self.begun {
+            if self.line == 0 && self.has_started {
                 return Some(at);
             }
-            self.begun |= self.line > 0;
+            self.has_started |= self.line > 0;
             self.line = 0;
         }
     }
@@ -92,7 +92,7 @@ impl Framing {
     /// Whether a request head is incomplete, or no request has arrived yet.
     pub(super) fn awaits_head(&self) -> bool {
         match &self.state {
-            FramingState::RequestHead(head) => !head.seen.is_empty() || self.requests == 0,
+            FramingState::RequestHead(head) => !head.buffered.is_empty() || self.requests == 0,
             _ => false,
         }
     }
@@ -105,7 +105,7 @@ impl Framing {
     /// Bytes read but not yet forwarded.
     pub(super) fn held_bytes(&self) -> usize {
         match &self.state {
-            FramingState::RequestHead(head) => head.seen.len(),
+            FramingState::RequestHead(head) => head.buffered.len(),
             _ => 0,
         }
     }
@@ -138,19 +138,19 @@ impl Framing {
     /// Continues parsing a head. Returns the number of bytes consumed and the bytes to forward.
     fn head<'a>(&mut self, mut head: RequestHead, rest: &'a [u8], cut: &mut Vec<CutQuery>) -> (usize, Cow<'a, [u8]>) {
         let Some(end) = head.end(rest) else {
-            head.seen.extend_from_slice(rest);
-            if head.seen.len() > MAX_HEAD_BYTES {
+            head.buffered.extend_from_slice(rest);
+            if head.buffered.len() > MAX_HEAD_BYTES {
                 self.state = FramingState::Other;
-                return (rest.len(), Cow::Owned(head.seen));
+                return (rest.len(), Cow::Owned(head.buffered));
             }
             self.state = FramingState::RequestHead(head);
             return (rest.len(), Cow::Borrowed(&[]));
         };
-        let head = if head.seen.is_empty() {
+        let head = if head.buffered.is_empty() {
             Cow::Borrowed(&rest[..end])
         } else {
-            head.seen.extend_from_slice(&rest[..end]);
-            Cow::Owned(head.seen)
+            head.buffered.extend_from_slice(&rest[..end]);
+            Cow::Owned(head.buffered)
         };
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut request = httparse::Request::new(&mut headers);
@@ -158,20 +158,20 @@ impl Framing {
             self.state = FramingState::Other;
             return (end, head);
         }
-        self.state = after_head(request.headers);
+        self.state = state_after_head(request.headers);
         let number = self.requests;
         self.requests += 1;
         let target = request.path.unwrap_or_default();
-        let is_refused = |query: &str| {
+        let is_rejected_by_hyper = |query: &str| {
             target.len() > MAX_TARGET_BYTES || memchr::memchr3(b'"', b'<', b'>', query.as_bytes()).is_some()
         };
-        let query = target.split_once('?').filter(|(_, query)| is_refused(query));
+        let query = target.split_once('?').filter(|(_, query)| is_rejected_by_hyper(query));
         let Some((path, query)) = query else { return (end, head) };
         cut.push(CutQuery { request: number, query: query.as_bytes().to_vec() });
         // `target` is a subslice of `head`.
         let at = target.as_ptr().addr() - head.as_ptr().addr();
-        let shorter = [&head[..at + path.len()], &head[at + target.len()..]].concat();
-        (end, Cow::Owned(shorter))
+        let without_query = [&head[..at + path.len()], &head[at + target.len()..]].concat();
+        (end, Cow::Owned(without_query))
     }
 
     /// Continues through a body and returns the number of bytes consumed.
@@ -222,15 +222,15 @@ impl Framing {
     }
 }
 
-fn after_head(headers: &[httparse::Header<'_>]) -> FramingState {
-    let named = |name| headers.iter().find(|h| h.name.eq_ignore_ascii_case(name)).map(|h| h.value);
-    if named("upgrade").is_some() {
+fn state_after_head(headers: &[httparse::Header<'_>]) -> FramingState {
+    let header_value = |name| headers.iter().find(|h| h.name.eq_ignore_ascii_case(name)).map(|h| h.value);
+    if header_value("upgrade").is_some() {
         return FramingState::Other;
     }
-    if named("transfer-encoding").is_some() {
+    if header_value("transfer-encoding").is_some() {
         return FramingState::ChunkSize { size: 0, ended: false };
     }
-    let length = named("content-length").and_then(|v| std::str::from_utf8(v).ok()?.trim().parse().ok());
+    let length = header_value("content-length").and_then(|v| std::str::from_utf8(v).ok()?.trim().parse().ok());
     match length {
         None | Some(0) => FramingState::default(),
         Some(missing) => FramingState::Body { missing, chunked: false },

@@ -201,8 +201,8 @@ impl Server {
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                ended = connection.as_mut() => {
-                    if let Err(e) = ended {
+                result = connection.as_mut() => {
+                    if let Err(e) = result {
                         tracing::debug!(error = %e, "an HTTP connection ended early");
                     }
                     return;

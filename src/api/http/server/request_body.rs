@@ -59,10 +59,10 @@ impl Drop for RequestBody {
 
 /// Discards a body up to its end, an error or the size limit.
 async fn drain(mut body: Incoming) {
-    let mut left = MAX_DRAIN_BYTES;
+    let mut remaining = MAX_DRAIN_BYTES;
     while let Some(Ok(frame)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-        match left.checked_sub(frame.data_ref().map_or(0, Bytes::len)) {
-            Some(rest) => left = rest,
+        match remaining.checked_sub(frame.data_ref().map_or(0, Bytes::len)) {
+            Some(rest) => remaining = rest,
             None => return,
         }
     }

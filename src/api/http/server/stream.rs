@@ -77,9 +77,9 @@ impl<S> HttpStream<S> {
         if rest.is_empty() {
             return false;
         }
-        let given = &rest[..rest.len().min(buffer.remaining())];
-        buffer.put_slice(given);
-        *read += given.len();
+        let chunk = &rest[..rest.len().min(buffer.remaining())];
+        buffer.put_slice(chunk);
+        *read += chunk.len();
         if *read == bytes.len() {
             self.pending = (Vec::new(), 0);
         }
@@ -128,8 +128,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> HttpStream<S> {
-    fn wrote<T>(&self, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
-        self.activity.wrote(outcome.is_ready());
+    fn record_write<T>(&self, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        self.activity.record_write(outcome.is_ready());
         outcome
     }
 }
@@ -137,7 +137,7 @@ impl<S: AsyncWrite + Unpin> HttpStream<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for HttpStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.socket).poll_write(cx, bytes);
-        self.wrote(outcome)
+        self.record_write(outcome)
     }
 
     fn poll_write_vectored(
@@ -146,7 +146,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HttpStream<S> {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
-        self.wrote(outcome)
+        self.record_write(outcome)
     }
 
     fn is_write_vectored(&self) -> bool {

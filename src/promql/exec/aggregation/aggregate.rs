@@ -44,7 +44,7 @@ pub struct Aggregation {
     notes: Annotations,
     buf: String,
     /// Each group's first series in label order. Only stored when mergeable, because remote series have no rank.
-    firsts: Option<Vec<Labels>>,
+    first_labels: Option<Vec<Labels>>,
 }
 
 /// The rank and partition of a series.
@@ -64,7 +64,7 @@ struct AggregationGroup {
     /// Cells in ascending partition order. Order-independent operators use only partition 0.
     parts: Vec<(u32, Cells)>,
     /// Index of the most recently used entry of `parts`.
-    last: usize,
+    last_part: usize,
     /// Per-step sums or means of native histograms; empty until the first histogram arrives.
     histograms: Vec<Option<Box<HistogramCell>>>,
 }
@@ -81,17 +81,17 @@ impl Aggregation {
             groups: Vec::new(),
             notes: Annotations::default(),
             buf: String::new(),
-            firsts: None,
+            first_labels: None,
         }
     }
 
     /// Enables merging with partial results of other partitions. A mergeable aggregation rejects native histograms.
     pub fn mergeable(self) -> Self {
-        Self { firsts: Some(Vec::new()), ..self }
+        Self { first_labels: Some(Vec::new()), ..self }
     }
 
     pub fn is_mergeable(&self) -> bool {
-        self.firsts.is_some()
+        self.first_labels.is_some()
     }
 
     /// Adds one series and charges the retained memory to `budget`. If `nameless`, its metric name is treated as
@@ -99,38 +99,38 @@ impl Aggregation {
     pub fn push(
         &mut self,
         series: &Series,
-        place: SeriesPosition,
+        position: SeriesPosition,
         nameless: bool,
         budget: &mut Budget,
     ) -> Result<(), Error> {
-        let rank = place.rank;
+        let rank = position.rank;
         self.keys.write(&mut self.buf, &series.labels, nameless);
         let (n, new) = self.index.number(&self.buf, budget)?;
         if new {
             let labels = Labels::from_canonical(&self.buf).unwrap_or_default();
             budget.hold(0, size_of::<AggregationGroup>() + labels.heap_bytes())?;
             self.groups.push(AggregationGroup::new(labels, rank));
-            if let Some(firsts) = &mut self.firsts {
-                firsts.push(series.labels.clone());
+            if let Some(first_labels) = &mut self.first_labels {
+                first_labels.push(series.labels.clone());
             }
         }
         let group = &mut self.groups[n];
         group.dropped |= series.dropped;
         if rank < group.first {
             group.first = rank;
-            if let Some(firsts) = &mut self.firsts {
-                firsts[n] = series.labels.clone();
+            if let Some(first_labels) = &mut self.first_labels {
+                first_labels[n] = series.labels.clone();
             }
         }
-        if self.firsts.is_some() && !series.column.histograms.is_empty() {
+        if self.first_labels.is_some() && !series.column.histograms.is_empty() {
             return Err(Error::NotMergeable("native histograms are aggregated"));
         }
-        let partition = if self.op.depends_on_order() { place.partition } else { 0 };
+        let partition = if self.op.depends_on_order() { position.partition } else { 0 };
         group.cells(partition, self.op, self.steps, budget)?.push(&series.column.values);
         if !series.column.histograms.is_empty() {
             let metric = if nameless { "" } else { series.labels.metric() };
-            let grown = group.push_histograms(self.op, &series.column, (self.span, metric), &mut self.notes);
-            budget.hold(0, grown)?;
+            let added_bytes = group.push_histograms(self.op, &series.column, (self.span, metric), &mut self.notes);
+            budget.hold(0, added_bytes)?;
         }
         Ok(())
     }
@@ -143,14 +143,14 @@ impl Aggregation {
 
     /// Merges a row of a remote partial result. Its cells have already been charged.
     pub fn absorb(&mut self, row: Row, budget: &mut Budget) -> Result<(), Error> {
-        let firsts = self.firsts.get_or_insert_default();
+        let first_labels = self.first_labels.get_or_insert_default();
         let (n, new) = self.index.number(row.labels.canonical(), budget)?;
         if new {
             budget.hold(0, size_of::<AggregationGroup>())?;
             self.groups.push(AggregationGroup::new(row.labels, u32::MAX));
-            firsts.push(row.first);
-        } else if row.first < firsts[n] {
-            firsts[n] = row.first;
+            first_labels.push(row.first);
+        } else if row.first < first_labels[n] {
+            first_labels[n] = row.first;
         }
         let group = &mut self.groups[n];
         group.dropped |= row.dropped;
@@ -164,9 +164,9 @@ impl Aggregation {
 
     /// Converts the state into one row per group and partition, for sending to another cluster node.
     pub fn into_rows(self) -> Vec<Row> {
-        let firsts = self.firsts.unwrap_or_default();
+        let first_labels = self.first_labels.unwrap_or_default();
         let mut rows = Vec::with_capacity(self.groups.len());
-        for (group, first) in self.groups.into_iter().zip(firsts) {
+        for (group, first) in self.groups.into_iter().zip(first_labels) {
             let AggregationGroup { labels, dropped, parts, .. } = group;
             rows.extend(parts.into_iter().map(|(partition, cells)| {
                 let (labels, first) = (labels.clone(), first.clone());
@@ -178,10 +178,10 @@ impl Aggregation {
 
     /// Returns one series per group, sorted by the labels of each group's first input series.
     pub fn finish(mut self, notes: &mut Annotations) -> Vec<Series> {
-        match self.firsts.take() {
+        match self.first_labels.take() {
             None => self.groups.sort_by_key(|g| g.first),
-            Some(firsts) => {
-                let mut ordered: Vec<(Labels, AggregationGroup)> = firsts.into_iter().zip(self.groups).collect();
+            Some(first_labels) => {
+                let mut ordered: Vec<(Labels, AggregationGroup)> = first_labels.into_iter().zip(self.groups).collect();
                 ordered.sort_by(|(a, _), (b, _)| a.cmp(b));
                 self.groups = ordered.into_iter().map(|(_, group)| group).collect();
             }
@@ -194,8 +194,8 @@ impl Aggregation {
             let mut column = Column { values, histograms: Vec::new() };
             for (step, cell) in group.histograms.into_iter().enumerate() {
                 let Some(cell) = cell else { continue };
-                let floats = !is_absent(std::mem::replace(&mut column.values[step], ABSENT));
-                if let Some(h) = cell.finish(floats, span, notes) {
+                let has_floats = !is_absent(std::mem::replace(&mut column.values[step], ABSENT));
+                if let Some(h) = cell.finish(has_floats, span, notes) {
                     column.histograms.push((step as u32, Arc::new(h)));
                 }
             }
@@ -209,7 +209,7 @@ impl Aggregation {
 
 impl AggregationGroup {
     fn new(labels: Labels, first: u32) -> Self {
-        Self { labels, dropped: false, first, parts: Vec::new(), last: 0, histograms: Vec::new() }
+        Self { labels, dropped: false, first, parts: Vec::new(), last_part: 0, histograms: Vec::new() }
     }
 
     /// Returns a partition's cells, creating them if needed.
@@ -221,8 +221,8 @@ impl AggregationGroup {
         steps: usize,
         budget: &mut Budget,
     ) -> Result<&mut Cells, Error> {
-        if self.parts.get(self.last).is_none_or(|(of, _)| *of != partition) {
-            self.last = match self.parts.binary_search_by_key(&partition, |(of, _)| *of) {
+        if self.parts.get(self.last_part).is_none_or(|(part_partition, _)| *part_partition != partition) {
+            self.last_part = match self.parts.binary_search_by_key(&partition, |(part_partition, _)| *part_partition) {
                 Ok(at) => at,
                 Err(at) => {
                     budget.hold(0, size_of::<(u32, Cells)>() + steps * Cells::bytes_per_step(op))?;
@@ -231,16 +231,16 @@ impl AggregationGroup {
                 }
             };
         }
-        Ok(&mut self.parts[self.last].1)
+        Ok(&mut self.parts[self.last_part].1)
     }
 
     /// Merges the cells of all partitions.
     fn take_cells(&mut self) -> Cells {
         let mut parts = std::mem::take(&mut self.parts).into_iter().map(|(_, cells)| cells);
         let first = parts.next().unwrap_or_else(|| unreachable!("BUG: a group without a series"));
-        parts.fold(first, |mut all, part| {
-            all.merge(&part);
-            all
+        parts.fold(first, |mut merged, part| {
+            merged.merge(&part);
+            merged
         })
     }
 
@@ -252,8 +252,8 @@ impl AggregationGroup {
         (span, metric): (Span, &str),
         notes: &mut Annotations,
     ) -> usize {
-        let mut grown = 0;
-        let Some((_, cells)) = self.parts.get_mut(self.last) else { return 0 };
+        let mut added_bytes = 0;
+        let Some((_, cells)) = self.parts.get_mut(self.last_part) else { return 0 };
         match (cells, op) {
             (Cells::Count(count), _) => {
                 for (step, _) in &column.histograms {
@@ -264,25 +264,25 @@ impl AggregationGroup {
             (Cells::Group(group), _) => column.histograms.iter().for_each(|(step, _)| group[*step as usize] = 1.0),
             (_, AggregateOp::Sum | AggregateOp::Avg) => {
                 if self.histograms.is_empty() {
-                    grown += column.values.len() * size_of::<Option<Box<HistogramCell>>>();
+                    added_bytes += column.values.len() * size_of::<Option<Box<HistogramCell>>>();
                     self.histograms.resize_with(column.values.len(), || None);
                 }
                 for (step, h) in &column.histograms {
-                    let floats = self.parts.iter().any(|(_, cells)| cells.has(*step as usize));
+                    let has_floats = self.parts.iter().any(|(_, cells)| cells.has(*step as usize));
                     match &mut self.histograms[*step as usize] {
-                        Some(cell) => cell.push(h, floats, (span, metric), notes),
-                        slot if floats => *slot = Some(Box::new(HistogramCell::behind_floats())),
+                        Some(cell) => cell.push(h, has_floats, (span, metric), notes),
+                        slot if has_floats => *slot = Some(Box::new(HistogramCell::behind_floats())),
                         slot => {
                             *slot = Some(Box::new(HistogramCell::new(op == AggregateOp::Avg, h)));
                             // Indexes plus compensated counts need 2.5 times the memory of plain counts.
-                            grown += 3 * h.heap_bytes();
+                            added_bytes += 3 * h.heap_bytes();
                         }
                     }
                 }
             }
             _ => notes.info(span, format!("ignored histogram in {op} aggregation")),
         }
-        grown
+        added_bytes
     }
 }
 

@@ -80,8 +80,8 @@ impl Cells {
                     }
                 }
             }
-            Self::Min(min) => fold(min, values, lower),
-            Self::Max(max) => fold(max, values, higher),
+            Self::Min(min) => fold(min, values, min_ignoring_nan),
+            Self::Max(max) => fold(max, values, max_ignoring_nan),
             Self::Count(count) => {
                 for (count, _) in count.iter_mut().zip(values).filter(|(_, v)| !is_absent(**v)) {
                     *count = if is_absent(*count) { 1.0 } else { *count + 1.0 };
@@ -109,40 +109,40 @@ impl Cells {
     }
 
     /// Merges in the cells of later series. Both must have the same operator and number of steps.
-    pub fn merge(&mut self, after: &Self) {
-        match (self, after) {
-            (Self::Sum { sum, c }, Self::Sum { sum: sums, c: lost }) => {
-                for ((sum, c), (v, lost)) in sum.iter_mut().zip(c).zip(sums.iter().zip(lost)) {
+    pub fn merge(&mut self, other: &Self) {
+        match (self, other) {
+            (Self::Sum { sum, c }, Self::Sum { sum: sums, c: other_c }) => {
+                for ((sum, c), (v, other_c)) in sum.iter_mut().zip(c).zip(sums.iter().zip(other_c)) {
                     if is_absent(*v) {
                         continue;
                     }
                     if is_absent(*sum) {
-                        (*sum, *c) = (*v, *lost);
+                        (*sum, *c) = (*v, *other_c);
                     } else {
                         (*sum, *c) = kahan::add(*v, *sum, *c);
-                        *c += *lost;
+                        *c += *other_c;
                     }
                 }
             }
-            (Self::Avg(means), Self::Avg(more)) => {
-                for (mean, more) in means.iter_mut().zip(more) {
-                    match (mean, more) {
-                        (Some(mean), Some(more)) => mean.merge(more),
-                        (mean @ None, more) => *mean = *more,
+            (Self::Avg(means), Self::Avg(incoming)) => {
+                for (mean, incoming) in means.iter_mut().zip(incoming) {
+                    match (mean, incoming) {
+                        (Some(mean), Some(incoming)) => mean.merge(incoming),
+                        (mean @ None, incoming) => *mean = *incoming,
                         (Some(_), None) => {}
                     }
                 }
             }
-            (Self::Min(min), Self::Min(values)) => fold(min, values, lower),
-            (Self::Max(max), Self::Max(values)) => fold(max, values, higher),
+            (Self::Min(min), Self::Min(values)) => fold(min, values, min_ignoring_nan),
+            (Self::Max(max), Self::Max(values)) => fold(max, values, max_ignoring_nan),
             (Self::Count(count), Self::Count(values)) => fold(count, values, |a, v| a + v),
             (Self::Group(group), Self::Group(values)) => fold(group, values, |_, _| 1.0),
             _ => unreachable!("BUG: cannot merge variances, or cells of different operators"),
         }
     }
 
-    /// Returns the final values; `root` turns variances into standard deviations.
-    pub fn finish(&mut self, root: bool) -> Vec<f64> {
+    /// Returns the final values; `is_stddev` turns variances into standard deviations.
+    pub fn finish(&mut self, is_stddev: bool) -> Vec<f64> {
         match self {
             Self::Sum { sum, c } => {
                 for (sum, c) in sum.iter_mut().zip(c).filter(|(s, _)| !is_absent(**s)) {
@@ -159,7 +159,7 @@ impl Cells {
             Self::Variance { m2, count, .. } => {
                 for (m2, n) in m2.iter_mut().zip(count).filter(|(m, _)| !is_absent(**m)) {
                     let variance = *m2 / *n;
-                    *m2 = if root { variance.sqrt() } else { variance };
+                    *m2 = if is_stddev { variance.sqrt() } else { variance };
                 }
                 std::mem::take(m2)
             }
@@ -225,12 +225,12 @@ fn push_sum(sum: &mut [f64], c: &mut [f64], values: &[f64]) {
 }
 
 #[inline(always)]
-fn lower(a: f64, v: f64) -> f64 {
+fn min_ignoring_nan(a: f64, v: f64) -> f64 {
     if a > v || a.is_nan() { v } else { a }
 }
 
 #[inline(always)]
-fn higher(a: f64, v: f64) -> f64 {
+fn max_ignoring_nan(a: f64, v: f64) -> f64 {
     if a < v || a.is_nan() { v } else { a }
 }
 

@@ -55,9 +55,9 @@ impl Evaluation<'_> {
                 let (op, keys, span) = (*op, &keys, node.span);
                 let select = SelectK { op, keys, param, param_span, input_span, span, steps, instant };
                 let input = self.vector(*input)?;
-                let (chosen, tied) = select.eval(input.series, &mut self.notes, &mut self.budget)?;
-                self.entangled |= tied;
-                Ok(Value::Vector(chosen))
+                let (selected, has_tie) = select.eval(input.series, &mut self.notes, &mut self.budget)?;
+                self.entangled |= has_tie;
+                Ok(Value::Vector(selected))
             }
             (op, None) => {
                 let mut aggregation = Aggregation::new(*op, keys, steps, input_span);
@@ -74,14 +74,14 @@ impl Evaluation<'_> {
     /// have the same metric name, which is returned.
     fn feed(&mut self, input: NodeId, aggregation: &mut Aggregation) -> Result<Option<Box<str>>, Error> {
         let mut pipeline = self.pipeline(input)?;
-        let at_once = self.removal == NameRemoval::AtOnce;
+        let removes_at_once = self.removal == NameRemoval::AtOnce;
         let mut metric = None;
-        if at_once && aggregation.is_mergeable() && pipeline.drops_names() {
+        if removes_at_once && aggregation.is_mergeable() && pipeline.drops_names() {
             if pipeline.mixes_names() {
                 return Err(Error::NotMergeable(MIXED_METRIC_NAMES));
             }
             metric = pipeline.metric().map(Box::from);
-        } else if at_once && self.may_collide(&pipeline) {
+        } else if removes_at_once && self.may_collide(&pipeline) {
             // Label collisions can only be resolved once all series are collected.
             let all = pipeline.collect_at_once(&mut self.context())?;
             for (rank, series) in (0u32..).zip(&all) {
@@ -98,8 +98,8 @@ impl Evaluation<'_> {
         let partitions = pipeline.partitions();
         self.budget.hold(0, partitions.heap_bytes())?;
         pipeline.run(&mut self.context(), |series, rank, budget| {
-            let nameless = at_once && series.dropped;
-            series.dropped &= !at_once;
+            let nameless = removes_at_once && series.dropped;
+            series.dropped &= !removes_at_once;
             let partition = partitions.of(rank);
             aggregation.push(series, SeriesPosition { rank, partition }, nameless, budget)
         })?;
@@ -108,9 +108,9 @@ impl Evaluation<'_> {
 
     /// Aggregates the local series and merges in the remote partial results.
     fn merge(&mut self, input: NodeId, mut local: Aggregation, remote: Vec<Partial>) -> Result<Aggregation, Error> {
-        let before = std::mem::take(&mut self.notes);
+        let earlier_notes = std::mem::take(&mut self.notes);
         let mut metric = self.feed(input, &mut local)?;
-        let mut merged_notes = std::mem::replace(&mut self.notes, before);
+        let mut merged_notes = std::mem::replace(&mut self.notes, earlier_notes);
         for Partial { rows, end } in remote {
             if end.metric.is_some() && metric.is_some() && end.metric != metric {
                 return Err(Error::NotMergeable(MIXED_METRIC_NAMES));

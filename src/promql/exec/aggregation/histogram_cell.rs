@@ -28,9 +28,9 @@ enum Total {
 }
 
 impl HistogramCell {
-    /// Starts a mean if `mean`, otherwise a sum, from the first histogram.
-    pub fn new(mean: bool, h: &Histogram) -> Self {
-        let total = if mean { Total::Mean(HistogramMean::of(h)) } else { Total::Sum(Accumulator::of(h)) };
+    /// Starts a sum or mean from the first histogram.
+    pub fn new(is_mean: bool, h: &Histogram) -> Self {
+        let total = if is_mean { Total::Mean(HistogramMean::of(h)) } else { Total::Sum(Accumulator::of(h)) };
         let mut hints = HintsSeen::default();
         hints.see(h.reset_hint);
         Self { total, hints }
@@ -41,8 +41,8 @@ impl HistogramCell {
         Self { total: Total::AfterFloats, hints: HintsSeen::default() }
     }
 
-    /// Adds a histogram of `metric`. `span` locates the aggregated expression; `floats` is set if the step has floats.
-    pub fn push(&mut self, h: &Histogram, floats: bool, (span, metric): (Span, &str), notes: &mut Annotations) {
+    /// Adds a histogram of `metric`. `span` locates the aggregated expression; `has_floats` applies to this step.
+    pub fn push(&mut self, h: &Histogram, has_floats: bool, (span, metric): (Span, &str), notes: &mut Annotations) {
         let added = match &mut self.total {
             Total::Sum(sum) => sum.add(h, 1.0),
             Total::Mean(mean) => mean.push(h),
@@ -54,14 +54,14 @@ impl HistogramCell {
             Ok(_) => {}
             Err(_) => {
                 notes.warning(span, wording::mixed_schemas(metric));
-                self.total = Total::Incompatible { with_floats: floats };
+                self.total = Total::Incompatible { with_floats: has_floats };
             }
         }
     }
 
-    /// Returns the sum or mean; `floats` is set if the step has floats.
-    pub fn finish(self, floats: bool, span: Span, notes: &mut Annotations) -> Option<Histogram> {
-        if floats && !matches!(self.total, Total::Incompatible { with_floats: false }) {
+    /// Returns the sum or mean; `None`, with a warning, if the step mixes sample types or bucket layouts.
+    pub fn finish(self, has_floats: bool, span: Span, notes: &mut Annotations) -> Option<Histogram> {
+        if has_floats && !matches!(self.total, Total::Incompatible { with_floats: false }) {
             notes.warning(span, "encountered a mix of histograms and floats for aggregation");
             return None;
         }

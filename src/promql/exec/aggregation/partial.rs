@@ -107,7 +107,7 @@ impl Row {
 
 /// Encodes partial results into chunks, numbering the aggregations by index; `None` if an annotation cannot be encoded.
 pub fn pieces(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
-    let (mut done, mut out) = (Vec::new(), Vec::new());
+    let (mut chunks, mut out) = (Vec::new(), Vec::new());
     for (number, partial) in (0u64..).zip(partials) {
         for row in &partial.rows {
             out.push(ROW);
@@ -118,7 +118,7 @@ pub fn pieces(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
             push_text(&mut out, row.first.canonical());
             row.cells.write(&mut out);
             if out.len() >= CHUNK_BYTES {
-                done.push(std::mem::take(&mut out));
+                chunks.push(std::mem::take(&mut out));
             }
         }
         let End { metric, samples_read, series_read, notes } = &partial.end;
@@ -137,8 +137,8 @@ pub fn pieces(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
             push_text(&mut out, text);
         }
     }
-    done.push(out);
-    Some(done)
+    chunks.push(out);
+    Some(chunks)
 }
 
 /// Decodes a sequence of chunks.
@@ -165,10 +165,12 @@ impl Reader {
             let at = at.ok_or(Malformed::Unasked(number))?;
             match *kind {
                 ROW => {
-                    let mut shared = data;
-                    let texts = max_labels_len(&mut shared).ok_or_else(|| malformed("row", data))?;
-                    let cells = self.shapes[at].steps * Cells::bytes_per_step(self.shapes[at].op);
-                    admit(size_of::<Row>() + 2 * (texts + 2 * size_of::<usize>()) + cells.min(3 * data.len()))?;
+                    let mut lookahead = data;
+                    let labels_len = max_labels_len(&mut lookahead).ok_or_else(|| malformed("row", data))?;
+                    let cell_bytes = self.shapes[at].steps * Cells::bytes_per_step(self.shapes[at].op);
+                    admit(
+                        size_of::<Row>() + 2 * (labels_len + 2 * size_of::<usize>()) + cell_bytes.min(3 * data.len()),
+                    )?;
                     let row = row(self.shapes[at], &mut data).ok_or_else(|| malformed("row", data))?;
                     self.partials[at].rows.push(row);
                 }
@@ -214,17 +216,17 @@ fn row(shape: Shape, data: &mut &[u8]) -> Option<Row> {
 }
 
 fn end(data: &mut &[u8]) -> Option<End> {
-    let named = take_flag(data)?;
+    let has_metric = take_flag(data)?;
     let metric = take_text(data)?;
-    let metric = named.then(|| Box::from(metric));
+    let metric = has_metric.then(|| Box::from(metric));
     let (samples_read, series_read) = (take_number(data)?, take_number(data)?);
     let mut notes = Annotations::default();
     for _ in 0..take_number(data)? {
-        let warning = take_flag(data)?;
+        let is_warning = take_flag(data)?;
         let mut offset = || u32::try_from(take_number(data)?).ok();
         let span = Span { start: offset()?, end: offset()? };
         let text = take_text(data)?;
-        if warning { notes.warning(span, text) } else { notes.info(span, text) }
+        if is_warning { notes.warning(span, text) } else { notes.info(span, text) }
     }
     Some(End { metric, samples_read, series_read, notes })
 }

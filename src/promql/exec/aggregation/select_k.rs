@@ -82,7 +82,7 @@ impl SelectK<'_> {
                 }
             }
         }
-        self.choose(input, notes, budget)
+        self.select_series(input, notes, budget)
     }
 
     /// The group of each series, and the labels of the groups.
@@ -95,9 +95,9 @@ impl SelectK<'_> {
             self.keys.write(&mut buf, &s.labels, false);
             let (n, new) = index.number(&buf, budget)?;
             if new {
-                let made = Labels::from_canonical(&buf).unwrap_or_default();
-                budget.hold(0, size_of::<Labels>() + made.heap_bytes())?;
-                labels.push(made);
+                let group_labels = Labels::from_canonical(&buf).unwrap_or_default();
+                budget.hold(0, size_of::<Labels>() + group_labels.heap_bytes())?;
+                labels.push(group_labels);
             }
             groups.push(n);
         }
@@ -129,11 +129,11 @@ impl SelectK<'_> {
         let mut dropped = vec![false; labels.len()];
         input.iter().zip(&groups).for_each(|(s, g)| dropped[*g] |= s.dropped);
         let rows = labels.into_iter().zip(columns).zip(dropped);
-        let made = rows.map(|((labels, column), dropped)| Series { labels, dropped, column });
-        Ok(made.filter(|s| !s.column.is_empty()).collect())
+        let output = rows.map(|((labels, column), dropped)| Series { labels, dropped, column });
+        Ok(output.filter(|s| !s.column.is_empty()).collect())
     }
 
-    fn choose(
+    fn select_series(
         &self,
         input: Vec<Series>,
         notes: &mut Annotations,
@@ -141,9 +141,9 @@ impl SelectK<'_> {
     ) -> Result<(Vector, bool), Error> {
         let (groups, labels) = self.groups(&input, budget)?;
         // Per-series overhead: a heap entry, an output position, and the input and output entries.
-        let lists = size_of::<(f64, usize)>() + size_of::<usize>() + 2 * size_of::<Option<Series>>();
-        budget.hold(0, lists * input.len() + size_of::<TopKHeap>() * labels.len())?;
-        let mut chosen: Vec<TopKHeap> = (0..labels.len()).map(|_| TopKHeap::default()).collect();
+        let bytes_per_series = size_of::<(f64, usize)>() + size_of::<usize>() + 2 * size_of::<Option<Series>>();
+        budget.hold(0, bytes_per_series * input.len() + size_of::<TopKHeap>() * labels.len())?;
+        let mut heaps: Vec<TopKHeap> = (0..labels.len()).map(|_| TopKHeap::default()).collect();
         let mut columns: Vec<Option<Column>> = vec![None; input.len()];
         let mut order = Vec::new();
         let offsets: Vec<f64> = match self.op {
@@ -152,13 +152,13 @@ impl SelectK<'_> {
         };
         for step in 0..self.steps {
             budget.check()?;
-            chosen.iter_mut().for_each(TopKHeap::clear);
+            heaps.iter_mut().for_each(TopKHeap::clear);
             for (i, s) in input.iter().enumerate() {
                 let Some(sample) = s.column.sample(step) else { continue };
                 let offset = offsets.get(i).copied().unwrap_or(0.0);
-                self.offer(&mut chosen[groups[i]], i, &sample, offset, step, input.len(), notes);
+                self.offer(&mut heaps[groups[i]], i, &sample, offset, step, input.len(), notes);
             }
-            for group in &mut chosen {
+            for group in &mut heaps {
                 group.sort(self.op);
                 for (_, i) in &group.heap {
                     if columns[*i].is_none() {
@@ -184,7 +184,7 @@ impl SelectK<'_> {
                 series.push(Series { column, ..s });
             }
         }
-        let tied = chosen.iter().any(|group| group.tied);
+        let tied = heaps.iter().any(|group| group.tied);
         Ok((Vector { series, ordered: matches!(self.op, AggregateOp::Topk | AggregateOp::Bottomk) }, tied))
     }
 
@@ -196,11 +196,11 @@ impl SelectK<'_> {
         sample: &Sample,
         offset: f64,
         step: usize,
-        inputs: usize,
+        input_len: usize,
         notes: &mut Annotations,
     ) {
         let param = self.param.at(step);
-        let k = (param as i64).min(inputs as i64).max(0) as usize;
+        let k = (param as i64).min(input_len as i64).max(0) as usize;
         match (self.op, sample) {
             (AggregateOp::LimitRatio, _) => {
                 let r = param.clamp(-1.0, 1.0);
@@ -241,20 +241,20 @@ impl TopKHeap {
     fn offer(&mut self, v: f64, i: usize, k: usize) {
         if self.heap.len() < k {
             self.heap.push((v, i));
-            self.up(self.heap.len() - 1);
+            self.sift_up(self.heap.len() - 1);
             return;
         }
         let worst = self.heap[0].0;
         if worst < v || (worst.is_nan() && !v.is_nan()) {
             self.heap[0] = (v, i);
-            self.down();
+            self.sift_down();
             self.tied |= is_equal(worst, self.heap[0].0);
         } else {
             self.tied |= is_equal(worst, v);
         }
     }
 
-    fn up(&mut self, mut at: usize) {
+    fn sift_up(&mut self, mut at: usize) {
         while at > 0 {
             let parent = (at - 1) / 2;
             if !self.less(at, parent) {
@@ -265,7 +265,7 @@ impl TopKHeap {
         }
     }
 
-    fn down(&mut self) {
+    fn sift_down(&mut self) {
         let mut at = 0;
         loop {
             let left = 2 * at + 1;
@@ -320,7 +320,7 @@ pub fn count_values(
 ) -> Result<Vec<Series>, Error> {
     let mut index = KeyIndex::default();
     let mut out: Vec<Series> = Vec::new();
-    let mut number = |s: &Series, value: &str, out: &mut Vec<Series>| -> Result<usize, Error> {
+    let mut output_index = |s: &Series, value: &str, out: &mut Vec<Series>| -> Result<usize, Error> {
         let labels = keys.of(&s.labels.to_builder().set(label, value).build());
         let (n, new) = index.number(labels.canonical(), budget)?;
         if new {
@@ -344,7 +344,7 @@ pub fn count_values(
             let n = match index_by_value.get(&v.to_bits()) {
                 Some(n) => *n,
                 None => {
-                    let n = number(s, &format_f(*v), &mut out)?;
+                    let n = output_index(s, &format_f(*v), &mut out)?;
                     index_by_value.insert(v.to_bits(), n);
                     n
                 }
@@ -354,8 +354,8 @@ pub fn count_values(
         let mut last: Option<(&Arc<Histogram>, usize)> = None;
         for (step, h) in &s.column.histograms {
             let n = match last {
-                Some((before, n)) if Arc::ptr_eq(before, h) => n,
-                _ => number(s, &text(h), &mut out)?,
+                Some((previous, n)) if Arc::ptr_eq(previous, h) => n,
+                _ => output_index(s, &text(h), &mut out)?,
             };
             last = Some((h, n));
             count(&mut out[n], *step as usize);

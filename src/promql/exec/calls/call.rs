@@ -3,7 +3,7 @@
 //! *Invariants:* arguments are in call order and already type-checked. Output is charged to the budget, and
 //! cancellation is checked for every series.
 //!
-//! *Not here:* per-series functions (`pipeline::stage`, `calls::range`), the `calls::info` function (`calls::info`).
+//! *Not here:* per-series functions (`pipeline::stage`, `calls::range`), the `info` function (`calls::info`).
 
 use super::classic::{VectorHistograms, with_metric};
 use crate::model::number::format_g;
@@ -181,8 +181,8 @@ impl EvaluatedCall {
         budget: &mut Budget,
     ) -> Result<VectorHistograms, Error> {
         let vector = self.vector(i)?;
-        let named = self.removal == NameRemoval::Delayed;
-        VectorHistograms::of(vector.series, self.spans[i], named, notes, budget)
+        let show_metric_names = self.removal == NameRemoval::Delayed;
+        VectorHistograms::of(vector.series, self.spans[i], show_metric_names, notes, budget)
     }
 
     /// The metric name as annotations show it.
@@ -210,18 +210,18 @@ impl EvaluatedCall {
 
     fn quantiles(
         &self,
-        of: &VectorHistograms,
+        histograms: &VectorHistograms,
         q: &ScalarColumn,
         span: Span,
         notes: &mut Annotations,
         budget: &mut Budget,
     ) -> Result<Vec<Series>, Error> {
         let mut out = Vec::new();
-        for native in &of.native {
+        for native in &histograms.native {
             budget.check()?;
-            let labels = of.labels(native);
+            let labels = histograms.labels(native);
             let (mut nan, mut skewed) = (false, false);
-            let column = of.map_native(native, |step, h| {
+            let column = histograms.map_native(native, |step, h| {
                 let (value, nan_effect) = quantile(q.at(step), h);
                 nan |= nan_effect == Some(NanObservations::Result);
                 skewed |= nan_effect == Some(NanObservations::Skew);
@@ -231,14 +231,14 @@ impl EvaluatedCall {
             for (_, result) in [(nan, "NaN"), (skewed, "skewed higher")].iter().filter(|(found, _)| *found) {
                 notes.info(span, with_metric(format!("{text} {result}"), self.metric(labels)));
             }
-            keep(&mut out, labels, column, budget)?;
+            push_series(&mut out, labels, column, budget)?;
         }
-        for classic in &of.classic {
+        for classic in &histograms.classic {
             budget.check()?;
             let metric = self.metric(&classic.labels);
             let at = |step: usize| self.grid.at(step);
-            let column = of.quantile(classic, |step| q.at(step), at, (span, metric), notes);
-            keep(&mut out, &classic.labels, column, budget)?;
+            let column = histograms.quantile(classic, |step| q.at(step), at, (span, metric), notes);
+            push_series(&mut out, &classic.labels, column, budget)?;
         }
         Ok(out)
     }
@@ -261,7 +261,7 @@ impl EvaluatedCall {
                     let labels = s.labels.to_builder().set(&label, &value).build();
                     let (at, new) = index.number(labels.canonical(), budget)?;
                     if new {
-                        keep(&mut out, &labels, Column::absent(self.grid.len()), budget)?;
+                        push_series(&mut out, &labels, Column::absent(self.grid.len()), budget)?;
                     }
                     if !is_absent(out[at].column.values[step]) {
                         return Err(Error::same_labels());
@@ -289,13 +289,13 @@ impl EvaluatedCall {
                 let text = "input to histogram_fraction has NaN observations, which are excluded from all fractions";
                 notes.info(self.spans[2], with_metric(text.to_owned(), self.metric(labels)));
             }
-            keep(&mut out, labels, column, budget)?;
+            push_series(&mut out, labels, column, budget)?;
         }
         for classic in &histograms.classic {
             budget.check()?;
             let bounds = |step: usize| (lower.at(step), upper.at(step));
             let column = histograms.fraction(classic, bounds, self.spans[2], notes);
-            keep(&mut out, &classic.labels, column, budget)?;
+            push_series(&mut out, &classic.labels, column, budget)?;
         }
         self.finish(out, budget)
     }
@@ -314,7 +314,7 @@ impl EvaluatedCall {
 }
 
 /// Appends a series marked for name removal and charges it to the budget.
-fn keep(out: &mut Vec<Series>, labels: &Labels, column: Column, budget: &mut Budget) -> Result<(), Error> {
+fn push_series(out: &mut Vec<Series>, labels: &Labels, column: Column, budget: &mut Budget) -> Result<(), Error> {
     let series = Series { labels: labels.clone(), dropped: true, column };
     budget.hold(0, series.bytes())?;
     out.push(series);
@@ -359,8 +359,8 @@ pub fn absent(series: &[Series], labels: &Labels, steps: usize) -> Value {
 /// A float as OpenMetrics writes label values: always with a point or an exponent.
 fn open_metrics_float(v: f64) -> String {
     let text = format_g(v);
-    let plain = !text.contains(['.', 'e', 'N', 'I']);
-    if plain { format!("{text}.0") } else { text }
+    let is_integer = !text.contains(['.', 'e', 'N', 'I']);
+    if is_integer { format!("{text}.0") } else { text }
 }
 
 // Former names, for users of the library.

@@ -26,14 +26,14 @@ pub struct ClassicHistogram {
     pub labels: Labels,
     members: Vec<(f64, usize)>,
     /// Index of the native histogram series with the same labels.
-    twin: Option<usize>,
+    counterpart: Option<usize>,
 }
 
 /// The native histograms of a series.
 pub struct NativeHistograms {
     series: usize,
     /// Index of the classic histogram with the same labels.
-    twin: Option<usize>,
+    counterpart: Option<usize>,
 }
 
 /// The classic histograms of a vector, and its native ones.
@@ -44,15 +44,15 @@ pub struct VectorHistograms {
     /// Native histograms in order of their series.
     pub native: Vec<NativeHistograms>,
     /// Whether annotations include the metric name, which is only available with delayed name removal.
-    named: bool,
+    show_metric_names: bool,
 }
 
 impl VectorHistograms {
-    /// Groups the bucket series of a vector. `span` locates it in the query; `named` adds metric names to annotations.
+    /// Groups the bucket series of a vector. `span` locates it in the query.
     pub fn of(
         series: Vec<Series>,
         span: Span,
-        named: bool,
+        show_metric_names: bool,
         notes: &mut Annotations,
         budget: &mut Budget,
     ) -> Result<Self, Error> {
@@ -64,7 +64,7 @@ impl VectorHistograms {
             budget.check()?;
             budget.hold(0, size_of::<NativeHistograms>() + 2 * size_of::<(f64, usize)>())?;
             if !s.column.histograms.is_empty() {
-                native.push(NativeHistograms { series: i, twin: None });
+                native.push(NativeHistograms { series: i, counterpart: None });
             }
             if s.column.values.iter().all(|v| is_absent(*v)) {
                 continue;
@@ -72,7 +72,7 @@ impl VectorHistograms {
             let bound = s.labels.get(BUCKET_LABEL);
             let Some(upper) = parse_bound(bound) else {
                 let text = format!("bucket label \"le\" is missing or has a malformed value of {}", Quoted(bound));
-                notes.warning(span, with_metric(text, if named { s.labels.metric() } else { "" }));
+                notes.warning(span, with_metric(text, if show_metric_names { s.labels.metric() } else { "" }));
                 continue;
             };
             keys.write(&mut buf, &s.labels);
@@ -80,7 +80,7 @@ impl VectorHistograms {
             if new {
                 let labels = Labels::from_canonical(&buf).unwrap_or_default();
                 budget.hold(0, size_of::<ClassicHistogram>() + labels.heap_bytes())?;
-                classic.push(ClassicHistogram { labels, members: Vec::new(), twin: None });
+                classic.push(ClassicHistogram { labels, members: Vec::new(), counterpart: None });
             }
             classic[n].members.push((upper, i));
         }
@@ -89,12 +89,12 @@ impl VectorHistograms {
             members.sort_by(|(a, i), (b, j)| a.total_cmp(b).then_with(|| series[*i].labels.cmp(&series[*j].labels)));
         }
         for native in &mut native {
-            native.twin = index.find(series[native.series].labels.canonical());
-            if let Some(twin) = native.twin {
-                classic[twin].twin = Some(native.series);
+            native.counterpart = index.find(series[native.series].labels.canonical());
+            if let Some(counterpart) = native.counterpart {
+                classic[counterpart].counterpart = Some(native.series);
             }
         }
-        Ok(Self { series, classic, native, named })
+        Ok(Self { series, classic, native, show_metric_names })
     }
 
     /// The labels of a series with native histograms.
@@ -109,7 +109,7 @@ impl VectorHistograms {
         for (step, h) in &column.histograms {
             let step = *step as usize;
             // The conflict is annotated when the classic histogram is evaluated.
-            if !native.twin.is_some_and(|twin| self.is_present(&self.classic[twin], step)) {
+            if !native.counterpart.is_some_and(|counterpart| self.is_present(&self.classic[counterpart], step)) {
                 out.values[step] = f(step, h);
             }
         }
@@ -136,10 +136,10 @@ impl VectorHistograms {
                 out.push(ClassicBucket { upper: *upper, count });
             }
         }
-        let twin = classic.twin.and_then(|i| self.series[i].column.histogram(step));
-        if !out.is_empty() && twin.is_some() {
+        let counterpart = classic.counterpart.and_then(|i| self.series[i].column.histogram(step));
+        if !out.is_empty() && counterpart.is_some() {
             let text = "vector contains a mix of classic and native histograms".to_owned();
-            let metric = if self.named { classic.labels.metric() } else { "" };
+            let metric = if self.show_metric_names { classic.labels.metric() } else { "" };
             notes.warning(span, with_metric(text, metric));
             out.clear();
         }

@@ -1,4 +1,4 @@
-//! The `calls::info` function: adds labels from info metrics (`target_info`) to the series of a vector.
+//! The `info` function: adds labels from info metrics (`target_info`) to the series of a vector.
 //!
 //! *Invariants:* series are matched on `instance` and `job`. If several info series of one metric match, the one with
 //! the newest sample wins at each step.
@@ -69,36 +69,36 @@ fn check_newest(
     budget: &mut Budget,
 ) -> Result<(), Error> {
     // Collect the identifying label values in `base`, and the steps where it has samples.
-    let mut occurring = IDENTIFYING.map(|_| HashSet::<&str>::new());
-    let mut live = vec![false; steps];
+    let mut base_values = IDENTIFYING.map(|_| HashSet::<&str>::new());
+    let mut base_has_sample = vec![false; steps];
     for s in base {
         budget.check()?;
-        live.iter_mut().enumerate().for_each(|(step, l)| *l |= s.column.has(step));
+        base_has_sample.iter_mut().enumerate().for_each(|(step, l)| *l |= s.column.has(step));
         if is_info(&s.labels) {
             continue;
         }
-        for (values, name) in occurring.iter_mut().zip(IDENTIFYING) {
+        for (values, name) in base_values.iter_mut().zip(IDENTIFYING) {
             let value = s.labels.get(name);
             if !value.is_empty() && values.insert(value) {
                 budget.hold(0, 2 * size_of::<&str>())?;
             }
         }
     }
-    if occurring.iter().all(|values| values.is_empty()) {
+    if base_values.iter().all(|values| values.is_empty()) {
         return Ok(());
     }
     let occurs =
         |(values, name): (&HashSet<&str>, &str), s: &Series| values.is_empty() || values.contains(s.labels.get(name));
     let keys = KeyLabels::only(&IDENTIFYING.map(std::sync::Arc::from));
     let mut groups: BTreeMap<(Labels, &str), Vec<&Series>> = BTreeMap::new();
-    for s in info.iter().filter(|s| occurring.iter().zip(IDENTIFYING).all(|of| occurs(of, s))) {
+    for s in info.iter().filter(|s| base_values.iter().zip(IDENTIFYING).all(|pair| occurs(pair, s))) {
         budget.check()?;
         let key = (keys.of(&s.labels), s.labels.metric());
         budget.hold(0, GROUP_BYTES + key.0.heap_bytes())?;
         groups.entry(key).or_default().push(s);
     }
     for members in groups.values().filter(|m| m.len() > 1) {
-        for step in (0..steps).filter(|step| live[*step]) {
+        for step in (0..steps).filter(|step| base_has_sample[*step]) {
             budget.check()?;
             newest(members.iter().map(|s| (*s, s.column.values[step])))?;
         }
@@ -111,9 +111,9 @@ fn newest<'s>(times: impl Iterator<Item = (&'s Series, f64)>) -> Result<Option<&
     let mut best: Option<(&Series, f64)> = None;
     for (series, t) in times.filter(|(_, t)| !is_absent(*t)) {
         match best {
-            Some((known, newest)) if newest == t => {
+            Some((existing, newest)) if newest == t => {
                 let ms = (t * 1000.0).round() as i64;
-                let (a, b) = (&known.labels, &series.labels);
+                let (a, b) = (&existing.labels, &series.labels);
                 return Err(Error::query(format!(
                     "found duplicate series for info metric: existing {a} @ {ms}, new {b} @ {ms}"
                 )));
@@ -182,24 +182,24 @@ impl<'a> Pairing<'a> {
         let target = self.keys.of(&base.labels);
         let none = Vec::new();
         let metrics = if target.is_empty() { &none } else { self.by_target.get(&target).unwrap_or(&none) };
-        let mut known: HashMap<Vec<usize>, Option<usize>> = HashMap::new();
+        let mut output_indexes: HashMap<Vec<usize>, Option<usize>> = HashMap::new();
         for step in (0..steps).filter(|step| base.column.has(*step)) {
-            let mut chosen = Vec::new();
+            let mut info_indexes = Vec::new();
             for (_, members) in metrics {
-                chosen.extend(self.newest(members, step)?);
+                info_indexes.extend(self.newest(members, step)?);
             }
-            let number = match known.get(&chosen) {
+            let output_index = match output_indexes.get(&info_indexes) {
                 Some(n) => *n,
                 None => {
-                    let n = match self.combined(&base.labels, &chosen)? {
+                    let n = match self.merge_labels(&base.labels, &info_indexes)? {
                         Some(labels) => Some(out.number(&labels, base.dropped)?),
                         None => None,
                     };
-                    known.insert(chosen, n);
+                    output_indexes.insert(info_indexes, n);
                     n
                 }
             };
-            if let Some(n) = number {
+            if let Some(n) = output_index {
                 out.put(n, base, step)?;
             }
         }
@@ -213,14 +213,14 @@ impl<'a> Pairing<'a> {
     }
 
     /// Combines the base labels with those of the chosen info series; `None` if the series is filtered out.
-    fn combined(&self, base: &Labels, chosen: &[usize]) -> Result<Option<Labels>, Error> {
-        if chosen.is_empty() {
+    fn merge_labels(&self, base: &Labels, info_indexes: &[usize]) -> Result<Option<Labels>, Error> {
+        if info_indexes.is_empty() {
             let all_optional = self.data.iter().all(|m| m.matches_empty());
             return Ok(all_optional.then(|| base.clone()));
         }
         let mut added = LabelsBuilder::new();
         let mut values: HashMap<&str, &str> = HashMap::new();
-        for i in chosen {
+        for i in info_indexes {
             for (name, value) in self.info[*i].labels.iter().filter(|(n, _)| *n != METRIC_NAME) {
                 if !self.data.is_empty() && !self.data.iter().any(|m| *m.name == *name) {
                     continue;

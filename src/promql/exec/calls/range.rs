@@ -3,7 +3,7 @@
 //! *Invariants:* one call evaluates all steps of one series, without materialising a matrix. Windows without histograms
 //! use only the float kernels.
 //!
-//! *Not here:* the kernels (`functions`), name removal (`exec::stream`).
+//! *Not here:* the kernels (`functions`), name removal (`pipeline::work`).
 
 use std::sync::Arc;
 
@@ -159,8 +159,8 @@ impl RangeFunction {
     ) -> Result<(), Error> {
         for (step, text) in &self.bad_factors {
             let window = self.windows.window(*step);
-            let inside = |ts: &[i64]| ts.iter().any(|t| *t > window.start && *t <= window.end);
-            if inside(&samples.ts) || inside(&samples.histogram_ts) {
+            let any_in_window = |ts: &[i64]| ts.iter().any(|t| *t > window.start && *t <= window.end);
+            if any_in_window(&samples.ts) || any_in_window(&samples.histogram_ts) {
                 return Err(Error::query(text.clone()));
             }
         }
@@ -205,10 +205,10 @@ impl RangeFunction {
                 continue;
             }
             let float = (!is_absent(value)).then_some(value);
-            let inside = WindowContents { samples, floats, histograms };
+            let contents = WindowContents { samples, floats, histograms };
             let found = match self.histograms.extended() {
-                Some(extended) => self.histograms.eval_extended(extended, inside, window, start),
-                None => self.histograms.eval(inside, float, window),
+                Some(extended) => self.histograms.eval_extended(extended, contents, window, start),
+                None => self.histograms.eval(contents, float, window),
             };
             if let Some(sample) = found {
                 out.put(step, sample);
@@ -267,12 +267,12 @@ fn extend(points: &[(i64, f64)], window: window::Window, smoothed: bool) -> Vec<
 fn check_modifiers(function: FunctionName, range: &RangeVector) -> Result<(), Error> {
     use FunctionName as F;
     let name = crate::promql::signature::FUNCTIONS[function as usize].name;
-    let smooth = matches!(function, F::Delta | F::Increase | F::Rate);
-    if range.anchored && !smooth && !matches!(function, F::Changes | F::Resets) {
+    let supports_smoothed = matches!(function, F::Delta | F::Increase | F::Rate);
+    if range.anchored && !supports_smoothed && !matches!(function, F::Changes | F::Resets) {
         let allowed = "changes, delta, increase, rate, resets";
         return Err(Error::query(format!("anchored modifier can only be used with: {allowed} - not with {name}")));
     }
-    if range.smoothed && !smooth {
+    if range.smoothed && !supports_smoothed {
         return Err(Error::query(format!(
             "smoothed modifier can only be used with: delta, increase, rate - not with {name}"
         )));

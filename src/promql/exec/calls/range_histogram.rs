@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* annotations match those of Prometheus. A finding is reported once per series, not once per window.
 //!
-//! *Not here:* the histogram kernels (`functions::histogram_range`), float-only windows (`exec::range`).
+//! *Not here:* the histogram kernels (`functions::histogram_range`), float-only windows (`calls::range`).
 
 use std::sync::Arc;
 
@@ -77,17 +77,17 @@ impl HistogramFunction {
         }
     }
 
-    /// Evaluates one window of an `anchored` or `smoothed` selector, with samples from `before` on.
+    /// Evaluates one window of an `anchored` or `smoothed` selector, using only samples after `lookback_start`.
     pub fn eval_extended(
         &mut self,
         extended: ExtendedHistogramRate,
-        inside: WindowContents<'_>,
+        contents: WindowContents<'_>,
         window: Window,
-        before: i64,
+        lookback_start: i64,
     ) -> Option<Sample> {
-        let WindowContents { samples, floats, histograms } = inside;
+        let WindowContents { samples, floats, histograms } = contents;
         if matches!(self.function, FunctionName::Resets | FunctionName::Changes) {
-            return self.transitions.count_anchored(before, window.start, window.end).map(Sample::Float);
+            return self.transitions.count_anchored(lookback_start, window.start, window.end).map(Sample::Float);
         }
         // Any float within the lookback makes the window mixed, even if it could not be an edge sample.
         if floats.lo < floats.hi {
@@ -105,19 +105,19 @@ impl HistogramFunction {
     }
 
     /// Evaluates one window; `float` is the function's result over the floats alone.
-    pub fn eval(&mut self, inside: WindowContents<'_>, float: Option<f64>, window: Window) -> Option<Sample> {
+    pub fn eval(&mut self, contents: WindowContents<'_>, float: Option<f64>, window: Window) -> Option<Sample> {
         use FunctionName as F;
-        let WindowContents { samples, floats, histograms } = inside;
+        let WindowContents { samples, floats, histograms } = contents;
         let mixed = floats.lo < floats.hi;
         let histogram = |h| Sample::Histogram(Arc::new(h));
         match self.function {
             F::CountOverTime => Some(Sample::Float((floats.hi - floats.lo + histograms.hi - histograms.lo) as f64)),
             F::PresentOverTime | F::AbsentOverTime => Some(Sample::Float(1.0)),
             F::FirstOverTime | F::LastOverTime | F::TsOfFirstOverTime | F::TsOfLastOverTime => {
-                Some(self.edge(inside, mixed))
+                Some(self.edge(contents, mixed))
             }
             F::Resets | F::Changes => Some(Sample::Float(self.transitions.count(window.start, window.end))),
-            F::Irate | F::Idelta => self.instant(inside, float),
+            F::Irate | F::Idelta => self.instant(contents, float),
             F::Rate | F::Increase | F::Delta | F::SumOverTime | F::AvgOverTime if mixed => {
                 self.found.add(Finding::MixedFloats);
                 None
@@ -139,9 +139,9 @@ impl HistogramFunction {
     }
 
     /// The first or last sample, or its time.
-    fn edge(&self, inside: WindowContents<'_>, mixed: bool) -> Sample {
+    fn edge(&self, contents: WindowContents<'_>, mixed: bool) -> Sample {
         use FunctionName as F;
-        let WindowContents { samples, floats, histograms } = inside;
+        let WindowContents { samples, floats, histograms } = contents;
         let first = matches!(self.function, F::FirstOverTime | F::TsOfFirstOverTime);
         let at = |e: Edges| if first { e.lo } else { e.hi - 1 };
         let (h, f) = (at(histograms), mixed.then(|| at(floats)));
@@ -155,8 +155,8 @@ impl HistogramFunction {
     }
 
     /// `irate` and `idelta` of the last two samples.
-    fn instant(&mut self, inside: WindowContents<'_>, float: Option<f64>) -> Option<Sample> {
-        let WindowContents { samples, floats, histograms } = inside;
+    fn instant(&mut self, contents: WindowContents<'_>, float: Option<f64>) -> Option<Sample> {
+        let WindowContents { samples, floats, histograms } = contents;
         // Timestamps of the two newest samples of each type.
         let nth = |ts: &[i64], e: Edges, n: usize| (e.hi - e.lo >= n).then(|| ts[e.hi - n]);
         let (f1, f2) = (nth(&samples.ts, floats, 1), nth(&samples.ts, floats, 2));

@@ -70,8 +70,8 @@ impl ElementwiseOp {
             }
             _ => {}
         }
-        let word = |s: &Sample| if matches!(s, F(_)) { "float" } else { "histogram" };
-        let (op, left, right) = (self.op, word(lhs), word(rhs));
+        let type_name = |s: &Sample| if matches!(s, F(_)) { "float" } else { "histogram" };
+        let (op, left, right) = (self.op, type_name(lhs), type_name(rhs));
         let text = format!("incompatible sample types encountered for binary operator \"{op}\": {left} {op} {right}");
         notes.info(self.span, text);
         None
@@ -147,16 +147,16 @@ impl ElementwiseOp {
         let filter = self.op.is_comparison() && !self.return_bool;
         let values = &mut column.values;
         match (self.op, scalar_left) {
-            _ if filter => each(values, scalar, |v, s| {
+            _ if filter => map_with_scalar(values, scalar, |v, s| {
                 let (a, b) = if scalar_left { (s, v) } else { (v, s) };
                 if compare(self.op, a, b) { v } else { ABSENT }
             }),
-            (BinaryOp::Add, _) => each(values, scalar, |v, s| v + s),
-            (BinaryOp::Mul, _) => each(values, scalar, |v, s| v * s),
-            (BinaryOp::Sub, false) => each(values, scalar, |v, s| v - s),
-            (BinaryOp::Div, false) => each(values, scalar, |v, s| v / s),
-            (_, false) => each(values, scalar, |v, s| self.floats(v, s)),
-            (_, true) => each(values, scalar, |v, s| self.floats(s, v)),
+            (BinaryOp::Add, _) => map_with_scalar(values, scalar, |v, s| v + s),
+            (BinaryOp::Mul, _) => map_with_scalar(values, scalar, |v, s| v * s),
+            (BinaryOp::Sub, false) => map_with_scalar(values, scalar, |v, s| v - s),
+            (BinaryOp::Div, false) => map_with_scalar(values, scalar, |v, s| v / s),
+            (_, false) => map_with_scalar(values, scalar, |v, s| self.floats(v, s)),
+            (_, true) => map_with_scalar(values, scalar, |v, s| self.floats(s, v)),
         }
     }
 
@@ -169,9 +169,9 @@ impl ElementwiseOp {
     ) {
         let filter = self.op.is_comparison() && !self.return_bool;
         let steps = column.values.len();
-        let before = std::mem::replace(column, Column::absent(steps));
+        let input = std::mem::replace(column, Column::absent(steps));
         for step in 0..steps {
-            let Some(sample) = before.sample(step) else { continue };
+            let Some(sample) = input.sample(step) else { continue };
             let s = Sample::Float(scalar.at(step));
             let (l, r) = if scalar_left { (&s, &sample) } else { (&sample, &s) };
             if let Some(found) = self.pair(l, r, notes) {
@@ -191,11 +191,11 @@ fn zip(a: &[f64], b: &[f64], out: &mut [f64], f: impl Fn(f64, f64) -> f64) {
 }
 
 #[inline(always)]
-fn each(values: &mut [f64], scalar: &ScalarColumn, f: impl Fn(f64, f64) -> f64) {
-    let present = |v: f64, s: f64| if is_absent(v) { v } else { f(v, s) };
+fn map_with_scalar(values: &mut [f64], scalar: &ScalarColumn, f: impl Fn(f64, f64) -> f64) {
+    let apply = |v: f64, s: f64| if is_absent(v) { v } else { f(v, s) };
     match scalar {
-        ScalarColumn::Same(s) => values.iter_mut().for_each(|v| *v = present(*v, *s)),
-        ScalarColumn::Steps(steps) => values.iter_mut().zip(steps).for_each(|(v, s)| *v = present(*v, *s)),
+        ScalarColumn::Same(s) => values.iter_mut().for_each(|v| *v = apply(*v, *s)),
+        ScalarColumn::Steps(steps) => values.iter_mut().zip(steps).for_each(|(v, s)| *v = apply(*v, *s)),
     }
 }
 

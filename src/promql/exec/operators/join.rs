@@ -49,10 +49,10 @@ struct Sides {
     one: Vec<Series>,
     many_signature: Vec<usize>,
     one_signature: Vec<usize>,
-    /// By signature: series of the "one" side.
-    ones: Vec<Vec<u32>>,
-    /// By signature: series of the "many" side.
-    manys: Vec<Vec<u32>>,
+    /// Indexes into `one`, grouped by signature.
+    one_indexes: Vec<Vec<u32>>,
+    /// Indexes into `many`, grouped by signature.
+    many_indexes: Vec<Vec<u32>>,
     /// Steps from this index on are ignored.
     until: usize,
 }
@@ -66,10 +66,13 @@ impl Sides {
     /// Restricts the join to the steps before `until` and to series with a sample there.
     fn truncate(&mut self, until: usize) {
         self.until = until;
-        let (mut ones, mut manys) = (std::mem::take(&mut self.ones), std::mem::take(&mut self.manys));
-        ones.iter_mut().for_each(|ones| ones.retain(|o| self.has_samples(&self.one[*o as usize])));
-        manys.iter_mut().for_each(|manys| manys.retain(|m| self.has_samples(&self.many[*m as usize])));
-        (self.ones, self.manys) = (ones, manys);
+        let (mut one_indexes, mut many_indexes) =
+            (std::mem::take(&mut self.one_indexes), std::mem::take(&mut self.many_indexes));
+        one_indexes.iter_mut().for_each(|one_indexes| one_indexes.retain(|o| self.has_samples(&self.one[*o as usize])));
+        many_indexes
+            .iter_mut()
+            .for_each(|many_indexes| many_indexes.retain(|m| self.has_samples(&self.many[*m as usize])));
+        (self.one_indexes, self.many_indexes) = (one_indexes, many_indexes);
     }
 }
 
@@ -82,23 +85,23 @@ impl Join<'_> {
         budget: &mut Budget,
     ) -> Result<Vec<Series>, Error> {
         let mut sides = self.sides(lhs, rhs, budget)?;
-        let mut failed = self.check_one_side(&sides, budget)?;
-        if let Some((step, _)) = failed {
+        let mut failure = self.check_one_side(&sides, budget)?;
+        if let Some((step, _)) = failure {
             // Only an earlier error matters now, and the full join could be very large.
             sides.truncate(step);
         }
         let (mut out, pairs) = self.combine_all(&sides, notes, budget)?;
-        let unique = match self.matching.cardinality {
+        let duplicate_match = match self.matching.cardinality {
             Cardinality::OneToOne => self.check_one_to_one(&sides, budget)?,
             _ => self.check_unique(&sides, &out, &pairs, budget)?,
         };
         // At the same step, an error on the "one" side takes precedence.
-        if let Some(later) = unique
-            && failed.as_ref().is_none_or(|f| later.0 < f.0)
+        if let Some(duplicate) = duplicate_match
+            && failure.as_ref().is_none_or(|f| duplicate.0 < f.0)
         {
-            failed = Some(later);
+            failure = Some(duplicate);
         }
-        if let Some((_, error)) = failed {
+        if let Some((_, error)) = failure {
             return Err(error);
         }
         out.retain(|s| !s.column.is_empty());
@@ -113,57 +116,58 @@ impl Join<'_> {
         notes: &mut Annotations,
         budget: &mut Budget,
     ) -> Result<(Vec<Series>, Vec<MatchedPair>), Error> {
-        // With `group_right` Prometheus does not swap the fill values along with the sides: `fill_left` is that of the
-        // "many" side always.
+        // With `group_right`, Prometheus swaps the sides but not the fill values, so `fill_left` always applies to the
+        // "many" side.
         let (fill_many, fill_one) = (self.matching.fill_left, self.matching.fill_right);
         let (mut out, mut pairs) = (Vec::new(), Vec::new());
-        let mut keep = |series: Series, pair: MatchedPair, budget: &mut Budget| {
+        let mut emit = |series: Series, pair: MatchedPair, budget: &mut Budget| {
             out.push(series);
             pairs.push(pair);
             budget.hold(0, out[out.len() - 1].bytes() + size_of::<MatchedPair>())
         };
         for (m, many) in sides.many.iter().enumerate().filter(|(_, many)| sides.has_samples(many)) {
             let signature = sides.many_signature[m];
-            let ones = &sides.ones[signature];
-            for &o in ones {
+            let one_indexes = &sides.one_indexes[signature];
+            for &o in one_indexes {
                 budget.check()?;
                 let one = &sides.one[o as usize];
                 // When several series share a signature over time, most do not overlap this one.
-                if ones.len() > 1 && !overlap(&many.column, &one.column) {
+                if one_indexes.len() > 1 && !overlap(&many.column, &one.column) {
                     continue;
                 }
                 let column = self.combine(&many.column, &one.column, notes);
                 let pair = MatchedPair { signature, many: Some(m), one: Some(o as usize) };
-                keep(self.series(many, &one.labels, column), pair, budget)?;
+                emit(self.series(many, &one.labels, column), pair, budget)?;
             }
             if let Some(fill) = fill_one {
                 budget.check()?;
-                let column = self.combine_fill(&many.column, &sides.one, ones, fill, true, notes);
+                let column = self.combine_fill(&many.column, &sides.one, one_indexes, fill, true, notes);
                 let labels = signature_labels_of(self.matching, &many.labels);
                 let pair = MatchedPair { signature, many: Some(m), one: None };
-                keep(self.series(many, &labels, column), pair, budget)?;
+                emit(self.series(many, &labels, column), pair, budget)?;
             }
         }
         if let Some(fill) = fill_many {
             for (o, one) in sides.one.iter().enumerate().filter(|(_, one)| sides.has_samples(one)) {
                 budget.check()?;
                 let signature = sides.one_signature[o];
-                let column = self.combine_fill(&one.column, &sides.many, &sides.manys[signature], fill, false, notes);
+                let column =
+                    self.combine_fill(&one.column, &sides.many, &sides.many_indexes[signature], fill, false, notes);
                 let labels = signature_labels_of(self.matching, &one.labels);
-                let stand_in = Series { labels, dropped: false, column: Column::default() };
+                let placeholder = Series { labels, dropped: false, column: Column::default() };
                 let pair = MatchedPair { signature, many: None, one: Some(o) };
-                keep(self.series(&stand_in, &one.labels, column), pair, budget)?;
+                emit(self.series(&placeholder, &one.labels, column), pair, budget)?;
             }
         }
         Ok((out, pairs))
     }
 
-    fn swapped(&self) -> bool {
+    fn is_swapped(&self) -> bool {
         self.matching.cardinality == Cardinality::OneToMany
     }
 
     fn sides(&self, lhs: Vec<Series>, rhs: Vec<Series>, budget: &mut Budget) -> Result<Sides, Error> {
-        let (many, one) = if self.swapped() { (rhs, lhs) } else { (lhs, rhs) };
+        let (many, one) = if self.is_swapped() { (rhs, lhs) } else { (lhs, rhs) };
         let keys = signature_labels(self.matching);
         let mut index = KeyIndex::default();
         let many_signature = numbers(&keys, &mut index, &many, budget)?;
@@ -175,12 +179,12 @@ impl Join<'_> {
             numbers.iter().enumerate().for_each(|(i, n)| groups[*n].push(i as u32));
             groups
         };
-        let (ones, manys) = (group(&one_signature), group(&many_signature));
-        Ok(Sides { many, one, many_signature, one_signature, ones, manys, until: self.steps })
+        let (one_indexes, many_indexes) = (group(&one_signature), group(&many_signature));
+        Ok(Sides { many, one, many_signature, one_signature, one_indexes, many_indexes, until: self.steps })
     }
 
     /// The steps at which matching takes place. Without fill values, a step with an empty side cannot fail.
-    fn live(&self, sides: &Sides, budget: &Budget) -> Result<Vec<bool>, Error> {
+    fn active_steps(&self, sides: &Sides, budget: &Budget) -> Result<Vec<bool>, Error> {
         if self.matching.fill_left.is_some() || self.matching.fill_right.is_some() {
             return Ok(vec![true; self.steps]);
         }
@@ -192,27 +196,27 @@ impl Join<'_> {
             }
             Ok::<_, Error>(found)
         };
-        let (mut live, one) = (any(&sides.many)?, any(&sides.one)?);
-        live.iter_mut().zip(one).for_each(|(many, one)| *many &= one);
-        Ok(live)
+        let (mut active_steps, one) = (any(&sides.many)?, any(&sides.one)?);
+        active_steps.iter_mut().zip(one).for_each(|(many, one)| *many &= one);
+        Ok(active_steps)
     }
 
     /// Finds the first step at which two series on the "one" side share a signature, which is an error.
     fn check_one_side(&self, sides: &Sides, budget: &Budget) -> Result<Option<MatchFailure>, Error> {
         let mut first: Option<(usize, u32, u32)> = None;
-        if sides.ones.iter().all(|ones| ones.len() < 2) {
+        if sides.one_indexes.iter().all(|one_indexes| one_indexes.len() < 2) {
             return Ok(None);
         }
-        let live = self.live(sides, budget)?;
-        for ones in sides.ones.iter().filter(|ones| ones.len() > 1) {
+        let active_steps = self.active_steps(sides, budget)?;
+        for one_indexes in sides.one_indexes.iter().filter(|one_indexes| one_indexes.len() > 1) {
             let mut owners = vec![NONE; self.steps];
-            for &o in ones {
+            for &o in one_indexes {
                 budget.check()?;
                 for (step, owner) in owners.iter_mut().enumerate() {
                     if !sides.one[o as usize].column.has(step) {
                         continue;
                     }
-                    if *owner != NONE && first.is_none_or(|f| step < f.0) && live[step] {
+                    if *owner != NONE && first.is_none_or(|f| step < f.0) && active_steps[step] {
                         first = Some((step, *owner, o));
                     }
                     *owner = o;
@@ -222,7 +226,7 @@ impl Join<'_> {
         let Some((step, a, b)) = first else { return Ok(None) };
         let (a, b) = (&sides.one[a as usize].labels, &sides.one[b as usize].labels);
         let group = PlainLabels(&signature_labels_of(self.matching, a)).to_string();
-        let side = if self.swapped() { "left" } else { "right" };
+        let side = if self.is_swapped() { "left" } else { "right" };
         let mut pair = [PlainLabels(a).to_string(), PlainLabels(b).to_string()];
         pair.sort();
         let text = format!(
@@ -236,29 +240,30 @@ impl Join<'_> {
     /// One-to-one: no two series of a signature may be matched on one step.
     fn check_one_to_one(&self, sides: &Sides, budget: &mut Budget) -> Result<Option<MatchFailure>, Error> {
         let mut first: Option<usize> = None;
-        for (signature, manys) in sides.manys.iter().enumerate().filter(|(_, m)| m.len() > 1) {
+        for (signature, many_indexes) in sides.many_indexes.iter().enumerate().filter(|(_, m)| m.len() > 1) {
             let pair = |m: u32, one: Option<u32>| MatchedPair {
                 signature,
                 many: Some(m as usize),
                 one: one.map(|o| o as usize),
             };
             let fills = usize::from(self.matching.fill_right.is_some());
-            budget.room(manys.len() * (sides.ones[signature].len() + fills) * size_of::<MatchedPair>())?;
+            budget
+                .room(many_indexes.len() * (sides.one_indexes[signature].len() + fills) * size_of::<MatchedPair>())?;
             let mut pairs: Vec<MatchedPair> = Vec::new();
-            for m in manys {
+            for m in many_indexes {
                 budget.check()?;
-                pairs.extend(sides.ones[signature].iter().map(|o| pair(*m, Some(*o))));
+                pairs.extend(sides.one_indexes[signature].iter().map(|o| pair(*m, Some(*o))));
                 pairs.extend(self.matching.fill_right.map(|_| pair(*m, None)));
             }
-            let found = self.first_with_two(sides, pairs.iter(), budget)?;
+            let found = self.first_duplicate_step(sides, pairs.iter(), budget)?;
             first = first.into_iter().chain(found).min();
         }
         let text = "many-to-one matching must be explicit (group_left/group_right)";
         Ok(first.map(|step| (step, Error::query(format!("multiple matches for labels: {text}")))))
     }
 
-    /// The first step on which two of the pairs are combined.
-    fn first_with_two<'o>(
+    /// The first step at which two of the pairs are both matched.
+    fn first_duplicate_step<'o>(
         &self,
         sides: &Sides,
         pairs: impl Iterator<Item = &'o MatchedPair> + Clone,
@@ -281,7 +286,7 @@ impl Join<'_> {
 
     fn combine(&self, many: &Column, one: &Column, notes: &mut Annotations) -> Column {
         let mut out = Column::absent(self.steps);
-        let (lhs, rhs) = if self.swapped() { (one, many) } else { (many, one) };
+        let (lhs, rhs) = if self.is_swapped() { (one, many) } else { (many, one) };
         self.elements.columns(lhs, rhs, &mut out, notes);
         out
     }
@@ -304,7 +309,7 @@ impl Join<'_> {
             }
             let fill = Sample::Float(fill);
             // The "many" side is the left operand unless the sides are swapped.
-            let (lhs, rhs) = if is_many != self.swapped() { (&sample, &fill) } else { (&fill, &sample) };
+            let (lhs, rhs) = if is_many != self.is_swapped() { (&sample, &fill) } else { (&fill, &sample) };
             if let Some(found) = self.elements.pair(lhs, rhs, notes) {
                 out.put(step, found);
             }
@@ -346,14 +351,14 @@ impl Join<'_> {
     ) -> Result<Option<MatchFailure>, Error> {
         type Same<'o> = SmallVec<[&'o MatchedPair; 1]>;
         budget.hold(0, 2 * pairs.len() * size_of::<((usize, &str), Same<'_>)>())?;
-        let mut seen: HashMap<(usize, &str), Same<'_>> = HashMap::new();
+        let mut pairs_by_labels: HashMap<(usize, &str), Same<'_>> = HashMap::new();
         for (i, pair) in pairs.iter().enumerate() {
             budget.check()?;
-            seen.entry((pair.signature, out[i].labels.canonical())).or_default().push(pair);
+            pairs_by_labels.entry((pair.signature, out[i].labels.canonical())).or_default().push(pair);
         }
         let mut first: Option<usize> = None;
-        for same in seen.values().filter(|same| same.len() > 1) {
-            let found = self.first_with_two(sides, same.iter().copied(), budget)?;
+        for group in pairs_by_labels.values().filter(|group| group.len() > 1) {
+            let found = self.first_duplicate_step(sides, group.iter().copied(), budget)?;
             first = first.into_iter().chain(found).min();
         }
         let text = "grouping labels must ensure unique matches";
@@ -363,20 +368,20 @@ impl Join<'_> {
     /// Whether a pair is combined at `step`: both sides have a sample, or one does and the fill value replaces the
     /// other.
     fn is_matched(&self, sides: &Sides, pair: &MatchedPair, step: usize) -> bool {
-        let absent = |series: &[Series], of: &[u32]| !of.iter().any(|i| series[*i as usize].column.has(step));
+        let absent = |series: &[Series], indexes: &[u32]| !indexes.iter().any(|i| series[*i as usize].column.has(step));
         let fill = |v: Option<f64>| v.map(Sample::Float);
         let many = match pair.many {
             Some(m) => sides.many[m].column.sample(step),
-            None if absent(&sides.many, &sides.manys[pair.signature]) => fill(self.matching.fill_left),
+            None if absent(&sides.many, &sides.many_indexes[pair.signature]) => fill(self.matching.fill_left),
             None => None,
         };
         let one = match pair.one {
             Some(o) => sides.one[o].column.sample(step),
-            None if absent(&sides.one, &sides.ones[pair.signature]) => fill(self.matching.fill_right),
+            None if absent(&sides.one, &sides.one_indexes[pair.signature]) => fill(self.matching.fill_right),
             None => None,
         };
         let (Some(many), Some(one)) = (many, one) else { return false };
-        let (lhs, rhs) = if self.swapped() { (one, many) } else { (many, one) };
+        let (lhs, rhs) = if self.is_swapped() { (one, many) } else { (many, one) };
         self.elements.is_possible(&lhs, &rhs)
     }
 }

@@ -61,7 +61,7 @@ pub fn numbers(
     series.iter().map(number).collect()
 }
 
-/// For each signature the steps on which one of its series has a sample; empty where there is no series.
+/// Returns, for each signature, a mask of the steps that have a sample. The mask is empty if there are no series.
 fn presence(
     series: &[Series],
     numbers: &[usize],
@@ -83,24 +83,24 @@ fn presence(
     Ok(out)
 }
 
-/// Keeps the samples whose signature is present (or absent) on their step.
+/// Keeps the samples whose signature is present at their step if `keep_present`, otherwise the other samples.
 fn filter(
     series: Vec<Series>,
     numbers: &[usize],
     present: &[Vec<bool>],
-    want: bool,
+    keep_present: bool,
     budget: &Budget,
 ) -> Result<Vec<Series>, Error> {
     let mut out = Vec::with_capacity(series.len());
     for (mut s, n) in series.into_iter().zip(numbers) {
         budget.check()?;
         if present[*n].is_empty() {
-            if !want {
+            if !keep_present {
                 out.push(s);
             }
             continue;
         }
-        let keep = |step: usize| present[*n][step] == want;
+        let keep = |step: usize| present[*n][step] == keep_present;
         let Column { values, histograms } = &mut s.column;
         values.iter_mut().enumerate().filter(|(step, _)| !keep(*step)).for_each(|(_, v)| *v = ABSENT);
         histograms.retain(|(step, _)| keep(*step as usize));

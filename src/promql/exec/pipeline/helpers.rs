@@ -3,7 +3,7 @@
 //! *Invariants:* the total number of helpers never exceeds the limit. A query borrows free helpers, possibly none, when
 //! it starts reading series, and returns them when it has finished. It never waits for one.
 //!
-//! *Not here:* the work that helpers do (`exec::parallel`).
+//! *Not here:* the work that helpers do (`pipeline::parallel`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -39,16 +39,16 @@ pub struct Helpers {
 impl Helpers {
     /// Allows `count` helpers across all queries.
     pub fn new(count: usize) -> Arc<Self> {
-        Self::with_cut(count, WorkSplit::default())
+        Self::with_split(count, WorkSplit::default())
     }
 
     /// Uses helpers for any amount of work, for tests with little data.
     pub fn eager(count: usize) -> Arc<Self> {
-        Self::with_cut(count, WorkSplit { first: 0, fewest: 1, least_work: 0, shortest_run: 1, longest_run: 2 })
+        Self::with_split(count, WorkSplit { first: 0, fewest: 1, least_work: 0, shortest_run: 1, longest_run: 2 })
     }
 
-    fn with_cut(count: usize, cut: WorkSplit) -> Arc<Self> {
-        Arc::new(Self { free: AtomicUsize::new(count), cut })
+    fn with_split(count: usize, split: WorkSplit) -> Arc<Self> {
+        Arc::new(Self { free: AtomicUsize::new(count), cut: split })
     }
 
     /// Borrows up to `wanted` free helpers without waiting.

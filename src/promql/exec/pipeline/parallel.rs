@@ -7,7 +7,7 @@
 //! - No thread waits while a run can be started: the query thread also computes when it has nothing to consume.
 //! - A panic in a helper becomes a query error.
 //!
-//! *Not here:* the per-series computation (`exec::work`), the limit on helpers (`exec::helpers`).
+//! *Not here:* the per-series computation (`pipeline::work`), the limit on helpers (`pipeline::helpers`).
 //!
 //! Threads do not keep partial sums: floating-point addition depends on order, and results must not depend on the
 //! number of cores. Runs align with the decode batches of blocks, so two threads rarely need the same pages.
@@ -59,29 +59,30 @@ impl Seen {
         self.read_bytes = self.read_bytes.max(read.bytes);
     }
 
-    /// Borrows helpers for the remaining series (`left`); `None` if none is free or the work is too small.
-    pub fn share<'h>(&self, steps: usize, left: &[RankedSeries], context: &Context<'h>) -> Option<Share<'h>> {
-        let (cut, series) = (context.helpers.cut, left.len());
+    /// Borrows helpers for the remaining series; `None` if none is free or the work is too small.
+    pub fn share<'h>(&self, steps: usize, remaining: &[RankedSeries], context: &Context<'h>) -> Option<Share<'h>> {
+        let (split, series) = (context.helpers.cut, remaining.len());
         let work = self.work.checked_div(self.series).unwrap_or(0).saturating_mul(series);
-        if series < cut.fewest || work < cut.least_work {
+        if series < split.fewest || work < split.least_work {
             return None;
         }
         // Each thread holds its own decoded batch. Together they may use a quarter of the query's memory limit.
-        let batch = left[0].1.batch();
-        let batch_len = left.iter().take(cut.longest_run).take_while(|(_, i)| batch != 0 && i.batch() == batch).count();
-        let decoded = self.read_bytes * batch_len.max(1);
-        let max_helpers = context.max_bytes / 4 / decoded.max(1);
-        let helpers = context.helpers.borrow(max_helpers.min(series / cut.shortest_run));
+        let batch = remaining[0].1.batch();
+        let batch_len =
+            remaining.iter().take(split.longest_run).take_while(|(_, i)| batch != 0 && i.batch() == batch).count();
+        let decoded_bytes = self.read_bytes * batch_len.max(1);
+        let max_helpers = context.max_bytes / 4 / decoded_bytes.max(1);
+        let helpers = context.helpers.borrow(max_helpers.min(series / split.shortest_run));
         let threads = helpers.count + 1;
         let buffers = threads + EXTRA_RUNS + threads;
         let bytes = RUN_BYTES.min(context.max_bytes / 8 / buffers);
-        let longest = (bytes / self.column_bytes.max(8 * steps).max(1)).min(cut.longest_run);
+        let longest = (bytes / self.column_bytes.max(8 * steps).max(1)).min(split.longest_run);
         if helpers.count == 0 || longest == 0 {
             return None;
         }
-        let shortest = cut.shortest_run.min(longest);
+        let shortest = split.shortest_run.min(longest);
         let unbatched = (series / (4 * threads)).clamp(shortest, longest);
-        Some(Share { helpers, lengths: RunLengths { shortest, longest, unbatched }, decoded })
+        Some(Share { helpers, lengths: RunLengths { shortest, longest, unbatched }, decoded_bytes })
     }
 }
 
@@ -90,7 +91,7 @@ pub struct Share<'h> {
     helpers: HelperPermits<'h>,
     lengths: RunLengths,
     /// Approximate decoded bytes that each helper holds at a time.
-    decoded: usize,
+    decoded_bytes: usize,
 }
 
 /// Run lengths, in series.
@@ -110,12 +111,12 @@ pub fn run(
     context: &mut Context<'_>,
     take: &mut Take<'_>,
 ) -> Result<(), Error> {
-    let Share { helpers, lengths, decoded } = share;
+    let Share { helpers, lengths, decoded_bytes } = share;
     let queue = RunQueue {
         state: Mutex::new(RunQueueState {
             series,
-            begun: 0,
-            taken: 0,
+            started: 0,
+            consumed: 0,
             done: BTreeMap::new(),
             spare: Vec::new(),
             allocated: 0,
@@ -123,21 +124,21 @@ pub fn run(
         changed: Condvar::new(),
         stopped: AtomicBool::new(false),
         lengths,
-        ahead: helpers.count + 1 + EXTRA_RUNS,
+        max_in_flight: helpers.count + 1 + EXTRA_RUNS,
     };
     let (queue, cancel) = (&queue, context.cancel);
     std::thread::scope(|scope| {
         // Stop the helpers on every exit path, so that none is left waiting.
         let _stop = StopOnDrop(queue);
         for _ in 0..helpers.count {
-            let own = worker.fork();
+            let helper_worker = worker.fork();
             let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
             // If spawning fails, continue with fewer threads.
-            if thread.spawn_scoped(scope, move || queue.help(own, cancel)).is_err() {
+            if thread.spawn_scoped(scope, move || queue.run_helper(helper_worker, cancel)).is_err() {
                 break;
             }
         }
-        queue.take_in_order(worker, decoded * helpers.count, context, take)
+        queue.take_in_order(worker, decoded_bytes * helpers.count, context, take)
     })
 }
 
@@ -150,16 +151,16 @@ struct RunQueue {
     stopped: AtomicBool,
     lengths: RunLengths,
     /// Maximum runs in flight.
-    ahead: usize,
+    max_in_flight: usize,
 }
 
 struct RunQueueState {
     /// Series not yet assigned to a run.
     series: std::vec::IntoIter<RankedSeries>,
     /// Number of runs started.
-    begun: usize,
+    started: usize,
     /// Number of runs consumed.
-    taken: usize,
+    consumed: usize,
     /// Finished runs waiting to be consumed, by sequence number.
     done: BTreeMap<usize, Run>,
     /// Consumed runs, kept to reuse their columns.
@@ -177,14 +178,14 @@ enum ConsumerAction {
 
 impl RunQueue {
     /// Computes runs until there are none left.
-    fn help(&self, mut worker: Worker, cancel: &CancelToken) {
+    fn run_helper(&self, mut worker: Worker, cancel: &CancelToken) {
         while let Some((number, mut run)) = self.begin_or_wait() {
-            let computed = catch_unwind(AssertUnwindSafe(|| run.compute(&mut worker, cancel, &self.stopped)));
-            if computed.is_err() {
+            let outcome = catch_unwind(AssertUnwindSafe(|| run.compute(&mut worker, cancel, &self.stopped)));
+            if outcome.is_err() {
                 run.error = Some(Error::Panicked);
             }
             self.finish(number, run);
-            if computed.is_err() {
+            if outcome.is_err() {
                 return;
             }
         }
@@ -196,8 +197,8 @@ impl RunQueue {
             if self.stopped.load(Ordering::Relaxed) || state.series.as_slice().is_empty() {
                 return None;
             }
-            if let Some(begun) = self.begin(&mut state) {
-                return Some(begun);
+            if let Some(next_run) = self.begin(&mut state) {
+                return Some(next_run);
             }
             self.changed.wait(&mut state);
         }
@@ -205,7 +206,7 @@ impl RunQueue {
 
     /// Starts the next run, unless no series remain or too many runs are in flight.
     fn begin(&self, state: &mut RunQueueState) -> Option<(usize, Run)> {
-        if state.series.as_slice().is_empty() || state.begun >= state.taken + self.ahead {
+        if state.series.as_slice().is_empty() || state.started >= state.consumed + self.max_in_flight {
             return None;
         }
         let mut run = state.spare.pop().unwrap_or_else(|| {
@@ -216,13 +217,13 @@ impl RunQueue {
             let batch = input.batch();
             run.inputs.push((rank, input));
             let (length, next) = (run.inputs.len(), state.series.as_slice().first().map_or(0, |(_, i)| i.batch()));
-            let full = if batch == 0 { self.lengths.unbatched } else { self.lengths.longest };
-            if length >= full || (batch != 0 && next != batch && length >= self.lengths.shortest) {
+            let max_length = if batch == 0 { self.lengths.unbatched } else { self.lengths.longest };
+            if length >= max_length || (batch != 0 && next != batch && length >= self.lengths.shortest) {
                 break;
             }
         }
-        state.begun += 1;
-        Some((state.begun - 1, run))
+        state.started += 1;
+        Some((state.started - 1, run))
     }
 
     fn finish(&self, number: usize, run: Run) {
@@ -239,17 +240,17 @@ impl RunQueue {
             if let Some((number, run)) = self.begin(&mut state) {
                 return ConsumerAction::Compute(number, run);
             }
-            if state.begun == number {
+            if state.started == number {
                 return ConsumerAction::Stop;
             }
             self.changed.wait(&mut state);
         }
     }
 
-    /// Returns a consumed run for reuse; yields the number of runs allocated.
-    fn taken(&self, run: Run) -> usize {
+    /// Marks a run as consumed and keeps it for reuse; returns the number of runs allocated.
+    fn consumed(&self, run: Run) -> usize {
         let mut state = self.state.lock();
-        state.taken += 1;
+        state.consumed += 1;
         state.spare.push(run);
         self.changed.notify_all();
         state.allocated
@@ -258,18 +259,18 @@ impl RunQueue {
     fn take_in_order(
         &self,
         worker: &mut Worker,
-        decoded: usize,
+        decoded_bytes: usize,
         context: &mut Context<'_>,
         take: &mut Take<'_>,
     ) -> Result<(), Error> {
-        let (mut number, mut charged, mut largest) = (0, 0, 0);
+        let (mut number, mut charged_bytes, mut max_run_bytes) = (0, 0, 0);
         let mut out = Series::default();
         loop {
             let mut run = match self.next_action(number) {
                 ConsumerAction::Stop => break,
-                ConsumerAction::Compute(ahead, mut run) if ahead > number => {
+                ConsumerAction::Compute(run_number, mut run) if run_number > number => {
                     run.compute(worker, context.cancel, &self.stopped);
-                    self.finish(ahead, run);
+                    self.finish(run_number, run);
                     continue;
                 }
                 // This run is next in order, so consume it directly, without buffering.
@@ -278,20 +279,20 @@ impl RunQueue {
                     run
                 }
                 ConsumerAction::Take(mut run) => {
-                    largest = run.bytes.max(largest);
+                    max_run_bytes = run.bytes.max(max_run_bytes);
                     run.take(context, take)?;
                     run
                 }
             };
             run.reset();
-            let held = self.taken(run) * largest + decoded;
-            if held > charged {
-                context.budget.hold(0, held - charged)?;
-                charged = held;
+            let held_bytes = self.consumed(run) * max_run_bytes + decoded_bytes;
+            if held_bytes > charged_bytes {
+                context.budget.hold(0, held_bytes - charged_bytes)?;
+                charged_bytes = held_bytes;
             }
             number += 1;
         }
-        context.budget.release(0, charged);
+        context.budget.release(0, charged_bytes);
         Ok(())
     }
 }

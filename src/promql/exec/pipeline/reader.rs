@@ -15,23 +15,23 @@ use crate::promql::histogram::detect_reset;
 use crate::promql::source::SampleCursor;
 
 /// Reads all remaining samples of a cursor into `out`.
-pub fn read_all(cursor: &mut dyn SampleCursor, out: &mut Columns, piece: &mut Columns) -> Result<(), Error> {
+pub fn read_all(cursor: &mut dyn SampleCursor, out: &mut Columns, scratch: &mut Columns) -> Result<(), Error> {
     out.clear();
-    cursor.read_into(out, piece).map_err(Error::Storage)
+    cursor.read_into(out, scratch).map_err(Error::Storage)
 }
 
 /// Reduces each histogram to its count, sum and reset hint. Unknown hints are resolved here, because reset detection
 /// needs the buckets.
 pub fn totals_only(columns: &mut Columns) {
-    let mut before: Option<Arc<Histogram>> = None;
+    let mut previous: Option<Arc<Histogram>> = None;
     for (_, h) in columns.histograms.iter_mut().filter(|(_, h)| !h.is_stale()) {
-        let reset_hint = match (h.reset_hint, &before) {
-            (ResetHint::Unknown, Some(before)) if detect_reset(h, before) => ResetHint::Reset,
+        let reset_hint = match (h.reset_hint, &previous) {
+            (ResetHint::Unknown, Some(previous)) if detect_reset(h, previous) => ResetHint::Reset,
             (ResetHint::Unknown, Some(_)) => ResetHint::NotReset,
             (hint, _) => hint,
         };
         let totals = Histogram { schema: h.schema, reset_hint, count: h.count, sum: h.sum, ..Histogram::default() };
-        before = Some(std::mem::replace(h, Arc::new(totals)));
+        previous = Some(std::mem::replace(h, Arc::new(totals)));
     }
 }
 
@@ -73,8 +73,8 @@ impl RangeSamples {
         self.clear();
         // Scanning a chunk without a branch per sample is four times as fast.
         let has_stale = |run: &[f64]| run.iter().fold(false, |found, v| found | is_stale(*v));
-        let plain = columns.histograms.is_empty() && !columns.values.chunks(256).any(has_stale);
-        if plain {
+        let only_floats = columns.histograms.is_empty() && !columns.values.chunks(256).any(has_stale);
+        if only_floats {
             std::mem::swap(&mut self.ts, &mut columns.timestamps);
             std::mem::swap(&mut self.vs, &mut columns.values);
             if with_starts {

@@ -1,9 +1,9 @@
-//! Instant vector selectors: for each step the newest sample within the lookback.
+//! Instant vector selectors, which return the newest sample within the lookback at each step.
 //!
-//! *Invariants:* the window is open on the left; a stale marker hides its series until the next sample. One pass over
-//! the samples whatever the number of steps.
+//! *Invariants:* the window is open on the left; a stale marker hides its series until the next sample. Except with
+//! `smoothed`, the samples are traversed once, regardless of the number of steps.
 //!
-//! *Not here:* range vectors (`exec::range`).
+//! *Not here:* range vectors (`calls::range`).
 
 use std::sync::Arc;
 
@@ -52,24 +52,26 @@ pub fn select(samples: &Columns, windows: &Windows, pick: SelectorOutput, out: &
 
 /// Interpolates linearly between the samples around each step. The last sample is carried forward within the lookback.
 fn smoothed(samples: &Columns, windows: &Windows, out: &mut Column, found: &mut Findings) {
-    let live = |i: &usize| !is_stale(samples.values[*i]);
-    let kept: Vec<usize> = (0..samples.len()).filter(live).collect();
-    let time = |i: usize| samples.timestamps[kept[i]];
+    let is_live = |i: &usize| !is_stale(samples.values[*i]);
+    let live_indexes: Vec<usize> = (0..samples.len()).filter(is_live).collect();
+    let time = |i: usize| samples.timestamps[live_indexes[i]];
     for step in 0..out.values.len() {
         let window = windows.window(step);
-        let after = kept.partition_point(|i| samples.timestamps[*i] < window.end);
-        let inside = |i: usize| time(i) > window.start && time(i) <= window.end + windows.after;
-        let right = (after < kept.len() && inside(after)).then_some(after);
-        let left = after.checked_sub(1).filter(|i| inside(*i));
+        let after = live_indexes.partition_point(|i| samples.timestamps[*i] < window.end);
+        let in_lookback = |i: usize| time(i) > window.start && time(i) <= window.end + windows.after;
+        let right = (after < live_indexes.len() && in_lookback(after)).then_some(after);
+        let left = after.checked_sub(1).filter(|i| in_lookback(*i));
         if !samples.histograms.is_empty() {
-            let reach = (window.start, window.end + windows.after);
-            let at = |i: usize| kept[i];
-            if let Some(sample) = smoothed_histogram(samples, (left.map(at), right.map(at)), window.end, reach, found) {
+            let lookback = (window.start, window.end + windows.after);
+            let at = |i: usize| live_indexes[i];
+            if let Some(sample) =
+                smoothed_histogram(samples, (left.map(at), right.map(at)), window.end, lookback, found)
+            {
                 out.put(step, sample);
             }
             continue;
         }
-        let point = |i: usize| (time(i), samples.values[kept[i]]);
+        let point = |i: usize| (time(i), samples.values[live_indexes[i]]);
         out.values[step] = match (left, right) {
             (_, Some(r)) if time(r) == window.end => point(r).1,
             (Some(l), Some(r)) => rate::interpolate(point(l), point(r), window.end, false),
@@ -79,28 +81,28 @@ fn smoothed(samples: &Columns, windows: &Windows, out: &mut Column, found: &mut 
     }
 }
 
-/// Like [`smoothed`], for one step of a series with histograms; `reach` holds the lookback bounds on both sides.
+/// Like [`smoothed`], for one step of a series with histograms; `lookback` holds the lookback bounds on both sides.
 fn smoothed_histogram(
     samples: &Columns,
     (left, right): (Option<usize>, Option<usize>),
     t: i64,
-    reach: (i64, i64),
+    lookback: (i64, i64),
     found: &mut Findings,
 ) -> Option<Sample> {
-    let [from, to] = [reach.0, reach.1].map(|edge| samples.timestamps.partition_point(|t| *t <= edge));
+    let [from, to] = [lookback.0, lookback.1].map(|edge| samples.timestamps.partition_point(|t| *t <= edge));
     let live = (from..to).filter(|i| !is_stale(samples.values[*i]));
     let histograms = live.clone().filter(|i| samples.histogram(*i).is_some()).count();
     if (1..live.count()).contains(&histograms) {
         found.add(Finding::MixedFloats);
         return None;
     }
-    let as_it_is = |i: usize| match samples.histogram(i) {
+    let sample_at = |i: usize| match samples.histogram(i) {
         Some(h) => Sample::Histogram(Arc::clone(h)),
         None => Sample::Float(samples.values[i]),
     };
     let (l, r) = match (left, right) {
-        (_, Some(r)) if samples.timestamps[r] == t => return Some(as_it_is(r)),
-        (Some(l), None) => return Some(as_it_is(l)),
+        (_, Some(r)) if samples.timestamps[r] == t => return Some(sample_at(r)),
+        (Some(l), None) => return Some(sample_at(l)),
         (Some(l), Some(r)) => (l, r),
         (None, _) => return None,
     };

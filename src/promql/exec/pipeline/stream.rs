@@ -3,7 +3,7 @@
 //! *Invariants:* series are consumed in the order that storage reads most cheaply, each with its rank in label order.
 //! That order, and therefore sums, errors and statistics, does not depend on the number of threads.
 //!
-//! *Not here:* the per-series computation (`exec::work`), operators over several series (`aggregation::aggregate`,
+//! *Not here:* the per-series computation (`pipeline::work`), operators over several series (`aggregation::aggregate`,
 //! `operators::join`, `calls::call`).
 
 use std::collections::HashSet;
@@ -114,9 +114,9 @@ impl Pipeline {
         (leaf, series): (Leaf, Vec<RankedSeries>),
         node: NodeId,
         stages: Vec<Stage>,
-        rules: SeriesOptions,
+        options: SeriesOptions,
     ) -> Self {
-        Self { series: series.into_iter(), worker: Worker::new((leaf, node), stages, rules) }
+        Self { series: series.into_iter(), worker: Worker::new((leaf, node), stages, options) }
     }
 
     /// Marks series as `dropped` instead of removing their names.
@@ -189,21 +189,21 @@ impl Pipeline {
         mut take: impl FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let first = context.helpers.cut.first;
-        let (mut out, mut seen) = (Series::default(), Seen::default());
+        let (mut out, mut stats) = (Series::default(), Seen::default());
         loop {
             // Counting samples requires a single thread. Otherwise try periodically to borrow helpers.
             if context.budget.counts.is_none()
-                && seen.series >= first
-                && (seen.series - first).is_multiple_of(HELPER_RETRY_SERIES)
+                && stats.series >= first
+                && (stats.series - first).is_multiple_of(HELPER_RETRY_SERIES)
                 && let Some(steps) = self.worker.leaf.steps()
-                && let Some(share) = seen.share(steps, self.series.as_slice(), context)
+                && let Some(share) = stats.share(steps, self.series.as_slice(), context)
             {
                 let series = std::mem::take(&mut self.series);
                 return parallel::run(series, &mut self.worker, share, context, &mut take);
             }
             let Some(next) = self.series.next() else { return Ok(()) };
             let read = one(&mut self.worker, next, &mut out, context, &mut take)?;
-            seen.add(read, &out);
+            stats.add(read, &out);
         }
     }
 

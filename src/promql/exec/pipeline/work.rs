@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* the result depends only on the series and on scalar arguments, not on the thread or on earlier series.
 //!
-//! *Not here:* series order (`exec::stream`), threading (`exec::parallel`).
+//! *Not here:* series order (`pipeline::stream`), threading (`pipeline::parallel`).
 
 use std::sync::Arc;
 
@@ -149,21 +149,21 @@ pub struct Worker {
     pub stages: Arc<[Stage]>,
     pub rules: SeriesOptions,
     columns: Columns,
-    piece: Columns,
+    scratch: Columns,
     samples: RangeSamples,
     last_metric: String,
 }
 
 impl Worker {
     /// Creates a worker; `stages` are ordered from the leaf outwards.
-    pub fn new((leaf, node): (Leaf, NodeId), stages: Vec<Stage>, rules: SeriesOptions) -> Self {
+    pub fn new((leaf, node): (Leaf, NodeId), stages: Vec<Stage>, options: SeriesOptions) -> Self {
         Self {
             leaf,
             node,
             stages: stages.into(),
-            rules,
+            rules: options,
             columns: Columns::default(),
-            piece: Columns::default(),
+            scratch: Columns::default(),
             samples: RangeSamples::default(),
             last_metric: String::new(),
         }
@@ -177,7 +177,7 @@ impl Worker {
             stages: Arc::clone(&self.stages),
             rules: self.rules,
             columns: Columns::default(),
-            piece: Columns::default(),
+            scratch: Columns::default(),
             samples: RangeSamples::default(),
             last_metric: String::new(),
         }
@@ -204,7 +204,7 @@ impl Worker {
     ) -> Result<(), Error> {
         match input {
             InputSeries::Stored(mut series) => {
-                read_all(series.cursor.as_mut(), &mut self.columns, &mut self.piece)?;
+                read_all(series.cursor.as_mut(), &mut self.columns, &mut self.scratch)?;
                 *read = ReadAmount { samples: self.columns.len(), bytes: self.columns.heap_bytes() };
                 (out.labels, out.dropped) = (series.labels, false);
             }
@@ -233,11 +233,11 @@ impl Worker {
                 }
                 self.samples.take(&mut self.columns, self.rules.with_starts);
                 function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
-                note_gauges(function, out, &mut self.last_metric, self.rules.type_labels, notes);
+                note_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
             Leaf::Subquery { function, .. } => {
                 function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
-                note_gauges(function, out, &mut self.last_metric, self.rules.type_labels, notes);
+                note_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
         }
         if self.leaf.drops_names() {
@@ -283,10 +283,10 @@ fn remove_name(series: &mut Series, removal: NameRemoval, keep_metadata: bool) {
 }
 
 /// Adds an info annotation if `rate` or `increase` is applied to a metric that does not look like a counter.
-fn note_gauges(
+fn note_non_counter(
     function: &RangeFunction,
     series: &Series,
-    last: &mut String,
+    last_metric: &mut String,
     type_labels: bool,
     notes: &mut Annotations,
 ) {
@@ -296,19 +296,19 @@ fn note_gauges(
     let metric = series.labels.metric();
     let counter_name = ["_total", "_sum", "_count", "_bucket"].iter().any(|suffix| metric.ends_with(suffix));
     let has_floats = |c: &Column| c.values.iter().any(|v| !is_absent(*v));
-    if metric.is_empty() || (!type_labels && (counter_name || *last == metric)) || !has_floats(&series.column) {
+    if metric.is_empty() || (!type_labels && (counter_name || *last_metric == metric)) || !has_floats(&series.column) {
         return;
     }
     if !type_labels {
-        metric.clone_into(last);
+        metric.clone_into(last_metric);
         let text = "metric might not be a counter, name does not end in _total/_sum/_count/_bucket:";
         notes.info(function.span, format!("{text} {}", Quoted(metric)));
         return;
     }
-    let declared = series.labels.get(TYPE_LABEL);
-    if declared != "counter" && declared != "histogram" {
+    let declared_type = series.labels.get(TYPE_LABEL);
+    if declared_type != "counter" && declared_type != "histogram" {
         let text = "metric might not be a counter, __type__ label is not set to \"counter\" or \"histogram\"";
-        notes.info(function.span, format!("{text}, got {}: {}", Quoted(declared), Quoted(metric)));
+        notes.info(function.span, format!("{text}, got {}: {}", Quoted(declared_type), Quoted(metric)));
     }
 }
 

@@ -37,7 +37,7 @@ type ClientSamples = BTreeSet<(u64, i64)>;
 #[derive(Default)]
 pub(in super::super) struct FlushedBlocks {
     seen: BTreeSet<BlockName>,
-    parts: BTreeMap<WindowGeneration, BlockName>,
+    generations: BTreeMap<WindowGeneration, BlockName>,
 }
 
 impl FlushedBlocks {
@@ -47,8 +47,8 @@ impl FlushedBlocks {
     }
 
     /// Records the block of a window generation. Returns the earlier block if another one already holds it.
-    fn twice(&mut self, part: WindowGeneration, name: &BlockName) -> Option<BlockName> {
-        let first = self.parts.entry(part).or_insert_with(|| name.clone());
+    fn record_generation(&mut self, part: WindowGeneration, name: &BlockName) -> Option<BlockName> {
+        let first = self.generations.entry(part).or_insert_with(|| name.clone());
         (first != name).then(|| first.clone())
     }
 }
@@ -69,13 +69,13 @@ pub(in super::super) async fn observe(world: &World) {
             let size = world.bucket.store.head(&file.key).await.map_or(0, |found| found.size);
             if size != file.size {
                 let details = format!("{} has {size} of {} bytes", file.key, file.size);
-                world.violated("catalog_and_heads_cover_once", details);
+                world.record_violation("catalog_and_heads_cover_once", details);
             }
         }
-        let twice = generation_of(block).and_then(|part| world.flushed.lock().twice(part, &block.name));
-        if let Some(first) = twice {
+        let duplicate = generation_of(block).and_then(|part| world.flushed.lock().record_generation(part, &block.name));
+        if let Some(first) = duplicate {
             let details = format!("{first} and {} hold the same window generation", block.name);
-            world.violated("catalog_and_heads_cover_once", details);
+            world.record_violation("catalog_and_heads_cover_once", details);
         }
     }
 }
@@ -85,21 +85,26 @@ pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
     // Read heads first, so that a concurrent flush shows up in both places rather than in neither.
     let mut heads: BTreeMap<GroupId, ClientSamples> = BTreeMap::new();
     for (node, shard) in replicas {
-        let held = check_head(world, *node, shard);
+        let head_samples = check_head(world, *node, shard);
         // A sample counts only if every replica has it.
-        let all = heads.entry(shard.group.id()).or_insert_with(|| held.clone());
-        all.retain(|sample| held.contains(sample));
+        let all = heads.entry(shard.group.id()).or_insert_with(|| head_samples.clone());
+        all.retain(|sample| head_samples.contains(sample));
     }
     let Some(table) = world.table_in_bucket().await else { return };
     check_compactions(world, table.version()).await;
     let stored = stored(world, &table).await;
     for client in 0..CLIENTS {
         let promised = world.history.lock().promised(client, TimeRange::all());
-        let there = |t: i64| stored.contains(&(client, t)) || heads.values().any(|held| held.contains(&(client, t)));
-        let lost: Vec<i64> = promised.iter().copied().filter(|t| !there(*t)).collect();
+        let is_present = |t: i64| {
+            stored.contains(&(client, t)) || heads.values().any(|head_samples| head_samples.contains(&(client, t)))
+        };
+        let lost: Vec<i64> = promised.iter().copied().filter(|t| !is_present(*t)).collect();
         if let Some(first) = lost.first() {
-            let (n, of) = (lost.len(), promised.len());
-            world.violated("catalog_and_heads_cover_once", format!("client {client}: {n} of {of} lost, first {first}"));
+            let (n, total) = (lost.len(), promised.len());
+            world.record_violation(
+                "catalog_and_heads_cover_once",
+                format!("client {client}: {n} of {total} lost, first {first}"),
+            );
         }
     }
 }
@@ -111,7 +116,7 @@ async fn check_compactions(world: &World, newest: Option<u64>) {
     for version in 0..=newest {
         let table = match tables.at(&dir(), Some(version), |_| None).await {
             Ok(table) => table,
-            Err(e) => return world.violated("catalog_and_heads_cover_once", format!("version {version}: {e}")),
+            Err(e) => return world.record_violation("catalog_and_heads_cover_once", format!("version {version}: {e}")),
         };
         let live: BTreeMap<BlockName, u64> =
             table.blocks().iter().map(|block| (block.name.clone(), block.tags.samples)).collect();
@@ -123,7 +128,7 @@ async fn check_compactions(world: &World, newest: Option<u64>) {
             before.iter().filter(|(name, _)| !live.contains_key(*name)).map(|(_, samples)| samples).sum();
         if added > removed {
             let details = format!("version {version} merges {removed} samples into {added}");
-            world.violated("catalog_and_heads_cover_once", details);
+            world.record_violation("catalog_and_heads_cover_once", details);
         }
         before = live;
     }
@@ -133,13 +138,15 @@ async fn check_compactions(world: &World, newest: Option<u64>) {
 fn check_head(world: &World, node: u64, shard: &Shard) -> ClientSamples {
     let group = shard.group.id();
     for window in shard.state.read().head.windows().iter().filter(|window| window.state == WindowState::Open) {
-        if let Some(block) = world.flushed.lock().parts.get(&(group, window.start, window.generation)) {
-            world
-                .violated("catalog_and_heads_cover_once", format!("node {node} has an open window flushed to {block}"));
+        if let Some(block) = world.flushed.lock().generations.get(&(group, window.start, window.generation)) {
+            world.record_violation(
+                "catalog_and_heads_cover_once",
+                format!("node {node} has an open window flushed to {block}"),
+            );
         }
     }
-    let of = |client| head_of(shard, client).into_iter().map(move |(t, _)| (client, t));
-    (0..CLIENTS).flat_map(of).collect()
+    let samples_of = |client| head_of(shard, client).into_iter().map(move |(t, _)| (client, t));
+    (0..CLIENTS).flat_map(samples_of).collect()
 }
 
 /// Returns the samples in the live files.
@@ -155,7 +162,9 @@ async fn stored(world: &World, table: &TableSnapshot) -> ClientSamples {
                 let client = series.labels.get("client").parse().unwrap_or(u64::MAX);
                 series.samples.timestamps.iter().map(move |t| (client, *t))
             })),
-            Err(e) => world.violated("catalog_and_heads_cover_once", format!("{} cannot be read: {e}", block.name)),
+            Err(e) => {
+                world.record_violation("catalog_and_heads_cover_once", format!("{} cannot be read: {e}", block.name))
+            }
         }
     }
     all

@@ -23,7 +23,7 @@ use crate::rules::alert::{AlertState, AlertTiming, Alerts, advance};
 use crate::rules::file::RuleKind;
 
 /// How early a slot may be decided, in milliseconds: network latency limits the accuracy of clock comparison.
-const EARLY_MS: i64 = 1_000;
+const MAX_EARLY_MS: i64 = 1_000;
 
 /// The value bits of rule samples, by series and timestamp.
 pub(in super::super) type RuleSamples = BTreeMap<(Labels, i64), u64>;
@@ -35,8 +35,9 @@ pub(in super::super) struct Decisions {
     states: BTreeMap<u64, (u64, u64)>,
     /// Each group after each of its steps.
     groups: BTreeMap<GroupKey, BTreeMap<StepPosition, Arc<RuleGroup>>>,
-    /// Decided samples that must be stored by now, and those of each group's last step.
+    /// Decided samples that must be stored by now.
     written: RuleSamples,
+    /// The samples of each group's last step, which may not be stored yet.
     last: BTreeMap<GroupKey, RuleSamples>,
 }
 
@@ -49,21 +50,21 @@ impl Decisions {
         let mut hash = Xxh3::new();
         encode(state).for_each(|piece| hash.update(&piece));
         let digest = hash.digest();
-        let (first, known) = *self.states.entry(state.applied).or_insert((node, digest));
-        if known != digest {
+        let (first, expected) = *self.states.entry(state.applied).or_insert((node, digest));
+        if expected != digest {
             let details = format!("entry {}: the states of nodes {node} and {first} differ", state.applied);
-            world.violated("equal_machines", details);
+            world.record_violation("equal_machines", details);
         }
         for (key, group) in &state.groups {
             let decided = self.groups.entry(key.clone()).or_default();
             let Some(at) = group.position.filter(|at| !decided.contains_key(at)) else { continue };
-            world.trace.note(&[at.slot as u64, u64::from(at.step)]);
+            world.trace.record(&[at.slot as u64, u64::from(at.step)]);
             world.count("step decided");
             let before =
                 decided.insert(at, Arc::clone(group)).or_else(|| decided.range(..at).next_back().map(|d| d.1.clone()));
-            if at.slot > world.now_ms() + EARLY_MS {
+            if at.slot > world.now_ms() + MAX_EARLY_MS {
                 let details = format!("{}: slot {} is decided at {}", key.name, at.slot, world.now_ms());
-                world.violated("slots_have_come", details);
+                world.record_violation("slots_have_come", details);
             }
             if let Some(last) = self.last.insert(key.clone(), RuleSamples::new()) {
                 self.written.extend(last);
@@ -99,17 +100,20 @@ impl Decisions {
 fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: StepPosition) {
     let next = before.next(key);
     if next != Some(at) {
-        world.violated("no_gap", format!("{}: {at:?} was decided, expected {next:?}", key.name));
+        world.record_violation("no_gap", format!("{}: {at:?} was decided, expected {next:?}", key.name));
     }
     let step = group.definition.step(at.step);
     let series_of = |group: &RuleGroup| -> BTreeSet<Labels> {
         step.clone().flat_map(|rule| group.samples_of(rule)).map(|(labels, _)| labels).collect()
     };
-    let gone: Vec<Labels> = series_of(before).difference(&series_of(group)).cloned().collect();
+    let expected: Vec<Labels> = series_of(before).difference(&series_of(group)).cloned().collect();
     let mut ended: Vec<Labels> = group.rules[step.clone()].iter().flat_map(|rule| rule.ended.clone()).collect();
     ended.sort();
-    if ended != gone {
-        world.violated("stale_once", format!("{} at {at:?}: {ended:?} went stale, expected {gone:?}", key.name));
+    if ended != expected {
+        world.record_violation(
+            "stale_once",
+            format!("{} at {at:?}: {ended:?} went stale, expected {expected:?}", key.name),
+        );
     }
     for number in step {
         let RuleKind::Alert(rule) = &group.definition.group.rules[number].kind else { continue };
@@ -119,17 +123,19 @@ fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, a
         }
         let mut times = times_before(before, number, at.slot, state);
         let is_present =
-            |alert: &&crate::alerting::state::Alert| alert.times.is_active() && alert.times.kept_since.is_none();
+            |alert: &&crate::alerting::state::Alert| alert.times.is_active() && alert.times.keep_firing_since.is_none();
         let present = state.alerts.iter().filter(|(_, alert)| is_present(alert)).map(|(labels, _)| labels.clone());
         let timing = AlertTiming {
             hold_ms: rule.hold_ms,
             keep_firing_ms: rule.keep_firing_ms,
             limit: group.definition.group.limit,
         };
-        let follows = advance(&mut times, &present.collect(), at.slot, timing).is_ok() && times == state.alert_times();
-        if !follows {
+        let is_consistent =
+            advance(&mut times, &present.collect(), at.slot, timing).is_ok() && times == state.alert_times();
+        if !is_consistent {
             let (name, now) = (&rule.name, state.alert_times());
-            world.violated("alerts_follow", format!("{name} at {at:?}: alerts are {now:?}, expected {times:?}"));
+            world
+                .record_violation("alerts_follow", format!("{name} at {at:?}: alerts are {now:?}, expected {times:?}"));
         }
     }
 }
@@ -138,12 +144,14 @@ fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, a
 /// absent from the result does not count towards its `for` duration.
 fn times_before(before: &RuleGroup, rule: usize, slot: i64, now: &RuleState) -> Alerts {
     let last = before.rules[rule].evaluated_at.max(before.gap.map(|jump| jump.to));
-    let unseen = last.filter(|_| before.may_miss_samples(slot)).map(|last| slot - last);
+    let unobserved_ms = last.filter(|_| before.may_miss_samples(slot)).map(|last| slot - last);
     let time = |(labels, alert): (&Labels, &Alert)| {
         let mut times = alert.times;
-        let held = unseen.map(|unseen| times.active_at + unseen).filter(|_| times.state() == AlertState::Pending);
-        if held.is_some() && now.alerts.get(labels).map(|now| now.times.active_at) == held {
-            times.active_at = held.unwrap_or_default();
+        let shifted_active_at = unobserved_ms
+            .map(|unobserved_ms| times.active_at + unobserved_ms)
+            .filter(|_| times.state() == AlertState::Pending);
+        if shifted_active_at.is_some() && now.alerts.get(labels).map(|now| now.times.active_at) == shifted_active_at {
+            times.active_at = shifted_active_at.unwrap_or_default();
         }
         (labels.clone(), times)
     };

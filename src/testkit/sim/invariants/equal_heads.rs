@@ -23,7 +23,7 @@ impl EqualHeads {
                 let (first, expected) = *self.0.entry((group, index)).or_insert((node, digest));
                 if expected != digest {
                     let details = format!("group {group} at {index}: the heads of nodes {node} and {first} differ");
-                    world.violated("equal_heads", details);
+                    world.record_violation("equal_heads", details);
                 }
             }
         }

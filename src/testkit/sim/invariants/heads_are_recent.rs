@@ -4,18 +4,18 @@ use super::super::clock::BEGIN_MS;
 use super::super::world::{NODES, World};
 
 /// One day, plus the leaders' extra margin, plus the maximum skew before clocks are compared, in milliseconds.
-const OLDEST_MS: i64 = (24 + 4 + 8) * 3_600_000;
+const MAX_WINDOW_AGE_MS: i64 = (24 + 4 + 8) * 3_600_000;
 
 /// Checks the oldest window of every head.
 pub(super) fn observe(world: &World) {
     for group in world.groups() {
         for (node, shard) in (1..=NODES).filter_map(|node| Some((node, world.shard(node, group)?))) {
             let oldest = shard.state.read().head.windows().iter().map(|window| window.start).min();
-            if let Some(oldest) = oldest.filter(|start| *start < BEGIN_MS - OLDEST_MS) {
+            if let Some(oldest) = oldest.filter(|start| *start < BEGIN_MS - MAX_WINDOW_AGE_MS) {
                 let hours = (BEGIN_MS - oldest) / 3_600_000;
                 let details =
                     format!("group {group}, node {node}: a window is {hours} h older than the start of the run");
-                world.violated("heads_are_recent", details);
+                world.record_violation("heads_are_recent", details);
             }
         }
     }

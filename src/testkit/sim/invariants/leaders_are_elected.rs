@@ -12,7 +12,13 @@ pub(in super::super) struct Leaders(BTreeMap<(u64, Candidacy), (u64, u64)>);
 
 impl Leaders {
     /// Records that a process sent a message as leader under this candidacy.
-    pub(in super::super) fn leads(&mut self, world: &World, group: u64, candidacy: Candidacy, process: (u64, u64)) {
+    pub(in super::super) fn record_leader(
+        &mut self,
+        world: &World,
+        group: u64,
+        candidacy: Candidacy,
+        process: (u64, u64),
+    ) {
         let known = self.0.entry((group, candidacy)).or_insert_with(|| {
             let (term, (node, _)) = (candidacy.0, process);
             world.trace.event(|| format!("group {}: node {node} leads in term {term}", GroupId(group)));
@@ -21,7 +27,7 @@ impl Leaders {
         if *known != process {
             let details = format!("group {group}, {candidacy:?}: processes {known:?} and {process:?} are both leader");
             *known = process;
-            world.violated("leaders_are_elected", details);
+            world.record_violation("leaders_are_elected", details);
         }
     }
 }

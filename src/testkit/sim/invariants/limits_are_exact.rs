@@ -25,29 +25,33 @@ pub(super) async fn check(world: &Arc<World>) {
         return;
     }
     let (tenant, t) = (limited_tenant(), world.now_ms());
-    let written = join_all((1..=NODES).filter_map(|node| Some((node, world.running(node)?))).map(|(node, running)| {
-        let tenant = tenant.clone();
-        async move {
-            let mut batch = Batch::default();
-            for n in 0..SERIES {
-                let labels = Labels::from_pairs([("__name__", "new"), ("n", &format!("{node}-{n}"))]);
-                push(&mut batch, &tenant, &labels, SampleRow { t, v: 1.0, start: 0 });
+    let outcomes =
+        join_all((1..=NODES).filter_map(|node| Some((node, world.running(node)?))).map(|(node, running)| {
+            let tenant = tenant.clone();
+            async move {
+                let mut batch = Batch::default();
+                for n in 0..SERIES {
+                    let labels = Labels::from_pairs([("__name__", "new"), ("n", &format!("{node}-{n}"))]);
+                    push(&mut batch, &tenant, &labels, SampleRow { t, v: 1.0, start: 0 });
+                }
+                running.ingest.store(&tenant, &mut batch, Rejections::default()).await
             }
-            running.ingest.store(&tenant, &mut batch, Rejections::default()).await
-        }
-    }))
-    .await;
+        }))
+        .await;
     let (mut stored, mut refused) = (0, 0);
-    for outcome in written {
+    for outcome in outcomes {
         match outcome {
             Ok(outcome) => {
                 stored += outcome.samples;
                 refused += outcome.rejected.count(Reason::MaxSeriesPerUser);
             }
-            Err(e) => return world.violated("limits_are_exact", format!("write failed without faults: {e}")),
+            Err(e) => return world.record_violation("limits_are_exact", format!("write failed without faults: {e}")),
         }
     }
     if (stored, refused) != (SERIES_LIMIT, NODES * SERIES - SERIES_LIMIT) {
-        world.violated("limits_are_exact", format!("{stored} series of {SERIES_LIMIT} stored, {refused} refused"));
+        world.record_violation(
+            "limits_are_exact",
+            format!("{stored} series of {SERIES_LIMIT} stored, {refused} refused"),
+        );
     }
 }

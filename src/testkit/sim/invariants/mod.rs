@@ -50,8 +50,8 @@ pub(super) async fn observe(world: &World) {
 }
 
 /// Checks the invariants that hold once the cluster has converged.
-pub(super) async fn at_the_end(world: &Arc<World>) {
-    if let Some(replicas) = liveness::converged(world).await {
+pub(super) async fn run_final_checks(world: &Arc<World>) {
+    if let Some(replicas) = liveness::wait_for_convergence(world).await {
         observe(world).await;
         catalog_and_heads_cover_once::check(world, &replicas).await;
         liveness::read_from_every_node(world).await;

@@ -16,7 +16,7 @@ impl Promises {
         let highest = self.0.entry((group, replica)).or_insert(promise);
         if promise < *highest {
             let details = format!("group {group}, replica {replica:x}: promised {highest:?}, then {promise:?}");
-            world.violated("promises_are_kept", details);
+            world.record_violation("promises_are_kept", details);
         }
         *highest = promise.max(*highest);
     }
@@ -32,7 +32,7 @@ impl Promises {
         let Some(replica) = replica else { return };
         if let Some(promised) = self.0.get(&(group.0, replica.0)).filter(|promised| vote.as_ref() < Some(promised)) {
             let details = format!("group {group}, replica {replica}: promised {promised:?}, its log has {vote:?}");
-            world.violated("promises_are_kept", details);
+            world.record_violation("promises_are_kept", details);
         }
     }
 }

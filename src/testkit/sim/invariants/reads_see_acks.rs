@@ -30,7 +30,7 @@ pub(in super::super) async fn check(
         Ok(read) => read,
         Err(e) if matches!(e.kind, Kind::Unavailable | Kind::Cancelled) => return Err(e.message),
         Err(e) => {
-            world.violated("reads_see_acks", format!("node {node}, client {client}: {e}"));
+            world.record_violation("reads_see_acks", format!("node {node}, client {client}: {e}"));
             return Err(e.message);
         }
     };
@@ -38,12 +38,15 @@ pub(in super::super) async fn check(
     let missing = promised.iter().filter(|t| read.binary_search_by_key(*t, |(t, _)| *t).is_err());
     let missing: Vec<i64> = missing.copied().collect();
     if let Some(first) = missing.first() {
-        let (n, of) = (missing.len(), promised.len());
-        world.violated("reads_see_acks", format!("node {node}, client {client}: {n} of {of} not seen, first {first}"));
+        let (n, total) = (missing.len(), promised.len());
+        world.record_violation(
+            "reads_see_acks",
+            format!("node {node}, client {client}: {n} of {total} not seen, first {first}"),
+        );
     }
     let mut history = world.history.lock();
-    if let Some(details) = history.phantom(client, &read) {
-        world.violated("nothing_twice_or_unwritten", format!("node {node}: {details}"));
+    if let Some(details) = history.find_anomaly(client, &read) {
+        world.record_violation("nothing_twice_or_unwritten", format!("node {node}: {details}"));
     }
     history.read(client, &read);
     Ok(())

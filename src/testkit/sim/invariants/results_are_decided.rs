@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::super::rules::tenant;
-use super::super::workload::select_of;
+use super::super::workload::select_series;
 use super::super::world::World;
 use crate::error::Kind;
 use crate::model::{METRIC_NAME, MatchOp, Matcher, TimeRange};
@@ -18,7 +18,7 @@ pub(in super::super) async fn check(world: &Arc<World>, node: u64) -> Result<(),
     let running = world.running(node).ok_or("node is down")?;
     let written = world.decisions.lock().written();
     let matcher = Matcher::new(METRIC_NAME, MatchOp::Regex, "r:.+|ALERTS.*").map_err(|e| e.to_string())?;
-    let request = select_of(&running, tenant(), matcher, TimeRange::all());
+    let request = select_series(&running, tenant(), matcher, TimeRange::all());
     let result = tokio::time::timeout(READ_TIMEOUT, request).await.map_err(|_| "read timed out")?;
     if !running.alive.load(Ordering::Relaxed) {
         return Err("node crashed".to_owned());
@@ -27,7 +27,7 @@ pub(in super::super) async fn check(world: &Arc<World>, node: u64) -> Result<(),
         Ok(read) => read,
         Err(e) if matches!(e.kind, Kind::Unavailable | Kind::Cancelled) => return Err(e.message),
         Err(e) => {
-            world.violated("results_are_decided", format!("node {node}: {e}"));
+            world.record_violation("results_are_decided", format!("node {node}: {e}"));
             return Err(e.message);
         }
     };
@@ -38,13 +38,17 @@ pub(in super::super) async fn check(world: &Arc<World>, node: u64) -> Result<(),
             let sample = (labels.clone(), t);
             missing.remove(&sample);
             if !decisions.has(&sample, v.to_bits()) {
-                world.violated("only_decided", format!("node {node}: {labels} is {v} at {t}, but was never decided"));
+                world.record_violation(
+                    "only_decided",
+                    format!("node {node}: {labels} is {v} at {t}, but was never decided"),
+                );
             }
         }
     }
     if let Some(((labels, t), _)) = missing.first_key_value() {
         let n = missing.len();
-        world.violated("all_decided", format!("node {node}: {n} results are not stored, first {labels} at {t}"));
+        world
+            .record_violation("all_decided", format!("node {node}: {n} results are not stored, first {labels} at {t}"));
     }
     Ok(())
 }

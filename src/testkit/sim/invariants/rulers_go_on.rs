@@ -19,34 +19,34 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time limit for Alertmanagers to be up to date; alerts are resent every minute.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(130);
 /// The maximum age of a group's newest slot, in milliseconds.
-const LATE_MS: i64 = 3_000;
-const POLL: Duration = Duration::from_millis(100);
+const MAX_SLOT_AGE_MS: i64 = 3_000;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits for each condition in turn, and records a violation on timeout.
 pub(in super::super) async fn check(world: &Arc<World>) {
     if !world.has_rules() {
         return;
     }
-    wait(world, "goes_on", CATCH_UP_TIMEOUT, are_caught_up).await;
-    let began = Instant::now();
+    wait(world, "goes_on", CATCH_UP_TIMEOUT, check_caught_up).await;
+    let start = Instant::now();
     for node in 1..=NODES {
         while let Err(reason) = results_are_decided::check(world, node).await {
-            if began.elapsed() > CATCH_UP_TIMEOUT {
-                return world.violated("goes_on", format!("node {node} cannot serve rule results: {reason}"));
+            if start.elapsed() > CATCH_UP_TIMEOUT {
+                return world.record_violation("goes_on", format!("node {node} cannot serve rule results: {reason}"));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    wait(world, "told", NOTIFY_TIMEOUT, are_notified).await;
+    wait(world, "told", NOTIFY_TIMEOUT, check_notified).await;
 }
 
-async fn wait(world: &World, name: &'static str, timeout: Duration, holds: fn(&World) -> Result<(), String>) {
-    let began = Instant::now();
-    while let Err(reason) = holds(world) {
-        if began.elapsed() > timeout {
-            return world.violated(name, reason);
+async fn wait(world: &World, name: &'static str, timeout: Duration, condition: fn(&World) -> Result<(), String>) {
+    let start = Instant::now();
+    while let Err(reason) = condition(world) {
+        if start.elapsed() > timeout {
+            return world.record_violation(name, reason);
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -57,18 +57,18 @@ fn groups(world: &World) -> Vec<Arc<RuleGroup>> {
     newest.map(|rules| rules.client.state.read().groups.values().cloned().collect()).unwrap_or_default()
 }
 
-fn are_caught_up(world: &World) -> Result<(), String> {
+fn check_caught_up(world: &World) -> Result<(), String> {
     let (groups, now) = (groups(world), world.now_ms());
     if groups.is_empty() {
         return Err("there are no rules".into());
     }
-    let old = groups.iter().find(|group| group.position.is_none_or(|at| at.slot < now - LATE_MS));
-    old.map_or(Ok(()), |group| {
+    let lagging_group = groups.iter().find(|group| group.position.is_none_or(|at| at.slot < now - MAX_SLOT_AGE_MS));
+    lagging_group.map_or(Ok(()), |group| {
         Err(format!("group {} is at {:?}, but the time is {now}", group.definition.group.name, group.position))
     })
 }
 
-fn are_notified(world: &World) -> Result<(), String> {
+fn check_notified(world: &World) -> Result<(), String> {
     let (mut firing, now) = (BTreeMap::new(), format_timestamp(world.now_ms()));
     for group in groups(world) {
         for (labels, alert) in group.rules.iter().flat_map(|rule| &rule.alerts) {
@@ -77,7 +77,7 @@ fn are_notified(world: &World) -> Result<(), String> {
             }
         }
     }
-    for (name, known) in &*world.receivers.known.lock() {
+    for (name, known) in &*world.alertmanagers.known.lock() {
         let known = known.iter().filter(|(_, (_, ends))| *ends > now);
         let known: BTreeMap<String, String> =
             known.map(|(labels, (starts, _))| (labels.clone(), starts.clone())).collect();

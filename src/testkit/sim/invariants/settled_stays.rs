@@ -42,11 +42,14 @@ pub(in super::super) async fn check(world: &World, node: u64, client: u64) {
     if let Some(old) = before.as_ref().filter(|old| old.settled.history == new.settled.history) {
         world.count("settled samples read again");
         let until = old.settled.until.min(new.settled.until);
-        let [was, is] = [old, &new].map(|read| &read.times[..read.times.partition_point(|t| *t <= until)]);
-        if was != is {
-            let details =
-                format!("node {node}, client {client}: {} samples, then {}, up to {until}", was.len(), is.len());
-            world.violated("settled_stays", details);
+        let [old_times, new_times] = [old, &new].map(|read| &read.times[..read.times.partition_point(|t| *t <= until)]);
+        if old_times != new_times {
+            let details = format!(
+                "node {node}, client {client}: {} samples, then {}, up to {until}",
+                old_times.len(),
+                new_times.len()
+            );
+            world.record_violation("settled_stays", details);
         }
     }
     world.settled.lock().insert((node, client), new);
