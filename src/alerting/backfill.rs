@@ -218,7 +218,7 @@ async fn run(
     }
     match &outcome {
         Ok(()) => tracing::info!(job = job.id, tenant, samples, failed, "backfill of rules finished"),
-        Err(reason) => tracing::warn!(job = job.id, tenant, samples, why = reason, "backfill of rules failed"),
+        Err(reason) => tracing::warn!(job = job.id, tenant, samples, reason, "backfill of rules failed"),
     }
     job.finish(outcome.map_or_else(JobState::Failed, |()| JobState::Done));
 }

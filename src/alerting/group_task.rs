@@ -110,7 +110,7 @@ impl RulerContext {
                     return Some((group, rules));
                 }
                 Err(reason) => {
-                    tracing::error!(group = key.label(), why = reason, "rules cannot be evaluated by this release");
+                    tracing::error!(group = key.label(), reason, "rules cannot be evaluated by this release");
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }

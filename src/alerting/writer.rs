@@ -60,7 +60,7 @@ impl RuleResultWriter {
                 Err(e) if matches!(e.kind(), Kind::Unavailable) => e.to_string(),
                 Err(e) => return Some(format!("results cannot be stored: {e}")),
             };
-            tracing::debug!(group = key.label(), why = reason, "cannot store rule results, retrying");
+            tracing::debug!(group = key.label(), reason, "cannot store rule results, retrying");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         None

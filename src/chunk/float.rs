@@ -110,15 +110,15 @@ impl FloatEncoder {
         }
         let delta = (t - self.t) as u32;
         let dod = i64::from(delta) - i64::from(self.delta);
-        let same = v.to_bits() == self.v.to_bits();
+        let is_unchanged = v.to_bits() == self.v.to_bits();
         self.count += 1;
         self.t = t;
         self.delta = delta;
-        if dod == 0 && same {
+        if dod == 0 && is_unchanged {
             return push_bits(&mut self.buf, &mut self.free, 0, 2);
         }
         push_dod(&mut self.buf, &mut self.free, dod);
-        if same {
+        if is_unchanged {
             push_bits(&mut self.buf, &mut self.free, 0, 1);
         } else {
             self.push_value(v);
@@ -238,13 +238,13 @@ fn decimal_step(last: f64, v: f64, scale: u8) -> Option<i64> {
     let scale = SCALES[usize::from(scale) & 7];
     let x = v * scale;
     // False for NaN too.
-    let small = x.abs() < DECIMAL_MAX;
-    if !small {
+    let is_in_range = x.abs() < DECIMAL_MAX;
+    if !is_in_range {
         return None;
     }
     let step = scaled(v, scale).wrapping_sub(scaled(last, scale));
-    let exact = fits(step, STEP_BITS[3]) && apply_step(last, step, scale).to_bits() == v.to_bits();
-    exact.then_some(step)
+    let is_exact = fits(step, STEP_BITS[3]) && apply_step(last, step, scale).to_bits() == v.to_bits();
+    is_exact.then_some(step)
 }
 
 struct FloatDecoder<'a> {

@@ -47,7 +47,7 @@ pub struct HistogramEncoder {
     integer: bool,
     t: i64,
     delta: u32,
-    decoded: usize,
+    decoded_bytes: usize,
     last: Option<Arc<Histogram>>,
 }
 
@@ -83,7 +83,7 @@ impl HistogramEncoder {
     /// Whether `h` may follow the newest sample in the same chunk.
     pub fn accepts(&self, h: &Histogram) -> bool {
         let Some(last) = &self.last else { return true };
-        if self.len() >= MAX_SAMPLES || self.decoded >= TARGET_DECODED_BYTES || last.is_stale() {
+        if self.len() >= MAX_SAMPLES || self.decoded_bytes >= TARGET_DECODED_BYTES || last.is_stale() {
             return false;
         }
         if h.is_stale() {
@@ -104,7 +104,7 @@ impl HistogramEncoder {
     pub fn push(&mut self, t: i64, h: Arc<Histogram>) {
         let empty = Histogram::default();
         let stale = h.is_stale();
-        self.decoded += decoded_size(&h);
+        self.decoded_bytes += decoded_size(&h);
         if self.count == 0 {
             self.integer = counts_are_integers(&h);
             self.push_header(t, &h);
@@ -142,10 +142,11 @@ impl HistogramEncoder {
     }
 
     /// Appends layout, counts and sum relative to `last`. After a layout change, buckets are relative to 0.
-    fn push_counts(&mut self, last: &Histogram, h: &Histogram, first: bool) {
-        let same = !first && h.positive_spans == last.positive_spans && h.negative_spans == last.negative_spans;
-        push_bits(&mut self.buf, &mut self.free, u64::from(!same), 1);
-        if !same {
+    fn push_counts(&mut self, last: &Histogram, h: &Histogram, is_first: bool) {
+        let same_layout =
+            !is_first && h.positive_spans == last.positive_spans && h.negative_spans == last.negative_spans;
+        push_bits(&mut self.buf, &mut self.free, u64::from(!same_layout), 1);
+        if !same_layout {
             self.push_spans(&h.positive_spans);
             self.push_spans(&h.negative_spans);
         }
@@ -154,7 +155,7 @@ impl HistogramEncoder {
         push_xor(&mut self.buf, &mut self.free, last.sum, h.sum);
         for (before, current) in [(&last.positive, &h.positive), (&last.negative, &h.negative)] {
             for (i, n) in current.iter().enumerate() {
-                let from = if same { before.get(i).copied().unwrap_or(0.0) } else { 0.0 };
+                let from = if same_layout { before.get(i).copied().unwrap_or(0.0) } else { 0.0 };
                 self.push_number(from, *n);
             }
         }
@@ -219,10 +220,10 @@ fn any_bucket_decreased(last: (&[Span], &[f64]), current: (&[Span], &[f64])) -> 
     if last.0 == current.0 {
         return last.1.iter().zip(current.1).any(|(l, n)| n < l);
     }
-    let mut after = buckets(current).peekable();
+    let mut current_buckets = buckets(current).peekable();
     buckets(last).filter(|(_, count)| *count > 0.0).any(|(index, count)| {
-        while after.next_if(|(i, _)| *i < index).is_some() {}
-        after.next_if(|(i, _)| *i == index).is_none_or(|(_, n)| n < count)
+        while current_buckets.next_if(|(i, _)| *i < index).is_some() {}
+        current_buckets.next_if(|(i, _)| *i == index).is_none_or(|(_, n)| n < count)
     })
 }
 
@@ -276,9 +277,9 @@ pub(super) fn decode(
     out: &mut Columns,
 ) -> Result<(), Error> {
     let last = read_header(&mut payload)?;
-    let counter = last.reset_hint != ResetHint::Gauge;
+    let is_counter = last.reset_hint != ResetHint::Gauge;
     let mut d = HistogramDecoder { r: BitReader::new(payload), integer: kind == ChunkKind::IntegerHistogram, last };
-    let (mut t, mut delta, mut decoded) = (first_t, 0i64, 0usize);
+    let (mut t, mut delta, mut decoded_bytes) = (first_t, 0i64, 0usize);
     for i in 0..count {
         if i > 0 {
             let word = d.r.peek();
@@ -291,11 +292,11 @@ pub(super) fn decode(
         d.next()?;
         d.r.check_overrun("the histograms")?;
         let mut h = d.last.clone();
-        if counter {
+        if is_counter {
             h.reset_hint = if i == 0 { ResetHint::Unknown } else { ResetHint::NotReset };
         }
-        decoded += decoded_size(&h);
-        if decoded > MAX_DECODED_BYTES {
+        decoded_bytes += decoded_size(&h);
+        if decoded_bytes > MAX_DECODED_BYTES {
             return Err(Error::Malformed("the decoded histograms exceed the size limit"));
         }
         out.push_histogram(t, Arc::new(h));

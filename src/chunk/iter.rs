@@ -73,16 +73,16 @@ fn merge_chunks(group: &[(usize, Chunk)]) -> Result<Columns, Error> {
 pub fn merge(sources: &[Columns]) -> Columns {
     let mut out = Columns::default();
     let mut positions = vec![0usize; sources.len()];
-    let mut from = usize::MAX;
+    let mut previous_source = usize::MAX;
     loop {
         let heads = sources.iter().zip(&positions).enumerate();
         let next = heads.filter_map(|(s, (c, i))| c.timestamps.get(*i).map(|t| (*t, s))).min();
         let Some((t, s)) = next else { return out };
         let (source, i) = (&sources[s], positions[s]);
         // Whether the sample has the same predecessor in the output as in its source.
-        let follows = from == s;
+        let same_predecessor = previous_source == s;
         match source.histogram(i) {
-            Some(h) if h.reset_hint == ResetHint::NotReset && !follows => {
+            Some(h) if h.reset_hint == ResetHint::NotReset && !same_predecessor => {
                 let mut unknown = (**h).clone();
                 unknown.reset_hint = ResetHint::Unknown;
                 out.push_histogram(t, Arc::new(unknown));
@@ -91,7 +91,7 @@ pub fn merge(sources: &[Columns]) -> Columns {
             None => out.push_float(t, source.values[i]),
         }
         out.set_last_start(source.start(i));
-        from = s;
+        previous_source = s;
         for (c, i) in sources.iter().zip(&mut positions) {
             if c.timestamps.get(*i) == Some(&t) {
                 *i += 1;

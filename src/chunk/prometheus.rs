@@ -161,17 +161,17 @@ impl OpenPrometheusChunk {
 impl HistogramState {
     /// Whether a histogram can follow in the same chunk.
     fn accepts(&self, h: &Histogram) -> bool {
-        let gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
-        let same = |a: &[f64], b: &[f64]| a.iter().map(|v| v.to_bits()).eq(b.iter().map(|v| v.to_bits()));
+        let is_gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
+        let bits_equal = |a: &[f64], b: &[f64]| a.iter().map(|v| v.to_bits()).eq(b.iter().map(|v| v.to_bits()));
         !h.is_stale()
             && !self.first.is_stale()
-            && gauge(h) == gauge(&self.first)
-            && (gauge(h) || h.reset_hint == ResetHint::NotReset)
+            && is_gauge(h) == is_gauge(&self.first)
+            && (is_gauge(h) || h.reset_hint == ResetHint::NotReset)
             && h.schema == self.first.schema
             && h.zero_threshold == self.first.zero_threshold
             && h.positive_spans == self.first.positive_spans
             && h.negative_spans == self.first.negative_spans
-            && same(&h.custom_values, &self.first.custom_values)
+            && bits_equal(&h.custom_values, &self.first.custom_values)
     }
 }
 
@@ -189,19 +189,19 @@ impl Xor {
     }
 
     fn push(&mut self, out: &mut BitWriter, v: f64) {
-        let changed = self.bits ^ v.to_bits();
+        let xor = self.bits ^ v.to_bits();
         self.bits = v.to_bits();
-        if changed == 0 {
+        if xor == 0 {
             return out.bits(0, 1);
         }
         // Five bits hold the number of leading zeros.
-        let (leading, trailing) = (changed.leading_zeros().min(31), changed.trailing_zeros());
+        let (leading, trailing) = (xor.leading_zeros().min(31), xor.trailing_zeros());
         if let Some((l, t)) = self.window
             && leading >= l
             && trailing >= t
         {
             out.bits(0b10, 2);
-            return out.bits(changed >> t, 64 - l - t);
+            return out.bits(xor >> t, 64 - l - t);
         }
         self.window = Some((leading, trailing));
         let width = 64 - leading - trailing;
@@ -209,7 +209,7 @@ impl Xor {
         out.bits(u64::from(leading), 5);
         // A width of 64 does not fit in 6 bits and is written as 0, which is never a real width.
         out.bits(u64::from(width % 64), 6);
-        out.bits(changed >> trailing, width);
+        out.bits(xor >> trailing, width);
     }
 }
 

@@ -34,13 +34,13 @@ impl ActiveSeriesCounts {
         self.written += 1;
     }
 
-    /// Counts a series that is retired `idle` minutes after its last sample. Call [`ActiveSeriesCounts::finish_retiring`] after
-    /// the last one.
-    pub(super) fn retire(&mut self, hash: u64, seen: u16, idle: u16) {
+    /// Counts a series that is retired `idle` minutes after its last sample. Call [`Self::finish_retiring`] after the
+    /// last one.
+    pub(super) fn retire(&mut self, hash: u64, last_sample_minute: u16, idle: u16) {
         self.active = self.active.saturating_sub(1);
         if idle <= WRITTEN_MINUTES {
             self.written = self.written.saturating_sub(1);
-            self.retired.add(hash, seen);
+            self.retired.add(hash, last_sample_minute);
         }
     }
 
@@ -60,18 +60,18 @@ impl Head {
     pub fn count_active(&mut self, idle_minutes: impl Fn(&TenantId) -> u16) {
         self.minute = self.minute.wrapping_add(1);
         let minute = self.minute;
-        let idle: Vec<u16> = self.tenants.iter().map(|tenant| idle_minutes(&tenant.id)).collect();
+        let idle_timeouts: Vec<u16> = self.tenants.iter().map(|tenant| idle_minutes(&tenant.id)).collect();
         for tenant in &mut self.tenants {
             let activity = &mut tenant.activity;
-            activity.retired.retain(|seen| minute.wrapping_sub(seen) <= WRITTEN_MINUTES);
+            activity.retired.retain(|last_sample_minute| minute.wrapping_sub(last_sample_minute) <= WRITTEN_MINUTES);
             (activity.active, activity.written) = (0, 0);
         }
         for (_, series) in self.slab.iter() {
-            let (tenant, since) = (series.tenant as usize, minute.wrapping_sub(series.seen));
+            let (tenant, age_minutes) = (series.tenant as usize, minute.wrapping_sub(series.last_sample_minute));
             let activity = &mut self.tenants[tenant].activity;
-            activity.active += u64::from(since <= idle[tenant]);
-            let written = if series.is_single() { WRITTEN_ONCE_MINUTES } else { WRITTEN_MINUTES };
-            activity.written += u64::from(since <= written);
+            activity.active += u64::from(age_minutes <= idle_timeouts[tenant]);
+            let written_minutes = if series.has_single_sample() { WRITTEN_ONCE_MINUTES } else { WRITTEN_MINUTES };
+            activity.written += u64::from(age_minutes <= written_minutes);
         }
     }
 

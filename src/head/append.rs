@@ -1,6 +1,7 @@
 //! Appends one sample and returns its verdict.
 //!
-//! *Terms:* a sample is *in order* if it is newer than all others of its series, and *late* otherwise.
+//! *Terms:* a sample is *in order* if it is newer than all others of its series, and *late* otherwise. An *entry* is
+//! the log entry being applied.
 //!
 //! *Flow:*
 //! 1. Look up the series and reject the sample if it is too old.
@@ -85,7 +86,7 @@ impl Head {
         let Some(window) = window_of(t).filter(|_| t >= tenant.newest.saturating_sub(ooo_limit_ms)) else {
             return Some(Verdict::TooOld);
         };
-        series.seen = self.minute;
+        series.last_sample_minute = self.minute;
         if t <= series.floats.last_t() {
             // Fast path for a retried request, as long as no newer sample has arrived.
             if t == series.floats.last_t() && !series.floats.is_empty() {
@@ -134,7 +135,7 @@ impl Head {
         let Some(window) = window_of(t).filter(|_| t >= tenant.newest.saturating_sub(ooo_limit_ms)) else {
             return Some(Verdict::TooOld);
         };
-        series.seen = self.minute;
+        series.last_sample_minute = self.minute;
         if t <= series.floats.last_t() {
             let newest = series.histograms().filter(|_| t == series.floats.last_t()).and_then(HistogramEncoder::last);
             if let Some(newest) = newest {
@@ -159,16 +160,16 @@ impl Head {
         let encoder = series.extra().histograms.get_or_insert_default();
         let len = encoder.bytes();
         encoder.push(t, h);
-        let grown = encoder.bytes() - len;
+        let added_bytes = encoder.bytes() - len;
         series.floats.set_last_t(t);
         // The series may shrink: the encoder keeps the newest histogram, and stale markers have no buckets.
         self.series_bytes = self.series_bytes + series.heap_bytes() - before;
-        self.windows.record(window, t, grown);
+        self.windows.record(window, t, added_bytes);
         tenant.newest = tenant.newest.max(t);
         Some(Verdict::Accepted)
     }
 
-    /// Stores an exemplar. Returns `TooOld` if its series has a newer one.
+    /// Stores an exemplar. Returns `TooOld` if its series has a newer one, or if the exemplar limit is 0.
     pub fn append_exemplar(&mut self, id: SeriesId, row: &ExemplarRow) -> Verdict {
         let Some(series) = self.ids.get(id.0).and_then(|slot| self.slab.get(slot)) else {
             return Verdict::UnknownSeries;

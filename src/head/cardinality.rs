@@ -39,7 +39,7 @@ impl HeadReader<'_> {
         mut admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<LabelPairs, E> {
         let selected = (!matchers.is_empty()).then(|| self.matching(matchers));
-        let mut admitted = 0;
+        let mut admitted_bytes = 0;
         // `next` is the index of the next value of the last name.
         let (_, mut pairs) = self.scan_index(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
             for _ in 0..ITEMS_PER_SLICE {
@@ -58,8 +58,8 @@ impl HeadReader<'_> {
                 }
             }
             let bytes = out.bytes();
-            admit(bytes.saturating_sub(admitted))?;
-            admitted = admitted.max(bytes);
+            admit(bytes.saturating_sub(admitted_bytes))?;
+            admitted_bytes = admitted_bytes.max(bytes);
             Ok(true)
         })?;
         pairs.series = selected.map_or_else(|| self.series(), |ids| ids.len());
@@ -75,7 +75,7 @@ impl HeadReader<'_> {
     pub fn chunks(&mut self) -> u64 {
         let Some((_, tenant)) = self.current() else { return 0 };
         let (all, mut chunks) = (tenant.index.all.clone(), tenant.omitted_chunks);
-        infallible(self.each_series(&all, |_, _, series| {
+        infallible(self.for_each_series(&all, |_, _, series| {
             chunks = chunks.saturating_add(series.chunks());
             Ok(VALUE_WORK)
         }));

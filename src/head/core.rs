@@ -155,7 +155,7 @@ impl Head {
         self.tenants.iter().enumerate().map(|(n, t)| (TenantIdx(n as u32), &t.id))
     }
 
-    /// The series of a tenant with this label set (`hash` is the series hash of both).
+    /// The series of a tenant with this label set. `hash` is the series hash of tenant and labels.
     pub fn lookup(&self, tenant: &TenantId, hash: u64, canonical: &str) -> Option<SeriesId> {
         let fingerprint = self.by_labels.fingerprint(self.tenant(tenant)?.0, canonical);
         self.by_labels.find(hash, fingerprint).map(SeriesId)
@@ -180,7 +180,7 @@ impl Head {
         let index = &self.tenants.get(tenant.0 as usize)?.index;
         let is_match = |slot| {
             self.slab.get(slot).is_some_and(|s| {
-                s.tenant == tenant.0 && index.is_same(self.labels.get(s.labels_at, s.label_count), canonical)
+                s.tenant == tenant.0 && index.equals_canonical(self.labels.get(s.labels_at, s.label_count), canonical)
             })
         };
         self.by_labels.find_exact(hash, is_match).map(SeriesId)
@@ -210,7 +210,7 @@ impl Head {
         let at = self.labels.push(&list);
         self.tenants[tenant.0 as usize].activity.add(hash);
         let mut series = MemSeries::new(id, tenant.0, hash, at, list.len() as u16);
-        series.seen = self.minute;
+        series.last_sample_minute = self.minute;
         let slot = self.slab.insert(series);
         self.scratch = list;
         self.ids.insert(id, slot);
@@ -220,7 +220,7 @@ impl Head {
         slot
     }
 
-    /// Whether a series is (still) there.
+    /// Returns `false` for a retired series too.
     pub fn series_exists(&self, id: SeriesId) -> bool {
         self.ids.get(id.0).is_some()
     }
@@ -280,13 +280,13 @@ impl Head {
 
     /// Whether the windows are well ordered and their sample counts match the series.
     pub(super) fn windows_are_consistent(&self) -> bool {
-        let mut counted = BTreeMap::<(i64, u32), u64>::new();
+        let mut actual_counts = BTreeMap::<(i64, u32), u64>::new();
         for (_, series) in self.slab.iter() {
             series.count_samples(|window, generation, n| {
-                *counted.entry((start_of(window), generation)).or_default() += n;
+                *actual_counts.entry((start_of(window), generation)).or_default() += n;
             });
         }
-        let listed = self.windows.list().iter().map(|w| ((w.start, w.generation), w.samples));
-        self.windows.is_ordered() && listed.eq(counted)
+        let recorded_counts = self.windows.list().iter().map(|w| ((w.start, w.generation), w.samples));
+        self.windows.is_ordered() && recorded_counts.eq(actual_counts)
     }
 }

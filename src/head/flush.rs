@@ -201,8 +201,8 @@ impl Head {
         for slot in slots {
             let Some(series) = self.slab.remove(*slot) else { continue };
             self.series_bytes -= series.heap_bytes();
-            let idle = self.minute.wrapping_sub(series.seen);
-            self.tenants[series.tenant as usize].activity.retire(series.hash, series.seen, idle);
+            let idle = self.minute.wrapping_sub(series.last_sample_minute);
+            self.tenants[series.tenant as usize].activity.retire(series.hash, series.last_sample_minute, idle);
             self.ids.remove(series.id);
             self.by_labels.remove(series.hash, series.id);
             let (ids, pairs) = &mut per_tenant[series.tenant as usize];

@@ -92,7 +92,7 @@ impl InvertedIndex {
     }
 
     /// Whether a label list equals a label set in canonical form.
-    pub(super) fn is_same(&self, list: &[u32], canonical: &str) -> bool {
+    pub(super) fn equals_canonical(&self, list: &[u32], canonical: &str) -> bool {
         let mut given = LabelIter::over(canonical);
         let same = list.iter().all(|id| {
             let pair = &self.pairs[*id as usize];

@@ -79,7 +79,7 @@ impl Head {
                 continue;
             };
             let before = series.heap_bytes();
-            series.mark_stored(samples, &mut late.columns);
+            series.mark_already_stored(samples, &mut late.columns);
             series.insert_late(samples, &mut self.windows, &mut late.columns);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
         }
@@ -94,7 +94,7 @@ impl Head {
         let mut samples: Vec<_> = late.map(|t| LateSample::new((0, 0), (t, 0), OooValue::Float(0.0))).collect();
         samples.sort_by_key(|late| late.sample.t);
         if !samples.is_empty() {
-            series.mark_stored(&mut samples, &mut Columns::default());
+            series.mark_already_stored(&mut samples, &mut Columns::default());
         }
         samples.into_iter().filter(|late| late.verdict == Verdict::Accepted).map(|late| late.sample.t).collect()
     }
@@ -108,8 +108,8 @@ impl Head {
 }
 
 impl MemSeries {
-    /// Marks samples whose timestamp the series already holds as duplicates or conflicts. `samples` must be sorted.
-    fn mark_stored(&self, samples: &mut [LateSample], columns: &mut Columns) {
+    /// Sets the verdict `Duplicate` or `Conflict` on samples whose timestamp is stored. `samples` must be sorted.
+    fn mark_already_stored(&self, samples: &mut [LateSample], columns: &mut Columns) {
         let newest = samples.last().map_or(i64::MIN, |late| late.sample.t);
         let open_from = self.floats.first_t().filter(|_| !self.floats.is_empty());
         let open_from = open_from.or_else(|| self.histograms().and_then(HistogramEncoder::first_t));
@@ -159,11 +159,11 @@ impl MemSeries {
             let new = || samples.iter().filter(|late| late.verdict == Verdict::Accepted).map(|late| &late.sample);
             new().for_each(|sample| windows.record(window, sample.t, 16));
             let buffers = &mut self.extra().ooo;
-            let known = buffers.iter().position(|b| b.window == window && b.generation == generation);
-            let mut buffer = known.map_or_else(|| OooBuffer::new(window, generation), |at| buffers.swap_remove(at));
+            let existing = buffers.iter().position(|b| b.window == window && b.generation == generation);
+            let mut buffer = existing.map_or_else(|| OooBuffer::new(window, generation), |at| buffers.swap_remove(at));
             let before = buffer.len();
             buffer.extend(new().cloned());
-            if buffer.is_due(before, || self.overlapping_samples(&buffer)) {
+            if buffer.should_pack(before, || self.overlapping_samples(&buffer)) {
                 self.pack_late(buffer, columns);
                 self.drop_idle_extra();
             } else {
@@ -180,7 +180,7 @@ impl MemSeries {
     }
 
     /// Re-encodes late samples together with the sealed chunks they overlap. Sealed chunks therefore rarely overlap
-    /// each other, however many late samples arrive, and readers and [`MemSeries::mark_stored`] decode few of them.
+    /// each other, however many late samples arrive, so reads and duplicate checks decode few of them.
     fn pack_late(&mut self, mut buffer: OooBuffer, columns: &mut Columns) {
         let (range, generation) = (buffer.range(), buffer.generation);
         self.sealed.retain(|sealed| {

@@ -33,25 +33,25 @@ impl HeadReader<'_> {
         if self.lacks_metric(matchers) {
             return RoaringBitmap::new();
         }
-        let (mut scans, mut short, mut long) = (Vec::new(), Vec::new(), Vec::new());
-        let mut listed = 0;
+        let (mut scans, mut short_lists, mut long_lists) = (Vec::new(), Vec::new(), Vec::new());
+        let mut literal_count = 0;
         for m in matchers.iter().filter(|m| !m.matches_everything()) {
             match m.literals() {
                 Some(values) if !m.matches_empty() => {
-                    listed += values.len();
-                    let lists = if listed <= LITERALS_PER_SLICE { &mut short } else { &mut long };
+                    literal_count += values.len();
+                    let lists = if literal_count <= LITERALS_PER_SLICE { &mut short_lists } else { &mut long_lists };
                     lists.push((m, values));
                 }
                 _ => scans.push(m),
             }
         }
-        let found = self.current().and_then(|(_, tenant)| with_all(&tenant.index, &short));
+        let found = self.current().and_then(|(_, tenant)| intersect_literals(&tenant.index, &short_lists));
         let Some(mut ids) = found else { return RoaringBitmap::new() };
-        for (m, values) in long {
+        for (m, values) in long_lists {
             if ids.is_empty() {
                 return ids;
             }
-            ids &= self.with_any(m, &values);
+            ids &= self.union_literals(m, &values);
         }
         // `!=` is cheap, so it runs first and leaves fewer candidates for the scans.
         scans.sort_by_key(|m| m.op != MatchOp::NotEqual);
@@ -72,7 +72,7 @@ impl HeadReader<'_> {
     }
 
     /// Series that have any value from a long list.
-    fn with_any(&mut self, m: &Matcher, values: &[&str]) -> RoaringBitmap {
+    fn union_literals(&mut self, m: &Matcher, values: &[&str]) -> RoaringBitmap {
         let mut ids = RoaringBitmap::new();
         for batch in values.chunks(LITERALS_PER_SLICE) {
             let Some((_, tenant)) = self.current() else { break };
@@ -100,18 +100,18 @@ impl HeadReader<'_> {
             return;
         };
         if ids.len() < SCAN_VALUES_FACTOR * name.pairs.len() as u64 {
-            *ids = self.matched(m, ids);
+            *ids = self.filter_by_series_scan(m, ids);
         } else if matches_absent {
-            *ids -= self.with_values(m, false);
+            *ids -= self.find_by_value_scan(m, false);
         } else {
-            *ids &= self.with_values(m, true);
+            *ids &= self.find_by_value_scan(m, true);
         }
     }
 
     /// Returns the `ids` that match, by scanning the series.
-    fn matched(&mut self, m: &Matcher, ids: &RoaringBitmap) -> RoaringBitmap {
+    fn filter_by_series_scan(&mut self, m: &Matcher, ids: &RoaringBitmap) -> RoaringBitmap {
         let mut kept = RoaringBitmap::new();
-        infallible(self.each_series(ids, |head, tenant, series| {
+        infallible(self.for_each_series(ids, |head, tenant, series| {
             let value = tenant.index.value_in(head.labels.get(series.labels_at, series.label_count), &m.name);
             if m.matches(value) {
                 kept.insert(series.id);
@@ -121,8 +121,8 @@ impl HeadReader<'_> {
         kept
     }
 
-    /// Returns the series whose value matches (or does not, if `matched` is false), by scanning the values.
-    fn with_values(&mut self, m: &Matcher, matched: bool) -> RoaringBitmap {
+    /// Returns the series whose value matches (or does not, if `should_match` is false), by scanning the values.
+    fn find_by_value_scan(&mut self, m: &Matcher, should_match: bool) -> RoaringBitmap {
         // Next index, list length at the start (no candidate has a value added later), series found.
         type ValueScan = (usize, usize, RoaringBitmap);
         let (.., found) = infallible(self.scan_index(ValueScan::default, |tenant, (next, end, found)| {
@@ -137,7 +137,7 @@ impl HeadReader<'_> {
                 };
                 *next += 1;
                 work += VALUE_WORK + pair.value.len();
-                if m.matches(&pair.value) == matched {
+                if m.matches(&pair.value) == should_match {
                     pair.postings.add_to(found);
                 }
             }
@@ -148,7 +148,7 @@ impl HeadReader<'_> {
 }
 
 /// Series that have one of the values of each list; `None` if there are none.
-fn with_all(index: &InvertedIndex, lists: &[LiteralMatcher<'_>]) -> Option<RoaringBitmap> {
+fn intersect_literals(index: &InvertedIndex, lists: &[LiteralMatcher<'_>]) -> Option<RoaringBitmap> {
     let mut postings =
         lists.iter().map(|(m, values)| LiteralPostings::find(index, m, values)).collect::<Option<Vec<_>>>()?;
     postings.sort_by_key(LiteralPostings::len);
@@ -161,7 +161,7 @@ fn with_all(index: &InvertedIndex, lists: &[LiteralMatcher<'_>]) -> Option<Roari
     Some(ids)
 }
 
-/// The postings of the values a matcher names.
+/// The postings of a matcher's literal values.
 struct LiteralPostings<'a>(SmallVec<[&'a Postings; 2]>);
 
 impl<'a> LiteralPostings<'a> {

@@ -68,22 +68,22 @@ impl MetadataStore {
 }
 
 impl HeadReader<'_> {
-    /// Calls `each` with the metadata of one metric, or of all metrics in name order. An error from `each` aborts.
+    /// Calls `visit` with the metadata of one metric, or of all metrics in name order. An error from `visit` aborts.
     pub fn metadata<E>(
         &mut self,
         metric: Option<&str>,
-        mut each: impl FnMut(&MetadataRow) -> Result<(), E>,
+        mut visit: impl FnMut(&MetadataRow) -> Result<(), E>,
     ) -> Result<(), E> {
         if metric.is_some() {
             let rows = self.current().zip(metric).map(|((_, tenant), metric)| tenant.metadata.of(metric));
-            return rows.unwrap_or_default().iter().try_for_each(each);
+            return rows.unwrap_or_default().iter().try_for_each(visit);
         }
         let mut last: Option<Arc<str>> = None;
         loop {
             let Some((_, tenant)) = self.current() else { return Ok(()) };
             let (mut end, mut metrics) = (None, 0);
             for (metric, rows) in tenant.metadata.after(last.as_deref()).take(ITEMS_PER_SLICE) {
-                rows.iter().try_for_each(&mut each)?;
+                rows.iter().try_for_each(&mut visit)?;
                 (end, metrics) = (Some(metric), metrics + 1);
             }
             if metrics < ITEMS_PER_SLICE {

@@ -66,7 +66,7 @@ impl OooBuffer {
 
     /// Adds all samples of a decoded chunk without sorting. Call [`Self::sort`] afterwards.
     pub(super) fn add(&mut self, columns: &Columns) {
-        each_sample(columns, |sample| self.push(sample));
+        for_each_sample(columns, |sample| self.push(sample));
     }
 
     fn push(&mut self, sample: OooSample) {
@@ -82,10 +82,10 @@ impl OooBuffer {
 
     /// Whether to pack the buffer now that it has grown from `before` samples. `overlapping` counts the samples in
     /// overlapping sealed chunks, which is slow.
-    pub(super) fn is_due(&self, before: usize, overlapping: impl FnOnce() -> usize) -> bool {
-        let now = self.samples.len();
-        now / MIN_PACK_SAMPLES > before / MIN_PACK_SAMPLES
-            && (now >= MAX_BUFFERED_SAMPLES || now * PACK_RATIO >= overlapping())
+    pub(super) fn should_pack(&self, before: usize, overlapping: impl FnOnce() -> usize) -> bool {
+        let len_now = self.samples.len();
+        len_now / MIN_PACK_SAMPLES > before / MIN_PACK_SAMPLES
+            && (len_now >= MAX_BUFFERED_SAMPLES || len_now * PACK_RATIO >= overlapping())
     }
 
     /// From the first to the last sample.
@@ -139,7 +139,7 @@ impl OooBuffer {
 }
 
 /// Calls `visit` with each sample of a decoded chunk.
-pub(super) fn each_sample(columns: &Columns, mut visit: impl FnMut(OooSample)) {
+pub(super) fn for_each_sample(columns: &Columns, mut visit: impl FnMut(OooSample)) {
     let mut histograms = columns.histograms.iter().peekable();
     for (i, (t, v)) in columns.timestamps.iter().zip(&columns.values).enumerate() {
         let value = match histograms.next_if(|(at, _)| *at as usize == i) {

@@ -4,7 +4,7 @@
 //! same series, order and chunks as on the original head. Extracting copies only labels and open chunks; sealed chunks
 //! are shared.
 //!
-//! *Not here:* sending it, and how far the shard was flushed (`query`).
+//! *Not here:* sending a part, and reporting the shard's flush progress (`query`).
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -95,7 +95,7 @@ impl HeadReader<'_> {
             sections.append(&mut extract.sections);
             if let Some(chunks) = omitted_chunks {
                 let mut section = SnapshotSection::new(SectionTag::OmittedChunks);
-                push_varint(&mut section.fixed, chunks);
+                push_varint(&mut section.inline_bytes, chunks);
                 sections.push(section);
             }
         }
@@ -120,7 +120,7 @@ impl HeadReader<'_> {
             }
             HeadPartKind::Samples => {
                 let ids = self.matching(matchers);
-                return self.each_series(&ids, |head, tenant, series| {
+                return self.for_each_series(&ids, |head, tenant, series| {
                     let chunks = series.chunks_in(range);
                     if !chunks.is_empty() {
                         extract.series(head, tenant, series, &chunks)?;
@@ -132,18 +132,20 @@ impl HeadReader<'_> {
             HeadPartKind::Labels => self.matching_in(matchers, range),
             HeadPartKind::Names => {
                 let ids = self.matching_in(matchers, range);
-                self.with_all_names(&ids)
+                self.series_covering_names(&ids)
             }
             HeadPartKind::Values(name) => {
                 let ids = self.matching_in(matchers, range);
-                self.with_all_values(&ids, name)
+                self.series_covering_values(&ids, name)
             }
         };
-        self.each_series(&ids, |head, tenant, series| extract.series(head, tenant, series, &[]).map(|()| SERIES_WORK))
+        self.for_each_series(&ids, |head, tenant, series| {
+            extract.series(head, tenant, series, &[]).map(|()| SERIES_WORK)
+        })
     }
 
     /// A subset of `ids` that covers all their label names.
-    fn with_all_names(&mut self, ids: &RoaringBitmap) -> RoaringBitmap {
+    fn series_covering_names(&mut self, ids: &RoaringBitmap) -> RoaringBitmap {
         // Index of the name, index of its next value, series found.
         type NameScan = (usize, usize, RoaringBitmap);
         let (.., found) = infallible(self.scan_index(NameScan::default, |tenant, (name_at, next, found)| {
@@ -161,7 +163,7 @@ impl HeadReader<'_> {
     }
 
     /// A subset of `ids` that covers all their values of one label.
-    fn with_all_values(&mut self, ids: &RoaringBitmap, name: &str) -> RoaringBitmap {
+    fn series_covering_values(&mut self, ids: &RoaringBitmap, name: &str) -> RoaringBitmap {
         let (_, found) = infallible(self.scan_index(<(usize, RoaringBitmap)>::default, |tenant, (next, found)| {
             let Some(name) = tenant.index.name(name) else { return Ok(false) };
             let batch = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
@@ -173,12 +175,12 @@ impl HeadReader<'_> {
     }
 }
 
-/// The first section.
+/// Builds the `Head` section, with which every part starts.
 fn part_section(head: &Head, series: u32, kind: HeadPartKind<'_>) -> SnapshotSection {
     // A part is already filtered by range. Without windows, readers do not filter it again.
     let windows = if kind == HeadPartKind::Counts { head.windows.list() } else { &[] };
     let mut section = SnapshotSection::new(SectionTag::Head);
-    let out = &mut section.fixed;
+    let out = &mut section.inline_bytes;
     push_varint(out, u64::from(series) + 1);
     push_varint(out, head.options.exemplars as u64);
     push_varint(out, head.options.metadata_metrics as u64);
@@ -218,32 +220,32 @@ impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
         let id = self.series;
         let section = self.open(SectionTag::Series);
         push_identity(section, (id, 0), series, &text);
-        push_varint(&mut section.fixed, chunks.len() as u64);
+        push_varint(&mut section.inline_bytes, chunks.len() as u64);
         for chunk in chunks {
-            push_varint(&mut section.fixed, 0);
+            push_varint(&mut section.inline_bytes, 0);
             section.splice(chunk);
         }
         // No open chunk and no out-of-order buffers: their samples are in the chunks above.
-        section.fixed.extend_from_slice(&[0, 0]);
+        section.inline_bytes.extend_from_slice(&[0, 0]);
         self.text = text;
         Ok(())
     }
 
     fn exemplars(&mut self, head: &Head, tenant: &HeadTenant, ids: &RoaringBitmap, range: TimeRange) -> Result<(), E> {
         let is_selected = |e: &&ExemplarEntry| range.contains(e.exemplar.t) && ids.contains(e.series);
-        let mut numbers = BTreeMap::new();
+        let mut part_ids = BTreeMap::new();
         for e in tenant.exemplars.iter().filter(is_selected) {
-            numbers.insert(e.series, 0);
+            part_ids.insert(e.series, 0);
         }
-        for (id, number) in &mut numbers {
+        for (id, part_id) in &mut part_ids {
             let Some(series) = head.series_by_id(*id) else { continue };
             self.series(head, tenant, series, &[])?;
-            *number = self.series;
+            *part_id = self.series;
         }
         for e in tenant.exemplars.iter().filter(is_selected) {
             (self.admit)(size_of::<ExemplarEntry>() + e.exemplar.labels.heap_bytes())?;
-            let number = numbers.get(&e.series).copied().unwrap_or(0);
-            push_exemplar(self.open(SectionTag::Exemplars), number, e);
+            let part_id = part_ids.get(&e.series).copied().unwrap_or(0);
+            push_exemplar(self.open(SectionTag::Exemplars), part_id, e);
         }
         Ok(())
     }

@@ -144,7 +144,7 @@ impl Postings {
         }
     }
 
-    /// Whether some id is below this one.
+    /// Whether the set has an id below `id`.
     pub(super) fn has_below(&self, id: u32) -> bool {
         match self {
             Self::Inline { .. } => self.inline().first().is_some_and(|first| *first < id),

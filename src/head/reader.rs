@@ -80,11 +80,11 @@ impl<'a> HeadReader<'a> {
         self.shared.pause();
     }
 
-    /// Calls `each` for the series with these ids, skipping retired ones. `each` returns the amount of work it did.
-    pub(super) fn each_series<E>(
+    /// Calls `visit` for the series with these ids, skipping retired ones. `visit` returns the amount of work it did.
+    pub(super) fn for_each_series<E>(
         &mut self,
         ids: &RoaringBitmap,
-        mut each: impl FnMut(&Head, &HeadTenant, &MemSeries) -> Result<usize, E>,
+        mut visit: impl FnMut(&Head, &HeadTenant, &MemSeries) -> Result<usize, E>,
     ) -> Result<(), E> {
         let mut ids = ids.iter();
         loop {
@@ -93,7 +93,7 @@ impl<'a> HeadReader<'a> {
             while work < SLICE_WORK {
                 let Some(id) = ids.next() else { return Ok(()) };
                 work += match head.series_by_id(id) {
-                    Some(series) => each(head, tenant, series)?,
+                    Some(series) => visit(head, tenant, series)?,
                     None => VALUE_WORK,
                 };
             }
@@ -108,14 +108,14 @@ impl<'a> HeadReader<'a> {
         init: impl Fn() -> T,
         mut step: impl FnMut(&HeadTenant, &mut T) -> Result<bool, E>,
     ) -> Result<T, E> {
-        let (mut layout_token, mut found) = (Arc::clone(&self.head().layout_token), init());
+        let (mut layout_token, mut state) = (Arc::clone(&self.head().layout_token), init());
         loop {
-            let Some((head, tenant)) = self.current() else { return Ok(found) };
+            let Some((head, tenant)) = self.current() else { return Ok(state) };
             if !Arc::ptr_eq(&layout_token, &head.layout_token) {
-                (layout_token, found) = (Arc::clone(&head.layout_token), init());
+                (layout_token, state) = (Arc::clone(&head.layout_token), init());
             }
-            if !step(tenant, &mut found)? {
-                return Ok(found);
+            if !step(tenant, &mut state)? {
+                return Ok(state);
             }
             self.pause();
         }

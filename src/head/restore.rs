@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::core::{Head, HeadOptions, TenantIdx};
 use super::exemplars::ExemplarEntry;
-use super::ooo::{OooBuffer, OooSample, OooValue, each_sample};
+use super::ooo::{OooBuffer, OooSample, OooValue, for_each_sample};
 use super::series::MemSeries;
 use super::snapshot::{MAGIC, SectionTag};
 use super::window::{HeadWindows, WindowInfo, WindowState, window_of};
@@ -133,25 +133,25 @@ impl Head {
 /// Reads a section into `buf`, verifies its checksum and returns its tag.
 pub(super) fn read_section(from: &mut dyn Read, section: usize, buf: &mut Vec<u8>) -> Result<u8, RestoreError> {
     let io = |source| RestoreError::Io { section, source };
-    let mut head = [0u8; 9];
-    from.read_exact(&mut head).map_err(io)?;
-    let len = u64::from_le_bytes(head[1..].first_chunk().copied().unwrap_or_default());
+    let mut header = [0u8; 9];
+    from.read_exact(&mut header).map_err(io)?;
+    let len = u64::from_le_bytes(header[1..].first_chunk().copied().unwrap_or_default());
     buf.clear();
     // The buffer grows as bytes arrive, so a corrupt length cannot cause a huge allocation.
-    let got = from.take(len).read_to_end(buf).map_err(io)?;
-    if got as u64 != len {
+    let bytes_read = from.take(len).read_to_end(buf).map_err(io)?;
+    if bytes_read as u64 != len {
         return Err(io(io::ErrorKind::UnexpectedEof.into()));
     }
     let mut stored = [0u8; 4];
     from.read_exact(&mut stored).map_err(io)?;
     let mut crc = crc32fast::Hasher::new();
-    crc.update(&head);
+    crc.update(&header);
     crc.update(buf);
     let (found, computed) = (u32::from_le_bytes(stored), crc.finalize());
     if found != computed {
         return Err(RestoreError::Checksum { section, found, computed });
     }
-    Ok(head[0])
+    Ok(header[0])
 }
 
 pub(super) struct Restorer {
@@ -169,7 +169,7 @@ impl Restorer {
 
     /// Applies one section. Returns `true` for the end section.
     pub(super) fn section(&mut self, number: usize, tag: u8, data: &[u8]) -> Result<bool, RestoreError> {
-        self.apply_section(number, tag, data).map_err(|fault| match fault {
+        self.apply_section(number, tag, data).map_err(|error| match error {
             SectionError::Chunk(source) => RestoreError::Chunk { section: number, source },
             SectionError::Malformed(what) => RestoreError::Malformed { section: number, what },
         })
@@ -233,8 +233,8 @@ impl Restorer {
         if self.part && id as usize != self.head.series + 1 {
             return Err(SectionError::Malformed("series ids in a head part are not consecutive"));
         }
-        let known = self.head.tenants.get(tenant as usize).is_some();
-        if !known || LabelIter::over(canonical).count() > usize::from(u16::MAX) {
+        let has_tenant = self.head.tenants.get(tenant as usize).is_some();
+        if !has_tenant || LabelIter::over(canonical).count() > usize::from(u16::MAX) {
             return Err(SectionError::Malformed("a series has an unknown tenant or too many labels"));
         }
         if Labels::from_canonical(canonical).is_none() {
@@ -245,8 +245,8 @@ impl Restorer {
         let Some(series) = self.head.slab.get_mut(slot) else { return Ok(()) };
         series.floats.set_last_t(take_zigzag(data)?);
         // Estimate the idle time from how far the series is behind the tenant's newest sample.
-        let behind = newest.saturating_sub(series.floats.last_t()) / 60_000;
-        series.seen = 0u16.wrapping_sub(behind.clamp(0, i64::from(u16::MAX / 2)) as u16);
+        let minutes_behind = newest.saturating_sub(series.floats.last_t()) / 60_000;
+        series.last_sample_minute = 0u16.wrapping_sub(minutes_behind.clamp(0, i64::from(u16::MAX / 2)) as u16);
         for _ in 0..take_varint(data)? {
             let generation = take_u32(data)?;
             series.push_sealed(Chunk::take(data)?, generation);
@@ -345,7 +345,7 @@ fn restore_open(series: &mut MemSeries, data: &mut &[u8]) -> Result<(), SectionE
     let mut columns = Columns::default();
     chunk.decode(&mut columns)?;
     let mut n = 0;
-    each_sample(&columns, |OooSample { t, start, value }| {
+    for_each_sample(&columns, |OooSample { t, start, value }| {
         if !columns.starts.is_empty() {
             series.extra().starts.push(n, start);
         }

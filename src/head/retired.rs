@@ -1,5 +1,7 @@
 //! Series that a flush retired while they were being written, by hash and by the minute of their last sample.
 //!
+//! *Terms:* a retired series *returns* when a new sample recreates it in the head.
+//!
 //! *Invariants:* the hashes of a minute are sorted whenever they are searched. A series takes only five bytes, because
 //! after a rollout there are as many retired series as live ones. With a million series, about one lookup in a million
 //! is a false positive.
@@ -14,10 +16,10 @@ pub(super) struct RetiredSeries {
 #[derive(Debug)]
 struct RetiredMinute {
     /// Minute of the last sample.
-    seen: u16,
+    last_sample_minute: u16,
     hashes: Vec<HashPrefix>,
     /// Number of these series that have not returned.
-    absent: u64,
+    unreturned_count: u64,
 }
 
 /// The upper 39 bits of a hash, and the [`RETURNED`] flag.
@@ -41,13 +43,15 @@ impl RetiredMinute {
 
 impl RetiredSeries {
     /// Adds a series. Call [`RetiredSeries::sort`] before the next search.
-    pub(super) fn add(&mut self, hash: u64, seen: u16) {
-        let at = self.minutes.iter().position(|minute| minute.seen == seen).unwrap_or_else(|| {
-            self.minutes.push(RetiredMinute { seen, hashes: Vec::new(), absent: 0 });
-            self.minutes.len() - 1
-        });
+    pub(super) fn add(&mut self, hash: u64, last_sample_minute: u16) {
+        let at = self.minutes.iter().position(|minute| minute.last_sample_minute == last_sample_minute).unwrap_or_else(
+            || {
+                self.minutes.push(RetiredMinute { last_sample_minute, hashes: Vec::new(), unreturned_count: 0 });
+                self.minutes.len() - 1
+            },
+        );
         self.minutes[at].hashes.push(key(hash));
-        self.minutes[at].absent += 1;
+        self.minutes[at].unreturned_count += 1;
     }
 
     pub(super) fn sort(&mut self) {
@@ -63,7 +67,7 @@ impl RetiredSeries {
         let found = self.minutes.iter_mut().find_map(|minute| minute.find(hash).map(|at| (minute, at)));
         if let Some((minute, at)) = found {
             minute.hashes[at][4] |= RETURNED;
-            minute.absent -= 1;
+            minute.unreturned_count -= 1;
         }
     }
 
@@ -73,12 +77,12 @@ impl RetiredSeries {
 
     /// Drops the series whose last sample is too old.
     pub(super) fn retain(&mut self, is_recent: impl Fn(u16) -> bool) {
-        self.minutes.retain(|minute| is_recent(minute.seen) && minute.absent > 0);
+        self.minutes.retain(|minute| is_recent(minute.last_sample_minute) && minute.unreturned_count > 0);
     }
 
     /// Number of series that have not returned.
     pub(super) fn len(&self) -> u64 {
-        self.minutes.iter().map(|minute| minute.absent).sum()
+        self.minutes.iter().map(|minute| minute.unreturned_count).sum()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
@@ -105,7 +109,7 @@ mod tests {
         assert!(retired.len() == 4 && retired.contains(b));
         retired.remove(b);
         assert!(retired.len() == 3 && !retired.contains(b) && retired.contains(a) && retired.contains(c));
-        retired.retain(|seen| seen == 8);
+        retired.retain(|last_sample_minute| last_sample_minute == 8);
         assert!(retired.len() == 1 && retired.contains(e) && !retired.contains(a));
     }
 }

@@ -94,8 +94,8 @@ impl MemSeries {
             return SmallVec::from_iter([newest]);
         }
         // A chunk that begins in the range has a sample there.
-        let begins = self.sealed_in(range).map(Chunk::first_t).chain(self.floats.first_t());
-        let from = begins.filter(|t| range.contains(*t)).max().unwrap_or(range.start);
+        let chunk_starts = self.sealed_in(range).map(Chunk::first_t).chain(self.floats.first_t());
+        let from = chunk_starts.filter(|t| range.contains(*t)).max().unwrap_or(range.start);
         let chunks = self.chunks_in(TimeRange::new(from, range.end));
         newest_float(&chunks, range).map_or(chunks, |newest| SmallVec::from_iter([newest]))
     }
@@ -122,10 +122,10 @@ fn newest_float(chunks: &[Chunk], range: TimeRange) -> Option<Chunk> {
     while cursor.next(&mut part).ok()? {
         newest = part.len().checked_sub(1).map(|at| (part.timestamps[at], part.values[at], part.start(at))).or(newest);
     }
-    let ((t, v, start), mut one, mut starts) = (newest?, FloatEncoder::default(), StartRuns::default());
-    one.push(t, v);
+    let ((t, v, start), mut encoder, mut starts) = (newest?, FloatEncoder::default(), StartRuns::default());
+    encoder.push(t, v);
     starts.push(0, start);
-    one.finish(Some(&starts))
+    encoder.finish(Some(&starts))
 }
 
 impl HeadReader<'_> {
@@ -142,9 +142,9 @@ impl HeadReader<'_> {
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
         let (ids, mut out) = (self.matching(matchers), Vec::new());
-        let (range, newest) = (selection.range, selection.is_newest_only());
-        self.each_series(&ids, |head, _, series| {
-            let chunks = if newest { series.newest_in(range) } else { series.chunks_in(range) };
+        let (range, newest_only) = (selection.range, selection.is_newest_only());
+        self.for_each_series(&ids, |head, _, series| {
+            let chunks = if newest_only { series.newest_in(range) } else { series.chunks_in(range) };
             if !chunks.is_empty() {
                 let found = HeadSeries { labels: head.labels_of(series), hash: series.hash, chunks, range };
                 admit(&found)?;
@@ -155,15 +155,15 @@ impl HeadReader<'_> {
         Ok(out)
     }
 
-    /// Calls `each` with the label set of every series that `select` would return. An error from `each` aborts.
+    /// Calls `visit` with the label set of every series that `select` would return. An error from `visit` aborts.
     pub fn series_labels<E>(
         &mut self,
         matchers: &[Matcher],
         range: TimeRange,
-        mut each: impl FnMut(Labels) -> Result<(), E>,
+        mut visit: impl FnMut(Labels) -> Result<(), E>,
     ) -> Result<(), E> {
         let ids = self.matching_in(matchers, range);
-        self.each_series(&ids, |head, _, series| each(head.labels_of(series)).map(|()| SERIES_WORK))
+        self.for_each_series(&ids, |head, _, series| visit(head.labels_of(series)).map(|()| SERIES_WORK))
     }
 
     /// Distinct label names of the matching series in the range, unsorted.
@@ -180,12 +180,13 @@ impl HeadReader<'_> {
     }
 
     fn all_names(&mut self) -> Vec<String> {
-        let newer = self.head().next_id;
+        let first_new_id = self.head().next_id;
         let (_, names) = infallible(self.scan_index(<(usize, Vec<String>)>::default, |tenant, (next, names)| {
             let batch = tenant.index.names_from(*next, ITEMS_PER_SLICE);
             *next += batch.len();
-            let is_used =
-                |name: &&InternedName| name.pairs.iter().any(|id| tenant.index.pair(*id).postings.has_below(newer));
+            let is_used = |name: &&InternedName| {
+                name.pairs.iter().any(|id| tenant.index.pair(*id).postings.has_below(first_new_id))
+            };
             names.extend(batch.iter().filter(is_used).map(|name| name.text.to_string()));
             Ok(batch.len() == ITEMS_PER_SLICE)
         }));
@@ -198,7 +199,7 @@ impl HeadReader<'_> {
         let check_layout =
             |head: &Head| if Arc::ptr_eq(&layout_token, &head.layout_token) { Ok(()) } else { Err(LayoutChanged) };
         let (mut pairs, mut names) = (RoaringBitmap::new(), RoaringBitmap::new());
-        self.each_series(ids, |head, _, series| {
+        self.for_each_series(ids, |head, _, series| {
             check_layout(head)?;
             pairs.extend(head.labels.get(series.labels_at, series.label_count).iter().copied());
             Ok(SERIES_WORK)
@@ -220,29 +221,32 @@ impl HeadReader<'_> {
         Ok(texts)
     }
 
-    /// Calls `each` with the values of one label of the matching series in the range, unsorted and possibly repeated.
+    /// Calls `visit` with the values of one label of the matching series in the range, unsorted and possibly repeated.
     pub fn label_values<E>(
         &mut self,
         name: &str,
         matchers: &[Matcher],
         range: TimeRange,
-        mut each: impl FnMut(&str) -> Result<(), E>,
+        mut visit: impl FnMut(&str) -> Result<(), E>,
     ) -> Result<(), E> {
-        let newer = self.head().next_id;
-        let all = matchers.is_empty() && self.head().covers(range);
-        let ids = (!all).then(|| self.matching_in(matchers, range));
-        let scanned = self.scan_index(usize::default, |tenant, next| {
+        let first_new_id = self.head().next_id;
+        let selects_all = matchers.is_empty() && self.head().covers(range);
+        let ids = (!selects_all).then(|| self.matching_in(matchers, range));
+        let result = self.scan_index(usize::default, |tenant, next| {
             let Some(name) = tenant.index.name(name) else { return Ok(false) };
             let batch = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
             *next += batch.len();
             for pair in batch.iter().map(|id| tenant.index.pair(*id)) {
-                if ids.as_ref().map_or_else(|| pair.postings.has_below(newer), |ids| pair.postings.intersects(ids)) {
-                    each(&pair.value)?;
+                if ids
+                    .as_ref()
+                    .map_or_else(|| pair.postings.has_below(first_new_id), |ids| pair.postings.intersects(ids))
+                {
+                    visit(&pair.value)?;
                 }
             }
             Ok(batch.len() == ITEMS_PER_SLICE)
         });
-        scanned.map(drop)
+        result.map(drop)
     }
 
     /// Exemplars of the matching series within the range.
@@ -260,14 +264,14 @@ impl HeadReader<'_> {
         if self.head().covers(range) {
             return ids;
         }
-        let mut within = RoaringBitmap::new();
-        infallible(self.each_series(&ids, |_, _, series| {
+        let mut in_range = RoaringBitmap::new();
+        infallible(self.for_each_series(&ids, |_, _, series| {
             if series.has_chunks_in(range) {
-                within.insert(series.id);
+                in_range.insert(series.id);
             }
             Ok(SERIES_WORK)
         }));
-        within
+        in_range
     }
 }
 

@@ -44,7 +44,7 @@ pub(super) struct MemSeries {
     pub(super) labels_at: u32,
     pub(super) label_count: u16,
     /// The head's minute counter at the last sample.
-    pub(super) seen: u16,
+    pub(super) last_sample_minute: u16,
     /// Window of the open in-order chunk.
     pub(super) window: i32,
     /// Generation of the open in-order chunk.
@@ -62,7 +62,7 @@ impl MemSeries {
             tenant,
             labels_at,
             label_count,
-            seen: 0,
+            last_sample_minute: 0,
             window: 0,
             generation: 0,
         }
@@ -77,7 +77,7 @@ impl MemSeries {
     }
 
     /// Whether the series holds at most one float sample and nothing else.
-    pub(super) fn is_single(&self) -> bool {
+    pub(super) fn has_single_sample(&self) -> bool {
         self.sealed.is_empty() && self.extra.is_none() && self.floats.len() <= 1
     }
 

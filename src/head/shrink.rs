@@ -12,7 +12,7 @@ impl Head {
     /// Rebuilds tables that are mostly empty. The cost grows with the number of remaining series.
     pub(super) fn shrink(&mut self) {
         if self.slab.is_sparse() {
-            self.move_series();
+            self.compact_slab();
         }
         let sparse: Vec<bool> = self.tenants.iter().map(|tenant| tenant.index.is_sparse()).collect();
         if self.labels.needs_rebuild() || sparse.contains(&true) {
@@ -20,7 +20,7 @@ impl Head {
         }
     }
 
-    fn move_series(&mut self) {
+    fn compact_slab(&mut self) {
         self.ids = IdMap::default();
         for series in std::mem::take(&mut self.slab).into_series() {
             let id = series.id;
@@ -33,24 +33,24 @@ impl Head {
     /// Copies the label lists of all series; tenants whose index is `sparse` get a new one.
     fn rebuild_labels(&mut self, sparse: &[bool]) {
         let old = std::mem::take(&mut self.labels);
-        let (mut fresh, mut canonical, mut list) = (LabelArena::default(), String::new(), Vec::new());
+        let (mut new_arena, mut canonical, mut list) = (LabelArena::default(), String::new(), Vec::new());
         for (tenant, sparse) in self.tenants.iter_mut().zip(sparse) {
-            let before = sparse.then(|| std::mem::take(&mut tenant.index));
-            let all = before.as_ref().map_or_else(|| tenant.index.all.clone(), |index| index.all.clone());
+            let old_index = sparse.then(|| std::mem::take(&mut tenant.index));
+            let all = old_index.as_ref().map_or_else(|| tenant.index.all.clone(), |index| index.all.clone());
             for id in all {
                 let Some(series) = self.ids.get(id).and_then(|slot| self.slab.get_mut(slot)) else { continue };
                 let labels = old.get(series.labels_at, series.label_count);
-                series.labels_at = match &before {
-                    None => fresh.push(labels),
-                    Some(before) => {
+                series.labels_at = match &old_index {
+                    None => new_arena.push(labels),
+                    Some(old_index) => {
                         canonical.clear();
-                        before.write_canonical(labels, &mut canonical);
+                        old_index.write_canonical(labels, &mut canonical);
                         tenant.index.add_series(id, &canonical, &mut list);
-                        fresh.push(&list)
+                        new_arena.push(&list)
                     }
                 };
             }
         }
-        self.labels = fresh;
+        self.labels = new_arena;
     }
 }

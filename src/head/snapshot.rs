@@ -40,14 +40,14 @@ pub(super) struct SnapshotSection {
     tag: SectionTag,
     /// Item count, written before the items; `None` if the section is not a list.
     items: Option<u64>,
-    pub(super) fixed: Vec<u8>,
-    /// Offset in `fixed` before which a chunk is to be written, ascending.
+    pub(super) inline_bytes: Vec<u8>,
+    /// Offset in `inline_bytes` before which a chunk is to be written, ascending.
     spliced: Vec<(u32, Chunk)>,
 }
 
 impl SnapshotSection {
     pub(super) fn new(tag: SectionTag) -> Self {
-        Self { tag, items: None, fixed: Vec::new(), spliced: Vec::new() }
+        Self { tag, items: None, inline_bytes: Vec::new(), spliced: Vec::new() }
     }
 
     /// Creates an empty list section.
@@ -62,17 +62,17 @@ impl SnapshotSection {
     /// Starts an item and returns the buffer to write it to.
     pub(super) fn item(&mut self) -> &mut Vec<u8> {
         self.items = self.items.map(|n| n + 1);
-        &mut self.fixed
+        &mut self.inline_bytes
     }
 
     /// Bytes of its items, chunks included.
     pub(super) fn len(&self) -> usize {
-        self.fixed.len() + self.spliced.iter().map(|(_, c)| c.bytes().len()).sum::<usize>()
+        self.inline_bytes.len() + self.spliced.iter().map(|(_, c)| c.bytes().len()).sum::<usize>()
     }
 
     pub(super) fn splice(&mut self, chunk: &Chunk) {
-        push_varint(&mut self.fixed, chunk.bytes().len() as u64);
-        self.spliced.push((self.fixed.len() as u32, chunk.clone()));
+        push_varint(&mut self.inline_bytes, chunk.bytes().len() as u64);
+        self.spliced.push((self.inline_bytes.len() as u32, chunk.clone()));
     }
 
     /// Writes tag, length, payload and a CRC-32 over all three.
@@ -82,23 +82,23 @@ impl SnapshotSection {
             push_varint(&mut items, n);
         }
         let len = items.len() + self.len();
-        let mut head = [0u8; 9];
-        head[0] = self.tag as u8;
-        head[1..].copy_from_slice(&(len as u64).to_le_bytes());
+        let mut header = [0u8; 9];
+        header[0] = self.tag as u8;
+        header[1..].copy_from_slice(&(len as u64).to_le_bytes());
         let mut crc = crc32fast::Hasher::new();
         let mut put = |bytes: &[u8]| {
             crc.update(bytes);
             out.write_all(bytes)
         };
-        put(&head)?;
+        put(&header)?;
         put(&items)?;
         let mut from = 0;
         for (at, chunk) in &self.spliced {
-            put(&self.fixed[from..*at as usize])?;
+            put(&self.inline_bytes[from..*at as usize])?;
             put(chunk.bytes())?;
             from = *at as usize;
         }
-        put(&self.fixed[from..])?;
+        put(&self.inline_bytes[from..])?;
         out.write_all(&crc.finalize().to_le_bytes())
     }
 }
@@ -149,7 +149,7 @@ impl Head {
 
     fn head_section(&self) -> SnapshotSection {
         let mut section = SnapshotSection::new(SectionTag::Head);
-        let out = &mut section.fixed;
+        let out = &mut section.inline_bytes;
         push_varint(out, u64::from(self.next_id));
         push_varint(out, self.options.exemplars as u64);
         push_varint(out, self.options.metadata_metrics as u64);
@@ -183,8 +183,8 @@ fn push_text(out: &mut Vec<u8>, text: &str) {
 
 pub(super) fn tenant_section(tenant: &HeadTenant) -> SnapshotSection {
     let mut section = SnapshotSection::new(SectionTag::Tenant);
-    push_text(&mut section.fixed, tenant.id.as_str());
-    push_zigzag(&mut section.fixed, tenant.newest);
+    push_text(&mut section.inline_bytes, tenant.id.as_str());
+    push_zigzag(&mut section.inline_bytes, tenant.newest);
     section
 }
 
@@ -205,30 +205,30 @@ pub(super) fn push_identity(
 
 fn push_series(section: &mut SnapshotSection, series: &MemSeries, canonical: &str) {
     push_identity(section, (series.id, series.tenant), series, canonical);
-    let out = &mut section.fixed;
+    let out = &mut section.inline_bytes;
     push_varint(out, series.sealed.len() as u64);
     for sealed in &series.sealed {
-        push_varint(&mut section.fixed, u64::from(sealed.generation));
+        push_varint(&mut section.inline_bytes, u64::from(sealed.generation));
         section.splice(&sealed.chunk);
     }
     match series.open_chunk() {
-        None => section.fixed.push(0),
+        None => section.inline_bytes.push(0),
         Some(chunk) => {
-            section.fixed.push(1);
-            push_zigzag(&mut section.fixed, start_of(series.window));
-            push_varint(&mut section.fixed, u64::from(series.generation));
-            chunk.write(&mut section.fixed);
+            section.inline_bytes.push(1);
+            push_zigzag(&mut section.inline_bytes, start_of(series.window));
+            push_varint(&mut section.inline_bytes, u64::from(series.generation));
+            chunk.write(&mut section.inline_bytes);
         }
     }
     let buffers = series.extra.as_ref().map_or(&[][..], |e| &e.ooo);
-    push_varint(&mut section.fixed, buffers.len() as u64);
+    push_varint(&mut section.inline_bytes, buffers.len() as u64);
     for buffer in buffers {
-        push_zigzag(&mut section.fixed, start_of(buffer.window));
-        push_varint(&mut section.fixed, u64::from(buffer.generation));
+        push_zigzag(&mut section.inline_bytes, start_of(buffer.window));
+        push_varint(&mut section.inline_bytes, u64::from(buffer.generation));
         let chunks = buffer.pack();
-        push_varint(&mut section.fixed, chunks.len() as u64);
+        push_varint(&mut section.inline_bytes, chunks.len() as u64);
         for chunk in chunks {
-            chunk.write(&mut section.fixed);
+            chunk.write(&mut section.inline_bytes);
         }
     }
 }

@@ -36,7 +36,7 @@ pub struct WindowInfo {
     /// Newest sample, milliseconds.
     pub max_t: i64,
     pub samples: u64,
-    /// Bytes of packed samples (samples that came out of order are counted raw).
+    /// Encoded size of the samples. An out-of-order sample counts as 16 bytes.
     pub bytes: u64,
 }
 
@@ -59,7 +59,7 @@ pub(super) struct HeadWindows {
     /// Sorted by start and generation.
     list: Vec<WindowInfo>,
     /// Index of the window that received the last sample, and nearly always receives the next.
-    hot: usize,
+    last_used: usize,
     /// The next generation number of each window; 0 if absent.
     next: BTreeMap<i32, u32>,
 }
@@ -75,7 +75,7 @@ impl HeadWindows {
 
     pub(super) fn restored(mut list: Vec<WindowInfo>, next: BTreeMap<i32, u32>) -> Self {
         list.sort_by_key(|w| (w.start, w.generation));
-        Self { list, hot: 0, next }
+        Self { list, last_used: 0, next }
     }
 
     /// Whether the list satisfies the module's invariants.
@@ -84,8 +84,9 @@ impl HeadWindows {
         let ascends = self.list.is_sorted_by(|a, b| key(a) < key(b));
         // All generations of a window except the newest must be closed.
         let closed = self.list.windows(2).all(|w| w[0].start != w[1].start || w[0].state == WindowState::Closed);
-        let numbered = |w: &WindowInfo| window_of(w.start).is_some_and(|n| self.next.get(&n) > Some(&w.generation));
-        ascends && closed && self.list.iter().all(numbered)
+        let has_valid_generation =
+            |w: &WindowInfo| window_of(w.start).is_some_and(|n| self.next.get(&n) > Some(&w.generation));
+        ascends && closed && self.list.iter().all(has_valid_generation)
     }
 
     /// Whether a sample for this window can be accepted: the window is open, or the limit allows opening it.
@@ -102,7 +103,7 @@ impl HeadWindows {
     /// Whether a window has an open generation.
     pub(super) fn is_open(&self, number: i32) -> bool {
         let start = start_of(number);
-        if self.list.get(self.hot).is_some_and(|w| w.start == start && w.state == WindowState::Open) {
+        if self.list.get(self.last_used).is_some_and(|w| w.start == start && w.state == WindowState::Open) {
             return true;
         }
         let at = self.list.partition_point(|w| w.start <= start);
@@ -142,7 +143,7 @@ impl HeadWindows {
             self.list.insert(at, fresh);
             self.next.insert(number, generation + 1);
         }
-        self.hot = at;
+        self.last_used = at;
         generation
     }
 
@@ -150,10 +151,10 @@ impl HeadWindows {
     #[inline]
     pub(super) fn record(&mut self, number: i32, t: i64, bytes: usize) {
         let start = start_of(number);
-        if self.list.get(self.hot).is_none_or(|w| w.start != start || w.state != WindowState::Open) {
+        if self.list.get(self.last_used).is_none_or(|w| w.start != start || w.state != WindowState::Open) {
             self.open(number);
         }
-        let window = &mut self.list[self.hot];
+        let window = &mut self.list[self.last_used];
         window.samples += 1;
         window.bytes += bytes as u64;
         window.min_t = window.min_t.min(t);
@@ -170,12 +171,12 @@ impl HeadWindows {
 
     /// Removes a closed generation. Returns `false` if there is none.
     pub(super) fn remove(&mut self, number: i32, generation: u32) -> bool {
-        let found = |w: &WindowInfo| {
+        let is_match = |w: &WindowInfo| {
             w.start == start_of(number) && w.generation == generation && w.state == WindowState::Closed
         };
-        let Some(at) = self.list.iter().position(found) else { return false };
+        let Some(at) = self.list.iter().position(is_match) else { return false };
         self.list.remove(at);
-        self.hot = 0;
+        self.last_used = 0;
         true
     }
 }

@@ -1,11 +1,11 @@
-//! Backfill: a request with samples older than live ones is checked as a unit and stored oldest first.
+//! Backfill: a request with samples older than [`live_from`] is checked as a unit and stored oldest first.
 //!
 //! *Invariants:*
 //! - Lateness is measured against the tenant's newest stored sample, regardless of the shard a series hashes to.
 //! - A sample that is already stored with the same value is not late, so a request whose response was lost can be
 //!   retried.
-//! - The stored samples of a request are never ahead of its other samples by more than the allowed lateness, so a
-//!   request that failed half-way can be retried too.
+//! - A request's stored samples are never newer than its unstored ones by more than the allowed lateness, so a request
+//!   that failed half-way can be retried too.
 //!
 //! *Not here:* requests with only live samples (`pipeline`), history blocks (`flush::history`), order within a series
 //! (`head`).
@@ -17,7 +17,7 @@ use crate::config::Limits;
 use crate::model::time::{WINDOW_MS, format_duration_ms, window_start};
 use crate::model::{Batch, Labels, TenantId};
 
-/// Samples up to this age are never late, regardless of the tenant's out-of-order window: senders lag and restart.
+/// The minimum allowed lateness, regardless of the tenant's out-of-order window, because senders lag and restart.
 const LIVE_MS: i64 = 3_600_000;
 /// Older samples bypass the heads and go directly into the tenant's table.
 const HISTORY_MS: i64 = 12 * WINDOW_MS;
@@ -85,8 +85,8 @@ impl Ingest {
         while let Some(oldest) = rest.times().min() {
             let end = oldest.saturating_add(max_lateness);
             let part = rest.part(|t| t <= end);
-            let appended = self.append(tenant, &part).await?;
-            outcome.merge(&self.correct_for_retry(tenant, &part, appended).await?);
+            let part_outcome = self.append(tenant, &part).await?;
+            outcome.merge(&self.correct_for_retry(tenant, &part, part_outcome).await?);
             rest = rest.part(|t| t > end);
         }
         // Store metadata, and exemplars that arrived without a sample.
@@ -98,8 +98,8 @@ impl Ingest {
 
     /// Writes samples to the tenant's table, skipping timestamps that it already holds.
     async fn store_history(&self, tenant: &TenantId, history: Batch) -> Result<WriteOutcome, IngestError> {
-        let known = self.without_flushed(tenant, &history).await;
-        let (new, mut outcome) = known.unwrap_or((history, WriteOutcome::default()));
+        let filtered = self.without_flushed(tenant, &history).await;
+        let (new, mut outcome) = filtered.unwrap_or((history, WriteOutcome::default()));
         if !new.series.is_empty() {
             outcome.merge(&self.write_history(tenant, new).await?);
         }
@@ -130,12 +130,14 @@ impl Ingest {
     }
 
     /// Whether a tenant's only samples after `time` come from self-monitoring in a single-node cluster. They carry the
-    /// local clock, which no other node can verify, so they must not make other samples late. Such samples go into the
-    /// table, like history.
+    /// local clock, which no other node can verify, so they must not make other samples late. Samples that would be
+    /// late go into the table instead, like history.
     fn is_newest_from_self_monitoring(&self, tenant: &TenantId, time: i64) -> bool {
-        let own = &self.config.self_monitoring;
-        let is_own = own.enabled && own.owner() == *tenant && self.is_single_node();
-        is_own && self.senders.newest(self.clock.monotonic()).is_some_and(|sent| sent < time)
+        let self_monitoring = &self.config.self_monitoring;
+        let is_self_monitoring_tenant =
+            self_monitoring.enabled && self_monitoring.owner() == *tenant && self.is_single_node();
+        is_self_monitoring_tenant
+            && self.senders.newest(self.clock.monotonic()).is_some_and(|newest_sent| newest_sent < time)
     }
 
     /// Removes late samples from `batch`. They count as stored if they are already stored, and as rejected otherwise.
@@ -152,7 +154,7 @@ impl Ingest {
         if late.series.is_empty() {
             return Ok(());
         }
-        let missing = self.not_stored(tenant, &late).await?;
+        let missing = self.find_unstored(tenant, &late).await?;
         outcome.samples += (late.samples.len() - missing.samples.len()) as u64;
         outcome.histograms += (late.histograms.len() - missing.histograms.len()) as u64;
         for row in &missing.series {
@@ -162,7 +164,7 @@ impl Ingest {
                 let times = missing.samples_of(row).iter().map(|sample| sample.t);
                 let t =
                     times.chain(missing.histograms_of(row).iter().map(|sample| sample.t)).next().unwrap_or_default();
-                format!("{labels} at {} {}", format_time(t), explain(newest, limits))
+                format!("{labels} at {} {}", format_time(t), describe_lateness(newest, limits))
             };
             outcome.rejected.add(Reason::SampleTooOld, count, example);
         }
@@ -180,7 +182,7 @@ impl Ingest {
         mut outcome: WriteOutcome,
     ) -> Result<WriteOutcome, IngestError> {
         let has_late = outcome.rejected.count(Reason::SampleTooOld) > 0;
-        if has_late && self.not_stored(tenant, part).await?.times().next().is_none() {
+        if has_late && self.find_unstored(tenant, part).await?.times().next().is_none() {
             outcome = WriteOutcome { exemplars: outcome.exemplars, ..WriteOutcome::default() };
             (outcome.samples, outcome.histograms) = (part.samples.len() as u64, part.histograms.len() as u64);
         }
@@ -188,13 +190,13 @@ impl Ingest {
     }
 
     /// Returns the samples of `late` that are not stored.
-    async fn not_stored(&self, tenant: &TenantId, late: &Batch) -> Result<Batch, IngestError> {
-        let stored = self.stored_at(tenant, late).await.map_err(IngestError::ReadStored)?;
+    async fn find_unstored(&self, tenant: &TenantId, late: &Batch) -> Result<Batch, IngestError> {
+        let stored = self.read_stored_values(tenant, late).await.map_err(IngestError::ReadStored)?;
         Ok(stored.map_or_else(|| late.clone(), |stored| stored.missing(late)))
     }
 }
 
-fn explain(newest: i64, limits: &Limits) -> String {
+fn describe_lateness(newest: i64, limits: &Limits) -> String {
     let newest = format_time(newest);
     let window = limits.out_of_order_time_window.as_millis() as i64;
     let (max_lateness, window) = (format_duration_ms(max_lateness_ms(limits)), format_duration_ms(window));

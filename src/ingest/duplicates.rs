@@ -32,19 +32,23 @@ impl Ingest {
     pub(super) async fn without_flushed(&self, tenant: &TenantId, batch: &Batch) -> Option<(Batch, WriteOutcome)> {
         let newest = self.stored.get()?.newest_in_table(tenant)?;
         let old = batch.part(|t| t <= newest);
-        let why = match tokio::time::timeout(LOOKUP_TIMEOUT, self.stored_at(tenant, &old)).await {
+        let reason = match tokio::time::timeout(LOOKUP_TIMEOUT, self.read_stored_values(tenant, &old)).await {
             Ok(Ok(stored)) => return stored.map(|stored| split_stored(batch, &stored)),
             Ok(Err(e)) => e.to_string(),
             Err(_) => format!("read timed out after {LOOKUP_TIMEOUT:?}"),
         };
-        tracing::debug!(tenant = tenant.as_str(), why, "skipping the duplicate check against stored samples");
+        tracing::debug!(tenant = tenant.as_str(), reason, "skipping the duplicate check against stored samples");
         None
     }
 
     /// Reads the stored values at the timestamps of `samples`. Returns `None` if there are none, or too many to look
-    /// up. With many series, the oldest sample stands for all, because a request is retried in full.
-    pub(super) async fn stored_at(&self, tenant: &TenantId, samples: &Batch) -> Result<Option<StoredValues>, Error> {
-        let (Some(stored), Some(oldest)) = (self.stored.get(), oldest_of(samples)) else { return Ok(None) };
+    /// up. With many series, the rest is read only if the oldest sample is stored, because a request is retried whole.
+    pub(super) async fn read_stored_values(
+        &self,
+        tenant: &TenantId,
+        samples: &Batch,
+    ) -> Result<Option<StoredValues>, Error> {
+        let (Some(stored), Some(oldest)) = (self.stored.get(), oldest_sample(samples)) else { return Ok(None) };
         if samples.series.len() > MAX_LOOKUP_SERIES {
             return Ok(None);
         }
@@ -65,16 +69,16 @@ impl Ingest {
 
 /// Returns the samples whose timestamps are not stored, and the outcome of the others.
 fn split_stored(batch: &Batch, stored: &StoredValues) -> (Batch, WriteOutcome) {
-    let (rest, other) = (stored.new_in(batch), stored.conflicting(batch));
-    let known = |of: fn(&Batch) -> usize| (of(batch) - of(&rest) - of(&other)) as u64;
-    let (samples, histograms) = (known(|b| b.samples.len()), known(|b| b.histograms.len()));
+    let (rest, conflicts) = (stored.without_stored_timestamps(batch), stored.conflicting(batch));
+    let duplicates = |of: fn(&Batch) -> usize| (of(batch) - of(&rest) - of(&conflicts)) as u64;
+    let (samples, histograms) = (duplicates(|b| b.samples.len()), duplicates(|b| b.histograms.len()));
     let mut outcome = WriteOutcome { samples, histograms, ..WriteOutcome::default() };
-    for row in &other.series {
-        let times = other.samples_of(row).iter().map(|sample| sample.t);
-        let first = times.chain(other.histograms_of(row).iter().map(|sample| sample.t)).next();
+    for row in &conflicts.series {
+        let times = conflicts.samples_of(row).iter().map(|sample| sample.t);
+        let first = times.chain(conflicts.histograms_of(row).iter().map(|sample| sample.t)).next();
         let count = (row.samples.len() + row.histograms.len()) as u64;
         outcome.rejected.add(Reason::NewValueForTimestamp, count, || {
-            let labels = Labels::from_canonical(other.labels_of(row)).unwrap_or_default();
+            let labels = Labels::from_canonical(conflicts.labels_of(row)).unwrap_or_default();
             format!("another value is stored for this timestamp of {labels}: {}", first.unwrap_or_default())
         });
     }
@@ -82,7 +86,7 @@ fn split_stored(batch: &Batch, stored: &StoredValues) -> (Batch, WriteOutcome) {
 }
 
 /// The oldest sample of a batch.
-fn oldest_of(samples: &Batch) -> Option<Batch> {
+fn oldest_sample(samples: &Batch) -> Option<Batch> {
     let oldest = samples.times().min()?;
     let at_oldest = samples.part(|t| t == oldest);
     let hash = at_oldest.series.iter().find(|row| !(row.samples.is_empty() && row.histograms.is_empty()))?.hash;

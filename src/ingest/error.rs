@@ -32,8 +32,8 @@ pub enum IngestError {
         per_second: f64,
         /// Seconds until a retry can be admitted.
         wait_s: u64,
-        /// Whether to respond with 429 instead of 503.
-        is_final: bool,
+        /// Whether to respond with 429 instead of the retryable 503.
+        respond_with_429: bool,
     },
     /// The shard's Raft group failed to append the entry.
     #[error("append to the log: {0}")]
@@ -119,7 +119,7 @@ impl HasKind for IngestError {
     fn kind(&self) -> Kind {
         match self {
             Self::Decode(_, kind) | Self::Block(_, kind) | Self::Bucket(_, kind) => *kind,
-            Self::RateLimited { is_final: true, .. } => Kind::Limited,
+            Self::RateLimited { respond_with_429: true, .. } => Kind::Limited,
             Self::RateLimited { .. } => Kind::Unavailable,
             Self::Raft(e) => e.kind(),
             Self::Meta(e) => e.kind(),

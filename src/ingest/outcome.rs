@@ -45,7 +45,7 @@ pub enum Reason {
     MaxSeriesPerUser,
     /// The shard is at its window limit and must flush first.
     TooManyWindows,
-    /// Out of order within its series, and older than an out-of-order window of less than an hour.
+    /// Out of order within its series and outside the out-of-order window. Applies only to windows under an hour.
     SampleOutOfOrder,
     /// A new series while the heads are at their memory limit.
     HeadFull,
@@ -196,8 +196,8 @@ impl Rejections {
 
     /// The error kind to report to the sender; `None` if no sample was rejected.
     ///
-    /// Retryable reasons take precedence over limits, and limits over invalid samples: a retry is safe because it
-    /// stores nothing twice. Rejected exemplars do not fail a request, as in Prometheus.
+    /// Retryable reasons take precedence: a retry is safe because it stores nothing twice. Invalid exemplars do not
+    /// fail a request, as in Prometheus.
     pub fn kind(&self) -> Option<Kind> {
         let samples = self.iter().filter(|(reason, _)| *reason != Reason::ExemplarInvalid);
         samples.map(|(reason, _)| reason.kind()).max_by_key(|kind| match kind {

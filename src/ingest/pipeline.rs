@@ -86,16 +86,16 @@ impl Ingest {
         protocol: WriteProtocol,
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
-        let (began, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
+        let (started_at, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
         let count_limited = |_: &IngestError| self.outcomes.record_rate_limited(tenant);
         self.rates.admit_request(tenant, &limits).inspect_err(count_limited)?;
         // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
-        let unpacked = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
-        permit.grow(unpacked.saturating_mul(2))?;
+        let decompressed_len = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
+        permit.grow(decompressed_len.saturating_mul(2))?;
         let mut decoder = self.decoders.take();
         decoder.decode(protocol, body, tenant, &self.decode_limits)?;
         // The batch can be much larger than the message, because of symbol references or many tiny elements.
-        permit.grow(decoder.batch_bytes().saturating_sub(unpacked))?;
+        permit.grow(decoder.batch_bytes().saturating_sub(decompressed_len))?;
         let mut rejected = std::mem::take(&mut decoder.rejected);
         self.compare_clock(sender, &decoder.batch, &limits)?;
         let dropped = match limits.accept_ha_samples {
@@ -103,14 +103,14 @@ impl Ingest {
             false => HaDropCounts::default(),
         };
         // Count by series: the samples of dropped series are still in the batch.
-        let sent = decoder.batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
-        self.rates.admit_samples(tenant, &limits, sent).inspect_err(count_limited)?;
+        let sample_count = decoder.batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
+        self.rates.admit_samples(tenant, &limits, sample_count).inspect_err(count_limited)?;
         let mut outcome = self.store(tenant, &mut decoder.batch, rejected).await?;
         // Report dropped HA samples as written, so that their sender sees no error.
         outcome.samples += dropped.samples;
         outcome.histograms += dropped.histograms;
         outcome.exemplars += dropped.exemplars;
-        self.metrics.write_seconds.observe(self.clock.monotonic().saturating_sub(began).as_secs_f64());
+        self.metrics.write_seconds.observe(self.clock.monotonic().saturating_sub(started_at).as_secs_f64());
         Ok(outcome)
     }
 
@@ -147,10 +147,10 @@ impl Ingest {
         mut rejected: Rejections,
     ) -> Result<WriteOutcome, IngestError> {
         let limits = &*self.config.limits_of(tenant);
-        let (now, early) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
+        let (now, too_new_before) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
         let times = (self.clock.latest_ms(), self.retention_start_ms(limits, now));
         let oldest = admit(batch, limits, times, &mut rejected);
-        if rejected.count(Reason::TooFarInFuture) > early && !self.clock.is_synchronised() {
+        if rejected.count(Reason::TooFarInFuture) > too_new_before && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();
@@ -168,21 +168,23 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// The oldest timestamp within retention at `now`. A clock that is not trusted to expire data rejects no samples
-    /// either.
+    /// The oldest timestamp within retention at `now`. While the clock is not trusted enough to expire data, retention
+    /// rejects no samples either.
     fn retention_start_ms(&self, limits: &Limits, now: i64) -> i64 {
         let time = || self.distributor.context.views.current().time.filter(|_| self.clock.is_synchronised());
         let retention = limits.retention_ms().filter(|_| time().is_some_and(|time| time.is_trusted(now)));
-        retention.map_or(i64::MIN, |kept| now.saturating_sub(kept))
+        retention.map_or(i64::MIN, |retention_ms| now.saturating_sub(retention_ms))
     }
 
-    /// Whether the receiving node checks lateness. Until all nodes support that, they all leave it to the shards.
+    /// Whether the receiving node checks lateness. Until all nodes support that, they all leave it to the shards. The
+    /// same protocol level also enables series quotas.
     pub(super) fn checks_lateness(&self) -> bool {
         self.distributor.context.views.current().protocol_level() >= protocol::LATENESS
     }
 
-    /// The tenant's out-of-order window, if it is shorter than the lateness that in-order samples are always allowed.
-    pub(super) fn in_order_ms(&self, limits: &Limits) -> Option<i64> {
+    /// The tenant's out-of-order window, if it is shorter than [`max_lateness_ms`]. It then applies only to samples
+    /// that are out of order within their series.
+    pub(super) fn series_out_of_order_ms(&self, limits: &Limits) -> Option<i64> {
         let window = limits.out_of_order_time_window.as_millis() as i64;
         (self.checks_lateness() && window < max_lateness_ms(limits)).then_some(window)
     }
@@ -231,7 +233,7 @@ impl Ingest {
             series_limit: self.series_limit(limits),
             quotas: self.checks_lateness().then_some(&self.quotas),
             accepts_new_series: self.gate.accepts_new_series(),
-            in_order_ms: self.in_order_ms(limits),
+            series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
         self.distributor.append(request).await
     }

@@ -74,7 +74,7 @@ impl StoredValues {
     }
 
     /// The samples whose timestamp is not stored, plus all exemplars.
-    pub fn new_in(&self, samples: &Batch) -> Batch {
+    pub fn without_stored_timestamps(&self, samples: &Batch) -> Batch {
         self.part(samples, |stored| stored == StoredMatch::Nothing, true)
     }
 }

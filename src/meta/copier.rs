@@ -126,7 +126,7 @@ impl Copier {
         match (self.propose)(entry).await.map(|reply| MetaReply::decode(&reply)) {
             Ok(Ok(MetaReply::Done)) => {}
             Ok(reply) => {
-                tracing::error!(answer = ?reply, "meta refused the copied table versions");
+                tracing::error!(?reply, "meta refused the copied table versions");
                 return false;
             }
             Err(e) => {
@@ -156,7 +156,7 @@ impl Copier {
             }
             // Another node was faster or is now the leader; retry on the next state change.
             reply => {
-                tracing::debug!(answer = ?reply, tables, "schema upgrade postponed");
+                tracing::debug!(?reply, tables, "schema upgrade postponed");
                 false
             }
         }

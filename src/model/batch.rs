@@ -211,13 +211,13 @@ impl Batch {
             let begin = part.table_lengths();
             part.samples.extend(self.samples_of(row).iter().filter(|sample| float(row, sample)));
             part.histograms.extend(self.histograms_of(row).iter().filter(|sample| histogram(row, sample)).cloned());
-            part.exemplars.extend(self.exemplars_of(row).iter().filter(|one| exemplar(row, one)).cloned());
+            part.exemplars.extend(self.exemplars_of(row).iter().filter(|entry| exemplar(row, entry)).cloned());
             part.close_row(self.labels_of(row), row.hash, begin);
         }
         part
     }
 
-    /// Timestamps of all samples.
+    /// Timestamps of all samples in the tables, including any that no series refers to.
     pub fn times(&self) -> impl Iterator<Item = i64> {
         self.samples.iter().map(|sample| sample.t).chain(self.histograms.iter().map(|sample| sample.t))
     }

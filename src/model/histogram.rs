@@ -155,9 +155,9 @@ impl Histogram {
 }
 
 fn check_side(side: &str, spans: &[Span], counts: &[f64]) -> Result<(), String> {
-    let want: u64 = spans.iter().map(|s| u64::from(s.length)).sum();
-    if want != counts.len() as u64 {
-        return Err(format!("{side} side: spans need {want} buckets, have {}", counts.len()));
+    let expected: u64 = spans.iter().map(|s| u64::from(s.length)).sum();
+    if expected != counts.len() as u64 {
+        return Err(format!("{side} side: spans need {expected} buckets, have {}", counts.len()));
     }
     if spans.iter().skip(1).any(|s| s.offset < 0) {
         return Err(format!("{side} side: a span other than the first has a negative offset"));

@@ -23,8 +23,8 @@ impl TenantId {
         if name.is_empty() || name.len() > TENANT_MAX_BYTES {
             return Err(format!("tenant id must have 1 to {TENANT_MAX_BYTES} bytes, has {}", name.len()));
         }
-        let ok = |b: u8| b.is_ascii_alphanumeric() || b"!-_.*'()".contains(&b);
-        if let Some(bad) = name.chars().find(|c| !c.is_ascii() || !ok(*c as u8)) {
+        let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"!-_.*'()".contains(&b);
+        if let Some(bad) = name.chars().find(|c| !c.is_ascii() || !is_allowed(*c as u8)) {
             return Err(format!("tenant id contains the character {bad:?}, allowed are A-Z a-z 0-9 and !-_.*'()"));
         }
         if name == "." || name == ".." || name.starts_with("__") {

@@ -231,8 +231,8 @@ impl fmt::Display for Labels {
     /// Formats like Prometheus: `name{a="b"}`, `{a="b"}`, `{}`. Names outside the legacy character set are quoted.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let metric = self.metric();
-        let bare = is_legacy_metric_name(metric);
-        if bare {
+        let is_bare_name = is_legacy_metric_name(metric);
+        if is_bare_name {
             f.write_str(metric)?;
             if self.len() == 1 {
                 return Ok(());
@@ -240,7 +240,7 @@ impl fmt::Display for Labels {
         }
         f.write_str("{")?;
         let mut first = true;
-        if !metric.is_empty() && !bare {
+        if !metric.is_empty() && !is_bare_name {
             write!(f, "{}", Quoted(metric))?;
             first = false;
         }

@@ -61,7 +61,7 @@ pub struct Matcher {
     /// Value or pattern as written.
     pub value: Arc<str>,
     pattern: Option<Arc<Pattern>>,
-    stopped: Option<CancelCheck>,
+    is_cancelled: Option<CancelCheck>,
 }
 
 impl Matcher {
@@ -80,18 +80,18 @@ impl Matcher {
             MatchOp::Regex | MatchOp::NotRegex => Some(Arc::new(Pattern::new(value).map_err(|e| e.to_string())?)),
             MatchOp::Equal | MatchOp::NotEqual => None,
         };
-        Ok(Self { name: Arc::from(name), op, value: Arc::from(value), pattern, stopped: None })
+        Ok(Self { name: Arc::from(name), op, value: Arc::from(value), pattern, is_cancelled: None })
     }
 
     /// Builds the matcher `name="value"`.
     pub fn equal(name: &str, value: &str) -> Self {
-        Self { name: Arc::from(name), op: MatchOp::Equal, value: Arc::from(value), pattern: None, stopped: None }
+        Self { name: Arc::from(name), op: MatchOp::Equal, value: Arc::from(value), pattern: None, is_cancelled: None }
     }
 
-    /// Returns a cancellable copy, since matching a pattern against millions of values can be slow. Once `stopped`
-    /// returns true, pattern results are meaningless, so the caller must check `stopped` before using them.
-    pub fn until(&self, stopped: &CancelCheck) -> Self {
-        Self { stopped: Some(Arc::clone(stopped)), ..self.clone() }
+    /// Returns a cancellable copy, since matching a pattern against millions of values can be slow. Once the check
+    /// returns true, pattern results are meaningless, so the caller must run the check before using them.
+    pub fn until(&self, is_cancelled: &CancelCheck) -> Self {
+        Self { is_cancelled: Some(Arc::clone(is_cancelled)), ..self.clone() }
     }
 
     /// Heap size of the compiled pattern in bytes, including the cache that it may allocate while matching.
@@ -129,7 +129,7 @@ impl Matcher {
     }
 
     fn pattern_matches(&self, value: &str) -> bool {
-        if self.stopped.as_ref().is_some_and(|stopped| stopped()) {
+        if self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
             return false;
         }
         self.pattern.as_ref().is_some_and(|pattern| pattern.matches(value))
@@ -210,8 +210,8 @@ mod tests {
     fn a_cancelled_pattern_stops_matching() {
         let stop = Arc::new(AtomicBool::new(false));
         let seen = Arc::clone(&stop);
-        let stopped: CancelCheck = Arc::new(move || seen.load(Ordering::Relaxed));
-        let m = Matcher::new("a", MatchOp::Regex, "(b.)*c").unwrap().until(&stopped);
+        let is_cancelled: CancelCheck = Arc::new(move || seen.load(Ordering::Relaxed));
+        let m = Matcher::new("a", MatchOp::Regex, "(b.)*c").unwrap().until(&is_cancelled);
         assert!(m.matches("bxc"));
         stop.store(true, Ordering::Relaxed);
         assert!(!m.matches("bxc"));

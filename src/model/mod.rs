@@ -11,7 +11,8 @@
 //!
 //! *Flow:*
 //! - A write request is decoded into a [`Batch`], whose series are routed by [`labels::series_hash`].
-//! - A query selects series with [`Matcher`]s and samples with a [`SampleSelection`], and receives [`Labels`] and [`Columns`].
+//! - A query selects series with [`Matcher`]s and samples with a [`SampleSelection`], and receives [`Labels`] and
+//!   [`Columns`].
 //!
 //! *Not here:* how samples are compressed (`chunk`), stored (`head`, `block`) or evaluated (`promql`).
 

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 
 /// The shortest decimal without an exponent (`FormatFloat(v, 'f', -1, 64)`).
 pub fn format_f(v: f64) -> String {
-    special(v).map_or_else(|| plain(v), str::to_owned)
+    special_value_name(v).map_or_else(|| plain(v), str::to_owned)
 }
 
 /// The shortest decimal, with an exponent below 1e-6 and from 1e21 upwards. Used for sample values in JSON responses.
@@ -22,7 +22,7 @@ pub fn format_json(v: f64) -> String {
 
 /// The shortest decimal, with an exponent below 1e-4 and from 1e6 upwards (`%v`, `%g`, `FormatFloat(v, 'g', -1, 64)`).
 pub fn format_g(v: f64) -> String {
-    if let Some(text) = special(v) {
+    if let Some(text) = special_value_name(v) {
         return text.to_owned();
     }
     let scientific = scientific(v);
@@ -33,7 +33,7 @@ pub fn format_g(v: f64) -> String {
 
 /// At most `digits` significant digits without trailing zeros (`%.3g`).
 pub fn format_g_precision(v: f64, digits: usize) -> String {
-    if let Some(text) = special(v) {
+    if let Some(text) = special_value_name(v) {
         return text.to_owned();
     }
     let digits = digits.max(1);
@@ -100,9 +100,9 @@ fn without_underscores(text: &str, hexadecimal: bool) -> Option<Cow<'_, str>> {
     }
     let bytes = text.as_bytes();
     let is_digit = |b: &u8| b.is_ascii_digit() || hexadecimal && b.is_ascii_hexdigit();
-    let before = |at: usize| if at == 0 { hexadecimal } else { is_digit(&bytes[at - 1]) };
-    let fits = |at: usize| bytes[at] != b'_' || before(at) && bytes.get(at + 1).is_some_and(is_digit);
-    (0..bytes.len()).all(fits).then(|| Cow::Owned(text.replace('_', "")))
+    let follows_digit = |at: usize| if at == 0 { hexadecimal } else { is_digit(&bytes[at - 1]) };
+    let is_valid_at = |at: usize| bytes[at] != b'_' || follows_digit(at) && bytes.get(at + 1).is_some_and(is_digit);
+    (0..bytes.len()).all(is_valid_at).then(|| Cow::Owned(text.replace('_', "")))
 }
 
 /// Parses a hexadecimal mantissa and a mandatory binary exponent, such as `1.8p-3`.
@@ -127,7 +127,7 @@ fn parse_hexadecimal(text: &str) -> Option<f64> {
     (digits > 0).then(|| bits as f64 * half(exponent) * half(exponent + exponent % 2))
 }
 
-fn special(v: f64) -> Option<&'static str> {
+fn special_value_name(v: f64) -> Option<&'static str> {
     match v {
         _ if v.is_nan() => Some("NaN"),
         f64::INFINITY => Some("+Inf"),

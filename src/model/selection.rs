@@ -47,8 +47,9 @@ impl SampleSelection {
 
     /// Whether the query reads only the newest sample in the range.
     pub fn is_newest_only(&self) -> bool {
-        let whole = |w: ReadWindows| w.end >= self.range.end && w.end.saturating_sub(w.length) < self.range.start;
-        self.windows.is_some_and(|windows| windows.newest && whole(windows))
+        let covers_range =
+            |w: ReadWindows| w.end >= self.range.end && w.end.saturating_sub(w.length) < self.range.start;
+        self.windows.is_some_and(|windows| windows.newest && covers_range(windows))
     }
 
     /// The index ranges to read from `timestamps`, which must be ascending. The ranges are non-empty and non-adjacent.
@@ -60,8 +61,8 @@ impl SampleSelection {
         }
         let runs = self.windows.map(|windows| windows.runs(timestamps, start..end));
         // Many short runs are slower to read than one long run with up to twice as many samples.
-        let sparse = |runs: &Vec<Range<usize>>| 2 * runs.iter().map(Range::len).sum::<usize>() <= end - start;
-        runs.filter(sparse).unwrap_or_else(|| std::iter::once(start..end).collect())
+        let is_sparse = |runs: &Vec<Range<usize>>| 2 * runs.iter().map(Range::len).sum::<usize>() <= end - start;
+        runs.filter(is_sparse).unwrap_or_else(|| std::iter::once(start..end).collect())
     }
 }
 

@@ -96,7 +96,7 @@ const UNITS: [(&str, i64); 7] = [
 
 /// Parses a Prometheus duration (`1h30m`, `0`, `15s`): integers with units in descending order, each at most once.
 pub fn parse_duration_ms(text: &str) -> Result<i64, String> {
-    let wrong = || format!("not a valid duration string: {text:?}");
+    let invalid = || format!("not a valid duration string: {text:?}");
     if text == "0" {
         return Ok(0);
     }
@@ -106,16 +106,16 @@ pub fn parse_duration_ms(text: &str) -> Result<i64, String> {
     }
     while !rest.is_empty() {
         let digits = rest.len() - rest.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-        let number: i64 = rest[..digits].parse().map_err(|_| wrong())?;
+        let number: i64 = rest[..digits].parse().map_err(|_| invalid())?;
         rest = &rest[digits..];
         let unit_len = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
         if unit_len == 0 {
-            return Err(wrong());
+            return Err(invalid());
         }
         let unknown = || format!("unknown unit {:?} in duration {text:?}", &rest[..unit_len]);
         let at = UNITS.iter().position(|(u, _)| *u == &rest[..unit_len]).ok_or_else(unknown)?;
         if at < next_unit {
-            return Err(wrong());
+            return Err(invalid());
         }
         next_unit = at + 1;
         rest = &rest[unit_len..];

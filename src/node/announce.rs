@@ -78,7 +78,7 @@ impl Announcer {
                 Ok(false) => {}
                 // Groups may still need this node's vote.
                 Err(reason) if has_announced => {
-                    tracing::info!(why = reason, "the cluster has removed this node: it can be stopped");
+                    tracing::info!(reason, "the cluster has removed this node: it can be stopped");
                     return std::future::pending().await;
                 }
                 Err(reason) => return format!("the cluster does not take this node back: {reason}. {REJOIN_HINT}"),
@@ -142,10 +142,10 @@ impl Announcer {
         let known = state.nodes.values().filter(|node| node.id != self.me.node() && !node.grpc.is_empty());
         let known = known.map(|node| node.grpc.clone()).chain(self.others());
         match joining::announce(&self.meta.peers, known, &self.request()).await {
-            Some(Err(refusal)) if refusal.cluster == self.me.cluster => Err(refusal.why),
+            Some(Err(refusal)) if refusal.cluster == self.me.cluster => Err(refusal.reason),
             // A different cluster may now use one of this cluster's old addresses.
             Some(Err(refusal)) => {
-                tracing::warn!(refusal.why, "cannot announce this node's address");
+                tracing::warn!(refusal.reason, "cannot announce this node's address");
                 Ok(false)
             }
             Some(Ok(())) => Ok(true),

@@ -379,7 +379,7 @@ impl Components {
             gate: Gate::new(gate, self.metrics.ingest.clone()),
             budgets: self.budgets.clone(),
             decoders: DecoderPool::new(16),
-            decode_limits: DecodeLimits::of_body(body_bytes),
+            decode_limits: DecodeLimits::for_body_size(body_bytes),
             clock: Arc::clone(&self.clock),
             metrics: self.metrics.ingest.clone(),
             outcomes: self.metrics.outcomes.clone(),

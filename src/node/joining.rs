@@ -41,7 +41,7 @@ pub(super) async fn join(peers: &Peers, addresses: &[String], request: &JoinRequ
             match send_request(peers, address, request).await? {
                 JoinOutcome::Accepted(reply) => return parse_join_reply(reply),
                 JoinOutcome::Rejected(refusal) => {
-                    return Err(PermanentFailure(format!("join {address}: {}", refusal.why)).into());
+                    return Err(PermanentFailure(format!("join {address}: {}", refusal.reason)).into());
                 }
                 JoinOutcome::Retry(reason) => tracing::info!(address, reason, "cannot join yet"),
             }
@@ -78,7 +78,7 @@ pub(super) async fn announce(
 pub(super) struct JoinRejection {
     /// The responder's cluster id. Earlier releases leave it empty.
     pub cluster: String,
-    pub why: String,
+    pub reason: String,
 }
 
 /// The outcome of one join request.
@@ -104,7 +104,7 @@ async fn send_request(peers: &Peers, address: &str, request: &JoinRequest) -> an
     };
     Ok(match response.failure {
         Some(failure) if failure.kind() == Kind::Invalid => {
-            JoinOutcome::Rejected(JoinRejection { cluster: response.cluster, why: failure.message })
+            JoinOutcome::Rejected(JoinRejection { cluster: response.cluster, reason: failure.message })
         }
         Some(failure) => JoinOutcome::Retry(failure.message),
         None => JoinOutcome::Accepted(response),

@@ -102,7 +102,7 @@ impl ReplicaManager {
                 (_, Some(members)) => self.start(*group, Bootstrap::Members { replica: *replica, members }).await?,
                 (_, None) => self.start(*group, Bootstrap::Joining { replica: *replica }).await?,
             }
-            tracing::info!(group = group.0, %replica, founds = is_initial_member, "replica started");
+            tracing::info!(group = group.0, %replica, is_initial_member, "replica started");
         }
         for group in self.host.stored_groups().into_iter().filter(|group| *group != META) {
             let Some(replica) = self.host.stored_replica(group) else { continue };

@@ -75,7 +75,7 @@ impl DeliveryRecorder {
         let propose = |report| tokio::time::timeout(TIMEOUT, notifier.client.propose(report));
         for response in join_all(reports.iter().map(propose)).await {
             if !matches!(response, Ok(Ok(Ok(())))) {
-                tracing::debug!(url, answer = ?response, "cannot record a notification in the alert log");
+                tracing::debug!(url, ?response, "cannot record a notification in the alert log");
             }
         }
     }

@@ -142,7 +142,7 @@ impl AlertmanagerTargets {
                 match addresses(dns, name).await {
                     Ok(found) => targets.extend(found.into_iter().map(|address| (address, LabelMap::new()))),
                     Err(reason) => {
-                        tracing::warn!(name, why = reason, "DNS lookup failed, keeping the known Alertmanagers");
+                        tracing::warn!(name, reason, "DNS lookup failed, keeping the known Alertmanagers");
                         let active = self.active.lock();
                         let in_set = active.values().filter(|target| Arc::ptr_eq(&target.set, set));
                         urls.extend(in_set.map(|target| (target.url.clone(), Arc::clone(set))));

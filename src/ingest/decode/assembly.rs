@@ -94,8 +94,8 @@ impl BatchAssembler<'_> {
         check_limit(r, "exemplars", self.batch.exemplars.len(), self.limits.exemplars)?;
         let labels = self.exemplar_labels.finish().ok().and_then(|canonical| {
             // At most four bytes of UTF-8 per character, and two length bytes per label.
-            let small = canonical.len() <= 6 * MAX_EXEMPLAR_CHARS;
-            small.then(|| Labels::from_canonical(canonical)).flatten()
+            let is_small = canonical.len() <= 6 * MAX_EXEMPLAR_CHARS;
+            is_small.then(|| Labels::from_canonical(canonical)).flatten()
         });
         let chars = |l: &Labels| l.iter().map(|(n, v)| n.chars().count() + v.chars().count()).sum::<usize>();
         match labels.filter(|l| chars(l) <= MAX_EXEMPLAR_CHARS) {
@@ -124,7 +124,7 @@ impl BatchAssembler<'_> {
             }
         };
         let from = self.batch.labels.len();
-        spend(&mut self.text_left, self.limits, r, canonical.len())?;
+        charge_text_budget(&mut self.text_left, self.limits, r, canonical.len())?;
         self.batch.labels.push_str(canonical);
         self.batch.series.push(SeriesRow {
             labels: from as u32..self.batch.labels.len() as u32,
@@ -171,22 +171,22 @@ impl BatchAssembler<'_> {
             return Ok(());
         }
         check_limit(r, "metadata entries", self.batch.metadata.len(), self.limits.metadata)?;
-        spend(&mut self.text_left, self.limits, r, metric.len() + help.len() + unit.len())?;
+        charge_text_budget(&mut self.text_left, self.limits, r, metric.len() + help.len() + unit.len())?;
         // Truncate, because metadata is long-lived in the heads.
-        let cut = |text: &str| text[..text.floor_char_boundary(MAX_METADATA_TEXT_BYTES)].into();
-        let (metric, help, unit) = (metric.into(), cut(help), cut(unit));
+        let truncate = |text: &str| text[..text.floor_char_boundary(MAX_METADATA_TEXT_BYTES)].into();
+        let (metric, help, unit) = (metric.into(), truncate(help), truncate(unit));
         self.batch.metadata.push(MetadataRow { metric, kind, help, unit });
         Ok(())
     }
 }
 
 #[inline]
-fn check_limit(r: &ProtoReader<'_>, what: &'static str, have: usize, limit: usize) -> WireResult<()> {
-    if have >= limit { r.fail(WireErrorKind::TooMany { what, limit }) } else { Ok(()) }
+fn check_limit(r: &ProtoReader<'_>, what: &'static str, count: usize, limit: usize) -> WireResult<()> {
+    if count >= limit { r.fail(WireErrorKind::TooMany { what, limit }) } else { Ok(()) }
 }
 
 #[inline]
-fn spend(left: &mut usize, limits: &DecodeLimits, r: &ProtoReader<'_>, bytes: usize) -> WireResult<()> {
+fn charge_text_budget(left: &mut usize, limits: &DecodeLimits, r: &ProtoReader<'_>, bytes: usize) -> WireResult<()> {
     match left.checked_sub(bytes) {
         Some(rest) => {
             *left = rest;

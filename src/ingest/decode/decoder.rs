@@ -20,13 +20,13 @@ use crate::model::{Batch, TenantId};
 pub struct DecodeLimits {
     /// Bytes after decompression (default 32 MiB, as in Prometheus).
     pub body_bytes: usize,
-    /// A series with a name and a sample takes 35 bytes.
+    /// Number of series. On the wire, a series with a name and a sample takes about 35 bytes.
     pub series: usize,
     /// Labels of one series, or of one exemplar (1,024).
     pub labels_per_series: usize,
     /// Bytes of all label sets and metadata together, symbols resolved.
     pub text_bytes: usize,
-    /// A float sample takes 18 bytes.
+    /// Number of float samples. On the wire, each takes 18 bytes.
     pub samples: usize,
     pub histograms: usize,
     /// Buckets, spans and bounds of all native histograms.
@@ -39,7 +39,7 @@ pub struct DecodeLimits {
 
 impl DecodeLimits {
     /// Derives the limits from the maximum decompressed body size.
-    pub fn of_body(body_bytes: usize) -> Self {
+    pub fn for_body_size(body_bytes: usize) -> Self {
         Self {
             body_bytes,
             series: body_bytes / 32,
@@ -57,7 +57,7 @@ impl DecodeLimits {
 
 impl Default for DecodeLimits {
     fn default() -> Self {
-        Self::of_body(32 << 20)
+        Self::for_body_size(32 << 20)
     }
 }
 
@@ -101,7 +101,7 @@ impl Decoder {
         limits: &DecodeLimits,
     ) -> Result<(), DecodeError> {
         self.clear();
-        let mut assembly = BatchAssembler {
+        let mut assembler = BatchAssembler {
             batch: &mut self.batch,
             rejected: &mut self.rejected,
             labels: &mut self.labels,
@@ -114,8 +114,8 @@ impl Decoder {
             text_left: limits.text_bytes,
         };
         let result: Result<(), (Option<usize>, WireError)> = match protocol {
-            WriteProtocol::V1 => v1::decode(ProtoReader::new(message), &mut assembly),
-            WriteProtocol::V2 => v2::decode(ProtoReader::new(message), &mut self.symbols, &mut assembly),
+            WriteProtocol::V1 => v1::decode(ProtoReader::new(message), &mut assembler),
+            WriteProtocol::V2 => v2::decode(ProtoReader::new(message), &mut self.symbols, &mut assembler),
         };
         result.map_err(|(series, error)| {
             self.clear();

@@ -40,8 +40,8 @@ pub fn push(batch: &mut Batch, tenant: &TenantId, labels: &Labels, sample: Sampl
 fn read_comment(comment: &str, batch: &mut Batch) {
     let mut words = comment.splitn(3, ' ');
     let (Some(keyword), Some(metric), Some(rest)) = (words.next(), words.next(), words.next()) else { return };
-    let known = batch.metadata.iter().position(|m| *m.metric == *metric);
-    let at = known.unwrap_or_else(|| {
+    let existing = batch.metadata.iter().position(|m| *m.metric == *metric);
+    let at = existing.unwrap_or_else(|| {
         let empty = || "".into();
         batch.metadata.push(MetadataRow {
             metric: metric.into(),

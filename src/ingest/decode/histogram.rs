@@ -121,14 +121,14 @@ impl HistogramReader {
                 (6, VARINT) => (self.zero_count, self.zero_count_float) = (r.varint()?, 0.0),
                 (7, FIXED64) => (self.zero_count_float, self.zero_count) = (r.double()?, 0),
                 (8, LEN) => span(&mut r, &mut self.negative.spans, budget)?,
-                (9, VARINT | LEN) => zigzags(&mut r, t, &mut self.negative.deltas, budget)?,
-                (10, FIXED64 | LEN) => doubles(&mut r, t, &mut self.negative.counts, budget)?,
+                (9, VARINT | LEN) => read_zigzags(&mut r, t, &mut self.negative.deltas, budget)?,
+                (10, FIXED64 | LEN) => read_doubles(&mut r, t, &mut self.negative.counts, budget)?,
                 (11, LEN) => span(&mut r, &mut self.positive.spans, budget)?,
-                (12, VARINT | LEN) => zigzags(&mut r, t, &mut self.positive.deltas, budget)?,
-                (13, FIXED64 | LEN) => doubles(&mut r, t, &mut self.positive.counts, budget)?,
+                (12, VARINT | LEN) => read_zigzags(&mut r, t, &mut self.positive.deltas, budget)?,
+                (13, FIXED64 | LEN) => read_doubles(&mut r, t, &mut self.positive.counts, budget)?,
                 (14, VARINT) => self.reset_hint = r.varint()?,
                 (15, VARINT) => self.t = r.varint()? as i64,
-                (16, FIXED64 | LEN) => doubles(&mut r, t, &mut self.custom_values, budget)?,
+                (16, FIXED64 | LEN) => read_doubles(&mut r, t, &mut self.custom_values, budget)?,
                 _ if t == START && with_start => self.start = r.varint()? as i64,
                 _ => r.skip(t, &KNOWN)?,
             }
@@ -146,14 +146,14 @@ impl HistogramReader {
         } else {
             (exact("a count", self.count)?, exact("a zero bucket count", self.zero_count)?)
         };
-        let finer = if (MAX_STORED_SCHEMA + 1..=MAX_ACCEPTED_SCHEMA).contains(&self.schema) {
+        let reduction_steps = if (MAX_STORED_SCHEMA + 1..=MAX_ACCEPTED_SCHEMA).contains(&self.schema) {
             steps(self.schema, MAX_STORED_SCHEMA)
         } else {
             0
         };
         let mut histogram = Histogram {
             integer: !self.is_float,
-            schema: if finer > 0 { MAX_STORED_SCHEMA } else { self.schema },
+            schema: if reduction_steps > 0 { MAX_STORED_SCHEMA } else { self.schema },
             reset_hint: ResetHint::from_u8(self.reset_hint.min(255) as u8),
             zero_threshold: self.zero_threshold,
             zero_count,
@@ -166,18 +166,18 @@ impl HistogramReader {
             custom_values: self.custom_values.clone(),
         };
         histogram.validate()?;
-        if finer > 0 {
-            merge_buckets(finer, &mut histogram.positive_spans, &mut histogram.positive);
-            merge_buckets(finer, &mut histogram.negative_spans, &mut histogram.negative);
+        if reduction_steps > 0 {
+            merge_buckets(reduction_steps, &mut histogram.positive_spans, &mut histogram.positive);
+            merge_buckets(reduction_steps, &mut histogram.negative_spans, &mut histogram.negative);
         }
         Ok(histogram)
     }
 }
 
-/// Halves the resolution of one side `by` times.
-fn merge_buckets(by: u32, spans: &mut Vec<Span>, counts: &mut Vec<f64>) {
+/// Halves the resolution of one side `halvings` times.
+fn merge_buckets(halvings: u32, spans: &mut Vec<Span>, counts: &mut Vec<f64>) {
     let mut merged = side::Side::<f64>::of(spans, counts);
-    merged.remap(|at| coarser(at, by));
+    merged.remap(|at| coarser(at, halvings));
     (*spans, *counts) = merged.into_spans();
 }
 
@@ -199,7 +199,7 @@ fn span(r: &mut ProtoReader<'_>, into: &mut Vec<Span>, budget: &mut BucketBudget
     Ok(())
 }
 
-fn zigzags(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<i64>, budget: &mut BucketBudget) -> WireResult<()> {
+fn read_zigzags(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<i64>, budget: &mut BucketBudget) -> WireResult<()> {
     if t & 7 == VARINT {
         budget.take(1, r)?;
         into.push(r.zigzag()?);
@@ -213,7 +213,7 @@ fn zigzags(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<i64>, budget: &mut Bu
     Ok(())
 }
 
-fn doubles(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<f64>, budget: &mut BucketBudget) -> WireResult<()> {
+fn read_doubles(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<f64>, budget: &mut BucketBudget) -> WireResult<()> {
     if t & 7 == FIXED64 {
         budget.take(1, r)?;
         into.push(r.double()?);

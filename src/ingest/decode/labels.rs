@@ -1,4 +1,4 @@
-//! Writes one label set at a time in canonical form, from parts of the request.
+//! Writes one label set at a time in canonical form, from byte ranges of the request.
 //!
 //! *Invariants:* [`LabelWriter::finish`] returns canonical form (`model::labels`): names strictly ascending, nothing
 //! empty, valid UTF-8. Memory is reused; nothing is allocated per label.
@@ -130,9 +130,9 @@ impl LabelWriter {
     #[inline(always)]
     fn check_order(&mut self, prefix: u64, name: Range<usize>) {
         // Names with equal first eight bytes (zero-padded) are compared in full.
-        let ascends = prefix > self.last_prefix
+        let is_ascending = prefix > self.last_prefix
             || (prefix == self.last_prefix && self.out[self.last_name.clone()] < self.out[name.clone()]);
-        self.sorted &= ascends;
+        self.sorted &= is_ascending;
         self.last_prefix = prefix;
         self.last_name = name;
     }

@@ -463,7 +463,7 @@ fn a_full_body_of_minimal_series_is_within_the_limits() {
     let sample = v1::Sample { timestamp: 1_700_000_000_000, value: 1.0 };
     let series = v1::TimeSeries { labels: vec![label], samples: vec![sample], ..v1::TimeSeries::default() };
     let one = request(vec![series]);
-    let limits = DecodeLimits::of_body(1 << 20);
+    let limits = DecodeLimits::for_body_size(1 << 20);
     let message = one.repeat(limits.body_bytes / one.len());
     let decoded = decode_within(WriteProtocol::V1, &message, &limits).unwrap();
     assert_eq!(decoded.batch.series.len(), limits.body_bytes / one.len());

@@ -21,22 +21,22 @@ pub(super) fn decode(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> Resu
     // The symbols and series fields of 2.0, which uses none of the field numbers above.
     const OTHER_VERSION: [u32; 2] = [tag(4, LEN), tag(5, LEN)];
     loop {
-        let outside = |e: WireError| (None, e.inside("WriteRequest"));
-        match r.next_tag().map_err(outside)? {
+        let request_error = |e: WireError| (None, e.inside("WriteRequest"));
+        match r.next_tag().map_err(request_error)? {
             0 => return Ok(()),
             TIMESERIES => {
-                let message = r.message().map_err(outside)?;
+                let message = r.message().map_err(request_error)?;
                 let index = a.series;
                 series(message, a).map_err(|e| (Some(index), e.inside("TimeSeries")))?;
             }
             METADATA => {
-                let message = r.message().map_err(outside)?;
+                let message = r.message().map_err(request_error)?;
                 metadata(message, a).map_err(|e| (None, e.inside("MetricMetadata")))?;
             }
             other if OTHER_VERSION.contains(&other) => {
-                return r.fail(WireErrorKind::OtherVersion { declared: "1.0", found: "2.0" }).map_err(outside);
+                return r.fail(WireErrorKind::OtherVersion { declared: "1.0", found: "2.0" }).map_err(request_error);
             }
-            other => r.skip(other, &[1, 3]).map_err(outside)?,
+            other => r.skip(other, &[1, 3]).map_err(request_error)?,
         }
     }
 }
@@ -70,20 +70,20 @@ fn histogram(message: ProtoReader<'_>, a: &mut BatchAssembler<'_>, offsets: &mut
 /// Reads one label into `writer`, then resumes the fast path.
 #[inline]
 fn label(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) -> WireResult<()> {
-    let (name, value) = any_label(r.message()?).map_err(|e| e.inside("Label"))?;
+    let (name, value) = read_label_ranges(r.message()?).map_err(|e| e.inside("Label"))?;
     writer.push(r.data(), name, value, limit);
     plain_labels(r, writer, limit);
     Ok(())
 }
 
-/// Reads labels, including their tags, for as long as the fast path applies.
+/// Reads labels, including their tags, for as long as the fast path ([`LabelWriter::push_plain`]) applies.
 #[inline]
 fn plain_labels(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) {
     let pos = writer.push_plain(r.data(), r.pos(), r.end(), limit);
     r.seek(pos);
 }
 
-fn any_label(mut r: ProtoReader<'_>) -> WireResult<(TextRange, TextRange)> {
+fn read_label_ranges(mut r: ProtoReader<'_>) -> WireResult<(TextRange, TextRange)> {
     const NAME: u32 = tag(1, LEN);
     const VALUE: u32 = tag(2, LEN);
     let (mut name, mut value) = ((0, 0), (0, 0));

@@ -85,19 +85,19 @@ pub(super) fn decode(
     s: &mut Symbols,
     a: &mut BatchAssembler<'_>,
 ) -> Result<(), (Option<usize>, WireError)> {
-    let outside = |e: WireError| (None, e.inside("Request"));
-    s.collect(r, a.limits.symbols).map_err(outside)?;
+    let request_error = |e: WireError| (None, e.inside("Request"));
+    s.collect(r, a.limits.symbols).map_err(request_error)?;
     let mut r = r;
     loop {
-        match r.next_tag().map_err(outside)? {
+        match r.next_tag().map_err(request_error)? {
             0 => return Ok(()),
             TIMESERIES => {
-                let message = r.message().map_err(outside)?;
+                let message = r.message().map_err(request_error)?;
                 let index = a.series;
                 series(message, s, a).map_err(|e| (Some(index), e.inside("TimeSeries")))?;
             }
-            SYMBOLS => r.span().map(drop).map_err(outside)?,
-            other => r.skip(other, &[4, 5]).map_err(outside)?,
+            SYMBOLS => r.span().map(drop).map_err(request_error)?,
+            other => r.skip(other, &[4, 5]).map_err(request_error)?,
         }
     }
 }
@@ -114,17 +114,19 @@ fn series(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -
     loop {
         match r.next_tag()? {
             0 => break,
-            t @ (PACKED | SINGLE) => references(&mut r, t, &mut s.refs, 2 * a.limits.labels_per_series)?,
+            t @ (PACKED_LABEL_REFS | SINGLE_LABEL_REF) => {
+                read_references(&mut r, t, &mut s.refs, 2 * a.limits.labels_per_series)?
+            }
             SAMPLES => {
                 let row = sample(r.message()?).map_err(|e| e.inside("Sample"))?;
                 a.sample(&r, row)?;
             }
             HISTOGRAMS => {
-                name(r.data(), s, a, &mut resolved);
+                resolve_series_labels(r.data(), s, a, &mut resolved);
                 a.histogram(r.message()?, true, &mut offsets)?;
             }
             EXEMPLARS => {
-                name(r.data(), s, a, &mut resolved);
+                resolve_series_labels(r.data(), s, a, &mut resolved);
                 exemplar(r.message()?, s, a).map_err(|e| e.inside("Exemplar"))?;
             }
             METADATA => {
@@ -134,7 +136,7 @@ fn series(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -
             other => r.skip(other, &[1, 2, 3, 4, 5, 6])?,
         }
     }
-    name(r.data(), s, a, &mut resolved);
+    resolve_series_labels(r.data(), s, a, &mut resolved);
     a.end(&r, &offsets, created)?;
     match metadata {
         Some(m) => add_metadata(&r, s, &m, a),
@@ -142,23 +144,23 @@ fn series(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -
     }
 }
 
-/// Writes the labels of the current series, unless no reference was added since the `resolved` ones. It runs before
-/// histograms and exemplars, which usually follow the labels, because their rejection messages include the labels.
+/// Writes the labels of the current series, unless all its references are `resolved` already. It also runs before each
+/// histogram and exemplar, because their rejection messages include the labels.
 #[inline]
-fn name(data: &[u8], s: &Symbols, a: &mut BatchAssembler<'_>, resolved: &mut usize) {
+fn resolve_series_labels(data: &[u8], s: &Symbols, a: &mut BatchAssembler<'_>, resolved: &mut usize) {
     if std::mem::replace(resolved, s.refs.len()) != s.refs.len() {
         a.labels.start();
         resolve(data, s, &s.refs, a.labels, a.limits.labels_per_series);
     }
 }
 
-const PACKED: u32 = tag(1, LEN);
-const SINGLE: u32 = tag(1, VARINT);
+const PACKED_LABEL_REFS: u32 = tag(1, LEN);
+const SINGLE_LABEL_REF: u32 = tag(1, VARINT);
 
 /// Reads label references. Keeps at most `limit + 1`, so that [`resolve`] can detect an overflow.
 #[inline]
-fn references(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<u32>, limit: usize) -> WireResult<()> {
-    if t == SINGLE {
+fn read_references(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<u32>, limit: usize) -> WireResult<()> {
+    if t == SINGLE_LABEL_REF {
         let reference = r.varint()? as u32;
         if into.len() <= limit {
             into.push(reference);
@@ -175,7 +177,7 @@ fn references(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<u32>, limit: usize
     Ok(())
 }
 
-/// Writes the labels that `refs` name.
+/// Writes the labels that `refs` point to.
 #[inline]
 fn resolve(data: &[u8], s: &Symbols, refs: &[u32], writer: &mut LabelWriter, limit: usize) {
     if refs.len() > 2 * limit {
@@ -185,11 +187,11 @@ fn resolve(data: &[u8], s: &Symbols, refs: &[u32], writer: &mut LabelWriter, lim
     if !rest.is_empty() {
         return writer.refuse(Reason::LabelInvalid);
     }
-    for &[name, value] in pairs {
-        let (Some(name), Some(value)) = (s.range(name), s.range(value)) else {
+    for &[label_name, value] in pairs {
+        let (Some(label_name), Some(value)) = (s.range(label_name), s.range(value)) else {
             return writer.refuse(Reason::LabelInvalid);
         };
-        writer.push(data, name, value, limit);
+        writer.push(data, label_name, value, limit);
     }
 }
 
@@ -218,7 +220,9 @@ fn exemplar(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>)
     loop {
         match r.next_tag()? {
             0 => break,
-            t @ (PACKED | SINGLE) => references(&mut r, t, &mut s.exemplar_refs, 2 * a.limits.labels_per_series)?,
+            t @ (PACKED_LABEL_REFS | SINGLE_LABEL_REF) => {
+                read_references(&mut r, t, &mut s.exemplar_refs, 2 * a.limits.labels_per_series)?
+            }
             VALUE => v = r.double()?,
             TIMESTAMP => t = r.varint()? as i64,
             other => r.skip(other, &[1, 2, 3])?,
@@ -251,11 +255,11 @@ fn add_metadata(r: &ProtoReader<'_>, s: &mut Symbols, m: &MetadataRefs, a: &mut 
     }
     let data = r.data();
     let is_name = |index: u32| s.range(index).is_some_and(|(from, to)| &data[from..to] == METRIC_NAME.as_bytes());
-    let Some(&[_, name]) = s.refs.as_chunks::<2>().0.iter().find(|pair| is_name(pair[0])) else { return Ok(()) };
-    if !s.seen.insert((name, m.help, m.unit, m.kind)) {
+    let Some(&[_, name_ref]) = s.refs.as_chunks::<2>().0.iter().find(|pair| is_name(pair[0])) else { return Ok(()) };
+    if !s.seen.insert((name_ref, m.help, m.unit, m.kind)) {
         return Ok(());
     }
-    let (Some(metric), Some(help), Some(unit)) = (s.text(data, name), s.text(data, m.help), s.text(data, m.unit))
+    let (Some(metric), Some(help), Some(unit)) = (s.text(data, name_ref), s.text(data, m.help), s.text(data, m.unit))
     else {
         return Ok(());
     };

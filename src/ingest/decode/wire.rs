@@ -1,7 +1,7 @@
 //! A bounds-checked reader of protobuf's wire format over one borrowed buffer.
 //!
 //! *Invariants:* `pos <= end <= data.len()`; every read either advances inside the bounds or fails with its offset. No
-//! recursion: nesting is the caller's, and the schemas here are four deep.
+//! recursion: the caller descends into nested messages, which are at most four levels deep.
 //!
 //! *Not here:* any schema (`v1`, `v2`, `histogram`).
 //!
@@ -245,8 +245,8 @@ impl<'a> ProtoReader<'a> {
 
     /// A length-delimited field as text.
     pub(super) fn text(&mut self) -> WireResult<&'a str> {
-        let at = *self;
-        std::str::from_utf8(self.bytes()?).or_else(|_| at.fail(WireErrorKind::Utf8))
+        let field_start = *self;
+        std::str::from_utf8(self.bytes()?).or_else(|_| field_start.fail(WireErrorKind::Utf8))
     }
 
     /// Skips a field whose tag was just read. `known` lists the schema's field numbers. The caller handles their

@@ -38,10 +38,10 @@ pub(crate) fn build(
     window: ClosedWindow,
     modified_ms: i64,
 ) -> Result<Vec<FlushBlock>, IngestError> {
-    let mut built = Vec::with_capacity(snapshot.tenants.len());
+    let mut blocks = Vec::with_capacity(snapshot.tenants.len());
     for part in snapshot.tenants {
         let tenant = part.tenant.clone();
-        let block = write(part, &name)?;
+        let block = encode_block(part, &name)?;
         if block.files.is_empty() {
             continue;
         }
@@ -55,17 +55,17 @@ pub(crate) fn build(
             samples: block.samples,
         };
         let samples = block.samples;
-        built.push(FlushBlock { tenant, files: files_of(block, &tags, modified_ms), samples });
+        blocks.push(FlushBlock { tenant, files: files_of(block, &tags, modified_ms), samples });
     }
-    Ok(built)
+    Ok(blocks)
 }
 
 /// Pairs the files of a block with their catalog entries.
 pub(crate) fn files_of(block: block::EncodedBlock, tags: &BlockTags, modified_ms: i64) -> Vec<(AddFile, Bytes)> {
-    let stored = block.stored_name();
+    let stored_name = block.stored_name();
     let add = |file: EncodedFile| {
         let add = AddFile {
-            file: DataFile::new(RAW, file.kind.as_str(), tags.window_start, stored.clone()),
+            file: DataFile::new(RAW, file.kind.as_str(), tags.window_start, stored_name.clone()),
             size: file.bytes.len() as u64,
             modified_ms,
             stats: FileStats::of(&file),
@@ -76,17 +76,22 @@ pub(crate) fn files_of(block: block::EncodedBlock, tags: &BlockTags, modified_ms
     block.files.into_iter().map(add).collect()
 }
 
-fn write(part: TenantWindow, name: &BlockName) -> Result<block::EncodedBlock, IngestError> {
+fn encode_block(part: TenantWindow, name: &BlockName) -> Result<block::EncodedBlock, IngestError> {
     let mut exemplars: HashMap<Labels, Vec<crate::model::Exemplar>> =
         part.exemplars.into_iter().map(|e| (e.labels, e.exemplars)).collect();
     let mut series: Vec<_> = part.series.iter().map(|s| (block::order::Key::new(&s.labels), s)).collect();
     series.sort_by(|a, b| a.0.cmp(&b.0));
     let mut writer = BlockWriter::new(WriterOptions::flush(name.clone()).for_tenant(&part.tenant))?;
     let mut samples = Columns::default();
-    for (_, one) in &series {
-        one.decode(&mut samples)?;
-        let exemplars = exemplars.remove(&one.labels).unwrap_or_default();
-        writer.push(SeriesInput { labels: &one.labels, hash: one.hash, samples: &samples, exemplars: &exemplars })?;
+    for (_, entry) in &series {
+        entry.decode(&mut samples)?;
+        let exemplars = exemplars.remove(&entry.labels).unwrap_or_default();
+        writer.push(SeriesInput {
+            labels: &entry.labels,
+            hash: entry.hash,
+            samples: &samples,
+            exemplars: &exemplars,
+        })?;
     }
     Ok(writer.finish()?)
 }

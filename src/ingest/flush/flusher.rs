@@ -28,7 +28,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Mutex, Notify};
 
 use super::blocks::{FlushBlock, build};
-use super::pressure::{HeadMemory, largest};
+use super::pressure::{HeadMemory, largest_windows};
 use crate::env::{Clock, crash, work};
 use crate::head::WindowState;
 use crate::ingest::IngestError;
@@ -89,7 +89,7 @@ pub struct LastCloseTimes {
     late: Option<Duration>,
 }
 
-/// Moves windows to the table.
+/// Flushes the windows of the shards that this node leads.
 pub struct Flusher {
     /// The shards of this node.
     pub shards: Shards,
@@ -137,31 +137,35 @@ impl Flusher {
         if !under_pressure.is_empty() {
             last.under_pressure = Some(monotonic);
         }
-        let is_crowded = |shard: &Arc<Shard>| shard.state.read().head.windows().len() > MANY_WINDOWS;
-        let late = has_elapsed(last.late, self.options.late_interval) || self.shards.all().iter().any(is_crowded);
-        if late {
+        let has_many_windows = |shard: &Arc<Shard>| shard.state.read().head.windows().len() > MANY_WINDOWS;
+        let closes_late =
+            has_elapsed(last.late, self.options.late_interval) || self.shards.all().iter().any(has_many_windows);
+        if closes_late {
             last.late = Some(monotonic);
         }
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
-            let ended = self.has_ended(shard);
-            let closed = async {
-                if ended && !shard.state.read().ledger.sealed {
+            let epoch_ended = self.has_ended(shard);
+            let close_windows = async {
+                if epoch_ended && !shard.state.read().ledger.sealed {
                     self.propose_step(shard, seal_entry()).await?;
                 }
                 let group = shard.group.id();
-                let is_due =
-                    |start| ended || self.options.is_due(start, now, late) || under_pressure.contains(&(group, start));
+                let is_due = |start| {
+                    epoch_ended
+                        || self.options.is_due(start, now, closes_late)
+                        || under_pressure.contains(&(group, start))
+                };
                 self.close(shard, &shard.windows_to_close(is_due)).await
             };
-            if let Err(e) = closed.await {
+            if let Err(e) = close_windows.await {
                 // Carry on, so that this shard does not block the others.
                 tracing::warn!(shard = %shard.id, error = %e, "closing windows failed, trying again");
             }
         }
-        let flushed = self.flush_closed().await;
+        let flush_result = self.flush_closed().await;
         // A shard that fails to flush must not keep other epochs from retiring.
         self.report_empty().await?;
-        flushed
+        flush_result
     }
 
     /// Open windows to close because of memory pressure. Returns none if a flush would free little, which means the
@@ -175,9 +179,9 @@ impl Flusher {
             }
         }
         let is_over_limit = memory.used > self.options.pressure_bytes;
-        let relief = if is_over_limit { memory.bytes_to_free(self.options.pressure_bytes) } else { Some(0) };
-        self.metrics.head_unrelieved.set(i64::from(relief.is_none()));
-        relief.map_or_else(BTreeSet::new, |bytes| largest(windows, memory.sample_bytes_for(bytes)))
+        let target_bytes = if is_over_limit { memory.bytes_to_free(self.options.pressure_bytes) } else { Some(0) };
+        self.metrics.head_unrelieved.set(i64::from(target_bytes.is_none()));
+        target_bytes.map_or_else(BTreeSet::new, |bytes| largest_windows(windows, memory.sample_bytes_for(bytes)))
     }
 
     /// Whether the shard's epoch has been superseded.
@@ -205,7 +209,7 @@ impl Flusher {
 
     /// Closes and flushes all windows of the shards led here. Returns the shards that were flushed completely.
     pub async fn flush_all(&self) -> Result<Vec<GroupId>, IngestError> {
-        let _one = self.pass.lock().await;
+        let _pass_guard = self.pass.lock().await;
         let mut closed = Vec::new();
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
             let due = shard.windows_to_close(|_| true);
@@ -227,8 +231,8 @@ impl Flusher {
     }
 
     async fn propose_step(&self, shard: &Shard, step: Bytes) -> Result<(), IngestError> {
-        let committed = tokio::time::timeout(STEP_TIMEOUT, shard.group.propose(step)).await;
-        committed.map_err(|_| shard.group.unavailable("timed out committing a flush step"))??;
+        let result = tokio::time::timeout(STEP_TIMEOUT, shard.group.propose(step)).await;
+        result.map_err(|_| shard.group.unavailable("timed out committing a flush step"))??;
         Ok(())
     }
 
@@ -255,13 +259,13 @@ impl Flusher {
     }
 
     async fn flush_window(&self, shard: &Arc<Shard>, window: ClosedWindow) -> Result<(), IngestError> {
-        if let Some(tables) = self.committed(shard, window.sequence).await? {
+        if let Some(tables) = self.committed_versions(shard, window.sequence).await? {
             return self.propose_flushed(shard, window, &tables).await;
         }
-        let began = self.clock.monotonic();
-        // The applied entries of the window must be on this node's own disk before their block may exist elsewhere.
-        let closed_by = shard.group.applied_index();
-        while shard.group.flushed_index() < closed_by {
+        let started_at = self.clock.monotonic();
+        // The window's entries must be synced to this node's own log before its block is uploaded.
+        let applied_index = shard.group.applied_index();
+        while shard.group.flushed_index() < applied_index {
             tokio::time::sleep(SYNC_POLL_INTERVAL).await;
         }
         let uploaded_ms = self.clock.now_ms();
@@ -269,23 +273,27 @@ impl Flusher {
         let snapshot = shard.state.read().head.window_series(window.start, window.generation);
         let (shard_id, epoch) = (shard.id, shard.epoch);
         let work = async move { build(snapshot, name, shard_id, epoch, window, uploaded_ms) };
-        let built = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
+        let blocks = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
         // Upload and commit must use the same schema, because it determines where the files are located.
         let schema = schema_for(&self.views.current(), &self.schema);
-        self.upload(&built, &schema).await?;
+        self.upload(&blocks, &schema).await?;
         crash::point("flush-uploaded");
-        let versions = self.commit(shard, window, uploaded_ms, &built, schema).await?;
+        let versions = self.commit(shard, window, uploaded_ms, &blocks, schema).await?;
         crash::point("flush-committed");
         self.propose_flushed(shard, window, &versions).await?;
-        let samples: u64 = built.iter().map(|b| b.samples).sum();
-        let bytes: u64 = built.iter().flat_map(|b| &b.files).map(|f| f.1.len() as u64).sum();
-        self.metrics.flushed(samples, bytes, self.clock.monotonic().saturating_sub(began));
+        let samples: u64 = blocks.iter().map(|b| b.samples).sum();
+        let bytes: u64 = blocks.iter().flat_map(|b| &b.files).map(|f| f.1.len() as u64).sum();
+        self.metrics.flushed(samples, bytes, self.clock.monotonic().saturating_sub(started_at));
         tracing::info!(shard = %shard.id, window = window.start, sequence = window.sequence, samples, bytes, "window flushed");
         Ok(())
     }
 
     /// Returns the table versions if meta has already committed this flush, perhaps for a leader that has since died.
-    async fn committed(&self, shard: &Shard, sequence: u64) -> Result<Option<BTreeMap<TenantId, u64>>, IngestError> {
+    async fn committed_versions(
+        &self,
+        shard: &Shard,
+        sequence: u64,
+    ) -> Result<Option<BTreeMap<TenantId, u64>>, IngestError> {
         self.meta.barrier().await?;
         let state = self.views.current();
         let app = flush_app_id(shard.epoch, shard.id);
@@ -293,7 +301,7 @@ impl Flusher {
             return Ok(None);
         }
         let version = |(tenant, table): (&TenantId, &Arc<meta::Table>)| {
-            table.transactions.get(&app).map(|committed| (tenant.clone(), committed.version))
+            table.transactions.get(&app).map(|transaction| (tenant.clone(), transaction.version))
         };
         Ok(Some(state.tables.iter().filter_map(version).collect()))
     }
@@ -311,10 +319,9 @@ impl Flusher {
         Ok(())
     }
 
-    /// Puts the files of blocks into the bucket.
-    pub(crate) async fn upload(&self, built: &[FlushBlock], schema: &TableSchema) -> Result<(), IngestError> {
+    pub(crate) async fn upload(&self, blocks: &[FlushBlock], schema: &TableSchema) -> Result<(), IngestError> {
         let mut files: Vec<(object_store::path::Path, Bytes)> = Vec::new();
-        for FlushBlock { tenant, files: block, .. } in built {
+        for FlushBlock { tenant, files: block, .. } in blocks {
             let dir = directory_for(&self.meta, schema, tenant).await.map_err(IngestError::Meta)?;
             files.extend(block.iter().map(|(add, bytes)| (add.file.key(&dir), bytes.clone())));
         }
@@ -332,20 +339,20 @@ impl Flusher {
         shard: &Shard,
         window: ClosedWindow,
         uploaded_ms: i64,
-        built: &[FlushBlock],
+        blocks: &[FlushBlock],
         schema: TableSchema,
     ) -> Result<BTreeMap<TenantId, u64>, IngestError> {
-        if built.is_empty() {
+        if blocks.is_empty() {
             return Ok(BTreeMap::new());
         }
         let app = flush_app_id(shard.epoch, shard.id);
         let mut commit = Commit::new(app, window.sequence, self.clock.now_ms(), uploaded_ms, schema);
-        for block in built {
+        for block in blocks {
             let adds: Vec<_> = block.files.iter().map(|(add, _)| add.clone()).collect();
             commit.table(block.tenant.clone(), &adds, &[]);
         }
         match self.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)? {
-            MetaReply::Committed(committed) => Ok(committed.versions.into_iter().collect()),
+            MetaReply::Committed(reply) => Ok(reply.versions.into_iter().collect()),
             MetaReply::Refused(refusal) => Err(IngestError::Commit { shard: shard.id, reason: refusal.to_string() }),
             MetaReply::Done | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
                 Err(IngestError::Commit { shard: shard.id, reason: "meta returned no table versions".into() })
@@ -356,10 +363,10 @@ impl Flusher {
 
 impl Shard {
     /// Starts of the open windows to be closed now.
-    fn windows_to_close(&self, due: impl Fn(i64) -> bool) -> Vec<i64> {
+    fn windows_to_close(&self, is_due: impl Fn(i64) -> bool) -> Vec<i64> {
         let windows = self.state.read().head.windows();
         let open = windows.iter().filter(|w| w.state == WindowState::Open);
-        open.map(|w| w.start).filter(|start| due(*start)).collect()
+        open.map(|w| w.start).filter(|start| is_due(*start)).collect()
     }
 }
 

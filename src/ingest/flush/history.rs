@@ -72,8 +72,8 @@ pub struct HistoryWriter {
 impl HistoryWriter {
     /// Starts the writer task, which uses the bucket and meta client of `flusher` and ends when this value is dropped.
     pub fn start(flusher: Arc<Flusher>, node: NodeId, config: LiveConfig) -> Self {
-        let (queue, waiting) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(HistoryTask { flusher, node, commits: VecDeque::new() }.run(waiting));
+        let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
+        tokio::spawn(HistoryTask { flusher, node, commits: VecDeque::new() }.run(receiver));
         Self { config, queue }
     }
 
@@ -83,9 +83,9 @@ impl HistoryWriter {
         let full = || IngestError::History(format!("history queue is full ({QUEUE_CAPACITY} requests)"));
         let longest_ms = self.config.limits_of(tenant).longest_block_ms();
         let period_ms = PERIODS_MS.into_iter().find(|period| *period <= longest_ms).unwrap_or(WINDOW_MS);
-        let waiting =
+        let pending =
             PendingHistory { tenant: tenant.clone(), samples: Arc::downgrade(&samples), period_ms, result_tx };
-        self.queue.try_send(waiting).map_err(|_| full())?;
+        self.queue.try_send(pending).map_err(|_| full())?;
         let timeout = self.config.write.timeout;
         match tokio::time::timeout(timeout, result).await {
             Ok(result) => result.map_err(|_| IngestError::Stopping)?,
@@ -107,18 +107,18 @@ impl HistoryTask {
             tokio::time::sleep(self.pause()).await;
             let mut tenants: BTreeMap<TenantId, Vec<(Arc<Batch>, PendingHistory)>> = BTreeMap::new();
             let more = std::iter::from_fn(|| waiting.try_recv().ok());
-            for one in std::iter::once(first).chain(more) {
+            for request in std::iter::once(first).chain(more) {
                 // Skip requests that have timed out: their senders retry.
-                if let Some(samples) = one.samples.upgrade() {
-                    tenants.entry(one.tenant.clone()).or_default().push((samples, one));
+                if let Some(samples) = request.samples.upgrade() {
+                    tenants.entry(request.tenant.clone()).or_default().push((samples, request));
                 }
             }
             for (tenant, requests) in tenants {
                 let (batches, waiting): (Vec<_>, Vec<PendingHistory>) = requests.into_iter().unzip();
-                let period_ms = waiting.iter().map(|one| one.period_ms).min().unwrap_or(WINDOW_MS);
-                let stored = self.store(tenant, batches, period_ms).await;
-                for one in waiting {
-                    let _ = one.result_tx.send(stored.clone());
+                let period_ms = waiting.iter().map(|request| request.period_ms).min().unwrap_or(WINDOW_MS);
+                let result = self.store(tenant, batches, period_ms).await;
+                for request in waiting {
+                    let _ = request.result_tx.send(result.clone());
                 }
             }
         }
@@ -130,8 +130,8 @@ impl HistoryTask {
         while self.commits.front().is_some_and(|at| now.saturating_sub(*at) > HOUR) {
             self.commits.pop_front();
         }
-        let more = self.commits.len().saturating_sub(UNTHROTTLED_COMMITS) as u32;
-        (PAUSE_STEP * more).min(MAX_PAUSE)
+        let excess_commits = self.commits.len().saturating_sub(UNTHROTTLED_COMMITS) as u32;
+        (PAUSE_STEP * excess_commits).min(MAX_PAUSE)
     }
 
     async fn store(&mut self, tenant: TenantId, batches: Vec<Arc<Batch>>, period_ms: i64) -> Result<(), IngestError> {
@@ -142,13 +142,14 @@ impl HistoryTask {
         let sequence = state.applications.get(&app).map_or(1, |last| last + 1);
         let (epoch, written_ms) = (state.shard_map.epoch, flusher.clock.now_ms());
         let spec = HistoryBlockSpec { node: self.node, epoch, sequence, written_ms, period_ms };
-        let built = work::offload(build(tenant, batches, spec)).await.map_err(|_| IngestError::Stopping)??;
+        let history_blocks = work::offload(build(tenant, batches, spec)).await.map_err(|_| IngestError::Stopping)??;
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
         let bucket_error = |e: IngestError| IngestError::History(format!("history waits for the bucket: {e}"));
-        flusher.upload(&built, &schema).await.map_err(bucket_error)?;
-        let Some(tenant) = built.first().map(|block| block.tenant.clone()) else { return Ok(()) };
+        flusher.upload(&history_blocks, &schema).await.map_err(bucket_error)?;
+        let Some(tenant) = history_blocks.first().map(|block| block.tenant.clone()) else { return Ok(()) };
         let mut commit = Commit::new(app, sequence, flusher.clock.now_ms(), written_ms, schema);
-        let adds: Vec<AddFile> = built.iter().flat_map(|block| &block.files).map(|(add, _)| add.clone()).collect();
+        let adds: Vec<AddFile> =
+            history_blocks.iter().flat_map(|block| &block.files).map(|(add, _)| add.clone()).collect();
         commit.table(tenant.clone(), &adds, &[]);
         let versions = match flusher.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)? {
             MetaReply::Committed(committed) => committed.versions,
@@ -157,8 +158,8 @@ impl HistoryTask {
         };
         self.commits.push_back(self.flusher.clock.monotonic());
         let versions: Vec<(String, u64)> = versions.into_iter().map(|(t, v)| (t.as_str().to_owned(), v)).collect();
-        let samples: u64 = built.iter().map(|block| block.samples).sum();
-        tracing::info!(%tenant, samples, blocks = built.len(), "history stored");
+        let samples: u64 = history_blocks.iter().map(|block| block.samples).sum();
+        tracing::info!(%tenant, samples, blocks = history_blocks.len(), "history stored");
         self.notify_shards(&versions).await
     }
 
@@ -171,7 +172,7 @@ impl HistoryTask {
     }
 
     async fn notify_shard(&self, group: GroupId, entry: Bytes) -> Result<(), IngestError> {
-        let notified = async {
+        let retry_loop = async {
             loop {
                 if self.try_notify_shard(group, &entry).await {
                     return;
@@ -180,27 +181,27 @@ impl HistoryTask {
             }
         };
         let unavailable = || RaftError::Unavailable { group, reason: "timed out recording new history".into() };
-        tokio::time::timeout(NOTIFY_TIMEOUT, notified).await.map_err(|_| unavailable().into())
+        tokio::time::timeout(NOTIFY_TIMEOUT, retry_loop).await.map_err(|_| unavailable().into())
     }
 
     /// Proposes the entry on each possible leader of the shard in turn. Returns whether one accepted it.
     async fn try_notify_shard(&self, group: GroupId, entry: &Bytes) -> bool {
         let mut candidates: Vec<NodeId> = Vec::new();
-        if let Some(here) = self.flusher.shards.get(group) {
-            match here.group.propose(entry.clone()).await {
+        if let Some(local_replica) = self.flusher.shards.get(group) {
+            match local_replica.group.propose(entry.clone()).await {
                 Ok(_) => return true,
                 Err(RaftError::NotLeader { leader, .. }) => candidates.extend(leader.map(|(_, peer)| peer.node)),
                 Err(_) => {}
             }
         }
         let state = self.flusher.views.current();
-        let placed = state.groups.get(&group).map(|placement| placement.voting_nodes()).unwrap_or_default();
-        candidates.extend(placed.into_iter().filter(|node| *node != self.node));
+        let voters = state.groups.get(&group).map(|placement| placement.voting_nodes()).unwrap_or_default();
+        candidates.extend(voters.into_iter().filter(|node| *node != self.node));
         let mut tried = BTreeSet::new();
         for node in candidates.into_iter().filter(|node| tried.insert(*node)) {
             let Ok(mut client) = self.flusher.meta.peers.client(node) else { continue };
-            let proposed = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
-            let result = tokio::time::timeout(NOTIFY_ATTEMPT_TIMEOUT, proposed).await;
+            let proposal = client.propose(ProposeRequest { group: group.0, entry: entry.clone() });
+            let result = tokio::time::timeout(NOTIFY_ATTEMPT_TIMEOUT, proposal).await;
             if result.is_ok_and(|reply| reply.is_ok_and(|reply| reply.into_inner().failure.is_none())) {
                 return true;
             }
@@ -209,7 +210,7 @@ impl HistoryTask {
     }
 }
 
-/// The parts of a block's name and tags.
+/// The inputs for the names and tags of one commit's blocks.
 #[derive(Debug, Clone, Copy)]
 struct HistoryBlockSpec {
     node: NodeId,
@@ -251,8 +252,8 @@ async fn build(
                     .histograms
                     .push(histogram);
             }
-            for ExemplarRow { t, v, labels: own } in batch.exemplars_of(row) {
-                let exemplar = Exemplar { labels: own.clone(), value: *v, t: *t };
+            for ExemplarRow { t, v, labels: exemplar_labels } in batch.exemplars_of(row) {
+                let exemplar = Exemplar { labels: exemplar_labels.clone(), value: *v, t: *t };
                 series_at(&mut periods, t.div_euclid(spec.period_ms), labels, row.hash).exemplars.push(exemplar);
             }
         }
@@ -275,7 +276,7 @@ impl HistorySeries<'_> {
     /// Returns the samples sorted by time. The first sample wins for a repeated timestamp.
     fn columns(&self) -> Columns {
         let floats = self.floats.iter().map(|float| (float.t, float.start, Err(float.v)));
-        let histograms = self.histograms.iter().map(|one| (one.t, one.start, Ok(Arc::clone(&one.h))));
+        let histograms = self.histograms.iter().map(|row| (row.t, row.start, Ok(Arc::clone(&row.h))));
         let mut all: Vec<(i64, i64, Result<Arc<Histogram>, f64>)> = floats.chain(histograms).collect();
         all.sort_by_key(|(t, ..)| *t);
         all.dedup_by_key(|(t, ..)| *t);
@@ -298,22 +299,22 @@ fn write(
     spec: HistoryBlockSpec,
 ) -> Result<FlushBlock, IngestError> {
     // An exemplar without samples does not create a series.
-    let with_samples = period.into_iter().filter(|(_, one)| !one.floats.is_empty() || !one.histograms.is_empty());
+    let with_samples = period.into_iter().filter(|(_, entry)| !entry.floats.is_empty() || !entry.histograms.is_empty());
     let series = with_samples.filter_map(|(labels, mut samples)| {
         samples.exemplars.sort_by_key(|exemplar| exemplar.t);
         // The decoder guarantees canonical labels.
         Some((Labels::from_canonical(labels)?, samples.hash, samples.columns(), samples.exemplars))
     });
     let series: Vec<(Labels, u64, Columns, Vec<Exemplar>)> = series.collect();
-    let mut ordered: Vec<_> = series.iter().map(|one| (block::order::Key::new(&one.0), one)).collect();
-    ordered.sort_by(|a, b| a.0.cmp(&b.0));
+    let mut sorted_series: Vec<_> = series.iter().map(|entry| (block::order::Key::new(&entry.0), entry)).collect();
+    sorted_series.sort_by(|a, b| a.0.cmp(&b.0));
     let times = || series.iter().flat_map(|(_, _, samples, _)| &samples.timestamps);
     let (first, last) = (times().min().copied().unwrap_or(0), times().max().copied().unwrap_or(0));
     let start = window_start(first);
     let name = BlockName::of_history(spec.node, spec.sequence, start);
     let options = WriterOptions::flush(name).spanning(last - start + 1).for_tenant(tenant);
     let mut writer = BlockWriter::new(options)?;
-    for (_, (labels, hash, samples, exemplars)) in &ordered {
+    for (_, (labels, hash, samples, exemplars)) in &sorted_series {
         writer.push(SeriesInput { labels, hash: *hash, samples, exemplars })?;
     }
     let block = writer.finish()?;

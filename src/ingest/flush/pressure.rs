@@ -27,19 +27,19 @@ impl HeadMemory {
         let (stats, samples) = (head.stats(), open.iter().map(|window| window.bytes).sum::<u64>());
         let (used, series) = (stats.bytes as u64, stats.series as u64);
         // Tables shrink in steps, so count only three quarters of a series' memory.
-        let each = used.saturating_sub(samples) / series.max(1) / 4 * 3;
+        let bytes_per_series = used.saturating_sub(samples) / series.max(1) / 4 * 3;
         self.used += used;
         self.samples += samples;
-        self.freeable += samples + each * series.saturating_sub(head.written_series());
+        self.freeable += samples + bytes_per_series * series.saturating_sub(head.written_series());
         open
     }
 
     /// Bytes to free to bring the heads well below `pressure`, which is three quarters of their limit. Returns `None`
     /// if less than an eighth of the limit can be freed.
     pub(crate) fn bytes_to_free(&self, pressure: u64) -> Option<u64> {
-        let eighth = pressure / 6;
-        let target_bytes = self.used.saturating_sub(eighth * 5);
-        (self.freeable >= eighth).then(|| target_bytes.min(self.freeable))
+        let eighth_of_limit = pressure / 6;
+        let target_bytes = self.used.saturating_sub(eighth_of_limit * 5);
+        (self.freeable >= eighth_of_limit).then(|| target_bytes.min(self.freeable))
     }
 
     /// Bytes of samples to flush in order to free `freed` bytes in total, since series are freed with their samples.
@@ -49,15 +49,15 @@ impl HeadMemory {
 }
 
 /// Picks the largest windows until they add up to `target_bytes`.
-pub(crate) fn largest<Window: Ord>(mut windows: Vec<(u64, Window)>, target_bytes: u64) -> BTreeSet<Window> {
+pub(crate) fn largest_windows<Window: Ord>(mut windows: Vec<(u64, Window)>, target_bytes: u64) -> BTreeSet<Window> {
     windows.sort_unstable_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
     let mut sum = 0;
-    let more = windows.into_iter().take_while(|(bytes, _)| {
+    let selected = windows.into_iter().take_while(|(bytes, _)| {
         let is_needed = sum < target_bytes;
         sum += bytes;
         is_needed
     });
-    more.map(|(_, window)| window).collect()
+    selected.map(|(_, window)| window).collect()
 }
 
 #[cfg(test)]
@@ -120,7 +120,7 @@ mod tests {
                     continue;
                 };
                 let windows = open.iter().map(|window| (window.bytes, window.start)).collect();
-                for start in largest(windows, memory.sample_bytes_for(promised)) {
+                for start in largest_windows(windows, memory.sample_bytes_for(promised)) {
                     let generation = head.close(start).unwrap();
                     assert!(head.mark_flushed(start, generation));
                 }

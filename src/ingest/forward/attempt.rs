@@ -37,8 +37,8 @@ pub(crate) enum AttemptResult {
 
 impl AttemptResult {
     /// Classifies the result of an append to the local replica.
-    pub(crate) fn from_local(appended: Result<WriteOutcome, IngestError>) -> Self {
-        let e = match appended {
+    pub(crate) fn from_local(result: Result<WriteOutcome, IngestError>) -> Self {
+        let e = match result {
             Ok(outcome) => return Self::Stored(outcome),
             Err(IngestError::Raft(e)) => e,
             Err(IngestError::Sealed) => return Self::StaleEpoch,
@@ -61,7 +61,7 @@ impl AttemptResult {
             Err(e) => return retry(RetryReason::Unreachable, None, e.reason()),
         };
         let Some(failure) = response.failure else {
-            return outcome_of(&response).map_or_else(|e| Self::Failed(IngestError::Reply(e)), Self::Stored);
+            return decode_outcome(&response).map_or_else(|e| Self::Failed(IngestError::Reply(e)), Self::Stored);
         };
         let message = failure.message;
         match Wire::try_from(failure.kind) {
@@ -99,15 +99,15 @@ pub(crate) fn response(outcome: &WriteOutcome) -> AppendReply {
     }
 }
 
-fn outcome_of(response: &AppendReply) -> Result<WriteOutcome, Malformed> {
+fn decode_outcome(response: &AppendReply) -> Result<WriteOutcome, Malformed> {
     let reason = |name: &str| Reason::named(name).ok_or(Malformed { what: "rejection reason", at: 0 });
     let mut rejected = Rejections::default();
     if !response.rejected.is_empty() {
         // Add the example first, with a count of zero, so that it is kept regardless of the order of the counts.
         rejected.add(reason(&response.example_reason)?, 0, || response.example.clone());
     }
-    for counted in &response.rejected {
-        rejected.add(reason(&counted.reason)?, counted.samples, String::new);
+    for rejection in &response.rejected {
+        rejected.add(reason(&rejection.reason)?, rejection.samples, String::new);
     }
     let (samples, histograms, exemplars) = (response.samples, response.histograms, response.exemplars);
     Ok(WriteOutcome { samples, histograms, exemplars, rejected, ..WriteOutcome::default() })

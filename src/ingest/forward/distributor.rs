@@ -41,7 +41,7 @@ use crate::peers::{PeerError, PeerProbes, Peers};
 use crate::proto::v1::{AppendReply, AppendRequest};
 use crate::raft::GroupId;
 
-/// Part lists kept for reuse.
+/// Maximum number of part lists kept for reuse.
 const MAX_SPARE_LISTS: usize = 32;
 /// One attempt may take the request's timeout divided by this.
 const ATTEMPT_TIMEOUT_DIVISOR: u32 = 3;
@@ -86,9 +86,9 @@ impl DistributorContext {
     /// This node's share of a cluster-wide series limit, in proportion to the shards it has replicas of.
     pub fn share_of(&self, limit: u64) -> u64 {
         let map = self.views.current().shard_map;
-        let here = self.shards.all().iter().filter(|shard| shard.epoch == map.epoch).count() as u64;
+        let local_shards = self.shards.all().iter().filter(|shard| shard.epoch == map.epoch).count() as u64;
         let shards = u64::from(map.shards);
-        if (1..shards).contains(&here) { limit.saturating_mul(here).div_ceil(shards) } else { limit }
+        if (1..shards).contains(&local_shards) { limit.saturating_mul(local_shards).div_ceil(shards) } else { limit }
     }
 }
 
@@ -109,7 +109,7 @@ impl ShardRows {
 #[derive(Default)]
 struct ForwardProgress {
     /// Whether sending the known series by id was attempted.
-    tried_known: bool,
+    has_tried_by_id: bool,
     /// The outcome of the rows sent by id, if the leader accepted them.
     stored: WriteOutcome,
     /// The rows that still have to be sent with labels.
@@ -147,11 +147,11 @@ impl Distributor {
         let mut map = self.context.views.current().epochs.first().copied().ok_or(IngestError::NoShards)?;
         let mut parts = self.split(request, map)?;
         loop {
-            let busy = parts.iter().enumerate().filter(|(_, part)| !part.is_empty());
+            let non_empty_parts = parts.iter().enumerate().filter(|(_, part)| !part.is_empty());
             let deliver = |(n, part)| self.deliver(request, map, ShardId(n as u32), part, deadline);
-            let delivered = join_all(busy.clone().map(deliver)).await;
+            let delivered = join_all(non_empty_parts.clone().map(deliver)).await;
             let (mut moved, mut failure) = (ShardRows::default(), None);
-            for ((_, part), delivered) in busy.zip(delivered) {
+            for ((_, part), delivered) in non_empty_parts.zip(delivered) {
                 match delivered {
                     Ok(DeliveryResult::Stored(stored)) => outcome.merge(&stored),
                     Ok(DeliveryResult::Moved) => {
@@ -161,7 +161,7 @@ impl Distributor {
                     Err(e) => failure = failure.or(Some(e)),
                 }
             }
-            self.put_back(parts);
+            self.recycle_parts(parts);
             if let Some(e) = failure {
                 return Err(e);
             }
@@ -199,20 +199,20 @@ impl Distributor {
                 return Ok(DeliveryResult::Moved);
             }
             let local = self.context.shards.get(group);
-            let known = self.known(group, local.as_deref(), attempts.failures > 0);
-            let (node, result) = match attempts.next(&known, &*self.context.rng) {
+            let candidates = self.leader_candidates(group, local.as_deref(), attempts.failures > 0);
+            let (node, result) = match attempts.next(&candidates, &*self.context.rng) {
                 RouteStep::Local => {
                     let Some(local) = local else { continue };
-                    (known.me, append_local(&local, request, part, remaining).await)
+                    (candidates.me, append_local(&local, request, part, remaining).await)
                 }
                 RouteStep::Send(node) => {
-                    if !std::mem::replace(&mut progress.tried_known, true)
+                    if !std::mem::replace(&mut progress.has_tried_by_id, true)
                         && let Some(local) = &local
-                        // Boxed, as below, to keep the future of every append small.
-                        && let Some((taken, rest)) =
-                            Box::pin(self.send_known(request, map, node, local, part, remaining)).await
+                        // Boxed to keep the future of every append small.
+                        && let Some((known_outcome, rest)) =
+                            Box::pin(self.send_by_id(request, map, node, local, part, remaining)).await
                     {
-                        (progress.stored, progress.rest) = (taken, Some(rest));
+                        (progress.stored, progress.rest) = (known_outcome, Some(rest));
                         continue;
                     }
                     if part.is_empty() {
@@ -242,8 +242,8 @@ impl Distributor {
                     return Ok(DeliveryResult::Moved);
                 }
                 AttemptResult::Failed(e) => return Err(e),
-                AttemptResult::Retry { retry_reason: setback, leader, message } => {
-                    self.context.metrics.record_retry(setback);
+                AttemptResult::Retry { retry_reason: reason, leader, message } => {
+                    self.context.metrics.record_retry(reason);
                     attempts.record_failure(node, leader, message);
                 }
             }
@@ -266,8 +266,13 @@ impl Distributor {
     }
 
     /// Collects the nodes that may lead a shard. A local leader skips the lookups unless an attempt has failed: a
-    /// leader that cannot write may have been replaced without being able to record it.
-    pub(crate) fn known(&self, group: GroupId, local: Option<&Shard>, has_failed: bool) -> LeaderCandidates {
+    /// leader whose log is not writable cannot record that it was replaced, so it may still report itself as leader.
+    pub(crate) fn leader_candidates(
+        &self,
+        group: GroupId,
+        local: Option<&Shard>,
+        has_failed: bool,
+    ) -> LeaderCandidates {
         let me = self.context.me;
         let leads_here = local.is_some_and(|shard| shard.group.is_leader());
         if leads_here && !has_failed {
@@ -284,9 +289,9 @@ impl Distributor {
         LeaderCandidates { me, leads_here, followed, hint: self.hints.get(group), placed }
     }
 
-    /// Sends the rows of series in the local replica by id, which saves the leader parsing and looking up labels.
+    /// Sends rows by series id where the local replica knows the series, so the leader need not parse their labels.
     /// Returns their outcome and the rows that must be sent with labels, or `None` if the leader did not accept them.
-    async fn send_known(
+    async fn send_by_id(
         &self,
         request: IngestRequest<'_>,
         map: ShardMap,
@@ -295,25 +300,25 @@ impl Distributor {
         part: &ShardRows,
         remaining: Duration,
     ) -> Option<(WriteOutcome, ShardRows)> {
-        // With `in_order_ms`, the leader checks the order within each series, which needs the labels.
-        let known = request.in_order_ms.is_none().then(|| local.known_rows(request, &part.rows))??;
+        // With `series_out_of_order_ms`, the leader checks the order within each series, which needs the labels.
+        let known_rows = request.series_out_of_order_ms.is_none().then(|| local.known_rows(request, &part.rows))??;
         let append = AppendRequest {
             group: local.group.id().0,
             shards: map.shards,
-            section: known.section.clone(),
+            section: known_rows.section.clone(),
             ..AppendRequest::default()
         };
         self.context.metrics.forwarded_bytes.inc_by(append.section.len() as u64);
         let timeout = remaining.min(self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR);
-        let replied =
+        let response =
             self.await_response(node, local.group.id(), timeout, (self.context.send)(node, append)).await?.ok()?;
-        if replied.failure.is_some() {
+        if response.failure.is_some() {
             return None;
         }
-        let reply = read_append_reply(&replied.section_reply, 1).ok()?.pop()?;
+        let reply = read_append_reply(&response.section_reply, 1).ok()?.pop()?;
         let mut outcome = WriteOutcome::default();
         self.hints.set(local.group.id(), node);
-        let rows = known.tally_reply(request, &reply, &mut outcome);
+        let rows = known_rows.tally_reply(request, &reply, &mut outcome);
         self.context.metrics.forwarded_rows.inc_by((part.rows.len() - rows.len()) as u64);
         Some((outcome, ShardRows { rows, metadata: part.metadata.clone() }))
     }
@@ -338,7 +343,7 @@ impl Distributor {
         let sent_at = self.context.clock.monotonic();
         let group = shard_group(map.epoch, shard);
         match self.await_response(node, group, timeout, (self.context.send)(node, request)).await {
-            Some(replied) => AttemptResult::from_remote(shard, node, replied),
+            Some(response) => AttemptResult::from_remote(shard, node, response),
             None => timed_out(self.context.clock.monotonic().saturating_sub(sent_at)),
         }
     }
@@ -352,16 +357,17 @@ impl Distributor {
         timeout: Duration,
         result: impl Future<Output = T>,
     ) -> Option<T> {
-        let followed = || self.context.shards.get(group).and_then(|local| Some(local.group.leader()?.1));
-        let (before, began) = (followed(), self.context.clock.monotonic());
-        let gone = async {
+        let current_leader = || self.context.shards.get(group).and_then(|local| Some(local.group.leader()?.1));
+        let (initial_leader, started_at) = (current_leader(), self.context.clock.monotonic());
+        let abandon = async {
             loop {
                 tokio::time::sleep(LIVENESS_CHECK_INTERVAL).await;
                 let now = self.context.clock.monotonic();
-                let is_replaced = followed().is_some_and(|leader| leader != node && Some(leader) != before);
+                let is_replaced =
+                    current_leader().is_some_and(|leader| leader != node && Some(leader) != initial_leader);
                 let was_probed = self.context.probes.of(node).is_some();
                 let is_unreachable = was_probed && !self.context.probes.is_alive(node, now, UNREACHABLE_AFTER);
-                if is_replaced || is_unreachable || now.saturating_sub(began) >= timeout {
+                if is_replaced || is_unreachable || now.saturating_sub(started_at) >= timeout {
                     return;
                 }
             }
@@ -369,7 +375,7 @@ impl Distributor {
         tokio::select! {
             biased;
             result = result => Some(result),
-            () = gone => None,
+            () = abandon => None,
         }
     }
 
@@ -428,7 +434,7 @@ impl Distributor {
         parts
     }
 
-    fn put_back(&self, mut parts: Vec<ShardRows>) {
+    fn recycle_parts(&self, mut parts: Vec<ShardRows>) {
         parts.iter_mut().for_each(|part| {
             part.rows.clear();
             part.metadata.clear();

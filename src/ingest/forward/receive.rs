@@ -36,7 +36,7 @@ impl Ingest {
 
     /// Appends rows that the sender has already resolved to series ids.
     async fn receive_section(&self, request: &AppendRequest) -> Result<AppendReply, Failure> {
-        let (shard, _) = self.led_here(request)?;
+        let (shard, _) = self.find_led_shard(request)?;
         let _permit = self.gate.enter(request.section.len()).map_err(|e| failure(&e))?;
         // A malformed section must not enter the log, where it would stop every replica.
         validate_forwarded(&request.section).map_err(malformed)?;
@@ -45,7 +45,7 @@ impl Ingest {
     }
 
     async fn receive_rows(&self, request: AppendRequest) -> Result<WriteOutcome, Failure> {
-        let (shard, map) = self.led_here(&request)?;
+        let (shard, map) = self.find_led_shard(&request)?;
         if !request.section.is_empty() {
             return Err(Failure::new(Wire::Invalid, "the request contains both rows and a section".into()));
         }
@@ -64,8 +64,8 @@ impl Ingest {
             return Err(Failure::new(Wire::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
         let limits = &*self.config.limits_of(&tenant);
-        let (series_limit, in_order_ms) = (self.series_limit(limits), self.in_order_ms(limits));
-        let takes_series = self.gate.accepts_new_series();
+        let (series_limit, series_out_of_order_ms) = (self.series_limit(limits), self.series_out_of_order_ms(limits));
+        let has_memory_for_series = self.gate.accepts_new_series();
         let quotas = self.checks_lateness().then_some(&self.quotas);
         let budget = self.budgets.of(&tenant);
         let request = IngestRequest {
@@ -75,17 +75,17 @@ impl Ingest {
             budget: &budget,
             series_limit,
             quotas,
-            accepts_new_series: takes_series,
-            in_order_ms,
+            accepts_new_series: has_memory_for_series,
+            series_out_of_order_ms,
         };
-        let all: Vec<u32> = (0..batch.series.len() as u32).collect();
+        let all_rows: Vec<u32> = (0..batch.series.len() as u32).collect();
         let metadata: Vec<u32> = (0..batch.metadata.len() as u32).collect();
-        shard.append(request, &all, &metadata).await.map_err(|e| failure(&e))
+        shard.append(request, &all_rows, &metadata).await.map_err(|e| failure(&e))
     }
 
     /// Returns the request's shard and its shard map, if this node leads it. The shard itself reports whether it is
     /// sealed.
-    fn led_here(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
+    fn find_led_shard(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
         let group = GroupId(request.group);
         let no_replica = || Failure::new(Wire::NotFound, format!("no replica of {} here", group.name()));
         let (epoch, _) = shard_of_group(group).ok_or_else(no_replica)?;

@@ -61,12 +61,12 @@ impl DeliveryAttempts {
         if candidates.leads_here && !self.tried.contains(&candidates.me) {
             return RouteStep::Local;
         }
-        let elsewhere = [self.redirect, candidates.followed, candidates.hint]
+        let remote_nodes = [self.redirect, candidates.followed, candidates.hint]
             .into_iter()
             .flatten()
             .chain(candidates.placed.iter().copied());
-        let free = |node: &NodeId| *node != candidates.me && !self.tried.contains(node);
-        if let Some(node) = elsewhere.into_iter().find(free) {
+        let is_untried = |node: &NodeId| *node != candidates.me && !self.tried.contains(node);
+        if let Some(node) = remote_nodes.into_iter().find(is_untried) {
             return RouteStep::Send(node);
         }
         self.tried.clear();

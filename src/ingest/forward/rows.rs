@@ -61,26 +61,26 @@ pub fn pack(
 fn encode(request: IngestRequest<'_>, rows: &[u32], metadata: &[u32]) -> Vec<u8> {
     let batch = request.batch;
     let mut section = SectionBuilder::for_floats(rows.len());
-    let (mut front, mut last, mut label_bytes) = (Vec::with_capacity(rows.len() * 32), "", 0);
+    let (mut front_coded, mut last, mut label_bytes) = (Vec::with_capacity(rows.len() * 32), "", 0);
     for (n, index) in rows.iter().enumerate() {
         let row = &batch.series[*index as usize];
         let labels = batch.labels_of(row);
         let shared = last.bytes().zip(labels.bytes()).take_while(|(a, b)| a == b).count();
-        put_varint(&mut front, shared as u64);
-        put_varint(&mut front, (labels.len() - shared) as u64);
-        front.extend_from_slice(&labels.as_bytes()[shared..]);
+        put_varint(&mut front_coded, shared as u64);
+        put_varint(&mut front_coded, (labels.len() - shared) as u64);
+        front_coded.extend_from_slice(&labels.as_bytes()[shared..]);
         label_bytes += labels.len();
         last = labels;
         section.rows_of(SeriesRef::New(n as u32), batch, row);
     }
     metadata.iter().for_each(|m| section.metadata(&batch.metadata[*m as usize]));
     let section = section.finish(request.tenant.as_str(), request.out_of_order_ms);
-    let mut out = Vec::with_capacity(front.len() + section.len() + 32);
+    let mut out = Vec::with_capacity(front_coded.len() + section.len() + 32);
     out.push(VERSION);
     put_varint(&mut out, label_bytes as u64);
     put_varint(&mut out, rows.len() as u64);
-    put_varint(&mut out, front.len() as u64);
-    out.extend_from_slice(&front);
+    put_varint(&mut out, front_coded.len() as u64);
+    out.extend_from_slice(&front_coded);
     out.extend_from_slice(&section);
     out
 }
@@ -106,7 +106,7 @@ pub fn unpack(bytes: Bytes, uncompressed: u64) -> Result<Bytes, Malformed> {
 pub struct ForwardedRows<'a> {
     label_bytes: usize,
     count: usize,
-    front: ByteReader<'a>,
+    front_coded: ByteReader<'a>,
     section: Section<'a>,
 }
 
@@ -120,9 +120,9 @@ impl<'a> ForwardedRows<'a> {
         let label_bytes = usize::try_from(r.varint("label bytes")?).ok().filter(|n| *n <= MAX_BYTES);
         let label_bytes = label_bytes.ok_or(r.malformed("label bytes"))?;
         let count = r.count("row count")?;
-        let front = r.part("labels")?;
+        let front_coded = r.part("labels")?;
         let section = Section::decode(r)?;
-        Ok(Self { label_bytes, count, front, section })
+        Ok(Self { label_bytes, count, front_coded, section })
     }
 
     pub fn tenant(&self) -> &'a str {
@@ -146,7 +146,7 @@ impl<'a> ForwardedRows<'a> {
         self.read_labels(batch)?;
         let Batch { series, samples, histograms, exemplars, metadata, .. } = batch;
         fill(series, |row| &mut row.samples, self.section.floats(), samples)?;
-        fill(series, |row| &mut row.histograms, self.section.histograms().map(valid), histograms)?;
+        fill(series, |row| &mut row.histograms, self.section.histograms().map(validate_histogram), histograms)?;
         fill(series, |row| &mut row.exemplars, self.section.exemplars(), exemplars)?;
         for row in self.section.metadata() {
             metadata.push(row?);
@@ -156,18 +156,18 @@ impl<'a> ForwardedRows<'a> {
 
     /// Adds a series to `batch` for each label set.
     fn read_labels(&mut self, batch: &mut Batch) -> Result<(), Malformed> {
-        let wrong = Malformed { what: "labels of a row", at: 0 };
+        let error = Malformed { what: "labels of a row", at: 0 };
         let mut bytes = std::mem::take(&mut batch.labels).into_bytes();
-        let (front, mut last) = (&mut self.front, 0..0);
+        let (front_coded, mut last) = (&mut self.front_coded, 0..0);
         batch.series.reserve(self.count);
         for _ in 0..self.count {
-            let shared = front.varint("shared bytes")?;
-            let shared = usize::try_from(shared).ok().filter(|n| *n <= last.len()).ok_or(wrong)?;
-            let length = front.count("label bytes")?;
-            let rest = front.take(length, "label bytes")?;
+            let shared = front_coded.varint("shared bytes")?;
+            let shared = usize::try_from(shared).ok().filter(|n| *n <= last.len()).ok_or(error)?;
+            let length = front_coded.count("label bytes")?;
+            let rest = front_coded.take(length, "label bytes")?;
             let start = bytes.len();
             if start + shared + rest.len() > self.label_bytes {
-                return Err(wrong);
+                return Err(error);
             }
             bytes.extend_from_within(last.start..last.start + shared);
             bytes.extend_from_slice(rest);
@@ -175,11 +175,11 @@ impl<'a> ForwardedRows<'a> {
             let labels = start as u32..last.end as u32;
             batch.series.push(SeriesRow { labels, hash: 0, samples: 0..0, histograms: 0..0, exemplars: 0..0 });
         }
-        batch.labels = String::from_utf8(bytes).map_err(|_| wrong)?;
+        batch.labels = String::from_utf8(bytes).map_err(|_| error)?;
         let seed = tenant_seed(self.section.tenant);
         for row in &mut batch.series {
             let labels = batch.labels.get(row.labels.start as usize..row.labels.end as usize);
-            let labels = labels.filter(|labels| is_canonical(labels)).ok_or(wrong)?;
+            let labels = labels.filter(|labels| is_canonical(labels)).ok_or(error)?;
             row.hash = series_hash_seeded(seed, labels);
         }
         Ok(())
@@ -188,7 +188,7 @@ impl<'a> ForwardedRows<'a> {
 
 type DecodedRow<T> = Result<(SeriesRef, T), Malformed>;
 
-fn valid(item: DecodedRow<HistogramRow>) -> DecodedRow<HistogramRow> {
+fn validate_histogram(item: DecodedRow<HistogramRow>) -> DecodedRow<HistogramRow> {
     let (series, row) = item?;
     row.h.validate().map_err(|_| Malformed { what: "histogram", at: 0 })?;
     Ok((series, row))
@@ -201,14 +201,14 @@ fn fill<T>(
     items: impl Iterator<Item = DecodedRow<T>>,
     table: &mut Vec<T>,
 ) -> Result<(), Malformed> {
-    let wrong = Malformed { what: "series of a row", at: 0 };
+    let error = Malformed { what: "series of a row", at: 0 };
     let mut last = None;
     for item in items {
-        let (SeriesRef::New(n), value) = item? else { return Err(wrong) };
+        let (SeriesRef::New(n), value) = item? else { return Err(error) };
         if last.is_some_and(|last| n < last) {
-            return Err(wrong);
+            return Err(error);
         }
-        let range = range_of(series.get_mut(n as usize).ok_or(wrong)?);
+        let range = range_of(series.get_mut(n as usize).ok_or(error)?);
         let at = table.len() as u32;
         if last != Some(n) {
             range.start = at;

@@ -17,7 +17,8 @@ use crate::model::{Batch, Labels, METRIC_NAME, SeriesRow};
 const EARLIEST_MS: i64 = -62_135_596_800_000;
 
 /// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
-/// `rejected`. Returns the timestamp of the oldest remaining sample, or `i64::MAX` if there is none.
+/// `rejected`. Removed samples stay in the batch's tables, outside every series' range. Returns the oldest timestamp in
+/// those tables, or `i64::MAX` if they are empty.
 pub(crate) fn admit(
     batch: &mut Batch,
     limits: &Limits,
@@ -31,7 +32,7 @@ pub(crate) fn admit(
         let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
         if let Err(reason) = check_labels(canonical, limits) {
             let count = (row.samples.len() + row.histograms.len()).max(1);
-            rejected.add(reason, count as u64, || explain(reason, canonical, limits));
+            rejected.add(reason, count as u64, || describe_violation(reason, canonical, limits));
             return false;
         }
         let times = retention_start_ms.max(EARLIEST_MS)..=latest;
@@ -53,15 +54,15 @@ pub(crate) fn admit(
             }
             rejected.add(Reason::TooFarInFuture, 1, || {
                 // Include this node's time, so that the sender can see when this node's clock is wrong.
-                let here = format_time(now_ms);
+                let local_time = format_time(now_ms);
                 let (series, grace) = (describe(canonical), grace / 1000);
                 let limit = "limits.creation_grace_period";
-                format!("{series} at {t} is more than {grace} s ahead of {here}, this node's time ({limit})")
+                format!("{series} at {t} is more than {grace} s ahead of {local_time}, this node's time ({limit})")
             });
         };
-        row.samples = keep(samples, &row.samples, |s| s.t, &times, &mut refuse);
-        row.histograms = keep(histograms, &row.histograms, |h| h.t, &times, &mut refuse);
-        row.exemplars = keep(exemplars, &row.exemplars, |e| e.t, &times, &mut refuse);
+        row.samples = retain_in_range(samples, &row.samples, |s| s.t, &times, &mut refuse);
+        row.histograms = retain_in_range(histograms, &row.histograms, |h| h.t, &times, &mut refuse);
+        row.exemplars = retain_in_range(exemplars, &row.exemplars, |e| e.t, &times, &mut refuse);
         has_data(row)
     });
     batch.times().fold(i64::MAX, i64::min)
@@ -72,7 +73,7 @@ fn has_data(row: &SeriesRow) -> bool {
 }
 
 /// Moves the rows of `range` that are within `times` to its front, in order, and returns their range.
-fn keep<T>(
+fn retain_in_range<T>(
     rows: &mut [T],
     range: &Range<u32>,
     time: impl Fn(&T) -> i64,
@@ -96,10 +97,10 @@ fn keep<T>(
 
 /// Checks a label set in canonical form.
 fn check_labels(canonical: &str, limits: &Limits) -> Result<(), Reason> {
-    let (mut count, mut named) = (0, false);
+    let (mut count, mut has_metric_name) = (0, false);
     for (name, value) in LabelIter::over(canonical) {
         count += 1;
-        named |= name == METRIC_NAME;
+        has_metric_name |= name == METRIC_NAME;
         if name.len() > limits.max_label_name_length {
             return Err(Reason::LabelNameTooLong);
         }
@@ -107,7 +108,7 @@ fn check_labels(canonical: &str, limits: &Limits) -> Result<(), Reason> {
             return Err(Reason::LabelValueTooLong);
         }
     }
-    if !named {
+    if !has_metric_name {
         return Err(Reason::MissingMetricName);
     }
     if count > limits.max_label_names_per_series {
@@ -117,21 +118,23 @@ fn check_labels(canonical: &str, limits: &Limits) -> Result<(), Reason> {
 }
 
 #[cold]
-fn explain(reason: Reason, canonical: &str, limits: &Limits) -> String {
+fn describe_violation(reason: Reason, canonical: &str, limits: &Limits) -> String {
     let series = describe(canonical);
     let longest = |of: fn((&str, &str)) -> usize| LabelIter::over(canonical).map(of).max().unwrap_or(0);
     match reason {
         Reason::LabelNameTooLong => {
-            let (have, limit) = (longest(|(n, _)| n.len()), limits.max_label_name_length);
-            format!("{series} has a label name of {have} bytes, the limit is {limit} (limits.max_label_name_length)")
+            let (actual, limit) = (longest(|(n, _)| n.len()), limits.max_label_name_length);
+            format!("{series} has a label name of {actual} bytes, the limit is {limit} (limits.max_label_name_length)")
         }
         Reason::LabelValueTooLong => {
-            let (have, limit) = (longest(|(_, v)| v.len()), limits.max_label_value_length);
-            format!("{series} has a label value of {have} bytes, the limit is {limit} (limits.max_label_value_length)")
+            let (actual, limit) = (longest(|(_, v)| v.len()), limits.max_label_value_length);
+            format!(
+                "{series} has a label value of {actual} bytes, the limit is {limit} (limits.max_label_value_length)"
+            )
         }
         Reason::MaxLabelNamesPerSeries => {
-            let (have, limit) = (LabelIter::over(canonical).count(), limits.max_label_names_per_series);
-            format!("{series} has {have} labels, the limit is {limit} (limits.max_label_names_per_series)")
+            let (actual, limit) = (LabelIter::over(canonical).count(), limits.max_label_names_per_series);
+            format!("{series} has {actual} labels, the limit is {limit} (limits.max_label_names_per_series)")
         }
         _ => format!("{series} has no metric name"),
     }

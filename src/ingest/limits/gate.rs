@@ -29,7 +29,7 @@ pub struct Gate {
     backlog: AtomicU64,
     closed: AtomicBool,
     /// Whether head memory and backlog, respectively, were last logged as over their limits.
-    over: [AtomicBool; 2],
+    over_limit: [AtomicBool; 2],
     metrics: Metrics,
 }
 
@@ -50,8 +50,8 @@ impl WritePermit<'_> {
 impl Gate {
     pub fn new(options: GateOptions, metrics: Metrics) -> Self {
         let zero = || AtomicU64::new(0);
-        let (closed, over) = (AtomicBool::new(false), Default::default());
-        Self { options, inflight: zero(), head: zero(), backlog: zero(), closed, over, metrics }
+        let (closed, over_limit) = (AtomicBool::new(false), Default::default());
+        Self { options, inflight: zero(), head: zero(), backlog: zero(), closed, over_limit, metrics }
     }
 
     /// Whether heads may create series. Between their memory limit and a quarter above it, they accept only existing
@@ -65,8 +65,13 @@ impl Gate {
         self.head.store(head_bytes, Ordering::Relaxed);
         self.backlog.store(backlog_bytes, Ordering::Relaxed);
         let (heads, backlog) = (self.options.head_bytes, self.options.backlog_bytes);
-        log_limit_change(&self.over[0], (head_bytes, heads), "head.max_memory_bytes", "new series are refused");
-        log_limit_change(&self.over[1], (backlog_bytes, backlog), "flush.max_backlog_bytes", "all writes are refused");
+        log_limit_change(&self.over_limit[0], (head_bytes, heads), "head.max_memory_bytes", "new series are refused");
+        log_limit_change(
+            &self.over_limit[1],
+            (backlog_bytes, backlog),
+            "flush.max_backlog_bytes",
+            "all writes are refused",
+        );
     }
 
     /// Rejects all further requests.
@@ -114,11 +119,11 @@ impl Gate {
 }
 
 /// Logs once when usage exceeds a limit, and again when it falls to seven eighths of it.
-fn log_limit_change(is_over: &AtomicBool, (held, most): (u64, u64), setting: &str, effect: &str) {
-    if held > most && !is_over.swap(true, Ordering::Relaxed) {
-        tracing::warn!(held, most, setting, effect, "the node is over a capacity limit");
-    } else if held <= most / 8 * 7 && is_over.swap(false, Ordering::Relaxed) {
-        tracing::info!(held, most, setting, "the node is back under a capacity limit");
+fn log_limit_change(is_over: &AtomicBool, (held, limit): (u64, u64), setting: &str, effect: &str) {
+    if held > limit && !is_over.swap(true, Ordering::Relaxed) {
+        tracing::warn!(held, most = limit, setting, effect, "the node is over a capacity limit");
+    } else if held <= limit / 8 * 7 && is_over.swap(false, Ordering::Relaxed) {
+        tracing::info!(held, most = limit, setting, "the node is back under a capacity limit");
     }
 }
 
@@ -161,15 +166,15 @@ mod tests {
         assert!(gate.enter(1).is_err());
         gate.observe(125, 0);
         assert!(gate.enter(1).is_ok() && !gate.accepts_new_series(), "existing series are still accepted");
-        let over = || gate.over.each_ref().map(|over| over.load(Ordering::Relaxed));
-        assert_eq!(over(), [true, false]);
+        let over_limit = || gate.over_limit.each_ref().map(|over_limit| over_limit.load(Ordering::Relaxed));
+        assert_eq!(over_limit(), [true, false]);
         gate.observe(100, 51);
         assert!(gate.accepts_new_series());
         assert!(gate.enter(1).is_err());
         gate.observe(100, 50);
         assert!(gate.enter(1).is_ok());
-        assert_eq!(over(), [true, true], "still above seven eighths of the limits");
+        assert_eq!(over_limit(), [true, true], "still above seven eighths of the limits");
         gate.observe(80, 40);
-        assert_eq!(over(), [false, false]);
+        assert_eq!(over_limit(), [false, false]);
     }
 }

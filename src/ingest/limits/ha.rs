@@ -22,7 +22,7 @@ use crate::ingest::{Ingest, IngestError};
 use crate::model::labels::{LabelIter, push_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, TenantId};
 
-/// Each replica beyond the limit of clusters costs a proposal, so a request with more of them is rejected as a whole.
+/// A request with more rejected replicas than this fails as a whole, because each rejection costs a Raft proposal.
 const MAX_REJECTED_REPLICAS: usize = 100;
 
 /// One sender of an HA pair.
@@ -42,7 +42,7 @@ pub trait HaElections: Send + Sync {
     fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>>;
 }
 
-/// Counts of rows dropped because their replica is not elected.
+/// Counts of samples and exemplars dropped because their replica is not elected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HaDropCounts {
     pub(crate) samples: u64,
@@ -119,13 +119,13 @@ fn keep_elected(
             dropped.exemplars += row.exemplars.len() as u64;
             return false;
         }
-        let mut kept = String::with_capacity(canonical.len());
+        let mut stripped_labels = String::with_capacity(canonical.len());
         for (name, value) in LabelIter::over(canonical).filter(|(name, _)| *name != limits.ha_replica_label) {
-            push_canonical(&mut kept, name, value);
+            push_canonical(&mut stripped_labels, name, value);
         }
-        row.hash = series_hash_seeded(seed, &kept);
-        row.labels = Range { start: labels.len() as u32, end: (labels.len() + kept.len()) as u32 };
-        labels.push_str(&kept);
+        row.hash = series_hash_seeded(seed, &stripped_labels);
+        row.labels = Range { start: labels.len() as u32, end: (labels.len() + stripped_labels.len()) as u32 };
+        labels.push_str(&stripped_labels);
         true
     });
     dropped

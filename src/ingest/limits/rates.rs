@@ -70,7 +70,7 @@ pub struct RateLimiter {
 }
 
 /// This node's max-min fair share of `rate`, given the ascending demand on the other nodes.
-fn share(rate: f64, peer_demand: &[f64]) -> f64 {
+fn fair_share(rate: f64, peer_demand: &[f64]) -> f64 {
     let (mut left, mut sharers) = (rate, peer_demand.len() as f64 + 1.0);
     for demand in peer_demand.iter().take_while(|demand| **demand < rate) {
         if *demand >= left / sharers {
@@ -83,21 +83,21 @@ fn share(rate: f64, peer_demand: &[f64]) -> f64 {
 
 impl TokenBucket {
     fn demand_at(&self, now: Duration) -> f64 {
-        let passed = now.saturating_sub(self.updated_at).as_secs_f64();
-        self.demand * (-passed / DEMAND_WINDOW.as_secs_f64()).exp()
+        let elapsed_s = now.saturating_sub(self.updated_at).as_secs_f64();
+        self.demand * (-elapsed_s / DEMAND_WINDOW.as_secs_f64()).exp()
     }
 
     /// Takes `n` tokens, or returns how long to wait.
     fn take(&mut self, n: f64, rate: RateLimit, now: Duration) -> Result<(), Duration> {
-        let own = share(rate.per_second, &self.peer_demand);
-        let passed = now.saturating_sub(self.updated_at).as_secs_f64();
+        let local_rate = fair_share(rate.per_second, &self.peer_demand);
+        let elapsed_s = now.saturating_sub(self.updated_at).as_secs_f64();
         let burst = if rate.burst > 0.0 { rate.burst } else { rate.per_second * DEFAULT_BURST_S };
-        let capacity = burst * own / rate.per_second;
-        let tokens = self.tokens.map_or(capacity, |tokens| (tokens + own * passed).min(capacity));
+        let capacity = burst * local_rate / rate.per_second;
+        let tokens = self.tokens.map_or(capacity, |tokens| (tokens + local_rate * elapsed_s).min(capacity));
         (self.demand, self.updated_at) = (self.demand_at(now) + n / DEMAND_WINDOW.as_secs_f64(), now);
         let is_admitted = tokens > 0.0;
         let tokens = if is_admitted { tokens - n } else { tokens };
-        let wait = Duration::from_secs_f64((-tokens / own).clamp(0.0, MAX_WAIT_S));
+        let wait = Duration::from_secs_f64((-tokens / local_rate).clamp(0.0, MAX_WAIT_S));
         (self.tokens, self.free_at) = (Some(tokens), now + wait);
         if is_admitted { Ok(()) } else { Err(wait) }
     }
@@ -138,20 +138,20 @@ impl RateLimiter {
         }
         let now = self.clock.monotonic();
         let mut tenants = self.tenants.lock();
-        let taken = match tenants.get_mut(tenant) {
+        let result = match tenants.get_mut(tenant) {
             Some(buckets) => bucket(buckets).take(n as f64, rate, now),
             None => bucket(tenants.entry(tenant.clone()).or_default()).take(n as f64, rate, now),
         };
-        taken.map_err(|wait| IngestError::RateLimited {
+        result.map_err(|wait| IngestError::RateLimited {
             what,
             setting,
             per_second: rate.per_second,
             wait_s: wait.as_secs() + 1,
-            is_final: limits.rate_limits_answer_429,
+            respond_with_429: limits.rate_limits_answer_429,
         })
     }
 
-    /// The demand of each rate-limited tenant on this node.
+    /// The demand on this node of each tenant that has a rate limit.
     pub fn demands(&self) -> Vec<TenantRate> {
         let (now, tenants) = (self.clock.monotonic(), self.tenants.lock());
         let demand = |(tenant, buckets): (&TenantId, &TenantTokenBuckets)| TenantRate {
@@ -181,7 +181,7 @@ impl RateLimiter {
         }
     }
 
-    /// Polls the other nodes' demand while any tenant is rate-limited, until dropped. Nodes that do not respond, or
+    /// Polls the other nodes' demand while any tenant has a rate limit, until dropped. Nodes that do not respond, or
     /// whose release lacks rate limits, count as having no demand.
     pub async fn poll_peers(self: Arc<Self>, me: NodeId, views: Views, peers: Peers) {
         loop {
@@ -213,10 +213,10 @@ mod tests {
 
     #[test]
     fn a_node_gets_the_rate_that_others_leave_unused() {
-        assert_eq!(share(900.0, &[]), 900.0);
-        assert_eq!(share(900.0, &[0.0, 100.0]), 800.0);
-        assert_eq!(share(900.0, &[100.0, 5000.0]), 400.0);
-        assert_eq!(share(900.0, &[900.0, 900.0]), 300.0);
+        assert_eq!(fair_share(900.0, &[]), 900.0);
+        assert_eq!(fair_share(900.0, &[0.0, 100.0]), 800.0);
+        assert_eq!(fair_share(900.0, &[100.0, 5000.0]), 400.0);
+        assert_eq!(fair_share(900.0, &[900.0, 900.0]), 300.0);
     }
 
     #[test]

@@ -49,15 +49,18 @@ impl SenderClocks {
     /// Records a request's newest timestamp and its offset from the local clock. `now` is monotonic time.
     pub fn record(&self, sender: IpAddr, (newest, ahead_ms): (i64, i64), now: Duration) {
         let mut senders = self.0.lock();
-        let is_fresh = |sent: &SenderObservation| now.saturating_sub(sent.at) < OBSERVATION_TTL;
+        let is_fresh = |observation: &SenderObservation| now.saturating_sub(observation.at) < OBSERVATION_TTL;
         if senders.len() >= MAX_SENDERS && !senders.contains_key(&sender) {
-            senders.retain(|_, sent| is_fresh(sent));
+            senders.retain(|_, observation| is_fresh(observation));
             if senders.len() >= MAX_SENDERS {
                 return;
             }
         }
-        let before = senders.get(&sender).filter(|sent| is_fresh(sent)).map_or(i64::MIN, |sent| sent.newest);
-        senders.insert(sender, SenderObservation { at: now, ahead_ms, newest: newest.max(before) });
+        let previous_newest = senders
+            .get(&sender)
+            .filter(|observation| is_fresh(observation))
+            .map_or(i64::MIN, |observation| observation.newest);
+        senders.insert(sender, SenderObservation { at: now, ahead_ms, newest: newest.max(previous_newest) });
     }
 
     /// Logs a rate-limited warning that a sender's samples are too new. Either clock may be the wrong one.
@@ -73,14 +76,18 @@ impl SenderClocks {
     /// The newest timestamp recently received from any sender, milliseconds.
     pub fn newest(&self, now: Duration) -> Option<i64> {
         let senders = self.0.lock();
-        senders.values().filter(|sent| now.saturating_sub(sent.at) < OBSERVATION_TTL).map(|sent| sent.newest).max()
+        senders
+            .values()
+            .filter(|observation| now.saturating_sub(observation.at) < OBSERVATION_TTL)
+            .map(|observation| observation.newest)
+            .max()
     }
 
     /// Returns the skew if there are at least two recent senders and all are off by about the same amount.
     pub fn skew(&self, now: Duration) -> Option<SenderClockSkew> {
         let senders = self.0.lock();
-        let fresh = senders.values().filter(|sent| now.saturating_sub(sent.at) < OBSERVATION_TTL);
-        let ahead: Vec<i64> = fresh.map(|sent| sent.ahead_ms).collect();
+        let fresh = senders.values().filter(|observation| now.saturating_sub(observation.at) < OBSERVATION_TTL);
+        let ahead: Vec<i64> = fresh.map(|observation| observation.ahead_ms).collect();
         let (min, max) = (ahead.iter().min().copied()?, ahead.iter().max().copied()?);
         let agree = ahead.len() > 1 && max - min <= 2 * CLOCK_TOLERANCE_MS;
         (agree && (min > MIN_AHEAD_MS || max < -MIN_BEHIND_MS))

@@ -32,7 +32,7 @@ struct BudgetCounts {
     /// Series that are granted but not applied yet: hash → number of requests that contain it. On a hash collision,
     /// which is rarer than a disk failure, two series count as one until they are applied.
     reserved: HashMap<u64, u32>,
-    /// Number of the coordinator's last grant that these counts include.
+    /// Sequence number of the last quota grant that these counts include.
     accounted: u64,
     /// Incremented whenever reserved series are applied.
     apply_count: u64,
@@ -78,8 +78,8 @@ impl SeriesBudget {
         SeriesReservation { budget: Arc::clone(self), hashes: shared }
     }
 
-    /// Returns the reserved series plus `in_heads()`, and the number of the last grant included. If series are applied
-    /// continuously, some may count twice, but none is missed.
+    /// Returns the reserved series plus `in_heads()`, and the sequence number of the last grant included. If series are
+    /// applied continuously, some may count twice, but none is missed.
     pub fn count(&self, in_heads: impl Fn() -> u64) -> (u64, u64) {
         let read_reserved = || {
             let counts = self.counts.lock();
@@ -106,7 +106,7 @@ impl SeriesBudget {
     }
 
     /// Records that a replica created `created` series, and releases the reservations of `hashes`, which now exist.
-    pub fn applied(&self, created: u64, hashes: impl Iterator<Item = u64>) {
+    pub fn record_applied(&self, created: u64, hashes: impl Iterator<Item = u64>) {
         let mut counts = self.counts.lock();
         counts.held += created;
         // A follower has nothing reserved and reads no hashes.
@@ -125,7 +125,7 @@ impl SeriesBudget {
     }
 
     /// Subtracts series that a replica no longer holds.
-    pub fn retired(&self, n: u64) {
+    pub fn record_retired(&self, n: u64) {
         let mut counts = self.counts.lock();
         let held = counts.held;
         if n > held {
@@ -165,7 +165,7 @@ impl ReserveGuard<'_> {
     }
 }
 
-/// Reserved series, released on drop unless they were [applied](Self::applied).
+/// Reserved series, released on drop unless [`Self::record_applied`] is called.
 #[derive(Debug)]
 #[must_use = "a dropped reservation releases its series"]
 pub struct SeriesReservation {
@@ -185,7 +185,7 @@ impl SeriesReservation {
     }
 
     /// Marks the series as applied on this node, which has already counted them as held.
-    pub fn applied(mut self) {
+    pub fn record_applied(mut self) {
         self.hashes.clear();
     }
 }
@@ -255,12 +255,12 @@ mod tests {
         let (first, granted) = reserve(&budget, 0..7, 10);
         let (second, left) = reserve(&budget, 10..17, 10);
         assert_eq!((granted, left, reserve(&budget, [20], 10).1), (7, 3, 0));
-        budget.applied(5, 0..7);
-        first.applied();
+        budget.record_applied(5, 0..7);
+        first.record_applied();
         assert_eq!(budget.active(), 8, "two of the seven existed");
         drop(second);
         assert_eq!(budget.active(), 5);
-        budget.retired(5);
+        budget.record_retired(5);
         assert_eq!(reserve(&budget, 0..3, 0).1, 3);
         assert_eq!(budget.active(), 0);
     }
@@ -273,7 +273,7 @@ mod tests {
         assert_eq!((granted, budget.active()), (2, 2), "the third would be one too many");
         drop(first);
         assert_eq!(budget.active(), 2, "the second still reserves both");
-        budget.applied(2, [2, 1].into_iter());
+        budget.record_applied(2, [2, 1].into_iter());
         assert_eq!(budget.active(), 2, "held and no longer reserved");
         drop(second);
         assert_eq!(budget.active(), 2);
@@ -287,7 +287,7 @@ mod tests {
         let _reservation = reserving.finish();
         let in_heads = || {
             if calls.fetch_add(1, Ordering::Relaxed) == 0 {
-                budget.applied(1, [1].into_iter());
+                budget.record_applied(1, [1].into_iter());
             }
             1
         };
@@ -299,7 +299,7 @@ mod tests {
     fn series_from_another_leader_count_and_clear_local_reservations() {
         let budget = Arc::new(SeriesBudget::default());
         let (lost, _) = reserve(&budget, [1], 3);
-        budget.applied(2, [1, 2].into_iter());
+        budget.record_applied(2, [1, 2].into_iter());
         assert_eq!(budget.active(), 2);
         drop(lost);
         assert_eq!((budget.active(), reserve(&budget, [3, 4], 3).1), (2, 1));
@@ -324,8 +324,8 @@ mod tests {
                         let (reservation, granted) = reserve(budget, n..n + 3, 500);
                         assert!(budget.active() <= 500);
                         if granted > 0 {
-                            budget.applied(1, n..n + granted as u64);
-                            reservation.applied();
+                            budget.record_applied(1, n..n + granted as u64);
+                            reservation.record_applied();
                         }
                     }
                 });

@@ -11,7 +11,7 @@
 //!   limit therefore never blocks the cluster.
 //! - Existing series need no quota.
 //!
-//! *Not here:* identifying new series (`shard::ingester`), series that are granted but not applied yet
+//! *Not here:* identifying new series (`shard::ingester`), counting series that are granted but not applied yet
 //! (`limits::series_budget`).
 
 use std::collections::{BTreeMap, HashMap};
@@ -109,26 +109,26 @@ impl QuotaCoordinator {
     fn total(&self, now: Duration) -> u64 {
         let is_pending = |(_, at): &&(QuotaGrant, Duration)| now.saturating_sub(*at) < GRANT_TTL;
         let granted =
-            |share: &NodeSeriesCount| share.granted.as_ref().filter(is_pending).map_or(0, |(grant, _)| grant.series);
-        self.nodes.values().map(|share| share.active + granted(share)).sum()
+            |count: &NodeSeriesCount| count.granted.as_ref().filter(is_pending).map_or(0, |(grant, _)| grant.series);
+        self.nodes.values().map(|count| count.active + granted(count)).sum()
     }
 
     /// Records a node's series count, which includes its grants up to number `usage.accounted`.
     fn record(&mut self, node: NodeId, usage: RoomReply, now: Duration) {
-        let share = self.nodes.entry(node).or_default();
-        if share.leads != usage.leads {
+        let count = self.nodes.entry(node).or_default();
+        if count.leads != usage.leads {
             (self.refreshed, self.leader_changed_at) = (None, Some(now));
         }
-        (share.active, share.leads, share.reported_at) = (usage.active, usage.leads, now);
-        share.granted = share.granted.take().filter(|(grant, _)| grant.number > usage.accounted);
+        (count.active, count.leads, count.reported_at) = (usage.active, usage.leads, now);
+        count.granted = count.granted.take().filter(|(grant, _)| grant.number > usage.accounted);
     }
 
     /// Records a poll, started at `polled_at`, of all nodes other than `except`. Nodes that did not respond count as
     /// empty. A count from a quota request made since `polled_at` may be newer, and is kept.
     fn refresh(&mut self, responses: &[(NodeId, RoomReply)], except: NodeId, polled_at: Duration, now: Duration) {
-        let is_older = |share: &NodeSeriesCount| share.reported_at < polled_at;
+        let is_older = |count: &NodeSeriesCount| count.reported_at < polled_at;
         let responded = |node: &NodeId| responses.iter().any(|(other, _)| other == node);
-        self.nodes.retain(|node, share| *node == except || !is_older(share) || responded(node));
+        self.nodes.retain(|node, count| *node == except || !is_older(count) || responded(node));
         for (node, reply) in responses {
             if self.nodes.get(node).is_none_or(is_older) {
                 self.record(*node, *reply, now);
@@ -162,9 +162,9 @@ impl SeriesQuotas {
         let request =
             RoomRequest { tenant: tenant.as_str().to_owned(), node: self.me.0, number, active, wanted, limit, leads };
         for coordinator in self.coordinators_of(tenant).into_iter().take_while(|coordinator| *coordinator != self.me) {
-            let responded =
+            let response =
                 tokio::time::timeout(RPC_TIMEOUTS[0], (self.send)(coordinator, request.clone())).await.ok().flatten();
-            if let Some(reply) = responded {
+            if let Some(reply) = response {
                 return QuotaGrant { series: reply.granted, number };
             }
         }
@@ -215,8 +215,8 @@ impl SeriesQuotas {
         let usage = RoomReply { granted: 0, active: request.active, accounted: request.number, leads: request.leads };
         coordinator.record(NodeId(request.node), usage, now);
         let age = age(coordinator)?;
-        let is_settled = coordinator.leader_changed_at.is_none_or(|at| now.saturating_sub(at) >= GRANT_TTL);
-        coordinator.grant(request, now, is_settled && age < REFRESH_INTERVAL)
+        let has_stable_leaders = coordinator.leader_changed_at.is_none_or(|at| now.saturating_sub(at) >= GRANT_TTL);
+        coordinator.grant(request, now, has_stable_leaders && age < REFRESH_INTERVAL)
     }
 
     /// Polls all nodes other than `except` for a tenant's series count. Nodes that do not respond are omitted.

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* an entry contains everything `apply` needs, including the tenant's out-of-order limit, so applying
 //! depends only on the entry and the state. Existing series are referenced by id; labels appear only for series the
-//! leader has not applied yet. See also `format.md`.
+//! leader has not applied yet.
 //!
 //! *Not here:* resolving labels to ids (`ingest::shard::ingester`), applying (`ingest::shard::machine`).
 
@@ -83,7 +83,6 @@ impl SectionBuilder {
         self.floats + self.histogram_count
     }
 
-    /// Whether nothing was pushed.
     pub fn is_empty(&self) -> bool {
         self.rows() + self.exemplar_count + self.metadata_count == 0
     }
@@ -284,13 +283,13 @@ pub fn validate_forwarded(section: &[u8]) -> Result<(), Malformed> {
 pub fn with_lateness(section: Vec<u8>, lateness: impl FnOnce(&str, i64) -> i64) -> Result<Vec<u8>, Malformed> {
     let mut r = ByteReader::new(&section);
     let (tenant, limit) = (r.str("tenant")?, r.varint("out-of-order limit")? as i64);
-    let changed = lateness(tenant, limit);
-    if changed == limit {
+    let new_limit = lateness(tenant, limit);
+    if new_limit == limit {
         return Ok(section);
     }
     let mut out = Vec::with_capacity(section.len() + 9);
     put_str(&mut out, tenant);
-    put_varint(&mut out, changed.max(0) as u64);
+    put_varint(&mut out, new_limit.max(0) as u64);
     out.extend_from_slice(r.rest());
     Ok(out)
 }

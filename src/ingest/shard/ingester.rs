@@ -55,7 +55,7 @@ pub struct IngestRequest<'a> {
     /// Whether there is memory for new series.
     pub accepts_new_series: bool,
     /// A stricter lateness limit for samples that are out of order within their series, milliseconds.
-    pub in_order_ms: Option<i64>,
+    pub series_out_of_order_ms: Option<i64>,
 }
 
 /// Maps a section row back to its series and sample in the batch.
@@ -81,7 +81,7 @@ impl Shard {
         metadata: &[u32],
     ) -> Result<WriteOutcome, IngestError> {
         if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows) {
-            let request = IngestRequest { in_order_ms: None, ..request };
+            let request = IngestRequest { series_out_of_order_ms: None, ..request };
             let rows: Vec<u32> = (0..batch.series.len() as u32).collect();
             outcome.merge(&Box::pin(self.append(IngestRequest { batch: &batch, ..request }, &rows, &[])).await?);
             // The filtered batch has no metadata.
@@ -107,14 +107,14 @@ impl Shard {
 
     /// Encodes the rows of series that exist in this replica as a log section. Returns `None` if there are none.
     pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<KnownRows> {
-        let (kept, unknown) = self.resolve(request, rows, false);
-        let mut section = SectionBuilder::for_floats(kept.len());
-        put_rows(request, &kept, &mut section);
+        let (resolved, unknown) = self.resolve(request, rows, false);
+        let mut section = SectionBuilder::for_floats(resolved.len());
+        put_rows(request, &resolved, &mut section);
         if section.is_empty() {
             return None;
         }
         let section = section.finish(request.tenant.as_str(), request.out_of_order_ms).into();
-        Some(KnownRows { section, kept, unknown })
+        Some(KnownRows { section, resolved, unknown })
     }
 
     /// Appends a section that another node built with [`Shard::known_rows`].
@@ -125,10 +125,10 @@ impl Shard {
         self.queue.append(section).await
     }
 
-    /// Rejects out-of-order samples beyond `in_order_ms`. Returns the remaining rows and the rejections, or `None` if
-    /// nothing is rejected.
+    /// Rejects out-of-order samples beyond `series_out_of_order_ms`. Returns the remaining rows and the rejections, or
+    /// `None` if nothing is rejected.
     fn reject_out_of_order(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(Batch, WriteOutcome)> {
-        let (limit, batch) = (request.in_order_ms?, request.batch);
+        let (limit, batch) = (request.series_out_of_order_ms?, request.batch);
         let state = self.state.read();
         let tenant = state.head.tenant(request.tenant)?;
         let newest = state.head.tenant_stats(request.tenant)?.newest_t.min(self.group.now_ms());
@@ -148,11 +148,11 @@ impl Shard {
             return None;
         }
         let shard_hashes: HashSet<u64> = rows.iter().map(|row| batch.series[*row as usize].hash).collect();
-        let keeps = |hash: u64, t: i64| refused.get(&hash).is_none_or(|late| !late.contains(&t));
+        let is_kept = |hash: u64, t: i64| refused.get(&hash).is_none_or(|late| !late.contains(&t));
         let mut outcome = WriteOutcome::default();
-        let kept = batch.part_of(
-            |row, float| shard_hashes.contains(&row.hash) && keeps(row.hash, float.t),
-            |row, histogram| shard_hashes.contains(&row.hash) && keeps(row.hash, histogram.t),
+        let remaining = batch.part_of(
+            |row, float| shard_hashes.contains(&row.hash) && is_kept(row.hash, float.t),
+            |row, histogram| shard_hashes.contains(&row.hash) && is_kept(row.hash, histogram.t),
             |row, _| shard_hashes.contains(&row.hash),
         );
         for row in rows.iter().map(|row| &batch.series[*row as usize]) {
@@ -163,7 +163,7 @@ impl Shard {
                 format!("{series} has newer samples, and limits.out_of_order_time_window is {window}")
             });
         }
-        Some((kept, outcome))
+        Some((remaining, outcome))
     }
 
     /// The lateness limit to put in the entry, milliseconds. Lateness is measured from the tenant's newest sample. If
@@ -183,34 +183,39 @@ impl Shard {
         by_labels: bool,
         outcome: &mut WriteOutcome,
     ) -> Result<Vec<u32>, IngestError> {
-        let (mut kept, unknown) = self.resolve(request, rows, by_labels);
-        let mut section = SectionBuilder::for_floats(kept.len());
-        let unknown = self.without_late(request, unknown, outcome);
-        let reserved = match unknown.is_empty() {
+        let (mut resolved, unknown) = self.resolve(request, rows, by_labels);
+        let mut section = SectionBuilder::for_floats(resolved.len());
+        let unknown = self.filter_new_series(request, unknown, outcome);
+        let reservation = match unknown.is_empty() {
             true => None,
-            false => Some(reserve_new_series(self, request, &unknown, &mut section, &mut kept, outcome).await),
+            false => Some(reserve_new_series(self, request, &unknown, &mut section, &mut resolved, outcome).await),
         };
-        put_rows(request, &kept, &mut section);
+        put_rows(request, &resolved, &mut section);
         metadata.iter().for_each(|m| section.metadata(&request.batch.metadata[*m as usize]));
         if section.is_empty() {
             return Ok(Vec::new());
         }
         let bytes = section.finish(request.tenant.as_str(), request.out_of_order_ms);
         let reply = self.queue.append(bytes).await?;
-        if let Some(reserved) = reserved {
-            reserved.applied();
+        if let Some(reservation) = reservation {
+            reservation.record_applied();
         }
-        Ok(tally_reply(request, &kept, &reply, outcome))
+        Ok(tally_reply(request, &resolved, &reply, outcome))
     }
 
     /// Rejects new series whose samples are all too late, because empty series would only use up quota. Also drops new
     /// series with only exemplars, which Prometheus sends separately from samples.
-    fn without_late(&self, request: IngestRequest<'_>, mut unknown: Vec<u32>, outcome: &mut WriteOutcome) -> Vec<u32> {
+    fn filter_new_series(
+        &self,
+        request: IngestRequest<'_>,
+        mut unknown: Vec<u32>,
+        outcome: &mut WriteOutcome,
+    ) -> Vec<u32> {
         if unknown.is_empty() {
             return unknown;
         }
         let newest = self.state.read().head.tenant_stats(request.tenant).map_or(i64::MIN, |stats| stats.newest_t);
-        let (oldest, mut created) = (newest.saturating_sub(request.out_of_order_ms), HashSet::new());
+        let (oldest, mut with_samples) = (newest.saturating_sub(request.out_of_order_ms), HashSet::new());
         unknown.retain(|index| {
             let row = &request.batch.series[*index as usize];
             let floats = request.batch.samples_of(row).iter().map(|sample| sample.t);
@@ -219,19 +224,19 @@ impl Shard {
             let first = times.clone().next().unwrap_or_default();
             let is_late = samples > 0 && times.all(|t| t < oldest);
             if is_late {
-                outcome.rejected.add(Reason::SampleTooOld, samples, || too_old(request, row, first));
+                outcome.rejected.add(Reason::SampleTooOld, samples, || describe_too_old(request, row, first));
             }
             if samples > 0 && !is_late {
-                created.insert(row.hash);
+                with_samples.insert(row.hash);
             }
             samples == 0 || !is_late
         });
-        unknown.retain(|index| created.contains(&request.batch.series[*index as usize].hash));
+        unknown.retain(|index| with_samples.contains(&request.batch.series[*index as usize].hash));
         unknown
     }
 
     /// Hashes of recently retired series, which still count towards the limit and need no new quota.
-    fn returning(&self, request: IngestRequest<'_>, unknown: &[u32]) -> HashSet<u64> {
+    fn recently_retired(&self, request: IngestRequest<'_>, unknown: &[u32]) -> HashSet<u64> {
         let state = self.state.read();
         let hashes = unknown.iter().map(|index| request.batch.series[*index as usize].hash);
         hashes.filter(|hash| state.head.is_recently_retired(request.tenant, *hash)).collect()
@@ -239,10 +244,10 @@ impl Shard {
 
     /// Looks up series ids in the head. Returns the resolved rows and the unknown rows.
     fn resolve(&self, request: IngestRequest<'_>, rows: &[u32], by_labels: bool) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
-        let (mut kept, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
+        let (mut resolved, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
         let state = self.state.read();
         let Some(tenant) = state.head.tenant(request.tenant).filter(|_| !by_labels) else {
-            return (kept, rows.to_vec());
+            return (resolved, rows.to_vec());
         };
         let keys = rows.iter().map(|index| {
             let row = &request.batch.series[*index as usize];
@@ -250,11 +255,11 @@ impl Shard {
         });
         for (index, known) in rows.iter().zip(state.head.lookup_all(tenant, keys)) {
             match known {
-                Some(id) => kept.push((*index, SeriesRef::Known(id.0))),
+                Some(id) => resolved.push((*index, SeriesRef::Known(id.0))),
                 None => unknown.push(*index),
             }
         }
-        (kept, unknown)
+        (resolved, unknown)
     }
 }
 
@@ -262,26 +267,26 @@ impl Shard {
 pub struct KnownRows {
     /// The rows in log format.
     pub section: Bytes,
-    kept: Vec<(u32, SeriesRef)>,
+    resolved: Vec<(u32, SeriesRef)>,
     unknown: Vec<u32>,
 }
 
 impl KnownRows {
     /// Adds the leader's reply to `outcome`. Returns the rows that must be sent with their labels.
     pub fn tally_reply(self, request: IngestRequest<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
-        let mut rest = tally_reply(request, &self.kept, reply, outcome);
+        let mut rest = tally_reply(request, &self.resolved, reply, outcome);
         rest.extend(self.unknown);
         rest
     }
 }
 
-/// Adds the rows' data to the section: floats in order, then histograms and exemplars.
-fn put_rows(request: IngestRequest<'_>, kept: &[(u32, SeriesRef)], section: &mut SectionBuilder) {
-    for (row, series) in kept {
+/// Adds the rows' data to the section: floats first, then histograms and exemplars. [`origins`] assumes this order.
+fn put_rows(request: IngestRequest<'_>, resolved: &[(u32, SeriesRef)], section: &mut SectionBuilder) {
+    for (row, series) in resolved {
         let row = &request.batch.series[*row as usize];
         request.batch.samples_of(row).iter().for_each(|s| section.float(*series, s));
     }
-    for (index, series) in kept {
+    for (index, series) in resolved {
         let row = &request.batch.series[*index as usize];
         request.batch.histograms_of(row).iter().for_each(|h| section.histogram(*series, h));
         request.batch.exemplars_of(row).iter().for_each(|e| section.exemplar(*series, e));
@@ -294,14 +299,14 @@ async fn reserve_new_series(
     request: IngestRequest<'_>,
     unknown: &[u32],
     section: &mut SectionBuilder,
-    kept: &mut Vec<(u32, SeriesRef)>,
+    resolved: &mut Vec<(u32, SeriesRef)>,
     outcome: &mut WriteOutcome,
 ) -> SeriesReservation {
-    let known = &mut shard.returning(request, unknown);
+    let known = &mut shard.recently_retired(request, unknown);
     if !request.accepts_new_series {
         // Series that a flush just retired do not count as new.
         let is_known = |index: &u32| known.contains(&request.batch.series[*index as usize].hash);
-        let (back, new): (Vec<u32>, Vec<u32>) = unknown.iter().copied().partition(is_known);
+        let (retired_rows, new): (Vec<u32>, Vec<u32>) = unknown.iter().copied().partition(is_known);
         for index in new {
             let row = &request.batch.series[index as usize];
             let samples = (row.samples.len() + row.histograms.len()) as u64;
@@ -310,11 +315,18 @@ async fn reserve_new_series(
                 format!("heads have reached head.max_memory_bytes, cannot create the new series {series}")
             });
         }
-        return declare_new_series(request, request.budget.reserve(0), (&back, known), section, kept, outcome);
+        return declare_new_series(
+            request,
+            request.budget.reserve(0),
+            (&retired_rows, known),
+            section,
+            resolved,
+            outcome,
+        );
     }
     let Some(quotas) = request.quotas else {
         let guard = request.budget.reserve(request.series_limit);
-        return declare_new_series(request, guard, (unknown, known), section, kept, outcome);
+        return declare_new_series(request, guard, (unknown, known), section, resolved, outcome);
     };
     let _quota_lock = request.budget.quota_lock().await;
     // Concurrent requests may bring the same series. Reservations are checked before the head, so a series that is
@@ -326,7 +338,7 @@ async fn reserve_new_series(
     let wanted = unknown.iter().map(hash).filter(|hash| !known.contains(hash)).collect::<HashSet<u64>>().len();
     let grant = quotas.grant(request.tenant, request.series_limit, wanted as u64).await;
     let guard = request.budget.reserve_granted(grant);
-    declare_new_series(request, guard, (unknown, known), section, kept, outcome).merge(shared)
+    declare_new_series(request, guard, (unknown, known), section, resolved, outcome).merge(shared)
 }
 
 /// Reserves each new series and declares it in the section. Series over the limit are rejected.
@@ -335,19 +347,19 @@ fn declare_new_series(
     mut guard: ReserveGuard<'_>,
     (unknown, known): (&[u32], &HashSet<u64>),
     section: &mut SectionBuilder,
-    kept: &mut Vec<(u32, SeriesRef)>,
+    resolved: &mut Vec<(u32, SeriesRef)>,
     outcome: &mut WriteOutcome,
 ) -> SeriesReservation {
     let labels = |index: u32| request.batch.labels_of(&request.batch.series[index as usize]);
-    let mut named: HashMap<&str, Option<SeriesRef>> = HashMap::with_capacity(unknown.len());
+    let mut declared: HashMap<&str, Option<SeriesRef>> = HashMap::with_capacity(unknown.len());
     for index in unknown {
         let row = &request.batch.series[*index as usize];
-        let series_ref = named.entry(labels(*index)).or_insert_with(|| {
-            let granted = known.contains(&row.hash) || guard.take(row.hash);
-            granted.then(|| section.new_series(row.hash, labels(*index)))
+        let series_ref = declared.entry(labels(*index)).or_insert_with(|| {
+            let is_granted = known.contains(&row.hash) || guard.take(row.hash);
+            is_granted.then(|| section.new_series(row.hash, labels(*index)))
         });
         match series_ref {
-            Some(series) => kept.push((*index, *series)),
+            Some(series) => resolved.push((*index, *series)),
             None => {
                 let samples = (row.samples.len() + row.histograms.len()) as u64;
                 outcome.rejected.add(Reason::MaxSeriesPerUser, samples, || {
@@ -363,33 +375,35 @@ fn declare_new_series(
 /// Adds the stored and rejected rows to `outcome`. Returns the series to propose again.
 fn tally_reply(
     request: IngestRequest<'_>,
-    kept: &[(u32, SeriesRef)],
+    resolved: &[(u32, SeriesRef)],
     reply: &SectionReply,
     outcome: &mut WriteOutcome,
 ) -> Vec<u32> {
-    let retry = tally_samples(request, kept, &reply.refused, outcome);
-    let stored = kept.iter().filter(|(series, _)| retry.binary_search(series).is_err());
-    let sent: u64 = stored.map(|(series, _)| request.batch.series[*series as usize].exemplars.len() as u64).sum();
-    outcome.exemplars += sent.saturating_sub(reply.dropped_exemplars);
+    let retry = tally_samples(request, resolved, &reply.refused, outcome);
+    let stored = resolved.iter().filter(|(series, _)| retry.binary_search(series).is_err());
+    let sent_exemplars: u64 =
+        stored.map(|(series, _)| request.batch.series[*series as usize].exemplars.len() as u64).sum();
+    outcome.exemplars += sent_exemplars.saturating_sub(reply.dropped_exemplars);
     retry
 }
 
 /// Like [`tally_reply`], without the exemplars.
 fn tally_samples(
     request: IngestRequest<'_>,
-    kept: &[(u32, SeriesRef)],
+    resolved: &[(u32, SeriesRef)],
     refused: &[(u32, RowRejection)],
     outcome: &mut WriteOutcome,
 ) -> Vec<u32> {
     let batch = request.batch;
-    let count =
-        |of: fn(&SeriesRow) -> usize| -> u64 { kept.iter().map(|(i, _)| of(&batch.series[*i as usize]) as u64).sum() };
+    let count = |of: fn(&SeriesRow) -> usize| -> u64 {
+        resolved.iter().map(|(i, _)| of(&batch.series[*i as usize]) as u64).sum()
+    };
     outcome.samples += count(|r| r.samples.len());
     outcome.histograms += count(|r| r.histograms.len());
     if refused.is_empty() {
         return Vec::new();
     }
-    let origins = origins(batch, kept);
+    let origins = origins(batch, resolved);
     let mut retry = Vec::new();
     for (row, rejection) in refused {
         let Some(origin) = origins.get(*row as usize) else { continue };
@@ -411,7 +425,7 @@ fn tally_samples(
                     format!("another value is stored for this timestamp of {labels}: {}", origin.t)
                 }
                 RowRejection::TooManyWindows => format!("too many unflushed windows to accept {labels}, retry later"),
-                _ => too_old(request, &batch.series[origin.series as usize], origin.t),
+                _ => describe_too_old(request, &batch.series[origin.series as usize], origin.t),
             }
         });
     }
@@ -421,19 +435,19 @@ fn tally_samples(
 }
 
 /// Rows in the order of the section: all floats, then all histograms.
-fn origins(batch: &Batch, kept: &[(u32, SeriesRef)]) -> Vec<RowOrigin> {
-    let of = |histogram: bool| {
-        kept.iter().flat_map(move |(series, _)| {
+fn origins(batch: &Batch, resolved: &[(u32, SeriesRef)]) -> Vec<RowOrigin> {
+    let rows_of_kind = |histogram: bool| {
+        resolved.iter().flat_map(move |(series, _)| {
             let row = &batch.series[*series as usize];
             let floats = batch.samples_of(row).iter().map(|sample| sample.t).filter(move |_| !histogram);
             let histograms = batch.histograms_of(row).iter().map(|sample| sample.t).filter(move |_| histogram);
             floats.chain(histograms).map(move |t| RowOrigin { series: *series, histogram, t })
         })
     };
-    of(false).chain(of(true)).collect()
+    rows_of_kind(false).chain(rows_of_kind(true)).collect()
 }
 
-fn too_old(request: IngestRequest<'_>, row: &SeriesRow, t: i64) -> String {
+fn describe_too_old(request: IngestRequest<'_>, row: &SeriesRow, t: i64) -> String {
     let labels = describe(request.batch.labels_of(row));
     let window = format_duration_ms(request.out_of_order_ms);
     format!("{labels} at {t} is {window} or more behind newly stored samples (limits.out_of_order_time_window)")

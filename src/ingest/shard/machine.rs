@@ -59,7 +59,6 @@ pub struct Ledger {
     pub sealed: bool,
 }
 
-/// A shard's state at one moment.
 pub struct ShardState {
     pub head: Head,
     pub ledger: Ledger,
@@ -76,7 +75,7 @@ pub struct ShardMachine {
 }
 
 impl ShardMachine {
-    /// A machine over an empty `state`, which readers share; its series count in `budgets`.
+    /// `state` must be empty, and is shared with readers. The machine counts its series in `budgets`.
     pub fn new(state: SharedShard, budgets: SeriesBudgets) -> Self {
         Self { state, budgets }
     }
@@ -85,16 +84,16 @@ impl ShardMachine {
 impl Drop for ShardMachine {
     fn drop(&mut self) {
         let held = self.state.read().counted_series();
-        held.iter().for_each(|(tenant, n)| self.budgets.of(tenant).retired(*n));
+        held.iter().for_each(|(tenant, n)| self.budgets.of(tenant).record_retired(*n));
     }
 }
 
 impl StateMachine for ShardMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
-        let applied = Command::decode(entry).and_then(|command| self.state.write().run(&command, &self.budgets));
-        // The entry passed its CRC and was written by this code, so a malformed one means the log is foreign.
+        let result = Command::decode(entry).and_then(|command| self.state.write().run(&command, &self.budgets));
+        // The entry passed its CRC, so a malformed one means that an incompatible program wrote the log.
         // Continuing would let replicas diverge silently.
-        applied.unwrap_or_else(|e| panic!("BUG: entry {index} of a shard cannot be read: {e}"))
+        result.unwrap_or_else(|e| panic!("BUG: entry {index} of a shard cannot be read: {e}"))
     }
 
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
@@ -122,7 +121,7 @@ impl StateMachine for ShardMachine {
         state.ledger = ledger;
         // Add before subtracting: a brief overcount is safe, but an undercount could exceed a limit.
         state.counted_series().iter().for_each(|(tenant, n)| self.budgets.of(tenant).add(*n));
-        before.iter().for_each(|(tenant, n)| self.budgets.of(tenant).retired(*n));
+        before.iter().for_each(|(tenant, n)| self.budgets.of(tenant).record_retired(*n));
         Ok(())
     }
 }
@@ -149,7 +148,7 @@ impl ShardState {
                 Ok(Bytes::new())
             }
             Command::Seal => {
-                self.counted_series().iter().for_each(|(tenant, n)| budgets.of(tenant).retired(*n));
+                self.counted_series().iter().for_each(|(tenant, n)| budgets.of(tenant).record_retired(*n));
                 self.ledger.sealed = true;
                 Ok(Bytes::new())
             }
@@ -171,7 +170,7 @@ impl ShardState {
         let (ids, created) = self.new_series(&tenant, section)?;
         if !ids.is_empty() {
             let hashes = section.new_series().filter_map(|series| series.ok().map(|(hash, _)| hash));
-            budgets.of(&tenant).applied(created, hashes);
+            budgets.of(&tenant).record_applied(created, hashes);
         }
         let id = |series: SeriesRef| match series {
             SeriesRef::Known(id) => map_id(id),
@@ -264,9 +263,9 @@ impl ShardState {
         }
         let after = self.counted_series();
         for (tenant, n) in before {
-            let left = after.get(&tenant).copied().unwrap_or(0);
-            if left < n {
-                budgets.of(&tenant).retired(n - left);
+            let remaining = after.get(&tenant).copied().unwrap_or(0);
+            if remaining < n {
+                budgets.of(&tenant).record_retired(n - remaining);
             }
         }
     }

@@ -71,22 +71,22 @@ struct SectionBatch {
     sections: Vec<PendingSection>,
     bytes: usize,
     /// The first section that did not fit.
-    carried: Option<PendingSection>,
+    overflow: Option<PendingSection>,
 }
 
 impl SectionBatch {
-    fn push(&mut self, waiting: PendingSection) {
-        let bytes = self.bytes + waiting.section.len();
+    fn push(&mut self, pending: PendingSection) {
+        let bytes = self.bytes + pending.section.len();
         if bytes > MAX_ENTRY_BYTES && !self.sections.is_empty() {
-            self.carried = Some(waiting);
+            self.overflow = Some(pending);
             return;
         }
         self.bytes = bytes;
-        self.sections.push(waiting);
+        self.sections.push(pending);
     }
 
     fn is_full(&self) -> bool {
-        self.carried.is_some() || self.bytes >= MAX_ENTRY_BYTES
+        self.overflow.is_some() || self.bytes >= MAX_ENTRY_BYTES
     }
 
     /// Whether to propose now. A full batch does not wait for the batch interval to end.
@@ -98,9 +98,9 @@ impl SectionBatch {
 
     /// Takes the sections of one entry. A section that did not fit starts the next.
     fn take(&mut self) -> Vec<PendingSection> {
-        let carried = self.carried.take();
+        let overflow = self.overflow.take();
         let taken = std::mem::take(self).sections;
-        carried.into_iter().for_each(|waiting| self.push(waiting));
+        overflow.into_iter().for_each(|pending| self.push(pending));
         taken
     }
 }
@@ -112,39 +112,39 @@ fn batch_interval(latency: Duration) -> Duration {
 
 async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
     let mut in_flight = FuturesUnordered::new();
-    let mut gathered = SectionBatch::default();
+    let mut batch = SectionBatch::default();
     let pause = tokio::time::sleep(Duration::ZERO);
     tokio::pin!(pause);
-    let (mut began, mut pausing, mut open) = (Instant::now(), false, true);
+    let (mut started_at, mut within_interval, mut is_open) = (Instant::now(), false, true);
     loop {
-        let replicated = group.is_replicated();
-        while open && !gathered.is_full() {
+        let is_replicated = group.is_replicated();
+        while is_open && !batch.is_full() {
             match receiver.try_recv() {
-                Ok(waiting) => gathered.push(waiting),
+                Ok(pending) => batch.push(pending),
                 Err(e) => {
-                    open = e != TryRecvError::Disconnected;
+                    is_open = e != TryRecvError::Disconnected;
                     break;
                 }
             }
         }
-        if gathered.is_ready(in_flight.len(), replicated, pausing && open) {
-            in_flight.push(propose(&group, gathered.take()));
-            (began, pausing) = (Instant::now(), replicated);
-            pause.as_mut().reset(began + BATCH_INTERVAL[0]);
+        if batch.is_ready(in_flight.len(), is_replicated, within_interval && is_open) {
+            in_flight.push(propose(&group, batch.take()));
+            (started_at, within_interval) = (Instant::now(), is_replicated);
+            pause.as_mut().reset(started_at + BATCH_INTERVAL[0]);
             continue;
         }
-        if !open && gathered.sections.is_empty() && in_flight.is_empty() {
+        if !is_open && batch.sections.is_empty() && in_flight.is_empty() {
             return;
         }
         tokio::select! {
             Some(()) = in_flight.next() => {
-                pause.as_mut().reset(began + batch_interval(began.elapsed()));
-                pausing = replicated;
+                pause.as_mut().reset(started_at + batch_interval(started_at.elapsed()));
+                within_interval = is_replicated;
             }
-            () = &mut pause, if pausing => pausing = false,
-            received = receiver.recv(), if open && !gathered.is_full() => match received {
-                Some(waiting) => gathered.push(waiting),
-                None => open = false,
+            () = &mut pause, if within_interval => within_interval = false,
+            received = receiver.recv(), if is_open && !batch.is_full() => match received {
+                Some(pending) => batch.push(pending),
+                None => is_open = false,
             },
         }
     }
@@ -159,14 +159,14 @@ async fn propose(group: &Group, batch: Vec<PendingSection>) {
     };
     match outcome {
         Ok(replies) => {
-            for (waiting, reply) in batch.into_iter().zip(replies) {
+            for (pending, reply) in batch.into_iter().zip(replies) {
                 // The request may have been cancelled; its rows are stored regardless.
-                let _ = waiting.result_tx.send(Ok(reply));
+                let _ = pending.result_tx.send(Ok(reply));
             }
         }
         Err(e) => {
-            for waiting in batch {
-                let _ = waiting.result_tx.send(Err(e.clone()));
+            for pending in batch {
+                let _ = pending.result_tx.send(Err(e.clone()));
             }
         }
     }

@@ -19,7 +19,7 @@ pub(super) fn bracket(input: &str, fold: bool) -> Result<(ClassUnicode, &str), S
     let mut text = inner.strip_prefix('^').unwrap_or(inner);
     let mut first = true;
     // Collect the characters and case-fold them together, because folding them one by one is slow.
-    let mut single = Vec::new();
+    let mut literal_ranges = Vec::new();
     while first || !text.starts_with(']') {
         first = false;
         let named = match text.starts_with("[:") && text.len() > 2 {
@@ -41,14 +41,14 @@ pub(super) fn bracket(input: &str, fold: bool) -> Result<(ClassUnicode, &str), S
                 return Err(SyntaxError::new("invalid character class range", consumed(begin, rest)));
             }
         }
-        single.extend(char_range(lo, hi));
+        literal_ranges.extend(char_range(lo, hi));
         text = rest;
     }
-    let mut single = ClassUnicode::new(single);
+    let mut literal_ranges = ClassUnicode::new(literal_ranges);
     if fold {
-        single.case_fold_simple();
+        literal_ranges.case_fold_simple();
     }
-    class.union(&single);
+    class.union(&literal_ranges);
     if negated {
         class.negate();
     }

@@ -18,11 +18,11 @@ pub(super) fn escape(text: &str) -> Result<(Rune, &str), SyntaxError> {
         return Err(SyntaxError::new("trailing backslash at end of expression", ""));
     };
     let rest = chars.as_str();
-    let octal = |text: &str| text.starts_with(|c| ('0'..='7').contains(&c));
+    let starts_with_octal = |text: &str| text.starts_with(|c| ('0'..='7').contains(&c));
     match c {
         '0' => Ok(octal_number(c, rest)),
         // One digit alone would be a backreference.
-        '1'..='7' if octal(rest) => Ok(octal_number(c, rest)),
+        '1'..='7' if starts_with_octal(rest) => Ok(octal_number(c, rest)),
         'x' => hexadecimal(text, rest),
         'a' => Ok((Rune(7), rest)),
         'f' => Ok((Rune(12), rest)),
@@ -68,12 +68,12 @@ fn hexadecimal<'r>(text: &str, rest: &'r str) -> Result<(Rune, &'r str), SyntaxE
     if rest.is_empty() {
         return Err(invalid(text, rest));
     }
-    let mut wrong = false;
+    let mut is_invalid = false;
     for _ in 0..2 {
         match chars.next().map(|c| c.to_digit(16)) {
             Some(Some(digit)) => code = code * 16 + digit,
-            _ => wrong = true,
+            _ => is_invalid = true,
         }
     }
-    if wrong { Err(invalid(text, chars.as_str())) } else { Ok((Rune(code), chars.as_str())) }
+    if is_invalid { Err(invalid(text, chars.as_str())) } else { Ok((Rune(code), chars.as_str())) }
 }

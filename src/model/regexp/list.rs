@@ -47,12 +47,12 @@ fn without_groups(pattern: &str) -> &str {
 fn is_plain(list: &str) -> bool {
     let mut rest = list;
     while let Some(at) = rest.find(METACHARACTERS) {
-        let taken = match rest.as_bytes()[at] {
+        let token_len = match rest.as_bytes()[at] {
             b'|' => 1,
             b'\\' if rest.as_bytes().get(at + 1).is_some_and(|c| c.is_ascii() && !c.is_ascii_alphanumeric()) => 2,
             _ => return false,
         };
-        rest = &rest[at + taken..];
+        rest = &rest[at + token_len..];
     }
     true
 }

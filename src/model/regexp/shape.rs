@@ -73,16 +73,16 @@ pub(super) fn classify(hir: &Hir) -> Option<PatternShape> {
         HirKind::Literal(literal) => std::str::from_utf8(&literal.0).ok().map(Box::<str>::from),
         _ => None,
     };
-    let around = |prefix, needs_gap, suffix| Some(PatternShape::PrefixSuffix { prefix, suffix, needs_gap });
+    let prefix_suffix = |prefix, needs_gap, suffix| Some(PatternShape::PrefixSuffix { prefix, suffix, needs_gap });
     match parts {
-        [any] => around(Box::default(), as_wildcard(any)?, Box::default()),
+        [any] => prefix_suffix(Box::default(), as_wildcard(any)?, Box::default()),
         [a, b] => match (as_wildcard(a), as_wildcard(b)) {
-            (None, Some(needs_gap)) => around(text(a)?, needs_gap, Box::default()),
-            (Some(needs_gap), None) => around(Box::default(), needs_gap, text(b)?),
+            (None, Some(needs_gap)) => prefix_suffix(text(a)?, needs_gap, Box::default()),
+            (Some(needs_gap), None) => prefix_suffix(Box::default(), needs_gap, text(b)?),
             _ => None,
         },
         [a, b, c] => match (as_wildcard(a), as_wildcard(b), as_wildcard(c)) {
-            (None, Some(needs_gap), None) => around(text(a)?, needs_gap, text(c)?),
+            (None, Some(needs_gap), None) => prefix_suffix(text(a)?, needs_gap, text(c)?),
             (Some(false), None, Some(false)) => Some(PatternShape::Contains(text(b)?)),
             _ => None,
         },

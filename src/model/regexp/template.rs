@@ -98,12 +98,13 @@ fn is_word(c: char) -> bool {
     if c.is_ascii() {
         return c == '_' || c.is_ascii_alphanumeric();
     }
-    let inside = |name| class::named(name).is_some_and(|class| class.iter().any(|r| r.start() <= c && c <= r.end()));
-    inside("L") || inside("Nd")
+    let is_in_class =
+        |name| class::named(name).is_some_and(|class| class.iter().any(|r| r.start() <= c && c <= r.end()));
+    is_in_class("L") || is_in_class("Nd")
 }
 
 /// Parses a numeric name as a group index.
 fn number(name: &str) -> Option<usize> {
-    let digits = name.bytes().all(|b| b.is_ascii_digit()) && (name.len() == 1 || !name.starts_with('0'));
-    digits.then(|| name.parse().ok()).flatten()
+    let is_number = name.bytes().all(|b| b.is_ascii_digit()) && (name.len() == 1 || !name.starts_with('0'));
+    is_number.then(|| name.parse().ok()).flatten()
 }

@@ -82,7 +82,7 @@ async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome
         series_limit: 0,
         quotas: None,
         accepts_new_series: true,
-        in_order_ms: None,
+        series_out_of_order_ms: None,
     };
     distributor.append(request).await
 }

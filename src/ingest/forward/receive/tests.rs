@@ -169,7 +169,7 @@ async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome
         series_limit: 1,
         quotas: None,
         accepts_new_series: true,
-        in_order_ms: None,
+        series_out_of_order_ms: None,
     };
     distributor.append(request).await
 }
@@ -204,7 +204,7 @@ async fn other_nodes_are_tried_after_the_local_leader_fails() {
     let leader = leader(1 << 20).await;
     let distributor = &leader.ingest.distributor;
     let shard = &distributor.context.shards.all()[0];
-    let placed = |is_refused| distributor.known(shard.group.id(), Some(shard), is_refused).placed;
+    let placed = |is_refused| distributor.leader_candidates(shard.group.id(), Some(shard), is_refused).placed;
     assert_eq!([placed(false), placed(true)], [vec![], vec![NodeId(1)]]);
     leader.host.shutdown().await;
 }
@@ -302,7 +302,7 @@ async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
         series_limit: 0,
         quotas: None,
         accepts_new_series: true,
-        in_order_ms: None,
+        series_out_of_order_ms: None,
     };
     let group = shard_group(Epoch(1), ShardId(0));
     let packed = crate::ingest::forward::rows::pack(request, group, &[0, 1, 2, 3, 4, 5, 6, 7], &[]).unwrap();

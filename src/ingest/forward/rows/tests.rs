@@ -58,7 +58,7 @@ fn packed(batch: &Batch, rows: &[u32]) -> PackedRows {
         series_limit: 0,
         quotas: None,
         accepts_new_series: true,
-        in_order_ms: None,
+        series_out_of_order_ms: None,
     };
     let metadata: Vec<u32> = (0..batch.metadata.len() as u32).collect();
     pack(request, GroupId(1), rows, &metadata).unwrap()

@@ -69,8 +69,8 @@ impl SalvagedShard {
     /// Appends the samples whose series can be identified. Returns the number of dropped samples.
     fn append(&self, section: &Section<'_>, ambiguous_from: SeriesId) -> u64 {
         let map_id = |id: u32| if id < ambiguous_from.0 { SeriesId(id) } else { NO_SERIES };
-        let appended = self.state.write().append_mapped(section, &self.budgets, map_id);
-        let refused = appended.map_or_else(|_| Vec::new(), |reply| reply.refused);
+        let result = self.state.write().append_mapped(section, &self.budgets, map_id);
+        let refused = result.map_or_else(|_| Vec::new(), |reply| reply.refused);
         refused.iter().filter(|(_, rejection)| *rejection == RowRejection::UnknownSeries).count() as u64
     }
 
