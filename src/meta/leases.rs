@@ -79,7 +79,7 @@ impl Leases {
         let command = Command::Lease { name: name.to_owned(), node: self.me, expired_renewal };
         match self.meta.propose(command).await? {
             MetaReply::Leased(_) => {
-                guard.lapses = self.tracker.lock().renewed(started_at);
+                guard.lapses = self.tracker.lock().renewed(started_at, self.meta.clock.monotonic());
                 Ok(Some(guard))
             }
             MetaReply::Refused(Refusal::LeaseHeld(_)) => Ok(None),
@@ -111,7 +111,7 @@ impl Leases {
         }
         if !kept.is_empty() {
             self.meta.propose(Command::RenewLeases(self.me)).await?;
-            self.tracker.lock().renewed(now);
+            self.tracker.lock().renewed(now, self.meta.clock.monotonic());
         }
         Ok(())
     }
@@ -119,8 +119,9 @@ impl Leases {
 
 impl LeaseTracker {
     /// Records a committed renewal and returns the updated `lapses`.
-    fn renewed(&mut self, started_at: Duration) -> u64 {
-        self.lapses += u64::from(started_at.saturating_sub(self.renewed) >= LEASE_VALIDITY);
+    fn renewed(&mut self, started_at: Duration, committed_at: Duration) -> u64 {
+        // Meta also accepts a renewal that commits after a takeover, so only one that committed in time counts.
+        self.lapses += u64::from(committed_at.saturating_sub(self.renewed) >= LEASE_VALIDITY);
         self.renewed = self.renewed.max(started_at);
         self.lapses
     }
@@ -167,9 +168,16 @@ mod tests {
     #[test]
     fn leases_are_lost_after_a_long_renewal_gap() {
         let (mut tracker, secs) = (LeaseTracker::default(), Duration::from_secs);
-        let first = tracker.renewed(secs(100));
-        assert_eq!([105, 119].map(|at| tracker.renewed(secs(at))), [first, first]);
-        assert_ne!(tracker.renewed(secs(134)), first, "another node may have taken it in between");
+        let first = tracker.renewed(secs(100), secs(100));
+        assert_eq!([105, 119].map(|at| tracker.renewed(secs(at), secs(at))), [first, first]);
+        assert_ne!(tracker.renewed(secs(134), secs(134)), first, "another node may have taken it in between");
+    }
+
+    #[test]
+    fn a_renewal_that_commits_late_does_not_revive_leases() {
+        let (mut tracker, secs) = (LeaseTracker::default(), Duration::from_secs);
+        let first = tracker.renewed(secs(100), secs(100));
+        assert_ne!(tracker.renewed(secs(110), secs(121)), first, "another node may have taken over at 120 s");
     }
 
     #[test]
