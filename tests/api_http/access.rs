@@ -35,11 +35,14 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
     let hash = bcrypt::hash("a:secret", 4).unwrap();
     let token: String = Sha256::digest("t0ken").iter().map(|byte| format!("{byte:02x}")).collect();
     let text = format!(
-        "basic_auth_users: {{root: '{hash}', reader: '{hash}'}}\nbearer_tokens: {{sender: {token}}}\nhttp_server_config:\n  headers: \
-         {{X-Frame-Options: deny}}\naccess:\n  reader: {{tenants: [a, b], roles: [read]}}\n  sender: {{tenants: [a], roles: [write]}}\n"
+        "basic_auth_users: {{root: '{hash}', reader: '{hash}', pusher: '{hash}', owner: '{hash}'}}\n\
+         bearer_tokens: {{sender: {token}}}\nhttp_server_config:\n  headers: \
+         {{X-Frame-Options: deny}}\naccess:\n  reader: {{tenants: [a, b], roles: [read]}}\n  sender: {{tenants: [a], roles: [write]}}\n  \
+         pusher: {{roles: [write]}}\n  owner: {{tenants: [a], roles: [admin]}}\n"
     );
     let served = start(dir.path(), &text).await;
     let (root, reader) = (basic("root", "a:secret"), basic("reader", "a:secret"));
+    let (pusher, owner) = (basic("pusher", "a:secret"), basic("owner", "a:secret"));
     let (query, write, sender) = ("/api/v1/query?query=vector(1)", "/api/v1/write", "Bearer t0ken");
     let wrong =
         [basic("root", "secret"), basic("nobody", "a:secret"), "Bearer token".to_owned(), "Digest x".to_owned()];
@@ -66,6 +69,9 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
         (&reader, "a", "POST", "/api/v1//admin/flush", 403),
         (&reader, "a", "POST", "/api/v1/admin/flush", 403),
         (&reader, "a", "POST", "/-/reload", 403),
+        (&root, "", "GET", "/api/v1/admin/active_queries", 200),
+        (&owner, "a", "GET", "/api/v1/admin/active_queries", 403),
+        (&owner, "a", "DELETE", "/api/v1/admin/active_queries/1", 403),
         (sender, "", "GET", query, 403),
         // The 400 for the empty body shows that the request was authorised.
         (sender, "", "POST", write, 400),
@@ -85,7 +91,7 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
     let pages = api["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods.get("get").is_some());
     let mut open = Vec::new();
     for (path, _) in pages {
-        if request_as(&served, sender, "", "GET", &path.replace(['{', '}'], "")).await.status != 403 {
+        if request_as(&served, &pusher, "", "GET", &path.replace(['{', '}'], "")).await.status != 403 {
             open.push(path.as_str());
         }
     }

@@ -118,6 +118,7 @@ pub fn router(app: App) -> Router {
         .layer(from_fn(access::require_write));
     let scraped = Router::new()
         .route("/metrics", get(health::metrics).layer(from_fn(access::require_all_tenants)))
+        .route("/config", get(status::config_file).layer(from_fn(access::require_all_tenants)))
         .route("/federate", get(federate::federate))
         .route("/prometheus/federate", get(federate::federate))
         // Stronger compression costs more time than it saves on the network.
@@ -140,7 +141,6 @@ pub fn router(app: App) -> Router {
         .route("/ready", get(health::ready))
         .route("/-/healthy", get(health::healthy))
         .route("/", get(health::index))
-        .route("/config", get(status::config_file).layer(from_fn(access::require_all_tenants)))
         .route("/graph", get(graph::graph).layer(from_fn(access::require_read)))
         // For an `external_url` that includes the API's `/prometheus` prefix.
         .route("/prometheus/graph", get(graph::graph).layer(from_fn(access::require_read)))
@@ -229,7 +229,7 @@ fn for_operators() -> Router<App> {
         .route("/cluster/remove", post(cluster::remove))
         .route("/cluster/reshard", post(cluster::reshard))
         .route("/cluster/flush", post(cluster_flush::flush))
-        .route("/active_queries", get(active::list_all))
-        .route("/active_queries/{id}", delete(active::cancel_any))
+        .route("/active_queries", get(active::list_all).layer(from_fn(access::require_all_tenants)))
+        .route("/active_queries/{id}", delete(active::cancel_any).layer(from_fn(access::require_all_tenants)))
         .layer(from_fn(access::require_admin))
 }
