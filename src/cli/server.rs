@@ -35,7 +35,7 @@ pub(super) fn without_passwords(text: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
-        let end = after.find(['/', ' ', ',', ')']).unwrap_or(after.len());
+        let end = after.find(['/', ' ']).unwrap_or(after.len());
         let login = after[..end].rsplit_once('@').and_then(|(login, _)| login.split_once(':'));
         out += before;
         out += "://";
@@ -91,6 +91,10 @@ mod tests {
         let message = "asking https://admin:b@d:1@a:9/x: error for url (http://u:p@b/) after http://c:9009";
         let shown = "asking https://admin:***@a:9/x: error for url (http://u:***@b/) after http://c:9009";
         assert_eq!(without_passwords(message), shown);
+        assert_eq!(
+            without_passwords("(http://u:p)w@a,http://b:1,http://v:q@c)"),
+            "(http://u:***@a,http://b:1,http://v:***@c)"
+        );
     }
 
     #[test]
