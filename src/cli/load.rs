@@ -40,7 +40,8 @@ const EXAMPLES: &str = "\
 Examples:
   # like 20 nodes scraped every 15 s, for five minutes
   metrolith load --series 10000 --duration 5m
-  metrolith load --series 200000 --scrapes 20 --max-speed  as fast as the server accepts
+  # as fast as the server accepts
+  metrolith load --series 200000 --scrapes 20 --max-speed
   metrolith load --protocol 2 --tenant team-a --json
   metrolith load --url http://a:9009,http://b:9009 --ack-log acks && metrolith load --verify acks
 

@@ -112,7 +112,8 @@ impl LoadRun {
         let (start_time, samples, size) = (self.clock.monotonic(), series.end - series.start, body.len() as u64);
         let mut backoff = Duration::from_millis(50);
         loop {
-            let (reason, retry_after) = match self.attempt(samples, body.clone()).await {
+            let url_index = self.url_index.load(Ordering::Relaxed);
+            let (reason, retry_after) = match self.attempt(url_index, samples, body.clone()).await {
                 SendOutcome::Acked(rejected) => {
                     self.stats.acked(samples, rejected, size, self.clock.monotonic() - start_time);
                     if let Some(acks) = self.acks.as_ref().filter(|_| rejected == 0) {
@@ -132,15 +133,15 @@ impl LoadRun {
                 return Ok(());
             }
             self.stats.record_retry(&reason);
-            // Try the next server.
-            self.url_index.fetch_add(1, Ordering::Relaxed);
+            // Try the next server. Workers that fail together advance once, or they could return to the same one.
+            self.url_index.fetch_max(url_index + 1, Ordering::Relaxed);
             tokio::time::sleep(retry_after.unwrap_or(backoff).min(self.retry_for)).await;
             backoff = (backoff * 2).min(Duration::from_secs(5));
         }
     }
 
-    async fn attempt(&self, samples: u64, body: Bytes) -> SendOutcome {
-        let url = self.urls[self.url_index.load(Ordering::Relaxed) % self.urls.len()].clone();
+    async fn attempt(&self, url_index: usize, samples: u64, body: Bytes) -> SendOutcome {
+        let url = self.urls[url_index % self.urls.len()].clone();
         let mut request = self
             .client
             .post(url)
