@@ -21,8 +21,8 @@ with code 2 on invalid settings.
 `${NAME}` in a value in the file expands to that environment variable, which must be set; write `$${NAME}` for a literal
 `${NAME}`. In relabelling rules it refers to a capture group, as in Prometheus.
 
-In a container with a memory limit the defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_bytes`
-and the caches are scaled down if they do not fit. The resulting values are logged at startup.
+In a container with a memory limit the defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_bytes`,
+`write.max_inflight_bytes` and the caches are scaled down if they do not fit. The resulting values are logged at startup.
 
 Durations use Prometheus syntax (`15s`, `1h30m`). Sizes are in bytes or end in `KiB`, `MiB`, `GiB`, `TiB`.
 
