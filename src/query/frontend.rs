@@ -43,6 +43,7 @@ use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::helpers::Helpers;
 use crate::promql::exec::result::QueryResult;
 use crate::promql::exec::{Engine, EngineOptions, Times};
+use crate::promql::plan::Plan;
 use crate::promql::plan::PlanNode;
 use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse_within};
@@ -304,9 +305,11 @@ impl Queries {
             () => engine.reach(ast, grid).map_err(BypassReason::Entangled),
         };
         let scope = QueryScope::of(&self.querier.config.limits_of(tenant), self.clock.now_ms());
-        let is_within_scope =
-            |reach: &i64| grid.start.saturating_sub(*reach) > scope.oldest_ms || scope.oldest_ms == i64::MIN;
-        let reach = reach.and_then(|reach| if is_within_scope(&reach) { Ok(reach) } else { Err(BypassReason::Hidden) });
+        // Steps whose windows `max_query_lookback` clips change as time passes, so they neither fill nor use the cache.
+        let reads_within_scope =
+            |plan: Plan| plan.requests.iter().all(|read| read.sight.range.start >= scope.oldest_ms);
+        let is_within_scope = || scope.oldest_ms == i64::MIN || engine.plan(ast, times).is_ok_and(reads_within_scope);
+        let reach = reach.and_then(|reach| if is_within_scope() { Ok(reach) } else { Err(BypassReason::Hidden) });
         let reach = reach.inspect_err(|reason| self.metrics.record_cache_bypass(*reason)).ok()?;
         let (tenant, query) = (tenant.clone(), ast.to_string().into());
         let key = ResultsKey {

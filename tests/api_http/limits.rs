@@ -68,6 +68,14 @@ async fn queries_see_as_much_as_the_limits_allow() {
         node.flush().await;
     }
     assert_eq!(range("a", now - 121 * minute).await.status, 200, "only the range within the lookback counts");
+    // The steps are within the lookback limit, but their windows are not.
+    let bypasses = async || {
+        let metrics = node.get("/metrics").await.body;
+        metrics.lines().find(|line| line.contains("reason=\"Hidden\"")).map(str::to_owned)
+    };
+    let before = bypasses().await;
+    assert_eq!(range("count_over_time(a[25m])", now - 10 * minute).await.status, 200);
+    assert_ne!(bypasses().await, before, "clipped windows must bypass the results cache");
     let long = range_as("far", "a", now - 121 * minute).await;
     assert_eq!(long.status, 422);
     assert!(long.body.contains("query spans 2h1m, limits.max_total_query_length is 2h"), "{}", long.body);
