@@ -11,7 +11,7 @@ use super::Ingest;
 use super::outcome::{Reason, WriteOutcome};
 use super::stored::StoredValues;
 use crate::error::{Error, Kind};
-use crate::model::{Batch, Labels, TenantId};
+use crate::model::{Batch, Labels, SeriesRow, TenantId};
 
 /// Requests with more series are not looked up.
 const MAX_LOOKUP_SERIES: usize = 10_000;
@@ -70,8 +70,11 @@ impl Ingest {
 /// Returns the samples whose timestamps are not stored, and the outcome of the others.
 fn split_stored(batch: &Batch, stored: &StoredValues) -> (Batch, WriteOutcome) {
     let (rest, conflicts) = (stored.without_stored_timestamps(batch), stored.conflicting(batch));
-    let duplicates = |of: fn(&Batch) -> usize| (of(batch) - of(&rest) - of(&conflicts)) as u64;
-    let (samples, histograms) = (duplicates(|b| b.samples.len()), duplicates(|b| b.histograms.len()));
+    let duplicates = |count: fn(&SeriesRow) -> usize| {
+        let total = |batch: &Batch| batch.series.iter().map(count).sum::<usize>();
+        (total(batch) - total(&rest) - total(&conflicts)) as u64
+    };
+    let (samples, histograms) = (duplicates(|row| row.samples.len()), duplicates(|row| row.histograms.len()));
     let mut outcome = WriteOutcome { samples, histograms, ..WriteOutcome::default() };
     for row in &conflicts.series {
         let times = conflicts.samples_of(row).iter().map(|sample| sample.t);
@@ -91,4 +94,23 @@ fn oldest_sample(samples: &Batch) -> Option<Batch> {
     let at_oldest = samples.part(|t| t == oldest);
     let hash = at_oldest.series.iter().find(|row| !(row.samples.is_empty() && row.histograms.is_empty()))?.hash;
     Some(at_oldest.part_of(|row, _| row.hash == hash, |row, _| row.hash == hash, |_, _| false))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ingest::decode::exposition::push;
+    use crate::model::SampleRow;
+
+    #[test]
+    fn samples_removed_by_limits_are_not_counted_as_written() {
+        let (mut batch, labels) = (Batch::default(), Labels::from_pairs([("__name__", "a")]));
+        for t in [1, 2] {
+            push(&mut batch, &TenantId::anonymous(), &labels, SampleRow { t, v: 1.0, start: 0 });
+        }
+        let last = batch.series.len() - 1;
+        batch.series[last].samples.end -= 1;
+        let (rest, outcome) = split_stored(&batch, &StoredValues::default());
+        assert_eq!((rest.times().collect::<Vec<_>>(), outcome.samples), (vec![1], 0));
+    }
 }

@@ -217,9 +217,12 @@ impl Batch {
         part
     }
 
-    /// Timestamps of all samples in the tables, including any that no series refers to.
+    /// Timestamps of the floats and histograms of all series. Samples that were removed from their series are skipped.
     pub fn times(&self) -> impl Iterator<Item = i64> {
-        self.samples.iter().map(|sample| sample.t).chain(self.histograms.iter().map(|sample| sample.t))
+        self.series.iter().flat_map(|row| {
+            let floats = self.samples_of(row).iter().map(|sample| sample.t);
+            floats.chain(self.histograms_of(row).iter().map(|sample| sample.t))
+        })
     }
 
     /// Removes all rows but keeps the allocations.

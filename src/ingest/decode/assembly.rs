@@ -26,8 +26,6 @@ pub(super) struct SeriesOffsets {
     samples: usize,
     histograms: usize,
     exemplars: usize,
-    /// Histograms of this series that were rejected individually.
-    refused: u64,
 }
 
 pub(super) struct BatchAssembler<'a> {
@@ -56,7 +54,6 @@ impl BatchAssembler<'_> {
             samples: self.batch.samples.len(),
             histograms: self.batch.histograms.len(),
             exemplars: self.batch.exemplars.len(),
-            refused: 0,
         })
     }
 
@@ -68,19 +65,13 @@ impl BatchAssembler<'_> {
     }
 
     /// Reads a native histogram and adds it if it is valid.
-    pub(super) fn histogram(
-        &mut self,
-        message: ProtoReader<'_>,
-        with_start: bool,
-        offsets: &mut SeriesOffsets,
-    ) -> WireResult<()> {
+    pub(super) fn histogram(&mut self, message: ProtoReader<'_>, with_start: bool) -> WireResult<()> {
         check_limit(&message, "histograms", self.batch.histograms.len(), self.limits.histograms)?;
         self.histogram.read(message, with_start, &mut self.buckets).map_err(|e| e.inside("Histogram"))?;
         let (t, start) = (self.histogram.t, self.histogram.start);
         match self.histogram.build() {
             Ok(h) => self.batch.histograms.push(HistogramRow { t, h: Arc::new(h), start }),
             Err(problem) => {
-                offsets.refused += 1;
                 let labels = &self.labels;
                 let example = || format!("{} at {t}: {problem}", labels.describe());
                 self.rejected.add(Reason::NativeHistogramInvalid, 1, example);

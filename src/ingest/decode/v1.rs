@@ -6,7 +6,7 @@
 //!
 //! Source: `proto/vendor/remote.proto`, `types.proto`.
 
-use super::assembly::{BatchAssembler, SeriesOffsets};
+use super::assembly::BatchAssembler;
 use super::labels::LabelWriter;
 use super::wire::{FIXED64, LEN, ProtoReader, VARINT, WireError, WireErrorKind, WireResult, tag};
 use crate::model::{MetricType, SampleRow};
@@ -46,7 +46,7 @@ fn series(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> 
     const SAMPLES: u32 = tag(2, LEN);
     const EXEMPLARS: u32 = tag(3, LEN);
     const HISTOGRAMS: u32 = tag(4, LEN);
-    let mut offsets = a.begin(&r)?;
+    let offsets = a.begin(&r)?;
     plain_labels(&mut r, a.labels, a.limits.labels_per_series);
     loop {
         match r.next_tag()? {
@@ -57,14 +57,14 @@ fn series(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> 
                 a.sample(&r, row)?;
             }
             EXEMPLARS => exemplar(r.message()?, a).map_err(|e| e.inside("Exemplar"))?,
-            HISTOGRAMS => histogram(r.message()?, a, &mut offsets)?,
+            HISTOGRAMS => histogram(r.message()?, a)?,
             other => r.skip(other, &[1, 2, 3, 4])?,
         }
     }
 }
 
-fn histogram(message: ProtoReader<'_>, a: &mut BatchAssembler<'_>, offsets: &mut SeriesOffsets) -> WireResult<()> {
-    a.histogram(message, false, offsets)
+fn histogram(message: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> {
+    a.histogram(message, false)
 }
 
 /// Reads one label into `writer`, then resumes the fast path.

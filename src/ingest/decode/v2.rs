@@ -108,7 +108,7 @@ fn series(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -
     const EXEMPLARS: u32 = tag(4, LEN);
     const METADATA: u32 = tag(5, LEN);
     const CREATED: u32 = tag(6, VARINT);
-    let mut offsets = a.begin(&r)?;
+    let offsets = a.begin(&r)?;
     let (mut created, mut metadata, mut resolved) = (0, None, 0);
     s.refs.clear();
     loop {
@@ -123,7 +123,7 @@ fn series(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -
             }
             HISTOGRAMS => {
                 resolve_series_labels(r.data(), s, a, &mut resolved);
-                a.histogram(r.message()?, true, &mut offsets)?;
+                a.histogram(r.message()?, true)?;
             }
             EXEMPLARS => {
                 resolve_series_labels(r.data(), s, a, &mut resolved);

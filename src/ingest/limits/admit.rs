@@ -17,8 +17,8 @@ use crate::model::{Batch, Labels, METRIC_NAME, SeriesRow};
 const EARLIEST_MS: i64 = -62_135_596_800_000;
 
 /// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
-/// `rejected`. Removed samples stay in the batch's tables, outside every series' range. Returns the oldest timestamp in
-/// those tables, or `i64::MAX` if they are empty.
+/// `rejected`. Removed samples stay in the batch's tables, outside every series' range. Returns the oldest timestamp that
+/// remains, or `i64::MAX` if there is none.
 pub(crate) fn admit(
     batch: &mut Batch,
     limits: &Limits,
@@ -225,7 +225,7 @@ mod tests {
         let (mut b, mut rejected) =
             (batch(&[(&[("__name__", "a")], &[1, NOW - 7_200_000, NOW])]), Rejections::default());
         let limits = Limits { retention: Duration::from_secs(7200), ..limits() };
-        admit(&mut b, &limits, (NOW, NOW - 7_200_000), &mut rejected);
+        assert_eq!(admit(&mut b, &limits, (NOW, NOW - 7_200_000), &mut rejected), NOW - 7_200_000);
         let kept = b.samples_of(&b.series[0]).iter().map(|sample| sample.t);
         assert_eq!(kept.collect::<Vec<_>>(), [NOW - 7_200_000, NOW]);
         assert_eq!(rejected.count(Reason::SampleTooOld), 1);
