@@ -33,7 +33,7 @@ pub enum Reason {
     LabelValueTooLong,
     /// An inconsistent native histogram.
     NativeHistogramInvalid,
-    /// An exemplar that is not well formed or too long.
+    /// An exemplar that is malformed, too long, or outside the accepted times.
     ExemplarInvalid,
     /// A timestamp beyond the grace period.
     TooFarInFuture,

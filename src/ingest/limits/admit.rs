@@ -62,7 +62,11 @@ pub(crate) fn admit(
         };
         row.samples = retain_in_range(samples, &row.samples, |s| s.t, &times, &mut refuse);
         row.histograms = retain_in_range(histograms, &row.histograms, |h| h.t, &times, &mut refuse);
-        row.exemplars = retain_in_range(exemplars, &row.exemplars, |e| e.t, &times, &mut refuse);
+        let mut drop_exemplar = |t: i64| {
+            let text = || format!("an exemplar of {} at {t} ms is too old or too far ahead", describe(canonical));
+            rejected.add(Reason::ExemplarInvalid, 1, text);
+        };
+        row.exemplars = retain_in_range(exemplars, &row.exemplars, |e| e.t, &times, &mut drop_exemplar);
         has_data(row)
     });
     batch.times().fold(i64::MAX, i64::min)
@@ -221,6 +225,19 @@ mod tests {
     }
 
     #[test]
+    fn an_exemplar_outside_the_accepted_times_does_not_fail_the_request() {
+        let (mut b, mut rejected) = (batch(&[(&[("__name__", "a")], &[NOW])]), Rejections::default());
+        let exemplar = |t| ExemplarRow { t, v: 1.0, labels: Labels::empty() };
+        b.exemplars.extend([0, NOW, NOW + 600_001].map(exemplar));
+        b.series[0].exemplars = 0..3;
+        admit(&mut b, &limits(), (NOW, NOW - 7_200_000), &mut rejected);
+        assert_eq!(
+            (b.series[0].exemplars.len(), rejected.count(Reason::ExemplarInvalid), rejected.kind()),
+            (1, 2, None)
+        );
+    }
+
+    #[test]
     fn rejects_samples_older_than_retention() {
         let (mut b, mut rejected) =
             (batch(&[(&[("__name__", "a")], &[1, NOW - 7_200_000, NOW])]), Rejections::default());
@@ -249,7 +266,8 @@ mod tests {
         b.histograms = [1, i64::MAX].map(|t| HistogramRow { t, h: Arc::new(Histogram::default()), start: 0 }).to_vec();
         b.exemplars = [i64::MAX, 1].map(|t| ExemplarRow { t, v: 0.0, labels: Labels::empty() }).to_vec();
         (b.series[0].histograms, b.series[0].exemplars) = (0..2, 0..2);
-        assert_eq!(run_admit(&mut b).count(Reason::TooFarInFuture), 2);
+        let rejected = run_admit(&mut b);
+        assert_eq!([Reason::TooFarInFuture, Reason::ExemplarInvalid].map(|reason| rejected.count(reason)), [1, 1]);
         let row = &b.series[0];
         assert_eq!((b.histograms_of(row).len(), b.exemplars_of(row)[0].t, row.exemplars.len()), (1, 1, 1));
     }
