@@ -314,7 +314,10 @@ impl<'a> TemplateExecutor<'a> {
         };
         let Some((method, fields)) = names.split_last() else { return Ok(value) };
         for name in fields {
-            value = self.field(&value, name, false)?;
+            value = match value {
+                TemplateValue::Time(_) | TemplateValue::Duration(_) => self.method(&value, name, &[])?,
+                _ => self.field(&value, name, false)?,
+            };
         }
         let has_arguments = !arguments.is_empty() || piped.is_some();
         if let TemplateValue::Time(_) | TemplateValue::Duration(_) = value {
@@ -323,13 +326,17 @@ impl<'a> TemplateExecutor<'a> {
                 values.push(self.argument(dot, argument, ParamType::Any)?);
             }
             values.extend(piped);
-            return match call_method(&value, method, &values) {
-                Ok(Some(value)) => Ok(value),
-                Ok(None) => self.fail(format!("can't evaluate field {method} in type {}", value.type_name())),
-                Err(reason) => self.fail(reason),
-            };
+            return self.method(&value, method, &values);
         }
         self.field(&value, method, has_arguments)
+    }
+
+    fn method(&self, receiver: &TemplateValue, name: &str, arguments: &[TemplateValue]) -> ExecResult<TemplateValue> {
+        match call_method(receiver, name, arguments) {
+            Ok(Some(value)) => Ok(value),
+            Ok(None) => self.fail(format!("can't evaluate field {name} in type {}", receiver.type_name())),
+            Err(reason) => self.fail(reason),
+        }
     }
 
     fn field(&self, receiver: &TemplateValue, name: &str, has_arguments: bool) -> ExecResult<TemplateValue> {

@@ -188,6 +188,7 @@ fn values_are_printed_as_by_go() {
         "0x1p+01|0x1.00p+01|0x1.800000000000000p+00"
     );
     assert_eq!(expand("{{ query \"x\" | first }}"), "{map[i:a] 1}");
+    assert_eq!(expand("{{ (86400 | toTime).UTC.Format \"2006-01-02\" }}"), "1970-01-02");
 }
 
 #[test]
