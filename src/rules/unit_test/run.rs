@@ -151,7 +151,7 @@ impl TestRun<'_> {
                     match alert.present(&rule.compiled.name, &results, now, &self.template_env, &template_results) {
                         Ok(present) => break present?,
                         Err(NeedsQuery(query)) => {
-                            let template_result = self.query(&query, t).and_then(to_template_result);
+                            let template_result = self.query(&query, now).and_then(to_template_result);
                             template_results.insert(query, template_result);
                         }
                     }

@@ -63,3 +63,14 @@ fn files_get_the_verdicts_of_promtool() {
     let lenient = verdict(&text("rules_run_extrafields.yml").unwrap(), true, text);
     assert!(lenient.is_ok(), "{lenient:?}");
 }
+
+#[test]
+fn queries_of_templates_ignore_the_query_offset() {
+    let rules = r#"groups:
+- name: g
+  query_offset: 1m
+  rules: [{alert: A, expr: vector(1), annotations: {at: '{{ query "vector(time())" | first | value }}'}}]"#;
+    let test = "rule_files: [r]\ntests:\n- alert_rule_test:\n  \
+                - {eval_time: 2m, alertname: A, exp_alerts: [{exp_annotations: {at: '120'}}]}";
+    assert_eq!(verdict(test, false, |_| Some(rules.to_owned())), Ok(()));
+}
