@@ -25,8 +25,6 @@ use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigza
 use crate::model::{NodeId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
-/// Size limit when reading a snapshot. A million recorded series take a fifth of it.
-const SNAPSHOT_MAX_BYTES: u64 = 1 << 30;
 const VERSION: u8 = 1;
 /// Adds pending decision parts at the end. Written only if there are any.
 const VERSION_WITH_PARTS: u8 = 2;
@@ -119,7 +117,7 @@ impl StateMachine for Machine {
 
     fn restore(&mut self, from: &mut dyn Read) -> io::Result<()> {
         let mut bytes = Vec::new();
-        from.take(SNAPSHOT_MAX_BYTES).read_to_end(&mut bytes)?;
+        from.read_to_end(&mut bytes)?;
         let state = decode(&bytes).map_err(|e| {
             io::Error::new(io::ErrorKind::InvalidData, format!("restore the alerting group from a snapshot: {e}"))
         })?;
