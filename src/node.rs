@@ -41,6 +41,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow};
 use futures::future::join_all;
 use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{SetOnce, oneshot};
 use tokio::task::JoinSet;
 
@@ -157,6 +158,8 @@ impl RunningNode {
         let cluster_clock = Arc::new(ClusterClock::new(Arc::new(SystemClock::new())));
         let clock: Arc<dyn Clock> = Arc::clone(&cluster_clock) as _;
         let (config, started_at): (LiveConfig, _) = (config.into(), clock.monotonic());
+        // Without a handler SIGHUP ends the process. One that arrives during start-up reloads the node afterwards.
+        let hangups = signal(SignalKind::hangup()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
         let (startup_router, stop_http, http, address) = listen(&config).await?;
         let metrics = Metrics::register(root.modules());
@@ -176,7 +179,7 @@ impl RunningNode {
             components.start_roles(&shards, Arc::new(cache.clone()), &mut background)?;
         components.monitor_ingest(&ingest, &mut background);
         components.metrics.alerting.register_prometheus_names(root.unprefixed());
-        let rules = components.start_rules(&ingest, &queries, shards.clone(), &mut background)?;
+        let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, &mut background)?;
         let telemetry = root.finish();
         if components.config.self_monitoring.enabled {
             let (me, views) = (components.me.node(), components.meta.views.clone());

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -43,6 +43,7 @@ impl Components {
         ingest: &Arc<Ingest>,
         queries: &Arc<Queries>,
         shards: Shards,
+        hangups: Signal,
         background: &mut JoinSet<()>,
     ) -> anyhow::Result<RulerHandles> {
         let files = RuleFiles::from_config(&self.config, self.me.node(), self.metrics.alerting.clone());
@@ -51,7 +52,7 @@ impl Components {
         // Cannot fail: this runs once for the node's only write path.
         let _ = ingest.elections.set(Arc::new(elections));
         background.spawn(Arc::clone(&ruler_context.notifier).run());
-        background.spawn(watch_rule_files(files.clone(), self.config.clone(), Arc::clone(&ruler_context)));
+        background.spawn(watch_rule_files(hangups, files.clone(), self.config.clone(), Arc::clone(&ruler_context)));
         background.spawn(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), shards, run_group }.run());
         Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), context: ruler_context, files })
     }
@@ -102,14 +103,7 @@ impl Components {
 }
 
 /// Loads the rule files at start-up, and reloads them with the configuration on SIGHUP.
-async fn watch_rule_files(files: RuleFiles, config: LiveConfig, ruler_context: Arc<RulerContext>) {
-    let mut hangups = match signal(SignalKind::hangup()) {
-        Ok(hangups) => hangups,
-        Err(e) => {
-            tracing::error!(error = %e, "cannot install the SIGHUP handler, not loading rule files");
-            return std::future::pending().await;
-        }
-    };
+async fn watch_rule_files(mut hangups: Signal, files: RuleFiles, config: LiveConfig, ruler_context: Arc<RulerContext>) {
     let (client, mut is_reload) = (&ruler_context.client, false);
     loop {
         // Only needed at start-up. Later the notifier tracks the groups and withdraws their alerts itself.

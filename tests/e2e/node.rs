@@ -9,7 +9,7 @@ use tokio::io::AsyncReadExt;
 use crate::support::http::Api;
 use crate::support::node::{Node, Setup};
 use crate::support::writer::{Ledger, encode, send};
-use crate::support::{now_ms, root, until};
+use crate::support::{free_port, now_ms, root, until};
 
 fn metrolith(args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_metrolith")).args(args).output().unwrap()
@@ -276,4 +276,15 @@ async fn a_copy_of_the_bucket_is_rejected_if_it_is_outdated_or_the_cluster_uses_
         ledger.check(&api, "kept", t, t).await.unwrap();
         cluster.stop_all().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sighup_does_not_end_a_starting_node() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut program = Setup::new(dir.path()).flag("join", &format!("127.0.0.1:{}", free_port())).run();
+    let is_joining = async || program.log().contains("join").then_some(());
+    until("the first attempt to join", Duration::from_secs(60), is_joining).await;
+    assert!(Command::new("kill").args(["-HUP", &program.pid().to_string()]).status().unwrap().success());
+    let status = program.terminate(Duration::from_secs(30)).await;
+    assert!(status.success(), "ended with {status}:\n{}", program.tail());
 }

@@ -91,7 +91,8 @@ impl Setup {
         Node { program, api: self.api() }
     }
 
-    fn run(&self) -> Program {
+    /// Starts the process without waiting for it.
+    pub(crate) fn run(&self) -> Program {
         // `METROLITH_BIN` selects another build, for measurements.
         let built = env!("CARGO_BIN_EXE_metrolith").into();
         let program = std::env::var_os("METROLITH_BIN").unwrap_or(built);
