@@ -84,7 +84,10 @@ impl LogContext {
 
     pub(crate) fn set_stalled(&self, stalled: bool) {
         if self.stalled.swap(stalled, Ordering::Relaxed) != stalled {
-            tracing::warn!(stalled, "log waits for disk space");
+            match stalled {
+                true => tracing::warn!("log waits for disk space"),
+                false => tracing::info!("log has disk space again"),
+            }
             self.metrics.log_stalled.set(i64::from(stalled));
         }
     }

@@ -163,7 +163,7 @@ impl ObjectStore for FailFastStore {
 
 impl fmt::Display for FailFastStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Timely({})", self.inner)
+        write!(f, "FailFastStore({})", self.inner)
     }
 }
 
