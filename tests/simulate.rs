@@ -179,10 +179,11 @@ fn retention_bounds_the_size_of_the_bucket() {
     if number::<u64>("METROLITH_SEED").is_some() {
         return;
     }
-    let (outcome, [earlier, later]) = simulate(peak_table_sizes());
+    let (outcome, peaks) = simulate(peak_table_sizes(10));
     assert!(outcome.violations.is_empty(), "{outcome:?}");
-    println!("peak size of the table: {earlier} B, three days later {later} B");
-    assert!(earlier > 0 && later < earlier + earlier / 4, "{earlier} B, three days later {later} B");
+    // Tombstones, `gc_age` and two checkpoints take four days to build up. The log is then trimmed every second day.
+    let (earlier, later) = (peaks[4].max(peaks[5]), peaks[8].max(peaks[9]));
+    assert!(earlier > 0 && later < earlier + earlier / 4, "peak size of the table by day: {peaks:?}");
 }
 
 #[test]

@@ -192,24 +192,18 @@ pub async fn without_meta(seed: u64) -> SimOutcome {
     finish(&world, clients).await
 }
 
-/// Returns the peak size in bytes of a table with two hours of retention, log included, on the fourth and on the
-/// seventh day. Requires a single-threaded runtime with paused time.
-pub async fn peak_table_sizes() -> (SimOutcome, [u64; 2]) {
+/// Returns the peak size in bytes of a table with two hours of retention, log included, for each of `days` days.
+/// Requires a single-threaded runtime with paused time.
+pub async fn peak_table_sizes(days: usize) -> (SimOutcome, Vec<u64>) {
     let seed = (1..).find(|seed| expiring::is_enabled(*seed) && !world::has_compared_clocks(*seed));
     let world = healthy_cluster(seed.unwrap_or_default()).await;
     let client = tokio::spawn(expiring::run(world.clone()));
-    let mut sizes = [0; 2];
-    let began = world.now_ms();
-    loop {
+    let (started_ms, mut peaks) = (world.now_ms(), vec![0; days]);
+    while let Some(peak) = peaks.get_mut(((world.now_ms() - started_ms) / 86_400_000) as usize) {
+        *peak = expiring::size(&world).await.max(*peak);
         tokio::time::sleep(Duration::from_millis(250)).await;
-        let days = (world.now_ms() - began) / 86_400_000;
-        match (days, expiring::size(&world).await) {
-            (7.., _) => return (finish(&world, vec![client]).await, sizes),
-            (3, size) => sizes[0] = size.max(sizes[0]),
-            (6, size) => sizes[1] = size.max(sizes[1]),
-            _ => {}
-        }
     }
+    (finish(&world, vec![client]).await, peaks)
 }
 
 /// Stops the clients and runs the final checks.
