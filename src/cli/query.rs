@@ -162,7 +162,7 @@ async fn send_query(args: &Args, request: &QueryForm, timeout: Duration) -> anyh
     if let Some(tenant) = &args.tenant {
         post = post.header("X-Scope-OrgID", tenant);
     }
-    let response = post.send().await.with_context(|| format!("asking {url}"))?;
+    let response = post.send().await.with_context(|| format!("querying {url}"))?;
     let status = response.status();
     let body = response.bytes().await.with_context(|| format!("reading the response from {url}"))?;
     if !status.is_success() && serde_json::from_slice::<serde_json::Value>(&body).is_err() {

@@ -197,7 +197,7 @@ fn an_invalid_configuration_exits_with_code_2_and_a_suggestion() {
 fn the_error_names_an_unreachable_server() {
     let out = metrolith(&["query", "--url", "http://127.0.0.1:1", "up"]);
     assert_eq!(out.status.code(), Some(1));
-    assert!(text(&out.stderr).contains("asking http://127.0.0.1:1/api/v1/query"), "{}", text(&out.stderr));
+    assert!(text(&out.stderr).contains("querying http://127.0.0.1:1/api/v1/query"), "{}", text(&out.stderr));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

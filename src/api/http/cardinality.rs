@@ -31,10 +31,10 @@ pub(super) async fn label_names(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let top = top(&params)?;
+    let limit = parse_limit(&params)?;
     let JobOutput { value: counts, .. } = count_labels(&app, tenant, &params).await?;
     let value_counts = counts.names.iter().map(|(name, values)| (name, values.len() as u64));
-    let list: Vec<Value> = highest(value_counts, top)
+    let list: Vec<Value> = highest(value_counts, limit)
         .into_iter()
         .map(|(name, n)| json!({"label_name": name, "label_values_count": n}))
         .collect();
@@ -54,21 +54,21 @@ pub(super) async fn label_values(
     if names.is_empty() {
         return Err(ApiError::new(ErrorType::BadData, "'label_names[]' param is required"));
     }
-    let top = top(&params)?;
+    let limit = parse_limit(&params)?;
     let JobOutput { value: counts, .. } = count_labels(&app, tenant, &params).await?;
-    let mut labels: Vec<(u64, Value)> = names.iter().map(|name| describe(name, &counts, top)).collect();
+    let mut labels: Vec<(u64, Value)> = names.iter().map(|name| describe(name, &counts, limit)).collect();
     labels.sort_by_key(|(series, _)| Reverse(*series));
     let labels: Vec<Value> = labels.into_iter().map(|(_, label)| label).collect();
     Ok(Json(json!({"series_count_total": counts.series, "labels": labels})).into_response())
 }
 
 /// Returns a label's series count and its JSON entry.
-fn describe(name: &str, counts: &LabelCounts, top: usize) -> (u64, Value) {
+fn describe(name: &str, counts: &LabelCounts, limit: usize) -> (u64, Value) {
     let values = counts.names.get(name);
     let series = values.map_or(0, |values| values.values().sum());
     let all = values.into_iter().flatten().map(|(value, n)| (value, *n));
     let list: Vec<Value> =
-        highest(all, top).into_iter().map(|(value, n)| json!({"label_value": value, "series_count": n})).collect();
+        highest(all, limit).into_iter().map(|(value, n)| json!({"label_value": value, "series_count": n})).collect();
     let label = json!({
         "label_name": name,
         "label_values_count": values.map_or(0, LabelValueCounts::len),
@@ -101,7 +101,7 @@ async fn count_labels(app: &App, tenant: TenantId, params: &Params) -> Result<Jo
     found.await.map_err(|e| ApiError::of(&e))
 }
 
-fn top(params: &Params) -> Result<usize, ApiError> {
+fn parse_limit(params: &Params) -> Result<usize, ApiError> {
     let bad = |message: String| ApiError::new(ErrorType::BadData, message);
     let Some(text) = params.get("limit") else { return Ok(DEFAULT_LIMIT) };
     match text.parse::<usize>() {
