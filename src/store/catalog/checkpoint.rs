@@ -60,7 +60,7 @@ pub(crate) struct Checkpoint {
 pub(crate) async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(), Error> {
     let Some(version) = snapshot.version() else { return Ok(()) };
     let key = layout::checkpoint(snapshot.dir(), version);
-    let (bytes, size) = encode(snapshot).map_err(|e| Error::corrupt(&key, e))?;
+    let (bytes, size) = encode(snapshot, version).map_err(|e| Error::corrupt(&key, e))?;
     bucket.put(&key, bytes).await?;
     write_hint(bucket, snapshot.dir(), version, size).await
 }
@@ -125,7 +125,7 @@ enum ActionRow<'a> {
     Remove(&'a Remove),
 }
 
-fn encode(snapshot: &TableSnapshot) -> Result<(Bytes, u64), String> {
+fn encode(snapshot: &TableSnapshot, version: u64) -> Result<(Bytes, u64), String> {
     let mut rows: Vec<ActionRow> =
         Vec::with_capacity(2 + snapshot.txns.len() + snapshot.files.len() + snapshot.removed.len());
     rows.extend(snapshot.protocol.iter().map(ActionRow::Protocol));
@@ -152,7 +152,7 @@ fn encode(snapshot: &TableSnapshot) -> Result<(Bytes, u64), String> {
         let mut writer = ArrowWriter::try_new(&mut out, batch.schema(), Some(properties))?;
         writer.write(&batch)?;
         writer.close()?;
-        checksum::fill(&mut out)?;
+        checksum::fill(&mut out, version)?;
         Ok(out.into())
     };
     build().map(|bytes| (bytes, rows.len() as u64)).map_err(|e| e.to_string())
@@ -298,7 +298,7 @@ fn protocol_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
 
 fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, String> {
     let builder = ParquetRecordBatchReaderBuilder::try_new(bytes.clone()).map_err(|e| e.to_string())?;
-    let is_verified = checksum::verify(&bytes, builder.metadata().file_metadata())?;
+    let is_verified = checksum::verify(&bytes, builder.metadata().file_metadata(), version)?;
     let reader = builder.build().map_err(|e| e.to_string())?;
     let is_ours = match reader.schema().field_with_name("add").map(|add| add.data_type()) {
         Ok(DataType::Struct(fields)) => fields.iter().map(|field| field.name().as_str()).eq(ADD_FIELDS),

@@ -251,6 +251,8 @@ async fn no_damaged_byte_of_a_checkpoint_passes_verification() {
     assert!(is_verified().await);
     let key = layout::checkpoint(&dir(), 2);
     let intact = bucket.get(&key).await.unwrap();
+    bucket.put(&layout::checkpoint(&dir(), 3), intact.clone()).await.unwrap();
+    assert!(checkpoint::read(&bucket, &dir(), 3).await.is_err(), "the file belongs to another version");
     for at in (0..intact.len()).step_by(7) {
         let mut damaged = intact.to_vec();
         damaged[at] ^= 1;
