@@ -41,7 +41,10 @@ pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
         let foreign = foreign::find(&bucket_tables.bucket, &dir).await?;
         if !foreign.commits.is_empty() {
             found.push(repair(&bucket_tables, &dir, foreign, args.yes).await?);
+            continue;
         }
+        // Do not report a table as sound if its log is damaged in another way.
+        bucket_tables.tables.latest(&dir).await?;
     }
     if args.place.format == TableFormat::Json {
         return Ok(serde_json::to_string_pretty(&found)? + "\n");
@@ -88,7 +91,7 @@ impl RepairReport {
         }
         text += &match (self.taken_back, self.lost_files.len()) {
             (true, _) => format!(
-                "  taken back; {} files they added remain in the bucket and can be deleted. Restart running nodes\n",
+                "  taken back; {} files they added remain in the bucket and can be deleted\n",
                 self.added_files.len()
             ),
             (false, 0) => "  nothing was changed: take these versions back with --yes\n".to_owned(),

@@ -95,5 +95,7 @@ pub(crate) fn parse(key: &object_store::path::Path, bytes: &[u8]) -> Result<Vec<
     if bytes.len() > ENTRY_MAX_BYTES {
         return Err(Error::corrupt(key, format_args!("log entry is too large: {} bytes", bytes.len())));
     }
-    actions::parse_lines(bytes).map_err(|e| Error::corrupt(key, e))
+    let lines = actions::parse_lines(bytes).map_err(|e| Error::corrupt(key, e))?;
+    // Every commit has an action, so this file was truncated.
+    if lines.is_empty() { Err(Error::corrupt(key, "log entry is empty")) } else { Ok(lines) }
 }

@@ -201,12 +201,18 @@ pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Op
         Err(Error::Corrupt { .. }) => None, // only a hint: list everything
         hint => hint?,
     };
-    let offset = hint.map(|version| layout::log_entry(dir, version));
-    let mut newest = hint;
+    // A copy of a live table may have a hint that is ahead of its entries.
+    let from_hint = newest_after(bucket, dir, hint.and_then(|version| version.checked_sub(1))).await?;
+    if from_hint.is_some() || hint.is_none() { Ok(from_hint) } else { newest_after(bucket, dir, None).await }
+}
+
+/// The newest version with an entry or a checkpoint that is listed after the entry of `offset`.
+async fn newest_after(bucket: &Bucket, dir: &TableDir, offset: Option<u64>) -> Result<Option<u64>, Error> {
+    let (offset, mut newest) = (offset.map(|version| layout::log_entry(dir, version)), None);
     let mut listing = bucket.list(&layout::log(dir), offset.as_ref());
     while let Some(object) = listing.try_next().await? {
         let name = object.location.filename().unwrap_or_default();
-        if let Some(LogFile::Entry(version)) = layout::parse_log_name(name) {
+        if let Some(LogFile::Entry(version) | LogFile::Checkpoint(version)) = layout::parse_log_name(name) {
             newest = newest.max(Some(version));
         }
     }

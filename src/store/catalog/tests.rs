@@ -262,6 +262,23 @@ async fn no_damaged_byte_of_a_checkpoint_passes_verification() {
 }
 
 #[tokio::test]
+async fn a_copy_whose_hint_is_ahead_of_its_entries_opens() {
+    let bucket = Bucket::open("memory://").unwrap();
+    write_versions(&bucket, 0..3).await;
+    bucket.put(&layout::last_checkpoint(&dir()), r#"{"version":50,"size":1}"#.into()).await.unwrap();
+    let table = Tables::new(bucket, Metrics::default()).latest(&dir()).await.unwrap();
+    assert_eq!((table.version(), table.blocks().len()), (Some(2), 3));
+}
+
+#[tokio::test]
+async fn an_emptied_log_entry_is_corrupt() {
+    let bucket = Bucket::open("memory://").unwrap();
+    write_versions(&bucket, 0..3).await;
+    bucket.put(&layout::log_entry(&dir(), 1), Bytes::new()).await.unwrap();
+    assert_eq!(Tables::new(bucket, Metrics::default()).latest(&dir()).await.unwrap_err().kind(), Kind::Corrupt);
+}
+
+#[tokio::test]
 async fn tombstones_expire() {
     let mut snapshot = TableSnapshot::empty(&dir());
     let removed = RemoveFile { file: files_of_flush(0)[0].file.clone(), size: 1, data_change: false };
