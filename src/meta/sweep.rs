@@ -1,4 +1,4 @@
-//! One pass over all tables that removes orphaned files.
+//! One pass over all tables that replaces damaged checkpoints and removes files that are no longer needed.
 //!
 //! *Invariants:*
 //! - For each table the order is: list the files, read meta's view, load a snapshot of at least that version; see
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::machine::Views;
 use crate::model::TenantId;
-use crate::store::catalog::Tables;
+use crate::store::catalog::{Tables, checkpoint};
 use crate::store::gc::{self, DecidedFlushes, LogRetention, SweepStats};
 use crate::store::{Bucket, Error, Metrics};
 
@@ -59,6 +59,14 @@ impl Sweep<'_> {
         if let Some(commit) = snapshot.foreign() {
             let (tenant, bucket) = (tenant.clone(), self.bucket.url().to_owned());
             return Err(Error::Foreign { tenant, bucket, commit: commit.clone() });
+        }
+        // A newer snapshot may include versions that are not in the bucket yet.
+        if snapshot.version() == table.copied
+            && checkpoint::repair(self.bucket, &snapshot, &candidates.checkpoints).await?
+        {
+            self.metrics.checkpoints_repaired.inc();
+            // The listing is outdated now.
+            return Ok(SweepStats::default());
         }
         // Shards of older epochs never flush again: they were retired when empty, or lost with their cluster.
         let first_epoch = state.epochs.first().map_or(state.shard_map.epoch, |map| map.epoch);

@@ -65,8 +65,10 @@ pub(crate) struct SweepStats {
 pub(crate) struct SweepCandidates {
     dir: TableDir,
     objects: Vec<(ObjectMeta, DataFile, BlockOrigin)>,
+    /// Versions of all checkpoints.
+    pub checkpoints: BTreeSet<u64>,
     /// Versions of the checkpoints that are older than the grace period.
-    checkpoints: BTreeSet<u64>,
+    old_checkpoints: BTreeSet<u64>,
     /// Versions of all log entries.
     entries: BTreeSet<u64>,
     foreign: u64,
@@ -81,18 +83,22 @@ pub(crate) async fn candidates(
     now_ms: i64,
     grace: Duration,
 ) -> Result<SweepCandidates, Error> {
-    let (objects, checkpoints, entries) = Default::default();
-    let mut found = SweepCandidates { dir: dir.clone(), objects, checkpoints, entries, foreign: 0, now_ms, grace };
+    let (objects, checkpoints, old_checkpoints, entries) = Default::default();
+    let mut found =
+        SweepCandidates { dir: dir.clone(), objects, checkpoints, old_checkpoints, entries, foreign: 0, now_ms, grace };
     let mut listing = bucket.list(&layout::table(dir), None);
     let log = layout::log(dir);
     while let Some(object) = listing.try_next().await? {
         let is_old = is_older_than(object.last_modified.timestamp_millis(), now_ms, grace);
         if object.location.prefix_matches(&log) {
             match layout::parse_log_name(object.location.filename().unwrap_or_default()) {
-                Some(LogFile::Checkpoint(version)) if is_old => found.checkpoints.insert(version),
-                Some(LogFile::Entry(version)) => found.entries.insert(version),
-                _ => false,
-            };
+                Some(LogFile::Checkpoint(version)) => {
+                    found.checkpoints.insert(version);
+                    found.old_checkpoints.extend(is_old.then_some(version));
+                }
+                Some(LogFile::Entry(version)) => found.entries.extend([version]),
+                _ => {}
+            }
             continue;
         }
         let file = layout::relative_to_table(dir, &object.location).and_then(|relative| DataFile::parse(&relative));
@@ -148,7 +154,7 @@ pub(crate) async fn sweep(
         deleter.remove(&object.location).await?;
     }
     let entries = if log_retention == LogRetention::All { BTreeSet::new() } else { candidates.entries };
-    trim_log(&mut deleter, &candidates.dir, &candidates.checkpoints, &entries).await?;
+    trim_log(&mut deleter, &candidates.dir, &candidates.old_checkpoints, &entries).await?;
     stats.removed = deleter.removed;
     Ok(stats)
 }

@@ -26,6 +26,7 @@ pub struct Metrics {
     /// Table versions that already existed with identical content.
     pub versions_repeated: Counter,
     pub checkpoints_written: Counter,
+    pub checkpoints_repaired: Counter,
     /// Log entries read to bring a table up to date.
     pub versions_read: Counter,
     pub orphans_removed: Counter,
@@ -49,6 +50,7 @@ impl Metrics {
         );
         add("catalog_versions_read", "Table versions read from the bucket", &m.versions_read);
         add("catalog_checkpoints_written", "Table checkpoints written", &m.checkpoints_written);
+        add("catalog_checkpoints_repaired", "Checkpoints written in place of damaged ones", &m.checkpoints_repaired);
         add("gc_orphans_removed", "Files without a catalog entry that were removed", &m.orphans_removed);
         add("gc_log_entries_removed", "Old entries removed from the logs of tables", &m.log_entries_removed);
         registry.register_with_unit(

@@ -12,9 +12,7 @@ use crate::meta::rebuild;
 use crate::meta::state::ClusterId;
 use crate::model::{BlockName, Epoch, NodeId, ShardId, TimeRange};
 use crate::raft::{ReplicaId, StateMachine};
-use crate::store::catalog::{
-    AddFile, BlockTags, FileStats, RemoveFile, TableSchema, checkpoint, foreign, write_version,
-};
+use crate::store::catalog::{AddFile, BlockTags, FileStats, RemoveFile, TableSchema, foreign, write_version};
 use crate::store::layout::{self, DataFile, DirEncoding, TableDir, flush_app_id};
 
 const GRACE: Duration = Duration::from_secs(24 * 3600);
@@ -251,7 +249,31 @@ async fn log_is_not_trimmed_without_two_verified_checkpoints() {
         let s = Setup::with_checkpoints().await;
         s.damage_checkpoint(version, text).await;
         s.sweep_with(s.now + 2 * DAY, LogRetention::SinceCheckpoint).await;
-        assert_eq!(s.log().await, (Vec::from_iter(0..10), vec![2, 5, 8]), "{text} in checkpoint {version}");
+        assert_eq!(s.log().await.0, Vec::from_iter(0..10), "{text} in checkpoint {version}");
+    }
+}
+
+#[tokio::test]
+async fn sweep_replaces_damaged_checkpoints_and_hints() {
+    for (damaged, expected) in [(&[5][..], vec![8, 9]), (&[8], vec![5, 9]), (&[5, 8], vec![9]), (&[], vec![5, 8, 9])] {
+        let s = Setup::with_checkpoints().await;
+        s.sweep_with(s.now + 2 * DAY, LogRetention::SinceCheckpoint).await;
+        // A running node has the table in memory.
+        let (tables, metrics) = (&s.tables(), &Metrics::default());
+        tables.latest(&dir()).await.unwrap();
+        for version in damaged {
+            s.damage_checkpoint(*version, "parquet-rs").await;
+        }
+        if damaged.is_empty() {
+            s.bucket.delete(&layout::last_checkpoint(&dir())).await.unwrap();
+        }
+        let sweep = Sweep { bucket: &s.bucket, tables, views: &s.views, metrics, now_ms: s.now, grace: GRACE };
+        for _ in 0..2 {
+            sweep.run(|_| LogRetention::SinceCheckpoint).await;
+        }
+        assert_eq!((s.log().await.1, metrics.checkpoints_repaired.get()), (expected, 1), "{damaged:?}");
+        assert_eq!(checkpoint::last_version(&s.bucket, &dir()).await.unwrap(), Some(9));
+        assert_eq!(s.tables().latest(&dir()).await.unwrap().blocks().len(), 10);
     }
 }
 

@@ -93,6 +93,37 @@ pub(crate) async fn remove_from(
     Ok(())
 }
 
+/// Checks the hint, its checkpoint and the newest two of `listed`. If any is missing or damaged, writes a checkpoint of
+/// `snapshot` in their place and returns `true`. All versions of `snapshot` must be in the bucket.
+pub(crate) async fn repair(bucket: &Bucket, snapshot: &TableSnapshot, listed: &BTreeSet<u64>) -> Result<bool, Error> {
+    let dir = snapshot.dir();
+    let hinted = match last_version(bucket, dir).await {
+        Err(Error::Corrupt { .. }) => None,
+        Ok(None) if listed.is_empty() => return Ok(false),
+        hinted => hinted?,
+    };
+    let mut damaged = Vec::new();
+    for version in listed.iter().rev().take(2).copied().chain(hinted).collect::<BTreeSet<_>>() {
+        match read(bucket, dir, version).await {
+            Err(e @ Error::Corrupt { .. }) => {
+                tracing::warn!(table = %dir, error = %e, "replacing a damaged checkpoint");
+                damaged.push(version);
+            }
+            result => drop(result?),
+        }
+    }
+    if hinted.is_some() && damaged.is_empty() {
+        return Ok(false);
+    }
+    write(bucket, snapshot).await?;
+    for version in
+        damaged.into_iter().filter(|version| Some(*version) != snapshot.version() && listed.contains(version))
+    {
+        bucket.delete(&layout::checkpoint(dir, version)).await?;
+    }
+    Ok(true)
+}
+
 /// Returns the checkpoint version that `_last_checkpoint` points to.
 pub(crate) async fn last_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
     let key = layout::last_checkpoint(dir);
