@@ -254,7 +254,7 @@ impl ShardState {
         let before = self.counted_series();
         while let Some(window) = self.ledger.closed.first().copied().filter(|w| w.sequence <= sequence) {
             self.ledger.closed.remove(0);
-            self.ledger.flushed = window.sequence;
+            self.ledger.flushed = self.ledger.flushed.max(window.sequence);
             self.head.mark_flushed(window.start, window.generation);
         }
         for (tenant, version) in tables {

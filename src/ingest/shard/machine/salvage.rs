@@ -84,6 +84,8 @@ impl SalvagedShard {
         if self.ambiguous_from.is_some() {
             let ledger = &mut self.state.write().ledger;
             ledger.last_sequence = ledger.last_sequence.max(flushed);
+            // Queries skip blocks after `flushed`, assuming that the head still has their samples.
+            ledger.flushed = ledger.flushed.max(flushed);
         }
         self.machine.snapshot()
     }
@@ -141,5 +143,6 @@ mod tests {
         let state = Arc::clone(&salvaged.state);
         drop(salvaged.finish(7).unwrap());
         assert_eq!(state.read().ledger.last_sequence, 7);
+        assert_eq!(state.read().ledger.flushed, 7, "flushed blocks stay visible to queries");
     }
 }
