@@ -35,14 +35,15 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
     let hash = bcrypt::hash("a:secret", 4).unwrap();
     let token: String = Sha256::digest("t0ken").iter().map(|byte| format!("{byte:02x}")).collect();
     let text = format!(
-        "basic_auth_users: {{root: '{hash}', reader: '{hash}', pusher: '{hash}', owner: '{hash}'}}\n\
+        "basic_auth_users: {{root: '{hash}', reader: '{hash}', pusher: '{hash}', owner: '{hash}', former: '{hash}'}}\n\
          bearer_tokens: {{sender: {token}}}\nhttp_server_config:\n  headers: \
          {{X-Frame-Options: deny}}\naccess:\n  reader: {{tenants: [a, b], roles: [read]}}\n  sender: {{tenants: [a], roles: [write]}}\n  \
-         pusher: {{roles: [write]}}\n  owner: {{tenants: [a], roles: [admin]}}\n"
+         pusher: {{roles: [write]}}\n  owner: {{tenants: [a], roles: [admin]}}\n  former: {{tenants: []}}\n"
     );
     let served = start(dir.path(), &text).await;
     let (root, reader) = (basic("root", "a:secret"), basic("reader", "a:secret"));
     let (pusher, owner) = (basic("pusher", "a:secret"), basic("owner", "a:secret"));
+    let former = basic("former", "a:secret");
     let (query, write, sender) = ("/api/v1/query?query=vector(1)", "/api/v1/write", "Bearer t0ken");
     let wrong =
         [basic("root", "secret"), basic("nobody", "a:secret"), "Bearer token".to_owned(), "Digest x".to_owned()];
@@ -72,6 +73,8 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
         (&root, "", "GET", "/api/v1/admin/active_queries", 200),
         (&owner, "a", "GET", "/api/v1/admin/active_queries", 403),
         (&owner, "a", "DELETE", "/api/v1/admin/active_queries/1", 403),
+        (&former, "a", "GET", query, 403),
+        (&former, "a", "POST", write, 403),
         (sender, "", "GET", query, 403),
         // The 400 for the empty body shows that the request was authorised.
         (sender, "", "POST", write, 400),

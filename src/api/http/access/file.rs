@@ -96,8 +96,7 @@ impl Default for HttpServer {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Access {
-    #[serde(default)]
-    tenants: Vec<String>,
+    tenants: Option<Vec<String>>,
     roles: Option<Vec<Role>>,
 }
 
@@ -172,7 +171,9 @@ pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
         if !file.basic_auth_users.contains_key(&name) && !raw.bearer_tokens.contains_key(&name) {
             return Err(invalid(format!("access.{name}: there is no user and no token of this name")));
         }
-        let tenants = tenants.iter().map(|tenant| TenantId::new(tenant)).collect::<Result<Vec<_>, _>>();
+        // Removing a caller's last tenant must not give it all of them: it leaves the caller without any role.
+        let roles = if tenants.as_ref().is_some_and(Vec::is_empty) { Some(Vec::new()) } else { roles };
+        let tenants = tenants.iter().flatten().map(|tenant| TenantId::new(tenant)).collect::<Result<Vec<_>, _>>();
         let tenants = tenants.map_err(|reason| invalid(format!("access.{name}.tenants: {reason}")))?;
         let roles = roles.unwrap_or_else(|| vec![Role::Read, Role::Write]);
         file.callers.insert(name.clone(), Caller { name, roles, tenants });
