@@ -104,6 +104,24 @@ fn mimir_runtime_files_load_with_list_limits_and_aliases() {
 }
 
 #[test]
+fn a_misspelt_retention_override_keeps_the_samples() {
+    let day = Some(86_400_000);
+    for (overrides, expected) in [
+        ("retenton: 10y", None),
+        ("retention_period: 10y", None),
+        ("retentionPeriod: 10y", None),
+        ("retention: 1d, retenton: 10y", day),
+        ("retenton: 10y, retention: 1d", day),
+        ("unrelated: 10y", day),
+    ] {
+        let (config, warnings) =
+            read(&format!("limits: {{retention: 1d}}\noverrides: {{t: {{{overrides}}}}}\n")).unwrap();
+        let retention = config.limits_of(&TenantId::new("t").unwrap()).retention_ms();
+        assert_eq!((retention, warnings.len()), (expected, 1), "{overrides}: {warnings:?}");
+    }
+}
+
+#[test]
 fn overrides_start_from_the_limits_of_the_file() {
     let text = "overrides:\n  team-a:\n    max_global_series_per_user: 5\n    ruler_evaluation_delay_duration: 7\n\
                 limits:\n  max_label_value_length: 99\n";

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
 use serde::de::{DeserializeSeed, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -56,14 +57,25 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         let limits = config.overrides.entry(name).or_insert_with(|| config.limits.clone());
         let known = keys_of(limits);
         if !known.contains(&key) {
-            warnings
-                .push(format!("line {line}: overrides of {tenant}: {} (ignored)", unknown_key_message(&key, &known)));
+            let message = unknown_key_message(&key, &known);
+            let mut warning = format!("line {line}: overrides of {tenant}: {message} (ignored)");
+            // The default retention must not delete samples that a misspelt override was meant to keep.
+            if resembles_retention(&key) && !lines.contains_key(&format!("overrides.{tenant}.retention")) {
+                limits.retention = Duration::ZERO;
+                warning += "; the tenant's samples do not expire unless it sets retention";
+            }
+            warnings.push(warning);
             continue;
         }
         set_in(limits, &key, &text).map_err(|reason| format!("line {line}: overrides of {tenant}: {key}: {reason}"))?;
         lines.insert(format!("overrides.{tenant}.{key}"), line);
     }
     Ok(ParsedConfig { config, warnings, lines })
+}
+
+fn resembles_retention(key: &str) -> bool {
+    let is_close = |word: &str| word.contains("retention") || strsim::damerau_levenshtein(word, "retention") <= 2;
+    key.to_lowercase().split(['_', '-', '.']).any(is_close)
 }
 
 /// The file's contents before variables are expanded and values parsed.
