@@ -299,7 +299,7 @@ section! {
         ha_cluster_label: String = "cluster".to_owned();
         /// Label that identifies a replica within an HA cluster. It is not stored.
         ha_replica_label: String = "__replica__".to_owned();
-        /// Maximum number of HA clusters per tenant.
+        /// Maximum number of HA clusters per tenant; 0 means no limit.
         ha_max_clusters: u64 = 100;
         /// How long samples are kept: at least 2h, or 0s for ever. A block is removed once its newest sample expires,
         /// so samples may be kept up to an eighth longer. Writes of expired samples are rejected. Also called

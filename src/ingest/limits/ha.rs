@@ -69,7 +69,8 @@ impl Ingest {
             }
             let replica = HaReplica { tenant: tenant.clone(), cluster: cluster.to_owned(), name: name.to_owned() };
             let elections = self.elections.get().ok_or(IngestError::NoShards)?;
-            let verdict = elections.is_elected(replica, limits.ha_max_clusters).await;
+            let max_clusters = if limits.ha_max_clusters == 0 { u64::MAX } else { limits.ha_max_clusters };
+            let verdict = elections.is_elected(replica, max_clusters).await;
             if let Err(e) = &verdict {
                 over_limit += 1;
                 if e.kind != Kind::Invalid || over_limit > MAX_REJECTED_REPLICAS {
