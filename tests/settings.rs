@@ -99,3 +99,14 @@ fn help_does_not_show_the_password_of_the_url_variable() {
         assert!(help.contains("METROLITH_URL") && !help.contains("s3cret"), "{help}");
     }
 }
+
+#[test]
+fn unusable_certificates_are_invalid_settings() {
+    let dir = tempfile::tempdir().unwrap();
+    let text = "http: 127.0.0.1:0\ngrpc_tls: {cert_file: a.crt, key_file: a.key, ca_file: ca.crt}\n";
+    std::fs::write(dir.path().join("m.yaml"), text).unwrap();
+    for args in [&["config", "check", "m.yaml"][..], &["serve", "--config", "m.yaml", "--log-level", "error"]] {
+        let (message, code) = run(dir.path(), &[], args);
+        assert!(message.contains("setting grpc_tls.") && code == Some(2), "{args:?}: {code:?}, {message}");
+    }
+}

@@ -2,12 +2,17 @@
 
 use std::io::Write;
 use std::path::PathBuf;
+use std::sync::Arc;
+
+use prometheus_client::registry::Registry;
 
 use crate::alerting::Metrics;
 use crate::alerting::rule_files::RuleFiles;
 use crate::api::http::WebConfig;
 use crate::config::{self, Config, LiveConfig, docs, environment};
+use crate::env::SystemClock;
 use crate::model::NodeId;
+use crate::peers::tls::Tls;
 use crate::store::Bucket;
 
 #[derive(Debug, clap::Args)]
@@ -30,6 +35,14 @@ enum Command {
     Docs,
 }
 
+/// Opens the certificates for traffic between nodes, as `serve` does.
+fn check_grpc_tls(config: &Config) -> anyhow::Result<()> {
+    let (clock, mut registry) = (Arc::new(SystemClock::new()), Registry::default());
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+    runtime.block_on(Tls::open(&config.grpc_tls, clock, &mut registry))?;
+    Ok(())
+}
+
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let mut out = std::io::stdout().lock();
     match args.command {
@@ -46,6 +59,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
                 Bucket::open(bucket).map_err(|e| invalid("bucket", e.to_string()))?;
             }
             WebConfig::open(&loaded.config.web_config_file).map_err(|e| invalid("web_config_file", e.to_string()))?;
+            check_grpc_tls(&loaded.config)?;
             let files = RuleFiles::from_config(&loaded.config, NodeId(0), Metrics::default());
             files
                 .groups()

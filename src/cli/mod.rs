@@ -101,7 +101,9 @@ pub fn run() -> ExitCode {
                 eprintln!("hint: {hint}");
             }
             // These errors would recur, so exit with the code that service managers do not restart on.
-            let is_permanent = error.is::<crate::config::Error>() || error.is::<crate::node::PermanentFailure>();
+            let is_permanent = error.is::<crate::config::Error>()
+                || error.is::<crate::peers::tls::TlsError>()
+                || error.is::<crate::node::PermanentFailure>();
             ExitCode::from(if is_permanent { 2 } else { 1 })
         }
     }
