@@ -20,6 +20,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -96,6 +97,8 @@ pub struct Compactor {
     pub quarantined: Mutex<BTreeMap<BlockName, Kind>>,
     /// For each tenant whose retention differs on another node: when the mismatch was first seen or last logged.
     pub retention_mismatches: Mutex<BTreeMap<TenantId, Duration>>,
+    /// Whether the last pass found retention paused, so that each pause is logged once.
+    pub is_retention_paused: AtomicBool,
 }
 
 impl Compactor {

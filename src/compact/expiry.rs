@@ -9,13 +9,14 @@
 //! *Not here:* block lengths (`plan`), deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
 
 use super::{CompactError, Compactor};
 use crate::config::Limits;
-use crate::meta::{Command, LeaseGuard, RecordedTime, protocol};
+use crate::meta::{Command, LeaseGuard, protocol};
 use crate::model::{NodeId, TenantId};
 use crate::store::TableSnapshot;
 use crate::store::catalog::snapshot::Block;
@@ -46,25 +47,20 @@ impl Compactor {
         }
         let now = self.bucket.conservative_now_ms(&*self.clock).await?;
         if is_due(now) {
-            self.record_time(state.time, now).await;
+            self.record_time(now).await;
         }
-        Ok(self.views.current().time.filter(|time| time.is_trusted(now)).map(|_| now))
+        let Some(time) = self.views.current().time else { return Ok(None) };
+        let is_paused = self.config.has_retention() && !time.is_trusted(now);
+        if !self.is_retention_paused.swap(is_paused, Ordering::Relaxed) && is_paused {
+            let reason = "the clock has jumped, or the cluster had data before it first recorded the time";
+            tracing::warn!(since_ms = time.jumped_ms, reason, "retention is paused for 24 hours: check the clock");
+        }
+        Ok(time.is_trusted(now).then_some(now))
     }
 
-    async fn record_time(&self, previous: Option<RecordedTime>, now: i64) {
+    async fn record_time(&self, now: i64) {
         if let Err(e) = self.meta.propose(Command::RecordTime(now)).await {
-            return tracing::debug!(error = %e, "cannot record the time in meta");
-        }
-        let jumped = |time: Option<RecordedTime>| time.and_then(|time| time.jumped_ms);
-        let time = self.views.current().time;
-        if self.config.has_retention() && jumped(time) != jumped(previous) {
-            match previous {
-                Some(RecordedTime { last_ms, .. }) => {
-                    let message = "the clock has jumped: retention is paused for 24 hours, check the clock";
-                    tracing::warn!(from_ms = last_ms, to_ms = now, "{message}");
-                }
-                None => tracing::warn!(now_ms = now, "retention starts in 24 hours: check the clock before then"),
-            }
+            tracing::debug!(error = %e, "cannot record the time in meta");
         }
     }
 

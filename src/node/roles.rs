@@ -112,6 +112,7 @@ impl Components {
             pass_lock: tokio::sync::Mutex::default(),
             quarantined: Default::default(),
             retention_mismatches: Default::default(),
+            is_retention_paused: Default::default(),
         }
     }
 }
