@@ -258,7 +258,8 @@ pub(super) async fn wait_until_member(
         }
         if clock.monotonic().saturating_sub(logged_at) >= WAIT_LOG_INTERVAL {
             logged_at = clock.monotonic();
-            tracing::info!("waiting for the cluster's state from its leader");
+            let hint = "a single node that lost raft/ has no leader: restore it from its bucket (docs/backup.md)";
+            tracing::info!(hint, "waiting for the cluster's state from its leader");
         }
         if let Ok(None) = tokio::time::timeout(WAIT_LOG_INTERVAL, views.changed()).await {
             return Err(anyhow!("meta stopped"));
