@@ -158,7 +158,7 @@ impl RunningNode {
         let cluster_clock = Arc::new(ClusterClock::new(Arc::new(SystemClock::new())));
         let clock: Arc<dyn Clock> = Arc::clone(&cluster_clock) as _;
         let (config, started_at): (LiveConfig, _) = (config.into(), clock.monotonic());
-        // Without a handler SIGHUP ends the process. One that arrives during start-up reloads the node afterwards.
+        // Without a handler, SIGHUP ends the process. A SIGHUP during start-up reloads the node once it has started.
         let hangups = signal(SignalKind::hangup()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
         let (startup_router, stop_http, http, address) = listen(&config).await?;
