@@ -99,7 +99,7 @@ pub(crate) fn response(outcome: &WriteOutcome) -> AppendReply {
     }
 }
 
-fn decode_outcome(response: &AppendReply) -> Result<WriteOutcome, Malformed> {
+pub(super) fn decode_outcome(response: &AppendReply) -> Result<WriteOutcome, Malformed> {
     let reason = |name: &str| Reason::named(name).ok_or(Malformed { what: "rejection reason", at: 0 });
     let mut rejected = Rejections::default();
     if !response.rejected.is_empty() {

@@ -25,15 +25,15 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, RwLock};
 
 use super::attempt::AttemptResult;
+use super::by_id::PartById;
 use super::route::{DeliveryAttempts, LeaderCandidates, LeaderHints, RouteStep};
-use super::rows::{PackedRows, pack};
+use super::rows::{PackedRows, ShardRows, pack};
 use crate::env::{Clock, Rng};
 use crate::ingest::IngestError;
 use crate::ingest::metrics::{Metrics, RetryReason};
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::shard::ingester::{IngestRequest, Shard};
 use crate::ingest::shard::registry::Shards;
-use crate::ingest::shard::reply::read_append_reply;
 use crate::meta::{ShardMap, Views, shard_group};
 use crate::model::labels::series_hash;
 use crate::model::{NodeId, ShardId};
@@ -92,25 +92,12 @@ impl DistributorContext {
     }
 }
 
-/// Indexes of the batch rows that belong to one shard.
-#[derive(Default)]
-struct ShardRows {
-    rows: Vec<u32>,
-    metadata: Vec<u32>,
-}
-
-impl ShardRows {
-    fn is_empty(&self) -> bool {
-        self.rows.is_empty() && self.metadata.is_empty()
-    }
-}
-
 /// Progress of forwarding a part to a remote leader.
 #[derive(Default)]
 struct ForwardProgress {
     /// Whether sending the known series by id was attempted.
     has_tried_by_id: bool,
-    /// The outcome of the rows sent by id, if the leader accepted them.
+    /// The outcome of the rows that the leader accepted in that attempt.
     stored: WriteOutcome,
     /// The rows that still have to be sent with labels.
     rest: Option<ShardRows>,
@@ -209,14 +196,14 @@ impl Distributor {
                     if !std::mem::replace(&mut progress.has_tried_by_id, true)
                         && let Some(local) = &local
                         // Boxed to keep the future of every append small.
-                        && let Some((known_outcome, rest)) =
+                        && let Some((stored, rest)) =
                             Box::pin(self.send_by_id(request, map, node, local, part, remaining)).await
                     {
-                        (progress.stored, progress.rest) = (known_outcome, Some(rest));
+                        if rest.is_empty() {
+                            return Ok(DeliveryResult::Stored(stored));
+                        }
+                        (progress.stored, progress.rest) = (stored, Some(rest));
                         continue;
-                    }
-                    if part.is_empty() {
-                        return Ok(DeliveryResult::Stored(progress.stored));
                     }
                     let packed = match &progress.packed {
                         Some(packed) => packed,
@@ -289,8 +276,7 @@ impl Distributor {
         LeaderCandidates { me, leads_here, followed, hint: self.hints.get(group), placed }
     }
 
-    /// Sends rows by series id where the local replica knows the series, so the leader need not parse their labels.
-    /// Returns their outcome and the rows that must be sent with labels, or `None` if the leader did not accept them.
+    /// Sends a part as [`PartById`]. Returns the outcome and the rows to resend with labels, or `None` if all must be.
     async fn send_by_id(
         &self,
         request: IngestRequest<'_>,
@@ -300,27 +286,16 @@ impl Distributor {
         part: &ShardRows,
         remaining: Duration,
     ) -> Option<(WriteOutcome, ShardRows)> {
-        // With `series_out_of_order_ms`, the leader checks the order within each series, which needs the labels.
-        let known_rows = request.series_out_of_order_ms.is_none().then(|| local.known_rows(request, &part.rows))??;
-        let append = AppendRequest {
-            group: local.group.id().0,
-            shards: map.shards,
-            section: known_rows.section.clone(),
-            ..AppendRequest::default()
-        };
-        self.context.metrics.forwarded_bytes.inc_by(append.section.len() as u64);
+        let (group, by_id) = (local.group.id(), PartById::split(request, local, part)?);
+        let message = by_id.message(request, local, map.shards);
+        let attached_bytes = message.attached.as_ref().map_or(0, |attached| attached.rows.len());
+        self.context.metrics.forwarded_bytes.inc_by((message.section.len() + attached_bytes) as u64);
         let timeout = remaining.min(self.context.timeout / ATTEMPT_TIMEOUT_DIVISOR);
-        let response =
-            self.await_response(node, local.group.id(), timeout, (self.context.send)(node, append)).await?.ok()?;
-        if response.failure.is_some() {
-            return None;
-        }
-        let reply = read_append_reply(&response.section_reply, 1).ok()?.pop()?;
-        let mut outcome = WriteOutcome::default();
-        self.hints.set(local.group.id(), node);
-        let rows = known_rows.tally_reply(request, &reply, &mut outcome);
-        self.context.metrics.forwarded_rows.inc_by((part.rows.len() - rows.len()) as u64);
-        Some((outcome, ShardRows { rows, metadata: part.metadata.clone() }))
+        let reply = self.await_response(node, group, timeout, (self.context.send)(node, message)).await?.ok()?;
+        let (outcome, rest) = by_id.read_reply(request, &reply)?;
+        self.hints.set(group, node);
+        self.context.metrics.forwarded_rows.inc_by((part.rows.len() - rest.rows.len()) as u64);
+        Some((outcome, rest))
     }
 
     async fn send(

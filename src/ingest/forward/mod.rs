@@ -1,6 +1,7 @@
 //! Routes rows to their shards' leaders (`distributor`), and receives rows from other nodes (`receive`).
 
 pub(crate) mod attempt;
+mod by_id;
 pub(crate) mod distributor;
 pub(crate) mod receive;
 pub(crate) mod route;

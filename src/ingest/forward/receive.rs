@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use futures::future::join;
+
 use super::attempt::{failure, response};
 use super::rows::{ForwardedRows, uncompressed_len, unpack};
 use crate::ingest::codec::Malformed;
@@ -18,20 +20,30 @@ use crate::ingest::{Ingest, IngestError};
 use crate::meta::{ShardMap, shard_of_group};
 use crate::model::TenantId;
 use crate::proto::v1::failure::Kind as Wire;
-use crate::proto::v1::{AppendReply, AppendRequest, Failure};
+use crate::proto::v1::{AppendReply, AppendRequest, AttachedRows, Failure};
 use crate::raft::{GroupId, Peer, RaftError};
 
 impl Ingest {
     /// Appends the rows of one shard that another node sends.
-    pub async fn append_rows(&self, request: AppendRequest) -> AppendReply {
+    pub async fn append_rows(&self, mut request: AppendRequest) -> AppendReply {
+        let Some(AttachedRows { rows, uncompressed_bytes }) = request.attached.take() else {
+            return self.receive(request).await;
+        };
+        let AppendRequest { group, shards, .. } = request;
+        let attached = AppendRequest { group, shards, rows, uncompressed_bytes, ..AppendRequest::default() };
+        // Both are queued before either is awaited, so they usually share a log entry. Boxed to keep the future of
+        // every other request small.
+        let (reply, attached) = Box::pin(join(self.receive(request), self.receive(attached))).await;
+        AppendReply { attached: Some(Box::new(attached)), ..reply }
+    }
+
+    /// Appends either a section or rows.
+    async fn receive(&self, request: AppendRequest) -> AppendReply {
         let result = match request.rows.is_empty() {
             true => self.receive_section(&request).await,
             false => self.receive_rows(request).await.map(|outcome| response(&outcome)),
         };
-        match result {
-            Ok(reply) => reply,
-            Err(failure) => AppendReply { failure: Some(failure), ..AppendReply::default() },
-        }
+        result.unwrap_or_else(|failure| AppendReply { failure: Some(failure), ..AppendReply::default() })
     }
 
     /// Appends rows that the sender has already resolved to series ids.

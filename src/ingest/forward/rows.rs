@@ -25,8 +25,21 @@ const VERSION: u8 = 1;
 const MAX_BYTES: usize = 128 << 20;
 /// Smaller payloads are sent uncompressed.
 const MIN_COMPRESS_BYTES: usize = 4 << 10;
-/// Bytes reserved for the other fields of the message.
-const ENVELOPE_BYTES: usize = 1 << 10;
+/// Limit on the rows and section of a message, which leaves room for its other fields.
+pub(super) const MAX_PAYLOAD_BYTES: usize = MESSAGE_BYTES - (1 << 10);
+
+/// Indexes of the batch rows that belong to one shard.
+#[derive(Default)]
+pub(super) struct ShardRows {
+    pub rows: Vec<u32>,
+    pub metadata: Vec<u32>,
+}
+
+impl ShardRows {
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.metadata.is_empty()
+    }
+}
 
 /// Encoded rows, ready to send.
 #[derive(Debug, Clone)]
@@ -52,8 +65,8 @@ pub fn pack(
         return too_large(rows.len(), MAX_BYTES);
     }
     let bytes = Bytes::from(compressed.unwrap_or(rows));
-    match bytes.len() > MESSAGE_BYTES - ENVELOPE_BYTES {
-        true => too_large(bytes.len(), MESSAGE_BYTES - ENVELOPE_BYTES),
+    match bytes.len() > MAX_PAYLOAD_BYTES {
+        true => too_large(bytes.len(), MAX_PAYLOAD_BYTES),
         false => Ok(PackedRows { bytes, uncompressed }),
     }
 }

@@ -105,8 +105,9 @@ impl Shard {
         Err(IngestError::SeriesRetired { shard: self.id, series: pending.len() })
     }
 
-    /// Encodes the rows of series that exist in this replica as a log section. Returns `None` if there are none.
-    pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<KnownRows> {
+    /// Encodes the rows of series that exist in this replica as a log section, and returns the other rows beside it.
+    /// Returns `None` if the section would be empty.
+    pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(KnownRows, Vec<u32>)> {
         let (resolved, unknown) = self.resolve(request, rows, false);
         let mut section = SectionBuilder::for_floats(resolved.len());
         put_rows(request, &resolved, &mut section);
@@ -114,7 +115,7 @@ impl Shard {
             return None;
         }
         let section = section.finish(request.tenant.as_str(), request.out_of_order_ms).into();
-        Some(KnownRows { section, resolved, unknown })
+        Some((KnownRows { section, resolved }, unknown))
     }
 
     /// Appends a section that another node built with [`Shard::known_rows`].
@@ -268,15 +269,12 @@ pub struct KnownRows {
     /// The rows in log format.
     pub section: Bytes,
     resolved: Vec<(u32, SeriesRef)>,
-    unknown: Vec<u32>,
 }
 
 impl KnownRows {
-    /// Adds the leader's reply to `outcome`. Returns the rows that must be sent with their labels.
+    /// Adds the leader's reply to `outcome`. Returns the rows of retired series, which need their labels.
     pub fn tally_reply(self, request: IngestRequest<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
-        let mut rest = tally_reply(request, &self.resolved, reply, outcome);
-        rest.extend(self.unknown);
-        rest
+        tally_reply(request, &self.resolved, reply, outcome)
     }
 }
 

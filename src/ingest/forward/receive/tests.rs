@@ -12,10 +12,12 @@ use crate::ingest::decode::exposition::push;
 use crate::ingest::decode::{DecodeLimits, DecoderPool};
 use crate::ingest::flush::flusher::{FlushOptions, Flusher};
 use crate::ingest::flush::history::HistoryWriter;
+use crate::ingest::forward::by_id::PartById;
+use crate::ingest::forward::rows::ShardRows;
 use crate::ingest::forward::distributor::{Distributor, DistributorContext};
 use crate::ingest::limits::gate::{Gate, GateOptions};
 use crate::ingest::limits::rates::RateLimiter;
-use crate::ingest::limits::series_budget::SeriesBudgets;
+use crate::ingest::limits::series_budget::{SeriesBudget, SeriesBudgets};
 use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{self, Reason, Rejections};
 use crate::ingest::shard::machine::{ShardMachine, ShardState};
@@ -157,21 +159,55 @@ fn batch(series: std::ops::Range<u32>, value: f64) -> Batch {
     batch
 }
 
-async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome, IngestError> {
-    let tenant = TenantId::anonymous();
-    // The sender's series limit is ignored: only the leader has the series counts.
-    let budget = SeriesBudgets::default().of(&tenant);
-    let request = IngestRequest {
-        tenant: &tenant,
+/// The sender's series limit is ignored: only the leader has the series counts.
+fn request<'a>(tenant: &'a TenantId, batch: &'a Batch, budget: &'a Arc<SeriesBudget>) -> IngestRequest<'a> {
+    IngestRequest {
+        tenant,
         batch,
         out_of_order_ms: 60_000,
-        budget: &budget,
+        budget,
         series_limit: 1,
         quotas: None,
         accepts_new_series: true,
         series_out_of_order_ms: None,
-    };
-    distributor.append(request).await
+    }
+}
+
+async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome, IngestError> {
+    distributor.append(request(&TenantId::anonymous(), batch, &Arc::default())).await
+}
+
+/// Sends series 0 to 3 of shard 0, of which the leader knows the first two, in one message. `alter` changes it on the
+/// way. Returns the samples stored, the number of rows to resend and the number of series in the shard.
+async fn send_known_and_new_series(alter: fn(&mut AppendRequest)) -> Option<(u64, usize, u64)> {
+    let leader = leader(1 << 20).await;
+    let (tenant, budget, batch) = (TenantId::anonymous(), Arc::default(), batch(0..32, 1.0));
+    let request = IngestRequest { series_limit: 0, ..request(&tenant, &batch, &budget) };
+    let (map, shard) = (leader.views.current().shard_map, leader.ingest.distributor.context.shards.all()[0].clone());
+    let rows: Vec<u32> = (0..32).filter(|n| map.shard_of(batch.series[*n as usize].hash) == shard.id).take(4).collect();
+    assert_eq!(shard.append(request, &rows[..2], &[]).await.unwrap().samples, 2);
+    let part = PartById::split(request, &shard, &ShardRows { rows, metadata: Vec::new() }).unwrap();
+    let mut message = part.message(request, &shard, SHARDS);
+    alter(&mut message);
+    let reply = leader.ingest.append_rows(message).await;
+    let series = shard.state.read().series_of(&tenant);
+    leader.host.shutdown().await;
+    part.read_reply(request, &reply).map(|(outcome, rest)| (outcome.samples, rest.rows.len(), series))
+}
+
+#[tokio::test]
+async fn known_and_new_series_take_one_round_trip() {
+    assert_eq!(send_known_and_new_series(|_| ()).await, Some((4, 0, 4)));
+}
+
+#[tokio::test]
+async fn attached_rows_are_resent_unless_the_leader_stored_them() {
+    let earlier_release = send_known_and_new_series(|message| message.attached = None);
+    assert_eq!(earlier_release.await, Some((2, 2, 2)));
+    let bad_attachment = send_known_and_new_series(|message| message.attached.as_mut().unwrap().rows.truncate(3));
+    assert_eq!(bad_attachment.await, Some((2, 2, 2)));
+    let bad_section = send_known_and_new_series(|message| message.section.truncate(3));
+    assert_eq!(bad_section.await, None, "the entire part is resent");
 }
 
 #[tokio::test]
@@ -294,16 +330,7 @@ async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
     // Send all rows to one shard, although some belong to the other.
     let (tenant, budget) = (TenantId::anonymous(), SeriesBudgets::default().of(&TenantId::anonymous()));
     let batch = batch(0..8, 1.0);
-    let request = IngestRequest {
-        tenant: &tenant,
-        batch: &batch,
-        out_of_order_ms: 0,
-        budget: &budget,
-        series_limit: 0,
-        quotas: None,
-        accepts_new_series: true,
-        series_out_of_order_ms: None,
-    };
+    let request = request(&tenant, &batch, &budget);
     let group = shard_group(Epoch(1), ShardId(0));
     let packed = crate::ingest::forward::rows::pack(request, group, &[0, 1, 2, 3, 4, 5, 6, 7], &[]).unwrap();
     let misplaced = AppendRequest {

@@ -1,0 +1,65 @@
+//! Builds the first message for a shard's leader on a node that has a replica of the shard.
+//!
+//! Series that the replica knows are sent by id, so the leader does not parse their labels. New series and metadata are
+//! attached as forwarded rows, so the whole part takes one round trip.
+//!
+//! *Invariants:* every row is either counted in the outcome or returned for resending with its labels. This also covers
+//! a leader of an earlier release, which ignores the attachment.
+
+use super::attempt::decode_outcome;
+use super::rows::{MAX_PAYLOAD_BYTES, ShardRows, pack};
+use crate::ingest::outcome::WriteOutcome;
+use crate::ingest::shard::ingester::{IngestRequest, KnownRows, Shard};
+use crate::ingest::shard::reply::read_append_reply;
+use crate::proto::v1::{AppendReply, AppendRequest, AttachedRows};
+
+/// A part, split by whether the local replica has ids for its series.
+pub(super) struct PartById {
+    known: KnownRows,
+    unknown: ShardRows,
+}
+
+impl PartById {
+    /// Returns `None` if no row can be sent by id.
+    pub(super) fn split(request: IngestRequest<'_>, local: &Shard, part: &ShardRows) -> Option<Self> {
+        // With `series_out_of_order_ms`, the leader checks the order within each series, which needs the labels.
+        if request.series_out_of_order_ms.is_some() {
+            return None;
+        }
+        let (known, rows) = local.known_rows(request, &part.rows)?;
+        Some(Self { known, unknown: ShardRows { rows, metadata: part.metadata.clone() } })
+    }
+
+    /// Encodes the message. Rows that do not fit are left out, and are returned by [`Self::read_reply`].
+    pub(super) fn message(&self, request: IngestRequest<'_>, local: &Shard, shards: u32) -> AppendRequest {
+        let (group, section) = (local.group.id(), self.known.section.clone());
+        let ShardRows { rows, metadata } = &self.unknown;
+        let packed = (!self.unknown.is_empty()).then(|| pack(request, group, rows, metadata).ok()).flatten();
+        let attached = packed
+            .filter(|packed| section.len() + packed.bytes.len() <= MAX_PAYLOAD_BYTES)
+            .map(|packed| AttachedRows { rows: packed.bytes, uncompressed_bytes: packed.uncompressed });
+        AppendRequest { group: group.0, shards, section, attached, ..AppendRequest::default() }
+    }
+
+    /// Returns the outcome of the stored rows, and the rows to resend with their labels. Returns `None` if the leader
+    /// did not accept the section; the entire part must then be resent.
+    pub(super) fn read_reply(self, request: IngestRequest<'_>, reply: &AppendReply) -> Option<(WriteOutcome, ShardRows)> {
+        if reply.failure.is_some() {
+            return None;
+        }
+        let section_reply = read_append_reply(&reply.section_reply, 1).ok()?.pop()?;
+        let mut outcome = WriteOutcome::default();
+        let retired = self.known.tally_reply(request, &section_reply, &mut outcome);
+        // A failure of the attachment is not classified here: the resent rows meet it again if it persists.
+        let attached = reply.attached.as_deref().filter(|attached| attached.failure.is_none());
+        let mut rest = match attached.and_then(|attached| decode_outcome(attached).ok()) {
+            Some(stored) => {
+                outcome.merge(&stored);
+                ShardRows::default()
+            }
+            None => self.unknown,
+        };
+        rest.rows.extend(retired);
+        Some((outcome, rest))
+    }
+}
