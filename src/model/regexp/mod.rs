@@ -15,6 +15,11 @@ mod list;
 mod parse;
 mod shape;
 mod template;
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::{MAX_LIST_BYTES as MOST_LIST_BYTES, MAX_PATTERN_BYTES as MOST_BYTES};
+
 #[cfg(test)]
 mod tests;
 
@@ -35,9 +40,9 @@ const SIZE_LIMIT: usize = 4 << 20;
 const CACHE_BYTES: usize = 128 << 10;
 
 /// Maximum length of a pattern from a client. Longer patterns rarely compile within [`SIZE_LIMIT`].
-pub const MOST_BYTES: usize = 256 << 10;
+pub const MAX_PATTERN_BYTES: usize = 256 << 10;
 /// Maximum length of a pattern from a client, if it is a list of plain values.
-pub const MOST_LIST_BYTES: usize = 1 << 20;
+pub const MAX_LIST_BYTES: usize = 1 << 20;
 /// Worst-case parser memory per byte of pattern: a class, and its entries in two vectors.
 const TREE_BYTES_PER_PATTERN_BYTE: usize = 320;
 /// Memory overhead per value in a list of plain values.
@@ -46,12 +51,12 @@ const LIST_VALUE_OVERHEAD_BYTES: usize = 48;
 /// Rejects a client's pattern if it is too long. The error states the limits.
 pub fn check_length(pattern: &str) -> Result<(), String> {
     let len = pattern.len();
-    if len <= MOST_BYTES || len <= MOST_LIST_BYTES && list::is_list(pattern) {
+    if len <= MAX_PATTERN_BYTES || len <= MAX_LIST_BYTES && list::is_list(pattern) {
         return Ok(());
     }
     Err(format!(
-        "regular expression of {len} bytes is too long: at most {MOST_BYTES} are allowed, or {MOST_LIST_BYTES} for a list of \
-         plain values (a|b|c)"
+        "regular expression of {len} bytes is too long: at most {MAX_PATTERN_BYTES} are allowed, or {MAX_LIST_BYTES} \
+         for a list of plain values (a|b|c)"
     ))
 }
 

@@ -189,14 +189,17 @@ fn plain_lists_have_a_higher_length_limit() {
         assert!(working_bytes(&list) < 2 * list.len());
     }
     let plain = |len: usize| "a|b|".repeat(len / 4);
-    assert!(check_length(&plain(MOST_LIST_BYTES)).is_ok());
-    let refused = check_length(&plain(MOST_LIST_BYTES + 4)).unwrap_err();
+    assert!(check_length(&plain(MAX_LIST_BYTES)).is_ok());
+    let refused = check_length(&plain(MAX_LIST_BYTES + 4)).unwrap_err();
     assert!(
         refused.contains("1048580 bytes") && refused.contains("262144") && refused.contains("1048576"),
         "{refused}"
     );
-    assert!(check_length(&".".repeat(MOST_BYTES)).is_ok() && check_length(&".".repeat(MOST_BYTES + 1)).is_err());
-    assert!(Pattern::new(&plain(MOST_LIST_BYTES + 4)).is_ok(), "another node may have accepted it");
+    assert!(
+        check_length(&".".repeat(MAX_PATTERN_BYTES)).is_ok()
+            && check_length(&".".repeat(MAX_PATTERN_BYTES + 1)).is_err()
+    );
+    assert!(Pattern::new(&plain(MAX_LIST_BYTES + 4)).is_ok(), "another node may have accepted it");
 }
 
 #[test]

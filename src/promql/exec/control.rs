@@ -129,7 +129,7 @@ impl Budget {
     }
 
     /// Checks that `bytes` more would fit, without charging them. Call it before allocating.
-    pub fn room(&mut self, bytes: usize) -> Result<(), Error> {
+    pub fn check_fits(&mut self, bytes: usize) -> Result<(), Error> {
         self.hold(0, bytes)?;
         self.release(0, bytes);
         Ok(())
@@ -170,6 +170,14 @@ impl Drop for Budget {
         if let Some(meter) = &self.meter {
             meter.give_back(self.reserved_bytes);
         }
+    }
+}
+
+// Former names, for users of the library.
+#[doc(hidden)]
+impl Budget {
+    pub fn room(&mut self, bytes: usize) -> Result<(), Error> {
+        self.check_fits(bytes)
     }
 }
 
@@ -224,7 +232,7 @@ mod tests {
         let meter = Arc::new(Counting::default());
         let mut budget = Budget::new(Limits::default(), &CancelToken::default(), Some(meter.clone()));
         budget.hold(0, 10 * RESERVATION_BYTES + 3).unwrap();
-        budget.room(4).unwrap();
-        assert!(matches!(budget.room(5), Err(Error::Bytes(e)) if e.message == "full"));
+        budget.check_fits(4).unwrap();
+        assert!(matches!(budget.check_fits(5), Err(Error::Bytes(e)) if e.message == "full"));
     }
 }

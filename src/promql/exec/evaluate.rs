@@ -21,7 +21,7 @@ use super::pipeline::helpers::Helpers;
 use super::pipeline::reader::{RangeSamples, read_all};
 use super::pipeline::stage::Stage;
 use super::pipeline::stream::{
-    Context, Pipeline, RankedSeries, as_stored, as_they_come, in_label_order, in_reading_order, per_step,
+    Context, Pipeline, RankedSeries, computed_input, in_label_order, in_reading_order, per_step, stored_input,
 };
 use super::pipeline::work::{Leaf, NameRemoval, SeriesOptions};
 use super::result::RangeSeries;
@@ -123,7 +123,7 @@ impl<'a> Evaluation<'a> {
             Op::Number(v) => Ok(Value::Scalar(ScalarColumn::Same(*v))),
             Op::String(bytes) => Ok(Value::Text(bytes.clone())),
             Op::Time => {
-                self.budget.room(8 * steps)?;
+                self.budget.check_fits(8 * steps)?;
                 let seconds = node.grid.iter().map(|t| t as f64 / 1000.0);
                 Ok(Value::Scalar(ScalarColumn::Steps(seconds.collect())))
             }
@@ -141,7 +141,7 @@ impl<'a> Evaluation<'a> {
                 if let (ScalarColumn::Same(l), ScalarColumn::Same(r)) = (&l, &r) {
                     return Ok(Value::Scalar(ScalarColumn::Same(math::arithmetic(*op, *l, *r))));
                 }
-                self.budget.room(8 * steps)?;
+                self.budget.check_fits(8 * steps)?;
                 let values = (0..steps).map(|s| math::arithmetic(*op, l.at(s), r.at(s)));
                 Ok(Value::Scalar(ScalarColumn::Steps(values.collect())))
             }
@@ -213,7 +213,7 @@ impl<'a> Evaluation<'a> {
     }
 
     fn take_fetched(&mut self, request: usize) -> Vec<RankedSeries> {
-        as_stored(self.fetched.take(request))
+        stored_input(self.fetched.take(request))
     }
 
     fn call(&mut self, function: FunctionName, args: &[NodeId], id: NodeId) -> Result<Value, Error> {
@@ -266,7 +266,7 @@ impl<'a> Evaluation<'a> {
     /// Takes the series of an evaluated node as pipeline input, unchanged.
     fn take_evaluated(&mut self, id: NodeId) -> Result<Vec<RankedSeries>, Error> {
         match self.take_and_release(id)? {
-            Value::Vector(v) => Ok(as_they_come(v.series)),
+            Value::Vector(v) => Ok(computed_input(v.series)),
             _ => Err(Error::query("BUG: operand is not an instant vector")),
         }
     }
@@ -288,7 +288,7 @@ impl<'a> Evaluation<'a> {
             RangeInput::Stored(request) => (Leaf::Range(function), self.take_fetched(request)),
             RangeInput::Subquery(inner) => {
                 let grid = self.plan.node(inner).grid;
-                (Leaf::Subquery { grid, function }, as_they_come(self.vector_or_scalar(inner)?.series))
+                (Leaf::Subquery { grid, function }, computed_input(self.vector_or_scalar(inner)?.series))
             }
         })
     }
@@ -382,7 +382,7 @@ impl<'a> Evaluation<'a> {
                     self.cancel.check()?;
                     read_all(series.cursor.as_mut(), &mut columns, &mut scratch)?;
                     self.budget.samples_read += columns.len() as u64;
-                    self.budget.room(columns.heap_bytes())?;
+                    self.budget.check_fits(columns.heap_bytes())?;
                     samples.take(&mut columns, false);
                     if let Some(counts) = &mut self.budget.counts {
                         counts.windowed(id, &range.windows, &samples, true);
@@ -418,7 +418,7 @@ impl<'a> Evaluation<'a> {
             Value::Vector(mut vector) => {
                 for s in &mut vector.series {
                     self.budget.check()?;
-                    self.budget.room(8 * steps)?;
+                    self.budget.check_fits(8 * steps)?;
                     let v = s.column.values.first().copied().unwrap_or(ABSENT);
                     s.column.values = vec![v; steps];
                     if let Some((_, h)) = s.column.histograms.pop() {

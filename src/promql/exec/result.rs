@@ -113,7 +113,7 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
             for s in series {
                 budget.check()?;
                 // The column is freed only after its samples have been copied.
-                budget.room(16 * s.column.values.len())?;
+                budget.check_fits(16 * s.column.values.len())?;
                 let column_bytes = s.bytes();
                 let converted = range_series(s, grid);
                 budget.release(0, column_bytes);

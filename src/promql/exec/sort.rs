@@ -23,7 +23,7 @@ pub fn sorted<T>(
         return Ok(items);
     }
     // Two index lists, plus a second vector of the items.
-    budget.room(items.len() * (2 * size_of::<u32>() + size_of::<Option<T>>()))?;
+    budget.check_fits(items.len() * (2 * size_of::<u32>() + size_of::<Option<T>>()))?;
     let by_index = |a: &u32, b: &u32| compare(&items[*a as usize], &items[*b as usize]);
     let mut indexes: Vec<u32> = (0..items.len() as u32).collect();
     for run in indexes.chunks_mut(RUN) {

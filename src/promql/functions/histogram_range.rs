@@ -99,7 +99,7 @@ pub struct HintsSeen {
 }
 
 impl HintsSeen {
-    pub fn see(&mut self, hint: ResetHint) {
+    pub fn record(&mut self, hint: ResetHint) {
         self.reset |= hint == ResetHint::Reset;
         self.not_reset |= hint == ResetHint::NotReset;
     }
@@ -329,7 +329,7 @@ pub fn instant(rate: bool, points: HistogramPoints<'_>, i: usize, found: &mut Fi
 pub fn total(sum: bool, hs: &[Arc<Histogram>], found: &mut Findings) -> Option<Histogram> {
     let (first, rest) = hs.split_first()?;
     let (mut window_findings, mut hints) = (Findings::default(), HintsSeen::default());
-    hs.iter().for_each(|h| hints.see(h.reset_hint));
+    hs.iter().for_each(|h| hints.record(h.reset_hint));
     window_findings.add_if(hints.conflict(), Finding::ConflictingResets);
     let mut record = |added: Result<AdditionFlags, _>| match added {
         Ok(added) => {
@@ -419,6 +419,12 @@ fn float_differs(resets: bool, points: Points<'_>, i: usize) -> bool {
 }
 
 // Former names, for users of the library.
+#[doc(hidden)]
+impl HintsSeen {
+    pub fn see(&mut self, hint: ResetHint) {
+        self.record(hint);
+    }
+}
 #[doc(hidden)]
 pub use self::MixedSchemas as Mixed;
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! `label_replace`, `label_join`, and the order of `sort_by_label`.
 //!
 //! *Invariants:* output label sets are canonical, and an empty value removes the label. Values are limited to
-//! [`MOST_BYTES`], because each nested call can multiply the length by any factor.
+//! [`MAX_VALUE_BYTES`], because each nested call can multiply the length by any factor.
 //!
 //! *Not here:* merging of series that became equal (`exec::labels`).
 
@@ -15,7 +15,7 @@ use crate::model::Labels;
 use crate::model::regexp::{Replacer, SyntaxError, Template, check_length};
 
 /// Maximum length of a generated label value.
-pub const MOST_BYTES: usize = 1 << 20;
+pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// LRU cache of compiled regexes. Rules reuse a few patterns, and compiling one takes longer than most evaluations.
 static REGEX_CACHE: Mutex<VecDeque<(Box<str>, Arc<Replacer>)>> = Mutex::new(VecDeque::new());
@@ -42,7 +42,7 @@ fn compiled(pattern: &str) -> Result<Arc<Replacer>, SyntaxError> {
 }
 
 fn too_long(bytes: usize, function: &str) -> String {
-    format!("label value of {bytes} bytes in {function}(), at most {MOST_BYTES} are allowed")
+    format!("label value of {bytes} bytes in {function}(), at most {MAX_VALUE_BYTES} are allowed")
 }
 
 /// A compiled `label_replace`.
@@ -77,7 +77,7 @@ impl Replace {
 
     /// Returns the new label set, or `None` if the pattern does not match. `Err` holds the query's error message.
     pub fn apply(&self, labels: &Labels) -> Result<Option<Labels>, String> {
-        let value = self.pattern.replace_within(labels.get(&self.source), &self.replacement, MOST_BYTES);
+        let value = self.pattern.replace_within(labels.get(&self.source), &self.replacement, MAX_VALUE_BYTES);
         let value = value.map_err(|bytes| too_long(bytes, "label_replace"))?;
         Ok(value.map(|value| labels.to_builder().set(&self.target, &value).build()))
     }
@@ -87,7 +87,7 @@ impl Replace {
 pub fn join(labels: &Labels, target: &str, separator: &str, sources: &[String]) -> Result<Labels, String> {
     let values: Vec<&str> = sources.iter().map(|s| labels.get(s)).collect();
     let bytes = values.iter().map(|v| v.len()).sum::<usize>() + separator.len() * values.len().saturating_sub(1);
-    if bytes > MOST_BYTES {
+    if bytes > MAX_VALUE_BYTES {
         return Err(too_long(bytes, "label_join"));
     }
     Ok(labels.to_builder().set(target, &values.join(separator)).build())
@@ -130,6 +130,10 @@ fn trim_leading_zeros(digits: &[u8]) -> &[u8] {
     &digits[zeros..]
 }
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::MAX_VALUE_BYTES as MOST_BYTES;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,11 +150,11 @@ mod tests {
 
     #[test]
     fn values_do_not_grow_without_bound() {
-        let longest = Labels::from_pairs([("a", "x".repeat(MOST_BYTES / 2))]);
+        let longest = Labels::from_pairs([("a", "x".repeat(MAX_VALUE_BYTES / 2))]);
         let twice = ["a", "a"].map(str::to_owned);
         let replaced = |text: &str| Replace::new("a", text, "a", ".*").unwrap().apply(&longest);
-        assert_eq!(join(&longest, "a", "", &twice).unwrap().get("a").len(), MOST_BYTES);
-        assert_eq!(replaced("$0$0").unwrap().unwrap().get("a").len(), MOST_BYTES);
+        assert_eq!(join(&longest, "a", "", &twice).unwrap().get("a").len(), MAX_VALUE_BYTES);
+        assert_eq!(replaced("$0$0").unwrap().unwrap().get("a").len(), MAX_VALUE_BYTES);
         let prefix = "label value of 1048577 bytes in";
         assert!(join(&longest, "a", "-", &twice).unwrap_err().starts_with(prefix));
         assert!(replaced("$0-$0").unwrap_err().starts_with(prefix));

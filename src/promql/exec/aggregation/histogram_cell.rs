@@ -32,7 +32,7 @@ impl HistogramCell {
     pub fn new(is_mean: bool, h: &Histogram) -> Self {
         let total = if is_mean { Total::Mean(HistogramMean::of(h)) } else { Total::Sum(Accumulator::of(h)) };
         let mut hints = HintsSeen::default();
-        hints.see(h.reset_hint);
+        hints.record(h.reset_hint);
         Self { total, hints }
     }
 
@@ -48,7 +48,7 @@ impl HistogramCell {
             Total::Mean(mean) => mean.push(h),
             Total::Incompatible { .. } | Total::AfterFloats => return,
         };
-        self.hints.see(h.reset_hint);
+        self.hints.record(h.reset_hint);
         match added {
             Ok(added) if added.bounds_reconciled => notes.info(span, wording::reconciled_bounds("aggregation")),
             Ok(_) => {}

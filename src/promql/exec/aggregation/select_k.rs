@@ -324,7 +324,7 @@ pub fn count_values(
         let labels = keys.of(&s.labels.to_builder().set(label, value).build());
         let (n, new) = index.number(labels.canonical(), budget)?;
         if new {
-            budget.room(8 * steps)?;
+            budget.check_fits(8 * steps)?;
             let series = Series { labels, dropped: false, column: Column::absent(steps) };
             budget.hold(0, series.bytes())?;
             out.push(series);

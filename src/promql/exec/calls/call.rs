@@ -47,12 +47,12 @@ impl EvaluatedCall {
         match self.function {
             F::Scalar => Ok(Value::Scalar(scalar(&self.vector(0)?, self.grid.len()))),
             F::Vector => {
-                budget.room(8 * self.grid.len())?;
+                budget.check_fits(8 * self.grid.len())?;
                 let values = self.scalar(0)?.to_vec(self.grid.len());
                 Ok(one_series(values))
             }
             F::MinOf | F::MaxOf => {
-                budget.room(8 * self.grid.len())?;
+                budget.check_fits(8 * self.grid.len())?;
                 let (a, b) = (self.scalar(0)?, self.scalar(1)?);
                 let f = if self.function == F::MaxOf { math::go_max } else { math::go_min };
                 let steps = (0..self.grid.len()).map(|s| f(a.at(s), b.at(s)));

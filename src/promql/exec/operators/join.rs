@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use smallvec::SmallVec;
 
 use super::binary::{ElementwiseOp, changes_meaning};
-use super::set::{numbers, signature_labels};
+use super::set::{signature_ids, signature_labels};
 use crate::model::Labels;
 use crate::promql::annotations::Annotations;
 use crate::promql::ast::{Cardinality, Matching};
@@ -170,13 +170,13 @@ impl Join<'_> {
         let (many, one) = if self.is_swapped() { (rhs, lhs) } else { (lhs, rhs) };
         let keys = signature_labels(self.matching);
         let mut index = KeyIndex::default();
-        let many_signature = numbers(&keys, &mut index, &many, budget)?;
-        let one_signature = numbers(&keys, &mut index, &one, budget)?;
+        let many_signature = signature_ids(&keys, &mut index, &many, budget)?;
+        let one_signature = signature_ids(&keys, &mut index, &one, budget)?;
         // Each signature has one `Vec` per side, with a capacity of at least four.
         budget.hold(0, 2 * index.count() * (size_of::<Vec<u32>>() + 16) + 8 * (many.len() + one.len()))?;
-        let group = |numbers: &[usize]| {
+        let group = |ids: &[usize]| {
             let mut groups = vec![Vec::new(); index.count()];
-            numbers.iter().enumerate().for_each(|(i, n)| groups[*n].push(i as u32));
+            ids.iter().enumerate().for_each(|(i, n)| groups[*n].push(i as u32));
             groups
         };
         let (one_indexes, many_indexes) = (group(&one_signature), group(&many_signature));
@@ -247,8 +247,9 @@ impl Join<'_> {
                 one: one.map(|o| o as usize),
             };
             let fills = usize::from(self.matching.fill_right.is_some());
-            budget
-                .room(many_indexes.len() * (sides.one_indexes[signature].len() + fills) * size_of::<MatchedPair>())?;
+            budget.check_fits(
+                many_indexes.len() * (sides.one_indexes[signature].len() + fills) * size_of::<MatchedPair>(),
+            )?;
             let mut pairs: Vec<MatchedPair> = Vec::new();
             for m in many_indexes {
                 budget.check()?;

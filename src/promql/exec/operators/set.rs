@@ -28,7 +28,8 @@ pub fn set_operation(
 ) -> Result<Vec<Series>, Error> {
     let keys = signature_labels(matching);
     let mut index = KeyIndex::default();
-    let (left, right) = (numbers(&keys, &mut index, &lhs, budget)?, numbers(&keys, &mut index, &rhs, budget)?);
+    let (left, right) =
+        (signature_ids(&keys, &mut index, &lhs, budget)?, signature_ids(&keys, &mut index, &rhs, budget)?);
     let signatures = index.count();
     match op {
         BinaryOp::Or => {
@@ -44,8 +45,8 @@ pub fn set_operation(
     }
 }
 
-/// Returns each series' key number in `index`.
-pub fn numbers(
+/// Returns the id that `index` assigns to each series' signature.
+pub fn signature_ids(
     keys: &KeyLabels,
     index: &mut KeyIndex,
     series: &[Series],
@@ -64,14 +65,14 @@ pub fn numbers(
 /// Returns, for each signature, a mask of the steps that have a sample. The mask is empty if there are no series.
 fn presence(
     series: &[Series],
-    numbers: &[usize],
+    ids: &[usize],
     signatures: usize,
     steps: usize,
     budget: &mut Budget,
 ) -> Result<Vec<Vec<bool>>, Error> {
     budget.hold(0, signatures * size_of::<Vec<bool>>())?;
     let mut out = vec![Vec::new(); signatures];
-    for (s, n) in series.iter().zip(numbers) {
+    for (s, n) in series.iter().zip(ids) {
         budget.check()?;
         let mask: &mut Vec<bool> = &mut out[*n];
         if mask.is_empty() {
@@ -86,13 +87,13 @@ fn presence(
 /// Keeps the samples whose signature is present at their step if `keep_present`, otherwise the other samples.
 fn filter(
     series: Vec<Series>,
-    numbers: &[usize],
+    ids: &[usize],
     present: &[Vec<bool>],
     keep_present: bool,
     budget: &Budget,
 ) -> Result<Vec<Series>, Error> {
     let mut out = Vec::with_capacity(series.len());
-    for (mut s, n) in series.into_iter().zip(numbers) {
+    for (mut s, n) in series.into_iter().zip(ids) {
         budget.check()?;
         if present[*n].is_empty() {
             if !keep_present {
@@ -110,3 +111,7 @@ fn filter(
     }
     Ok(out)
 }
+
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::signature_ids as numbers;

@@ -37,12 +37,12 @@ pub fn in_reading_order(series: Vec<SelectedSeries>) -> Vec<(u32, SelectedSeries
 }
 
 /// Converts stored series into pipeline input, in read order.
-pub fn as_stored(series: Vec<SelectedSeries>) -> Vec<RankedSeries> {
+pub fn stored_input(series: Vec<SelectedSeries>) -> Vec<RankedSeries> {
     in_reading_order(series).into_iter().map(|(rank, series)| (rank, InputSeries::Stored(series))).collect()
 }
 
 /// Converts the output of another plan node into pipeline input, preserving its order.
-pub fn as_they_come(series: Vec<Series>) -> Vec<RankedSeries> {
+pub fn computed_input(series: Vec<Series>) -> Vec<RankedSeries> {
     (0u32..).zip(series.into_iter().map(InputSeries::Made)).collect()
 }
 
@@ -250,7 +250,7 @@ pub fn one(
 ) -> Result<ReadAmount, Error> {
     context.cancel.check()?;
     if let Some(steps) = worker.leaf.steps() {
-        context.budget.room(8 * steps + worker.leaf.inner_bytes())?;
+        context.budget.check_fits(8 * steps + worker.leaf.inner_bytes())?;
     }
     let (read, outcome) = worker.column(input, out, context.notes);
     context.count_read(read)?;
@@ -276,3 +276,5 @@ pub fn per_step(params: Vec<ScalarColumn>, steps: usize) -> Vec<Vec<f64>> {
 // Former names, for users of the library.
 #[doc(hidden)]
 pub use self::RankedSeries as Ranked;
+#[doc(hidden)]
+pub use self::{computed_input as as_they_come, stored_input as as_stored};
