@@ -26,6 +26,9 @@ pub mod write_v2 {
 #[allow(clippy::all, clippy::pedantic)]
 pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/metrolith.v1.rs"));
+
+    pub use exchange_request::Payload as RequestPayload;
+    pub use exchange_response::Payload as ResponsePayload;
 }
 
 impl v1::Failure {

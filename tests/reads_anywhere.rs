@@ -38,7 +38,7 @@ use metrolith::promql::exec::column::Sample;
 use metrolith::promql::exec::control::Limits;
 use metrolith::promql::exec::result::QueryValue;
 use metrolith::promql::source::{SelectRequest, Source};
-use metrolith::proto::v1::{EvaluatePiece, EvaluateRequest, Failure, HeadPiece};
+use metrolith::proto::v1::{EvaluateReply, EvaluateRequest, Failure, ReadHeadReply};
 use metrolith::query::blocks::BlockReaders;
 use metrolith::query::budget::NodeBudget;
 use metrolith::query::remote::heads_client::ReadHeadRpc;
@@ -451,11 +451,11 @@ async fn a_part_above_the_query_budget_is_aborted_while_streaming() {
     let all = world.queries(0, 1 << 30, Arc::clone(&count));
     let want = answer(&world.near(), COUNT, NOW).await;
     assert_eq!(answer(&all, COUNT, NOW).await, want);
-    let pieces = taken.swap(0, Ordering::Relaxed);
-    assert!(pieces > 8, "several pieces of each part: {pieces}");
+    let replies = taken.swap(0, Ordering::Relaxed);
+    assert!(replies > 8, "several replies of each part: {replies}");
     let refused = answer(&world.queries(0, 700_000, count), COUNT, NOW).await;
     assert!(refused.contains("query.max_bytes is 700000"), "{refused}");
-    assert!(taken.load(Ordering::Relaxed) < pieces);
+    assert!(taken.load(Ordering::Relaxed) < replies);
     // The server also enforces the limit.
     let refused = answer(&world.queries(0, 700_000, world.ask()), COUNT, NOW).await;
     assert!(refused.contains("query.max_bytes is"), "{refused}");
@@ -470,11 +470,11 @@ async fn a_broken_stream_is_retried_and_never_gives_a_partial_result() {
         let mut asked = counted.lock();
         let times = asked.entry(request.group).or_default();
         *times += 1;
-        let pieces = ask(node, request);
+        let replies = ask(node, request);
         match times {
-            1 => pieces.take(1).chain(stream::iter([Err(failed())])).boxed(),
-            2 => pieces.take(1).boxed(),
-            _ => pieces,
+            1 => replies.take(1).chain(stream::iter([Err(failed())])).boxed(),
+            2 => replies.take(1).boxed(),
+            _ => replies,
         }
     });
     let far = world.queries(0, 1 << 30, breaking);
@@ -531,8 +531,8 @@ fn counting_heads(ask: ReadHeadRpc, traffic: Traffic) -> ReadHeadRpc {
     Arc::new(move |node, request| {
         traffic.count_request();
         let own = traffic.clone();
-        let pieces = ask(node, request);
-        pieces.inspect(move |piece| own.count_bytes(piece.as_ref().map_or(0, |p| p.data.len()))).boxed()
+        let replies = ask(node, request);
+        replies.inspect(move |reply| own.count_bytes(reply.as_ref().map_or(0, |p| p.data.len()))).boxed()
     })
 }
 
@@ -540,8 +540,8 @@ fn counting_parts(ask: EvaluateRpc, traffic: Traffic) -> EvaluateRpc {
     Arc::new(move |node, request| {
         traffic.count_request();
         let own = traffic.clone();
-        let pieces = ask(node, request);
-        pieces.inspect(move |piece| own.count_bytes(piece.as_ref().map_or(0, |p| p.data.len()))).boxed()
+        let replies = ask(node, request);
+        replies.inspect(move |reply| own.count_bytes(reply.as_ref().map_or(0, |p| p.data.len()))).boxed()
     })
 }
 
@@ -640,10 +640,10 @@ async fn a_failed_fragment_falls_back_to_local_evaluation() {
     let (query, near) = ("sum by (g) (rate(x_total[2m]))", world.near());
     let want = answer(&near, query, NOW).await;
     let evaluate = world.evaluate();
-    let piece = |data: &'static [u8]| EvaluatePiece { data: data.into(), ..EvaluatePiece::default() };
+    let reply = |data: &'static [u8]| EvaluateReply { data: data.into(), ..EvaluateReply::default() };
     let failing = |failure: Kind| {
         let failure = Failure { kind: failure.into(), message: "no".into(), ..Failure::default() };
-        EvaluatePiece { failure: Some(failure), ..EvaluatePiece::default() }
+        EvaluateReply { failure: Some(failure), ..EvaluateReply::default() }
     };
     use metrolith::proto::v1::failure::Kind;
     let answers: [EvaluateRpc; 8] = [
@@ -651,7 +651,7 @@ async fn a_failed_fragment_falls_back_to_local_evaluation() {
         Arc::new(|_, _| stream::empty().boxed()),
         Arc::new(move |_, _| stream::iter([Ok(failing(Kind::Unavailable))]).boxed()),
         Arc::new(move |_, _| stream::iter([Ok(failing(Kind::Limited))]).boxed()),
-        Arc::new(move |_, _| stream::iter([Ok(piece(b"\x01garbage"))]).boxed()),
+        Arc::new(move |_, _| stream::iter([Ok(reply(b"\x01garbage"))]).boxed()),
         Arc::new({
             let evaluate = Arc::clone(&evaluate);
             move |node, request| evaluate(node, request).take(1).chain(stream::iter([Err(failed())])).boxed()
@@ -662,7 +662,7 @@ async fn a_failed_fragment_falls_back_to_local_evaluation() {
             move |node, request| evaluate(node, EvaluateRequest { version: 99, ..request }).boxed()
         }),
         // Imitate a node that responds for the wrong shards.
-        Arc::new(move |node, request| evaluate(node, EvaluateRequest { of: vec![0], ..request }).boxed()),
+        Arc::new(move |node, request| evaluate(node, EvaluateRequest { shard_ids: vec![0], ..request }).boxed()),
     ];
     for (n, broken) in answers.into_iter().enumerate() {
         let far = world.distributing(0b0001, 1 << 30, world.ask(), Some(broken));
@@ -685,21 +685,21 @@ async fn a_node_rejects_a_fragment_it_cannot_fully_evaluate() {
         nodes: vec![1],
         epoch: EPOCH.0,
         shards: SHARDS,
-        of: vec![2, 3],
+        shard_ids: vec![2, 3],
         max_samples: 1 << 30,
         max_bytes: 1 << 30,
         ..EvaluateRequest::default()
     };
     let error_text = async |queries: &Arc<Queries>, request: EvaluateRequest| {
-        let pieces: Vec<EvaluatePiece> = queries.evaluate(request).collect().await;
-        pieces.last().unwrap().failure.as_ref().map_or(String::new(), |failure| failure.message.clone())
+        let replies: Vec<EvaluateReply> = queries.evaluate(request).collect().await;
+        replies.last().unwrap().failure.as_ref().map_or(String::new(), |failure| failure.message.clone())
     };
     let (near, some) = (world.near(), world.queries(0b0110, 1 << 30, world.ask()));
     assert_eq!(error_text(&near, request.clone()).await, "");
     assert!(error_text(&some, request.clone()).await.contains("caught-up replica"));
     for (changed, expected) in [
         (EvaluateRequest { shards: 5, ..request.clone() }, "caught-up replica"),
-        (EvaluateRequest { of: vec![9], ..request.clone() }, "caught-up replica"),
+        (EvaluateRequest { shard_ids: vec![9], ..request.clone() }, "caught-up replica"),
         (EvaluateRequest { nodes: vec![0], ..request.clone() }, "planned in another way"),
         (EvaluateRequest { tenant: "no/tenant".into(), ..request.clone() }, "tenant"),
         (EvaluateRequest { query: "sum(".into(), ..request.clone() }, "parse error"),
@@ -793,28 +793,29 @@ async fn a_read_is_retried_after_an_internal_error() {
         0 => sound(node, request),
         left => {
             broken.store(left - 1, Ordering::Relaxed);
-            stream::iter([Ok(HeadPiece { failure: Some(failure.clone()), ..HeadPiece::default() })]).boxed()
+            stream::iter([Ok(ReadHeadReply { failure: Some(failure.clone()), ..ReadHeadReply::default() })]).boxed()
         }
     });
     assert_eq!(answer(&world.queries(0, 1 << 30, ask), COUNT, NOW).await, want);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pieces_that_cannot_be_read_are_refused() {
+async fn unreadable_replies_are_rejected() {
     let world = filled(10).await;
-    let served = |piece: HeadPiece| {
-        let ask: ReadHeadRpc = Arc::new(move |_, _| stream::iter([Ok(piece.clone())]).boxed());
+    let served = |reply: ReadHeadReply| {
+        let ask: ReadHeadRpc = Arc::new(move |_, _| stream::iter([Ok(reply.clone())]).boxed());
         world.queries(0, 1 << 30, ask)
     };
-    let data = |data: &'static [u8], raw_bytes| HeadPiece { data: data.into(), raw_bytes, ..HeadPiece::default() };
-    for (piece, error_text) in [
+    let data =
+        |data: &'static [u8], raw_bytes| ReadHeadReply { data: data.into(), raw_bytes, ..ReadHeadReply::default() };
+    for (reply, error_text) in [
         (data(b"MLHEAD\0\x02", 0), "known version"),
         (data(b"short", 0), "section 0"),
         (data(b"not compressed", 100), "decompress"),
         (data(b"", u32::MAX), "query.max_bytes"),
-        (data(b"", 100 << 20), "a piece of 104857600 bytes"),
+        (data(b"", 100 << 20), "a reply of 104857600 bytes"),
     ] {
-        let refused = answer(&served(piece), COUNT, NOW).await;
+        let refused = answer(&served(reply), COUNT, NOW).await;
         assert!(refused.contains(error_text), "{refused}");
     }
 }
@@ -835,12 +836,12 @@ async fn a_part_reports_its_shards_flush_position() {
             max_bytes: 1 << 20,
             ..Default::default()
         };
-        let pieces: Vec<HeadPiece> = world.server.serve(asked).collect().await;
-        let floors = pieces[0].floors.unwrap();
+        let replies: Vec<ReadHeadReply> = world.server.serve(asked).collect().await;
+        let floors = replies[0].floors.unwrap();
         assert_eq!((floors.flushed, floors.table_version), (n as u64, Some(10 + n as u64)));
-        assert!(pieces[1..].iter().all(|piece| piece.floors.is_none()));
+        assert!(replies[1..].iter().all(|reply| reply.floors.is_none()));
     }
     let nobody = metrolith::proto::v1::ReadHeadRequest { group: 1, ..Default::default() };
-    let pieces: Vec<HeadPiece> = world.server.serve(nobody).collect().await;
-    assert!(pieces[0].failure.as_ref().unwrap().message.contains("no replica of shard 0 is here"));
+    let replies: Vec<ReadHeadReply> = world.server.serve(nobody).collect().await;
+    assert!(replies[0].failure.as_ref().unwrap().message.contains("no replica of shard 0 is here"));
 }

@@ -25,14 +25,14 @@ pub enum RetryReason {
     /// The connection to the node failed.
     Unreachable,
     /// The node did not respond in time.
-    NoAnswer,
+    NoResponse,
     /// The shard map had changed.
     StaleEpoch,
 }
 
 impl RetryReason {
     const ALL: [Self; 6] =
-        [Self::NotLeader, Self::Unavailable, Self::Unknown, Self::Unreachable, Self::NoAnswer, Self::StaleEpoch];
+        [Self::NotLeader, Self::Unavailable, Self::Unknown, Self::Unreachable, Self::NoResponse, Self::StaleEpoch];
 }
 
 impl EncodeLabelValue for RetryReason {
@@ -42,7 +42,7 @@ impl EncodeLabelValue for RetryReason {
             Self::Unavailable => "unavailable",
             Self::Unknown => "unknown",
             Self::Unreachable => "unreachable",
-            Self::NoAnswer => "no_answer",
+            Self::NoResponse => "no_answer",
             Self::StaleEpoch => "stale_epoch",
         };
         EncodeLabelValue::encode(&name, encoder)

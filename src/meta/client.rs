@@ -111,7 +111,7 @@ impl Client {
         let mut visited = BTreeSet::new();
         while let Some(node) = candidates.pop() {
             let Some(mut client) = self.peers.client(node).ok().filter(|_| visited.insert(node)) else { continue };
-            let response = client.read_index(ReadIndexRequest { group: group.0, want_members: true, replica: 0 });
+            let response = client.read_index(ReadIndexRequest { group: group.0, with_members: true, replica: 0 });
             let Ok(Ok(reply)) = tokio::time::timeout(MEMBERS_TIMEOUT, response).await else { continue };
             let reply = reply.into_inner();
             match reply.failure {
@@ -121,7 +121,7 @@ impl Client {
                 None => {
                     let mut members = Members::default();
                     for m in reply.members {
-                        let replicas = if m.votes { &mut members.voters } else { &mut members.learners };
+                        let replicas = if m.is_voter { &mut members.voters } else { &mut members.learners };
                         replicas.insert(ReplicaId(m.replica), NodeId(m.node));
                     }
                     return Some(members);

@@ -364,7 +364,7 @@ impl Components {
             send: series_quota::peer_quota_sender(self.meta.peers.clone()),
             coordinators: Mutex::default(),
             // Seeded from the clock, so numbers keep increasing across restarts.
-            number: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
+            sequence: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
         };
         Ingest {
             config: config.clone(),

@@ -13,7 +13,7 @@ use snap::raw::{Decoder, Encoder, decompress_len};
 use zstd::bulk::{Compressor, Decompressor};
 
 use super::MESSAGE_BYTES;
-use crate::proto::v1::question::What;
+use crate::proto::v1::RequestPayload;
 
 /// Payloads up to this size fit in one packet and are not compressed.
 const COMPRESSION_THRESHOLD: usize = 1024;
@@ -43,7 +43,7 @@ pub fn decompress_zstd(data: &[u8], max_bytes: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Compresses a request's payload with snappy.
-pub(super) fn compress_request(mut kind: What) -> What {
+pub(super) fn compress_request(mut kind: RequestPayload) -> RequestPayload {
     if let Some((payload, uncompressed)) = compressible_payload(&mut kind)
         && payload.len() > COMPRESSION_THRESHOLD
         && let Some(compressed) = if_smaller(payload, Encoder::new().compress_vec(payload))
@@ -55,7 +55,7 @@ pub(super) fn compress_request(mut kind: What) -> What {
 }
 
 /// Decompresses a request's payload, if it is compressed.
-pub fn decompress_request(mut kind: What) -> Result<What, String> {
+pub fn decompress_request(mut kind: RequestPayload) -> Result<RequestPayload, String> {
     if let Some((payload, uncompressed)) = compressible_payload(&mut kind)
         && *uncompressed > 0
     {
@@ -70,25 +70,28 @@ pub fn decompress_request(mut kind: What) -> Result<What, String> {
 }
 
 /// Returns a request's compressible payload and the field for its uncompressed length.
-fn compressible_payload(kind: &mut What) -> Option<(&mut Bytes, &mut u64)> {
+fn compressible_payload(kind: &mut RequestPayload) -> Option<(&mut Bytes, &mut u64)> {
     match kind {
-        What::Raft(message) => Some((&mut message.body, &mut message.uncompressed_bytes)),
-        What::Append(request) if !request.section.is_empty() => {
+        RequestPayload::Raft(message) => Some((&mut message.body, &mut message.uncompressed_bytes)),
+        RequestPayload::Append(request) if !request.section.is_empty() => {
             Some((&mut request.section, &mut request.uncompressed_bytes))
         }
-        What::Append(_) | What::Standings(_) | What::Room(_) | What::Retention(_) | What::Rates(_) | What::Flush(_) => {
-            None
-        }
+        RequestPayload::Append(_)
+        | RequestPayload::Statuses(_)
+        | RequestPayload::Quota(_)
+        | RequestPayload::Retention(_)
+        | RequestPayload::Rates(_)
+        | RequestPayload::Flush(_) => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::v1::{AppendRequest, RaftMessage, StandingsRequest};
+    use crate::proto::v1::{AppendRequest, RaftMessage, StatusRequest};
 
-    fn raft(body: Vec<u8>) -> What {
-        What::Raft(RaftMessage { group: 3, to: 9, body: body.into(), uncompressed_bytes: 0 })
+    fn raft(body: Vec<u8>) -> RequestPayload {
+        RequestPayload::Raft(RaftMessage { group: 3, to: 9, body: body.into(), uncompressed_bytes: 0 })
     }
 
     /// Small integer sample values, encoded as in the log.
@@ -96,7 +99,7 @@ mod tests {
         (0..4000).flat_map(|n| f64::from(n % 50).to_le_bytes()).collect()
     }
 
-    fn payload(kind: &What) -> (Bytes, u64) {
+    fn payload(kind: &RequestPayload) -> (Bytes, u64) {
         let mut kind = kind.clone();
         let (payload, uncompressed) = compressible_payload(&mut kind).unwrap();
         (payload.clone(), *uncompressed)
@@ -105,7 +108,7 @@ mod tests {
     #[test]
     fn large_requests_are_compressed_and_round_trip() {
         let append = AppendRequest { group: 7, shards: 12, section: values().into(), ..AppendRequest::default() };
-        for kind in [raft(values()), What::Append(append)] {
+        for kind in [raft(values()), RequestPayload::Append(append)] {
             let packed = compress_request(kind.clone());
             let (bytes, uncompressed) = payload(&packed);
             assert!(bytes.len() * 3 < values().len(), "{}", bytes.len());
@@ -119,8 +122,8 @@ mod tests {
         let rows = AppendRequest { rows: values().into(), uncompressed_bytes: 5, ..AppendRequest::default() };
         let noise: Vec<u8> =
             (0..1000u32).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect();
-        let standings = What::Standings(StandingsRequest { groups: vec![1; 9000] });
-        for kind in [raft(vec![0; COMPRESSION_THRESHOLD]), raft(noise), What::Append(rows), standings] {
+        let statuses = RequestPayload::Statuses(StatusRequest { groups: vec![1; 9000] });
+        for kind in [raft(vec![0; COMPRESSION_THRESHOLD]), raft(noise), RequestPayload::Append(rows), statuses] {
             assert_eq!(compress_request(kind.clone()), kind);
             assert_eq!(decompress_request(kind.clone()).unwrap(), kind);
         }
@@ -128,9 +131,9 @@ mod tests {
 
     #[test]
     fn wrong_lengths_are_rejected_before_allocating() {
-        let What::Raft(good) = compress_request(raft(values())) else { unreachable!() };
+        let RequestPayload::Raft(good) = compress_request(raft(values())) else { unreachable!() };
         let wrong = |body: Bytes, uncompressed_bytes| {
-            decompress_request(What::Raft(RaftMessage { body, uncompressed_bytes, ..good.clone() }))
+            decompress_request(RequestPayload::Raft(RaftMessage { body, uncompressed_bytes, ..good.clone() }))
         };
         assert!(wrong(good.body.clone(), 7).unwrap_err().contains("should be 7"));
         assert!(wrong(good.body.slice(..99), good.uncompressed_bytes).is_err());

@@ -1,7 +1,5 @@
 //! Multiplexes requests to one node over a single bidirectional stream.
 //!
-//! *Terms:* `Question` and `Answer` are the protobuf request and response; their `number` is the request id.
-//!
 //! *Flow:* a caller registers an id and queues its request; a background task routes each response to its caller by id.
 //!
 //! *Invariants:*
@@ -25,23 +23,23 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tonic::Status;
 
 use super::{Client, compression};
-use crate::proto::v1::{Answer, Question, answer, question};
+use crate::proto::v1::{ExchangeRequest, ExchangeResponse, RequestPayload, ResponsePayload};
 
 /// Capacity of the send queue; further callers wait.
 const MAX_QUEUED: usize = 1024;
 
 /// A successful response, or the reason for the failure.
-type ExchangeResult = Result<Answer, Status>;
+type ExchangeResult = Result<ExchangeResponse, Status>;
 
 /// A stream to one node.
 pub(super) struct Exchange {
-    requests: mpsc::Sender<Question>,
+    requests: mpsc::Sender<ExchangeRequest>,
     next_id: AtomicU64,
     pending: Arc<PendingRequests>,
 }
 
 /// The stream of outgoing requests.
-pub(super) struct RequestStream(mpsc::Receiver<Question>);
+pub(super) struct RequestStream(mpsc::Receiver<ExchangeRequest>);
 
 /// Yields once to other runnable tasks before passing on a burst of items. Messages of many groups thus share one
 /// write, without a timer.
@@ -58,7 +56,7 @@ struct PendingRequests(Mutex<Result<HashMap<u64, oneshot::Sender<ExchangeResult>
 /// Unregisters a request when its caller is cancelled.
 struct PendingRequestGuard<'a> {
     pending: &'a PendingRequests,
-    number: u64,
+    id: u64,
 }
 
 impl Exchange {
@@ -67,7 +65,7 @@ impl Exchange {
     pub(super) fn start<F, A>(open: impl FnOnce(CoalescingStream<RequestStream>) -> F, closed: Arc<Notify>) -> Arc<Self>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
-        A: Stream<Item = Result<Answer, Status>> + Send + Unpin + 'static,
+        A: Stream<Item = Result<ExchangeResponse, Status>> + Send + Unpin + 'static,
     {
         let (requests, queued) = mpsc::channel(MAX_QUEUED);
         let pending = Arc::new(PendingRequests(Mutex::new(Ok(HashMap::new()))));
@@ -89,45 +87,49 @@ impl Exchange {
     }
 
     /// Sends a request and awaits the response. `timeout` is only passed to the peer; the caller must enforce it.
-    pub(super) async fn call(&self, what: question::What, timeout: Duration) -> ExchangeResult {
-        let number = self.next_id.fetch_add(1, Ordering::Relaxed);
+    pub(super) async fn call(&self, payload: RequestPayload, timeout: Duration) -> ExchangeResult {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         match &mut *self.pending.0.lock() {
-            Ok(pending) => pending.insert(number, sender),
+            Ok(pending) => pending.insert(id, sender),
             Err(ended) => return Err(ended.clone()),
         };
-        let _guard = PendingRequestGuard { pending: &self.pending, number };
-        let (patience_ms, what) = (patience_ms(timeout), compression::compress_request(what));
+        let _guard = PendingRequestGuard { pending: &self.pending, id };
+        let (timeout_ms, payload) = (timeout_ms(timeout), compression::compress_request(payload));
         // If the stream has ended, the receiver below reports the error.
-        let _ = self.requests.send(Question { number, patience_ms, what: Some(what) }).await;
+        let _ = self.requests.send(ExchangeRequest { id, timeout_ms, payload: Some(payload) }).await;
         receiver.await.unwrap_or_else(|_| Err(Status::unavailable("the stream was dropped")))
     }
 }
 
 /// Sends a request on its own stream, so that a simulated network can drop requests individually.
-pub(super) async fn call_on_new_stream(mut client: Client, what: question::What, timeout: Duration) -> ExchangeResult {
-    let question = Question { number: 0, patience_ms: patience_ms(timeout), what: Some(what) };
-    let responses = client.exchange(futures::stream::iter([question])).await?.into_inner().next().await;
+pub(super) async fn call_on_new_stream(
+    mut client: Client,
+    payload: RequestPayload,
+    timeout: Duration,
+) -> ExchangeResult {
+    let exchange_request = ExchangeRequest { id: 0, timeout_ms: timeout_ms(timeout), payload: Some(payload) };
+    let responses = client.exchange(futures::stream::iter([exchange_request])).await?.into_inner().next().await;
     responses.unwrap_or_else(|| Err(Status::unavailable("the node ended the stream"))).and_then(response_result)
 }
 
-fn patience_ms(timeout: Duration) -> u32 {
+fn timeout_ms(timeout: Duration) -> u32 {
     u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX)
 }
 
 /// Converts rejections and unknown response kinds into errors.
-fn response_result(answer: Answer) -> ExchangeResult {
-    match answer.what {
-        Some(answer::What::Refusal(reason)) => Err(Status::unavailable(reason)),
-        Some(_) => Ok(answer),
+fn response_result(response: ExchangeResponse) -> ExchangeResult {
+    match response.payload {
+        Some(ResponsePayload::Refusal(reason)) => Err(Status::unavailable(reason)),
+        Some(_) => Ok(response),
         None => Err(Status::unavailable("unknown response type: does the node run a later release?")),
     }
 }
 
 impl Stream for RequestStream {
-    type Item = Question;
+    type Item = ExchangeRequest;
 
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Question>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<ExchangeRequest>> {
         self.0.poll_recv(cx)
     }
 }
@@ -161,21 +163,24 @@ impl<S: Stream<Item: Unpin> + Unpin> Stream for CoalescingStream<S> {
 
 impl PendingRequests {
     /// Dispatches responses until the stream ends, and returns its final status.
-    async fn dispatch_all(&self, mut responses: impl Stream<Item = Result<Answer, Status>> + Unpin) -> Status {
-        while let Some(answer) = responses.next().await {
-            match answer {
-                Ok(answer) => self.dispatch(answer),
+    async fn dispatch_all(
+        &self,
+        mut responses: impl Stream<Item = Result<ExchangeResponse, Status>> + Unpin,
+    ) -> Status {
+        while let Some(response) = responses.next().await {
+            match response {
+                Ok(response) => self.dispatch(response),
                 Err(status) => return status,
             }
         }
         Status::unavailable("the node ended the stream")
     }
 
-    fn dispatch(&self, answer: Answer) {
-        let waiter = self.0.lock().as_mut().ok().and_then(|pending| pending.remove(&answer.number));
+    fn dispatch(&self, response: ExchangeResponse) {
+        let waiter = self.0.lock().as_mut().ok().and_then(|pending| pending.remove(&response.id));
         let Some(waiter) = waiter else { return };
         // The caller may have been cancelled.
-        let _ = waiter.send(response_result(answer));
+        let _ = waiter.send(response_result(response));
     }
 
     fn end(&self, status: &Status) {
@@ -189,7 +194,7 @@ impl PendingRequests {
 impl Drop for PendingRequestGuard<'_> {
     fn drop(&mut self) {
         if let Ok(pending) = &mut *self.pending.0.lock() {
-            pending.remove(&self.number);
+            pending.remove(&self.id);
         }
     }
 }
@@ -204,14 +209,14 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    type ServerEnd = (CoalescingStream<RequestStream>, mpsc::UnboundedSender<Result<Answer, Status>>);
+    type ServerEnd = (CoalescingStream<RequestStream>, mpsc::UnboundedSender<Result<ExchangeResponse, Status>>);
 
     /// Creates an exchange and its server end.
     async fn exchange() -> (Arc<Exchange>, ServerEnd) {
         let (sender, response_result) = oneshot::channel();
         let open = move |requests| async move {
-            let (answer, mut responses) = mpsc::unbounded_channel();
-            assert!(sender.send((requests, answer)).is_ok());
+            let (response, mut responses) = mpsc::unbounded_channel();
+            assert!(sender.send((requests, response)).is_ok());
             Ok(futures::stream::poll_fn(move |cx| responses.poll_recv(cx)))
         };
         let exchange = Exchange::start(open, Arc::default());
@@ -224,7 +229,7 @@ mod tests {
 
     fn call(exchange: &Arc<Exchange>, group: u64) -> tokio::task::JoinHandle<ExchangeResult> {
         let exchange = Arc::clone(exchange);
-        tokio::spawn(async move { exchange.call(question::What::Raft(message(group)), TIMEOUT).await })
+        tokio::spawn(async move { exchange.call(RequestPayload::Raft(message(group)), TIMEOUT).await })
     }
 
     #[tokio::test]
@@ -235,17 +240,19 @@ mod tests {
         for _ in 0..3 {
             received.push(requests.next().await.unwrap());
         }
-        for Question { number, what, .. } in received.into_iter().rev() {
-            let Some(question::What::Raft(message)) = what else { panic!("{what:?}") };
-            let what = match message.group {
-                1 => answer::What::Refusal("no".into()),
-                _ => answer::What::Raft(message),
+        for ExchangeRequest { id, payload, .. } in received.into_iter().rev() {
+            let Some(RequestPayload::Raft(message)) = payload else { panic!("{payload:?}") };
+            let payload = match message.group {
+                1 => ResponsePayload::Refusal("no".into()),
+                _ => ResponsePayload::Raft(message),
             };
-            responses.send(Ok(Answer { number, what: Some(what), wall_ms: 0 })).unwrap();
+            responses.send(Ok(ExchangeResponse { id, payload: Some(payload), wall_ms: 0 })).unwrap();
         }
         for (group, response_result) in calls.into_iter().enumerate() {
             match response_result.await.unwrap() {
-                Ok(Answer { what: Some(answer::What::Raft(reply)), .. }) => assert_eq!(reply, message(group as u64)),
+                Ok(ExchangeResponse { payload: Some(ResponsePayload::Raft(reply)), .. }) => {
+                    assert_eq!(reply, message(group as u64))
+                }
                 other => assert!(group == 1 && other.is_err(), "{group}: {other:?}"),
             }
         }
@@ -281,12 +288,12 @@ mod tests {
     #[tokio::test]
     async fn concurrent_requests_are_coalesced() {
         let (send, requests) = mpsc::channel(9);
-        let question = |number| Question { number, ..Question::default() };
+        let exchange_request = |id| ExchangeRequest { id, ..ExchangeRequest::default() };
         let sent = tokio::spawn(CoalescingStream::new(RequestStream(requests)).ready_chunks(9).into_future());
         tokio::task::yield_now().await;
-        send.send(question(1)).await.unwrap();
+        send.send(exchange_request(1)).await.unwrap();
         // Runs after the stream was woken.
-        tokio::spawn(async move { send.send(question(2)).await.unwrap() });
+        tokio::spawn(async move { send.send(exchange_request(2)).await.unwrap() });
         let (first, _rest) = sent.await.unwrap();
         assert_eq!(first.unwrap().len(), 2);
     }
@@ -295,16 +302,19 @@ mod tests {
     fn wire_format_is_stable() {
         let append = AppendRequest { group: 7, shards: 12, section: vec![4, 5].into(), ..AppendRequest::default() };
         let stored = AppendReply { samples: 5, section_reply: vec![6].into(), ..AppendReply::default() };
-        let requests = [question::What::Raft(message(3)), question::What::Append(append)];
-        let responses =
-            [answer::What::Raft(message(3)), answer::What::Append(stored), answer::What::Refusal("why".into())];
+        let requests = [RequestPayload::Raft(message(3)), RequestPayload::Append(append)];
+        let responses = [
+            ResponsePayload::Raft(message(3)),
+            ResponsePayload::Append(stored),
+            ResponsePayload::Refusal("why".into()),
+        ];
         let mut bytes = Vec::new();
-        for (number, what) in (1..).zip(requests) {
-            let question = Question { number, patience_ms: 250, what: Some(what) };
-            question.encode_length_delimited(&mut bytes).unwrap();
+        for (id, payload) in (1..).zip(requests) {
+            let exchange_request = ExchangeRequest { id, timeout_ms: 250, payload: Some(payload) };
+            exchange_request.encode_length_delimited(&mut bytes).unwrap();
         }
-        for (number, what) in (1..).zip(responses) {
-            Answer { number, what: Some(what), wall_ms: 0 }.encode_length_delimited(&mut bytes).unwrap();
+        for (id, payload) in (1..).zip(responses) {
+            ExchangeResponse { id, payload: Some(payload), wall_ms: 0 }.encode_length_delimited(&mut bytes).unwrap();
         }
         golden("exchange_1.bin", &bytes);
     }

@@ -41,8 +41,9 @@ use crate::error::{HasKind, Kind, root_cause};
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::{
-    Answer, AppendReply, AppendRequest, FlushReply, FlushRequest, RaftMessage, RatesReply, RatesRequest,
-    RetentionReply, RetentionRequest, RoomReply, RoomRequest, StandingsRequest, TenantRate, answer, question,
+    AppendReply, AppendRequest, ExchangeResponse, FlushReply, FlushRequest, QuotaReply, QuotaRequest, RaftMessage,
+    RatesReply, RatesRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, StatusRequest,
+    TenantRate,
 };
 pub use channel::{PeerChannel, SimulatedHandler};
 pub use compression::{compress_zstd, decompress_request, decompress_zstd};
@@ -204,8 +205,8 @@ impl Peers {
 
     /// Sends a Raft message to a replica on `node`. The caller must enforce `timeout` by dropping the future.
     pub async fn raft(&self, node: NodeId, message: RaftMessage, timeout: Duration) -> Result<RaftMessage, PeerError> {
-        match self.call(node, question::What::Raft(message), timeout).await?.what {
-            Some(answer::What::Raft(reply)) => Ok(reply),
+        match self.call(node, RequestPayload::Raft(message), timeout).await?.payload {
+            Some(ResponsePayload::Raft(reply)) => Ok(reply),
             _ => Err(unexpected_response(node)),
         }
     }
@@ -217,8 +218,8 @@ impl Peers {
         request: AppendRequest,
         timeout: Duration,
     ) -> Result<AppendReply, PeerError> {
-        match self.call(node, question::What::Append(request), timeout).await?.what {
-            Some(answer::What::Append(reply)) => Ok(reply),
+        match self.call(node, RequestPayload::Append(request), timeout).await?.payload {
+            Some(ResponsePayload::Append(reply)) => Ok(reply),
             _ => Err(unexpected_response(node)),
         }
     }
@@ -230,8 +231,8 @@ impl Peers {
         groups: Vec<u64>,
         timeout: Duration,
     ) -> Result<Bytes, PeerError> {
-        match self.call(node, question::What::Standings(StandingsRequest { groups }), timeout).await?.what {
-            Some(answer::What::Standings(value)) => Ok(value),
+        match self.call(node, RequestPayload::Statuses(StatusRequest { groups }), timeout).await?.payload {
+            Some(ResponsePayload::Statuses(value)) => Ok(value),
             _ => Err(unexpected_response(node)),
         }
     }
@@ -240,11 +241,11 @@ impl Peers {
     pub async fn series_quota(
         &self,
         node: NodeId,
-        request: RoomRequest,
+        request: QuotaRequest,
         timeout: Duration,
-    ) -> Result<RoomReply, PeerError> {
-        match self.call(node, question::What::Room(request), timeout).await?.what {
-            Some(answer::What::Room(reply)) => Ok(reply),
+    ) -> Result<QuotaReply, PeerError> {
+        match self.call(node, RequestPayload::Quota(request), timeout).await?.payload {
+            Some(ResponsePayload::Quota(reply)) => Ok(reply),
             _ => Err(unexpected_response(node)),
         }
     }
@@ -257,31 +258,31 @@ impl Peers {
         timeout: Duration,
     ) -> Result<Option<i64>, PeerError> {
         let request = RetentionRequest { tenant: tenant.as_str().to_owned() };
-        match self.call(node, question::What::Retention(request), timeout).await?.what {
-            Some(answer::What::Retention(RetentionReply { ms })) => Ok(Some(ms).filter(|ms| *ms > 0)),
+        match self.call(node, RequestPayload::Retention(request), timeout).await?.payload {
+            Some(ResponsePayload::Retention(RetentionReply { ms })) => Ok(Some(ms).filter(|ms| *ms > 0)),
             _ => Err(unexpected_response(node)),
         }
     }
 
     /// Fetches a node's ingestion rates of rate-limited tenants.
     pub async fn rates_of(&self, node: NodeId, timeout: Duration) -> Result<Vec<TenantRate>, PeerError> {
-        match self.call(node, question::What::Rates(RatesRequest {}), timeout).await?.what {
-            Some(answer::What::Rates(RatesReply { rates })) => Ok(rates),
+        match self.call(node, RequestPayload::Rates(RatesRequest {}), timeout).await?.payload {
+            Some(ResponsePayload::Rates(RatesReply { rates })) => Ok(rates),
             _ => Err(unexpected_response(node)),
         }
     }
 
     /// Flushes the shards that `node` leads to the bucket, and returns their group ids.
     pub async fn flush(&self, node: NodeId, timeout: Duration) -> Result<Vec<u64>, PeerError> {
-        match self.call(node, question::What::Flush(FlushRequest {}), timeout).await?.what {
-            Some(answer::What::Flush(FlushReply { groups })) => Ok(groups),
+        match self.call(node, RequestPayload::Flush(FlushRequest {}), timeout).await?.payload {
+            Some(ResponsePayload::Flush(FlushReply { groups })) => Ok(groups),
             _ => Err(unexpected_response(node)),
         }
     }
 
     /// Fetches a node's clock, in milliseconds since the Unix epoch; 0 if the node does not report it.
     pub async fn clock_of(&self, node: NodeId, timeout: Duration) -> Result<i64, PeerError> {
-        let request = question::What::Standings(StandingsRequest::default());
+        let request = RequestPayload::Statuses(StatusRequest::default());
         Ok(self.call(node, request, timeout).await?.wall_ms)
     }
 
@@ -290,7 +291,12 @@ impl Peers {
         self.0.read().probes.clone()
     }
 
-    async fn call(&self, node: NodeId, request: question::What, timeout: Duration) -> Result<Answer, PeerError> {
+    async fn call(
+        &self,
+        node: NodeId,
+        request: RequestPayload,
+        timeout: Duration,
+    ) -> Result<ExchangeResponse, PeerError> {
         if self.0.read().simulated.is_some() {
             return exchange::call_on_new_stream(self.client(node)?, request, timeout).await.map_err(failed(node));
         }
@@ -325,7 +331,7 @@ impl Peers {
         if let Some(open) = registry.exchanges.get(&node).filter(|exchange| !exchange.is_closed()) {
             return Ok(Arc::clone(open));
         }
-        let open = move |questions| async move { client.exchange(questions).await.map(tonic::Response::into_inner) };
+        let open = move |requests| async move { client.exchange(requests).await.map(tonic::Response::into_inner) };
         let exchange = Exchange::start(open, Arc::clone(&registry.exchange_closed));
         registry.exchanges.insert(node, Arc::clone(&exchange));
         Ok(exchange)

@@ -126,7 +126,7 @@ impl Querier {
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
-        (range, want): (TimeRange, HeadPartKind<'_>),
+        (range, kind): (TimeRange, HeadPartKind<'_>),
         budget: &QueryBudget,
         from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
         from_block: impl Fn(&BlockReader, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
@@ -134,7 +134,7 @@ impl Querier {
         let local = self.barrier().await;
         let mut found = LookupResults { all: hashbrown::HashSet::new(), charges: BatchedCharge::new(budget) };
         for matchers in &distinct_selectors(selectors, budget) {
-            let query = HeadQuery { tenant, want, matchers, range };
+            let query = HeadQuery { tenant, kind, matchers, range };
             let in_heads = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
             let (heads, blocks) = self.read(&local, query, budget, in_heads).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
@@ -191,7 +191,7 @@ impl Querier {
         for matchers in selectors {
             budget.check()?;
             let matchers = &cancellable(matchers, budget);
-            let query = HeadQuery { tenant, want: HeadPartKind::Exemplars, matchers, range };
+            let query = HeadQuery { tenant, kind: HeadPartKind::Exemplars, matchers, range };
             let in_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.exemplars(matchers, range);
             let (heads, blocks) = self.read(&local, query, budget, in_head).await?;
             for series in heads.into_iter().flat_map(|head| head.found) {

@@ -83,7 +83,7 @@ impl Querier {
                 charges.charge((head_series.bytes() + SERIES_BYTES) as u64)
             })
         };
-        let query = HeadQuery { tenant, want: HeadPartKind::Samples, matchers: &matchers, range };
+        let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
         let (heads, blocks) = self.read(local, query, budget, from_head).await?;
         let mut collector = SeriesCollector::default();
         for head in heads {

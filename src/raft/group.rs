@@ -256,7 +256,7 @@ impl Group {
         let unreachable = |e: &dyn std::fmt::Display| self.unavailable(&format!("request to its leader failed: {e}"));
         let mut client = peers.client(node).map_err(|e| unreachable(&e))?;
         let response = client
-            .read_index(ReadIndexRequest { group: group.0, want_members: false, replica: self.replica().0 })
+            .read_index(ReadIndexRequest { group: group.0, with_members: false, replica: self.replica().0 })
             .await;
         let reply = response.map_err(|status| unreachable(&status.message()))?.into_inner();
         match reply.failure {

@@ -16,7 +16,7 @@ use super::throttle::ByteThrottle;
 use super::types::TypeConfig;
 use super::wire::RaftResponse;
 use crate::peers::Client;
-use crate::proto::v1::{RaftMessage, SnapshotPiece};
+use crate::proto::v1::{InstallSnapshotRequest, RaftMessage};
 
 const CHUNK_BYTES: usize = 256 << 10;
 const READ_AHEAD_CHUNKS: usize = 4;
@@ -54,15 +54,15 @@ impl SnapshotSender<'_> {
 
     /// Reads the file into the channel, stopping early if the receiver is dropped. An empty chunk marks the end; a
     /// stream without it is truncated.
-    async fn read_into(self, pieces: mpsc::Sender<SnapshotPiece>) -> io::Result<()> {
+    async fn read_into(self, pieces: mpsc::Sender<InstallSnapshotRequest>) -> io::Result<()> {
         let Self { snapshots, throttle, head, mut body } = self;
-        let (mut piece, mut is_last) = (SnapshotPiece { head: Some(head), data: Bytes::new() }, false);
+        let (mut piece, mut is_last) = (InstallSnapshotRequest { head: Some(head), data: Bytes::new() }, false);
         while pieces.send(piece).await.is_ok() && !is_last {
             let data;
             (data, body) = snapshots.blocking(move || read_chunk(body)).await?;
             throttle.acquire(data.len()).await;
             is_last = data.is_empty();
-            piece = SnapshotPiece { head: None, data };
+            piece = InstallSnapshotRequest { head: None, data };
         }
         Ok(())
     }

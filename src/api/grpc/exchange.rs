@@ -14,8 +14,8 @@ use super::Roles;
 use crate::model::TenantId;
 use crate::peers::{CoalescingStream, decompress_request};
 use crate::proto::v1::{
-    Answer, AppendRequest, FlushReply, FlushRequest, Question, RatesReply, RatesRequest, RetentionReply,
-    RetentionRequest, StandingsRequest, answer, question,
+    AppendRequest, ExchangeRequest, ExchangeResponse, FlushReply, FlushRequest, RatesReply, RatesRequest,
+    RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, StatusRequest,
 };
 use crate::raft::{GroupId, Host};
 
@@ -26,83 +26,81 @@ const MAX_IN_FLIGHT: usize = 4096;
 pub(super) fn serve(
     host: Host,
     roles: Arc<OnceLock<Roles>>,
-    requests: Streaming<Question>,
-) -> BoxStream<'static, Result<Answer, Status>> {
-    let answer = move |request: Question| {
+    requests: Streaming<ExchangeRequest>,
+) -> BoxStream<'static, Result<ExchangeResponse, Status>> {
+    let respond = move |request: ExchangeRequest| {
         let (host, roles) = (host.clone(), Arc::clone(&roles));
         async move {
-            let timeout = Duration::from_millis(request.patience_ms.into());
-            let wall_ms = if is_probe(request.what.as_ref()) { host.machine_ms() } else { 0 };
-            let result = tokio::time::timeout(timeout, answer(&host, roles, request.what)).await;
-            let payload = result.unwrap_or_else(|_| answer::What::Refusal("request timed out".into()));
-            Ok(Answer { number: request.number, what: Some(payload), wall_ms })
+            let timeout = Duration::from_millis(request.timeout_ms.into());
+            let wall_ms = if is_probe(request.payload.as_ref()) { host.machine_ms() } else { 0 };
+            let result = tokio::time::timeout(timeout, respond(&host, roles, request.payload)).await;
+            let payload = result.unwrap_or_else(|_| ResponsePayload::Refusal("request timed out".into()));
+            Ok(ExchangeResponse { id: request.id, payload: Some(payload), wall_ms })
         }
     };
-    CoalescingStream::new(requests.map_ok(answer).try_buffer_unordered(MAX_IN_FLIGHT).boxed()).boxed()
+    CoalescingStream::new(requests.map_ok(respond).try_buffer_unordered(MAX_IN_FLIGHT).boxed()).boxed()
 }
 
 /// Whether the request is a probe: a replica status request for no groups.
-fn is_probe(payload: Option<&question::What>) -> bool {
-    matches!(payload, Some(question::What::Standings(StandingsRequest { groups })) if groups.is_empty())
+fn is_probe(payload: Option<&RequestPayload>) -> bool {
+    matches!(payload, Some(RequestPayload::Statuses(StatusRequest { groups })) if groups.is_empty())
 }
 
-async fn answer(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<question::What>) -> answer::What {
+async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<RequestPayload>) -> ResponsePayload {
     let payload = match payload.map(decompress_request).transpose() {
         Ok(payload) => payload,
-        Err(reason) => return answer::What::Refusal(format!("cannot decompress the request: {reason}")),
+        Err(reason) => return ResponsePayload::Refusal(format!("cannot decompress the request: {reason}")),
     };
     match payload {
-        Some(question::What::Raft(message)) => match host.deliver(message).await {
-            Ok(reply) => answer::What::Raft(reply),
-            Err(e) => answer::What::Refusal(e.to_string()),
+        Some(RequestPayload::Raft(message)) => match host.deliver(message).await {
+            Ok(reply) => ResponsePayload::Raft(reply),
+            Err(e) => ResponsePayload::Refusal(e.to_string()),
         },
         // Boxed to keep the future of every other request small.
-        Some(question::What::Append(request)) => append(roles, request).boxed().await,
+        Some(RequestPayload::Append(request)) => append(roles, request).boxed().await,
         // An empty group list is a probe of whether this node can take over leadership.
-        Some(question::What::Standings(StandingsRequest { groups }))
-            if groups.is_empty() && !host.accepts_leadership() =>
-        {
-            answer::What::Refusal("this node is starting or stopping".into())
+        Some(RequestPayload::Statuses(StatusRequest { groups })) if groups.is_empty() && !host.accepts_leadership() => {
+            ResponsePayload::Refusal("this node is starting or stopping".into())
         }
-        Some(question::What::Standings(StandingsRequest { groups })) => {
-            answer::What::Standings(host.replica_statuses(groups.into_iter().map(GroupId)))
+        Some(RequestPayload::Statuses(StatusRequest { groups })) => {
+            ResponsePayload::Statuses(host.replica_statuses(groups.into_iter().map(GroupId)))
         }
-        Some(question::What::Room(request)) => match roles.get() {
-            Some(roles) => answer::What::Room(roles.ingest.quotas.handle(request).boxed().await),
-            None => answer::What::Refusal("this node is still starting".into()),
+        Some(RequestPayload::Quota(request)) => match roles.get() {
+            Some(roles) => ResponsePayload::Quota(roles.ingest.quotas.handle(request).boxed().await),
+            None => ResponsePayload::Refusal("this node is still starting".into()),
         },
-        Some(question::What::Retention(RetentionRequest { tenant })) => match (roles.get(), TenantId::new(&tenant)) {
+        Some(RequestPayload::Retention(RetentionRequest { tenant })) => match (roles.get(), TenantId::new(&tenant)) {
             (Some(roles), Ok(tenant)) => {
                 let ms = roles.ingest.config.limits_of(&tenant).retention_ms().unwrap_or(0);
-                answer::What::Retention(RetentionReply { ms })
+                ResponsePayload::Retention(RetentionReply { ms })
             }
-            (None, _) => answer::What::Refusal("this node is still starting".into()),
-            (_, Err(reason)) => answer::What::Refusal(reason),
+            (None, _) => ResponsePayload::Refusal("this node is still starting".into()),
+            (_, Err(reason)) => ResponsePayload::Refusal(reason),
         },
-        Some(question::What::Flush(FlushRequest {})) => flush(roles).boxed().await,
-        Some(question::What::Rates(RatesRequest {})) => match roles.get() {
-            Some(roles) => answer::What::Rates(RatesReply { rates: roles.ingest.rates.demands() }),
-            None => answer::What::Refusal("this node is still starting".into()),
+        Some(RequestPayload::Flush(FlushRequest {})) => flush(roles).boxed().await,
+        Some(RequestPayload::Rates(RatesRequest {})) => match roles.get() {
+            Some(roles) => ResponsePayload::Rates(RatesReply { rates: roles.ingest.rates.demands() }),
+            None => ResponsePayload::Refusal("this node is still starting".into()),
         },
-        None => answer::What::Refusal("unknown request type: is the node running an older release?".into()),
+        None => ResponsePayload::Refusal("unknown request type: is the node running an older release?".into()),
     }
 }
 
 /// Flushes in a separate task, so that a caller's disconnect cannot interrupt the flush between steps.
-async fn flush(roles: Arc<OnceLock<Roles>>) -> answer::What {
+async fn flush(roles: Arc<OnceLock<Roles>>) -> ResponsePayload {
     let task = tokio::spawn(async move {
         let roles = roles.get().ok_or_else(|| "this node is still starting".to_owned())?;
         roles.ingest.flush_now().await.map_err(|e| e.to_string())
     });
     match task.await.unwrap_or_else(|e| Err(format!("flush failed: {e}"))) {
-        Ok(groups) => answer::What::Flush(FlushReply { groups: groups.into_iter().map(|group| group.0).collect() }),
-        Err(reason) => answer::What::Refusal(reason),
+        Ok(groups) => ResponsePayload::Flush(FlushReply { groups: groups.into_iter().map(|group| group.0).collect() }),
+        Err(reason) => ResponsePayload::Refusal(reason),
     }
 }
 
-async fn append(roles: Arc<OnceLock<Roles>>, request: AppendRequest) -> answer::What {
+async fn append(roles: Arc<OnceLock<Roles>>, request: AppendRequest) -> ResponsePayload {
     match roles.get() {
-        Some(roles) => answer::What::Append(roles.ingest.append_rows(request).await),
-        None => answer::What::Refusal("this node is still starting".into()),
+        Some(roles) => ResponsePayload::Append(roles.ingest.append_rows(request).await),
+        None => ResponsePayload::Refusal("this node is still starting".into()),
     }
 }

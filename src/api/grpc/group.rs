@@ -15,18 +15,22 @@ use crate::error::{HasKind, Kind};
 use crate::meta::{Command, META};
 use crate::model::NodeId;
 use crate::proto::v1::{
-    Failure, Member, ProposeReply, ProposeRequest, RaftMessage, ReadIndexReply, ReadIndexRequest, SnapshotPiece,
+    Failure, InstallSnapshotRequest, Member, ProposeReply, ProposeRequest, RaftMessage, ReadIndexReply,
+    ReadIndexRequest,
 };
 use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
 
 /// Receives a streamed snapshot, which is complete only if it ends with an empty piece.
-pub(super) async fn install_snapshot(host: &Host, mut pieces: Streaming<SnapshotPiece>) -> Result<RaftMessage, Status> {
-    let first = pieces.message().await?;
-    let Some(head) = first.and_then(|piece| piece.head) else {
-        return Err(Status::invalid_argument("the first piece of a snapshot must carry its header"));
+pub(super) async fn install_snapshot(
+    host: &Host,
+    mut requests: Streaming<InstallSnapshotRequest>,
+) -> Result<RaftMessage, Status> {
+    let first = requests.message().await?;
+    let Some(head) = first.and_then(|request| request.head) else {
+        return Err(Status::invalid_argument("the first message of a snapshot must carry its header"));
     };
-    let chunks = futures::stream::try_unfold(pieces, async |mut pieces| match pieces.message().await {
-        Ok(Some(piece)) => Ok((!piece.data.is_empty()).then_some((piece.data, pieces))),
+    let chunks = futures::stream::try_unfold(requests, async |mut requests| match requests.message().await {
+        Ok(Some(request)) => Ok((!request.data.is_empty()).then_some((request.data, requests))),
         Ok(None) => Err(io::Error::other("the stream ended early")),
         Err(status) => Err(io::Error::other(status.message().to_owned())),
     });
@@ -65,13 +69,13 @@ pub(super) async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIn
             return Err(RaftError::NoSuchGroup { group: group.id(), reason });
         }
         let mut members = Vec::new();
-        if request.want_members {
+        if request.with_members {
             let committed = group.committed_members().ok_or_else(|| {
                 let reason = "its members are being changed".to_owned();
                 RaftError::Unavailable { group: group.id(), reason }
             })?;
-            let member = |votes| {
-                move |(replica, node): (&ReplicaId, &NodeId)| Member { replica: replica.0, node: node.0, votes }
+            let member = |is_voter| {
+                move |(replica, node): (&ReplicaId, &NodeId)| Member { replica: replica.0, node: node.0, is_voter }
             };
             members.extend(committed.voters.iter().map(member(true)));
             members.extend(committed.learners.iter().map(member(false)));

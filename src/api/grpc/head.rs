@@ -6,11 +6,11 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::Status;
 
-use crate::proto::v1::{EvaluatePiece, EvaluateRequest, HeadPiece, ReadHeadRequest};
+use crate::proto::v1::{EvaluateReply, EvaluateRequest, ReadHeadReply, ReadHeadRequest};
 use crate::query::{HeadServer, Queries};
 
 /// Streams a part of a head. A failure is reported in the last message.
-pub(super) fn read(heads: &HeadServer, request: ReadHeadRequest) -> BoxStream<'static, Result<HeadPiece, Status>> {
+pub(super) fn read(heads: &HeadServer, request: ReadHeadRequest) -> BoxStream<'static, Result<ReadHeadReply, Status>> {
     heads.serve(request).map(Ok).boxed()
 }
 
@@ -18,6 +18,6 @@ pub(super) fn read(heads: &HeadServer, request: ReadHeadRequest) -> BoxStream<'s
 pub(super) fn evaluate(
     queries: &Arc<Queries>,
     request: EvaluateRequest,
-) -> BoxStream<'static, Result<EvaluatePiece, Status>> {
+) -> BoxStream<'static, Result<EvaluateReply, Status>> {
     queries.evaluate(request).map(Ok).boxed()
 }

@@ -28,8 +28,9 @@ use crate::ingest::Ingest;
 use crate::meta;
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
-    Answer, EvaluatePiece, EvaluateRequest, HeadPiece, JoinReply, JoinRequest, PingReply, PingRequest, ProposeReply,
-    ProposeRequest, Question, RaftMessage, ReadHeadRequest, ReadIndexReply, ReadIndexRequest, SnapshotPiece,
+    EvaluateReply, EvaluateRequest, ExchangeRequest, ExchangeResponse, InstallSnapshotRequest, JoinReply, JoinRequest,
+    PingReply, PingRequest, ProposeReply, ProposeRequest, RaftMessage, ReadHeadReply, ReadHeadRequest, ReadIndexReply,
+    ReadIndexRequest,
 };
 use crate::query::{HeadServer, Queries};
 use crate::raft::Host;
@@ -69,18 +70,21 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl peer_server::Peer for PeerService {
-    type ExchangeStream = BoxStream<'static, Result<Answer, Status>>;
-    type ReadHeadStream = BoxStream<'static, Result<HeadPiece, Status>>;
-    type EvaluateStream = BoxStream<'static, Result<EvaluatePiece, Status>>;
+    type ExchangeStream = BoxStream<'static, Result<ExchangeResponse, Status>>;
+    type ReadHeadStream = BoxStream<'static, Result<ReadHeadReply, Status>>;
+    type EvaluateStream = BoxStream<'static, Result<EvaluateReply, Status>>;
 
-    async fn exchange(&self, request: Request<Streaming<Question>>) -> Result<Response<Self::ExchangeStream>, Status> {
+    async fn exchange(
+        &self,
+        request: Request<Streaming<ExchangeRequest>>,
+    ) -> Result<Response<Self::ExchangeStream>, Status> {
         self.meta.peers.check(request.metadata())?;
         Ok(Response::new(exchange::serve(self.host.clone(), self.roles.clone(), request.into_inner())))
     }
 
     async fn install_snapshot(
         &self,
-        request: Request<Streaming<SnapshotPiece>>,
+        request: Request<Streaming<InstallSnapshotRequest>>,
     ) -> Result<Response<RaftMessage>, Status> {
         self.meta.peers.check(request.metadata())?;
         group::install_snapshot(&self.host, request.into_inner()).await.map(Response::new)

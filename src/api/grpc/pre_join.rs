@@ -9,8 +9,9 @@ use super::join::refuse;
 use crate::proto::v1::failure::Kind;
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
-    Answer, EvaluatePiece, EvaluateRequest, HeadPiece, JoinReply, JoinRequest, PingReply, PingRequest, ProposeReply,
-    ProposeRequest, Question, RaftMessage, ReadHeadRequest, ReadIndexReply, ReadIndexRequest, SnapshotPiece,
+    EvaluateReply, EvaluateRequest, ExchangeRequest, ExchangeResponse, InstallSnapshotRequest, JoinReply, JoinRequest,
+    PingReply, PingRequest, ProposeReply, ProposeRequest, RaftMessage, ReadHeadReply, ReadHeadRequest, ReadIndexReply,
+    ReadIndexRequest,
 };
 
 /// Rejects join requests. `F` is called for each and returns the reason the sender must retry.
@@ -33,15 +34,18 @@ fn not_joined_error<T>() -> Result<Response<T>, Status> {
 
 #[tonic::async_trait]
 impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> peer_server::Peer for PreJoinService<F> {
-    type ExchangeStream = BoxStream<'static, Result<Answer, Status>>;
-    type ReadHeadStream = BoxStream<'static, Result<HeadPiece, Status>>;
-    type EvaluateStream = BoxStream<'static, Result<EvaluatePiece, Status>>;
+    type ExchangeStream = BoxStream<'static, Result<ExchangeResponse, Status>>;
+    type ReadHeadStream = BoxStream<'static, Result<ReadHeadReply, Status>>;
+    type EvaluateStream = BoxStream<'static, Result<EvaluateReply, Status>>;
 
-    async fn exchange(&self, _: Request<Streaming<Question>>) -> Result<Response<Self::ExchangeStream>, Status> {
+    async fn exchange(&self, _: Request<Streaming<ExchangeRequest>>) -> Result<Response<Self::ExchangeStream>, Status> {
         not_joined_error()
     }
 
-    async fn install_snapshot(&self, _: Request<Streaming<SnapshotPiece>>) -> Result<Response<RaftMessage>, Status> {
+    async fn install_snapshot(
+        &self,
+        _: Request<Streaming<InstallSnapshotRequest>>,
+    ) -> Result<Response<RaftMessage>, Status> {
         not_joined_error()
     }
 

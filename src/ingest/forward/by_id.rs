@@ -43,7 +43,11 @@ impl PartById {
 
     /// Returns the outcome of the stored rows, and the rows to resend with their labels. Returns `None` if the leader
     /// did not accept the section; the entire part must then be resent.
-    pub(super) fn read_reply(self, request: IngestRequest<'_>, reply: &AppendReply) -> Option<(WriteOutcome, ShardRows)> {
+    pub(super) fn read_reply(
+        self,
+        request: IngestRequest<'_>,
+        reply: &AppendReply,
+    ) -> Option<(WriteOutcome, ShardRows)> {
         if reply.failure.is_some() {
             return None;
         }

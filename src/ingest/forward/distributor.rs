@@ -434,7 +434,7 @@ async fn append_local(
 
 fn timed_out(after: Duration) -> AttemptResult {
     let message = format!("no response within {:.1} s", after.as_secs_f64());
-    AttemptResult::Retry { retry_reason: RetryReason::NoAnswer, leader: None, message }
+    AttemptResult::Retry { retry_reason: RetryReason::NoResponse, leader: None, message }
 }
 
 #[cfg(test)]

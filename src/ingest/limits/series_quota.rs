@@ -29,7 +29,7 @@ use crate::ingest::shard::registry::Shards;
 use crate::meta::Views;
 use crate::model::{NodeId, TenantId};
 use crate::peers::{PeerProbes, Peers};
-use crate::proto::v1::{RoomReply, RoomRequest};
+use crate::proto::v1::{QuotaReply, QuotaRequest};
 
 /// Timeouts for a request to the coordinator, and for the coordinator's polls of other nodes.
 const RPC_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(500)];
@@ -45,7 +45,7 @@ const TENANT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Sends a quota request. Returns `None` if the node does not respond or does not support quotas.
 pub(crate) type SendQuotaRequest =
-    Arc<dyn Fn(NodeId, RoomRequest) -> BoxFuture<'static, Option<RoomReply>> + Send + Sync>;
+    Arc<dyn Fn(NodeId, QuotaRequest) -> BoxFuture<'static, Option<QuotaReply>> + Send + Sync>;
 
 /// Sends quota requests over the peer connections.
 pub(crate) fn peer_quota_sender(peers: Peers) -> SendQuotaRequest {
@@ -71,7 +71,7 @@ pub struct SeriesQuotas {
     /// The tenants that this node coordinates.
     pub coordinators: Mutex<HashMap<TenantId, QuotaCoordinator>>,
     /// Sequence number of this node's last quota request.
-    pub number: AtomicU64,
+    pub sequence: AtomicU64,
 }
 
 /// Quota granted for new series.
@@ -79,7 +79,7 @@ pub struct SeriesQuotas {
 pub struct QuotaGrant {
     pub series: u64,
     /// Sequence number of the request.
-    pub number: u64,
+    pub sequence: u64,
 }
 
 /// The coordinator's view of a tenant's series.
@@ -98,7 +98,7 @@ struct NodeSeriesCount {
     /// Active and reserved series in the shards that the node leads.
     active: u64,
     /// Hash of the set of shards that the node leads.
-    leads: u64,
+    led_shards: u64,
     /// The last grant and its time. The node may not have received it yet.
     granted: Option<(QuotaGrant, Duration)>,
     /// When the node last reported its count.
@@ -114,18 +114,18 @@ impl QuotaCoordinator {
     }
 
     /// Records a node's series count, which includes its grants up to number `usage.accounted`.
-    fn record(&mut self, node: NodeId, usage: RoomReply, now: Duration) {
+    fn record(&mut self, node: NodeId, usage: QuotaReply, now: Duration) {
         let count = self.nodes.entry(node).or_default();
-        if count.leads != usage.leads {
+        if count.led_shards != usage.led_shards {
             (self.refreshed, self.leader_changed_at) = (None, Some(now));
         }
-        (count.active, count.leads, count.reported_at) = (usage.active, usage.leads, now);
-        count.granted = count.granted.take().filter(|(grant, _)| grant.number > usage.accounted);
+        (count.active, count.led_shards, count.reported_at) = (usage.active, usage.led_shards, now);
+        count.granted = count.granted.take().filter(|(grant, _)| grant.sequence > usage.accounted);
     }
 
     /// Records a poll, started at `polled_at`, of all nodes other than `except`. Nodes that did not respond count as
     /// empty. A count from a quota request made since `polled_at` may be newer, and is kept.
-    fn refresh(&mut self, responses: &[(NodeId, RoomReply)], except: NodeId, polled_at: Duration, now: Duration) {
+    fn refresh(&mut self, responses: &[(NodeId, QuotaReply)], except: NodeId, polled_at: Duration, now: Duration) {
         let is_older = |count: &NodeSeriesCount| count.reported_at < polled_at;
         let responded = |node: &NodeId| responses.iter().any(|(other, _)| other == node);
         self.nodes.retain(|node, count| *node == except || !is_older(count) || responded(node));
@@ -138,14 +138,14 @@ impl QuotaCoordinator {
     }
 
     /// Grants the requested quota if it is available. Otherwise grants the remainder if `partial`, or returns `None`.
-    fn grant(&mut self, request: &RoomRequest, now: Duration, partial: bool) -> Option<u64> {
+    fn grant(&mut self, request: &QuotaRequest, now: Duration, partial: bool) -> Option<u64> {
         // A node sends a tenant's requests one at a time, so this one supersedes its previous grant.
         self.nodes.entry(NodeId(request.node)).or_default().granted = None;
         let left = request.limit.saturating_sub(self.total(now));
         if left < request.wanted && !partial {
             return None;
         }
-        let grant = QuotaGrant { series: request.wanted.min(left), number: request.number };
+        let grant = QuotaGrant { series: request.wanted.min(left), sequence: request.sequence };
         self.nodes.entry(NodeId(request.node)).or_default().granted = Some((grant, now));
         Some(grant.series)
     }
@@ -154,28 +154,35 @@ impl QuotaCoordinator {
 impl SeriesQuotas {
     /// Requests quota for `wanted` new series of a tenant. A `limit` of 0 means unlimited.
     pub async fn grant(&self, tenant: &TenantId, limit: u64, wanted: u64) -> QuotaGrant {
-        let number = self.number.fetch_add(1, Ordering::Relaxed) + 1;
+        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed) + 1;
         if limit == 0 || wanted == 0 {
-            return QuotaGrant { series: wanted, number };
+            return QuotaGrant { series: wanted, sequence };
         }
-        let RoomReply { active, leads, .. } = self.local_usage(tenant);
-        let request =
-            RoomRequest { tenant: tenant.as_str().to_owned(), node: self.me.0, number, active, wanted, limit, leads };
+        let QuotaReply { active, led_shards, .. } = self.local_usage(tenant);
+        let request = QuotaRequest {
+            tenant: tenant.as_str().to_owned(),
+            node: self.me.0,
+            sequence,
+            active,
+            wanted,
+            limit,
+            led_shards,
+        };
         for coordinator in self.coordinators_of(tenant).into_iter().take_while(|coordinator| *coordinator != self.me) {
             let response =
                 tokio::time::timeout(RPC_TIMEOUTS[0], (self.send)(coordinator, request.clone())).await.ok().flatten();
             if let Some(reply) = response {
-                return QuotaGrant { series: reply.granted, number };
+                return QuotaGrant { series: reply.granted, sequence };
             }
         }
-        QuotaGrant { series: self.decide(tenant, &request).await, number }
+        QuotaGrant { series: self.decide(tenant, &request).await, sequence }
     }
 
     /// Handles another node's request for quota, or its poll of the local series count.
-    pub async fn handle(&self, request: RoomRequest) -> RoomReply {
-        let Ok(tenant) = TenantId::new(&request.tenant) else { return RoomReply::default() };
+    pub async fn handle(&self, request: QuotaRequest) -> QuotaReply {
+        let Ok(tenant) = TenantId::new(&request.tenant) else { return QuotaReply::default() };
         if request.node != 0 {
-            return RoomReply { granted: self.decide(&tenant, &request).await, ..RoomReply::default() };
+            return QuotaReply { granted: self.decide(&tenant, &request).await, ..QuotaReply::default() };
         }
         self.local_usage(&tenant)
     }
@@ -192,7 +199,7 @@ impl SeriesQuotas {
     }
 
     /// Decides, as coordinator, how many of the requested series to grant.
-    async fn decide(&self, tenant: &TenantId, request: &RoomRequest) -> u64 {
+    async fn decide(&self, tenant: &TenantId, request: &QuotaRequest) -> u64 {
         if let Some(granted) = self.decide_from_cache(tenant, request) {
             return granted;
         }
@@ -205,14 +212,19 @@ impl SeriesQuotas {
     }
 
     /// Decides without polling if possible: grants the full request, or the remainder if the counts are fresh.
-    fn decide_from_cache(&self, tenant: &TenantId, request: &RoomRequest) -> Option<u64> {
+    fn decide_from_cache(&self, tenant: &TenantId, request: &QuotaRequest) -> Option<u64> {
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
         let age = |coordinator: &QuotaCoordinator| coordinator.refreshed.map(|at| now.saturating_sub(at));
         if coordinators.len() >= EVICTION_THRESHOLD && coordinators.len() == coordinators.capacity() {
             coordinators.retain(|_, coordinator| age(coordinator).is_some_and(|age| age < TENANT_IDLE_TIMEOUT));
         }
         let coordinator = coordinators.entry(tenant.clone()).or_default();
-        let usage = RoomReply { granted: 0, active: request.active, accounted: request.number, leads: request.leads };
+        let usage = QuotaReply {
+            granted: 0,
+            active: request.active,
+            accounted: request.sequence,
+            led_shards: request.led_shards,
+        };
         coordinator.record(NodeId(request.node), usage, now);
         let age = age(coordinator)?;
         let has_stable_leaders = coordinator.leader_changed_at.is_none_or(|at| now.saturating_sub(at) >= GRANT_TTL);
@@ -220,9 +232,9 @@ impl SeriesQuotas {
     }
 
     /// Polls all nodes other than `except` for a tenant's series count. Nodes that do not respond are omitted.
-    async fn poll_nodes(&self, tenant: &TenantId, except: NodeId) -> Vec<(NodeId, RoomReply)> {
+    async fn poll_nodes(&self, tenant: &TenantId, except: NodeId) -> Vec<(NodeId, QuotaReply)> {
         let state = self.views.current();
-        let request = RoomRequest { tenant: tenant.as_str().to_owned(), ..RoomRequest::default() };
+        let request = QuotaRequest { tenant: tenant.as_str().to_owned(), ..QuotaRequest::default() };
         let polls = state.nodes.keys().copied().filter(|node| *node != except).map(|node| {
             let request = request.clone();
             async move {
@@ -236,13 +248,13 @@ impl SeriesQuotas {
         join_all(polls).await.into_iter().flatten().collect()
     }
 
-    fn local_usage(&self, tenant: &TenantId) -> RoomReply {
+    fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
         let (newest, all) = (self.views.current().shard_map.epoch, self.shards.all());
         let led: Vec<_> = all.iter().filter(|shard| shard.epoch == newest && shard.group.is_leader()).collect();
         let in_heads = || led.iter().map(|shard| shard.state.read().head.active_series(tenant)).sum();
         let (active, accounted) = self.budgets.of(tenant).count(in_heads);
-        let leads = led.iter().fold(0, |leads, shard| leads ^ xxh3_64(&shard.id.0.to_le_bytes()));
-        RoomReply { granted: 0, active, accounted, leads }
+        let led_shards = led.iter().fold(0, |led_shards, shard| led_shards ^ xxh3_64(&shard.id.0.to_le_bytes()));
+        QuotaReply { granted: 0, active, accounted, led_shards }
     }
 }
 
@@ -280,7 +292,7 @@ mod tests {
             clock: Arc::new(ManualClock::at(0)),
             send,
             coordinators: Mutex::default(),
-            number: AtomicU64::default(),
+            sequence: AtomicU64::default(),
         }
     }
 
@@ -294,7 +306,7 @@ mod tests {
             if request.node != 0 {
                 seen.lock().push(node);
             }
-            Box::pin(async move { granted.map(|granted| RoomReply { granted, ..RoomReply::default() }) })
+            Box::pin(async move { granted.map(|granted| QuotaReply { granted, ..QuotaReply::default() }) })
         }));
         let tenants = (0..100).map(|n| TenantId::new(&format!("t{n}")).unwrap());
         let tenant = tenants.into_iter().find(|tenant| quotas.coordinators_of(tenant)[2] == quotas.me).unwrap();
@@ -316,21 +328,21 @@ mod tests {
         let clock = Arc::new(ManualClock::at(0));
         let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
         let mut polls = Vec::new();
-        for (number, now_ms) in [(1, 0), (2, 0), (3, 2000), (4, 2000)] {
+        for (sequence, now_ms) in [(1, 0), (2, 0), (3, 2000), (4, 2000)] {
             clock.set(now_ms);
-            let request = RoomRequest { wanted: 5, limit: 10, leads: 7, ..quota_request(2, number, 0) };
+            let request = QuotaRequest { wanted: 5, limit: 10, led_shards: 7, ..quota_request(2, sequence, 0) };
             assert_eq!(quotas.decide(&tenant, &request).await, 4);
             polls.push(asked.load(Ordering::Relaxed));
         }
         assert_eq!(polls, [1, 2, 3, 3]);
     }
 
-    fn quota_request(node: u64, number: u64, wanted: u64) -> RoomRequest {
-        RoomRequest { tenant: "t".into(), node, number, active: 0, wanted, limit: 1000, leads: 0 }
+    fn quota_request(node: u64, sequence: u64, wanted: u64) -> QuotaRequest {
+        QuotaRequest { tenant: "t".into(), node, sequence, active: 0, wanted, limit: 1000, led_shards: 0 }
     }
 
-    fn usage(active: u64, accounted: u64) -> RoomReply {
-        RoomReply { active, accounted, ..RoomReply::default() }
+    fn usage(active: u64, accounted: u64) -> QuotaReply {
+        QuotaReply { active, accounted, ..QuotaReply::default() }
     }
 
     #[test]
@@ -353,26 +365,26 @@ mod tests {
         let at = Duration::from_millis;
         // A poll for node 1 starts at 10, and node 2 obtains quota before it completes.
         coordinator.record(NodeId(1), usage(0, 1), at(10));
-        let none = RoomReply::default();
-        for (number, active) in [(1, 0), (2, 300)] {
-            coordinator.record(NodeId(2), usage(active, number), at(11));
-            assert_eq!(coordinator.grant(&quota_request(2, number, 300), at(11), true), Some(300));
+        let none = QuotaReply::default();
+        for (sequence, active) in [(1, 0), (2, 300)] {
+            coordinator.record(NodeId(2), usage(active, sequence), at(11));
+            assert_eq!(coordinator.grant(&quota_request(2, sequence, 300), at(11), true), Some(300));
         }
         coordinator.refresh(&[(NodeId(2), none)], NodeId(1), at(10), at(12));
         assert_eq!(coordinator.grant(&quota_request(1, 1, 600), at(12), true), Some(400));
         // Later node 2 reports no series, and node 1 counts as empty because it does not respond.
-        coordinator.refresh(&[(NodeId(2), RoomReply { accounted: 2, ..none })], NodeId(3), at(20), at(21));
+        coordinator.refresh(&[(NodeId(2), QuotaReply { accounted: 2, ..none })], NodeId(3), at(20), at(21));
         assert_eq!(coordinator.total(at(21)), 0);
     }
 
     #[test]
     fn a_leader_change_forces_a_new_poll() {
         let (mut coordinator, now) = (QuotaCoordinator::default(), Duration::from_secs(100));
-        let leads = |active, leads| RoomReply { active, leads, ..RoomReply::default() };
-        coordinator.refresh(&[(NodeId(1), leads(30, 3)), (NodeId(2), leads(0, 4))], NodeId(3), now, now);
-        coordinator.record(NodeId(2), leads(5, 4), now);
+        let led_shards = |active, led_shards| QuotaReply { active, led_shards, ..QuotaReply::default() };
+        coordinator.refresh(&[(NodeId(1), led_shards(30, 3)), (NodeId(2), led_shards(0, 4))], NodeId(3), now, now);
+        coordinator.record(NodeId(2), led_shards(5, 4), now);
         assert_eq!(coordinator.refreshed, Some(now));
-        coordinator.record(NodeId(2), leads(10, 5), now);
+        coordinator.record(NodeId(2), led_shards(10, 5), now);
         assert_eq!((coordinator.refreshed, coordinator.total(now)), (None, 40), "some series may count twice");
     }
 

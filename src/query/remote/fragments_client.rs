@@ -121,7 +121,7 @@ impl QueryEvaluator<'_> {
             nodes: fragments.iter().map(|f| f.node.0).collect(),
             epoch: map.epoch.0,
             shards: map.shards,
-            of: Vec::new(),
+            shard_ids: Vec::new(),
             max_samples: options.limits.max_samples as u64,
             max_bytes: options.limits.max_bytes as u64,
         }
@@ -221,18 +221,18 @@ fn assign_shards(
 impl FragmentClient<'_> {
     /// Fetches one node's partial results for `shards`.
     async fn call(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, RemoteReadError> {
-        let of = shards.iter().map(|shard| shard.0).collect();
-        let mut pieces = (self.call)(node, EvaluateRequest { of, ..self.request.clone() });
+        let shard_ids = shards.iter().map(|shard| shard.0).collect();
+        let mut replies = (self.call)(node, EvaluateRequest { shard_ids, ..self.request.clone() });
         let mut held = ChargeGuard::new(self.budget);
         let mut reader = Reader::new(self.shapes.clone());
-        while let Some(piece) = next(&mut pieces, self.budget, MAX_IDLE_POLLS[0]).await? {
-            let piece = piece.map_err(|e| RemoteReadError::Retryable(Error::new(e.kind(), e.to_string())))?;
-            if let Some(failure) = piece.failure {
+        while let Some(reply) = next(&mut replies, self.budget, MAX_IDLE_POLLS[0]).await? {
+            let reply = reply.map_err(|e| RemoteReadError::Retryable(Error::new(e.kind(), e.to_string())))?;
+            if let Some(failure) = reply.failure {
                 return Err(classify_failure(node, &failure));
             }
-            let bytes = piece.data.len() as u64 + u64::from(piece.raw_bytes);
+            let bytes = reply.data.len() as u64 + u64::from(reply.raw_bytes);
             held.charge(bytes).map_err(RemoteReadError::Fatal)?;
-            let data = decompress(&piece.data, piece.raw_bytes).map_err(|e| corrupt_response(node, &e))?;
+            let data = decompress(&reply.data, reply.raw_bytes).map_err(|e| corrupt_response(node, &e))?;
             reader.read(&data, &mut |bytes| held.charge(bytes as u64)).map_err(RemoteReadError::Fatal)?;
             held.release(bytes);
         }

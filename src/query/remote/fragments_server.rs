@@ -27,7 +27,7 @@ use crate::promql::exec::partial;
 use crate::promql::exec::{Engine, EngineOptions, Times};
 use crate::promql::plan::{Fragment, Plan};
 use crate::promql::{ParseOptions, parse_within};
-use crate::proto::v1::{EvaluatePiece, EvaluateRequest, Failure};
+use crate::proto::v1::{EvaluateReply, EvaluateRequest, Failure};
 use crate::query::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
 use crate::query::partitions::{ShardSubset, sole_shard_map};
@@ -48,7 +48,7 @@ enum FragmentStreamState {
 
 impl Queries {
     /// Serves another node's `Evaluate` request. The last message may carry a failure.
-    pub fn evaluate(self: &Arc<Self>, request: EvaluateRequest) -> BoxStream<'static, EvaluatePiece> {
+    pub fn evaluate(self: &Arc<Self>, request: EvaluateRequest) -> BoxStream<'static, EvaluateReply> {
         let this = Arc::clone(self);
         let work = async move { this.partials(request).await }.boxed();
         stream::unfold(FragmentStreamState::Working(work), serve).boxed()
@@ -62,29 +62,29 @@ impl Queries {
         let job = QueryJob { tenant, kind: QueryKind::Fragment, text, times };
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let before = active.budget.held();
-            let pieces = fragment_request.pieces(&engine, querier, active, runtime)?;
-            active.budget.set_held(before + pieces.iter().map(|p| p.len() as u64).sum::<u64>());
-            Ok(pieces)
+            let frames = fragment_request.evaluate(&engine, querier, active, runtime)?;
+            active.budget.set_held(before + frames.iter().map(|p| p.len() as u64).sum::<u64>());
+            Ok(frames)
         };
         self.job(job, None, work).await
     }
 }
 
-async fn serve(state: FragmentStreamState) -> Option<(EvaluatePiece, FragmentStreamState)> {
-    let (mut pieces, active) = match state {
+async fn serve(state: FragmentStreamState) -> Option<(EvaluateReply, FragmentStreamState)> {
+    let (mut frames, active) = match state {
         FragmentStreamState::Working(mut work) => match tokio::time::timeout(KEEPALIVE_INTERVAL, &mut work).await {
-            Err(_) => return Some((EvaluatePiece::default(), FragmentStreamState::Working(work))),
+            Err(_) => return Some((EvaluateReply::default(), FragmentStreamState::Working(work))),
             Ok(Ok(JobOutput { value, active })) => (value.into_iter(), active),
             Ok(Err(e)) => {
                 let failure = Some(Failure::from(&e));
-                return Some((EvaluatePiece { failure, ..EvaluatePiece::default() }, FragmentStreamState::Finished));
+                return Some((EvaluateReply { failure, ..EvaluateReply::default() }, FragmentStreamState::Finished));
             }
         },
-        FragmentStreamState::Sending(pieces, active) => (pieces, active),
+        FragmentStreamState::Sending(frames, active) => (frames, active),
         FragmentStreamState::Finished => return None,
     };
-    let (data, raw_bytes) = compress(pieces.next()?);
-    Some((EvaluatePiece { data, raw_bytes, failure: None }, FragmentStreamState::Sending(pieces, active)))
+    let (data, raw_bytes) = compress(frames.next()?);
+    Some((EvaluateReply { data, raw_bytes, failure: None }, FragmentStreamState::Sending(frames, active)))
 }
 
 /// A validated `EvaluateRequest`.
@@ -96,7 +96,7 @@ struct FragmentRequest {
     options: EngineOptions,
     nodes: Vec<u32>,
     map: ShardMap,
-    of: Vec<u32>,
+    shard_ids: Vec<u32>,
 }
 
 impl FragmentRequest {
@@ -134,11 +134,20 @@ impl FragmentRequest {
         };
         let (grid, text) = (StepGrid { start, end, step }, request.query);
         let map = ShardMap { epoch: Epoch(request.epoch), shards: request.shards };
-        Ok(Self { tenant, text, grid, parser_options, options, nodes: request.nodes, map, of: request.of })
+        Ok(Self {
+            tenant,
+            text,
+            grid,
+            parser_options,
+            options,
+            nodes: request.nodes,
+            map,
+            shard_ids: request.shard_ids,
+        })
     }
 
     /// Evaluates the requested fragments and encodes their partial results.
-    fn pieces(
+    fn evaluate(
         &self,
         engine: &Engine,
         querier: &Arc<Querier>,
@@ -149,9 +158,9 @@ impl FragmentRequest {
         let (plan, fragments) = self.plan(engine, active)?;
         let source = querier.source(active);
         let local = runtime.block_on(source.local());
-        let only = ShardSubset::of(self.map, |shard| self.of.contains(&shard.0));
-        let is_map_current =
-            sole_shard_map(&querier.meta.current()) == Some(self.map) && self.of.iter().all(|n| only.has(ShardId(*n)));
+        let only = ShardSubset::of(self.map, |shard| self.shard_ids.contains(&shard.0));
+        let is_map_current = sole_shard_map(&querier.meta.current()) == Some(self.map)
+            && self.shard_ids.iter().all(|n| only.has(ShardId(*n)));
         let no_replica = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");
         let local = local.restricted(only).filter(|_| is_map_current).ok_or_else(no_replica)?;
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
@@ -195,10 +204,10 @@ impl FragmentRequest {
 pub(crate) fn evaluate_rpc(peers: Peers) -> EvaluateRpc {
     Arc::new(move |node, request| {
         let client = peers.client(node);
-        let pieces = async move {
+        let frames = async move {
             let reply = client?.evaluate(request).await.map_err(failed(node))?;
-            Ok(reply.into_inner().map(move |piece| piece.map_err(failed(node))))
+            Ok(reply.into_inner().map(move |reply| reply.map_err(failed(node))))
         };
-        pieces.into_stream().try_flatten().boxed()
+        frames.into_stream().try_flatten().boxed()
     })
 }

@@ -26,7 +26,7 @@ use crate::head::{Head, PartReader};
 use crate::meta::{self, Views};
 use crate::model::NodeId;
 use crate::peers::PeerError;
-use crate::proto::v1::{HeadFloors, HeadPiece, ReadHeadRequest};
+use crate::proto::v1::{HeadFloors, ReadHeadReply, ReadHeadRequest};
 use crate::query::budget::{ChargeGuard, QueryBudget};
 use crate::raft::GroupId;
 
@@ -45,7 +45,7 @@ const AVOID_DURATION: Duration = Duration::from_secs(60);
 
 /// Sends a `ReadHead` request to a node.
 pub type ReadHeadRpc =
-    Arc<dyn Fn(NodeId, ReadHeadRequest) -> BoxStream<'static, Result<HeadPiece, PeerError>> + Send + Sync>;
+    Arc<dyn Fn(NodeId, ReadHeadRequest) -> BoxStream<'static, Result<ReadHeadReply, PeerError>> + Send + Sync>;
 
 /// Client for the heads on other nodes.
 pub struct RemoteHeads {
@@ -196,19 +196,19 @@ impl RemoteHeads {
         budget: &'b QueryBudget,
         max_polls: u32,
     ) -> Result<RemotePart<'b>, RemoteReadError> {
-        let mut pieces = (self.read_head)(node, encode_request(group, query, budget.remaining()));
+        let mut replies = (self.read_head)(node, encode_request(group, query, budget.remaining()));
         let mut held = ChargeGuard::new(budget);
         let mut reader = PartReader::default();
         let mut floors: Option<HeadFloors> = None;
         let retryable = |kind, reason: &str| RemoteReadError::Retryable(Error::new(kind, reason));
-        while let Some(piece) = next(&mut pieces, budget, max_polls).await? {
-            let piece = piece.map_err(|e| retryable(e.kind(), &e.reason()))?;
-            if let Some(failure) = piece.failure {
+        while let Some(reply) = next(&mut replies, budget, max_polls).await? {
+            let reply = reply.map_err(|e| retryable(e.kind(), &e.reason()))?;
+            if let Some(failure) = reply.failure {
                 return Err(classify_failure(node, group, &failure));
             }
-            floors = floors.or(piece.floors);
-            held.charge(wire::len(&piece)).map_err(RemoteReadError::Fatal)?;
-            let result = wire::unpack(&piece).and_then(|data| reader.read(&data).map_err(wire::MalformedPiece::Part));
+            floors = floors.or(reply.floors);
+            held.charge(wire::len(&reply)).map_err(RemoteReadError::Fatal)?;
+            let result = wire::unpack(&reply).and_then(|data| reader.read(&data).map_err(wire::MalformedReply::Part));
             result.map_err(|e| {
                 let message = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());
                 RemoteReadError::Fatal(Error::new(Kind::Corrupt, message))
@@ -225,14 +225,14 @@ impl RemoteHeads {
 
 /// Waits for the next message, until the query is cancelled or `max_polls` poll intervals have passed.
 pub(crate) async fn next<T>(
-    pieces: &mut BoxStream<'static, Result<T, PeerError>>,
+    replies: &mut BoxStream<'static, Result<T, PeerError>>,
     budget: &QueryBudget,
     max_polls: u32,
 ) -> Result<Option<Result<T, PeerError>>, RemoteReadError> {
     for _ in 0..max_polls {
         budget.check().map_err(RemoteReadError::Fatal)?;
-        if let Ok(piece) = tokio::time::timeout(POLL_INTERVAL, pieces.next()).await {
-            return Ok(piece);
+        if let Ok(reply) = tokio::time::timeout(POLL_INTERVAL, replies.next()).await {
+            return Ok(reply);
         }
     }
     let idle_time = POLL_INTERVAL * max_polls;

@@ -24,7 +24,7 @@ use crate::ingest::Shards;
 use crate::ingest::shard::ingester::Shard;
 use crate::peers::{Peers, failed};
 use crate::promql::exec::control::CancelToken;
-use crate::proto::v1::{Failure, HeadFloors, HeadPiece, ReadHeadRequest};
+use crate::proto::v1::{Failure, HeadFloors, ReadHeadReply, ReadHeadRequest};
 use crate::query::budget::{NodeBudget, QueryBudget, cancellable};
 use crate::query::heads::LockedShard;
 use crate::query::permits::FairSemaphore;
@@ -69,16 +69,16 @@ impl HeadServer {
         &self.node
     }
 
-    /// Streams the requested part. The last piece may carry a failure.
-    pub fn serve(&self, request: ReadHeadRequest) -> BoxStream<'static, HeadPiece> {
+    /// Streams the requested part. The last reply may carry a failure.
+    pub fn serve(&self, request: ReadHeadRequest) -> BoxStream<'static, ReadHeadReply> {
         let this = self.clone();
-        let pieces = async move {
+        let replies = async move {
             match this.extract(request).await {
-                Ok(part) => part.into_pieces().left_stream(),
+                Ok(part) => part.into_replies().left_stream(),
                 Err(e) => stream::iter([failure(&e)]).right_stream(),
             }
         };
-        pieces.into_stream().flatten().boxed()
+        replies.into_stream().flatten().boxed()
     }
 
     async fn extract(&self, request: ReadHeadRequest) -> Result<ExtractedPart, Error> {
@@ -108,7 +108,7 @@ fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Resu
         let mut locked = LockedShard(shard.state.read());
         let admit = |bytes: usize| budget.charge(bytes as u64);
         let mut head = HeadReader::new(&mut locked, &query.tenant);
-        let part = head.part(query.want(), &matchers, query.range, admit)?;
+        let part = head.part(query.kind(), &matchers, query.range, admit)?;
         let ledger = &locked.0.ledger;
         let table_version = ledger.tables.get(query.tenant.as_str()).copied();
         (part, HeadFloors { flushed: ledger.flushed, table_version, sealed: ledger.sealed })
@@ -119,21 +119,21 @@ fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Resu
 }
 
 impl ExtractedPart {
-    fn into_pieces(self) -> impl futures::Stream<Item = HeadPiece> + Send {
+    fn into_replies(self) -> impl futures::Stream<Item = ReadHeadReply> + Send {
         let Self { part, floors, budget } = self;
         let mut floors = Some(floors);
-        stream::iter(part.into_frames()).map(move |piece| {
+        stream::iter(part.into_frames()).map(move |frame| {
             let _until_sent = &budget;
-            match piece {
-                Ok(data) => HeadPiece { floors: floors.take(), ..pack(data) },
+            match frame {
+                Ok(data) => ReadHeadReply { floors: floors.take(), ..pack(data) },
                 Err(e) => failure(&Error::new(Kind::Internal, format!("encode head part: {e}"))),
             }
         })
     }
 }
 
-fn failure(e: &Error) -> HeadPiece {
-    HeadPiece { failure: Some(Failure::from(e)), ..HeadPiece::default() }
+fn failure(e: &Error) -> ReadHeadReply {
+    ReadHeadReply { failure: Some(Failure::from(e)), ..ReadHeadReply::default() }
 }
 
 /// Returns a [`ReadHeadRpc`] that uses the peer connections, and calls the local server directly.
@@ -143,10 +143,10 @@ pub(crate) fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
             return local.serve(request).map(Ok).boxed();
         }
         let client = peers.client(node);
-        let pieces = async move {
+        let replies = async move {
             let reply = client?.read_head(request).await.map_err(failed(node))?;
-            Ok(reply.into_inner().map(move |piece| piece.map_err(failed(node))))
+            Ok(reply.into_inner().map(move |reply| reply.map_err(failed(node))))
         };
-        futures::TryStreamExt::try_flatten(pieces.into_stream()).boxed()
+        futures::TryStreamExt::try_flatten(replies.into_stream()).boxed()
     })
 }

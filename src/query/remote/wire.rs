@@ -1,4 +1,4 @@
-//! Wire format of remote head reads: the request, and the pieces in which the response is streamed.
+//! Wire format of remote head reads: the request, and the replies in which the response is streamed.
 //!
 //! *Invariants:* decompressed data never exceeds its declared size or the message size limit.
 //!
@@ -15,41 +15,41 @@ use crate::head::{HeadPartKind, RestoreError};
 use crate::model::{MatchOp, Matcher, NodeId, TenantId, TimeRange};
 use crate::peers::{MESSAGE_BYTES, PeerError, compress_zstd, decompress_zstd};
 use crate::proto::v1::label_matcher::Op;
-use crate::proto::v1::read_head_request::Want as WantWire;
-use crate::proto::v1::{EvaluatePiece, EvaluateRequest, HeadPiece, LabelMatcher, ReadHeadRequest};
+use crate::proto::v1::read_head_request::Kind as WirePartKind;
+use crate::proto::v1::{EvaluateReply, EvaluateRequest, LabelMatcher, ReadHeadReply, ReadHeadRequest};
 use crate::raft::GroupId;
 
 /// Sends an `Evaluate` request to a node.
 pub type EvaluateRpc =
-    Arc<dyn Fn(NodeId, EvaluateRequest) -> BoxStream<'static, Result<EvaluatePiece, PeerError>> + Send + Sync>;
+    Arc<dyn Fn(NodeId, EvaluateRequest) -> BoxStream<'static, Result<EvaluateReply, PeerError>> + Send + Sync>;
 
 /// Describes the data to read from each head.
 #[derive(Clone, Copy)]
 pub(crate) struct HeadQuery<'a> {
     pub(crate) tenant: &'a TenantId,
-    pub(crate) want: HeadPartKind<'a>,
+    pub(crate) kind: HeadPartKind<'a>,
     pub(crate) matchers: &'a [Matcher],
     pub(crate) range: TimeRange,
 }
 
 impl<'a> HeadQuery<'a> {
     /// Builds a query with no matchers and an unbounded range.
-    pub(crate) fn all(tenant: &'a TenantId, want: HeadPartKind<'a>) -> Self {
-        Self { tenant, want, matchers: &[], range: TimeRange::all() }
+    pub(crate) fn all(tenant: &'a TenantId, kind: HeadPartKind<'a>) -> Self {
+        Self { tenant, kind, matchers: &[], range: TimeRange::all() }
     }
 }
 
-/// The reason a piece cannot be decoded.
+/// The reason a reply cannot be decoded.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum MalformedPiece {
+pub(crate) enum MalformedReply {
     /// The declared size exceeds the message size limit.
-    #[error("a piece of {0} bytes exceeds the message size limit")]
+    #[error("a reply of {0} bytes exceeds the message size limit")]
     TooLarge(u32),
     /// Decompression within the declared size failed.
     #[error("decompress {0} bytes")]
     Compressed(u32, #[source] std::io::Error),
     /// The data is shorter than declared.
-    #[error("a piece of {0} bytes has {1}")]
+    #[error("a reply of {0} bytes has {1}")]
     Length(u32, usize),
     /// The data is not a valid head part.
     #[error("{0}")]
@@ -58,21 +58,21 @@ pub(crate) enum MalformedPiece {
 
 /// Encodes a head query for a caller with `max_bytes` of budget left.
 pub(crate) fn encode_request(group: GroupId, query: HeadQuery<'_>, max_bytes: u64) -> ReadHeadRequest {
-    let (want, name) = match query.want {
-        HeadPartKind::Samples => (WantWire::Samples, ""),
-        HeadPartKind::Labels => (WantWire::Labels, ""),
-        HeadPartKind::Names => (WantWire::Names, ""),
-        HeadPartKind::Values(name) => (WantWire::Values, name),
-        HeadPartKind::Exemplars => (WantWire::Exemplars, ""),
-        HeadPartKind::Counts => (WantWire::Counts, ""),
-        HeadPartKind::Metadata(Some(metric)) => (WantWire::MetadataOf, metric),
-        HeadPartKind::Metadata(None) => (WantWire::Metadata, ""),
-        HeadPartKind::Tenant => (WantWire::Tenant, ""),
+    let (kind, name) = match query.kind {
+        HeadPartKind::Samples => (WirePartKind::Samples, ""),
+        HeadPartKind::Labels => (WirePartKind::Labels, ""),
+        HeadPartKind::Names => (WirePartKind::Names, ""),
+        HeadPartKind::Values(name) => (WirePartKind::Values, name),
+        HeadPartKind::Exemplars => (WirePartKind::Exemplars, ""),
+        HeadPartKind::Counts => (WirePartKind::Counts, ""),
+        HeadPartKind::Metadata(Some(metric)) => (WirePartKind::MetadataOf, metric),
+        HeadPartKind::Metadata(None) => (WirePartKind::Metadata, ""),
+        HeadPartKind::Tenant => (WirePartKind::Tenant, ""),
     };
     ReadHeadRequest {
         group: group.0,
         tenant: query.tenant.as_str().to_owned(),
-        want: want.into(),
+        kind: kind.into(),
         name: name.to_owned(),
         matchers: query.matchers.iter().map(matcher_to_wire).collect(),
         start: query.range.start,
@@ -86,31 +86,31 @@ pub(crate) struct DecodedHeadQuery {
     pub(crate) tenant: TenantId,
     pub(crate) matchers: Vec<Matcher>,
     pub(crate) range: TimeRange,
-    want: WantWire,
+    kind: WirePartKind,
     name: String,
 }
 
 impl DecodedHeadQuery {
     pub(crate) fn of(request: ReadHeadRequest) -> Result<Self, String> {
-        let want =
-            WantWire::try_from(request.want).map_err(|_| format!("head read kind {} is unknown", request.want))?;
+        let kind =
+            WirePartKind::try_from(request.kind).map_err(|_| format!("head read kind {} is unknown", request.kind))?;
         let matchers = request.matchers.iter().map(matcher_from_wire).collect::<Result<_, _>>()?;
         // Not `TimeRange::new`: an empty range is valid and matches nothing.
         let range = TimeRange { start: request.start, end: request.end };
-        Ok(Self { tenant: TenantId::new(&request.tenant)?, matchers, range, want, name: request.name })
+        Ok(Self { tenant: TenantId::new(&request.tenant)?, matchers, range, kind, name: request.name })
     }
 
-    pub(crate) fn want(&self) -> HeadPartKind<'_> {
-        match self.want {
-            WantWire::Samples => HeadPartKind::Samples,
-            WantWire::Labels => HeadPartKind::Labels,
-            WantWire::Names => HeadPartKind::Names,
-            WantWire::Values => HeadPartKind::Values(&self.name),
-            WantWire::Exemplars => HeadPartKind::Exemplars,
-            WantWire::Counts => HeadPartKind::Counts,
-            WantWire::MetadataOf => HeadPartKind::Metadata(Some(&self.name)),
-            WantWire::Metadata => HeadPartKind::Metadata(None),
-            WantWire::Tenant => HeadPartKind::Tenant,
+    pub(crate) fn kind(&self) -> HeadPartKind<'_> {
+        match self.kind {
+            WirePartKind::Samples => HeadPartKind::Samples,
+            WirePartKind::Labels => HeadPartKind::Labels,
+            WirePartKind::Names => HeadPartKind::Names,
+            WirePartKind::Values => HeadPartKind::Values(&self.name),
+            WirePartKind::Exemplars => HeadPartKind::Exemplars,
+            WirePartKind::Counts => HeadPartKind::Counts,
+            WirePartKind::MetadataOf => HeadPartKind::Metadata(Some(&self.name)),
+            WirePartKind::Metadata => HeadPartKind::Metadata(None),
+            WirePartKind::Tenant => HeadPartKind::Tenant,
         }
     }
 }
@@ -135,20 +135,20 @@ fn matcher_from_wire(m: &LabelMatcher) -> Result<Matcher, String> {
     Matcher::accepted(&m.name, op, &m.value)
 }
 
-/// Wraps `data` in a piece, compressed if that saves an eighth.
-pub(crate) fn pack(data: Vec<u8>) -> HeadPiece {
+/// Wraps `data` in a reply, compressed if that saves an eighth.
+pub(crate) fn pack(data: Vec<u8>) -> ReadHeadReply {
     let (data, raw_bytes) = compress(data);
-    HeadPiece { data, raw_bytes, ..HeadPiece::default() }
+    ReadHeadReply { data, raw_bytes, ..ReadHeadReply::default() }
 }
 
-/// Memory needed for a piece: its wire size plus its decompressed size.
-pub(crate) fn len(piece: &HeadPiece) -> u64 {
-    piece.data.len() as u64 + u64::from(piece.raw_bytes)
+/// Memory needed for a reply: its wire size plus its decompressed size.
+pub(crate) fn len(reply: &ReadHeadReply) -> u64 {
+    reply.data.len() as u64 + u64::from(reply.raw_bytes)
 }
 
 /// Inverse of [`pack`].
-pub(crate) fn unpack(piece: &HeadPiece) -> Result<Cow<'_, [u8]>, MalformedPiece> {
-    decompress(&piece.data, piece.raw_bytes)
+pub(crate) fn unpack(reply: &ReadHeadReply) -> Result<Cow<'_, [u8]>, MalformedReply> {
+    decompress(&reply.data, reply.raw_bytes)
 }
 
 /// Compresses `data` if that saves an eighth. Also returns the original length, or 0 if left uncompressed.
@@ -160,13 +160,13 @@ pub(crate) fn compress(data: Vec<u8>) -> (Bytes, u32) {
 }
 
 /// Inverse of [`compress`].
-pub(crate) fn decompress(data: &[u8], raw: u32) -> Result<Cow<'_, [u8]>, MalformedPiece> {
+pub(crate) fn decompress(data: &[u8], raw: u32) -> Result<Cow<'_, [u8]>, MalformedReply> {
     if raw == 0 {
         return Ok(Cow::Borrowed(data));
     }
     if raw as usize > MESSAGE_BYTES {
-        return Err(MalformedPiece::TooLarge(raw));
+        return Err(MalformedReply::TooLarge(raw));
     }
-    let data = decompress_zstd(data, raw as usize).map_err(|e| MalformedPiece::Compressed(raw, e))?;
-    if data.len() == raw as usize { Ok(Cow::Owned(data)) } else { Err(MalformedPiece::Length(raw, data.len())) }
+    let data = decompress_zstd(data, raw as usize).map_err(|e| MalformedReply::Compressed(raw, e))?;
+    if data.len() == raw as usize { Ok(Cow::Owned(data)) } else { Err(MalformedReply::Length(raw, data.len())) }
 }

@@ -12,7 +12,7 @@ use tonic::codegen::{StdError, http};
 
 use super::*;
 use crate::peers::Peers;
-use crate::proto::v1::{Answer, Question, answer, question};
+use crate::proto::v1::{ExchangeRequest, ExchangeResponse, RequestPayload, ResponsePayload};
 use crate::testkit::grpc;
 
 /// The running nodes, and a count of replica status requests.
@@ -28,21 +28,22 @@ impl TestNetwork {
     /// Serves Raft messages and replica statuses. Any other request fails, in particular a read index of one group.
     async fn call(self: Arc<Self>, to: NodeId, request: http::Request<Body>) -> Result<http::Response<Body>, StdError> {
         let is_exchange = request.uri().path() == grpc::EXCHANGE;
-        let question = grpc::decode::<Question>(&request.into_body().collect().await?.to_bytes());
+        let exchange_request = grpc::decode::<ExchangeRequest>(&request.into_body().collect().await?.to_bytes());
         let host = self.up.lock().get(&to).cloned().ok_or("the node is down")?;
-        let reply = match question.filter(|_| is_exchange).and_then(|question| question.what) {
-            Some(question::What::Raft(message)) => {
+        let reply = match exchange_request.filter(|_| is_exchange).and_then(|exchange_request| exchange_request.payload)
+        {
+            Some(RequestPayload::Raft(message)) => {
                 let delay = self.slow.lock().filter(|(node, _)| *node == to).map(|(_, delay)| delay);
                 tokio::time::sleep(delay.unwrap_or_default()).await;
-                answer::What::Raft(host.deliver(message).await?)
+                ResponsePayload::Raft(host.deliver(message).await?)
             }
-            Some(question::What::Standings(request)) => {
+            Some(RequestPayload::Statuses(request)) => {
                 self.status_requests.fetch_add(1, Ordering::Relaxed);
-                answer::What::Standings(host.replica_statuses(request.groups.into_iter().map(GroupId)))
+                ResponsePayload::Statuses(host.replica_statuses(request.groups.into_iter().map(GroupId)))
             }
             _ => return Err("unexpected request".into()),
         };
-        Ok(grpc::response(&Answer { what: Some(reply), ..Answer::default() }))
+        Ok(grpc::response(&ExchangeResponse { payload: Some(reply), ..ExchangeResponse::default() }))
     }
 
     fn peers(self: &Arc<Self>) -> Peers {

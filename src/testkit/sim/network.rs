@@ -28,7 +28,9 @@ use crate::api::grpc::PeerService;
 use crate::env::{Rng, SeededRng};
 use crate::peers::SimulatedHandler;
 use crate::proto::v1::peer_server::PeerServer;
-use crate::proto::v1::{Answer, Question, RaftMessage, ReadIndexReply, ReadIndexRequest, answer, question};
+use crate::proto::v1::{
+    ExchangeRequest, ExchangeResponse, RaftMessage, ReadIndexReply, ReadIndexRequest, RequestPayload, ResponsePayload,
+};
 use crate::raft::{GroupId, leader_of, vote_of};
 use crate::testkit::grpc;
 
@@ -211,7 +213,7 @@ async fn serve(
     let body = body.collect().await?;
     let (trailers, data) = (body.trailers().cloned(), body.to_bytes());
     if let Some(message) = raft_message
-        && let Some(Answer { what: Some(answer::What::Raft(reply)), .. }) = grpc::decode(&data)
+        && let Some(ExchangeResponse { payload: Some(ResponsePayload::Raft(reply)), .. }) = grpc::decode(&data)
         && let Some((promise, granted)) = vote_of(&message.body, &reply.body)
     {
         world.promises.lock().record(world, message.group, message.to, promise);
@@ -222,13 +224,13 @@ async fn serve(
     Ok(http::Response::from_parts(head, grpc::body(data, trailers)))
 }
 
-fn question_of(request: &http::Request<Bytes>) -> Option<question::What> {
-    (request.uri().path() == grpc::EXCHANGE).then(|| grpc::decode::<Question>(request.body())?.what)?
+fn request_payload(request: &http::Request<Bytes>) -> Option<RequestPayload> {
+    (request.uri().path() == grpc::EXCHANGE).then(|| grpc::decode::<ExchangeRequest>(request.body())?.payload)?
 }
 
 fn raft_message_of(request: &http::Request<Bytes>) -> Option<RaftMessage> {
-    match question_of(request)? {
-        question::What::Raft(message) => Some(message),
+    match request_payload(request)? {
+        RequestPayload::Raft(message) => Some(message),
         _ => None,
     }
 }
@@ -236,11 +238,11 @@ fn raft_message_of(request: &http::Request<Bytes>) -> Option<RaftMessage> {
 /// Answers a replica's requests for read indexes so that it reads whatever it has applied. Returns `None` for all other
 /// requests.
 fn skip_read_index(request: &http::Request<Bytes>) -> Option<Result<http::Response<Body>, Status>> {
-    if let Some(question::What::Standings(statuses)) = question_of(request) {
+    if let Some(RequestPayload::Statuses(statuses)) = request_payload(request) {
         // A request without groups is a probe.
         return (!statuses.groups.is_empty()).then(|| Err(Status::unavailable("request skipped")));
     }
     let read =
         (request.uri().path() == grpc::READ_INDEX).then(|| grpc::decode::<ReadIndexRequest>(request.body()))??;
-    (!read.want_members).then(|| Ok(grpc::response(&ReadIndexReply { index: 0, ..ReadIndexReply::default() })))
+    (!read.with_members).then(|| Ok(grpc::response(&ReadIndexReply { index: 0, ..ReadIndexReply::default() })))
 }

@@ -13,8 +13,8 @@ use crate::ingest::decode::{DecodeLimits, DecoderPool};
 use crate::ingest::flush::flusher::{FlushOptions, Flusher};
 use crate::ingest::flush::history::HistoryWriter;
 use crate::ingest::forward::by_id::PartById;
-use crate::ingest::forward::rows::ShardRows;
 use crate::ingest::forward::distributor::{Distributor, DistributorContext};
+use crate::ingest::forward::rows::ShardRows;
 use crate::ingest::limits::gate::{Gate, GateOptions};
 use crate::ingest::limits::rates::RateLimiter;
 use crate::ingest::limits::series_budget::{SeriesBudget, SeriesBudgets};
@@ -103,7 +103,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
             clock: clock(),
             send: Arc::new(|_, _| Box::pin(async { None })),
             coordinators: Default::default(),
-            number: Default::default(),
+            sequence: Default::default(),
         },
         rates: Arc::new(RateLimiter::new(clock())),
         senders: Default::default(),
