@@ -26,10 +26,10 @@ const SERIES: usize = 4_000;
 
 /// Generates 100 series per target, with typical exporter values: counters, decimals, constants and some full doubles.
 fn generate(series: usize) -> Vec<(Labels, Columns)> {
-    let mut random = 42u64;
-    let mut next = move |below: u64| {
-        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (random >> 33) % below
+    let mut state = 42u64;
+    let mut next = move |bound: u64| {
+        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (state >> 33) % bound
     };
     let jitter: Vec<Vec<i64>> =
         (0..series.div_ceil(100)).map(|_| (0..SCRAPES).map(|_| next(8) as i64).collect()).collect();
@@ -79,12 +79,12 @@ async fn open(block: &EncodedBlock) -> BlockReader {
         store.put(&path, file.bytes.clone().into()).await.expect("put to memory");
         files.push(FileRef { kind: file.kind, path, size: file.bytes.len() as u64 });
     }
-    BlockReader::open(store as Arc<dyn ObjectStore>, files).await.expect("open what was written")
+    BlockReader::open(store as Arc<dyn ObjectStore>, files).await.expect("the written block opens")
 }
 
 async fn read_all(reader: &BlockReader) -> usize {
     let (mut scan, mut samples) = (reader.read_all(1000), 0);
-    while let Some(series) = scan.next().await.expect("read what was written") {
+    while let Some(series) = scan.next().await.expect("the written block is readable") {
         samples += series.iter().map(|s| s.samples.len()).sum::<usize>();
     }
     samples

@@ -25,7 +25,7 @@ fn sample(shape: &str, i: i64) -> (i64, f64) {
     }
 }
 
-fn pack(shape: &str) -> Chunk {
+fn encode_chunk(shape: &str) -> Chunk {
     let mut encoder = FloatEncoder::default();
     for i in 0..SAMPLES {
         let (t, v) = sample(shape, i);
@@ -36,11 +36,11 @@ fn pack(shape: &str) -> Chunk {
 
 fn floats(c: &mut Criterion) {
     for shape in ["constant", "slow", "jitter", "counter", "decimal", "noisy"] {
-        let chunk = pack(shape);
+        let chunk = encode_chunk(shape);
         println!("chunk: {shape}: {:.3} bytes per sample", chunk.bytes().len() as f64 / SAMPLES as f64);
         let mut group = c.benchmark_group("chunk/encode");
         group.throughput(Throughput::Elements(SAMPLES as u64));
-        group.bench_function(BenchmarkId::from_parameter(shape), |b| b.iter(|| pack(black_box(shape))));
+        group.bench_function(BenchmarkId::from_parameter(shape), |b| b.iter(|| encode_chunk(black_box(shape))));
         group.finish();
         let mut group = c.benchmark_group("chunk/decode");
         group.throughput(Throughput::Elements(SAMPLES as u64));

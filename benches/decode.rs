@@ -12,7 +12,7 @@ use prost::Message;
 
 /// Generates `series` label sets of 12 labels, typical of a Kubernetes scrape.
 fn label_sets(series: usize) -> Vec<Vec<(String, String)>> {
-    let of = |i: usize| {
+    let label_set = |i: usize| {
         let pod = i / 40;
         let pairs = [
             ("__name__", format!("http_request_duration_seconds_bucket_{}", i % 8)),
@@ -30,10 +30,10 @@ fn label_sets(series: usize) -> Vec<Vec<(String, String)>> {
         ];
         pairs.map(|(n, v)| (n.to_owned(), v)).to_vec()
     };
-    (0..series).map(of).collect()
+    (0..series).map(label_set).collect()
 }
 
-fn v1(sets: &[Vec<(String, String)>]) -> Vec<u8> {
+fn encode_v1(sets: &[Vec<(String, String)>]) -> Vec<u8> {
     let label = |(name, value): &(String, String)| prometheus::Label { name: name.clone(), value: value.clone() };
     let series = |(i, set): (usize, &Vec<(String, String)>)| prometheus::TimeSeries {
         labels: set.iter().map(label).collect(),
@@ -44,7 +44,7 @@ fn v1(sets: &[Vec<(String, String)>]) -> Vec<u8> {
     prometheus::WriteRequest { timeseries, metadata: vec![] }.encode_to_vec()
 }
 
-fn v2(sets: &[Vec<(String, String)>]) -> Vec<u8> {
+fn encode_v2(sets: &[Vec<(String, String)>]) -> Vec<u8> {
     let mut symbols = vec![String::new()];
     let mut known = std::collections::HashMap::new();
     let mut symbol = |text: &String| {
@@ -72,9 +72,10 @@ fn v2(sets: &[Vec<(String, String)>]) -> Vec<u8> {
 fn decode(c: &mut Criterion) {
     let sets = label_sets(2000);
     let (tenant, limits) = (TenantId::anonymous(), DecodeLimits::default());
-    for (name, protocol, message) in
-        [("remote_write_v1", WriteProtocol::V1, v1(&sets)), ("remote_write_v2", WriteProtocol::V2, v2(&sets))]
-    {
+    for (name, protocol, message) in [
+        ("remote_write_v1", WriteProtocol::V1, encode_v1(&sets)),
+        ("remote_write_v2", WriteProtocol::V2, encode_v2(&sets)),
+    ] {
         let body = snap::raw::Encoder::new().compress_vec(&message).expect("snappy");
         let mut decoder = Decoder::default();
         decoder.decode(protocol, &body, &tenant, &limits).expect("own request");

@@ -12,7 +12,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const START: i64 = 1_700_006_400_000;
 const STEP: i64 = 15_000;
-const LIMIT: i64 = 3_600_000;
+const OUT_OF_ORDER_MS: i64 = 3_600_000;
 
 /// Returns ten labels typical of an exporter fleet: 40 metrics on many pods.
 fn labels(n: usize) -> Labels {
@@ -66,7 +66,7 @@ fn filled(series: usize, scrapes: i64) -> (Head, Vec<SeriesId>) {
         .collect();
     for i in 0..scrapes {
         for (n, id) in ids.iter().enumerate() {
-            head.append_float(*id, START + i * STEP, value(n, i), 0, LIMIT);
+            head.append_float(*id, START + i * STEP, value(n, i), 0, OUT_OF_ORDER_MS);
         }
     }
     (head, ids)
@@ -78,14 +78,14 @@ fn allocated() -> usize {
 }
 
 fn memory(_: &mut Criterion) {
-    for (heads, series, scrapes) in [(1, 200_000, 20), (12, 200_000 / 12, 20), (1, 50_000, 720)] {
+    for (head_count, series, scrapes) in [(1, 200_000, 20), (12, 200_000 / 12, 20), (1, 50_000, 720)] {
         let before = allocated();
-        let filled: Vec<_> = (0..heads).map(|_| filled(series, scrapes).0).collect();
-        let all = heads * series;
+        let filled: Vec<_> = (0..head_count).map(|_| filled(series, scrapes).0).collect();
+        let total_series = head_count * series;
         println!(
-            "memory: {heads} heads x {series} series x {scrapes} samples: {} B per series allocated, {} B by own count",
-            (allocated() - before) / all,
-            filled.iter().map(Head::bytes).sum::<usize>() / all,
+            "memory: {head_count} heads x {series} series x {scrapes} samples: {} B per series allocated, {} B by the head's accounting",
+            (allocated() - before) / total_series,
+            filled.iter().map(Head::bytes).sum::<usize>() / total_series,
         );
     }
 }
@@ -98,7 +98,7 @@ fn append(c: &mut Criterion) {
     group.bench_function("in_order", |b| {
         b.iter(|| {
             for (n, id) in ids.iter().enumerate() {
-                black_box(head.append_float(*id, START + i * STEP, value(n, i), 0, LIMIT));
+                black_box(head.append_float(*id, START + i * STEP, value(n, i), 0, OUT_OF_ORDER_MS));
             }
             i += 1;
         });
@@ -106,19 +106,18 @@ fn append(c: &mut Criterion) {
     group.bench_function("duplicate", |b| {
         b.iter(|| {
             for (n, id) in ids.iter().enumerate() {
-                black_box(head.append_float(*id, START + (i - 1) * STEP, value(n, i - 1), 0, LIMIT));
+                black_box(head.append_float(*id, START + (i - 1) * STEP, value(n, i - 1), 0, OUT_OF_ORDER_MS));
             }
         });
     });
 }
 
-/// Applies entries of one series: new samples in order, duplicates, shuffled samples, and late ones between stored
-/// ones.
+/// Applies entries of one series: in-order samples, duplicates, shuffled samples, and late samples that fill gaps.
 fn entries(c: &mut Criterion) {
     const SAMPLES: i64 = 20_000;
     let mut group = c.benchmark_group("head/entry");
     group.throughput(Throughput::Elements(SAMPLES as u64));
-    let take = |head: &mut Head, id: SeriesId, times: &[i64]| {
+    let apply_entry = |head: &mut Head, id: SeriesId, times: &[i64]| {
         let mut late = LateSamples::default();
         for (row, t) in times.iter().enumerate() {
             let sample = SampleRow { t: START + t, v: (t % 100) as f64, start: 0 };
@@ -140,12 +139,12 @@ fn entries(c: &mut Criterion) {
         let prepare = || {
             let (mut head, ids) = filled(1, 0);
             if is_filled {
-                take(&mut head, ids[0], &ordered);
+                apply_entry(&mut head, ids[0], &ordered);
             }
             (head, ids[0])
         };
         group.bench_function(name, |b| {
-            b.iter_batched(prepare, |(mut head, id)| take(&mut head, id, times), BatchSize::LargeInput);
+            b.iter_batched(prepare, |(mut head, id)| apply_entry(&mut head, id, times), BatchSize::LargeInput);
         });
     }
 }

@@ -66,12 +66,12 @@ fn shard() -> (ShardMachine, SharedShard) {
 fn benches(c: &mut Criterion) {
     let tenant = TenantId::anonymous();
     let (mut machine, state) = shard();
-    let first = encode(&state.read().head, &tenant, &batch(0));
-    machine.apply(1, &first);
-    let known = batch(15_000);
-    let entry = encode(&state.read().head, &tenant, &known);
+    let first_entry = encode(&state.read().head, &tenant, &batch(0));
+    machine.apply(1, &first_entry);
+    let known_batch = batch(15_000);
+    let entry = encode(&state.read().head, &tenant, &known_batch);
     println!(
-        "check: {} series, {} bytes an entry of {SERIES} known series",
+        "check: {} series, {} bytes per entry of {SERIES} known series",
         state.read().series_of(&tenant),
         entry.len()
     );
@@ -80,10 +80,10 @@ fn benches(c: &mut Criterion) {
     group.throughput(Throughput::Elements(u64::from(SERIES)));
     group.bench_function("resolve_encode/2000_known", |b| {
         let state = state.read();
-        b.iter(|| black_box(encode(&state.head, &tenant, black_box(&known))));
+        b.iter(|| black_box(encode(&state.head, &tenant, black_box(&known_batch))));
     });
     group.bench_function("apply/2000_new", |b| {
-        b.iter_batched(shard, |(mut machine, _state)| black_box(machine.apply(1, &first)), BatchSize::LargeInput);
+        b.iter_batched(shard, |(mut machine, _state)| black_box(machine.apply(1, &first_entry)), BatchSize::LargeInput);
     });
     let mut t = 15_000;
     group.bench_function("apply/2000_known", |b| {

@@ -54,7 +54,7 @@ async fn open(dir: &std::path::Path, groups: u64) -> (Host, Vec<Group>) {
 }
 
 /// CPU time of this process so far.
-fn cpu() -> Duration {
+fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
     let ticks: u64 = fields.skip(11).take(2).filter_map(|f| f.parse::<u64>().ok()).sum();
@@ -86,7 +86,7 @@ fn append(c: &mut Criterion) {
     for writers in [1, 16] {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let (host, groups) = runtime.block_on(open(dir.path(), 1));
-        let (before, mut entries) = (cpu(), 0);
+        let (before, mut entries) = (cpu_time(), 0);
         bench.bench_function(BenchmarkId::new("64KiB", format!("{writers}w")), |b| {
             b.iter_custom(|n| {
                 let clock = SystemClock::new();
@@ -96,7 +96,7 @@ fn append(c: &mut Criterion) {
             });
         });
         if entries > 0 {
-            println!("{writers} writers: {} entries, {:?} CPU each", entries, (cpu() - before) / entries as u32);
+            println!("{writers} writers: {} entries, {:?} CPU each", entries, (cpu_time() - before) / entries as u32);
         }
         runtime.block_on(host.shutdown());
     }
@@ -121,9 +121,9 @@ fn start(c: &mut Criterion) {
     for group in &groups {
         propose_all(&runtime, group, 4, 100, &payload);
     }
-    let before = cpu();
+    let before = cpu_time();
     std::thread::sleep(Duration::from_secs(3));
-    println!("13 idle groups: {:?} CPU in 3 s", cpu() - before);
+    println!("13 idle groups: {:?} CPU in 3 s", cpu_time() - before);
     runtime.block_on(host.shutdown());
     let mut bench = c.benchmark_group("raft_log/start");
     bench.sample_size(10).measurement_time(Duration::from_secs(5));

@@ -76,9 +76,9 @@ impl Source for PackedSource<'_> {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async {
             let found = self.0.select_packed(&request.matchers, request.sight).await;
-            let mut gathered = SeriesCollector::default();
-            gathered.add_block((1, 1), found.map_err(|e| Error::new(e.kind(), e.to_string()))?);
-            Ok(SeriesSet { series: gathered.into_series(|_| 0), warnings: Vec::new() })
+            let mut collector = SeriesCollector::default();
+            collector.add_block((1, 1), found.map_err(|e| Error::new(e.kind(), e.to_string()))?);
+            Ok(SeriesSet { series: collector.into_series(|_| 0), warnings: Vec::new() })
         })
     }
 }
@@ -90,9 +90,9 @@ struct DecodedCursor(Option<Columns>);
 impl SampleCursor for DecodedCursor {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         let samples = self.0.take();
-        let some = samples.is_some();
+        let has_samples = samples.is_some();
         *out = samples.unwrap_or_default();
-        Ok(some)
+        Ok(has_samples)
     }
 
     fn fork(&self) -> Box<dyn SampleCursor> {
@@ -176,9 +176,9 @@ fn benches(c: &mut Criterion) {
     for (name, source, threads) in sources {
         let engine = Engine::default().with_helpers(Helpers::new(threads - 1));
         let run = || runtime.block_on(engine.query(source, &ast, Times::Range(grid), &cancel)).expect("a result");
-        let read = run().stats.samples_read;
-        println!("check: query/range_{name} reads {read} samples");
-        group.throughput(Throughput::Elements(read));
+        let samples_read = run().stats.samples_read;
+        println!("check: query/range_{name} reads {samples_read} samples");
+        group.throughput(Throughput::Elements(samples_read));
         group.bench_function(format!("range_{name}/1000x2h"), |b| b.iter(|| black_box(run())));
     }
     group.finish();

@@ -40,7 +40,7 @@ pub fn write(corpus: &FilePath) {
             "peer_messages" => peer_checks::peer_messages,
             _ => entry_checks::shard_entry,
         };
-        assert!(check(&bytes), "{target} refuses what was really written: {name}");
+        assert!(check(&bytes), "{target} rejects the output of the real encoder: {name}");
         let dir = corpus.join(target);
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join(name), bytes).unwrap();
@@ -59,18 +59,18 @@ pub fn write(corpus: &FilePath) {
     for (name, log) in logs() {
         save("log_reader", name, log);
     }
-    for (what, name) in [(0, "rows_1.bin"), (3, "partials_1.bin")] {
-        let kept = FilePath::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
-        save("peer_messages", name, [&[what][..], &std::fs::read(kept).unwrap()].concat());
+    for (tag, name) in [(0, "rows_1.bin"), (3, "partials_1.bin")] {
+        let golden_file = FilePath::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
+        save("peer_messages", name, [&[tag][..], &std::fs::read(golden_file).unwrap()].concat());
     }
     // A reply for three sections; the second has one row that was too late.
     save("peer_messages", "reply", [2, 0, 0, 1, 1, 5, 2, 0, 0].into());
     save("peer_messages", "commands", [vec![4], commands()].concat());
     save("peer_messages", "answer", [&[5][..], &MetaReply::Done.encode()].concat());
     save("peer_messages", "snapshot", [vec![6], meta_snapshot()].concat());
-    let question = commands();
-    let packed = snap::raw::Encoder::new().compress_vec(&question).unwrap();
-    save("peer_messages", "question", [&[7][..], &(question.len() as u32).to_le_bytes(), &packed].concat());
+    let request = commands();
+    let compressed = snap::raw::Encoder::new().compress_vec(&request).unwrap();
+    save("peer_messages", "question", [&[7][..], &(request.len() as u32).to_le_bytes(), &compressed].concat());
 }
 
 /// Returns the length-prefixed commands of a two-node cluster's life cycle.
@@ -127,10 +127,10 @@ fn commands() -> Vec<u8> {
 fn meta_snapshot() -> Vec<u8> {
     let (mut machine, _views) = MetaMachine::new();
     let (mut index, all) = (0, commands());
-    let mut left = &all[..];
-    while let Some((length, rest)) = left.split_first_chunk() {
+    let mut remaining = &all[..];
+    while let Some((length, rest)) = remaining.split_first_chunk() {
         let (command, rest) = rest.split_at(usize::from(u16::from_le_bytes(*length)));
-        (left, index) = (rest, index + 1);
+        (remaining, index) = (rest, index + 1);
         machine.apply(index, &Bytes::copy_from_slice(command));
     }
     let mut bytes = Vec::new();
@@ -230,9 +230,9 @@ fn entries() -> [(&'static str, Bytes); 3] {
     ]
 }
 
-struct Nothing;
+struct NoopMachine;
 
-impl StateMachine for Nothing {
+impl StateMachine for NoopMachine {
     fn apply(&mut self, _: u64, _: &Bytes) -> Bytes {
         Bytes::new()
     }
@@ -259,21 +259,21 @@ fn logs() -> Vec<(&'static str, Vec<u8>)> {
             let host = Host::open(options, Arc::new(disk.clone()), clock, Arc::new(SeededRng::new(3)), metrics);
             let host = host.await.unwrap();
             for id in [3, 9] {
-                let group = host.start_group(GroupId(id), Box::new(Nothing), Bootstrap::SingleVoter).await.unwrap();
+                let group = host.start_group(GroupId(id), Box::new(NoopMachine), Bootstrap::SingleVoter).await.unwrap();
                 for n in 0..6 {
                     group.propose(Bytes::from(vec![b'a' + n; 9])).await.unwrap();
                 }
                 group.propose(Bytes::from_static(b"last")).await.unwrap();
             }
             host.shutdown().await;
-            input(&disk)
+            encode_log_input(&disk)
         })
     };
     vec![("one_segment", log(1 << 20, 1 << 30)), ("segments", log(700, 1 << 30)), ("purged", log(700, 1_500))]
 }
 
-/// The newest segments, renumbered from 1 by the target.
-fn input(disk: &SimDisk) -> Vec<u8> {
+/// Encodes the newest four segments as an input of the `log_reader` target, which renumbers them from 1.
+fn encode_log_input(disk: &SimDisk) -> Vec<u8> {
     let dir = FilePath::new("/n/log");
     let names: Vec<String> = disk.list(dir).unwrap().into_iter().filter(|n| n.ends_with(".log")).collect();
     let newest = &names[names.len().saturating_sub(4)..];

@@ -203,11 +203,11 @@ impl Config {
 
     fn to_yaml_with(&self, origins: &BTreeMap<String, String>) -> String {
         let mut yaml = String::new();
-        let mut group = String::new();
+        let mut current_section = String::new();
         self.clone().visit("", &mut |setting| {
             let (section, name) = setting.key.split_once('.').unwrap_or(("", &setting.key));
-            if section != group {
-                group = section.to_owned();
+            if section != current_section {
+                current_section = section.to_owned();
                 yaml.push_str(&format!("{section}:\n"));
             }
             let indent = if section.is_empty() { "" } else { "  " };
@@ -243,7 +243,7 @@ impl Config {
             return invalid("grpc", "must differ from the address of http");
         }
         if self.query.max_bytes > self.query.max_total_bytes {
-            return invalid("query.max_bytes", "one query may not take more than all of them (query.max_total_bytes)");
+            return invalid("query.max_bytes", "must not exceed query.max_total_bytes");
         }
         if self.raft.segment_bytes > self.raft.snapshot_log_bytes {
             return invalid("raft.segment_bytes", "a segment may not be larger than raft.snapshot_log_bytes");
@@ -282,8 +282,8 @@ impl Config {
     /// Rejects a retention shorter than a head window, because samples stay in memory for that long anyway.
     fn check_retention(&self) -> Result<(), Error> {
         let tenants = self.overrides.iter().map(|(tenant, limits)| (format!("overrides.{tenant}."), limits));
-        let mut all = std::iter::once(("limits.".to_owned(), &self.limits)).chain(tenants);
-        match all.find(|(_, limits)| limits.retention_ms().is_some_and(|ms| ms < WINDOW_MS)) {
+        let mut all_limits = std::iter::once(("limits.".to_owned(), &self.limits)).chain(tenants);
+        match all_limits.find(|(_, limits)| limits.retention_ms().is_some_and(|ms| ms < WINDOW_MS)) {
             Some((prefix, _)) => {
                 let message = "must be 0s, which keeps samples for ever, or at least 2h".to_owned();
                 Err(Error::InvalidSetting { key: format!("{prefix}retention"), message })
@@ -356,10 +356,10 @@ fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(
 /// Builds the message for an unknown key, suggesting a similar known key if there is one.
 fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
     let similarity = |name: &str| {
-        let whole = strsim::normalized_damerau_levenshtein(key, name);
+        let key_score = strsim::normalized_damerau_levenshtein(key, name);
         // Compare the last segments too, to recognise a key in the wrong section.
-        let last = strsim::normalized_damerau_levenshtein(last_segment(key), last_segment(name)) * 0.9;
-        whole.max(last)
+        let segment_score = strsim::normalized_damerau_levenshtein(last_segment(key), last_segment(name)) * 0.9;
+        key_score.max(segment_score)
     };
     let best = known.iter().map(|name| (similarity(name.as_ref()), name.as_ref())).max_by(|a, b| a.0.total_cmp(&b.0));
     match best {
@@ -373,14 +373,14 @@ fn last_segment(key: &str) -> &str {
 }
 
 fn check_bounds(section: &mut impl SettingsSection, prefix: &str) -> Result<(), Error> {
-    let mut first = None;
+    let mut first_error = None;
     section.visit(prefix, &mut |setting| {
-        if let (false, Some((min, max)), None) = (setting.is_in_range, &setting.bound, &first) {
+        if let (false, Some((min, max)), None) = (setting.is_in_range, &setting.bound, &first_error) {
             let message = format!("must be from {min} to {max}, is {}", setting.value.show());
-            first = Some(Error::InvalidSetting { key: setting.key, message });
+            first_error = Some(Error::InvalidSetting { key: setting.key, message });
         }
     });
-    first.map_or(Ok(()), Err)
+    first_error.map_or(Ok(()), Err)
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow
             node.stop().await
         }
         // Background tasks only end on failure. Running on without one would degrade the node unnoticed.
-        Some(ended) = node.background.join_next() => match ended {
+        Some(result) = node.background.join_next() => match result {
             Ok(()) => Err(anyhow!("BUG: a background task ended; acknowledged writes are on disk")),
             Err(e) => Err(anyhow!("a background task failed: {e}; acknowledged writes are on disk")),
         },
@@ -120,14 +120,14 @@ async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Send
         let hint = "set web_config_file, or let only a proxy reach this address";
         tracing::warn!(address = %bound, hint, "HTTP authentication is off: every client has full access");
     }
-    let (stop, stopped) = oneshot::channel();
+    let (stop, stop_receiver) = oneshot::channel();
     let server = http::serve(listener, startup_router.router(), web.clone(), async move {
         // Dropping the sender also stops the server.
-        let _ = stopped.await;
+        let _ = stop_receiver.await;
     });
     let server = async move {
         tokio::select! {
-            served = server => served,
+            result = server => result,
             never = web.watch() => match never {},
         }
     };
@@ -196,15 +196,15 @@ impl RunningNode {
             rules,
             telemetry,
             ready: Arc::clone(&ready),
-            about: components.about(),
+            process_info: components.process_info(),
             admin: components.config.enable_admin_api,
         })));
         tokio::select! {
             () = components.catch_up() => {}
             reason = rejection_reason.wait() => return Err(PermanentFailure(reason.clone()).into()),
         }
-        let took = components.clock.monotonic().saturating_sub(started_at);
-        tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms = took.as_millis() as u64, "started");
+        let elapsed = components.clock.monotonic().saturating_sub(started_at);
+        tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms = elapsed.as_millis() as u64, "started");
         components.report_readiness(&ready, &mut background);
         let (host, peers) = (components.host, components.meta.peers);
         Ok(Self {

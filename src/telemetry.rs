@@ -77,7 +77,7 @@ fn filter_of(level: &LogLevel) -> EnvFilter {
     EnvFilter::new(format!("{LIBRARY_LOG_LEVELS},{}", level.directives()))
 }
 
-/// Sends `tracing` events to standard error in the configured form; once per process.
+/// Sends `tracing` events to standard error in the configured format. Call it once per process.
 pub fn init_logs(log: &config::Log) -> Result<LogFilter, Error> {
     let (filter, handle) = reload::Layer::new(filter_of(&log.level));
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(false);
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modules_get_the_prefix_and_the_process_does_not() {
+    fn module_metrics_are_prefixed_and_process_metrics_are_not() {
         let mut root = RootRegistry::new();
         let written = Counter::<u64>::default();
         root.modules().register("samples_written", "Samples written", written.clone());

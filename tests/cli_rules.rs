@@ -18,7 +18,7 @@ fn rules(dir: &Path, arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
-fn rule_files_are_checked_with_the_codes_of_promtool() {
+fn rules_check_uses_promtools_exit_codes() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
     write("good.yml", RULES);
@@ -39,7 +39,7 @@ fn rule_files_are_checked_with_the_codes_of_promtool() {
 }
 
 #[test]
-fn tests_of_rules_are_run_and_chosen_by_name() {
+fn rules_test_runs_unit_tests_and_filters_them_by_name() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("rules.yml"), RULES).unwrap();
     std::fs::write(dir.path().join("test.yml"), TEST).unwrap();

@@ -43,7 +43,7 @@ const RESTRICTED: [(&str, &[&str]); 3] =
 const INDEPENDENT: [&str; 3] = ["raft", "head", "block"];
 
 /// The module that only tests, benches and fuzz targets may use.
-const FOR_TESTS: &str = "testkit";
+const TEST_ONLY_MODULE: &str = "testkit";
 
 /// The 1-based line of an import and the top-level module it refers to.
 type Import = (usize, String);
@@ -59,7 +59,7 @@ fn imports(code: &str) -> Vec<Import> {
         let line = code[..at].matches('\n').count() + 1;
         let rest = &code[at + "crate::".len()..];
         if let Some(group) = rest.trim_start().strip_prefix('{') {
-            found.extend(heads_of_group(group).into_iter().map(|head| (line, head)));
+            found.extend(first_segments(group).into_iter().map(|head| (line, head)));
         } else {
             found.push((line, ident(rest)));
         }
@@ -68,22 +68,22 @@ fn imports(code: &str) -> Vec<Import> {
 }
 
 /// Returns the first path segment of each member of `a::b, c::{d, e}, f}`.
-fn heads_of_group(group: &str) -> Vec<String> {
-    let (mut heads, mut depth, mut expecting) = (Vec::new(), 0, true);
+fn first_segments(group: &str) -> Vec<String> {
+    let (mut segments, mut depth, mut expects_segment) = (Vec::new(), 0, true);
     for (at, c) in group.char_indices() {
         match c {
             '{' => depth += 1,
             '}' if depth == 0 => break,
             '}' => depth -= 1,
-            ',' if depth == 0 => expecting = true,
-            c if expecting && (c.is_alphanumeric() || c == '_') => {
-                heads.push(ident(&group[at..]));
-                expecting = false;
+            ',' if depth == 0 => expects_segment = true,
+            c if expects_segment && (c.is_alphanumeric() || c == '_') => {
+                segments.push(ident(&group[at..]));
+                expects_segment = false;
             }
             _ => {}
         }
     }
-    heads
+    segments
 }
 
 fn ident(text: &str) -> String {
@@ -91,28 +91,28 @@ fn ident(text: &str) -> String {
 }
 
 /// Lines where `super::super::…` climbs to the crate's root, which would hide an import from this test.
-fn climbs(source: &Source) -> Vec<usize> {
+fn super_paths_to_root(source: &Source) -> Vec<usize> {
     let depth = source.module().len();
-    let climb = "super::".repeat(depth);
-    let shown = source.lines_before_tests();
-    let lines = source.code.lines().take(shown).enumerate();
-    lines.filter(|(_, line)| line.replace(' ', "").contains(&climb)).map(|(at, _)| at + 1).collect()
+    let root_prefix = "super::".repeat(depth);
+    let line_count = source.lines_before_tests();
+    let lines = source.code.lines().take(line_count).enumerate();
+    lines.filter(|(_, line)| line.replace(' ', "").contains(&root_prefix)).map(|(at, _)| at + 1).collect()
 }
 
 /// Returns the reason why `module` must not import `target`, if any.
 fn violation(module: &str, target: &str, in_test: bool) -> Option<String> {
     let index_of = |name: &str| ORDER.iter().position(|m| *m == name);
-    let (Some(own), Some(other)) = (index_of(module), index_of(target)) else {
+    let (Some(module_index), Some(target_index)) = (index_of(module), index_of(target)) else {
         // The crate root has no items other than the listed modules.
-        return Some(format!("{target} is not a module of the table"));
+        return Some(format!("{target} is not listed in ORDER"));
     };
-    if own == other {
+    if module_index == target_index {
         return None;
     }
-    if target == FOR_TESTS {
-        return (!in_test).then(|| format!("{FOR_TESTS} is for tests"));
+    if target == TEST_ONLY_MODULE {
+        return (!in_test).then(|| format!("{TEST_ONLY_MODULE} is for tests"));
     }
-    if other > own {
+    if target_index > module_index {
         return Some(format!("{target} is listed after {module}"));
     }
     if in_test {
@@ -128,28 +128,33 @@ fn violation(module: &str, target: &str, in_test: bool) -> Option<String> {
 }
 
 #[test]
-fn a_module_imports_only_from_modules_above_its_own() {
-    let mut wrong = Vec::new();
+fn a_module_imports_only_from_earlier_modules() {
+    let mut violations = Vec::new();
     for source in source::all() {
         let module = source.module()[0].to_owned();
         if module == "lib" {
             continue;
         }
-        let test_from = source.lines_before_tests();
+        let lines_before_tests = source.lines_before_tests();
         for (line, target) in imports(&source.code) {
             let reason = match module.as_str() {
                 "main" => (target != "cli").then(|| "main.rs uses only cli".to_owned()),
-                _ => violation(&module, &target, line > test_from),
+                _ => violation(&module, &target, line > lines_before_tests),
             };
-            wrong.extend(reason.map(|reason| format!("{}:{line}: imports crate::{target}: {reason}", source.path)));
+            violations
+                .extend(reason.map(|reason| format!("{}:{line}: imports crate::{target}: {reason}", source.path)));
         }
-        wrong.extend(climbs(&source).iter().map(|line| format!("{}:{line}: write crate::, not super::", source.path)));
+        violations.extend(
+            super_paths_to_root(&source)
+                .iter()
+                .map(|line| format!("{}:{line}: write crate::, not super::", source.path)),
+        );
     }
-    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "\n{}", violations.join("\n"));
 }
 
 #[test]
-fn the_table_lists_exactly_the_modules_of_the_crate_in_their_order() {
+fn the_module_order_matches_the_crate() {
     let sources = source::all();
     let lib = &sources.iter().find(|s| s.path == "src/lib.rs").unwrap().code;
     let declared: Vec<&str> = lib
@@ -161,10 +166,10 @@ fn the_table_lists_exactly_the_modules_of_the_crate_in_their_order() {
                 .strip_suffix(';')
         })
         .collect();
-    assert_eq!(declared, ORDER, "src/lib.rs and the table of this test");
+    assert_eq!(declared, ORDER, "the modules of src/lib.rs must match ORDER");
     let on_disk: BTreeSet<&str> =
         sources.iter().map(|s| s.module()[0]).filter(|m| !["lib", "main"].contains(m)).collect();
-    assert_eq!(on_disk, ORDER.into_iter().collect(), "directories of src/ and the table of this test");
+    assert_eq!(on_disk, ORDER.into_iter().collect(), "the modules in src/ must match ORDER");
 }
 
 #[test]
@@ -180,7 +185,7 @@ fn finds_imports_however_they_are_written() {
 }
 
 #[test]
-fn complains_about_every_kind_of_wrong_import() {
+fn every_kind_of_forbidden_import_is_detected() {
     assert_eq!(violation("ingest", "head", false), None);
     assert_eq!(violation("head", "head", false), None);
     assert_eq!(violation("head", "testkit", true), None);

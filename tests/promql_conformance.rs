@@ -46,7 +46,7 @@ fn run(dir: &Path, name: &str, options: EngineOptions) -> Vec<EvalOutcome> {
 }
 
 /// Evals that fail, by `file:line`.
-fn failing(name: &str, outcomes: Vec<EvalOutcome>) -> BTreeMap<String, String> {
+fn failures(name: &str, outcomes: Vec<EvalOutcome>) -> BTreeMap<String, String> {
     let failed =
         outcomes.into_iter().filter_map(|o| Some((format!("{name}:{}", o.line), o.error.map(|e| (o.query, e))?)));
     failed.map(|(at, (query, error))| (at, format!("{query}\n      {error}"))).collect()
@@ -59,29 +59,29 @@ fn every_eval_passes() {
     for name in FILES {
         let outcomes = run(&dir, name, script::options());
         evals += outcomes.len();
-        failed.extend(failing(name, outcomes));
+        failed.extend(failures(name, outcomes));
     }
-    let shown: Vec<String> = failed.iter().map(|(at, details)| format!("{at} {details}")).collect();
-    assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), shown.join("\n"));
+    let report: Vec<String> = failed.iter().map(|(at, details)| format!("{at} {details}")).collect();
+    assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), report.join("\n"));
     assert_eq!(evals, EVALS);
 }
 
 /// The corpus assumes delayed name removal. With immediate removal it still passes, except where it tests that
 /// difference.
 #[test]
-fn names_may_be_removed_at_once() {
+fn evals_pass_with_immediate_name_removal() {
     let Some(dir) = shared() else { return };
     let options = EngineOptions { delayed_name_removal: false, ..script::options() };
     let mut failed = BTreeMap::new();
     for name in FILES.into_iter().filter(|name| !matches!(*name, "name_label_dropping" | "type_and_unit")) {
-        failed.extend(failing(name, run(&dir, name, options)));
+        failed.extend(failures(name, run(&dir, name, options)));
     }
     // With immediate removal these annotations omit the metric name, which is their only difference.
-    let named = failed.len();
-    let of_buckets =
+    let all_failures = failed.len();
+    let histogram_annotations =
         ["has NaN observations", "mix of classic and native histograms", "is missing or has a malformed value"];
-    failed.retain(|_, details| !of_buckets.iter().any(|text| details.contains(text)));
-    assert_eq!(named - failed.len(), 25);
-    let shown: Vec<String> = failed.iter().map(|(at, details)| format!("{at} {details}")).collect();
-    assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), shown.join("\n"));
+    failed.retain(|_, details| !histogram_annotations.iter().any(|text| details.contains(text)));
+    assert_eq!(all_failures - failed.len(), 25);
+    let report: Vec<String> = failed.iter().map(|(at, details)| format!("{at} {details}")).collect();
+    assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), report.join("\n"));
 }

@@ -40,20 +40,20 @@ const MAX_DIFFERENCES: usize = 12;
 /// Classifies a result, to report how much the run covered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct ResultKind {
-    fails: bool,
+    is_error: bool,
     has_values: bool,
     is_annotated: bool,
 }
 
 impl ResultKind {
-    fn of(evaluated: &EvalResult) -> Self {
-        let Ok(result) = evaluated else { return Self { fails: true, ..Self::default() } };
+    fn of(evaluation: &EvalResult) -> Self {
+        let Ok(result) = evaluation else { return Self { is_error: true, ..Self::default() } };
         let has_values = match &result.value {
             QueryValue::Scalar(..) | QueryValue::String(..) => true,
             QueryValue::Vector(v) => !v.is_empty(),
             QueryValue::Matrix(m) => !m.is_empty(),
         };
-        Self { fails: false, has_values, is_annotated: !result.annotations.is_empty() }
+        Self { is_error: false, has_values, is_annotated: !result.annotations.is_empty() }
     }
 }
 
@@ -127,13 +127,13 @@ fn compare(pair: &Pair) -> Option<Result<ResultKind, String>> {
     })
 }
 
-fn environment(name: &str) -> Option<u32> {
+fn env_number(name: &str) -> Option<u32> {
     std::env::var(name).ok()?.parse().ok()
 }
 
 #[test]
 fn engine_and_reference_agree() {
-    let (pairs, seed) = (environment("METROLITH_PAIRS").unwrap_or(PAIRS), environment("METROLITH_SEED").unwrap_or(0));
+    let (pairs, seed) = (env_number("METROLITH_PAIRS").unwrap_or(PAIRS), env_number("METROLITH_SEED").unwrap_or(0));
     let (mut compared, mut failed) = (Vec::new(), Vec::new());
     for batch in 0.. {
         if compared.len() >= pairs as usize || failed.len() >= MAX_DIFFERENCES {
@@ -170,7 +170,7 @@ fn engine_and_reference_agree() {
         "{} pairs of a query and data compared: {} results with values, {} errors, {} with annotations",
         compared.len(),
         count(|k| k.has_values),
-        count(|k| k.fails),
+        count(|k| k.is_error),
         count(|k| k.is_annotated)
     );
     assert!(failed.is_empty(), "{} differences:\n\n{}", failed.len(), failed.join("\n"));

@@ -25,12 +25,12 @@ fn check(name: &str, outcomes: Result<Vec<EvalOutcome>, String>) {
 }
 
 #[test]
-fn names_are_removed_by_each_operation_by_default() {
+fn evals_pass_with_immediate_name_removal() {
     let options = EngineOptions { delayed_name_removal: false, ..script::options() };
     run("names_at_once", include_str!("promql/names_at_once.test"), options);
 }
 
 #[test]
-fn names_may_be_removed_at_the_end() {
+fn evals_pass_with_delayed_name_removal() {
     run("names_delayed", include_str!("promql/names_delayed.test"), script::options());
 }

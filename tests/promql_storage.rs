@@ -25,7 +25,7 @@ use metrolith::testkit::stored_source::{SampleLocation, StoredSource};
 /// The number of evals in the corpus.
 const EVALS: usize = 2214;
 
-fn failing(location: SampleLocation) -> Vec<String> {
+fn failures(location: SampleLocation) -> Vec<String> {
     let Some(dir) = shared() else { return Vec::new() };
     let (mut evals, mut failed) = (0, Vec::new());
     for entry in std::fs::read_dir(dir.join("promql/testdata")).unwrap() {
@@ -72,7 +72,7 @@ impl Source for UnfilteredSource<'_> {
 }
 
 #[test]
-fn one_and_four_threads_agree_bit_for_bit_on_what_is_stored() {
+fn results_over_heads_and_blocks_are_identical_on_one_and_four_threads() {
     let mut memory = MemorySource::new();
     fill(&mut memory, 3);
     for location in [SampleLocation::Head, SampleLocation::Blocks, SampleLocation::Both] {
@@ -96,33 +96,33 @@ fn one_and_four_threads_agree_bit_for_bit_on_what_is_stored() {
             for helpers in [Helpers::new(3), Helpers::eager(3)] {
                 assert_eq!(format!("{:?}", evaluate(&stored, helpers)), format!("{serial:?}"), "{location:?} {query}");
             }
-            let read = |source: &dyn Source| evaluate(source, Helpers::new(0)).stats.samples_read;
-            let (seen, all) = (read(&memory), read(&UnfilteredSource(&memory)));
+            let count_reads = |source: &dyn Source| evaluate(source, Helpers::new(0)).stats.samples_read;
+            let (filtered, unfiltered) = (count_reads(&memory), count_reads(&UnfilteredSource(&memory)));
             let expected = match location {
-                SampleLocation::Head => all..=all,
+                SampleLocation::Head => unfiltered..=unfiltered,
                 // A block that ends inside a window also returns its newest sample.
-                SampleLocation::Blocks => seen..=seen + (all - seen) / 10,
-                SampleLocation::Both => seen..=all,
+                SampleLocation::Blocks => filtered..=filtered + (unfiltered - filtered) / 10,
+                SampleLocation::Both => filtered..=unfiltered,
             };
-            assert!(expected.contains(&read(&stored)), "{location:?} {query}");
+            assert!(expected.contains(&count_reads(&stored)), "{location:?} {query}");
         }
     }
 }
 
 #[test]
 fn every_eval_passes_over_a_head() {
-    let failed = failing(SampleLocation::Head);
+    let failed = failures(SampleLocation::Head);
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), failed.join("\n"));
 }
 
 #[test]
 fn every_eval_passes_over_blocks() {
-    let failed = failing(SampleLocation::Blocks);
+    let failed = failures(SampleLocation::Blocks);
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), failed.join("\n"));
 }
 
 #[test]
 fn every_eval_passes_over_blocks_and_a_head() {
-    let failed = failing(SampleLocation::Both);
+    let failed = failures(SampleLocation::Both);
     assert!(failed.is_empty(), "{} evals fail:\n{}", failed.len(), failed.join("\n"));
 }

@@ -1,7 +1,7 @@
 //! Compares reads on a node that lacks some shards with reads on a node that has them all.
 //!
 //! *Invariants:* both nodes use the same shards, so any difference comes from transferring a head. The network is
-//! replaced at the queries' transport seam, which maps a request to a stream of chunks.
+//! replaced by in-process functions that map a request to a stream of replies.
 //!
 //! *Not here:* the encoding of parts (`head::part`), the connection itself (`peers`).
 
@@ -70,9 +70,9 @@ fn new_state() -> ShardState {
     ShardState::new(Head::new(HeadOptions::default(), 7))
 }
 
-fn shards(of: impl IntoIterator<Item = Arc<Shard>>) -> Shards {
+fn shards(members: impl IntoIterator<Item = Arc<Shard>>) -> Shards {
     let all = Shards::default();
-    of.into_iter().for_each(|shard| all.add(shard));
+    members.into_iter().for_each(|shard| all.add(shard));
     all
 }
 
@@ -96,8 +96,8 @@ fn views() -> Views {
         epoch: EPOCH,
         tables: Vec::new(),
     };
-    let answer = machine.apply(1, &Command::Init(init).encode());
-    assert_eq!(MetaReply::decode(&answer).unwrap(), MetaReply::Done);
+    let reply = machine.apply(1, &Command::Init(init).encode());
+    assert_eq!(MetaReply::decode(&reply).unwrap(), MetaReply::Done);
     views
 }
 
@@ -118,32 +118,32 @@ impl World {
         Self { shards: all, views: views(), server, _host: host }
     }
 
-    /// Builds a node that has the shards in the bit mask `here` and fetches the others.
-    fn queries(&self, here: u32, max_bytes: usize, ask: ReadHeadRpc) -> Arc<Queries> {
-        self.distributing(here, max_bytes, ask, None)
+    /// Builds a node that has the shards in the bit mask `shard_mask` and fetches the others.
+    fn queries(&self, shard_mask: u32, max_bytes: usize, read_head: ReadHeadRpc) -> Arc<Queries> {
+        self.distributing_queries(shard_mask, max_bytes, read_head, None)
     }
 
     /// Like [`World::queries`], but the node can also send fragments to others.
-    fn distributing(
+    fn distributing_queries(
         &self,
-        here: u32,
+        shard_mask: u32,
         max_bytes: usize,
-        ask: ReadHeadRpc,
+        read_head: ReadHeadRpc,
         evaluate: Option<EvaluateRpc>,
     ) -> Arc<Queries> {
         let mut registry = Registry::default();
         let bucket = Bucket::open("memory://").unwrap();
         let blocks = BlockReaders::new(Arc::clone(bucket.store()), 1 << 20);
         let tables = Arc::new(Tables::new(bucket, store::Metrics::register(&mut registry)));
-        let has = |shard: &&Arc<Shard>| here & 1 << shard.id.0 != 0;
-        let leaf = Querier {
+        let has = |shard: &&Arc<Shard>| shard_mask & 1 << shard.id.0 != 0;
+        let querier = Querier {
             shards: shards(self.shards.iter().filter(has).cloned()),
             tables,
             meta: self.views.clone(),
             meta_barrier: None,
             blocks,
             config: Default::default(),
-            remote: RemoteHeads::new(ask, Arc::new(SystemClock::new())).with_backoff(&[1, 1]),
+            remote: RemoteHeads::new(read_head, Arc::new(SystemClock::new())).with_backoff(&[1, 1]),
             evaluate,
         };
         let options = QueryOptions {
@@ -158,22 +158,22 @@ impl World {
         };
         let metrics = metrolith::query::Metrics::register(&mut registry);
         let node = NodeBudget::new(TOTAL_BYTES);
-        Arc::new(Queries::new(Arc::new(leaf), node, options, Arc::new(SystemClock::new()), metrics))
+        Arc::new(Queries::new(Arc::new(querier), node, options, Arc::new(SystemClock::new()), metrics))
     }
 
     /// Returns a transport that serves heads from the shared shards, whichever node is addressed.
-    fn ask(&self) -> ReadHeadRpc {
+    fn read_head_rpc(&self) -> ReadHeadRpc {
         let server = self.server.clone();
         Arc::new(move |_, request| server.serve(request).map(Ok).boxed())
     }
 
     /// Returns a transport that evaluates fragments on the node with all shards.
     fn evaluate(&self) -> EvaluateRpc {
-        let near = self.near();
-        Arc::new(move |_, request| near.evaluate(request).map(Ok).boxed())
+        let full = self.full_node();
+        Arc::new(move |_, request| full.evaluate(request).map(Ok).boxed())
     }
 
-    fn near(&self) -> Arc<Queries> {
+    fn full_node(&self) -> Arc<Queries> {
         self.queries(u32::MAX, 1 << 30, Arc::new(|node, _| stream::iter([Err(PeerError::Unknown(node))]).boxed()))
     }
 
@@ -234,28 +234,28 @@ fn job(kind: QueryKind) -> QueryJob {
 /// Runs every kind of look-up and returns the results as text.
 async fn look_up(queries: &Arc<Queries>, matchers: &[Matcher], range: TimeRange) -> String {
     let (matchers, selectors) = (matchers.to_vec(), vec![matchers.to_vec()]);
-    let own = selectors.clone();
-    let found = queries.look_up(job(QueryKind::Series), move |leaf, active| {
+    let owned_selectors = selectors.clone();
+    let found = queries.look_up(job(QueryKind::Series), move |querier, active| {
         async move {
             let (tenant, budget, matchers) = (TenantId::anonymous(), &*active.budget, &matchers);
             let mut out = vec![
-                format!("{:?}", leaf.series(&tenant, &own, range, budget).await?),
-                format!("{:?}", leaf.series(&tenant, &[], range, budget).await?),
-                format!("{:?}", leaf.label_names(&tenant, &own, range, budget).await?),
-                format!("{:?}", leaf.label_names(&tenant, &[], range, budget).await?),
-                format!("{:?}", leaf.label_names(&tenant, &[], TimeRange::all(), budget).await?),
+                format!("{:?}", querier.series(&tenant, &owned_selectors, range, budget).await?),
+                format!("{:?}", querier.series(&tenant, &[], range, budget).await?),
+                format!("{:?}", querier.label_names(&tenant, &owned_selectors, range, budget).await?),
+                format!("{:?}", querier.label_names(&tenant, &[], range, budget).await?),
+                format!("{:?}", querier.label_names(&tenant, &[], TimeRange::all(), budget).await?),
             ];
             for name in ["__name__", "a", "le", "nothing"] {
-                out.push(format!("{:?}", leaf.label_values(&tenant, name, &own, range, budget).await?));
-                out.push(format!("{:?}", leaf.label_values(&tenant, name, &[], range, budget).await?));
+                out.push(format!("{:?}", querier.label_values(&tenant, name, &owned_selectors, range, budget).await?));
+                out.push(format!("{:?}", querier.label_values(&tenant, name, &[], range, budget).await?));
             }
-            out.push(format!("{:?}", leaf.exemplars(&tenant, &own, range, budget).await?));
+            out.push(format!("{:?}", querier.exemplars(&tenant, &owned_selectors, range, budget).await?));
             for metric in [None, Some("m"), Some("nothing")] {
-                out.push(format!("{:?}", leaf.metadata(&tenant, metric, budget).await?));
+                out.push(format!("{:?}", querier.metadata(&tenant, metric, budget).await?));
             }
-            out.push(format!("{:?}", leaf.statistics(&tenant, 5, budget).await?));
+            out.push(format!("{:?}", querier.statistics(&tenant, 5, budget).await?));
             for matchers in [&matchers[..], &[]] {
-                let counts = leaf.label_counts(&tenant, matchers, budget).await?;
+                let counts = querier.label_counts(&tenant, matchers, budget).await?;
                 let mut names: Vec<_> = counts
                     .names
                     .into_iter()
@@ -268,8 +268,8 @@ async fn look_up(queries: &Arc<Queries>, matchers: &[Matcher], range: TimeRange)
                 names.sort();
                 out.push(format!("{} {names:?}", counts.series));
             }
-            out.push(format!("{:?}", leaf.settled(&tenant, budget, i64::MAX / 2).await?));
-            out.push(leaf.blocks_of(&tenant, budget).await?.len().to_string());
+            out.push(format!("{:?}", querier.settled(&tenant, budget, i64::MAX / 2).await?));
+            out.push(querier.blocks_of(&tenant, budget).await?.len().to_string());
             Ok(out)
         }
         .boxed()
@@ -289,11 +289,11 @@ fn request(text: &str, times: Times) -> QueryRequest {
     QueryRequest { tenant, sources: Vec::new(), text, times, timeout, lookback_ms, count_samples, no_cache, partial }
 }
 
-async fn answer(queries: &Arc<Queries>, text: &str, times: Times) -> String {
+async fn run_query(queries: &Arc<Queries>, text: &str, times: Times) -> String {
     match queries.run(request(text, times)).await {
         // Use the `Debug` output: it is exact for floats and, unlike `==`, treats NaNs as equal.
-        Ok(answered) => {
-            let result = &answered.result;
+        Ok(response) => {
+            let result = &response.result;
             format!("{:?} {:?} {}", result.value, result.annotations, result.stats.samples_read)
         }
         Err(e) => format!("{e}"),
@@ -319,30 +319,30 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_node_answers_alike_whichever_shards_it_has(
+    fn results_do_not_depend_on_which_shards_are_local(
         data in data::data(),
         late in vec((0usize..8, 0i64..600_000, 0u8..4), 0..120),
         exemplars in vec((0usize..8, 0i64..600_000), 0..8),
-        asked in vec((query::query(), times()), 6),
+        queries in vec((query::query(), times()), 6),
         lookups in vec((matchers(), 0i64..600_000, 0i64..600_000), 3),
-        here in 0u32..(1 << SHARDS) - 1,
+        shard_mask in 0u32..(1 << SHARDS) - 1,
     ) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         runtime.block_on(async {
             let world = World::new().await;
             world.fill(&data, &late, &exemplars).await;
-            let (near, far) = (world.near(), world.queries(here, 1 << 30, world.ask()));
-            let helped = world.distributing(here, 1 << 30, world.ask(), Some(world.evaluate()));
-            for (query, times) in &asked {
+            let (full, sparse) = (world.full_node(), world.queries(shard_mask, 1 << 30, world.read_head_rpc()));
+            let fanout = world.distributing_queries(shard_mask, 1 << 30, world.read_head_rpc(), Some(world.evaluate()));
+            for (query, times) in &queries {
                 for query in [query.clone(), format!("sum by (a) ({query})"), format!("avg(rate({query}[2m]))")] {
-                    let want = answer(&near, &query, *times).await;
-                    prop_assert_eq!(&answer(&far, &query, *times).await, &want, "{} {:?}", query, times);
-                    prop_assert_eq!(&answer(&helped, &query, *times).await, &want, "{} {:?}, distributed", query, times);
+                    let want = run_query(&full, &query, *times).await;
+                    prop_assert_eq!(&run_query(&sparse, &query, *times).await, &want, "{} {:?}", query, times);
+                    prop_assert_eq!(&run_query(&fanout, &query, *times).await, &want, "{} {:?}, distributed", query, times);
                 }
             }
             for (matchers, a, b) in &lookups {
                 let range = TimeRange::new(*a.min(b), *a.max(b));
-                let (want, got) = (look_up(&near, matchers, range).await, look_up(&far, matchers, range).await);
+                let (want, got) = (look_up(&full, matchers, range).await, look_up(&sparse, matchers, range).await);
                 prop_assert_eq!(got, want, "{:?} {:?}", matchers, range);
             }
             Ok(())
@@ -351,7 +351,7 @@ proptest! {
 }
 
 /// Encodes a head part with several windows, out-of-order samples, start timestamps and exemplars.
-fn part(want: HeadPartKind<'_>) -> Vec<u8> {
+fn part(kind: HeadPartKind<'_>) -> Vec<u8> {
     let (tenant, mut head) = (TenantId::anonymous(), Head::new(HeadOptions::default(), 0));
     for n in 0..3 {
         let labels = Labels::from_pairs([("__name__", "x"), ("n", n.to_string().as_str())]);
@@ -361,13 +361,13 @@ fn part(want: HeadPartKind<'_>) -> Vec<u8> {
         }
         head.append_exemplar(id, &ExemplarRow { t: 30_000, v: 1.0, labels: labels.clone() });
     }
-    let never = |_| Ok::<(), std::convert::Infallible>(());
-    let part = HeadReader::new(&mut &head, &tenant).part(want, &[], TimeRange::all(), never).unwrap();
+    let no_limit = |_| Ok::<(), std::convert::Infallible>(());
+    let part = HeadReader::new(&mut &head, &tenant).part(kind, &[], TimeRange::all(), no_limit).unwrap();
     part.into_frames().flat_map(Result::unwrap).collect()
 }
 
 /// Decodes bytes as a head part and reads all its contents.
-fn survives(bytes: &[u8]) -> Result<(), String> {
+fn decode_part(bytes: &[u8]) -> Result<(), String> {
     let (tenant, all) = (TenantId::anonymous(), TimeRange::all());
     let mut reader = PartReader::default();
     reader.read(bytes).map_err(|e| e.to_string())?;
@@ -386,15 +386,15 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_bytes_end_in_a_part_or_in_an_error(
+    fn decoding_arbitrary_bytes_as_a_part_never_panics(
         bytes in vec(any::<u8>(), 0..60),
         kind in 0usize..3,
         changes in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let whole = part([HeadPartKind::Samples, HeadPartKind::Exemplars, HeadPartKind::Counts][kind]);
-        prop_assert_eq!(survives(&whole), Ok(()));
-        prop_assert!(survives(&whole[..whole.len() - 1]).is_err());
-        let _ = survives(&[&whole[..8], &bytes].concat());
+        prop_assert_eq!(decode_part(&whole), Ok(()));
+        prop_assert!(decode_part(&whole[..whole.len() - 1]).is_err());
+        let _ = decode_part(&[&whole[..8], &bytes].concat());
         // Mutate the payloads and recompute their checksums.
         let (mut changed, mut rest) = (whole[..8].to_vec(), &whole[8..]);
         while !rest.is_empty() {
@@ -409,12 +409,12 @@ proptest! {
             changed.extend_from_slice(&crc32fast::hash(&section).to_le_bytes());
             rest = &rest[9 + len + 4..];
         }
-        let _ = survives(&changed);
+        let _ = decode_part(&changed);
     }
 }
 
-/// Some series with samples in all shards.
-async fn filled(series: usize) -> World {
+/// Returns a world with `series` series of 120 samples each, hashed over the shards.
+async fn filled_world(series: usize) -> World {
     let world = World::new().await;
     for n in 0..series {
         let labels = Labels::from_pairs([("__name__", "x"), ("n", n.to_string().as_str())]);
@@ -427,7 +427,7 @@ async fn filled(series: usize) -> World {
     world
 }
 
-fn failed() -> PeerError {
+fn peer_error() -> PeerError {
     PeerError::Unknown(NodeId(1))
 }
 
@@ -436,54 +436,54 @@ const NOW: Times = Times::Instant(1_800_000);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_part_above_the_query_budget_is_aborted_while_streaming() {
-    let world = filled(6000).await;
-    let taken = Arc::new(AtomicUsize::new(0));
-    let (ask, counted) = (world.ask(), Arc::clone(&taken));
+    let world = filled_world(6000).await;
+    let received = Arc::new(AtomicUsize::new(0));
+    let (read_head, counter) = (world.read_head_rpc(), Arc::clone(&received));
     let count: ReadHeadRpc = Arc::new(move |node, mut request| {
         // Imitate a server that ignores the caller's limit.
         request.max_bytes = u64::MAX;
-        let counted = Arc::clone(&counted);
+        let counter = Arc::clone(&counter);
         let count = move |_: &_| {
-            counted.fetch_add(1, Ordering::Relaxed);
+            counter.fetch_add(1, Ordering::Relaxed);
         };
-        ask(node, request).inspect(count).boxed()
+        read_head(node, request).inspect(count).boxed()
     });
-    let all = world.queries(0, 1 << 30, Arc::clone(&count));
-    let want = answer(&world.near(), COUNT, NOW).await;
-    assert_eq!(answer(&all, COUNT, NOW).await, want);
-    let replies = taken.swap(0, Ordering::Relaxed);
-    assert!(replies > 8, "several replies of each part: {replies}");
-    let refused = answer(&world.queries(0, 700_000, count), COUNT, NOW).await;
-    assert!(refused.contains("query.max_bytes is 700000"), "{refused}");
-    assert!(taken.load(Ordering::Relaxed) < replies);
+    let unlimited = world.queries(0, 1 << 30, Arc::clone(&count));
+    let want = run_query(&world.full_node(), COUNT, NOW).await;
+    assert_eq!(run_query(&unlimited, COUNT, NOW).await, want);
+    let replies = received.swap(0, Ordering::Relaxed);
+    assert!(replies > 8, "each part must span several replies: {replies}");
+    let error = run_query(&world.queries(0, 700_000, count), COUNT, NOW).await;
+    assert!(error.contains("query.max_bytes is 700000"), "{error}");
+    assert!(received.load(Ordering::Relaxed) < replies);
     // The server also enforces the limit.
-    let refused = answer(&world.queries(0, 700_000, world.ask()), COUNT, NOW).await;
-    assert!(refused.contains("query.max_bytes is"), "{refused}");
+    let error = run_query(&world.queries(0, 700_000, world.read_head_rpc()), COUNT, NOW).await;
+    assert!(error.contains("query.max_bytes is"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_broken_stream_is_retried_and_never_gives_a_partial_result() {
-    let world = filled(3000).await;
-    let asked = Arc::new(parking_lot::Mutex::new(std::collections::BTreeMap::<u64, u32>::new()));
-    let (ask, counted) = (world.ask(), Arc::clone(&asked));
-    let breaking: ReadHeadRpc = Arc::new(move |node, request| {
-        let mut asked = counted.lock();
-        let times = asked.entry(request.group).or_default();
-        *times += 1;
-        let replies = ask(node, request);
-        match times {
-            1 => replies.take(1).chain(stream::iter([Err(failed())])).boxed(),
+    let world = filled_world(3000).await;
+    let attempts = Arc::new(parking_lot::Mutex::new(std::collections::BTreeMap::<u64, u32>::new()));
+    let (read_head, counter) = (world.read_head_rpc(), Arc::clone(&attempts));
+    let flaky_rpc: ReadHeadRpc = Arc::new(move |node, request| {
+        let mut attempts = counter.lock();
+        let attempt = attempts.entry(request.group).or_default();
+        *attempt += 1;
+        let replies = read_head(node, request);
+        match attempt {
+            1 => replies.take(1).chain(stream::iter([Err(peer_error())])).boxed(),
             2 => replies.take(1).boxed(),
             _ => replies,
         }
     });
-    let far = world.queries(0, 1 << 30, breaking);
-    assert_eq!(answer(&far, COUNT, NOW).await, answer(&world.near(), COUNT, NOW).await);
-    assert!(asked.lock().values().eq(&[3; SHARDS as usize]), "{:?}", asked.lock());
+    let sparse = world.queries(0, 1 << 30, flaky_rpc);
+    assert_eq!(run_query(&sparse, COUNT, NOW).await, run_query(&world.full_node(), COUNT, NOW).await);
+    assert!(attempts.lock().values().eq(&[3; SHARDS as usize]), "{:?}", attempts.lock());
 }
 
-/// Series of two metrics whose sums depend on the order of additions, and some histograms.
-async fn uneven(series: usize) -> World {
+/// Returns a world with two metrics whose sums depend on the order of additions, and some histograms.
+async fn world_with_inexact_sums(series: usize) -> World {
     let world = World::new().await;
     for n in 0..series {
         for metric in ["x_total", "y"] {
@@ -527,21 +527,21 @@ impl Traffic {
     }
 }
 
-fn counting_heads(ask: ReadHeadRpc, traffic: Traffic) -> ReadHeadRpc {
+fn with_head_traffic(read_head: ReadHeadRpc, traffic: Traffic) -> ReadHeadRpc {
     Arc::new(move |node, request| {
         traffic.count_request();
-        let own = traffic.clone();
-        let replies = ask(node, request);
-        replies.inspect(move |reply| own.count_bytes(reply.as_ref().map_or(0, |p| p.data.len()))).boxed()
+        let counter = traffic.clone();
+        let replies = read_head(node, request);
+        replies.inspect(move |reply| counter.count_bytes(reply.as_ref().map_or(0, |p| p.data.len()))).boxed()
     })
 }
 
-fn counting_parts(ask: EvaluateRpc, traffic: Traffic) -> EvaluateRpc {
+fn with_fragment_traffic(evaluate: EvaluateRpc, traffic: Traffic) -> EvaluateRpc {
     Arc::new(move |node, request| {
         traffic.count_request();
-        let own = traffic.clone();
-        let replies = ask(node, request);
-        replies.inspect(move |reply| own.count_bytes(reply.as_ref().map_or(0, |p| p.data.len()))).boxed()
+        let counter = traffic.clone();
+        let replies = evaluate(node, request);
+        replies.inspect(move |reply| counter.count_bytes(reply.as_ref().map_or(0, |p| p.data.len()))).boxed()
     })
 }
 
@@ -554,12 +554,12 @@ const EVAL_TIMES: [Times; 3] = [
 
 #[tokio::test(flavor = "multi_thread")]
 async fn distributed_aggregations_match_local_evaluation() {
-    let world = uneven(60).await;
-    let (near, heads, parts) = (world.near(), Traffic::default(), Traffic::default());
-    for here in [0b0000, 0b0101, 0b0111] {
-        let evaluate = counting_parts(world.evaluate(), parts.clone());
-        let ask = counting_heads(world.ask(), heads.clone());
-        let far = world.distributing(here, 1 << 30, ask, Some(evaluate));
+    let world = world_with_inexact_sums(60).await;
+    let (full, heads, parts) = (world.full_node(), Traffic::default(), Traffic::default());
+    for shard_mask in [0b0000, 0b0101, 0b0111] {
+        let evaluate = with_fragment_traffic(world.evaluate(), parts.clone());
+        let read_head = with_head_traffic(world.read_head_rpc(), heads.clone());
+        let sparse = world.distributing_queries(shard_mask, 1 << 30, read_head, Some(evaluate));
         for query in [
             "sum(x_total)",
             "sum by (g) (rate(x_total[2m]))",
@@ -584,14 +584,14 @@ async fn distributed_aggregations_match_local_evaluation() {
             "sum(histogram_count(h))",
         ] {
             for times in EVAL_TIMES {
-                let want = answer(&near, query, times).await;
+                let want = run_query(&full, query, times).await;
                 heads.take();
                 parts.take();
-                assert_eq!(answer(&far, query, times).await, want, "{query} {times:?} {here:b}");
+                assert_eq!(run_query(&sparse, query, times).await, want, "{query} {times:?} {shard_mask:b}");
                 assert_eq!(parts.take().0, 1, "{query} is evaluated elsewhere");
                 // The only head requests were for the tenant's settled time.
-                let asked = heads.take();
-                assert!(asked.1 < 1000, "{query}: {asked:?}");
+                let head_traffic = heads.take();
+                assert!(head_traffic.1 < 1000, "{query}: {head_traffic:?}");
             }
         }
         for query in [
@@ -608,8 +608,8 @@ async fn distributed_aggregations_match_local_evaluation() {
             "count_values(\"v\", x_total)",
         ] {
             for times in EVAL_TIMES {
-                let want = answer(&near, query, times).await;
-                assert_eq!(answer(&far, query, times).await, want, "{query} {times:?} {here:b}");
+                let want = run_query(&full, query, times).await;
+                assert_eq!(run_query(&sparse, query, times).await, want, "{query} {times:?} {shard_mask:b}");
             }
         }
     }
@@ -617,44 +617,52 @@ async fn distributed_aggregations_match_local_evaluation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn distributed_sums_transfer_far_less_than_heads() {
-    let world = uneven(600).await;
+    let world = world_with_inexact_sums(600).await;
     let (heads, parts) = (Traffic::default(), Traffic::default());
-    let ask = counting_heads(world.ask(), heads.clone());
-    let plain = world.queries(0b0001, 1 << 30, Arc::clone(&ask));
-    let helped = world.distributing(0b0001, 1 << 30, ask, Some(counting_parts(world.evaluate(), parts.clone())));
+    let read_head = with_head_traffic(world.read_head_rpc(), heads.clone());
+    let plain = world.queries(0b0001, 1 << 30, Arc::clone(&read_head));
+    let fanout = world.distributing_queries(
+        0b0001,
+        1 << 30,
+        read_head,
+        Some(with_fragment_traffic(world.evaluate(), parts.clone())),
+    );
     for query in ["sum(rate(x_total[5m]))", "avg by (g) (x_total)"] {
         for times in EVAL_TIMES {
-            let want = answer(&plain, query, times).await;
-            let moved = heads.take().1;
-            assert_eq!(answer(&helped, query, times).await, want);
-            let with_help = heads.take().1 + parts.take().1;
-            println!("{query}: {with_help} bytes instead of {moved}");
-            assert!(with_help * 8 < moved, "{query} {times:?}: {with_help} bytes instead of {moved}");
+            let want = run_query(&plain, query, times).await;
+            let head_bytes = heads.take().1;
+            assert_eq!(run_query(&fanout, query, times).await, want);
+            let distributed_bytes = heads.take().1 + parts.take().1;
+            println!("{query}: {distributed_bytes} bytes instead of {head_bytes}");
+            assert!(
+                distributed_bytes * 8 < head_bytes,
+                "{query} {times:?}: {distributed_bytes} bytes instead of {head_bytes}"
+            );
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_fragment_falls_back_to_local_evaluation() {
-    let world = uneven(20).await;
-    let (query, near) = ("sum by (g) (rate(x_total[2m]))", world.near());
-    let want = answer(&near, query, NOW).await;
+    let world = world_with_inexact_sums(20).await;
+    let (query, full) = ("sum by (g) (rate(x_total[2m]))", world.full_node());
+    let want = run_query(&full, query, NOW).await;
     let evaluate = world.evaluate();
     let reply = |data: &'static [u8]| EvaluateReply { data: data.into(), ..EvaluateReply::default() };
-    let failing = |failure: Kind| {
+    let failure_reply = |failure: Kind| {
         let failure = Failure { kind: failure.into(), message: "no".into(), ..Failure::default() };
         EvaluateReply { failure: Some(failure), ..EvaluateReply::default() }
     };
     use metrolith::proto::v1::failure::Kind;
-    let answers: [EvaluateRpc; 8] = [
-        Arc::new(|_, _| stream::iter([Err(failed())]).boxed()),
+    let broken_rpcs: [EvaluateRpc; 8] = [
+        Arc::new(|_, _| stream::iter([Err(peer_error())]).boxed()),
         Arc::new(|_, _| stream::empty().boxed()),
-        Arc::new(move |_, _| stream::iter([Ok(failing(Kind::Unavailable))]).boxed()),
-        Arc::new(move |_, _| stream::iter([Ok(failing(Kind::Limited))]).boxed()),
+        Arc::new(move |_, _| stream::iter([Ok(failure_reply(Kind::Unavailable))]).boxed()),
+        Arc::new(move |_, _| stream::iter([Ok(failure_reply(Kind::Limited))]).boxed()),
         Arc::new(move |_, _| stream::iter([Ok(reply(b"\x01garbage"))]).boxed()),
         Arc::new({
             let evaluate = Arc::clone(&evaluate);
-            move |node, request| evaluate(node, request).take(1).chain(stream::iter([Err(failed())])).boxed()
+            move |node, request| evaluate(node, request).take(1).chain(stream::iter([Err(peer_error())])).boxed()
         }),
         // Imitate a node of another version.
         Arc::new({
@@ -664,16 +672,16 @@ async fn a_failed_fragment_falls_back_to_local_evaluation() {
         // Imitate a node that responds for the wrong shards.
         Arc::new(move |node, request| evaluate(node, EvaluateRequest { shard_ids: vec![0], ..request }).boxed()),
     ];
-    for (n, broken) in answers.into_iter().enumerate() {
-        let far = world.distributing(0b0001, 1 << 30, world.ask(), Some(broken));
-        assert_eq!(answer(&far, query, NOW).await, want, "{n}");
-        assert_eq!(far.active().list(None).len(), 0);
+    for (n, broken) in broken_rpcs.into_iter().enumerate() {
+        let sparse = world.distributing_queries(0b0001, 1 << 30, world.read_head_rpc(), Some(broken));
+        assert_eq!(run_query(&sparse, query, NOW).await, want, "{n}");
+        assert_eq!(sparse.active().list(None).len(), 0);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_rejects_a_fragment_it_cannot_fully_evaluate() {
-    let world = uneven(5).await;
+    let world = world_with_inexact_sums(5).await;
     let request = EvaluateRequest {
         version: metrolith::promql::exec::partial::VERSION,
         tenant: "anonymous".into(),
@@ -694,54 +702,54 @@ async fn a_node_rejects_a_fragment_it_cannot_fully_evaluate() {
         let replies: Vec<EvaluateReply> = queries.evaluate(request).collect().await;
         replies.last().unwrap().failure.as_ref().map_or(String::new(), |failure| failure.message.clone())
     };
-    let (near, some) = (world.near(), world.queries(0b0110, 1 << 30, world.ask()));
-    assert_eq!(error_text(&near, request.clone()).await, "");
-    assert!(error_text(&some, request.clone()).await.contains("caught-up replica"));
+    let (full, sparse) = (world.full_node(), world.queries(0b0110, 1 << 30, world.read_head_rpc()));
+    assert_eq!(error_text(&full, request.clone()).await, "");
+    assert!(error_text(&sparse, request.clone()).await.contains("caught-up replica"));
     for (changed, expected) in [
         (EvaluateRequest { shards: 5, ..request.clone() }, "caught-up replica"),
         (EvaluateRequest { shard_ids: vec![9], ..request.clone() }, "caught-up replica"),
-        (EvaluateRequest { nodes: vec![0], ..request.clone() }, "planned in another way"),
+        (EvaluateRequest { nodes: vec![0], ..request.clone() }, "planned the query differently"),
         (EvaluateRequest { tenant: "no/tenant".into(), ..request.clone() }, "tenant"),
         (EvaluateRequest { query: "sum(".into(), ..request.clone() }, "parse error"),
         (EvaluateRequest { step: 0, ..request.clone() }, "by 0"),
         (EvaluateRequest { max_bytes: 100, ..request.clone() }, "bytes"),
     ] {
-        let error_text = error_text(&near, changed).await;
+        let error_text = error_text(&full, changed).await;
         assert!(error_text.contains(expected), "{error_text}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fragment_is_cancelled_when_its_caller_disconnects() {
-    let world = uneven(5).await;
-    let server = world.near();
+    let world = world_with_inexact_sums(5).await;
+    let server = world.full_node();
     // The fragment blocks on a shard whose write lock is held.
     let evaluate: EvaluateRpc = {
         let server = Arc::clone(&server);
         Arc::new(move |_, request| server.evaluate(request).map(Ok).boxed())
     };
-    let far = world.distributing(0b0001, 1 << 30, world.ask(), Some(evaluate));
-    let blocked = Arc::clone(&world.shards[3].state);
-    let (let_go, may_go) = std::sync::mpsc::channel::<()>();
-    let (is_locked, locked) = tokio::sync::oneshot::channel();
+    let sparse = world.distributing_queries(0b0001, 1 << 30, world.read_head_rpc(), Some(evaluate));
+    let shard_state = Arc::clone(&world.shards[3].state);
+    let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
+    let (locked_tx, locked_rx) = tokio::sync::oneshot::channel();
     let holder = std::thread::spawn(move || {
-        let _write = blocked.write();
-        is_locked.send(()).unwrap();
-        let _ = may_go.recv();
+        let _write = shard_state.write();
+        locked_tx.send(()).unwrap();
+        let _ = release_rx.recv();
     });
-    locked.await.unwrap();
-    let asking = tokio::spawn(async move { answer(&far, "sum(x_total)", NOW).await });
+    locked_rx.await.unwrap();
+    let query_task = tokio::spawn(async move { run_query(&sparse, "sum(x_total)", NOW).await });
     while server.active().list(None).is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     let fragment = server.active().list(None).pop().unwrap();
     assert_eq!(fragment.job.kind, QueryKind::Fragment);
-    asking.abort();
+    query_task.abort();
     while fragment.budget.check().is_ok() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     drop(fragment);
-    let_go.send(()).unwrap();
+    release_tx.send(()).unwrap();
     holder.join().unwrap();
     while !server.active().list(None).is_empty() {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -751,10 +759,10 @@ async fn a_fragment_is_cancelled_when_its_caller_disconnects() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreachable_shard_makes_the_query_unavailable() {
     let world = World::new().await;
-    let far = world.queries(0b0111, 1 << 30, Arc::new(|_, _| stream::iter([Err(failed())]).boxed()));
-    let names = far.look_up(job(QueryKind::Labels), |leaf, active| {
+    let sparse = world.queries(0b0111, 1 << 30, Arc::new(|_, _| stream::iter([Err(peer_error())]).boxed()));
+    let names = sparse.look_up(job(QueryKind::Labels), |querier, active| {
         let tenant = TenantId::anonymous();
-        async move { leaf.label_names(&tenant, &[], TimeRange::all(), &active.budget).await }.boxed()
+        async move { querier.label_names(&tenant, &[], TimeRange::all(), &active.budget).await }.boxed()
     });
     let Error { kind, message } = names.await.unwrap_err();
     assert_eq!(kind, Kind::Unavailable);
@@ -763,48 +771,45 @@ async fn an_unreachable_shard_makes_the_query_unavailable() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partial_result_is_returned_only_on_request() {
-    let world = filled(40).await;
-    let nobody: ReadHeadRpc = Arc::new(|_, _| stream::iter([Err(failed())]).boxed());
-    let near = world.near().run(request(COUNT, NOW)).await.unwrap();
-    let far = world.distributing(0b0111, 1 << 30, nobody, Some(world.evaluate()));
-    let helped = far.run(request(COUNT, NOW)).await.unwrap();
-    assert_eq!(format!("{:?}", helped.result.value), format!("{:?}", near.result.value));
-    let all = || request("count(x) + count(x)", NOW);
-    let refused = far.run(QueryRequest { count_samples: true, ..all() }).await.unwrap_err();
-    assert!(refused.to_string().contains("no address"), "{refused}");
-    let found = far.run(QueryRequest { partial: true, ..all() }).await.unwrap();
-    let error_text = found.result.annotations.render(Severity::Warning, "", 10);
-    assert!(
-        error_text.len() == 1 && error_text[0].contains("partial answer: shard 3 cannot be read: "),
-        "{error_text:?}"
-    );
+    let world = filled_world(40).await;
+    let failing_rpc: ReadHeadRpc = Arc::new(|_, _| stream::iter([Err(peer_error())]).boxed());
+    let full = world.full_node().run(request(COUNT, NOW)).await.unwrap();
+    let sparse = world.distributing_queries(0b0111, 1 << 30, failing_rpc, Some(world.evaluate()));
+    let fanout = sparse.run(request(COUNT, NOW)).await.unwrap();
+    assert_eq!(format!("{:?}", fanout.result.value), format!("{:?}", full.result.value));
+    let new_request = || request("count(x) + count(x)", NOW);
+    let error = sparse.run(QueryRequest { count_samples: true, ..new_request() }).await.unwrap_err();
+    assert!(error.to_string().contains("no address"), "{error}");
+    let found = sparse.run(QueryRequest { partial: true, ..new_request() }).await.unwrap();
+    let warnings = found.result.annotations.render(Severity::Warning, "", 10);
+    assert!(warnings.len() == 1 && warnings[0].contains("partial answer: shard 3 cannot be read: "), "{warnings:?}");
     let QueryValue::Vector(samples) = &found.result.value else { panic!("{found:?}") };
     assert!(matches!(samples[0].sample, Sample::Float(n) if (2.0..80.0).contains(&n)), "{samples:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_is_retried_after_an_internal_error() {
-    let world = filled(10).await;
-    let want = answer(&world.near(), COUNT, NOW).await;
-    let (sound, broken) = (world.ask(), AtomicUsize::new(SHARDS as usize));
+    let world = filled_world(10).await;
+    let want = run_query(&world.full_node(), COUNT, NOW).await;
+    let (healthy_rpc, failures_left) = (world.read_head_rpc(), AtomicUsize::new(SHARDS as usize));
     let kind = metrolith::proto::v1::failure::Kind::Internal.into();
     let failure = Failure { kind, message: "raft stopped: the disk failed".into(), ..Failure::default() };
-    let ask: ReadHeadRpc = Arc::new(move |node, request| match broken.load(Ordering::Relaxed) {
-        0 => sound(node, request),
+    let read_head: ReadHeadRpc = Arc::new(move |node, request| match failures_left.load(Ordering::Relaxed) {
+        0 => healthy_rpc(node, request),
         left => {
-            broken.store(left - 1, Ordering::Relaxed);
+            failures_left.store(left - 1, Ordering::Relaxed);
             stream::iter([Ok(ReadHeadReply { failure: Some(failure.clone()), ..ReadHeadReply::default() })]).boxed()
         }
     });
-    assert_eq!(answer(&world.queries(0, 1 << 30, ask), COUNT, NOW).await, want);
+    assert_eq!(run_query(&world.queries(0, 1 << 30, read_head), COUNT, NOW).await, want);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unreadable_replies_are_rejected() {
-    let world = filled(10).await;
-    let served = |reply: ReadHeadReply| {
-        let ask: ReadHeadRpc = Arc::new(move |_, _| stream::iter([Ok(reply.clone())]).boxed());
-        world.queries(0, 1 << 30, ask)
+    let world = filled_world(10).await;
+    let node_receiving = |reply: ReadHeadReply| {
+        let read_head: ReadHeadRpc = Arc::new(move |_, _| stream::iter([Ok(reply.clone())]).boxed());
+        world.queries(0, 1 << 30, read_head)
     };
     let data =
         |data: &'static [u8], raw_bytes| ReadHeadReply { data: data.into(), raw_bytes, ..ReadHeadReply::default() };
@@ -815,14 +820,14 @@ async fn unreadable_replies_are_rejected() {
         (data(b"", u32::MAX), "query.max_bytes"),
         (data(b"", 100 << 20), "a reply of 104857600 bytes"),
     ] {
-        let refused = answer(&served(reply), COUNT, NOW).await;
-        assert!(refused.contains(error_text), "{refused}");
+        let error = run_query(&node_receiving(reply), COUNT, NOW).await;
+        assert!(error.contains(error_text), "{error}");
     }
 }
 
 #[tokio::test]
 async fn a_part_reports_its_shards_flush_position() {
-    let world = filled(1).await;
+    let world = filled_world(1).await;
     for (n, shard) in world.shards.iter().enumerate() {
         let mut state = shard.state.write();
         state.ledger.flushed = n as u64;
@@ -830,18 +835,18 @@ async fn a_part_reports_its_shards_flush_position() {
         state.ledger.tables.insert("other".into(), 99);
     }
     for (n, shard) in world.shards.iter().enumerate() {
-        let asked = metrolith::proto::v1::ReadHeadRequest {
+        let head_request = metrolith::proto::v1::ReadHeadRequest {
             group: shard.group.id().0,
             tenant: "anonymous".into(),
             max_bytes: 1 << 20,
             ..Default::default()
         };
-        let replies: Vec<ReadHeadReply> = world.server.serve(asked).collect().await;
+        let replies: Vec<ReadHeadReply> = world.server.serve(head_request).collect().await;
         let floors = replies[0].floors.unwrap();
         assert_eq!((floors.flushed, floors.table_version), (n as u64, Some(10 + n as u64)));
         assert!(replies[1..].iter().all(|reply| reply.floors.is_none()));
     }
-    let nobody = metrolith::proto::v1::ReadHeadRequest { group: 1, ..Default::default() };
-    let replies: Vec<ReadHeadReply> = world.server.serve(nobody).collect().await;
+    let unknown_group = metrolith::proto::v1::ReadHeadRequest { group: 1, ..Default::default() };
+    let replies: Vec<ReadHeadReply> = world.server.serve(unknown_group).collect().await;
     assert!(replies[0].failure.as_ref().unwrap().message.contains("no replica of shard 0 is here"));
 }

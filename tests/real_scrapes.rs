@@ -61,7 +61,7 @@ fn windows(dir: &FsPath) -> BTreeMap<i64, BTreeMap<i32, Columns>> {
 }
 
 /// One window's series in block order.
-fn in_order<'a>(
+fn in_block_order<'a>(
     labels: &'a BTreeMap<i32, Labels>,
     window: &'a BTreeMap<i32, Columns>,
 ) -> Vec<(&'a Labels, &'a Columns)> {
@@ -90,16 +90,16 @@ async fn assert_reads_back(block: EncodedBlock, series: &[(&Labels, &Columns)]) 
         store.put(&path, file.bytes.into()).await.unwrap();
     }
     let reader = BlockReader::open(store, files).await.unwrap();
-    let (mut scan, mut read) = (reader.read_all(512), 0);
+    let (mut scan, mut count) = (reader.read_all(512), 0);
     while let Some(found) = scan.next().await.unwrap() {
-        for one in found {
-            let (labels, samples) = series[read];
-            assert_eq!(&one.labels, labels);
-            assert!(bits(&one.samples) == bits(samples), "samples of {labels} differ");
-            read += 1;
+        for item in found {
+            let (labels, samples) = series[count];
+            assert_eq!(&item.labels, labels);
+            assert!(bits(&item.samples) == bits(samples), "samples of {labels} differ");
+            count += 1;
         }
     }
-    assert_eq!(read, series.len());
+    assert_eq!(count, series.len());
 }
 
 fn bits(samples: &Columns) -> Vec<(i64, u64)> {
@@ -112,7 +112,7 @@ async fn flushes_of_real_scrapes_are_exact_and_small() {
     let (labels, windows) = (labels_by_id(&dir), windows(&dir));
     let (mut bytes, mut samples) = (0, 0);
     for (n, (start, window)) in windows.iter().enumerate() {
-        let series = in_order(&labels, window);
+        let series = in_block_order(&labels, window);
         let block = write(*start, &series);
         assert_eq!(block.samples, series.iter().map(|(_, s)| s.len() as u64).sum::<u64>());
         bytes += block.files.iter().map(|f| f.bytes.len()).sum::<usize>();

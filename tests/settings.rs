@@ -38,12 +38,12 @@ const FILES: [(&str, &str); 16] = [
     ("zone: a\nzone: b", "duplicate mapping key: zone at line 2, column 1"),
     ("zone: ${NOT_SET}", "line 1: zone: environment variable NOT_SET is not set"),
     ("overrides: {a: {max_label_names_per_series: 0}}", "line 1: overrides.a.max_label_names_per_series: must be from"),
-    ("alerting: {alertmanagers: [{api_version: v1}]}", "line 1: alerting: api_version: Alertmanagers speak v2 only"),
+    ("alerting: {alertmanagers: [{api_version: v1}]}", "line 1: alerting: api_version: only v2 is supported"),
     (
         "external_url: metrics",
         "line 1: external_url: expected a URL such as https://metrics.example.com/, got \"metrics\"",
     ),
-    ("query: {max_bytes: 3GiB}", "line 1: query.max_bytes: one query may not take more than all of them"),
+    ("query: {max_bytes: 3GiB}", "line 1: query.max_bytes: must not exceed query.max_total_bytes"),
 ];
 
 #[test]
@@ -63,7 +63,7 @@ fn invalid_settings_are_reported_with_their_location() {
 }
 
 #[test]
-fn wrong_flags_variables_and_buckets_end_with_the_same_code() {
+fn invalid_flags_variables_and_buckets_exit_with_code_2() {
     let dir = tempfile::tempdir().unwrap();
     let serve = |variables: &[(&str, &str)], flags: &[&str]| run(dir.path(), variables, &[&["serve"], flags].concat());
     for (variables, flags, expected) in [

@@ -46,9 +46,9 @@ fn seconds() -> u64 {
     number("METROLITH_SIM_SECONDS").unwrap_or(SECONDS)
 }
 
-fn simulate<T>(running: impl Future<Output = T>) -> T {
+fn simulate<T>(scenario: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    let outcome = runtime.block_on(running);
+    let outcome = runtime.block_on(scenario);
     // Leak the runtime: tokio would drop pending tasks in an unspecified order, and the result is already complete.
     std::mem::forget(runtime);
     outcome
@@ -80,11 +80,11 @@ fn run_in_subprocess(seed: u64, seconds: u64, planted: &str) -> Verdict {
     let trace: Vec<String> = lines("trace ");
     let number = |prefix| lines(prefix).concat().parse().unwrap_or(0);
     let mut violations: Vec<String> = lines("violated ");
-    let reported = String::from_utf8_lossy(&out.stderr);
+    let stderr = String::from_utf8_lossy(&out.stderr);
     // Count panics as violations, because other nodes would mask a failed task.
-    violations.extend(reported.lines().filter(|line| line.contains("panicked at")).map(str::to_owned));
+    violations.extend(stderr.lines().filter(|line| line.contains("panicked at")).map(str::to_owned));
     if trace.is_empty() {
-        violations.push(format!("crashed: {}", reported.lines().take(6).collect::<Vec<_>>().join(" | ")));
+        violations.push(format!("crashed: {}", stderr.lines().take(6).collect::<Vec<_>>().join(" | ")));
     }
     let (acked, blocks) = (number("acked "), number("blocks "));
     Verdict { seed, trace: trace.concat(), acked, blocks, violations }
@@ -189,24 +189,24 @@ fn retention_bounds_the_size_of_the_bucket() {
 #[test]
 fn a_seed_is_deterministic() {
     for seed in [3, 4] {
-        let (once, again) = (run_in_subprocess(seed, 5, ""), run_in_subprocess(seed, 5, ""));
-        assert_eq!(once, again);
-        assert_ne!(once.trace, run_in_subprocess(seed + 2, 5, "").trace);
+        let (first, second) = (run_in_subprocess(seed, 5, ""), run_in_subprocess(seed, 5, ""));
+        assert_eq!(first, second);
+        assert_ne!(first.trace, run_in_subprocess(seed + 2, 5, "").trace);
     }
 }
 
-/// Runs seeds until one of `invariants` detects a planted mistake, starting at `likely` to save time.
-fn assert_detected(planted: &str, likely: u64, invariants: &[&str]) {
-    assert_detected_in(SECONDS, planted, likely, invariants);
+/// Runs seeds until one of `invariants` detects a planted bug. A well-chosen `first_seed` saves time.
+fn assert_detected(planted: &str, first_seed: u64, invariants: &[&str]) {
+    assert_detected_in(SECONDS, planted, first_seed, invariants);
 }
 
 /// Like `assert_detected`, with a fault phase of `seconds`.
-fn assert_detected_in(seconds: u64, planted: &str, likely: u64, invariants: &[&str]) {
-    let seeds: Vec<_> = (likely..likely + 40).map(|seed| (seed, seconds)).collect();
-    for some in seeds.chunks(2) {
-        let verdicts = run_seeds(some, planted);
-        let reported = verdicts.iter().flat_map(|v| &v.violations);
-        if reported.clone().any(|details| invariants.iter().any(|i| details.starts_with(i))) {
+fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: &[&str]) {
+    let seeds: Vec<_> = (first_seed..first_seed + 40).map(|seed| (seed, seconds)).collect();
+    for batch in seeds.chunks(2) {
+        let verdicts = run_seeds(batch, planted);
+        let violations = verdicts.iter().flat_map(|v| &v.violations);
+        if violations.clone().any(|details| invariants.iter().any(|i| details.starts_with(i))) {
             return;
         }
     }
@@ -214,56 +214,56 @@ fn assert_detected_in(seconds: u64, planted: &str, likely: u64, invariants: &[&s
 }
 
 #[test]
-fn an_ack_before_the_sync_is_noticed() {
+fn an_ack_before_the_sync_is_detected() {
     assert_detected("ack-before-sync", 21, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
-fn a_skipped_read_index_is_noticed() {
+fn a_skipped_read_index_is_detected() {
     assert_detected("skipped-read-index", 2, &["reads_see_acks"]);
 }
 
 #[test]
-fn a_vote_that_is_not_synced_is_noticed() {
+fn an_unsynced_vote_is_detected() {
     assert_detected("vote-not-synced", 7, &["promises_are_kept", "leaders_are_elected"]);
 }
 
 #[test]
-fn a_commit_before_its_upload_is_noticed() {
+fn a_commit_before_its_upload_is_detected() {
     assert_detected("commit-before-upload", 2, &["catalog_and_heads_cover_once"]);
 }
 
 #[test]
-fn a_window_that_a_new_leader_flushes_again_is_noticed() {
+fn a_duplicate_flush_by_a_new_leader_is_detected() {
     assert_detected("duplicate-flush", 2, &["catalog_and_heads_cover_once"]);
 }
 
 #[test]
-fn late_samples_that_each_shard_judges_by_itself_are_noticed() {
+fn per_shard_lateness_checks_are_detected() {
     assert_detected("judged-by-shards", 2, &["imports_are_stored_whole", "late_samples_are_judged_alike"]);
 }
 
 #[test]
-fn results_of_rules_that_are_written_before_they_are_decided_are_noticed() {
+fn rule_results_written_before_their_decision_are_detected() {
     assert_detected("written-before-decided", 4, &["only_decided"]);
 }
 
 #[test]
-fn a_decision_that_a_new_owner_does_not_write_again_is_noticed() {
+fn a_decision_not_rewritten_by_a_new_owner_is_detected() {
     assert_detected("not-written-again", 2, &["all_decided"]);
 }
 
 #[test]
-fn slots_scheduled_by_the_local_clock_are_noticed() {
-    assert_detected("slots-by-own-clock", 14, &["slots_have_come", "goes_on"]);
+fn slots_scheduled_by_the_local_clock_are_detected() {
+    assert_detected("slots-by-own-clock", 14, &["slots_are_not_early", "rules_make_progress"]);
 }
 
 #[test]
-fn samples_that_expire_by_the_clock_of_one_node_are_noticed() {
+fn expiry_by_a_single_nodes_clock_is_detected() {
     assert_detected_in(60, "expired-by-one-clock", 7, &["samples_are_kept"]);
 }
 
 #[test]
-fn a_live_series_marked_stale_is_noticed() {
+fn a_live_series_marked_stale_is_detected() {
     assert_detected("living-series-ended", 2, &["stale_once"]);
 }

@@ -12,7 +12,7 @@ use source::Source;
 const MAX_FILE_LINES: usize = 500;
 const MAX_FUNCTION_LINES: usize = 70;
 /// Files longer than this must document `*Invariants:*` and `*Not here:*`.
-const EXPLAINED_LINES: usize = 150;
+const LONG_FILE_LINES: usize = 150;
 
 /// Files and functions exempt from the limits, with their current length. Growth fails the test, and a reduction must
 /// be recorded here.
@@ -23,11 +23,11 @@ const FORMATS: [&str; 5] = ["chunk", "raft", "head", "block", "store"];
 
 #[test]
 fn every_module_has_a_module_comment() {
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for source in source::all().iter().filter(|s| !s.is_test_file()) {
         // An included format description may come first.
         if !source.text.starts_with("//! ") && !source.text.starts_with("#![doc = include_str!") {
-            wrong.push(format!("{}: the first line must describe the module: `//! …`", source.path));
+            problems.push(format!("{}: the first line must describe the module: `//! …`", source.path));
             continue;
         }
         let head: String = source
@@ -36,19 +36,19 @@ fn every_module_has_a_module_comment() {
             .take_while(|l| l.starts_with("//!") || l.starts_with("#!["))
             .collect::<Vec<_>>()
             .join("\n");
-        if source.lines_before_tests() > EXPLAINED_LINES {
+        if source.lines_before_tests() > LONG_FILE_LINES {
             for word in ["*Invariants:*", "*Not here:*"] {
                 if !head.contains(word) {
-                    wrong.push(format!("{}: the module comment of a file this long needs {word}", source.path));
+                    problems.push(format!("{}: the module comment of a file this long needs {word}", source.path));
                 }
             }
         }
     }
-    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+    assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
 #[test]
-fn files_and_functions_stay_readable() {
+fn files_and_functions_stay_within_their_length_limits() {
     let sources = source::all();
     let mut files: Vec<(String, usize)> =
         sources.iter().filter(|s| !s.is_test_file()).map(|s| (s.path.clone(), s.lines_before_tests())).collect();
@@ -58,29 +58,31 @@ fn files_and_functions_stay_readable() {
     report("files", &files);
     report("functions", &functions);
 
-    let mut wrong = Vec::new();
-    let over = |sizes: &[(String, usize)], limit: usize| {
+    let mut problems = Vec::new();
+    let above_limit = |sizes: &[(String, usize)], limit: usize| {
         sizes.iter().filter(|(_, lines)| *lines > limit).cloned().collect::<Vec<_>>()
     };
-    let large: Vec<_> = [over(&files, MAX_FILE_LINES), over(&functions, MAX_FUNCTION_LINES)].concat();
+    let large: Vec<_> = [above_limit(&files, MAX_FILE_LINES), above_limit(&functions, MAX_FUNCTION_LINES)].concat();
     for (name, lines) in &large {
         match RATCHET.iter().find(|(known, _)| known == name) {
-            None => wrong.push(format!("{name} has {lines} lines: split it up")),
-            Some((_, limit)) if lines > limit => wrong.push(format!("{name} has grown from {limit} to {lines} lines")),
+            None => problems.push(format!("{name} has {lines} lines: split it up")),
+            Some((_, limit)) if lines > limit => {
+                problems.push(format!("{name} has grown from {limit} to {lines} lines"))
+            }
             Some((_, limit)) if lines < limit => {
-                wrong.push(format!("{name} has shrunk to {lines} lines: update RATCHET"))
+                problems.push(format!("{name} has shrunk to {lines} lines: update RATCHET"))
             }
             Some(_) => {}
         }
     }
     for (name, _) in RATCHET.iter().filter(|(known, _)| !large.iter().any(|(name, _)| name == known)) {
-        wrong.push(format!("{name} is small enough now: remove it from RATCHET"));
+        problems.push(format!("{name} is small enough now: remove it from RATCHET"));
     }
-    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
+    assert!(problems.is_empty(), "\n{}", problems.join("\n"));
 }
 
 fn report(kind: &str, sizes: &[(String, usize)]) {
-    let quantile = |of: usize| sizes.get(sizes.len() * of / 100).map_or(0, |(_, lines)| *lines);
+    let quantile = |percent: usize| sizes.get(sizes.len() * percent / 100).map_or(0, |(_, lines)| *lines);
     println!("{} {kind}: median {} lines, p90 {}, largest:", sizes.len(), quantile(50), quantile(90));
     for (name, lines) in sizes.iter().rev().take(5) {
         println!("  {lines:>4} {name}");
@@ -89,8 +91,8 @@ fn report(kind: &str, sizes: &[(String, usize)]) {
 
 /// Every function outside tests with its number of lines, named `path:function`.
 fn functions(source: &Source) -> Vec<(String, usize)> {
-    let shown = source.lines_before_tests();
-    let lines: Vec<&str> = source.code.lines().take(shown).collect();
+    let line_count = source.lines_before_tests();
+    let lines: Vec<&str> = source.code.lines().take(line_count).collect();
     let mut found = Vec::new();
     for (at, line) in lines.iter().enumerate() {
         let Some(name) = function_name(line) else { continue };
@@ -148,7 +150,7 @@ fn links_between_documents_resolve() {
     }
     let top = std::fs::read_dir(root).unwrap().map(|e| e.unwrap().path());
     documents.extend(top.filter(|p| p.extension().is_some_and(|e| e == "md")));
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     for document in &documents {
         let text = std::fs::read_to_string(document).unwrap();
         for link in links(&text) {
@@ -157,11 +159,11 @@ fn links_between_documents_resolve() {
                 continue;
             }
             if !document.parent().unwrap_or(Path::new("")).join(target).exists() {
-                wrong.push(format!("{}: {link}", document.strip_prefix(root).unwrap().display()));
+                problems.push(format!("{}: {link}", document.strip_prefix(root).unwrap().display()));
             }
         }
     }
-    assert!(wrong.is_empty(), "broken links:\n{}", wrong.join("\n"));
+    assert!(problems.is_empty(), "broken links:\n{}", problems.join("\n"));
 }
 
 /// Targets of `[text](target)` outside code blocks.

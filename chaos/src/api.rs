@@ -71,7 +71,7 @@ pub enum AttemptOutcome {
     /// The outcome is unknown: no response, or a retryable error.
     Unknown(String),
     /// The node rejected the samples permanently.
-    Refused(String),
+    Rejected(String),
 }
 
 #[derive(Debug, Clone)]
@@ -89,7 +89,7 @@ impl Api {
         Ok(Self { client })
     }
 
-    /// Sends a body of samples.
+    /// Sends a remote-write request.
     pub async fn write(&self, url: &str, body: Vec<u8>, timeout: Duration) -> AttemptOutcome {
         let request = self
             .client
@@ -102,12 +102,12 @@ impl Api {
         let response = match request.send().await {
             Ok(response) => response,
             Err(e) if e.is_connect() => return AttemptOutcome::Unsent,
-            Err(e) => return AttemptOutcome::Unknown(chain(&e)),
+            Err(e) => return AttemptOutcome::Unknown(format_causes(&e)),
         };
         let status = response.status().as_u16();
         match status {
             200..=299 => AttemptOutcome::Acked,
-            400..=499 if status != 429 => AttemptOutcome::Refused(format!("{status}: {}", text(response).await)),
+            400..=499 if status != 429 => AttemptOutcome::Rejected(format!("{status}: {}", text(response).await)),
             _ => AttemptOutcome::Unknown(format!("{status}: {}", text(response).await)),
         }
     }
@@ -145,11 +145,11 @@ impl Api {
         let time = format!("{}.{:03}", t / 1000, t % 1000);
         let path = format!("{url}/api/v1/query");
         let request = self.client.get(&path).query(&[("query", query), ("time", &time)]).timeout(timeout);
-        let response = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?;
+        let response = request.send().await.map_err(|e| anyhow::anyhow!(format_causes(&e)))?;
         if response.status() != 200 {
             bail!("{}: {}", response.status().as_u16(), text(response).await);
         }
-        Ok(response.bytes().await.map_err(|e| anyhow::anyhow!(chain(&e)))?.to_vec())
+        Ok(response.bytes().await.map_err(|e| anyhow::anyhow!(format_causes(&e)))?.to_vec())
     }
 
     /// Whether a node's `/-/ready` returns 200.
@@ -161,7 +161,7 @@ impl Api {
     /// Fetches the cluster status from a node.
     pub async fn status(&self, url: &str) -> Result<Value> {
         let request = self.client.get(format!("{url}/api/v1/cluster")).timeout(Duration::from_secs(5));
-        let response = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?;
+        let response = request.send().await.map_err(|e| anyhow::anyhow!(format_causes(&e)))?;
         let mut value: Value = serde_json::from_slice(&response.bytes().await?).context("status of the cluster")?;
         Ok(value["data"].take())
     }
@@ -169,7 +169,7 @@ impl Api {
     /// The clock offset that a node reports, in seconds.
     pub async fn clock_offset(&self, url: &str) -> Result<f64> {
         let request = self.client.get(format!("{url}/metrics")).timeout(Duration::from_secs(5));
-        let page = request.send().await.map_err(|e| anyhow::anyhow!(chain(&e)))?.text().await?;
+        let page = request.send().await.map_err(|e| anyhow::anyhow!(format_causes(&e)))?.text().await?;
         let offset = page.lines().find_map(|line| line.strip_prefix("metrolith_clock_offset_seconds "));
         Ok(offset.context("no clock offset in the metrics")?.parse()?)
     }
@@ -177,7 +177,7 @@ impl Api {
     /// Posts to an endpoint under `/api/v1/admin`.
     pub async fn admin(&self, url: &str, path: &str, form: &[(&str, &str)], timeout: Duration) -> Result<()> {
         let request = self.client.post(format!("{url}/api/v1/admin/{path}")).timeout(timeout).form(form);
-        let response = request.send().await.map_err(|e| anyhow::anyhow!("{path}: {}", chain(&e)))?;
+        let response = request.send().await.map_err(|e| anyhow::anyhow!("{path}: {}", format_causes(&e)))?;
         if !response.status().is_success() {
             bail!("{path}: {}: {}", response.status().as_u16(), text(response).await);
         }
@@ -198,7 +198,7 @@ async fn text(response: reqwest::Response) -> String {
 }
 
 /// Formats an error's causes, because its top-level message is too generic.
-fn chain(error: &reqwest::Error) -> String {
+fn format_causes(error: &reqwest::Error) -> String {
     let mut causes = Vec::new();
     let mut cause = std::error::Error::source(error);
     while let Some(error) = cause {

@@ -160,10 +160,10 @@ impl Server {
                 Ok(self.execute(request).await)
             }
             Some((BucketFault::Failing, n)) => match n % 4 {
-                0 => Ok(failed(StatusCode::SERVICE_UNAVAILABLE)),
+                0 => Ok(error_response(StatusCode::SERVICE_UNAVAILABLE)),
                 1 => {
                     self.execute(request).await;
-                    Ok(failed(StatusCode::INTERNAL_SERVER_ERROR))
+                    Ok(error_response(StatusCode::INTERNAL_SERVER_ERROR))
                 }
                 2 => {
                     self.execute(request).await;
@@ -176,24 +176,24 @@ impl Server {
 
     /// Executes the S3 request.
     async fn execute(&self, request: Request<Incoming>) -> Response<Body> {
-        let writes = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
-        let lock = writes.then(|| {
+        let is_write = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
+        let lock = is_write.then(|| {
             let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::clone(keys.entry(request.uri().path().to_owned()).or_default())
         });
         // Hold the lock until the response is ready, so that check and write are atomic.
-        let _held = match &lock {
+        let _guard = match &lock {
             Some(lock) => Some(lock.lock().await),
             None => None,
         };
         match self.objects.call(request.map(Body::from)).await {
             Ok(response) => response,
-            Err(_) => failed(StatusCode::INTERNAL_SERVER_ERROR),
+            Err(_) => error_response(StatusCode::INTERNAL_SERVER_ERROR),
         }
     }
 }
 
-fn failed(status: StatusCode) -> Response<Body> {
+fn error_response(status: StatusCode) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     response
@@ -209,7 +209,7 @@ mod tests {
         let bucket = Bucket::start("127.0.0.1", &dir).unwrap();
         let client = reqwest::Client::new();
         let request = || async { client.get(format!("http://{}/{NAME}/none", bucket.address)).send().await };
-        let status = |answer: reqwest::Result<reqwest::Response>| answer.unwrap().status().as_u16();
+        let status = |response: reqwest::Result<reqwest::Response>| response.unwrap().status().as_u16();
         // The request is unsigned.
         assert_eq!(status(request().await), 403);
         assert_eq!(bucket.set(Some(BucketFault::Unavailable)), 0);

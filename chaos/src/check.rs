@@ -40,7 +40,7 @@ pub enum ViolationKind {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Violation {
     pub kind: ViolationKind,
-    /// Batch and number of the series.
+    /// The batch, and the index of the series in it.
     pub series: (usize, usize),
     /// Timestamp of the sample.
     pub t: i64,
@@ -76,10 +76,10 @@ pub fn read(context: &ReadContext<'_>, rows: &[Row]) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut by_series: BTreeMap<usize, &Row> = BTreeMap::new();
     for row in rows {
-        let foreign = row.batch != context.batch || row.series >= context.shape.series;
-        let duplicate = by_series.insert(row.series, row).is_some();
-        if foreign || duplicate {
-            let kind = if foreign { ViolationKind::Phantom } else { ViolationKind::Duplicate };
+        let is_unexpected = row.batch != context.batch || row.series >= context.shape.series;
+        let is_duplicate = by_series.insert(row.series, row).is_some();
+        if is_unexpected || is_duplicate {
+            let kind = if is_unexpected { ViolationKind::Phantom } else { ViolationKind::Duplicate };
             let t = row.points.first().map_or(0, |p| p.0);
             violations.push(Violation { kind, series: (row.batch, row.series), t });
         }
@@ -92,26 +92,26 @@ pub fn read(context: &ReadContext<'_>, rows: &[Row]) -> Vec<Violation> {
 }
 
 fn check_series(context: &ReadContext<'_>, series: usize, points: &[(i64, f64)], violations: &mut Vec<Violation>) {
-    let mut note = |kind, t| violations.push(Violation { kind, series: (context.batch, series), t });
+    let mut report = |kind, t| violations.push(Violation { kind, series: (context.batch, series), t });
     let mut present = vec![false; context.before.len()];
     let mut last = i64::MIN;
     for (t, value) in points {
         if *t <= last {
-            note(ViolationKind::Duplicate, *t);
+            report(ViolationKind::Duplicate, *t);
         }
         last = last.max(*t);
         let at = context.shape.step(*t).and_then(|step| step.checked_sub(context.from));
         match at.and_then(|at| Some((at, context.after.get(at)?))) {
             Some((at, WriteOutcome::Ok | WriteOutcome::Unknown)) => present[at] = true,
-            _ => note(ViolationKind::Phantom, *t),
+            _ => report(ViolationKind::Phantom, *t),
         }
         if *value != context.shape.value(context.batch, series, *t) {
-            note(ViolationKind::Value, *t);
+            report(ViolationKind::Value, *t);
         }
     }
     for (at, present) in present.iter().enumerate() {
         if !present && context.before[at] == WriteOutcome::Ok {
-            note(ViolationKind::Lost, context.shape.time(context.from + at));
+            report(ViolationKind::Lost, context.shape.time(context.from + at));
         }
     }
 }
@@ -149,89 +149,92 @@ mod tests {
         (0..2).map(|series| Row { batch: 1, series, points: points(series).collect() }).collect()
     }
 
-    fn judge(before: &[WriteOutcome], after: &[WriteOutcome], rows: &[Row]) -> Vec<(ViolationKind, i64)> {
+    fn violations_of(before: &[WriteOutcome], after: &[WriteOutcome], rows: &[Row]) -> Vec<(ViolationKind, i64)> {
         let context = ReadContext { shape: SHAPE, batch: 1, from: 0, before, after };
         read(&context, rows).into_iter().map(|v| (v.kind, v.t)).collect()
     }
 
     #[test]
     fn present_acknowledged_samples_are_valid() {
-        let known = [Acked, Never, Acked, Fail];
-        assert_eq!(judge(&known, &known, &response(&[0, 2])), []);
+        let outcomes = [Acked, Never, Acked, Fail];
+        assert_eq!(violations_of(&outcomes, &outcomes, &response(&[0, 2])), []);
     }
 
     #[test]
-    fn an_acknowledged_sample_that_is_not_there_is_lost() {
-        let known = [Acked, Acked];
-        assert_eq!(judge(&known, &known, &response(&[0])), [(ViolationKind::Lost, 1_100); 2]);
+    fn a_missing_acknowledged_sample_is_lost() {
+        let outcomes = [Acked, Acked];
+        assert_eq!(violations_of(&outcomes, &outcomes, &response(&[0])), [(ViolationKind::Lost, 1_100); 2]);
     }
 
     #[test]
-    fn a_series_that_is_not_there_lost_all_its_samples() {
-        let known = [Acked, Acked];
+    fn all_samples_of_a_missing_series_are_lost() {
+        let outcomes = [Acked, Acked];
         assert_eq!(
-            judge(&known, &known, &response(&[0, 1])[..1]),
+            violations_of(&outcomes, &outcomes, &response(&[0, 1])[..1]),
             [(ViolationKind::Lost, 1_000), (ViolationKind::Lost, 1_100)]
         );
     }
 
     #[test]
-    fn a_sample_of_unknown_outcome_may_be_there_or_not() {
-        let known = [Unknown, Acked];
-        assert_eq!(judge(&known, &known, &response(&[0, 1])), []);
-        assert_eq!(judge(&known, &known, &response(&[1])), []);
+    fn a_sample_with_an_unknown_outcome_may_be_present_or_missing() {
+        let outcomes = [Unknown, Acked];
+        assert_eq!(violations_of(&outcomes, &outcomes, &response(&[0, 1])), []);
+        assert_eq!(violations_of(&outcomes, &outcomes, &response(&[1])), []);
     }
 
     #[test]
     fn samples_acknowledged_during_a_read_may_be_missing() {
-        assert_eq!(judge(&[Never], &[Acked], &response(&[])), []);
-        assert_eq!(judge(&[Never], &[Acked], &response(&[0])), []);
+        assert_eq!(violations_of(&[Never], &[Acked], &response(&[])), []);
+        assert_eq!(violations_of(&[Never], &[Acked], &response(&[0])), []);
     }
 
     #[test]
-    fn a_sample_that_was_refused_or_never_sent_is_a_phantom() {
-        let known = [Fail, Never];
+    fn an_unsent_sample_is_a_phantom() {
+        let outcomes = [Fail, Never];
         assert_eq!(
-            judge(&known, &known, &response(&[0, 1]))[..2],
+            violations_of(&outcomes, &outcomes, &response(&[0, 1]))[..2],
             [(ViolationKind::Phantom, 1_000), (ViolationKind::Phantom, 1_100)]
         );
     }
 
     #[test]
-    fn a_sample_beside_the_steps_or_after_the_last_is_a_phantom() {
-        let known = [Acked];
+    fn a_sample_between_steps_or_after_the_last_is_a_phantom() {
+        let outcomes = [Acked];
         let mut rows = response(&[0]);
         rows[0].points.push((1_050, SHAPE.value(1, 0, 1_050)));
         rows[0].points.push((1_100, SHAPE.value(1, 0, 1_100)));
-        assert_eq!(judge(&known, &known, &rows), [(ViolationKind::Phantom, 1_050), (ViolationKind::Phantom, 1_100)]);
+        assert_eq!(
+            violations_of(&outcomes, &outcomes, &rows),
+            [(ViolationKind::Phantom, 1_050), (ViolationKind::Phantom, 1_100)]
+        );
     }
 
     #[test]
-    fn a_sample_with_the_value_of_another_is_found() {
-        let known = [Acked, Acked];
+    fn a_wrong_value_is_detected() {
+        let outcomes = [Acked, Acked];
         let mut rows = response(&[0, 1]);
         rows[1].points[0].1 = rows[0].points[0].1;
-        assert_eq!(judge(&known, &known, &rows), [(ViolationKind::Value, 1_000)]);
+        assert_eq!(violations_of(&outcomes, &outcomes, &rows), [(ViolationKind::Value, 1_000)]);
     }
 
     #[test]
-    fn a_sample_that_is_there_twice_is_found() {
-        let known = [Acked, Acked];
-        assert_eq!(judge(&known, &known, &response(&[0, 0, 1])), [(ViolationKind::Duplicate, 1_000); 2]);
+    fn a_duplicate_sample_is_detected() {
+        let outcomes = [Acked, Acked];
+        assert_eq!(violations_of(&outcomes, &outcomes, &response(&[0, 0, 1])), [(ViolationKind::Duplicate, 1_000); 2]);
         let rows = [response(&[0, 1]), response(&[0])].concat();
-        assert!(judge(&known, &known, &rows).contains(&(ViolationKind::Duplicate, 1_000)));
+        assert!(violations_of(&outcomes, &outcomes, &rows).contains(&(ViolationKind::Duplicate, 1_000)));
     }
 
     #[test]
-    fn a_series_of_another_batch_is_a_phantom() {
-        let known = [Acked];
+    fn an_unknown_series_is_a_phantom() {
+        let outcomes = [Acked];
         let mut rows = response(&[0]);
         rows.push(Row { batch: 1, series: 2, points: vec![(1_000, 1.0)] });
-        assert_eq!(judge(&known, &known, &rows), [(ViolationKind::Phantom, 1_000)]);
+        assert_eq!(violations_of(&outcomes, &outcomes, &rows), [(ViolationKind::Phantom, 1_000)]);
     }
 
     #[test]
-    fn rows_are_read_from_the_answer_of_a_server() {
+    fn rows_are_parsed_from_a_query_response() {
         let text = br#"{"status":"success","data":{"resultType":"matrix","result":[
             {"metric":{"__name__":"c","batch":"1","series":"0"},"values":[[1.1,"5"],[1690000000.123,"6"]]}]}}"#;
         let points = vec![(1_100, 5.0), (1_690_000_000_123, 6.0)];

@@ -14,11 +14,11 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::api::Api;
-use crate::broken;
 use crate::node::{Node, Setup, signal};
+use crate::violation_error;
 
 /// How long a node may take to become ready, or a cluster to stabilise.
-pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
+pub const STABILISE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a graceful shutdown may take.
 const STOP_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -46,7 +46,7 @@ impl Cluster {
         let node = self.new_node(slot);
         self.nodes.insert(slot, node);
         self.start(&[slot]).await?;
-        self.publish();
+        self.publish_targets();
         Ok(())
     }
 
@@ -76,7 +76,7 @@ impl Cluster {
     /// Returns each node's protocol level. Levels are announced after startup, so this waits until all nodes agree and
     /// nodes with the same binary have the same level.
     pub async fn protocol_levels(&self) -> Result<BTreeMap<String, u64>> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
         loop {
             let mut reported = BTreeSet::new();
             for node in self.nodes.values() {
@@ -84,28 +84,30 @@ impl Cluster {
                 reported.insert(levels(&status));
             }
             if let (Some(levels), 1) = (reported.first(), reported.len())
-                && self.agree(levels)
+                && self.levels_match_binaries(levels)
             {
                 return Ok(levels.clone());
             }
             if Instant::now() > deadline {
-                return Err(broken!("nodes do not report the protocol levels of their binaries: {reported:?}"));
+                return Err(violation_error!(
+                    "nodes do not report the protocol levels of their binaries: {reported:?}"
+                ));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
     /// Whether nodes that run the same binary have the same level.
-    fn agree(&self, levels: &BTreeMap<String, u64>) -> bool {
-        let mut of = BTreeMap::new();
+    fn levels_match_binaries(&self, levels: &BTreeMap<String, u64>) -> bool {
+        let mut level_by_binary = BTreeMap::new();
         self.nodes.values().all(|node| {
             let level = levels.get(&node.name);
-            level.is_some() && *of.entry(&node.binary).or_insert(level) == level
+            level.is_some() && *level_by_binary.entry(&node.binary).or_insert(level) == level
         })
     }
 
     /// Publishes the current node URLs to the clients.
-    pub fn publish(&self) {
+    pub fn publish_targets(&self) {
         let urls = self.nodes.values().map(|node| node.url.clone()).collect();
         *self.targets.lock().unwrap_or_else(PoisonError::into_inner) = urls;
     }
@@ -124,15 +126,15 @@ impl Cluster {
 
     /// Waits until a node is ready.
     pub async fn ready(&mut self, slot: usize) -> Result<()> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
         let api = self.api.clone();
         let node = self.node(slot)?;
         while !api.ready(&node.url).await {
             if let Some(status) = node.exit_status() {
-                return Err(broken!("{} exited during startup: {status}", node.name));
+                return Err(violation_error!("{} exited during startup: {status}", node.name));
             }
             if Instant::now() > deadline {
-                return Err(broken!("{} is not ready after {SETTLE_TIMEOUT:?}", node.name));
+                return Err(violation_error!("{} is not ready after {STABILISE_TIMEOUT:?}", node.name));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -157,7 +159,7 @@ impl Cluster {
         let node = self.node(slot)?;
         let status = node.wait(STOP_TIMEOUT).await?;
         if status != "exit status: 0" {
-            return Err(broken!("{} exited with {status} after SIGTERM", node.name));
+            return Err(violation_error!("{} exited with {status} after SIGTERM", node.name));
         }
         Ok(())
     }
@@ -190,9 +192,9 @@ impl Cluster {
         let mut ids: BTreeMap<u64, usize> = BTreeMap::new();
         for node in self.nodes.values() {
             let Ok(status) = self.api.status(&node.url).await else { continue };
-            for of in list(&status, "nodes") {
-                let slot = self.nodes.values().find(|n| of["name"] == n.name.as_str());
-                if let (Some(id), Some(slot)) = (of["id"].as_u64(), slot) {
+            for entry in list(&status, "nodes") {
+                let slot = self.nodes.values().find(|n| entry["name"] == n.name.as_str());
+                if let (Some(id), Some(slot)) = (entry["id"].as_u64(), slot) {
                     ids.insert(id, slot.slot);
                 }
             }
@@ -211,32 +213,34 @@ impl Cluster {
 
     /// Waits until every shard's membership matches its placement, according to every node that hosts a replica of it.
     pub async fn wait_until_stable(&mut self) -> Result<()> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
         loop {
-            let mut unstable = None;
+            let mut reason = None;
             for node in self.nodes.values_mut() {
                 node.check_running()?;
             }
             for node in self.nodes.values() {
-                unstable = match self.api.status(&node.url).await {
-                    Ok(status) => unsettled(&status, self.nodes.len()).map(|text| format!("{}: {text}", node.name)),
+                reason = match self.api.status(&node.url).await {
+                    Ok(status) => {
+                        instability_reason(&status, self.nodes.len()).map(|text| format!("{}: {text}", node.name))
+                    }
                     Err(e) => Some(format!("{}: {e:#}", node.name)),
                 };
-                if unstable.is_some() {
+                if reason.is_some() {
                     break;
                 }
             }
-            let Some(unstable) = unstable else { return Ok(()) };
+            let Some(reason) = reason else { return Ok(()) };
             if Instant::now() > deadline {
-                return Err(broken!("the cluster did not stabilise within {SETTLE_TIMEOUT:?}: {unstable}"));
+                return Err(violation_error!("the cluster did not stabilise within {STABILISE_TIMEOUT:?}: {reason}"));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
 
     /// Requests a cluster change, trying the running nodes until one accepts it.
-    pub async fn change(&self, path: &str, form: &[(&str, &str)]) -> Result<()> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+    pub async fn request_change(&self, path: &str, form: &[(&str, &str)]) -> Result<()> {
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
         loop {
             let mut error = anyhow::anyhow!("no node is running");
             for node in self.nodes.values().filter(|node| node.is_running() && !node.paused) {
@@ -255,31 +259,36 @@ impl Cluster {
     /// Flushes every node to the bucket.
     pub async fn flush(&self) -> Result<()> {
         for node in self.nodes.values() {
-            let flushed = self.api.admin(&node.url, "flush", &[], SETTLE_TIMEOUT).await;
-            flushed.with_context(|| format!("flush of {}", node.name))?;
+            let result = self.api.admin(&node.url, "flush", &[], STABILISE_TIMEOUT).await;
+            result.with_context(|| format!("flush of {}", node.name))?;
         }
         Ok(())
     }
 
     /// Waits until a node holds no shard replicas.
     pub async fn wait_until_drained(&self, name: &str) -> Result<()> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
         loop {
-            let mut holds = BTreeSet::new();
+            let mut remaining_groups = BTreeSet::new();
             for node in self.nodes.values() {
                 let Ok(status) = self.api.status(&node.url).await else { continue };
                 let id = list(&status, "nodes").find(|n| n["name"] == name).map(|n| n["id"].clone());
-                let on = |of: &Value| of.as_array().into_iter().flatten().any(|r| Some(&r["node"]) == id.as_ref());
+                let includes_node = |replicas: &Value| {
+                    replicas.as_array().into_iter().flatten().any(|r| Some(&r["node"]) == id.as_ref())
+                };
                 // Skip meta: every node keeps its meta replica until it is removed.
                 let shards = list(&status, "groups").filter(|group| group["shard"].is_u64());
-                let held = shards.filter(|group| on(&group["replicas"]) || on(&group["members"]));
-                holds.extend(held.map(|group| group["group"].to_string()));
+                let hosted_groups =
+                    shards.filter(|group| includes_node(&group["replicas"]) || includes_node(&group["members"]));
+                remaining_groups.extend(hosted_groups.map(|group| group["group"].to_string()));
             }
-            if holds.is_empty() {
+            if remaining_groups.is_empty() {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(broken!("{name} still holds {holds:?} {SETTLE_TIMEOUT:?} after it was drained"));
+                return Err(violation_error!(
+                    "{name} still holds {remaining_groups:?} {STABILISE_TIMEOUT:?} after it was drained"
+                ));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
@@ -302,24 +311,24 @@ fn levels(status: &Value) -> BTreeMap<String, u64> {
 }
 
 /// Describes why a cluster of `nodes` nodes is not stable yet, or returns `None` if it is.
-fn unsettled(status: &Value, nodes: usize) -> Option<String> {
-    let known = list(status, "nodes").count();
-    if known != nodes {
-        return Some(format!("{known} nodes are listed, expected {nodes}"));
+fn instability_reason(status: &Value, nodes: usize) -> Option<String> {
+    let listed_nodes = list(status, "nodes").count();
+    if listed_nodes != nodes {
+        return Some(format!("{listed_nodes} nodes are listed, expected {nodes}"));
     }
     let active = list(status, "nodes").filter(|node| node["status"] == "active").count() as u64;
-    let wanted = status["replication"].as_u64().unwrap_or(3).min(active);
-    let wanted = if wanted.is_multiple_of(2) { wanted.saturating_sub(1) } else { wanted };
+    let min_replicas = status["replication"].as_u64().unwrap_or(3).min(active);
+    let min_replicas = if min_replicas.is_multiple_of(2) { min_replicas.saturating_sub(1) } else { min_replicas };
     let ids = |replicas: &Value| -> BTreeSet<String> {
         replicas.as_array().into_iter().flatten().map(|r| r["replica"].to_string()).collect()
     };
-    let wrong = list(status, "groups").filter(|group| group["shard"].is_u64()).find(|group| {
+    let unstable_group = list(status, "groups").filter(|group| group["shard"].is_u64()).find(|group| {
         let replicas = ids(&group["replicas"]);
-        let here = !group["members"].is_null();
-        let settled = ids(&group["members"]) == replicas && !group["leader"].is_null();
-        (replicas.len() as u64) < wanted || (here && !settled)
+        let is_local = !group["members"].is_null();
+        let is_stable = ids(&group["members"]) == replicas && !group["leader"].is_null();
+        (replicas.len() as u64) < min_replicas || (is_local && !is_stable)
     });
-    wrong.map(ToString::to_string)
+    unstable_group.map(ToString::to_string)
 }
 
 #[cfg(test)]
@@ -330,13 +339,13 @@ mod tests {
 
     #[test]
     fn a_group_with_missing_members_is_not_stable() {
-        let of = |members: &[u64]| {
+        let status_with = |members: &[u64]| {
             let replicas = |ids: &[u64]| ids.iter().map(|id| json!({"replica": id, "node": id})).collect::<Vec<_>>();
             json!({"replication": 3, "nodes": [{"status": "active"}, {"status": "active"}, {"status": "active"}],
                 "groups": [{"shard": 0, "replicas": replicas(&[1, 2, 3]), "members": replicas(members), "leader": 1}]})
         };
-        assert_eq!(unsettled(&of(&[1, 2, 3]), 3), None);
-        assert!(unsettled(&of(&[1, 2]), 3).is_some());
-        assert!(unsettled(&of(&[1, 2, 3]), 2).is_some());
+        assert_eq!(instability_reason(&status_with(&[1, 2, 3]), 3), None);
+        assert!(instability_reason(&status_with(&[1, 2]), 3).is_some());
+        assert!(instability_reason(&status_with(&[1, 2, 3]), 2).is_some());
     }
 }

@@ -35,7 +35,7 @@ pub struct Delay {
 impl Delay {
     /// Starts delaying a node's traffic in both directions.
     pub async fn begin(slot: usize) -> Result<Self> {
-        let [here, there] = [device(TAP_DEVICES[0])?, device(TAP_DEVICES[1])?].map(Arc::new);
+        let [main_tap, delay_tap] = [device(TAP_DEVICES[0])?, device(TAP_DEVICES[1])?].map(Arc::new);
         ip(&format!("link add {DELAY_BRIDGE} type bridge")).await?;
         ip(&format!("link set {} master br0 up", TAP_DEVICES[0])).await?;
         ip(&format!("link set {} master {DELAY_BRIDGE} up", TAP_DEVICES[1])).await?;
@@ -45,7 +45,7 @@ impl Delay {
         let forwarder = |from: &Arc<AsyncDevice>, to: &Arc<AsyncDevice>| {
             tokio::spawn(forward_delayed(Arc::clone(from), Arc::clone(to), Arc::clone(&frames)))
         };
-        let forwarders = [forwarder(&here, &there), forwarder(&there, &here)];
+        let forwarders = [forwarder(&main_tap, &delay_tap), forwarder(&delay_tap, &main_tap)];
         Ok(Self { slot, frames, forwarders })
     }
 
@@ -79,8 +79,8 @@ async fn forward_delayed(from: Arc<AsyncDevice>, to: Arc<AsyncDevice>, frames: A
 }
 
 fn device(name: &str) -> Result<AsyncDevice> {
-    let built = DeviceBuilder::new().name(name).layer(Layer::L2).build_async();
-    built.with_context(|| format!("creating the TAP device {name}"))
+    let result = DeviceBuilder::new().name(name).layer(Layer::L2).build_async();
+    result.with_context(|| format!("creating the TAP device {name}"))
 }
 
 async fn ip(args: &str) -> Result<()> {

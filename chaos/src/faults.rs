@@ -24,15 +24,15 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::process::Command;
 
-use crate::broken;
 use crate::bucket::BucketFault;
 use crate::cluster::Cluster;
 use crate::delay::Delay;
 use crate::hosts::run;
 use crate::schedule::{FaultKind, ScheduledFault};
+use crate::violation_error;
 
-/// Share of a node's packets that are lost.
-const LOSS_PER_CENT: u32 = 30;
+/// The percentage of a node's packets that are dropped.
+const LOSS_PERCENT: u32 = 30;
 /// How long a node may take to notice that its clock is off.
 const SKEW_DETECTION_TIME: Duration = Duration::from_secs(5);
 /// Disk capacity of the node used for the disk-full fault.
@@ -55,25 +55,25 @@ pub struct FaultOutcome {
 }
 
 /// Injects one fault and heals it.
-pub async fn inject(cluster: &mut Cluster, step: ScheduledFault, rng: &mut StdRng) -> Result<FaultOutcome> {
-    let leads = cluster.leader_counts().await;
+pub async fn inject(cluster: &mut Cluster, fault: ScheduledFault, rng: &mut StdRng) -> Result<FaultOutcome> {
+    let leader_counts = cluster.leader_counts().await;
     let slots = cluster.slots();
-    let leading: Vec<usize> = slots.iter().copied().filter(|slot| leads.contains_key(slot)).collect();
-    let victim = *leading.choose(rng).or(slots.choose(rng)).context("there is no node")?;
-    let hold = Duration::from_millis(step.hold_ms);
-    let (hit, evidence) = match step.kind {
+    let leaders: Vec<usize> = slots.iter().copied().filter(|slot| leader_counts.contains_key(slot)).collect();
+    let victim = *leaders.choose(rng).or(slots.choose(rng)).context("there is no node")?;
+    let hold = Duration::from_millis(fault.hold_ms);
+    let (victims, evidence) = match fault.kind {
         FaultKind::KillLeader => kill(cluster, vec![victim], hold).await?,
         FaultKind::KillMajority => {
-            let mut hit = slots.clone();
-            hit.shuffle(rng);
-            hit.truncate(slots.len() / 2 + 1);
-            kill(cluster, hit, hold).await?
+            let mut victims = slots.clone();
+            victims.shuffle(rng);
+            victims.truncate(slots.len() / 2 + 1);
+            kill(cluster, victims, hold).await?
         }
         FaultKind::KillAll => kill(cluster, slots, hold).await?,
         FaultKind::Pause => pause(cluster, victim, hold).await?,
-        FaultKind::Cut | FaultKind::CutOneWay => cut(cluster, step, victim, rng).await?,
+        FaultKind::Cut | FaultKind::CutOneWay => cut(cluster, fault, victim, rng).await?,
         FaultKind::Loss => {
-            cluster.setup.hosts.drop_packets(victim, LOSS_PER_CENT).await?;
+            cluster.setup.hosts.drop_packets(victim, LOSS_PERCENT).await?;
             tokio::time::sleep(hold).await;
             (vec![victim], heal_network(cluster).await?)
         }
@@ -83,14 +83,14 @@ pub async fn inject(cluster: &mut Cluster, step: ScheduledFault, rng: &mut StdRn
             let frames = delay.end().await?;
             (vec![victim], (frames > 0).then(|| format!("{frames} frames delayed")))
         }
-        FaultKind::DiskFull => disk_full(cluster, hold).await?,
-        FaultKind::SyncFails => sync_fails(cluster, victim).await?,
-        FaultKind::Rolling => rolling(cluster).await?,
+        FaultKind::DiskFull => fill_disk(cluster, hold).await?,
+        FaultKind::SyncFails => fail_fsync(cluster, victim).await?,
+        FaultKind::Rolling => rolling_restart(cluster).await?,
         FaultKind::Replace => replace(cluster, victim, hold, rng.random()).await?,
         FaultKind::Grow => grow(cluster).await?,
         FaultKind::Shrink => shrink(cluster, rng).await?,
-        FaultKind::Upgrade | FaultKind::Downgrade => switch_release(cluster, step.kind).await?,
-        FaultKind::JoinNewer | FaultKind::JoinOlder => join(cluster, step.kind).await?,
+        FaultKind::Upgrade | FaultKind::Downgrade => switch_release(cluster, fault.kind).await?,
+        FaultKind::JoinNewer | FaultKind::JoinOlder => join(cluster, fault.kind).await?,
         FaultKind::BucketUnavailable => bucket(cluster, BucketFault::Unavailable, hold).await?,
         FaultKind::BucketSlow => bucket(cluster, BucketFault::Slow, hold).await?,
         FaultKind::BucketFails => bucket(cluster, BucketFault::Failing, hold).await?,
@@ -98,19 +98,19 @@ pub async fn inject(cluster: &mut Cluster, step: ScheduledFault, rng: &mut StdRn
             skew(cluster, victim, hold, if rng.random() { 1 } else { -1 } * rng.random_range(60..=300)).await?
         }
     };
-    let groups_led = hit.iter().filter_map(|slot| leads.get(slot)).sum();
-    Ok(FaultOutcome { kind: step.kind, victims: format!("{hit:?}"), groups_led, evidence })
+    let groups_led = victims.iter().filter_map(|slot| leader_counts.get(slot)).sum();
+    Ok(FaultOutcome { kind: fault.kind, victims: format!("{victims:?}"), groups_led, evidence })
 }
 
 /// The affected address slots, and the evidence.
 type FaultEffect = (Vec<usize>, Option<String>);
 
-async fn kill(cluster: &mut Cluster, hit: Vec<usize>, hold: Duration) -> Result<FaultEffect> {
-    cluster.kill(&hit).await?;
+async fn kill(cluster: &mut Cluster, victims: Vec<usize>, hold: Duration) -> Result<FaultEffect> {
+    cluster.kill(&victims).await?;
     tokio::time::sleep(hold).await;
-    cluster.start(&hit).await?;
-    let evidence = format!("{} processes ended by signal 9", hit.len());
-    Ok((hit, Some(evidence)))
+    cluster.start(&victims).await?;
+    let evidence = format!("{} processes ended by signal 9", victims.len());
+    Ok((victims, Some(evidence)))
 }
 
 async fn pause(cluster: &mut Cluster, victim: usize, hold: Duration) -> Result<FaultEffect> {
@@ -118,28 +118,28 @@ async fn pause(cluster: &mut Cluster, victim: usize, hold: Duration) -> Result<F
     tokio::time::sleep(hold).await;
     let pid = cluster.node(victim)?.pid().unwrap_or_default();
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let stopped = stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'));
+    let is_stopped = stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T'));
     cluster.signal(&[victim], "CONT").await?;
     cluster.ready(victim).await?;
-    Ok((vec![victim], stopped.then(|| format!("process {pid} was stopped"))))
+    Ok((vec![victim], is_stopped.then(|| format!("process {pid} was stopped"))))
 }
 
 /// Cuts the links of one node, or those between two, in one or both directions.
-async fn cut(cluster: &mut Cluster, step: ScheduledFault, victim: usize, rng: &mut StdRng) -> Result<FaultEffect> {
+async fn cut(cluster: &mut Cluster, fault: ScheduledFault, victim: usize, rng: &mut StdRng) -> Result<FaultEffect> {
     let mut others: Vec<usize> = cluster.slots().into_iter().filter(|slot| *slot != victim).collect();
     if rng.random_bool(0.4) {
         others.shuffle(rng);
         others.truncate(1);
     }
     let mut links: Vec<(usize, usize)> = others.iter().map(|other| (victim, *other)).collect();
-    let back: Vec<(usize, usize)> = links.iter().map(|(a, b)| (*b, *a)).collect();
-    match step.kind {
-        FaultKind::CutOneWay if rng.random() => links = back,
+    let reverse_links: Vec<(usize, usize)> = links.iter().map(|(a, b)| (*b, *a)).collect();
+    match fault.kind {
+        FaultKind::CutOneWay if rng.random() => links = reverse_links,
         FaultKind::CutOneWay => {}
-        _ => links.extend(back),
+        _ => links.extend(reverse_links),
     }
     cluster.setup.hosts.cut(&links).await?;
-    tokio::time::sleep(Duration::from_millis(step.hold_ms)).await;
+    tokio::time::sleep(Duration::from_millis(fault.hold_ms)).await;
     let evidence = heal_network(cluster).await?.map(|text| format!("{links:?}: {text}"));
     Ok((vec![victim], evidence))
 }
@@ -157,13 +157,13 @@ pub async fn mount(dir: &Path) -> Result<()> {
     run(Command::new("mount").args(["-t", "tmpfs", "-o", &size, "chaos"]).arg(dir), None).await.map(drop)
 }
 
-async fn disk_full(cluster: &mut Cluster, hold: Duration) -> Result<FaultEffect> {
+async fn fill_disk(cluster: &mut Cluster, hold: Duration) -> Result<FaultEffect> {
     let mounts = std::fs::read_to_string("/proc/self/mounts")?;
-    let on = |slot: &usize| {
+    let has_tmpfs = |slot: &usize| {
         let dir = cluster.setup.dir.join(format!("n{slot}"));
         mounts.lines().any(|line| line.split(' ').nth(1) == dir.to_str())
     };
-    let Some(victim) = cluster.slots().into_iter().find(on) else { return Ok((Vec::new(), None)) };
+    let Some(victim) = cluster.slots().into_iter().find(has_tmpfs) else { return Ok((Vec::new(), None)) };
     let setup = cluster.setup.clone();
     cluster.node(victim)?.check_running()?;
     let dir = cluster.node(victim)?.dir(&setup);
@@ -173,20 +173,20 @@ async fn disk_full(cluster: &mut Cluster, hold: Duration) -> Result<FaultEffect>
         df
     };
     let number = |text: String| text.lines().nth(1).and_then(|line| line.trim().parse::<u64>().ok());
-    let used = number(run(&mut df("used"), None).await?).context("cannot parse the output of df")?;
+    let used_kib = number(run(&mut df("used"), None).await?).context("cannot parse the output of df")?;
     let resize = |kib: u64| {
         let mut mount = Command::new("mount");
         mount.args(["-o", &format!("remount,size={kib}k")]).arg(&dir);
         mount
     };
     // Leave only one free page.
-    run(&mut resize(used + 4), None).await?;
+    run(&mut resize(used_kib + 4), None).await?;
     tokio::time::sleep(hold).await;
-    let left = number(run(&mut df("avail"), None).await?);
+    let free_kib = number(run(&mut df("avail"), None).await?);
     run(&mut resize(DISK_MIB * 1024), None).await?;
-    let ended = cluster.node(victim)?.exit_status();
-    let mut evidence = (left == Some(0)).then(|| "no byte left".to_owned());
-    if let Some(status) = ended {
+    let exit_status = cluster.node(victim)?.exit_status();
+    let mut evidence = (free_kib == Some(0)).then(|| "no space left".to_owned());
+    if let Some(status) = exit_status {
         evidence = Some(format!("exited with {status}"));
         cluster.node(victim)?.wait(EXIT_TIMEOUT).await?;
         cluster.start(&[victim]).await?;
@@ -196,7 +196,7 @@ async fn disk_full(cluster: &mut Cluster, hold: Duration) -> Result<FaultEffect>
 }
 
 /// Makes every fsync of a node fail. The node must exit, because the state of its disk is then unknown.
-async fn sync_fails(cluster: &mut Cluster, victim: usize) -> Result<FaultEffect> {
+async fn fail_fsync(cluster: &mut Cluster, victim: usize) -> Result<FaultEffect> {
     let node = cluster.node(victim)?;
     node.check_running()?;
     let pid = node.pid().context("the node is not running")?.to_string();
@@ -209,12 +209,12 @@ async fn sync_fails(cluster: &mut Cluster, victim: usize) -> Result<FaultEffect>
         .kill_on_drop(true)
         .spawn()
         .context("starting strace")?;
-    let ended = node.wait(EXIT_TIMEOUT).await;
+    let exit_status = node.wait(EXIT_TIMEOUT).await;
     strace.start_kill().context("stopping strace")?;
     strace.wait().await?;
     let name = node.name.clone();
-    let Ok(status) = ended else {
-        return Err(broken!("{name} is still running {EXIT_TIMEOUT:?} after its fsync began to fail"));
+    let Ok(status) = exit_status else {
+        return Err(violation_error!("{name} is still running {EXIT_TIMEOUT:?} after its fsync began to fail"));
     };
     cluster.start(&[victim]).await?;
     Ok((vec![victim], Some(format!("exited with {status}"))))
@@ -225,11 +225,11 @@ async fn bucket(cluster: &Cluster, fault: BucketFault, hold: Duration) -> Result
     cluster.setup.bucket.set(Some(fault));
     // The flush may fail: the data is flushed again and checked at the end of the run.
     let _ = tokio::time::timeout(hold, cluster.flush()).await;
-    let hit = cluster.setup.bucket.set(None);
-    Ok((Vec::new(), (hit > 0).then(|| format!("{hit} requests affected"))))
+    let affected_requests = cluster.setup.bucket.set(None);
+    Ok((Vec::new(), (affected_requests > 0).then(|| format!("{affected_requests} requests affected"))))
 }
 
-async fn rolling(cluster: &mut Cluster) -> Result<FaultEffect> {
+async fn rolling_restart(cluster: &mut Cluster) -> Result<FaultEffect> {
     let slots = cluster.slots();
     for slot in &slots {
         cluster.stop(*slot).await?;
@@ -238,31 +238,31 @@ async fn rolling(cluster: &mut Cluster) -> Result<FaultEffect> {
     Ok((slots, Some("all stopped gracefully".to_owned())))
 }
 
-async fn replace(cluster: &mut Cluster, victim: usize, hold: Duration, first_remove: bool) -> Result<FaultEffect> {
+async fn replace(cluster: &mut Cluster, victim: usize, hold: Duration, removes_first: bool) -> Result<FaultEffect> {
     if cluster.slots().len() < 3 {
         bail!("the last copy of a sample may be on the node that is replaced");
     }
     cluster.wait_until_stable().await?;
     let setup = cluster.setup.clone();
     cluster.kill(&[victim]).await?;
-    let old = cluster.node(victim)?.name.clone();
+    let old_name = cluster.node(victim)?.name.clone();
     for entry in std::fs::read_dir(cluster.node(victim)?.dir(&setup))? {
         std::fs::remove_dir_all(entry?.path())?;
     }
     tokio::time::sleep(hold).await;
-    let fresh = cluster.new_node(victim);
-    let name = fresh.name.clone();
-    cluster.nodes.insert(victim, fresh);
-    let form = [("node", old.as_str()), ("force", "true"), FEWER_COPIES];
-    if first_remove {
-        cluster.change("remove", &form).await?;
+    let new_node = cluster.new_node(victim);
+    let name = new_node.name.clone();
+    cluster.nodes.insert(victim, new_node);
+    let form = [("node", old_name.as_str()), ("force", "true"), FEWER_COPIES];
+    if removes_first {
+        cluster.request_change("remove", &form).await?;
         cluster.start(&[victim]).await?;
     } else {
         cluster.start(&[victim]).await?;
-        cluster.change("remove", &form).await?;
+        cluster.request_change("remove", &form).await?;
     }
     cluster.wait_until_stable().await?;
-    Ok((vec![victim], Some(format!("{old} became {name}"))))
+    Ok((vec![victim], Some(format!("{old_name} became {name}"))))
 }
 
 async fn grow(cluster: &mut Cluster) -> Result<FaultEffect> {
@@ -296,7 +296,7 @@ async fn join(cluster: &mut Cluster, kind: FaultKind) -> Result<FaultEffect> {
     node.binary = if kind == FaultKind::JoinNewer { newer } else { older };
     cluster.nodes.insert(slot, node);
     cluster.start(&[slot]).await?;
-    cluster.publish();
+    cluster.publish_targets();
     cluster.wait_until_stable().await?;
     let levels = cluster.protocol_levels().await?;
     Ok((vec![slot], Some(format!("{} nodes, protocol levels are {levels:?}", cluster.slots().len()))))
@@ -308,19 +308,19 @@ async fn shrink(cluster: &mut Cluster, rng: &mut StdRng) -> Result<FaultEffect> 
     let victim = *slots.choose(rng).context("there is no node")?;
     let setup = cluster.setup.clone();
     let name = cluster.node(victim)?.name.clone();
-    cluster.change("drain", &[("node", &name), FEWER_COPIES]).await?;
+    cluster.request_change("drain", &[("node", &name), FEWER_COPIES]).await?;
     cluster.wait_until_drained(&name).await?;
     // Direct clients to the other nodes before removing this one.
-    let mut gone = cluster.nodes.remove(&victim).context("the node is not in the cluster")?;
-    cluster.publish();
+    let mut leaving_node = cluster.nodes.remove(&victim).context("the node is not in the cluster")?;
+    cluster.publish_targets();
     tokio::time::sleep(Duration::from_secs(6)).await;
-    let removed = cluster.change("remove", &[("node", &name)]).await;
-    if removed.is_ok() {
-        crate::node::signal(&mut [&mut gone], "TERM").await?;
-        gone.wait(EXIT_TIMEOUT * 3).await?;
-        std::fs::remove_dir_all(gone.dir(&setup).join("data"))?;
+    let result = cluster.request_change("remove", &[("node", &name)]).await;
+    if result.is_ok() {
+        crate::node::signal(&mut [&mut leaving_node], "TERM").await?;
+        leaving_node.wait(EXIT_TIMEOUT * 3).await?;
+        std::fs::remove_dir_all(leaving_node.dir(&setup).join("data"))?;
     }
-    removed?;
+    result?;
     cluster.wait_until_stable().await?;
     Ok((vec![victim], Some(format!("{} nodes", slots.len() - 1))))
 }
@@ -334,6 +334,6 @@ async fn skew(cluster: &mut Cluster, victim: usize, hold: Duration, seconds: i32
     let offset = cluster.clock_offset(victim).await;
     std::fs::write(&file, "+0s\n")?;
     let offset = offset?;
-    let seen = (offset - f64::from(seconds)).abs() < 10.0;
-    Ok((vec![victim], seen.then(|| format!("its clock was {offset:+.0} s off"))))
+    let is_detected = (offset - f64::from(seconds)).abs() < 10.0;
+    Ok((vec![victim], is_detected.then(|| format!("its clock was {offset:+.0} s off"))))
 }

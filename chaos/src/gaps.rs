@@ -21,18 +21,18 @@ pub fn longest(successes: &[u64], from: u64, to: u64) -> u64 {
 /// The percentage of seconds between `from` and `to` with at least one success.
 pub fn availability(successes: &[u64], from: u64, to: u64) -> f64 {
     let seconds = (to.saturating_sub(from) / 1000).max(1);
-    let alive = (0..seconds).filter(|second| {
+    let available_seconds = (0..seconds).filter(|second| {
         let begin = from + second * 1000;
         let at = successes.partition_point(|t| *t < begin);
         successes.get(at).is_some_and(|t| *t < begin + 1000)
     });
-    alive.count() as f64 * 100.0 / seconds as f64
+    available_seconds.count() as f64 * 100.0 / seconds as f64
 }
 
-/// The `per_cent` percentile of `values`; 0 if there are none.
-pub fn quantile(values: &mut [u64], per_cent: usize) -> u64 {
+/// The `percent` percentile of `values`; 0 if there are none.
+pub fn percentile(values: &mut [u64], percent: usize) -> u64 {
     values.sort_unstable();
-    let rank = (values.len() * per_cent).div_ceil(100).max(1) - 1;
+    let rank = (values.len() * percent).div_ceil(100).max(1) - 1;
     values.get(rank).copied().unwrap_or(0)
 }
 
@@ -57,9 +57,9 @@ mod tests {
     }
 
     #[test]
-    fn a_quantile_is_one_of_the_values() {
-        assert_eq!(quantile(&mut [5, 1, 3], 50), 3);
-        assert_eq!(quantile(&mut [5, 1, 3], 99), 5);
-        assert_eq!(quantile(&mut [], 99), 0);
+    fn a_percentile_is_one_of_the_values() {
+        assert_eq!(percentile(&mut [5, 1, 3], 50), 3);
+        assert_eq!(percentile(&mut [5, 1, 3], 99), 5);
+        assert_eq!(percentile(&mut [], 99), 0);
     }
 }

@@ -25,7 +25,7 @@ pub struct WorkloadShape {
     pub seed: u64,
     /// Timestamp of step 0, Unix milliseconds.
     pub base: i64,
-    /// Milliseconds from step to step.
+    /// The interval between two steps.
     pub step_ms: i64,
     pub batches: usize,
     /// Number of series per batch.
@@ -40,14 +40,14 @@ impl WorkloadShape {
 
     /// The step whose timestamp is exactly `t`, if any.
     pub fn step(&self, t: i64) -> Option<usize> {
-        let past = t - self.base;
-        (past >= 0 && past % self.step_ms == 0).then_some((past / self.step_ms) as usize)
+        let elapsed_ms = t - self.base;
+        (elapsed_ms >= 0 && elapsed_ms % self.step_ms == 0).then_some((elapsed_ms / self.step_ms) as usize)
     }
 
     /// The value of a series at `t`: an integer that is very likely unique to that sample.
     pub fn value(&self, batch: usize, series: usize, t: i64) -> f64 {
         let key = self.seed ^ (t as u64) ^ ((batch as u64) << 52) ^ ((series as u64) << 44);
-        // The finalizer of splitmix64: all bits of the key reach all bits that are kept.
+        // The finalizer of splitmix64, so that every bit of the key affects every bit of the result.
         let mixed = (key ^ (key >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((mixed ^ (mixed >> 31)) >> 12) as f64
@@ -67,7 +67,7 @@ impl History {
     }
 
     /// Records that a step is being sent or retried.
-    pub fn sending(&mut self, batch: usize, step: usize) {
+    pub fn record_attempt(&mut self, batch: usize, step: usize) {
         let outcomes = &mut self.outcomes[batch];
         if outcomes.len() <= step {
             outcomes.resize(step + 1, WriteOutcome::Never);
@@ -92,10 +92,10 @@ impl History {
         self.outcomes.iter().map(Vec::len).max().unwrap_or(0)
     }
 
-    /// The last acknowledged step of a batch that is not after `before`.
-    pub fn last_ok(&self, batch: usize, before: usize) -> Option<usize> {
+    /// The last acknowledged step of a batch, up to and including `max_step`.
+    pub fn last_acked_step(&self, batch: usize, max_step: usize) -> Option<usize> {
         let outcomes = &self.outcomes[batch];
-        let end = outcomes.len().min(before + 1);
+        let end = outcomes.len().min(max_step + 1);
         outcomes[..end].iter().rposition(|o| *o == WriteOutcome::Ok)
     }
 

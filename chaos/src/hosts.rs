@@ -20,7 +20,7 @@ const RULES: &str = "table bridge chaos {
 ";
 
 /// The bridge's own address, in the network of all nodes.
-const SWITCH: &str = "10.77.0.254";
+const BRIDGE_ADDRESS: &str = "10.77.0.254";
 
 #[derive(Debug, Clone)]
 pub enum Hosts {
@@ -34,31 +34,32 @@ impl Hosts {
     /// Creates one namespace for the bridge and one for each of `n` nodes.
     pub async fn create(n: usize) -> Result<Self> {
         let prefix = format!("mlc{}", std::process::id());
-        let this = Self::Namespaces(prefix.clone());
-        let created = this.set_up(&prefix, n).await;
-        if created.is_err() {
-            this.remove(n).await;
+        let hosts = Self::Namespaces(prefix.clone());
+        let result = hosts.set_up(&prefix, n).await;
+        if result.is_err() {
+            hosts.remove(n).await;
         }
-        created.map(|()| this)
+        result.map(|()| hosts)
     }
 
     async fn set_up(&self, prefix: &str, n: usize) -> Result<()> {
-        let switch = format!("{prefix}sw");
-        ip(&["netns", "add", &switch]).await?;
-        ip(&["-n", &switch, "link", "add", "br0", "type", "bridge"]).await?;
-        ip(&["-n", &switch, "addr", "add", &format!("{SWITCH}/24"), "dev", "br0"]).await?;
-        ip(&["-n", &switch, "link", "set", "br0", "up"]).await?;
-        ip(&["-n", &switch, "link", "set", "lo", "up"]).await?;
+        let bridge_ns = format!("{prefix}sw");
+        ip(&["netns", "add", &bridge_ns]).await?;
+        ip(&["-n", &bridge_ns, "link", "add", "br0", "type", "bridge"]).await?;
+        ip(&["-n", &bridge_ns, "addr", "add", &format!("{BRIDGE_ADDRESS}/24"), "dev", "br0"]).await?;
+        ip(&["-n", &bridge_ns, "link", "set", "br0", "up"]).await?;
+        ip(&["-n", &bridge_ns, "link", "set", "lo", "up"]).await?;
         for slot in 0..n {
             let (ns, port) = (format!("{prefix}n{slot}"), port(slot));
             ip(&["netns", "add", &ns]).await?;
-            ip(&["link", "add", "v0", "netns", &ns, "type", "veth", "peer", "name", &port, "netns", &switch]).await?;
-            ip(&["-n", &switch, "link", "set", &port, "master", "br0", "up"]).await?;
+            ip(&["link", "add", "v0", "netns", &ns, "type", "veth", "peer", "name", &port, "netns", &bridge_ns])
+                .await?;
+            ip(&["-n", &bridge_ns, "link", "set", &port, "master", "br0", "up"]).await?;
             ip(&["-n", &ns, "addr", "add", &format!("10.77.0.{}/24", slot + 1), "dev", "v0"]).await?;
             ip(&["-n", &ns, "link", "set", "v0", "up"]).await?;
             ip(&["-n", &ns, "link", "set", "lo", "up"]).await?;
         }
-        run(Command::new("ip").args(["netns", "exec", &switch, "nft", "-f", "-"]), Some(RULES)).await.map(drop)
+        run(Command::new("ip").args(["netns", "exec", &bridge_ns, "nft", "-f", "-"]), Some(RULES)).await.map(drop)
     }
 
     /// Removes the namespaces from [`Self::create`], killing any of this run's processes left in them.
@@ -94,13 +95,13 @@ impl Hosts {
     /// The address that the bucket listens on.
     pub fn bucket(&self) -> &'static str {
         match self {
-            Self::Namespaces(_) => SWITCH,
+            Self::Namespaces(_) => BRIDGE_ADDRESS,
             Self::Loopback(_) => "127.0.0.1",
         }
     }
 
     /// The command prefix that enters a node's namespace.
-    pub fn enter(&self, slot: usize) -> Vec<String> {
+    pub fn command_prefix(&self, slot: usize) -> Vec<String> {
         match self {
             Self::Namespaces(prefix) => {
                 ["ip", "netns", "exec", &format!("{prefix}n{slot}")].map(str::to_owned).to_vec()
@@ -116,9 +117,9 @@ impl Hosts {
     }
 
     /// Drops this percentage of the packets that a node sends to the others.
-    pub async fn drop_packets(&self, slot: usize, per_cent: u32) -> Result<()> {
+    pub async fn drop_packets(&self, slot: usize, percent: u32) -> Result<()> {
         nft(&format!(
-            "add rule bridge chaos loss iifname {} numgen random mod 100 < {per_cent} counter drop\n",
+            "add rule bridge chaos loss iifname {} numgen random mod 100 < {percent} counter drop\n",
             port(slot)
         ))
         .await
@@ -150,20 +151,20 @@ async fn nft(script: &str) -> Result<()> {
 
 /// Runs a command and returns its standard output. An error includes its standard error.
 pub async fn run(command: &mut Command, input: Option<&str>) -> Result<String> {
-    let shown = format!("{:?}", command.as_std());
+    let command_line = format!("{:?}", command.as_std());
     let stdin = if input.is_some() { Stdio::piped() } else { Stdio::null() };
     let mut child = command
         .stdin(stdin)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("starting {shown}"))?;
+        .with_context(|| format!("starting {command_line}"))?;
     if let (Some(input), Some(mut stdin)) = (input, child.stdin.take()) {
         stdin.write_all(input.as_bytes()).await?;
     }
     let output = child.wait_with_output().await?;
     if !output.status.success() {
-        bail!("{shown}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+        bail!("{command_line}: {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

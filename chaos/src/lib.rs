@@ -6,6 +6,8 @@
 //! - *profile*: the cluster size, faults and availability targets of a run.
 //! - *violation*: a broken guarantee, which makes a run invalid.
 //! - *address slot*: the index that determines a node's address and directory.
+//! - *batch*: a set of series that are written in one request.
+//! - *step*: one of the evenly spaced timestamps at which every batch is written.
 //!
 //! *Flow:*
 //! 1. Create network namespaces and re-execute inside them, or fall back to loopback.
@@ -53,20 +55,20 @@ const FAKETIME: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketime.so.1";
 
 /// A violated guarantee about the cluster as a whole.
 #[derive(Debug)]
-pub struct Broken(pub String);
+pub struct ClusterViolation(pub String);
 
-impl std::fmt::Display for Broken {
+impl std::fmt::Display for ClusterViolation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Broken {}
+impl std::error::Error for ClusterViolation {}
 
 /// Builds an error for a violated guarantee, as opposed to a failure of the test harness.
 #[macro_export]
-macro_rules! broken {
-    ($($text:tt)*) => { anyhow::Error::new($crate::Broken(format!($($text)*))) };
+macro_rules! violation_error {
+    ($($text:tt)*) => { anyhow::Error::new($crate::ClusterViolation(format!($($text)*))) };
 }
 
 struct Options {
@@ -96,7 +98,7 @@ pub fn run(args: impl Iterator<Item = String>) -> ExitCode {
         Ok(code) => code,
         Err(e) => {
             eprintln!("chaos: {e:#}");
-            ExitCode::from(if e.downcast_ref::<Broken>().is_some() { 1 } else { 2 })
+            ExitCode::from(if e.downcast_ref::<ClusterViolation>().is_some() { 1 } else { 2 })
         }
     }
 }
@@ -128,8 +130,8 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
     }
     parsed.profile.seconds = seconds.unwrap_or(parsed.profile.seconds);
     if let Some(only) = only {
-        let known = Profile::named("long").context("no profile")?.kinds;
-        let kind = |name: &str| known.iter().copied().find(|kind: &FaultKind| kind.name() == name);
+        let all_kinds = Profile::named("long").context("no profile")?.kinds;
+        let kind = |name: &str| all_kinds.iter().copied().find(|kind: &FaultKind| kind.name() == name);
         let kinds = only.split(',').map(|name| kind(name).with_context(|| format!("--only: no fault {name:?}")));
         parsed.profile.kinds = kinds.collect::<Result<_>>()?;
     }
@@ -145,14 +147,14 @@ async fn start(options: Options) -> Result<ExitCode> {
         return execute(options, Hosts::Namespaces(prefix)).await;
     }
     if options.loopback {
-        return on_loopback(options).await;
+        return run_on_loopback(options).await;
     }
     let mut shutdown_signals = shutdown_signals()?;
     let hosts = match Hosts::create(options.profile.max_nodes).await {
         Ok(hosts) => hosts,
         Err(e) => {
             println!("no network namespaces: {e:#}");
-            return on_loopback(options).await;
+            return run_on_loopback(options).await;
         }
     };
     let outcome = inside(&hosts, &mut shutdown_signals).await;
@@ -160,7 +162,7 @@ async fn start(options: Options) -> Result<ExitCode> {
     outcome
 }
 
-async fn on_loopback(options: Options) -> Result<ExitCode> {
+async fn run_on_loopback(options: Options) -> Result<ExitCode> {
     let port = 12_000 + (std::process::id() % 10_000) as u16 * 2;
     execute(options, Hosts::Loopback(port)).await
 }
@@ -188,9 +190,11 @@ async fn inside(hosts: &Hosts, shutdown_signals: &mut ShutdownSignals) -> Result
 }
 
 async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
-    let binary = program("METROLITH_BIN")?.context("set METROLITH_BIN to the binary to test")?;
+    let binary = binary_from_env("METROLITH_BIN")?.context("set METROLITH_BIN to the binary to test")?;
     let older = match options.profile.kinds.contains(&FaultKind::Upgrade) {
-        true => Some(program("METROLITH_OLD_BIN")?.context("set METROLITH_OLD_BIN to the binary to upgrade from")?),
+        true => {
+            Some(binary_from_env("METROLITH_OLD_BIN")?.context("set METROLITH_OLD_BIN to the binary to upgrade from")?)
+        }
         false => None,
     };
     if options.dir.exists() {
@@ -201,13 +205,14 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     let exists = |path: &str| Path::new(path).exists();
     let (strace, faketime) = (exists("/usr/bin/strace"), exists(FAKETIME));
     let capabilities = Capabilities { namespaces: hosts.namespaces(), tap: exists("/dev/net/tun"), strace, faketime };
-    let impossible = |kind: &FaultKind| Some((*kind, kind.unsupported_reason(capabilities)?));
-    let mut left_out: Vec<(FaultKind, &'static str)> = options.profile.kinds.iter().filter_map(impossible).collect();
-    left_out.dedup();
-    for (kind, reason) in &left_out {
+    let with_reason = |kind: &FaultKind| Some((*kind, kind.unsupported_reason(capabilities)?));
+    let mut unsupported_faults: Vec<(FaultKind, &'static str)> =
+        options.profile.kinds.iter().filter_map(with_reason).collect();
+    unsupported_faults.dedup();
+    for (kind, reason) in &unsupported_faults {
         println!("left out: {} {reason}", kind.name());
     }
-    if hosts.namespaces() && !left_out.is_empty() && std::env::var("CI").as_deref() == Ok("true") {
+    if hosts.namespaces() && !unsupported_faults.is_empty() && std::env::var("CI").as_deref() == Ok("true") {
         bail!("with CI=true a run in namespaces may not skip faults: install the missing tools");
     }
     let kinds = &options.profile.kinds;
@@ -224,14 +229,14 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     };
     let setup = node::Setup { binary, older, dir: run_dir, hosts, bucket, faketime, shards, setpriv, rules };
     let mut shutdown_signals = shutdown_signals()?;
-    let plan = Plan { profile: options.profile, seed: options.seed, setup, left_out };
-    let (verdict, met) = run::run(plan, async move { shutdown_signals.next().await }).await?;
+    let plan = Plan { profile: options.profile, seed: options.seed, setup, unsupported_faults };
+    let (verdict, met_targets) = run::run(plan, async move { shutdown_signals.next().await }).await?;
     println!("results are in {}", dir.display());
     if verdict == Verdict::Valid && !options.keep {
         remove_data(&dir)?;
     }
     Ok(ExitCode::from(match verdict {
-        Verdict::Valid if met => 0,
+        Verdict::Valid if met_targets => 0,
         Verdict::Valid => 3,
         Verdict::Invalid => 1,
         Verdict::Unknown => 2,
@@ -239,7 +244,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
 }
 
 /// The path of the binary named by an environment variable, if it is set.
-fn program(variable: &str) -> Result<Option<PathBuf>> {
+fn binary_from_env(variable: &str) -> Result<Option<PathBuf>> {
     let Some(path) = std::env::var_os(variable) else { return Ok(None) };
     std::fs::canonicalize(&path).map(Some).with_context(|| format!("{variable}={}", path.display()))
 }
@@ -288,8 +293,8 @@ mod tests {
             (vec!["--seed"], "--seed needs a value"),
         ];
         for (args, reason) in cases {
-            let refused = options(args.iter().map(|arg| (*arg).to_owned())).err();
-            let message = refused.map_or_else(String::new, |e| format!("{e:#}"));
+            let error = options(args.iter().map(|arg| (*arg).to_owned())).err();
+            let message = error.map_or_else(String::new, |e| format!("{e:#}"));
             assert!(message.contains(reason), "{args:?}: {message}");
         }
     }

@@ -41,7 +41,7 @@ pub struct ClientStats {
     /// Times of acknowledgements in milliseconds since the start, in order.
     pub acks: Vec<u64>,
     /// When each node last acknowledged something.
-    pub served: BTreeMap<String, u64>,
+    pub last_acked_at: BTreeMap<String, u64>,
     /// Times of successful reads.
     pub reads: Vec<u64>,
     /// Unacknowledged writes, excluding connection failures.
@@ -71,8 +71,8 @@ impl ClientStats {
     }
 
     fn error(&mut self, now: u64, text: String) {
-        if let Some((_, times, _)) = self.errors.iter_mut().find(|(known, ..)| *known == text) {
-            *times += 1;
+        if let Some((_, count, _)) = self.errors.iter_mut().find(|(message, ..)| *message == text) {
+            *count += 1;
         } else if self.errors.len() < MAX_MESSAGES {
             self.errors.push((text, 1, now));
         }
@@ -85,25 +85,25 @@ pub struct Clients {
     pub targets: Targets,
     history: Mutex<History>,
     stats: Mutex<ClientStats>,
-    began: Instant,
-    ended: AtomicBool,
+    started_at: Instant,
+    is_stopped: AtomicBool,
     seed: u64,
     /// The nodes that are not ready; `None` unless clients are load-balanced.
     unready: Option<Mutex<BTreeSet<String>>>,
 }
 
 impl Clients {
-    /// Creates clients that record into `history`. If `balanced`, they send only to ready nodes.
-    pub fn new(api: Api, targets: Targets, history: History, balanced: bool) -> Arc<Self> {
-        let (ended, seed) = (AtomicBool::new(false), history.shape.seed);
+    /// Creates clients that record into `history`. If `is_load_balanced`, they send only to ready nodes.
+    pub fn new(api: Api, targets: Targets, history: History, is_load_balanced: bool) -> Arc<Self> {
+        let (is_stopped, seed) = (AtomicBool::new(false), history.shape.seed);
         let (history, stats) = (Mutex::new(history), Mutex::new(ClientStats::default()));
-        let unready = balanced.then(Mutex::default);
-        Arc::new(Self { api, targets, history, stats, began: Instant::now(), ended, seed, unready })
+        let unready = is_load_balanced.then(Mutex::default);
+        Arc::new(Self { api, targets, history, stats, started_at: Instant::now(), is_stopped, seed, unready })
     }
 
     /// Milliseconds since the clients were created.
     pub fn now(&self) -> u64 {
-        self.began.elapsed().as_millis() as u64
+        self.started_at.elapsed().as_millis() as u64
     }
 
     pub fn history(&self) -> MutexGuard<'_, History> {
@@ -116,26 +116,26 @@ impl Clients {
 
     /// Stops new requests; those in flight run to completion.
     pub fn end(&self) {
-        self.ended.store(true, Ordering::SeqCst);
+        self.is_stopped.store(true, Ordering::SeqCst);
     }
 
     /// Writes and reads until stopped, then waits for requests in flight.
-    pub async fn work(self: Arc<Self>) {
+    pub async fn run_until_stopped(self: Arc<Self>) {
         let batches = self.history().shape.batches;
-        let mut all = JoinSet::new();
+        let mut tasks = JoinSet::new();
         for batch in 0..batches {
-            all.spawn(Arc::clone(&self).write_batch(batch));
+            tasks.spawn(Arc::clone(&self).write_batch(batch));
         }
-        all.spawn(Arc::clone(&self).read_all());
-        all.spawn(Arc::clone(&self).follow_readiness());
-        while all.join_next().await.is_some() {}
+        tasks.spawn(Arc::clone(&self).read_loop());
+        tasks.spawn(Arc::clone(&self).poll_readiness());
+        while tasks.join_next().await.is_some() {}
     }
 
     fn targets(&self) -> Vec<String> {
         self.targets.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn any_target(&self, rng: &mut StdRng) -> Option<String> {
+    fn random_target(&self, rng: &mut StdRng) -> Option<String> {
         let mut targets = self.targets();
         if let Some(unready) = &self.unready {
             let unready = unready.lock().unwrap_or_else(PoisonError::into_inner);
@@ -145,7 +145,7 @@ impl Clients {
     }
 
     /// Records a node's readiness if clients are load-balanced.
-    fn note_ready(&self, target: &str, is_ready: bool) {
+    fn record_readiness(&self, target: &str, is_ready: bool) {
         let Some(unready) = &self.unready else { return };
         let mut unready = unready.lock().unwrap_or_else(PoisonError::into_inner);
         match is_ready {
@@ -155,10 +155,10 @@ impl Clients {
     }
 
     /// Polls every node's readiness, as a load balancer does.
-    async fn follow_readiness(self: Arc<Self>) {
-        while self.unready.is_some() && !self.ended.load(Ordering::SeqCst) {
+    async fn poll_readiness(self: Arc<Self>) {
+        while self.unready.is_some() && !self.is_stopped.load(Ordering::SeqCst) {
             for target in self.targets() {
-                self.note_ready(&target, self.api.ready(&target).await);
+                self.record_readiness(&target, self.api.ready(&target).await);
             }
             tokio::time::sleep(READINESS_INTERVAL).await;
         }
@@ -168,26 +168,26 @@ impl Clients {
         let shape = self.history().shape;
         let step_time = Duration::from_millis(shape.step_ms as u64);
         let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
-        let mut sent = JoinSet::new();
+        let mut requests = JoinSet::new();
         let mut step = 0;
-        while !self.ended.load(Ordering::SeqCst) {
+        while !self.is_stopped.load(Ordering::SeqCst) {
             // Batches are spread over the time of a step.
-            let due = self.began + step_time * step as u32 + step_time * batch as u32 / shape.batches as u32;
+            let due = self.started_at + step_time * step as u32 + step_time * batch as u32 / shape.batches as u32;
             tokio::time::sleep_until(due).await;
             match Arc::clone(&permits).try_acquire_owned() {
                 Ok(permit) => {
                     let this = Arc::clone(&self);
-                    sent.spawn(async move {
+                    requests.spawn(async move {
                         this.write_step(batch, step).await;
                         drop(permit);
                     });
                 }
                 Err(_) => self.stats().skipped += 1,
             }
-            while sent.try_join_next().is_some() {}
+            while requests.try_join_next().is_some() {}
             step += 1;
         }
-        while sent.join_next().await.is_some() {}
+        while requests.join_next().await.is_some() {}
     }
 
     async fn write_step(&self, batch: usize, step: usize) {
@@ -199,19 +199,19 @@ impl Clients {
         };
         let mut was_sent = false;
         for _ in 0..MAX_ATTEMPTS {
-            let Some(target) = self.any_target(&mut rng) else { break };
-            self.history().sending(batch, step);
+            let Some(target) = self.random_target(&mut rng) else { break };
+            self.history().record_attempt(batch, step);
             match self.api.write(&target, body.clone(), REQUEST_TIMEOUT).await {
                 AttemptOutcome::Acked => {
                     // Record the outcome only after the acknowledgement: a reader that sees it must find the samples.
                     self.history().record_outcome(batch, step, WriteOutcome::Ok);
                     let now = self.now();
                     let mut stats = self.stats();
-                    stats.served.insert(target, now);
+                    stats.last_acked_at.insert(target, now);
                     return stats.acks.push(now);
                 }
                 AttemptOutcome::Unsent => {
-                    self.note_ready(&target, false);
+                    self.record_readiness(&target, false);
                     self.stats().unsent += 1;
                     if !was_sent {
                         self.history().record_outcome(batch, step, WriteOutcome::Fail);
@@ -224,7 +224,7 @@ impl Clients {
                     stats.unknown += 1;
                     stats.error(self.now(), format!("write: {text}"));
                 }
-                AttemptOutcome::Refused(text) => {
+                AttemptOutcome::Rejected(text) => {
                     let t = shape.time(step);
                     return self.stats().violation(format!("batch {batch} at {t}: refused by {target}: {text}"));
                 }
@@ -237,33 +237,33 @@ impl Clients {
         self.stats().given_up += 1;
     }
 
-    async fn read_all(self: Arc<Self>) {
+    async fn read_loop(self: Arc<Self>) {
         let mut rng = StdRng::seed_from_u64(!self.seed);
         let permits = Arc::new(Semaphore::new(MAX_IN_FLIGHT));
-        let mut sent = JoinSet::new();
-        while !self.ended.load(Ordering::SeqCst) {
+        let mut requests = JoinSet::new();
+        while !self.is_stopped.load(Ordering::SeqCst) {
             tokio::time::sleep(READ_INTERVAL).await;
-            let (Some(target), Ok(permit)) = (self.any_target(&mut rng), Arc::clone(&permits).try_acquire_owned())
+            let (Some(target), Ok(permit)) = (self.random_target(&mut rng), Arc::clone(&permits).try_acquire_owned())
             else {
                 continue;
             };
             let (this, seed) = (Arc::clone(&self), rng.random());
-            sent.spawn(async move {
+            requests.spawn(async move {
                 this.read(target, seed).await;
                 drop(permit);
             });
-            while sent.try_join_next().is_some() {}
+            while requests.try_join_next().is_some() {}
         }
-        while sent.join_next().await.is_some() {}
+        while requests.join_next().await.is_some() {}
     }
 
     /// Reads from a node. Load-balanced clients retry on other nodes.
     async fn read(&self, mut target: String, seed: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
-        let tries = if self.unready.is_some() { MAX_ATTEMPTS } else { 1 };
-        for left in (0..tries).rev() {
-            let Err(e) = self.read_some(&target, seed).await else { return };
-            match self.any_target(&mut rng).filter(|_| left > 0) {
+        let attempts = if self.unready.is_some() { MAX_ATTEMPTS } else { 1 };
+        for attempts_left in (0..attempts).rev() {
+            let Err(e) = self.read_and_check(&target, seed).await else { return };
+            match self.random_target(&mut rng).filter(|_| attempts_left > 0) {
                 Some(next) => target = next,
                 None => return self.record_failed_read(self.now(), &format!("{e:#}")),
             }
@@ -271,20 +271,21 @@ impl Clients {
     }
 
     /// Counts samples with a distributed aggregation, which must neither miss nor double-count any.
-    async fn count_some(&self, target: &str, part: (usize, usize, usize), before: &[WriteOutcome]) -> Result<()> {
-        let (shape, began) = (self.history().shape, self.now());
-        let counted = self.api.count(target, &shape, part, REQUEST_TIMEOUT).await?;
+    async fn count_and_check(&self, target: &str, range: (usize, usize, usize), before: &[WriteOutcome]) -> Result<()> {
+        let (shape, started_ms) = (self.history().shape, self.now());
+        let count = self.api.count(target, &shape, range, REQUEST_TIMEOUT).await?;
         let now = self.now();
-        let after = self.history().slice(part.0, part.1, part.2);
-        let steps =
-            |of: &[WriteOutcome], may: &[WriteOutcome]| of.iter().filter(|outcome| may.contains(outcome)).count();
+        let after = self.history().slice(range.0, range.1, range.2);
+        let steps = |outcomes: &[WriteOutcome], accepted: &[WriteOutcome]| {
+            outcomes.iter().filter(|outcome| accepted.contains(outcome)).count()
+        };
         let min = steps(before, &[WriteOutcome::Ok]) * shape.series;
         let max = steps(&after, &[WriteOutcome::Ok, WriteOutcome::Unknown]) * shape.series;
         let mut stats = self.stats();
         stats.reads.push(now);
-        if !(min..=max).contains(&counted) {
-            let text = format!("counted {counted} samples of batch {}, expected {min} to {max}", part.0);
-            stats.violation(format!("read from {target} at {began}-{now} ms: {text}"));
+        if !(min..=max).contains(&count) {
+            let text = format!("counted {count} samples of batch {}, expected {min} to {max}", range.0);
+            stats.violation(format!("read from {target} at {started_ms}-{now} ms: {text}"));
         }
         Ok(())
     }
@@ -301,18 +302,18 @@ impl Clients {
     }
 
     /// Reads and checks a range of a random batch, ending at its last acknowledged step.
-    async fn read_some(&self, target: &str, seed: u64) -> Result<()> {
+    async fn read_and_check(&self, target: &str, seed: u64) -> Result<()> {
         let mut rng = StdRng::seed_from_u64(seed);
         let shape = self.history().shape;
         let batch = rng.random_range(0..shape.batches);
-        let Some(to) = self.history().last_ok(batch, usize::MAX - 1) else { return Ok(()) };
+        let Some(to) = self.history().last_acked_step(batch, usize::MAX - 1) else { return Ok(()) };
         let max = if rng.random_bool(0.9) { READ_STEPS.0 } else { READ_STEPS.1 };
         let from = to.saturating_sub(rng.random_range(0..max));
         let before = self.history().slice(batch, from, to);
         if rng.random_bool(0.2) {
-            return self.count_some(target, (batch, from, to), &before).await;
+            return self.count_and_check(target, (batch, from, to), &before).await;
         }
-        let began = self.now();
+        let started_ms = self.now();
         let bytes = self.api.read(target, &shape, (batch, from, to), REQUEST_TIMEOUT).await?;
         let now = self.now();
         let after = self.history().slice(batch, from, to);
@@ -323,10 +324,10 @@ impl Clients {
                 stats.reads.push(now);
                 let context = ReadContext { shape, batch, from, before: &before, after: &after };
                 for violation in check::read(&context, &rows) {
-                    stats.violation(format!("read from {target} at {began}-{now} ms: {violation}"));
+                    stats.violation(format!("read from {target} at {started_ms}-{now} ms: {violation}"));
                 }
             }
-            Err(e) => stats.violation(format!("read from {target} at {began}-{now} ms: {e:#}")),
+            Err(e) => stats.violation(format!("read from {target} at {started_ms}-{now} ms: {e:#}")),
         }
         Ok(())
     }

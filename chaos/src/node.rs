@@ -12,10 +12,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tokio::process::{Child, Command};
 
-use crate::broken;
 use crate::bucket::Bucket;
 use crate::hosts::{Hosts, run};
 use crate::rules::Rules;
+use crate::violation_error;
 
 /// Startup options shared by all nodes.
 #[derive(Debug, Clone)]
@@ -76,7 +76,7 @@ impl Node {
         std::fs::create_dir_all(&dir)?;
         let log = setup.dir.join(format!("{}.log", self.name));
         let log = File::options().create(true).append(true).open(&log).with_context(|| format!("{}", log.display()))?;
-        let mut argv = setup.hosts.enter(self.slot);
+        let mut argv = setup.hosts.command_prefix(self.slot);
         if setup.setpriv {
             argv.extend(["setpriv", "--pdeathsig", "KILL"].map(str::to_owned));
         }
@@ -133,7 +133,7 @@ impl Node {
     pub fn check_running(&mut self) -> Result<()> {
         match self.exit_status() {
             None => Ok(()),
-            Some(status) => Err(broken!("{} exited unexpectedly: {status}", self.name)),
+            Some(status) => Err(violation_error!("{} exited unexpectedly: {status}", self.name)),
         }
     }
 
@@ -146,7 +146,7 @@ impl Node {
     pub async fn wait(&mut self, timeout: Duration) -> Result<String> {
         let Some(child) = &mut self.child else { bail!("{} is not running", self.name) };
         let status = tokio::time::timeout(timeout, child.wait()).await;
-        let Ok(status) = status else { return Err(broken!("{} did not exit within {timeout:?}", self.name)) };
+        let Ok(status) = status else { return Err(violation_error!("{} did not exit within {timeout:?}", self.name)) };
         self.child = None;
         self.paused = false;
         Ok(status?.to_string())
@@ -157,7 +157,7 @@ impl Node {
 pub async fn signal(nodes: &mut [&mut Node], signal: &str) -> Result<()> {
     let pids: Vec<String> = nodes.iter().filter_map(|node| Some(node.pid()?.to_string())).collect();
     if pids.is_empty() {
-        bail!("none of {:?} runs", nodes.iter().map(|node| &node.name).collect::<Vec<_>>());
+        bail!("none of {:?} is running", nodes.iter().map(|node| &node.name).collect::<Vec<_>>());
     }
     run(Command::new("kill").arg(format!("-{signal}")).args(&pids), None).await?;
     for node in nodes {
@@ -179,9 +179,9 @@ pub fn find_panics(dir: &Path) -> Result<Vec<String>> {
             continue;
         }
         let text = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
-        let bad = |line: &&str| line.contains("panicked at") || line.contains("BUG:");
+        let is_panic = |line: &&str| line.contains("panicked at") || line.contains("BUG:");
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        found.extend(text.lines().filter(bad).take(5).map(|line| format!("{name}: {line}")));
+        found.extend(text.lines().filter(is_panic).take(5).map(|line| format!("{name}: {line}")));
     }
     Ok(found)
 }

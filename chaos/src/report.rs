@@ -1,7 +1,7 @@
 //! The output of a run: an event log, a verdict and a readable report.
 //!
-//! *Invariants:* a run is valid only if every kind of fault took effect, a leader was hit, and no guarantee was
-//! violated. An inconclusive run is unknown, never valid.
+//! *Invariants:* a run is valid only if every kind of fault took effect, some fault affected a leader, and no guarantee
+//! was violated. An inconclusive run is unknown, never valid.
 //!
 //! *Not here:* the guarantees (`check`).
 
@@ -18,7 +18,7 @@ use crate::gaps;
 use crate::load::ClientStats;
 use crate::schedule::{FaultKind, Profile};
 
-/// Writes events, one JSON object per line, and shows them.
+/// Writes events to a file, one JSON object per line, and prints them.
 pub struct Events {
     file: File,
 }
@@ -30,10 +30,10 @@ impl Events {
     }
 
     /// Records and prints an event.
-    pub fn note(&mut self, ms: u64, event: &str, details: Value) -> Result<()> {
+    pub fn record(&mut self, ms: u64, event: &str, details: Value) -> Result<()> {
         writeln!(self.file, "{}", json!({"ms": ms, "event": event, "what": details}))?;
-        let shown = details.as_str().map_or_else(|| details.to_string(), str::to_owned);
-        println!("{:>8.1} s  {event}: {shown}", ms as f64 / 1000.0);
+        let text = details.as_str().map_or_else(|| details.to_string(), str::to_owned);
+        println!("{:>8.1} s  {event}: {text}", ms as f64 / 1000.0);
         Ok(())
     }
 }
@@ -55,16 +55,16 @@ pub struct Findings<'a> {
     /// The injected faults, in order.
     pub faults: &'a [Fault],
     /// Skipped fault kinds, with the reasons.
-    pub left_out: &'a [(FaultKind, &'static str)],
+    pub unsupported_faults: &'a [(FaultKind, &'static str)],
     pub stats: &'a ClientStats,
     /// Numbers of acknowledged, unknown and unsent samples.
     pub samples: (usize, usize, usize),
     /// Start and end of the fault phase, in milliseconds.
-    pub span: (u64, u64),
+    pub fault_phase: (u64, u64),
     /// The error that aborted the run, if any.
     pub abort_reason: Option<String>,
     /// Whether every node was read in full at the end.
-    pub checked: bool,
+    pub is_fully_checked: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,16 +79,16 @@ pub enum Verdict {
 
 /// Returns the verdict, its reasons, and the missed availability targets.
 pub fn verdict(findings: &Findings<'_>) -> (Verdict, Vec<String>, Vec<String>) {
-    let missed = missed(findings);
+    let missed_targets = missed_targets(findings);
     if findings.stats.violation_count > 0 {
-        return (Verdict::Invalid, findings.stats.violations.clone(), missed);
+        return (Verdict::Invalid, findings.stats.violations.clone(), missed_targets);
     }
     let mut reasons: Vec<String> = findings.abort_reason.iter().cloned().collect();
     for kind in &findings.profile.kinds {
-        let left_out = findings.left_out.iter().any(|(left, _)| left == kind);
-        let happened = |fault: &&Fault| fault.outcome.kind == *kind && fault.outcome.evidence.is_some();
-        let reason = format!("no {} was seen to happen", kind.name());
-        if !left_out && !findings.faults.iter().any(|fault| happened(&fault)) && !reasons.contains(&reason) {
+        let is_unsupported = findings.unsupported_faults.iter().any(|(unsupported, _)| unsupported == kind);
+        let took_effect = |fault: &&Fault| fault.outcome.kind == *kind && fault.outcome.evidence.is_some();
+        let reason = format!("no evidence that {} took effect", kind.name());
+        if !is_unsupported && !findings.faults.iter().any(|fault| took_effect(&fault)) && !reasons.contains(&reason) {
             reasons.push(reason);
         }
     }
@@ -98,16 +98,16 @@ pub fn verdict(findings: &Findings<'_>) -> (Verdict, Vec<String>, Vec<String>) {
     if findings.samples.0 == 0 || findings.stats.reads.is_empty() {
         reasons.push("nothing was acknowledged, or nothing was read".to_owned());
     }
-    if !findings.checked {
+    if !findings.is_fully_checked {
         reasons.push("the nodes were not read in full at the end".to_owned());
     }
-    (if reasons.is_empty() { Verdict::Valid } else { Verdict::Unknown }, reasons, missed)
+    (if reasons.is_empty() { Verdict::Valid } else { Verdict::Unknown }, reasons, missed_targets)
 }
 
 /// The longest gap in acknowledgements for each fault, up to the start of the next. It is measured from the fault's
 /// start if a majority survived, otherwise from its end.
 fn write_gaps(findings: &Findings<'_>) -> Vec<(FaultKind, u64)> {
-    let next = |at: usize| findings.faults.get(at + 1).map_or(findings.span.1, |next| next.begin);
+    let next = |at: usize| findings.faults.get(at + 1).map_or(findings.fault_phase.1, |next| next.begin);
     let gap = |(at, fault): (usize, &Fault)| {
         let from = if fault.outcome.kind.majority_survives() { fault.begin } else { fault.end };
         (fault.outcome.kind, gaps::longest(&findings.stats.acks, from, next(at)))
@@ -115,79 +115,82 @@ fn write_gaps(findings: &Findings<'_>) -> Vec<(FaultKind, u64)> {
     findings.faults.iter().enumerate().map(gap).collect()
 }
 
-fn missed(findings: &Findings<'_>) -> Vec<String> {
-    let mut missed = Vec::new();
-    let limit = findings.profile.max_gap_ms;
-    let mut all: Vec<u64> = write_gaps(findings).iter().map(|(_, gap)| *gap).collect();
-    let p99 = gaps::quantile(&mut all, 99);
+fn missed_targets(findings: &Findings<'_>) -> Vec<String> {
+    let mut missed_targets = Vec::new();
+    let limit = findings.profile.max_write_gap_ms;
+    let mut gaps_ms: Vec<u64> = write_gaps(findings).iter().map(|(_, gap)| *gap).collect();
+    let p99 = gaps::percentile(&mut gaps_ms, 99);
     if limit > 0 && p99 > limit {
-        missed.push(format!("writes were unavailable for {p99} ms after a fault (p99), the limit is {limit} ms"));
+        missed_targets
+            .push(format!("writes were unavailable for {p99} ms after a fault (p99), the limit is {limit} ms"));
     }
-    if findings.profile.no_failed_query && findings.stats.failed_reads > 0 {
-        missed.push(format!("{} queries failed, expected none", findings.stats.failed_reads));
+    if findings.profile.forbids_failed_queries && findings.stats.failed_reads > 0 {
+        missed_targets.push(format!("{} queries failed, expected none", findings.stats.failed_reads));
     }
     // A request that fails at one node is sent to another.
     let failed = findings.stats.skipped + findings.stats.given_up;
-    if findings.profile.balanced && failed > 0 {
-        missed.push(format!("{failed} writes failed, expected none"));
+    if findings.profile.is_load_balanced && failed > 0 {
+        missed_targets.push(format!("{failed} writes failed, expected none"));
     }
-    missed
+    missed_targets
 }
 
 /// Writes `verdict.json` and `report.txt`. Returns the verdict and whether all targets were met.
 pub fn write(dir: &Path, findings: &Findings<'_>) -> Result<(Verdict, bool)> {
-    let (word, reasons, missed) = verdict(findings);
-    let gaps_of = write_gaps(findings);
-    let mut kinds: Vec<FaultKind> = gaps_of.iter().map(|(kind, _)| *kind).collect();
+    let (result, reasons, missed_targets) = verdict(findings);
+    let fault_gaps = write_gaps(findings);
+    let mut kinds: Vec<FaultKind> = fault_gaps.iter().map(|(kind, _)| *kind).collect();
     kinds.sort_unstable();
     kinds.dedup();
-    let (stats, span) = (findings.stats, findings.span);
+    let (stats, fault_phase) = (findings.stats, findings.fault_phase);
     let by_kind: Vec<Value> = kinds
         .iter()
         .map(|kind| {
-            let mut of: Vec<u64> = gaps_of.iter().filter(|(k, _)| k == kind).map(|(_, gap)| *gap).collect();
-            let (p50, p99) = (gaps::quantile(&mut of, 50), gaps::quantile(&mut of, 99));
-            json!({"fault": kind.name(), "times": of.len(), "p50": p50, "p99": p99})
+            let mut gaps_ms: Vec<u64> = fault_gaps.iter().filter(|(k, _)| k == kind).map(|(_, gap)| *gap).collect();
+            let (p50, p99) = (gaps::percentile(&mut gaps_ms, 50), gaps::percentile(&mut gaps_ms, 99));
+            json!({"fault": kind.name(), "times": gaps_ms.len(), "p50": p50, "p99": p99})
         })
         .collect();
     let verdict = json!({
-        "verdict": format!("{word:?}").to_lowercase(),
+        "verdict": format!("{result:?}").to_lowercase(),
         "profile": findings.profile.name,
         "seed": findings.seed,
         "reasons": reasons,
-        "missed": missed,
+        "missed": missed_targets,
         "broken_promises": stats.violation_count,
         "samples": {"acknowledged": findings.samples.0, "unknown": findings.samples.1, "refused_before_sending": findings.samples.2},
         "writes": {"acknowledged": stats.acks.len(), "unknown": stats.unknown, "unsent": stats.unsent, "skipped": stats.skipped, "given_up": stats.given_up,
-            "availability_per_cent": gaps::availability(&stats.acks, span.0, span.1),
-            "longest_gap_ms": gaps::longest(&stats.acks, span.0, span.1)},
+            "availability_per_cent": gaps::availability(&stats.acks, fault_phase.0, fault_phase.1),
+            "longest_gap_ms": gaps::longest(&stats.acks, fault_phase.0, fault_phase.1)},
         "reads": {"answered": stats.reads.len(), "unanswered": stats.failed_reads,
-            "availability_per_cent": gaps::availability(&stats.reads, span.0, span.1),
-            "longest_gap_ms": gaps::longest(&stats.reads, span.0, span.1)},
+            "availability_per_cent": gaps::availability(&stats.reads, fault_phase.0, fault_phase.1),
+            "longest_gap_ms": gaps::longest(&stats.reads, fault_phase.0, fault_phase.1)},
         "write_gaps_ms": by_kind,
-        "left_out": findings.left_out.iter().map(|(kind, reason)| format!("{}: {reason}", kind.name())).collect::<Vec<_>>(),
+        "left_out": findings.unsupported_faults.iter().map(|(kind, reason)| format!("{}: {reason}", kind.name())).collect::<Vec<_>>(),
         "errors": stats.errors.iter().map(|(text, times, first)| json!({"text": text, "times": times, "first_ms": first})).collect::<Vec<_>>(),
     });
     std::fs::write(dir.join("verdict.json"), serde_json::to_string_pretty(&verdict)? + "\n")?;
-    let text = page(&verdict);
+    let text = format_report(&verdict);
     std::fs::write(dir.join("report.txt"), &text)?;
     println!("\n{text}");
-    Ok((word, missed.is_empty()))
+    Ok((result, missed_targets.is_empty()))
 }
 
 /// Formats the verdict as readable text.
-fn page(verdict: &Value) -> String {
+fn format_report(verdict: &Value) -> String {
     let mut out = String::new();
-    let word = verdict["verdict"].as_str().unwrap_or_default().to_uppercase();
-    let _ = writeln!(out, "{word}   profile {}, seed {}\n", verdict["profile"], verdict["seed"]);
+    let title = verdict["verdict"].as_str().unwrap_or_default().to_uppercase();
+    let _ = writeln!(out, "{title}   profile {}, seed {}\n", verdict["profile"], verdict["seed"]);
     for name in ["reasons", "missed", "left_out"] {
         for text in verdict[name].as_array().into_iter().flatten() {
             let _ = writeln!(out, "{name}: {}", text.as_str().unwrap_or_default());
         }
     }
-    for (name, of) in [("samples", &verdict["samples"]), ("writes", &verdict["writes"]), ("reads", &verdict["reads"])] {
+    for (name, entry) in
+        [("samples", &verdict["samples"]), ("writes", &verdict["writes"]), ("reads", &verdict["reads"])]
+    {
         let _ = writeln!(out, "{name}:");
-        for (key, value) in of.as_object().into_iter().flatten() {
+        for (key, value) in entry.as_object().into_iter().flatten() {
             let _ = writeln!(out, "  {:<24} {value}", key.replace('_', " "));
         }
     }
@@ -196,9 +199,9 @@ fn page(verdict: &Value) -> String {
         "time without an acknowledgement, ms:\n  {:<18} {:>5} {:>7} {:>7}",
         "fault", "times", "p50", "p99"
     );
-    for of in verdict["write_gaps_ms"].as_array().into_iter().flatten() {
-        let fault = of["fault"].as_str().unwrap_or_default();
-        let _ = writeln!(out, "  {fault:<18} {:>5} {:>7} {:>7}", of["times"], of["p50"], of["p99"]);
+    for entry in verdict["write_gaps_ms"].as_array().into_iter().flatten() {
+        let fault = entry["fault"].as_str().unwrap_or_default();
+        let _ = writeln!(out, "  {fault:<18} {:>5} {:>7} {:>7}", entry["times"], entry["p50"], entry["p99"]);
     }
     out
 }
@@ -213,11 +216,11 @@ mod tests {
         Fault { outcome, begin, end: begin + 1_000 }
     }
 
-    fn judge(
+    fn verdict_of(
         faults: &[Fault],
-        left_out: &[(FaultKind, &'static str)],
+        unsupported_faults: &[(FaultKind, &'static str)],
         stats: &ClientStats,
-        checked: bool,
+        is_fully_checked: bool,
     ) -> (Verdict, Vec<String>) {
         let profile =
             Profile { kinds: vec![FaultKind::KillLeader, FaultKind::Cut], ..Profile::named("short").unwrap() };
@@ -225,34 +228,34 @@ mod tests {
             profile: &profile,
             seed: 1,
             faults,
-            left_out,
+            unsupported_faults,
             stats,
             samples: (1, 0, 0),
-            span: (0, 10_000),
+            fault_phase: (0, 10_000),
             abort_reason: None,
-            checked,
+            is_fully_checked,
         };
-        let (word, reasons, _) = verdict(&findings);
-        (word, reasons)
+        let (result, reasons, _) = verdict(&findings);
+        (result, reasons)
     }
 
     #[test]
     fn a_run_is_valid_only_with_evidence_of_every_fault_a_leader_hit_and_a_full_check() {
         let stats = ClientStats { reads: vec![1], acks: vec![1], ..ClientStats::default() };
         let all = [fault(FaultKind::KillLeader, 0, 2, Some("x")), fault(FaultKind::Cut, 2_000, 0, Some("y"))];
-        assert_eq!(judge(&all, &[], &stats, true), (Verdict::Valid, vec![]));
-        assert_eq!(judge(&all[..1], &[], &stats, true).0, Verdict::Unknown);
-        assert_eq!(judge(&all[..1], &[(FaultKind::Cut, "needs root")], &stats, true).0, Verdict::Valid);
-        assert_eq!(judge(&all[1..], &[(FaultKind::KillLeader, "")], &stats, true).1, ["no leader was hit"]);
-        assert_eq!(judge(&all, &[], &stats, false).0, Verdict::Unknown);
-        let without = [all[0].clone(), fault(FaultKind::Cut, 2_000, 0, None)];
-        assert_eq!(judge(&without, &[], &stats, true).1, ["no cut was seen to happen"]);
+        assert_eq!(verdict_of(&all, &[], &stats, true), (Verdict::Valid, vec![]));
+        assert_eq!(verdict_of(&all[..1], &[], &stats, true).0, Verdict::Unknown);
+        assert_eq!(verdict_of(&all[..1], &[(FaultKind::Cut, "needs root")], &stats, true).0, Verdict::Valid);
+        assert_eq!(verdict_of(&all[1..], &[(FaultKind::KillLeader, "")], &stats, true).1, ["no leader was hit"]);
+        assert_eq!(verdict_of(&all, &[], &stats, false).0, Verdict::Unknown);
+        let without_evidence = [all[0].clone(), fault(FaultKind::Cut, 2_000, 0, None)];
+        assert_eq!(verdict_of(&without_evidence, &[], &stats, true).1, ["no evidence that cut took effect"]);
     }
 
     #[test]
     fn a_violation_makes_any_run_invalid() {
         let mut stats = ClientStats::default();
         stats.violation("lost".to_owned());
-        assert_eq!(judge(&[], &[], &stats, false), (Verdict::Invalid, vec!["lost".to_owned()]));
+        assert_eq!(verdict_of(&[], &[], &stats, false), (Verdict::Invalid, vec!["lost".to_owned()]));
     }
 }

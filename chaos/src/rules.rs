@@ -41,7 +41,7 @@ pub struct Rules {
 }
 
 /// A regular expression for the metric names that a group records.
-pub fn recorded(group: usize) -> String {
+pub fn recorded_names_regex(group: usize) -> String {
     format!("slot:{group}:.+")
 }
 
@@ -65,9 +65,9 @@ impl Rules {
         for _ in 0..RECEIVERS {
             let listener = TcpListener::bind((host, 0)).await.context("listening for alerts")?;
             targets.push(listener.local_addr()?.to_string());
-            let known: Arc<Mutex<Notifications>> = Arc::default();
-            received.push(Arc::clone(&known));
-            tokio::spawn(listen(listener, known));
+            let notifications: Arc<Mutex<Notifications>> = Arc::default();
+            received.push(Arc::clone(&notifications));
+            tokio::spawn(listen(listener, notifications));
         }
         // JSON is valid YAML.
         let (rules, config) = (dir.join("rules.yml"), dir.join("metrolith.yml"));
@@ -85,8 +85,8 @@ impl Rules {
             (0..self.groups).filter_map(move |group| {
                 let alert = format!("On{group}");
                 let times = received.get(&alert).cloned().unwrap_or_default();
-                let is_right = times.len() == 1 && times.iter().all(|(_, ended)| !ended);
-                (!is_right).then(|| {
+                let is_correct = times.len() == 1 && times.iter().all(|(_, is_resolved)| !is_resolved);
+                (!is_correct).then(|| {
                     format!("Alertmanager {receiver} has missing or wrong notifications for {alert}: {times:?}")
                 })
             })
@@ -115,15 +115,18 @@ async fn receive_alerts(
 ) -> Result<Response<Body>, s3s::StdError> {
     let body = Body::from(request.into_body()).store_all_limited(MAX_BODY_BYTES).await?;
     let alerts: Vec<Value> = serde_json::from_slice(&body)?;
-    note(&mut received.lock().unwrap_or_else(PoisonError::into_inner), &alerts, crate::run::now_ms());
+    record_alerts(&mut received.lock().unwrap_or_else(PoisonError::into_inner), &alerts, crate::run::now_ms());
     Ok(Response::new(Body::empty()))
 }
 
-fn note(received: &mut Notifications, alerts: &[Value], now_ms: i64) {
+fn record_alerts(received: &mut Notifications, alerts: &[Value], now_ms: i64) {
     for alert in alerts {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let ended = unix_ms(&text(&alert["endsAt"])).is_none_or(|ends| ends <= now_ms);
-        received.entry(text(&alert["labels"]["alertname"])).or_default().insert((text(&alert["startsAt"]), ended));
+        let is_resolved = unix_ms(&text(&alert["endsAt"])).is_none_or(|ends| ends <= now_ms);
+        received
+            .entry(text(&alert["labels"]["alertname"]))
+            .or_default()
+            .insert((text(&alert["startsAt"]), is_resolved));
     }
 }
 
@@ -177,26 +180,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_that_are_missing_doubled_or_of_another_evaluation_are_found() {
+    fn missing_slots_extra_samples_and_wrong_values_are_detected() {
         let point = |slot: i64| (slot * INTERVAL_MS, (slot * INTERVAL_MS) as f64 / 1000.0);
-        let judged = |points: &[(i64, f64)]| check_series("a", points, 4 * INTERVAL_MS).len();
-        assert_eq!(judged(&[point(1), point(2), point(3)]), 0);
-        assert_eq!(judged(&[point(1), point(3)]), 1, "a slot is missing");
-        assert_eq!(judged(&[point(1), (INTERVAL_MS + 5, 5.005), point(2)]), 2, "one too many");
-        assert_eq!(judged(&[point(1), (2 * INTERVAL_MS, 5.0)]), 1, "another evaluation's value");
-        assert_eq!(judged(&[point(0), point(1)]), 1, "evaluation stopped");
-        assert_eq!(judged(&[]), 1);
+        let violation_count = |points: &[(i64, f64)]| check_series("a", points, 4 * INTERVAL_MS).len();
+        assert_eq!(violation_count(&[point(1), point(2), point(3)]), 0);
+        assert_eq!(violation_count(&[point(1), point(3)]), 1, "a slot is missing");
+        assert_eq!(violation_count(&[point(1), (INTERVAL_MS + 5, 5.005), point(2)]), 2, "one too many");
+        assert_eq!(violation_count(&[point(1), (2 * INTERVAL_MS, 5.0)]), 1, "another evaluation's value");
+        assert_eq!(violation_count(&[point(0), point(1)]), 1, "evaluation stopped");
+        assert_eq!(violation_count(&[]), 1);
     }
 
     #[test]
-    fn alerts_that_flap_are_found() {
+    fn flapping_alerts_are_detected() {
         assert_eq!(unix_ms("2026-12-23T18:00:01.250Z"), Some(1_798_048_801_250));
         assert_eq!(unix_ms("2024-02-29T00:00:00.000Z"), Some(1_709_164_800_000));
         let alert =
             |starts: &str, ends: &str| json!({"labels": {"alertname": "On0"}, "startsAt": starts, "endsAt": ends});
         let received = |alerts: &[Value]| {
             let mut received = Notifications::new();
-            note(&mut received, alerts, 1_798_048_801_000);
+            record_alerts(&mut received, alerts, 1_798_048_801_000);
             Rules { groups: 1, config: PathBuf::new(), received: vec![Arc::new(Mutex::new(received))] }
                 .alert_violations()
                 .len()

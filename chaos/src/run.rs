@@ -29,22 +29,22 @@ use tokio::time::Instant;
 
 use crate::api::Api;
 use crate::check::{self, ReadContext};
-use crate::cluster::{Cluster, SETTLE_TIMEOUT};
+use crate::cluster::{Cluster, STABILISE_TIMEOUT};
 use crate::history::{History, WorkloadShape, WriteOutcome};
 use crate::load::{ClientStats, Clients};
 use crate::node::{Node, Setup, find_panics};
 use crate::report::{self, Events, Fault, Findings, Verdict};
 use crate::rules::{self, INTERVAL_MS};
 use crate::schedule::{FaultKind, Profile};
-use crate::{Broken, broken, faults};
+use crate::{ClusterViolation, faults, violation_error};
 
 /// Steps per query in the final check.
 const CHECK_STEPS: usize = 600;
-/// How long a node may take until it acknowledges writes again.
+/// How long after the last fault a node may take to acknowledge a write.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Rounds from one flush to the next.
+/// The number of rounds between two flushes.
 const FLUSH_ROUNDS: u64 = 6;
-/// Milliseconds from one sample of a series to the next.
+/// The interval between two samples of a series.
 const STEP_MS: i64 = 100;
 
 /// How long the final check waits for the newest rule evaluations.
@@ -60,7 +60,7 @@ pub struct Plan {
     pub seed: u64,
     pub setup: Setup,
     /// Fault kinds that this machine does not support, with the reasons.
-    pub left_out: Vec<(FaultKind, &'static str)>,
+    pub unsupported_faults: Vec<(FaultKind, &'static str)>,
 }
 
 /// A run in progress.
@@ -71,8 +71,8 @@ struct Run {
     events: Events,
     faults: Vec<Fault>,
     load: Option<Child>,
-    span: (u64, u64),
-    checked: bool,
+    fault_phase: (u64, u64),
+    is_fully_checked: bool,
 }
 
 /// Runs a plan to its verdict.
@@ -86,23 +86,36 @@ pub async fn run(plan: Plan, interrupted: impl Future<Output = ()>) -> Result<(V
     cluster.wait_until_stable().await?;
     let base = now_ms() / STEP_MS * STEP_MS;
     let shape = WorkloadShape { seed: plan.seed, base, step_ms: STEP_MS, batches: 6, series: 20 };
-    let clients = Clients::new(api, Arc::clone(&cluster.targets), History::new(shape), plan.profile.balanced);
+    let clients = Clients::new(api, Arc::clone(&cluster.targets), History::new(shape), plan.profile.is_load_balanced);
     let events = Events::new(&dir)?;
-    let mut run = Run { plan, cluster, clients, events, faults: Vec::new(), load: None, span: (0, 0), checked: false };
+    let mut run = Run {
+        plan,
+        cluster,
+        clients,
+        events,
+        faults: Vec::new(),
+        load: None,
+        fault_phase: (0, 0),
+        is_fully_checked: false,
+    };
     let failure = tokio::select! {
         outcome = run.all() => outcome.err(),
         () = interrupted => Some(anyhow::anyhow!("interrupted")),
     };
-    if run.span.1 == 0 {
-        run.span.1 = run.clients.now();
+    if run.fault_phase.1 == 0 {
+        run.fault_phase.1 = run.clients.now();
     }
     run.clients.end();
     let mut stats = std::mem::take(&mut *run.clients.stats());
     let mut abort_reason = None;
     if let Some(failure) = &failure {
         let text = format!("{failure:#}");
-        run.events.note(run.clients.now(), "trouble", json!(text))?;
-        if failure.downcast_ref::<Broken>().is_some() { stats.violation(text) } else { abort_reason = Some(text) }
+        run.events.record(run.clients.now(), "trouble", json!(text))?;
+        if failure.downcast_ref::<ClusterViolation>().is_some() {
+            stats.violation(text)
+        } else {
+            abort_reason = Some(text)
+        }
     }
     run.finish(&dir, stats, abort_reason)
 }
@@ -110,17 +123,17 @@ pub async fn run(plan: Plan, interrupted: impl Future<Output = ()>) -> Result<(V
 impl Run {
     /// Runs all phases, from the first request to the final check.
     async fn all(&mut self) -> Result<()> {
-        let working = tokio::spawn(Arc::clone(&self.clients).work());
+        let clients_task = tokio::spawn(Arc::clone(&self.clients).run_until_stopped());
         self.start_load()?;
         // Write some data before the first fault.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        self.span.0 = self.clients.now();
+        self.fault_phase.0 = self.clients.now();
         self.wait_for_rules().await?;
         self.inject_faults().await?;
         self.cluster.wait_until_stable().await?;
         self.wait_until_all_accept_writes().await?;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        self.span.1 = self.clients.now();
+        self.fault_phase.1 = self.clients.now();
         if let Some(load) = &mut self.load {
             if let Some(status) = load.try_wait()? {
                 bail!("metrolith load exited early: {status}, see load.log");
@@ -129,35 +142,38 @@ impl Run {
             load.wait().await?;
         }
         self.clients.end();
-        working.await.context("clients ended abruptly")?;
+        clients_task.await.context("clients ended abruptly")?;
         let acked = self.clients.history().samples(WriteOutcome::Ok);
-        self.note("clients ended", json!(format!("{acked} samples acknowledged")))?;
+        self.record("clients ended", json!(format!("{acked} samples acknowledged")))?;
         self.flush().await?;
         self.check().await?;
         if self.load.is_some() {
             self.check_load().await?;
         }
         self.check_rules().await?;
-        self.checked = true;
+        self.is_fully_checked = true;
         Ok(())
     }
 
     /// Waits until every node has acknowledged a new write; clients pick nodes at random.
     async fn wait_until_all_accept_writes(&mut self) -> Result<()> {
-        let (healed, deadline) = (self.clients.now(), Instant::now() + RECOVERY_TIMEOUT);
+        let (healed_at, deadline) = (self.clients.now(), Instant::now() + RECOVERY_TIMEOUT);
         loop {
-            let served = self.clients.stats().served.clone();
-            let is_idle = |node: &&Node| served.get(&node.url).is_none_or(|at| *at <= healed);
+            let last_acked_at = self.clients.stats().last_acked_at.clone();
+            let is_idle = |node: &&Node| last_acked_at.get(&node.url).is_none_or(|at| *at <= healed_at);
             let Some(idle) = self.cluster.nodes.values().find(is_idle) else { return Ok(()) };
             if Instant::now() > deadline {
-                return Err(broken!("{} accepts no writes {RECOVERY_TIMEOUT:?} after the last fault", idle.name));
+                return Err(violation_error!(
+                    "{} accepts no writes {RECOVERY_TIMEOUT:?} after the last fault",
+                    idle.name
+                ));
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
-    fn note(&mut self, event: &str, details: serde_json::Value) -> Result<()> {
-        self.events.note(self.clients.now(), event, details)
+    fn record(&mut self, event: &str, details: serde_json::Value) -> Result<()> {
+        self.events.record(self.clients.now(), event, details)
     }
 
     /// Starts the background load, whose series are only verified at the end.
@@ -167,8 +183,8 @@ impl Run {
             return Ok(());
         }
         // List every address slot, because nodes come and go.
-        let all = (0..self.plan.profile.max_nodes).map(|slot| format!("http://{}", setup.hosts.addresses(slot).0));
-        let url = all.collect::<Vec<_>>().join(",");
+        let urls = (0..self.plan.profile.max_nodes).map(|slot| format!("http://{}", setup.hosts.addresses(slot).0));
+        let url = urls.collect::<Vec<_>>().join(",");
         let log = std::fs::File::create(setup.dir.join("load.log"))?;
         let mut load = Command::new(&setup.binary);
         load.args(["load", "--url", &url, "--series", &series.to_string(), "--duration", "10h", "--retry-for", "1h"]);
@@ -183,24 +199,24 @@ impl Run {
         let mut rng = StdRng::seed_from_u64(self.plan.seed ^ 0x5eed);
         let deadline = Instant::now() + Duration::from_secs(self.plan.profile.seconds);
         for round in 0.. {
-            let steps = self.plan.profile.round(self.plan.seed, round);
-            let half = steps.len() / 2;
-            for (at, step) in steps.into_iter().enumerate() {
+            let schedule = self.plan.profile.round(self.plan.seed, round);
+            let half = schedule.len() / 2;
+            for (at, fault) in schedule.into_iter().enumerate() {
                 if round > 0 && Instant::now() >= deadline {
                     return Ok(());
                 }
                 let next = Instant::now() + Duration::from_millis(self.plan.profile.period_ms);
-                if !self.possible(step.kind) {
+                if !self.is_supported(fault.kind) {
                     continue;
                 }
                 let begin = self.clients.now();
-                self.note("begin", json!(step.kind.name()))?;
-                let outcome = faults::inject(&mut self.cluster, step, &mut rng).await;
-                let outcome = outcome.with_context(|| step.kind.name())?;
-                let details = json!({"fault": step.kind.name(), "nodes": outcome.victims, "led": outcome.groups_led, "evidence": outcome.evidence});
-                self.note("healed", details)?;
+                self.record("begin", json!(fault.kind.name()))?;
+                let outcome = faults::inject(&mut self.cluster, fault, &mut rng).await;
+                let outcome = outcome.with_context(|| fault.kind.name())?;
+                let details = json!({"fault": fault.kind.name(), "nodes": outcome.victims, "led": outcome.groups_led, "evidence": outcome.evidence});
+                self.record("healed", details)?;
                 self.faults.push(Fault { outcome, begin, end: self.clients.now() });
-                tokio::time::sleep(Duration::from_millis(step.rest_ms)).await;
+                tokio::time::sleep(Duration::from_millis(fault.rest_ms)).await;
                 if at == half && round % FLUSH_ROUNDS == 0 {
                     self.flush().await?;
                 }
@@ -213,21 +229,21 @@ impl Run {
         Ok(())
     }
 
-    fn possible(&self, kind: FaultKind) -> bool {
-        !self.plan.left_out.iter().any(|(left, _)| *left == kind)
+    fn is_supported(&self, kind: FaultKind) -> bool {
+        !self.plan.unsupported_faults.iter().any(|(unsupported, _)| *unsupported == kind)
     }
 
     /// Flushes all nodes, retrying because a group may briefly have no leader.
     async fn flush(&mut self) -> Result<()> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
         while let Err(e) = self.cluster.flush().await {
             if Instant::now() > deadline {
-                return Err(broken!("flush still fails after {SETTLE_TIMEOUT:?}: {e:#}"));
+                return Err(violation_error!("flush still fails after {STABILISE_TIMEOUT:?}: {e:#}"));
             }
-            self.note("flush again", json!(format!("{e:#}")))?;
+            self.record("flush again", json!(format!("{e:#}")))?;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
-        self.note("flushed", json!(self.cluster.nodes.len()))
+        self.record("flushed", json!(self.cluster.nodes.len()))
     }
 
     /// Reads everything from every node.
@@ -237,25 +253,27 @@ impl Run {
         for batch in 0..shape.batches {
             for from in (0..steps).step_by(CHECK_STEPS) {
                 let to = (from + CHECK_STEPS).min(steps) - 1;
-                let known = self.clients.history().slice(batch, from, to);
-                let request = ReadContext { shape, batch, from, before: &known, after: &known };
-                self.check_part(&request, to).await?;
+                let outcomes = self.clients.history().slice(batch, from, to);
+                let context = ReadContext { shape, batch, from, before: &outcomes, after: &outcomes };
+                self.check_range(&context, to).await?;
             }
         }
-        self.note("checked", json!({"batches": shape.batches, "steps": steps, "nodes": self.cluster.nodes.len()}))
+        self.record("checked", json!({"batches": shape.batches, "steps": steps, "nodes": self.cluster.nodes.len()}))
     }
 
     /// Waits until all rules have been evaluated and the Alertmanagers have received every alert.
     async fn wait_for_rules(&mut self) -> Result<()> {
         let Some(rules) = self.plan.setup.rules.clone() else { return Ok(()) };
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
-        while let Some(wrong) = rules.alert_violations().first() {
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
+        while let Some(violation) = rules.alert_violations().first() {
             if Instant::now() > deadline {
-                return Err(broken!("rules are not evaluated {SETTLE_TIMEOUT:?} after the start: {wrong}"));
+                return Err(violation_error!(
+                    "rules are not evaluated {STABILISE_TIMEOUT:?} after the start: {violation}"
+                ));
             }
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        self.note("rules are evaluated", json!(rules.groups))
+        self.record("rules are evaluated", json!(rules.groups))
     }
 
     /// Checks the recorded series, rotating through the nodes by group, and the alert notifications.
@@ -268,14 +286,14 @@ impl Run {
             let url = &urls[group % urls.len()];
             let wrong = loop {
                 let now = now_ms();
-                let query = format!("{{__name__=~\"{}\"}}[{}ms]", rules::recorded(group), now - begin);
-                let judged = match self.clients.api.query(url, &query, now, Duration::from_secs(30)).await {
+                let query = format!("{{__name__=~\"{}\"}}[{}ms]", rules::recorded_names_regex(group), now - begin);
+                let violations = match self.clients.api.query(url, &query, now, Duration::from_secs(30)).await {
                     Ok(response) => rules::check_group(group, &response, now)?,
                     Err(e) => vec![format!("group {group}: {e:#}")],
                 };
                 // The newest evaluations may not be written yet.
-                if judged.is_empty() || Instant::now() > deadline {
-                    break judged;
+                if violations.is_empty() || Instant::now() > deadline {
+                    break violations;
                 }
                 tokio::time::sleep(Duration::from_millis(INTERVAL_MS as u64 / 5)).await;
             };
@@ -285,44 +303,44 @@ impl Run {
             .alert_violations()
             .into_iter()
             .for_each(|wrong| self.clients.stats().violation(format!("alerts: {wrong}")));
-        self.note("rules checked", json!(rules.groups))
+        self.record("rules checked", json!(rules.groups))
     }
 
     /// Verifies the background load: every node must return all acknowledged samples, with the same digest.
     async fn check_load(&mut self) -> Result<()> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
         loop {
             let mut results = BTreeMap::new();
             for node in self.cluster.nodes.values() {
-                let mut request = Command::new(&self.plan.setup.binary);
-                request.args(["load", "--url", &node.url, "--verify"]).arg(self.plan.setup.dir.join(ACK_LOG));
-                let response = request.stdin(Stdio::null()).kill_on_drop(true).output().await?;
+                let mut command = Command::new(&self.plan.setup.binary);
+                command.args(["load", "--url", &node.url, "--verify"]).arg(self.plan.setup.dir.join(ACK_LOG));
+                let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
                 let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-                let found =
-                    if response.status.success() { Ok(text(&response.stdout)) } else { Err(text(&response.stderr)) };
-                results.insert(found, node.name.clone());
+                let result = if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) };
+                results.insert(result, node.name.clone());
             }
-            let is_right = results.len() == 1 && results.keys().all(Result::is_ok);
+            let is_consistent = results.len() == 1 && results.keys().all(Result::is_ok);
             // Retry on a mismatch: writes in flight when the load stopped may have landed between two checks.
-            if is_right || Instant::now() > deadline {
-                if !is_right {
+            if is_consistent || Instant::now() > deadline {
+                if !is_consistent {
                     self.clients.stats().violation(format!("final check of the background load: {results:?}"));
                 }
-                return self.note("load checked", json!(format!("{results:?}")));
+                return self.record("load checked", json!(format!("{results:?}")));
             }
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
 
     /// Reads some steps of a batch from every node. The responses must be correct and identical.
-    async fn check_part(&mut self, request: &ReadContext<'_>, to: usize) -> Result<()> {
+    async fn check_range(&mut self, context: &ReadContext<'_>, to: usize) -> Result<()> {
         let mut responses: BTreeMap<String, Vec<u8>> = BTreeMap::new();
         let nodes: Vec<(String, String)> =
             self.cluster.nodes.values().map(|node| (node.name.clone(), node.url.clone())).collect();
         for (name, url) in nodes {
-            let bytes = self.read(&url, request, to).await.map_err(|e| broken!("{name} cannot be queried: {e:#}"))?;
-            for wrong in check::read(request, &check::rows(&bytes)?) {
-                self.clients.stats().violation(format!("final check: {name}: {wrong}"));
+            let bytes =
+                self.read(&url, context, to).await.map_err(|e| violation_error!("{name} cannot be queried: {e:#}"))?;
+            for violation in check::read(context, &check::rows(&bytes)?) {
+                self.clients.stats().violation(format!("final check: {name}: {violation}"));
             }
             responses.insert(name, bytes);
         }
@@ -334,18 +352,18 @@ impl Run {
             std::fs::write(dir.join(format!("answer-{other}.json")), bytes)?;
             let text = format!(
                 "final check: {other} and {first} return different results (batch {}, step {})",
-                request.batch, request.from
+                context.batch, context.from
             );
             self.clients.stats().violation(text);
         }
         Ok(())
     }
 
-    async fn read(&self, url: &str, request: &ReadContext<'_>, to: usize) -> Result<Vec<u8>> {
-        let deadline = Instant::now() + SETTLE_TIMEOUT;
+    async fn read(&self, url: &str, context: &ReadContext<'_>, to: usize) -> Result<Vec<u8>> {
+        let deadline = Instant::now() + STABILISE_TIMEOUT;
         loop {
-            let part = (request.batch, request.from, to);
-            match self.clients.api.read(url, &request.shape, part, Duration::from_secs(30)).await {
+            let range = (context.batch, context.from, to);
+            match self.clients.api.read(url, &context.shape, range, Duration::from_secs(30)).await {
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(200)).await,
                 outcome => return outcome,
             }
@@ -357,22 +375,22 @@ impl Run {
             stats.violation(line);
         }
         let history = self.clients.history();
-        let found = Findings {
+        let findings = Findings {
             profile: &self.plan.profile,
             seed: self.plan.seed,
             faults: &self.faults,
-            left_out: &self.plan.left_out,
+            unsupported_faults: &self.plan.unsupported_faults,
             stats: &stats,
             samples: (
                 history.samples(WriteOutcome::Ok),
                 history.samples(WriteOutcome::Unknown),
                 history.samples(WriteOutcome::Fail),
             ),
-            span: self.span,
+            fault_phase: self.fault_phase,
             abort_reason: failure,
-            checked: self.checked,
+            is_fully_checked: self.is_fully_checked,
         };
-        report::write(dir, &found)
+        report::write(dir, &findings)
     }
 }
 

@@ -148,11 +148,11 @@ pub struct Profile {
     /// Number of rule groups evaluated during the run.
     pub rule_groups: usize,
     /// Maximum p99 write gap after a fault; 0 sets no target.
-    pub max_gap_ms: u64,
+    pub max_write_gap_ms: u64,
     /// Whether no query may fail.
-    pub no_failed_query: bool,
+    pub forbids_failed_queries: bool,
     /// Whether clients send only to ready nodes, as behind a load balancer. If so, no write may fail.
-    pub balanced: bool,
+    pub is_load_balanced: bool,
 }
 
 impl Profile {
@@ -192,9 +192,9 @@ impl Profile {
             period_ms: 0,
             load_series: 0,
             rule_groups: 0,
-            max_gap_ms: 0,
-            no_failed_query: false,
-            balanced: false,
+            max_write_gap_ms: 0,
+            forbids_failed_queries: false,
+            is_load_balanced: false,
         };
         let profile = match name {
             "short" => short,
@@ -215,7 +215,7 @@ impl Profile {
                 hold_ms: (2_000, 6_000),
                 period_ms: 20_000,
                 load_series: 100_000,
-                max_gap_ms: 3_000,
+                max_write_gap_ms: 3_000,
                 ..short
             },
             "kill-all" => Self {
@@ -236,8 +236,8 @@ impl Profile {
                 in_order: true,
                 rest_ms: (5_000, 10_000),
                 load_series: 10_000,
-                max_gap_ms: 3_000,
-                no_failed_query: true,
+                max_write_gap_ms: 3_000,
+                forbids_failed_queries: true,
                 ..short
             },
             "upgrade" => Self {
@@ -247,9 +247,9 @@ impl Profile {
                 in_order: true,
                 rest_ms: (3_000, 5_000),
                 load_series: 10_000,
-                max_gap_ms: 3_000,
-                no_failed_query: true,
-                balanced: true,
+                max_write_gap_ms: 3_000,
+                forbids_failed_queries: true,
+                is_load_balanced: true,
                 ..short
             },
             "mixed" => Self {
@@ -296,7 +296,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_one_schedule_and_every_kind_comes() {
+    fn a_schedule_is_deterministic_and_has_every_fault_kind() {
         let profile = Profile::named("long").unwrap();
         assert_eq!(profile.round(3, 1), profile.round(3, 1));
         assert_ne!(profile.round(3, 1), profile.round(4, 1));
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn every_profile_has_its_name() {
+    fn every_profile_is_found_by_its_name() {
         for name in Profile::NAMES {
             assert_eq!(Profile::named(name).unwrap().name, name);
         }

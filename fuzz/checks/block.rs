@@ -27,7 +27,7 @@ pub fn block() -> EncodedBlock {
         promoted: vec!["job".into()],
         ..WriterOptions::flush(BlockName::of_flush(Epoch(1), ShardId(3), START, 7))
     };
-    let mut writer = BlockWriter::new(options.for_tenant(&tenant)).expect("options that can be");
+    let mut writer = BlockWriter::new(options.for_tenant(&tenant)).expect("valid options");
     for (n, name) in ["a", "b", "c", "d"].into_iter().enumerate() {
         let instance = format!("i{n}");
         let labels = Labels::from_pairs([("__name__", name), ("job", "x"), ("instance", &instance)]);
@@ -42,8 +42,8 @@ pub fn block() -> EncodedBlock {
             }
             samples.set_last_start(if n == 2 { START } else { 0 });
         }
-        let labels_of_exemplar = Labels::from_pairs([("trace_id", "abc")]);
-        let exemplars = [Exemplar { labels: labels_of_exemplar, value: 0.5, t: START + 1 }];
+        let exemplar_labels = Labels::from_pairs([("trace_id", "abc")]);
+        let exemplars = [Exemplar { labels: exemplar_labels, value: 0.5, t: START + 1 }];
         let hash = series_hash(tenant.as_str(), labels.canonical());
         writer.push(SeriesInput { labels: &labels, hash, samples: &samples, exemplars: &exemplars }).expect("in order");
     }
@@ -69,12 +69,12 @@ fn histogram(n: f64) -> Histogram {
 ///
 /// The first input byte selects the file to replace; the rest is its content.
 pub fn block_reader(data: &[u8]) -> bool {
-    let Some((which, bytes)) = data.split_first() else { return false };
-    let which = FileKind::ALL[usize::from(*which) % FileKind::ALL.len()];
+    let Some((replaced_kind, bytes)) = data.split_first() else { return false };
+    let replaced_kind = FileKind::ALL[usize::from(*replaced_kind) % FileKind::ALL.len()];
     let store = Arc::new(InMemory::new());
     let mut files = Vec::new();
     for file in &BLOCK.files {
-        let bytes = if file.kind == which { bytes.to_vec().into() } else { file.bytes.clone() };
+        let bytes = if file.kind == replaced_kind { bytes.to_vec().into() } else { file.bytes.clone() };
         let path = Path::from(format!("{}.parquet", file.kind));
         files.push(FileRef { kind: file.kind, path: path.clone(), size: bytes.len() as u64 });
         block_on(store.put(&path, bytes.into())).expect("memory");
@@ -86,24 +86,24 @@ pub fn block_reader(data: &[u8]) -> bool {
 
 async fn read(store: Arc<dyn ObjectStore>, files: Vec<FileRef>) -> Result<(), Error> {
     let reader = BlockReader::open(store, files).await?;
-    let (all, some) = (TimeRange::all(), TimeRange::new(START, START + 3_000_000));
+    let (full_range, partial_range) = (TimeRange::all(), TimeRange::new(START, START + 3_000_000));
     let job = [Matcher::new("job", MatchOp::Regex, "x|y").expect("a pattern")];
     for matchers in [&[][..], &job] {
-        for name in reader.label_names(matchers, all) {
-            assert!(reader.label_values(name, matchers, some).all(|value| !value.is_empty()));
+        for name in reader.label_names(matchers, full_range) {
+            assert!(reader.label_values(name, matchers, partial_range).all(|value| !value.is_empty()));
         }
-        assert!(reader.series(matchers, all).count() <= reader.series_count());
+        assert!(reader.series(matchers, full_range).count() <= reader.series_count());
     }
     let _ = reader.heap_bytes();
     // Run every read path before returning an error: one may reject data that another never reads.
-    let selected = reader.select(&job, some).await;
-    let exemplars = reader.exemplars(&[], all).await;
+    let selected = reader.select(&job, partial_range).await;
+    let exemplars = reader.exemplars(&[], full_range).await;
     let mut scan = reader.read_all(3);
     while let Some(series) = scan.next().await? {
-        for one in series {
-            assert!(one.samples.timestamps.is_sorted_by(|a, b| a < b), "samples of {} do not ascend", one.labels);
-            assert_eq!(one.samples.values.len(), one.samples.timestamps.len());
-            let histograms = one.samples.histograms.iter();
+        for item in series {
+            assert!(item.samples.timestamps.is_sorted_by(|a, b| a < b), "samples of {} do not ascend", item.labels);
+            assert_eq!(item.samples.values.len(), item.samples.timestamps.len());
+            let histograms = item.samples.histograms.iter();
             histograms.for_each(|(_, h)| h.validate().expect("a valid histogram"));
         }
     }

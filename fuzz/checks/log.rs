@@ -35,16 +35,16 @@ pub fn log_reader(data: &[u8]) -> bool {
         rest = after;
         let mut segment = segment.to_vec();
         if flags & 4 != 0 {
-            fit_checksums(&mut segment, number);
+            recompute_checksums(&mut segment, number);
         }
         let file = disk.create(&path(number)).expect("a file");
-        file.write_at(0, &segment).expect("room");
+        file.write_at(0, &segment).expect("the write succeeds");
     }
     salvage(&disk);
-    let Ok(first) = open(&disk) else { return false };
-    let again = open(&disk).expect("a log that was opened opens again");
-    assert_eq!(again, first);
-    for group in first {
+    let Ok(groups) = open(&disk) else { return false };
+    let reopened = open(&disk).expect("a log that was opened opens again");
+    assert_eq!(reopened, groups);
+    for group in groups {
         assert!(group.committed <= group.last, "{group:?}");
         assert!(group.purged <= group.last, "{group:?}");
     }
@@ -53,18 +53,18 @@ pub fn log_reader(data: &[u8]) -> bool {
 
 /// Checks that intact entries can be replayed despite any damage.
 fn salvage(disk: &SimDisk) {
-    let read = Salvage::read(Arc::new(disk.clone()), "/".into(), CLOCK.clone(), METRICS.clone());
-    let mut salvage = read.expect("a log whose files can be read");
+    let result = Salvage::read(Arc::new(disk.clone()), "/".into(), CLOCK.clone(), METRICS.clone());
+    let mut salvage = result.expect("a log whose files can be read");
     for group in salvage.groups() {
         let mut last = None;
-        let each = &mut |step: ReplayStep<'_>| {
+        let visit = &mut |step: ReplayStep<'_>| {
             if let ReplayStep::Entry(index, _) = step {
                 assert!(last < Some(index), "{index} after {last:?}");
                 last = Some(index);
             }
             Ok(())
         };
-        salvage.replay(group, each).expect("entries that were whole a moment ago");
+        salvage.replay(group, visit).expect("salvaged entries can be replayed");
     }
 }
 
@@ -77,22 +77,22 @@ fn open(disk: &SimDisk) -> Result<Vec<GroupSummary>, RaftError> {
 }
 
 /// Sets a segment's number and recomputes its header and frame checksums (`raft/format.md`).
-fn fit_checksums(segment: &mut [u8], number: u64) {
+fn recompute_checksums(segment: &mut [u8], number: u64) {
     if let Some(header) = segment.get_mut(..SEGMENT_HEADER) {
         header[8..16].copy_from_slice(&number.to_le_bytes());
-        let sum = crc32fast::hash(&header[..40]);
-        header[40..44].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&header[..40]);
+        header[40..44].copy_from_slice(&checksum.to_le_bytes());
         header[44..48].fill(0);
     }
     let mut at = SEGMENT_HEADER;
     while let Some(frame) = segment.get_mut(at..).filter(|rest| rest.len() >= FRAME_HEADER) {
-        let payload = u32::from_le_bytes([frame[0], frame[1], frame[2], frame[3]]);
-        let Some(covered) = frame.get(8..FRAME_HEADER + payload as usize) else { return };
+        let payload_len = u32::from_le_bytes([frame[0], frame[1], frame[2], frame[3]]);
+        let Some(covered) = frame.get(8..FRAME_HEADER + payload_len as usize) else { return };
         let mut hasher = crc32fast::Hasher::new_with_initial((number ^ (number >> 32)) as u32);
         hasher.update(&number.to_le_bytes());
         hasher.update(covered);
-        let sum = hasher.finalize() ^ payload;
-        frame[4..8].copy_from_slice(&sum.to_le_bytes());
-        at += (FRAME_HEADER + payload as usize).next_multiple_of(8);
+        let checksum = hasher.finalize() ^ payload_len;
+        frame[4..8].copy_from_slice(&checksum.to_le_bytes());
+        at += (FRAME_HEADER + payload_len as usize).next_multiple_of(8);
     }
 }

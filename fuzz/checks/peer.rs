@@ -10,58 +10,58 @@ use metrolith::peers;
 use metrolith::promql::exec::partial::{Reader, Shape};
 use metrolith::promql::operator::AggregateOp;
 use metrolith::proto::v1::RaftMessage;
-use metrolith::proto::v1::question::What;
+use metrolith::proto::v1::RequestPayload;
 use metrolith::raft::StateMachine;
 
 /// The memory limit for partial results, in bytes.
-const HELD: usize = 1 << 20;
+const MAX_PARTIAL_BYTES: usize = 1 << 20;
 /// The size limit for uncompressed rows, in bytes; a real node enforces one in admission control.
-const ROOM: usize = 16 << 20;
+const MAX_ROW_BYTES: usize = 16 << 20;
 
 /// Checks that decoding never panics or exceeds its memory limit, and returns whether it succeeded.
 ///
 /// The first byte selects the message: rows (0), compressed rows (1), an append reply (2), partial results (3), meta
 /// commands, each with a 2-byte length prefix (4), a meta reply (5), a meta snapshot (6), a compressed request (7).
 pub fn peer_messages(data: &[u8]) -> bool {
-    let Some((what, bytes)) = data.split_first() else { return false };
-    match what {
+    let Some((kind, bytes)) = data.split_first() else { return false };
+    match kind {
         0 => rows(bytes),
-        1 => compressed(bytes),
+        1 => compressed_rows(bytes),
         2 => read_append_reply(bytes, 3).is_ok(),
         3 => partials(bytes),
         4 => commands(bytes),
         5 => MetaReply::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
         6 => snapshot(bytes),
-        7 => question(bytes),
+        7 => exchange_request(bytes),
         _ => false,
     }
 }
 
 fn rows(bytes: &[u8]) -> bool {
     let mut batch = Batch::default();
-    ForwardedRows::read(bytes).is_ok_and(|rows| rows.batch_bytes() < ROOM && rows.decode(&mut batch).is_ok())
+    ForwardedRows::read(bytes).is_ok_and(|rows| rows.batch_bytes() < MAX_ROW_BYTES && rows.decode(&mut batch).is_ok())
 }
 
-fn compressed(bytes: &[u8]) -> bool {
+fn compressed_rows(bytes: &[u8]) -> bool {
     let Some((length, rest)) = bytes.split_first_chunk() else { return false };
-    let length = u64::from(u32::from_le_bytes(*length)).min(ROOM as u64);
+    let length = u64::from(u32::from_le_bytes(*length)).min(MAX_ROW_BYTES as u64);
     unpack(Bytes::copy_from_slice(rest), length).is_ok_and(|bytes| rows(&bytes))
 }
 
-fn question(bytes: &[u8]) -> bool {
+fn exchange_request(bytes: &[u8]) -> bool {
     let Some((length, rest)) = bytes.split_first_chunk() else { return false };
     let uncompressed_bytes = u64::from(u32::from_le_bytes(*length));
     let body = Bytes::copy_from_slice(rest);
-    peers::decompress_request(What::Raft(RaftMessage { group: 1, to: 2, body, uncompressed_bytes })).is_ok()
+    peers::decompress_request(RequestPayload::Raft(RaftMessage { group: 1, to: 2, body, uncompressed_bytes })).is_ok()
 }
 
 fn partials(bytes: &[u8]) -> bool {
     let shape = |op| Shape { op, steps: 5 };
     let mut reader = Reader::new(vec![shape(AggregateOp::Sum), shape(AggregateOp::Max), shape(AggregateOp::Count)]);
-    let mut left = HELD;
+    let mut remaining = MAX_PARTIAL_BYTES;
     let mut admit = |bytes: usize| {
-        let over = || Error::new(Kind::Unavailable, "more than there is room for");
-        left = left.checked_sub(bytes).ok_or_else(over)?;
+        let limit_error = || Error::new(Kind::Unavailable, "memory limit exceeded");
+        remaining = remaining.checked_sub(bytes).ok_or_else(limit_error)?;
         Ok(())
     };
     reader.read(bytes, &mut admit).is_ok() && reader.finish().is_ok()

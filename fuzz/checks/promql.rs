@@ -15,7 +15,7 @@ pub fn promql_parser(data: &[u8]) {
     let ast = match parse(&text, ParseOptions::all()) {
         Ok(ast) => ast,
         Err(error) => {
-            assert!(default.is_err(), "only the whole language refuses it: {error}");
+            assert!(default.is_err(), "accepted by default, but rejected with all features enabled: {error}");
             assert!(error.span.start <= error.span.end && error.span.end as usize <= text.len(), "{error}");
             return;
         }
@@ -23,9 +23,9 @@ pub fn promql_parser(data: &[u8]) {
     let sorted = with_sorted_matchers(&ast);
     let (tree, printed, pretty) = (sorted.to_json(), ast.to_string(), ast.pretty());
     for text in [&printed, &pretty] {
-        let again = parse(text, ParseOptions::all()).unwrap_or_else(|e| panic!("{text}: {e}"));
-        assert_eq!(with_sorted_matchers(&again).to_json(), tree, "{text}");
-        assert_eq!(again.to_string(), printed, "{text}");
+        let reparsed = parse(text, ParseOptions::all()).unwrap_or_else(|e| panic!("{text}: {e}"));
+        assert_eq!(with_sorted_matchers(&reparsed).to_json(), tree, "{text}");
+        assert_eq!(reparsed.to_string(), printed, "{text}");
     }
     assert!(ast.depth() <= ast.nodes.len() && ast.post_order(ast.root).len() <= ast.nodes.len());
 }

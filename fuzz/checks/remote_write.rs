@@ -36,7 +36,7 @@ pub fn remote_write_v2(data: &[u8]) {
         let symbol = |reference: &u32| oracle.symbols.get(*reference as usize).map(String::as_str);
         let texts: Option<Vec<&str>> = series.labels_refs.iter().map(symbol).collect();
         let Some(texts) = texts.filter(|t| t.len() % 2 == 0) else { continue };
-        let start = |own: i64| if own == 0 { series.created_timestamp } else { own };
+        let start = |sample_start: i64| if sample_start == 0 { series.created_timestamp } else { sample_start };
         let samples = series.samples.iter().map(|s| (s.timestamp, s.value.to_bits(), start(s.start_timestamp)));
         let samples = samples.collect();
         want.extend(labels(texts.chunks(2).map(|p| (p[0], p[1]))).map(|labels| (labels, samples)));
@@ -63,14 +63,14 @@ fn decode(protocol: WriteProtocol, data: &[u8]) -> Option<Decoder> {
                 error.fault,
                 WireErrorKind::TooMany { .. } | WireErrorKind::WireType(3 | 4) | WireErrorKind::OtherVersion { .. }
             );
-            assert!(stricter || !oracle_accepts, "only we refuse it: {error}");
+            assert!(stricter || !oracle_accepts, "rejected, although the oracle accepts it: {error}");
             None
         }
-        Err(other) => panic!("not an error of a decompressed request: {other}"),
+        Err(other) => panic!("unexpected error for a decompressed request: {other}"),
     }
 }
 
-/// The label set a series must have, `None` when it must be refused.
+/// Returns the expected label set of a series, or `None` if the decoder must reject the series.
 fn labels<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Option<Labels> {
     let mut set = BTreeMap::new();
     let mut count = 0;

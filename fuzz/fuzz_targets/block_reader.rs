@@ -1,5 +1,5 @@
 #![no_main]
-//! Files of a block.
+//! The block reader, with one file replaced by arbitrary bytes.
 
 libfuzzer_sys::fuzz_target!(
     init: {

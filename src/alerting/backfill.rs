@@ -35,7 +35,7 @@ use recorder::Recorder;
 const SLOTS_PER_QUERY: [i64; 2] = [250, 11_000];
 /// Samples are stored once their [`Batch::weight`] reaches this.
 const BATCH_WEIGHT: usize = 500_000;
-/// A rule is abandoned after this many consecutive failed evaluations: it does not fit the historical data.
+/// A rule is abandoned after this many consecutive failed evaluations: it is unlikely to succeed on later data.
 const MAX_CONSECUTIVE_FAILURES: usize = 100;
 /// Delay before retrying after a transient error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -261,11 +261,11 @@ impl GroupBackfill<'_> {
             let end = slot.saturating_add((slots_per_query - 1) * interval).min(last);
             let offset = self.definition.query_offset_ms;
             let times = StepGrid { start: slot - offset, end: end - offset, step: interval };
-            let recorded = match self.query(expr, times).await {
+            let result = match self.query(expr, times).await {
                 Ok(found) => recorder.record(found, times),
                 Err(reason) => Err(reason),
             };
-            match recorded {
+            match result {
                 Ok(series) => {
                     series
                         .into_iter()

@@ -16,6 +16,7 @@ use crate::rules::alert::AlertTimes;
 /// The label sets of the base state, in an order that encoder and decoder share.
 struct LabelDictionary<'a> {
     label_sets: Vec<&'a Labels>,
+    /// Index into `label_sets`; empty when decoding.
     at: HashMap<&'a Labels, usize>,
     /// The index after the last one referenced, which is usually referenced next.
     next: usize,

@@ -70,8 +70,8 @@ impl ObserveReplica {
         let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
         let (cluster, name) = (r.str("cluster")?.to_owned(), r.str("replica")?.to_owned());
         let (seen_ms, max_clusters) = (r.zigzag("time")?, r.varint("clusters")?);
-        let observed = state.observe(HaReplica { tenant, cluster, name }, seen_ms, max_clusters);
-        Ok(reply(observed.map(u64::from)))
+        let result = state.observe(HaReplica { tenant, cluster, name }, seen_ms, max_clusters);
+        Ok(reply(result.map(u64::from)))
     }
 }
 
@@ -80,14 +80,14 @@ impl State {
     fn observe(&mut self, replica: HaReplica, seen_ms: i64, max_clusters: u64) -> Result<bool, CommandRejection> {
         let HaReplica { tenant, cluster, name } = replica;
         let key = (tenant, cluster);
-        let elected = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms };
+        let candidate = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms };
         if let Some(current) = self.elected.get_mut(&key) {
-            if current.replica == elected.replica {
+            if current.replica == candidate.replica {
                 // A small step back is skew between nodes and is ignored; a large one is a clock correction.
                 let is_late = current.seen_ms > seen_ms && !differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS);
                 current.seen_ms = if is_late { current.seen_ms } else { seen_ms };
             } else if differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS) {
-                *current = elected;
+                *current = candidate;
             } else {
                 return Ok(false);
             }
@@ -103,7 +103,7 @@ impl State {
                 format!("the tenant has {count} HA clusters, the limit is {max_clusters} (limits.ha_max_clusters)");
             return Err(CommandRejection::Invalid(message));
         }
-        self.elected.insert(key, elected);
+        self.elected.insert(key, candidate);
         Ok(true)
     }
 }

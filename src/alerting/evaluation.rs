@@ -66,7 +66,7 @@ pub struct RuleEvaluator {
 struct RuleEvaluation<'a> {
     tenant: &'a TenantId,
     group: &'a RuleGroup,
-    number: usize,
+    rule_index: usize,
     rule: &'a CompiledRule,
     slot: i64,
     /// The query result, if the query ran in a batch.
@@ -77,7 +77,7 @@ impl RuleEvaluation<'_> {
     /// Treats all active alerts as present. A pending alert that the query did not return makes no progress towards
     /// `for`, because its condition is unconfirmed.
     fn keep_absent_alerts_active(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
-        let last = self.group.rules[self.number].evaluated_at.max(self.group.gap.map(|gap| gap.to));
+        let last = self.group.rules[self.rule_index].evaluated_at.max(self.group.gap.map(|gap| gap.to));
         for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
             if present_labels.insert(labels.clone()) && alert.state() == AlertState::Pending {
                 alert.active_at += self.slot - last.unwrap_or(self.slot);
@@ -124,10 +124,17 @@ impl RuleEvaluator {
             vec![None]
         };
         let mut states = Vec::with_capacity(batch.len());
-        for (number, result) in batch.zip(batch_results) {
+        for (rule_index, result) in batch.zip(batch_results) {
             states.push(
-                self.rule(RuleEvaluation { tenant, group, number, rule: &rules[number], slot, batch_result: result })
-                    .await?,
+                self.rule(RuleEvaluation {
+                    tenant,
+                    group,
+                    rule_index,
+                    rule: &rules[rule_index],
+                    slot,
+                    batch_result: result,
+                })
+                .await?,
             );
         }
         Ok(states)
@@ -135,11 +142,11 @@ impl RuleEvaluator {
 
     async fn rule(&self, mut eval: RuleEvaluation<'_>) -> Result<RuleState, Error> {
         let (started_at, t) = (self.clock.monotonic(), eval.slot - eval.group.definition.query_offset_ms);
-        let before = &eval.group.rules[eval.number];
+        let before = &eval.group.rules[eval.rule_index];
         let (results, query_time) = match eval.batch_result.take() {
             Some(timed) => timed,
             None => {
-                let text = &eval.group.definition.group.rules[eval.number].expr;
+                let text = &eval.group.definition.group.rules[eval.rule_index].expr;
                 (self.query(eval.tenant, &eval.group.definition, text, t).await?, Duration::ZERO)
             }
         };
@@ -163,7 +170,7 @@ impl RuleEvaluator {
             // Keep the rule's series: a failed evaluation does not show that they ended.
             Err(reason) => {
                 let exceeds_limit = reason.starts_with("exceeded limit") && eval.rule.alert.is_some();
-                let mut alerts = eval.group.alerts_before(eval.number).into_owned();
+                let mut alerts = eval.group.alerts_before(eval.rule_index).into_owned();
                 if exceeds_limit {
                     resolve_all(&mut alerts, eval.slot);
                 }
@@ -173,7 +180,8 @@ impl RuleEvaluator {
         })
     }
 
-    /// Computes the new alerts of a rule from its query results.
+    /// Computes the new alerts of a rule from its query results. The inner error fails the rule; the outer error is
+    /// transient.
     async fn alerts(
         &self,
         eval: &RuleEvaluation<'_>,
@@ -184,7 +192,7 @@ impl RuleEvaluator {
             Ok(present) => present,
             Err(reason) => return Ok(Err(reason)),
         };
-        let before = eval.group.alerts_before(eval.number);
+        let before = eval.group.alerts_before(eval.rule_index);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
         if eval.group.may_miss_samples(eval.slot) {
@@ -207,7 +215,7 @@ impl RuleEvaluator {
         Ok(Ok(times.into_iter().filter_map(state).collect()))
     }
 
-    /// Builds an alert from each result by expanding the rule's templates.
+    /// Builds an alert from each result by expanding the rule's templates. The outer error is transient.
     async fn present(
         &self,
         eval: &RuleEvaluation<'_>,
@@ -319,36 +327,44 @@ fn last_present(times: &AlertTimes, timing: AlertTiming, slot: i64, interval_ms:
 struct RuleBatch {
     rules: Range<usize>,
     duration_us: u64,
-    reads: HashSet<u64>,
+    selectors: HashSet<u64>,
 }
 
 /// Splits a step into batches. A slow rule only joins a batch that already reads all its selectors. A rule that has
 /// never been evaluated runs alone.
 fn batches(step: Range<usize>, rules: &[CompiledRule], states: &[RuleState]) -> Vec<Range<usize>> {
     let mut batches: Vec<RuleBatch> = Vec::new();
-    for number in step {
-        let (reads, state) = (&rules[number].selector_hashes, &states[number]);
+    for rule_index in step {
+        let (selectors, state) = (&rules[rule_index].selector_hashes, &states[rule_index]);
         let duration_us = state.evaluated_at.map_or(SHARED_BUDGET_US, |_| state.duration_us);
         if let Some(last) = batches.last_mut() {
-            let budget_us =
-                if reads.iter().all(|hash| last.reads.contains(hash)) { SHARED_BUDGET_US } else { BATCH_BUDGET_US };
+            let budget_us = if selectors.iter().all(|hash| last.selectors.contains(hash)) {
+                SHARED_BUDGET_US
+            } else {
+                BATCH_BUDGET_US
+            };
             if last.duration_us.saturating_add(duration_us) < budget_us {
-                (last.rules.end, last.duration_us) = (number + 1, last.duration_us + duration_us);
-                last.reads.extend(reads);
+                (last.rules.end, last.duration_us) = (rule_index + 1, last.duration_us + duration_us);
+                last.selectors.extend(selectors);
                 continue;
             }
         }
-        batches.push(RuleBatch { rules: number..number + 1, duration_us, reads: reads.iter().copied().collect() });
+        batches.push(RuleBatch {
+            rules: rule_index..rule_index + 1,
+            duration_us,
+            selectors: selectors.iter().copied().collect(),
+        });
     }
     batches.into_iter().map(|batch| batch.rules).collect()
 }
 
 /// The label sets of the series that a rule produces in `state`.
-fn series_of(group: &RuleGroup, number: usize, rule: &CompiledRule, state: &RuleState) -> Vec<Labels> {
+fn series_of(group: &RuleGroup, rule_index: usize, rule: &CompiledRule, state: &RuleState) -> Vec<Labels> {
     match &rule.alert {
         None => state.series.iter().map(|(labels, _)| labels.clone()).collect(),
         Some(_) => {
-            let labels = super::definition::labels_of(&group.definition.group, &group.definition.group.rules[number]);
+            let labels =
+                super::definition::labels_of(&group.definition.group, &group.definition.group.rules[rule_index]);
             alert_series(&rule.name, &labels, &state.alert_times()).into_iter().map(|sample| sample.labels).collect()
         }
     }
@@ -359,12 +375,12 @@ fn mark_ended_series(group: &RuleGroup, rules: &[CompiledRule], at: StepPosition
     let range = group.definition.step(at.step);
     let t = Some(at.slot - group.definition.query_offset_ms);
     let mut produced: HashSet<Labels> = HashSet::new();
-    for (number, state) in range.clone().zip(&*states) {
-        produced.extend(series_of(group, number, &rules[number], state));
+    for (rule_index, state) in range.clone().zip(&*states) {
+        produced.extend(series_of(group, rule_index, &rules[rule_index], state));
     }
     let mut removed_series = if at.step == 0 { group.removed_series.clone() } else { Vec::new() };
-    for (number, state) in range.zip(states).filter(|(_, state)| state.written_t == t && state.error.is_none()) {
-        let before = group.samples_of(number).into_iter().map(|(labels, _)| labels);
+    for (rule_index, state) in range.zip(states).filter(|(_, state)| state.written_t == t && state.error.is_none()) {
+        let before = group.samples_of(rule_index).into_iter().map(|(labels, _)| labels);
         // If two rules produced a series, only the first marks it stale.
         state.ended = before.chain(removed_series.drain(..)).filter(|labels| produced.insert(labels.clone())).collect();
     }
@@ -385,30 +401,30 @@ mod tests {
 
     #[test]
     fn templates_use_the_last_slot_at_which_an_alert_was_present() {
-        let at = |keep_firing_ms: i64, keep_firing_since: Option<i64>, resolved_at: Option<i64>| {
+        let last_slot = |keep_firing_ms: i64, keep_firing_since: Option<i64>, resolved_at: Option<i64>| {
             let timing = AlertTiming { hold_ms: 0, keep_firing_ms, limit: 0 };
             let times = AlertTimes { active_at: 100_000, fired_at: Some(100_000), keep_firing_since, resolved_at };
             last_present(&times, timing, 200_000, 10_000)
         };
-        assert_eq!(at(0, None, None), 200_000);
-        assert_eq!([at(0, None, Some(150_000)), at(0, None, Some(200_000))], [140_000, 190_000]);
-        assert_eq!([at(25_000, Some(170_000), None), at(25_000, None, Some(200_000))], [160_000; 2]);
-        assert_eq!(at(25_000, None, Some(203_000)), 200_000, "the rule was removed");
-        assert_eq!(at(0, None, Some(90_000)), 200_000, "the alert is present again");
+        assert_eq!(last_slot(0, None, None), 200_000);
+        assert_eq!([last_slot(0, None, Some(150_000)), last_slot(0, None, Some(200_000))], [140_000, 190_000]);
+        assert_eq!([last_slot(25_000, Some(170_000), None), last_slot(25_000, None, Some(200_000))], [160_000; 2]);
+        assert_eq!(last_slot(25_000, None, Some(203_000)), 200_000, "the rule was removed");
+        assert_eq!(last_slot(0, None, Some(90_000)), 200_000, "the alert is present again");
     }
 
     #[test]
-    fn a_rule_with_too_many_alerts_resolves_those_that_fire() {
+    fn exceeding_the_limit_resolves_firing_alerts_and_drops_pending_ones() {
         let alert = |fired_at| Alert {
             times: AlertTimes { active_at: 1000, fired_at, ..AlertTimes::default() },
             result: Labels::empty(),
             value: Sample::Float(1.0),
         };
-        let named = |name| Labels::from_pairs([("a", name)]);
-        let mut alerts = BTreeMap::from([(named("fires"), alert(Some(2000))), (named("pending"), alert(None))]);
+        let labels = |name| Labels::from_pairs([("a", name)]);
+        let mut alerts = BTreeMap::from([(labels("fires"), alert(Some(2000))), (labels("pending"), alert(None))]);
         resolve_all(&mut alerts, 3000);
-        assert_eq!(alerts.keys().collect::<Vec<_>>(), [&named("fires")]);
-        let times = alerts[&named("fires")].times;
+        assert_eq!(alerts.keys().collect::<Vec<_>>(), [&labels("fires")]);
+        let times = alerts[&labels("fires")].times;
         assert_eq!((times.state(), times.resolved_at), (AlertState::Inactive, Some(3000)));
     }
 
@@ -420,8 +436,8 @@ mod tests {
             let (Times::Instant(t), labels) = (request.times, Labels::from_pairs([("i", "a")])) else {
                 panic!("expected an instant query")
             };
-            let query_one = InstantSample { labels, t, sample: Sample::Float(1.0) };
-            std::future::ready(Ok(QueryValue::Vector(self.0.then_some(query_one).into_iter().collect()))).boxed()
+            let sample = InstantSample { labels, t, sample: Sample::Float(1.0) };
+            std::future::ready(Ok(QueryValue::Vector(self.0.then_some(sample).into_iter().collect()))).boxed()
         }
 
         fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
@@ -458,7 +474,7 @@ mod tests {
         for (minute, mark) in (1..).zip(minutes.chars()) {
             let (slot, last) = (minute * 60_000, group.position.map_or(0, |position| position.slot));
             if mark == '_' {
-                let from = group.gap.filter(|jump| jump.to == last).map_or(last, |jump| jump.from);
+                let from = group.gap.filter(|gap| gap.to == last).map_or(last, |gap| gap.from);
                 group.gap = Some(SlotGap { from, to: slot });
                 group.position = Some(StepPosition { slot, step: 0 });
                 continue;
@@ -495,7 +511,7 @@ mod tests {
     fn queries_are_batched_if_fast_or_sharing_selectors() {
         let (short, long) = (BATCH_BUDGET_US / 4, 3 * BATCH_BUDGET_US);
         // Each rule is a query and its previous duration.
-        let all = |rules: &[(&str, u64)]| {
+        let batch_sizes = |rules: &[(&str, u64)]| {
             let rule = |(n, (expr, ..)): (usize, &(&str, u64))| format!("{{record: r{n}, expr: '{expr}'}}");
             let text = rules.iter().enumerate().map(rule).collect::<Vec<_>>().join(", ");
             let group = read_group(&format!("{{name: g, rules: [{text}]}}"), FileOptions::default()).unwrap();
@@ -509,10 +525,10 @@ mod tests {
             let found = batches(0..rules.len(), &compiled, &states);
             found.into_iter().map(|batch| batch.len()).collect::<Vec<_>>()
         };
-        assert_eq!(all(&[("a", short), ("b", short), ("c", short), ("d", short)]), [3, 1]);
-        assert_eq!(all(&[("a", short), ("b", long), ("c", short)]), [1, 1, 1]);
-        assert_eq!(all(&[("a", long), ("sum(a)", long), ("a[5m]", long)]), [2, 1]);
-        assert_eq!(all(&[("a", SHARED_BUDGET_US), ("sum(a)", long), ("max(a)", short)]), [1, 2]);
+        assert_eq!(batch_sizes(&[("a", short), ("b", short), ("c", short), ("d", short)]), [3, 1]);
+        assert_eq!(batch_sizes(&[("a", short), ("b", long), ("c", short)]), [1, 1, 1]);
+        assert_eq!(batch_sizes(&[("a", long), ("sum(a)", long), ("a[5m]", long)]), [2, 1]);
+        assert_eq!(batch_sizes(&[("a", SHARED_BUDGET_US), ("sum(a)", long), ("max(a)", short)]), [1, 2]);
         assert!(batches(0..0, &[], &[]).is_empty());
     }
 }

@@ -281,9 +281,9 @@ fn warn_if_late(key: &GroupKey, now: i64, at: StepPosition, warned_lag_ms: &mut 
 
 /// Logs the failed rules of a step, unless the error is the same as last time.
 fn log_failures(key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: StepPosition) {
-    for number in group.definition.step(at.step) {
-        let (rule, error) = (group.definition.group.rules[number].name(), &group.rules[number].error);
-        if let Some(error) = error.as_ref().filter(|_| *error != before.rules[number].error) {
+    for rule_index in group.definition.step(at.step) {
+        let (rule, error) = (group.definition.group.rules[rule_index].name(), &group.rules[rule_index].error);
+        if let Some(error) = error.as_ref().filter(|_| *error != before.rules[rule_index].error) {
             tracing::warn!(tenant = key.tenant.as_str(), group = key.label(), rule, error, "rule evaluation failed");
         }
     }

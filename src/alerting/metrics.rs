@@ -135,6 +135,7 @@ impl Metrics {
         config.register_with_unit("success_timestamp", help, Unit::Seconds, m.reload_success_timestamp.clone());
     }
 
+    /// Counts the rule samples that the shards stored and rejected.
     pub(super) fn written(&self, samples: u64, refused: u64) {
         self.written.inc_by(samples);
         self.refused.inc_by(refused);
@@ -204,6 +205,7 @@ impl Metrics {
         }
     }
 
+    /// Records the length of an Alertmanager's queue.
     pub(super) fn queued(&self, alertmanager: &str, alerts: usize) {
         self.queued.get_or_create(&AlertmanagerLabels { alertmanager: alertmanager.to_owned() }).set(alerts as i64);
     }

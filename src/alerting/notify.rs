@@ -98,7 +98,7 @@ struct WithdrawnAlert {
     at: i64,
 }
 
-/// An alert, its rule group, and the time this node last queued the group's alerts.
+/// An alert, its rule group, and the time at which this node last queued the group's alerts.
 struct TrackedAlert {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
@@ -113,7 +113,7 @@ pub struct Notifier {
     external_url: String,
     relabel: Vec<RelabelRule>,
     targets: AlertmanagerTargets,
-    latest: Mutex<HashMap<GroupKey, TrackedGroup>>,
+    tracked_groups: Mutex<HashMap<GroupKey, TrackedGroup>>,
     withdrawn: Mutex<HashMap<AlertKey, WithdrawnAlert>>,
     /// When the last committed pulse was proposed.
     last_pulse_at: Mutex<Option<Duration>>,
@@ -137,7 +137,7 @@ impl Notifier {
             external_url,
             relabel: RelabelRule::compile_all(&config.alert_relabel_configs)?,
             targets: AlertmanagerTargets::new(&config.alertmanagers, connect)?,
-            latest: Mutex::default(),
+            tracked_groups: Mutex::default(),
             withdrawn: Mutex::default(),
             last_pulse_at: Mutex::default(),
             clock: Arc::clone(&evaluator.clock),
@@ -159,14 +159,14 @@ impl Notifier {
 
     /// Starts tracking a group that this node now owns.
     pub(super) fn track(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
-        self.latest.lock().entry(key.clone()).or_insert_with(|| TrackedGroup::new(group, rules));
+        self.tracked_groups.lock().entry(key.clone()).or_insert_with(|| TrackedGroup::new(group, rules));
     }
 
     /// Resends the firing alerts of groups that currently cannot be evaluated, so Alertmanager does not resolve them.
     fn send_overdue(&self) {
         let (now, mut due) = (self.clock.now_ms(), Vec::new());
         self.withdrawn.lock().retain(|_, entry| now - entry.at <= WITHDRAWN_RETENTION_MS);
-        for (key, tracked) in self.latest.lock().iter_mut() {
+        for (key, tracked) in self.tracked_groups.lock().iter_mut() {
             let overdue_after_ms = RESEND_MS + 2 * tracked.group.definition.interval_ms;
             if now - tracked.at <= overdue_after_ms {
                 continue;
@@ -208,7 +208,7 @@ impl Notifier {
         *self.last_pulse_at.lock()
     }
 
-    fn is_alive(&self) -> bool {
+    fn has_recent_pulse(&self) -> bool {
         let now = self.clock.monotonic();
         self.last_pulse().is_some_and(|last_pulse_at| now.saturating_sub(last_pulse_at) <= PULSE_VALIDITY)
     }
@@ -216,10 +216,10 @@ impl Notifier {
     /// Queues the alerts that are due after a group's newest slot.
     pub(super) fn queue_due_alerts(&self, key: &GroupKey, group: &Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
         let Some(slot) = group.position.map(|position| position.slot) else { return };
-        let (mut due, before) = (Vec::new(), self.latest.lock().get(key).map(TrackedGroup::group_and_rules));
+        let (mut due, before) = (Vec::new(), self.tracked_groups.lock().get(key).map(TrackedGroup::group_and_rules));
         {
-            let mut latest = self.latest.lock();
-            let tracked = latest.entry(key.clone()).or_insert_with(|| TrackedGroup::new(group, rules));
+            let mut tracked_groups = self.tracked_groups.lock();
+            let tracked = tracked_groups.entry(key.clone()).or_insert_with(|| TrackedGroup::new(group, rules));
             (tracked.group, tracked.rules, tracked.at) = (Arc::clone(group), Arc::clone(rules), slot);
             tracked.last_queued.retain(|(rule, labels), _| {
                 group.rules.get(*rule).is_some_and(|rule| rule.alerts.contains_key(labels))
@@ -242,7 +242,7 @@ impl Notifier {
 
     /// Stops tracking a group that has a new owner or was removed. The alerts of a removed group are withdrawn.
     pub(super) fn untrack(&self, key: &GroupKey) {
-        let before = self.latest.lock().remove(key);
+        let before = self.tracked_groups.lock().remove(key);
         if let Some(before) = before.filter(|_| self.client.state.group(key).is_none()) {
             self.withdraw(key, &before.group_and_rules());
         }
@@ -251,7 +251,7 @@ impl Notifier {
 
     /// Stops tracking all groups, because this node no longer follows their state.
     pub(super) fn untrack_all(&self) {
-        self.latest.lock().clear();
+        self.tracked_groups.lock().clear();
     }
 
     /// Withdraws the alerts of rules that were replaced at start-up. An earlier process sent them, so this one does not
@@ -290,15 +290,15 @@ impl Notifier {
         let is_firing = |alert: &Alert| alert.times.state() == AlertState::Firing;
         let still_firing: HashSet<Labels> = {
             let state = self.client.state.read();
-            let of_tenant = state.groups.iter().filter(|(other, _)| other.tenant == key.tenant);
-            let alerts = of_tenant.flat_map(|(_, group)| &group.rules).flat_map(|rule| &rule.alerts);
+            let tenant_groups = state.groups.iter().filter(|(other, _)| other.tenant == key.tenant);
+            let alerts = tenant_groups.flat_map(|(_, group)| &group.rules).flat_map(|rule| &rule.alerts);
             alerts.filter(|(_, alert)| is_firing(alert)).map(|(labels, _)| labels.clone()).collect()
         };
         let (at, mut due) = (self.clock.now_ms(), Vec::new());
         for (rule, state) in group.rules.iter().enumerate() {
             let firing = state.alerts.iter().filter(|(_, alert)| is_firing(alert));
-            let gone = firing.map(|(labels, _)| labels).filter(|labels| !still_firing.contains(*labels));
-            due.extend(gone.map(|labels| AlertKey { group: key.clone(), rule, labels: labels.clone() }));
+            let to_resolve = firing.map(|(labels, _)| labels).filter(|labels| !still_firing.contains(*labels));
+            due.extend(to_resolve.map(|labels| AlertKey { group: key.clone(), rule, labels: labels.clone() }));
         }
         let withdrawn = || WithdrawnAlert { group: Arc::clone(group), rules: Arc::clone(rules), at };
         self.withdrawn.lock().extend(due.iter().map(|key| (key.clone(), withdrawn())));
@@ -313,8 +313,9 @@ impl Notifier {
     /// Looks up a firing or recently resolved alert of an owned group, or a withdrawn alert.
     fn find(&self, key: &AlertKey) -> Option<TrackedAlert> {
         let alert = |group: &RuleGroup| group.rules.get(key.rule)?.alerts.get(&key.labels).cloned();
-        let latest = self.latest.lock().get(&key.group).map(|tracked| (tracked.group_and_rules(), tracked.at));
-        if let Some(((group, rules), queued_at)) = latest
+        let tracked_group =
+            self.tracked_groups.lock().get(&key.group).map(|tracked| (tracked.group_and_rules(), tracked.at));
+        if let Some(((group, rules), queued_at)) = tracked_group
             && let Some(alert) = alert(&group).filter(has_fired)
         {
             return Some(TrackedAlert { group, rules, alert, queued_at });
@@ -331,8 +332,8 @@ impl Notifier {
         let TrackedAlert { group, rules, alert, queued_at } = self.find(key)?;
         let rule = rules.get(key.rule)?;
         let (slot, definition) = (group.position?.slot, &group.definition);
-        let described = self.evaluator.describe(&key.group.tenant, definition, rule, (&alert, slot)).await;
-        let annotations = match described {
+        let expansion = self.evaluator.describe(&key.group.tenant, definition, rule, (&alert, slot)).await;
+        let annotations = match expansion {
             Ok(present) => present.annotations,
             Err(e) => {
                 tracing::debug!(alert = &*rule.name, error = %e, "cannot expand annotations, omitting them");
@@ -406,10 +407,13 @@ mod tests {
                 && !due(Some(5_000), Some(10_000), Some(10_000), 15_000)
         );
         assert!(due(Some(20_000), None, Some(10_000), 20_000), "it fires again");
-        let again =
+        let pending_again =
             AlertTimes { active_at: 15_000, fired_at: Some(5_000), keep_firing_since: None, resolved_at: Some(10_000) };
-        let again = Alert { times: again, result: Labels::empty(), value: Sample::Float(1.0) };
-        assert_eq!(again.times.state(), AlertState::Pending);
-        assert!(is_due(&again, Some(5_000), 15_000) && !is_due(&again, Some(10_000), 15_000), "it was resolved before");
+        let pending_again = Alert { times: pending_again, result: Labels::empty(), value: Sample::Float(1.0) };
+        assert_eq!(pending_again.times.state(), AlertState::Pending);
+        assert!(
+            is_due(&pending_again, Some(5_000), 15_000) && !is_due(&pending_again, Some(10_000), 15_000),
+            "it was resolved before"
+        );
     }
 }

@@ -104,30 +104,34 @@ mod tests {
     }
 
     #[test]
-    fn labels_are_changed_as_prometheus_does() {
-        let of = |names: &[&str], regex: &str, action| Relabel {
+    fn relabelling_matches_prometheus() {
+        let config = |names: &[&str], regex: &str, action| Relabel {
             source_labels: names.iter().map(|name| (*name).to_owned()).collect(),
             regex: regex.into(),
             action,
             target_label: "t".into(),
             ..Relabel::default()
         };
-        let get =
-            |all: Option<Vec<(String, String)>>, name: &str| all?.into_iter().find(|(n, _)| n == name).map(|(_, v)| v);
-        let joined = relabelled(of(&["a", "b"], "(.*);(.*)", RelabelAction::Replace));
+        let get = |labels: Option<Vec<(String, String)>>, name: &str| {
+            labels?.into_iter().find(|(n, _)| n == name).map(|(_, v)| v)
+        };
+        let joined = relabelled(config(&["a", "b"], "(.*);(.*)", RelabelAction::Replace));
         assert_eq!(get(joined, "t").as_deref(), Some("x"));
         assert!(
-            relabelled(of(&["a"], "y", RelabelAction::Keep)).is_none()
-                && relabelled(of(&["a"], "x", RelabelAction::Drop)).is_none()
+            relabelled(config(&["a"], "y", RelabelAction::Keep)).is_none()
+                && relabelled(config(&["a"], "x", RelabelAction::Drop)).is_none()
         );
-        assert!(relabelled(of(&["a"], "x|y", RelabelAction::Keep)).is_some());
-        assert_eq!(get(relabelled(of(&["b"], ".*", RelabelAction::Lowercase)), "t").as_deref(), Some("y"));
-        assert_eq!(get(relabelled(of(&[], "(.*)_old", RelabelAction::LabelMap)), "severity").as_deref(), Some("page"));
-        assert_eq!(relabelled(of(&[], "a|b", RelabelAction::LabelDrop)).unwrap().len(), 1);
-        assert_eq!(relabelled(of(&[], "a|b", RelabelAction::LabelKeep)).unwrap().len(), 2);
-        let hashed = Relabel { modulus: 1000, ..of(&["a", "b"], "(.*)", RelabelAction::HashMod) };
-        assert_eq!(get(relabelled(hashed), "t").as_deref(), Some("725"));
-        let gone = Relabel { target_label: "a".into(), replacement: String::new(), ..Relabel::default() };
-        assert_eq!(relabelled(gone).unwrap().len(), 2, "an empty value removes the label");
+        assert!(relabelled(config(&["a"], "x|y", RelabelAction::Keep)).is_some());
+        assert_eq!(get(relabelled(config(&["b"], ".*", RelabelAction::Lowercase)), "t").as_deref(), Some("y"));
+        assert_eq!(
+            get(relabelled(config(&[], "(.*)_old", RelabelAction::LabelMap)), "severity").as_deref(),
+            Some("page")
+        );
+        assert_eq!(relabelled(config(&[], "a|b", RelabelAction::LabelDrop)).unwrap().len(), 1);
+        assert_eq!(relabelled(config(&[], "a|b", RelabelAction::LabelKeep)).unwrap().len(), 2);
+        let hash_mod_config = Relabel { modulus: 1000, ..config(&["a", "b"], "(.*)", RelabelAction::HashMod) };
+        assert_eq!(get(relabelled(hash_mod_config), "t").as_deref(), Some("725"));
+        let empty_replacement = Relabel { target_label: "a".into(), replacement: String::new(), ..Relabel::default() };
+        assert_eq!(relabelled(empty_replacement).unwrap().len(), 2, "an empty value removes the label");
     }
 }

@@ -100,8 +100,8 @@ impl RuleFiles {
             self.metrics.record_reload(Some(client.meta.clock.now_ms()));
             return Ok(());
         }
-        let loaded = self.try_load(client, force).await;
-        match &loaded {
+        let result = self.try_load(client, force).await;
+        match &result {
             Ok(()) => self.metrics.record_reload(Some(client.meta.clock.now_ms())),
             Err(e) if e.kind == Kind::Invalid => {
                 tracing::error!(error = %e, "invalid rule files, keeping the current rules");
@@ -109,7 +109,7 @@ impl RuleFiles {
             }
             Err(e) => tracing::debug!(error = %e, "cannot load rule files yet"),
         }
-        loaded
+        result
     }
 
     /// Reloads the configuration and the rule files. If either is invalid, nothing changes.
@@ -123,11 +123,11 @@ impl RuleFiles {
             Error::new(Kind::Invalid, e.to_string())
         })?;
         let files = Self { patterns: new_config.config().rule_files.0.clone(), ..self.clone() };
-        let loaded = files.load(client, true).await;
-        if !matches!(&loaded, Err(e) if e.kind == Kind::Invalid) {
+        let result = files.load(client, true).await;
+        if !matches!(&result, Err(e) if e.kind == Kind::Invalid) {
             new_config.apply();
         }
-        loaded
+        result
     }
 
     async fn try_load(&self, client: &Client, force: bool) -> Result<(), Error> {
@@ -146,8 +146,8 @@ impl RuleFiles {
         if !is_new {
             return Ok(());
         }
-        let proposed = client.propose(&files).await?;
-        proposed.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string()))?;
+        let reply = client.propose(&files).await?;
+        reply.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string()))?;
         tracing::info!(groups = count, "rule files loaded");
         Ok(())
     }

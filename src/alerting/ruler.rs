@@ -203,16 +203,20 @@ mod tests {
 
     #[test]
     fn shards_are_available_while_they_have_leaders_and_pulses_commit() {
-        let (mut ruler_state, at) = (RulerState::default(), Duration::from_secs);
+        let (mut ruler_state, seconds) = (RulerState::default(), Duration::from_secs);
         let mut update = |has_recent_pulse, has_leaders, s: u64| {
-            ruler_state.update_availability((has_recent_pulse, has_leaders), at(s), Some(s as i64 * 1000));
+            ruler_state.update_availability((has_recent_pulse, has_leaders), seconds(s), Some(s as i64 * 1000));
             ruler_state.available_since_ms
         };
         assert_eq!(
             [update(false, true, 1), update(true, true, 2), update(true, true, 3)],
             [None, Some(2000), Some(2000)]
         );
-        assert_eq!([update(true, false, 4), update(true, false, 13)], [Some(2000); 2], "an election");
+        assert_eq!(
+            [update(true, false, 4), update(true, false, 13)],
+            [Some(2000); 2],
+            "a brief election is not an outage"
+        );
         assert_eq!([update(true, false, 14), update(true, true, 15)], [None, Some(15_000)]);
         assert_eq!(
             [update(false, true, 40), update(true, true, 41)],

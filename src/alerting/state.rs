@@ -321,17 +321,17 @@ impl State {
         Ok(())
     }
 
-    /// Replaces the groups matching `replaced` with `new`. Unchanged groups are left untouched. A rule keeps its state
-    /// if it moves, its group is renamed, or it is edited without changing its name and labels.
+    /// Replaces the groups matching `is_replaced` with `new`. Unchanged groups are left untouched. A rule keeps its
+    /// state if it moves, its group is renamed, or it is edited without changing its name and labels.
     pub(super) fn define(
         &mut self,
         version: u64,
-        replaced: impl Fn(&GroupKey) -> bool,
+        is_replaced: impl Fn(&GroupKey) -> bool,
         new: Vec<(GroupKey, Definition)>,
     ) {
         let mut new: BTreeMap<GroupKey, Definition> = new.into_iter().collect();
         let (mut old_rules, mut before) = (Vec::new(), HashMap::new());
-        for key in self.groups.keys().filter(|key| replaced(key)).cloned().collect::<Vec<_>>() {
+        for key in self.groups.keys().filter(|key| is_replaced(key)).cloned().collect::<Vec<_>>() {
             let Some(old) = self.groups.get(&key).cloned() else { continue };
             if new.get(&key) == Some(&*old.definition) {
                 new.remove(&key);
@@ -381,14 +381,15 @@ impl State {
     ) -> Vec<BTreeMap<Labels, Alert>> {
         let identity = |definition: &Definition, rule: &Rule| RuleIdentity::of(&key.tenant, definition, rule, true);
         let others = self.groups.iter().filter(|(other, _)| other.tenant == key.tenant && *other != key);
-        let mut known: HashMap<RuleIdentity, &RuleState> = HashMap::new();
+        let mut states_by_identity: HashMap<RuleIdentity, &RuleState> = HashMap::new();
         for (_, group) in others {
             let rules = group.definition.group.rules.iter().zip(&group.rules);
             for (rule, state) in rules.filter(|(_, state)| !state.alerts.is_empty()) {
-                known.entry(identity(&group.definition, rule)).or_insert(state);
+                states_by_identity.entry(identity(&group.definition, rule)).or_insert(state);
             }
         }
-        let alerts = |rule: &Rule| known.get(&identity(definition, rule)).map(|state| state.alerts.clone());
+        let alerts =
+            |rule: &Rule| states_by_identity.get(&identity(definition, rule)).map(|state| state.alerts.clone());
         definition.group.rules.iter().map(|rule| alerts(rule).unwrap_or_default()).collect()
     }
 

@@ -60,12 +60,12 @@ mod tests {
 
     #[test]
     fn the_oldest_results_are_evicted() {
-        let (answers, key) = (TemplateQueryCache::default(), |t: i64| (t, Vec::new(), "up".to_owned()));
+        let (cache, key) = (TemplateQueryCache::default(), |t: i64| (t, Vec::new(), "up".to_owned()));
         for t in (0..=MAX_WEIGHTS.0 as i64).chain([MAX_WEIGHTS.0 as i64]) {
-            answers.insert(key(t), &Err("no".into()));
+            cache.insert(key(t), &Err("no".into()));
         }
-        assert!(answers.get(&key(0)).is_none() && answers.get(&key(1)).is_some());
-        let entries = answers.0.lock();
+        assert!(cache.get(&key(0)).is_none() && cache.get(&key(1)).is_some());
+        let entries = cache.0.lock();
         assert_eq!((entries.results.len(), entries.weight), (MAX_WEIGHTS.0, MAX_WEIGHTS.0));
     }
 }

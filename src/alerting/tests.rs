@@ -31,7 +31,7 @@ const RULES: &str = "groups:\n- name: g\n  rules:\n  - {record: a, expr: x}\n  -
                      - {alert: A, expr: x > 1, for: 1m, labels: {severity: page}, annotations: {summary: s}}\n";
 
 struct Fixture {
-    shared: AlertingStateHandle,
+    handle: AlertingStateHandle,
     machine: Machine,
     index: u64,
     entries: Vec<Bytes>,
@@ -40,10 +40,10 @@ struct Fixture {
 impl Fixture {
     /// A state machine with the rule file `text` and one node that pulsed at `NOW`.
     fn new(text: &str) -> Self {
-        let shared = AlertingStateHandle::default();
-        let mut fixture = Self { machine: Machine::new(shared.clone()), shared, index: 0, entries: Vec::new() };
+        let handle = AlertingStateHandle::default();
+        let mut fixture = Self { machine: Machine::new(handle.clone()), handle, index: 0, entries: Vec::new() };
         fixture.pulse(1, NOW);
-        fixture.files("f", text);
+        fixture.set_rule_file("f", text);
         fixture
     }
 
@@ -59,7 +59,7 @@ impl Fixture {
             .unwrap();
     }
 
-    fn files(&mut self, file: &str, text: &str) {
+    fn set_rule_file(&mut self, file: &str, text: &str) {
         let groups = read(text, FileOptions::default()).unwrap().groups;
         let group = |group: crate::rules::file::GroupSpec| {
             (key(file, &group.name), Definition::new(group, DEFAULTS, ParseOptions::default()).unwrap())
@@ -70,18 +70,18 @@ impl Fixture {
 
     /// Decides the next step of a group, with values derived from the slot.
     fn step(&mut self, key: &GroupKey) -> Result<(), CommandRejection> {
-        let group = self.shared.group(key).unwrap();
+        let group = self.handle.group(key).unwrap();
         let grid = key.grid(&group.definition);
         let at = group.next(key).unwrap_or_else(|| StepPosition { slot: grid.slot_at(NOW), step: 0 });
-        let decision = Decide::new(base(key, &group), &group, at, &results(&group, at));
+        let decision = Decide::new(base(key, &group), &group, at, &fake_results(&group, at));
         self.run(&decision)
     }
 
-    fn restored(&mut self) -> AlertingStateHandle {
-        let (shared, mut bytes) = (AlertingStateHandle::default(), Vec::new());
+    fn restored_from_snapshot(&mut self) -> AlertingStateHandle {
+        let (handle, mut bytes) = (AlertingStateHandle::default(), Vec::new());
         self.machine.snapshot().unwrap()(&mut bytes).unwrap();
-        Machine::new(shared.clone()).restore(&mut &bytes[..]).unwrap();
-        shared
+        Machine::new(handle.clone()).restore(&mut &bytes[..]).unwrap();
+        handle
     }
 }
 
@@ -94,15 +94,15 @@ fn base(key: &GroupKey, group: &super::state::RuleGroup) -> DecisionBase {
     DecisionBase { key: key.clone(), version: group.version, position: group.position }
 }
 
-fn results(group: &super::state::RuleGroup, at: StepPosition) -> Vec<RuleState> {
-    let result = |number: usize| {
-        let labels = Labels::from_pairs([("n", number.to_string())]);
+fn fake_results(group: &super::state::RuleGroup, at: StepPosition) -> Vec<RuleState> {
+    let result = |rule_index: usize| {
+        let labels = Labels::from_pairs([("n", rule_index.to_string())]);
         let (value, mut state) = (Sample::Float(at.slot as f64), RuleState::default());
         (state.evaluated_at, state.written_t, state.duration_us) = (Some(at.slot), Some(at.slot), 5);
-        match number {
+        match rule_index {
             2 => {
-                let begun = AlertTimes { active_at: at.slot, ..AlertTimes::default() };
-                let times = group.rules[number].alerts.get(&labels).map_or(begun, |alert| alert.times);
+                let new_times = AlertTimes { active_at: at.slot, ..AlertTimes::default() };
+                let times = group.rules[rule_index].alerts.get(&labels).map_or(new_times, |alert| alert.times);
                 state.alerts = BTreeMap::from([(labels.clone(), Alert { times, result: labels, value })]);
             }
             _ => state.series = vec![(labels, value)],
@@ -113,81 +113,81 @@ fn results(group: &super::state::RuleGroup, at: StepPosition) -> Vec<RuleState> 
 }
 
 #[test]
-fn a_step_is_decided_once_and_in_its_order() {
+fn steps_are_decided_once_and_in_order() {
     let (mut fixture, key) = (Fixture::new(RULES), key("f", "g"));
-    let before = fixture.shared.group(&key).unwrap();
+    let before = fixture.handle.group(&key).unwrap();
     fixture.step(&key).unwrap();
-    let first = fixture.shared.group(&key).unwrap();
+    let first = fixture.handle.group(&key).unwrap();
     let at = first.position.unwrap();
-    let again = Decide::new(base(&key, &before), &before, at, &results(&before, at));
-    assert_eq!(fixture.run(&again), Err(CommandRejection::Stale), "another owner was faster");
+    let duplicate = Decide::new(base(&key, &before), &before, at, &fake_results(&before, at));
+    assert_eq!(fixture.run(&duplicate), Err(CommandRejection::Stale), "another owner was faster");
     assert_eq!(first.next(&key), Some(StepPosition { slot: at.slot, step: 1 }));
-    let wrong = StepPosition { slot: at.slot + 15_000, step: 0 };
-    let skipped = Decide::new(base(&key, &first), &first, wrong, &results(&first, wrong));
-    assert!(matches!(fixture.run(&skipped), Err(CommandRejection::Invalid(_))), "a step is skipped");
+    let next_slot = StepPosition { slot: at.slot + 15_000, step: 0 };
+    let out_of_order = Decide::new(base(&key, &first), &first, next_slot, &fake_results(&first, next_slot));
+    assert!(matches!(fixture.run(&out_of_order), Err(CommandRejection::Invalid(_))), "a step is skipped");
     fixture.step(&key).unwrap();
     fixture.pulse(1, at.slot);
-    assert_eq!(fixture.step(&key), Err(CommandRejection::Ahead), "the next slot has not come");
-    fixture.pulse(1, wrong.slot);
+    assert_eq!(fixture.step(&key), Err(CommandRejection::Ahead), "the next slot is in the future");
+    fixture.pulse(1, next_slot.slot);
     fixture.step(&key).unwrap();
-    let now = fixture.shared.group(&key).unwrap();
-    assert_eq!(now.position, Some(wrong));
-    assert_eq!(now.rules[0].series[0].1, Sample::Float(wrong.slot as f64));
-    assert_eq!(*fixture.restored().read(), *fixture.shared.read());
+    let after = fixture.handle.group(&key).unwrap();
+    assert_eq!(after.position, Some(next_slot));
+    assert_eq!(after.rules[0].series[0].1, Sample::Float(next_slot.slot as f64));
+    assert_eq!(*fixture.restored_from_snapshot().read(), *fixture.handle.read());
 }
 
 #[test]
 fn slots_are_skipped_only_by_an_explicit_command() {
     let (mut fixture, key) = (Fixture::new(RULES), key("f", "g"));
     (0..2).for_each(|_| fixture.step(&key).unwrap());
-    let group = fixture.shared.group(&key).unwrap();
+    let group = fixture.handle.group(&key).unwrap();
     let from = group.position.unwrap().slot;
     assert!(fixture.run(&SkipSlots { base: base(&key, &group), to: from + 7_000 }).is_err(), "not on the grid");
     fixture.run(&SkipSlots { base: base(&key, &group), to: from + 150_000 }).unwrap();
-    let group = fixture.shared.group(&key).unwrap();
+    let group = fixture.handle.group(&key).unwrap();
     assert_eq!((group.missed, group.next(&key).unwrap().slot), (10, from + 165_000));
-    assert_eq!(*fixture.restored().read(), *fixture.shared.read());
+    assert_eq!(*fixture.restored_from_snapshot().read(), *fixture.handle.read());
 }
 
 #[test]
 fn moved_and_edited_rules_keep_their_state() {
     let (mut fixture, old) = (Fixture::new(RULES), key("f", "g"));
     (0..2).for_each(|_| fixture.step(&old).unwrap());
-    let before = fixture.shared.group(&old).unwrap();
-    fixture.files("f", RULES);
-    assert_eq!(fixture.shared.group(&old).unwrap().version, before.version, "nothing has changed");
-    fixture.files("other", &RULES.replace("name: g", "name: h").replace("summary: s", "summary: t"));
-    assert!(fixture.shared.group(&old).is_none());
-    let moved = fixture.shared.group(&key("other", "h")).unwrap();
+    let before = fixture.handle.group(&old).unwrap();
+    fixture.set_rule_file("f", RULES);
+    assert_eq!(fixture.handle.group(&old).unwrap().version, before.version, "nothing has changed");
+    fixture.set_rule_file("other", &RULES.replace("name: g", "name: h").replace("summary: s", "summary: t"));
+    assert!(fixture.handle.group(&old).is_none());
+    let moved = fixture.handle.group(&key("other", "h")).unwrap();
     assert_eq!(moved.rules, before.rules, "state survives a new file, group name and annotation");
-    fixture.files("other", "groups:\n- name: h\n  rules:\n  - {record: b, expr: a * 2}\n");
-    let group = fixture.shared.group(&key("other", "h")).unwrap();
+    fixture.set_rule_file("other", "groups:\n- name: h\n  rules:\n  - {record: b, expr: a * 2}\n");
+    let group = fixture.handle.group(&key("other", "h")).unwrap();
     assert_eq!(group.rules[0], before.rules[1]);
     let names: Vec<&str> = group.removed_series.iter().map(Labels::metric).collect();
-    assert_eq!(names, ["", "ALERTS", "ALERTS_FOR_STATE"], "the next decision ends these");
+    assert_eq!(names, ["", "ALERTS", "ALERTS_FOR_STATE"], "the next decision marks these series stale");
 }
 
 #[test]
 fn a_renamed_group_inherits_its_alerts() {
-    let (mut fixture, file) = (Fixture::new(RULES), key("f", "g"));
-    (0..2).for_each(|_| fixture.step(&file).unwrap());
-    let group = fixture.shared.group(&file).unwrap();
-    let own = |name: &str| GroupKey { origin: GroupOrigin::Api, ..key("team", name) };
-    let set = |name: &str| SetGroup { key: own(name), definition: (*group.definition).clone() };
-    fixture.run(&set("old")).unwrap();
-    assert!(fixture.shared.group(&own("old")).unwrap().rules[2].alerts.is_empty(), "SetGroup inherits nothing");
-    fixture.run(&AdoptGroup(set("new"))).unwrap();
+    let (mut fixture, file_key) = (Fixture::new(RULES), key("f", "g"));
+    (0..2).for_each(|_| fixture.step(&file_key).unwrap());
+    let group = fixture.handle.group(&file_key).unwrap();
+    let api_key = |name: &str| GroupKey { origin: GroupOrigin::Api, ..key("team", name) };
+    let set_group = |name: &str| SetGroup { key: api_key(name), definition: (*group.definition).clone() };
+    fixture.run(&set_group("old")).unwrap();
+    assert!(fixture.handle.group(&api_key("old")).unwrap().rules[2].alerts.is_empty(), "SetGroup inherits nothing");
+    fixture.run(&AdoptGroup(set_group("new"))).unwrap();
     let entry = fixture.entries.last().cloned().unwrap();
-    let adopted = fixture.shared.group(&own("new")).unwrap();
+    let adopted = fixture.handle.group(&api_key("new")).unwrap();
     assert_eq!(adopted.rules[2].alerts, group.rules[2].alerts);
     assert!(!adopted.rules[2].alerts.is_empty() && adopted.rules[0] == RuleState::default(), "only alerts move");
-    fixture.step(&own("new")).unwrap();
-    fixture.step(&own("new")).unwrap();
-    let evaluated = fixture.shared.group(&own("new")).unwrap();
-    let mut other = set("new");
+    fixture.step(&api_key("new")).unwrap();
+    fixture.step(&api_key("new")).unwrap();
+    let evaluated = fixture.handle.group(&api_key("new")).unwrap();
+    let mut other = set_group("new");
     other.definition.interval_ms += 1;
     fixture.run(&AdoptGroup(other)).unwrap();
-    assert_eq!(fixture.shared.group(&own("new")).unwrap().rules, evaluated.rules, "existing rules keep state");
+    assert_eq!(fixture.handle.group(&api_key("new")).unwrap().rules, evaluated.rules, "existing rules keep state");
     assert_eq!(golden_list("alerting_adopted_1.bin", &[&entry]), [entry]);
 }
 
@@ -200,7 +200,7 @@ fn elected_replicas_are_in_snapshots() {
     };
     let entries = [observe("a", 1_000_000), observe("b", 1_040_000)];
     assert_eq!(entries.each_ref().map(|entry| fixture.run(entry)), [Ok(1), Ok(1)]);
-    assert_eq!(*fixture.restored().read(), *fixture.shared.read());
+    assert_eq!(*fixture.restored_from_snapshot().read(), *fixture.handle.read());
     let mut snapshot = Vec::new();
     fixture.machine.snapshot().unwrap()(&mut snapshot).unwrap();
     let entries = entries.map(|entry| entry.encode());
@@ -212,33 +212,33 @@ fn elected_replicas_are_in_snapshots() {
 fn a_large_decision_is_applied_atomically_after_its_last_part() {
     let (mut fixture, key) = (Fixture::new(RULES), key("f", "g"));
     fixture.step(&key).unwrap();
-    let group = fixture.shared.group(&key).unwrap();
+    let group = fixture.handle.group(&key).unwrap();
     let at = group.next(&key).unwrap();
-    let decision = Decide::new(base(&key, &group), &group, at, &results(&group, at));
+    let decision = Decide::new(base(&key, &group), &group, at, &fake_results(&group, at));
     let attempt = |token| {
-        let (parts, end) = decision.split(token, 16);
-        (parts.collect::<Vec<_>>(), end)
+        let (parts, commit) = decision.split(token, 16);
+        (parts.collect::<Vec<_>>(), commit)
     };
-    let ((old, old_end), (new, end)) = (attempt(7), attempt(8));
-    assert!(new.len() > 2);
-    old.iter().for_each(|part| fixture.run(part).unwrap());
-    fixture.run(&new[0]).unwrap();
-    assert_eq!(fixture.run(&old[1]), Err(CommandRejection::Stale), "another attempt has begun");
-    assert_eq!(fixture.run(&new[2]), Err(CommandRejection::Stale), "a part is missing");
-    assert_eq!(*fixture.restored().read(), *fixture.shared.read());
+    let ((old_parts, old_commit), (new_parts, commit)) = (attempt(7), attempt(8));
+    assert!(new_parts.len() > 2);
+    old_parts.iter().for_each(|part| fixture.run(part).unwrap());
+    fixture.run(&new_parts[0]).unwrap();
+    assert_eq!(fixture.run(&old_parts[1]), Err(CommandRejection::Stale), "another attempt has begun");
+    assert_eq!(fixture.run(&new_parts[2]), Err(CommandRejection::Stale), "a part is missing");
+    assert_eq!(*fixture.restored_from_snapshot().read(), *fixture.handle.read());
     let mut snapshot = Vec::new();
     fixture.machine.snapshot().unwrap()(&mut snapshot).unwrap();
-    assert_eq!(fixture.run(&old_end), Err(CommandRejection::Stale), "the old attempt is superseded");
-    new[..2].iter().for_each(|part| fixture.run(part).unwrap());
-    new[1..].iter().for_each(|part| fixture.run(part).unwrap());
-    let entries = [new[0].encode(), end.encode()];
+    assert_eq!(fixture.run(&old_commit), Err(CommandRejection::Stale), "the old attempt is superseded");
+    new_parts[..2].iter().for_each(|part| fixture.run(part).unwrap());
+    new_parts[1..].iter().for_each(|part| fixture.run(part).unwrap());
+    let entries = [new_parts[0].encode(), commit.encode()];
     assert_eq!(golden_list("alerting_parts_1.bin", &entries), entries);
     assert_eq!(golden_list("alerting_snapshot_2.bin", &[&snapshot]), [snapshot]);
-    fixture.run(&end).unwrap();
-    let decided = fixture.shared.group(&key).unwrap();
-    assert_eq!(*decided, group.with_decision(at, results(&group, at)));
-    assert!(fixture.shared.read().parts.is_empty());
-    assert_eq!(fixture.run(&end), Err(CommandRejection::Stale));
+    fixture.run(&commit).unwrap();
+    let decided = fixture.handle.group(&key).unwrap();
+    assert_eq!(*decided, group.with_decision(at, fake_results(&group, at)));
+    assert!(fixture.handle.read().parts.is_empty());
+    assert_eq!(fixture.run(&commit), Err(CommandRejection::Stale));
 }
 
 fn delivery(error: Option<&str>) -> Delivery {
@@ -250,21 +250,21 @@ fn a_group_logs_alert_changes_and_deliveries() {
     let (mut fixture, key) = (Fixture::new(RULES), key("f", "g"));
     (0..2).for_each(|_| fixture.step(&key).unwrap());
     fixture.run(&RecordDelivery { key: key.clone(), delivery: delivery(None) }).unwrap();
-    let slot = fixture.shared.group(&key).unwrap().position.unwrap().slot;
+    let slot = fixture.handle.group(&key).unwrap().position.unwrap().slot;
     let labels = Labels::from_pairs([("n", "2")]);
     let pending = AlertEvent::Changed { at: slot, labels: labels.clone(), state: AlertState::Pending };
-    let events = |fixture: &Fixture| fixture.shared.group(&key).unwrap().log.iter().cloned().collect::<Vec<_>>();
+    let events = |fixture: &Fixture| fixture.handle.group(&key).unwrap().log.iter().cloned().collect::<Vec<_>>();
     assert_eq!(events(&fixture), [pending.clone(), AlertEvent::Delivery(delivery(None))]);
-    assert_eq!(*fixture.restored().read(), *fixture.shared.read());
+    assert_eq!(*fixture.restored_from_snapshot().read(), *fixture.handle.read());
     fixture.pulse(1, NOW + 15_000);
     fixture.step(&key).unwrap();
-    let group = fixture.shared.group(&key).unwrap();
+    let group = fixture.handle.group(&key).unwrap();
     let at = group.next(&key).unwrap();
-    let mut rules = results(&group, at);
+    let mut rules = fake_results(&group, at);
     rules[1].alerts.clear();
     fixture.run(&Decide::new(base(&key, &group), &group, at, &rules)).unwrap();
-    let gone = AlertEvent::Changed { at: at.slot, labels, state: AlertState::Inactive };
-    assert_eq!(events(&fixture), [pending, AlertEvent::Delivery(delivery(None)), gone]);
+    let inactive = AlertEvent::Changed { at: at.slot, labels, state: AlertState::Inactive };
+    assert_eq!(events(&fixture), [pending, AlertEvent::Delivery(delivery(None)), inactive]);
     (0..300).for_each(|_| fixture.run(&RecordDelivery { key: key.clone(), delivery: delivery(None) }).unwrap());
     assert_eq!(events(&fixture), vec![AlertEvent::Delivery(delivery(None)); 256], "the oldest events are dropped");
 }
@@ -274,7 +274,7 @@ fn evicted_nodes_and_nodes_with_wrong_clocks_own_no_groups() {
     let mut fixture = Fixture::new(RULES);
     (2..=4).for_each(|node| fixture.pulse(node, NOW + if node == 4 { 60_000 } else { 0 }));
     let owners = |fixture: &Fixture| -> Vec<u64> {
-        let owners = Owners::of(&fixture.shared.read());
+        let owners = Owners::of(&fixture.handle.read());
         let mut all: Vec<u64> =
             (0..99).filter_map(|n| owners.owner_of(&key("f", &n.to_string()))).map(|n| n.0).collect();
         all.sort_unstable();
@@ -282,10 +282,10 @@ fn evicted_nodes_and_nodes_with_wrong_clocks_own_no_groups() {
         all
     };
     assert_eq!(owners(&fixture), [1, 2, 3]);
-    let last = fixture.shared.read().nodes[&NodeId(2)].entry;
+    let last = fixture.handle.read().nodes[&NodeId(2)].entry;
     fixture.pulse(2, NOW);
     fixture.run(&EvictNode { node: NodeId(2), last_pulse: last }).unwrap();
-    assert_eq!(owners(&fixture), [1, 2, 3], "it has pulsed since");
+    assert_eq!(owners(&fixture), [1, 2, 3], "node 2 has sent a newer pulse");
     fixture.run(&EvictNode { node: NodeId(2), last_pulse: fixture.index - 1 }).unwrap();
     assert_eq!(owners(&fixture), [1, 3]);
 }
@@ -302,7 +302,7 @@ fn a_restarted_node_does_not_reset_shard_availability() {
     pulse(&mut fixture, 1, NOW, NOW - 3_600_000);
     pulse(&mut fixture, 2, NOW + 6_000, NOW + 5_000);
     let availability = |fixture: &Fixture, now: i64| {
-        let state = fixture.shared.read();
+        let state = fixture.handle.read();
         (state.available_since_ms(now), state.all_pulses_fresh(now))
     };
     assert_eq!(availability(&fixture, NOW + 6_000), (Some(NOW + 5_000), false), "node 1 has no fresh pulse");
@@ -310,35 +310,35 @@ fn a_restarted_node_does_not_reset_shard_availability() {
     assert_eq!(availability(&fixture, NOW + 7_000), (Some(NOW - 3_600_000), true));
     assert_eq!(availability(&fixture, NOW + 60_000), (None, false));
     // The time a node reports once its shards become available.
-    let from = |fixture: &Fixture, now: i64| fixture.shared.read().inherited_availability_ms(now);
-    assert_eq!(from(&fixture, NOW + 8_000), NOW - 3_600_000, "inherited from a live node");
-    assert_eq!(from(&fixture, NOW + 60_000), NOW + 60_000);
+    let inherited = |fixture: &Fixture, now: i64| fixture.handle.read().inherited_availability_ms(now);
+    assert_eq!(inherited(&fixture, NOW + 8_000), NOW - 3_600_000, "inherited from a live node");
+    assert_eq!(inherited(&fixture, NOW + 60_000), NOW + 60_000);
     (1..=2).for_each(|node| pulse(&mut fixture, node, NOW + 61_000, NOW + 61_000));
-    assert_eq!(from(&fixture, NOW + 62_000), NOW + 62_000, "no node has confirmed availability");
+    assert_eq!(inherited(&fixture, NOW + 62_000), NOW + 62_000, "no node has confirmed availability");
 }
 
 #[test]
-fn entries_and_snapshots_of_released_nodes_are_read() {
-    let (mut fixture, files) = (Fixture::new(RULES), key("f", "g"));
-    (0..2).for_each(|_| fixture.step(&files).unwrap());
-    let group = fixture.shared.group(&files).unwrap();
-    let own = GroupKey { origin: GroupOrigin::Api, namespace: "n".into(), ..files.clone() };
-    fixture.run(&SetGroup { key: own.clone(), definition: (*group.definition).clone() }).unwrap();
-    fixture.run(&SkipSlots { base: base(&files, &group), to: group.position.unwrap().slot + 30_000 }).unwrap();
-    let deleted = DeleteGroups { tenant: own.tenant, namespace: Some("n".into()), name: None };
-    assert_eq!(fixture.run(&deleted), Ok(1));
+fn entries_and_snapshots_of_earlier_releases_are_readable() {
+    let (mut fixture, file_key) = (Fixture::new(RULES), key("f", "g"));
+    (0..2).for_each(|_| fixture.step(&file_key).unwrap());
+    let group = fixture.handle.group(&file_key).unwrap();
+    let api_key = GroupKey { origin: GroupOrigin::Api, namespace: "n".into(), ..file_key.clone() };
+    fixture.run(&SetGroup { key: api_key.clone(), definition: (*group.definition).clone() }).unwrap();
+    fixture.run(&SkipSlots { base: base(&file_key, &group), to: group.position.unwrap().slot + 30_000 }).unwrap();
+    let delete = DeleteGroups { tenant: api_key.tenant, namespace: Some("n".into()), name: None };
+    assert_eq!(fixture.run(&delete), Ok(1));
     fixture.run(&EvictNode { node: NodeId(1), last_pulse: 1 }).unwrap();
-    fixture.run(&RecordDelivery { key: files.clone(), delivery: delivery(Some("no route to host")) }).unwrap();
+    fixture.run(&RecordDelivery { key: file_key.clone(), delivery: delivery(Some("no route to host")) }).unwrap();
     let mut snapshot = Vec::new();
     fixture.machine.snapshot().unwrap()(&mut snapshot).unwrap();
     let golden = golden_list("alerting_entries_1.bin", &fixture.entries);
-    let shared = AlertingStateHandle::default();
-    let mut machine = Machine::new(shared.clone());
+    let handle = AlertingStateHandle::default();
+    let mut machine = Machine::new(handle.clone());
     (1..).zip(&golden).for_each(|(index, entry)| drop(machine.apply(index, entry)));
-    assert_eq!(*shared.read(), *fixture.shared.read());
+    assert_eq!(*handle.read(), *fixture.handle.read());
     let golden = golden_list("alerting_snapshot_1.bin", &[snapshot]);
     machine.restore(&mut &golden[0][..]).unwrap();
-    assert_eq!(*shared.read(), *fixture.shared.read());
+    assert_eq!(*handle.read(), *fixture.handle.read());
     // A step that does not exist has no rules.
     let steps = [0, 1, 2, 9].map(|step| group.definition.step(step));
     assert_eq!(steps, [0..1, 1..3, 3..3, 3..3]);

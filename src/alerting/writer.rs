@@ -75,13 +75,13 @@ fn is_head_full(rejected: &Rejections) -> bool {
 fn build_batch(tenant: &TenantId, group: &RuleGroup, at: StepPosition, rules: Range<usize>) -> Batch {
     let (mut batch, mut seen) = (Batch::default(), HashSet::new());
     let t = at.slot - group.definition.query_offset_ms;
-    for number in rules {
-        let rule = &group.rules[number];
+    for rule_index in rules {
+        let rule = &group.rules[rule_index];
         if rule.written_t != Some(t) {
             continue;
         }
         let ended = rule.ended.iter().map(|labels| (labels.clone(), Sample::Float(stale_nan())));
-        for (labels, sample) in group.samples_of(number).into_iter().chain(ended) {
+        for (labels, sample) in group.samples_of(rule_index).into_iter().chain(ended) {
             if seen.insert(labels.clone()) {
                 push(&mut batch, tenant, &labels, [(t, sample)]);
             }

@@ -132,19 +132,19 @@ mod tests {
             assert_eq!(out.len(), 1);
             return None;
         };
-        let back: Vec<u64> = out[1..].iter().map(|n| decimal.value(*n).to_bits()).collect();
-        assert_eq!(back, values.iter().map(|v| v.to_bits()).collect::<Vec<_>>());
+        let decoded_bits: Vec<u64> = out[1..].iter().map(|n| decimal.value(*n).to_bits()).collect();
+        assert_eq!(decoded_bits, values.iter().map(|v| v.to_bits()).collect::<Vec<_>>());
         Some((decimal, out[1..].to_vec()))
     }
 
     #[test]
     fn factors_out_scale_and_divisor() {
-        let of = |scale, mul, n: &[i64]| Some((Decimal { scale, mul }, n.to_vec()));
-        assert_eq!(round_trip(&[4096.0, 8192.0, -4096.0]), of(0, 4096, &[1, 2, -1]));
-        assert_eq!(round_trip(&[0.25, 1.5]), of(2, 25, &[1, 6]));
-        assert_eq!(round_trip(&[0.0, 0.0]), of(0, 1, &[0, 0]));
-        assert_eq!(round_trip(&[1.7e18]), of(0, 1_700_000_000_000_000_000, &[1]));
-        assert_eq!(round_trip(&[]), of(0, 1, &[]));
+        let expected = |scale, mul, n: &[i64]| Some((Decimal { scale, mul }, n.to_vec()));
+        assert_eq!(round_trip(&[4096.0, 8192.0, -4096.0]), expected(0, 4096, &[1, 2, -1]));
+        assert_eq!(round_trip(&[0.25, 1.5]), expected(2, 25, &[1, 6]));
+        assert_eq!(round_trip(&[0.0, 0.0]), expected(0, 1, &[0, 0]));
+        assert_eq!(round_trip(&[1.7e18]), expected(0, 1_700_000_000_000_000_000, &[1]));
+        assert_eq!(round_trip(&[]), expected(0, 1, &[]));
     }
 
     #[test]

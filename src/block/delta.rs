@@ -171,7 +171,7 @@ impl<'a> DeltaReader<'a> {
 
 /// Unpacks values of `width` bits, the lowest bits of a byte first.
 fn unpack(packed: &[u8], width: usize, out: &mut [i64]) {
-    // A width known to the compiler makes every shift of a group of eight a constant: twice as fast.
+    // With a compile-time width, every shift within a group of eight is a constant, which doubles the speed.
     macro_rules! widths {
         ($($w:literal)*) => {
             match width {
@@ -279,7 +279,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reads_what_was_written(
+        fn arbitrary_values_round_trip(
             values in prop::collection::vec(prop_oneof![any::<i64>(), 0i64..100, -5_000_000i64..5_000_000], 1..400),
             split in 0usize..400,
         ) {
@@ -299,7 +299,7 @@ mod tests {
         }
 
         #[test]
-        fn values_after_skipped_ones_are_the_same(
+        fn skipping_does_not_change_later_values(
             values in prop::collection::vec(prop_oneof![any::<i64>(), 0i64..100], 1..1500),
             steps in prop::collection::vec((0usize..300, 0usize..9), 1..20),
         ) {

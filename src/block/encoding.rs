@@ -63,12 +63,12 @@ pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties>
         FileKind::Series => series_properties(base, zstd),
         FileKind::Timelines => {
             let p = delta(base, "timeline_id");
-            list(p, "ts.list.element", zstd, Encoding::DELTA_BINARY_PACKED)
+            with_list_column(p, "ts.list.element", zstd, Encoding::DELTA_BINARY_PACKED)
         }
         FileKind::Samples => {
             let p = slice_properties(base, zstd);
-            let p = list(p, "value_i.list.element", zstd, Encoding::DELTA_BINARY_PACKED);
-            let p = list(p, "value_f.list.element", zstd, Encoding::PLAIN);
+            let p = with_list_column(p, "value_i.list.element", zstd, Encoding::DELTA_BINARY_PACKED);
+            let p = with_list_column(p, "value_f.list.element", zstd, Encoding::PLAIN);
             with_created_column(p, zstd)
         }
         FileKind::Histograms => with_created_column(slice_properties(base, zstd), zstd)
@@ -98,7 +98,7 @@ fn series_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPro
 }
 
 fn with_created_column(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
-    let p = list(p, "created.list.element", zstd, Encoding::DELTA_BINARY_PACKED);
+    let p = with_list_column(p, "created.list.element", zstd, Encoding::DELTA_BINARY_PACKED);
     // The null count lets a reader skip row groups without start timestamps.
     p.set_column_statistics_enabled(path("created.list.element"), EnabledStatistics::Chunk)
 }
@@ -107,7 +107,12 @@ fn with_scalar_column(p: WriterPropertiesBuilder, column: &str, encoding: Encodi
     p.set_column_dictionary_enabled(path(column), false).set_column_encoding(path(column), encoding)
 }
 
-fn list(p: WriterPropertiesBuilder, column: &str, zstd: Compression, encoding: Encoding) -> WriterPropertiesBuilder {
+fn with_list_column(
+    p: WriterPropertiesBuilder,
+    column: &str,
+    zstd: Compression,
+    encoding: Encoding,
+) -> WriterPropertiesBuilder {
     p.set_column_dictionary_enabled(path(column), false)
         .set_column_encoding(path(column), encoding)
         .set_column_compression(path(column), zstd)

@@ -257,10 +257,10 @@ impl<'a> MemoMatcher<'a> {
 
     fn is_match(&mut self, value: Option<u32>, symbols: &BlockSymbols) -> bool {
         let Some(value) = value else { return self.matches_absent };
-        let results = &mut self.results[value as usize];
-        if *results == 0 {
-            *results = 1 + u8::from(self.matcher.matches(symbols.get(value)));
+        let result = &mut self.results[value as usize];
+        if *result == 0 {
+            *result = 1 + u8::from(self.matcher.matches(symbols.get(value)));
         }
-        *results == 2
+        *result == 2
     }
 }

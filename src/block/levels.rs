@@ -202,10 +202,10 @@ mod tests {
 
     #[test]
     fn reads_lists_null_lists_and_null_elements() {
-        // 0 1 1 | 0 | 0 1, as two packed groups; 3 2 3 | 0 | run of two 3.
+        // The repetition levels of three rows, as one packed group: 0 1 1 | 0 | 0 1.
         let rep = [0b11, 0b0010_0110];
         let def = [0b11, 0b0011_1011, 2 << 1, 3];
-        // The packed group of definition levels is 3 2 3 0 plus padding; the level count limits how much is read.
+        // The definition levels are 3 2 3 | 0 | 3 3. The level count excludes their padding and the run after it.
         let bytes = page(&rep, &[0b11, 0b0011_1011, 0b1111, def[2], def[3]]);
         let (mut rows, values) = ListRows::new(&bytes, 6, ListShape::OPTIONAL).unwrap();
         assert_eq!(rows.next(), Ok(ListRow::List { len: 3, values: 2 }));

@@ -75,7 +75,7 @@ pub fn compare(a: &Labels, b: &Labels) -> Ordering {
 mod tests {
     use super::*;
 
-    fn of(text: &str) -> Labels {
+    fn parse_labels(text: &str) -> Labels {
         Labels::from_pairs(text.split(' ').filter_map(|p| p.split_once('=')))
     }
 
@@ -90,7 +90,7 @@ mod tests {
             "__name__=a cluster=c job=a",
             "__name__=b",
         ]
-        .map(of);
+        .map(parse_labels);
         for (i, a) in sorted.iter().enumerate() {
             for (j, b) in sorted.iter().enumerate() {
                 assert_eq!(compare(a, b), i.cmp(&j), "{a} {b}");
@@ -101,8 +101,12 @@ mod tests {
     #[test]
     fn only_equal_label_sets_are_equal() {
         for (a, b) in [("le=1", "le=1.0"), ("le=NaN", "le=+Inf"), ("le=x", "le=y"), ("le=-0", "le=0"), ("", "le=1")] {
-            assert_ne!(compare(&of(a), &of(b)), Ordering::Equal, "{a} {b}");
-            assert_eq!(compare(&of(a), &of(b)), compare(&of(b), &of(a)).reverse(), "{a} {b}");
+            assert_ne!(compare(&parse_labels(a), &parse_labels(b)), Ordering::Equal, "{a} {b}");
+            assert_eq!(
+                compare(&parse_labels(a), &parse_labels(b)),
+                compare(&parse_labels(b), &parse_labels(a)).reverse(),
+                "{a} {b}"
+            );
         }
     }
 }

@@ -51,7 +51,7 @@ pub(crate) struct PackedSelection {
     /// Number of selected series.
     series_count: usize,
     /// Index of the first series of each batch, ascending from 0.
-    batches: Vec<usize>,
+    batch_starts: Vec<usize>,
     /// Bytes of the largest batch once it is decoded.
     largest_batch_bytes: usize,
     /// Decoded batches by index. Each has its own lock, so only readers of the same batch wait for its decoding.
@@ -69,12 +69,12 @@ struct DecodedSeriesBatch {
 
 impl PackedSelection {
     pub(crate) fn new(files: Vec<PackedFile>, series_count: usize, range: TimeRange) -> Self {
-        let batches = batches(&files);
+        let batch_starts = batch_starts(&files);
         let mut packed = Self {
             files,
             range,
             series_count,
-            batches,
+            batch_starts,
             largest_batch_bytes: 0,
             open: Mutex::default(),
             spare: Mutex::default(),
@@ -85,12 +85,12 @@ impl PackedSelection {
 
     /// Returns the index of the batch that holds series `at`.
     fn batch_of(&self, at: usize) -> usize {
-        self.batches.partition_point(|start| *start <= at) - 1
+        self.batch_starts.partition_point(|start| *start <= at) - 1
     }
 
     /// Bytes of timestamps and values of each batch (histograms count as their timestamps).
     fn batch_bytes(&self) -> Vec<usize> {
-        let mut bytes = vec![0; self.batches.len()];
+        let mut bytes = vec![0; self.batch_starts.len()];
         for file in &self.files {
             for hit in file.plans.iter().flat_map(RowGroupPlan::hits) {
                 let samples = file.timelines.get(&hit.timeline).map_or(0, |timeline| timeline.timestamps.len());
@@ -111,15 +111,16 @@ impl PackedSelection {
         spans.into_iter().map(|s| s.map(clip)).collect()
     }
 
+    /// Moves the samples of series `at` to `out`, decoding its batch first if necessary.
     fn take(&self, at: usize, out: &mut Columns) -> Result<()> {
         let batch_index = self.batch_of(at);
-        let first = self.batches[batch_index];
+        let first = self.batch_starts[batch_index];
         let slot = Arc::clone(self.open.lock().entry(batch_index).or_default());
         let mut batch = slot.lock();
         let batch = match &mut *batch {
             Some(batch) => batch,
             empty => {
-                let end = self.batches.get(batch_index + 1).copied().unwrap_or(self.series_count);
+                let end = self.batch_starts.get(batch_index + 1).copied().unwrap_or(self.series_count);
                 let series = self.decode(first..end)?;
                 let left = series.iter().filter(|s| !s.is_empty()).count();
                 empty.insert(DecodedSeriesBatch { series: series.into_iter().map(Some).collect(), left })
@@ -154,13 +155,16 @@ impl PackedSelection {
                 file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut found })?;
                 continue;
             }
-            let mut others = vec![DecodedSamples::default(); positions.len()];
-            file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut others })?;
-            for (one, other) in found.iter_mut().zip(others).filter(|(_, other)| !other.is_empty()) {
+            // The samples file comes first, so this is the histograms file of a batch that also has floats.
+            let mut histogram_batch = vec![DecodedSamples::default(); positions.len()];
+            file.decode(&mut DecodeTarget { positions: positions.clone(), series: &mut histogram_batch })?;
+            for (float_samples, histogram_samples) in
+                found.iter_mut().zip(histogram_batch).filter(|(_, histogram_samples)| !histogram_samples.is_empty())
+            {
                 let (mut floats, mut histograms) = (Columns::default(), Columns::default());
-                one.append_to(&mut floats);
-                other.append_to(&mut histograms);
-                *one = DecodedSamples { columns: merge(floats, histograms), timelines: SmallVec::new() };
+                float_samples.append_to(&mut floats);
+                histogram_samples.append_to(&mut histograms);
+                *float_samples = DecodedSamples { columns: merge(floats, histograms), timelines: SmallVec::new() };
             }
         }
         Ok(found)
@@ -178,18 +182,18 @@ impl PackedSelection {
     /// Heap bytes held, with one batch decoded.
     fn heap_bytes(&self) -> usize {
         let files: usize = self.files.iter().map(PackedFile::heap_bytes).sum();
-        files + 8 * self.batches.capacity() + self.largest_batch_bytes
+        files + 8 * self.batch_starts.capacity() + self.largest_batch_bytes
     }
 }
 
 /// Computes batch starts. A batch ends when it is full or, once large enough, at a page boundary of the first row group
 /// that holds its series.
-fn batches(files: &[PackedFile]) -> Vec<usize> {
+fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
     let mut starts = vec![0];
-    let (mut start, mut last) = (0, None);
+    let (mut start, mut last_page) = (0, None);
     for (plan_index, (file, plan)) in files.iter().flat_map(|f| f.plans.iter().map(move |p| (f, p))).enumerate() {
         for (hit, page) in plan.pages(&file.rows.file) {
-            let new_page = last.replace((plan_index, page)) != Some((plan_index, page));
+            let new_page = last_page.replace((plan_index, page)) != Some((plan_index, page));
             // Later row groups hold other slices of the same series.
             if hit.series_index > start
                 && (new_page && hit.series_index - start >= MIN_BATCH_SERIES

@@ -233,9 +233,9 @@ impl ListColumn {
 
 impl PageScratch {
     /// Decompresses a page into `self.page`.
-    fn load(&mut self, bytes: &SparseFile, at: &PageLocation, compressed: bool) -> Result<PageHeader, String> {
-        let start = u64::try_from(at.offset).map_err(|e| e.to_string())?;
-        let len = usize::try_from(at.compressed_page_size).map_err(|e| e.to_string())?;
+    fn load(&mut self, bytes: &SparseFile, location: &PageLocation, compressed: bool) -> Result<PageHeader, String> {
+        let start = u64::try_from(location.offset).map_err(|e| e.to_string())?;
+        let len = usize::try_from(location.compressed_page_size).map_err(|e| e.to_string())?;
         let part = bytes.read(start, len).map_err(|e| e.to_string())?;
         let header = PageHeader::parse(&part).ok_or("page has a broken header")?;
         if header.uncompressed > MAX_PAGE_BYTES || header.values > MAX_VALUES {

@@ -95,7 +95,7 @@ impl BlockReader {
         self.select_within(matchers, selection, &|_| Ok(())).await
     }
 
-    /// Like [`BlockReader::select_packed`], but calls `admit` before allocating memory.
+    /// Like [`BlockReader::select_packed`], but `admit` can reject each large allocation beforehand.
     pub async fn select_within(
         &self,
         matchers: &[Matcher],
@@ -115,7 +115,7 @@ impl BlockReader {
     ) -> Result<Vec<PackedSeries>> {
         let mut rows = self.index.matching(matchers, selection.range);
         rows.retain(|row| wanted(self.index.hash(*row)));
-        self.pack_series(&rows, selection, admit).await
+        self.fetch_series(&rows, selection, admit).await
     }
 
     /// Returns labels and hashes of the matching series that may have a sample in `range`, in block order.
@@ -191,7 +191,7 @@ impl BlockReader {
     /// Reads the samples in `range` of the given series (ascending row numbers), omitting empty series.
     async fn read_series(&self, wanted: &[u32], range: TimeRange) -> Result<Vec<BlockSeries>> {
         let mut found = Vec::with_capacity(wanted.len());
-        for series in self.pack_series(wanted, range.into(), &|_| Ok(())).await? {
+        for series in self.fetch_series(wanted, range.into(), &|_| Ok(())).await? {
             let (labels, hash) = (series.labels.clone(), series.hash);
             let samples = series.samples()?;
             if !samples.is_empty() {
@@ -203,7 +203,7 @@ impl BlockReader {
 
     /// Fetches the samples that `selection` selects from the given series (ascending row numbers). Calls `admit` before
     /// allocating memory.
-    pub(crate) async fn pack_series(
+    pub(crate) async fn fetch_series(
         &self,
         wanted: &[u32],
         selection: SampleSelection,
@@ -220,7 +220,7 @@ impl BlockReader {
         Ok(PackedSeries::all(packed, |at| (self.index.labels(wanted[at]), self.index.hash(wanted[at]))))
     }
 
-    /// Heap bytes held: series, footers, scalar columns seen so far.
+    /// Heap bytes of the series index, the footers and the directories loaded so far.
     pub fn heap_bytes(&self) -> usize {
         let files = [&self.timelines, &self.exemplars];
         self.index.heap_bytes()

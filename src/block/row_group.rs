@@ -27,7 +27,7 @@ use crate::model::{Columns, Histogram, STALE_NAN_BITS};
 /// The decoded samples of a series. Floats refer to shared timelines, so that their timestamps are copied only once.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DecodedSamples {
-    /// The samples; timestamps are omitted unless `timelines` is empty.
+    /// The samples. If `timelines` is not empty, it holds their timestamps instead.
     pub(crate) columns: Columns,
     /// The timestamps of each row, in time order.
     pub(crate) timelines: SmallVec<[Arc<Vec<i64>>; 1]>,
@@ -163,8 +163,8 @@ impl RowGroupPlan {
                         push_histograms(timeline, &row, &mut target.samples_mut(hit).columns)?;
                     }
                 } else {
-                    for ((hit, timeline, begin), starts) in rows.zip(histograms::decode_created(batch)?) {
-                        push_starts(timeline, &starts, begin, &mut target.samples_mut(hit).columns)?;
+                    for ((hit, timeline, sample_offset), starts) in rows.zip(histograms::decode_created(batch)?) {
+                        push_starts(timeline, &starts, sample_offset, &mut target.samples_mut(hit).columns)?;
                     }
                 }
                 Ok(())
@@ -173,7 +173,7 @@ impl RowGroupPlan {
         Ok(())
     }
 
-    /// Decodes the rows of `hits` of a column of values.
+    /// Decodes one value column for the hits at the indexes in `hits`.
     fn decode_values<'l>(
         &self,
         file: &OpenFile,
@@ -233,14 +233,14 @@ fn take_runs(
     for run in runs {
         while at < run.end {
             // Find the end of the current stretch of only nulls or only non-nulls.
-            let (end, null) = match nulls {
+            let (end, is_null) = match nulls {
                 [first, ..] if first.start <= at => (first.end, true),
                 [first, ..] => (first.start, false),
                 [] => (run.end, false),
             };
             let to = end.min(run.end);
             let from = run.start.clamp(at, to);
-            if null {
+            if is_null {
                 out.resize(out.len() + to - from, f64::from_bits(STALE_NAN_BITS));
                 nulls = if end <= run.end { &nulls[1..] } else { nulls };
             } else {
@@ -282,16 +282,16 @@ fn push_histograms(
 fn push_starts(
     timeline: &TimelineView,
     starts: &[i64],
-    begin: usize,
+    sample_offset: usize,
     out: &mut Columns,
 ) -> std::result::Result<(), String> {
     if starts.is_empty() || timeline.timestamps.is_empty() {
         return Ok(());
     }
-    if starts.len() != timeline.len || out.values.len() != begin + timeline.timestamps.len() {
+    if starts.len() != timeline.len || out.values.len() != sample_offset + timeline.timestamps.len() {
         return Err(format!("a row has {} start timestamps for {} timestamps", starts.len(), timeline.len));
     }
-    out.starts.resize(begin, 0);
+    out.starts.resize(sample_offset, 0);
     timeline.runs.iter().for_each(|run| out.starts.extend_from_slice(&starts[run.clone()]));
     Ok(())
 }

@@ -33,6 +33,7 @@ pub(crate) struct SampleRows {
     /// Concatenated start timestamps of the rows that have any; 0 means that a sample has none.
     created: Vec<i64>,
     has_created: Vec<bool>,
+    /// Scratch buffer for the values of one row without its stale markers.
     live: Vec<f64>,
 }
 
@@ -63,9 +64,9 @@ impl SampleRows {
             self.doubles.extend_from_slice(live);
         }
         self.decimal.push(decimal);
-        let any_start = starts.iter().any(|s| *s != 0);
-        self.has_created.push(any_start);
-        if any_start {
+        let has_start = starts.iter().any(|s| *s != 0);
+        self.has_created.push(has_start);
+        if has_start {
             self.created.extend_from_slice(starts);
         }
     }

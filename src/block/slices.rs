@@ -77,11 +77,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cuts_at_multiples_of_the_slice() {
-        let of = |t: &[i64]| split(t, 10).collect::<Vec<_>>();
-        assert_eq!(of(&[-1, 0, 9, 10, 35]), [(-10, 0..1), (0, 1..3), (10, 3..4), (30, 4..5)]);
-        assert_eq!(of(&[]), []);
-        assert_eq!(of(&[i64::MAX]).len(), 1);
-        assert_eq!(of(&[i64::MIN]).len(), 1);
+    fn splits_at_multiples_of_the_slice_length() {
+        let slices = |t: &[i64]| split(t, 10).collect::<Vec<_>>();
+        assert_eq!(slices(&[-1, 0, 9, 10, 35]), [(-10, 0..1), (0, 1..3), (10, 3..4), (30, 4..5)]);
+        assert_eq!(slices(&[]), []);
+        assert_eq!(slices(&[i64::MAX]).len(), 1);
+        assert_eq!(slices(&[i64::MIN]).len(), 1);
     }
 }

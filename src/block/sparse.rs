@@ -136,12 +136,12 @@ mod tests {
 
     #[test]
     fn part_boundaries_do_not_depend_on_the_requested_range() {
-        let piece = PART_BYTES;
-        let cut = |ranges: &[(u64, u64)]| -> Vec<(u64, u64)> {
+        let size = PART_BYTES;
+        let split = |ranges: &[(u64, u64)]| -> Vec<(u64, u64)> {
             parts(ranges.iter().map(|(from, to)| *from..*to).collect()).iter().map(|r| (r.start, r.end)).collect()
         };
-        assert_eq!(cut(&[(5, 9), (20, 20)]), [(5, 9)]);
-        assert_eq!(cut(&[(5, 2 * piece + 1)]), [(5, piece), (piece, 2 * piece), (2 * piece, 2 * piece + 1)]);
-        assert_eq!(cut(&[(u64::MAX - 1, u64::MAX)]), [(u64::MAX - 1, u64::MAX)]);
+        assert_eq!(split(&[(5, 9), (20, 20)]), [(5, 9)]);
+        assert_eq!(split(&[(5, 2 * size + 1)]), [(5, size), (size, 2 * size), (2 * size, 2 * size + 1)]);
+        assert_eq!(split(&[(u64::MAX - 1, u64::MAX)]), [(u64::MAX - 1, u64::MAX)]);
     }
 }

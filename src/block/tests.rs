@@ -31,7 +31,7 @@ struct Series {
     exemplars: Vec<Exemplar>,
 }
 
-fn of(labels: &[(&str, &str)], samples: Columns) -> Series {
+fn new_series(labels: &[(&str, &str)], samples: Columns) -> Series {
     Series { labels: Labels::from_pairs(labels.iter().copied()), samples, exemplars: Vec::new() }
 }
 
@@ -83,25 +83,25 @@ fn bits(c: &Columns) -> (Vec<i64>, Vec<u64>, Vec<i64>, String) {
 }
 
 fn histogram_bits(c: &Columns) -> String {
-    let one = |h: &Histogram| {
+    let format_histogram = |h: &Histogram| {
         let all = [h.zero_threshold, h.zero_count, h.count, h.sum].into_iter();
         let all = all.chain(h.positive.iter().chain(&h.negative).chain(&h.custom_values).copied());
         let bits: Vec<u64> = all.map(f64::to_bits).collect();
         format!("{} {} {:?} {:?} {:?} {bits:?}", h.integer, h.schema, h.reset_hint, h.positive_spans, h.negative_spans)
     };
-    c.histograms.iter().map(|(i, h)| format!("{i}: {}; ", one(h))).collect()
+    c.histograms.iter().map(|(i, h)| format!("{i}: {}; ", format_histogram(h))).collect()
 }
 
 fn check_round_trip(options: WriterOptions, series: &[Series]) {
     run(async {
         let reader = open(&write(options, series)).await;
-        let (mut scan, mut back) = (reader.read_all(3), Vec::new());
+        let (mut scan, mut read_back) = (reader.read_all(3), Vec::new());
         while let Some(batch) = scan.next().await.unwrap() {
-            back.extend(batch);
+            read_back.extend(batch);
         }
         let written: Vec<_> = series.iter().enumerate().filter(|(_, s)| !s.samples.is_empty()).collect();
-        assert_eq!(back.len(), written.len());
-        for (got, (i, want)) in back.iter().zip(written) {
+        assert_eq!(read_back.len(), written.len());
+        for (got, (i, want)) in read_back.iter().zip(written) {
             assert_eq!((&got.labels, got.hash), (&want.labels, hash(i)));
             assert_eq!(bits(&got.samples), bits(&want.samples), "{}", got.labels);
         }
@@ -112,23 +112,23 @@ fn check_round_trip(options: WriterOptions, series: &[Series]) {
 }
 
 fn histogram(seed: i64) -> Arc<Histogram> {
-    let (f, even, custom) = (seed as f64, seed % 2 == 0, seed % 3 == 0);
-    let buckets = 2 + usize::from(even);
-    let zero_count = if custom { 0.0 } else { f };
-    let (first, gap) = if custom { (0, 1) } else { (-2, 4) };
+    let (f, is_even, is_custom) = (seed as f64, seed % 2 == 0, seed % 3 == 0);
+    let buckets = 2 + usize::from(is_even);
+    let zero_count = if is_custom { 0.0 } else { f };
+    let (first, gap) = if is_custom { (0, 1) } else { (-2, 4) };
     Arc::new(Histogram {
-        integer: even,
-        schema: if custom { -53 } else { 3 },
+        integer: is_even,
+        schema: if is_custom { -53 } else { 3 },
         reset_hint: ResetHint::from_u8((seed % 4) as u8),
-        zero_threshold: if custom { 0.0 } else { 1e-128 },
+        zero_threshold: if is_custom { 0.0 } else { 1e-128 },
         zero_count,
         count: zero_count + f * buckets as f64,
         sum: if seed % 5 == 0 { stale_nan() } else { f / 7.0 },
-        positive_spans: vec![Span { offset: first, length: 2 }, Span { offset: gap, length: u32::from(even) }],
+        positive_spans: vec![Span { offset: first, length: 2 }, Span { offset: gap, length: u32::from(is_even) }],
         positive: vec![f; buckets],
-        negative_spans: if custom { vec![] } else { vec![Span { offset: 0, length: 1 }] },
-        negative: if custom { vec![] } else { vec![-0.0] },
-        custom_values: if custom { vec![0.1, 0.5, f + 1.0] } else { vec![] },
+        negative_spans: if is_custom { vec![] } else { vec![Span { offset: 0, length: 1 }] },
+        negative: if is_custom { vec![] } else { vec![-0.0] },
+        custom_values: if is_custom { vec![0.1, 0.5, f + 1.0] } else { vec![] },
     })
 }
 
@@ -146,22 +146,22 @@ fn sample_set() -> Vec<Series> {
     late.push_float(START + 2 * HOUR, 4.5);
     late.push_float(START + 5 * HOUR, 1.0 / 3.0);
     late.push_float(START + 9 * HOUR, 5.0);
-    let mut with_exemplars = of(&[("__name__", "e"), ("le", "0.5"), ("zone", "z")], floats(&[1e300, 5e-324]));
+    let mut with_exemplars = new_series(&[("__name__", "e"), ("le", "0.5"), ("zone", "z")], floats(&[1e300, 5e-324]));
     with_exemplars.exemplars = vec![
         Exemplar { labels: Labels::from_pairs([("trace_id", "abc")]), value: 0.25, t: START + 1 },
         Exemplar { labels: Labels::empty(), value: -0.0, t: START + 2 },
     ];
     vec![
-        of(&[("job", "nameless")], floats(&[f64::INFINITY, f64::NEG_INFINITY, nan])),
-        of(&[("__name__", "a"), ("job", "x"), ("instance", "1")], floats(&[1.0, stale_nan(), 0.0, -0.0])),
-        of(&[("__name__", "a"), ("job", "x"), ("instance", "2")], floats(&[stale_nan(), stale_nan()])),
-        of(
+        new_series(&[("job", "nameless")], floats(&[f64::INFINITY, f64::NEG_INFINITY, nan])),
+        new_series(&[("__name__", "a"), ("job", "x"), ("instance", "1")], floats(&[1.0, stale_nan(), 0.0, -0.0])),
+        new_series(&[("__name__", "a"), ("job", "x"), ("instance", "2")], floats(&[stale_nan(), stale_nan()])),
+        new_series(
             &[("__name__", "a"), ("job", "x"), ("instance", "3"), ("é\u{1}", "ü")],
             floats(&[0.1, 0.25, stale_nan(), 3.75]),
         ),
-        of(&[("__name__", "b"), ("job", "x")], counters),
-        of(&[("__name__", "c"), ("job", "x")], mixed),
-        of(&[("__name__", "d"), ("job", "x")], late),
+        new_series(&[("__name__", "b"), ("job", "x")], counters),
+        new_series(&[("__name__", "c"), ("job", "x")], mixed),
+        new_series(&[("__name__", "d"), ("job", "x")], late),
         with_exemplars,
         Series {
             labels: Labels::from_pairs([("__name__", "f")]),
@@ -173,16 +173,16 @@ fn sample_set() -> Vec<Series> {
 
 #[test]
 fn stored_name_depends_on_content() {
-    let mut one = of(&[("__name__", "a")], floats(&[1.0, 2.0]));
-    one.exemplars.push(Exemplar { t: START, value: 1.0, labels: Labels::default() });
-    let whole = write(options(), std::slice::from_ref(&one));
-    assert_eq!(whole.stored_name(), write(options(), std::slice::from_ref(&one)).stored_name());
-    one.exemplars.clear();
-    assert_ne!(whole.stored_name(), write(options(), &[one]).stored_name());
+    let mut series = new_series(&[("__name__", "a")], floats(&[1.0, 2.0]));
+    series.exemplars.push(Exemplar { t: START, value: 1.0, labels: Labels::default() });
+    let with_exemplar = write(options(), std::slice::from_ref(&series));
+    assert_eq!(with_exemplar.stored_name(), write(options(), std::slice::from_ref(&series)).stored_name());
+    series.exemplars.clear();
+    assert_ne!(with_exemplar.stored_name(), write(options(), &[series]).stored_name());
 }
 
 #[test]
-fn everything_comes_back_bit_for_bit() {
+fn all_sample_types_round_trip_bit_for_bit() {
     check_round_trip(options(), &sample_set());
     let small = WriterOptions { row_group_rows: 2, page_rows: 1, slice_ms: HOUR, ..options() };
     check_round_trip(WriterOptions { promoted: vec!["instance".into()], ..small.clone() }, &sample_set());
@@ -198,26 +198,26 @@ fn equal_input_gives_equal_bytes() {
 #[test]
 fn bytes_of_this_format_version_are_pinned() {
     let block = write(options(), &sample_set());
-    let sums: Vec<String> =
+    let checksums: Vec<String> =
         block.files.iter().map(|f| format!("{} {:08x}", f.kind, crc32fast::hash(&f.bytes))).collect();
     // A change here is a new format version: bump `schema::VERSION` and keep reading the old one.
     let pinned = "series 5f116d46, timelines 21e3bc5a, samples ba836841, histograms c1cac248, exemplars 989c1018";
-    assert_eq!(sums.join(", "), pinned);
+    assert_eq!(checksums.join(", "), pinned);
 }
 
 #[test]
-fn hashes_that_follow_from_the_tenant_are_not_stored() {
+fn hashes_are_derived_from_the_tenant() {
     let set = sample_set();
     let tenant = TenantId::new("team-1").unwrap();
     let mut writer = BlockWriter::new(options().for_tenant(&tenant)).unwrap();
-    let of_tenant = |s: &Series| series_hash("team-1", s.labels.canonical());
+    let tenant_hash = |s: &Series| series_hash("team-1", s.labels.canonical());
     for s in &set {
-        let wrong = SeriesInput { labels: &s.labels, hash: 1, samples: &s.samples, exemplars: &s.exemplars };
-        assert!(writer.push(wrong).is_err());
-        writer.push(SeriesInput { hash: of_tenant(s), ..wrong }).unwrap();
+        let with_wrong_hash = SeriesInput { labels: &s.labels, hash: 1, samples: &s.samples, exemplars: &s.exemplars };
+        assert!(writer.push(with_wrong_hash).is_err());
+        writer.push(SeriesInput { hash: tenant_hash(s), ..with_wrong_hash }).unwrap();
     }
     let reader = run(open(&writer.finish().unwrap()));
-    let want: Vec<_> = set.iter().map(|s| (s.labels.clone(), of_tenant(s))).collect();
+    let want: Vec<_> = set.iter().map(|s| (s.labels.clone(), tenant_hash(s))).collect();
     assert_eq!(reader.series(&[], TimeRange::all()).collect::<Vec<_>>(), want);
 }
 
@@ -243,7 +243,7 @@ fn statistics_hold_minimum_and_maximum() {
 }
 
 #[test]
-fn refuses_series_out_of_order_and_columns_that_do_not_fit() {
+fn rejects_unsorted_series_duplicate_timestamps_and_invalid_options() {
     let set = sample_set();
     let mut writer = BlockWriter::new(options()).unwrap();
     let input = |s| -> SeriesInput<'_> {
@@ -251,12 +251,12 @@ fn refuses_series_out_of_order_and_columns_that_do_not_fit() {
         SeriesInput { labels: &s.labels, hash: 0, samples: &s.samples, exemplars: &[] }
     };
     writer.push(input(&set[4])).unwrap();
-    for wrong in [&set[4], &set[3]] {
-        assert!(matches!(writer.push(input(wrong)), Err(Error::Input { .. })));
+    for out_of_order in [&set[4], &set[3]] {
+        assert!(matches!(writer.push(input(out_of_order)), Err(Error::Input { .. })));
     }
-    let mut twice = of(&[("__name__", "z")], floats(&[1.0]));
-    twice.samples.push_float(twice.samples.timestamps[0], 2.0);
-    assert!(matches!(writer.push(input(&twice)), Err(Error::Input { .. })));
+    let mut with_duplicate = new_series(&[("__name__", "z")], floats(&[1.0]));
+    with_duplicate.samples.push_float(with_duplicate.samples.timestamps[0], 2.0);
+    assert!(matches!(writer.push(input(&with_duplicate)), Err(Error::Input { .. })));
     assert!(BlockWriter::new(WriterOptions { promoted: vec!["a-b".into()], ..options() }).is_err());
 }
 
@@ -264,19 +264,21 @@ fn refuses_series_out_of_order_and_columns_that_do_not_fit() {
 fn read_order_does_not_change_samples_and_block_order_holds_one_batch() {
     run(async {
         let set: Vec<Series> = (100..300)
-            .map(|i| of(&[("__name__", "m"), ("instance", &i.to_string())], floats(&[f64::from(i), 0.1, -1.0 / 3.0])))
+            .map(|i| {
+                new_series(&[("__name__", "m"), ("instance", &i.to_string())], floats(&[f64::from(i), 0.1, -1.0 / 3.0]))
+            })
             .collect();
         let reader = open(&write(options(), &set)).await;
         let take = |s: PackedSeries| (s.labels.clone(), bits(&s.samples().unwrap()));
-        let mut decoded = 0;
+        let mut batch_count = 0;
         let mut in_order = Vec::new();
         for series in reader.select_packed(&[], TimeRange::all()).await.unwrap() {
             let batches = series.open_batches();
             in_order.push(take(series));
-            decoded += usize::from(batches == 0);
+            batch_count += usize::from(batches == 0);
             assert!(batches <= 1, "{batches} batches");
         }
-        assert!((3..=13).contains(&decoded), "{decoded} batches of 200 series");
+        assert!((3..=13).contains(&batch_count), "{batch_count} batches of 200 series");
         let mut reversed: Vec<_> = reader.select_packed(&[], TimeRange::all()).await.unwrap();
         reversed.reverse();
         let mut reversed: Vec<_> = reversed.into_iter().map(take).collect();
@@ -290,27 +292,28 @@ fn read_order_does_not_change_samples_and_block_order_holds_one_batch() {
 #[test]
 fn sequential_and_interleaved_readers_get_the_same_samples() {
     run(async {
-        let set: Vec<Series> =
-            (100..300).map(|i| of(&[("__name__", "m"), ("i", &i.to_string())], floats(&[f64::from(i), 0.5]))).collect();
+        let set: Vec<Series> = (100..300)
+            .map(|i| new_series(&[("__name__", "m"), ("i", &i.to_string())], floats(&[f64::from(i), 0.5])))
+            .collect();
         let reader = open(&write(options(), &set)).await;
         let want: Vec<_> = set.iter().map(|s| bits(&s.samples)).collect();
         let take = |s: PackedSeries| bits(&s.samples().unwrap());
         let first = reader.select_packed(&[], TimeRange::all()).await.unwrap();
         let second = first.clone();
-        let watch = first[0].clone();
+        let observer = first[0].clone();
         assert_eq!(first.into_iter().map(take).collect::<Vec<_>>(), want);
-        assert_eq!(watch.open_batches(), 0);
+        assert_eq!(observer.open_batches(), 0);
         let third = second.clone();
         // Interleave two readers, one a few series behind the other.
         let (mut ahead, mut behind) = (Vec::new(), Vec::new());
-        let mut late = third.into_iter();
+        let mut lagging_reader = third.into_iter();
         for (i, series) in second.into_iter().enumerate() {
             ahead.push(take(series));
             if i >= 5 {
-                behind.extend(late.next().map(take));
+                behind.extend(lagging_reader.next().map(take));
             }
         }
-        behind.extend(late.map(take));
+        behind.extend(lagging_reader.map(take));
         assert_eq!((&ahead, &behind), (&want, &want));
     });
 }
@@ -357,11 +360,11 @@ fn broken_files_are_corrupt_and_never_panic() {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (state >> 33) as usize
     };
-    let mut failed = 0;
+    let mut failures = 0;
     for round in 0..150 {
         let mut broken = block.clone();
-        let which = round % broken.files.len();
-        let file = &mut broken.files[which];
+        let file_index = round % broken.files.len();
+        let file = &mut broken.files[file_index];
         let mut bytes = file.bytes.to_vec();
         match round % 3 {
             0 => bytes.truncate(random() % bytes.len()),
@@ -386,12 +389,12 @@ fn broken_files_are_corrupt_and_never_panic() {
             };
             if let Err(e) = result.await {
                 assert_eq!(e.kind(), ErrorKind::Corrupt, "{e}");
-                failed += 1;
+                failures += 1;
             }
         });
     }
     std::panic::set_hook(hook);
-    assert!(failed > 50, "{failed}");
+    assert!(failures > 50, "{failures}");
 }
 
 /// The `parquet` crate would allocate these declared sizes without checking them against the input.
@@ -432,13 +435,13 @@ fn refuses_forged_sizes_before_they_are_allocated() {
 fn an_empty_file_is_corrupt() {
     let mut block = write(options(), &sample_set());
     for at in 0..block.files.len() {
-        let good = std::mem::take(&mut block.files[at].bytes);
+        let intact = std::mem::take(&mut block.files[at].bytes);
         let error = run(async {
             let (store, files) = put(&block).await;
             BlockReader::open(store, files).await.map(|_| ()).unwrap_err()
         });
         assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}");
-        block.files[at].bytes = good;
+        block.files[at].bytes = intact;
     }
 }
 
@@ -461,34 +464,36 @@ fn value() -> impl Strategy<Value = f64> {
 
 fn columns() -> impl Strategy<Value = Columns> {
     let sample = (1i64..HOUR, value(), 0i64..4, proptest::bool::weighted(0.1));
-    (proptest::collection::vec(sample, 0..40), proptest::bool::weighted(0.5)).prop_map(|(samples, plain)| {
-        let mut c = Columns::default();
-        let mut t = START - HOUR;
-        for (i, (gap, v, start, is_histogram)) in samples.into_iter().enumerate() {
-            t += if plain { 15_000 } else { gap };
-            if is_histogram && !plain {
-                c.push_histogram(t, histogram(i as i64));
-            } else {
-                c.push_float(t, v);
+    (proptest::collection::vec(sample, 0..40), proptest::bool::weighted(0.5)).prop_map(
+        |(samples, is_regular_floats)| {
+            let mut c = Columns::default();
+            let mut t = START - HOUR;
+            for (i, (gap, v, start, is_histogram)) in samples.into_iter().enumerate() {
+                t += if is_regular_floats { 15_000 } else { gap };
+                if is_histogram && !is_regular_floats {
+                    c.push_histogram(t, histogram(i as i64));
+                } else {
+                    c.push_float(t, v);
+                }
+                c.set_last_start(if start == 0 { t - 1 } else { 0 });
             }
-            c.set_last_start(if start == 0 { t - 1 } else { 0 });
-        }
-        c
-    })
+            c
+        },
+    )
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn any_series_come_back_bit_for_bit(
+    fn arbitrary_series_round_trip_bit_for_bit(
         series in proptest::collection::vec(columns(), 1..12),
         rows in 1usize..6,
         page in 1usize..4,
         hours in 1i64..5,
     ) {
         let series: Vec<Series> = (0..).zip(series)
-            .map(|(i, c): (usize, _)| of(&[("__name__", &format!("m{:03}", i / 3)), ("x", &format!("{i:03}"))], c))
+            .map(|(i, c): (usize, _)| new_series(&[("__name__", &format!("m{:03}", i / 3)), ("x", &format!("{i:03}"))], c))
             .collect();
         let options = WriterOptions { row_group_rows: rows, page_rows: page, slice_ms: hours * HOUR, ..options() };
         check_round_trip(options, &series);

@@ -49,12 +49,12 @@ impl PageHeader {
     /// Parses the header at the start of `bytes`; returns `None` if it is invalid.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         let mut out = Self::default();
-        let mut negative = false;
+        let mut has_negative_size = false;
         let mut walker = ThriftWalker {
             rest: bytes,
-            integer: |parent, field, n: i64| {
+            on_integer: |parent, field, n: i64| {
                 let size = u64::try_from(n);
-                negative |= size.is_err() && matches!((parent, field), (0, 2 | 3) | (5 | 7 | 8, 1));
+                has_negative_size |= size.is_err() && matches!((parent, field), (0, 2 | 3) | (5 | 7 | 8, 1));
                 let size = size.unwrap_or(0);
                 match (parent, field) {
                     (0, 2) => out.uncompressed = size,
@@ -68,27 +68,27 @@ impl PageHeader {
         };
         walker.fields(0, MAX_DEPTH)?;
         out.len = bytes.len() - walker.rest.len();
-        (!negative).then_some(out)
+        (!has_negative_size).then_some(out)
     }
 }
 
 /// Whether `bytes` starts with a struct whose declared sizes fit the input.
 pub(crate) fn check(bytes: &[u8]) -> bool {
-    ThriftWalker { rest: bytes, integer: |_, _, _| {} }.fields(0, MAX_DEPTH).is_some()
+    ThriftWalker { rest: bytes, on_integer: |_, _, _| {} }.fields(0, MAX_DEPTH).is_some()
 }
 
 /// Whether `bytes` starts with file metadata whose declared sizes fit the input and whose schema is not too deep.
 pub(crate) fn check_footer(bytes: &[u8]) -> bool {
     let mut groups = 0;
-    let integer = |parent, field, _| groups += usize::from((parent, field) == (2, 5));
-    ThriftWalker { rest: bytes, integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_GROUPS
+    let on_integer = |parent, field, _| groups += usize::from((parent, field) == (2, 5));
+    ThriftWalker { rest: bytes, on_integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_GROUPS
 }
 
-/// Traverses a struct and calls `integer(parent, field, value)` for each integer field. `parent` is the id of the
+/// Traverses a struct and calls `on_integer(parent, field, value)` for each integer field. `parent` is the id of the
 /// enclosing top-level struct or list field, or 0 for a field of the outermost struct.
 struct ThriftWalker<'a, F> {
     rest: &'a [u8],
-    integer: F,
+    on_integer: F,
 }
 
 impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
@@ -143,7 +143,7 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
             kind::BYTE => self.skip(1)?,
             kind::I16 | kind::I32 | kind::I64 => {
                 let n = self.zigzag()?;
-                (self.integer)(parent, field, n);
+                (self.on_integer)(parent, field, n);
             }
             kind::DOUBLE => self.skip(8)?,
             kind::BINARY => {

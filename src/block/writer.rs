@@ -138,7 +138,7 @@ pub struct EncodedFile {
     pub stats: FileBounds,
 }
 
-/// A finished block; kinds without a row have no file.
+/// A finished block. It has no file for a [`FileKind`] without rows.
 #[derive(Debug, Clone)]
 pub struct EncodedBlock {
     pub name: BlockName,
@@ -207,7 +207,9 @@ pub struct BlockWriter {
     samples: Option<FileInProgress<File>>,
     histograms: Option<FileInProgress<ArrowWriter<Vec<u8>>>>,
     exemplars: Vec<(u32, Exemplar)>,
+    /// Metric name of the last series, shared by the rows of that metric.
     metric: ByteArray,
+    /// Scratch buffer for the floats of a series that also has histograms.
     floats: Columns,
 }
 

@@ -198,7 +198,7 @@ impl FloatEncoder {
 
     /// Copies the samples into a finished chunk. Returns `None` if the encoder is empty.
     pub fn snapshot(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
-        (self.count > 0).then(|| Chunk::seal(ChunkKind::Float, self.count, self.t, &self.buf, starts))
+        (self.count > 0).then(|| Chunk::from_encoder(ChunkKind::Float, self.count, self.t, &self.buf, starts))
     }
 
     /// Returns a chunk with only the newest sample. `starts` covers all samples of the open chunk.
@@ -208,7 +208,7 @@ impl FloatEncoder {
         payload[HEADER_LEN..].copy_from_slice(&self.v.to_bits().to_le_bytes());
         let mut start = StartRuns::default();
         start.push(0, starts.map_or(0, StartRuns::last));
-        (self.count > 0).then(|| Chunk::seal(ChunkKind::Float, 1, self.t, &payload, Some(&start)))
+        (self.count > 0).then(|| Chunk::from_encoder(ChunkKind::Float, 1, self.t, &payload, Some(&start)))
     }
 
     /// Finishes the chunk and resets the encoder, keeping the newest timestamp.

@@ -44,6 +44,7 @@ pub struct HistogramEncoder {
     buf: Vec<u8>,
     free: FreeBits,
     count: u16,
+    /// Whether the chunk encodes counts as integer deltas.
     integer: bool,
     t: i64,
     delta: u32,
@@ -89,21 +90,21 @@ impl HistogramEncoder {
         if h.is_stale() {
             return true;
         }
-        let gauge = h.reset_hint == ResetHint::Gauge;
+        let is_gauge = h.reset_hint == ResetHint::Gauge;
         h.integer == last.integer
             && counts_are_integers(h) == self.integer
-            && gauge == (last.reset_hint == ResetHint::Gauge)
+            && is_gauge == (last.reset_hint == ResetHint::Gauge)
             && h.schema == last.schema
             && h.zero_threshold.to_bits() == last.zero_threshold.to_bits()
             && h.custom_values == last.custom_values
-            && (gauge || (h.reset_hint != ResetHint::Reset && !is_counter_reset(last, h)))
+            && (is_gauge || (h.reset_hint != ResetHint::Reset && !is_counter_reset(last, h)))
     }
 
     /// Appends a sample that passed [`HistogramEncoder::accepts`]. The caller must keep `t` increasing and the chunk's
     /// span below 2³² ms.
     pub fn push(&mut self, t: i64, h: Arc<Histogram>) {
         let empty = Histogram::default();
-        let stale = h.is_stale();
+        let is_stale = h.is_stale();
         self.decoded_bytes += decoded_size(&h);
         if self.count == 0 {
             self.integer = counts_are_integers(&h);
@@ -114,7 +115,7 @@ impl HistogramEncoder {
             push_dod(&mut self.buf, &mut self.free, i64::from(delta) - i64::from(self.delta));
             self.delta = delta;
             let last = self.last.take().unwrap_or_default();
-            if stale {
+            if is_stale {
                 // A stale marker is identified by its sum, so its buckets are dropped.
                 self.push_counts(&last, &Histogram { sum: h.sum, ..empty }, false);
             } else {
@@ -127,7 +128,7 @@ impl HistogramEncoder {
     }
 
     fn push_header(&mut self, t: i64, h: &Histogram) {
-        let flag = |on: bool, bit: u8| if on { bit } else { 0 };
+        let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
         self.buf.clear();
         self.buf.extend_from_slice(&[0; 8]);
         self.buf.extend_from_slice(&t.to_le_bytes());
@@ -180,7 +181,7 @@ impl HistogramEncoder {
     /// Copies the samples into a finished chunk. Returns `None` if the encoder is empty.
     pub fn snapshot(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
         let kind = if self.integer { ChunkKind::IntegerHistogram } else { ChunkKind::FloatHistogram };
-        (self.count > 0).then(|| Chunk::seal(kind, self.count, self.t, &self.buf, starts))
+        (self.count > 0).then(|| Chunk::from_encoder(kind, self.count, self.t, &self.buf, starts))
     }
 
     /// Finishes the chunk and resets the encoder.

@@ -50,7 +50,13 @@ impl Chunk {
     }
 
     /// Builds a chunk from an encoder's buffer, whose header contains only the first timestamp so far.
-    pub(super) fn seal(kind: ChunkKind, count: u16, last_t: i64, buf: &[u8], starts: Option<&StartRuns>) -> Self {
+    pub(super) fn from_encoder(
+        kind: ChunkKind,
+        count: u16,
+        last_t: i64,
+        buf: &[u8],
+        starts: Option<&StartRuns>,
+    ) -> Self {
         let mut arc: Arc<[u8]> = match starts.filter(|s| !s.is_empty()) {
             None => Arc::from(buf),
             Some(starts) => {

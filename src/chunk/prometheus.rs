@@ -51,7 +51,7 @@ struct OpenPrometheusChunk {
     min_t: i64,
     t: i64,
     delta: i64,
-    kind: ValueState,
+    state: ValueState,
 }
 
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl PrometheusEncoder {
     pub(crate) fn push_float(&mut self, t: i64, v: f64) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
             && open.samples < MAX_SAMPLES
-            && let ValueState::Floats(last) = &mut open.kind
+            && let ValueState::Floats(last) = &mut open.state
         {
             let (delta, samples) = (t - open.t, open.samples);
             match samples {
@@ -95,7 +95,7 @@ impl PrometheusEncoder {
     pub(crate) fn push_histogram(&mut self, t: i64, h: &Histogram) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
             && open.samples < MAX_SAMPLES
-            && let ValueState::Histograms(layout) = &mut open.kind
+            && let ValueState::Histograms(layout) = &mut open.state
             && layout.accepts(h)
         {
             let delta = t - open.t;
@@ -116,7 +116,7 @@ impl PrometheusEncoder {
     pub(crate) fn finish(&mut self) -> Option<PrometheusChunk> {
         let mut open = self.open.take()?;
         open.out.buf[..2].copy_from_slice(&open.samples.to_be_bytes());
-        let encoding = match open.kind {
+        let encoding = match open.state {
             ValueState::Floats(_) => Encoding::Xor,
             ValueState::Histograms(_) => Encoding::FloatHistogram,
         };
@@ -125,8 +125,8 @@ impl PrometheusEncoder {
 }
 
 impl OpenPrometheusChunk {
-    fn new(out: BitWriter, t: i64, kind: ValueState) -> Self {
-        Self { out, samples: 1, min_t: t, t, delta: 0, kind }
+    fn new(out: BitWriter, t: i64, state: ValueState) -> Self {
+        Self { out, samples: 1, min_t: t, t, delta: 0, state }
     }
 
     fn record_sample(&mut self, t: i64, delta: i64) {

@@ -40,9 +40,9 @@ fn delta() -> impl Strategy<Value = i64> {
 }
 
 fn samples() -> impl Strategy<Value = Vec<(i64, f64, i64)>> {
-    let one =
+    let sample =
         (delta(), prop_oneof![2 => value().prop_map(Some), 1 => Just(None)], prop::sample::select(vec![0, 0, 5, 7000]));
-    (any::<i32>(), any::<bool>(), prop::collection::vec(one, 1..300)).prop_map(|(first, with_starts, list)| {
+    (any::<i32>(), any::<bool>(), prop::collection::vec(sample, 1..300)).prop_map(|(first, with_starts, list)| {
         let (mut t, mut v) = (i64::from(first), 0.0);
         list.into_iter()
             .map(|(dt, next, start)| {
@@ -106,21 +106,21 @@ proptest! {
         bit in 0u8..8,
     ) {
         let mut encoder = HistogramEncoder::default();
-        let (mut chunks, mut packed) = (Vec::new(), Vec::new());
+        let (mut chunks, mut inputs_by_chunk) = (Vec::new(), Vec::new());
         for (i, h) in list.iter().enumerate() {
             prop_assert_eq!(h.validate(), Ok(()));
             if !encoder.accepts(h) {
                 chunks.extend(encoder.finish(None));
-                packed.push(Vec::new());
-            } else if packed.is_empty() {
-                packed.push(Vec::new());
+                inputs_by_chunk.push(Vec::new());
+            } else if inputs_by_chunk.is_empty() {
+                inputs_by_chunk.push(Vec::new());
             }
             encoder.push(1000 * i as i64, Arc::new(h.clone()));
-            packed.last_mut().unwrap().push(h);
+            inputs_by_chunk.last_mut().unwrap().push(h);
         }
         chunks.extend(encoder.finish(None));
-        prop_assert_eq!(chunks.len(), packed.len());
-        for (chunk, want) in chunks.iter().zip(packed) {
+        prop_assert_eq!(chunks.len(), inputs_by_chunk.len());
+        for (chunk, want) in chunks.iter().zip(inputs_by_chunk) {
             let out = unpack(chunk);
             prop_assert_eq!(out.histograms.len(), want.len());
             for ((i, got), want) in out.histograms.iter().zip(want) {
@@ -176,7 +176,7 @@ fn histogram() -> impl Strategy<Value = Histogram> {
         })
 }
 
-fn simple(buckets: &[u32]) -> Histogram {
+fn counter_histogram(buckets: &[u32]) -> Histogram {
     let positive: Vec<f64> = buckets.iter().map(|n| f64::from(*n)).collect();
     Histogram {
         integer: true,
@@ -191,12 +191,12 @@ fn simple(buckets: &[u32]) -> Histogram {
 
 #[test]
 fn histogram_chunks_are_cut_to_keep_reset_hints_correct() {
-    let base = simple(&[1, 2, 3]);
+    let base = counter_histogram(&[1, 2, 3]);
     let mut encoder = HistogramEncoder::default();
     encoder.push(0, Arc::new(base.clone()));
-    assert!(encoder.accepts(&simple(&[1, 2, 3, 1])), "new buckets do not cut the chunk");
-    assert!(!encoder.accepts(&simple(&[2, 1, 9])), "a bucket decreased");
-    assert!(!encoder.accepts(&simple(&[1, 9])), "a bucket vanished");
+    assert!(encoder.accepts(&counter_histogram(&[1, 2, 3, 1])), "new buckets do not cut the chunk");
+    assert!(!encoder.accepts(&counter_histogram(&[2, 1, 9])), "a bucket decreased");
+    assert!(!encoder.accepts(&counter_histogram(&[1, 9])), "a bucket vanished");
     assert!(!encoder.accepts(&Histogram { reset_hint: ResetHint::Reset, ..base.clone() }), "explicit reset");
     assert!(!encoder.accepts(&Histogram { reset_hint: ResetHint::Gauge, ..base.clone() }), "counter to gauge");
     assert!(!encoder.accepts(&Histogram { schema: 2, ..base.clone() }), "schema");
@@ -226,7 +226,7 @@ fn merging_overlapping_chunks_prefers_the_first_and_clears_invalid_hints() {
 
     let mut encoder = HistogramEncoder::default();
     for t in [10, 30, 40] {
-        encoder.push(t, Arc::new(simple(&[1])));
+        encoder.push(t, Arc::new(counter_histogram(&[1])));
     }
     let mut cursor = ChunkCursor::new([encoder.finish(None).unwrap(), floats(&[(20, 1.0)])], TimeRange::all());
     assert!(cursor.next(&mut out).unwrap());

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_command_has_a_page_and_is_completed() {
+    fn man_pages_and_completions_cover_subcommand_flags() {
         let dir = tempfile::tempdir().unwrap();
         man(&ManArgs { directory: dir.path().join("man1") }).unwrap();
         let page = |name: &str| std::fs::read_to_string(dir.path().join("man1").join(name)).unwrap();

@@ -34,7 +34,7 @@ use view::ClusterStatus;
 /// Timeout of a status request; meta may have to elect a leader first.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Timeout of a change, which may wait for nodes, then leaders, then the bucket.
+/// Timeout of a change. The server may have to wait for nodes, leaders and the bucket in turn.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Timeout of a flush of all nodes.
@@ -186,12 +186,12 @@ impl ClusterClient {
     }
 
     /// Fails if shards would lose copies without these nodes and the server is too old to check that itself.
-    async fn check_copies_kept(&self, leaving: &[String], copies: &CopiesArgs) -> anyhow::Result<()> {
+    async fn check_copies_kept(&self, leaving_nodes: &[String], copies: &CopiesArgs) -> anyhow::Result<()> {
         if copies.fewer_copies {
             return Ok(());
         }
         let view = self.view().await?;
-        match view.shortage_without(leaving).filter(|_| view.protocol_level.is_none()) {
+        match view.shortage_without(leaving_nodes).filter(|_| view.protocol_level.is_none()) {
             Some(shortage) => bail!("{shortage}. Start more nodes first, or confirm with --fewer-copies"),
             None => Ok(()),
         }

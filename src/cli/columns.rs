@@ -27,13 +27,13 @@ pub(super) fn printable(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// Rows with each column as wide as its widest cell; a column of numbers, units included, is right-aligned.
+/// Formats rows with each column as wide as its widest cell. Numeric columns, with or without units, are right-aligned.
 pub(super) fn aligned(rows: &[Vec<String>]) -> String {
     let rows: Vec<Vec<Cow<'_, str>>> =
         rows.iter().map(|row| row.iter().map(|cell| printable(cell)).collect()).collect();
     let columns = rows.first().map_or(0, Vec::len);
     let is_number = |cell: &str| cell == "–" || cell.split(' ').next().is_some_and(|word| word.parse::<f64>().is_ok());
-    let shape: Vec<(usize, bool)> = (0..columns)
+    let layout: Vec<(usize, bool)> = (0..columns)
         .map(|c| {
             let width = rows.iter().map(|row| row[c].chars().count()).max().unwrap_or(0);
             (width, c > 0 && rows.iter().skip(1).all(|row| is_number(&row[c])))
@@ -42,7 +42,7 @@ pub(super) fn aligned(rows: &[Vec<String>]) -> String {
     let mut out = String::new();
     for row in &rows {
         let mut line = String::new();
-        for (cell, (width, is_right_aligned)) in row.iter().zip(&shape) {
+        for (cell, (width, is_right_aligned)) in row.iter().zip(&layout) {
             let pad = " ".repeat(width - cell.chars().count());
             line.push_str(&if *is_right_aligned { format!("{pad}{cell}  ") } else { format!("{cell}{pad}  ") });
         }

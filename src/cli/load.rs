@@ -104,10 +104,10 @@ pub(crate) struct Args {
 pub(crate) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     if let Some(log) = &args.verify {
-        return runtime.block_on(check(&args, log));
+        return runtime.block_on(verify_acks(&args, log));
     }
     let json = args.json;
-    let report = runtime.block_on(drive(args))?;
+    let report = runtime.block_on(generate_load(args))?;
     let mut out = std::io::stdout().lock();
     if json {
         serde_json::to_writer(&mut out, &report)?;
@@ -123,14 +123,14 @@ pub(crate) fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// Verifies the acknowledged samples. Fails if any is missing or wrong.
-async fn check(args: &Args, log: &Path) -> anyhow::Result<()> {
+async fn verify_acks(args: &Args, log: &Path) -> anyhow::Result<()> {
     let url = write_urls(&args.url)?.swap_remove(0);
     // The scheme, credentials, host and port.
     let server = &url[..url::Position::BeforePath];
     let client = server::client(&args.url)?.timeout(VERIFY_TIMEOUT).build().context("building the HTTP client")?;
     let report = verify::verify(&client, server, args.tenant.as_deref(), log).await?;
     if report.missing + report.wrong > 0 {
-        bail!("{report} (checked {}; --tenant must be that of the load)", tenant_name(args));
+        bail!("{report} (checked {}; --tenant must match the run that wrote the ack log)", tenant_name(args));
     }
     writeln!(std::io::stdout(), "{report}")?;
     Ok(())
@@ -144,7 +144,7 @@ fn tenant_name(args: &Args) -> String {
 }
 
 /// Generates load until completion or Ctrl-C, and returns the report.
-pub(crate) async fn drive(args: Args) -> anyhow::Result<LoadReport> {
+pub(crate) async fn generate_load(args: Args) -> anyhow::Result<LoadReport> {
     let clock = Arc::new(SystemClock::new());
     let run = Arc::new(prepare(&args, clock.clone())?);
     let servers: Vec<String> = run.urls.iter().map(|url| url.origin().ascii_serialization()).collect();
@@ -193,15 +193,15 @@ async fn show_progress(run: Arc<LoadRun>) {
 }
 
 fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<LoadRun> {
-    let positive = |flag: &str, text: &str| match parse_duration_ms(text) {
+    let positive_duration_ms = |flag: &str, text: &str| match parse_duration_ms(text) {
         Ok(ms) if ms > 0 => Ok(ms),
         Ok(_) => bail!("--{flag}: must be greater than zero"),
         Err(error) => bail!("--{flag}: {error}"),
     };
-    let interval = positive("interval", &args.interval)?;
+    let interval = positive_duration_ms("interval", &args.interval)?;
     let scrapes = match args.scrapes {
         Some(n) => n,
-        None => (positive("duration", &args.duration)? as u64).div_ceil(interval as u64),
+        None => (positive_duration_ms("duration", &args.duration)? as u64).div_ceil(interval as u64),
     };
     if args.series == 0 || scrapes == 0 {
         bail!("nothing to send: {} series, {scrapes} scrapes", args.series);
@@ -227,7 +227,7 @@ fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<LoadRun> {
         interval,
         scrapes,
         paced: !args.max_speed,
-        retry_for: Duration::from_millis(positive("retry-for", &args.retry_for)? as u64),
+        retry_for: Duration::from_millis(positive_duration_ms("retry-for", &args.retry_for)? as u64),
         client: server::client(&args.url)?
             .user_agent(concat!("metrolith-load/", env!("CARGO_PKG_VERSION")))
             .timeout(Duration::from_secs(30))
@@ -243,14 +243,14 @@ fn prepare(args: &Args, clock: Arc<SystemClock>) -> anyhow::Result<LoadRun> {
 
 /// Adds `/api/v1/write` to URLs without a path.
 fn write_urls(list: &str) -> anyhow::Result<Vec<url::Url>> {
-    let read = |text: &str| {
+    let parse_url = |text: &str| {
         let mut url = url::Url::parse(text).with_context(|| format!("--url {text:?}"))?;
         if url.path() == "/" {
             url.set_path("/api/v1/write");
         }
         Ok(url)
     };
-    list.split(',').map(|text| read(text.trim())).collect()
+    list.split(',').map(|text| parse_url(text.trim())).collect()
 }
 
 #[cfg(test)]

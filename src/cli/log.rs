@@ -53,9 +53,9 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             log.torn_bytes()
         ))?;
     }
-    if log.damage().is_empty() && recoveries.iter().all(|outcome| outcome.lost == 0) {
+    if log.damage().is_empty() && recoveries.iter().all(|recovery| recovery.lost == 0) {
         let up_to = if log.torn_bytes() > 0 { " up to that write" } else { "" };
-        let entries: u64 = recoveries.iter().map(|outcome| outcome.entries).sum();
+        let entries: u64 = recoveries.iter().map(|recovery| recovery.entries).sum();
         return print(&format!(
             "the log is intact{up_to}: {} segments, {} groups, {entries} entries since their snapshots\n",
             log.segments(),
@@ -69,7 +69,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     }
     match args.command {
         Command::Check => {
-            print(&recoveries.iter().map(text).collect::<String>())?;
+            print(&recoveries.iter().map(format_losses).collect::<String>())?;
             match log.repair_blocker() {
                 None => bail!("the log is damaged: `metrolith log repair` keeps the intact entries"),
                 Some(reason) => bail!("the log is damaged; {reason}"),
@@ -78,8 +78,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
         Command::Repair => {
             let runtime =
                 tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
-            let (outcomes, backup_dir) = runtime.block_on(log.repair())?;
-            print(&outcomes.iter().map(text).collect::<String>())?;
+            let (repaired_groups, backup_dir) = runtime.block_on(log.repair())?;
+            print(&repaired_groups.iter().map(format_losses).collect::<String>())?;
             print(&format!(
                 "repaired. The damaged log is in {}: remove it when no longer needed\n",
                 backup_dir.display()
@@ -89,8 +89,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
 }
 
 /// Describes a group's losses in one line; empty if it lost nothing.
-fn text(outcome: &GroupRecovery) -> String {
-    let GroupRecovery { group, entries, lost, lost_samples } = outcome;
+fn format_losses(recovery: &GroupRecovery) -> String {
+    let GroupRecovery { group, entries, lost, lost_samples } = recovery;
     match (lost, lost_samples) {
         (0, _) => String::new(),
         (_, 0) => format!("{group}: {lost} entries are lost, {entries} are intact\n"),
@@ -101,6 +101,6 @@ fn text(outcome: &GroupRecovery) -> String {
     }
 }
 
-fn print(text: &str) -> anyhow::Result<()> {
-    std::io::stdout().lock().write_all(text.as_bytes()).context("writing to standard output")
+fn print(output: &str) -> anyhow::Result<()> {
+    std::io::stdout().lock().write_all(output.as_bytes()).context("writing to standard output")
 }

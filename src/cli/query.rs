@@ -158,11 +158,11 @@ async fn send_query(args: &Args, request: &QueryForm, timeout: Duration) -> anyh
     let url = format!("{}/api/v1/{}", args.url.trim_end_matches('/'), request.path);
     // The server has the same timeout and a better error message, so let it time out first.
     let client = server::client(&args.url)?.timeout(timeout + Duration::from_secs(5)).build()?;
-    let mut post = client.post(&url).form(&request.form);
+    let mut http_request = client.post(&url).form(&request.form);
     if let Some(tenant) = &args.tenant {
-        post = post.header("X-Scope-OrgID", tenant);
+        http_request = http_request.header("X-Scope-OrgID", tenant);
     }
-    let response = post.send().await.with_context(|| format!("querying {url}"))?;
+    let response = http_request.send().await.with_context(|| format!("querying {url}"))?;
     let status = response.status();
     let body = response.bytes().await.with_context(|| format!("reading the response from {url}"))?;
     if !status.is_success() && serde_json::from_slice::<serde_json::Value>(&body).is_err() {

@@ -51,7 +51,7 @@ impl clap::Args for Args {
         let defaults = Config::default().to_flags();
         let flags = docs::flags().into_iter().map(|(key, flag, help)| {
             let is_switch = defaults.get(&flag).is_some_and(|default| default.parse::<bool>().is_ok());
-            let nested = key.contains('.');
+            let is_nested = key.contains('.');
             let value = key.rsplit('.').next().unwrap_or(&key).to_uppercase();
             let heading = key.split_once('.').map(|(group, _)| format!("Settings: {group}"));
             // Accept Prometheus' flag names too, so that existing command lines work.
@@ -61,7 +61,7 @@ impl clap::Args for Args {
                 _ => None,
             };
             let arg =
-                Arg::new(key).visible_aliases(alias).long(flag).value_name(value).help(help).hide_short_help(nested);
+                Arg::new(key).visible_aliases(alias).long(flag).value_name(value).help(help).hide_short_help(is_nested);
             let arg = if is_switch { arg.num_args(0..=1).default_missing_value("true") } else { arg };
             if let Some(heading) = heading { arg.help_heading(heading) } else { arg }
         });
@@ -156,23 +156,23 @@ mod tests {
 
     #[test]
     fn abandoned_work_does_not_panic_at_exit() {
-        let (turns, seen) = std::sync::mpsc::channel();
-        let waits = async move {
-            while turns.send(()).is_ok() {
+        let (tick_sender, ticks) = std::sync::mpsc::channel();
+        let ticker = async move {
+            while tick_sender.send(()).is_ok() {
                 tokio::time::sleep(std::time::Duration::from_millis(1)).await;
             }
         };
         let start = async {
             let handle = tokio::runtime::Handle::current();
-            tokio::task::spawn_blocking(move || handle.block_on(waits));
+            tokio::task::spawn_blocking(move || handle.block_on(ticker));
         };
         run_and_leak_runtime(Runtime::new().unwrap(), start);
-        let still = seen.try_iter().count();
-        assert_eq!(seen.iter().take(3).count(), 3, "ended after {still}");
+        let ticks_before_exit = ticks.try_iter().count();
+        assert_eq!(ticks.iter().take(3).count(), 3, "ended after {ticks_before_exit}");
     }
 
     #[test]
-    fn a_misspelt_flag_is_refused_with_the_nearest_one() {
+    fn a_misspelt_flag_gets_a_suggestion() {
         let message = parse(&["--data-dri", "/d"]).unwrap_err().to_string();
         assert!(message.contains("--data-dir"), "{message}");
     }

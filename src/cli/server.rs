@@ -89,8 +89,8 @@ mod tests {
     #[test]
     fn passwords_are_not_shown() {
         let message = "asking https://admin:b@d:1@a:9/x: error for url (http://u:p@b/) after http://c:9009";
-        let shown = "asking https://admin:***@a:9/x: error for url (http://u:***@b/) after http://c:9009";
-        assert_eq!(without_passwords(message), shown);
+        let masked = "asking https://admin:***@a:9/x: error for url (http://u:***@b/) after http://c:9009";
+        assert_eq!(without_passwords(message), masked);
         assert_eq!(
             without_passwords("(http://u:p)w@a,http://b:1,http://v:q@c)"),
             "(http://u:***@a,http://b:1,http://v:***@c)"

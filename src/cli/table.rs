@@ -181,9 +181,9 @@ fn similar_names(name: &str, names: &[&str], limit: usize) -> String {
     let mut scored: Vec<(f64, &str)> =
         names.iter().map(|n| (strsim::normalized_damerau_levenshtein(name, n), *n)).collect();
     scored.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(b.1)));
-    let shown: Vec<&str> = scored.iter().take(limit).map(|(_, n)| *n).collect();
-    let rest = names.len() - shown.len();
-    shown.join(", ") + &if rest > 0 { format!(" and {rest} more") } else { String::new() }
+    let closest: Vec<&str> = scored.iter().take(limit).map(|(_, n)| *n).collect();
+    let rest = names.len() - closest.len();
+    closest.join(", ") + &if rest > 0 { format!(" and {rest} more") } else { String::new() }
 }
 
 #[cfg(test)]

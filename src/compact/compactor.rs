@@ -80,7 +80,7 @@ pub struct Compactor {
     pub config: LiveConfig,
     /// Proposes commits to meta.
     pub meta: meta::Client,
-    /// The local view of meta's state.
+    /// Provides the local view of meta's state.
     pub views: Views,
     /// Grants exclusive access to a table.
     pub leases: Arc<Leases>,
@@ -298,11 +298,11 @@ impl BlockRewriter {
     /// Splits a large period into several blocks. Each is uploaded and freed before the next one starts.
     async fn run(&self, inputs: Vec<MergeInput>) -> Result<Vec<AddFile>, CompactError> {
         let mut merger = SeriesMerger::new(inputs).await?;
-        let (mut adds, mut open_writer, mut samples, mut parts) = (Vec::new(), None, 0, 0);
+        let (mut adds, mut open_writer, mut samples, mut part) = (Vec::new(), None, 0, 0);
         while let Some(series) = merger.next().await? {
             let writer = match &mut open_writer {
                 Some(writer) => writer,
-                none => none.insert(BlockWriter::new(self.options(parts)).map_err(CompactError::Write)?),
+                none => none.insert(BlockWriter::new(self.options(part)).map_err(CompactError::Write)?),
             };
             let input = SeriesInput {
                 labels: &series.labels,
@@ -314,7 +314,7 @@ impl BlockRewriter {
             samples += series.samples.len() as u64;
             if samples >= MAX_BLOCK_SAMPLES {
                 self.finish(&mut open_writer, &mut adds).await?;
-                (samples, parts) = (0, parts + 1);
+                (samples, part) = (0, part + 1);
             }
         }
         self.finish(&mut open_writer, &mut adds).await?;

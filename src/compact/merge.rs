@@ -3,7 +3,7 @@
 //! *Invariants:*
 //! - Each series is returned once, in block order, with its samples in time order.
 //! - For duplicate timestamps the sample committed first wins, as in queries.
-//! - Regardless of a block's size, only a few thousand of its series are in memory packed, and a few dozen decoded.
+//! - Regardless of a block's size, memory holds only a few thousand of its series encoded, and a few dozen decoded.
 //!
 //! *Not here:* writing (`compactor`).
 
@@ -46,7 +46,7 @@ pub(crate) struct SeriesMerger {
 
 struct InputCursor {
     input: MergeInput,
-    ready: std::vec::IntoIter<PackedSeries>,
+    fetched_series: std::vec::IntoIter<PackedSeries>,
     /// Index of the first series not yet fetched.
     next_row: usize,
     exemplars: HashMap<Labels, Vec<Exemplar>>,
@@ -63,7 +63,7 @@ impl SeriesMerger {
         for (i, input) in inputs.into_iter().enumerate() {
             let exemplars = input.reader.exemplars(&[] as &[Matcher], TimeRange::all()).await;
             let exemplars = exemplars.map_err(|e| input.block_error(e))?.into_iter().collect();
-            merger.inputs.push(InputCursor { input, ready: Vec::new().into_iter(), next_row: 0, exemplars });
+            merger.inputs.push(InputCursor { input, fetched_series: Vec::new().into_iter(), next_row: 0, exemplars });
             merger.advance(i).await?;
         }
         Ok(merger)
@@ -103,14 +103,14 @@ impl SeriesMerger {
     async fn advance(&mut self, input: usize) -> Result<(), CompactError> {
         let source = &mut self.inputs[input];
         let series_count = source.input.reader.series_count();
-        while source.ready.as_slice().is_empty() && source.next_row < series_count {
+        while source.fetched_series.as_slice().is_empty() && source.next_row < series_count {
             let end = series_count.min(source.next_row + SERIES_BATCH_SIZE);
             let rows: Vec<u32> = (source.next_row as u32..end as u32).collect();
-            let packed = source.input.reader.pack_series(&rows, TimeRange::all().into(), &|_| Ok(())).await;
-            source.ready = packed.map_err(|e| source.input.block_error(e))?.into_iter();
+            let packed = source.input.reader.fetch_series(&rows, TimeRange::all().into(), &|_| Ok(())).await;
+            source.fetched_series = packed.map_err(|e| source.input.block_error(e))?.into_iter();
             source.next_row = end;
         }
-        if let Some(series) = source.ready.next() {
+        if let Some(series) = source.fetched_series.next() {
             self.next.push(Reverse(HeapEntry { series, input }));
         }
         Ok(())

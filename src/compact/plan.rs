@@ -41,7 +41,7 @@ const PERIOD_LENGTHS_MS: [i64; 5] = [WINDOW_MS, EIGHT_HOURS_MS, DAY_MS, 7 * DAY_
 pub(crate) const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
 
 /// Sample limit for a block that spans more than a day. If no series share a timeline, a full scan holds this many
-/// timestamps in memory. Readers reject twice this number.
+/// timestamps in memory. A reader accepts at most twice this number.
 pub(crate) const MAX_LONG_SAMPLES: u64 = 1 << 26;
 
 /// Limit on the input bytes for a block that spans more than a day. Native histogram samples are large, and a file
@@ -91,16 +91,18 @@ pub(crate) fn jobs(
     let blocks: Vec<_> =
         table.blocks().iter().filter(|b| b.resolution == RAW && !excluded.contains(&b.name)).cloned().collect();
     let days = if DAY_MS <= longest_ms { jobs_of_length(table, &blocks, DAY_MS, eligibility) } else { Vec::new() };
-    let covered: BTreeSet<i64> = days.iter().map(|job| job.start).collect();
+    let planned_days: BTreeSet<i64> = days.iter().map(|job| job.start).collect();
     let shortest = if EIGHT_HOURS_MS <= longest_ms { EIGHT_HOURS_MS } else { WINDOW_MS };
-    let parts = jobs_of_length(table, &blocks, shortest, eligibility).into_iter();
+    let short_jobs = jobs_of_length(table, &blocks, shortest, eligibility).into_iter();
     let mut jobs: Vec<CompactionJob> =
-        parts.filter(|job| !covered.contains(&floor(job.start, DAY_MS))).chain(days).collect();
+        short_jobs.filter(|job| !planned_days.contains(&period_start(job.start, DAY_MS))).chain(days).collect();
     // A long period waits until its shorter periods are compacted, which keeps the number of inputs small.
     for length in PERIOD_LENGTHS_MS.into_iter().filter(|length| *length > DAY_MS && *length <= longest_ms) {
-        let busy: BTreeSet<i64> = jobs.iter().map(|job| floor(job.start, length)).collect();
+        let with_shorter_job: BTreeSet<i64> = jobs.iter().map(|job| period_start(job.start, length)).collect();
         jobs.extend(
-            jobs_of_length(table, &blocks, length, eligibility).into_iter().filter(|job| !busy.contains(&job.start)),
+            jobs_of_length(table, &blocks, length, eligibility)
+                .into_iter()
+                .filter(|job| !with_shorter_job.contains(&job.start)),
         );
     }
     jobs.sort_by_key(|job| job.start);
@@ -116,7 +118,7 @@ fn jobs_of_length(
 ) -> Vec<CompactionJob> {
     let mut periods: BTreeMap<i64, Vec<Arc<Block>>> = BTreeMap::new();
     for block in blocks.iter().filter(|block| period_length(block) <= length) {
-        periods.entry(floor(block.tags.window_start, length)).or_default().push(Arc::clone(block));
+        periods.entry(period_start(block.tags.window_start, length)).or_default().push(Arc::clone(block));
     }
     let is_eligible = |(start, blocks): &(i64, Vec<Arc<Block>>)| {
         // A recent compaction does not indicate that more data will arrive.
@@ -153,8 +155,8 @@ pub(crate) fn rank(block: &Block) -> (u64, u64) {
 /// Length of the shortest period that holds all samples of a block.
 fn period_length(block: &Block) -> i64 {
     let BlockTags { window_start, range, .. } = &block.tags;
-    let holds = |length: &i64| range.end < floor(*window_start, *length).saturating_add(*length);
-    PERIOD_LENGTHS_MS.into_iter().find(holds).unwrap_or(PERIOD_LENGTHS_MS[PERIOD_LENGTHS_MS.len() - 1])
+    let holds_block = |length: &i64| range.end < period_start(*window_start, *length).saturating_add(*length);
+    PERIOD_LENGTHS_MS.into_iter().find(holds_block).unwrap_or(PERIOD_LENGTHS_MS[PERIOD_LENGTHS_MS.len() - 1])
 }
 
 /// Whether merging would gain nothing: there is only one block, or all blocks come from the same compaction.
@@ -172,6 +174,6 @@ fn is_worth_merging(blocks: &[Arc<Block>]) -> bool {
     total <= MAX_LONG_SAMPLES && bytes <= MAX_LONG_BYTES && total - largest >= total / MIN_NEW_SAMPLES_DIVISOR
 }
 
-fn floor(t: i64, length: i64) -> i64 {
+fn period_start(t: i64, length: i64) -> i64 {
     t.div_euclid(length) * length
 }

@@ -79,9 +79,9 @@ async fn merge_yields_each_series_once_in_block_order() {
     );
     // The order of the inputs does not matter.
     let found = merge_all(vec![late.await, early.await]).await;
-    let brief: Vec<_> = found.iter().map(|m| (m.labels.clone(), m.samples.clone(), m.exemplars.len())).collect();
+    let summary: Vec<_> = found.iter().map(|m| (m.labels.clone(), m.samples.clone(), m.exemplars.len())).collect();
     assert_eq!(
-        brief,
+        summary,
         [
             (labels("a", 1), floats(&[(1, 5.0)]), 0),
             (labels("m", 7), floats(&[(9, 9.0)]), 0),
@@ -167,8 +167,8 @@ fn finished_idle_periods_with_several_blocks_are_eligible() {
         flushed_file(2 * HOUR, 4, 70),
         flushed_file(DAY_MS, 5, 50),
     ]);
-    let periods = |eligibility, except: &[BlockName]| -> Vec<(i64, usize)> {
-        jobs(&table, eligibility, &except.iter().cloned().collect::<BTreeSet<_>>(), i64::MAX)
+    let periods = |eligibility, excluded: &[BlockName]| -> Vec<(i64, usize)> {
+        jobs(&table, eligibility, &excluded.iter().cloned().collect::<BTreeSet<_>>(), i64::MAX)
             .iter()
             .filter(|j| j.length <= DAY_MS)
             .map(|j| (j.start, j.blocks.len()))
@@ -179,8 +179,8 @@ fn finished_idle_periods_with_several_blocks_are_eligible() {
     assert_eq!(periods(Eligibility { ended_by_ms: DAY_MS - 1, quiet_since_ms: 100 }, &[]), [(-DAY_MS, 2), (0, 2)]);
     assert_eq!(periods(Eligibility { ended_by_ms: 8 * HOUR - 1, quiet_since_ms: 100 }, &[]), [(-DAY_MS, 2)]);
     assert_eq!(periods(Eligibility { ended_by_ms: DAY_MS, quiet_since_ms: 69 }, &[]), [(-DAY_MS, 2)]);
-    let bad = BlockName::of_flush(Epoch(1), ShardId(0), 0, 3);
-    assert_eq!(periods(Eligibility::ALWAYS, &[bad]), [(-DAY_MS, 2)]);
+    let quarantined = BlockName::of_flush(Epoch(1), ShardId(0), 0, 3);
+    assert_eq!(periods(Eligibility::ALWAYS, &[quarantined]), [(-DAY_MS, 2)]);
 }
 
 #[test]
@@ -208,11 +208,14 @@ fn ongoing_backfill_is_compacted_only_at_the_input_limit() {
         add
     };
     let eligibility = Eligibility { ended_by_ms: DAY_MS, quiet_since_ms: 100 };
-    let found = |blocks: u64, modified_ms: i64| {
+    let first_job_size = |blocks: u64, modified_ms: i64| {
         let adds: Vec<_> = (1..=blocks).map(|sequence| history(sequence, modified_ms)).collect();
         jobs(&table(&adds), eligibility, &BTreeSet::new(), i64::MAX).first().map(|job| job.blocks.len())
     };
-    assert_eq!([found(2, 100), found(2, 101), found(255, 101), found(256, 101)], [Some(2), None, None, Some(256)]);
+    assert_eq!(
+        [first_job_size(2, 100), first_job_size(2, 101), first_job_size(255, 101), first_job_size(256, 101)],
+        [Some(2), None, None, Some(256)]
+    );
 }
 
 #[test]
@@ -253,32 +256,32 @@ fn compacted_days(first: i64, last: i64, sequence: u64, samples: u64) -> AddFile
 
 #[test]
 fn days_and_weeks_are_merged_while_they_fit_into_one_block() {
-    let found = |adds: &[AddFile], ended_by_ms: i64| -> Vec<(i64, i64, usize)> {
+    let planned_jobs = |adds: &[AddFile], ended_by_ms: i64| -> Vec<(i64, i64, usize)> {
         let eligibility = Eligibility { ended_by_ms, quiet_since_ms: 100 };
         let jobs = jobs(&table(adds), eligibility, &BTreeSet::new(), i64::MAX);
         jobs.iter().map(|j| (j.start / DAY_MS, j.length / DAY_MS, j.blocks.len())).collect()
     };
     let days = |samples: u64| (0..7).map(|day| compacted_days(day, day, day as u64, samples)).collect::<Vec<_>>();
-    assert_eq!(found(&days(1000), 7 * DAY_MS), [(0, 7, 7)]);
-    assert_eq!(found(&days(1000), 7 * DAY_MS - 1), [], "the week is not over");
-    assert_eq!(found(&days(MAX_LONG_SAMPLES / 7 + 1), 7 * DAY_MS), [], "too much for one block");
+    assert_eq!(planned_jobs(&days(1000), 7 * DAY_MS), [(0, 7, 7)]);
+    assert_eq!(planned_jobs(&days(1000), 7 * DAY_MS - 1), [], "the week is not over");
+    assert_eq!(planned_jobs(&days(MAX_LONG_SAMPLES / 7 + 1), 7 * DAY_MS), [], "too many samples for one block");
 
     // A day with several blocks is compacted before its week.
     let with_late_block = [&days(1000)[..], &[flushed_file(3 * DAY_MS, 20, 50)]].concat();
-    assert_eq!(found(&with_late_block, 7 * DAY_MS), [(3, 1, 2)]);
+    assert_eq!(planned_jobs(&with_late_block, 7 * DAY_MS), [(3, 1, 2)]);
 
     let weeks = |samples: u64| (0..4).map(|w| compacted_days(7 * w, 7 * w + 6, w as u64, samples)).collect::<Vec<_>>();
-    assert_eq!(found(&weeks(1000), 28 * DAY_MS), [(0, 28, 4)]);
-    assert_eq!(found(&weeks(1000), 28 * DAY_MS - 1), []);
+    assert_eq!(planned_jobs(&weeks(1000), 28 * DAY_MS), [(0, 28, 4)]);
+    assert_eq!(planned_jobs(&weeks(1000), 28 * DAY_MS - 1), []);
 }
 
 #[test]
 fn a_few_late_samples_do_not_rewrite_a_week() {
-    let week_and = |late: u64| {
-        let adds = [compacted_days(0, 6, 1, 1600), compacted_days(3, 3, 2, late)];
+    let job_count = |late_samples: u64| {
+        let adds = [compacted_days(0, 6, 1, 1600), compacted_days(3, 3, 2, late_samples)];
         jobs(&table(&adds), Eligibility::ALWAYS, &BTreeSet::new(), i64::MAX).len()
     };
-    assert_eq!([week_and(99), week_and(200)], [0, 1]);
+    assert_eq!([job_count(99), job_count(200)], [0, 1]);
 }
 
 #[test]
@@ -287,7 +290,7 @@ fn a_block_spans_at_most_an_eighth_of_the_retention() {
     let windows: Vec<_> =
         (0..28 * 12).flat_map(|n| [1, 2].map(|k| flushed_file(n * 2 * HOUR, 2 * n as u64 + k, 50))).collect();
     let days: Vec<_> = (0..28).map(|day| compacted_days(day, day, day as u64, 1000)).collect();
-    let longest = |adds: &[AddFile], retention: Option<i64>| {
+    let longest_job_hours = |adds: &[AddFile], retention: Option<i64>| {
         let jobs = jobs(
             &table(adds),
             Eligibility::ALWAYS,
@@ -296,8 +299,14 @@ fn a_block_spans_at_most_an_eighth_of_the_retention() {
         );
         jobs.iter().map(|job| job.length / HOUR).max()
     };
-    let kept = [Some(6), Some(64), Some(8 * 24), None];
-    assert_eq!(kept.map(|kept| longest(&windows, kept)), [Some(2), Some(8), Some(24), Some(24)]);
-    let kept = [Some(55), Some(56), None].map(|days| days.map(|days: i64| days * 24));
-    assert_eq!(kept.map(|kept| longest(&days, kept)), [None, Some(7 * 24), Some(7 * 24)]);
+    let retention_hours = [Some(6), Some(64), Some(8 * 24), None];
+    assert_eq!(
+        retention_hours.map(|retention_hours| longest_job_hours(&windows, retention_hours)),
+        [Some(2), Some(8), Some(24), Some(24)]
+    );
+    let retention_hours = [Some(55), Some(56), None].map(|days| days.map(|days: i64| days * 24));
+    assert_eq!(
+        retention_hours.map(|retention_hours| longest_job_hours(&days, retention_hours)),
+        [None, Some(7 * 24), Some(7 * 24)]
+    );
 }

@@ -267,7 +267,7 @@ impl Alertmanagers {
             return Some(format!("scheme: expected http or https, got {:?}", self.scheme));
         }
         if self.api_version != "v2" {
-            return Some(format!("api_version: Alertmanagers speak v2 only, not {:?}", self.api_version));
+            return Some(format!("api_version: only v2 is supported, got {:?}", self.api_version));
         }
         if self.basic_auth.is_some() && self.authorization.is_some() {
             return Some("at most one of basic_auth and authorization may be set".into());

@@ -40,9 +40,9 @@ impl LoadedConfig {
         }
         let mut changed = Vec::new();
         for (name, size, min) in settings.into_iter().filter(|(name, ..)| !self.origins.contains_key(*name)) {
-            let part = (u128::from(size.0) * u128::from(budget) / u128::from(total.max(1))) as u64;
+            let scaled_bytes = (u128::from(size.0) * u128::from(budget) / u128::from(total.max(1))) as u64;
             // Whole MiB are easier to read.
-            let scaled_size = ByteSize((part >> 20 << 20).max(min.0));
+            let scaled_size = ByteSize((scaled_bytes >> 20 << 20).max(min.0));
             if scaled_size < *size {
                 *size = scaled_size;
                 changed.push((name, size.show()));
@@ -56,12 +56,12 @@ impl LoadedConfig {
 
 /// Returns this process's cgroup (v2 or v1) memory limit in bytes, or `None` if it has none.
 pub(crate) fn memory_limit() -> Option<u64> {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-    limit_of(&groups, Path::new("/sys/fs/cgroup"))
+    let cgroups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup"))
 }
 
-fn limit_of(groups: &str, root: &Path) -> Option<u64> {
-    let limits = groups.lines().filter_map(|line| {
+fn cgroup_limit(cgroups: &str, root: &Path) -> Option<u64> {
+    let limits = cgroups.lines().filter_map(|line| {
         let mut parts = line.splitn(3, ':').skip(1);
         let (controllers, path) = (parts.next()?, parts.next()?.trim_start_matches('/'));
         let (root, file) = match controllers {
@@ -124,11 +124,11 @@ mod tests {
         };
         write("a/memory.max", "1000\n");
         write("a/b/memory.max", "max\n");
-        assert_eq!(limit_of("0::/a/b\n", dir.path()), Some(1000));
-        assert_eq!(limit_of("0::/c\n", dir.path()), None);
+        assert_eq!(cgroup_limit("0::/a/b\n", dir.path()), Some(1000));
+        assert_eq!(cgroup_limit("0::/c\n", dir.path()), None);
         write("memory/d/memory.limit_in_bytes", "9223372036854771712\n");
-        assert_eq!(limit_of("5:cpu,cpuacct:/d\n4:memory:/d\n", dir.path()), None);
+        assert_eq!(cgroup_limit("5:cpu,cpuacct:/d\n4:memory:/d\n", dir.path()), None);
         write("memory/memory.limit_in_bytes", "2000\n");
-        assert_eq!(limit_of("4:memory:/d\n0::/\n", dir.path()), Some(2000));
+        assert_eq!(cgroup_limit("4:memory:/d\n0::/\n", dir.path()), Some(2000));
     }
 }

@@ -7,7 +7,7 @@ use std::fmt::Write;
 use super::section::SettingsSection;
 use super::{Config, flag_name};
 
-const HEAD: &str = "\
+const PAGE_HEADER: &str = "\
 # Configuration
 
 <!-- Written by `metrolith config docs`; `make fix` updates it. -->
@@ -39,7 +39,7 @@ overrides:
 ```
 ";
 
-const TAIL: &str = "
+const PAGE_FOOTER: &str = "
 ## overrides
 
 Per-tenant overrides of `limits`: a map from tenant to any of the limits above, as in the
@@ -59,18 +59,18 @@ Labels added to outgoing alerts that do not already have them: a map from name t
 /// Renders the complete page.
 pub fn markdown() -> String {
     let mut config = Config::default();
-    let mut groups = Vec::new();
-    Config::groups(&mut |name, doc| groups.push((name, doc)));
-    let mut page = HEAD.to_owned();
-    let mut group = None;
+    let mut sections = Vec::new();
+    Config::sections(&mut |name, doc| sections.push((name, doc)));
+    let mut page = PAGE_HEADER.to_owned();
+    let mut current_section = None;
     config.visit("", &mut |setting| {
         let name = setting.key.split_once('.').map_or("", |(name, _)| name).to_owned();
-        if group.as_ref() != Some(&name) {
-            let doc = groups.iter().find(|(n, _)| *n == name).map_or("General node settings.", |(_, doc)| doc.trim());
+        if current_section.as_ref() != Some(&name) {
+            let doc = sections.iter().find(|(n, _)| *n == name).map_or("General node settings.", |(_, doc)| doc.trim());
             let title = if name.is_empty() { "Top level" } else { &name };
             let _ = write!(page, "\n## {title}\n\n{}\n\n", one_line(doc));
             page.push_str("| key | kind | default | from – to | meaning |\n|---|---|---|---|---|\n");
-            group = Some(name);
+            current_section = Some(name);
         }
         let default =
             Some(setting.value.show()).filter(|d| !d.is_empty()).map_or("–".to_owned(), |d| format!("`{d}`"));
@@ -81,7 +81,7 @@ pub fn markdown() -> String {
         let (key, kind) = (&setting.key, setting.value.kind());
         let _ = writeln!(page, "| `{key}` | {kind} | {default} | {bound} | {} |", one_line(setting.doc));
     });
-    page.push_str(TAIL);
+    page.push_str(PAGE_FOOTER);
     page
 }
 

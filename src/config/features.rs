@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_feature_is_refused_with_the_nearest_one() {
+    fn an_unknown_feature_is_rejected_with_a_suggestion() {
         let mut features = Features::default();
         let message = features.set("promql-delayed-name-removals").unwrap_err();
         assert!(message.ends_with("did you mean \"promql-delayed-name-removal\"?"), "{message}");

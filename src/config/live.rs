@@ -35,7 +35,7 @@ pub struct LiveConfig(Arc<LiveConfigState>);
 struct LiveConfigState {
     startup: Config,
     current: ArcSwap<EffectiveConfig>,
-    source: ConfigLoader,
+    loader: ConfigLoader,
     set_log_level: SetLogLevel,
 }
 
@@ -53,9 +53,9 @@ pub struct Reload {
 
 impl LiveConfig {
     /// Wraps the startup configuration.
-    pub fn new(loaded: LoadedConfig, source: ConfigLoader, set_log_level: SetLogLevel) -> Self {
+    pub fn new(loaded: LoadedConfig, loader: ConfigLoader, set_log_level: SetLogLevel) -> Self {
         let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded)));
-        Self(Arc::new(LiveConfigState { startup, current, source, set_log_level }))
+        Self(Arc::new(LiveConfigState { startup, current, loader, set_log_level }))
     }
 
     /// The limits of one tenant.
@@ -103,7 +103,7 @@ impl LiveConfig {
 
     /// Reads file, variables and flags again.
     pub fn prepare_reload(&self) -> Result<Reload, Error> {
-        Ok(Reload { live: self.clone(), loaded: (self.0.source)()? })
+        Ok(Reload { live: self.clone(), loaded: (self.0.loader)()? })
     }
 }
 
@@ -156,10 +156,10 @@ impl Reload {
         for warning in &loaded.warnings {
             tracing::warn!("configuration: {warning}");
         }
-        let before = inner.current.load_full();
-        let (old, new) = (&before.loaded.config, &loaded.config);
+        let previous = inner.current.load_full();
+        let (old, new) = (&previous.loaded.config, &loaded.config);
         let mut effective = old.clone();
-        // A reload changes these, and nothing else.
+        // Only these settings are reloadable.
         (effective.limits, effective.overrides) = (new.limits.clone(), new.overrides.clone());
         effective.rule_files = new.rule_files.clone();
         (effective.log.level, effective.query.slow_log_threshold) =
@@ -190,7 +190,7 @@ impl Reload {
         (inner.set_log_level)(&effective.log.level);
         let mut origins = loaded.origins.clone();
         for key in pending.keys() {
-            match before.loaded.origins.get(key) {
+            match previous.loaded.origins.get(key) {
                 Some(origin) => origins.insert(key.clone(), origin.clone()),
                 None => origins.remove(key),
             };
@@ -214,10 +214,10 @@ mod tests {
         next.overrides.insert(tenant.clone(), Limits { max_label_value_length: 99, ..Limits::default() });
         next.query.slow_log_threshold = Duration::from_secs(1);
         next.query.max_bytes = ByteSize::mib(1);
-        let (source, recorded) = (next.clone(), Arc::clone(&levels));
+        let (new_config, recorded) = (next.clone(), Arc::clone(&levels));
         let live = LiveConfig::new(
             LoadedConfig::default(),
-            Box::new(move || Ok(LoadedConfig { config: source.clone(), ..LoadedConfig::default() })),
+            Box::new(move || Ok(LoadedConfig { config: new_config.clone(), ..LoadedConfig::default() })),
             Box::new(move |level| recorded.lock().unwrap().push(level.clone())),
         );
         let length = |tenant: &TenantId| live.limits_of(tenant).max_label_value_length;

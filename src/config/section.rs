@@ -20,14 +20,14 @@ pub(crate) struct Setting<'a> {
 
 /// A struct of settings.
 pub(crate) trait SettingsSection {
-    /// Calls `each` for every setting, in definition order; keys begin with `prefix`.
-    fn visit(&mut self, prefix: &str, each: &mut dyn FnMut(Setting<'_>));
-    /// Calls `each` with the key and documentation of every nested section.
-    fn groups(each: &mut dyn FnMut(&'static str, &'static str));
+    /// Calls `visitor` for every setting, in definition order; keys begin with `prefix`.
+    fn visit(&mut self, prefix: &str, visitor: &mut dyn FnMut(Setting<'_>));
+    /// Calls `visitor` with the key and documentation of every nested section.
+    fn sections(visitor: &mut dyn FnMut(&'static str, &'static str));
 }
 
 /// Defines a struct of settings: `name: Type = default[, within min, max];`, then nested `sections`, then under
-/// `besides` the structured fields that only the file can set.
+/// `structured` the structured fields that only the file can set.
 macro_rules! section {
     (
         $(#[doc = $doc:literal])+
@@ -35,7 +35,7 @@ macro_rules! section {
             $($(#[doc = $fdoc:literal])+ $field:ident: $ty:ty = $default:expr $(, within $min:expr, $max:expr)?;)*
         }
         $(sections { $($(#[doc = $sdoc:literal])+ $sub:ident: $subty:ty;)* })?
-        $(besides { $($(#[doc = $odoc:literal])+ $other:ident: $oty:ty;)* })?
+        $(structured { $($(#[doc = $odoc:literal])+ $other:ident: $oty:ty;)* })?
     ) => {
         $(#[doc = $doc])+
         #[derive(Debug, Clone, PartialEq)]
@@ -56,7 +56,7 @@ macro_rules! section {
         }
 
         impl $crate::config::section::SettingsSection for $name {
-            fn visit(&mut self, prefix: &str, each: &mut dyn FnMut($crate::config::section::Setting<'_>)) {
+            fn visit(&mut self, prefix: &str, visitor: &mut dyn FnMut($crate::config::section::Setting<'_>)) {
                 $(
                     #[allow(unused_mut, unused_assignments)]
                     let (mut bound, mut is_in_range) = (None, true);
@@ -68,7 +68,7 @@ macro_rules! section {
                             $crate::config::value::SettingValue::show(&max),
                         ));
                     )?
-                    each($crate::config::section::Setting {
+                    visitor($crate::config::section::Setting {
                         key: format!("{prefix}{}", stringify!($field)),
                         doc: concat!($($fdoc, "\n"),+),
                         value: &mut self.$field,
@@ -80,14 +80,14 @@ macro_rules! section {
                     $crate::config::section::SettingsSection::visit(
                         &mut self.$sub,
                         &format!("{prefix}{}.", stringify!($sub)),
-                        each,
+                        visitor,
                     );
                 )*)?
             }
 
-            fn groups(each: &mut dyn FnMut(&'static str, &'static str)) {
-                $($(each(stringify!($sub), concat!($($sdoc, "\n"),+));)*)?
-                let _ = each;
+            fn sections(visitor: &mut dyn FnMut(&'static str, &'static str)) {
+                $($(visitor(stringify!($sub), concat!($($sdoc, "\n"),+));)*)?
+                let _ = visitor;
             }
         }
     };

@@ -4,7 +4,7 @@
 //!
 //! *Terms:*
 //! - `within`: a setting's inclusive range.
-//! - `besides`: structured fields that only the file can set.
+//! - `structured`: structured fields that only the file can set.
 //!
 //! *Flow:*
 //! 1. `section!` turns each definition into a struct field with a default.
@@ -109,7 +109,7 @@ section! {
         /// Ingestion of the node's own metrics.
         self_monitoring: SelfMonitoring;
     }
-    besides {
+    structured {
         /// Per-tenant overrides of `limits`.
         overrides: BTreeMap<TenantId, Limits>;
         /// The Alertmanagers that receive alerts.

@@ -49,8 +49,8 @@ fn an_empty_file_is_all_defaults() {
 }
 
 #[test]
-fn refuses_unknown_keys_with_the_line_and_the_nearest_known_one() {
-    for (text, line, near) in [
+fn unknown_keys_are_rejected_with_the_line_and_a_suggestion() {
+    for (text, line, suggestion) in [
         ("data_dir: x\ndatadir: y\n", 2, "data_dir"),
         ("query:\n  timeout: 1s\n  max_sample: 5\n", 3, "query.max_samples"),
         ("\n\nqery:\n  timeout: 1s\n", 3, "query"),
@@ -58,14 +58,14 @@ fn refuses_unknown_keys_with_the_line_and_the_nearest_known_one() {
     ] {
         let message = read(text).unwrap_err();
         assert!(message.contains(&format!("line {line}")), "{message}");
-        assert!(message.contains(near), "{message}");
+        assert!(message.contains(suggestion), "{message}");
     }
     let message = read("zzzzzzzz: 1\n").unwrap_err();
     assert!(!message.contains("did you mean"), "{message}");
 }
 
 #[test]
-fn refuses_values_of_the_wrong_kind_with_the_line() {
+fn values_of_the_wrong_type_are_rejected_with_the_line() {
     for (text, line) in
         [("shards: many\n", 1), ("zone: a\n  shards: 2\n", 2), ("query:\n  timeout: 30\n", 2), ("query: 5\n", 1)]
     {
@@ -81,7 +81,7 @@ fn refuses_values_of_the_wrong_kind_with_the_line() {
 }
 
 #[test]
-fn features_are_a_text_or_a_list() {
+fn features_may_be_a_string_or_a_list() {
     let names = ["promql-per-step-stats", "type-and-unit-labels"];
     for text in [format!("{}, {}", names[0], names[1]), format!("[{}, {}]", names[0], names[1])] {
         let (config, _) = read(&format!("query:\n  features: {text}\n")).unwrap();
@@ -94,12 +94,12 @@ fn mimir_runtime_files_load_with_list_limits_and_aliases() {
     let text = "overrides:\n  t:\n    metric_relabel_configs: [{action: labeldrop, regex: a}]\n    blocked_queries: {a: b}\n\
                 \u{20}   compactor_blocks_retention_period: 30d\n";
     let (config, warnings) = read(text).unwrap();
-    let kept = config.limits_of(&TenantId::new("t").unwrap()).retention_ms();
-    assert_eq!((kept, warnings.len()), (Some(30 * 86_400_000), 2), "{warnings:?}");
-    for place in ["limits", "overrides: {t"] {
-        let end = if place == "limits" { "" } else { "}" };
-        let text = format!("{place}: {{compactor_blocks_retention_period: 30d, retention: 3d}}{end}\n");
-        assert!(read(&text).unwrap_err().contains("retention is set in line 1, too"), "{text}");
+    let retention = config.limits_of(&TenantId::new("t").unwrap()).retention_ms();
+    assert_eq!((retention, warnings.len()), (Some(30 * 86_400_000), 2), "{warnings:?}");
+    for section in ["limits", "overrides: {t"] {
+        let end = if section == "limits" { "" } else { "}" };
+        let text = format!("{section}: {{compactor_blocks_retention_period: 30d, retention: 3d}}{end}\n");
+        assert!(read(&text).unwrap_err().contains("retention is already set in line 1"), "{text}");
     }
 }
 
@@ -122,7 +122,7 @@ fn a_misspelt_retention_override_keeps_the_samples() {
 }
 
 #[test]
-fn overrides_start_from_the_limits_of_the_file() {
+fn overrides_inherit_the_limits_of_the_file() {
     let text = "overrides:\n  team-a:\n    max_global_series_per_user: 5\n    ruler_evaluation_delay_duration: 7\n\
                 limits:\n  max_label_value_length: 99\n";
     let (config, warnings) = read(text).unwrap();
@@ -148,7 +148,7 @@ fn generated_overrides_load_and_typos_are_reported() {
 }
 
 #[test]
-fn flags_win_over_the_file_and_bounds_hold_for_both() {
+fn flags_override_the_file_and_are_validated() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("m.yaml");
     std::fs::write(&file, "shards: 3\nzone: a\n").unwrap();
@@ -172,7 +172,7 @@ fn flags_win_over_the_file_and_bounds_hold_for_both() {
 }
 
 #[test]
-fn flags_win_over_variables_and_these_over_the_file() {
+fn flags_override_variables_which_override_the_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("m.yaml");
     let variables = |name: &str| match name {
@@ -230,14 +230,14 @@ fn errors_name_the_origin_of_the_value() {
 }
 
 #[test]
-fn a_directory_is_a_bucket() {
+fn a_bucket_directory_becomes_a_file_url() {
     let bucket = |text: &str| {
         let flags = [("bucket".to_owned(), text.to_owned())];
         Config::load(None, NO_VARIABLES, &flags).unwrap().config.bucket
     };
-    let here = std::env::current_dir().unwrap();
+    let working_dir = std::env::current_dir().unwrap();
     for text in ["file://history", "./history"] {
-        assert_eq!(bucket(text), format!("file://{}/history", here.display()));
+        assert_eq!(bucket(text), format!("file://{}/history", working_dir.display()));
     }
     assert_eq!(bucket("/mnt/history"), "file:///mnt/history");
     assert_eq!(["s3:/b", "s3://b/c", "file://"].map(bucket), ["s3:/b", "s3://b/c", "file://"]);
@@ -251,19 +251,23 @@ fn tls_between_nodes_needs_all_of_its_files() {
     };
     assert_eq!(tls("cert_file: a, key_file: b, ca_file: c, server_name: d"), Ok(()));
     assert_eq!(tls("cert_file: a, key_file: b, ca_file: c"), Ok(()));
-    for (some, missing) in
+    for (settings, missing) in
         [("cert_file: a, key_file: b", "ca_file"), ("ca_file: c", "cert_file"), ("server_name: d", "cert_file")]
     {
-        let message = tls(some).unwrap_err();
+        let message = tls(settings).unwrap_err();
         assert!(message.starts_with(&format!("setting grpc_tls.{missing}: is empty")), "{message}");
     }
 }
 
 #[test]
-fn features_go_by_the_names_prometheus_gives_them() {
+fn features_use_prometheus_names() {
     let (config, _) = read("query:\n  features: promql-delayed-name-removal,use-start-timestamps\n").unwrap();
-    let on = |feature| config.query.features.has(feature);
-    assert!(on(Feature::DelayedNameRemoval) && on(Feature::UseStartTimestamps) && !on(Feature::FillModifiers));
+    let is_enabled = |feature| config.query.features.has(feature);
+    assert!(
+        is_enabled(Feature::DelayedNameRemoval)
+            && is_enabled(Feature::UseStartTimestamps)
+            && !is_enabled(Feature::FillModifiers)
+    );
     let message = read("query:\n  features: promql-fill-modifiers\n").unwrap_err();
     assert!(message.contains("line 2: query.features: unknown feature"), "{message}");
     assert!(message.contains("did you mean \"promql-binop-fill-modifiers\""), "{message}");
@@ -301,7 +305,7 @@ fn booleans_ignore_case_and_an_empty_log_level_is_the_default() {
 }
 
 #[test]
-fn join_may_be_a_list_and_have_schemes() {
+fn join_accepts_a_list_and_strips_url_schemes() {
     let mut config = read("join: ['http://a:1/', 'b:2']").unwrap().0;
     config.fill_defaults().unwrap();
     assert_eq!(config.join, "a:1,b:2");

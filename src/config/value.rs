@@ -44,11 +44,11 @@ impl ByteSize {
 }
 
 /// Suffixes, largest first, so that formatting picks the largest unit that divides the size.
-const SIZES: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
+const SIZE_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match SIZES.iter().find(|(_, shift)| self.0 > 0 && self.0.trailing_zeros() >= *shift) {
+        match SIZE_UNITS.iter().find(|(_, shift)| self.0 > 0 && self.0.trailing_zeros() >= *shift) {
             Some((suffix, shift)) => write!(f, "{}{suffix}", self.0 >> shift),
             None => write!(f, "{}", self.0),
         }
@@ -64,8 +64,10 @@ impl fmt::Debug for ByteSize {
 impl SettingValue for ByteSize {
     fn set(&mut self, text: &str) -> Result<(), String> {
         let invalid = || format!("expected a number of bytes such as 1048576 or 64MiB, got {text:?}");
-        let (number, shift) =
-            SIZES.iter().find_map(|(suffix, shift)| Some((text.strip_suffix(suffix)?, *shift))).unwrap_or((text, 0));
+        let (number, shift) = SIZE_UNITS
+            .iter()
+            .find_map(|(suffix, shift)| Some((text.strip_suffix(suffix)?, *shift)))
+            .unwrap_or((text, 0));
         let number: u64 = number.trim_end().parse().map_err(|_| invalid())?;
         self.0 = number.checked_mul(1 << shift).ok_or_else(invalid)?;
         Ok(())
@@ -97,7 +99,7 @@ impl SettingValue for Duration {
     }
 }
 
-macro_rules! parsed {
+macro_rules! impl_parsed_setting {
     ($($ty:ty: $kind:literal, $expected:literal;)*) => {$(
         impl SettingValue for $ty {
             fn set(&mut self, text: &str) -> Result<(), String> {
@@ -116,18 +118,18 @@ macro_rules! parsed {
     )*};
 }
 
-parsed! {
+impl_parsed_setting! {
     f64: "number", "a number";
     String: "text", "text";
 }
 
-macro_rules! whole {
+macro_rules! impl_integer_setting {
     ($($ty:ty)*) => {$(
         impl SettingValue for $ty {
             fn set(&mut self, text: &str) -> Result<(), String> {
                 // YAML generators write three million as 3e+06.
-                let whole = || text.replace('_', "").parse::<f64>().ok().filter(|n| n.fract() == 0.0 && (0.0..=1e15).contains(n));
-                let number = text.parse().ok().or_else(|| <$ty>::try_from(whole()? as u64).ok());
+                let from_float = || text.replace('_', "").parse::<f64>().ok().filter(|n| n.fract() == 0.0 && (0.0..=1e15).contains(n));
+                let number = text.parse().ok().or_else(|| <$ty>::try_from(from_float()? as u64).ok());
                 *self = number.ok_or_else(|| format!("expected a whole number, got {text:?}"))?;
                 Ok(())
             }
@@ -143,7 +145,7 @@ macro_rules! whole {
     )*};
 }
 
-whole! { u32 u64 usize }
+impl_integer_setting! { u32 u64 usize }
 
 impl SettingValue for bool {
     fn set(&mut self, text: &str) -> Result<(), String> {
@@ -270,7 +272,7 @@ impl SettingValue for StringList {
     }
 }
 
-/// A setting with a few named values.
+/// Defines an enum as a setting type.
 macro_rules! choice {
     ($(#[doc = $doc:literal])+ pub enum $name:ident { $($(#[doc = $vdoc:literal])+ $variant:ident = $text:literal,)+ } kind $kind:literal) => {
         $(#[doc = $doc])+
@@ -323,12 +325,12 @@ mod tests {
     fn sizes_round_trip() {
         for (bytes, text) in [(0, "0"), (1000, "1000"), (2048, "2KiB"), (3 << 30, "3GiB"), (1536 << 10, "1536KiB")] {
             assert_eq!(ByteSize(bytes).show(), text);
-            let mut back = ByteSize(7);
-            back.set(text).unwrap();
-            assert_eq!(back.0, bytes);
+            let mut size = ByteSize(7);
+            size.set(text).unwrap();
+            assert_eq!(size.0, bytes);
         }
-        for bad in ["", "-1", "1.5GiB", "64MB", "99999999999TiB"] {
-            assert!(ByteSize(0).set(bad).is_err(), "{bad}");
+        for invalid in ["", "-1", "1.5GiB", "64MB", "99999999999TiB"] {
+            assert!(ByteSize(0).set(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -357,10 +359,10 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_does_not_exist_is_refused() {
+    fn an_unknown_log_level_is_rejected() {
         let mut level = LogLevel::default();
-        for known in ["info", "WARN", "off", "metrolith", "info,metrolith::raft=debug", "metrolith::raft", "Warning"] {
-            assert!(level.set(known).is_ok(), "{known}");
+        for valid in ["info", "WARN", "off", "metrolith", "info,metrolith::raft=debug", "metrolith::raft", "Warning"] {
+            assert!(level.set(valid).is_ok(), "{valid}");
         }
         assert_eq!(level.directives(), "warn");
         for invalid in ["debugg", "loud", "info,metrolith::raft=loud", "info.", "ｉｎｆｏ"] {
@@ -370,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_text_leaves_the_value_alone() {
+    fn invalid_text_leaves_the_value_unchanged() {
         let mut timeout = Duration::from_secs(120);
         assert!(timeout.set("2 minutes").is_err());
         assert_eq!(timeout.show(), "2m");

@@ -39,8 +39,8 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         let text = expand(&file.display().to_string(), variables);
         *file = text.map_err(|reason| format!("line {}: alerting: {reason}", lines["alerting"]))?.into();
     }
-    let others = alerting.expandable_strings_mut().into_iter().map(|text| ("alerting", text));
-    for (key, text) in others.chain(external_labels.values_mut().map(|text| ("external_labels", text))) {
+    let alerting_strings = alerting.expandable_strings_mut().into_iter().map(|text| ("alerting", text));
+    for (key, text) in alerting_strings.chain(external_labels.values_mut().map(|text| ("external_labels", text))) {
         *text = expand(text, variables).map_err(|reason| format!("line {}: {key}: {reason}", lines[key]))?;
     }
     let mut config = Config { alerting, external_labels, ..Config::default() };
@@ -55,9 +55,9 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         let Some(tenant) = tenant else { continue };
         let name = TenantId::new(&tenant).map_err(|reason| format!("line {line}: overrides: {reason}"))?;
         let limits = config.overrides.entry(name).or_insert_with(|| config.limits.clone());
-        let known = keys_of(limits);
-        if !known.contains(&key) {
-            let message = unknown_key_message(&key, &known);
+        let known_keys = keys_of(limits);
+        if !known_keys.contains(&key) {
+            let message = unknown_key_message(&key, &known_keys);
             let mut warning = format!("line {line}: overrides of {tenant}: {message} (ignored)");
             // The default retention must not delete samples that a misspelt override was meant to keep.
             if resembles_retention(&key) && !lines.contains_key(&format!("overrides.{tenant}.retention")) {
@@ -101,17 +101,18 @@ struct RawSetting {
 const DUPLICATE_KEY_HINT: &str = ", set DuplicateKeyPolicy in Options if acceptable";
 
 fn parse_raw(text: &str) -> Result<RawConfig, String> {
-    let mut known = keys_of(&mut Config::default());
-    let mut groups = Vec::new();
-    Config::groups(&mut |name, _| groups.push(name));
-    known.extend(groups.iter().map(|name| (*name).to_owned()));
-    known.extend(["overrides", "alerting", "external_labels"].map(str::to_owned));
+    let mut known_keys = keys_of(&mut Config::default());
+    let mut sections = Vec::new();
+    Config::sections(&mut |name, _| sections.push(name));
+    known_keys.extend(sections.iter().map(|name| (*name).to_owned()));
+    known_keys.extend(["overrides", "alerting", "external_labels"].map(str::to_owned));
     let mut out = RawConfig::default();
     // A file of nothing but comments is an empty configuration.
     if text.split(['\n', '\r']).all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
         return Ok(out);
     }
-    let visitor = ConfigVisitor { position: YamlScope::Top, known: &known, groups: &groups, out: &mut out };
+    let visitor =
+        ConfigVisitor { position: YamlScope::Top, known_keys: &known_keys, sections: &sections, out: &mut out };
     serde_saphyr::with_deserializer_from_str(text, |de| visitor.deserialize(de))
         .map_err(|e| strip_duplicate_location(&e.without_snippet().to_string().replace(DUPLICATE_KEY_HINT, "")))?;
     Ok(out)
@@ -126,16 +127,16 @@ fn strip_duplicate_location(error: &str) -> String {
 /// The mapping that the visitor is currently in.
 enum YamlScope {
     Top,
-    Group(String),
+    Section(String),
     Overrides,
     Tenant(String),
 }
 
 struct ConfigVisitor<'w> {
     position: YamlScope,
-    /// Every dotted key, and the groups, for suggestions.
-    known: &'w [String],
-    groups: &'w [&'static str],
+    /// All dotted keys and section names, for suggestions.
+    known_keys: &'w [String],
+    sections: &'w [&'static str],
     out: &'w mut RawConfig,
 }
 
@@ -154,7 +155,7 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.position {
             YamlScope::Top => f.write_str("keys and values"),
-            YamlScope::Group(name) => write!(f, "the settings of {name:?}"),
+            YamlScope::Section(name) => write!(f, "the settings of {name:?}"),
             YamlScope::Overrides => f.write_str("tenants"),
             YamlScope::Tenant(name) => write!(f, "the limits of tenant {name:?}"),
         }
@@ -185,12 +186,12 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
                     self.out.lines.insert(key, line);
                     self.out.external_labels = map.next_value::<Option<BTreeMap<_, _>>>()?.unwrap_or_default();
                 }
-                YamlScope::Top if self.groups.contains(&key.as_str()) => {
-                    map.next_value_seed(self.descend(YamlScope::Group(key)))?;
+                YamlScope::Top if self.sections.contains(&key.as_str()) => {
+                    map.next_value_seed(self.descend(YamlScope::Section(key)))?;
                 }
                 YamlScope::Top => self.setting(key, line, &mut map)?,
-                YamlScope::Group(group) => {
-                    let key = format!("{group}.{}", canonical_name(&key));
+                YamlScope::Section(section) => {
+                    let key = format!("{section}.{}", canonical_name(&key));
                     self.setting(key, line, &mut map)?;
                 }
                 YamlScope::Overrides => map.next_value_seed(self.descend(YamlScope::Tenant(key)))?,
@@ -198,7 +199,7 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
                     let tenant = Some(tenant.clone());
                     let key = canonical_name(&key).to_owned();
                     // Mimir has limits that are lists and maps.
-                    let text = match self.known.contains(&format!("limits.{key}")) {
+                    let text = match self.known_keys.contains(&format!("limits.{key}")) {
                         true => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?,
                         false => map.next_value::<IgnoredAny>().map(|_| Some(String::new()))?,
                     };
@@ -217,7 +218,7 @@ fn canonical_name(key: &str) -> &str {
     if key == "compactor_blocks_retention_period" { "retention" } else { key }
 }
 
-/// Settings that may be lists.
+/// Settings whose value may be a YAML list.
 const LIST_SETTINGS: [&str; 3] = ["join", "rule_files", "query.features"];
 
 /// A string or a list of strings, joined for `SettingValue::set`.
@@ -261,18 +262,18 @@ impl ConfigVisitor<'_> {
     fn check_not_duplicate<E: serde::de::Error>(&self, tenant: Option<&String>, key: &str, line: u64) -> Result<(), E> {
         let is_same = |entry: &&RawSetting| entry.tenant.as_ref() == tenant && entry.key == key;
         match self.out.entries.iter().find(is_same) {
-            Some(first) => Err(E::custom(format!("line {line}: {key} is set in line {}, too", first.line))),
+            Some(first) => Err(E::custom(format!("line {line}: {key} is already set in line {}", first.line))),
             None => Ok(()),
         }
     }
 
     fn descend(&mut self, position: YamlScope) -> ConfigVisitor<'_> {
-        ConfigVisitor { position, known: self.known, groups: self.groups, out: self.out }
+        ConfigVisitor { position, known_keys: self.known_keys, sections: self.sections, out: self.out }
     }
 
     fn setting<'de, A: MapAccess<'de>>(&mut self, key: String, line: u64, map: &mut A) -> Result<(), A::Error> {
-        if !self.known.contains(&key) {
-            return Err(A::Error::custom(format!("line {line}: {}", unknown_key_message(&key, self.known))));
+        if !self.known_keys.contains(&key) {
+            return Err(A::Error::custom(format!("line {line}: {}", unknown_key_message(&key, self.known_keys))));
         }
         // A missing value is the empty string.
         let text = match LIST_SETTINGS.contains(&key.as_str()) {

@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_is_the_hard_one_once_raised() {
+    fn raise_limit_sets_the_soft_limit_to_the_hard_limit() {
         raise_limit();
         assert_eq!(limit(), getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX));
     }

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* equal seeds give equal sequences.
 //!
-//! *Not here:* secrets; nothing cryptographic is drawn from this.
+//! *Not here:* secrets. These generators are not used for cryptography.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -14,7 +14,7 @@ use crate::model::TenantId;
 /// A series counts as being written for this many minutes after its last sample.
 const WRITTEN_MINUTES: u16 = 5;
 /// The shorter period for a series with a single sample, which often never gets a second one.
-const WRITTEN_ONCE_MINUTES: u16 = 1;
+const SINGLE_SAMPLE_WRITTEN_MINUTES: u16 = 1;
 
 #[derive(Debug, Default)]
 pub(super) struct ActiveSeriesCounts {
@@ -34,11 +34,11 @@ impl ActiveSeriesCounts {
         self.written += 1;
     }
 
-    /// Counts a series that is retired `idle` minutes after its last sample. Call [`Self::finish_retiring`] after the
+    /// Counts a series that is retired `idle_minutes` minutes after its last sample. Call [`Self::finish_retiring`] after the
     /// last one.
-    pub(super) fn retire(&mut self, hash: u64, last_sample_minute: u16, idle: u16) {
+    pub(super) fn retire(&mut self, hash: u64, last_sample_minute: u16, idle_minutes: u16) {
         self.active = self.active.saturating_sub(1);
-        if idle <= WRITTEN_MINUTES {
+        if idle_minutes <= WRITTEN_MINUTES {
             self.written = self.written.saturating_sub(1);
             self.retired.add(hash, last_sample_minute);
         }
@@ -70,7 +70,8 @@ impl Head {
             let (tenant, age_minutes) = (series.tenant as usize, minute.wrapping_sub(series.last_sample_minute));
             let activity = &mut self.tenants[tenant].activity;
             activity.active += u64::from(age_minutes <= idle_timeouts[tenant]);
-            let written_minutes = if series.has_single_sample() { WRITTEN_ONCE_MINUTES } else { WRITTEN_MINUTES };
+            let written_minutes =
+                if series.has_single_sample() { SINGLE_SAMPLE_WRITTEN_MINUTES } else { WRITTEN_MINUTES };
             activity.written += u64::from(age_minutes <= written_minutes);
         }
     }

@@ -95,11 +95,11 @@ impl Head {
             self.defer_late(late, window, LateSample::new((slot, row), (t, start), OooValue::Float(v)));
             return None;
         }
-        let fits = !series.floats.is_empty()
+        let fits_open_chunk = !series.floats.is_empty()
             && series.window == window
             && series.floats.len() < MAX_CHUNK_SAMPLES
             && series.floats.bytes() < MAX_CHUNK_BYTES;
-        if !fits {
+        if !fits_open_chunk {
             if late.may_reach_window_limit(&self.windows) {
                 self.apply_late(late);
                 return self.append_float_row(id, sample, ooo_limit_ms, (row, late));
@@ -144,8 +144,8 @@ impl Head {
             self.defer_late(late, window, LateSample::new((slot, row), (t, start), OooValue::Histogram(h)));
             return None;
         }
-        let fits = |e: &HistogramEncoder| e.bytes() < 2 * MAX_CHUNK_BYTES && e.accepts(&h);
-        if series.window != window || !series.histograms().is_some_and(fits) {
+        let fits_open_chunk = |e: &HistogramEncoder| e.bytes() < 2 * MAX_CHUNK_BYTES && e.accepts(&h);
+        if series.window != window || !series.histograms().is_some_and(fits_open_chunk) {
             if late.may_reach_window_limit(&self.windows) {
                 self.apply_late(late);
                 return self.append_histogram_row(id, HistogramRow { t, h, start }, ooo_limit_ms, (row, late));

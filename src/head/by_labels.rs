@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn label_sets_with_equal_series_hashes_stay_apart() {
+    fn label_sets_with_equal_series_hashes_are_distinguished() {
         let mut table = SeriesLookup::new(7);
         table.insert((0, 42, "a"), (1, 0), |_| 42);
         table.insert((0, 42, "b"), (2, 1), |_| 42);

@@ -175,7 +175,7 @@ impl Head {
         hashed.into_iter().map(|(hash, fingerprint)| self.by_labels.find(hash, fingerprint).map(SeriesId))
     }
 
-    /// Like [`Head::lookup`], but compares the labels themselves, as `apply` requires.
+    /// Like [`Head::lookup`], but compares the labels themselves, so that every replica gets the same result.
     fn lookup_exact(&self, tenant: TenantIdx, hash: u64, canonical: &str) -> Option<SeriesId> {
         let index = &self.tenants.get(tenant.0 as usize)?.index;
         let is_match = |slot| {

@@ -115,7 +115,7 @@ impl MemSeries {
                 for chunk in buffer.pack() {
                     self.push_sealed(chunk, generation);
                 }
-                self.drop_idle_extra();
+                self.drop_unused_extra();
             }
         }
     }
@@ -201,8 +201,8 @@ impl Head {
         for slot in slots {
             let Some(series) = self.slab.remove(*slot) else { continue };
             self.series_bytes -= series.heap_bytes();
-            let idle = self.minute.wrapping_sub(series.last_sample_minute);
-            self.tenants[series.tenant as usize].activity.retire(series.hash, series.last_sample_minute, idle);
+            let idle_minutes = self.minute.wrapping_sub(series.last_sample_minute);
+            self.tenants[series.tenant as usize].activity.retire(series.hash, series.last_sample_minute, idle_minutes);
             self.ids.remove(series.id);
             self.by_labels.remove(series.hash, series.id);
             let (ids, pairs) = &mut per_tenant[series.tenant as usize];

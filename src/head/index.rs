@@ -84,21 +84,21 @@ impl InvertedIndex {
     }
 
     fn find_id(&self, name: u32, value: &str) -> Option<u32> {
-        let equal = |id: &u32| {
+        let is_match = |id: &u32| {
             let pair = &self.pairs[*id as usize];
             pair.name == name && *pair.value == *value
         };
-        self.by_pair.find(pair_hash(name, value), equal).copied()
+        self.by_pair.find(pair_hash(name, value), is_match).copied()
     }
 
     /// Whether a label list equals a label set in canonical form.
     pub(super) fn equals_canonical(&self, list: &[u32], canonical: &str) -> bool {
-        let mut given = LabelIter::over(canonical);
-        let same = list.iter().all(|id| {
+        let mut labels = LabelIter::over(canonical);
+        let is_prefix = list.iter().all(|id| {
             let pair = &self.pairs[*id as usize];
-            given.next().is_some_and(|(n, v)| *pair.value == *v && *self.names[pair.name as usize].text == *n)
+            labels.next().is_some_and(|(n, v)| *pair.value == *v && *self.names[pair.name as usize].text == *n)
         });
-        same && given.next().is_none()
+        is_prefix && labels.next().is_none()
     }
 
     /// Appends the canonical form of a label list.

@@ -22,7 +22,7 @@ use crate::model::{Columns, SeriesId};
 pub struct LateSamples {
     samples: Vec<LateSample>,
     /// Windows that the deferred samples may have to open.
-    unopened: Vec<i32>,
+    windows_to_open: Vec<i32>,
     /// Row and verdict of each sample processed so far.
     verdicts: Vec<(u32, Verdict)>,
     columns: Columns,
@@ -46,7 +46,7 @@ impl LateSample {
 impl LateSamples {
     /// Whether the deferred samples could bring the head to its window limit.
     pub(super) fn may_reach_window_limit(&self, windows: &HeadWindows) -> bool {
-        !self.unopened.is_empty() && !windows.has_capacity_for(self.unopened.len())
+        !self.windows_to_open.is_empty() && !windows.has_capacity_for(self.windows_to_open.len())
     }
 
     /// Row and verdict of every deferred sample. Complete after [`Head::apply_late`].
@@ -59,13 +59,16 @@ impl Head {
     /// Defers a sample to the end of the entry. Near the window limit the verdict depends on sample order, so the
     /// earlier samples are applied first, then this one.
     pub(super) fn defer_late(&mut self, late: &mut LateSamples, window: i32, sample: LateSample) {
-        if late.unopened.last() != Some(&window) && !self.windows.is_open(window) && !late.unopened.contains(&window) {
-            if !self.windows.has_capacity_for(late.unopened.len()) {
+        if late.windows_to_open.last() != Some(&window)
+            && !self.windows.is_open(window)
+            && !late.windows_to_open.contains(&window)
+        {
+            if !self.windows.has_capacity_for(late.windows_to_open.len()) {
                 self.apply_late(late);
                 late.samples.push(sample);
                 return self.apply_late(late);
             }
-            late.unopened.push(window);
+            late.windows_to_open.push(window);
         }
         late.samples.push(sample);
     }
@@ -84,7 +87,7 @@ impl Head {
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
         }
         late.verdicts.extend(late.samples.drain(..).map(|late| (late.row, late.verdict)));
-        late.unopened.clear();
+        late.windows_to_open.clear();
     }
 
     /// Returns the `times` that would be out of order: the series has no sample there, but has a newer one.
@@ -119,8 +122,8 @@ impl MemSeries {
             let to = samples.partition_point(|late| late.sample.t <= chunk.last_t());
             let in_chunk = &mut samples[from..to.max(from)];
             columns.clear();
-            // Decoding should not fail: chunks in memory were encoded here or verified on restore.
             let Some(last) = in_chunk.last().map(|late| late.sample.t) else { continue };
+            // Decoding should not fail: chunks in memory were encoded here or verified on restore.
             if chunk.decode_until(last, columns).is_err() {
                 continue;
             }
@@ -150,22 +153,23 @@ impl MemSeries {
                 continue;
             }
             if !windows.admits(window) {
-                let new = samples.iter_mut().filter(|late| late.verdict == Verdict::Accepted);
-                new.for_each(|late| late.verdict = Verdict::TooManyWindows);
+                let new_samples = samples.iter_mut().filter(|late| late.verdict == Verdict::Accepted);
+                new_samples.for_each(|late| late.verdict = Verdict::TooManyWindows);
                 continue;
             }
             mark_repeated(samples);
             let generation = windows.open(window);
-            let new = || samples.iter().filter(|late| late.verdict == Verdict::Accepted).map(|late| &late.sample);
-            new().for_each(|sample| windows.record(window, sample.t, 16));
+            let new_samples =
+                || samples.iter().filter(|late| late.verdict == Verdict::Accepted).map(|late| &late.sample);
+            new_samples().for_each(|sample| windows.record(window, sample.t, 16));
             let buffers = &mut self.extra().ooo;
             let existing = buffers.iter().position(|b| b.window == window && b.generation == generation);
             let mut buffer = existing.map_or_else(|| OooBuffer::new(window, generation), |at| buffers.swap_remove(at));
             let before = buffer.len();
-            buffer.extend(new().cloned());
+            buffer.extend(new_samples().cloned());
             if buffer.should_pack(before, || self.overlapping_samples(&buffer)) {
                 self.pack_late(buffer, columns);
-                self.drop_idle_extra();
+                self.drop_unused_extra();
             } else {
                 self.extra().ooo.push(buffer);
             }
@@ -188,7 +192,7 @@ impl MemSeries {
             if !sealed.overlaps(range, generation) || sealed.chunk.decode(columns).is_err() {
                 return true;
             }
-            buffer.add(columns);
+            buffer.add_columns(columns);
             false
         });
         buffer.sort();
@@ -210,10 +214,10 @@ fn mark_repeated(samples: &mut [LateSample]) {
 
 /// The verdict for a sample whose timestamp is already stored.
 pub(super) fn duplicate_verdict(stored: &OooValue, value: &OooValue) -> Verdict {
-    let same = match (stored, value) {
+    let is_same = match (stored, value) {
         (OooValue::Float(a), OooValue::Float(b)) => a.to_bits() == b.to_bits(),
         (OooValue::Histogram(a), OooValue::Histogram(b)) => a.is_same_observation(b),
         _ => false,
     };
-    if same { Verdict::Duplicate } else { Verdict::Conflict }
+    if is_same { Verdict::Duplicate } else { Verdict::Conflict }
 }

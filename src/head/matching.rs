@@ -157,7 +157,7 @@ fn intersect_literals(index: &InvertedIndex, lists: &[LiteralMatcher<'_>]) -> Op
         Some(first) => first.into_bitmap(),
         None => index.all.clone(),
     };
-    postings.for_each(|w| w.intersect_into(&mut ids));
+    postings.for_each(|list| list.intersect_into(&mut ids));
     Some(ids)
 }
 

@@ -65,7 +65,7 @@ impl OooBuffer {
     }
 
     /// Adds all samples of a decoded chunk without sorting. Call [`Self::sort`] afterwards.
-    pub(super) fn add(&mut self, columns: &Columns) {
+    pub(super) fn add_columns(&mut self, columns: &Columns) {
         for_each_sample(columns, |sample| self.push(sample));
     }
 

@@ -59,12 +59,12 @@ impl HeadPart {
     /// Encodes the part for a [`PartReader`], in frames of less than 256 KiB (unless a single series is larger).
     pub fn into_frames(self) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
         let mut sections = self.sections.into_iter();
-        let mut first = true;
+        let mut is_first = true;
         std::iter::from_fn(move || {
             let mut frame = Vec::new();
             while frame.len() < FRAME_BYTES {
                 let Some(section) = sections.next() else { break };
-                if std::mem::take(&mut first) {
+                if std::mem::take(&mut is_first) {
                     frame.extend_from_slice(&MAGIC);
                 }
                 if let Err(e) = section.write(&mut frame) {
@@ -86,13 +86,13 @@ impl HeadReader<'_> {
         range: TimeRange,
         admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<HeadPart, E> {
-        let mut extract = HeadPartBuilder { admit, series: 0, sections: Vec::new(), text: String::new() };
-        self.extract(&mut extract, kind, matchers, range)?;
+        let mut builder = HeadPartBuilder { admit, series: 0, sections: Vec::new(), text: String::new() };
+        self.extract(&mut builder, kind, matchers, range)?;
         let omitted_chunks = (kind == HeadPartKind::Counts).then(|| self.chunks());
-        let mut sections = vec![part_section(self.head(), extract.series, kind)];
+        let mut sections = vec![part_head_section(self.head(), builder.series, kind)];
         if let Some((_, tenant)) = self.current() {
             sections.push(tenant_section(tenant));
-            sections.append(&mut extract.sections);
+            sections.append(&mut builder.sections);
             if let Some(chunks) = omitted_chunks {
                 let mut section = SnapshotSection::new(SectionTag::OmittedChunks);
                 push_varint(&mut section.inline_bytes, chunks);
@@ -105,25 +105,25 @@ impl HeadReader<'_> {
 
     fn extract<E>(
         &mut self,
-        extract: &mut HeadPartBuilder<impl FnMut(usize) -> Result<(), E>>,
+        builder: &mut HeadPartBuilder<impl FnMut(usize) -> Result<(), E>>,
         kind: HeadPartKind<'_>,
         matchers: &[Matcher],
         range: TimeRange,
     ) -> Result<(), E> {
         let ids = match kind {
             HeadPartKind::Tenant => return Ok(()),
-            HeadPartKind::Metadata(metric) => return self.metadata(metric, |row| extract.metadata(row)),
+            HeadPartKind::Metadata(metric) => return self.metadata(metric, |row| builder.metadata(row)),
             HeadPartKind::Exemplars => {
                 let ids = self.matching(matchers);
                 // No need to pause: `HeadOptions` limits the number of exemplars.
-                return self.current().map_or(Ok(()), |(head, tenant)| extract.exemplars(head, tenant, &ids, range));
+                return self.current().map_or(Ok(()), |(head, tenant)| builder.exemplars(head, tenant, &ids, range));
             }
             HeadPartKind::Samples => {
                 let ids = self.matching(matchers);
                 return self.for_each_series(&ids, |head, tenant, series| {
                     let chunks = series.chunks_in(range);
                     if !chunks.is_empty() {
-                        extract.series(head, tenant, series, &chunks)?;
+                        builder.series(head, tenant, series, &chunks)?;
                     }
                     Ok(SERIES_WORK)
                 });
@@ -140,7 +140,7 @@ impl HeadReader<'_> {
             }
         };
         self.for_each_series(&ids, |head, tenant, series| {
-            extract.series(head, tenant, series, &[]).map(|()| SERIES_WORK)
+            builder.series(head, tenant, series, &[]).map(|()| SERIES_WORK)
         })
     }
 
@@ -176,7 +176,7 @@ impl HeadReader<'_> {
 }
 
 /// Builds the `Head` section, with which every part starts.
-fn part_section(head: &Head, series: u32, kind: HeadPartKind<'_>) -> SnapshotSection {
+fn part_head_section(head: &Head, series: u32, kind: HeadPartKind<'_>) -> SnapshotSection {
     // A part is already filtered by range. Without windows, readers do not filter it again.
     let windows = if kind == HeadPartKind::Counts { head.windows.list() } else { &[] };
     let mut section = SnapshotSection::new(SectionTag::Head);
@@ -201,7 +201,7 @@ struct HeadPartBuilder<A> {
 
 impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
     /// Returns the section for the next item, starting a new one if necessary.
-    fn open(&mut self, tag: SectionTag) -> &mut SnapshotSection {
+    fn section_for(&mut self, tag: SectionTag) -> &mut SnapshotSection {
         if self.sections.last().is_none_or(|last| last.tag() != tag || last.len() >= FRAME_BYTES) {
             self.sections.push(SnapshotSection::list(tag));
         }
@@ -218,7 +218,7 @@ impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
         (self.admit)(text.len() + chunk_bytes)?;
         self.series += 1;
         let id = self.series;
-        let section = self.open(SectionTag::Series);
+        let section = self.section_for(SectionTag::Series);
         push_identity(section, (id, 0), series, &text);
         push_varint(&mut section.inline_bytes, chunks.len() as u64);
         for chunk in chunks {
@@ -245,14 +245,14 @@ impl<A: FnMut(usize) -> Result<(), E>, E> HeadPartBuilder<A> {
         for e in tenant.exemplars.iter().filter(is_selected) {
             (self.admit)(size_of::<ExemplarEntry>() + e.exemplar.labels.heap_bytes())?;
             let part_id = part_ids.get(&e.series).copied().unwrap_or(0);
-            push_exemplar(self.open(SectionTag::Exemplars), part_id, e);
+            push_exemplar(self.section_for(SectionTag::Exemplars), part_id, e);
         }
         Ok(())
     }
 
     fn metadata(&mut self, row: &MetadataRow) -> Result<(), E> {
         (self.admit)(row.metric.len() + row.help.len() + row.unit.len())?;
-        push_metadata(self.open(SectionTag::Metadata), row);
+        push_metadata(self.section_for(SectionTag::Metadata), row);
         Ok(())
     }
 }
@@ -262,14 +262,14 @@ pub struct PartReader {
     restorer: Restorer,
     /// Number of sections read so far.
     sections: usize,
-    ended: bool,
+    has_ended: bool,
     buf: Vec<u8>,
 }
 
 impl Default for PartReader {
     fn default() -> Self {
         // The seed only matters for lookups by label set, which are never made on a part.
-        Self { restorer: Restorer::new(0, true), sections: 0, ended: false, buf: Vec::new() }
+        Self { restorer: Restorer::new(0, true), sections: 0, has_ended: false, buf: Vec::new() }
     }
 }
 
@@ -286,11 +286,11 @@ impl PartReader {
         }
         while !frame.is_empty() {
             let section = self.sections;
-            if self.ended {
+            if self.has_ended {
                 return Err(RestoreError::Malformed { section, what: "data after the end section" });
             }
             let tag = read_section(&mut frame, section, &mut self.buf)?;
-            self.ended = self.restorer.section(section, tag, &self.buf)?;
+            self.has_ended = self.restorer.section(section, tag, &self.buf)?;
             self.sections += 1;
         }
         Ok(())
@@ -302,6 +302,6 @@ impl PartReader {
 
     /// Returns the part as a head, or `None` if its end section is missing.
     pub fn finish(self) -> Option<Head> {
-        self.ended.then_some(self.restorer.head)
+        self.has_ended.then_some(self.restorer.head)
     }
 }

@@ -155,7 +155,7 @@ mod tests {
         format!("{n:05}{}", "x".repeat(200))
     }
 
-    fn add(head: &mut Head, value: &str, times: &[i64]) {
+    fn add_series(head: &mut Head, value: &str, times: &[i64]) {
         let (tenant, labels) = (TenantId::anonymous(), Labels::from_pairs([("__name__", "m"), ("v", value)]));
         let hash = series_hash(tenant.as_str(), labels.canonical());
         let id = head.get_or_create(&tenant, hash, labels.canonical());
@@ -165,10 +165,10 @@ mod tests {
     }
 
     /// A head whose first window is closed. Every second series has samples only in that window.
-    fn filled(series: usize) -> Head {
+    fn head_with_series(series: usize) -> Head {
         let mut head = Head::new(HeadOptions::default(), 0);
         for n in 0..series {
-            add(&mut head, &value(n), if n % 2 == 0 { &[1000, WINDOW_MS + 1000] } else { &[1000] });
+            add_series(&mut head, &value(n), if n % 2 == 0 { &[1000, WINDOW_MS + 1000] } else { &[1000] });
         }
         assert_eq!(head.close(0), Some(0));
         head
@@ -178,20 +178,20 @@ mod tests {
     fn matchers() -> [Vec<Matcher>; 4] {
         let regex = |pattern: &str| Matcher::new("v", MatchOp::Regex, pattern).unwrap();
         let list = (0..600).map(value).collect::<Vec<_>>().join("|");
-        let some = Matcher::new("v", MatchOp::NotRegex, "9.*x+.?").unwrap();
-        [vec![regex("[0-9]+x+")], vec![regex("[0-4].*"), regex("[0-9]+x+")], vec![regex(&list)], vec![some]]
+        let not_regex = Matcher::new("v", MatchOp::NotRegex, "9.*x+.?").unwrap();
+        [vec![regex("[0-9]+x+")], vec![regex("[0-4].*"), regex("[0-9]+x+")], vec![regex(&list)], vec![not_regex]]
     }
 
     #[test]
     fn reads_yield_to_writers_between_slices() {
         let tenant = TenantId::anonymous();
         for matchers in matchers() {
-            let mut busy = BusyHead { head: filled(600), pauses: 0, on_pause: |_: &mut Head, _| {} };
-            assert_eq!(HeadReader::new(&mut busy, &tenant).select(&matchers, TimeRange::all()).len(), 600);
-            let copying = 600 * SERIES_WORK / SLICE_WORK;
-            let listed = matchers[0].literals().is_some();
-            let matching = if listed { 2 } else { 600 * 200 / SLICE_WORK };
-            assert!(busy.pauses >= copying + matching, "{} pauses for {matchers:?}", busy.pauses);
+            let mut busy_head = BusyHead { head: head_with_series(600), pauses: 0, on_pause: |_: &mut Head, _| {} };
+            assert_eq!(HeadReader::new(&mut busy_head, &tenant).select(&matchers, TimeRange::all()).len(), 600);
+            let copy_pauses = 600 * SERIES_WORK / SLICE_WORK;
+            let is_literal_list = matchers[0].literals().is_some();
+            let match_pauses = if is_literal_list { 2 } else { 600 * 200 / SLICE_WORK };
+            assert!(busy_head.pauses >= copy_pauses + match_pauses, "{} pauses for {matchers:?}", busy_head.pauses);
         }
     }
 
@@ -199,54 +199,59 @@ mod tests {
     fn surviving_series_are_found_once_despite_churn() {
         let (tenant, all) = (TenantId::anonymous(), TimeRange::all());
         // A flush retires half of the series, which moves the others in all lists. New series reuse the positions.
-        let busy = |at: usize| BusyHead {
-            head: filled(600),
+        let busy_head = |flush_pause: usize| BusyHead {
+            head: head_with_series(600),
             pauses: 0,
             on_pause: move |head: &mut Head, pauses| {
-                if pauses == at {
+                if pauses == flush_pause {
                     assert!(head.mark_flushed(0, 0));
                 }
-                add(head, &value(10_000 + pauses), &[WINDOW_MS + 2000]);
+                add_series(head, &value(10_000 + pauses), &[WINDOW_MS + 2000]);
             },
         };
-        let stays: BTreeSet<String> = (0..600).step_by(2).map(value).collect();
-        let check = |found: Vec<String>, once: bool, case: &str| {
+        let survivors: BTreeSet<String> = (0..600).step_by(2).map(value).collect();
+        let check = |found: Vec<String>, must_be_unique: bool, case: &str| {
             let set: BTreeSet<String> = found.iter().cloned().collect();
-            assert!(set.is_superset(&stays), "{case}");
-            assert!(set.iter().all(|value| **value < *"10000"), "{case}: a series that came later");
-            assert!(!once || set.len() == found.len(), "{case}: twice");
+            assert!(set.is_superset(&survivors), "{case}");
+            assert!(set.iter().all(|value| **value < *"10000"), "{case}: found a series created after the read began");
+            assert!(!must_be_unique || set.len() == found.len(), "{case}: found a series twice");
         };
-        for at in [1, 2, 5, 12, 24, 31, 33] {
+        for flush_pause in [1, 2, 5, 12, 24, 31, 33] {
             for matchers in matchers() {
-                let case = format!("{matchers:?} with a flush at pause {at}");
-                let mut head = busy(at);
+                let case = format!("{matchers:?} with a flush at pause {flush_pause}");
+                let mut head = busy_head(flush_pause);
                 let series = HeadReader::new(&mut head, &tenant).select(&matchers, all);
                 check(series.iter().map(|s| s.labels.get("v").to_owned()).collect(), true, &case);
-                let part = HeadReader::new(&mut busy(at), &tenant)
-                    .part(HeadPartKind::Labels, &matchers, all, |_| Ok::<_, ()>(()));
+                let part = HeadReader::new(&mut busy_head(flush_pause), &tenant).part(
+                    HeadPartKind::Labels,
+                    &matchers,
+                    all,
+                    |_| Ok::<_, ()>(()),
+                );
                 let mut reader = PartReader::default();
-                part.unwrap().into_frames().for_each(|step| reader.read(&step.unwrap()).unwrap());
+                part.unwrap().into_frames().for_each(|frame| reader.read(&frame.unwrap()).unwrap());
                 let mut found = Vec::new();
-                let each = |labels: Labels| {
+                let visit = |labels: Labels| {
                     found.push(labels.get("v").to_owned());
                     Ok::<_, ()>(())
                 };
                 let part = reader.finish().unwrap();
-                HeadReader::new(&mut &part, &tenant).series_labels(&[], all, each).unwrap();
+                HeadReader::new(&mut &part, &tenant).series_labels(&[], all, visit).unwrap();
                 check(found, true, &case);
             }
             let mut values = Vec::new();
-            let each = |value: &str| {
+            let visit = |value: &str| {
                 values.push(value.to_owned());
                 Ok::<_, ()>(())
             };
-            HeadReader::new(&mut busy(at), &tenant).label_values("v", &[], all, each).unwrap();
+            HeadReader::new(&mut busy_head(flush_pause), &tenant).label_values("v", &[], all, visit).unwrap();
             check(values, false, "values");
-            let mut names = HeadReader::new(&mut busy(at), &tenant).label_names(&matchers()[0], all);
+            let mut names = HeadReader::new(&mut busy_head(flush_pause), &tenant).label_names(&matchers()[0], all);
             names.sort_unstable();
             assert_eq!(names, ["__name__", "v"]);
-            let pairs =
-                HeadReader::new(&mut busy(at), &tenant).label_pairs(&matchers()[0], |_| Ok::<_, ()>(())).unwrap();
+            let pairs = HeadReader::new(&mut busy_head(flush_pause), &tenant)
+                .label_pairs(&matchers()[0], |_| Ok::<_, ()>(()))
+                .unwrap();
             check(
                 pairs.iter().filter(|(name, ..)| *name == "v").map(|(_, v, _)| v.to_owned()).collect(),
                 true,

@@ -81,9 +81,9 @@ impl From<chunk::Error> for SectionError {
 }
 
 fn take<'a>(data: &mut &'a [u8], len: usize) -> Result<&'a [u8], SectionError> {
-    let (part, rest) = data.split_at_checked(len).ok_or(SectionError::Malformed("unexpected end of data"))?;
+    let (bytes, rest) = data.split_at_checked(len).ok_or(SectionError::Malformed("unexpected end of data"))?;
     *data = rest;
-    Ok(part)
+    Ok(bytes)
 }
 
 fn take_u8(data: &mut &[u8]) -> Result<u8, SectionError> {
@@ -91,9 +91,9 @@ fn take_u8(data: &mut &[u8]) -> Result<u8, SectionError> {
 }
 
 fn take_u64(data: &mut &[u8]) -> Result<u64, SectionError> {
-    let (part, rest) = data.split_first_chunk::<8>().ok_or(SectionError::Malformed("unexpected end of data"))?;
+    let (bytes, rest) = data.split_first_chunk::<8>().ok_or(SectionError::Malformed("unexpected end of data"))?;
     *data = rest;
-    Ok(u64::from_le_bytes(*part))
+    Ok(u64::from_le_bytes(*bytes))
 }
 
 fn take_u32(data: &mut &[u8]) -> Result<u32, SectionError> {
@@ -159,12 +159,12 @@ pub(super) struct Restorer {
     /// Buffered until all series are restored.
     exemplars: Vec<(usize, ExemplarEntry)>,
     /// Whether the input is a head part: one tenant, series numbered from 1 without gaps, some samples omitted.
-    part: bool,
+    is_part: bool,
 }
 
 impl Restorer {
-    pub(super) fn new(seed: u64, part: bool) -> Self {
-        Self { head: Head::new(HeadOptions::default(), seed), exemplars: Vec::new(), part }
+    pub(super) fn new(seed: u64, is_part: bool) -> Self {
+        Self { head: Head::new(HeadOptions::default(), seed), exemplars: Vec::new(), is_part }
     }
 
     /// Applies one section. Returns `true` for the end section.
@@ -190,7 +190,7 @@ impl Restorer {
             }
             t if t == SectionTag::Exemplars as u8 => self.exemplar_section(data)?,
             t if t == SectionTag::Metadata as u8 => self.metadata_section(data)?,
-            t if t == SectionTag::OmittedChunks as u8 && self.part => self.omitted_chunks_section(data)?,
+            t if t == SectionTag::OmittedChunks as u8 && self.is_part => self.omitted_chunks_section(data)?,
             t if t == SectionTag::End as u8 => self.finish()?,
             _ => return Err(SectionError::Malformed("unknown section tag")),
         }
@@ -209,13 +209,13 @@ impl Restorer {
         for _ in 0..take_varint(data)? {
             next.insert(take_window(data)?, take_u32(data)?);
         }
-        self.head.windows = HeadWindows::restored(list, next);
+        self.head.windows = HeadWindows::from_snapshot(list, next);
         Ok(())
     }
 
     fn tenant_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
         let id = TenantId::new(take_text(data)?).map_err(|_| SectionError::Malformed("a tenant id is not valid"))?;
-        if self.head.tenant(&id).is_some() || self.part && !self.head.tenants.is_empty() {
+        if self.head.tenant(&id).is_some() || self.is_part && !self.head.tenants.is_empty() {
             return Err(SectionError::Malformed("duplicate tenant, or several tenants in a head part"));
         }
         let n = self.head.tenant_or_create(&id);
@@ -230,7 +230,7 @@ impl Restorer {
             return Err(SectionError::Malformed("a series id is out of order"));
         }
         // Sparse ids would let a small input allocate large tables.
-        if self.part && id as usize != self.head.series + 1 {
+        if self.is_part && id as usize != self.head.series + 1 {
             return Err(SectionError::Malformed("series ids in a head part are not consecutive"));
         }
         let has_tenant = self.head.tenants.get(tenant as usize).is_some();
@@ -253,7 +253,7 @@ impl Restorer {
         }
         match take_u8(data)? {
             0 => {}
-            1 => restore_open(series, data)?,
+            1 => restore_open_chunk(series, data)?,
             _ => return Err(SectionError::Malformed("an open-chunk flag is neither 0 nor 1")),
         }
         for _ in 0..take_varint(data)? {
@@ -262,7 +262,7 @@ impl Restorer {
             for _ in 0..take_varint(data)? {
                 columns.clear();
                 Chunk::take(data)?.decode(&mut columns)?;
-                buffer.add(&columns);
+                buffer.add_columns(&columns);
             }
             buffer.sort();
             series.extra().ooo.push(buffer);
@@ -314,7 +314,7 @@ impl Restorer {
         for (tenant, entry) in self.exemplars.drain(..) {
             self.head.tenants[tenant].exemplars.push(entry, usize::MAX);
         }
-        if self.part || self.head.windows_are_consistent() {
+        if self.is_part || self.head.windows_are_consistent() {
             Ok(())
         } else {
             Err(SectionError::Malformed("the window list does not match the stored samples"))
@@ -335,7 +335,7 @@ fn take_window_info(data: &mut &[u8]) -> Result<WindowInfo, SectionError> {
 }
 
 /// Re-appends the samples of an open chunk. Encoders are deterministic, so this restores their exact state.
-fn restore_open(series: &mut MemSeries, data: &mut &[u8]) -> Result<(), SectionError> {
+fn restore_open_chunk(series: &mut MemSeries, data: &mut &[u8]) -> Result<(), SectionError> {
     series.window = take_window(data)?;
     series.generation = take_u32(data)?;
     let chunk = Chunk::take(data)?;

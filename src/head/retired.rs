@@ -102,7 +102,7 @@ mod tests {
         assert!(retired.len() == 3 && retired.contains(b) && !retired.contains(d));
         retired.remove(b);
         retired.remove(b);
-        assert!(retired.len() == 2 && !retired.contains(b), "it came back");
+        assert!(retired.len() == 2 && !retired.contains(b), "the series returned to the head");
         retired.add(b, 7);
         retired.add(e, 8);
         retired.sort();

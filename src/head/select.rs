@@ -69,7 +69,7 @@ impl MemSeries {
         if self.is_open_in(range) {
             out.extend(self.open_chunk());
         }
-        for buffer in self.late_in(range) {
+        for buffer in self.ooo_buffers_in(range) {
             out.extend(buffer.pack().into_iter().filter(|c| c.range().overlaps(&range)));
         }
         out
@@ -77,13 +77,13 @@ impl MemSeries {
 
     /// Whether a chunk or an out-of-order buffer overlaps the range. It may have no sample inside the range.
     pub(super) fn has_chunks_in(&self, range: TimeRange) -> bool {
-        self.is_open_in(range) || self.sealed_in(range).next().is_some() || self.late_in(range).next().is_some()
+        self.is_open_in(range) || self.sealed_in(range).next().is_some() || self.ooo_buffers_in(range).next().is_some()
     }
 
     /// Like [`MemSeries::chunks_in`], but returns only the newest sample if all samples are floats.
     fn newest_in(&self, range: TimeRange) -> SmallVec<[Chunk; 2]> {
         let has_histograms = (self.histograms().is_some() && self.is_open_in(range))
-            || self.late_in(range).any(OooBuffer::has_histograms)
+            || self.ooo_buffers_in(range).any(OooBuffer::has_histograms)
             || self.sealed_in(range).any(|chunk| chunk.kind() != ChunkKind::Float);
         if has_histograms {
             return self.chunks_in(range);
@@ -109,7 +109,7 @@ impl MemSeries {
         from.is_some_and(|from| from <= range.end && range.start <= self.floats.last_t())
     }
 
-    fn late_in(&self, range: TimeRange) -> impl Iterator<Item = &OooBuffer> {
+    fn ooo_buffers_in(&self, range: TimeRange) -> impl Iterator<Item = &OooBuffer> {
         self.extra.iter().flat_map(|e| &e.ooo).filter(move |buffer| buffer.range().overlaps(&range))
     }
 }
@@ -168,7 +168,7 @@ impl HeadReader<'_> {
 
     /// Distinct label names of the matching series in the range, unsorted.
     pub fn label_names(&mut self, matchers: &[Matcher], range: TimeRange) -> Vec<String> {
-        if matchers.is_empty() && self.head().covers(range) {
+        if matchers.is_empty() && self.head().is_within(range) {
             return self.all_names();
         }
         let ids = self.matching_in(matchers, range);
@@ -230,7 +230,7 @@ impl HeadReader<'_> {
         mut visit: impl FnMut(&str) -> Result<(), E>,
     ) -> Result<(), E> {
         let first_new_id = self.head().next_id;
-        let selects_all = matchers.is_empty() && self.head().covers(range);
+        let selects_all = matchers.is_empty() && self.head().is_within(range);
         let ids = (!selects_all).then(|| self.matching_in(matchers, range));
         let result = self.scan_index(usize::default, |tenant, next| {
             let Some(name) = tenant.index.name(name) else { return Ok(false) };
@@ -261,7 +261,7 @@ impl HeadReader<'_> {
     /// Like [`HeadReader::matching`], restricted to series with a chunk that overlaps the range.
     pub(super) fn matching_in(&mut self, matchers: &[Matcher], range: TimeRange) -> RoaringBitmap {
         let ids = self.matching(matchers);
-        if self.head().covers(range) {
+        if self.head().is_within(range) {
             return ids;
         }
         let mut in_range = RoaringBitmap::new();
@@ -332,7 +332,7 @@ impl Head {
     }
 
     /// Whether all samples of the head are within the range.
-    fn covers(&self, range: TimeRange) -> bool {
+    fn is_within(&self, range: TimeRange) -> bool {
         self.windows.list().iter().all(|w| range.start <= w.min_t && w.max_t <= range.end)
     }
 }

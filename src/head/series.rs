@@ -88,8 +88,8 @@ impl MemSeries {
 
     /// Number of chunks, counting each out-of-order buffer as one.
     pub(super) fn chunks(&self) -> u64 {
-        let late = self.extra.as_ref().map_or(0, |e| e.ooo.len());
-        self.sealed.len() as u64 + u64::from(self.is_open()) + late as u64
+        let ooo_buffers = self.extra.as_ref().map_or(0, |e| e.ooo.len());
+        self.sealed.len() as u64 + u64::from(self.is_open()) + ooo_buffers as u64
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -115,7 +115,7 @@ impl MemSeries {
         if let Some(chunk) = chunk {
             self.push_sealed(chunk, self.generation);
         }
-        self.drop_idle_extra();
+        self.drop_unused_extra();
     }
 
     pub(super) fn push_sealed(&mut self, chunk: Chunk, generation: u32) {
@@ -126,7 +126,7 @@ impl MemSeries {
     }
 
     /// Frees `extra` if it is unused.
-    pub(super) fn drop_idle_extra(&mut self) {
+    pub(super) fn drop_unused_extra(&mut self) {
         if self.extra.as_ref().is_some_and(|e| e.histograms.is_none() && e.starts.is_empty() && e.ooo.is_empty()) {
             self.extra = None;
         }

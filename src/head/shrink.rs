@@ -30,7 +30,7 @@ impl Head {
         self.by_labels.move_slots(|id| self.ids.get(id), hash_of);
     }
 
-    /// Copies the label lists of all series; tenants whose index is `sparse` get a new one.
+    /// Copies the label lists of all series into a new arena, and rebuilds the index of each tenant marked in `sparse`.
     fn rebuild_labels(&mut self, sparse: &[bool]) {
         let old = std::mem::take(&mut self.labels);
         let (mut new_arena, mut canonical, mut list) = (LabelArena::default(), String::new(), Vec::new());

@@ -14,7 +14,7 @@ use crate::model::{
 };
 use crate::testkit::golden::golden;
 
-const LIMIT: i64 = 3_600_000;
+const OOO_LIMIT_MS: i64 = 3_600_000;
 
 fn tenant() -> TenantId {
     TenantId::anonymous()
@@ -51,15 +51,15 @@ fn read(series: HeadSeries) -> Columns {
     all
 }
 
-fn restored(head: &Head) -> Head {
+fn snapshot_and_restore(head: &Head) -> Head {
     let mut bytes = Vec::new();
     head.snapshot().write(&mut bytes).unwrap();
-    let back = Head::restore(&mut &bytes[..], 0).unwrap();
-    back.check_invariants();
-    let mut again = Vec::new();
-    back.snapshot().write(&mut again).unwrap();
-    assert_eq!(bytes, again, "a restored head writes the same snapshot");
-    back
+    let restored_head = Head::restore(&mut &bytes[..], 0).unwrap();
+    restored_head.check_invariants();
+    let mut second_snapshot = Vec::new();
+    restored_head.snapshot().write(&mut second_snapshot).unwrap();
+    assert_eq!(bytes, second_snapshot, "a restored head writes the same snapshot");
+    restored_head
 }
 
 fn simple_histogram(n: u32) -> Histogram {
@@ -83,7 +83,7 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let dt = prop_oneof![8 => 1i64..60_000, 4 => -90_000i64..=0, 2 => -LIMIT * 2..=0, 1 => 1i64..WINDOW_MS];
+    let dt = prop_oneof![8 => 1i64..60_000, 4 => -90_000i64..=0, 2 => -OOO_LIMIT_MS * 2..=0, 1 => 1i64..WINDOW_MS];
     let dt = dt.prop_map(|dt| dt / 1000 * 1000);
     prop_oneof![
         30 => (0usize..4, dt.clone(), 0u8..3, prop::bool::weighted(0.1))
@@ -108,23 +108,28 @@ struct Model {
 }
 
 impl Model {
-    fn append(&mut self, series: usize, t: i64, bits: u64, histogram: bool, start: i64) -> Verdict {
-        if self.newest.is_some_and(|newest| t < newest - LIMIT) {
+    fn append(&mut self, series: usize, t: i64, bits: u64, is_histogram: bool, start: i64) -> Verdict {
+        if self.newest.is_some_and(|newest| t < newest - OOO_LIMIT_MS) {
             return Verdict::TooOld;
         }
-        if let Some((held, kind, ..)) = self.samples.get(&(series, t)) {
-            return if (*held, *kind) == (bits, histogram) { Verdict::Duplicate } else { Verdict::Conflict };
+        if let Some((stored_bits, was_histogram, ..)) = self.samples.get(&(series, t)) {
+            return if (*stored_bits, *was_histogram) == (bits, is_histogram) {
+                Verdict::Duplicate
+            } else {
+                Verdict::Conflict
+            };
         }
         self.newest = self.newest.max(Some(t));
         let generation = self.next.get(&window_start(t)).copied().unwrap_or(0);
-        self.samples.insert((series, t), (bits, histogram, start, generation));
+        self.samples.insert((series, t), (bits, is_histogram, start, generation));
         Verdict::Accepted
     }
 
     fn close(&mut self, start: i64) -> Option<u32> {
         let generation = self.next.get(&start).copied().unwrap_or(0);
-        let any = self.samples.iter().any(|((_, t), kept)| window_start(*t) == start && kept.3 == generation);
-        any.then(|| {
+        let has_samples =
+            self.samples.iter().any(|((_, t), sample)| window_start(*t) == start && sample.3 == generation);
+        has_samples.then(|| {
             self.closed.push((start, generation));
             self.next.insert(start, generation + 1);
             generation
@@ -133,13 +138,14 @@ impl Model {
 
     fn flush(&mut self, (start, generation): (i64, u32)) {
         self.closed.retain(|c| *c != (start, generation));
-        self.samples.retain(|(_, t), kept| window_start(*t) != start || kept.3 != generation);
+        self.samples.retain(|(_, t), sample| window_start(*t) != start || sample.3 != generation);
     }
 
-    fn of(&self, series: usize, generation: Option<(i64, u32)>) -> Vec<(i64, u64, bool, i64)> {
-        let mine = self.samples.range((series, i64::MIN)..=(series, i64::MAX));
-        mine.filter(|((_, t), k)| generation.is_none_or(|g| g == (window_start(*t), k.3)))
-            .map(|((_, t), k)| (*t, k.0, k.1, k.2))
+    fn samples_of(&self, series: usize, generation: Option<(i64, u32)>) -> Vec<(i64, u64, bool, i64)> {
+        let samples = self.samples.range((series, i64::MIN)..=(series, i64::MAX));
+        samples
+            .filter(|((_, t), sample)| generation.is_none_or(|g| g == (window_start(*t), sample.3)))
+            .map(|((_, t), sample)| (*t, sample.0, sample.1, sample.2))
             .collect()
     }
 }
@@ -148,22 +154,22 @@ fn rows(c: &Columns) -> Vec<(i64, u64, bool, i64)> {
     (0..c.len()).map(|i| (c.timestamps[i], c.values[i].to_bits(), c.histogram(i).is_some(), c.start(i))).collect()
 }
 
-fn series_label(n: usize) -> Labels {
+fn numbered_labels(n: usize) -> Labels {
     labels(&[("__name__", "m"), ("n", &n.to_string())])
 }
 
-fn compare(head: &Head, model: &Model) {
+fn assert_matches_model(head: &Head, model: &Model) {
     for n in 0..4 {
         let found = head.select(&tenant(), &[equal("n", &n.to_string())], TimeRange::all());
         let got = found.into_iter().next().map(read).unwrap_or_default();
-        let want = model.of(n, None);
+        let want = model.samples_of(n, None);
         assert_eq!(rows(&got), want, "series {n}");
-        compare_newest(head, n, &want);
+        assert_newest_matches_model(head, n, &want);
     }
 }
 
 /// Checks the newest sample of ranges that end before, at and after each sample.
-fn compare_newest(head: &Head, n: usize, all: &[(i64, u64, bool, i64)]) {
+fn assert_newest_matches_model(head: &Head, n: usize, all: &[(i64, u64, bool, i64)]) {
     for end in all.iter().rev().take(40).flat_map(|(t, ..)| [t - 1, *t, t + 1]) {
         for length in [1, 60_000, 10 * WINDOW_MS] {
             let range = TimeRange::new(end - length + 1, end);
@@ -188,17 +194,17 @@ proptest! {
             match op {
                 Op::Append { series, dt, v, start } => {
                     let (t, start) = (now + dt, if start { now - 5000 } else { 0 });
-                    let id = create(&mut head, &tenant(), &series_label(series));
+                    let id = create(&mut head, &tenant(), &numbered_labels(series));
                     let v = if v == 2 { stale_nan() } else { f64::from(v) };
-                    let got = head.append_float(id, t, v, start, LIMIT);
+                    let got = head.append_float(id, t, v, start, OOO_LIMIT_MS);
                     prop_assert_eq!(got, model.append(series, t, v.to_bits(), false, start));
                     now = now.max(t);
                 }
                 Op::Histogram { series, dt, n } => {
                     let (t, h) = (now + dt, simple_histogram(n));
                     let bits = h.sum.to_bits();
-                    let id = create(&mut head, &tenant(), &series_label(series));
-                    let got = head.append_histogram(id, t, Arc::new(h), 0, LIMIT);
+                    let id = create(&mut head, &tenant(), &numbered_labels(series));
+                    let got = head.append_histogram(id, t, Arc::new(h), 0, OOO_LIMIT_MS);
                     prop_assert_eq!(got, model.append(series, t, bits, true, 0));
                     now = now.max(t);
                 }
@@ -212,8 +218,8 @@ proptest! {
                         let series: Vec<_> = snapshot.tenants.iter().flat_map(|t| &t.series).collect();
                         let mut count = 0;
                         for n in 0..4 {
-                            let want = model.of(n, Some((start, generation)));
-                            let Some(found) = series.iter().find(|s| s.labels == series_label(n)) else {
+                            let want = model.samples_of(n, Some((start, generation)));
+                            let Some(found) = series.iter().find(|s| s.labels == numbered_labels(n)) else {
                                 prop_assert!(want.is_empty());
                                 continue;
                             };
@@ -230,18 +236,18 @@ proptest! {
                         model.flush((start, generation));
                     }
                 }
-                Op::Restore => head = restored(&head),
+                Op::Restore => head = snapshot_and_restore(&head),
             }
         }
         head.check_invariants();
-        compare(&head, &model);
-        compare(&restored(&head), &model);
+        assert_matches_model(&head, &model);
+        assert_matches_model(&snapshot_and_restore(&head), &model);
     }
 
     #[test]
-    fn selects_exactly_what_the_matchers_say(
+    fn selection_agrees_with_matching_each_label_set(
         sets in prop::collection::btree_set((0u8..5, 0u8..3, 0u8..12), 1..60),
-        picked in prop::collection::vec((0usize..4, 0usize..4, 0usize..8), 0..4),
+        matcher_specs in prop::collection::vec((0usize..4, 0usize..4, 0usize..8), 0..4),
     ) {
         let mut head = Head::new(HeadOptions::default(), 0);
         let mut all = Vec::new();
@@ -249,13 +255,13 @@ proptest! {
             let text = |n: u8| if n == 0 { String::new() } else { n.to_string() };
             let l = Labels::from_pairs([("__name__", "m".into()), ("a", text(a)), ("b", text(b)), ("c", text(c))]);
             let id = create(&mut head, &tenant(), &l);
-            head.append_float(id, 1000, 1.0, 0, LIMIT);
+            head.append_float(id, 1000, 1.0, 0, OOO_LIMIT_MS);
             all.push(l);
         }
         let ops = [MatchOp::Equal, MatchOp::NotEqual, MatchOp::Regex, MatchOp::NotRegex];
         let values = ["", "1", "2", "1|2", "1|", ".*", ".+", "1.?"];
         let matchers: Vec<_> =
-            picked.iter().map(|(n, op, v)| matcher(["a", "b", "c", "absent"][*n], ops[*op], values[*v])).collect();
+            matcher_specs.iter().map(|(n, op, v)| matcher(["a", "b", "c", "absent"][*n], ops[*op], values[*v])).collect();
         let mut got: Vec<_> =
             head.select(&tenant(), &matchers, TimeRange::all()).into_iter().map(|s| s.labels).collect();
         let mut want: Vec<_> =
@@ -282,11 +288,11 @@ proptest! {
     }
 
     #[test]
-    fn damaged_snapshots_are_refused(at in any::<prop::sample::Index>(), bit in 0u8..8) {
+    fn corrupt_snapshots_are_rejected(at in any::<prop::sample::Index>(), bit in 0u8..8) {
         let mut head = Head::new(HeadOptions::default(), 0);
         for n in 0..4 {
-            let id = create(&mut head, &tenant(), &series_label(n));
-            head.append_float(id, 1000 * n as i64, 1.5, 0, LIMIT);
+            let id = create(&mut head, &tenant(), &numbered_labels(n));
+            head.append_float(id, 1000 * n as i64, 1.5, 0, OOO_LIMIT_MS);
         }
         let mut bytes = Vec::new();
         head.snapshot().write(&mut bytes).unwrap();
@@ -299,7 +305,7 @@ proptest! {
 
 /// Appends the samples of one entry to series `0`, as a shard does, and returns their verdicts.
 fn append_entry(head: &mut Head, samples: &[(i64, u8)]) -> Vec<Verdict> {
-    let (id, mut late) = (create(head, &tenant(), &series_label(0)), LateSamples::default());
+    let (id, mut late) = (create(head, &tenant(), &numbered_labels(0)), LateSamples::default());
     let mut verdicts = vec![None; samples.len()];
     for (row, (t, v)) in samples.iter().enumerate() {
         let sample = SampleRow { t: *t, v: f64::from(*v), start: 0 };
@@ -313,7 +319,7 @@ fn append_entry(head: &mut Head, samples: &[(i64, u8)]) -> Vec<Verdict> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
-    fn entries_in_any_order_are_held_like_samples_one_by_one(
+    fn unordered_entries_equal_appending_samples_one_by_one(
         samples in prop::collection::vec((0i64..6000, 0u8..2), 1..6000),
         sizes in prop::collection::vec(1usize..2000, 1..8),
         close in prop::bool::ANY,
@@ -328,7 +334,7 @@ proptest! {
             };
             let mut want = Vec::new();
             for (t, v) in &entry {
-                // Nothing is too old here.
+                // `append_entry` sets no out-of-order limit, so the model must not apply one either.
                 model.newest = None;
                 want.push(model.append(0, *t, f64::from(*v).to_bits(), false, 0));
             }
@@ -338,62 +344,64 @@ proptest! {
             }
         }
         head.check_invariants();
-        compare(&head, &model);
-        compare(&restored(&head), &model);
+        assert_matches_model(&head, &model);
+        assert_matches_model(&snapshot_and_restore(&head), &model);
     }
 }
 
 #[test]
 fn window_limit_is_applied_in_sample_order() {
     // The entry exceeds the window limit. Its earliest rows must win, however the timestamps sort.
-    let (mut one, mut all) = (Head::new(HeadOptions::default(), 0), Head::new(HeadOptions::default(), 0));
+    let (mut single_head, mut batched_head) =
+        (Head::new(HeadOptions::default(), 0), Head::new(HeadOptions::default(), 0));
     let newest = 5000 * WINDOW_MS;
     let times = (0..1500i64).map(|n| if n == 0 { newest } else { (n * 7919) % 4000 * WINDOW_MS });
     let samples: Vec<(i64, u8)> = times.map(|t| (t, 1)).collect();
-    let single: Vec<Verdict> = samples.iter().flat_map(|sample| append_entry(&mut one, &[*sample])).collect();
-    assert!(single.contains(&Verdict::TooManyWindows) && single.contains(&Verdict::Accepted));
-    assert_eq!(append_entry(&mut all, &samples), single);
-    assert_eq!(one.windows().len(), all.windows().len());
+    let single_verdicts: Vec<Verdict> =
+        samples.iter().flat_map(|sample| append_entry(&mut single_head, &[*sample])).collect();
+    assert!(single_verdicts.contains(&Verdict::TooManyWindows) && single_verdicts.contains(&Verdict::Accepted));
+    assert_eq!(append_entry(&mut batched_head, &samples), single_verdicts);
+    assert_eq!(single_head.windows().len(), batched_head.windows().len());
 }
 
 #[test]
-fn a_head_that_lost_most_of_its_series_gives_their_memory_back() {
+fn retiring_most_series_releases_their_memory() {
     let mut head = Head::new(HeadOptions::default(), 0);
-    let all = |head: &mut Head, n: usize, t: i64| {
+    let append = |head: &mut Head, n: usize, t: i64| {
         let id = create(head, &tenant(), &labels(&[("__name__", "m"), ("pod", &format!("workload-{n}"))]));
         assert_eq!(head.append_float(id, t, n as f64, 0, i64::MAX), Verdict::Accepted);
     };
-    (0..20).for_each(|n| all(&mut head, n, WINDOW_MS));
+    (0..20).for_each(|n| append(&mut head, n, WINDOW_MS));
     let small = head.bytes();
-    (20..20_000).for_each(|n| all(&mut head, n, 0));
+    (20..20_000).for_each(|n| append(&mut head, n, 0));
     let large = head.bytes();
     head.close(0);
     assert!(head.mark_flushed(0, 0));
-    let label = labels(&[("__name__", "m"), ("pod", "workload-100")]);
-    let hash = series_hash(tenant().as_str(), label.canonical());
+    let retired_labels = labels(&[("__name__", "m"), ("pod", "workload-100")]);
+    let hash = series_hash(tenant().as_str(), retired_labels.canonical());
     assert!(
         head.active_series(&tenant()) == 20_000 && head.is_recently_retired(&tenant(), hash),
-        "they were just written"
+        "recently retired series still count as active"
     );
     (0..6).for_each(|_| head.count_active(|_| 20));
     assert!(head.active_series(&tenant()) == 20 && !head.is_recently_retired(&tenant(), hash));
     head.check_invariants();
     assert!(head.bytes() < small + large / 50, "{} of {large}, {small} before", head.bytes());
-    // The other series are found, read and written as before.
+    // The remaining series can still be looked up, read and written.
     for n in 0..20 {
-        all(&mut head, n, WINDOW_MS + 1);
+        append(&mut head, n, WINDOW_MS + 1);
         let found = head.select(&tenant(), &[equal("pod", &format!("workload-{n}"))], TimeRange::all());
         assert_eq!(found.into_iter().map(read).map(|c| c.len()).collect::<Vec<_>>(), [2]);
     }
     assert_eq!(head.stats().series, 20);
-    restored(&head);
+    snapshot_and_restore(&head);
 }
 
 #[test]
 fn a_snapshot_with_wrong_sample_counts_is_rejected() {
     let mut head = Head::new(HeadOptions::default(), 0);
-    let id = create(&mut head, &tenant(), &series_label(1));
-    head.append_float(id, 1000, 1.0, 0, LIMIT);
+    let id = create(&mut head, &tenant(), &numbered_labels(1));
+    head.append_float(id, 1000, 1.0, 0, OOO_LIMIT_MS);
     head.windows.record(0, 1000, 1);
     let mut bytes = Vec::new();
     head.snapshot().write(&mut bytes).unwrap();
@@ -404,28 +412,28 @@ fn a_snapshot_with_wrong_sample_counts_is_rejected() {
 #[test]
 fn late_samples_of_a_closed_window_open_the_next_generation() {
     let mut head = Head::new(HeadOptions::default(), 0);
-    let id = create(&mut head, &tenant(), &series_label(1));
-    assert_eq!(head.append_float(id, 1000, 1.0, 0, LIMIT), Verdict::Accepted);
+    let id = create(&mut head, &tenant(), &numbered_labels(1));
+    assert_eq!(head.append_float(id, 1000, 1.0, 0, OOO_LIMIT_MS), Verdict::Accepted);
     assert_eq!(head.close(0), Some(0));
-    assert_eq!(head.append_float(id, 2000, 2.0, 0, LIMIT), Verdict::Accepted);
-    assert_eq!(head.append_float(id, 1000, 1.0, 0, LIMIT), Verdict::Duplicate);
-    assert_eq!(head.append_float(id, 1000, 9.0, 0, LIMIT), Verdict::Conflict);
+    assert_eq!(head.append_float(id, 2000, 2.0, 0, OOO_LIMIT_MS), Verdict::Accepted);
+    assert_eq!(head.append_float(id, 1000, 1.0, 0, OOO_LIMIT_MS), Verdict::Duplicate);
+    assert_eq!(head.append_float(id, 1000, 9.0, 0, OOO_LIMIT_MS), Verdict::Conflict);
     assert!(head.mark_flushed(0, 0));
-    assert!(head.series_exists(id), "it is still being written");
-    assert_eq!(head.append_float(id, 1000, 9.0, 0, LIMIT), Verdict::Accepted, "the old value is flushed");
+    assert!(head.series_exists(id), "the series has a sample in the next generation");
+    assert_eq!(head.append_float(id, 1000, 9.0, 0, OOO_LIMIT_MS), Verdict::Accepted, "the old value is flushed");
     let infos: Vec<_> = head.windows().iter().map(|w| (w.generation, w.state, w.samples)).collect();
     assert_eq!(infos, [(1, WindowState::Open, 2)]);
     head.check_invariants();
 }
 
 #[test]
-fn retired_ids_are_never_used_again() {
+fn retired_ids_are_never_reused() {
     let mut head = Head::new(HeadOptions::default(), 0);
-    let ids: Vec<_> = (0..40).map(|n| create(&mut head, &tenant(), &series_label(n))).collect();
+    let ids: Vec<_> = (0..40).map(|n| create(&mut head, &tenant(), &numbered_labels(n))).collect();
     for id in &ids {
-        head.append_float(*id, 1000, 1.0, 0, LIMIT);
+        head.append_float(*id, 1000, 1.0, 0, OOO_LIMIT_MS);
     }
-    let open = head.select(&tenant(), &[equal("n", "3")], TimeRange::all());
+    let selected_before_flush = head.select(&tenant(), &[equal("n", "3")], TimeRange::all());
     head.close(0);
     let before = head.bytes();
     assert!(head.mark_flushed(0, 0));
@@ -433,18 +441,18 @@ fn retired_ids_are_never_used_again() {
     assert!(head.bytes() < before);
     assert_eq!(head.stats().series, 0);
     assert!(head.label_names(&tenant(), &[], TimeRange::all()).is_empty());
-    assert_eq!(head.append_float(ids[0], 2000, 1.0, 0, LIMIT), Verdict::UnknownSeries);
-    assert!(create(&mut head, &tenant(), &series_label(0)) > ids[39]);
-    assert_eq!(read(open.into_iter().next().unwrap()).len(), 1, "readers keep their chunks");
+    assert_eq!(head.append_float(ids[0], 2000, 1.0, 0, OOO_LIMIT_MS), Verdict::UnknownSeries);
+    assert!(create(&mut head, &tenant(), &numbered_labels(0)) > ids[39]);
+    assert_eq!(read(selected_before_flush.into_iter().next().unwrap()).len(), 1, "readers keep their chunks");
 }
 
 #[test]
-fn rejects_samples_older_than_the_limit_and_out_of_any_range() {
+fn rejects_samples_that_are_too_old_or_outside_the_supported_range() {
     let mut head = Head::new(HeadOptions::default(), 0);
-    let (a, b) = (create(&mut head, &tenant(), &series_label(0)), create(&mut head, &tenant(), &series_label(1)));
-    assert_eq!(head.append_float(a, 10 * LIMIT, 1.0, 0, LIMIT), Verdict::Accepted);
-    assert_eq!(head.append_float(b, 9 * LIMIT, 1.0, 0, LIMIT), Verdict::Accepted);
-    assert_eq!(head.append_float(b, 9 * LIMIT - 1, 1.0, 0, LIMIT), Verdict::TooOld);
+    let (a, b) = (create(&mut head, &tenant(), &numbered_labels(0)), create(&mut head, &tenant(), &numbered_labels(1)));
+    assert_eq!(head.append_float(a, 10 * OOO_LIMIT_MS, 1.0, 0, OOO_LIMIT_MS), Verdict::Accepted);
+    assert_eq!(head.append_float(b, 9 * OOO_LIMIT_MS, 1.0, 0, OOO_LIMIT_MS), Verdict::Accepted);
+    assert_eq!(head.append_float(b, 9 * OOO_LIMIT_MS - 1, 1.0, 0, OOO_LIMIT_MS), Verdict::TooOld);
     for t in [i64::MIN, i64::MAX] {
         assert_eq!(head.append_float(a, t, 1.0, 0, i64::MAX), Verdict::TooOld);
     }
@@ -454,22 +462,22 @@ fn rejects_samples_older_than_the_limit_and_out_of_any_range() {
 fn tenants_do_not_see_each_other() {
     let mut head = Head::new(HeadOptions::default(), 0);
     let (x, y) = (TenantId::new("x").unwrap(), TenantId::new("y").unwrap());
-    let l = series_label(0);
+    let l = numbered_labels(0);
     let (a, b) = (create(&mut head, &x, &l), create(&mut head, &y, &l));
     assert_ne!(a, b);
-    head.append_float(a, 1000, 1.0, 0, LIMIT);
+    head.append_float(a, 1000, 1.0, 0, OOO_LIMIT_MS);
     assert_eq!(head.select(&x, &[], TimeRange::all()).len(), 1);
     assert_eq!(head.select(&y, &[], TimeRange::all()).len(), 0);
     assert_eq!(head.tenant_stats(&y), Some(TenantStats { series: 1, newest_t: i64::MIN }));
     assert_eq!(head.lookup(&y, series_hash("y", l.canonical()), l.canonical()), Some(b));
-    assert_eq!(head.lookup(&y, series_hash("y", l.canonical()), series_label(1).canonical()), None);
+    assert_eq!(head.lookup(&y, series_hash("y", l.canonical()), numbered_labels(1).canonical()), None);
 }
 
 #[test]
 fn exemplars_and_metadata_are_bounded_and_survive_restores() {
     let mut head = Head::new(HeadOptions { exemplars: 2, metadata_metrics: 1 }, 0);
-    let id = create(&mut head, &tenant(), &series_label(0));
-    head.append_float(id, 1000, 1.0, 0, LIMIT);
+    let id = create(&mut head, &tenant(), &numbered_labels(0));
+    head.append_float(id, 1000, 1.0, 0, OOO_LIMIT_MS);
     let row = |t: i64| ExemplarRow { t, v: 0.5, labels: labels(&[("trace_id", "abc")]) };
     let verdicts: Vec<_> = [1, 2, 2, 1, 3].map(|t| head.append_exemplar(id, &row(t * 1000))).into();
     use Verdict::{Accepted, Duplicate, TooOld};
@@ -482,7 +490,7 @@ fn exemplars_and_metadata_are_bounded_and_survive_restores() {
     };
     assert!(head.put_metadata(&tenant(), meta("m", "one")) && head.put_metadata(&tenant(), meta("m", "two")));
     assert!(!head.put_metadata(&tenant(), meta("other", "no room")));
-    let head = restored(&head);
+    let head = snapshot_and_restore(&head);
     let found = head.exemplars(&tenant(), &[equal("n", "0")], TimeRange::new(0, 2500));
     assert_eq!(found.iter().flat_map(|s| &s.exemplars).map(|e| e.t).collect::<Vec<_>>(), [2000]);
     assert_eq!(head.metadata(&tenant(), Some("m")).len(), 2);
@@ -491,19 +499,19 @@ fn exemplars_and_metadata_are_bounded_and_survive_restores() {
 }
 
 /// A head with every kind of data.
-fn full() -> Head {
+fn head_with_all_data_kinds() -> Head {
     let mut head = Head::new(HeadOptions { exemplars: 2, metadata_metrics: 2 }, 0);
     for n in 0..3 {
-        let id = create(&mut head, &tenant(), &series_label(n));
+        let id = create(&mut head, &tenant(), &numbered_labels(n));
         for t in 0..20 {
-            head.append_float(id, t * 15_000, (t * t) as f64, if n == 0 { 1 } else { 0 }, LIMIT);
+            head.append_float(id, t * 15_000, (t * t) as f64, if n == 0 { 1 } else { 0 }, OOO_LIMIT_MS);
         }
         // Out of order.
-        head.append_float(id, 7_500, 0.5, 0, LIMIT);
+        head.append_float(id, 7_500, 0.5, 0, OOO_LIMIT_MS);
     }
     let id = create(&mut head, &tenant(), &labels(&[("__name__", "h")]));
     for n in 1..5u32 {
-        head.append_histogram(id, i64::from(n) * 15_000, Arc::new(simple_histogram(n)), 0, LIMIT);
+        head.append_histogram(id, i64::from(n) * 15_000, Arc::new(simple_histogram(n)), 0, OOO_LIMIT_MS);
     }
     head.append_exemplar(id, &ExemplarRow { t: 9, v: 0.5, labels: labels(&[("trace_id", "abc")]) });
     let row = MetadataRow { metric: "h".into(), kind: MetricType::Histogram, help: "one".into(), unit: "s".into() };
@@ -517,17 +525,17 @@ fn all_rows(head: &Head) -> Vec<Vec<(i64, u64, bool, i64)>> {
 
 #[test]
 fn reads_snapshots_and_parts_of_the_previous_release() {
-    let head = full();
+    let head = head_with_all_data_kinds();
     let mut snapshot = Vec::new();
     head.snapshot().write(&mut snapshot).unwrap();
-    let back = Head::restore(&mut &golden("head_snapshot_1.bin", &snapshot)[..], 0).unwrap();
-    back.check_invariants();
-    assert_eq!(all_rows(&back), all_rows(&head));
-    let cut = HeadReader::new(&mut &head, &tenant())
+    let restored_head = Head::restore(&mut &golden("head_snapshot_1.bin", &snapshot)[..], 0).unwrap();
+    restored_head.check_invariants();
+    assert_eq!(all_rows(&restored_head), all_rows(&head));
+    let part = HeadReader::new(&mut &head, &tenant())
         .part(HeadPartKind::Samples, &[], TimeRange::all(), |_| Ok::<_, ()>(()))
         .unwrap();
-    let pieces: Vec<u8> = cut.into_frames().flat_map(|piece| piece.unwrap()).collect();
+    let frames: Vec<u8> = part.into_frames().flat_map(|frame| frame.unwrap()).collect();
     let mut reader = PartReader::default();
-    reader.read(&golden("head_part_1.bin", &pieces)).unwrap();
+    reader.read(&golden("head_part_1.bin", &frames)).unwrap();
     assert_eq!(all_rows(&reader.finish().unwrap()), all_rows(&head));
 }

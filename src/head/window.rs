@@ -73,7 +73,7 @@ impl HeadWindows {
         self.next.iter().map(|(w, g)| (*w, *g))
     }
 
-    pub(super) fn restored(mut list: Vec<WindowInfo>, next: BTreeMap<i32, u32>) -> Self {
+    pub(super) fn from_snapshot(mut list: Vec<WindowInfo>, next: BTreeMap<i32, u32>) -> Self {
         list.sort_by_key(|w| (w.start, w.generation));
         Self { list, last_used: 0, next }
     }
@@ -81,12 +81,13 @@ impl HeadWindows {
     /// Whether the list satisfies the module's invariants.
     pub(super) fn is_ordered(&self) -> bool {
         let key = |w: &WindowInfo| (w.start, w.generation);
-        let ascends = self.list.is_sorted_by(|a, b| key(a) < key(b));
+        let is_ascending = self.list.is_sorted_by(|a, b| key(a) < key(b));
         // All generations of a window except the newest must be closed.
-        let closed = self.list.windows(2).all(|w| w[0].start != w[1].start || w[0].state == WindowState::Closed);
+        let older_are_closed =
+            self.list.windows(2).all(|w| w[0].start != w[1].start || w[0].state == WindowState::Closed);
         let has_valid_generation =
             |w: &WindowInfo| window_of(w.start).is_some_and(|n| self.next.get(&n) > Some(&w.generation));
-        ascends && closed && self.list.iter().all(has_valid_generation)
+        is_ascending && older_are_closed && self.list.iter().all(has_valid_generation)
     }
 
     /// Whether a sample for this window can be accepted: the window is open, or the limit allows opening it.
@@ -120,8 +121,8 @@ impl HeadWindows {
     pub(super) fn generation(&self, number: i32) -> u32 {
         let start = start_of(number);
         let at = self.list.partition_point(|w| w.start < start);
-        let mut same = self.list[at..].iter().take_while(|w| w.start == start);
-        let open = same.find(|w| w.state == WindowState::Open);
+        let mut generations = self.list[at..].iter().take_while(|w| w.start == start);
+        let open = generations.find(|w| w.state == WindowState::Open);
         open.map_or_else(|| self.next.get(&number).copied().unwrap_or(0), |w| w.generation)
     }
 
@@ -131,7 +132,7 @@ impl HeadWindows {
         let generation = self.generation(number);
         let at = self.list.partition_point(|w| (w.start, w.generation) < (start, generation));
         if self.list.get(at).is_none_or(|w| (w.start, w.generation) != (start, generation)) {
-            let fresh = WindowInfo {
+            let new_window = WindowInfo {
                 start,
                 generation,
                 state: WindowState::Open,
@@ -140,7 +141,7 @@ impl HeadWindows {
                 samples: 0,
                 bytes: 0,
             };
-            self.list.insert(at, fresh);
+            self.list.insert(at, new_window);
             self.next.insert(number, generation + 1);
         }
         self.last_used = at;

@@ -18,32 +18,32 @@ use crate::model::time::{WINDOW_MS, format_duration_ms, window_start};
 use crate::model::{Batch, Labels, TenantId};
 
 /// The minimum allowed lateness, regardless of the tenant's out-of-order window, because senders lag and restart.
-const LIVE_MS: i64 = 3_600_000;
-/// Older samples bypass the heads and go directly into the tenant's table.
-const HISTORY_MS: i64 = 12 * WINDOW_MS;
+const MIN_LATENESS_MS: i64 = 3_600_000;
+/// Samples older than this bypass the heads and go directly into the tenant's table.
+const HISTORY_AGE_MS: i64 = 12 * WINDOW_MS;
 /// Extra lateness that shard leaders allow, because they check later than the receiving node and by another clock.
-const SLACK_MS: i64 = 5_000;
+const LEADER_SLACK_MS: i64 = 5_000;
 /// Covers the time needed to store locally computed samples, and small clock differences.
-const MARGIN_MS: i64 = 60_000;
+const COMPUTED_MARGIN_MS: i64 = 60_000;
 
 /// How far behind the newest sample of its tenant a sample may be, milliseconds.
 pub(crate) fn max_lateness_ms(limits: &Limits) -> i64 {
-    (limits.out_of_order_time_window.as_millis() as i64).max(LIVE_MS)
+    (limits.out_of_order_time_window.as_millis() as i64).max(MIN_LATENESS_MS)
 }
 
 /// The lateness that shard leaders accept, milliseconds.
 pub(crate) fn leader_max_lateness_ms(limits: &Limits) -> i64 {
-    max_lateness_ms(limits).saturating_add(SLACK_MS)
+    max_lateness_ms(limits).saturating_add(LEADER_SLACK_MS)
 }
 
 /// The oldest live timestamp. Live samples are neither late nor history, so they need no lookup of stored data.
 pub(crate) fn live_from(now: i64, limits: &Limits) -> i64 {
-    now.saturating_sub(max_lateness_ms(limits)).max(window_start(now - HISTORY_MS))
+    now.saturating_sub(max_lateness_ms(limits)).max(window_start(now - HISTORY_AGE_MS))
 }
 
 /// A lower bound on the timestamps that enter heads, milliseconds. It holds even if `now` is a few hours stale.
 pub(crate) fn oldest_in_heads(now: i64) -> i64 {
-    window_start(now - HISTORY_MS) - 2 * WINDOW_MS
+    window_start(now - HISTORY_AGE_MS) - 2 * WINDOW_MS
 }
 
 impl Ingest {
@@ -61,7 +61,7 @@ impl Ingest {
         if newest.is_some_and(|newest| newest > now) && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
-        let mut cutoff = window_start(now - HISTORY_MS);
+        let mut cutoff = window_start(now - HISTORY_AGE_MS);
         match newest.map(|newest| newest.min(now)) {
             Some(newest) if self.is_newest_from_self_monitoring(tenant, newest.saturating_sub(max_lateness)) => {
                 cutoff = cutoff.max(newest.saturating_sub(max_lateness))
@@ -114,10 +114,10 @@ impl Ingest {
         Ok(WriteOutcome { samples, histograms, exemplars, ..WriteOutcome::default() })
     }
 
-    /// Stores query results, which are never rejected as late. Results too old for the heads go into the tenant's
-    /// table.
+    /// Stores locally computed samples (rule results), which are never rejected as late. Samples too old for the heads
+    /// go into the tenant's table.
     pub async fn store_computed(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
-        let cutoff = live_from(self.clock.now_ms(), &self.config.limits_of(tenant)) + MARGIN_MS;
+        let cutoff = live_from(self.clock.now_ms(), &self.config.limits_of(tenant)) + COMPUTED_MARGIN_MS;
         let (history, mut live) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
         let mut outcome = match history.series.is_empty() {
             true => WriteOutcome::default(),

@@ -27,8 +27,8 @@ impl Ingest {
         newest.is_some_and(|newest| batch.times().any(|t| t <= newest))
     }
 
-    /// Returns the samples that are not stored yet, and the outcome of the others. `None` leaves the entire batch to
-    /// the heads.
+    /// Returns the samples that are not stored yet, and the outcome of the others. Returns `None` if none is known to
+    /// be stored; the caller then writes the entire batch.
     pub(super) async fn without_flushed(&self, tenant: &TenantId, batch: &Batch) -> Option<(Batch, WriteOutcome)> {
         let newest = self.stored.get()?.newest_in_table(tenant)?;
         let old = batch.part(|t| t <= newest);

@@ -92,7 +92,7 @@ pub enum IngestError {
     ClockNotCompared,
     /// The local clock is probably wrong and would cause valid samples to be rejected.
     #[error(
-        "the samples of {senders} senders are {seconds} s ahead of this machine's clock, which is probably wrong: set it"
+        "the samples of {senders} senders are {seconds} s ahead of this machine's clock, which is probably wrong: correct it"
     )]
     ClockSkewed {
         /// How many senders agree.

@@ -16,7 +16,7 @@ use prometheus_client::registry::{Registry, Unit};
 /// Why an attempt to deliver a shard's rows has to be retried.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RetryReason {
-    /// Another replica leads, or none.
+    /// The replica is not the leader.
     NotLeader,
     /// The replica cannot accept rows now.
     Unavailable,
@@ -171,10 +171,10 @@ impl Metrics {
     }
 
     /// Counts a flushed window.
-    pub fn flushed(&self, samples: u64, bytes: u64, took: Duration) {
+    pub fn record_flush(&self, samples: u64, bytes: u64, duration: Duration) {
         self.flushes.inc();
         self.flushed_samples.inc_by(samples);
         self.flushed_bytes.inc_by(bytes);
-        self.flush_seconds.observe(took.as_secs_f64());
+        self.flush_seconds.observe(duration.as_secs_f64());
     }
 }

@@ -45,7 +45,8 @@ pub enum Reason {
     MaxSeriesPerUser,
     /// The shard is at its window limit and must flush first.
     TooManyWindows,
-    /// Out of order within its series and outside the out-of-order window. Applies only to windows under an hour.
+    /// Out of order within its series and outside the out-of-order window. Applies only if
+    /// `limits.out_of_order_time_window` is under an hour.
     SampleOutOfOrder,
     /// A new series while the heads are at their memory limit.
     HeadFull,
@@ -98,7 +99,7 @@ impl Reason {
     }
 
     /// The reason with this name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|reason| reason.as_str() == name)
     }
 
@@ -285,7 +286,7 @@ impl Metrics {
         m
     }
 
-    /// Only tenants that have stored something are named in labels, because clients can invent any number of names.
+    /// Whether this process has counted a stored sample or exemplar of the tenant.
     fn has_stored(&self, tenant: &TenantId) -> bool {
         let label = TenantLabel { tenant: tenant.as_str().to_owned() };
         [&self.written, &self.histograms, &self.exemplars].iter().any(|family| family.get(&label).is_some())
@@ -328,14 +329,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reasons_index_their_counts() {
+    fn all_reasons_are_listed_in_discriminant_order() {
         for (i, reason) in Reason::ALL.into_iter().enumerate() {
             assert_eq!(reason as usize, i);
         }
     }
 
     #[test]
-    fn text_names_counts_and_the_first_example() {
+    fn display_lists_counts_and_the_first_example() {
         let mut r = Rejections::default();
         assert_eq!(r.kind(), None);
         r.add(Reason::TooFarInFuture, 2, || "up at 17".into());
@@ -368,18 +369,18 @@ mod tests {
     fn tenants_that_never_stored_anything_share_one_series() {
         let mut registry = Registry::default();
         let metrics = Metrics::register(&mut registry);
-        let refused = |samples| {
+        let with_rejection = |samples| {
             let mut outcome = WriteOutcome { samples, ..WriteOutcome::default() };
             outcome.rejected.add(Reason::LabelInvalid, 1, String::new);
             outcome
         };
         for n in 0..100 {
-            metrics.record(&TenantId::new(&format!("made-up-{n}")).unwrap(), &refused(0), || false);
+            metrics.record(&TenantId::new(&format!("made-up-{n}")).unwrap(), &with_rejection(0), || false);
         }
         let team = TenantId::new("team").unwrap();
-        metrics.record(&team, &refused(1), || false);
-        metrics.record(&team, &refused(0), || false);
-        metrics.record(&TenantId::new("restarted").unwrap(), &refused(0), || true);
+        metrics.record(&team, &with_rejection(1), || false);
+        metrics.record(&team, &with_rejection(0), || false);
+        metrics.record(&TenantId::new("restarted").unwrap(), &with_rejection(0), || true);
         let text = text_of(&registry);
         let mut lines: Vec<&str> = text.lines().filter(|line| line.starts_with("rejected_samples_total{")).collect();
         lines.sort_unstable();

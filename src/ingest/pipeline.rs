@@ -87,8 +87,8 @@ impl Ingest {
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
         let (started_at, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
-        let count_limited = |_: &IngestError| self.outcomes.record_rate_limited(tenant);
-        self.rates.admit_request(tenant, &limits).inspect_err(count_limited)?;
+        let record_rate_limited = |_: &IngestError| self.outcomes.record_rate_limited(tenant);
+        self.rates.admit_request(tenant, &limits).inspect_err(record_rate_limited)?;
         // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
         let decompressed_len = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
         permit.grow(decompressed_len.saturating_mul(2))?;
@@ -104,7 +104,7 @@ impl Ingest {
         };
         // Count by series: the samples of dropped series are still in the batch.
         let sample_count = decoder.batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
-        self.rates.admit_samples(tenant, &limits, sample_count).inspect_err(count_limited)?;
+        self.rates.admit_samples(tenant, &limits, sample_count).inspect_err(record_rate_limited)?;
         let mut outcome = self.store(tenant, &mut decoder.batch, rejected).await?;
         // Report dropped HA samples as written, so that their sender sees no error.
         outcome.samples += dropped.samples;
@@ -133,7 +133,7 @@ impl Ingest {
         match self.senders.skew(self.clock.monotonic()) {
             Some(skew) => Err(skew_error(skew)),
             None => {
-                self.senders.report(sender, ahead_ms, self.clock.monotonic());
+                self.senders.warn_too_new(sender, ahead_ms, self.clock.monotonic());
                 Ok(())
             }
         }

@@ -28,7 +28,7 @@ pub struct StoredValues(pub HashMap<u64, Columns>);
 /// How a sample compares with the stored value at its timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StoredMatch {
-    Nothing,
+    NotStored,
     SameValue,
     OtherValue,
 }
@@ -49,17 +49,17 @@ impl StoredValues {
     fn compare(&self, hash: u64, t: i64, is_same: impl Fn(&Columns, usize) -> bool) -> StoredMatch {
         let stored = self.0.get(&hash).and_then(|columns| Some((columns, columns.timestamps.binary_search(&t).ok()?)));
         match stored {
-            None => StoredMatch::Nothing,
+            None => StoredMatch::NotStored,
             Some((columns, at)) if is_same(columns, at) => StoredMatch::SameValue,
             Some(_) => StoredMatch::OtherValue,
         }
     }
 
-    fn part(&self, samples: &Batch, keep: impl Fn(StoredMatch) -> bool, exemplars: bool) -> Batch {
+    fn part(&self, samples: &Batch, keep: impl Fn(StoredMatch) -> bool, keep_exemplars: bool) -> Batch {
         samples.part_of(
             |row, float| keep(self.float(row.hash, float)),
             |row, histogram| keep(self.histogram(row.hash, histogram)),
-            |_, _| exemplars,
+            |_, _| keep_exemplars,
         )
     }
 
@@ -75,6 +75,6 @@ impl StoredValues {
 
     /// The samples whose timestamp is not stored, plus all exemplars.
     pub fn without_stored_timestamps(&self, samples: &Batch) -> Batch {
-        self.part(samples, |stored| stored == StoredMatch::Nothing, true)
+        self.part(samples, |stored| stored == StoredMatch::NotStored, true)
     }
 }

@@ -144,9 +144,9 @@ impl ClusterAdmin<'_> {
                 format_nodes(removed_nodes)
             )));
         }
-        let (others, reason) =
+        let (is_other_node, reason) =
             (|node: &Node| !removed_nodes.contains(&node.id), "cannot abandon shards that another node may hold");
-        self.check_reachable(&others, reason).await?;
+        self.check_reachable(&is_other_node, reason).await?;
         // Drain the nodes, so that they also get no replicas of shards that other nodes create meanwhile.
         for node in removed_nodes {
             self.propose(Command::SetNodeStatus(*node, NodeStatus::Draining)).await?;
@@ -160,7 +160,7 @@ impl ClusterAdmin<'_> {
             unresponsive.retain(|group| still_unreachable.contains(group));
         }
         // Another node may have failed meanwhile.
-        self.check_reachable(&others, reason).await?;
+        self.check_reachable(&is_other_node, reason).await?;
         let state = self.meta.views.current();
         let newest = state.shard_map;
         // A shard that is moving entirely onto the removed nodes is lost too.
@@ -214,14 +214,14 @@ impl ClusterAdmin<'_> {
         self.propose(Command::Reshard { epoch, shards }).await
     }
 
-    /// Fails unless all `needed` nodes respond, except those marked as lost. A new shard, for example, never accepts
+    /// Fails unless all `is_needed` nodes respond, except those marked as lost. A new shard, for example, never accepts
     /// writes if a majority of its initial members never starts.
-    async fn check_reachable(&self, needed: &(dyn Fn(&Node) -> bool + Sync), reason: &str) -> Result<(), Error> {
+    async fn check_reachable(&self, is_needed: &(dyn Fn(&Node) -> bool + Sync), reason: &str) -> Result<(), Error> {
         let state = self.meta.views.current();
         let deadline = self.meta.clock.monotonic() + PROBE_TIMEOUT;
         loop {
             let reachable = self.meta.reachable_nodes().await;
-            let is_missing = |node: &&Node| needed(node) && !node.is_lost() && !reachable.contains(&node.id);
+            let is_missing = |node: &&Node| is_needed(node) && !node.is_lost() && !reachable.contains(&node.id);
             let missing: Vec<&str> = state.nodes.values().filter(is_missing).map(|node| node.name.as_str()).collect();
             if missing.is_empty() {
                 return Ok(());
@@ -229,7 +229,7 @@ impl ClusterAdmin<'_> {
             if self.meta.clock.monotonic() >= deadline {
                 let names = missing.join(", ");
                 return Err(conflict(format!(
-                    "{reason}, and these do not answer: {names}. Wait for them, or remove them"
+                    "{reason}, and these nodes do not answer: {names}. Wait for them, or remove them"
                 )));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -269,11 +269,11 @@ impl NodeDependence {
         let count = |predicate: &dyn Fn(&Members) -> bool| {
             members.iter().flatten().filter(|members| predicate(members)).count()
         };
-        let is_remaining = |on: &&NodeId| !nodes.contains(on) && reachable.contains(on);
+        let is_remaining = |node: &&NodeId| !nodes.contains(node) && reachable.contains(node);
         Self {
             // Count voters only: a node's meta learner is removed along with the node.
-            groups: count(&|group| group.voters.values().any(|on| nodes.contains(on))),
-            sole_copy: count(&|group| group.voters.values().all(|on| nodes.contains(on))),
+            groups: count(&|group| group.voters.values().any(|node| nodes.contains(node))),
+            sole_copy: count(&|group| group.voters.values().all(|node| nodes.contains(node))),
             without_majority: count(&|group| {
                 group.voters.values().filter(is_remaining).count() * 2 <= group.voters.len()
             }),
@@ -325,9 +325,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_removed_only_if_its_groups_can_do_without_it() {
+    fn node_is_removed_only_if_no_group_depends_on_it() {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<BTreeSet<_>>();
-        // Voters of a group (none: it does not respond), reachable nodes, force, the objection to removing node 1.
+        // Columns: the group's voters (empty if it does not respond), reachable nodes, force, expected objection.
         for (voters, reachable, force, expected) in [
             (&[2, 3, 4][..], &[2, 3, 4][..], false, None),
             (&[1, 2, 3], &[1, 2, 3], false, Some("1 groups still have replicas")),

@@ -38,7 +38,7 @@ impl MetaBarrier {
     /// meta is unavailable.
     pub async fn catch_up(&self, statuses: &ReplicaStatuses) -> bool {
         let Some(group) = self.group() else { return false };
-        let reason = match tokio::time::timeout(BARRIER_TIMEOUT, group.read_index_by(statuses)).await {
+        let reason = match tokio::time::timeout(BARRIER_TIMEOUT, group.read_index_from(statuses)).await {
             Ok(Ok(_)) => return true,
             Ok(Err(e)) => e.to_string(),
             Err(_) => "timed out".to_owned(),
@@ -71,16 +71,16 @@ mod tests {
         let host = Host::open(options, disk, Arc::clone(&clock), Arc::new(SeededRng::new(3)), metrics).await.unwrap();
         let (machine, views) = meta::MetaMachine::new();
         let group = host.start_group(META, Box::new(machine), Bootstrap::SingleVoter).await.unwrap();
-        let recent = MetaBarrier::new(Client { group, views, peers: Peers::default(), clock });
-        let none = ReplicaStatuses::default();
-        assert!(recent.catch_up(&none).await);
+        let barrier = MetaBarrier::new(Client { group, views, peers: Peers::default(), clock });
+        let no_statuses = ReplicaStatuses::default();
+        assert!(barrier.catch_up(&no_statuses).await);
         let before = read_indexes.get();
 
         host.shutdown().await;
-        assert!(!recent.catch_up(&none).await && !recent.catch_up(&none).await);
+        assert!(!barrier.catch_up(&no_statuses).await && !barrier.catch_up(&no_statuses).await);
         assert_eq!(read_indexes.get(), before + 1, "the second read skipped meta");
-        *recent.retry_at.lock() = Duration::ZERO;
-        assert!(!recent.catch_up(&none).await);
+        *barrier.retry_at.lock() = Duration::ZERO;
+        assert!(!barrier.catch_up(&no_statuses).await);
         assert_eq!(read_indexes.get(), before + 2);
     }
 }

@@ -85,7 +85,11 @@ impl Placement {
 
     /// The replica on a node, voting or not.
     pub fn replica_on(&self, node: NodeId) -> Option<ReplicaId> {
-        self.replicas.iter().chain(&self.learners).find(|(_, on)| **on == node).map(|(replica, _)| *replica)
+        self.replicas
+            .iter()
+            .chain(&self.learners)
+            .find(|(_, replica_node)| **replica_node == node)
+            .map(|(replica, _)| *replica)
     }
 
     /// The nodes of the voters.
@@ -95,19 +99,19 @@ impl Placement {
 
     /// Removes a node's replicas.
     pub(super) fn remove_node(&mut self, node: NodeId) {
-        self.replicas.retain(|_, on| *on != node);
-        self.learners.retain(|_, on| *on != node);
+        self.replicas.retain(|_, replica_node| *replica_node != node);
+        self.learners.retain(|_, replica_node| *replica_node != node);
         self.preferred = self.preferred.filter(|replica| self.replicas.contains_key(replica));
     }
 
     /// Describes why the placement is invalid, if it is.
     pub(super) fn validation_error(&self, group: GroupId) -> Option<&'static str> {
-        let all = self.replicas.len() + self.learners.len();
+        let replica_count = self.replicas.len() + self.learners.len();
         let nodes: BTreeSet<NodeId> = self.replicas.values().chain(self.learners.values()).copied().collect();
         if self.replicas.is_empty() {
             return Some("has no replica");
         }
-        if nodes.len() < all || self.learners.keys().any(|replica| self.replicas.contains_key(replica)) {
+        if nodes.len() < replica_count || self.learners.keys().any(|replica| self.replicas.contains_key(replica)) {
             return Some("has two replicas on one node or one replica on two");
         }
         if self.preferred.is_some_and(|replica| !self.replicas.contains_key(&replica)) {

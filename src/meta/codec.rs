@@ -51,7 +51,7 @@ impl FieldWriter {
 
     /// Writes 0 for `None`, otherwise the number plus one.
     pub(crate) fn optional(&mut self, n: Option<u64>) -> &mut Self {
-        // Versions and sequences count from 0 by ones: u64::MAX is never reached.
+        // Versions and sequences start at 0 and increase by one, so they never reach u64::MAX.
         self.number(n.map_or(0, |n| n.saturating_add(1)))
     }
 

@@ -158,8 +158,8 @@ pub struct Commit {
     pub timestamp_ms: i64,
     /// When the upload of the oldest file began, by the same clock.
     pub uploaded_ms: i64,
-    /// The columns the files were written with, and the table's rules. A commit with rules is only proposed once every
-    /// node can apply it, see [`super::upgrade`].
+    /// The columns the files were written with, and the table's rules for other Delta tools. A commit with rules is
+    /// proposed only once every node can apply it, see [`super::upgrade`].
     pub schema: TableSchema,
     /// At most one element per tenant.
     pub tables: Vec<TableCommit>,
@@ -169,7 +169,7 @@ pub struct Commit {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableCommit {
     pub tenant: TenantId,
-    /// The rendered lines of the log, see [`actions::commit_lines`].
+    /// The rendered lines of the Delta log entry, see [`actions::commit_lines`].
     pub lines: Bytes,
 }
 

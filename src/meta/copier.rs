@@ -64,7 +64,7 @@ pub struct Copier {
 impl Copier {
     /// Copies until the state machine is gone or the future is dropped, which is safe at any point.
     pub async fn run(mut self) {
-        let mut wait = self.backoff.0;
+        let mut delay = self.backoff.0;
         let mut caught_up_at = self.clock.monotonic();
         loop {
             let state = self.views.current();
@@ -81,16 +81,17 @@ impl Copier {
                 continue;
             }
             if state.backlog().0 > 0 {
-                match self.round(&state).await {
-                    true => wait = self.backoff.0,
+                match self.copy_pending(&state).await {
+                    true => delay = self.backoff.0,
                     false => {
                         self.report_backlog(caught_up_at);
-                        tokio::time::sleep(wait).await;
-                        // One table that cannot be copied must not hold up the others.
-                        let copied =
+                        tokio::time::sleep(delay).await;
+                        // Back off only without progress, so that one blocked table does not delay the others.
+                        let sum_of_copied_versions =
                             |state: &State| state.tables.values().filter_map(|table| table.copied).sum::<u64>();
-                        let made_progress = copied(&self.views.current()) > copied(&state);
-                        wait = if made_progress { self.backoff.0 } else { (wait * 2).min(self.backoff.1) };
+                        let made_progress =
+                            sum_of_copied_versions(&self.views.current()) > sum_of_copied_versions(&state);
+                        delay = if made_progress { self.backoff.0 } else { (delay * 2).min(self.backoff.1) };
                         continue;
                     }
                 }
@@ -104,7 +105,7 @@ impl Copier {
     }
 
     /// Tries once to copy everything pending in `state`. Returns whether all of it was copied and recorded in meta.
-    pub async fn round(&self, state: &State) -> bool {
+    pub async fn copy_pending(&self, state: &State) -> bool {
         let pending_tables = state.tables.iter().filter(|(_, table)| !table.pending.is_empty());
         let work: Vec<_> = pending_tables.map(|(tenant, table)| (tenant.clone(), table.clone())).collect();
         let tables = work.len();
@@ -116,11 +117,11 @@ impl Copier {
             .buffer_unordered(TABLES_IN_FLIGHT)
             .collect()
             .await;
-        let complete = copies.iter().filter(|(_, _, complete)| *complete).count() == tables;
+        let is_complete = copies.iter().filter(|(_, _, is_complete)| *is_complete).count() == tables;
         let copied: Vec<_> =
             copies.into_iter().filter_map(|(tenant, last_copied, _)| Some((tenant, last_copied?))).collect();
         if copied.is_empty() {
-            return complete;
+            return is_complete;
         }
         let entry = Command::Copied(copied.clone()).encode();
         match (self.propose)(entry).await.map(|reply| MetaReply::decode(&reply)) {
@@ -130,7 +131,7 @@ impl Copier {
                 return false;
             }
             Err(e) => {
-                // Not the leader any more, or shutting down: the next leader finds the copies done.
+                // This node lost leadership or is shutting down. The next leader finds the versions already copied.
                 tracing::debug!(error = %e, "copied table versions could not be recorded in meta");
                 return false;
             }
@@ -141,7 +142,7 @@ impl Copier {
             self.checkpoint_if_due(&table.dir(&tenant), table.copied, last_copied).await;
         };
         stream::iter(copied).for_each_concurrent(TABLES_IN_FLIGHT, write_checkpoint).await;
-        complete
+        is_complete
     }
 
     /// Upgrades the next batch of tables to the newest schema. Returns whether this created versions to copy.
@@ -194,13 +195,13 @@ impl Copier {
     }
 
     /// Writes a checkpoint when the versions copied passed a multiple of [`checkpoint::VERSION_INTERVAL`].
-    async fn checkpoint_if_due(&self, dir: &TableDir, before: Option<u64>, last_copied: u64) {
-        let at = last_copied / checkpoint::VERSION_INTERVAL * checkpoint::VERSION_INTERVAL;
-        if at == 0 || before >= Some(at) {
+    async fn checkpoint_if_due(&self, dir: &TableDir, previously_copied: Option<u64>, last_copied: u64) {
+        let due_version = last_copied / checkpoint::VERSION_INTERVAL * checkpoint::VERSION_INTERVAL;
+        if due_version == 0 || previously_copied >= Some(due_version) {
             return;
         }
         let written = async {
-            let snapshot = self.tables.at_exact(dir, at).await?;
+            let snapshot = self.tables.at_exact(dir, due_version).await?;
             // A checkpoint would lose the record of which files another tool removed.
             match snapshot.foreign() {
                 Some(_) => Ok(false),
@@ -212,7 +213,7 @@ impl Copier {
                 self.store_metrics.checkpoints_written.inc_by(u64::from(written));
             }
             // Checkpoints only speed up reads; retry at the next multiple.
-            Err(e) => tracing::warn!(table = %dir, version = at, error = %e, "checkpoint not written"),
+            Err(e) => tracing::warn!(table = %dir, version = due_version, error = %e, "checkpoint not written"),
         }
     }
 

@@ -168,16 +168,16 @@ mod tests {
     #[test]
     fn leases_are_lost_after_a_long_renewal_gap() {
         let (mut tracker, secs) = (LeaseTracker::default(), Duration::from_secs);
-        let first = tracker.renewed(secs(100), secs(100));
-        assert_eq!([105, 119].map(|at| tracker.renewed(secs(at), secs(at))), [first, first]);
-        assert_ne!(tracker.renewed(secs(134), secs(134)), first, "another node may have taken it in between");
+        let initial_lapses = tracker.renewed(secs(100), secs(100));
+        assert_eq!([105, 119].map(|at| tracker.renewed(secs(at), secs(at))), [initial_lapses, initial_lapses]);
+        assert_ne!(tracker.renewed(secs(134), secs(134)), initial_lapses, "another node may have taken it in between");
     }
 
     #[test]
     fn a_renewal_that_commits_late_does_not_revive_leases() {
         let (mut tracker, secs) = (LeaseTracker::default(), Duration::from_secs);
-        let first = tracker.renewed(secs(100), secs(100));
-        assert_ne!(tracker.renewed(secs(110), secs(121)), first, "another node may have taken over at 120 s");
+        let initial_lapses = tracker.renewed(secs(100), secs(100));
+        assert_ne!(tracker.renewed(secs(110), secs(121)), initial_lapses, "another node may have taken over at 120 s");
     }
 
     #[test]

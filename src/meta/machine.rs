@@ -26,7 +26,7 @@ const SNAPSHOT_MAX_BYTES: u64 = 1 << 30;
 /// The replicated state behind [`StateMachine`].
 pub struct MetaMachine {
     state: Arc<State>,
-    publish: watch::Sender<Arc<State>>,
+    publisher: watch::Sender<Arc<State>>,
 }
 
 /// A handle to the newest state this node has applied.
@@ -37,8 +37,8 @@ impl MetaMachine {
     /// Creates an empty state machine and a handle to its published state.
     pub fn new() -> (Self, Views) {
         let state = Arc::new(State::default());
-        let (publish, views) = watch::channel(state.clone());
-        (Self { state, publish }, Views(views))
+        let (publisher, views) = watch::channel(state.clone());
+        (Self { state, publisher }, Views(views))
     }
 }
 
@@ -59,16 +59,17 @@ impl Views {
     }
 
     /// Waits until this version of a tenant's table is known here; `None` if the machine is gone.
-    pub async fn table_at(&mut self, tenant: &TenantId, version: u64) -> Option<Arc<State>> {
-        let known = |state: &Arc<State>| state.tables.get(tenant).is_some_and(|table| table.version >= Some(version));
-        self.0.wait_for(known).await.ok().map(|state| state.clone())
+    pub async fn wait_for_table(&mut self, tenant: &TenantId, version: u64) -> Option<Arc<State>> {
+        let has_version =
+            |state: &Arc<State>| state.tables.get(tenant).is_some_and(|table| table.version >= Some(version));
+        self.0.wait_for(has_version).await.ok().map(|state| state.clone())
     }
 }
 
 impl StateMachine for MetaMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
-        // The state is shared with readers, so this clones it. That is cheap: tables are shared, and entries arrive by
-        // the minute, not per sample.
+        // The state is shared with readers, so this clones it. That is cheap: tables are shared, and entries are
+        // infrequent.
         let state = Arc::make_mut(&mut self.state);
         state.applied = index;
         let reply = match Command::decode(entry) {
@@ -78,7 +79,7 @@ impl StateMachine for MetaMachine {
             }
             Err(e) => MetaReply::Refused(Refusal::Invalid(e.to_string())),
         };
-        self.publish.send_replace(self.state.clone());
+        self.publisher.send_replace(self.state.clone());
         reply.encode()
     }
 
@@ -93,7 +94,7 @@ impl StateMachine for MetaMachine {
         let state = snapshot::decode(bytes.into())
             .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, format!("restore meta from a snapshot: {e}")))?;
         self.state = Arc::new(state);
-        self.publish.send_replace(self.state.clone());
+        self.publisher.send_replace(self.state.clone());
         Ok(())
     }
 }

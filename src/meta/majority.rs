@@ -57,9 +57,9 @@ mod tests {
     use crate::raft::ReplicaId;
 
     /// Builds a state from the nodes of each shard; node `n` is named `n<n>`.
-    fn state(placed: &[&[u64]]) -> State {
+    fn state(shard_nodes: &[&[u64]]) -> State {
         let mut state = State::default();
-        for (shard, nodes) in (0..).zip(placed) {
+        for (shard, nodes) in (0..).zip(shard_nodes) {
             let replicas = nodes.iter().map(|n| (ReplicaId(*n), NodeId(*n))).collect();
             let group = shard_group(Epoch(1), ShardId(shard));
             state.groups.insert(group, Placement { replicas, ..Placement::default() });
@@ -71,20 +71,20 @@ mod tests {
         state
     }
 
-    fn describe(placed: &[&[u64]], reachable: &[u64]) -> Option<String> {
-        let (state, reachable) = (state(placed), reachable.iter().copied().map(NodeId).collect());
+    fn describe(shard_nodes: &[&[u64]], reachable: &[u64]) -> Option<String> {
+        let (state, reachable) = (state(shard_nodes), reachable.iter().copied().map(NodeId).collect());
         state.describe_quorum_loss(&state.without_majority(&reachable), &reachable)
     }
 
     #[test]
-    fn a_shard_without_a_majority_is_named_with_the_nodes_that_do_not_answer() {
-        let placed: [&[u64]; 3] = [&[1, 2, 4], &[1, 2, 3], &[2, 3, 4]];
-        assert_eq!(describe(&placed, &[1, 2, 3, 4]), None);
-        assert_eq!(describe(&placed, &[1, 2, 4]), None, "two of three are enough");
+    fn quorum_loss_names_shards_and_unreachable_nodes() {
+        let shard_nodes: [&[u64]; 3] = [&[1, 2, 4], &[1, 2, 3], &[2, 3, 4]];
+        assert_eq!(describe(&shard_nodes, &[1, 2, 3, 4]), None);
+        assert_eq!(describe(&shard_nodes, &[1, 2, 4]), None, "two of three are enough");
         let one = "shard 1: no majority of its replicas answers (n2, n3 do not)";
-        assert_eq!(describe(&placed[..2], &[1, 4]).as_deref(), Some(one));
+        assert_eq!(describe(&shard_nodes[..2], &[1, 4]).as_deref(), Some(one));
         let all = "shard 0 and 2 more: no majority of their replicas answers (n2, n3, n4 do not)";
-        assert_eq!(describe(&placed, &[1]).as_deref(), Some(all));
+        assert_eq!(describe(&shard_nodes, &[1]).as_deref(), Some(all));
         let even = "shard 0: no majority of its replicas answers (n2 does not)";
         assert_eq!(describe(&[&[1, 2]], &[1]).as_deref(), Some(even), "one of two is no majority");
     }

@@ -29,7 +29,7 @@ pub(crate) enum MembershipStep {
 /// learner is replaced instead, because its node may never have started it and the leader would wait for ever.
 pub(crate) fn attainable(desired: &Placement, members: &Members) -> Placement {
     let existing_voter = |node: &NodeId| {
-        let is_on_node = |(_, at): &(&ReplicaId, &NodeId)| *at == node;
+        let is_on_node = |(_, voter_node): &(&ReplicaId, &NodeId)| *voter_node == node;
         members.voters.iter().find(is_on_node).map(|(replica, _)| *replica)
     };
     let resolve = |(replica, node): (&ReplicaId, &NodeId)| (existing_voter(node).unwrap_or(*replica), *node);

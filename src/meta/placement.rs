@@ -63,11 +63,11 @@ pub(crate) fn place_epoch(
     plan.shards += shards as usize;
     for group in (0..shards).map(|shard| shard_group(epoch, ShardId(shard))) {
         let chosen = plan.choose(group, &BTreeSet::new(), plan.replication, true);
-        plan.change(group, &chosen);
+        plan.set_voters(group, &chosen);
     }
     plan.balance_leaders(usize::MAX);
-    let new = plan.changes.into_iter().filter(|(group, _)| !state.groups.contains_key(group));
-    new.map(|(_, placement)| placement).collect()
+    let new_shards = plan.changes.into_iter().filter(|(group, _)| !state.groups.contains_key(group));
+    new_shards.map(|(_, placement)| placement).collect()
 }
 
 /// Returns the initial placement of the alerting group; `None` if no node is usable.
@@ -78,7 +78,7 @@ pub(crate) fn place_alerting(
 ) -> Option<Placement> {
     let mut plan = PlacementPlan::new(state, live, new_replica_id);
     let chosen = plan.choose(GroupId::ALERTING, &BTreeSet::new(), META_VOTERS, false);
-    plan.change(GroupId::ALERTING, &chosen);
+    plan.set_voters(GroupId::ALERTING, &chosen);
     plan.changes.remove(&GroupId::ALERTING).filter(|placement| !placement.replicas.is_empty())
 }
 
@@ -196,7 +196,7 @@ impl<'a> PlacementPlan<'a> {
             let before = self.placement(group).voting_nodes();
             let chosen = self.choose(group, &before, self.replication, true);
             if chosen != before {
-                self.change(group, &chosen);
+                self.set_voters(group, &chosen);
             }
         }
     }
@@ -213,7 +213,7 @@ impl<'a> PlacementPlan<'a> {
             let mut chosen = self.placement(group).voting_nodes();
             chosen.remove(&from);
             chosen.insert(to);
-            self.change(group, &chosen);
+            self.set_voters(group, &chosen);
         }
     }
 
@@ -255,22 +255,22 @@ impl<'a> PlacementPlan<'a> {
         let (mut chosen, others): (BTreeSet<_>, BTreeSet<_>) =
             current.iter().partition(|n| self.usable.contains_key(n));
         // An unreachable node may return, so it keeps its replica unless another node can take it.
-        let active = |n: &Node| n.status == NodeStatus::Active && !n.is_lost();
-        let active = |node: &NodeId| self.state.nodes.get(node).is_some_and(active);
-        let mut unavailable: Vec<NodeId> = others.into_iter().filter(active).collect();
-        let wanted = round_down_to_odd(max_voters.min(self.usable.len() + unavailable.len()));
+        let is_active = |n: &Node| n.status == NodeStatus::Active && !n.is_lost();
+        let is_active = |node: &NodeId| self.state.nodes.get(node).is_some_and(is_active);
+        let mut unavailable: Vec<NodeId> = others.into_iter().filter(is_active).collect();
+        let voter_count = round_down_to_odd(max_voters.min(self.usable.len() + unavailable.len()));
         // Never remove a healthy replica because another node lost its disk.
         let has_lost = current.iter().any(|node| self.state.nodes.get(node).is_some_and(Node::is_lost));
-        if wanted == 0 || (has_lost && wanted < chosen.len()) {
+        if voter_count == 0 || (has_lost && voter_count < chosen.len()) {
             return current.clone();
         }
-        while chosen.len() < wanted {
+        while chosen.len() < voter_count {
             match self.best_node(group, &chosen, weigh_by_load).or_else(|| unavailable.pop()) {
                 Some(node) => chosen.insert(node),
                 None => break,
             };
         }
-        while chosen.len() > wanted {
+        while chosen.len() > voter_count {
             let Some(worst_node) = self.worst_node(group, &chosen, weigh_by_load) else { break };
             chosen.remove(&worst_node);
         }
@@ -287,8 +287,8 @@ impl<'a> PlacementPlan<'a> {
         let rank = |node: NodeId| {
             (zones.get(self.zone(node)).copied().unwrap_or_default(), self.distance(group, node, weigh_by_load))
         };
-        let free = self.usable.keys().copied().filter(|node| !chosen.contains(node));
-        free.min_by(|a, b| {
+        let candidates = self.usable.keys().copied().filter(|node| !chosen.contains(node));
+        candidates.min_by(|a, b| {
             let (a, b) = (rank(*a), rank(*b));
             a.0.cmp(&b.0).then(a.1.total_cmp(&b.1))
         })
@@ -349,14 +349,14 @@ impl<'a> PlacementPlan<'a> {
         let mut key = [0; 16];
         key[..8].copy_from_slice(&group.0.to_le_bytes());
         key[8..].copy_from_slice(&node.0.to_le_bytes());
-        // 53 bits, above 0 and below 1.
-        let unit = ((xxh3_64(&key) >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
+        // A uniform value in the open interval (0, 1), from the top 53 bits of the hash.
+        let uniform = ((xxh3_64(&key) >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
         let capacity = if weigh_by_load { self.share().saturating_sub(self.load(node)) as f64 } else { 1.0 };
-        -unit.ln() / capacity.max(0.001)
+        -uniform.ln() / capacity.max(0.001)
     }
 
     /// Plans a group's voters on `nodes`; existing replicas keep their ids.
-    fn change(&mut self, group: GroupId, nodes: &BTreeSet<NodeId>) {
+    fn set_voters(&mut self, group: GroupId, nodes: &BTreeSet<NodeId>) {
         let before = self.placement(group).clone();
         let mut after = before.clone();
         after.replicas.retain(|_, node| nodes.contains(node));

@@ -54,19 +54,21 @@ mod tests {
 
     #[test]
     fn nothing_expires_for_a_day_after_a_clock_has_jumped() {
-        let new = RecordedTime::after(None, 0, false);
-        assert!(new.is_trusted(DAY) && !new.is_trusted(3 * DAY) && !new.is_due(1000) && new.is_due(DAY));
+        let initial = RecordedTime::after(None, 0, false);
+        assert!(
+            initial.is_trusted(DAY) && !initial.is_trusted(3 * DAY) && !initial.is_due(1000) && initial.is_due(DAY)
+        );
         let year = 365 * DAY;
-        let jumped = RecordedTime::after(Some(new), year, true);
-        assert_eq!([0, DAY - 1, DAY].map(|later| jumped.is_trusted(year + later)), [false, false, true]);
-        let ran = RecordedTime::after(Some(jumped), year + DAY, true);
-        assert!(ran.is_trusted(year + DAY));
-        let set_right = RecordedTime::after(Some(ran), 5 * DAY, true);
-        assert!(!set_right.is_trusted(5 * DAY) && set_right.is_trusted(6 * DAY));
+        let after_jump = RecordedTime::after(Some(initial), year, true);
+        assert_eq!([0, DAY - 1, DAY].map(|later| after_jump.is_trusted(year + later)), [false, false, true]);
+        let a_day_later = RecordedTime::after(Some(after_jump), year + DAY, true);
+        assert!(a_day_later.is_trusted(year + DAY));
+        let after_correction = RecordedTime::after(Some(a_day_later), 5 * DAY, true);
+        assert!(!after_correction.is_trusted(5 * DAY) && after_correction.is_trusted(6 * DAY));
     }
 
     #[test]
-    fn a_cluster_that_has_data_and_never_noted_the_time_waits_too() {
+    fn first_record_counts_as_a_jump_if_the_cluster_has_data() {
         let first = RecordedTime::after(None, 5, true);
         assert_eq!([first.is_trusted(6), first.is_trusted(5 + DAY)], [false, true]);
     }

@@ -37,7 +37,7 @@ use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir};
 
-/// Maximum time from a file's upload to its commit; the orphan collector waits longer.
+/// Maximum time from a file's upload to its commit; the sweep waits longer before it deletes an orphan.
 pub(crate) const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
 /// Maximum size of one table's pending versions. Flushes upload before they commit, so this is reached only if the
 /// bucket accepts data files but no log entries, or another tool wrote into the table's log.
@@ -254,12 +254,12 @@ impl State {
 
     /// Rejects a commit whose proposer assumed the old directory encoding for a table that uses the new one.
     fn check_directories(&self, commit: &Commit) -> Result<(), Refusal> {
-        let is_elsewhere = |tenant: &TenantId| {
+        let has_new_directory = |tenant: &TenantId| {
             let table = self.tables.get(tenant).filter(|table| table.version.is_some());
             table.is_some_and(|table| table.dir(tenant) != TableDir::new(tenant, DirEncoding::Percent))
         };
         let mut tenants = commit.tables.iter().map(|change| &change.tenant);
-        match tenants.find(|tenant| commit.schema.rules.is_none() && is_elsewhere(tenant)) {
+        match tenants.find(|tenant| commit.schema.rules.is_none() && has_new_directory(tenant)) {
             Some(tenant) => {
                 let reason = format!("the table of tenant {tenant} is in another directory: upload its files again");
                 Err(Refusal::Conflict(reason))
@@ -272,8 +272,9 @@ impl State {
     fn repeat(&self, commit: &Commit, last: u64) -> Result<Committed, Refusal> {
         let version = |table: &TableCommit| {
             let transaction = self.tables.get(&table.tenant).and_then(|t| t.transactions.get(&commit.app));
-            let matching = transaction
-                .filter(|d| d.sequence == commit.sequence || (d.sequence > commit.sequence && commit.sequence < last));
+            let matching = transaction.filter(|txn| {
+                txn.sequence == commit.sequence || (txn.sequence > commit.sequence && commit.sequence < last)
+            });
             match matching {
                 Some(transaction) => Ok((table.tenant.clone(), transaction.version)),
                 None => Err(Refusal::NotARepeat(table.tenant.to_string())),
@@ -314,7 +315,7 @@ impl State {
         for (tenant, version) in copies {
             let Some(table) = self.tables.get_mut(tenant) else { continue };
             if table.copied >= Some(*version) {
-                continue; // a repeat
+                continue; // already recorded
             }
             let table = Arc::make_mut(table);
             while table.copied < Some(*version) {

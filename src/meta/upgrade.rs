@@ -88,7 +88,7 @@ mod tests {
         TableSchema { version, json: "{}".into(), rules: (version > 1).then(TableRules::read_only) }
     }
 
-    /// A cluster over `tables` tables of the first release.
+    /// A cluster with `tables` restored tables that have the first release's schema.
     fn cluster(tables: usize) -> State {
         let restored = |n| RestoredTable {
             tenant: TenantId::new(&format!("t{n:04}")).unwrap(),
@@ -98,7 +98,7 @@ mod tests {
             transactions: Vec::new(),
         };
         let mut state = State::default();
-        let answer = state.apply(Command::Init(Init {
+        let reply = state.apply(Command::Init(Init {
             cluster: ClusterId(uuid::Uuid::from_u128(7)),
             node: Node { id: NodeId(1), name: "one".into(), ..Node::default() },
             bucket: "memory://".into(),
@@ -108,7 +108,7 @@ mod tests {
             epoch: Epoch(1),
             tables: (0..tables).map(restored).collect(),
         }));
-        assert_eq!(answer, MetaReply::Done);
+        assert_eq!(reply, MetaReply::Done);
         state
     }
 
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn every_table_is_brought_to_the_newest_schema_once() {
+    fn every_table_is_upgraded_exactly_once() {
         let mut state = cluster(TABLES_PER_COMMIT + 7);
         assert_eq!(next_commit(&state, &schema(1), 5), None);
         let mut upgraded = Vec::new();
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_that_waits_for_the_bucket_is_left_for_later() {
+    fn table_with_pending_versions_is_skipped() {
         let mut state = cluster(2);
         let mut commit = Commit::new("s".into(), 1, 5, 5, schema(1));
         commit.table(TenantId::new("t0000").unwrap(), &[], &[]);

@@ -273,14 +273,14 @@ mod tests {
         let parts = batch.parts(20);
         assert!(parts.iter().all(|part| part.weight() <= 20), "{parts:?}");
         let rows = |batch: &Batch| -> Vec<(String, i64, char)> {
-            let of = |row: &SeriesRow| {
+            let rows_of_series = |row: &SeriesRow| {
                 let floats = batch.samples_of(row).iter().map(|float| (float.t, 'f'));
-                let histograms = batch.histograms_of(row).iter().map(|one| (one.t, 'h'));
-                let exemplars = batch.exemplars_of(row).iter().map(|one| (one.t, 'e'));
+                let histograms = batch.histograms_of(row).iter().map(|entry| (entry.t, 'h'));
+                let exemplars = batch.exemplars_of(row).iter().map(|entry| (entry.t, 'e'));
                 let all = floats.chain(histograms).chain(exemplars);
                 all.map(|(t, kind)| (batch.labels_of(row).to_owned(), t, kind)).collect::<Vec<_>>()
             };
-            batch.series.iter().flat_map(of).collect()
+            batch.series.iter().flat_map(rows_of_series).collect()
         };
         assert_eq!(parts.iter().flat_map(rows).collect::<Vec<_>>(), rows(&batch));
     }

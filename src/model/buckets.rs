@@ -51,11 +51,11 @@ pub fn exponential_bound(index: i32, schema: i32) -> f64 {
     }
     // Multiplying the fractional power by a power of two is exact, so schemas agree on their shared bounds.
     let steps = 1 << schema;
-    let doublings = power_of_two(i64::from(index.div_euclid(steps)));
+    let power = power_of_two(i64::from(index.div_euclid(steps)));
     match index.rem_euclid(steps) {
-        0 => doublings,
-        part if schema <= MAX_SCHEMA => 2.0 * FRACTIONS[(part << (MAX_SCHEMA - schema)) as usize] * doublings,
-        part => (f64::from(part) / f64::from(steps)).exp2() * doublings,
+        0 => power,
+        step if schema <= MAX_SCHEMA => 2.0 * FRACTIONS[(step << (MAX_SCHEMA - schema)) as usize] * power,
+        step => (f64::from(step) / f64::from(steps)).exp2() * power,
     }
 }
 
@@ -188,8 +188,8 @@ mod tests {
             negative: vec![4.0, 5.0],
             ..Histogram::default()
         };
-        let down: Vec<_> = reversed(&h.positive_spans, &h.positive).collect();
-        assert_eq!(down, [(2, 3.0), (0, 2.0)]);
+        let descending: Vec<_> = reversed(&h.positive_spans, &h.positive).collect();
+        assert_eq!(descending, [(2, 3.0), (0, 2.0)]);
         let got: Vec<_> = buckets(&h).iter().map(|b| (b.lower, b.upper, b.count)).collect();
         assert_eq!(got, [(-2.0, -1.0, 5.0), (-1.0, -0.5, 4.0), (-0.001, 0.001, 1.0), (0.5, 1.0, 2.0), (2.0, 4.0, 3.0)]);
     }

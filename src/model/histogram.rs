@@ -24,7 +24,7 @@ pub enum ResetHint {
 }
 
 impl ResetHint {
-    /// Converts the number used on the wire and in chunks. Unrecognised numbers become [`ResetHint::Unknown`].
+    /// Converts the number used on the wire and in blocks. Unrecognised numbers become [`ResetHint::Unknown`].
     pub fn from_u8(n: u8) -> Self {
         match n {
             1 => Self::Reset,

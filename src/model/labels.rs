@@ -426,10 +426,10 @@ mod tests {
 
     #[test]
     fn orders_label_by_label() {
-        let of = |p: &[(&str, &str)]| Labels::from_pairs(p.iter().copied());
-        assert!(of(&[("a", "1")]) < of(&[("a", "1"), ("b", "1")]));
-        assert!(of(&[("a", "10")]) < of(&[("a", "9")]));
-        assert!(of(&[("a", "zzzz")]) < of(&[("b", "")].map(|_| ("b", "1"))));
+        let labels = |p: &[(&str, &str)]| Labels::from_pairs(p.iter().copied());
+        assert!(labels(&[("a", "1")]) < labels(&[("a", "1"), ("b", "1")]));
+        assert!(labels(&[("a", "10")]) < labels(&[("a", "9")]));
+        assert!(labels(&[("a", "zzzz")]) < labels(&[("b", "")].map(|_| ("b", "1"))));
     }
 
     #[test]

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_are_anchored_and_cross_lines() {
+    fn patterns_are_anchored_and_dot_matches_newline() {
         let m = |op, v: &str| Matcher::new("a", op, v).unwrap();
         assert!(m(MatchOp::Regex, "b.*").matches("b\nc"));
         assert!(!m(MatchOp::Regex, "b").matches("abc"));
@@ -194,8 +194,8 @@ mod tests {
         assert!(m(MatchOp::Regex, "a|bc").matches("bc"));
         assert!(m(MatchOp::NotRegex, "a|b").matches(""));
         assert!(m(MatchOp::Regex, "a||b").matches_empty());
-        let refused = Matcher::new("a", MatchOp::Regex, "(").unwrap_err();
-        assert_eq!(refused, "error parsing regexp: missing closing ): `(`");
+        let error = Matcher::new("a", MatchOp::Regex, "(").unwrap_err();
+        assert_eq!(error, "error parsing regexp: missing closing ): `(`");
     }
 
     #[test]
@@ -209,8 +209,8 @@ mod tests {
     #[test]
     fn a_cancelled_pattern_stops_matching() {
         let stop = Arc::new(AtomicBool::new(false));
-        let seen = Arc::clone(&stop);
-        let is_cancelled: CancelCheck = Arc::new(move || seen.load(Ordering::Relaxed));
+        let flag = Arc::clone(&stop);
+        let is_cancelled: CancelCheck = Arc::new(move || flag.load(Ordering::Relaxed));
         let m = Matcher::new("a", MatchOp::Regex, "(b.)*c").unwrap().until(&is_cancelled);
         assert!(m.matches("bxc"));
         stop.store(true, Ordering::Relaxed);
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_values_are_known_without_a_scan() {
+    fn literals_and_match_all_patterns_are_detected() {
         let m = |op, v: &str| Matcher::new("a", op, v).unwrap();
         assert_eq!(m(MatchOp::Regex, "(b|a)c?").literals(), Some(vec!["a", "ac", "b", "bc"]));
         assert_eq!(m(MatchOp::NotRegex, "a|b").literals(), None);

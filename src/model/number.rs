@@ -122,9 +122,9 @@ fn parse_hexadecimal(text: &str) -> Option<f64> {
             exponent += 4;
         }
     }
-    let half = |exponent: i64| 2f64.powi((exponent / 2) as i32);
+    let half_power = |exponent: i64| 2f64.powi((exponent / 2) as i32);
     let digits = whole.len() + fraction.len();
-    (digits > 0).then(|| bits as f64 * half(exponent) * half(exponent + exponent % 2))
+    (digits > 0).then(|| bits as f64 * half_power(exponent) * half_power(exponent + exponent % 2))
 }
 
 fn special_value_name(v: f64) -> Option<&'static str> {
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn writes_floats_as_go_does() {
-        // value, %g, 'f' -1, JSON, %.2g
+        // The value, then its `format_g`, `format_f`, `format_json` and two-digit `format_g_precision`.
         let rows: [(f64, &str, &str, &str, &str); 14] = [
             (0., "0", "0", "0", "0"),
             (-0., "-0", "-0", "-0", "-0"),
@@ -171,15 +171,18 @@ mod tests {
             (-2.5e-300, "-2.5e-300", &format!("-0.{}25", "0".repeat(299)), "-2.5e-300", "-2.5e-300"),
             (f64::INFINITY, "+Inf", "+Inf", "+Inf", "+Inf"),
         ];
-        for (v, g, f, json, two) in rows {
-            assert_eq!((&*format_g(v), &*format_f(v), &*format_json(v), &*format_g_precision(v, 2)), (g, f, json, two));
+        for (v, g, f, json, two_digits) in rows {
+            assert_eq!(
+                (&*format_g(v), &*format_f(v), &*format_json(v), &*format_g_precision(v, 2)),
+                (g, f, json, two_digits)
+            );
         }
         assert_eq!(format_g(f64::NAN), "NaN");
         assert_eq!(format_f(f64::NEG_INFINITY), "-Inf");
     }
 
     #[test]
-    fn ties_of_the_shortest_decimals_go_to_the_even_digit() {
+    fn shortest_decimal_ties_round_to_even() {
         // 5^25/10^16 and half of it lie midway between two decimals that both round-trip (Go's `ryuFtoaShortest`).
         let (v, half) = (29.802_322_387_695_313, 14.901_161_193_847_656);
         assert_eq!((format_f(v), format_f(-v)), ("29.802322387695312".into(), "-29.802322387695312".into()));
@@ -208,10 +211,10 @@ mod tests {
         ] {
             assert_eq!(parse_float(text), Some(v), "{text}");
         }
-        for wrong in
+        for invalid in
             ["", "-", "--1", "+-1", "1_", "_1", "1__0", "1_.5", "0x1", "0xp1", "0x1p", "1e400", "NaN", "Inf", " 1"]
         {
-            assert_eq!(parse_float(wrong), None, "{wrong}");
+            assert_eq!(parse_float(invalid), None, "{invalid}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! *Not here:* computing the windows of a query (`promql::plan`), skipping samples (`block`).
 //!
-//! A dashboard over a month uses five minutes of every hour. Reading only those samples takes half the time.
+//! A typical dashboard over a month uses only five minutes of every hour. Skipping the rest halves the query time.
 
 use std::ops::Range;
 
@@ -129,14 +129,14 @@ mod tests {
         assert_eq!(newest.runs(&[5, 10, 30, 50, 51]).first(), Some(&(3..4)));
         assert_eq!(newest.runs(&[5, 10, 30, 50, 51]).len(), 1);
         assert!(!SampleSelection::from(range).is_newest_only());
-        let with = |change: fn(&mut ReadWindows)| {
+        let is_newest_only_after = |change: fn(&mut ReadWindows)| {
             let mut selection = newest;
             selection.windows.iter_mut().for_each(change);
             selection.is_newest_only()
         };
-        assert!(!with(|w| w.newest = false));
-        assert!(!with(|w| w.end -= 1), "the next window has a newest sample, too");
-        assert!(!with(|w| w.length -= 1));
+        assert!(!is_newest_only_after(|w| w.newest = false));
+        assert!(!is_newest_only_after(|w| w.end -= 1), "the next window has a newest sample, too");
+        assert!(!is_newest_only_after(|w| w.length -= 1));
     }
 
     #[test]
@@ -160,8 +160,8 @@ mod tests {
             let all: Vec<i64> = timestamps.into_iter().collect();
             let kept = selected(ReadWindows { end, every, length, newest }, &all);
             for end in (0..).map(|n| end + n * every).take_while(|end| *end < 2500) {
-                let window = |of: &[i64]| -> Vec<i64> {
-                    of.iter().copied().filter(|t| *t > end - length && *t <= end).collect()
+                let window = |samples: &[i64]| -> Vec<i64> {
+                    samples.iter().copied().filter(|t| *t > end - length && *t <= end).collect()
                 };
                 let (want, found) = (window(&all), window(&kept));
                 if newest {

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn grids_include_the_end_only_when_hit() {
+    fn grid_includes_its_end_only_if_it_falls_on_a_step() {
         assert_eq!(StepGrid { start: 0, end: 10, step: 4 }.iter().collect::<Vec<_>>(), [0, 4, 8]);
         assert_eq!(StepGrid::instant(7).iter().collect::<Vec<_>>(), [7]);
     }

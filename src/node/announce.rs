@@ -45,14 +45,14 @@ pub(super) struct Announcer {
 impl Announcer {
     /// Runs until dropped.
     pub(super) async fn run(self) {
-        let reason = self.refusal().await;
+        let reason = self.announce_until_rejected().await;
         // Only this task sets the cell.
         let _ = self.rejection_reason.set(reason);
         std::future::pending().await
     }
 
     /// Keeps meta's record of this node current. Returns the reason if the node must exit.
-    async fn refusal(&self) -> String {
+    async fn announce_until_rejected(&self) -> String {
         let mut views = self.meta.views.clone();
         if !views.current().has_node(self.me.node()) {
             // A node that has just joined appears in its own view shortly.
@@ -71,8 +71,8 @@ impl Announcer {
                 Ok(true) => {
                     has_announced = true;
                     tracing::info!(address = self.address, "announced this node's address");
-                    if let Some(other) = self.cluster_mismatch(&state).await {
-                        return other;
+                    if let Some(mismatch) = self.cluster_mismatch(&state).await {
+                        return mismatch;
                     }
                 }
                 Ok(false) => {}
@@ -132,16 +132,16 @@ impl Announcer {
     /// Announces under the old name, because another node has the new one. Returns whether that was recorded.
     async fn announce_with_old_name(&self, join: JoinDetails) -> bool {
         let state = self.meta.views.current();
-        let Some(known) = state.nodes.get(&join.node) else { return false };
-        let join = JoinDetails { name: known.name.clone(), ..join };
+        let Some(record) = state.nodes.get(&join.node) else { return false };
+        let join = JoinDetails { name: record.name.clone(), ..join };
         matches!(self.meta.propose(Command::Join(join)).await, Ok(MetaReply::Joined { .. }))
     }
 
     /// Announces through other nodes. If the leader has only this node's old address, this node cannot discover it.
     async fn announce_via_peers(&self, state: &State) -> Result<bool, String> {
-        let known = state.nodes.values().filter(|node| node.id != self.me.node() && !node.grpc.is_empty());
-        let known = known.map(|node| node.grpc.clone()).chain(self.others());
-        match joining::announce(&self.meta.peers, known, &self.request()).await {
+        let addresses = state.nodes.values().filter(|node| node.id != self.me.node() && !node.grpc.is_empty());
+        let addresses = addresses.map(|node| node.grpc.clone()).chain(self.others());
+        match joining::announce(&self.meta.peers, addresses, &self.request()).await {
             Some(Err(refusal)) if refusal.cluster == self.me.cluster => Err(refusal.reason),
             // A different cluster may now use one of this cluster's old addresses.
             Some(Err(refusal)) => {
@@ -159,12 +159,12 @@ impl Announcer {
             return None;
         }
         let refusal = joining::announce(&self.meta.peers, self.others().into_iter(), &self.request()).await?.err()?;
-        let (mine, join) = (&self.me.cluster, &self.config.join);
-        let is_other = !refusal.cluster.is_empty() && refusal.cluster != *mine;
-        is_other.then(|| {
-            let theirs = refusal.cluster;
+        let (own_cluster, join) = (&self.me.cluster, &self.config.join);
+        let is_other_cluster = !refusal.cluster.is_empty() && refusal.cluster != *own_cluster;
+        is_other_cluster.then(|| {
+            let other_cluster = refusal.cluster;
             format!(
-                "setting join: {join} belong to cluster {theirs}, but this node is alone in cluster {mine}. \
+                "setting join: {join} belong to cluster {other_cluster}, but this node is alone in cluster {own_cluster}. \
                  To keep it separate, remove them from the setting. {REJOIN_HINT}"
             )
         })

@@ -77,11 +77,11 @@ pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me
             true => metrics.encode(Exposition::OpenMetrics),
             false => metrics.encode_for(&tenant),
         };
-        let read = text
+        let result = text
             .map_err(|e| e.to_string())
             .map(|text| format!("# TYPE up gauge\nup 1\n{text}"))
             .and_then(|text| exposition::read(&text, now, &tenant, &target, &mut batch));
-        if let Err(e) = read {
+        if let Err(e) = result {
             tracing::warn!(error = e, "this node's own metrics cannot be read");
             continue;
         }
@@ -133,10 +133,10 @@ impl Sweeper {
     /// Sweeps every table periodically.
     pub(crate) async fn run(self) {
         let interval = self.config.store.gc_interval;
-        let (mut wait, mut was_owned) = (interval.min(FIRST_SWEEP_DELAY), false);
+        let (mut delay, mut was_owned) = (interval.min(FIRST_SWEEP_DELAY), false);
         loop {
-            tokio::time::sleep(wait).await;
-            wait = interval;
+            tokio::time::sleep(delay).await;
+            delay = interval;
             // One sweeper per cluster is enough.
             if !self.meta.group.is_leader() {
                 continue;

@@ -69,14 +69,14 @@ impl BootstrapBarrier {
         }
         if request.join != self.list {
             let remote_list = request.join.join(",");
-            let text = format!("join lists differ: this node has {local_list}, {node} has {remote_list}");
+            let reason = format!("join lists differ: this node has {local_list}, {node} has {remote_list}");
             tracing::warn!(
                 node,
                 there = remote_list,
                 here = local_list,
                 "setting join differs on another node: cannot create a cluster with it"
             );
-            return text;
+            return reason;
         }
         let mut missing = self.missing.lock();
         if missing.remove(node) {
@@ -118,7 +118,7 @@ pub(super) async fn join_or_await_bootstrap(
         biased;
         joined = joining::join(peers, &join_list.others, request) => joined.map(Some),
         () = barrier.complete.notified() => Ok(None),
-        ended = server => Err(anyhow!("the gRPC server ended while waiting for a cluster: {ended:?}")),
+        result = server => Err(anyhow!("the gRPC server ended while waiting for a cluster: {result:?}")),
     }
 }
 
@@ -138,16 +138,16 @@ mod tests {
     }
 
     #[test]
-    fn only_the_first_node_of_the_list_makes_a_cluster() {
+    fn only_the_first_listed_node_bootstraps() {
         let first = JoinList::parse(LIST, "n0:9095");
         assert!(first.is_first() && first.others == ["n1:9095", "n2:9095"]);
         assert!(!JoinList::parse(LIST, "n1:9095").is_first());
-        assert!(!JoinList::parse(LIST, "n3:9095").is_first(), "a node that is not named only joins");
+        assert!(!JoinList::parse(LIST, "n3:9095").is_first(), "an unlisted node never bootstraps");
         assert!(JoinList::parse(" ,", "n0:9095").is_empty() && !JoinList::parse("", "n0:9095").is_first());
     }
 
     #[test]
-    fn a_cluster_is_made_only_after_every_other_node_asked_with_the_same_list() {
+    fn bootstrap_waits_for_a_join_request_from_every_listed_node() {
         let barrier = BootstrapBarrier::new(&JoinList::parse(LIST, "n0:9095"));
         let response = barrier.handle_join(&join_request("n1:9095", LIST));
         assert!(response.contains("n2:9095") && !response.contains("n1:9095"), "{response}");

@@ -135,8 +135,8 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
     }
 }
 
-/// Whether a cluster member may claim a bucket without an owner, as written by early releases. An empty directory is
-/// never claimed: it may be an unmounted disk, or a local directory with the same path.
+/// Whether a cluster member may claim a bucket without an owner marker (early releases wrote none). An empty directory
+/// is never claimed: it may be an unmounted disk, or a local directory with the same path.
 pub(super) fn may_claim(bucket: &Bucket) -> bool {
     let Some(dir) = bucket.directory() else { return true };
     // The node that bootstrapped the cluster ran a write probe there.

@@ -58,8 +58,8 @@ impl ClockSynchroniser {
             self.metrics.offset.set(offset_ms as f64 / 1000.0);
             wrong_count = if offset_ms.abs() > CLOCK_TOLERANCE_MS { wrong_count + 1 } else { 0 };
             if wrong_count == WARN_AFTER_COMPARISONS {
-                let what = "the clock of this machine is wrong: this node will lead no shard until it is corrected";
-                tracing::warn!(ahead_seconds = offset_ms / 1000, "{what}");
+                let message = "the clock of this machine is wrong: this node will lead no shard until it is corrected";
+                tracing::warn!(ahead_seconds = offset_ms / 1000, "{message}");
             }
             tokio::time::sleep(COMPARE_INTERVALS[usize::from(self.clock.is_synchronised())]).await;
         }
@@ -84,8 +84,8 @@ impl ClockSynchroniser {
 }
 
 /// Clamps the previous estimate to the possible range.
-fn clamp_estimate(before: Option<[i64; 2]>, [earliest, latest]: [i64; 2]) -> [i64; 2] {
-    before.unwrap_or([earliest, latest]).map(|offset| offset.clamp(earliest, latest))
+fn clamp_estimate(previous: Option<[i64; 2]>, [earliest, latest]: [i64; 2]) -> [i64; 2] {
+    previous.unwrap_or([earliest, latest]).map(|offset| offset.clamp(earliest, latest))
 }
 
 /// Bounds the median of `nodes` clocks, given the available readings. Returns `None` without a majority.
@@ -104,7 +104,7 @@ mod tests {
     use crate::env::clock::ManualClock;
 
     #[test]
-    fn one_wrong_clock_of_three_moves_nothing() {
+    fn the_median_ignores_a_minority_of_wrong_clocks() {
         let hour = 3_600_000;
         assert_eq!(median_bounds(vec![8 * hour, 5, 0], 3), Some([5, 5]));
         assert_eq!(median_bounds(vec![-8 * hour, 5, 0], 3), Some([0, 0]));
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_jumps_does_not_move_the_time_of_the_cluster() {
+    fn cluster_time_is_monotonic_time_plus_the_offsets() {
         let machine = Arc::new(ManualClock::at(1_000_000));
         let clock = ClusterClock::new(machine.clone());
         assert!(!clock.is_synchronised());

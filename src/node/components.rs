@@ -252,12 +252,12 @@ impl Components {
 
     /// Waits until the local groups have applied all acknowledged entries. Skips leaderless groups after a timeout.
     pub(crate) async fn catch_up(&self) {
-        let all = async {
+        let all_caught_up = async {
             // Meta goes first, because it lists the groups.
             wait_caught_up(&self.meta.group).await;
             join_all(self.groups().iter().map(wait_caught_up)).await
         };
-        if tokio::time::timeout(CATCH_UP_TIMEOUT, all).await.is_ok() {
+        if tokio::time::timeout(CATCH_UP_TIMEOUT, all_caught_up).await.is_ok() {
             return;
         }
         tracing::warn!("some groups are behind or have no leader yet");
@@ -293,7 +293,7 @@ impl Components {
         self.host.groups().into_iter().filter(|group| state.has_group(group.id())).collect()
     }
 
-    pub(crate) fn about(&self) -> ProcessInfo {
+    pub(crate) fn process_info(&self) -> ProcessInfo {
         ProcessInfo {
             node_name: self.config.node_name.clone(),
             directory: std::env::current_dir().map_or_else(|_| String::new(), |dir| dir.display().to_string()),
@@ -302,7 +302,7 @@ impl Components {
     }
 
     /// How long windows wait for late samples. Later samples form a late generation, and their day is compacted again.
-    /// The cap stops one tenant that may be a year late from delaying all flushes.
+    /// The cap stops one tenant with a long `out_of_order_time_window` from delaying all flushes.
     pub(super) fn out_of_order_ms(&self) -> i64 {
         let window_ms = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
         let all = self.config.overrides.values().map(window_ms);
@@ -363,7 +363,7 @@ impl Components {
             clock: Arc::clone(&self.clock),
             send: series_quota::peer_quota_sender(self.meta.peers.clone()),
             coordinators: Mutex::default(),
-            // Seeded from the clock, so numbers keep increasing across restarts.
+            // Seeded from the clock, so sequence numbers keep increasing across restarts.
             sequence: AtomicU64::new(self.clock.machine_ms().max(0).unsigned_abs() << 20),
         };
         Ingest {
@@ -412,14 +412,14 @@ impl Components {
 
     pub(crate) fn queries(&self, shards: Shards, heads: HeadServer, store: Arc<dyn ObjectStore>) -> Queries {
         let config = &self.config.query;
-        let readers = self.config.store.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
-        let node = Arc::clone(heads.budget());
+        let reader_cache_bytes = self.config.store.cache_memory_bytes.0 / READER_CACHE_DIVISOR;
+        let node_budget = Arc::clone(heads.budget());
         let querier = Querier {
             shards,
             tables: Arc::clone(&self.tables),
             meta: self.meta.views.clone(),
             meta_barrier: Some(meta::MetaBarrier::new(self.meta.clone())),
-            blocks: BlockReaders::new(store, readers as usize),
+            blocks: BlockReaders::new(store, reader_cache_bytes as usize),
             config: self.config.clone(),
             remote: RemoteHeads::new(read_head_rpc(self.meta.peers.clone(), heads), Arc::clone(&self.clock))
                 .with_quorum_check(self.meta.clone()),
@@ -441,7 +441,7 @@ impl Components {
             features: config.features,
             results_cache_bytes: usize::try_from(config.results_cache_bytes.0).unwrap_or(usize::MAX),
         };
-        Queries::new(Arc::new(querier), node, options, Arc::clone(&self.clock), self.metrics.query.clone())
+        Queries::new(Arc::new(querier), node_budget, options, Arc::clone(&self.clock), self.metrics.query.clone())
     }
 }
 

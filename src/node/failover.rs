@@ -55,15 +55,15 @@ impl Failover {
     /// Fails over from hung nodes, which accept connections but do not respond.
     async fn watch_hung_nodes(&self) {
         let (probes, mut failed_over) = (self.peers.probes(), BTreeMap::<NodeId, Duration>::new());
-        let mut last = self.clock.monotonic();
+        let mut last_check = self.clock.monotonic();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let now = self.clock.monotonic();
-            let was_paused = now.saturating_sub(std::mem::replace(&mut last, now)) > CHECK_INTERVAL * 4;
+            let was_paused = now.saturating_sub(std::mem::replace(&mut last_check, now)) > CHECK_INTERVAL * 4;
             if was_paused {
                 // This node itself was paused, so wait for fresh probe results.
                 tokio::time::sleep(HANG_RANGE[0] * 2).await;
-                last = self.clock.monotonic();
+                last_check = self.clock.monotonic();
                 continue;
             }
             failed_over.retain(|_, at| now.saturating_sub(*at) < FAILOVER_COOLDOWN);
@@ -82,7 +82,7 @@ impl Failover {
         loop {
             self.peers.wait_for_disconnect().await;
             let nodes: Vec<NodeId> = self.views.current().nodes.keys().copied().collect();
-            let unresponsive = nodes.into_iter().filter(|node| *node != self.me && !self.peers.has_contact(*node));
+            let unresponsive = nodes.into_iter().filter(|node| *node != self.me && !self.peers.is_connected_to(*node));
             join_all(unresponsive.map(|node| self.take_over_if_dead(node))).await;
         }
     }
@@ -95,7 +95,8 @@ impl Failover {
     }
 
     async fn take_over(&self, node: NodeId) {
-        let leader_on_node = |group: &Group| group.leader().filter(|(_, on)| *on == node).map(|(replica, _)| replica);
+        let leader_on_node =
+            |group: &Group| group.leader().filter(|(_, leader_node)| *leader_node == node).map(|(replica, _)| replica);
         let leaderless: Vec<(Group, ReplicaId)> = self
             .host
             .groups()
@@ -111,10 +112,10 @@ impl Failover {
 
     async fn is_dead(&self, node: NodeId) -> bool {
         let Some(address) = self.peers.address(node) else { return false };
-        for pause in RECONNECT_DELAYS {
+        for delay in RECONNECT_DELAYS {
             match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await {
                 Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused => return true,
-                Ok(Ok(_)) => tokio::time::sleep(pause).await,
+                Ok(Ok(_)) => tokio::time::sleep(delay).await,
                 _ => return false,
             }
         }

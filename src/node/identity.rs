@@ -64,8 +64,8 @@ impl NodeIdentity {
     /// Durably removes the identity from a data directory.
     pub(crate) fn remove(dir: &Path) -> anyhow::Result<()> {
         let path = dir.join(FILE);
-        let removed = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all());
-        removed.with_context(|| format!("remove {}", path.display()))
+        let result = fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all());
+        result.with_context(|| format!("remove {}", path.display()))
     }
 
     /// Durably writes the identity to a data directory.
@@ -93,8 +93,8 @@ mod tests {
         assert_eq!(NodeIdentity::read(dir.path()).unwrap(), None);
         let me = NodeIdentity::new("c".into(), NodeId(3), ReplicaId(u64::MAX), "file:///b".into());
         me.write(dir.path()).unwrap();
-        let read = NodeIdentity::read(dir.path()).unwrap().unwrap();
-        assert_eq!((read.meta_replica().unwrap(), &read), (ReplicaId(u64::MAX), &me));
+        let restored = NodeIdentity::read(dir.path()).unwrap().unwrap();
+        assert_eq!((restored.meta_replica().unwrap(), &restored), (ReplicaId(u64::MAX), &me));
         NodeIdentity::remove(dir.path()).unwrap();
         assert_eq!(NodeIdentity::read(dir.path()).unwrap(), None);
         fs::write(dir.path().join(FILE), "{").unwrap();

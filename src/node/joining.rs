@@ -35,7 +35,7 @@ pub(super) struct JoinedCluster {
 
 /// Tries the addresses in turn until one accepts or rejects the request.
 pub(super) async fn join(peers: &Peers, addresses: &[String], request: &JoinRequest) -> anyhow::Result<JoinedCluster> {
-    let mut wait = RETRY_BACKOFF.0;
+    let mut backoff = RETRY_BACKOFF.0;
     loop {
         for address in addresses {
             match send_request(peers, address, request).await? {
@@ -46,8 +46,8 @@ pub(super) async fn join(peers: &Peers, addresses: &[String], request: &JoinRequ
                 JoinOutcome::Retry(reason) => tracing::info!(address, reason, "cannot join yet"),
             }
         }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(RETRY_BACKOFF.1);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(RETRY_BACKOFF.1);
     }
 }
 
@@ -116,6 +116,6 @@ fn parse_join_reply(reply: JoinReply) -> anyhow::Result<JoinedCluster> {
         bail!("the join response has no node id: does the cluster run a different release?");
     }
     let (node, replica) = (NodeId(reply.node), ReplicaId(reply.meta_replica));
-    let nodes = reply.nodes.into_iter().map(|at| (NodeId(at.node), at.grpc)).collect();
+    let nodes = reply.nodes.into_iter().map(|address| (NodeId(address.node), address.grpc)).collect();
     Ok(JoinedCluster { identity: NodeIdentity::new(reply.cluster, node, replica, reply.bucket), nodes })
 }

@@ -7,7 +7,7 @@
 //! - Replicas wake on any activity in their group, or when the leader's node becomes unreachable.
 //! - Meta never quiesces.
 //!
-//! *Not here:* elections and leases (`raft`).
+//! *Not here:* elections and leader leases (`raft`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ struct ObservedActivity {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum QuiesceAction {
-    Stay,
+    Unchanged,
     Quiesce,
     Wake,
 }
@@ -68,7 +68,7 @@ fn decide(inputs: QuiesceInputs, idle_timeout: Duration) -> QuiesceAction {
         (true, true) if !all_caught_up => QuiesceAction::Wake,
         (false, false) if has_live_leader && idle >= idle_timeout => QuiesceAction::Quiesce,
         (false, true) if all_caught_up && idle >= idle_timeout * 2 => QuiesceAction::Quiesce,
-        _ => QuiesceAction::Stay,
+        _ => QuiesceAction::Unchanged,
     }
 }
 
@@ -82,9 +82,9 @@ impl Quiescer {
             // A single-replica group does not tick anyway.
             let groups: Vec<Group> = groups.into_iter().filter(|group| !group.is_sole_replica()).collect();
             let now = self.clock.monotonic();
-            let alive = |node: NodeId| self.probes.is_alive(node, now, LIVENESS_TIMEOUT);
+            let is_alive = |node: NodeId| self.probes.is_alive(node, now, LIVENESS_TIMEOUT);
             seen.retain(|id, _| self.host.group(*id).is_some());
-            groups.iter().for_each(|group| self.check_group(group, now, &alive, &mut seen));
+            groups.iter().for_each(|group| self.check_group(group, now, &is_alive, &mut seen));
             self.metrics.quiet_groups.set(seen.values().filter(|seen| seen.is_quiesced).count() as i64);
         }
     }
@@ -93,7 +93,7 @@ impl Quiescer {
         &self,
         group: &Group,
         now: Duration,
-        alive: &dyn Fn(NodeId) -> bool,
+        is_alive: &dyn Fn(NodeId) -> bool,
         seen: &mut HashMap<GroupId, ObservedActivity>,
     ) {
         let activity = group.activity();
@@ -116,10 +116,10 @@ impl Quiescer {
             idle: now.saturating_sub(observed.since),
             is_leader,
             all_caught_up: is_leader && group.is_fully_replicated(),
-            has_live_leader: group.leader().is_some_and(|(_, node)| alive(node)),
+            has_live_leader: group.leader().is_some_and(|(_, node)| is_alive(node)),
         };
         let action = decide(inputs, self.idle_timeout);
-        if action != QuiesceAction::Stay {
+        if action != QuiesceAction::Unchanged {
             observed.is_quiesced = action == QuiesceAction::Quiesce;
             observed.since = now;
             group.set_timers_enabled(!observed.is_quiesced);
@@ -131,7 +131,7 @@ impl Quiescer {
 mod tests {
     use super::*;
 
-    const AFTER: Duration = Duration::from_secs(10);
+    const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
     fn follower(is_quiesced: bool, idle: u64, has_live_leader: bool) -> QuiesceAction {
         decide(
@@ -142,7 +142,7 @@ mod tests {
                 all_caught_up: false,
                 has_live_leader,
             },
-            AFTER,
+            IDLE_TIMEOUT,
         )
     }
 
@@ -155,21 +155,30 @@ mod tests {
                 all_caught_up,
                 has_live_leader: false,
             },
-            AFTER,
+            IDLE_TIMEOUT,
         )
     }
 
     #[test]
     fn a_follower_quiesces_before_its_leader() {
-        assert_eq!((follower(false, 9, true), leader(false, 9, true)), (QuiesceAction::Stay, QuiesceAction::Stay));
-        assert_eq!((follower(false, 10, true), leader(false, 10, true)), (QuiesceAction::Quiesce, QuiesceAction::Stay));
-        assert_eq!((follower(true, 20, true), leader(false, 20, true)), (QuiesceAction::Stay, QuiesceAction::Quiesce));
+        assert_eq!(
+            (follower(false, 9, true), leader(false, 9, true)),
+            (QuiesceAction::Unchanged, QuiesceAction::Unchanged)
+        );
+        assert_eq!(
+            (follower(false, 10, true), leader(false, 10, true)),
+            (QuiesceAction::Quiesce, QuiesceAction::Unchanged)
+        );
+        assert_eq!(
+            (follower(true, 20, true), leader(false, 20, true)),
+            (QuiesceAction::Unchanged, QuiesceAction::Quiesce)
+        );
     }
 
     #[test]
     fn a_missing_leader_or_lagging_member_prevents_quiescing() {
-        assert_eq!(follower(false, 99, false), QuiesceAction::Stay);
-        assert_eq!(leader(false, 99, false), QuiesceAction::Stay);
+        assert_eq!(follower(false, 99, false), QuiesceAction::Unchanged);
+        assert_eq!(leader(false, 99, false), QuiesceAction::Unchanged);
     }
 
     #[test]

@@ -96,7 +96,7 @@ impl Reconciler {
     }
 
     /// Reports to meta the new groups whose initial members have all caught up, which allows them to be moved. After
-    /// `replace_after` a majority is enough: it holds the group by then, and a late member joins through the leader.
+    /// `replace_after` a majority is enough: it has the group's log by then, and a late member joins via the leader.
     /// `since` records when this node started leading each unreported group.
     async fn report_bootstrapped(
         &self,
@@ -145,7 +145,7 @@ impl Reconciler {
         unresponsive_for: impl Fn(ReplicaId) -> Option<Duration>,
     ) -> bool {
         let me = self.meta.group.replica();
-        let live = |node: NodeId| {
+        let is_live = |node: NodeId| {
             let other = state.nodes.get(&node).filter(|node| node.meta_replica != Some(me));
             // A node that lost its disk never returns, so it is replaced without waiting.
             let is_unreachable = |node: &meta::Node| {
@@ -160,7 +160,7 @@ impl Reconciler {
         let mut new_replica_id = || ReplicaId(SystemRng.next_u64().max(1));
         if state.protocol_level() >= protocol::ALERTING
             && !state.groups.contains_key(&GroupId::ALERTING)
-            && let Some(placement) = placement::place_alerting(state, &live, &mut new_replica_id)
+            && let Some(placement) = placement::place_alerting(state, &is_live, &mut new_replica_id)
         {
             match self.meta.propose(Command::CreateAlerting(placement)).await {
                 Ok(_) => tracing::info!("created the alerting group"),
@@ -168,13 +168,15 @@ impl Reconciler {
             }
             return true;
         }
-        let changes = placement::plan(state, &live, &mut new_replica_id);
+        let changes = placement::plan(state, &is_live, &mut new_replica_id);
         if changes.is_empty() {
             return false;
         }
         let groups: Vec<u64> = changes.iter().map(|(group, _): &(GroupId, Placement)| group.0).collect();
         match self.meta.propose(Command::Place { changes, based_on: state.applied }).await {
-            Ok(meta::MetaReply::Refused(refusal)) => tracing::info!(%refusal, "placement was changed meanwhile"),
+            Ok(meta::MetaReply::Refused(refusal)) => {
+                tracing::info!(%refusal, "meta refused an outdated placement change")
+            }
             Ok(_) => tracing::info!(?groups, "placement changed"),
             Err(e) => tracing::debug!(error = %e, "placement could not be changed"),
         }
@@ -214,11 +216,11 @@ impl TransferCooldowns {
     /// Returns whether a transfer is allowed now, and records it if so.
     fn try_acquire(&self, group: GroupId, now: Duration) -> bool {
         let mut cooldowns = self.0.lock();
-        let try_acquire = cooldowns.get(&group).is_none_or(|at| now.saturating_sub(*at) >= TRANSFER_COOLDOWN);
-        if try_acquire {
+        let is_allowed = cooldowns.get(&group).is_none_or(|at| now.saturating_sub(*at) >= TRANSFER_COOLDOWN);
+        if is_allowed {
             cooldowns.insert(group, now);
         }
-        try_acquire
+        is_allowed
     }
 }
 
@@ -282,8 +284,8 @@ async fn transfer_leadership(group: &Group, (peers, may_lead): TransferTargets<'
         *replica != group.replica() && caught_up.contains(replica) && may_lead(*node)
     };
     let candidates = members.voters.into_iter().filter(|(replica, node)| is_eligible(replica, node));
-    let ready = stream::iter(candidates).filter(|(_, node)| peers.is_reachable(*node, PROBE_TIMEOUT));
-    let Some((transferee, _)) = pin!(ready).next().await else { return };
+    let reachable = stream::iter(candidates).filter(|(_, node)| peers.is_reachable(*node, PROBE_TIMEOUT));
+    let Some((transferee, _)) = pin!(reachable).next().await else { return };
     if let Err(e) = group.transfer_leader(transferee).await {
         tracing::debug!(group = group.id().0, error = %e, "leadership transfer failed");
         return;

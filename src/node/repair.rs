@@ -53,7 +53,7 @@ pub(crate) struct GroupRecovery {
     pub entries: u64,
     /// Number of lost entries.
     pub lost: u64,
-    /// Intact samples whose series cannot be identified, because it was created after the first lost entry.
+    /// Intact samples that are lost because their series were created in or after the first lost entry.
     pub lost_samples: u64,
 }
 
@@ -106,14 +106,14 @@ impl StoppedLog {
     /// Reports the losses of each group.
     pub(crate) fn check(&mut self) -> anyhow::Result<Vec<GroupRecovery>> {
         let all = self.salvage.groups();
-        let outcome = |id| {
+        let recovery = |id| {
             let summary = self.salvage.replay(id, &mut |_| Ok(()))?;
             match id.kind() {
                 GroupKind::Shard(..) if summary.lost > 0 => Ok(self.replay_shard(id)?.0),
                 _ => Ok(GroupRecovery::of(id, &summary)),
             }
         };
-        all.into_iter().map(outcome).collect()
+        all.into_iter().map(recovery).collect()
     }
 
     /// If the log cannot be repaired, returns the reason and the alternative.
@@ -130,24 +130,25 @@ impl StoppedLog {
         if let Some(repair_blocker) = self.repair_blocker() {
             bail!("{repair_blocker}");
         }
-        let new = self.data_dir.join(NEW_LOG_DIR);
-        if new.exists() {
-            fs::remove_dir_all(&new).with_context(|| format!("remove {}, left by an earlier repair", new.display()))?;
+        let new_dir = self.data_dir.join(NEW_LOG_DIR);
+        if new_dir.exists() {
+            fs::remove_dir_all(&new_dir)
+                .with_context(|| format!("remove {}, left by an earlier repair", new_dir.display()))?;
         }
         let node = self.state.nodes.keys().next().copied().unwrap_or_default();
-        let log = NewLog::create(disk(), (new.clone(), node), clock(), metrics())?;
-        let mut outcomes = vec![GroupRecovery::of(META, &self.meta.1)];
+        let log = NewLog::create(disk(), (new_dir.clone(), node), clock(), metrics())?;
+        let mut recoveries = vec![GroupRecovery::of(META, &self.meta.1)];
         log.add(&self.salvage, META, &self.meta.1, self.meta.0.snapshot()?).await?;
         if self.meta.1.lost > 0 {
             self.compare_with_bucket().await?;
         }
         for id in self.salvage.groups().into_iter().filter(|id| *id != META) {
-            let (outcome, summary, state) = self.replay_group(id)?;
+            let (recovery, summary, state) = self.replay_group(id)?;
             log.add(&self.salvage, id, &summary, state).await?;
-            outcomes.push(outcome);
+            recoveries.push(recovery);
         }
         log.finish()?;
-        Ok((outcomes, self.exchange(&new)?))
+        Ok((recoveries, self.swap_logs(&new_dir)?))
     }
 
     fn replay_shard(&mut self, id: GroupId) -> anyhow::Result<(GroupRecovery, ReplaySummary, SalvagedShard)> {
@@ -173,7 +174,7 @@ impl StoppedLog {
             let summary = replay(&mut self.salvage, id, &mut machine)?;
             return Ok((GroupRecovery::of(id, &summary), summary, machine.snapshot()?));
         };
-        let (outcome, summary, salvaged) = self.replay_shard(id)?;
+        let (recovery, summary, salvaged) = self.replay_shard(id)?;
         let version = |tenant: &str| {
             let table = self.state.tables.iter().find(|(known, _)| known.as_str() == tenant);
             table.and_then(|(_, table)| table.version)
@@ -182,7 +183,7 @@ impl StoppedLog {
             bail!("the log has lost a version of the table of tenant {tenant}. {}", self.bucket_recovery_hint());
         }
         let flushed = self.state.applications.get(&flush_app_id(epoch, shard)).copied().unwrap_or(0);
-        Ok((outcome, summary, salvaged.finish(flushed)?))
+        Ok((recovery, summary, salvaged.finish(flushed)?))
     }
 
     /// Fails if the bucket has catalog versions that meta has lost, because new commits would reuse their numbers.
@@ -214,15 +215,15 @@ impl StoppedLog {
     }
 
     /// Swaps the new log into place, and returns the new path of the damaged log.
-    fn exchange(&self, new: &Path) -> anyhow::Result<PathBuf> {
+    fn swap_logs(&self, new: &Path) -> anyhow::Result<PathBuf> {
         let old = self.data_dir.join(RAFT_DIR);
         let names = std::iter::once(DAMAGED_LOG_DIR.to_owned()).chain((2..).map(|n| format!("{DAMAGED_LOG_DIR}-{n}")));
         let damaged_path = names.map(|name| self.data_dir.join(name)).find(|path| !path.exists());
         let damaged_path = damaged_path.context("BUG: no unused name for the damaged log")?;
         copy_ownership(&self.data_dir, new, &old)?;
         // The swap must be atomic: a node that finds no log starts as a new node.
-        let exchanged = renameat_with(CWD, new, CWD, &old, RenameFlags::EXCHANGE);
-        exchanged.with_context(|| format!("exchange {} and {}", new.display(), old.display()))?;
+        let result = renameat_with(CWD, new, CWD, &old, RenameFlags::EXCHANGE);
+        result.with_context(|| format!("exchange {} and {}", new.display(), old.display()))?;
         fs::rename(new, &damaged_path)
             .with_context(|| format!("rename {} to {}", new.display(), damaged_path.display()))?;
         SystemDisk.sync_dir(&self.data_dir).with_context(|| format!("sync {}", self.data_dir.display()))?;
@@ -268,7 +269,7 @@ impl GroupRecovery {
     }
 }
 
-/// Replays a group, skipping lost entries. This works where each command names the state that it changes.
+/// Replays a group, skipping lost entries. This suits meta and alerting, whose commands name the state they change.
 fn replay(salvage: &mut Salvage, id: GroupId, machine: &mut dyn StateMachine) -> anyhow::Result<ReplaySummary> {
     let summary = salvage.replay(id, &mut |step| {
         match step {

@@ -65,7 +65,7 @@ impl ReplacementNode {
         let shards = state
             .groups
             .iter()
-            .filter(|(group, on)| has_lost_majority(&state, on) || waiting_for.contains_key(group))
+            .filter(|(group, placement)| has_lost_majority(&state, placement) || waiting_for.contains_key(group))
             .count();
         if shards > 0 {
             tracing::error!(
@@ -108,7 +108,7 @@ impl ReplacementNode {
 
     fn is_voter_in(&self, group: GroupId) -> bool {
         let members = self.host.group(group).map(|group| group.members());
-        members.is_some_and(|members| members.voters.values().any(|on| *on == self.me))
+        members.is_some_and(|members| members.voters.values().any(|node| *node == self.me))
     }
 
     /// Groups that have no leader although all nodes are up. They had more voters on lost disks than meta shows.
@@ -124,7 +124,7 @@ impl ReplacementNode {
 
 /// How many of a group's replicas were on disks that are lost.
 fn lost_replicas(state: &State, placement: &Placement) -> usize {
-    placement.replicas.values().filter(|on| state.nodes.get(on).is_some_and(Node::is_lost)).count()
+    placement.replicas.values().filter(|node| state.nodes.get(node).is_some_and(Node::is_lost)).count()
 }
 
 /// Whether a group has lost its majority for good.

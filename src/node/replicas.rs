@@ -152,8 +152,8 @@ impl ReplicaManager {
     /// Whether a replica that is no longer placed here can be deleted: its leader confirms that it has left, or the
     /// group has retired.
     async fn is_removable(&self, state: &State, group: GroupId, replica: ReplicaId) -> bool {
-        let is_new = |initial_members: &BTreeMap<ReplicaId, NodeId>| !initial_members.contains_key(&replica);
-        if group == GroupId::ALERTING && state.initial_members.get(&group).is_some_and(is_new) {
+        let excludes_replica = |initial_members: &BTreeMap<ReplicaId, NodeId>| !initial_members.contains_key(&replica);
+        if group == GroupId::ALERTING && state.initial_members.get(&group).is_some_and(excludes_replica) {
             // The replica belongs to an earlier, abandoned alerting group.
             return true;
         }

@@ -108,16 +108,16 @@ async fn watch_rule_files(mut hangups: Signal, files: RuleFiles, config: LiveCon
     loop {
         // Only needed at start-up. Later the notifier tracks the groups and withdraws their alerts itself.
         let may_replace = !is_reload && !files.patterns.is_empty() && client.barrier().await.is_ok();
-        let before = if may_replace { client.state.read().groups.clone() } else { BTreeMap::new() };
-        let loaded = match is_reload {
+        let previous_groups = if may_replace { client.state.read().groups.clone() } else { BTreeMap::new() };
+        let result = match is_reload {
             true => files.reload(&config, client).await,
             false => files.load(client, false).await,
         };
-        if loaded.is_err_and(|e| e.kind != Kind::Invalid) {
+        if result.is_err_and(|e| e.kind != Kind::Invalid) {
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         }
-        ruler_context.notifier.withdraw_replaced(&before, ruler_context.parse).await;
+        ruler_context.notifier.withdraw_replaced(&previous_groups, ruler_context.parse).await;
         if hangups.recv().await.is_none() {
             return std::future::pending().await;
         }

@@ -185,7 +185,7 @@ pub(super) async fn bootstrap_cluster(
         Err(e @ store::Error::Foreign { .. }) => return Err(PermanentFailure(e.to_string()).into()),
         restored => restored.context("look for tables in the bucket")?,
     };
-    let found = restored.tables.len();
+    let table_count = restored.tables.len();
     let node = meta::Node {
         id: FIRST_NODE_ID,
         name: config.node_name.clone(),
@@ -210,7 +210,7 @@ pub(super) async fn bootstrap_cluster(
     match MetaReply::decode(&applied.reply)? {
         MetaReply::Refused(refusal) => Err(anyhow!("create the cluster: {refusal}")),
         _ => {
-            tracing::info!(shards = config.shards, tables = found, "created a single-node cluster");
+            tracing::info!(shards = config.shards, tables = table_count, "created a single-node cluster");
             Ok(())
         }
     }

@@ -43,20 +43,20 @@ pub fn decompress_zstd(data: &[u8], max_bytes: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Compresses a request's payload with snappy.
-pub(super) fn compress_request(mut kind: RequestPayload) -> RequestPayload {
-    if let Some((payload, uncompressed)) = compressible_payload(&mut kind)
+pub(super) fn compress_request(mut request: RequestPayload) -> RequestPayload {
+    if let Some((payload, uncompressed)) = compressible_payload(&mut request)
         && payload.len() > COMPRESSION_THRESHOLD
         && let Some(compressed) = if_smaller(payload, Encoder::new().compress_vec(payload))
     {
         *uncompressed = payload.len() as u64;
         *payload = compressed.into();
     }
-    kind
+    request
 }
 
 /// Decompresses a request's payload, if it is compressed.
-pub fn decompress_request(mut kind: RequestPayload) -> Result<RequestPayload, String> {
-    if let Some((payload, uncompressed)) = compressible_payload(&mut kind)
+pub fn decompress_request(mut request: RequestPayload) -> Result<RequestPayload, String> {
+    if let Some((payload, uncompressed)) = compressible_payload(&mut request)
         && *uncompressed > 0
     {
         let length = decompress_len(payload).map_err(|e| e.to_string())?;
@@ -66,12 +66,12 @@ pub fn decompress_request(mut kind: RequestPayload) -> Result<RequestPayload, St
         *payload = Decoder::new().decompress_vec(payload).map_err(|e| e.to_string())?.into();
         *uncompressed = 0;
     }
-    Ok(kind)
+    Ok(request)
 }
 
 /// Returns a request's compressible payload and the field for its uncompressed length.
-fn compressible_payload(kind: &mut RequestPayload) -> Option<(&mut Bytes, &mut u64)> {
-    match kind {
+fn compressible_payload(payload: &mut RequestPayload) -> Option<(&mut Bytes, &mut u64)> {
+    match payload {
         RequestPayload::Raft(message) => Some((&mut message.body, &mut message.uncompressed_bytes)),
         RequestPayload::Append(request) if !request.section.is_empty() => {
             Some((&mut request.section, &mut request.uncompressed_bytes))
@@ -99,21 +99,21 @@ mod tests {
         (0..4000).flat_map(|n| f64::from(n % 50).to_le_bytes()).collect()
     }
 
-    fn payload(kind: &RequestPayload) -> (Bytes, u64) {
-        let mut kind = kind.clone();
-        let (payload, uncompressed) = compressible_payload(&mut kind).unwrap();
+    fn payload(request: &RequestPayload) -> (Bytes, u64) {
+        let mut request = request.clone();
+        let (payload, uncompressed) = compressible_payload(&mut request).unwrap();
         (payload.clone(), *uncompressed)
     }
 
     #[test]
     fn large_requests_are_compressed_and_round_trip() {
         let append = AppendRequest { group: 7, shards: 12, section: values().into(), ..AppendRequest::default() };
-        for kind in [raft(values()), RequestPayload::Append(append)] {
-            let packed = compress_request(kind.clone());
-            let (bytes, uncompressed) = payload(&packed);
+        for request in [raft(values()), RequestPayload::Append(append)] {
+            let compressed = compress_request(request.clone());
+            let (bytes, uncompressed) = payload(&compressed);
             assert!(bytes.len() * 3 < values().len(), "{}", bytes.len());
             assert_eq!(uncompressed, values().len() as u64);
-            assert_eq!(decompress_request(packed).unwrap(), kind);
+            assert_eq!(decompress_request(compressed).unwrap(), request);
         }
     }
 
@@ -123,23 +123,23 @@ mod tests {
         let noise: Vec<u8> =
             (0..1000u32).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes()).collect();
         let statuses = RequestPayload::Statuses(StatusRequest { groups: vec![1; 9000] });
-        for kind in [raft(vec![0; COMPRESSION_THRESHOLD]), raft(noise), RequestPayload::Append(rows), statuses] {
-            assert_eq!(compress_request(kind.clone()), kind);
-            assert_eq!(decompress_request(kind.clone()).unwrap(), kind);
+        for request in [raft(vec![0; COMPRESSION_THRESHOLD]), raft(noise), RequestPayload::Append(rows), statuses] {
+            assert_eq!(compress_request(request.clone()), request);
+            assert_eq!(decompress_request(request.clone()).unwrap(), request);
         }
     }
 
     #[test]
     fn wrong_lengths_are_rejected_before_allocating() {
         let RequestPayload::Raft(good) = compress_request(raft(values())) else { unreachable!() };
-        let wrong = |body: Bytes, uncompressed_bytes| {
+        let decompress = |body: Bytes, uncompressed_bytes| {
             decompress_request(RequestPayload::Raft(RaftMessage { body, uncompressed_bytes, ..good.clone() }))
         };
-        assert!(wrong(good.body.clone(), 7).unwrap_err().contains("should be 7"));
-        assert!(wrong(good.body.slice(..99), good.uncompressed_bytes).is_err());
-        assert!(wrong(Bytes::new(), 5).is_err());
+        assert!(decompress(good.body.clone(), 7).unwrap_err().contains("should be 7"));
+        assert!(decompress(good.body.slice(..99), good.uncompressed_bytes).is_err());
+        assert!(decompress(Bytes::new(), 5).is_err());
         // The header claims a length of 4 GiB minus one byte.
         let huge = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 0x0f, 0]);
-        assert!(wrong(huge, u64::from(u32::MAX)).unwrap_err().contains("at most"));
+        assert!(decompress(huge, u64::from(u32::MAX)).unwrap_err().contains("at most"));
     }
 }

@@ -71,11 +71,11 @@ impl Exchange {
         let pending = Arc::new(PendingRequests(Mutex::new(Ok(HashMap::new()))));
         let (connection, dispatcher) = (open(CoalescingStream::new(RequestStream(queued))), Arc::clone(&pending));
         tokio::spawn(async move {
-            let ended = match connection.await {
+            let end_status = match connection.await {
                 Ok(responses) => dispatcher.dispatch_all(responses).await,
                 Err(status) => status,
             };
-            dispatcher.end(&ended);
+            dispatcher.end(&end_status);
             closed.notify_one();
         });
         Arc::new(Self { requests, next_id: AtomicU64::new(0), pending })
@@ -92,7 +92,7 @@ impl Exchange {
         let (sender, receiver) = oneshot::channel();
         match &mut *self.pending.0.lock() {
             Ok(pending) => pending.insert(id, sender),
-            Err(ended) => return Err(ended.clone()),
+            Err(end_status) => return Err(end_status.clone()),
         };
         let _guard = PendingRequestGuard { pending: &self.pending, id };
         let (timeout_ms, payload) = (timeout_ms(timeout), compression::compress_request(payload));
@@ -109,8 +109,8 @@ pub(super) async fn call_on_new_stream(
     timeout: Duration,
 ) -> ExchangeResult {
     let exchange_request = ExchangeRequest { id: 0, timeout_ms: timeout_ms(timeout), payload: Some(payload) };
-    let responses = client.exchange(futures::stream::iter([exchange_request])).await?.into_inner().next().await;
-    responses.unwrap_or_else(|| Err(Status::unavailable("the node ended the stream"))).and_then(response_result)
+    let response = client.exchange(futures::stream::iter([exchange_request])).await?.into_inner().next().await;
+    response.unwrap_or_else(|| Err(Status::unavailable("the node ended the stream"))).and_then(response_result)
 }
 
 fn timeout_ms(timeout: Duration) -> u32 {
@@ -184,8 +184,8 @@ impl PendingRequests {
     }
 
     fn end(&self, status: &Status) {
-        let before = std::mem::replace(&mut *self.0.lock(), Err(status.clone()));
-        for waiter in before.into_iter().flatten().map(|(_, waiter)| waiter) {
+        let waiters = std::mem::replace(&mut *self.0.lock(), Err(status.clone()));
+        for waiter in waiters.into_iter().flatten().map(|(_, waiter)| waiter) {
             let _ = waiter.send(Err(status.clone()));
         }
     }
@@ -213,14 +213,14 @@ mod tests {
 
     /// Creates an exchange and its server end.
     async fn exchange() -> (Arc<Exchange>, ServerEnd) {
-        let (sender, response_result) = oneshot::channel();
+        let (sender, server_end) = oneshot::channel();
         let open = move |requests| async move {
-            let (response, mut responses) = mpsc::unbounded_channel();
-            assert!(sender.send((requests, response)).is_ok());
+            let (response_sender, mut responses) = mpsc::unbounded_channel();
+            assert!(sender.send((requests, response_sender)).is_ok());
             Ok(futures::stream::poll_fn(move |cx| responses.poll_recv(cx)))
         };
         let exchange = Exchange::start(open, Arc::default());
-        (exchange, response_result.await.unwrap())
+        (exchange, server_end.await.unwrap())
     }
 
     fn message(group: u64) -> RaftMessage {
@@ -248,8 +248,8 @@ mod tests {
             };
             responses.send(Ok(ExchangeResponse { id, payload: Some(payload), wall_ms: 0 })).unwrap();
         }
-        for (group, response_result) in calls.into_iter().enumerate() {
-            match response_result.await.unwrap() {
+        for (group, handle) in calls.into_iter().enumerate() {
+            match handle.await.unwrap() {
                 Ok(ExchangeResponse { payload: Some(ResponsePayload::Raft(reply)), .. }) => {
                     assert_eq!(reply, message(group as u64))
                 }
@@ -266,8 +266,8 @@ mod tests {
         requests.next().await.unwrap();
         assert!(!exchange.is_closed());
         responses.send(Err(Status::unavailable("cut"))).unwrap();
-        for response_result in calls {
-            assert_eq!(response_result.await.unwrap().unwrap_err().message(), "cut");
+        for handle in calls {
+            assert_eq!(handle.await.unwrap().unwrap_err().message(), "cut");
         }
         assert!(exchange.is_closed());
         assert!(call(&exchange, 3).await.unwrap().is_err());
@@ -275,37 +275,37 @@ mod tests {
 
     #[tokio::test]
     async fn cancelled_request_is_unregistered() {
-        let (exchange, (mut requests, _answers)) = exchange().await;
-        let calls = call(&exchange, 1);
+        let (exchange, (mut requests, _responses)) = exchange().await;
+        let handle = call(&exchange, 1);
         requests.next().await.unwrap();
         let pending = || exchange.pending.0.lock().as_ref().unwrap().len();
         assert_eq!(pending(), 1);
-        calls.abort();
-        assert!(calls.await.is_err());
+        handle.abort();
+        assert!(handle.await.is_err());
         assert_eq!(pending(), 0);
     }
 
     #[tokio::test]
     async fn concurrent_requests_are_coalesced() {
-        let (send, requests) = mpsc::channel(9);
+        let (sender, requests) = mpsc::channel(9);
         let exchange_request = |id| ExchangeRequest { id, ..ExchangeRequest::default() };
-        let sent = tokio::spawn(CoalescingStream::new(RequestStream(requests)).ready_chunks(9).into_future());
+        let batches = tokio::spawn(CoalescingStream::new(RequestStream(requests)).ready_chunks(9).into_future());
         tokio::task::yield_now().await;
-        send.send(exchange_request(1)).await.unwrap();
-        // Runs after the stream was woken.
-        tokio::spawn(async move { send.send(exchange_request(2)).await.unwrap() });
-        let (first, _rest) = sent.await.unwrap();
+        sender.send(exchange_request(1)).await.unwrap();
+        // This task runs after the stream was woken.
+        tokio::spawn(async move { sender.send(exchange_request(2)).await.unwrap() });
+        let (first, _rest) = batches.await.unwrap();
         assert_eq!(first.unwrap().len(), 2);
     }
 
     #[test]
     fn wire_format_is_stable() {
         let append = AppendRequest { group: 7, shards: 12, section: vec![4, 5].into(), ..AppendRequest::default() };
-        let stored = AppendReply { samples: 5, section_reply: vec![6].into(), ..AppendReply::default() };
+        let append_reply = AppendReply { samples: 5, section_reply: vec![6].into(), ..AppendReply::default() };
         let requests = [RequestPayload::Raft(message(3)), RequestPayload::Append(append)];
         let responses = [
             ResponsePayload::Raft(message(3)),
-            ResponsePayload::Append(stored),
+            ResponsePayload::Append(append_reply),
             ResponsePayload::Refusal("why".into()),
         ];
         let mut bytes = Vec::new();

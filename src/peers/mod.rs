@@ -144,7 +144,7 @@ struct PeerRegistry {
 }
 
 impl Peers {
-    /// Nodes that are reached through a simulated network.
+    /// Connects to other nodes through a simulated network.
     pub fn simulated(handler: SimulatedHandler) -> Self {
         Self(Arc::new(RwLock::new(PeerRegistry { simulated: Some(handler), ..PeerRegistry::default() })))
     }
@@ -316,7 +316,7 @@ impl Peers {
     }
 
     /// Whether a stream is open to a node.
-    pub fn has_contact(&self, node: NodeId) -> bool {
+    pub fn is_connected_to(&self, node: NodeId) -> bool {
         self.0.read().exchanges.get(&node).is_some_and(|exchange| !exchange.is_closed())
     }
 
@@ -437,18 +437,18 @@ mod tests {
         assert_eq!(peers.check(&MetadataMap::new()).unwrap_err().code(), tonic::Code::Unavailable);
         let me = Identity { cluster: "a".into(), node: NodeId(7) };
         peers.identify(me.clone());
-        let stamped = |cluster: &str, to: u64| {
+        let with_identity = |cluster: &str, to: u64| {
             let from = Identity { cluster: cluster.into(), node: NodeId(1) };
-            let stamped = tonic::service::Interceptor::call(
+            let with_identity = tonic::service::Interceptor::call(
                 &mut IdentityInterceptor::of(Some(&from), Some(NodeId(to))),
                 Request::new(()),
             );
-            stamped.unwrap().metadata().clone()
+            with_identity.unwrap().metadata().clone()
         };
-        assert!(peers.check(&stamped("a", 7)).is_ok());
+        assert!(peers.check(&with_identity("a", 7)).is_ok());
         for (cluster, to) in [("b", 7), ("a", 8)] {
-            let refused = peers.check(&stamped(cluster, to)).unwrap_err();
-            assert_eq!(refused.code(), tonic::Code::FailedPrecondition, "{refused}");
+            let status = peers.check(&with_identity(cluster, to)).unwrap_err();
+            assert_eq!(status.code(), tonic::Code::FailedPrecondition, "{status}");
         }
     }
 }

@@ -105,7 +105,7 @@ impl Tls {
             previous_failure = failure;
             let HandshakeFailures { count, last } = std::mem::take(&mut *self.0.failures.lock());
             if count > 0 {
-                tracing::warn!(count, last, "no TLS with other nodes");
+                tracing::warn!(count, last, "TLS handshakes with other nodes failed");
             }
         }
     }

@@ -36,7 +36,7 @@ impl Severity {
         }
     }
 
-    fn word(self) -> &'static str {
+    fn noun(self) -> &'static str {
         match self {
             Self::Warning => "warning",
             Self::Info => "info",
@@ -189,7 +189,7 @@ impl Annotations {
             }
         }
         if omitted > 0 {
-            out.push(format!("{omitted} more {} annotations omitted", severity.word()));
+            out.push(format!("{omitted} more {} annotations omitted", severity.noun()));
         }
         out
     }
@@ -217,13 +217,13 @@ fn render_monotonicity(corrections: &ForcedMonotonicity) -> String {
         format_g(corrections.buckets.1),
         format_g_precision(corrections.max_diff, 2),
         corrections.samples,
-        utc(corrections.steps.0),
-        utc(corrections.steps.1)
+        format_utc(corrections.steps.0),
+        format_utc(corrections.steps.1)
     )
 }
 
 /// Formats a timestamp as RFC 3339 in whole seconds, or as a number if it is outside the calendar's range.
-fn utc(ms: i64) -> String {
+fn format_utc(ms: i64) -> String {
     let seconds = ms.div_euclid(1000);
     jiff::Timestamp::from_second(seconds).map_or_else(|_| seconds.to_string(), |t| t.to_string())
 }
@@ -246,12 +246,12 @@ mod tests {
     }
 
     #[test]
-    fn more_than_the_limit_are_counted() {
+    fn annotations_beyond_the_render_limit_are_counted() {
         let mut a = Annotations::default();
         (0..13).for_each(|i| a.info(Span::default(), format!("{i:02}")));
-        let shown = a.render(Severity::Info, "a", API_LIMIT);
-        assert_eq!(shown.len(), 11);
-        assert_eq!(shown[10], "3 more info annotations omitted");
+        let rendered = a.render(Severity::Info, "a", API_LIMIT);
+        assert_eq!(rendered.len(), 11);
+        assert_eq!(rendered[10], "3 more info annotations omitted");
         assert_eq!(a.render(Severity::Info, "a", 0).len(), 13);
     }
 
@@ -268,9 +268,9 @@ mod tests {
     fn corrected_buckets_are_merged_across_steps() {
         let mut a = Annotations::default();
         for (t, low, high, diff) in [(1_735_084_800_000, 5., 50., 5.5), (1_703_462_400_000, 10., 100., 10.)] {
-            let found = ForcedMonotonicity { steps: (t, t), buckets: (low, high), max_diff: diff, samples: 1 };
+            let corrections = ForcedMonotonicity { steps: (t, t), buckets: (low, high), max_diff: diff, samples: 1 };
             let mut other = Annotations::default();
-            other.forced_monotonicity(Span::new(3, 5), "fixed", found);
+            other.forced_monotonicity(Span::new(3, 5), "fixed", corrections);
             a.merge(other);
         }
         assert_eq!(

@@ -207,7 +207,7 @@ fn check_binary(ast: &mut Ast, id: ExprId) -> Result<(), RawParseError> {
     Err(RawParseError::new(span, error_message))
 }
 
-/// Only vectors are matched, and set operators match many to many.
+/// Removes the matching unless both operands are vectors, and makes that of a set operator many-to-many.
 fn complete_matching(ast: &mut Ast, id: ExprId, both_vectors: bool) -> Result<(), RawParseError> {
     if let Expr::Binary(binary) = ast.expr_mut(id) {
         match &mut binary.matching {

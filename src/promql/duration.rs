@@ -42,9 +42,9 @@ pub fn fold_durations(ast: &mut Ast, grid: &StepGrid) -> Result<(), ParseError> 
             Expr::Subquery(subquery) => (subquery.shift.offset_expr, subquery.range_expr, subquery.step_expr),
             _ => continue,
         };
-        let offset = offset.map(|expr| milliseconds(ast, grid, expr, true)).transpose()?;
-        let step = step.map(|expr| milliseconds(ast, grid, expr, false)).transpose()?;
-        let range = range.map(|expr| milliseconds(ast, grid, expr, false)).transpose()?;
+        let offset = offset.map(|expr| evaluate_to_ms(ast, grid, expr, true)).transpose()?;
+        let step = step.map(|expr| evaluate_to_ms(ast, grid, expr, false)).transpose()?;
+        let range = range.map(|expr| evaluate_to_ms(ast, grid, expr, false)).transpose()?;
         match ast.expr_mut(id) {
             Expr::Vector(selector) => selector.shift.offset_ms = offset.unwrap_or(selector.shift.offset_ms),
             Expr::Matrix(matrix) => matrix.range_ms = range.unwrap_or(matrix.range_ms),
@@ -59,7 +59,7 @@ pub fn fold_durations(ast: &mut Ast, grid: &StepGrid) -> Result<(), ParseError> 
     Ok(())
 }
 
-fn milliseconds(ast: &Ast, grid: &StepGrid, expr: ExprId, negative_allowed: bool) -> Result<i64, ParseError> {
+fn evaluate_to_ms(ast: &Ast, grid: &StepGrid, expr: ExprId, negative_allowed: bool) -> Result<i64, ParseError> {
     let seconds = evaluate(ast, grid, expr).map_err(|(at, message)| duration_error(ast, at, message))?;
     if seconds <= 0. && !negative_allowed {
         return Err(duration_error(ast, expr, "duration must be greater than 0"));
@@ -142,10 +142,10 @@ mod tests {
     #[test]
     fn rejects_invalid_durations() {
         let grid = StepGrid::instant(0);
-        let fails = |text| range_ms(text, grid).unwrap_err();
-        assert_eq!(fails("foo[step()]"), "4:10: duration must be greater than 0");
-        assert_eq!(fails("foo[5s / step()]"), "4:15: division by zero");
-        assert_eq!(fails("foo[10 ^ 300]"), "4:12: duration is out of range");
-        assert_eq!(fails("foo[0/1 % (1 - 1)]"), "4:16: modulo by zero");
+        let error_message = |text| range_ms(text, grid).unwrap_err();
+        assert_eq!(error_message("foo[step()]"), "4:10: duration must be greater than 0");
+        assert_eq!(error_message("foo[5s / step()]"), "4:15: division by zero");
+        assert_eq!(error_message("foo[10 ^ 300]"), "4:12: duration is out of range");
+        assert_eq!(error_message("foo[0/1 % (1 - 1)]"), "4:16: modulo by zero");
     }
 }

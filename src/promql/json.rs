@@ -199,11 +199,11 @@ mod tests {
     }
 
     #[test]
-    fn shapes_are_those_of_prometheus() {
-        let all = json_of(r#"topk by (a) (2, rate(m{b!="c"}[5m] @ end() offset -1m)) + -(1 + 2)"#);
-        assert_eq!(all["type"], "binaryExpr");
-        assert_eq!(all["matching"], json!(null), "only vectors are matched");
-        let aggregation = &all["lhs"];
+    fn json_matches_the_prometheus_format() {
+        let root = json_of(r#"topk by (a) (2, rate(m{b!="c"}[5m] @ end() offset -1m)) + -(1 + 2)"#);
+        assert_eq!(root["type"], "binaryExpr");
+        assert_eq!(root["matching"], json!(null), "only vectors are matched");
+        let aggregation = &root["lhs"];
         assert_eq!(aggregation["param"], json!({"type": "numberLiteral", "val": "2"}));
         assert_eq!(
             aggregation["expr"],
@@ -221,7 +221,7 @@ mod tests {
                 "type": "call",
             })
         );
-        assert_eq!(all["rhs"]["type"], "unaryExpr");
+        assert_eq!(root["rhs"]["type"], "unaryExpr");
         let matching = &json_of("a * on (x) group_left (y) fill_left (3) b")["matching"];
         assert_eq!(
             *matching,

@@ -1,7 +1,7 @@
 //! Prints an AST on one line, as Prometheus does.
 //!
-//! *Invariants:* the output parses to the same AST, apart from spans. The walk uses an explicit stack; only duration
-//! expressions recurse, and the parser limits their size.
+//! *Invariants:* the output parses to the same AST, apart from spans and the order of matchers. The walk uses an
+//! explicit stack; only duration expressions recurse, and the parser limits their size.
 //!
 //! *Not here:* line breaks (`pretty`), JSON (`json`).
 
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_that_are_not_text_are_escaped() {
+    fn invalid_utf8_in_strings_is_escaped() {
         let printed = parse(r#"label_replace(a, "b", "\xffü\n\"", "", "")"#, ParseOptions::all()).unwrap().to_string();
         assert_eq!(printed, r#"label_replace(a, "b", "\xffü\n\"", "", "")"#);
     }

@@ -27,7 +27,11 @@ pub fn parse_values(text: &str) -> Result<Vec<Option<ParsedValue>>, String> {
     let mut out = Vec::new();
     let mut rest = text.trim_start();
     while !rest.is_empty() {
-        rest = if rest.starts_with("{{") { histograms(rest, &mut out)? } else { floats(rest, &mut out)? };
+        rest = if rest.starts_with("{{") {
+            parse_histogram_item(rest, &mut out)?
+        } else {
+            parse_float_item(rest, &mut out)?
+        };
         if out.len() > VALUES_LIMIT {
             return Err("too many values".into());
         }
@@ -40,10 +44,10 @@ fn number(text: &str) -> Result<f64, String> {
     if text == "stale" {
         return Ok(stale_nan());
     }
-    let plain = text.trim_start_matches(['+', '-']);
-    let special = plain.eq_ignore_ascii_case("inf") || plain.eq_ignore_ascii_case("nan");
-    let digits = plain.starts_with(|c: char| c.is_ascii_digit() || c == '.');
-    if !special && !digits {
+    let unsigned = text.trim_start_matches(['+', '-']);
+    let is_inf_or_nan = unsigned.eq_ignore_ascii_case("inf") || unsigned.eq_ignore_ascii_case("nan");
+    let starts_like_number = unsigned.starts_with(|c: char| c.is_ascii_digit() || c == '.');
+    if !is_inf_or_nan && !starts_like_number {
         return Err(format!("invalid number {text:?}"));
     }
     text.parse().map_err(|_| format!("invalid number {text:?}"))
@@ -60,7 +64,7 @@ fn increment_offset(text: &str) -> Option<usize> {
     (1..bytes.len()).find(|i| matches!(bytes[*i], b'+' | b'-') && !matches!(bytes[i - 1], b'e' | b'E'))
 }
 
-fn floats<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
+fn parse_float_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
     let end = text.find(char::is_whitespace).unwrap_or(text.len());
     let (item, rest) = text.split_at(end);
     let float = |v: f64| Some(ParsedValue { point: Point::Float(v), has_hint: false });
@@ -89,7 +93,7 @@ fn floats<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a s
     Ok(rest)
 }
 
-fn histograms<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
+fn parse_histogram_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Result<&'a str, String> {
     let (mut current, mut has_hint, rest) = histogram(text)?;
     let mut push = |h: &Histogram, has_hint: bool| {
         out.push(Some(ParsedValue { point: Point::Histogram(Arc::new(h.clone())), has_hint }));
@@ -183,7 +187,7 @@ fn list(text: &str) -> Result<Vec<f64>, String> {
     inner.split_whitespace().map(number).collect()
 }
 
-/// Parses a line of start timestamps (`-1m -30s-1mx2 _`) into millisecond offsets from each sample.
+/// Parses a line of start timestamps (`-1m -30s-1mx2 _`) into millisecond offsets from each sample's timestamp.
 pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
     let mut out = Vec::new();
     for item in text.split_whitespace() {
@@ -223,11 +227,11 @@ mod tests {
     use super::*;
 
     fn floats_of(text: &str) -> Vec<Option<f64>> {
-        let float = |w: ParsedValue| match w.point {
+        let float = |value: ParsedValue| match value.point {
             Point::Float(v) => v,
             Point::Histogram(h) => h.count,
         };
-        parse_values(text).unwrap().into_iter().map(|w| w.map(float)).collect()
+        parse_values(text).unwrap().into_iter().map(|value| value.map(float)).collect()
     }
 
     #[test]

@@ -95,7 +95,7 @@ pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, StepDepe
     let mut properties: Vec<VectorProperties> = Vec::with_capacity(ast.nodes.len());
     for (at, context) in contexts.iter().enumerate() {
         properties.push(match context {
-            Some(context) => PropertyInference { ast, properties: &properties }.of(ExprId(at as u32), *context)?,
+            Some(context) => PropertyInference { ast, properties: &properties }.analyse(ExprId(at as u32), *context)?,
             None => VectorProperties::PLAIN,
         });
     }
@@ -159,7 +159,7 @@ impl PropertyInference<'_> {
         self.properties[id.0 as usize]
     }
 
-    fn of(&self, id: ExprId, context: StepContext) -> Result<VectorProperties, StepDependency> {
+    fn analyse(&self, id: ExprId, context: StepContext) -> Result<VectorProperties, StepDependency> {
         match self.ast.expr(id) {
             Expr::Number { .. } | Expr::String(_) | Expr::Duration(_) => Ok(VectorProperties::PLAIN),
             Expr::Vector(vs) => {
@@ -212,12 +212,12 @@ impl PropertyInference<'_> {
             return Err(StepDependency::Parameter);
         }
         let keeps_name = !a.without && a.grouping.iter().any(|name| is_reserved(name));
-        let groups = if keeps_name { MetricNameCount::Many } else { MetricNameCount::None };
+        let output_names = if keeps_name { MetricNameCount::Many } else { MetricNameCount::None };
         match a.op {
             A::Limitk | A::Stddev | A::Stdvar if !input.ordered => Err(StepDependency::Order),
             A::Topk | A::Bottomk | A::Limitk | A::LimitRatio => Ok(input.grouped(input.names)),
             A::CountValues => Ok(input.grouped(MetricNameCount::Many)),
-            _ => Ok(input.grouped(groups)),
+            _ => Ok(input.grouped(output_names)),
         }
     }
 
@@ -261,8 +261,8 @@ impl PropertyInference<'_> {
                 Ok(VectorProperties { hints: false, ..input }.grouped(MetricNameCount::None))
             }
             F::HistogramCount | F::HistogramSum | F::HistogramAvg => {
-                let direct = matches!(self.ast.expr(self.ast.unwrap_parens(arg)), Expr::Vector(_));
-                if input.hints && !direct { Err(StepDependency::Hints) } else { input.nameless() }
+                let is_selector = matches!(self.ast.expr(self.ast.unwrap_parens(arg)), Expr::Vector(_));
+                if input.hints && !is_selector { Err(StepDependency::Hints) } else { input.nameless() }
             }
             _ => input.nameless(),
         }
@@ -279,14 +279,14 @@ mod tests {
     use crate::model::StepGrid;
     use crate::promql::{ParseOptions, fold_durations, parse};
 
-    fn of(query: &str) -> Result<i64, StepDependency> {
+    fn analyse(query: &str) -> Result<i64, StepDependency> {
         let mut ast = parse(query, ParseOptions::all()).unwrap();
         fold_durations(&mut ast, &StepGrid { start: 0, end: 600_000, step: 60_000 }).unwrap();
         reach(&ast, 60_000, PlanOptions { lookback: 300_000, subquery_step: 60_000, share: true })
     }
 
     #[test]
-    fn most_queries_compute_each_step_on_its_own() {
+    fn typical_queries_have_independent_steps() {
         for query in [
             "m",
             "m offset 5m",
@@ -307,7 +307,7 @@ mod tests {
             "histogram_avg(sum(rate(h[5m])))",
             "time() - timestamp(m)",
         ] {
-            assert_eq!(of(query), Ok(0), "{query}");
+            assert_eq!(analyse(query), Ok(0), "{query}");
         }
     }
 
@@ -341,23 +341,23 @@ mod tests {
             ("time() + 1", E::Constant),
             ("vector(time())", E::Constant),
         ] {
-            assert_eq!(of(query), Err(reason), "{query}");
+            assert_eq!(analyse(query), Err(reason), "{query}");
         }
     }
 
     #[test]
     fn negative_offsets_and_smoothing_add_up_in_the_reach() {
-        assert_eq!(of("m offset -5m"), Ok(300_000));
-        assert_eq!(of("rate(m[5m] offset -1m) + n offset -2m"), Ok(120_000));
-        assert_eq!(of("max_over_time((m offset -1m)[1h:1m] offset -2m)"), Ok(180_000));
-        assert_eq!(of("max_over_time((m offset -1m)[1h:1m] offset 2m)"), Ok(60_000));
-        assert_eq!(of("rate(m[5m] smoothed)"), Ok(300_000));
-        assert_eq!(of("m smoothed offset -1m"), Ok(360_000));
-        assert_eq!(of(&format!("m{}", " offset -106751d")), Ok(106_751 * 86_400_000));
+        assert_eq!(analyse("m offset -5m"), Ok(300_000));
+        assert_eq!(analyse("rate(m[5m] offset -1m) + n offset -2m"), Ok(120_000));
+        assert_eq!(analyse("max_over_time((m offset -1m)[1h:1m] offset -2m)"), Ok(180_000));
+        assert_eq!(analyse("max_over_time((m offset -1m)[1h:1m] offset 2m)"), Ok(60_000));
+        assert_eq!(analyse("rate(m[5m] smoothed)"), Ok(300_000));
+        assert_eq!(analyse("m smoothed offset -1m"), Ok(360_000));
+        assert_eq!(analyse(&format!("m{}", " offset -106751d")), Ok(106_751 * 86_400_000));
     }
 
     #[test]
-    fn a_long_sum_takes_no_recursion() {
-        assert_eq!(of(&vec!["m"; 50_000].join(" + ")), Ok(0));
+    fn a_long_sum_does_not_overflow_the_stack() {
+        assert_eq!(analyse(&vec!["m"; 50_000].join(" + ")), Ok(0));
     }
 }

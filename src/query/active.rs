@@ -239,24 +239,24 @@ mod tests {
     #[test]
     fn a_query_is_listed_until_its_handle_is_dropped() {
         let list = ActiveQueries::new(1_700_000_000_000);
-        let (one, two) = (begin(&list, "a"), begin(&list, "b"));
-        assert!(one.id < two.id && QueryId::parse(&one.id.to_string()) == Some(one.id));
+        let (first, second) = (begin(&list, "a"), begin(&list, "b"));
+        assert!(first.id < second.id && QueryId::parse(&first.id.to_string()) == Some(first.id));
         let ids = |tenant: Option<&TenantId>| list.list(tenant).iter().map(|a| a.id).collect::<Vec<_>>();
-        assert_eq!(ids(None), [one.id, two.id]);
-        assert_eq!(ids(Some(&one.job.tenant)), [one.id]);
-        let id = one.id;
-        drop(one);
-        assert_eq!(ids(None), [two.id]);
+        assert_eq!(ids(None), [first.id, second.id]);
+        assert_eq!(ids(Some(&first.job.tenant)), [first.id]);
+        let id = first.id;
+        drop(first);
+        assert_eq!(ids(None), [second.id]);
         assert!(list.find(id, None).is_none());
     }
 
     #[test]
-    fn only_its_own_tenant_finds_a_query() {
+    fn a_query_is_visible_only_to_its_tenant() {
         let list = ActiveQueries::new(0);
-        let one = begin(&list, "a");
-        assert!(list.find(one.id, Some(&TenantId::new("b").unwrap())).is_none());
-        list.find(one.id, Some(&one.job.tenant)).unwrap().cancel();
-        assert!(one.stop.is_cancelled() && one.cancel.check().is_err());
-        assert!(one.budget.charge(1).is_err());
+        let query = begin(&list, "a");
+        assert!(list.find(query.id, Some(&TenantId::new("b").unwrap())).is_none());
+        list.find(query.id, Some(&query.job.tenant)).unwrap().cancel();
+        assert!(query.stop.is_cancelled() && query.cancel.check().is_err());
+        assert!(query.budget.charge(1).is_err());
     }
 }

@@ -58,22 +58,22 @@ impl BlockReaders {
 
     /// Joins the open in flight or starts one. It is cancelled when its last waiter is dropped.
     fn opening(&self, key: &Path, files: Vec<FileRef>) -> Shared<OpenFuture> {
-        let mut all = self.opening.lock();
-        if let Some(opening) = all.get(key).and_then(WeakShared::upgrade) {
+        let mut in_flight = self.opening.lock();
+        if let Some(opening) = in_flight.get(key).and_then(WeakShared::upgrade) {
             return opening;
         }
         let opening = self.read(key.clone(), files).shared();
         // Remove finished opens.
-        all.retain(|_, opening| opening.upgrade().is_some());
-        all.extend(opening.downgrade().map(|weak| (key.clone(), weak)));
+        in_flight.retain(|_, opening| opening.upgrade().is_some());
+        in_flight.extend(opening.downgrade().map(|weak| (key.clone(), weak)));
         opening
     }
 
     fn read(&self, key: Path, files: Vec<FileRef>) -> OpenFuture {
         let (store, open, permits) = (Arc::clone(&self.store), self.open.clone(), Arc::clone(&self.permits));
         async move {
-            let stopping = |_| Error::new(error::Kind::Unavailable, "node is stopping");
-            let _permit = permits.acquire_owned().await.map_err(stopping)?;
+            let shutdown_error = |_| Error::new(error::Kind::Unavailable, "node is stopping");
+            let _permit = permits.acquire_owned().await.map_err(shutdown_error)?;
             // Another open may have finished since the cache miss.
             if let Some(entry) = open.get(&key) {
                 return Ok(Arc::clone(entry.value()));
@@ -103,11 +103,11 @@ mod tests {
     async fn concurrent_opens_are_shared_and_failures_are_not_cached() {
         let reads = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&reads);
-        let refuse = move |_, _: &Path| {
+        let reject = move |_, _: &Path| {
             count.fetch_add(1, Ordering::Relaxed);
             Fault::Reject
         };
-        let bucket = FaultyStore::with_latency(Arc::new(InMemory::new()), refuse, || Duration::from_millis(1));
+        let bucket = FaultyStore::with_latency(Arc::new(InMemory::new()), reject, || Duration::from_millis(1));
         let blocks = BlockReaders::new(Arc::clone(bucket.store()), 1 << 20);
         let tags = BlockTags {
             range: TimeRange::all(),
@@ -124,7 +124,7 @@ mod tests {
             tags,
             files: vec![BlockFile { kind: "series".into(), key: Path::from("series"), size: 100, rows: 1 }],
         };
-        // The caller that started the open is dropped.
+        // Dropping the caller that started the open must not cancel it for the others.
         let mut first = Box::pin(blocks.open(&block));
         assert!(futures::poll!(&mut first).is_pending());
         let others = futures::future::join_all([0; 3].map(|_| blocks.open(&block)));

@@ -1,8 +1,8 @@
 //! Memory budgets per query and per node, and the tenant limits on what a query may read.
 //!
-//! *Invariants:* bytes are charged when read from storage and released when the query ends; columns ([`Meter`]) are
-//! released as soon as they are dropped. A charge that would exceed either limit fails, reports usage and limit, and
-//! changes nothing. A cancelled query cannot charge more bytes.
+//! *Invariants:* bytes are charged when read from storage and released when the query ends; the engine's intermediate
+//! columns, charged through [`Meter`], are released as soon as they are dropped. A charge that would exceed either
+//! limit fails, reports usage and limit, and changes nothing. A cancelled query cannot charge more bytes.
 //!
 //! *Not here:* tracking columns (`promql::exec::control`).
 
@@ -56,7 +56,7 @@ impl QueryScope {
 /// Memory budget of one query.
 #[derive(Debug)]
 pub struct QueryBudget {
-    node: Arc<NodeBudget>,
+    node_budget: Arc<NodeBudget>,
     scope: QueryScope,
     held: AtomicU64,
     peak: AtomicU64,
@@ -66,8 +66,15 @@ pub struct QueryBudget {
 
 impl QueryBudget {
     /// Creates a budget of `limit` bytes within the node's. Charges fail once `cancel` fires.
-    pub fn new(node: Arc<NodeBudget>, limit: u64, cancel: CancelToken) -> Self {
-        Self { node, scope: QueryScope::default(), held: AtomicU64::new(0), peak: AtomicU64::new(0), limit, cancel }
+    pub fn new(node_budget: Arc<NodeBudget>, limit: u64, cancel: CancelToken) -> Self {
+        Self {
+            node_budget,
+            scope: QueryScope::default(),
+            held: AtomicU64::new(0),
+            peak: AtomicU64::new(0),
+            limit,
+            cancel,
+        }
     }
 
     /// Restricts the query to `scope`.
@@ -111,7 +118,7 @@ impl QueryBudget {
 
     pub fn release(&self, bytes: u64) {
         self.held.fetch_sub(bytes, Ordering::Relaxed);
-        self.node.held.fetch_sub(bytes, Ordering::Relaxed);
+        self.node_budget.held.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Runs `work` with a callback that charges bytes before they are allocated, and releases them afterwards. Fails if
@@ -134,11 +141,11 @@ impl QueryBudget {
 
     fn add(&self, bytes: u64) -> Result<(), Error> {
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let node_held = self.node.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let node_held = self.node_budget.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let message = if held > self.limit {
             format!("query holds {held} bytes, query.max_bytes is {}", self.limit)
-        } else if node_held > self.node.limit {
-            let limit = self.node.limit;
+        } else if node_held > self.node_budget.limit {
+            let limit = self.node_budget.limit;
             format!("queries of this node hold {node_held} bytes, query.max_total_bytes is {limit}: try again later")
         } else {
             self.peak.fetch_max(held, Ordering::Relaxed);
@@ -152,8 +159,8 @@ impl QueryBudget {
     pub fn set_held(&self, bytes: u64) {
         let before = self.held.swap(bytes, Ordering::Relaxed);
         // Add first: the total may briefly be too high, but never wraps.
-        self.node.held.fetch_add(bytes, Ordering::Relaxed);
-        self.node.held.fetch_sub(before, Ordering::Relaxed);
+        self.node_budget.held.fetch_add(bytes, Ordering::Relaxed);
+        self.node_budget.held.fetch_sub(before, Ordering::Relaxed);
         self.peak.fetch_max(bytes, Ordering::Relaxed);
     }
 
@@ -253,7 +260,7 @@ impl Meter for QueryBudget {
 
 impl Drop for QueryBudget {
     fn drop(&mut self) {
-        self.node.held.fetch_sub(*self.held.get_mut(), Ordering::Relaxed);
+        self.node_budget.held.fetch_sub(*self.held.get_mut(), Ordering::Relaxed);
     }
 }
 
@@ -268,92 +275,93 @@ mod tests {
     use super::*;
     use crate::promql::exec::control::{Budget, Limits};
 
-    fn budget(node: &Arc<NodeBudget>, limit: u64) -> QueryBudget {
-        QueryBudget::new(Arc::clone(node), limit, CancelToken::default())
+    fn budget(node_budget: &Arc<NodeBudget>, limit: u64) -> QueryBudget {
+        QueryBudget::new(Arc::clone(node_budget), limit, CancelToken::default())
     }
 
     #[test]
     fn a_query_over_either_limit_fails_and_releases_its_bytes() {
-        let node = NodeBudget::new(100);
-        let one = budget(&node, 60);
-        one.charge(60).unwrap();
-        assert!(one.charge(1).unwrap_err().message.contains("query.max_bytes is 60"));
-        let two = budget(&node, 60);
-        assert!(two.charge(50).unwrap_err().message.contains("query.max_total_bytes is 100"));
-        drop((one, two));
-        assert_eq!(node.held.load(Ordering::Relaxed), 0);
+        let node_budget = NodeBudget::new(100);
+        let first_query = budget(&node_budget, 60);
+        first_query.charge(60).unwrap();
+        assert!(first_query.charge(1).unwrap_err().message.contains("query.max_bytes is 60"));
+        let second_query = budget(&node_budget, 60);
+        assert!(second_query.charge(50).unwrap_err().message.contains("query.max_total_bytes is 100"));
+        drop((first_query, second_query));
+        assert_eq!(node_budget.held.load(Ordering::Relaxed), 0);
     }
 
     #[test]
     fn set_held_releases_all_but_the_result() {
-        let node = NodeBudget::new(100);
-        let one = budget(&node, 60);
-        one.charge(60).unwrap();
-        one.set_held(5);
-        assert_eq!((one.held(), one.peak(), node.held.load(Ordering::Relaxed)), (5, 60, 5));
-        budget(&node, 95).charge(95).unwrap();
-        drop(one);
-        assert_eq!(node.held.load(Ordering::Relaxed), 0);
+        let node_budget = NodeBudget::new(100);
+        let query = budget(&node_budget, 60);
+        query.charge(60).unwrap();
+        query.set_held(5);
+        assert_eq!((query.held(), query.peak(), node_budget.held.load(Ordering::Relaxed)), (5, 60, 5));
+        budget(&node_budget, 95).charge(95).unwrap();
+        drop(query);
+        assert_eq!(node_budget.held.load(Ordering::Relaxed), 0);
     }
 
     #[test]
     fn columns_and_fetched_data_share_one_limit() {
-        let node = NodeBudget::new(1 << 30);
-        let one = Arc::new(budget(&node, 10 << 20));
-        one.charge(6 << 20).unwrap();
+        let node_budget = NodeBudget::new(1 << 30);
+        let query = Arc::new(budget(&node_budget, 10 << 20));
+        query.charge(6 << 20).unwrap();
         let limits = Limits { max_bytes: 10 << 20, ..Limits::default() };
-        let mut columns = Budget::new(limits, &CancelToken::default(), Some(one.clone()));
+        let mut columns = Budget::new(limits, &CancelToken::default(), Some(query.clone()));
         columns.hold(0, 3 << 20).unwrap();
-        let refused = columns.hold(0, 2 << 20).unwrap_err();
-        assert!(refused.to_string().contains("query.max_bytes is 10485760"), "{refused}");
+        let error = columns.hold(0, 2 << 20).unwrap_err();
+        assert!(error.to_string().contains("query.max_bytes is 10485760"), "{error}");
         drop(columns);
-        assert_eq!((one.held(), node.held.load(Ordering::Relaxed)), (6 << 20, 6 << 20));
-        assert!(one.peak() >= 9 << 20);
+        assert_eq!((query.held(), node_budget.held.load(Ordering::Relaxed)), (6 << 20, 6 << 20));
+        assert!(query.peak() >= 9 << 20);
     }
 
     #[test]
     fn columns_count_against_the_node_budget() {
-        let node = NodeBudget::new(4 << 20);
-        let [one, two] = [0; 2].map(|_| Arc::new(budget(&node, 3 << 20)));
-        let columns = |of: &Arc<QueryBudget>| Budget::new(Limits::default(), &CancelToken::default(), Some(of.clone()));
-        let (mut first, mut second) = (columns(&one), columns(&two));
+        let node_budget = NodeBudget::new(4 << 20);
+        let [first_query, second_query] = [0; 2].map(|_| Arc::new(budget(&node_budget, 3 << 20)));
+        let columns =
+            |query: &Arc<QueryBudget>| Budget::new(Limits::default(), &CancelToken::default(), Some(query.clone()));
+        let (mut first, mut second) = (columns(&first_query), columns(&second_query));
         first.hold(0, 3 << 20).unwrap();
-        let refused = second.hold(0, 2 << 20).unwrap_err();
-        assert!(refused.to_string().ends_with("query.max_total_bytes is 4194304: try again later"), "{refused}");
+        let error = second.hold(0, 2 << 20).unwrap_err();
+        assert!(error.to_string().ends_with("query.max_total_bytes is 4194304: try again later"), "{error}");
         drop(first);
         second.hold(0, 0).unwrap();
     }
 
     #[test]
     fn batched_charges_are_exact_after_drop() {
-        let node = NodeBudget::new(1 << 30);
-        let one = budget(&node, 1 << 20);
-        let mut charges = BatchedCharge::new(&one);
+        let node_budget = NodeBudget::new(1 << 30);
+        let query = budget(&node_budget, 1 << 20);
+        let mut charges = BatchedCharge::new(&query);
         (0..100).for_each(|_| charges.charge(10_000).unwrap());
-        assert!(one.held() >= 1_000_000);
+        assert!(query.held() >= 1_000_000);
         assert!(charges.charge(50_000).unwrap_err().message.contains("query.max_bytes"));
         drop(charges);
-        assert_eq!(one.held(), 1_000_000);
+        assert_eq!(query.held(), 1_000_000);
     }
 
     #[test]
     fn temporary_charges_are_released_and_rejections_returned() {
-        let node = NodeBudget::new(100);
-        let one = budget(&node, 60);
-        let lent = one.with_temporary_charge(|admit| (admit(40), one.held(), admit(20), one.held()));
-        assert_eq!((lent.unwrap(), one.held()), ((true, 40, true, 60), 0));
-        let refused = one.with_temporary_charge(|admit| assert!(admit(40) && !admit(40))).unwrap_err();
-        assert!(refused.message.contains("query.max_bytes is 60"), "{refused}");
-        assert_eq!(one.held(), 0);
+        let node_budget = NodeBudget::new(100);
+        let query = budget(&node_budget, 60);
+        let result = query.with_temporary_charge(|admit| (admit(40), query.held(), admit(20), query.held()));
+        assert_eq!((result.unwrap(), query.held()), ((true, 40, true, 60), 0));
+        let error = query.with_temporary_charge(|admit| assert!(admit(40) && !admit(40))).unwrap_err();
+        assert!(error.message.contains("query.max_bytes is 60"), "{error}");
+        assert_eq!(query.held(), 0);
     }
 
     #[test]
-    fn a_cancelled_query_gets_no_more_bytes() {
+    fn a_cancelled_query_cannot_charge_more_bytes() {
         let cancel = CancelToken::default();
-        let one = QueryBudget::new(NodeBudget::new(100), 100, cancel.clone());
-        one.charge(1).unwrap();
+        let query = QueryBudget::new(NodeBudget::new(100), 100, cancel.clone());
+        query.charge(1).unwrap();
         cancel.cancel();
-        assert_eq!(one.charge(1).unwrap_err().kind, Kind::Cancelled);
-        assert_eq!(one.held(), 1);
+        assert_eq!(query.charge(1).unwrap_err().kind, Kind::Cancelled);
+        assert_eq!(query.held(), 1);
     }
 }

@@ -47,6 +47,7 @@ use crate::promql::plan::Plan;
 use crate::promql::plan::PlanNode;
 use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse_within};
+use crate::store::fetch_stats::with_fetch_stats;
 
 /// Maximum length in bytes, and number of regular expressions, of a query that is parsed before it has a permit.
 const EAGER_PARSE_LIMITS: (usize, usize) = (16 << 10, 8);
@@ -59,7 +60,6 @@ pub(super) const AST_BUDGET_DIVISOR: usize = 2;
 
 /// Worst-case planning memory per AST node: a copy of it, plus a plan node in a `Vec` that may be reallocating.
 pub(super) const PLAN_BYTES_PER_NODE: usize = size_of::<Node>() + 3 * size_of::<PlanNode>();
-use crate::store::fetch_stats::with_fetch_stats;
 
 #[derive(Debug, Clone, Copy)]
 pub struct QueryOptions {
@@ -132,13 +132,13 @@ pub struct Queries {
     pub(super) permits: Arc<FairSemaphore>,
     /// Separate permits for fragments of other nodes' queries.
     pub(super) fragment_permits: Arc<FairSemaphore>,
-    pub(super) node: Arc<NodeBudget>,
+    pub(super) node_budget: Arc<NodeBudget>,
     pub(super) helpers: Arc<Helpers>,
     pub(super) active: Arc<ActiveQueries>,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) metrics: Metrics,
     pub(super) slow: SlowLog,
-    results: Option<Arc<ResultsCache>>,
+    results_cache: Option<Arc<ResultsCache>>,
 }
 
 /// How long shutdown waits for cancelled queries, and how often it polls.
@@ -160,10 +160,10 @@ impl Queries {
         }
     }
 
-    /// `node` limits the total memory of all queries and of any other user of that budget.
+    /// `node_budget` limits the total memory of all queries and of any other user of that budget.
     pub fn new(
         querier: Arc<Querier>,
-        node: Arc<NodeBudget>,
+        node_budget: Arc<NodeBudget>,
         options: QueryOptions,
         clock: Arc<dyn Clock>,
         metrics: Metrics,
@@ -175,8 +175,20 @@ impl Queries {
         let active = ActiveQueries::new(clock.now_ms());
         let slow = SlowLog { config: querier.config.clone() };
         let capacity = options.results_cache_bytes;
-        let results = (capacity > 0).then(|| Arc::new(ResultsCache::new(capacity, metrics.clone())));
-        Self { querier, options, permits, fragment_permits, node, helpers, active, clock, metrics, slow, results }
+        let results_cache = (capacity > 0).then(|| Arc::new(ResultsCache::new(capacity, metrics.clone())));
+        Self {
+            querier,
+            options,
+            permits,
+            fragment_permits,
+            node_budget,
+            helpers,
+            active,
+            clock,
+            metrics,
+            slow,
+            results_cache,
+        }
     }
 
     pub fn active(&self) -> &ActiveQueries {
@@ -219,7 +231,7 @@ impl Queries {
         let caching = CachingOptions { lookback, count_samples, no_cache: no_cache || partial || is_hidden };
         // A query too large to parse eagerly is unlikely to repeat, so it skips the cache.
         let cache_request = ast.as_ref().and_then(|ast| self.cache_request(&tenant, ast, &engine, times, caching));
-        let cached = self.results.clone().zip(cache_request);
+        let cached = self.results_cache.clone().zip(cache_request);
         // Queued queries must hold little memory: drop a large AST and parse it again later.
         ast = ast.filter(|ast| ast.heap_bytes() <= MAX_QUEUED_AST_BYTES);
         let job = QueryJob { tenant, kind, text, times: Some(times) };
@@ -241,11 +253,11 @@ impl Queries {
             let mut evaluator =
                 QueryEvaluator { engine, parser_options: options, ast, source, active, runtime, metrics, timer };
             let result = match cached {
-                Some((results, cache_request)) => {
+                Some((results_cache, cache_request)) => {
                     let settled = unless_cancelled(&active.stop, querier.settled(&active.job.tenant, budget, now));
                     let settled = with_fetch_stats(Arc::clone(&active.fetched), settled);
                     let settled = runtime.block_on(settled).map_err(EvalError::Storage)?;
-                    results.get_or_evaluate(&cache_request, settled, active, &mut |grid| {
+                    results_cache.get_or_evaluate(&cache_request, settled, active, &mut |grid| {
                         evaluator.run(Times::Range(grid))
                     })?
                 }
@@ -296,7 +308,7 @@ impl Queries {
         times: Times,
         caching: CachingOptions,
     ) -> Option<CacheRequest> {
-        self.results.as_ref()?;
+        self.results_cache.as_ref()?;
         let Times::Range(grid) = times else { return None };
         let reach = match () {
             () if caching.no_cache => Err(BypassReason::Wanted),

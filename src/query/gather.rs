@@ -43,8 +43,8 @@ struct CollectedSeries {
 
 impl SeriesCollector {
     /// Adds the series of a shard's head. All heads must be added before any block.
-    pub fn add_head(&mut self, epoch: u64, found: Vec<HeadSeries>) {
-        let runs = found.into_iter().map(|series| {
+    pub fn add_head(&mut self, epoch: u64, head_series: Vec<HeadSeries>) {
+        let runs = head_series.into_iter().map(|series| {
             // Head samples were committed after all of the shard's samples in blocks.
             let (labels, rank, range) = (series.labels.clone(), (epoch, IN_HEAD), series.bounds());
             (labels, SampleRun { rank, range, cursor: Box::new(HeadSampleCursor(series.into_cursor())) })
@@ -53,34 +53,34 @@ impl SeriesCollector {
             // No series is in two heads of an epoch.
             self.series.extend(runs.map(|(labels, run)| CollectedSeries { labels, runs: vec![run], batch: 0 }));
         } else {
-            runs.for_each(|(labels, run)| self.found(&labels).runs.push(run));
+            runs.for_each(|(labels, run)| self.entry_for(&labels).runs.push(run));
         }
     }
 
     /// Returns the entry for `labels`, creating it if needed.
-    fn found(&mut self, labels: &Labels) -> &mut CollectedSeries {
+    fn entry_for(&mut self, labels: &Labels) -> &mut CollectedSeries {
         let series = &mut self.series;
-        let index = self
-            .index
-            .get_or_insert_with(|| series.iter().enumerate().map(|(i, found)| (found.labels.clone(), i)).collect());
-        let place = *index.entry(labels.clone()).or_insert_with(|| {
+        let index = self.index.get_or_insert_with(|| {
+            series.iter().enumerate().map(|(i, collected)| (collected.labels.clone(), i)).collect()
+        });
+        let position = *index.entry(labels.clone()).or_insert_with(|| {
             series.push(CollectedSeries { labels: labels.clone(), runs: Vec::new(), batch: 0 });
             series.len() - 1
         });
-        &mut series[place]
+        &mut series[position]
     }
 
-    pub fn add_block(&mut self, rank: CommitOrder, found: Vec<PackedSeries>) {
+    pub fn add_block(&mut self, rank: CommitOrder, series: Vec<PackedSeries>) {
         self.blocks += 1;
         let blocks = self.blocks;
-        for packed in found {
-            let found = self.found(&packed.labels);
-            if found.batch == 0 {
+        for packed in series {
+            let series = self.entry_for(&packed.labels);
+            if series.batch == 0 {
                 // Only identity matters. Batches of different blocks get different numbers until the counter wraps.
-                found.batch = (blocks << BLOCK_SHIFT).wrapping_add(packed.batch() as u32).max(1);
+                series.batch = (blocks << BLOCK_SHIFT).wrapping_add(packed.batch() as u32).max(1);
             }
             let run = SampleRun { rank, range: packed.span, cursor: Box::new(BlockSampleCursor(Some(packed))) };
-            found.runs.push(run);
+            series.runs.push(run);
         }
     }
 
@@ -166,16 +166,23 @@ mod tests {
 
     #[test]
     fn a_series_in_two_epochs_is_merged() {
-        let mut gathered = SeriesCollector::default();
-        gathered.add_head(1, head(&[("both", 1, 1.0), ("both", 3, 3.0), ("old", 1, 1.0)]));
-        gathered.add_head(2, head(&[("both", 2, 2.0), ("both", 3, -3.0), ("new", 1, 1.0)]));
-        let mut found = Vec::new();
-        for mut series in gathered.into_series(|_| 0) {
-            let (mut all, mut piece) = (Columns::default(), Columns::default());
-            series.cursor.read_into(&mut all, &mut piece).unwrap();
-            found.push((series.labels.metric().to_owned(), all.timestamps, all.values));
+        let mut collector = SeriesCollector::default();
+        collector.add_head(1, head(&[("both", 1, 1.0), ("both", 3, 3.0), ("old", 1, 1.0)]));
+        collector.add_head(2, head(&[("both", 2, 2.0), ("both", 3, -3.0), ("new", 1, 1.0)]));
+        let mut actual = Vec::new();
+        for mut series in collector.into_series(|_| 0) {
+            let (mut all, mut scratch) = (Columns::default(), Columns::default());
+            series.cursor.read_into(&mut all, &mut scratch).unwrap();
+            actual.push((series.labels.metric().to_owned(), all.timestamps, all.values));
         }
-        let one = |name: &str| (name.to_owned(), vec![1], vec![1.0]);
-        assert_eq!(found, [("both".to_owned(), vec![1, 2, 3], vec![1.0, 2.0, 3.0]), one("new"), one("old")]);
+        let single_sample_series = |name: &str| (name.to_owned(), vec![1], vec![1.0]);
+        assert_eq!(
+            actual,
+            [
+                ("both".to_owned(), vec![1, 2, 3], vec![1.0, 2.0, 3.0]),
+                single_sample_series("new"),
+                single_sample_series("old")
+            ]
+        );
     }
 }

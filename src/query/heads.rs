@@ -50,7 +50,7 @@ const RAW: &str = "raw";
 enum TableLookup {
     /// The tenant has no table.
     None,
-    /// Only the horizon, which was sufficient.
+    /// The horizon was sufficient, so the catalog was not read.
     HorizonOnly(Horizon),
     /// The full catalog snapshot.
     Read(Arc<TableSnapshot>),
@@ -59,7 +59,9 @@ enum TableLookup {
 /// The result of reading one shard's head.
 pub(super) struct HeadRead<T> {
     pub(super) group: GroupId,
+    /// The shard's flush floor: the sequence number of its last completed flush.
     pub(super) flushed: u64,
+    /// The version of the tenant's table that includes everything the shard has flushed.
     pub(super) table_version: Option<u64>,
     /// Whether the shard has stopped accepting writes.
     sealed: bool,
@@ -92,7 +94,7 @@ pub(super) struct LocalShards {
     /// Whether this node has applied everything meta committed before the query began.
     current: bool,
     /// Restricts the read to these partitions.
-    pub(super) only: Option<ShardSubset>,
+    pub(super) subset: Option<ShardSubset>,
     /// Set if the client allows a partial response.
     pub(super) missing_data: Option<Arc<MissingData>>,
 }
@@ -108,12 +110,12 @@ impl LocalShards {
     }
 
     /// Restricts reads to some partitions; `None` unless all of them are local.
-    pub(super) fn restricted(&self, only: ShardSubset) -> Option<Self> {
-        let is_all_local = only.shards().all(|shard| self.has(only.group(shard)));
-        let is_wanted = |(epoch, shard)| epoch == only.map.epoch && only.has(shard);
-        let wanted = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);
-        let shards = self.shards.iter().filter(wanted).cloned().collect();
-        is_all_local.then_some(Self { shards, current: self.current, only: Some(only), missing_data: None })
+    pub(super) fn restricted(&self, subset: ShardSubset) -> Option<Self> {
+        let is_all_local = subset.shards().all(|shard| self.has(subset.group(shard)));
+        let is_wanted = |(epoch, shard)| epoch == subset.map.epoch && subset.has(shard);
+        let is_wanted_replica = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);
+        let shards = self.shards.iter().filter(is_wanted_replica).cloned().collect();
+        is_all_local.then_some(Self { shards, current: self.current, subset: Some(subset), missing_data: None })
     }
 
     /// Allows a partial response if `missing_data` is set.
@@ -152,23 +154,24 @@ impl Querier {
         let groups: Vec<&Group> = shards.iter().map(|shard| &shard.group).chain(meta).collect();
         let statuses = ReplicaStatuses::fetch(&groups).await;
         // Catch up with meta, or the shards of a newer epoch would be missed.
-        let current = OptionFuture::from(meta_barrier.map(|meta_barrier| meta_barrier.catch_up(&statuses))).await;
+        let is_meta_current =
+            OptionFuture::from(meta_barrier.map(|meta_barrier| meta_barrier.catch_up(&statuses))).await;
         let state = self.meta.current();
         // Skip retired shards: their other replicas may be gone, and the read index would stall.
         shards.retain(|shard| !has_retired(&state, shard));
         let statuses = &statuses;
-        let (mut ready, behind): (Vec<_>, Vec<_>) =
+        let (mut ready, lagging): (Vec<_>, Vec<_>) =
             shards.into_iter().partition(|shard| shard.group.has_applied_all(statuses));
-        let caught_up = join_all(behind.into_iter().map(|shard| async move {
-            let index = async { shard.group.read_index_by(statuses).await.map_err(storage_error) };
-            let found = self.remote.unless_quorum_lost(&[shard.group.id()], index).await;
+        let caught_up = join_all(lagging.into_iter().map(|shard| async move {
+            let index = async { shard.group.read_index_from(statuses).await.map_err(storage_error) };
+            let result = self.remote.unless_quorum_lost(&[shard.group.id()], index).await;
             let log_failure =
                 |e| tracing::debug!(group = %shard.group.id(), error = %e, "no read index, trying other replicas");
-            found.map_err(log_failure).is_ok().then_some(shard)
+            result.map_err(log_failure).is_ok().then_some(shard)
         }));
         ready.extend(caught_up.await.into_iter().flatten());
         ready.sort_by_key(|shard| shard.group.id());
-        LocalShards { shards: ready, current: current == Some(true), only: None, missing_data: None }
+        LocalShards { shards: ready, current: is_meta_current == Some(true), subset: None, missing_data: None }
     }
 
     /// Calls `from_head` on every head with the matchers still to apply (none for remote parts, which are already
@@ -185,7 +188,7 @@ impl Querier {
             // Every cluster has shards, so an empty result would be wrong.
             return Err(Error::new(Kind::Unavailable, "this node has not received the shard map yet"));
         }
-        let remote_groups = match local.only {
+        let remote_groups = match local.subset {
             Some(_) => Vec::new(),
             None => live_groups(&state).filter(|group| !local.has(*group)).collect(),
         };
@@ -211,7 +214,7 @@ impl Querier {
                 found.push(read_part(part, &mut from_head));
             }
             let mut locked = LockedShard(shard.state.read());
-            let in_head = from_head(&mut HeadReader::new(&mut locked, query.tenant), query.matchers);
+            let value = from_head(&mut HeadReader::new(&mut locked, query.tenant), query.matchers);
             // Read the ledger after the head, so that its table version covers anything flushed during the read.
             let ledger = &locked.0.ledger;
             found.push(HeadRead {
@@ -219,7 +222,7 @@ impl Querier {
                 flushed: ledger.flushed,
                 table_version: ledger.tables.get(query.tenant.as_str()).copied(),
                 sealed: ledger.sealed,
-                found: in_head,
+                found: value,
             });
         }
         found.extend(parts.map(|part| read_part(part, &mut from_head)));
@@ -308,7 +311,7 @@ impl Querier {
     /// Waits until meta's state includes `version`, whose content may not be in the bucket yet.
     async fn wait_for_table_version(&self, tenant: &TenantId, version: u64) -> Result<Arc<meta::State>, Error> {
         let mut views = self.meta.clone();
-        let result = tokio::time::timeout(META_CATCH_UP_TIMEOUT, views.table_at(tenant, version)).await;
+        let result = tokio::time::timeout(META_CATCH_UP_TIMEOUT, views.wait_for_table(tenant, version)).await;
         result.ok().flatten().ok_or_else(|| {
             let message = format!("version {version} of the table of tenant {tenant} is not known to this node yet");
             Error::new(Kind::Unavailable, message)

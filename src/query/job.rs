@@ -66,7 +66,8 @@ impl Queries {
         let now = (self.clock.now_ms(), self.clock.monotonic());
         let limit = self.options.limits.max_bytes as u64;
         let scope = QueryScope::of(&self.querier.config.limits_of(&job.tenant), now.0);
-        self.active.begin(job, now, |cancel| QueryBudget::new(Arc::clone(&self.node), limit, cancel).within(scope))
+        self.active
+            .begin(job, now, |cancel| QueryBudget::new(Arc::clone(&self.node_budget), limit, cancel).within(scope))
     }
 
     async fn run_with_timeout<T, E>(
@@ -115,7 +116,7 @@ impl Queries {
         let runtime = Handle::current();
         // Decoding and evaluation are CPU-bound. The permit and memory are held until the thread ends, which for a
         // cancelled job is after its response.
-        let on_thread = move || {
+        let blocking_task = move || {
             let _permit = permit;
             let before = clock.thread_cpu();
             let outcome = work(&querier, &active, &runtime);
@@ -123,7 +124,7 @@ impl Queries {
             active.record_cost(|s| s.cpu = cpu);
             outcome
         };
-        tokio::task::spawn_blocking(on_thread).await.map_err(|_| Interrupted::Lost)?
+        tokio::task::spawn_blocking(blocking_task).await.map_err(|_| Interrupted::Lost)?
     }
 }
 

@@ -135,8 +135,8 @@ impl Querier {
         let mut found = LookupResults { all: hashbrown::HashSet::new(), charges: BatchedCharge::new(budget) };
         for matchers in &distinct_selectors(selectors, budget) {
             let query = HeadQuery { tenant, kind, matchers, range };
-            let in_heads = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
-            let (heads, blocks) = self.read(&local, query, budget, in_heads).await?;
+            let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
+            let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
             for block in blocks {
                 from_block(&*self.blocks.open(&block).await?, matchers, &mut found)?;
@@ -155,7 +155,7 @@ impl Querier {
         budget: &QueryBudget,
     ) -> Result<Vec<MetadataRow>, Error> {
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Metadata(metric)));
-        let in_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
+        let read_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
             let (mut rows, mut charges) = (Vec::new(), BatchedCharge::new(budget));
             let found = head.metadata(metric, |row| {
                 // Each row may also be in the deduplication set; its strings are shared with the head.
@@ -165,7 +165,7 @@ impl Querier {
             });
             found.map(|()| rows)
         };
-        let heads = self.read_heads(&local, query, budget, in_head).await?;
+        let heads = self.read_heads(&local, query, budget, read_head).await?;
         for remote_head in heads.iter().filter(|head| !local.has(head.group)) {
             // Strings from remote heads are not shared with a local head, so charge them.
             let rows = remote_head.found.iter().flatten();
@@ -192,8 +192,8 @@ impl Querier {
             budget.check()?;
             let matchers = &cancellable(matchers, budget);
             let query = HeadQuery { tenant, kind: HeadPartKind::Exemplars, matchers, range };
-            let in_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.exemplars(matchers, range);
-            let (heads, blocks) = self.read(&local, query, budget, in_head).await?;
+            let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| head.exemplars(matchers, range);
+            let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             for series in heads.into_iter().flat_map(|head| head.found) {
                 add_exemplars(&mut all, series.labels, series.exemplars, budget)?;
             }
@@ -225,7 +225,7 @@ fn add_exemplars(
     Ok(())
 }
 
-/// Returns one empty selector, which matches every series, if there are no selectors.
+/// Deduplicates the selectors. If there are none, returns one empty selector, which matches every series.
 #[allow(clippy::mutable_key_type, reason = "matchers are hashed by name, comparison and value alone")]
 fn distinct_selectors(selectors: &[Vec<Matcher>], budget: &QueryBudget) -> Vec<Vec<Matcher>> {
     if selectors.is_empty() {

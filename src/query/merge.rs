@@ -201,7 +201,7 @@ mod tests {
         }
     }
 
-    fn piece(rank: u64, samples: &[(i64, f64)]) -> SampleRun {
+    fn float_run(rank: u64, samples: &[(i64, f64)]) -> SampleRun {
         let chunk = |s: &[(i64, f64)]| {
             let mut c = Columns::default();
             s.iter().for_each(|(t, v)| c.push_float(*t, *v));
@@ -220,29 +220,30 @@ mod tests {
         all
     }
 
-    fn read(pieces: Vec<SampleRun>) -> Vec<(i64, f64)> {
-        let cursor = merge(pieces);
+    fn read_merged(runs: Vec<SampleRun>) -> Vec<(i64, f64)> {
+        let cursor = merge(runs);
         let fork = cursor.fork();
         let first = samples(cursor);
-        assert_eq!(samples(fork), first, "a second reader sees the same");
+        assert_eq!(samples(fork), first, "a fork returns the same samples");
         first
     }
 
     #[test]
     fn disjoint_runs_are_chained() {
-        let got = read(vec![piece(2, &[(30, 3.0), (40, 4.0)]), piece(1, &[(10, 1.0), (20, 2.0), (25, 2.5)])]);
+        let got =
+            read_merged(vec![float_run(2, &[(30, 3.0), (40, 4.0)]), float_run(1, &[(10, 1.0), (20, 2.0), (25, 2.5)])]);
         assert_eq!(got, [(10, 1.0), (20, 2.0), (25, 2.5), (30, 3.0), (40, 4.0)]);
     }
 
     #[test]
-    fn first_committed_wins_a_clash() {
-        let late = piece(9, &[(5, 0.5), (10, -1.0), (15, 1.5), (40, -4.0)]);
-        let got = read(vec![late, piece(1, &[(10, 1.0), (20, 2.0)]), piece(2, &[(40, 4.0), (50, 5.0)])]);
+    fn first_committed_sample_wins_for_equal_timestamps() {
+        let late = float_run(9, &[(5, 0.5), (10, -1.0), (15, 1.5), (40, -4.0)]);
+        let got = read_merged(vec![late, float_run(1, &[(10, 1.0), (20, 2.0)]), float_run(2, &[(40, 4.0), (50, 5.0)])]);
         assert_eq!(got, [(5, 0.5), (10, 1.0), (15, 1.5), (20, 2.0), (40, 4.0), (50, 5.0)]);
     }
 
     #[test]
-    fn no_reset_is_not_claimed_across_pieces() {
+    fn not_reset_hint_is_dropped_when_runs_interleave() {
         let histograms = |samples: &[(i64, ResetHint)]| {
             let mut c = Columns::default();
             for (t, reset_hint) in samples {
@@ -253,10 +254,10 @@ mod tests {
         };
         use ResetHint::{NotReset, Unknown};
         let (range, cursor) = histograms(&[(1, Unknown), (3, NotReset), (4, NotReset)]);
-        let (late, late_cursor) = histograms(&[(2, Unknown)]);
+        let (late_range, late_cursor) = histograms(&[(2, Unknown)]);
         let mut merged = merge(vec![
             SampleRun { rank: (1, 1), range, cursor },
-            SampleRun { rank: (1, 2), range: late, cursor: late_cursor },
+            SampleRun { rank: (1, 2), range: late_range, cursor: late_cursor },
         ]);
         let mut out = Columns::default();
         assert!(merged.next(&mut out).unwrap());
@@ -265,13 +266,14 @@ mod tests {
     }
 
     #[test]
-    fn histograms_and_starts_survive_an_overlap() {
+    fn histograms_and_start_timestamps_survive_an_overlap() {
         let mut c = Columns::default();
         c.push_float(1, 1.0);
         c.push_histogram(3, Arc::new(crate::model::Histogram { sum: 7.0, ..Default::default() }));
         c.set_last_start(2);
-        let with = SampleRun { rank: (1, 1), range: TimeRange::new(1, 3), cursor: Box::new(FixedCursor(vec![c])) };
-        let mut cursor = merge(vec![with, piece(2, &[(2, 2.0), (3, 9.0)])]);
+        let run_with_histogram =
+            SampleRun { rank: (1, 1), range: TimeRange::new(1, 3), cursor: Box::new(FixedCursor(vec![c])) };
+        let mut cursor = merge(vec![run_with_histogram, float_run(2, &[(2, 2.0), (3, 9.0)])]);
         let mut out = Columns::default();
         assert!(cursor.next(&mut out).unwrap());
         assert_eq!(

@@ -87,7 +87,6 @@ pub enum Distribution {
     Whole,
 }
 
-/// Handles of the query path's metrics.
 #[derive(Debug, Clone)]
 pub struct Metrics {
     queries: Family<QueryLabels, Counter>,

@@ -28,6 +28,7 @@ pub(super) struct FairSemaphore {
 struct SemaphoreState {
     free: usize,
     waiting: usize,
+    /// Sequence number of the next waiter.
     next: u64,
     /// Tenants with waiters, next to be served first.
     tenant_order: VecDeque<TenantId>,
@@ -118,7 +119,8 @@ impl SemaphoreState {
         self.free += 1;
     }
 
-    /// Evicts the newest waiter of the tenant with the longest queue, unless `tenant`'s queue would be as long.
+    /// Evicts the newest waiter of the tenant with the longest queue, unless a new waiter would make `tenant`'s queue
+    /// at least as long. Returns whether a waiter was evicted.
     fn evict_waiter(&mut self, tenant: &TenantId) -> bool {
         let own_len = self.queues.get(tenant).map_or(0, VecDeque::len);
         let longest = self.queues.iter().max_by_key(|(_, queue)| queue.len());
@@ -170,41 +172,44 @@ mod tests {
 
     use super::*;
 
-    type Acquiring = Pin<Box<dyn Future<Output = Result<FairPermit, Error>>>>;
+    type AcquireFuture = Pin<Box<dyn Future<Output = Result<FairPermit, Error>>>>;
 
     /// Starts acquiring a permit and polls once, so that the request is queued.
-    async fn enqueue(permits: &Arc<FairSemaphore>, tenant: &str) -> Acquiring {
+    async fn enqueue(permits: &Arc<FairSemaphore>, tenant: &str) -> AcquireFuture {
         let (permits, tenant) = (Arc::clone(permits), TenantId::new(tenant).unwrap());
-        let mut taking: Acquiring = Box::pin(async move { permits.acquire(&tenant).await });
-        assert!(poll!(&mut taking).is_pending());
-        taking
+        let mut future: AcquireFuture = Box::pin(async move { permits.acquire(&tenant).await });
+        assert!(poll!(&mut future).is_pending());
+        future
     }
 
     /// Passes one permit through all waiters and returns their names in the order served.
-    async fn order(mut permit: FairPermit, mut waiting: Vec<(&'static str, Acquiring)>) -> Vec<&'static str> {
-        let mut order = Vec::new();
+    async fn service_order(
+        mut permit: FairPermit,
+        mut waiting: Vec<(&'static str, AcquireFuture)>,
+    ) -> Vec<&'static str> {
+        let mut service_order = Vec::new();
         while !waiting.is_empty() {
             drop(permit);
             let mut next = None;
-            for (at, (_, taking)) in waiting.iter_mut().enumerate() {
-                if let std::task::Poll::Ready(taken) = poll!(taking) {
-                    assert!(next.replace((at, taken.unwrap())).is_none(), "permit granted twice");
+            for (at, (_, future)) in waiting.iter_mut().enumerate() {
+                if let std::task::Poll::Ready(result) = poll!(future) {
+                    assert!(next.replace((at, result.unwrap())).is_none(), "permit granted twice");
                 }
             }
-            let (at, taken) = next.expect("a released permit goes to a waiter");
-            (permit, _) = (taken, order.push(waiting.remove(at).0));
+            let (at, result) = next.expect("a released permit goes to a waiter");
+            (permit, _) = (result, service_order.push(waiting.remove(at).0));
         }
         assert_eq!(permit.0.state.lock().free, 0);
-        order
+        service_order
     }
 
-    async fn one_taken(queue: usize) -> (Arc<FairSemaphore>, FairPermit) {
+    async fn exhausted_semaphore(queue: usize) -> (Arc<FairSemaphore>, FairPermit) {
         let permits = FairSemaphore::new(1, queue);
         let permit = permits.acquire(&TenantId::anonymous()).await.unwrap();
         (permits, permit)
     }
 
-    async fn enqueue_all(permits: &Arc<FairSemaphore>, names: &[&'static str]) -> Vec<(&'static str, Acquiring)> {
+    async fn enqueue_all(permits: &Arc<FairSemaphore>, names: &[&'static str]) -> Vec<(&'static str, AcquireFuture)> {
         let mut waiting = Vec::new();
         for name in names {
             waiting.push((*name, enqueue(permits, &name[..1]).await));
@@ -214,42 +219,45 @@ mod tests {
 
     #[tokio::test]
     async fn tenants_are_served_round_robin_and_in_order() {
-        let (permits, permit) = one_taken(100).await;
+        let (permits, permit) = exhausted_semaphore(100).await;
         let waiting = enqueue_all(&permits, &["a1", "a2", "a3", "a4", "b1", "b2", "c1"]).await;
-        assert_eq!(order(permit, waiting).await, ["a1", "b1", "c1", "a2", "b2", "a3", "a4"]);
-        let (permits, permit) = one_taken(100).await;
+        assert_eq!(service_order(permit, waiting).await, ["a1", "b1", "c1", "a2", "b2", "a3", "a4"]);
+        let (permits, permit) = exhausted_semaphore(100).await;
         let waiting = enqueue_all(&permits, &["a1", "a2", "a3"]).await;
-        assert_eq!(order(permit, waiting).await, ["a1", "a2", "a3"], "one tenant alone");
+        assert_eq!(service_order(permit, waiting).await, ["a1", "a2", "a3"], "a single tenant is served in order");
     }
 
     #[tokio::test]
     async fn a_dropped_waiter_leaves_the_queue_and_returns_its_permit() {
-        let (permits, permit) = one_taken(100).await;
+        let (permits, permit) = exhausted_semaphore(100).await;
         let mut waiting = enqueue_all(&permits, &["a1", "a2", "b1", "b2"]).await;
         drop(waiting.remove(2));
         assert_eq!(permits.state.lock().waiting, 3);
         // The permit goes to a1, which is never polled again.
         drop(permit);
         drop(waiting.remove(0));
-        let (name, mut taking) = waiting.remove(1);
-        let std::task::Poll::Ready(Ok(permit)) = poll!(&mut taking) else { panic!("{name} is next") };
-        assert_eq!(order(permit, waiting).await, ["a2"]);
+        let (name, mut future) = waiting.remove(1);
+        let std::task::Poll::Ready(Ok(permit)) = poll!(&mut future) else { panic!("{name} is next") };
+        assert_eq!(service_order(permit, waiting).await, ["a2"]);
         let state = permits.state.lock();
         assert_eq!((state.free, state.waiting, state.tenant_order.len(), state.queues.len()), (1, 0, 0, 0));
     }
 
     #[tokio::test]
     async fn a_full_queue_evicts_from_the_busiest_tenant() {
-        let (permits, permit) = one_taken(3).await;
+        let (permits, permit) = exhausted_semaphore(3).await;
         let mut waiting = enqueue_all(&permits, &["a1", "a2", "a3"]).await;
-        let refused = permits.acquire(&TenantId::new("a").unwrap()).await.unwrap_err();
-        assert_eq!(refused.kind, Kind::Unavailable);
-        assert!(refused.message.contains("query.max_queued"), "{refused}");
+        let error = permits.acquire(&TenantId::new("a").unwrap()).await.unwrap_err();
+        assert_eq!(error.kind, Kind::Unavailable);
+        assert!(error.message.contains("query.max_queued"), "{error}");
         waiting.push(("b1", enqueue(&permits, "b").await));
         let (_, mut last) = waiting.remove(2);
         assert!(matches!(poll!(&mut last), std::task::Poll::Ready(Err(_))));
         drop(last);
-        assert!(permits.acquire(&TenantId::new("b").unwrap()).await.is_err(), "two and one is as even as it gets");
-        assert_eq!(order(permit, waiting).await, ["a1", "b1", "a2"]);
+        assert!(
+            permits.acquire(&TenantId::new("b").unwrap()).await.is_err(),
+            "an eviction would not make the queues more even"
+        );
+        assert_eq!(service_order(permit, waiting).await, ["a1", "b1", "a2"]);
     }
 }

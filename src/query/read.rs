@@ -103,20 +103,21 @@ fn select(source: &TenantSource, query: ReadQuery, active: &ActiveQuery, runtime
     Ok(found)
 }
 
-/// Calls `each` for every sample of a series with its columns, index and histogram, if any.
-fn for_each(
+/// Calls `visit` for every sample of a series with its columns, index and histogram, if any.
+fn for_each_sample(
     cursor: &mut dyn SampleCursor,
     active: &ActiveQuery,
     columns: &mut Columns,
-    mut each: impl FnMut(&Columns, usize, Option<&Histogram>) -> Result<(), Error>,
+    mut visit: impl FnMut(&Columns, usize, Option<&Histogram>) -> Result<(), Error>,
 ) -> Result<(), Error> {
     while cursor.next(columns)? {
+        // Charging zero bytes checks for cancellation.
         active.budget.charge(0)?;
         active.record_cost(|s| s.samples += columns.len() as u64);
         let mut histograms = columns.histograms.iter().peekable();
         for i in 0..columns.len() {
             let histogram = histograms.next_if(|(at, _)| *at as usize == i).map(|(_, h)| &**h);
-            each(columns, i, histogram)?;
+            visit(columns, i, histogram)?;
         }
     }
     Ok(())
@@ -127,8 +128,8 @@ fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Err
     let (mut out, mut columns, mut samples) = (Vec::new(), Columns::default(), 0);
     for mut series in found.series {
         let mut encoded_series = wire::TimeSeries { labels: labels_of(&series.labels), ..wire::TimeSeries::default() };
-        let mut held = 0;
-        for_each(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
+        let mut charged_bytes = 0;
+        for_each_sample(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             samples += 1;
             if samples > MAX_SAMPLES {
                 return Err(Error::new(Kind::Invalid, format!("exceeded sample limit ({MAX_SAMPLES})")));
@@ -138,7 +139,7 @@ fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Err
                 Some(h) => {
                     let bytes = (2 * size_of::<wire::Histogram>() + h.heap_bytes()) as u64;
                     active.budget.charge(bytes)?;
-                    held += bytes;
+                    charged_bytes += bytes;
                     encoded_series.histograms.push(histogram_of(timestamp, h));
                 }
                 None => {
@@ -146,7 +147,7 @@ fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Err
                         // The `Vec` doubles, and both allocations exist while it grows.
                         let bytes = (size_of::<wire::Sample>() * (2 * encoded_series.samples.len()).max(4)) as u64;
                         active.budget.charge(bytes)?;
-                        held += bytes;
+                        charged_bytes += bytes;
                     }
                     encoded_series.samples.push(wire::Sample { timestamp, value: columns.values[i] });
                 }
@@ -160,7 +161,7 @@ fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Err
             message::encode(1, &encoded_series, &mut out);
             active.budget.release(bytes);
         }
-        active.budget.release(held);
+        active.budget.release(charged_bytes);
     }
     Ok(out)
 }
@@ -175,7 +176,7 @@ fn send_chunks(
     for mut series in found.series {
         let mut frame = ChunkFrame { labels: labels_of(&series.labels), chunks: Vec::new(), bytes: 0, query_index };
         let mut encoder = PrometheusEncoder::default();
-        for_each(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
+        for_each_sample(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
             let t = columns.timestamps[i];
             let full_chunk = match histogram {
                 Some(h) => encoder.push_histogram(t, h),

@@ -6,9 +6,10 @@
 //! *Why cached steps stay valid:* [`Settled`] is read before evaluation, and only steps that read nothing after its
 //! `until` are cached. Heads that already hold the tenant accept only later samples. Anything else that changes the
 //! past changes `history`: the tenant's first write to a shard, or blocks added or removed other than by a flush, which
-//! only moves samples. Steps are used only under the history they were cached under, and a history never recurs.
+//! only moves samples. Steps are used only under the history version they were cached under, which never recurs.
 //!
-//! *Why a step does not depend on the range:* `promql::stepwise`.
+//! *Why a step does not depend on the range:* see `promql::stepwise`. An *entangled* result, whose steps do depend on
+//! each other, is never cached.
 //!
 //! *Not here:* evaluation (`query::frontend`), which samples are settled (`query::settled`).
 
@@ -117,11 +118,11 @@ impl ResultsCache {
     ) -> Result<QueryResult, QueryError> {
         let cached = self.cached.lock().get(&request.key).filter(|cached| cached.history == settled.history);
         let extents = cached.as_ref().map_or(&[][..], |cached| &cached.extents);
-        let runs = cover(request.steps(), &usable(request, settled, extents));
-        if runs.iter().any(|run| run.from.is_some())
+        let runs = cover(request.steps(), &usable_extents(request, settled, extents));
+        if runs.iter().any(|run| run.extent_index.is_some())
             && let Some(result) = assemble(request, extents, &runs, active, evaluate)?
         {
-            let gaps = runs.iter().filter(|run| run.from.is_none());
+            let gaps = runs.iter().filter(|run| run.extent_index.is_none());
             let outcome = if gaps.clone().count() > 0 { CacheOutcome::Partial } else { CacheOutcome::Hit };
             self.metrics.cached(outcome);
             let until = request.settled(settled);
@@ -139,21 +140,21 @@ impl ResultsCache {
     /// Caches the settled steps of a result.
     fn store(&self, request: &CacheRequest, settled: Settled, result: &QueryResult) {
         let QueryValue::Matrix(series) = &result.value else { return };
-        let all = request.steps();
-        let steps = StepRange { last: all.last.min(request.settled(settled)), ..all };
+        let requested = request.steps();
+        let steps = StepRange { last: requested.last.min(request.settled(settled)), ..requested };
         let annotated = !result.annotations.is_empty();
         // Annotations are not tied to steps, so an annotated result is cached entirely or not at all.
-        if result.stats.entangled || steps.count() < 2 || (annotated && steps != all) {
+        if result.stats.entangled || steps.count() < 2 || (annotated && steps != requested) {
             return;
         }
         let limit = (self.cached.lock().capacity() / KEY_CAPACITY_DIVISOR).saturating_sub(request.key.bytes());
-        let part = SeriesSlice { series, times: request.times(steps) };
-        if part.bytes() > limit {
+        let slice = SeriesSlice { series, times: request.times(steps) };
+        if slice.bytes() > limit {
             return;
         }
         let annotated = annotated
             .then(|| ExtentAnnotations { annotations: result.annotations.clone(), text: Arc::clone(&request.text) });
-        let new = Arc::new(Extent { steps, series: join(&[part]), annotated });
+        let new = Arc::new(Extent { steps, series: join(&[slice]), annotated });
         if new.bytes() > limit {
             return;
         }
@@ -161,25 +162,27 @@ impl ResultsCache {
         let extents = add_extent(request, existing.as_ref().map_or(&[], |cached| &cached.extents), new, limit);
         let bytes = request.key.bytes() + extents.iter().map(|e| e.bytes()).sum::<usize>();
         let cached = Arc::new(CachedExtents { history: settled.history, extents });
-        let (removed, evicted, held) = {
+        let (removed, evicted, cache_bytes) = {
             let mut lru = self.cached.lock();
             let (removed, evicted) = lru.insert(request.key.clone(), cached, bytes);
             (removed, evicted, lru.bytes())
         };
         drop(removed);
-        self.metrics.record_cache_size(held, evicted);
+        self.metrics.record_cache_size(cache_bytes, evicted);
     }
 }
 
 /// Returns the steps of each extent that the query may use now.
-fn usable(request: &CacheRequest, settled: Settled, extents: &[Arc<Extent>]) -> Vec<UsableSteps> {
-    let (all, until) = (request.steps(), request.settled(settled));
+fn usable_extents(request: &CacheRequest, settled: Settled, extents: &[Arc<Extent>]) -> Vec<UsableSteps> {
+    let (requested, until) = (request.steps(), request.settled(settled));
     let usable_steps = |(at, extent): (usize, &Arc<Extent>)| {
         let settled = StepRange { last: extent.steps.last.min(until), ..extent.steps };
         let fits = match &extent.annotated {
             // Annotation positions refer to the exact query text.
-            Some(annotated) => annotated.text == request.text && all.contains(extent.steps) && settled == extent.steps,
-            None => !settled.clip(all).is_empty(),
+            Some(annotated) => {
+                annotated.text == request.text && requested.contains(extent.steps) && settled == extent.steps
+            }
+            None => !settled.clip(requested).is_empty(),
         };
         fits.then_some(UsableSteps { extent: at, steps: settled, indivisible: extent.annotated.is_some() })
     };
@@ -198,11 +201,11 @@ fn assemble(
     let (mut annotations, mut stats) = (Annotations::default(), QueryStats::default());
     let mut cached_steps = 0;
     for run in runs {
-        let run_annotations = match run.from {
-            Some(from) => {
-                let extent = &extents[from];
-                let part = SeriesSlice { series: &extent.series, times: request.times(run.steps) };
-                active.budget.charge(part.bytes() as u64).map_err(EvalError::Storage)?;
+        let run_annotations = match run.extent_index {
+            Some(extent_index) => {
+                let extent = &extents[extent_index];
+                let slice = SeriesSlice { series: &extent.series, times: request.times(run.steps) };
+                active.budget.charge(slice.bytes() as u64).map_err(EvalError::Storage)?;
                 cached_steps += run.steps.count() as u64;
                 evaluated.push(None);
                 extent.annotated.as_ref().map(|run_annotations| run_annotations.annotations.clone()).unwrap_or_default()
@@ -227,13 +230,13 @@ fn assemble(
         }
         annotations.merge(run_annotations);
     }
-    let parts = runs.iter().zip(&evaluated).map(|(run, evaluated)| {
-        let cached = run.from.map_or(&[][..], |from| &extents[from].series);
+    let slices = runs.iter().zip(&evaluated).map(|(run, evaluated)| {
+        let cached = run.extent_index.map_or(&[][..], |extent_index| &extents[extent_index].series);
         SeriesSlice { series: evaluated.as_deref().unwrap_or(cached), times: request.times(run.steps) }
     });
-    let parts: Vec<SeriesSlice<'_>> = parts.collect();
+    let slices: Vec<SeriesSlice<'_>> = slices.collect();
     active.record_cost(|cost| cost.cached_steps = cached_steps);
-    Ok(Some(QueryResult { value: QueryValue::Matrix(join(&parts)), annotations, stats }))
+    Ok(Some(QueryResult { value: QueryValue::Matrix(join(&slices)), annotations, stats }))
 }
 
 /// Adds `new`, of at most `limit` bytes, to a key's extents and joins it with those it touches.
@@ -267,17 +270,17 @@ fn joined(request: &CacheRequest, new: &Extent, adjacent: &[&Arc<Extent>]) -> Ex
     let before = adjacent.iter().filter(|e| e.steps.first < new_steps.first).min_by_key(|e| e.steps.first);
     let after = adjacent.iter().filter(|e| e.steps.last > new_steps.last).max_by_key(|e| e.steps.last);
     let mut steps = new_steps;
-    let mut parts = vec![SeriesSlice { series: &new.series, times: request.times(new_steps) }];
+    let mut slices = vec![SeriesSlice { series: &new.series, times: request.times(new_steps) }];
     if let Some(after) = after {
         steps.last = after.steps.last.min(new_steps.first.saturating_add(MAX_STEPS - 1)).max(new_steps.last);
         let times = request.times(StepRange { first: new_steps.last + 1, last: steps.last });
-        parts.push(SeriesSlice { series: &after.series, times });
+        slices.push(SeriesSlice { series: &after.series, times });
     }
     if let Some(before) = before {
         // Drop the oldest steps, because dashboards move forward in time.
         steps.first = before.steps.first.max(steps.last.saturating_sub(MAX_STEPS - 1)).min(new_steps.first);
         let times = request.times(StepRange { first: steps.first, last: new_steps.first - 1 });
-        parts.insert(0, SeriesSlice { series: &before.series, times });
+        slices.insert(0, SeriesSlice { series: &before.series, times });
     }
-    Extent { steps, series: join(&parts), annotated: None }
+    Extent { steps, series: join(&slices), annotated: None }
 }

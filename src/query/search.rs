@@ -70,9 +70,9 @@ impl Search {
             // The input is sorted by name, and the stable sort keeps that order for equal scores.
             Order::Score => hits.sort_by(|a, b| b.score.total_cmp(&a.score)),
         }
-        let more = hits.len() > limit;
+        let has_more = hits.len() > limit;
         hits.truncate(limit);
-        Ok((hits, more))
+        Ok((hits, has_more))
     }
 
     fn characters(&self, text: &str) -> Vec<char> {
@@ -85,8 +85,8 @@ impl Search {
             return Some(1.0);
         }
         let name = self.characters(name);
-        let accepted = terms.iter().filter_map(|term| self.score_term(term, &name));
-        accepted.reduce(f64::max)
+        let scores = terms.iter().filter_map(|term| self.score_term(term, &name));
+        scores.reduce(f64::max)
     }
 
     fn score_term(&self, term: &[char], name: &[char]) -> Option<f64> {
@@ -136,19 +136,19 @@ fn jaro_winkler(a: &[char], b: &[char]) -> f64 {
         return if long.is_empty() { 1.0 } else { 0.0 };
     }
     let distance = (long.len() / 2).saturating_sub(1);
-    let mut taken = vec![false; long.len()];
+    let mut is_matched = vec![false; long.len()];
     let mut short_matches = Vec::new();
     for (i, c) in short.iter().enumerate() {
-        let near = i.saturating_sub(distance)..(i + distance + 1).min(long.len());
-        if let Some(j) = near.into_iter().find(|j| !taken[*j] && long[*j] == *c) {
-            taken[j] = true;
+        let window = i.saturating_sub(distance)..(i + distance + 1).min(long.len());
+        if let Some(j) = window.into_iter().find(|j| !is_matched[*j] && long[*j] == *c) {
+            is_matched[j] = true;
             short_matches.push(*c);
         }
     }
     if short_matches.is_empty() {
         return 0.0;
     }
-    let long_matches = long.iter().zip(&taken).filter(|(_, taken)| **taken).map(|(c, _)| *c);
+    let long_matches = long.iter().zip(&is_matched).filter(|(_, is_matched)| **is_matched).map(|(c, _)| *c);
     let transposed = short_matches.iter().zip(long_matches).filter(|(a, b)| **a != *b).count() as f64;
     let matches = short_matches.len() as f64;
     let jaro =
@@ -171,12 +171,12 @@ mod tests {
         Search { terms: terms.iter().map(|t| (*t).to_owned()).collect(), algorithm, threshold, case_sensitive }
     }
 
-    fn names(of: &[&str]) -> BTreeSet<String> {
-        of.iter().map(|n| (*n).to_owned()).collect()
+    fn names(list: &[&str]) -> BTreeSet<String> {
+        list.iter().map(|n| (*n).to_owned()).collect()
     }
 
     #[test]
-    fn runs_score_and_gaps_cost() {
+    fn consecutive_matches_raise_the_score_and_gaps_lower_it() {
         let score = |term: &str, text: &str| subsequence(&chars(term), &chars(text));
         // Of five characters, one is skipped and two trail at half cost: (1 + 1 − 1/5 − 2/10) / 4.
         assert!((score("ac", "abcde") - 0.4).abs() < 1e-12);
@@ -197,23 +197,20 @@ mod tests {
     #[test]
     fn the_best_term_counts_and_truncation_is_reported() {
         let all = names(&["Up", "go_up_total", "node_load", "unrelated_thing", "up"]);
-        let found = |s: &Search, order, limit| {
+        let find = |s: &Search, order, limit| {
             let budget = QueryBudget::new(NodeBudget::new(0), 0, CancelToken::default());
-            let (hits, more) = s.find_matches(all.clone(), order, limit, &budget).unwrap();
-            (hits.into_iter().map(|h| h.name).collect::<Vec<_>>(), more)
+            let (hits, has_more) = s.find_matches(all.clone(), order, limit, &budget).unwrap();
+            (hits.into_iter().map(|h| h.name).collect::<Vec<_>>(), has_more)
         };
         let s = search(&["up", "node"], Algorithm::Subsequence, 0.5, true);
-        assert_eq!(
-            found(&s, Order::Ascending, 9),
-            (vec!["go_up_total".into(), "node_load".into(), "up".into()], false)
-        );
-        assert_eq!(found(&s, Order::Descending, 2), (vec!["up".into(), "node_load".into()], true));
+        assert_eq!(find(&s, Order::Ascending, 9), (vec!["go_up_total".into(), "node_load".into(), "up".into()], false));
+        assert_eq!(find(&s, Order::Descending, 2), (vec!["up".into(), "node_load".into()], true));
         let s = search(&["up"], Algorithm::JaroWinkler, 0.0, false);
-        assert_eq!(found(&s, Order::Score, 9), (vec!["Up".into(), "up".into(), "go_up_total".into()], false));
+        assert_eq!(find(&s, Order::Score, 9), (vec!["Up".into(), "up".into(), "go_up_total".into()], false));
         let s = search(&["nodeload"], Algorithm::JaroWinkler, 0.9, true);
-        assert_eq!(found(&s, Order::Score, 9), (vec!["node_load".into()], false));
+        assert_eq!(find(&s, Order::Score, 9), (vec!["node_load".into()], false));
         assert_eq!(
-            found(&search(&[], Algorithm::Subsequence, 0.9, true), Order::Ascending, 1),
+            find(&search(&[], Algorithm::Subsequence, 0.9, true), Order::Ascending, 1),
             (vec!["Up".into()], true)
         );
     }

@@ -16,7 +16,7 @@ pub(super) struct Selections(Mutex<Vec<(SelectRequest, SeriesSet)>>);
 impl Selections {
     /// Returns a fork of the series cached for an equal request.
     pub(super) fn find(&self, request: &SelectRequest) -> Option<SeriesSet> {
-        self.0.lock().iter().find(|(known, _)| known == request).map(|(_, found)| fork(found))
+        self.0.lock().iter().find(|(cached_request, _)| cached_request == request).map(|(_, found)| fork(found))
     }
 
     /// Caches `found` and returns a fork of it.

@@ -1,7 +1,7 @@
 //! Determines the time up to which a tenant's samples are final.
 //!
 //! *Invariants:* a read that starts after [`Querier::settled`] sees the final set of samples at or before `until`, as
-//! long as `history` is unchanged. A history never recurs, and within one history `until` only grows.
+//! long as `history` is unchanged. A history version never recurs, and within one version `until` only grows.
 //!
 //! *Not here:* caching (`query::results_cache`), rejecting late samples (`head::append`).
 
@@ -27,7 +27,7 @@ pub struct HistoryVersion {
     pub table: Option<u64>,
 }
 
-/// How far the samples of a tenant are settled.
+/// The time up to which a tenant's samples are final.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settled {
     /// Samples up to this time are final, milliseconds.
@@ -51,7 +51,7 @@ impl Querier {
         // move that limit past the present (`Shard::lateness`).
         let newest = newest_per_head().map(|newest| newest.min(now)).min();
         let until = newest.map_or(i64::MIN, |newest| newest.saturating_sub(max_lateness_ms).saturating_sub(1));
-        // Older samples can only be written directly to the table, which changes the history.
+        // Older samples can only be written directly to the table, which changes the history version.
         let enforces_lateness = self.meta.current().protocol_level() >= protocol::LATENESS;
         let until = if enforces_lateness { until.max(oldest_in_heads(now) - 1) } else { until };
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();

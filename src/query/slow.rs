@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_cut_between_characters() {
+    fn text_is_truncated_at_a_character_boundary() {
         assert_eq!(truncate_text("up"), "up");
         let long = format!("{}é", "x".repeat(MAX_TEXT_BYTES - 1));
         assert_eq!(truncate_text(&long).len(), MAX_TEXT_BYTES - 1);

@@ -95,7 +95,7 @@ impl Querier {
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
-        let map = local.only.as_ref().map(|only| only.map).or_else(|| sole_shard_map(&self.meta.current()));
+        let map = local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current()));
         let partitioner = Partitioner::new(map, tenant);
         let series = collector.into_series(|labels| partitioner.of(labels));
         budget.check_series(series.len() as u64)?;
@@ -109,7 +109,7 @@ impl Querier {
         (matchers, selection, local): (&[Matcher], SampleSelection, &LocalShards),
         budget: &QueryBudget,
     ) -> Result<(), Error> {
-        let only = &local.only;
+        let subset = &local.subset;
         let read = |block: Arc<Block>| async move {
             let reader = self.blocks.open(&block).await?;
             let charged_bytes = AtomicU64::new(0);
@@ -117,12 +117,12 @@ impl Querier {
                 charged_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
                 budget.charge(bytes as u64).map_err(block::Error::Refused)
             };
-            let wanted = |hash| only.as_ref().is_none_or(|only| only.has_hash(hash));
-            let found = reader.select_hashes(matchers, selection, wanted, &admit).await.map_err(storage_error)?;
+            let is_wanted = |hash| subset.as_ref().is_none_or(|subset| subset.has_hash(hash));
+            let found = reader.select_hashes(matchers, selection, is_wanted, &admit).await.map_err(storage_error)?;
             // The memory needed for decoding is known only now.
-            let shared_size = found.first().map_or(0, PackedSeries::shared_bytes);
+            let shared_bytes = found.first().map_or(0, PackedSeries::shared_bytes);
             let series_bytes = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
-            let bytes = (shared_size + found.iter().map(series_bytes).sum::<usize>()) as u64;
+            let bytes = (shared_bytes + found.iter().map(series_bytes).sum::<usize>()) as u64;
             budget.charge(bytes.saturating_sub(charged_bytes.into_inner()))?;
             Ok::<_, Error>((block, found))
         };
@@ -153,15 +153,17 @@ impl Querier {
             blocks => blocks?,
         };
         let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
-        let in_table = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
+        let is_needed = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
             // Skip shards outside the requested partitions; their flush floors were not read.
-            Some((epoch, shard)) if local.only.as_ref().is_some_and(|o| o.map.epoch == epoch && !o.has(shard)) => false,
+            Some((epoch, shard)) if local.subset.as_ref().is_some_and(|o| o.map.epoch == epoch && !o.has(shard)) => {
+                false
+            }
             Some((epoch, shard)) => {
                 floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
             }
             None => true,
         };
-        Ok((heads, blocks.into_iter().filter(in_table).collect()))
+        Ok((heads, blocks.into_iter().filter(is_needed).collect()))
     }
 }
 
@@ -218,32 +220,29 @@ impl TenantSource {
         }
     }
 
-    /// Awaits `reading` unless the query is cancelled: retries against an unavailable bucket would outlast the client.
-    pub(super) async fn unless_cancelled<T>(
-        &self,
-        reading: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
-        unless_cancelled(&self.stop, reading).await
+    /// Awaits `future` unless the query is cancelled: retries against an unavailable bucket would outlast the client.
+    pub(super) async fn unless_cancelled<T>(&self, future: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        unless_cancelled(&self.stop, future).await
     }
 }
 
-/// Awaits `reading` unless `stop` fires first.
+/// Awaits `future` unless `stop` fires first.
 pub(super) async fn unless_cancelled<T>(
     stop: &CancellationToken,
-    reading: impl Future<Output = Result<T, Error>>,
+    future: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     tokio::select! {
         biased;
         () = stop.cancelled() => Err(Error::new(Kind::Cancelled, "the query was cancelled")),
-        read = reading => read,
+        read = future => read,
     }
 }
 
 impl Source for TenantSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let reading = async {
-            if let Some(known) = self.selections.as_ref().and_then(|selections| selections.find(request)) {
-                return Ok(known);
+        let future = async {
+            if let Some(cached) = self.selections.as_ref().and_then(|selections| selections.find(request)) {
+                return Ok(cached);
             }
             let local = self.local().await;
             let found = match self.is_federated() {
@@ -257,7 +256,7 @@ impl Source for TenantSource {
                 None => found,
             })
         };
-        Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(reading)))
+        Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(future)))
     }
 }
 
@@ -276,10 +275,10 @@ impl Source for RestrictedSource<'_> {
         if !self.requests.iter().any(|r| std::ptr::eq(*r, request)) {
             return self.source.select(request);
         }
-        if self.local.only.as_ref().is_some_and(ShardSubset::is_empty) {
+        if self.local.subset.as_ref().is_some_and(ShardSubset::is_empty) {
             return Box::pin(async { Ok(SeriesSet::default()) });
         }
-        let reading = querier.select(&self.local, tenant, request, budget);
-        Box::pin(with_fetch_stats(Arc::clone(stats), self.source.unless_cancelled(reading)))
+        let future = querier.select(&self.local, tenant, request, budget);
+        Box::pin(with_fetch_stats(Arc::clone(stats), self.source.unless_cancelled(future)))
     }
 }

@@ -57,15 +57,15 @@ pub struct LabelCounts {
 impl LabelCounts {
     /// Adds the counts of one head, whose series are in no other head.
     fn add(&mut self, head: &mut HeadReader<'_>, matchers: &[Matcher], budget: &QueryBudget) -> Result<(), Error> {
-        let mut held = ChargeGuard::new(budget);
-        let pairs = head.label_pairs(&cancellable(matchers, budget), |bytes| held.charge(bytes as u64))?;
+        let mut charge_guard = ChargeGuard::new(budget);
+        let pairs = head.label_pairs(&cancellable(matchers, budget), |bytes| charge_guard.charge(bytes as u64))?;
         self.series += pairs.series;
         let mut charges = BatchedCharge::new(budget);
         pairs.iter().try_for_each(|(name, value, series)| {
             head.pause();
             match self.names.entry_ref(name).or_default().entry_ref(value) {
-                EntryRef::Occupied(known) => {
-                    *known.into_mut() += series;
+                EntryRef::Occupied(entry) => {
+                    *entry.into_mut() += series;
                     charges.charge(0)
                 }
                 EntryRef::Vacant(new) => {
@@ -83,7 +83,7 @@ impl Querier {
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Counts));
         let mut out = Statistics::default();
         let mut labels = LabelCounts::default();
-        let in_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
+        let read_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
             let Some(stats) = head.head().tenant_stats(tenant).filter(|s| s.series > 0) else { return Ok(()) };
             out.series += stats.series as u64;
             out.chunks += head.chunks();
@@ -93,7 +93,7 @@ impl Querier {
             }
             labels.add(head, &[], budget)
         };
-        let heads = self.read_heads(&local, query, budget, in_head).await?;
+        let heads = self.read_heads(&local, query, budget, read_head).await?;
         heads.into_iter().try_for_each(|h| h.found)?;
         rank(&labels.names, top, &mut out);
         Ok(out)
@@ -109,8 +109,8 @@ impl Querier {
         let local = self.barrier().await;
         let query = HeadQuery { matchers, ..HeadQuery::all(tenant, HeadPartKind::Counts) };
         let mut counts = LabelCounts::default();
-        let in_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| counts.add(head, matchers, budget);
-        let heads = self.read_heads(&local, query, budget, in_head).await?;
+        let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| counts.add(head, matchers, budget);
+        let heads = self.read_heads(&local, query, budget, read_head).await?;
         heads.into_iter().try_for_each(|h| h.found)?;
         Ok(counts)
     }
@@ -139,9 +139,9 @@ fn rank(labels: &HashMap<String, LabelValueCounts, FixedState>, top: usize, out:
 }
 
 /// Returns the `top` entries by descending count, then by name.
-pub(crate) fn highest<K: Ord>(all: impl Iterator<Item = (K, u64)>, top: usize) -> Vec<(K, u64)> {
+pub(crate) fn highest<K: Ord>(entries: impl Iterator<Item = (K, u64)>, top: usize) -> Vec<(K, u64)> {
     let mut heap = BinaryHeap::with_capacity(top + 1);
-    for (key, n) in all {
+    for (key, n) in entries {
         // The heap pops the lowest count first.
         heap.push((Reverse(n), key));
         if heap.len() > top {
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_come_first_and_equal_ones_by_name() {
+    fn entries_are_sorted_by_descending_count_then_name() {
         let all = [("a", 1), ("d", 3), ("c", 2), ("b", 2), ("e", 0)];
         assert_eq!(highest(all.into_iter(), 3), [("d", 3), ("b", 2), ("c", 2)]);
         assert_eq!(highest(all.into_iter(), 0), []);

@@ -73,23 +73,23 @@ impl Querier {
         let (mut stored, mut scratch) = (StoredValues::default(), Columns::default());
         let (Some(first), Some(last)) = (samples.times().min(), samples.times().max()) else { return Ok(stored) };
         let local = self.barrier().await;
-        let wanted: HashMap<Labels, u64> = samples
+        let hash_by_labels: HashMap<Labels, u64> = samples
             .series
             .iter()
             .filter_map(|row| Some((Labels::from_canonical(samples.labels_of(row))?, row.hash)))
             .collect();
         let exact_matchers = |labels: &Labels| labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
-        let selectors: Vec<Vec<Matcher>> = if wanted.len() <= MAX_EXACT_SELECTORS {
-            wanted.keys().map(exact_matchers).collect()
+        let selectors: Vec<Vec<Matcher>> = if hash_by_labels.len() <= MAX_EXACT_SELECTORS {
+            hash_by_labels.keys().map(exact_matchers).collect()
         } else {
-            let metrics: BTreeSet<&str> = wanted.keys().map(Labels::metric).collect();
+            let metrics: BTreeSet<&str> = hash_by_labels.keys().map(Labels::metric).collect();
             metrics.into_iter().map(|metric| vec![Matcher::equal(METRIC_NAME, metric)]).collect()
         };
         for matchers in selectors {
             let request = SelectRequest { matchers, sight: TimeRange::new(first, last).into() };
             for mut series in self.select(&local, tenant, &request, budget).await?.series {
                 // A series whose labels are a superset of another's matches both selectors.
-                if let Some(hash) = wanted.get(&series.labels).filter(|hash| !stored.0.contains_key(hash)) {
+                if let Some(hash) = hash_by_labels.get(&series.labels).filter(|hash| !stored.0.contains_key(hash)) {
                     series.cursor.read_into(stored.0.entry(*hash).or_default(), &mut scratch)?;
                 }
             }

@@ -69,7 +69,7 @@ fn job(text: &str) -> QueryJob {
     QueryJob { tenant: TenantId::anonymous(), kind: QueryKind::Series, text: text.into(), times: None }
 }
 
-fn instant(text: &str) -> QueryRequest {
+fn instant_request(text: &str) -> QueryRequest {
     let (tenant, text) = (TenantId::anonymous(), text.to_owned());
     let times = Times::Instant(0);
     let (timeout, lookback_ms, count_samples, no_cache, partial) = Default::default();
@@ -82,36 +82,36 @@ struct BlockedJob {
     task: tokio::task::JoinHandle<Result<(), Error>>,
 }
 
-async fn hold(queries: &Arc<Queries>, text: &str) -> (BlockedJob, Arc<ActiveQuery>) {
-    let (release, released) = mpsc::channel::<()>();
-    let (working, begun) = tokio::sync::oneshot::channel();
-    let (own, job) = (Arc::clone(queries), job(text));
+async fn start_blocked_job(queries: &Arc<Queries>, text: &str) -> (BlockedJob, Arc<ActiveQuery>) {
+    let (release, release_rx) = mpsc::channel::<()>();
+    let (started_tx, started_rx) = tokio::sync::oneshot::channel();
+    let (task_queries, job) = (Arc::clone(queries), job(text));
     let task = tokio::spawn(async move {
         let work = move |_: &Arc<Querier>, active: &Arc<ActiveQuery>, _: &tokio::runtime::Handle| {
-            working.send(Arc::clone(active)).unwrap();
-            released.recv().unwrap();
+            started_tx.send(Arc::clone(active)).unwrap();
+            release_rx.recv().unwrap();
             Ok::<_, Error>(())
         };
-        own.job(job, None, work).await.map(|_| ())
+        task_queries.job(job, None, work).await.map(|_| ())
     });
-    (BlockedJob { release, task }, begun.await.unwrap())
+    (BlockedJob { release, task }, started_rx.await.unwrap())
 }
 
-fn listed(queries: &Queries) -> Vec<String> {
+fn active_texts(queries: &Queries) -> Vec<String> {
     queries.active().list(None).iter().map(|a| a.job.text.clone()).collect()
 }
 
 #[tokio::test]
 async fn a_cancelled_query_returns_at_once_and_keeps_its_permit_until_it_ends() {
     let (queries, _) = queries(Duration::from_secs(600));
-    let (held, active) = hold(&queries, "first").await;
-    assert_eq!(listed(&queries), ["first"]);
+    let (blocked_job, active) = start_blocked_job(&queries, "first").await;
+    assert_eq!(active_texts(&queries), ["first"]);
     active.cancel();
-    assert_eq!(held.task.await.unwrap().unwrap_err().kind, Kind::Cancelled);
+    assert_eq!(blocked_job.task.await.unwrap().unwrap_err().kind, Kind::Cancelled);
     drop(active);
     // The thread still holds the permit, so the next query waits and can be cancelled too.
-    let own = Arc::clone(&queries);
-    let second = tokio::spawn(async move { own.run(instant("vector(1)")).await });
+    let task_queries = Arc::clone(&queries);
+    let second = tokio::spawn(async move { task_queries.run(instant_request("vector(1)")).await });
     let waiting = loop {
         let all = queries.active().list(None);
         if let [_, waiting] = &all[..] {
@@ -122,21 +122,21 @@ async fn a_cancelled_query_returns_at_once_and_keeps_its_permit_until_it_ends() 
     assert_eq!((waiting.job.text.as_str(), waiting.job.kind), ("vector(1)", QueryKind::Instant));
     waiting.cancel();
     assert!(matches!(second.await.unwrap(), Err(QueryError::Eval(EvalError::Cancelled))));
-    held.release.send(()).unwrap();
-    assert!(queries.run(instant("vector(2)")).await.is_ok());
+    blocked_job.release.send(()).unwrap();
+    assert!(queries.run(instant_request("vector(2)")).await.is_ok());
 }
 
 #[tokio::test]
-async fn a_query_whose_client_goes_away_is_stopped_and_leaves_the_list() {
+async fn client_disconnect_cancels_and_unlists_the_query() {
     let (queries, registry) = queries(Duration::from_secs(600));
-    let (held, active) = hold(&queries, "forgotten").await;
-    held.task.abort();
-    assert!(held.task.await.is_err());
+    let (blocked_job, active) = start_blocked_job(&queries, "forgotten").await;
+    blocked_job.task.abort();
+    assert!(blocked_job.task.await.is_err());
     assert!(active.stop.is_cancelled());
-    assert_eq!(listed(&queries), ["forgotten"]);
-    held.release.send(()).unwrap();
+    assert_eq!(active_texts(&queries), ["forgotten"]);
+    blocked_job.release.send(()).unwrap();
     drop(active);
-    while !listed(&queries).is_empty() {
+    while !active_texts(&queries).is_empty() {
         tokio::task::yield_now().await;
     }
     let mut text = String::new();
@@ -147,57 +147,58 @@ async fn a_query_whose_client_goes_away_is_stopped_and_leaves_the_list() {
 #[tokio::test]
 async fn a_queued_query_times_out() {
     let (queries, _) = queries(Duration::from_secs(600));
-    let (held, active) = hold(&queries, "first").await;
-    let request = QueryRequest { timeout: Some(Duration::from_millis(1)), ..instant("1") };
+    let (blocked_job, active) = start_blocked_job(&queries, "first").await;
+    let request = QueryRequest { timeout: Some(Duration::from_millis(1)), ..instant_request("1") };
     assert!(matches!(queries.run(request).await, Err(QueryError::Eval(EvalError::TimedOut))));
-    assert_eq!(listed(&queries), ["first"]);
+    assert_eq!(active_texts(&queries), ["first"]);
     drop(active);
-    held.release.send(()).unwrap();
-    held.task.await.unwrap().unwrap();
+    blocked_job.release.send(()).unwrap();
+    blocked_job.task.await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn a_result_is_charged_until_it_is_dropped() {
     let (queries, _) = queries(Duration::from_secs(600));
-    let answered = queries.run(instant("vector(1)")).await.unwrap();
-    assert!(answered.active.budget.held() > 0);
-    assert_eq!(listed(&queries), ["vector(1)"]);
-    drop(answered);
-    assert!(listed(&queries).is_empty());
+    let output = queries.run(instant_request("vector(1)")).await.unwrap();
+    assert!(output.active.budget.held() > 0);
+    assert_eq!(active_texts(&queries), ["vector(1)"]);
+    drop(output);
+    assert!(active_texts(&queries).is_empty());
 }
 
 #[tokio::test]
 async fn query_cost_is_recorded() {
     let (queries, _) = queries(Duration::from_secs(600));
     let grid = StepGrid { start: 0, end: 30_000, step: 10_000 };
-    let limits_over = queries.run(QueryRequest { times: Times::Range(grid), ..instant("vector(time()) + 1") });
-    let answered = limits_over.await.unwrap();
-    assert!(answered.active.peak_bytes() >= 32, "four floats at least");
-    let spent = *answered.active.cost.lock();
-    assert!(spent.evaluate > Duration::ZERO);
-    let wide = StepGrid { start: 0, end: 10_000_000, step: 1000 };
-    let refused = queries.run(QueryRequest { times: Times::Range(wide), ..instant("vector(time())") }).await;
-    assert!(matches!(refused, Err(QueryError::Eval(EvalError::TooManyBytes { limit: 20_000 }))), "{refused:?}");
+    let query = queries.run(QueryRequest { times: Times::Range(grid), ..instant_request("vector(time()) + 1") });
+    let output = query.await.unwrap();
+    assert!(output.active.peak_bytes() >= 32, "four floats at least");
+    let cost = *output.active.cost.lock();
+    assert!(cost.evaluate > Duration::ZERO);
+    let long_grid = StepGrid { start: 0, end: 10_000_000, step: 1000 };
+    let result =
+        queries.run(QueryRequest { times: Times::Range(long_grid), ..instant_request("vector(time())") }).await;
+    assert!(matches!(result, Err(QueryError::Eval(EvalError::TooManyBytes { limit: 20_000 }))), "{result:?}");
 }
 
 #[tokio::test]
-async fn a_node_that_stops_ends_its_queries_and_waits_for_their_threads() {
+async fn shutdown_cancels_queries_and_waits_for_their_threads() {
     let (queries, _) = queries(Duration::from_secs(600));
-    let (working, begun) = tokio::sync::oneshot::channel();
-    let own = Arc::clone(&queries);
-    let running = tokio::spawn(async move {
+    let (started_tx, started_rx) = tokio::sync::oneshot::channel();
+    let task_queries = Arc::clone(&queries);
+    let task = tokio::spawn(async move {
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, handle: &tokio::runtime::Handle| {
-            working.send(()).unwrap();
+            started_tx.send(()).unwrap();
             // Simulates a read from an unavailable bucket.
             let source = querier.source(active);
             handle.block_on(source.unless_cancelled(std::future::pending::<Result<(), Error>>()))
         };
-        own.job(job("stuck"), None, work).await.map(|_| ())
+        task_queries.job(job("stuck"), None, work).await.map(|_| ())
     });
-    begun.await.unwrap();
+    started_rx.await.unwrap();
     queries.shut_down().await;
-    assert_eq!(listed(&queries), [""; 0]);
-    assert_eq!(running.await.unwrap().unwrap_err().kind, Kind::Cancelled);
+    assert_eq!(active_texts(&queries), [""; 0]);
+    assert_eq!(task.await.unwrap().unwrap_err().kind, Kind::Cancelled);
 }
 
 /// A querier with one shard in each of three epochs, while meta is at the second.
@@ -238,7 +239,7 @@ async fn the_barrier_skips_retired_shards() {
 }
 
 #[tokio::test]
-async fn metadata_that_heads_of_two_epochs_have_is_found_once() {
+async fn metadata_is_deduplicated_across_epochs() {
     let (querier, _host) = querier_with_three_epochs().await;
     let tenant = TenantId::anonymous();
     let row =

@@ -53,8 +53,8 @@ impl Group {
     }
 
     /// Enables or disables the timers: heartbeats on a leader, the election timeout on a follower.
-    pub fn set_timers_enabled(&self, on: bool) {
-        self.inner.timers_enabled.store(on, Ordering::Relaxed);
-        self.inner.raft.runtime_config().tick(on);
+    pub fn set_timers_enabled(&self, enabled: bool) {
+        self.inner.timers_enabled.store(enabled, Ordering::Relaxed);
+        self.inner.raft.runtime_config().tick(enabled);
     }
 }

@@ -52,10 +52,10 @@ impl ByteCursor<'_> {
         Some(u64::from_le_bytes(*first))
     }
 
-    /// Reads the count of items of at least `item` bytes each; `None` if the remaining input cannot hold them.
-    pub(crate) fn count(&mut self, item: usize) -> Option<usize> {
+    /// Reads the count of items of at least `item_bytes` bytes each; `None` if the remaining input cannot hold them.
+    pub(crate) fn count(&mut self, item_bytes: usize) -> Option<usize> {
         let n = self.u32()? as usize;
-        (n.checked_mul(item)? <= self.0.len()).then_some(n)
+        (n.checked_mul(item_bytes)? <= self.0.len()).then_some(n)
     }
 
     pub(crate) fn option<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
@@ -214,21 +214,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn reads_back_what_it_wrote(m in members(), last in id(), purged in id(), replica: u64, term in 0..MAX_COUNTER, committed: bool) {
+        fn snapshot_meta_and_checkpoints_round_trip(m in members(), last in id(), purged in id(), replica: u64, term in 0..MAX_COUNTER, committed: bool) {
             let mut out = Vec::new();
             let stored = StoredMembership::new(Some(log_id(1, 2, 3)), m);
             put_snapshot_meta(&mut out, last.as_ref(), &stored);
             prop_assert_eq!(snapshot_meta(&out), Some((last, stored)));
 
             let vote = Some(Vote { leader_id: LeaderId { term, node_id: replica }, committed });
-            let check = GroupCheckpoint { replica, vote, purged, committed: last };
+            let expected = GroupCheckpoint { replica, vote, purged, committed: last };
             let mut out = Vec::new();
-            put_checkpoint(&mut out, &check);
-            prop_assert_eq!(checkpoint(&out), Some(check));
+            put_checkpoint(&mut out, &expected);
+            prop_assert_eq!(checkpoint(&out), Some(expected));
         }
 
         #[test]
-        fn survives_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             snapshot_meta(&bytes);
             checkpoint(&bytes);
             membership(&mut ByteCursor(&bytes));

@@ -82,38 +82,38 @@ mod tests {
         }
     }
 
-    fn lingering() -> (mpsc::UnboundedSender<Request>, impl Stream<Item = (u64, usize)> + Unpin) {
-        let (send, mut sent) = mpsc::unbounded_channel();
-        let requests = CommitCoalescer::new(futures::stream::poll_fn(move |cx| sent.poll_recv(cx)));
-        let shown = |r: Request| (r.leader_commit.map_or(0, |id| id.index()), r.entries.len());
-        (send, requests.map(shown))
+    fn coalescer() -> (mpsc::UnboundedSender<Request>, impl Stream<Item = (u64, usize)> + Unpin) {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
+        let requests = CommitCoalescer::new(futures::stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+        let commit_and_entry_count = |r: Request| (r.leader_commit.map_or(0, |id| id.index()), r.entries.len());
+        (sender, requests.map(commit_and_entry_count))
     }
 
     #[tokio::test(start_paused = true)]
     async fn commit_index_piggybacks_on_entries_or_is_sent_after_linger() {
-        let (send, mut requests) = lingering();
-        let began = Instant::now();
-        send.send(request(1, &[])).unwrap();
-        send.send(request(2, &[])).unwrap();
-        send.send(request(2, &[3, 4])).unwrap();
+        let (sender, mut requests) = coalescer();
+        let started_at = Instant::now();
+        sender.send(request(1, &[])).unwrap();
+        sender.send(request(2, &[])).unwrap();
+        sender.send(request(2, &[3, 4])).unwrap();
         assert_eq!(requests.next().await, Some((2, 2)));
-        assert_eq!(began.elapsed(), Duration::ZERO, "entries do not wait");
+        assert_eq!(started_at.elapsed(), Duration::ZERO, "entries do not wait");
         for committed in [3, 4] {
-            send.send(request(committed, &[])).unwrap();
-            let began = Instant::now();
+            sender.send(request(committed, &[])).unwrap();
+            let started_at = Instant::now();
             assert_eq!(requests.next().await, Some((committed, 0)));
-            let waited = began.elapsed();
-            assert!(waited >= LINGER && waited < LINGER * 2, "{waited:?}");
+            let delay = started_at.elapsed();
+            assert!(delay >= LINGER && delay < LINGER * 2, "{delay:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_heartbeat_does_not_wait() {
-        let (send, mut requests) = lingering();
-        send.send(request(1, &[])).unwrap();
-        drop(send);
-        let began = Instant::now();
+        let (sender, mut requests) = coalescer();
+        sender.send(request(1, &[])).unwrap();
+        drop(sender);
+        let started_at = Instant::now();
         assert_eq!((requests.next().await, requests.next().await), (Some((1, 0)), None));
-        assert_eq!(began.elapsed(), Duration::ZERO);
+        assert_eq!(started_at.elapsed(), Duration::ZERO);
     }
 }

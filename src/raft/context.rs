@@ -59,9 +59,9 @@ impl LogContext {
     pub(crate) fn fail(&self, reason: String) {
         tracing::error!(reason, "the log or one of its groups failed, the node must stop");
         self.fatal.send_if_modified(|stored| {
-            let first = stored.is_none();
+            let is_first = stored.is_none();
             stored.get_or_insert(reason);
-            first
+            is_first
         });
     }
 
@@ -85,7 +85,7 @@ impl LogContext {
     pub(crate) fn set_stalled(&self, stalled: bool) {
         if self.stalled.swap(stalled, Ordering::Relaxed) != stalled {
             match stalled {
-                true => tracing::warn!("log waits for disk space"),
+                true => tracing::warn!("log is waiting for disk space"),
                 false => tracing::info!("log has disk space again"),
             }
             self.metrics.log_stalled.set(i64::from(stalled));

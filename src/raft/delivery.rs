@@ -26,7 +26,7 @@ impl Host {
     pub async fn deliver(&self, message: RaftMessage) -> Result<RaftMessage, RaftError> {
         let group = GroupId(message.group);
         let raft = self.replica(group, message.to)?;
-        let request = RaftRequest::decode(&message.body).ok_or_else(|| unreadable(group))?;
+        let request = RaftRequest::decode(&message.body).ok_or_else(|| decode_error(group))?;
         if !matches!(request, RaftRequest::Append(_))
             && let Some(local_replica) = self.group(group)
         {
@@ -45,7 +45,7 @@ impl Host {
     ) -> Result<RaftMessage, RaftError> {
         let group = GroupId(head.group);
         let raft = self.replica(group, head.to)?;
-        let (vote, meta) = wire::snapshot_head(&head.body).ok_or_else(|| unreadable(group))?;
+        let (vote, meta) = wire::snapshot_head(&head.body).ok_or_else(|| decode_error(group))?;
         let received = self.snapshots(group).receive(&meta, chunks).await;
         let received =
             received.map_err(|e| RaftError::Unavailable { group, reason: format!("receive a snapshot: {e}") })?;
@@ -91,6 +91,6 @@ impl Host {
     }
 }
 
-fn unreadable(group: GroupId) -> RaftError {
+fn decode_error(group: GroupId) -> RaftError {
     RaftError::Unavailable { group, reason: "cannot decode the message: does the sender run another release?".into() }
 }

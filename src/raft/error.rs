@@ -105,7 +105,7 @@ mod tests {
     use crate::model::{Epoch, NodeId, ShardId};
 
     #[test]
-    fn messages_name_shards_and_nodes_as_the_clusters_status_does() {
+    fn messages_use_the_names_of_the_cluster_status() {
         let group = GroupId::of_shard(Epoch(1), ShardId(9));
         let leader = Some((ReplicaId(0xfeed), Peer { node: NodeId(2) }));
         assert_eq!(RaftError::NotLeader { group, leader }.to_string(), "shard 9 is led by node 2");

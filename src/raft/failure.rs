@@ -10,14 +10,14 @@ use super::types::{GroupId, Peer, ReplicaId};
 use crate::error::HasKind;
 use crate::model::NodeId;
 use crate::proto::v1::Failure;
-use crate::proto::v1::failure::Kind as Wire;
+use crate::proto::v1::failure::Kind as WireKind;
 
 impl From<&RaftError> for Failure {
     fn from(e: &RaftError) -> Self {
         let (kind, leader) = match e {
-            RaftError::NotLeader { leader, .. } => (Wire::NotLeader, *leader),
-            RaftError::Unknown { .. } => (Wire::Unknown, None),
-            RaftError::NoSuchGroup { .. } => (Wire::NotFound, None),
+            RaftError::NotLeader { leader, .. } => (WireKind::NotLeader, *leader),
+            RaftError::Unknown { .. } => (WireKind::Unknown, None),
+            RaftError::NoSuchGroup { .. } => (WireKind::NotFound, None),
             other => (other.kind().into(), None),
         };
         let (leader_replica, leader_node) = leader.map_or((0, 0), |(replica, peer)| (replica.0, peer.node.0));
@@ -29,14 +29,14 @@ impl RaftError {
     /// Rebuilds the error that another node returned for `group`.
     pub fn from_failure(group: GroupId, failure: Failure) -> Self {
         let reason = failure.message;
-        match Wire::try_from(failure.kind) {
-            Ok(Wire::NotLeader) => {
+        match WireKind::try_from(failure.kind) {
+            Ok(WireKind::NotLeader) => {
                 let peer = Peer { node: NodeId(failure.leader_node) };
                 let leader = (failure.leader_node != 0).then_some((ReplicaId(failure.leader_replica), peer));
                 Self::NotLeader { group, leader }
             }
-            Ok(Wire::Unknown) => Self::Unknown { group },
-            Ok(Wire::NotFound) => Self::NoSuchGroup { group, reason },
+            Ok(WireKind::Unknown) => Self::Unknown { group },
+            Ok(WireKind::NotFound) => Self::NoSuchGroup { group, reason },
             _ => {
                 // The remote message already names the group; avoid repeating that prefix.
                 let prefix = Self::Unavailable { group, reason: String::new() }.to_string();
@@ -60,11 +60,11 @@ mod tests {
             RaftError::NotLeader { group, leader: None },
             RaftError::Unknown { group },
         ] {
-            let again = RaftError::from_failure(group, Failure::from(&e));
-            assert_eq!(format!("{again:?}"), format!("{e:?}"));
+            let decoded = RaftError::from_failure(group, Failure::from(&e));
+            assert_eq!(format!("{decoded:?}"), format!("{e:?}"));
         }
         let e = RaftError::Unavailable { group, reason: "no disk".into() };
-        let again = RaftError::from_failure(group, Failure::from(&e));
-        assert_eq!(again.to_string(), e.to_string());
+        let decoded = RaftError::from_failure(group, Failure::from(&e));
+        assert_eq!(decoded.to_string(), e.to_string());
     }
 }

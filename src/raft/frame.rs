@@ -115,9 +115,9 @@ impl FrameHeader {
     }
 }
 
-/// Size of a frame with `payload` bytes of payload, including padding.
-pub(crate) fn size(payload: usize) -> usize {
-    (HEADER + payload).next_multiple_of(8)
+/// Size of a frame with `payload_len` bytes of payload, including padding.
+pub(crate) fn size(payload_len: usize) -> usize {
+    (HEADER + payload_len).next_multiple_of(8)
 }
 
 fn crc(segment: u64, covered: &[u8]) -> u32 {
@@ -147,12 +147,12 @@ impl BatchBuf {
             self.bytes.extend_from_slice(&n.to_le_bytes());
         }
         write(&mut self.bytes);
-        let payload = self.bytes.len() - at - HEADER;
-        let sum = crc(self.segment, &self.bytes[at + CRC_INPUT_OFFSET..]) ^ payload as u32;
-        self.bytes[at..at + 4].copy_from_slice(&(payload as u32).to_le_bytes());
-        self.bytes[at + 4..at + 8].copy_from_slice(&sum.to_le_bytes());
-        self.bytes.resize(at + size(payload), 0);
-        (at, HEADER + payload)
+        let payload_len = self.bytes.len() - at - HEADER;
+        let checksum = crc(self.segment, &self.bytes[at + CRC_INPUT_OFFSET..]) ^ payload_len as u32;
+        self.bytes[at..at + 4].copy_from_slice(&(payload_len as u32).to_le_bytes());
+        self.bytes[at + 4..at + 8].copy_from_slice(&checksum.to_le_bytes());
+        self.bytes.resize(at + size(payload_len), 0);
+        (at, HEADER + payload_len)
     }
 
     pub(crate) fn push_entry(&mut self, group: GroupId, entry: &Entry) -> (usize, usize) {
@@ -192,10 +192,10 @@ pub(crate) fn claimed_batch(bytes: &[u8]) -> Option<u64> {
 /// Parses the frame at the start of `bytes`; `None` unless it is intact and belongs to segment `segment`.
 pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
     let mut input = ByteCursor(bytes);
-    let (payload, sum) = (input.u32()? as usize, input.u32()?);
+    let (payload_len, checksum) = (input.u32()? as usize, input.u32()?);
     let kind = FrameKind::of(input.u8()?)?;
-    let end = HEADER.checked_add(payload)?;
-    if sum != crc(segment, bytes.get(CRC_INPUT_OFFSET..end)?) ^ payload as u32 {
+    let end = HEADER.checked_add(payload_len)?;
+    if checksum != crc(segment, bytes.get(CRC_INPUT_OFFSET..end)?) ^ payload_len as u32 {
         return None;
     }
     let flags = input.u8()?;
@@ -203,7 +203,7 @@ pub(crate) fn parse(bytes: &[u8], segment: u64) -> Option<Frame<'_>> {
     let (batch, group) = (input.u64()?, GroupId(input.u64()?));
     let (term, node, index) = (input.u64()?, input.u64()?, input.u64()?);
     let head = FrameHeader { kind, flags, batch, group, term, node, index };
-    Some(Frame { head, payload: &bytes[HEADER..end], size: size(payload) })
+    Some(Frame { head, payload: &bytes[HEADER..end], size: size(payload_len) })
 }
 
 impl Frame<'_> {

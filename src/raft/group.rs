@@ -147,7 +147,7 @@ impl Group {
         let _inflight = inner.inflight.acquire_many(permits).await.map_err(|_| self.unavailable("node is stopping"))?;
         for _ in 0..LEASE_RETRIES {
             let forward = match inner.raft.client_write(Command(entry.clone())).await {
-                Ok(done) => return Ok(AppliedEntry { index: done.log_id.index(), reply: done.data }),
+                Ok(response) => return Ok(AppliedEntry { index: response.log_id.index(), reply: response.data }),
                 Err(openraft::errors::RaftError::Fatal(e)) => return Err(self.fatal(&e)),
                 Err(openraft::errors::RaftError::APIError(ClientWriteError::ForwardToLeader(f))) => f,
                 Err(openraft::errors::RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
@@ -176,12 +176,12 @@ impl Group {
     pub async fn read_index(&self) -> Result<u64, RaftError> {
         self.inner.shared.metrics.read_indexes.inc();
         let (sender, receiver) = oneshot::channel();
-        let start = {
+        let is_first_reader = {
             let mut barrier = self.inner.barrier.lock();
             barrier.waiting.push(sender);
             !std::mem::replace(&mut barrier.running, true)
         };
-        if start {
+        if is_first_reader {
             let group = self.clone();
             tokio::spawn(async move { group.run_rounds().await });
         }
@@ -305,9 +305,9 @@ impl Group {
         loop {
             raft.trigger().snapshot().await.map_err(|e| self.fatal(&e))?;
             let covered = |m: &openraft::RaftMetrics<TypeConfig>| m.snapshot.filter(|s| s.index() >= target);
-            let waited = raft.wait(Some(TRIGGER_TIMEOUT)).metrics(|m| covered(m).is_some(), "snapshot").await;
-            if let Some(done) = waited.ok().and_then(|m| covered(&m)) {
-                return Ok(done.index());
+            let result = raft.wait(Some(TRIGGER_TIMEOUT)).metrics(|m| covered(m).is_some(), "snapshot").await;
+            if let Some(snapshot_id) = result.ok().and_then(|m| covered(&m)) {
+                return Ok(snapshot_id.index());
             }
             self.check_running()?;
         }
@@ -329,9 +329,9 @@ impl Group {
         }
         raft.trigger().purge_log(upto).await.map_err(|e| self.fatal(&e))?;
         let purged = |m: &openraft::RaftMetrics<TypeConfig>| m.purged.is_some_and(|p| p.index() >= upto);
-        let done = raft.wait(Some(TRIGGER_TIMEOUT)).metrics(purged, "purge").await.is_ok();
+        let is_complete = raft.wait(Some(TRIGGER_TIMEOUT)).metrics(purged, "purge").await.is_ok();
         self.check_running()?;
-        Ok(done)
+        Ok(is_complete)
     }
 
     fn check_running(&self) -> Result<(), RaftError> {
@@ -354,8 +354,8 @@ impl Group {
         self.inner.router.unregister(self.id(), self.inner.log.replica);
         let raft = self.inner.raft.clone();
         // Spawned because cancelling a shutdown halfway makes openraft panic on the next call.
-        let ended = tokio::spawn(async move { raft.shutdown().await }).await;
-        if !matches!(ended, Ok(Ok(()))) {
+        let result = tokio::spawn(async move { raft.shutdown().await }).await;
+        if !matches!(result, Ok(Ok(()))) {
             self.inner.shared.fail(format!("BUG: group {} panicked", self.id()));
         }
     }

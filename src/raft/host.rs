@@ -148,16 +148,16 @@ impl Host {
         };
         let (log_disk, context, dir) = (disk.clone(), shared.clone(), options.dir.clone());
         let open = move || {
-            let created = log_disk.create_dir(&dir.join("snapshots"));
-            created.map_err(RaftError::disk(format!("create snapshot directory in {}", dir.display())))?;
-            let cleared = snapshot::remove_leftovers(&*log_disk, &dir.join("snapshots"));
-            cleared.map_err(RaftError::disk(format!("remove unfinished snapshots in {}", dir.display())))?;
+            let create_result = log_disk.create_dir(&dir.join("snapshots"));
+            create_result.map_err(RaftError::disk(format!("create snapshot directory in {}", dir.display())))?;
+            let cleanup_result = snapshot::remove_leftovers(&*log_disk, &dir.join("snapshots"));
+            cleanup_result.map_err(RaftError::disk(format!("remove unfinished snapshots in {}", dir.display())))?;
             let log = Log::open(Arc::clone(&log_disk), dir.join("log"), writer, context)?;
             // A log without groups may have been lost, so the snapshots are kept in that case.
             if !log.groups().is_empty() {
-                let removed =
+                let remove_result =
                     snapshot::remove_orphans(&*log_disk, &dir.join("snapshots"), |id| log.group(id).is_some());
-                removed.map_err(RaftError::disk(format!("remove old snapshots in {}", dir.display())))?;
+                remove_result.map_err(RaftError::disk(format!("remove old snapshots in {}", dir.display())))?;
             }
             Ok(log)
         };
@@ -282,8 +282,8 @@ impl Host {
                 return Ok((self.open_group_log(id, replica.0).await?, None));
             }
             Bootstrap::SingleVoter => {
-                let known = inner.log.group(id).map(|log| log.replica);
-                let replica = known.unwrap_or_else(|| inner.rng.next_u64().max(1));
+                let stored_replica = inner.log.group(id).map(|log| log.replica);
+                let replica = stored_replica.unwrap_or_else(|| inner.rng.next_u64().max(1));
                 (replica, BTreeMap::from([(replica, Peer { node: inner.options.node })]))
             }
         };
@@ -340,8 +340,8 @@ impl Host {
     /// Stops a group and deletes its data from this node. Its replica id must never be used again.
     pub async fn delete_group(&self, id: GroupId) -> Result<(), RaftError> {
         let inner = &*self.inner;
-        let started = inner.groups.lock().remove(&id);
-        if let Some(group) = started {
+        let running_group = inner.groups.lock().remove(&id);
+        if let Some(group) = running_group {
             group.shutdown().await;
         }
         if let Some(log) = inner.log.group(id) {
@@ -357,30 +357,30 @@ impl Host {
             || self.groups().into_iter().filter(|group| group.inner.log.oldest_segment() <= trim_up_to);
         stream::iter(pinning_groups())
             .for_each_concurrent(SNAPSHOT_CONCURRENCY, async |group| {
-                let released = match group.snapshot_now().await {
+                let release_result = match group.snapshot_now().await {
                     Ok(_) if group.inner.log.oldest_segment() <= trim_up_to => group.release_log().await,
                     result => result,
                 };
-                if let Err(e) = released {
+                if let Err(e) = release_result {
                     tracing::warn!(group = group.id().0, error = %e, "could not shorten the log");
                 }
             })
             .await;
-        let stuck: Vec<_> = pinning_groups().map(|group| group.inner.log.clone()).collect();
-        if let Err(e) = self.carry_over(&stuck, trim_up_to).await {
+        let pinning_logs: Vec<_> = pinning_groups().map(|group| group.inner.log.clone()).collect();
+        if let Err(e) = self.carry_over(&pinning_logs, trim_up_to).await {
             tracing::warn!(error = %e, "could not shorten the log");
         }
     }
 
-    /// Rewrites entries still needed after a snapshot (no quorum, or a slow but steady follower) at the end of the log,
-    /// oldest first. Moves at most half a segment per new segment, so that it cannot keep triggering itself.
-    async fn carry_over(&self, stuck: &[Arc<GroupLog>], trim_up_to: u64) -> io::Result<()> {
+    /// Rewrites entries that could not be purged (no quorum, or a slow follower still reads them) at the end of the
+    /// log, oldest first. Moves at most half a segment per new segment, so that it cannot keep triggering itself.
+    async fn carry_over(&self, pinning_logs: &[Arc<GroupLog>], trim_up_to: u64) -> io::Result<()> {
         let mut budget = self.inner.options.segment_bytes / 2;
         while let Some(oldest) =
-            stuck.iter().map(|log| log.oldest_segment()).min().filter(|oldest| *oldest <= trim_up_to)
+            pinning_logs.iter().map(|log| log.oldest_segment()).min().filter(|oldest| *oldest <= trim_up_to)
         {
             let before = budget;
-            for log in stuck {
+            for log in pinning_logs {
                 while budget > 0 {
                     match self.inner.log.carry_over(log, oldest, budget).await? {
                         0 => break,
@@ -462,7 +462,7 @@ fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
         enable_pre_vote: Some(true),
         // A restarted leader that resumed its old term could serve reads from a regressed state.
         enable_leader_restore: Some(false),
-        // Single-replica groups need no ticks; `tick_while_replicated` enables them.
+        // Single-replica groups need no ticks; `tick_while_replicated` enables them for the other groups.
         enable_tick: false,
         ..Config::default()
     };
@@ -472,8 +472,8 @@ fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
 /// Initialises the group if necessary, then elects a sole replica or enables ticks.
 async fn activate(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result<(), RaftError> {
     let (id, raft) = (group.id(), &group.inner.raft);
-    let failed = |e: &dyn std::fmt::Display| RaftError::fatal(format!("start group {id}: {e}"));
-    let initialized = raft.is_initialized().await.map_err(|e| failed(&e))?;
+    let start_error = |e: &dyn std::fmt::Display| RaftError::fatal(format!("start group {id}: {e}"));
+    let initialized = raft.is_initialized().await.map_err(|e| start_error(&e))?;
     let is_sole_replica = match members {
         Some(members) if !initialized => {
             let is_sole_replica = members.len() == 1;
@@ -483,7 +483,7 @@ async fn activate(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result
         _ => {
             let is_sole_replica = is_sole_voter(raft, group.inner.log.replica);
             if is_sole_replica {
-                raft.trigger().elect(false).await.map_err(|e| failed(&e))?;
+                raft.trigger().elect(false).await.map_err(|e| start_error(&e))?;
             }
             is_sole_replica
         }
@@ -492,7 +492,10 @@ async fn activate(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result
         raft.runtime_config().tick(true);
         return Ok(());
     }
-    raft.wait(Some(SELF_ELECTION_TIMEOUT)).state(ServerState::Leader, "become leader").await.map_err(|e| failed(&e))?;
+    raft.wait(Some(SELF_ELECTION_TIMEOUT))
+        .state(ServerState::Leader, "become leader")
+        .await
+        .map_err(|e| start_error(&e))?;
     group.read_index().await?;
     Ok(())
 }

@@ -165,7 +165,7 @@ impl GroupLog {
     }
 
     /// Records where an entry was durably written, replacing any earlier location.
-    pub(crate) fn written(&self, id: &LogId, location: FrameLocation) {
+    pub(crate) fn record_write(&self, id: &LogId, location: FrameLocation) {
         let mut state = self.state.lock();
         if let Some(slot) = state.slot_mut(id.index())
             && slot.leader == *id.committed_leader_id()

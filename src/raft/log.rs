@@ -67,9 +67,9 @@ impl Log {
             );
         }
         let groups = recovered.groups;
-        let started =
+        let start_result =
             LogWriter::start(segments, options, shared.clone(), &groups, recovered.segments, recovered.last_batch);
-        let writer = started.map_err(RaftError::disk(format!("begin a log segment in {}", dir.display())))?;
+        let writer = start_result.map_err(RaftError::disk(format!("begin a log segment in {}", dir.display())))?;
         let (queue, ops) = mpsc::channel();
         let thread = match wake.clone() {
             Some(wake) => {
@@ -126,8 +126,8 @@ impl Log {
         self.write(group, LogOpKind::Vote(vote)).await
     }
 
-    /// Appends entries. They are readable on return, and durable when `done` is notified.
-    pub(crate) fn append(&self, group: &Arc<GroupLog>, entries: Vec<Entry>, done: WriteCallback) -> io::Result<()> {
+    /// Appends entries. They are readable on return, and durable when `callback` is notified.
+    pub(crate) fn append(&self, group: &Arc<GroupLog>, entries: Vec<Entry>, callback: WriteCallback) -> io::Result<()> {
         {
             let mut state = group.state.lock();
             for entry in &entries {
@@ -137,7 +137,7 @@ impl Log {
                     io::Error::other(format!("BUG: append entry {}, expected index {expected}", entry.log_id.index()))
                 })?;
             }
-            self.send(LogOp { group: group.clone(), kind: LogOpKind::Append(entries), done })
+            self.send(LogOp { group: group.clone(), kind: LogOpKind::Append(entries), callback })
         }
     }
 
@@ -147,7 +147,7 @@ impl Log {
         self.send(LogOp {
             group: group.clone(),
             kind: LogOpKind::TruncateAfter(last, slots),
-            done: WriteCallback::Ignore,
+            callback: WriteCallback::Ignore,
         })
     }
 
@@ -168,7 +168,7 @@ impl Log {
     /// Purges entries up to `upto`; their segments stay until the purge is durable.
     pub(crate) fn purge(&self, group: &Arc<GroupLog>, upto: LogId) -> io::Result<()> {
         let slots = group.state.lock().purge(upto);
-        self.send(LogOp { group: group.clone(), kind: LogOpKind::Purged(upto, slots), done: WriteCallback::Ignore })
+        self.send(LogOp { group: group.clone(), kind: LogOpKind::Purged(upto, slots), callback: WriteCallback::Ignore })
     }
 
     /// Rewrites a group's entries from segments up to `segment` at the end of the log: about `budget` bytes, at most 1
@@ -191,7 +191,7 @@ impl Log {
             self.send(LogOp {
                 group: group.clone(),
                 kind: LogOpKind::CarryOver(entries),
-                done: WriteCallback::Waiter(sender),
+                callback: WriteCallback::Waiter(sender),
             })?;
             bytes as u64
         };
@@ -247,7 +247,7 @@ impl Log {
 
     async fn write(&self, group: &Arc<GroupLog>, kind: LogOpKind) -> io::Result<()> {
         let (sender, receiver) = oneshot::channel();
-        self.send(LogOp { group: group.clone(), kind, done: WriteCallback::Waiter(sender) })?;
+        self.send(LogOp { group: group.clone(), kind, callback: WriteCallback::Waiter(sender) })?;
         receiver.await.map_err(|_| self.closed())?
     }
 
@@ -271,7 +271,7 @@ impl Log {
         self.shared.stopping.store(true, Ordering::Relaxed);
         for group in self.groups() {
             // An error here only loses commit indexes, which are recovered after the next start.
-            drop(self.send(LogOp { group, kind: LogOpKind::Flush, done: WriteCallback::Ignore }));
+            drop(self.send(LogOp { group, kind: LogOpKind::Flush, callback: WriteCallback::Ignore }));
         }
         drop(self.queue.lock().take());
         if let Some(wake) = &self.wake {

@@ -188,9 +188,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotJob {
         let (snapshots, meta) = (self.snapshots.clone(), self.meta.clone());
         let started_at = self.shared.clock.monotonic();
         let save = move || snapshots.save(&meta, writer?);
-        let saved = self.snapshots.blocking(save).await;
+        let result = self.snapshots.blocking(save).await;
         let metrics = &self.shared.metrics;
-        let file = saved.inspect_err(|_| {
+        let file = result.inspect_err(|_| {
             metrics.snapshots_failed.inc();
         })?;
         metrics.snapshots.inc();

@@ -161,11 +161,11 @@ impl Group {
 
     /// Stores the initial members, which also starts an election.
     pub(super) async fn initialize(&self, members: BTreeMap<u64, Peer>) -> ChangeResult {
-        use openraft::errors::{InitializeError, RaftError as Failed};
+        use openraft::errors::{InitializeError, RaftError as OpenraftError};
         match self.inner.raft.initialize(members).await {
             // `NotAllowed`: another initial member was faster and has already replicated to this one.
-            Ok(()) | Err(Failed::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(Failed::Fatal(e)) => Err(self.fatal(&e)),
+            Ok(()) | Err(OpenraftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+            Err(OpenraftError::Fatal(e)) => Err(self.fatal(&e)),
             Err(e) => Err(RaftError::fatal(format!("start group {}: {e}", self.id()))),
         }
     }
@@ -199,14 +199,14 @@ impl Group {
     }
 
     async fn change(&self, change: ChangeMembers<u64, Peer>, retain: bool) -> ChangeResult {
-        use openraft::errors::RaftError as Failed;
+        use openraft::errors::RaftError as OpenraftError;
         // The leader lease may have expired while the group was idle.
         self.leader_read_index().await?;
         match self.inner.raft.change_membership(change, retain).await {
             Ok(_) => Ok(()),
-            Err(Failed::Fatal(e)) => Err(self.fatal(&e)),
-            Err(Failed::APIError(ClientWriteError::ForwardToLeader(f))) => Err(self.not_leader(f)),
-            Err(Failed::APIError(e)) => Err(self.change_error::<ClientWriteError<TypeConfig>>(&e)),
+            Err(OpenraftError::Fatal(e)) => Err(self.fatal(&e)),
+            Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(f))) => Err(self.not_leader(f)),
+            Err(OpenraftError::APIError(e)) => Err(self.change_error::<ClientWriteError<TypeConfig>>(&e)),
         }
     }
 

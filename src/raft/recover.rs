@@ -68,8 +68,8 @@ pub(crate) fn recover(segments: &Segments, shared: &LogContext) -> Result<Recove
         }
         match previous {
             None => replay.last_batch = header.previous_batch,
-            Some((before, _)) if before + 1 != number => {
-                return Err(corrupt(format!("the previous segment is missing, found {before}")));
+            Some((previous_number, _)) if previous_number + 1 != number => {
+                return Err(corrupt(format!("the previous segment is missing, found {previous_number}")));
             }
             Some((_, end)) if (end, replay.last_batch) != (header.previous_end, header.previous_batch) => {
                 return Err(corrupt(format!(
@@ -107,8 +107,8 @@ pub(crate) fn recover(segments: &Segments, shared: &LogContext) -> Result<Recove
 
 /// The end offset of the segment before `number`.
 fn previous_segment_end(segments: &Segments, number: u64) -> Result<u64, RaftError> {
-    let damaged = || RaftError::corrupt(segments.path(number).display(), "bad segment header");
-    Ok(segments.header(number)?.ok_or_else(damaged)?.previous_end)
+    let bad_header = || RaftError::corrupt(segments.path(number).display(), "bad segment header");
+    Ok(segments.header(number)?.ok_or_else(bad_header)?.previous_end)
 }
 
 /// The length of `bytes` without trailing zeros, which is the size of a torn commit's remains.
@@ -125,8 +125,8 @@ impl Replay {
         while at < stop {
             let frame = bytes.get(at..).and_then(|rest| frame::parse(rest, segment.number));
             let is_in_sequence = |f: &Frame<'_>| {
-                let next = f.head.is_first_of_batch() && f.head.batch == self.last_batch + 1;
-                next || (f.head.batch == self.last_batch && !f.head.is_first_of_batch())
+                let starts_next_commit = f.head.is_first_of_batch() && f.head.batch == self.last_batch + 1;
+                starts_next_commit || (f.head.batch == self.last_batch && !f.head.is_first_of_batch())
             };
             // A final frame without its padding also counts as torn.
             let is_complete = |f: &Frame<'_>| at + f.size <= bytes.len();
@@ -154,17 +154,17 @@ impl Replay {
     /// current commit or be the first frame of the next (which may even parse, if only its padding is torn).
     pub(crate) fn check_torn_tail(&self, bytes: &[u8], at: usize, segment: u64) -> Result<usize, String> {
         // Payloads may resemble long frames that are costly to checksum, so only plausible commit numbers are checked.
-        let possible = self.last_batch + 1..=self.last_batch + 1 + (bytes.len() / frame::HEADER) as u64;
-        let mut probe = at;
-        while let Some(rest) = bytes.get(probe..).filter(|rest| rest.len() >= frame::HEADER) {
-            if frame::claimed_batch(rest).is_some_and(|batch| possible.contains(&batch))
+        let plausible_batches = self.last_batch + 1..=self.last_batch + 1 + (bytes.len() / frame::HEADER) as u64;
+        let mut offset = at;
+        while let Some(rest) = bytes.get(offset..).filter(|rest| rest.len() >= frame::HEADER) {
+            if frame::claimed_batch(rest).is_some_and(|batch| plausible_batches.contains(&batch))
                 && let Some(later) = frame::parse(rest, segment)
                 && (later.head.batch > self.last_batch + 1
-                    || (later.head.batch == self.last_batch + 1 && later.head.is_first_of_batch() && probe > at))
+                    || (later.head.batch == self.last_batch + 1 && later.head.is_first_of_batch() && offset > at))
             {
-                return Err(format!("bad frame at byte {at}, yet commit {} follows at {probe}", later.head.batch));
+                return Err(format!("bad frame at byte {at}, yet commit {} follows at {offset}", later.head.batch));
             }
-            probe += 8;
+            offset += 8;
         }
         Ok(at)
     }
@@ -282,7 +282,7 @@ mod tests {
         Some(codec::log_id(term, node, index))
     }
 
-    fn told(purged: Option<LogId>, entries: impl IntoIterator<Item = u64>) -> RecoveredGroup {
+    fn recovered_group(purged: Option<LogId>, entries: impl IntoIterator<Item = u64>) -> RecoveredGroup {
         let slot = || EntrySlot { leader: LeaderId { term: 1, node_id: 1 }, cached: None, location: None };
         let entries = entries.into_iter().map(|index| (index, slot())).collect();
         RecoveredGroup { purged, entries, ..Default::default() }
@@ -290,28 +290,28 @@ mod tests {
 
     #[test]
     fn commit_record_for_missing_entries_commits_nothing() {
-        let settle = |purged: Option<LogId>, committed| {
+        let recovered_commit = |purged: Option<LogId>, committed| {
             let first = next_index(purged.as_ref());
-            let told = RecoveredGroup { committed, ..told(purged, first..first + 5) };
-            told.into_state().unwrap().committed
+            let recovered_group = RecoveredGroup { committed, ..recovered_group(purged, first..first + 5) };
+            recovered_group.into_state().unwrap().committed
         };
-        assert_eq!(settle(None, log_id(1, 1, 3)), log_id(1, 1, 3));
-        assert_eq!(settle(None, log_id(2, 2, 3)), None, "another leader's entry");
-        assert_eq!(settle(None, log_id(1, 1, 9)), None, "a lost entry");
+        assert_eq!(recovered_commit(None, log_id(1, 1, 3)), log_id(1, 1, 3));
+        assert_eq!(recovered_commit(None, log_id(2, 2, 3)), None, "another leader's entry");
+        assert_eq!(recovered_commit(None, log_id(1, 1, 9)), None, "a lost entry");
         let purged = log_id(1, 1, 6);
-        assert_eq!(settle(purged, log_id(2, 2, 8)), purged);
+        assert_eq!(recovered_commit(purged, log_id(2, 2, 8)), purged);
     }
 
     #[test]
     fn a_gap_is_corruption_only_if_it_remains_after_replay() {
-        assert!(told(None, [0, 1, 3]).into_state().is_err());
-        assert!(told(log_id(1, 1, 4), [6]).into_state().is_err());
+        assert!(recovered_group(None, [0, 1, 3]).into_state().is_err());
+        assert!(recovered_group(log_id(1, 1, 4), [6]).into_state().is_err());
         // The segments holding 125 to 252 are deleted. Replay sees a purge to 124, entry 254, then a purge to 252.
-        let mut late = told(None, [253]);
-        late.purge(log_id(1, 1, 124).unwrap());
-        late.entries.extend(told(None, [254]).entries);
-        late.purge(log_id(1, 1, 252).unwrap());
-        let state = late.into_state().unwrap();
+        let mut group = recovered_group(None, [253]);
+        group.purge(log_id(1, 1, 124).unwrap());
+        group.entries.extend(recovered_group(None, [254]).entries);
+        group.purge(log_id(1, 1, 252).unwrap());
+        let state = group.into_state().unwrap();
         assert_eq!((state.first, state.slots.len(), state.next()), (253, 2, 255));
     }
 }

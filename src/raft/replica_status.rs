@@ -53,7 +53,7 @@ pub struct ReplicaStatuses(HashMap<GroupId, Vec<ReplicaStatus>>);
 
 impl Group {
     /// Whether this replica has applied every entry acknowledged before the statuses were requested. If not, use the
-    /// more expensive [`Group::read_index_by`] to wait.
+    /// more expensive [`Group::read_index_from`] to wait.
     pub fn has_applied_all(&self, statuses: &ReplicaStatuses) -> bool {
         let has_applied = |(_, committed): (Vote, LogId)| self.inner.applied.index() >= Some(committed.index());
         let has_all = statuses.confirmed_leader(self.id()).is_some_and(has_applied);
@@ -62,7 +62,7 @@ impl Group {
     }
 
     /// Like [`Group::read_index`], but waits for the entries acknowledged before the statuses were requested.
-    pub async fn read_index_by(&self, statuses: &ReplicaStatuses) -> Result<u64, super::RaftError> {
+    pub async fn read_index_from(&self, statuses: &ReplicaStatuses) -> Result<u64, super::RaftError> {
         let Some((vote, committed)) = statuses.confirmed_leader(self.id()) else {
             return self.read_index().await;
         };
@@ -136,7 +136,7 @@ impl ReplicaStatuses {
             None => FuturesUnordered::new(),
         };
         groups.iter().filter_map(|group| group.replica_status()).for_each(|status| statuses.add(status));
-        let confirmed = async {
+        let collect_until_confirmed = async {
             while !ids.iter().all(|group| statuses.confirmed_leader(*group).is_some()) {
                 match requests.next().await {
                     Some(Ok(reported)) => {
@@ -148,7 +148,7 @@ impl ReplicaStatuses {
             }
         };
         // Groups still unconfirmed after the timeout fall back to their own read index.
-        let _ = tokio::time::timeout(STATUS_TIMEOUT, confirmed).await;
+        let _ = tokio::time::timeout(STATUS_TIMEOUT, collect_until_confirmed).await;
         statuses
     }
 
@@ -161,8 +161,8 @@ impl ReplicaStatuses {
         let reported = self.0.get(&group)?;
         let has_majority_support = |status: &&ReplicaStatus| {
             let supports = |replica: &u64| {
-                let mut own = reported.iter().filter(|other| other.replica == *replica);
-                own.any(|other| other.vote.leader_id == status.vote.leader_id)
+                let mut replica_reports = reported.iter().filter(|other| other.replica == *replica);
+                replica_reports.any(|other| other.vote.leader_id == status.vote.leader_id)
             };
             let majority = |voters: &BTreeSet<u64>| voters.iter().filter(|v| supports(v)).count() * 2 > voters.len();
             status.leadership.as_ref().is_some_and(|leader_status| leader_status.voters.iter().all(majority))
@@ -228,15 +228,15 @@ mod tests {
         Vote { leader_id: LeaderId { term, node_id }, committed: true }
     }
 
-    /// The status of a replica that follows the leader `of` in `term`.
-    fn follows(replica: u64, term: u64, of: u64) -> ReplicaStatus {
-        ReplicaStatus { group: GroupId(1), replica, vote: vote(term, of), leadership: None }
+    /// The status of a replica that follows the leader `leader_id` in `term`.
+    fn follower(replica: u64, term: u64, leader_id: u64) -> ReplicaStatus {
+        ReplicaStatus { group: GroupId(1), replica, vote: vote(term, leader_id), leadership: None }
     }
 
-    fn leads(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaStatus {
+    fn leader(replica: u64, term: u64, index: u64, voters: &[&[u64]]) -> ReplicaStatus {
         let voters = voters.iter().map(|voters| voters.iter().copied().collect()).collect();
         let leadership = LeaderStatus { committed: log_id(term, replica, index), voters };
-        ReplicaStatus { leadership: Some(leadership), ..follows(replica, term, replica) }
+        ReplicaStatus { leadership: Some(leadership), ..follower(replica, term, replica) }
     }
 
     fn confirmed_leader(statuses: &[ReplicaStatus]) -> Option<u64> {
@@ -248,13 +248,13 @@ mod tests {
     #[test]
     fn leader_is_confirmed_by_a_majority() {
         let three: &[&[u64]] = &[&[1, 2, 3]];
-        assert_eq!(confirmed_leader(&[leads(1, 4, 9, three)]), None);
-        assert_eq!(confirmed_leader(&[leads(1, 4, 9, three), follows(2, 3, 1)]), None, "a vote of an earlier term");
-        assert_eq!(confirmed_leader(&[leads(1, 4, 9, three), follows(7, 4, 1)]), None, "not a voter");
-        assert_eq!(confirmed_leader(&[leads(1, 4, 9, three), follows(2, 4, 1)]), Some(9));
-        assert_eq!(confirmed_leader(&[leads(1, 4, 9, &[&[1]])]), Some(9));
+        assert_eq!(confirmed_leader(&[leader(1, 4, 9, three)]), None);
+        assert_eq!(confirmed_leader(&[leader(1, 4, 9, three), follower(2, 3, 1)]), None, "a vote of an earlier term");
+        assert_eq!(confirmed_leader(&[leader(1, 4, 9, three), follower(7, 4, 1)]), None, "not a voter");
+        assert_eq!(confirmed_leader(&[leader(1, 4, 9, three), follower(2, 4, 1)]), Some(9));
+        assert_eq!(confirmed_leader(&[leader(1, 4, 9, &[&[1]])]), Some(9));
         // Replica 1 is a stale leader.
-        let both = [leads(1, 4, 9, three), leads(2, 5, 12, three), follows(3, 5, 2)];
+        let both = [leader(1, 4, 9, three), leader(2, 5, 12, three), follower(3, 5, 2)];
         assert_eq!(confirmed_leader(&both), Some(12));
         assert_eq!(confirmed_leader(&both[..2]), None);
     }
@@ -262,8 +262,8 @@ mod tests {
     #[test]
     fn joint_consensus_needs_both_majorities() {
         let joint: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
-        assert_eq!(confirmed_leader(&[leads(1, 4, 9, joint), follows(2, 4, 1)]), None);
-        assert_eq!(confirmed_leader(&[leads(1, 4, 9, joint), follows(2, 4, 1), follows(5, 4, 1)]), Some(9));
+        assert_eq!(confirmed_leader(&[leader(1, 4, 9, joint), follower(2, 4, 1)]), None);
+        assert_eq!(confirmed_leader(&[leader(1, 4, 9, joint), follower(2, 4, 1), follower(5, 4, 1)]), Some(9));
     }
 
     fn replica_status() -> impl Strategy<Value = ReplicaStatus> {
@@ -282,20 +282,20 @@ mod tests {
 
     #[test]
     fn reads_statuses_of_the_previous_release() {
-        let statuses = vec![leads(1, 4, 9, &[&[1, 2, 3], &[1, 4]]), follows(2, 4, 1)];
+        let statuses = vec![leader(1, 4, 9, &[&[1, 2, 3], &[1, 4]]), follower(2, 4, 1)];
         assert_eq!(decode(&golden("standings_1.bin", &encode(&statuses))), Some(statuses));
     }
 
     proptest! {
         #[test]
-        fn reads_back_what_it_wrote(statuses in prop::collection::vec(replica_status(), 0..6), cut: prop::sample::Index) {
+        fn statuses_round_trip_and_truncated_ones_are_rejected(statuses in prop::collection::vec(replica_status(), 0..6), cut: prop::sample::Index) {
             let bytes = encode(&statuses);
             prop_assert_eq!(decode(&bytes), Some(statuses));
             prop_assert_eq!(decode(&bytes[..cut.index(bytes.len())]), None);
         }
 
         #[test]
-        fn survives_any_bytes(mut bytes in prop::collection::vec(any::<u8>(), 1..200)) {
+        fn decoding_arbitrary_bytes_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 1..200)) {
             bytes[0] = VERSION;
             decode(&bytes);
         }

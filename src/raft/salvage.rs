@@ -120,22 +120,22 @@ impl Salvage {
         id: GroupId,
         on_step: &mut dyn FnMut(ReplayStep<'_>) -> io::Result<()>,
     ) -> Result<ReplaySummary, RaftError> {
-        let failed = || RaftError::disk(format!("replay {}", id.name()));
+        let disk_error = || RaftError::disk(format!("replay {}", id.name()));
         let mut summary = ReplaySummary::default();
         if let Some(snapshot) = self.newest_snapshot(id)? {
-            on_step(ReplayStep::Restore(&mut io::BufReader::new(snapshot.reader()))).map_err(failed())?;
+            on_step(ReplayStep::Restore(&mut io::BufReader::new(snapshot.reader()))).map_err(disk_error())?;
             (summary.last, summary.membership) = (snapshot.meta.last_log_id, snapshot.meta.last_membership);
         }
         let Some(recovered) = self.groups.get(&id) else { return Ok(summary) };
         let mut next = next_index(summary.last.as_ref());
         for (index, slot) in recovered.entries.range(next..) {
-            summary.report_gap(&mut next, *index, on_step).map_err(failed())?;
+            summary.report_gap(&mut next, *index, on_step).map_err(disk_error())?;
             let location =
                 slot.location.as_ref().ok_or_else(|| RaftError::fatal("BUG: a replayed entry has no location"))?;
-            let entry = read_entry(id, &LogId::new(slot.leader, *index), location).map_err(failed())?;
+            let entry = read_entry(id, &LogId::new(slot.leader, *index), location).map_err(disk_error())?;
             match entry.payload {
                 Payload::Blank => {}
-                Payload::Normal(Command(bytes)) => on_step(ReplayStep::Entry(*index, &bytes)).map_err(failed())?,
+                Payload::Normal(Command(bytes)) => on_step(ReplayStep::Entry(*index, &bytes)).map_err(disk_error())?,
                 Payload::Membership(m) => summary.membership = StoredMembership::new(Some(entry.log_id), m),
             }
             (summary.last, next) = (Some(entry.log_id), index + 1);
@@ -145,13 +145,13 @@ impl Salvage {
         let committed = recovered.committed.filter(|_| !self.damage.is_empty());
         summary
             .report_gap(&mut next, next_index(recovered.purged.max(committed).as_ref()), on_step)
-            .map_err(failed())?;
+            .map_err(disk_error())?;
         if next > next_index(summary.last.as_ref()) {
             // The indexes of entries lost at the end must not be reused.
-            let first = LeaderId { term: 1, node_id: recovered.replica };
+            let default_leader = LeaderId { term: 1, node_id: recovered.replica };
             let last = summary.last.map(|last| *last.committed_leader_id());
-            let leader = recovered.vote.map(|vote| vote.leader_id).into_iter().chain(last).chain([first]);
-            let leader = leader.max_by_key(|leader| leader.term).unwrap_or(first);
+            let leader = recovered.vote.map(|vote| vote.leader_id).into_iter().chain(last).chain([default_leader]);
+            let leader = leader.max_by_key(|leader| leader.term).unwrap_or(default_leader);
             summary.last = Some(LogId::new(leader, next - 1));
         }
         Ok(summary)
@@ -219,10 +219,10 @@ impl Replay {
         let (mut at, mut bad_from) = (HEADER, None);
         let stop = end.map_or(bytes.len(), |end| end.min(bytes.len()));
         while at < stop {
-            let possible = self.last_batch..self.last_batch + MAX_MISSING_COMMITS;
+            let plausible_batches = self.last_batch..self.last_batch + MAX_MISSING_COMMITS;
             let rest = &bytes[at..];
-            let is_possible = frame::claimed_batch(rest).is_some_and(|batch| possible.contains(&batch));
-            let frame = if is_possible { frame::parse(rest, segment.number) } else { None };
+            let is_plausible = frame::claimed_batch(rest).is_some_and(|batch| plausible_batches.contains(&batch));
+            let frame = if is_plausible { frame::parse(rest, segment.number) } else { None };
             match frame.filter(|frame| frame.head.has_valid_counters() && at + frame.size <= bytes.len()) {
                 Some(frame) => {
                     if let Some(from) = bad_from.take() {
@@ -295,8 +295,8 @@ impl NewLog {
     ) -> Result<Self, RaftError> {
         let options = LogWriterOptions { segment_bytes: 64 << 20, log_bytes: u64::MAX, cache_bytes: 0, recycle: false };
         let (shared, snapshots) = (LogContext::new(clock, metrics), dir.join("snapshots"));
-        let created = disk.create_dir(&snapshots);
-        created.map_err(RaftError::disk(format!("create snapshot directory {}", snapshots.display())))?;
+        let create_result = disk.create_dir(&snapshots);
+        create_result.map_err(RaftError::disk(format!("create snapshot directory {}", snapshots.display())))?;
         let log = Log::open(Arc::clone(&disk), dir.join("log"), options, Arc::clone(&shared))?;
         Ok(Self { disk, dir, shared, log, node })
     }
@@ -309,15 +309,15 @@ impl NewLog {
         summary: &ReplaySummary,
         state: SnapshotWriter,
     ) -> Result<(), RaftError> {
-        let failed = || RaftError::disk(format!("write {} into {}", id.name(), self.dir.display()));
+        let disk_error = || RaftError::disk(format!("write {} into {}", id.name(), self.dir.display()));
         let Some(recovered) = salvage.groups.get(&id) else { return Ok(()) };
-        let group = self.log.create_group(id, recovered.replica).await.map_err(failed())?;
+        let group = self.log.create_group(id, recovered.replica).await.map_err(disk_error())?;
         // The term of a replica's vote is never below that of its last entry.
         let last_entry_vote =
             summary.last.map(|last| Vote { leader_id: *last.committed_leader_id(), committed: false });
         let term = |vote: &Vote| vote.leader_id.term;
         if let Some(vote) = [recovered.vote, last_entry_vote].into_iter().flatten().max_by_key(term) {
-            self.log.save_vote(&group, vote).await.map_err(failed())?;
+            self.log.save_vote(&group, vote).await.map_err(disk_error())?;
         }
         let Some(last) = summary.last else { return Ok(()) };
         let last_membership = match summary.membership.voter_ids().next() {
@@ -338,8 +338,8 @@ impl NewLog {
         let meta = SnapshotMeta { last_log_id: Some(last), last_membership };
         let (disk, shared) = (Arc::clone(&self.disk), Arc::clone(&self.shared));
         let snapshots = Snapshots::new(disk, shared, self.dir.join("snapshots"), id);
-        snapshots.save(&meta, state).map_err(failed())?;
-        self.log.align_with_snapshot(&group, last).map_err(failed())
+        snapshots.save(&meta, state).map_err(disk_error())?;
+        self.log.align_with_snapshot(&group, last).map_err(disk_error())
     }
 
     /// Makes the new log durable and closes it.

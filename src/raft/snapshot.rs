@@ -165,7 +165,7 @@ impl Snapshots {
     /// Durably renames a complete file to its final name, and removes all but the newest snapshot.
     fn name(&self, temp: &Path, meta: &SnapshotMeta) -> io::Result<()> {
         let name = self.name_of(meta);
-        let _naming = self.rename_lock.lock();
+        let _guard = self.rename_lock.lock();
         self.retry_if_full(true, || self.disk.rename(temp, &self.dir.join(&name)))?;
         self.retry_if_full(true, || self.disk.sync_dir(&self.dir))?;
         self.remove_others(&self.names()?.pop().unwrap_or(name))
@@ -173,7 +173,7 @@ impl Snapshots {
 
     /// Runs `attempt`; if `waits_for_space` is set, retries while the disk is full.
     fn retry_if_full<T>(&self, waits_for_space: bool, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        let mut warned = false;
+        let mut has_warned = false;
         loop {
             let e = match attempt() {
                 Err(e) if e.kind() == io::ErrorKind::StorageFull => e,
@@ -182,8 +182,8 @@ impl Snapshots {
             if !waits_for_space || self.shared.is_stopping() {
                 return Err(e);
             }
-            if !warned {
-                warned = true;
+            if !has_warned {
+                has_warned = true;
                 self.shared.metrics.snapshots_failed.inc();
                 tracing::warn!(group = %self.group, "snapshot is waiting for disk space, the log cannot be shortened");
             }
@@ -310,12 +310,12 @@ impl SnapshotFile {
         let (mut head, mut tail) = ([0; HEADER_BYTES], [0; TRAILER_BYTES]);
         file.read_exact_at(0, &mut head).map_err(disk_error())?;
         file.read_exact_at(len - TRAILER_BYTES as u64, &mut tail).map_err(disk_error())?;
-        let numbers = |mut i: ByteCursor<'_>| Some((i.u64()?, i.u32()?, i.u32()?));
-        let (owner, meta_bytes, meta_crc) = numbers(ByteCursor(&head[8..])).ok_or_else(|| corrupt("too short"))?;
+        let read_fields = |mut i: ByteCursor<'_>| Some((i.u64()?, i.u32()?, i.u32()?));
+        let (owner, meta_bytes, meta_crc) = read_fields(ByteCursor(&head[8..])).ok_or_else(|| corrupt("too short"))?;
         if head[..8] != *MAGIC || owner != group.0 {
             return Err(corrupt("not a snapshot of this group"));
         }
-        let (body_bytes, body_crc, _) = numbers(ByteCursor(&tail)).ok_or_else(|| corrupt("too short"))?;
+        let (body_bytes, body_crc, _) = read_fields(ByteCursor(&tail)).ok_or_else(|| corrupt("too short"))?;
         let body_at = HEADER_BYTES as u64 + u64::from(meta_bytes);
         if Some(len) != body_at.checked_add(body_bytes).and_then(|n| n.checked_add(TRAILER_BYTES as u64)) {
             return Err(corrupt("length does not match its parts"));
@@ -364,11 +364,11 @@ pub(crate) struct SnapshotReader {
 
 impl Read for SnapshotReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let want = buf.len().min(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
-        if want == 0 {
+        let len = buf.len().min(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
+        if len == 0 {
             return Ok(0);
         }
-        let n = self.file.read_at(self.at, &mut buf[..want])?;
+        let n = self.file.read_at(self.at, &mut buf[..len])?;
         if n == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -399,9 +399,9 @@ mod tests {
         SnapshotMeta { last_log_id: Some(log_id(1, 1, index)), ..SnapshotMeta::default() }
     }
 
-    fn body(of: &SnapshotFile) -> String {
+    fn body(snapshot: &SnapshotFile) -> String {
         let mut text = String::new();
-        of.reader().read_to_string(&mut text).unwrap();
+        snapshot.reader().read_to_string(&mut text).unwrap();
         text
     }
 
@@ -414,12 +414,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = snapshots(Arc::new(SystemDisk), dir.path().into());
         let first = snapshots.receive(&meta(5), chunks(&["the ", "first"])).await.unwrap();
-        let again = snapshots.receive(&meta(5), chunks(&["again"])).await.unwrap();
-        assert_eq!((body(&first), body(&again)), ("the first".to_owned(), "again".to_owned()));
-        drop((first, again));
+        let second = snapshots.receive(&meta(5), chunks(&["again"])).await.unwrap();
+        assert_eq!((body(&first), body(&second)), ("the first".to_owned(), "again".to_owned()));
+        drop((first, second));
         let truncated = chunks(&["part"]).chain(futures::stream::iter([Err(io::ErrorKind::UnexpectedEof.into())]));
         snapshots.receive(&meta(6), truncated).await.err().unwrap();
-        assert_eq!(SystemDisk.list(dir.path()).unwrap(), [""; 0], "nothing stays behind");
+        assert_eq!(SystemDisk.list(dir.path()).unwrap(), [""; 0], "no temporary file remains");
     }
 
     #[tokio::test]
@@ -440,10 +440,10 @@ mod tests {
         let disk = Arc::new(SimDisk::new(1));
         disk.create_dir(Path::new("/snapshots")).unwrap();
         let snapshots = snapshots(disk, "/snapshots".into());
-        let made = snapshots.save(&meta(5), |out| out.write_all(&[7; 100_000])).unwrap();
-        made.file.write_at(made.body_at + 50_000, b"x").unwrap();
+        let snapshot = snapshots.save(&meta(5), |out| out.write_all(&[7; 100_000])).unwrap();
+        snapshot.file.write_at(snapshot.body_at + 50_000, b"x").unwrap();
         let mut out = Vec::new();
-        assert_eq!(made.reader().read_to_end(&mut out).unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert_eq!(snapshot.reader().read_to_end(&mut out).unwrap_err().kind(), io::ErrorKind::InvalidData);
         assert!(out.len() < 100_000);
         assert!(matches!(snapshots.newest(), Err(RaftError::Corrupt { .. })));
     }
@@ -461,10 +461,10 @@ mod tests {
             // Restart the process without a power failure.
             disk.restart();
             remove_leftovers(&*disk, dir).unwrap();
-            let seen = index(&snapshots);
+            let index_after_restart = index(&snapshots);
             disk.crash();
             remove_leftovers(&*disk, dir).unwrap();
-            assert!(index(&snapshots) >= seen, "seed {seed}, operation {operation}");
+            assert!(index(&snapshots) >= index_after_restart, "seed {seed}, operation {operation}");
         }
     }
 

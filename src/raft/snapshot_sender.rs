@@ -42,8 +42,8 @@ impl SnapshotSender<'_> {
     /// Sends the snapshot and returns the receiver's response.
     pub(crate) async fn send(self, mut client: Client) -> Result<SnapshotResponse<TypeConfig>, SendError> {
         let (sender, mut receiver) = mpsc::channel(READ_AHEAD_CHUNKS);
-        let pieces = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
-        let (read, reply) = tokio::join!(self.read_into(sender), client.install_snapshot(pieces));
+        let requests = futures::stream::poll_fn(move |cx| receiver.poll_recv(cx));
+        let (read, reply) = tokio::join!(self.read_into(sender), client.install_snapshot(requests));
         read.map_err(SendError::Unreadable)?;
         let reply = reply.map_err(|status| SendError::Transfer(status.message().to_owned()))?;
         match RaftResponse::decode(&reply.get_ref().body) {
@@ -54,15 +54,15 @@ impl SnapshotSender<'_> {
 
     /// Reads the file into the channel, stopping early if the receiver is dropped. An empty chunk marks the end; a
     /// stream without it is truncated.
-    async fn read_into(self, pieces: mpsc::Sender<InstallSnapshotRequest>) -> io::Result<()> {
+    async fn read_into(self, requests: mpsc::Sender<InstallSnapshotRequest>) -> io::Result<()> {
         let Self { snapshots, throttle, head, mut body } = self;
-        let (mut piece, mut is_last) = (InstallSnapshotRequest { head: Some(head), data: Bytes::new() }, false);
-        while pieces.send(piece).await.is_ok() && !is_last {
+        let (mut request, mut is_last) = (InstallSnapshotRequest { head: Some(head), data: Bytes::new() }, false);
+        while requests.send(request).await.is_ok() && !is_last {
             let data;
             (data, body) = snapshots.blocking(move || read_chunk(body)).await?;
             throttle.acquire(data.len()).await;
             is_last = data.is_empty();
-            piece = InstallSnapshotRequest { head: None, data };
+            request = InstallSnapshotRequest { head: None, data };
         }
         Ok(())
     }

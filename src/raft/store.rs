@@ -1,7 +1,7 @@
 //! Adapts one group's log to openraft's storage traits.
 //!
-//! *Invariants:* votes are durable before `save_vote` returns; reads are bounded in bytes; a commit index never exceeds
-//! the log it is read with.
+//! *Invariants:* votes are durable before `save_vote` returns; reads are bounded in bytes; the commit index never
+//! exceeds the last index of the log.
 
 use std::fmt::Debug;
 use std::io;
@@ -61,12 +61,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let (from, to) = bounds(&range);
         let state = (self.clone(), from, Vec::new().into_iter());
         // Boxed, because callers need it to be Unpin.
-        Box::pin(futures::stream::try_unfold(state, move |(store, mut from, mut ready)| async move {
-            if ready.len() == 0 && from < to {
-                ready = store.log.read(&store.group, from, to, READ_BYTES)?.into_iter();
-                from += ready.len() as u64;
+        Box::pin(futures::stream::try_unfold(state, move |(store, mut from, mut buffered)| async move {
+            if buffered.len() == 0 && from < to {
+                buffered = store.log.read(&store.group, from, to, READ_BYTES)?.into_iter();
+                from += buffered.len() as u64;
             }
-            Ok(ready.next().map(|entry: Entry| (entry, (store, from, ready))))
+            Ok(buffered.next().map(|entry: Entry| (entry, (store, from, buffered))))
         }))
     }
 

@@ -1,4 +1,4 @@
-//! Groups end to end, on the simulated disk.
+//! End-to-end tests of groups on a simulated disk, and their shared helpers.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -65,7 +65,7 @@ impl Journal {
     }
 }
 
-pub(super) const G: GroupId = GroupId(7);
+pub(super) const GROUP: GroupId = GroupId(7);
 
 pub(super) fn options(node: u64) -> HostOptions {
     HostOptions {
@@ -94,7 +94,7 @@ pub(super) async fn host(disk: &SimDisk, options: HostOptions) -> Result<Host, R
 pub(super) async fn single_replica(disk: &SimDisk, options: HostOptions) -> Result<(Host, Group, Journal), RaftError> {
     let host = host(disk, options).await?;
     let journal = Journal::default();
-    let group = host.start_group(G, Box::new(journal.clone()), Bootstrap::SingleVoter).await?;
+    let group = host.start_group(GROUP, Box::new(journal.clone()), Bootstrap::SingleVoter).await?;
     Ok((host, group, journal))
 }
 

@@ -40,7 +40,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn senders_share_the_rate_limit() {
-        let (throttle, began) = (ByteThrottle::new(1000), Instant::now());
+        let (throttle, started_at) = (ByteThrottle::new(1000), Instant::now());
         let send = async || {
             for _ in 0..5 {
                 throttle.acquire(100).await;
@@ -48,9 +48,9 @@ mod tests {
         };
         futures::join!(send(), send());
         // The last chunk waits for the nine before it.
-        assert_eq!(began.elapsed().as_millis(), 900);
+        assert_eq!(started_at.elapsed().as_millis(), 900);
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let (idle, began) = (throttle.acquire(1).await, Instant::now());
-        assert_eq!((idle, began.elapsed()), ((), Duration::ZERO), "unused capacity does not accumulate");
+        let (idle, started_at) = (throttle.acquire(1).await, Instant::now());
+        assert_eq!((idle, started_at.elapsed()), ((), Duration::ZERO), "unused capacity does not accumulate");
     }
 }

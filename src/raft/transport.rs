@@ -353,8 +353,8 @@ mod tests {
 
     #[test]
     fn timeout_covers_the_largest_entry_on_a_slow_link() {
-        let empty = Duration::from_millis(250);
-        assert_eq!(request_timeout(empty, 100), empty);
-        assert_eq!(request_timeout(empty, 64 << 20).as_secs(), 65);
+        let base = Duration::from_millis(250);
+        assert_eq!(request_timeout(base, 100), base);
+        assert_eq!(request_timeout(base, 64 << 20).as_secs(), 65);
     }
 }

@@ -1,4 +1,4 @@
-//! Group and replica ids, and aliases for openraft's types, which no other module uses.
+//! Group and replica ids, and aliases for openraft's types, which are not used outside `raft`.
 //!
 //! *Invariants:* none of these types is ever written to disk or wire by a derived encoding (`codec` does that).
 

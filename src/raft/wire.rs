@@ -332,9 +332,9 @@ mod tests {
             RaftRequest::PreVote(VoteRequest::new(vote, None)),
             RaftRequest::Transfer(TransferLeaderRequest::new(vote, 9, Some(id(9)))),
         ];
-        let kept = golden_list("raft_questions_1.bin", &requests.each_ref().map(RaftRequest::encode));
-        for (kept, raft_request) in kept.iter().zip(&requests) {
-            assert_eq!(format!("{:?}", RaftRequest::decode(kept).unwrap()), format!("{raft_request:?}"));
+        let golden_bytes = golden_list("raft_questions_1.bin", &requests.each_ref().map(RaftRequest::encode));
+        for (golden_bytes, raft_request) in golden_bytes.iter().zip(&requests) {
+            assert_eq!(format!("{:?}", RaftRequest::decode(golden_bytes).unwrap()), format!("{raft_request:?}"));
         }
         let replies = [
             RaftResponse::Append(AppendEntriesResponse::Success),
@@ -346,25 +346,25 @@ mod tests {
             RaftResponse::Transfer(Err("why".into())),
             RaftResponse::Snapshot(SnapshotResponse { vote }),
         ];
-        let kept = golden_list("raft_replies_1.bin", &replies.each_ref().map(RaftResponse::encode));
-        assert_eq!(kept.iter().filter_map(RaftResponse::decode).collect::<Vec<_>>(), replies);
+        let golden_bytes = golden_list("raft_replies_1.bin", &replies.each_ref().map(RaftResponse::encode));
+        assert_eq!(golden_bytes.iter().filter_map(RaftResponse::decode).collect::<Vec<_>>(), replies);
         let meta = SnapshotMeta { last_log_id: Some(id(9)), ..SnapshotMeta::default() };
-        let kept = golden("raft_snapshot_head_1.bin", &put_snapshot_head(&vote, &meta));
-        assert_eq!(snapshot_head(&kept.into()), Some((vote, meta)));
+        let golden_bytes = golden("raft_snapshot_head_1.bin", &put_snapshot_head(&vote, &meta));
+        assert_eq!(snapshot_head(&golden_bytes.into()), Some((vote, meta)));
     }
 
     proptest! {
         #[test]
-        fn reads_back_what_it_wrote(raft_request in raft_request(), reply in reply()) {
+        fn messages_round_trip(raft_request in raft_request(), reply in reply()) {
             let bytes = raft_request.encode();
-            let again = RaftRequest::decode(&bytes).unwrap();
-            prop_assert_eq!(format!("{again:?}"), format!("{raft_request:?}"));
-            prop_assert_eq!(again.encode(), bytes);
+            let decoded = RaftRequest::decode(&bytes).unwrap();
+            prop_assert_eq!(format!("{decoded:?}"), format!("{raft_request:?}"));
+            prop_assert_eq!(decoded.encode(), bytes);
             prop_assert_eq!(RaftResponse::decode(&reply.encode()), Some(reply));
         }
 
         #[test]
-        fn survives_any_bytes(mut bytes in prop::collection::vec(any::<u8>(), 0..200), versioned: bool) {
+        fn decoding_arbitrary_bytes_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..200), versioned: bool) {
             if let (true, Some(first)) = (versioned, bytes.first_mut()) {
                 *first = VERSION;
             }
@@ -375,7 +375,7 @@ mod tests {
         }
 
         #[test]
-        fn a_message_that_is_cut_off_is_refused(raft_request in raft_request(), cut: prop::sample::Index) {
+        fn truncated_message_is_rejected(raft_request in raft_request(), cut: prop::sample::Index) {
             let bytes = raft_request.encode();
             let cut = cut.index(bytes.len());
             prop_assert!(RaftRequest::decode(&bytes.slice(..cut)).is_none());

@@ -48,7 +48,7 @@ impl WriteCallback {
 pub(crate) struct LogOp {
     pub(crate) group: Arc<GroupLog>,
     pub(crate) kind: LogOpKind,
-    pub(crate) done: WriteCallback,
+    pub(crate) callback: WriteCallback,
 }
 
 pub(crate) enum LogOpKind {
@@ -98,7 +98,7 @@ pub(crate) struct LogWriter {
     shared: Arc<LogContext>,
     tails: HashMap<GroupId, GroupTail>,
     /// Older segments, oldest first, with their lengths.
-    old: VecDeque<(Arc<Segment>, u64)>,
+    old_segments: VecDeque<(Arc<Segment>, u64)>,
     active: Arc<Segment>,
     end: u64,
     buf: BatchBuf,
@@ -108,16 +108,16 @@ pub(crate) struct LogWriter {
 }
 
 impl LogWriter {
-    /// Creates a writer that continues in a new segment after `old`. The segment is durable on return.
+    /// Creates a writer that continues in a new segment after `old_segments`. The segment is durable on return.
     pub(crate) fn start(
         segments: Segments,
         options: LogWriterOptions,
         shared: Arc<LogContext>,
         groups: &[Arc<GroupLog>],
-        old: Vec<(Arc<Segment>, u64)>,
+        old_segments: Vec<(Arc<Segment>, u64)>,
         last_batch: u64,
     ) -> io::Result<Self> {
-        let (previous, previous_end) = old.last().map_or((0, HEADER as u64), |(s, end)| (s.number, *end));
+        let (previous, previous_end) = old_segments.last().map_or((0, HEADER as u64), |(s, end)| (s.number, *end));
         let header = SegmentHeader { number: previous + 1, previous_end, previous_batch: last_batch };
         let active = Arc::new(shared.wait_for_space(|| segments.create(header, &[], false))?);
         let buf = BatchBuf { bytes: Vec::new(), segment: active.number, batch: last_batch + 1 };
@@ -127,7 +127,7 @@ impl LogWriter {
             options,
             shared,
             tails,
-            old: old.into(),
+            old_segments: old_segments.into(),
             active,
             end: HEADER as u64,
             buf,
@@ -147,9 +147,9 @@ impl LogWriter {
         let mut next = None;
         while let Some(first) = next.take().or_else(|| queue.recv().ok()) {
             let bytes = dequeue_batch(first, queue, &mut ops, &mut next);
-            let written = self.write(&mut ops, bytes);
-            let durable = written.and_then(|locations| self.sync().map(|()| locations));
-            self.complete_batch(&mut ops, durable);
+            let write_result = self.write(&mut ops, bytes);
+            let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
+            self.complete_batch(&mut ops, sync_result);
         }
     }
 
@@ -167,16 +167,16 @@ impl LogWriter {
                 Err(TryRecvError::Disconnected) => return,
             };
             let bytes = dequeue_batch(first, &queue, &mut ops, &mut next);
-            let written = self.write(&mut ops, bytes);
+            let write_result = self.write(&mut ops, bytes);
             tokio::time::sleep(self.segments.device_time().unwrap_or_default()).await;
-            let durable = written.and_then(|locations| self.sync().map(|()| locations));
-            self.complete_batch(&mut ops, durable);
+            let sync_result = write_result.and_then(|locations| self.sync().map(|()| locations));
+            self.complete_batch(&mut ops, sync_result);
         }
     }
 
     /// Completes a group commit and reports the result to each operation.
-    fn complete_batch(&mut self, ops: &mut Vec<LogOp>, durable: io::Result<VecDeque<(u64, u32)>>) {
-        match durable {
+    fn complete_batch(&mut self, ops: &mut Vec<LogOp>, sync_result: io::Result<VecDeque<(u64, u32)>>) {
+        match sync_result {
             Ok(mut locations) => {
                 for op in ops.drain(..) {
                     self.finish(op, &mut locations);
@@ -187,10 +187,10 @@ impl LogWriter {
                 }
             }
             Err(e) => {
-                let failed = || format!("write log in {}: {e}", self.segments.dir().display());
-                let reason = self.shared.fatal().unwrap_or_else(failed);
+                let describe_failure = || format!("write log in {}: {e}", self.segments.dir().display());
+                let reason = self.shared.fatal().unwrap_or_else(describe_failure);
                 self.shared.fail(reason.clone());
-                ops.drain(..).for_each(|op| op.done.notify(Err(io::Error::other(reason.clone()))));
+                ops.drain(..).for_each(|op| op.callback.notify(Err(io::Error::other(reason.clone()))));
             }
         }
     }
@@ -323,7 +323,7 @@ impl LogWriter {
         let header = SegmentHeader { number, previous_end: self.end, previous_batch: self.buf.batch - 1 };
         let new = Arc::new(self.segments.create(header, &[], self.options.recycle)?);
         let full = std::mem::replace(&mut self.active, new);
-        self.old.push_back((full, self.end));
+        self.old_segments.push_back((full, self.end));
         self.end = HEADER as u64;
         self.buf.segment = number;
         self.encode_checkpoints();
@@ -334,20 +334,20 @@ impl LogWriter {
     fn finish(&mut self, op: LogOp, locations: &mut VecDeque<(u64, u32)>) {
         match op.kind {
             LogOpKind::Append(entries) if entries.is_empty() => {
-                op.done.notify(Err(io::Error::other(format!("group {} is deleted", op.group.id))));
+                op.callback.notify(Err(io::Error::other(format!("group {} is deleted", op.group.id))));
                 return;
             }
             LogOpKind::Append(entries) => {
                 for entry in &entries {
                     let Some((offset, len)) = locations.pop_front() else { break };
-                    op.group.written(&entry.log_id, FrameLocation { segment: self.active.clone(), offset, len });
+                    op.group.record_write(&entry.log_id, FrameLocation { segment: self.active.clone(), offset, len });
                     self.cached.push_back((op.group.clone(), entry.log_id.index(), len as usize));
                     self.cached_bytes += u64::from(len);
                 }
             }
             LogOpKind::CarryOver(entries) => {
                 for (entry, (offset, len)) in entries.iter().zip(locations.drain(..entries.len())) {
-                    op.group.written(&entry.log_id, FrameLocation { segment: self.active.clone(), offset, len });
+                    op.group.record_write(&entry.log_id, FrameLocation { segment: self.active.clone(), offset, len });
                 }
             }
             LogOpKind::Created | LogOpKind::Deleted | LogOpKind::Flush => {}
@@ -361,7 +361,7 @@ impl LogWriter {
                 drop(slots);
             }
         }
-        op.done.notify(Ok(()));
+        op.callback.notify(Ok(()));
     }
 
     /// Evicts the oldest cached entries while the cache is over its limit or they have no readers left.
@@ -379,24 +379,25 @@ impl LogWriter {
 
     /// Deletes the oldest segments that no entry needs.
     fn delete_unused_segments(&mut self) -> io::Result<()> {
-        while let Some((oldest, len)) = self.old.pop_front() {
+        while let Some((oldest, len)) = self.old_segments.pop_front() {
             match Arc::try_unwrap(oldest) {
                 Ok(unused) => self.segments.remove(unused, self.options.recycle)?,
                 Err(needed) => {
-                    self.old.push_front((needed, len));
+                    self.old_segments.push_front((needed, len));
                     break;
                 }
             }
         }
-        let live_bytes = self.old.iter().map(|(_, len)| len).sum::<u64>() + self.end;
+        let live_bytes = self.old_segments.iter().map(|(_, len)| len).sum::<u64>() + self.end;
         let mut remaining_bytes = live_bytes;
-        let trim_up_to = self.old.iter().take_while(|(_, len)| {
+        let trim_up_to = self.old_segments.iter().take_while(|(_, len)| {
             let too_long = remaining_bytes > self.options.log_bytes;
             remaining_bytes -= len;
             too_long
         });
         let trim_up_to = trim_up_to.last().map(|(segment, _)| segment.number);
-        self.shared.set_usage(LogUsage { newest: self.active.number, live_bytes, trim_up_to }, self.old.len() + 1);
+        self.shared
+            .set_usage(LogUsage { newest: self.active.number, live_bytes, trim_up_to }, self.old_segments.len() + 1);
         Ok(())
     }
 }

@@ -191,22 +191,22 @@ mod tests {
         assert_eq!(states("++-++++-+-", timing), "pp.ppFFipi");
         assert_eq!(states("+-", AlertTiming::default()), "Fi");
         let resolved = states("+-----------------+", AlertTiming::default());
-        assert_eq!(resolved, "Fiiiiiiiiiiiiiiii.F", "it is remembered for a quarter of an hour");
+        assert_eq!(resolved, "Fiiiiiiiiiiiiiiii.F", "a resolved alert is retained for 15 minutes");
     }
 
     #[test]
-    fn alerts_may_go_on_firing_for_a_while() {
+    fn keep_firing_for_delays_resolution() {
         let timing = AlertTiming { keep_firing_ms: 3 * MINUTE, ..AlertTiming::default() };
         assert_eq!(states("++--+---- ", timing), "FFFFFFFFii");
     }
 
     #[test]
-    fn a_resolved_alert_is_remembered_while_it_is_pending_and_after_that() {
+    fn a_resolution_is_retained_while_the_alert_is_pending_again() {
         let (mut alerts, present) = (Alerts::new(), BTreeSet::from([Labels::empty()]));
         let timing = AlertTiming { hold_ms: MINUTE, ..AlertTiming::default() };
         let mut after = |minute: i64, is_present: bool| {
-            let there = if is_present { present.clone() } else { BTreeSet::new() };
-            advance(&mut alerts, &there, minute * MINUTE, timing).unwrap();
+            let present_now = if is_present { present.clone() } else { BTreeSet::new() };
+            advance(&mut alerts, &present_now, minute * MINUTE, timing).unwrap();
             let times = alerts.get(&Labels::empty())?;
             Some((times.state(), times.fired_at? / MINUTE, times.resolved_at.map(|at| at / MINUTE)))
         };
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raised_duration_makes_an_alert_pending_again() {
+    fn raising_the_for_duration_makes_a_firing_alert_pending() {
         let (mut alerts, present) = (Alerts::new(), BTreeSet::from([Labels::empty()]));
         advance(&mut alerts, &present, 0, AlertTiming::default()).unwrap();
         let raised = AlertTiming { hold_ms: 5 * MINUTE, ..AlertTiming::default() };
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn more_alerts_than_the_limit_are_forgotten() {
+    fn exceeding_the_limit_drops_all_alerts() {
         let present: BTreeSet<Labels> = ["a", "b"].map(|i| Labels::from_pairs([("i", i)])).into();
         let (mut alerts, limited) = (Alerts::new(), AlertTiming { limit: 1, ..AlertTiming::default() });
         let error = advance(&mut alerts, &present, 0, limited).unwrap_err();

@@ -94,9 +94,10 @@ pub(crate) struct RuleFile {
     pub has_more_documents: bool,
 }
 
-const FILE: &str = "rulefmt.RuleGroups";
-const GROUP: &str = "rulefmt.RuleGroup";
-const RULE: &str = "rulefmt.Rule";
+// Prometheus's Go type names, which appear in error messages.
+const FILE_TYPE_NAME: &str = "rulefmt.RuleGroups";
+const GROUP_TYPE_NAME: &str = "rulefmt.RuleGroup";
+const RULE_TYPE_NAME: &str = "rulefmt.Rule";
 const GROUP_FIELDS: [&str; 9] = [
     "name",
     "interval",
@@ -119,7 +120,7 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
     let mut decoder = YamlDecoder::new(options.ignores_unknown);
     // Files for mimirtool and cortextool have a namespace.
     let known = if options.allows_mimir_fields { &["groups", "namespace"][..] } else { &["groups"][..] };
-    let fields = decoder.fields(&root, FILE, known);
+    let fields = decoder.fields(&root, FILE_TYPE_NAME, known);
     let namespace = fields.get("namespace").map(|node| decoder.text(Some(node)));
     let nodes = decoder.list(fields.get("groups"), "[]rulefmt.RuleGroup");
     let mut validator = RuleValidator { options, errors: Vec::new() };
@@ -127,12 +128,12 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
     if let Err(reason) = decoder.finish() {
         // Prometheus decodes a file twice and reports this error both times.
         let repeated_error =
-            if root.tag() == "!!map" { None } else { Some(reason.replace(FILE, "rulefmt.ruleGroups")) };
+            if root.tag() == "!!map" { None } else { Some(reason.replace(FILE_TYPE_NAME, "rulefmt.ruleGroups")) };
         return Err([Some(reason), repeated_error].into_iter().flatten().collect::<Vec<_>>().join("\n"));
     }
     let mut errors = Vec::new();
     let mut names = HashSet::new();
-    for ((node, group), found) in nodes.iter().zip(&groups).zip(validator.errors) {
+    for ((node, group), group_errors) in nodes.iter().zip(&groups).zip(validator.errors) {
         if group.name.is_empty() {
             errors.push(format!("{}Groupname must not be empty", position_prefix(node.position)));
         }
@@ -143,7 +144,7 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
                 group.name
             ));
         }
-        errors.extend(found);
+        errors.extend(group_errors);
     }
     if errors.is_empty() { Ok(RuleFile { namespace, groups, has_more_documents }) } else { Err(errors.join("\n")) }
 }
@@ -170,7 +171,7 @@ fn position_prefix(position: YamlPosition) -> String {
 fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidator) -> GroupSpec {
     let known =
         if validator.options.allows_mimir_fields { &GROUP_FIELDS[..] } else { &GROUP_FIELDS[..PROMETHEUS_FIELD_COUNT] };
-    let fields = decoder.fields(node, GROUP, known);
+    let fields = decoder.fields(node, GROUP_TYPE_NAME, known);
     let tenants = decoder.list(fields.get("source_tenants"), "[]string");
     let offset = fields.get("query_offset").or_else(|| fields.get("evaluation_delay"));
     let nodes = decoder.list(fields.get("rules"), "[]rulefmt.Rule");
@@ -187,9 +188,9 @@ fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidat
     let mut errors: Vec<String> = Vec::new();
     validator.labels(&group.labels, &mut errors);
     for (number, node) in (1..).zip(nodes) {
-        let (rule, invalid) = rule(decoder, node, validator);
+        let (rule, rule_errors) = rule(decoder, node, validator);
         let name = Quoted(rule.name());
-        errors.extend(invalid.into_iter().map(|RuleError { positions, detail }| {
+        errors.extend(rule_errors.into_iter().map(|RuleError { positions, detail }| {
             let positions: String = positions.into_iter().map(position_prefix).collect();
             format!("{positions}group \"{}\", rule {number}, {name}: {detail}", group.name)
         }));
@@ -206,7 +207,7 @@ struct RuleError {
 }
 
 fn rule(decoder: &mut YamlDecoder, node: &YamlNode, validator: &RuleValidator) -> (Rule, Vec<RuleError>) {
-    let fields = decoder.fields(node, RULE, &RULE_FIELDS);
+    let fields = decoder.fields(node, RULE_TYPE_NAME, &RULE_FIELDS);
     let (record, alert) = (decoder.text(fields.get("record")), decoder.text(fields.get("alert")));
     let (labels, expr) = (decoder.string_map(fields.get("labels")), decoder.text(fields.get("expr")));
     let alert_rule = AlertRule {

@@ -120,7 +120,7 @@ mod tests {
     use crate::testkit::shared;
 
     #[test]
-    fn groups_are_evaluated_on_the_grid_of_prometheus() {
+    fn slot_grid_matches_prometheus() {
         let Some(dir) = shared() else { return };
         let text = std::fs::read_to_string(dir.join("rules/testdata/hashes.json")).unwrap();
         let all: Json = serde_json::from_str(&text).unwrap();
@@ -145,8 +145,8 @@ mod tests {
     /// The number of rules in each step, per group.
     fn steps_of(text: &str) -> Vec<Vec<usize>> {
         let groups = read(text, FileOptions::default()).unwrap().groups;
-        let of = |group| steps(&CompiledRule::compile_group(group, ParseOptions::default()).unwrap());
-        groups.iter().map(|group| of(group).into_iter().map(|step| step.len()).collect()).collect()
+        let group_steps = |group| steps(&CompiledRule::compile_group(group, ParseOptions::default()).unwrap());
+        groups.iter().map(|group| group_steps(group).into_iter().map(|step| step.len()).collect()).collect()
     }
 
     #[test]
@@ -165,16 +165,17 @@ mod tests {
     }
 
     #[test]
-    fn most_public_groups_have_one_step() {
+    fn most_public_mixin_groups_have_one_step() {
         let Some(dir) = shared() else { return };
-        let mut cut = Vec::new();
+        let mut multi_step_groups = Vec::new();
         for entry in std::fs::read_dir(dir.join("rules/testdata/mixins")).unwrap() {
             let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
             let names = read(&text, FileOptions::default()).unwrap().groups.into_iter().map(|group| group.name);
-            cut.extend(names.zip(steps_of(&text)).filter(|(_, steps)| steps.len() > 1));
+            multi_step_groups.extend(names.zip(steps_of(&text)).filter(|(_, steps)| steps.len() > 1));
         }
-        cut.sort();
-        let steps: Vec<(&str, usize)> = cut.iter().map(|(name, steps)| (name.as_str(), steps.len())).collect();
+        multi_step_groups.sort();
+        let steps: Vec<(&str, usize)> =
+            multi_step_groups.iter().map(|(name, steps)| (name.as_str(), steps.len())).collect();
         let want = [
             ("cortex_scaling_rules", 3),
             ("general.rules", 2),
@@ -183,6 +184,6 @@ mod tests {
             ("node-exporter.rules", 2),
             ("node.rules", 3),
         ];
-        assert_eq!(steps, want, "{cut:?}");
+        assert_eq!(steps, want, "{multi_step_groups:?}");
     }
 }

@@ -91,7 +91,7 @@ mod tests {
     use crate::testkit::shared;
 
     #[test]
-    fn public_groups_are_read_as_they_were_written() {
+    fn public_mixin_groups_round_trip_through_yaml_and_json() {
         let Some(dir) = shared() else { return };
         let (options, mut count) = (FileOptions { allows_mimir_fields: true, ..FileOptions::default() }, 0);
         for entry in std::fs::read_dir(dir.join("rules/testdata/mixins")).unwrap() {

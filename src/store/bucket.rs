@@ -158,11 +158,11 @@ impl Bucket {
 
     /// Writes or overwrites an object. Large objects use a multipart upload.
     pub async fn put(&self, key: &Path, bytes: Bytes) -> Result<(), Error> {
-        let failed = |e| Error::bucket("put", key, e);
+        let bucket_error = |e| Error::bucket("put", key, e);
         if bytes.len() <= MULTIPART_BYTES {
-            return self.store.put(key, PutPayload::from_bytes(bytes)).await.map(|_| ()).map_err(failed);
+            return self.store.put(key, PutPayload::from_bytes(bytes)).await.map(|_| ()).map_err(bucket_error);
         }
-        let upload = self.store.put_multipart(key).await.map_err(failed)?;
+        let upload = self.store.put_multipart(key).await.map_err(bucket_error)?;
         let mut parts = WriteMultipart::new_with_chunk_size(upload, MULTIPART_BYTES / 2);
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -172,11 +172,11 @@ impl Bucket {
                 if let Err(abort) = parts.abort().await {
                     tracing::debug!(%key, error = %abort, "cannot abort failed multipart upload");
                 }
-                return Err(failed(e));
+                return Err(bucket_error(e));
             }
             parts.put(part);
         }
-        parts.finish().await.map(|_| ()).map_err(failed)
+        parts.finish().await.map(|_| ()).map_err(bucket_error)
     }
 
     /// Writes an object only if it does not exist. Not every store enforces this; see [`ConditionalPut`].
@@ -195,14 +195,14 @@ impl Bucket {
 
     /// Reads an entire object.
     pub async fn get(&self, key: &Path) -> Result<Bytes, Error> {
-        let failed = |e| Error::bucket("get", key, e);
+        let bucket_error = |e| Error::bucket("get", key, e);
         let found = match self.store.get(key).await {
             Err(denied @ object_store::Error::PermissionDenied { .. }) => {
                 Err(self.denied_or_missing(key, denied).await)
             }
             found => found,
         };
-        found.map_err(failed)?.bytes().await.map_err(failed)
+        found.map_err(bucket_error)?.bytes().await.map_err(bucket_error)
     }
 
     /// Lists the key to distinguish a denied read from a missing object. S3 returns 403 for a missing object to callers
@@ -404,14 +404,14 @@ mod tests {
 
     #[test]
     fn rejects_invalid_urls() {
-        for (url, word) in [
+        for (url, expected) in [
             ("bucket", "no scheme"),
             ("ftp://x/y", "unknown scheme"),
             ("s3:///x", "no bucket"),
             ("file://", "no directory"),
         ] {
             let text = Bucket::open(url).unwrap_err().to_string();
-            assert!(text.contains(word) && text.contains(url), "{text}");
+            assert!(text.contains(expected) && text.contains(url), "{text}");
         }
     }
 

@@ -51,8 +51,8 @@ pub(crate) const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
 const MAX_PARTS_PER_FETCH: u64 = 64;
 /// Largest gap, in parts, that is fetched to avoid a separate request.
 const MAX_GAP_PARTS: u64 = 4;
-/// Size of each of the two disk write buffers, in bytes. Both stay in memory.
-const DISK_BUFFER: usize = 4 << 20;
+/// Size of each of the two disk write buffers. Both stay in memory.
+const DISK_BUFFER_BYTES: usize = 4 << 20;
 /// Memory overhead per entry, in bytes.
 const ENTRY_OVERHEAD: usize = 160;
 
@@ -128,7 +128,7 @@ impl CachedStore {
     /// Opens a cache over `store`, recovering the entries that an earlier process left on disk.
     pub async fn open(store: Arc<dyn ObjectStore>, config: CacheConfig, metrics: Metrics) -> Result<Self, Error> {
         let path = config.disk.as_ref().map(|(dir, _)| dir.display().to_string()).unwrap_or_default();
-        let failed = |e: foyer::Error| Error::Cache { path: path.clone(), reason: e.to_string() };
+        let cache_error = |e: foyer::Error| Error::Cache { path: path.clone(), reason: e.to_string() };
         let builder = HybridCacheBuilder::new()
             .with_name("pieces")
             .with_flush_on_close(true)
@@ -140,19 +140,19 @@ impl CachedStore {
             Some((dir, bytes)) => {
                 let io = |e: std::io::Error| Error::Cache { path: dir.display().to_string(), reason: e.to_string() };
                 std::fs::create_dir_all(dir).map_err(io)?;
-                let device = FsDeviceBuilder::new(dir).with_capacity(*bytes).build().map_err(failed)?;
-                builder.with_engine_config(BlockEngineConfig::new(device).with_buffer_pool_size(DISK_BUFFER))
+                let device = FsDeviceBuilder::new(dir).with_capacity(*bytes).build().map_err(cache_error)?;
+                builder.with_engine_config(BlockEngineConfig::new(device).with_buffer_pool_size(DISK_BUFFER_BYTES))
             }
         };
-        let cache = builder.build().await.map_err(failed)?;
+        let cache = builder.build().await.map_err(cache_error)?;
         let inner = CachedStoreInner { store, cache, namespace: config.namespace, metrics, inflight: Mutex::default() };
         Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Writes in-memory entries to disk, so that they survive a restart.
     pub async fn close(&self) -> Result<(), Error> {
-        let failed = |e: foyer::Error| Error::Cache { path: String::new(), reason: e.to_string() };
-        self.inner.cache.close().await.map_err(failed)
+        let cache_error = |e: foyer::Error| Error::Cache { path: String::new(), reason: e.to_string() };
+        self.inner.cache.close().await.map_err(cache_error)
     }
 
     fn add_to_query_stats(&self, counter: fn(&FetchStats) -> &AtomicU64, n: usize) {
@@ -197,8 +197,8 @@ impl CachedStore {
         self.add_to_query_stats(|s| &s.cache_hits, parts.len());
         self.add_to_query_stats(|s| &s.cache_misses, missing.len());
         if !missing.is_empty() {
-            let fetches = self.fetches(location, file, &missing);
-            let waits = fetches.into_iter().map(|(part, first, fetch)| async move { (part, first, fetch.await) });
+            let part_fetches = self.join_or_start_fetches(location, file, &missing);
+            let waits = part_fetches.into_iter().map(|(part, first, fetch)| async move { (part, first, fetch.await) });
             for (part, first, fetched) in join_all(waits).await {
                 let fetched = fetched.map_err(|e| shared_error(location, e))?;
                 parts.insert(part, fetched.get((part - first) as usize).cloned().unwrap_or_default());
@@ -208,18 +208,23 @@ impl CachedStore {
     }
 
     /// Joins or starts a fetch for each missing part. Returns `(part, first part of the fetch, fetch)` tuples.
-    fn fetches(&self, location: &Path, file: u128, missing: &[u64]) -> Vec<(u64, u64, Shared<FetchFuture>)> {
+    fn join_or_start_fetches(
+        &self,
+        location: &Path,
+        file: u128,
+        missing: &[u64],
+    ) -> Vec<(u64, u64, Shared<FetchFuture>)> {
         let key = |part| CachePartKey { file, part };
-        let mut fetches = Vec::with_capacity(missing.len());
+        let mut part_fetches = Vec::with_capacity(missing.len());
         let mut inflight = self.inner.inflight.lock();
         let mut unclaimed = Vec::with_capacity(missing.len());
         for &part in missing {
             match inflight.get(&key(part)).and_then(|(fetch, first)| Some((fetch.upgrade()?, *first))) {
-                Some((fetch, first)) => fetches.push((part, first, fetch)),
+                Some((fetch, first)) => part_fetches.push((part, first, fetch)),
                 None => unclaimed.push(part),
             }
         }
-        self.inner.metrics.cache_shared.inc_by(fetches.len() as u64);
+        self.inner.metrics.cache_shared.inc_by(part_fetches.len() as u64);
         let is_near = |a: &u64, b: &u64| b - a <= 1 + MAX_GAP_PARTS;
         for run in unclaimed.chunk_by(is_near) {
             let mut rest = run;
@@ -232,10 +237,10 @@ impl CachedStore {
                 if let Some(weak) = fetch.downgrade() {
                     inflight.extend(keys.into_iter().map(|key| (key, (weak.clone(), first))));
                 }
-                fetches.extend(request.iter().map(|&part| (part, first, fetch.clone())));
+                part_fetches.extend(request.iter().map(|&part| (part, first, fetch.clone())));
             }
         }
-        fetches
+        part_fetches
     }
 
     /// Fetches consecutive parts in one request. They are cached before the request is removed from `inflight`.

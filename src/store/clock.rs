@@ -19,14 +19,15 @@ impl Bucket {
     /// Returns the bucket's current time, in Unix milliseconds.
     async fn now_ms(&self) -> Result<i64, Error> {
         let key = Path::from(layout::CLOCK);
-        self.put(&key, Bytes::from_static(b"It says what the clock of this bucket shows.\n")).await?;
+        self.put(&key, Bytes::from_static(b"The modification time of this object gives the bucket's current time.\n"))
+            .await?;
         let mut listing = self.list(&Path::from(layout::METADATA_DIR), None);
         while let Some(object) = listing.try_next().await? {
             if object.location == key {
                 return Ok(object.last_modified.timestamp_millis());
             }
         }
-        Err(Error::corrupt(&key, "not listed, though it was just written"))
+        Err(Error::corrupt(&key, "missing from the listing right after being written"))
     }
 
     /// Returns the earlier of the cluster's and the bucket's time, in Unix milliseconds.

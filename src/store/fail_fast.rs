@@ -178,7 +178,7 @@ mod tests {
     use crate::store::faulty::{Fault, FaultyStore};
 
     /// Returns a bucket with one object and `ms` of latency, the adjustable latency, and a request counter.
-    async fn slow(ms: u64) -> (Bucket, Arc<AtomicU64>, Arc<AtomicU64>) {
+    async fn slow_bucket(ms: u64) -> (Bucket, Arc<AtomicU64>, Arc<AtomicU64>) {
         let (latency_ms, requests) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
         let (latency, count) = (Arc::clone(&latency_ms), Arc::clone(&requests));
         let count = move |_, _: &Path| {
@@ -195,15 +195,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_bucket_times_out_once_then_fails_fast_and_recovers() {
-        let (bucket, latency_ms, requests) = slow(60_000).await;
-        let began = Instant::now();
+        let (bucket, latency_ms, requests) = slow_bucket(60_000).await;
+        let started = Instant::now();
         let e = bucket.get(&Path::from("a")).await.unwrap_err();
-        assert_eq!(began.elapsed(), IDLE_TIMEOUT);
+        assert_eq!(started.elapsed(), IDLE_TIMEOUT);
         let unavailable = BucketUnavailable::find_in(&e).unwrap().to_string();
         assert_eq!(unavailable, "bucket faulty:// cannot be read now: no data received for 5 seconds");
         let before = requests.load(Ordering::Relaxed);
         assert!(bucket.get(&Path::from("a")).await.is_err());
-        assert_eq!((began.elapsed(), requests.load(Ordering::Relaxed)), (IDLE_TIMEOUT, before), "fails immediately");
+        assert_eq!((started.elapsed(), requests.load(Ordering::Relaxed)), (IDLE_TIMEOUT, before), "fails immediately");
         latency_ms.store(0, Ordering::Relaxed);
         tokio::time::sleep(COOLDOWN).await;
         assert_eq!(&bucket.get(&Path::from("a")).await.unwrap()[..], b"1");
@@ -211,15 +211,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_read_within_timeout_succeeds() {
-        let (bucket, ..) = slow(2_000).await;
+        let (bucket, ..) = slow_bucket(2_000).await;
         assert_eq!(&bucket.get(&Path::from("a")).await.unwrap()[..], b"1");
         assert!(bucket.get_if_exists(&Path::from("b")).await.unwrap().is_none(), "not found is not an outage");
     }
 
     #[tokio::test]
     async fn rejected_read_names_the_bucket_and_leaves_the_breaker_closed() {
-        let refuses = Arc::new(AtomicBool::new(true));
-        let plan = move |_, _: &Path| if refuses.swap(false, Ordering::Relaxed) { Fault::Reject } else { Fault::None };
+        let reject_next = Arc::new(AtomicBool::new(true));
+        let plan =
+            move |_, _: &Path| if reject_next.swap(false, Ordering::Relaxed) { Fault::Reject } else { Fault::None };
         let bucket = FaultyStore::over(Arc::new(InMemory::new()), plan).fail_fast();
         let e = bucket.get(&Path::from("a")).await.unwrap_err();
         assert_eq!(BucketUnavailable::find_in(&e).unwrap().to_string(), "bucket faulty:// cannot be read now: refused");

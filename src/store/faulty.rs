@@ -143,10 +143,10 @@ impl ObjectStore for FaultyStore {
                 options.mode = PutMode::Overwrite;
                 self.inner.put_opts(key, payload, options).await
             }
-            Fault::DelayedWrite(after) => {
+            Fault::DelayedWrite(write_delay) => {
                 let (inner, key) = (Arc::clone(&self.inner), key.clone());
                 tokio::spawn(async move {
-                    tokio::time::sleep(after).await;
+                    tokio::time::sleep(write_delay).await;
                     // The put was already acknowledged, so its result has no receiver.
                     drop(inner.put_opts(&key, payload, options).await);
                 });
@@ -175,11 +175,11 @@ impl ObjectStore for FaultyStore {
 
     fn delete_stream(&self, keys: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
         let plan = Arc::clone(&self.plan);
-        let planned = keys.map(move |key| {
+        let checked_keys = keys.map(move |key| {
             let key = key?;
             if (plan.lock())(StoreOp::Delete, &key) == Fault::None { Ok(key) } else { Err(injected_error("refused")) }
         });
-        self.inner.delete_stream(planned.boxed())
+        self.inner.delete_stream(checked_keys.boxed())
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -187,9 +187,10 @@ impl ObjectStore for FaultyStore {
             Fault::None => {
                 let modified_at = Arc::clone(&self.modified_at);
                 let backdate = move |mut object: ObjectMeta| {
-                    let ago = modified_at(&object.location).map(|at| object.last_modified.timestamp_millis() - at);
-                    if let Some(ago) = ago.and_then(|ago| u64::try_from(ago).ok()) {
-                        object.last_modified -= Duration::from_millis(ago);
+                    let backdate_ms =
+                        modified_at(&object.location).map(|at| object.last_modified.timestamp_millis() - at);
+                    if let Some(backdate_ms) = backdate_ms.and_then(|backdate_ms| u64::try_from(backdate_ms).ok()) {
+                        object.last_modified -= Duration::from_millis(backdate_ms);
                     }
                     object
                 };

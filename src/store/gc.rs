@@ -18,7 +18,7 @@
 //! *Flow:*
 //! 1. [`candidates`] lists the old files.
 //! 2. The caller then reads meta and takes a table snapshot, which includes any file committed during the listing.
-//! 3. [`sweep`] deletes the orphans, then the start of the log.
+//! 3. [`sweep`] deletes the orphans, then old checkpoints and log entries.
 //!
 //! *Not here:* tracking decided flushes (`meta` passes its view), scheduling.
 
@@ -115,7 +115,7 @@ pub(crate) async fn candidates(
     Ok(found)
 }
 
-/// Meta's progress of flushes and compactions, which determines whether an unlisted file can still be committed.
+/// The commits that meta has accepted, which determine whether an unlisted file can still be committed.
 pub(crate) struct DecidedFlushes<'a> {
     /// Last committed sequence number per transaction id.
     pub applications: &'a BTreeMap<String, u64>,

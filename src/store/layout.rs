@@ -320,7 +320,8 @@ mod tests {
 
     fn dir() -> impl Strategy<Value = TableDir> {
         let tenant = "[A-Za-z0-9!_.*'()-]{1,12}".prop_filter_map("reserved", |name| TenantId::new(&name).ok());
-        (tenant, prop_oneof![Just(DirEncoding::Percent), Just(DirEncoding::At)]).prop_map(|(t, s)| TableDir::new(&t, s))
+        (tenant, prop_oneof![Just(DirEncoding::Percent), Just(DirEncoding::At)])
+            .prop_map(|(t, encoding)| TableDir::new(&t, encoding))
     }
 
     proptest! {
@@ -338,7 +339,7 @@ mod tests {
         }
 
         #[test]
-        fn data_files_and_flushes_come_back_from_their_names(
+        fn data_file_and_flush_names_round_trip(
             dir in dir(), epoch in any::<u64>(), shard in any::<u32>(), window in any::<i64>(), sequence in any::<u64>(),
         ) {
             let block = BlockName::of_flush(Epoch(epoch), ShardId(shard), window, sequence).stored(sequence);
@@ -351,13 +352,13 @@ mod tests {
         }
 
         #[test]
-        fn the_commit_of_each_block_is_known_from_its_name(
+        fn block_origin_is_parsed_from_the_block_name(
             dir in dir(), node in any::<u64>(), start in any::<i64>(), sequence in any::<u64>(),
         ) {
             let origin = |block: BlockName| BlockOrigin::parse(dir.tenant(), &block.stored(7));
-            let by = |app: String| Some(BlockOrigin { app, sequence, epoch: None });
-            prop_assert_eq!(origin(BlockName::of_history(NodeId(node), sequence, start)), by(history_app_id(NodeId(node))));
-            prop_assert_eq!(origin(BlockName::of_compaction(start, sequence, 3)), by(compaction_app_id(dir.tenant())));
+            let expected = |app: String| Some(BlockOrigin { app, sequence, epoch: None });
+            prop_assert_eq!(origin(BlockName::of_history(NodeId(node), sequence, start)), expected(history_app_id(NodeId(node))));
+            prop_assert_eq!(origin(BlockName::of_compaction(start, sequence, 3)), expected(compaction_app_id(dir.tenant())));
         }
     }
 

@@ -121,15 +121,15 @@ mod tests {
     #[tokio::test]
     async fn writes_fail_while_unmounted() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, moved) = (dir.path().join("mount/bucket"), dir.path().join("away"));
+        let (root, unmounted_dir) = (dir.path().join("mount/bucket"), dir.path().join("away"));
         let (key, other, bytes) = (Path::from("tables/a"), Path::from("tables/b"), Bytes::from_static(b"x"));
-        let before = Bucket::open_dir(&root).unwrap();
-        before.put(&key, bytes.clone()).await.unwrap();
-        before.claim("c").await.unwrap();
+        let before_restart = Bucket::open_dir(&root).unwrap();
+        before_restart.put(&key, bytes.clone()).await.unwrap();
+        before_restart.claim("c").await.unwrap();
         // A restarted node reads the owner file, and may not access the bucket again for a while.
         let bucket = Bucket::open_dir(&root).unwrap();
         bucket.claim("c").await.unwrap();
-        std::fs::rename(dir.path().join("mount"), &moved).unwrap();
+        std::fs::rename(dir.path().join("mount"), &unmounted_dir).unwrap();
         std::fs::create_dir(dir.path().join("mount")).unwrap();
         for result in [bucket.put(&other, bytes.clone()).await, bucket.get(&key).await.map(drop)] {
             let e = result.unwrap_err();
@@ -137,7 +137,7 @@ mod tests {
         }
         assert!(!root.exists(), "the mount point stays empty");
         std::fs::remove_dir(dir.path().join("mount")).unwrap();
-        std::fs::rename(&moved, dir.path().join("mount")).unwrap();
+        std::fs::rename(&unmounted_dir, dir.path().join("mount")).unwrap();
         bucket.put(&other, bytes.clone()).await.unwrap();
         assert_eq!(bucket.get(&key).await.unwrap(), bytes);
         assert_eq!(bucket.get_if_exists(&Path::from("tables/c")).await.unwrap(), None);

@@ -65,8 +65,8 @@ fn is_staged(path: &Path) -> bool {
 }
 
 fn modified_ms(entry: &DirEntry) -> io::Result<i64> {
-    let since = entry.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
-    Ok(since.as_millis() as i64)
+    let since_epoch = entry.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+    Ok(since_epoch.as_millis() as i64)
 }
 
 #[cfg(test)]
@@ -83,9 +83,9 @@ mod tests {
         let bucket = Bucket::open_dir(dir.path()).unwrap();
         let key = path::Path::from("tables/a/block.parquet");
         bucket.put(&key, "whole".into()).await.unwrap();
-        let mut killed = bucket.store().put_multipart(&key).await.unwrap();
-        killed.put_part("half".into()).await.unwrap();
-        std::mem::forget(killed);
+        let mut upload = bucket.store().put_multipart(&key).await.unwrap();
+        upload.put_part("half".into()).await.unwrap();
+        std::mem::forget(upload);
         let staging_file = dir.path().join("tables/a/block.parquet#1");
         assert!(staging_file.exists(), "object_store changed its staging path");
 

@@ -99,10 +99,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_follows_the_weights_of_the_accept_header() {
+    fn format_follows_the_weights_of_the_accept_header() {
         use Exposition::{OpenMetrics, Prometheus};
         let scraper = "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.1";
-        for (accept, form) in [
+        for (accept, expected) in [
             (None, Prometheus),
             (Some("*/*"), Prometheus),
             (Some("text/html"), Prometheus),
@@ -110,7 +110,7 @@ mod tests {
             (Some("application/openmetrics-text; version=1.0.0; q=0.2, text/plain; q=0.9"), Prometheus),
             (Some("application/openmetrics-text;q=x"), Prometheus),
         ] {
-            assert_eq!(Exposition::from_accept(accept), form, "{accept:?}");
+            assert_eq!(Exposition::from_accept(accept), expected, "{accept:?}");
         }
     }
 

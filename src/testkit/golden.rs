@@ -7,17 +7,17 @@ use std::path::PathBuf;
 
 /// Like [`golden`], for several records in one file, each prefixed with its 4-byte length.
 pub(crate) fn golden_list(name: &str, current: &[impl AsRef<[u8]>]) -> Vec<bytes::Bytes> {
-    let mut all = Vec::new();
+    let mut framed = Vec::new();
     for record in current.iter().map(AsRef::as_ref) {
-        all.extend_from_slice(&(record.len() as u32).to_le_bytes());
-        all.extend_from_slice(record);
+        framed.extend_from_slice(&(record.len() as u32).to_le_bytes());
+        framed.extend_from_slice(record);
     }
-    let (mut stored, mut found) = (bytes::Bytes::from(golden(name, &all)), Vec::new());
+    let (mut stored, mut records) = (bytes::Bytes::from(golden(name, &framed)), Vec::new());
     while !stored.is_empty() {
         let len = stored.split_to(4).iter().rev().fold(0, |len, byte| len << 8 | usize::from(*byte));
-        found.push(stored.split_to(len));
+        records.push(stored.split_to(len));
     }
-    found
+    records
 }
 
 /// Returns the file `name` in `tests/golden` and asserts that it equals `current`, the output of the current code.

@@ -36,7 +36,7 @@ pub enum SampleLocation {
     Head,
     /// All in blocks.
     Blocks,
-    /// The earlier half of each load in a block, the later one in the head.
+    /// The earlier half of each load is in blocks, the later half in the head.
     Both,
 }
 
@@ -53,7 +53,7 @@ pub struct StoredSource {
     tenant: TenantId,
     head: Head,
     blocks: Vec<(u64, BlockReader)>,
-    /// The load that is not committed yet.
+    /// The samples of the `load` command that is not committed yet.
     rows: Vec<Row>,
     /// For each series, whether its newest sample is a histogram.
     histograms: HashMap<Labels, bool>,
@@ -81,7 +81,7 @@ impl StoredSource {
         };
         match verdict {
             Verdict::Accepted | Verdict::Duplicate => Ok(()),
-            refused => Err(format!("{labels} at {t}: {refused:?}")),
+            rejection => Err(format!("{labels} at {t}: {rejection:?}")),
         }
     }
 
@@ -94,8 +94,8 @@ impl StoredSource {
             let sequence = self.blocks.len() as u64 + 1;
             let name = BlockName::of_flush(EPOCH, SHARD, start, sequence);
             let closed = ClosedWindow { sequence, start, generation };
-            let built = blocks::build(snapshot, name, SHARD, EPOCH, closed, 0).map_err(|e| e.to_string())?;
-            for block in built {
+            let new_blocks = blocks::build(snapshot, name, SHARD, EPOCH, closed, 0).map_err(|e| e.to_string())?;
+            for block in new_blocks {
                 let reader = block_on(open(block)).map_err(|e| e.to_string())?;
                 self.blocks.push((sequence, reader));
             }
@@ -148,12 +148,12 @@ impl Storage for StoredSource {
             SampleLocation::Blocks => true,
             SampleLocation::Both => row.t <= first + (last - first) / 2,
         };
-        let (early, late): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(in_block);
-        early.into_iter().try_for_each(|row| self.put(row))?;
+        let (block_rows, head_rows): (Vec<&Row>, Vec<&Row>) = rows.iter().partition(in_block);
+        block_rows.into_iter().try_for_each(|row| self.put(row))?;
         if self.location != SampleLocation::Head {
             self.flush()?;
         }
-        late.into_iter().try_for_each(|row| self.put(row))
+        head_rows.into_iter().try_for_each(|row| self.put(row))
     }
 }
 
@@ -177,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_are_where_they_should_be() {
+    fn samples_are_stored_in_the_chosen_location() {
         let labels = Labels::from_pairs([("__name__", "a")]);
         for (location, blocks, in_head) in
             [(SampleLocation::Head, 0, 10), (SampleLocation::Blocks, 1, 0), (SampleLocation::Both, 1, 5)]

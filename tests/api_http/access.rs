@@ -13,9 +13,9 @@ async fn start(dir: &Path, text: &str) -> TestNode {
 }
 
 /// Sends a request with the given `Authorization` and tenant headers, omitting empty ones.
-async fn request_as(served: &TestNode, login: &str, tenant: &str, method: &str, path: &str) -> Reply {
-    let url = format!("{}{path}", served.url);
-    let mut request = served.client.request(method.parse().unwrap(), url);
+async fn request_as(node: &TestNode, login: &str, tenant: &str, method: &str, path: &str) -> Reply {
+    let url = format!("{}{path}", node.url);
+    let mut request = node.client.request(method.parse().unwrap(), url);
     for (name, text) in [(AUTHORIZATION.as_str(), login), ("X-Scope-OrgID", tenant)] {
         if !text.is_empty() {
             request = request.header(name, text);
@@ -30,7 +30,7 @@ fn basic(user: &str, password: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn callers_do_what_their_roles_and_tenants_allow() {
+async fn roles_and_tenants_restrict_access() {
     let dir = tempfile::tempdir().unwrap();
     let hash = bcrypt::hash("a:secret", 4).unwrap();
     let token: String = Sha256::digest("t0ken").iter().map(|byte| format!("{byte:02x}")).collect();
@@ -40,22 +40,22 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
          {{X-Frame-Options: deny}}\naccess:\n  reader: {{tenants: [a, b], roles: [read]}}\n  sender: {{tenants: [a], roles: [write]}}\n  \
          pusher: {{roles: [write]}}\n  owner: {{tenants: [a], roles: [admin]}}\n  former: {{tenants: []}}\n"
     );
-    let served = start(dir.path(), &text).await;
+    let node = start(dir.path(), &text).await;
     let (root, reader) = (basic("root", "a:secret"), basic("reader", "a:secret"));
     let (pusher, owner) = (basic("pusher", "a:secret"), basic("owner", "a:secret"));
     let former = basic("former", "a:secret");
     let (query, write, sender) = ("/api/v1/query?query=vector(1)", "/api/v1/write", "Bearer t0ken");
-    let wrong =
+    let invalid_logins =
         [basic("root", "secret"), basic("nobody", "a:secret"), "Bearer token".to_owned(), "Digest x".to_owned()];
     for (login, tenant, method, path, status) in [
         ("", "", "GET", "/-/ready", 200),
         ("", "", "GET", "/-/healthy", 200),
         ("", "", "GET", query, 401),
         ("", "", "GET", "/no/such/path", 401),
-        (&wrong[0], "", "GET", query, 401),
-        (&wrong[1], "", "GET", query, 401),
-        (&wrong[2], "", "GET", query, 401),
-        (&wrong[3], "", "GET", query, 401),
+        (&invalid_logins[0], "", "GET", query, 401),
+        (&invalid_logins[1], "", "GET", query, 401),
+        (&invalid_logins[2], "", "GET", query, 401),
+        (&invalid_logins[3], "", "GET", query, 401),
         (&root, "", "GET", query, 200),
         (&root, "any", "GET", query, 200),
         (&root, "", "GET", "/config", 200),
@@ -80,7 +80,7 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
         (sender, "", "POST", write, 400),
         (sender, "b", "POST", write, 403),
     ] {
-        let reply = request_as(&served, login, tenant, method, path).await;
+        let reply = request_as(&node, login, tenant, method, path).await;
         assert_eq!(
             (reply.status, reply.header("x-frame-options")),
             (status, "deny"),
@@ -92,15 +92,15 @@ async fn callers_do_what_their_roles_and_tenants_allow() {
     // Every documented page with data needs the read role, so that a new route cannot be left open.
     let api: serde_json::Value = serde_saphyr::from_str(include_str!("../../src/api/http/openapi.yaml")).unwrap();
     let pages = api["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods.get("get").is_some());
-    let mut open = Vec::new();
+    let mut open_paths = Vec::new();
     for (path, _) in pages {
-        if request_as(&served, &pusher, "", "GET", &path.replace(['{', '}'], "")).await.status != 403 {
-            open.push(path.as_str());
+        if request_as(&node, &pusher, "", "GET", &path.replace(['{', '}'], "")).await.status != 403 {
+            open_paths.push(path.as_str());
         }
     }
-    open.sort_unstable();
-    assert_eq!(open, ["/", "/-/healthy", "/-/ready", "/ready"]);
-    served.stop().await;
+    open_paths.sort_unstable();
+    assert_eq!(open_paths, ["/", "/-/healthy", "/-/ready", "/ready"]);
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,15 +109,15 @@ async fn the_server_serves_tls_and_rejects_plain_http() {
     let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     std::fs::write(dir.path().join("cert.pem"), generated.cert.pem()).unwrap();
     std::fs::write(dir.path().join("key.pem"), generated.signing_key.serialize_pem()).unwrap();
-    let served = start(dir.path(), "tls_server_config: {cert_file: cert.pem, key_file: key.pem}\n").await;
-    let plain = served.get("/-/ready").await;
+    let node = start(dir.path(), "tls_server_config: {cert_file: cert.pem, key_file: key.pem}\n").await;
+    let plain = node.get("/-/ready").await;
     assert_eq!((plain.status, plain.body.as_str()), (400, "Client sent an HTTP request to an HTTPS server.\n"));
     let root = reqwest::Certificate::from_pem(generated.cert.pem().as_bytes()).unwrap();
     let client = Client::builder().no_proxy().tls_certs_only([root]).build().unwrap();
-    let url = served.url.replace("http://127.0.0.1", "https://localhost");
+    let url = node.url.replace("http://127.0.0.1", "https://localhost");
     let reply = Reply::of(client.get(format!("{url}/api/v1/query?query=vector(1)")).send().await.unwrap()).await;
     assert_eq!(reply.status, 200, "{}", reply.body);
-    served.stop().await;
+    node.stop().await;
 }
 
 #[test]

@@ -16,9 +16,9 @@ use super::{TestNode, now_ms, seconds};
 /// The scrape interval in milliseconds.
 const SCRAPE: i64 = 15_000;
 /// The maximum lateness of accepted samples, in milliseconds.
-const LATE: i64 = 120_000;
+const MAX_LATENESS_MS: i64 = 120_000;
 /// How far a tenant's newest sample is ahead of the rest; samples within an hour of it never count as late.
-const AHEAD: i64 = 3_605_000 - LATE;
+const LEAD_MS: i64 = 3_605_000 - MAX_LATENESS_MS;
 
 /// Cacheable and uncacheable queries, with and without annotations, and sums whose rounding depends on series order.
 const QUERIES: &[&str] = &[
@@ -95,12 +95,12 @@ struct Case {
 }
 
 fn case() -> impl Strategy<Value = Case> {
-    let few = (0..SERIES, 0..SERIES).prop_map(|(a, b)| 1 << a | 1 << b);
-    let mask = prop_oneof![2 => few, 1 => any::<u16>(), 1 => Just(u16::MAX)];
-    let late = prop_oneof![3 => 0..LATE, 1 => LATE..6 * LATE];
+    let two_series = (0..SERIES, 0..SERIES).prop_map(|(a, b)| 1 << a | 1 << b);
+    let mask = prop_oneof![2 => two_series, 1 => any::<u16>(), 1 => Just(u16::MAX)];
+    let age = prop_oneof![3 => 0..MAX_LATENESS_MS, 1 => MAX_LATENESS_MS..6 * MAX_LATENESS_MS];
     let event = prop_oneof![
         8 => (1..9u8, mask).prop_map(|(n, mask)| Event::Scrape(n, mask)),
-        6 => (0..SERIES, late).prop_map(|(series, late)| Event::Late(series, late)),
+        6 => (0..SERIES, age).prop_map(|(series, age)| Event::Late(series, age)),
         1 => Just(Event::Flush),
         14 => (0..4usize, prop_oneof![3 => Just(0), 1 => 0..20i64], prop_oneof![1 => Just(0), 9 => 1..40i64])
             .prop_map(|(query, end, steps)| Event::Query(query, end, steps)),
@@ -123,21 +123,25 @@ const SERIES: usize = 16;
 
 impl World<'_> {
     /// Builds one series with the samples of some scrapes. Its labels sort differently by name than in block order.
-    fn row(&self, which: usize, scrapes: std::ops::Range<u64>, t: i64) -> v1::TimeSeries {
-        let pod = ["a", "b", "c"][which % 3];
-        let (job, az) = (["x", "y"][which % 2], ["5", "4", "3", "2", "1"][which % 5]);
+    fn row(&self, index: usize, scrapes: std::ops::Range<u64>, t: i64) -> v1::TimeSeries {
+        let pod = ["a", "b", "c"][index % 3];
+        let (job, az) = (["x", "y"][index % 2], ["5", "4", "3", "2", "1"][index % 5]);
         let times = scrapes.zip(0..).map(|(n, i)| (n, t + i * SCRAPE));
-        let noise = |n: u64| ((n * 16 + which as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as f64;
+        let noise = |n: u64| ((n * 16 + index as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40) as f64;
         // Vary the magnitude so that sums are inexact.
         let value = |n: u64| noise(n) / 10f64.powi((noise(n) as i64 % 11) as i32 - 2);
-        let growing = |n: u64| (n % 50) as f64 * (which as f64 + 0.1) + noise(n) / 1e9;
-        let floats = |of: &dyn Fn(u64) -> f64| -> Vec<(i64, f64)> { times.clone().map(|(n, t)| (t, of(n))).collect() };
-        match which {
+        let counter_value = |n: u64| (n % 50) as f64 * (index as f64 + 0.1) + noise(n) / 1e9;
+        let floats = |value_fn: &dyn Fn(u64) -> f64| -> Vec<(i64, f64)> {
+            times.clone().map(|(n, t)| (t, value_fn(n))).collect()
+        };
+        match index {
             0..5 => series(&[("__name__", "g"), ("az", az), ("job", job), ("pod", pod)], &floats(&value)),
-            5..10 => series(&[("__name__", "m_total"), ("az", az), ("job", job), ("pod", pod)], &floats(&growing)),
+            5..10 => {
+                series(&[("__name__", "m_total"), ("az", az), ("job", job), ("pod", pod)], &floats(&counter_value))
+            }
             10..14 => {
-                let le = ["0.5", "1", "1.0", "+Inf"][which - 10];
-                series(&[("__name__", "b_bucket"), ("le", le)], &floats(&growing))
+                let le = ["0.5", "1", "1.0", "+Inf"][index - 10];
+                series(&[("__name__", "b_bucket"), ("le", le)], &floats(&counter_value))
             }
             14 => series(&[("__name__", "g"), ("pod", pod)], &floats(&|n| noise(n) % 3.0)),
             _ => {
@@ -155,11 +159,11 @@ impl World<'_> {
                 let rows = (0..SERIES).filter(|i| mask & (1 << i) != 0).map(row).collect();
                 prop_assert_eq!(self.node.write_as(&self.tenant, rows).await.status, 204);
                 (self.now, self.scrapes) = (self.now + i64::from(*n) * SCRAPE, scrapes.end);
-                prop_assert_eq!(self.node.write_as(&self.tenant, newest(self.now)).await.status, 204);
+                prop_assert_eq!(self.node.write_as(&self.tenant, cutoff_samples(self.now)).await.status, 204);
             }
-            Event::Late(which, late) => {
+            Event::Late(index, age) => {
                 // The sample may be rejected as too late or conflicting.
-                let row = self.row(*which, self.scrapes..self.scrapes + 1, self.now - late);
+                let row = self.row(*index, self.scrapes..self.scrapes + 1, self.now - age);
                 let reply = self.node.write_as(&self.tenant, vec![row]).await;
                 prop_assert!([204, 400].contains(&reply.status), "{}", reply.body);
             }
@@ -176,8 +180,8 @@ impl World<'_> {
     async fn compare(&self, query: &str, start: i64, end: i64, step: i64) -> Result<(), TestCaseError> {
         let (start, end, step) = (seconds(start), seconds(end), seconds(step));
         let range = [("query", query), ("start", &start), ("end", &end), ("step", &step)];
-        let fetch = |more: &[(&'static str, &'static str)]| {
-            let parameters = [&range[..], more].concat();
+        let fetch = |extra: &[(&'static str, &'static str)]| {
+            let parameters = [&range[..], extra].concat();
             async move { self.node.api_get_as(Some(&self.tenant), "query_range", &parameters).await.body }
         };
         let with_cache = fetch(&[]).await;
@@ -205,20 +209,20 @@ fn limits() -> Limits {
     Limits { out_of_order_time_window: std::time::Duration::from_secs(3600), ..Limits::default() }
 }
 
-/// Returns samples for every shard that move the lateness cut-off to [`LATE`] before `t`.
-fn newest(t: i64) -> Vec<v1::TimeSeries> {
-    (0..30).map(|n| series(&[("__name__", "newest"), ("n", &n.to_string())], &[(t + AHEAD, 0.0)])).collect()
+/// Returns samples for every shard that move the lateness cut-off to [`MAX_LATENESS_MS`] before `t`.
+fn cutoff_samples(t: i64) -> Vec<v1::TimeSeries> {
+    (0..30).map(|n| series(&[("__name__", "newest"), ("n", &n.to_string())], &[(t + LEAD_MS, 0.0)])).collect()
 }
 
 /// Returns the non-zero request counters of the results cache, keyed by `outcome reason`.
 async fn outcomes(node: &TestNode) -> Vec<(String, u64)> {
     let text = node.get("/metrics").await.body;
-    let of = |line: &str| {
+    let parse_line = |line: &str| {
         let (labels, n) = line.strip_prefix("metrolith_query_results_cache_requests_total{")?.split_once("} ")?;
         let values: Vec<&str> = labels.split('"').skip(1).step_by(2).collect();
         Some((values.join(" ").trim().to_owned(), n.parse().unwrap()))
     };
-    text.lines().filter_map(of).filter(|(_, n)| *n > 0).collect()
+    text.lines().filter_map(parse_line).filter(|(_, n)| *n > 0).collect()
 }
 
 #[test]
@@ -262,11 +266,11 @@ async fn settled_steps_are_reused_unless_the_client_opts_out() {
     let samples: Vec<(i64, f64)> = (0..80).map(|i| (t + i * SCRAPE, i as f64)).collect();
     let rows = vec![series(&[("__name__", "m_total")], &samples)];
     assert_eq!(node.write_as("team", rows).await.status, 204);
-    assert_eq!(node.write_as("team", newest(t + 80 * SCRAPE)).await.status, 204);
+    assert_eq!(node.write_as("team", cutoff_samples(t + 80 * SCRAPE)).await.status, 204);
     let (start, end) = (seconds(t), seconds(t + 600_000));
-    let fetch = |query: &'static str, more: &[(&'static str, &'static str)]| {
+    let fetch = |query: &'static str, extra: &[(&'static str, &'static str)]| {
         let range = [("query", query), ("start", &start), ("end", &end), ("step", "30")];
-        let parameters = [&range[..], more].concat();
+        let parameters = [&range[..], extra].concat();
         let node = &node;
         async move {
             let reply = node.api_get_as(Some("team"), "query_range", &parameters).await;
@@ -279,8 +283,8 @@ async fn settled_steps_are_reused_unless_the_client_opts_out() {
     assert_eq!(fetch("rate(m_total[1m])", &[("nocache", "1")]).await.body, first);
     assert_eq!(fetch("rate(m_total[1m])", &[("nocache", "true")]).await.body, first);
     assert_eq!(fetch("rate(m_total[1m])", &[("nocache", "0")]).await.body, first);
-    let counted = fetch("rate(m_total[1m])", &[("stats", "all")]).await.json();
-    assert_eq!(counted["data"]["stats"]["storage"]["cachedSteps"], 0);
+    let with_stats = fetch("rate(m_total[1m])", &[("stats", "all")]).await.json();
+    assert_eq!(with_stats["data"]["stats"]["storage"]["cachedSteps"], 0);
     fetch("vector(time())", &[]).await;
     fetch("m_total @ start()", &[]).await;
     let want = [
@@ -305,11 +309,11 @@ async fn steps_with_negative_offsets_are_cached_only_once_their_input_is_settled
     let samples: Vec<(i64, f64)> = (0..80).rev().map(|i| (last - i * SCRAPE, i as f64)).collect();
     let write = |samples: Vec<(i64, f64)>| node.write_as("team", vec![series(&[("__name__", "m")], &samples)]);
     assert_eq!(write(samples).await.status, 204);
-    assert_eq!(node.write_as("team", newest(last)).await.status, 204);
+    assert_eq!(node.write_as("team", cutoff_samples(last)).await.status, 204);
     // All steps are older than any sample that can still be accepted.
     let (start, end) = (seconds(last - 400_000), seconds(last - 130_000));
-    let fetch = |cached: &'static str| {
-        let range = [("query", "m offset -1m"), ("start", &start), ("end", &end), ("step", "10"), ("nocache", cached)];
+    let fetch = |nocache: &'static str| {
+        let range = [("query", "m offset -1m"), ("start", &start), ("end", &end), ("step", "10"), ("nocache", nocache)];
         let node = &node;
         async move { node.api_get_as(Some("team"), "query_range", &range).await.body }
     };

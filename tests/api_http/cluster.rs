@@ -16,13 +16,13 @@ async fn cluster(node: &TestNode) -> serde_json::Value {
 async fn a_node_reports_the_cluster_status() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(dir.path(), &[("node_name", "first"), ("zone", "z")], &[]).await;
-    let reported = cluster(&node).await;
-    assert_eq!((&reported["shards"], &reported["replication"]), (&3.into(), &3.into()));
-    let first = &reported["nodes"][0];
+    let status = cluster(&node).await;
+    assert_eq!((&status["shards"], &status["replication"]), (&3.into(), &3.into()));
+    let first = &status["nodes"][0];
     assert_eq!((&first["id"], &first["name"], &first["zone"]), (&1.into(), &"first".into(), &"z".into()));
     assert_eq!((&first["status"], &first["votesInMeta"]), (&"active".into(), &true.into()));
     assert_eq!(first["answers"], true);
-    let meta = &reported["groups"][0];
+    let meta = &status["groups"][0];
     assert_eq!((&meta["group"], &meta["leader"], &meta["preferred"]), (&"0".into(), &1.into(), &1.into()));
     assert_eq!(meta["replicas"][0]["node"], 1);
     node.stop().await;

@@ -92,18 +92,18 @@ async fn cancelling_a_query_drops_its_unread_response() {
     let mut head = [0; 15];
     stalled.read_exact(&mut head).await.unwrap();
     assert_eq!(&head, b"HTTP/1.1 200 OK");
-    let listed = async || node.api_get("status/active_queries", &[]).await.json()["data"].clone();
-    let held = listed().await;
-    assert!(held[0]["heldBytes"].as_u64().unwrap() > 1 << 20, "{held}");
-    let id = held[0]["id"].as_str().unwrap();
+    let list_queries = async || node.api_get("status/active_queries", &[]).await.json()["data"].clone();
+    let queries = list_queries().await;
+    assert!(queries[0]["heldBytes"].as_u64().unwrap() > 1 << 20, "{queries}");
+    let id = queries[0]["id"].as_str().unwrap();
     let path = format!("{}/api/v1/status/active_queries/{id}", node.url);
     assert_eq!(node.client.delete(&path).send().await.unwrap().status(), 204);
-    while listed().await != serde_json::json!([]) {
+    while list_queries().await != serde_json::json!([]) {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     // The client can detect that the response is truncated.
     let mut rest = Vec::new();
-    let ended = stalled.read_to_end(&mut rest).await;
-    assert!(ended.is_err() || !rest.ends_with(b"0\r\n\r\n"));
+    let read_result = stalled.read_to_end(&mut rest).await;
+    assert!(read_result.is_err() || !rest.ends_with(b"0\r\n\r\n"));
     node.stop().await;
 }

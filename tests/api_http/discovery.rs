@@ -42,15 +42,16 @@ async fn search_returns_the_best_matches_as_ndjson() {
     let all = r#"{"results":[{"name":"node_cpu_seconds_total"},{"name":"node_load1"},{"name":"up"}]}"#;
     expect("metric_names", &[], &format!("{all}\n{}", more(false))).await;
     let scored = r#"{"results":[{"name":"up","score":1.0}]}"#;
-    let typed = [("search[]", "up"), ("sort_by", "score"), ("include_score", "true"), ("limit", "1")];
+    let score_parameters = [("search[]", "up"), ("sort_by", "score"), ("include_score", "true"), ("limit", "1")];
     // "node_cpu_seconds_total" contains these letters only in reverse order.
-    expect("metric_names", &typed, &format!("{scored}\n{}", more(false))).await;
-    let about = r#"{"results":[{"name":"up","type":"gauge","help":"whether it is \u003cup\u003e"}]}"#;
-    let wanted = [("search[]", "UP"), ("case_sensitive", "false"), ("include_metadata", "1"), ("fuzz_threshold", "90")];
-    expect("metric_names", &wanted, &format!("{about}\n{}", more(false))).await;
+    expect("metric_names", &score_parameters, &format!("{scored}\n{}", more(false))).await;
+    let with_metadata = r#"{"results":[{"name":"up","type":"gauge","help":"whether it is \u003cup\u003e"}]}"#;
+    let metadata_parameters =
+        [("search[]", "UP"), ("case_sensitive", "false"), ("include_metadata", "1"), ("fuzz_threshold", "90")];
+    expect("metric_names", &metadata_parameters, &format!("{with_metadata}\n{}", more(false))).await;
     let batches = "{\"results\":[{\"name\":\"b\\u003c\"}]}\n{\"results\":[{\"name\":\"a\"}]}\n";
-    let downwards = [("label", "pod"), ("sort_by", "alpha"), ("sort_dir", "dsc"), ("batch_size", "1")];
-    expect("label_values", &downwards, &format!("{batches}{}", more(false))).await;
+    let descending = [("label", "pod"), ("sort_by", "alpha"), ("sort_dir", "dsc"), ("batch_size", "1")];
+    expect("label_values", &descending, &format!("{batches}{}", more(false))).await;
     expect("label_values", &[("label", "pod"), ("match[]", "up")], &format!("{{\"results\":[]}}\n{}", more(false)))
         .await;
     expect("label_names", &[("limit", "1")], &format!("{{\"results\":[{{\"name\":\"__name__\"}}]}}\n{}", more(true)))
@@ -89,9 +90,9 @@ async fn cardinality_responses_use_mimirs_format() {
     assert_eq!(fetch("label_names", &[("limit", "1")]).await, (200, names(5, &[("__name__", 3)])));
     let selector = ("selector", "{pod=\"a\"}");
     assert_eq!(fetch("label_names", &[selector]).await, (200, names(3, &[("__name__", 2), ("pod", 1)])));
-    let wanted = [("label_names[]", "none"), ("label_names[]", "pod")];
+    let label_parameters = [("label_names[]", "none"), ("label_names[]", "pod")];
     assert_eq!(
-        fetch("label_values", &wanted).await,
+        fetch("label_values", &label_parameters).await,
         (
             200,
             serde_json::json!({"series_count_total": 4, "labels": [

@@ -7,7 +7,7 @@ use metrolith::proto::prometheus::label_matcher::Type;
 use metrolith::proto::prometheus::read_request::ResponseType;
 use prost::Message;
 
-use super::requests::{Request2, V2, compress, metric, series};
+use super::requests::{RequestV2, V2, compress, metric, series};
 use super::{Reply, TestNode, now_ms, seconds};
 
 fn exemplar(trace: &str, value: f64, timestamp: i64) -> v1::Exemplar {
@@ -16,18 +16,24 @@ fn exemplar(trace: &str, value: f64, timestamp: i64) -> v1::Exemplar {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exemplars_of_heads_and_blocks_are_found_once_by_the_selectors_of_a_query() {
+async fn exemplar_queries_merge_heads_and_blocks_without_duplicates() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;
     let t = now_ms() / 10_000 * 10_000 - 600_000;
-    let with = |job: &str, t: i64, exemplars: Vec<v1::Exemplar>| v1::TimeSeries {
+    let with_exemplars = |job: &str, t: i64, exemplars: Vec<v1::Exemplar>| v1::TimeSeries {
         exemplars,
         ..series(&[("__name__", "hits"), ("job", job)], &[(t, 1.0)])
     };
-    let first = vec![with("a", t, vec![exemplar("<1>", 0.5, t)]), with("b", t, vec![exemplar("2", 1e21, t + 250)])];
+    let first = vec![
+        with_exemplars("a", t, vec![exemplar("<1>", 0.5, t)]),
+        with_exemplars("b", t, vec![exemplar("2", 1e21, t + 250)]),
+    ];
     assert_eq!(node.write(first).await.status, 204);
     node.flush().await;
-    assert_eq!(node.write(vec![with("a", t + 10_000, vec![exemplar("3", 2.0, t + 10_000)])]).await.status, 204);
+    assert_eq!(
+        node.write(vec![with_exemplars("a", t + 10_000, vec![exemplar("3", 2.0, t + 10_000)])]).await.status,
+        204
+    );
     let expect = async |parameters: &[(&str, &str)], data: &str| {
         let reply = node.api_get("query_exemplars", parameters).await;
         let at = |ms| seconds(t + ms);
@@ -41,10 +47,10 @@ async fn exemplars_of_heads_and_blocks_are_found_once_by_the_selectors_of_a_quer
     let (start, end) = (seconds(t + 1), seconds(t + 9_999));
     expect(&[("query", "hits"), ("start", &start), ("end", &end)], &format!("[{b}]")).await;
     expect(&[("query", "none")], "[]").await;
-    let posted = node.post_form("query_exemplars", &[("query", "hits{job=\"b\"}")]).await;
-    assert!(posted.status == 200 && posted.body.contains("1e+21"), "{}", posted.body);
-    let nothing = node.api_get("query_exemplars", &[("query", "1 + 1")]).await;
-    assert_eq!((nothing.status, nothing.body.as_str()), (204, ""));
+    let post_reply = node.post_form("query_exemplars", &[("query", "hits{job=\"b\"}")]).await;
+    assert!(post_reply.status == 200 && post_reply.body.contains("1e+21"), "{}", post_reply.body);
+    let empty_reply = node.api_get("query_exemplars", &[("query", "1 + 1")]).await;
+    assert_eq!((empty_reply.status, empty_reply.body.as_str()), (204, ""));
     for (parameters, error) in [
         (&[("query", "hits{")][..], "1:6: parse error: unexpected end of input inside braces"),
         (&[("query", "hits"), ("start", "2"), ("end", "1")], "end timestamp must not be before start timestamp"),
@@ -56,24 +62,26 @@ async fn exemplars_of_heads_and_blocks_are_found_once_by_the_selectors_of_a_quer
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn exemplars_of_new_series_may_come_apart_from_their_samples() {
+async fn exemplars_of_new_series_may_be_sent_separately_from_their_samples() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;
     let t = now_ms() - 60_000;
     // Prometheus sends exemplars in the same request, after all samples.
-    let alone = |job: &str| v1::TimeSeries {
+    let exemplar_only = |job: &str| v1::TimeSeries {
         exemplars: vec![exemplar(job, 1.0, t)],
         ..series(&[("__name__", "hits"), ("job", job)], &[])
     };
-    let sampled = |job: &str| series(&[("__name__", "hits"), ("job", job)], &[(t, 1.0)]);
-    let reply = node.write(vec![sampled("a"), sampled("b"), alone("a"), alone("b"), alone("none")]).await;
+    let sample_only = |job: &str| series(&[("__name__", "hits"), ("job", job)], &[(t, 1.0)]);
+    let reply = node
+        .write(vec![sample_only("a"), sample_only("b"), exemplar_only("a"), exemplar_only("b"), exemplar_only("none")])
+        .await;
     assert_eq!(reply.status, 204);
     let found = node.api_get("query_exemplars", &[("query", "hits")]).await.json();
     let jobs: Vec<&str> = found["data"]
         .as_array()
         .unwrap()
         .iter()
-        .map(|one| &one["seriesLabels"]["job"])
+        .map(|item| &item["seriesLabels"]["job"])
         .map(|job| job.as_str().unwrap())
         .collect();
     assert_eq!(jobs, ["a", "b"], "{found}");
@@ -96,7 +104,7 @@ async fn federation_gives_the_newest_samples_that_are_neither_old_nor_stale() {
         series(&[("__name__", "http.requests"), ("a.b", "c")], &[(t, 0.5)]),
     ];
     assert_eq!(node.write(rows).await.status, 204);
-    let mut request = Request2::new();
+    let mut request = RequestV2::new();
     let histogram = metrolith::proto::write_v2::Histogram {
         count: Some(metrolith::proto::write_v2::histogram::Count::CountInt(4)),
         sum: 20.0,
@@ -108,10 +116,11 @@ async fn federation_gives_the_newest_samples_that_are_neither_old_nor_stale() {
         timestamp: t,
         ..Default::default()
     };
-    let of = |histogram| metrolith::proto::write_v2::TimeSeries { histograms: vec![histogram], ..Default::default() };
-    request.push(&[("__name__", "lat"), ("zone", "z")], of(histogram.clone()));
+    let with_histogram =
+        |histogram| metrolith::proto::write_v2::TimeSeries { histograms: vec![histogram], ..Default::default() };
+    request.push(&[("__name__", "lat"), ("zone", "z")], with_histogram(histogram.clone()));
     let exponential = metrolith::proto::write_v2::Histogram { schema: 0, custom_values: vec![], ..histogram };
-    request.push(&[("__name__", "exp")], of(exponential));
+    request.push(&[("__name__", "exp")], with_histogram(exponential));
     assert_eq!(node.send(V2, request.body()).await.status, 204);
 
     let federate = async |accept: &str| {
@@ -119,9 +128,9 @@ async fn federation_gives_the_newest_samples_that_are_neither_old_nor_stale() {
         let get = node.client.get(format!("{}/federate", node.url)).query(&matches).header("Accept", accept);
         Reply::of(get.send().await.unwrap()).await
     };
-    let expected = |odd: &str| {
+    let expected = |utf8_lines: &str| {
         format!(
-            "# TYPE alone untyped\nalone +Inf {t}\n{odd}\
+            "# TYPE alone untyped\nalone +Inf {t}\n{utf8_lines}\
              # TYPE lat histogram\nlat_bucket{{zone=\"z\",le=\"1\"}} 1 {t}\nlat_bucket{{zone=\"z\",le=\"2.5\"}} 2 {t}\n\
              lat_bucket{{zone=\"z\",le=\"+Inf\"}} 4 {t}\nlat_sum{{zone=\"z\"}} 20 {t}\nlat_count{{zone=\"z\"}} 4 {t}\n\
              # TYPE up untyped\nup{{job=\"a\\\"\\\\\\n\"}} NaN {t}\nup{{job=\"b\"}} 1.234567e+06 {}\n",
@@ -129,20 +138,20 @@ async fn federation_gives_the_newest_samples_that_are_neither_old_nor_stale() {
         )
     };
     let plain = federate("text/plain").await;
-    let odd = format!("# TYPE http_requests untyped\nhttp_requests{{a_b=\"c\"}} 0.5 {t}\n");
-    assert_eq!((plain.status, plain.body.as_str()), (200, expected(&odd).as_str()));
+    let utf8_lines = format!("# TYPE http_requests untyped\nhttp_requests{{a_b=\"c\"}} 0.5 {t}\n");
+    assert_eq!((plain.status, plain.body.as_str()), (200, expected(&utf8_lines).as_str()));
     assert_eq!(plain.header("content-type"), "text/plain; version=0.0.4; charset=utf-8");
     let quoted = federate("text/plain; version=1.0.0; escaping=allow-utf-8").await;
-    let odd = format!("# TYPE \"http.requests\" untyped\n{{\"http.requests\",\"a.b\"=\"c\"}} 0.5 {t}\n");
-    assert_eq!(quoted.body, expected(&odd));
-    let nothing = node.get("/prometheus/federate").await;
-    assert_eq!((nothing.status, nothing.body.as_str()), (200, ""));
+    let utf8_lines = format!("# TYPE \"http.requests\" untyped\n{{\"http.requests\",\"a.b\"=\"c\"}} 0.5 {t}\n");
+    assert_eq!(quoted.body, expected(&utf8_lines));
+    let empty_reply = node.get("/prometheus/federate").await;
+    assert_eq!((empty_reply.status, empty_reply.body.as_str()), (200, ""));
     assert_eq!(node.get("/federate?match[]=up{").await.status, 400);
     node.stop().await;
 }
 
 /// A histogram with two adjacent buckets (counts 3 and 1) and one observation in the zero bucket.
-fn native(t: i64) -> v1::Histogram {
+fn native_histogram(t: i64) -> v1::Histogram {
     v1::Histogram {
         count: Some(v1::histogram::Count::CountInt(5)),
         sum: 7.5,
@@ -161,7 +170,7 @@ async fn protobuf_federation_includes_native_histograms() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;
     let t = now_ms() / 1000 * 1000 - 60_000;
-    let with = |name: &str, job: &str, histogram| v1::TimeSeries {
+    let with_histogram = |name: &str, job: &str, histogram| v1::TimeSeries {
         histograms: vec![histogram],
         ..series(&[("__name__", name), ("job", job)], &[])
     };
@@ -171,7 +180,7 @@ async fn protobuf_federation_includes_native_histograms() {
         positive_deltas: vec![],
         positive_counts: vec![1.0, 0.25],
         reset_hint: v1::histogram::ResetHint::Gauge as i32,
-        ..native(t)
+        ..native_histogram(t)
     };
     let empty = v1::Histogram {
         count: Some(v1::histogram::Count::CountInt(0)),
@@ -186,18 +195,18 @@ async fn protobuf_federation_includes_native_histograms() {
         positive_spans: vec![v1::BucketSpan { offset: 0, length: 3 }],
         positive_deltas: vec![2, -2, 3],
         custom_values: vec![1.0, 2.5],
-        ..native(t)
+        ..native_histogram(t)
     };
     let rows = vec![
-        with("h", "a", native(t)),
-        with("h", "b", empty),
-        with("gauge", "a", floats),
-        with("custom", "a", custom),
+        with_histogram("h", "a", native_histogram(t)),
+        with_histogram("h", "b", empty),
+        with_histogram("gauge", "a", floats),
+        with_histogram("custom", "a", custom),
         series(&[("__name__", "up"), ("a.b", "<c>")], &[(t, f64::NAN)]),
     ];
     assert_eq!(node.write(rows).await.status, 204);
 
-    let kind = "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
+    let protobuf_type = "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
     let federate = async |accept: &str| {
         let get = node.client.get(format!("{}/federate", node.url)).query(&[("match[]", "{__name__!=\"\"}")]);
         let http_response = get.header("Accept", accept).send().await.unwrap();
@@ -209,8 +218,8 @@ async fn protobuf_federation_includes_native_histograms() {
         }
         (content_type, families)
     };
-    let (content_type, families) = federate(&format!("{kind}, text/plain;q=0.5")).await;
-    assert_eq!(content_type, kind);
+    let (content_type, families) = federate(&format!("{protobuf_type}, text/plain;q=0.5")).await;
+    assert_eq!(content_type, protobuf_type);
     let shapes: Vec<_> = families.iter().map(|f| (f.name.as_str(), f.r#type(), f.metric.len())).collect();
     let expected = [
         ("custom", MetricType::Histogram, 1),
@@ -235,10 +244,10 @@ async fn protobuf_federation_includes_native_histograms() {
     let up = &up.metric[0];
     assert!(up.untyped.as_ref().unwrap().value.is_nan());
     assert_eq!((up.label[0].name.as_str(), up.label[0].value.as_str()), ("a_b", "<c>"));
-    let (content_type, families) = federate(&format!("{kind}; escaping=allow-utf-8")).await;
+    let (content_type, families) = federate(&format!("{protobuf_type}; escaping=allow-utf-8")).await;
     assert_eq!(
         (content_type, families[3].metric[0].label[0].name.as_str()),
-        (format!("{kind}; escaping=allow-utf-8"), "a.b")
+        (format!("{protobuf_type}; escaping=allow-utf-8"), "a.b")
     );
     node.stop().await;
 }
@@ -265,9 +274,9 @@ fn frames(mut body: &[u8]) -> Vec<v1::ChunkedReadResponse> {
     let mut out = Vec::new();
     while !body.is_empty() {
         let length = prost::encoding::decode_varint(&mut body).unwrap() as usize;
-        let (sum, rest) = body.split_at(4);
+        let (checksum, rest) = body.split_at(4);
         let (message, rest) = rest.split_at(length);
-        assert_eq!(sum, crc32c::crc32c(message).to_be_bytes());
+        assert_eq!(checksum, crc32c::crc32c(message).to_be_bytes());
         out.push(v1::ChunkedReadResponse::decode(message).unwrap());
         body = rest;
     }
@@ -292,12 +301,12 @@ async fn remote_read_returns_samples_and_chunks() {
         ..v1::Histogram::default()
     });
     let up = |job: &str| series(&[("__name__", "up"), ("job", job)], &samples);
-    let gone = metric("gone", &[(t, 1.0), (t + 1, stale_nan())]);
-    assert_eq!(node.write(vec![up("b"), up("a"), histogram, gone]).await.status, 204);
+    let stale_series = metric("gone", &[(t, 1.0), (t + 1, stale_nan())]);
+    assert_eq!(node.write(vec![up("b"), up("a"), histogram, stale_series]).await.status, 204);
 
-    let any = [(Type::Re, "__name__", "up|h|gone"), (Type::Neq, "job", "b")];
+    let matchers = [(Type::Re, "__name__", "up|h|gone"), (Type::Neq, "job", "b")];
     let range = (t, t + 20_000);
-    let http_response = read(&node, &request(&any, range, &[])).await;
+    let http_response = read(&node, &request(&matchers, range, &[])).await;
     assert_eq!(
         (http_response.status().as_u16(), &http_response.headers()["content-encoding"]),
         (200, &"snappy".parse().unwrap())
@@ -336,8 +345,8 @@ async fn remote_read_returns_samples_and_chunks() {
     let floats = vec![(1, 0, 119, 120), (1, 120, 239, 120), (1, 240, 249, 10)];
     assert_eq!(shapes, [("h".into(), vec![(3, 0, 0, 1)]), ("a".into(), floats.clone()), ("b".into(), floats)]);
 
-    let none = read(&node, &request(&[(Type::Eq, "__name__", "none")], range, &accepted)).await;
-    assert_eq!((none.status().as_u16(), none.bytes().await.unwrap().len()), (200, 0));
+    let empty_response = read(&node, &request(&[(Type::Eq, "__name__", "none")], range, &accepted)).await;
+    assert_eq!((empty_response.status().as_u16(), empty_response.bytes().await.unwrap().len()), (200, 0));
     node.stop().await;
 }
 
@@ -351,17 +360,17 @@ async fn remote_read_rejects_invalid_requests_with_the_reason() {
     let bad_regex = request(&[(Type::Re, "a", "(")], (0, 1), &[]).encode_to_vec();
     let mut bad_type = request(&[(Type::Eq, "a", "b")], (0, 1), &[]);
     bad_type.queries[0].matchers[0].r#type = 9;
-    let mut many = request(&[], (0, 1), &[]);
-    many.queries = vec![v1::Query::default(); 1001];
-    let foreign = v1::ReadRequest { accepted_response_types: vec![7], ..v1::ReadRequest::default() };
+    let mut too_many = request(&[], (0, 1), &[]);
+    too_many.queries = vec![v1::Query::default(); 1001];
+    let unsupported_type = v1::ReadRequest { accepted_response_types: vec![7], ..v1::ReadRequest::default() };
     for (body, fragment) in [
         (b"nonsense".to_vec(), "decompress request"),
-        (vec![0xff, 0xff, 0xff, 0xff, 0x0f], "request declares 4294967295 bytes, at most 16777216 are read"),
+        (vec![0xff, 0xff, 0xff, 0xff, 0x0f], "request declares 4294967295 bytes, the limit is 16777216"),
         (compress(b"\xff\xff"), "decode request"),
         (compress(&bad_regex), "missing closing )"),
-        (compress(&many.encode_to_vec()), "request has 1001 matchers, at most 1000 are taken"),
+        (compress(&too_many.encode_to_vec()), "request has 1001 matchers, the limit is 1000"),
         (compress(&bad_type.encode_to_vec()), "invalid matcher type 9"),
-        (compress(&foreign.encode_to_vec()), "does not support any of the requested response types: [7]"),
+        (compress(&unsupported_type.encode_to_vec()), "does not support any of the requested response types: [7]"),
     ] {
         let reply = send(body).await;
         assert_eq!(reply.status, 400, "{}", reply.body);

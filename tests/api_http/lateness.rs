@@ -35,7 +35,7 @@ async fn count(node: &TestNode, tenant: &str, query: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn eight_years_go_into_the_table_at_once_and_a_repeat_changes_nothing() {
+async fn writing_eight_years_of_history_in_one_request_is_idempotent() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(dir.path(), &LONG_TIMEOUT, &[]).await;
     let days = 8 * 365;
@@ -82,8 +82,8 @@ async fn old_samples_of_a_live_tenant_are_accepted_only_within_its_window() {
     // With a wide window, too, history goes into the table rather than the heads.
     assert_eq!(node.write_as("wide", daily("years", now, 0..3000)).await.status, STORED);
     assert_eq!(count(&node, "wide", "count_over_time(years[10y])").await, "3000");
-    let windows = node.get("/metrics").await.body;
-    let flushes = windows.lines().find_map(|line| line.strip_prefix("metrolith_flushes_total ")).unwrap();
+    let metrics = node.get("/metrics").await.body;
+    let flushes = metrics.lines().find_map(|line| line.strip_prefix("metrolith_flushes_total ")).unwrap();
     assert!(flushes.parse::<u32>().unwrap() < 10, "{flushes} windows were flushed");
     // A live tenant accepts only the last hours of a request that spans years.
     let reply = node.write_as("live", daily("years", now, 0..1000)).await;
@@ -94,22 +94,22 @@ async fn old_samples_of_a_live_tenant_are_accepted_only_within_its_window() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_window_recent_samples_are_rejected_only_if_out_of_order() {
     let dir = tempfile::tempdir().unwrap();
-    let none = Limits { out_of_order_time_window: Duration::ZERO, ..Limits::default() };
-    let node = TestNode::start_with(dir.path(), &[], &[("strict", none)]).await;
+    let no_window = Limits { out_of_order_time_window: Duration::ZERO, ..Limits::default() };
+    let node = TestNode::start_with(dir.path(), &[], &[("strict", no_window)]).await;
     let now = recent();
-    let of = |sender: &str, t: i64, v: f64| vec![series(&[("__name__", "live"), ("sender", sender)], &[(t, v)])];
+    let rows = |sender: &str, t: i64, v: f64| vec![series(&[("__name__", "live"), ("sender", sender)], &[(t, v)])];
     for n in 0..50 {
-        for (sender, behind) in [("a", 0), ("b", 10 * 60_000)] {
-            let reply = node.write_as("strict", of(sender, now - 50_000 + n * 1000 - behind, 1.0)).await;
+        for (sender, lag) in [("a", 0), ("b", 10 * 60_000)] {
+            let reply = node.write_as("strict", rows(sender, now - 50_000 + n * 1000 - lag, 1.0)).await;
             assert_eq!(reply.status, STORED, "{}", reply.body);
         }
     }
     assert_eq!(count(&node, "strict", "sum(count_over_time(live[1h]))").await, "100");
     // Resending the newest sample or an older stored one counts as a duplicate.
     for t in [now - 1000, now - 20_000] {
-        assert_eq!(node.write_as("strict", of("a", t, 1.0)).await.status, STORED, "a repeat");
+        assert_eq!(node.write_as("strict", rows("a", t, 1.0)).await.status, STORED, "a repeat");
     }
-    let reply = node.write_as("strict", of("a", now - 5 * 60_000, 1.0)).await;
+    let reply = node.write_as("strict", rows("a", now - 5 * 60_000, 1.0)).await;
     assert_eq!(reply.status, 400, "{}", reply.body);
     assert!(
         reply.body.contains("sample_out_of_order") && reply.body.contains("(err-mimir-sample-out-of-order)"),
@@ -126,15 +126,15 @@ async fn an_unavailable_bucket_blocks_history_but_not_live_samples() {
     let now = recent();
     assert_eq!(node.write_as("t", vec![metric("up", &[(now, 1.0)])]).await.status, STORED);
     let bucket = dir.path().join("data/bucket");
-    let away = dir.path().join("away");
-    std::fs::rename(&bucket, &away).unwrap();
+    let moved_bucket = dir.path().join("away");
+    std::fs::rename(&bucket, &moved_bucket).unwrap();
     std::fs::write(&bucket, "not a directory").unwrap();
     let reply = node.write_as("new", daily("years", now, 300..400)).await;
     assert_eq!(reply.status, 503, "{}", reply.body);
-    assert!(reply.body.contains("history waits for the bucket"), "{}", reply.body);
+    assert!(reply.body.contains("upload history to the bucket"), "{}", reply.body);
     assert_eq!(node.write_as("t", vec![metric("up", &[(now + 1000, 1.0)])]).await.status, STORED);
     std::fs::remove_file(&bucket).unwrap();
-    std::fs::rename(&away, &bucket).unwrap();
+    std::fs::rename(&moved_bucket, &bucket).unwrap();
     assert_eq!(node.write_as("new", daily("years", now, 300..400)).await.status, STORED);
     assert_eq!(count(&node, "new", "count_over_time(years[10y])").await, "100");
     node.stop().await;
@@ -176,15 +176,15 @@ async fn a_single_node_returns_503_when_two_senders_contradict_its_clock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_exemplar_that_comes_without_a_sample_is_kept_beside_old_samples() {
+async fn an_exemplar_without_a_sample_is_stored_from_a_request_with_late_samples() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;
     let now = recent();
     assert_eq!(node.write_as("t", vec![metric("up", &[(now, 1.0)])]).await.status, STORED);
-    let mut alone = metric("up", &[]);
+    let mut exemplar_only = metric("up", &[]);
     let trace = Label { name: "trace_id".into(), value: "abc".into() };
-    alone.exemplars = vec![Exemplar { labels: vec![trace], value: 1.0, timestamp: now + 1 }];
-    let reply = node.write_as("t", vec![metric("late", &[(now - 3 * HOUR, 1.0), (now, 1.0)]), alone]).await;
+    exemplar_only.exemplars = vec![Exemplar { labels: vec![trace], value: 1.0, timestamp: now + 1 }];
+    let reply = node.write_as("t", vec![metric("late", &[(now - 3 * HOUR, 1.0), (now, 1.0)]), exemplar_only]).await;
     assert_eq!(reply.written(), (STORED, ["2", "0", "1"]), "{}", reply.body);
     node.stop().await;
 }
@@ -192,21 +192,21 @@ async fn an_exemplar_that_comes_without_a_sample_is_kept_beside_old_samples() {
 #[tokio::test(flavor = "multi_thread")]
 async fn self_monitoring_on_a_single_node_does_not_make_other_samples_late() {
     let dir = tempfile::tempdir().unwrap();
-    let own = [("self_monitoring.enabled", "true"), ("self_monitoring.interval", "1s")];
-    let node = TestNode::start_with(dir.path(), &own, &[]).await;
+    let settings = [("self_monitoring.enabled", "true"), ("self_monitoring.interval", "1s")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
     while node.get("/api/v1/query?query=up").await.body.contains("\"result\":[]") {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     // Simulate a local clock that is six hours ahead of the senders.
-    let there = |n: i64| recent() - 6 * HOUR + n * 1000;
+    let sender_time = |n: i64| recent() - 6 * HOUR + n * 1000;
     for n in 0..5 {
-        let reply = node.write_as("anonymous", vec![metric("live", &[(there(n), n as f64)])]).await;
+        let reply = node.write_as("anonymous", vec![metric("live", &[(sender_time(n), n as f64)])]).await;
         assert_eq!(reply.written(), (STORED, ["1", "0", "0"]), "{}", reply.body);
     }
     assert_eq!(count(&node, "anonymous", "count_over_time(live[7h])").await, "5");
     // Once a client sends current samples, the older ones count as late.
     assert_eq!(node.write_as("anonymous", vec![metric("now", &[(now_ms(), 1.0)])]).await.status, STORED);
-    assert_eq!(node.write_as("anonymous", vec![metric("live", &[(there(9), 9.0)])]).await.status, 400);
+    assert_eq!(node.write_as("anonymous", vec![metric("live", &[(sender_time(9), 9.0)])]).await.status, 400);
     node.stop().await;
 }
 
@@ -215,20 +215,20 @@ async fn new_samples_are_checked_for_conflicts_with_flushed_ones() {
     let dir = tempfile::tempdir().unwrap();
     let wide = Limits { out_of_order_time_window: Duration::from_secs(365 * 86_400), ..Limits::default() };
     let (node, now) = (TestNode::start_with(dir.path(), &LONG_TIMEOUT, &[("wide", wide)]).await, recent());
-    let one = |t, value| vec![metric("flushed", &[(t, value)])];
-    assert_eq!(node.write(one(now, 1.0)).await.status, STORED);
+    let rows = |t, value| vec![metric("flushed", &[(t, value)])];
+    assert_eq!(node.write(rows(now, 1.0)).await.status, STORED);
     node.flush().await;
     for _ in 0..2 {
-        let other = node.write(one(now, 2.0)).await;
-        assert_eq!((other.status, other.written().1[0]), (400, "0"), "{}", other.body);
+        let conflict = node.write(rows(now, 2.0)).await;
+        assert_eq!((conflict.status, conflict.written().1[0]), (400, "0"), "{}", conflict.body);
         let expected = format!("another value is stored for this timestamp of flushed: {now}");
-        assert!(other.body.contains(&expected), "{}", other.body);
-        let repeated = node.write(one(now, 1.0)).await;
+        assert!(conflict.body.contains(&expected), "{}", conflict.body);
+        let repeated = node.write(rows(now, 1.0)).await;
         assert_eq!((repeated.status, repeated.written().1[0]), (STORED, "1"), "{}", repeated.body);
     }
     // The other samples of a request with a conflict are stored.
-    let more = vec![metric("flushed", &[(now - 1000, 3.0), (now, 2.0), (now + 1000, 4.0)])];
-    let reply = node.write(more).await;
+    let mixed_rows = vec![metric("flushed", &[(now - 1000, 3.0), (now, 2.0), (now + 1000, 4.0)])];
+    let reply = node.write(mixed_rows).await;
     assert_eq!((reply.status, reply.written().1[0]), (400, "2"), "{}", reply.body);
     let stored = node.instant("flushed[1m]", now + 1000).await;
     let stored: serde_json::Value = serde_json::from_str(&stored).unwrap();
@@ -238,7 +238,7 @@ async fn new_samples_are_checked_for_conflicts_with_flushed_ones() {
     for (t, value, status) in
         [(now, 1.0, 204), (now - 9 * DAY, 1.0, 204), (now - 9 * DAY, 2.0, 400), (now - 9 * DAY, 1.0, 204)]
     {
-        let reply = node.write_as("wide", one(t, value)).await;
+        let reply = node.write_as("wide", rows(t, value)).await;
         assert_eq!(reply.status, status, "{value} at {t}: {}", reply.body);
     }
     assert_eq!(count(&node, "wide", "sum_over_time(flushed[10d])").await, "2");
@@ -246,7 +246,7 @@ async fn new_samples_are_checked_for_conflicts_with_flushed_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn metadata_is_stored_beside_a_rejected_out_of_order_sample() {
+async fn metadata_is_stored_even_if_the_sample_is_rejected_as_out_of_order() {
     let (dir, now) = (tempfile::tempdir().unwrap(), recent());
     let node =
         TestNode::start_with(dir.path(), &[("shards", "1"), ("limits.out_of_order_time_window", "0s")], &[]).await;

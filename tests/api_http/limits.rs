@@ -16,14 +16,14 @@ async fn writes_above_the_rate_limits_are_rejected() {
     let t = now_ms();
     for (tenant, status, setting) in [("slow", 503, "limits.ingestion_rate"), ("told", 429, "limits.request_rate")] {
         assert_eq!(node.write_as(tenant, vec![metric("first", &[(t, 1.0)])]).await.status, STORED);
-        let refused = node.write_as(tenant, vec![metric("second", &[(t, 1.0)])]).await;
-        assert_eq!(refused.status, status, "{}", refused.body);
+        let rejection = node.write_as(tenant, vec![metric("second", &[(t, 1.0)])]).await;
+        assert_eq!(rejection.status, status, "{}", rejection.body);
         // The rate is one per 1,000 s with a burst of 1 % of that, so the first write leaves a debt of 990 s.
-        let wait: u64 = refused.header("retry-after").parse().unwrap();
+        let wait: u64 = rejection.header("retry-after").parse().unwrap();
         assert!((980..=991).contains(&wait), "{wait}");
-        assert!(refused.body.contains(setting), "{}", refused.body);
-        let counted = format!("metrolith_write_rate_limited_total{{tenant=\"{tenant}\"}} 1");
-        assert!(node.get("/metrics").await.body.contains(&counted));
+        assert!(rejection.body.contains(setting), "{}", rejection.body);
+        let metric_line = format!("metrolith_write_rate_limited_total{{tenant=\"{tenant}\"}} 1");
+        assert!(node.get("/metrics").await.body.contains(&metric_line));
         assert_eq!(node.instant_as(Some(tenant), "count({__name__=~'.+'}) == 1", t).await.matches("value").count(), 1);
     }
     assert_eq!(node.write(vec![metric("free", &[(t, 1.0)]); 2]).await.status, STORED);
@@ -31,7 +31,7 @@ async fn writes_above_the_rate_limits_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queries_see_as_much_as_the_limits_allow() {
+async fn query_limits_are_enforced() {
     let dir = tempfile::tempdir().unwrap();
     let (minute, now) = (60_000, now_ms());
     let limits = Limits {
@@ -40,8 +40,8 @@ async fn queries_see_as_much_as_the_limits_allow() {
         max_total_query_length: std::time::Duration::from_secs(7200),
         ..Limits::default()
     };
-    let far = Limits { max_query_lookback: std::time::Duration::ZERO, ..limits.clone() };
-    let node = TestNode::start_with(dir.path(), &[], &[("team", limits), ("far", far)]).await;
+    let unlimited_lookback = Limits { max_query_lookback: std::time::Duration::ZERO, ..limits.clone() };
+    let node = TestNode::start_with(dir.path(), &[], &[("team", limits), ("far", unlimited_lookback)]).await;
     let old = now - 50 * minute;
     let samples = [
         metric("a", &[(old, 1.0), (now - 3 * minute, 3.0), (now, 2.0)]),
@@ -76,14 +76,18 @@ async fn queries_see_as_much_as_the_limits_allow() {
     let before = bypasses().await;
     assert_eq!(range("count_over_time(a[25m])", now - 10 * minute).await.status, 200);
     assert_ne!(bypasses().await, before, "clipped windows must bypass the results cache");
-    let long = range_as("far", "a", now - 121 * minute).await;
-    assert_eq!(long.status, 422);
-    assert!(long.body.contains("query spans 2h1m, limits.max_total_query_length is 2h"), "{}", long.body);
+    let too_long = range_as("far", "a", now - 121 * minute).await;
+    assert_eq!(too_long.status, 422);
+    assert!(too_long.body.contains("query spans 2h1m, limits.max_total_query_length is 2h"), "{}", too_long.body);
     assert_eq!(range("a + b", now - minute).await.status, 200);
     for query in ["a + b + a offset 1m", "{__name__=~'a|b'} or a offset 2m"] {
-        let refused = range(query, now - minute).await;
-        assert_eq!(refused.status, 422, "{query}");
-        assert!(refused.body.contains("more than 2 series (limits.max_fetched_series_per_query)"), "{}", refused.body);
+        let rejection = range(query, now - minute).await;
+        assert_eq!(rejection.status, 422, "{query}");
+        assert!(
+            rejection.body.contains("more than 2 series (limits.max_fetched_series_per_query)"),
+            "{}",
+            rejection.body
+        );
     }
     node.stop().await;
 }

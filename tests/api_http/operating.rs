@@ -19,29 +19,29 @@ async fn an_active_query_is_listed_for_its_tenant_and_cancelled_by_id() {
     let form = [("query", query.as_str()), ("start", "0"), ("end", "10000"), ("step", "1")];
     let post = node.client.post(format!("{}/api/v1/query_range", node.url)).form(&form);
     let response = tokio::spawn(async move { Reply::of(post.send().await.unwrap()).await });
-    let listed = loop {
-        let listed = get_data(&node, "status/active_queries").await;
-        if listed[0].is_object() {
-            break listed[0].clone();
+    let active = loop {
+        let active = get_data(&node, "status/active_queries").await;
+        if active[0].is_object() {
+            break active[0].clone();
         }
     };
-    assert_eq!((listed["query"].as_str(), listed["tenant"].as_str()), (Some(query.as_str()), Some("anonymous")));
-    assert_eq!((&listed["kind"], &listed["end"], &listed["step"]), (&"range".into(), &1e4.into(), &1.0.into()));
-    assert!(listed["age"].as_f64().unwrap() >= 0.0 && listed["peakBytes"].is_u64(), "{listed}");
-    let id = listed["id"].as_str().unwrap();
+    assert_eq!((active["query"].as_str(), active["tenant"].as_str()), (Some(query.as_str()), Some("anonymous")));
+    assert_eq!((&active["kind"], &active["end"], &active["step"]), (&"range".into(), &1e4.into(), &1.0.into()));
+    assert!(active["age"].as_f64().unwrap() >= 0.0 && active["peakBytes"].is_u64(), "{active}");
+    let id = active["id"].as_str().unwrap();
 
     let others = node.api_get_as(Some("other"), "status/active_queries", &[]).await.json();
     assert_eq!(others["data"], serde_json::json!([]));
     let path = format!("{}/api/v1/status/active_queries/{id}", node.url);
-    let stranger = node.client.delete(&path).header("X-Scope-OrgID", "other").send().await.unwrap();
-    assert_eq!(stranger.status(), 404);
-    assert_eq!(get_data(&node, "admin/active_queries").await[0]["id"], listed["id"]);
+    let foreign_delete = node.client.delete(&path).header("X-Scope-OrgID", "other").send().await.unwrap();
+    assert_eq!(foreign_delete.status(), 404);
+    assert_eq!(get_data(&node, "admin/active_queries").await[0]["id"], active["id"]);
     assert_eq!(node.client.delete(&path).send().await.unwrap().status(), 204);
     let response = response.await.unwrap();
     let canceled = r#"{"status":"error","errorType":"canceled","error":"query was canceled in expression evaluation"}"#;
     assert_eq!((response.status, response.body.as_str()), (499, canceled));
-    let none = format!("{}/api/v1/admin/active_queries/xyz", node.url);
-    let reply = Reply::of(node.client.delete(none).send().await.unwrap()).await;
+    let unknown_id_url = format!("{}/api/v1/admin/active_queries/xyz", node.url);
+    let reply = Reply::of(node.client.delete(unknown_id_url).send().await.unwrap()).await;
     assert_eq!((reply.status, reply.json()["error"].as_str()), (404, Some("no active query has the id \"xyz\"")));
     node.stop().await;
 }
@@ -50,18 +50,18 @@ async fn an_active_query_is_listed_for_its_tenant_and_cancelled_by_id() {
 async fn admin_endpoints_are_served_only_when_enabled() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(dir.path(), &[("enable_admin_api", "false")], &[]).await;
-    let off =
+    let disabled_error =
         r#"{"status":"error","errorType":"unavailable","error":"admin APIs disabled (setting enable_admin_api)"}"#;
     for path in ["flush", "active_queries"] {
         let post = node.client.post(format!("{}/api/v1/admin/{path}", node.url)).send().await.unwrap();
         let reply = Reply::of(post).await;
-        assert_eq!((reply.status, reply.body.as_str(), reply.header("retry-after")), (500, off, ""));
+        assert_eq!((reply.status, reply.body.as_str(), reply.header("retry-after")), (500, disabled_error, ""));
     }
     node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn look_ups_stay_within_the_memory_of_a_query() {
+async fn look_ups_respect_the_query_memory_limit() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(dir.path(), &[("query.max_bytes", "1MiB")], &[]).await;
     let t = now_ms() - 60_000;
@@ -186,14 +186,15 @@ async fn every_openapi_operation_returns_a_documented_status() {
 
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
-            let at = format!("{}{}", node.url, path.replace("{name}", "job").replace("{id}", "none"));
-            let request = node.client.request(method.to_uppercase().parse().unwrap(), at);
+            let url = format!("{}{}", node.url, path.replace("{name}", "job").replace("{id}", "none"));
+            let request = node.client.request(method.to_uppercase().parse().unwrap(), url);
             let reply = Reply::of(request.send().await.unwrap()).await;
             assert!(reply.status != 405 && !reply.body.contains("page not found"), "{method} {path}: {reply:?}");
-            let described = &operation["responses"][reply.status.to_string()];
-            let success = (200..300).contains(&reply.status);
-            let named = described.is_object() || (!success && operation["responses"]["default"].is_object());
-            assert!(named, "{method} {path} returns {}, which is not documented", reply.status);
+            let documented_response = &operation["responses"][reply.status.to_string()];
+            let is_success = (200..300).contains(&reply.status);
+            let is_documented =
+                documented_response.is_object() || (!is_success && operation["responses"]["default"].is_object());
+            assert!(is_documented, "{method} {path} returns {}, which is not documented", reply.status);
         }
     }
     node.stop().await;
@@ -206,25 +207,25 @@ async fn a_node_reports_its_metrics_as_json() {
     let families = get_data(&node, "status/self_metrics").await;
     let families = families.as_array().unwrap();
     let page = node.get("/metrics").await.body;
-    let named = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
+    let names = page.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
     let (mut on_page, mut in_json): (Vec<_>, Vec<_>) =
-        (named.collect(), families.iter().map(|f| f["name"].as_str().unwrap()).collect());
+        (names.collect(), families.iter().map(|f| f["name"].as_str().unwrap()).collect());
     on_page.sort_unstable();
     in_json.sort_unstable();
     assert_eq!(in_json, on_page);
     assert!(families.iter().all(|f| f["metric"].is_array() && f["type"].as_str().is_some_and(|t| t != "SUMMARY")));
-    let some = get_data(&node, "status/self_metrics?metric_name_pattern=process_(open|max)_fds").await;
-    let some: Vec<_> = some.as_array().unwrap().iter().map(|f| (&f["name"], &f["type"])).collect();
-    assert!(!some.is_empty() && some.iter().all(|(_, kind)| *kind == "GAUGE"), "{some:?}");
+    let filtered = get_data(&node, "status/self_metrics?metric_name_pattern=process_(open|max)_fds").await;
+    let filtered: Vec<_> = filtered.as_array().unwrap().iter().map(|f| (&f["name"], &f["type"])).collect();
+    assert!(!filtered.is_empty() && filtered.iter().all(|(_, kind)| *kind == "GAUGE"), "{filtered:?}");
     assert!(
-        some.len() < 3
+        filtered.len() < 3
             && get_data(&node, "status/self_metrics?metric_name_pattern=process").await == serde_json::json!([])
     );
-    let wrong = node.get("/api/v1/status/self_metrics?metric_name_pattern=(").await;
-    assert_eq!(wrong.status, 400);
+    let invalid = node.get("/api/v1/status/self_metrics?metric_name_pattern=(").await;
+    assert_eq!(invalid.status, 400);
     assert!(
-        wrong.json()["error"].as_str().unwrap().starts_with("invalid parameter \"metric_name_pattern\": "),
-        "{wrong:?}"
+        invalid.json()["error"].as_str().unwrap().starts_with("invalid parameter \"metric_name_pattern\": "),
+        "{invalid:?}"
     );
     node.stop().await;
 }

@@ -11,10 +11,10 @@ async fn send(node: &TestNode, method: &Method, path: &str, origin: &str) -> Rep
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn pages_of_other_origins_change_nothing() {
+async fn cross_origin_requests_cannot_modify_state() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(dir.path(), &[("external_url", "https://m.example/store")], &[]).await;
-    let own = node.url.clone();
+    let own_origin = node.url.clone();
     for (method, path) in [
         (Method::POST, "/api/v1/admin/cluster/remove"),
         (Method::POST, "/api/v1/admin/cluster/%72emove"),
@@ -31,7 +31,7 @@ async fn pages_of_other_origins_change_nothing() {
             assert_eq!(reply.status, 403, "{method} {path} for {origin}: {reply:?}");
             assert!(reply.body.contains("set external_url (--external-url)"), "{reply:?}");
         }
-        for origin in [own.as_str(), "https://m.example"] {
+        for origin in [own_origin.as_str(), "https://m.example"] {
             let reply = send(&node, &method, path, origin).await;
             assert_ne!(reply.status, 403, "{method} {path} for {origin}: {reply:?}");
         }

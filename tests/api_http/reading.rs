@@ -17,11 +17,11 @@ impl Fixture {
     /// Writes four series: `up{job="a|b"}` at t and t+10 s, `odd` with a UTF-8 label name, and `big`, whose value needs
     /// an exponent.
     async fn new() -> Self {
-        Self::with(&[]).await
+        Self::with_settings(&[]).await
     }
 
     /// Like `new`, with settings.
-    async fn with(settings: &[(&str, &str)]) -> Self {
+    async fn with_settings(settings: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let node = TestNode::start_with(dir.path(), settings, &[]).await;
         let t = super::now_ms() / 10_000 * 10_000 - 600_000;
@@ -35,7 +35,7 @@ impl Fixture {
     }
 
     /// Replaces each `@n` with the time n seconds after the first sample.
-    fn at(&self, text: &str) -> String {
+    fn expand_times(&self, text: &str) -> String {
         let mut out = String::new();
         let mut parts = text.split('@');
         out.push_str(parts.next().unwrap());
@@ -52,7 +52,7 @@ impl Fixture {
 
     /// Requests `path?parameters` (`a=1&b=2`, not URL-encoded).
     async fn fetch(&self, request: &str) -> Reply {
-        let request = self.at(request);
+        let request = self.expand_times(request);
         let (path, parameters) = request.split_once('?').unwrap_or((&request, ""));
         let pairs: Vec<(&str, &str)> = parameters.split('&').filter_map(|p| p.split_once('=')).collect();
         self.node.api_get(path, &pairs).await
@@ -61,7 +61,7 @@ impl Fixture {
     /// Asserts the exact body of a successful response.
     async fn assert_data(&self, request: &str, data: &str) {
         let reply = self.fetch(request).await;
-        assert_eq!(reply.body, self.at(&format!(r#"{{"status":"success","data":{data}}}"#)), "{request}");
+        assert_eq!(reply.body, self.expand_times(&format!(r#"{{"status":"success","data":{data}}}"#)), "{request}");
         assert_eq!((reply.status, reply.header("content-type")), (200, "application/json"), "{request}");
     }
 
@@ -75,7 +75,7 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_use_prometheus_format() {
-    let data = Fixture::new().await;
+    let fixture = Fixture::new().await;
     let vector = |result: &str| format!(r#"{{"resultType":"vector","result":[{result}]}}"#);
     let matrix = |result: &str| format!(r#"{{"resultType":"matrix","result":[{result}]}}"#);
     let a = r#"{"metric":{"__name__":"up","job":"a"},"value":[@10,"2"]}"#;
@@ -131,19 +131,19 @@ async fn responses_use_prometheus_format() {
         ("format_query?query=sum by(job)(up)", r#""sum by (job) (up)""#.into()),
         ("parse_query?query=1", r#"{"type":"numberLiteral","val":"1"}"#.into()),
     ] {
-        data.assert_data(request, &expected).await;
+        fixture.assert_data(request, &expected).await;
     }
-    let build = data.fetch("status/buildinfo").await.json();
+    let build = fixture.fetch("status/buildinfo").await.json();
     // Grafana chooses its requests by the version of Prometheus.
     assert_eq!(build["data"]["version"], "3.14.0");
     assert_eq!(build["data"]["applicationVersion"], env!("CARGO_PKG_VERSION"));
-    assert!(data.fetch("status/config").await.json()["data"]["yaml"].as_str().unwrap().contains("shards: 3"));
-    data.node.stop().await;
+    assert!(fixture.fetch("status/config").await.json()["data"]["yaml"].as_str().unwrap().contains("shards: 3"));
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn error_messages_match_prometheus() {
-    let data = Fixture::new().await;
+    let fixture = Fixture::new().await;
     let timestamp = |name: &str, text: &str| {
         format!(
             "invalid parameter \"{name}\": invalid time value for '{name}': cannot parse \"{text}\" to a valid timestamp"
@@ -212,40 +212,42 @@ async fn error_messages_match_prometheus() {
         ("metadata?limit_per_metric=few", "limit_per_metric must be a number"),
         ("format_query?query=sum(", "invalid parameter \"query\": 1:5: parse error: unclosed left parenthesis"),
     ] {
-        data.assert_error(request, 400, "bad_data", error).await;
+        fixture.assert_error(request, 400, "bad_data", error).await;
     }
-    data.assert_error("query?query=up&timeout=0", 503, "timeout", "query timed out in query execution").await;
-    let trim = data.fetch("query?query=1 </ 2").await;
+    fixture.assert_error("query?query=up&timeout=0", 503, "timeout", "query timed out in query execution").await;
+    let trim = fixture.fetch("query?query=1 </ 2").await;
     let error = "operator \"</\" not allowed for Scalar operations";
     assert_eq!((trim.status, trim.json()["error"].as_str()), (422, Some(error)));
-    let many = "many-to-many matching not allowed: matching labels must be unique on one side";
-    let reply = data.fetch("query?query=up * on() up&time=@0").await;
+    let many_to_many = "many-to-many matching not allowed: matching labels must be unique on one side";
+    let reply = fixture.fetch("query?query=up * on() up&time=@0").await;
     assert!(reply.status == 422 && reply.json()["errorType"] == "execution", "{}", reply.body);
-    assert!(reply.body.contains(many) || reply.body.contains("duplicate series"), "{}", reply.body);
-    data.assert_data("query_range?query=up&start=0&end=11000&step=1", r#"{"resultType":"matrix","result":[]}"#).await;
-    data.node.stop().await;
+    assert!(reply.body.contains(many_to_many) || reply.body.contains("duplicate series"), "{}", reply.body);
+    fixture
+        .assert_data("query_range?query=up&start=0&end=11000&step=1", r#"{"resultType":"matrix","result":[]}"#)
+        .await;
+    fixture.node.stop().await;
 }
 
-/// Each of these is wrong in Prometheus 3.14 (`docs/prometheus.md`).
+/// Prometheus 3.14 returns a wrong response to each of these queries (`docs/prometheus.md`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn faults_of_prometheus_are_not_copied() {
-    let data = Fixture::with(&[("query.features", "promql-delayed-name-removal")]).await;
+async fn prometheus_bugs_are_not_reproduced() {
+    let fixture = Fixture::with_settings(&[("query.features", "promql-delayed-name-removal")]).await;
     let vector = |metric: &str, value: &str| {
         format!(r#"{{"resultType":"vector","result":[{{"metric":{metric},"value":[@20,"{value}"]}}]}}"#)
     };
     let pinned = "query?query=timestamp(up{job=\"a\"} @ @10 offset 10s)&time=@20";
-    data.assert_data(pinned, &vector(r#"{"job":"a"}"#, "@0")).await;
-    let kept = "query?query=last_over_time(abs(up{job=\"a\"})[20s:10s])&time=@20";
-    data.assert_data(kept, &vector(r#"{"job":"a"}"#, "2")).await;
-    let annotated = data.fetch("query?query=sum(rate(up[20s:10s]))&time=@20").await.json();
+    fixture.assert_data(pinned, &vector(r#"{"job":"a"}"#, "@0")).await;
+    let subquery = "query?query=last_over_time(abs(up{job=\"a\"})[20s:10s])&time=@20";
+    fixture.assert_data(subquery, &vector(r#"{"job":"a"}"#, "2")).await;
+    let annotated = fixture.fetch("query?query=sum(rate(up[20s:10s]))&time=@20").await.json();
     assert!(annotated["infos"][0].as_str().unwrap().ends_with("(1:10)"), "{annotated}");
-    data.node.stop().await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limits_truncate_results_with_a_warning() {
-    let data = Fixture::new().await;
-    let cut = r#","warnings":["results truncated due to limit"]}"#;
+    let fixture = Fixture::new().await;
+    let warning = r#","warnings":["results truncated due to limit"]}"#;
     for (request, expected) in [
         (
             "query?query=up&time=@10&limit=1",
@@ -259,30 +261,41 @@ async fn limits_truncate_results_with_a_warning() {
         ("labels?limit=2", r#"["__name__","http.code"]"#),
         ("label/__name__/values?limit=2", r#"["big","odd"]"#),
     ] {
-        let reply = data.fetch(request).await;
-        assert_eq!(reply.body, data.at(&format!(r#"{{"status":"success","data":{expected}{cut}"#)), "{request}");
+        let reply = fixture.fetch(request).await;
+        assert_eq!(
+            reply.body,
+            fixture.expand_times(&format!(r#"{{"status":"success","data":{expected}{warning}"#)),
+            "{request}"
+        );
     }
-    data.assert_data("labels?limit=3", r#"["__name__","http.code","job"]"#).await;
-    data.assert_data("labels?limit=0", r#"["__name__","http.code","job"]"#).await;
-    data.assert_data("query?query=1&limit=1&time=0", r#"{"resultType":"scalar","result":[0,"1"]}"#).await;
-    data.node.stop().await;
+    fixture.assert_data("labels?limit=3", r#"["__name__","http.code","job"]"#).await;
+    fixture.assert_data("labels?limit=0", r#"["__name__","http.code","job"]"#).await;
+    fixture.assert_data("query?query=1&limit=1&time=0", r#"{"resultType":"scalar","result":[0,"1"]}"#).await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_may_come_in_every_form() {
-    let data = Fixture::new().await;
-    let (node, expected) = (&data.node, data.fetch("query?query=sum(up)&time=@10").await.body);
+async fn methods_prefixes_time_formats_and_encodings_are_accepted() {
+    let fixture = Fixture::new().await;
+    let (node, expected) = (&fixture.node, fixture.fetch("query?query=sum(up)&time=@10").await.body);
     assert!(expected.contains("\"5\""), "{expected}");
-    let time = data.at("@10");
+    let time = fixture.expand_times("@10");
     assert_eq!(node.post_form("query", &[("query", "sum(up)"), ("time", &time)]).await.body, expected);
     // URL and form merge; the form wins.
     let merged = node.post_form(&format!("query?time={time}&query=up"), &[("query", "sum(up)")]).await;
     assert_eq!(merged.body, expected);
     assert_eq!(node.get(&format!("/prometheus/api/v1/query?query=sum(up)&time={time}")).await.body, expected);
-    for moment in
-        [format!("{time}.0"), format!("{time}.0004"), rfc3339(data.t + 10_000, "Z"), rfc3339(data.t + 10_000, "+00:00")]
-    {
-        assert_eq!(node.api_get("query", &[("query", "sum(up)"), ("time", &moment)]).await.body, expected, "{moment}");
+    for timestamp in [
+        format!("{time}.0"),
+        format!("{time}.0004"),
+        rfc3339(fixture.t + 10_000, "Z"),
+        rfc3339(fixture.t + 10_000, "+00:00"),
+    ] {
+        assert_eq!(
+            node.api_get("query", &[("query", "sum(up)"), ("time", &timestamp)]).await.body,
+            expected,
+            "{timestamp}"
+        );
     }
     for path in ["series", "labels"] {
         let (get, post) =
@@ -296,32 +309,31 @@ async fn requests_may_come_in_every_form() {
         assert_eq!((reply.status, reply.body.as_str()), (404, "404 page not found\n"));
     }
     // A base URL with a trailing slash produces a double slash; the client follows the redirect.
-    let doubled =
+    let double_slash =
         node.client.post(format!("{}//api/v1/query", node.url)).form(&[("query", "sum(up)"), ("time", &time)]);
-    assert_eq!(Reply::of(doubled.send().await.unwrap()).await.body, expected);
+    assert_eq!(Reply::of(double_slash.send().await.unwrap()).await.body, expected);
 
-    let unpacks_nothing = reqwest::Client::builder().no_proxy().no_gzip().build().unwrap();
-    let get =
-        unpacks_nothing.get(format!("{}/api/v1/query_range?query=vector(time())&start=0&end=600&step=1", node.url));
-    let packed = get.header("Accept-Encoding", "gzip").send().await.unwrap();
-    assert_eq!(packed.headers()["content-encoding"], "gzip");
-    assert!(packed.headers()["vary"].to_str().unwrap().to_lowercase().contains("accept-encoding"));
-    assert!(packed.bytes().await.unwrap().starts_with(&[0x1f, 0x8b]));
+    let raw_client = reqwest::Client::builder().no_proxy().no_gzip().build().unwrap();
+    let get = raw_client.get(format!("{}/api/v1/query_range?query=vector(time())&start=0&end=600&step=1", node.url));
+    let compressed = get.header("Accept-Encoding", "gzip").send().await.unwrap();
+    assert_eq!(compressed.headers()["content-encoding"], "gzip");
+    assert!(compressed.headers()["vary"].to_str().unwrap().to_lowercase().contains("accept-encoding"));
+    assert!(compressed.bytes().await.unwrap().starts_with(&[0x1f, 0x8b]));
 
     let fetch = |origin: &'static str| {
         let get = node.client.get(format!("{}/api/v1/query?query=1", node.url));
         if origin.is_empty() { get } else { get.header("Origin", origin) }
     };
-    let foreign = Reply::of(fetch("http://a.example").send().await.unwrap()).await;
-    assert_eq!(foreign.header("access-control-allow-origin"), "http://a.example");
+    let cross_origin = Reply::of(fetch("http://a.example").send().await.unwrap()).await;
+    assert_eq!(cross_origin.header("access-control-allow-origin"), "http://a.example");
     assert_eq!(Reply::of(fetch("").send().await.unwrap()).await.header("access-control-allow-origin"), "");
-    data.node.stop().await;
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_query_reports_statistics_on_request() {
-    let data = Fixture::new().await;
-    let reply = data.fetch("query_range?query=sum(up)&start=@0&end=@10&step=10&stats=all").await.json();
+    let fixture = Fixture::new().await;
+    let reply = fixture.fetch("query_range?query=sum(up)&start=@0&end=@10&step=10&stats=all").await.json();
     assert_eq!(reply["data"]["result"][0]["values"].as_array().unwrap().len(), 2);
     let stats = &reply["data"]["stats"];
     assert_eq!(stats["samples"]["samplesRead"], 4, "{stats}");
@@ -330,14 +342,14 @@ async fn a_query_reports_statistics_on_request() {
     let names: Vec<&str> = timings.keys().map(String::as_str).collect();
     let expected = ["evalTotalTime", "resultSortTime", "queryPreparationTime", "innerEvalTime", "execQueueTime"];
     assert_eq!(names, [&expected[..], &["execTotalTime"]].concat());
-    let of = |name: &str| timings[name].as_f64().unwrap();
-    assert!(of("execTotalTime") >= of("innerEvalTime") && of("innerEvalTime") > 0.0, "{stats}");
-    data.node.stop().await;
+    let timing = |name: &str| timings[name].as_f64().unwrap();
+    assert!(timing("execTotalTime") >= timing("innerEvalTime") && timing("innerEvalTime") > 0.0, "{stats}");
+    fixture.node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn samples_are_counted_on_each_step_as_prometheus_counts_them() {
-    let data = Fixture::with(&[("query.features", "promql-per-step-stats")]).await;
+async fn per_step_sample_counts_match_prometheus() {
+    let fixture = Fixture::with_settings(&[("query.features", "promql-per-step-stats")]).await;
     // Each row: the query, the samples used at steps 0, 10 and 20, and the samples first read at each step.
     let rows: [(&str, &[u64], &[u64]); 7] = [
         ("sum(up)", &[2, 2, 2], &[2, 2, 2]),
@@ -349,13 +361,14 @@ async fn samples_are_counted_on_each_step_as_prometheus_counts_them() {
         ("count_over_time(up{job=\"a\"}[20s:5s] @ 0)", &[0, 0, 0], &[0, 0, 0]),
     ];
     for (query, queryable, read) in rows {
-        let reply = data.fetch(&format!("query_range?query={query}&start=@0&end=@20&step=10&stats=all")).await.json();
+        let reply =
+            fixture.fetch(&format!("query_range?query={query}&start=@0&end=@20&step=10&stats=all")).await.json();
         let samples = &reply["data"]["stats"]["samples"];
         let steps = |name: &str| -> Vec<u64> {
             let list = samples[name].as_array().unwrap_or_else(|| panic!("{query}: {reply}"));
             assert_eq!(
                 list.iter().map(|s| s[0].as_i64().unwrap()).collect::<Vec<_>>(),
-                [0, 10, 20].map(|s| data.t / 1000 + s)
+                [0, 10, 20].map(|s| fixture.t / 1000 + s)
             );
             list.iter().map(|s| s[1].as_u64().unwrap()).collect()
         };
@@ -367,13 +380,13 @@ async fn samples_are_counted_on_each_step_as_prometheus_counts_them() {
         assert_eq!(samples["totalQueryableSamples"], queryable.iter().sum::<u64>(), "{query}");
         assert_eq!(samples["samplesRead"], read.iter().sum::<u64>(), "{query}");
     }
-    let total = data.fetch("query?query=up[1m]&time=@20&stats=true").await.json();
+    let total = fixture.fetch("query?query=up[1m]&time=@20&stats=true").await.json();
     assert_eq!(total["data"]["stats"]["samples"]["totalQueryableSamples"], 4);
     assert!(total["data"]["stats"]["samples"].get("samplesReadPerStep").is_none() && total.get("warnings").is_none());
     assert_eq!(total["data"]["stats"]["storage"]["seriesRead"], 2);
-    let other = data.fetch("query?query=up&time=@20&stats=yes").await.json();
+    let other = fixture.fetch("query?query=up&time=@20&stats=yes").await.json();
     assert!(other["data"]["stats"].is_object() && other["warnings"][0].as_str().unwrap().contains("deprecated"));
-    data.node.stop().await;
+    fixture.node.stop().await;
 }
 
 fn rfc3339(ms: i64, zone: &str) -> String {
@@ -383,8 +396,8 @@ fn rfc3339(ms: i64, zone: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_and_metrics_pages_respond() {
-    let data = Fixture::new().await;
-    let node = &data.node;
+    let fixture = Fixture::new().await;
+    let node = &fixture.node;
     for (path, text) in [
         ("/-/ready", "Metrolith is ready.\n"),
         ("/ready", "Metrolith is ready.\n"),
@@ -404,11 +417,18 @@ async fn health_and_metrics_pages_respond() {
         .client
         .get(format!("{}/metrics", node.url))
         .header("Accept", "application/openmetrics-text; version=1.0.0");
-    let open = Reply::of(get.send().await.unwrap()).await;
-    assert!(open.header("content-type").starts_with("application/openmetrics-text"), "{:?}", open.headers);
-    assert!(open.body.ends_with("# EOF\n") && open.body.contains("# TYPE metrolith_written_samples counter"));
+    let open_metrics = Reply::of(get.send().await.unwrap()).await;
+    assert!(
+        open_metrics.header("content-type").starts_with("application/openmetrics-text"),
+        "{:?}",
+        open_metrics.headers
+    );
+    assert!(
+        open_metrics.body.ends_with("# EOF\n")
+            && open_metrics.body.contains("# TYPE metrolith_written_samples counter")
+    );
     assert_eq!(node.get("/").await.status, 200);
     let reply = node.get("/nothing").await;
     assert_eq!((reply.status, reply.body.as_str()), (404, "404 page not found\n"));
-    data.node.stop().await;
+    fixture.node.stop().await;
 }

@@ -33,11 +33,11 @@ pub(super) fn compress(bytes: &[u8]) -> Vec<u8> {
 }
 
 /// Builds a remote write 2.0 request, interning symbols on first use.
-pub(super) struct Request2 {
+pub(super) struct RequestV2 {
     request: v2::Request,
 }
 
-impl Request2 {
+impl RequestV2 {
     pub(super) fn new() -> Self {
         Self { request: v2::Request { symbols: vec![String::new()], ..v2::Request::default() } }
     }

@@ -7,14 +7,14 @@ use crate::requests::metric;
 use crate::{Reply, TestNode, now_ms};
 
 /// Starts a node that monitors itself every second, with stored samples of two tenants and rejected ones of a third.
-async fn monitored_node(dir: &Path, owner: &[(&str, &str)]) -> TestNode {
-    let often = [("self_monitoring.enabled", "true"), ("self_monitoring.interval", "1s")];
-    let node = TestNode::start_with(dir, &[&often[..], owner].concat(), &[]).await;
+async fn monitored_node(dir: &Path, settings: &[(&str, &str)]) -> TestNode {
+    let monitoring = [("self_monitoring.enabled", "true"), ("self_monitoring.interval", "1s")];
+    let node = TestNode::start_with(dir, &[&monitoring[..], settings].concat(), &[]).await;
     for tenant in ["customer", "victim"] {
         assert_eq!(node.write_as(tenant, vec![metric("m", &[(now_ms(), 1.0)])]).await.status, 204);
     }
-    let refused = node.write_as("made-up", vec![metric("m", &[(i64::MAX / 2, 1.0)])]).await;
-    assert_eq!(refused.status, 400, "{refused:?}");
+    let rejection = node.write_as("made-up", vec![metric("m", &[(i64::MAX / 2, 1.0)])]).await;
+    assert_eq!(rejection.status, 400, "{rejection:?}");
     node
 }
 
@@ -24,7 +24,7 @@ async fn self_metrics(node: &TestNode, tenant: &str) -> Reply {
 }
 
 /// Waits until the node's metrics stored for `viewer` mention the tenant `expected`.
-async fn stored_names(node: &TestNode, viewer: &str, expected: &str) {
+async fn wait_for_tenant_metrics(node: &TestNode, viewer: &str, expected: &str) {
     let query = "count by (tenant) (metrolith_written_samples_total)";
     let mut found = String::new();
     for _ in 0..300 {
@@ -42,19 +42,19 @@ async fn a_tenant_sees_no_metrics_about_other_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let node = monitored_node(dir.path(), &[]).await;
     // The tenant's first samples are the node's own metrics; the next collection counts them.
-    stored_names(&node, "anonymous", "anonymous").await;
+    wait_for_tenant_metrics(&node, "anonymous", "anonymous").await;
     let stored = node.instant_as(None, "{tenant=~\"customer|victim|made-up\"}", now_ms()).await;
     assert!(!stored.contains("customer") && !stored.contains("victim"), "{stored}");
-    let refused = node.instant_as(None, "metrolith_rejected_samples_total", now_ms()).await;
-    assert!(!refused.contains("too_far_in_future"), "{refused}");
+    let rejections = node.instant_as(None, "metrolith_rejected_samples_total", now_ms()).await;
+    assert!(!rejections.contains("too_far_in_future"), "{rejections}");
     for viewer in ["customer", "anonymous"] {
         let reply = self_metrics(&node, viewer).await;
         assert!(reply.status == 200 && reply.body.contains(viewer) && !reply.body.contains("victim"), "{reply:?}");
     }
     let page = node.get("/metrics").await.body;
     assert!(page.contains("metrolith_written_samples_total{tenant=\"victim\"} 1\n"), "{page}");
-    let unnamed = "metrolith_rejected_samples_total{reason=\"too_far_in_future\",tenant=\"\"} 1\n";
-    assert!(page.contains(unnamed) && !page.contains("made-up"), "{page}");
+    let line_without_tenant = "metrolith_rejected_samples_total{reason=\"too_far_in_future\",tenant=\"\"} 1\n";
+    assert!(page.contains(line_without_tenant) && !page.contains("made-up"), "{page}");
     node.stop().await;
 }
 
@@ -62,11 +62,11 @@ async fn a_tenant_sees_no_metrics_about_other_tenants() {
 async fn the_operators_tenant_sees_metrics_about_all_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let node = monitored_node(dir.path(), &[("self_monitoring.tenant", "ops")]).await;
-    stored_names(&node, "ops", "victim").await;
+    wait_for_tenant_metrics(&node, "ops", "victim").await;
     let reply = self_metrics(&node, "ops").await;
     assert!(reply.body.contains("customer") && reply.body.contains("victim"), "{reply:?}");
     assert!(!self_metrics(&node, "customer").await.body.contains("victim"));
-    let elsewhere = node.instant_as(None, "metrolith_written_samples_total", now_ms()).await;
-    assert!(!elsewhere.contains("metrolith"), "{elsewhere}");
+    let anonymous_view = node.instant_as(None, "metrolith_written_samples_total", now_ms()).await;
+    assert!(!anonymous_view.contains("metrolith"), "{anonymous_view}");
     node.stop().await;
 }

@@ -12,7 +12,7 @@ use metrolith::store::layout::{DirEncoding, TableDir};
 use metrolith::store::{self, Bucket, Tables};
 use prost::Message;
 
-use super::requests::{Request2, V2, body, compress, metric, series};
+use super::requests::{RequestV2, V2, body, compress, metric, series};
 use super::{TestNode, now_ms, seconds};
 
 const STORED: u16 = 204;
@@ -52,7 +52,7 @@ fn float_histogram(t: i64) -> v2::Histogram {
     }
 }
 
-/// Bounds 1 and 2.5: one below, one between, two above.
+/// Custom bounds 1 and 2.5, with one observation below, one between and two above them.
 fn custom_histogram(t: i64) -> v2::Histogram {
     v2::Histogram {
         count: Some(v2::histogram::Count::CountInt(4)),
@@ -74,19 +74,19 @@ async fn write_version_1(node: &TestNode, t: i64) {
     let trace = v1::Label { name: "trace_id".into(), value: "abc".into() };
     with_exemplar.exemplars.push(v1::Exemplar { labels: vec![trace], value: 1.0, timestamp: t });
     let ended = metric("ended", &[(t, 1.0), (t + 10_000, stale_nan())]);
-    let about = v1::MetricMetadata {
+    let metadata = v1::MetricMetadata {
         r#type: MetricType::Gauge as i32,
         metric_family_name: "one".into(),
         help: "The first \"one\"".into(),
         unit: String::new(),
     };
-    let request = v1::WriteRequest { timeseries: vec![with_exemplar, ended, histogram], metadata: vec![about] };
+    let request = v1::WriteRequest { timeseries: vec![with_exemplar, ended, histogram], metadata: vec![metadata] };
     let reply = node.send("application/x-protobuf", compress(&request.encode_to_vec())).await;
     assert_eq!((reply.written(), reply.body.as_str()), ((STORED, ["4", "1", "1"]), ""));
 }
 
 async fn write_version_2(node: &TestNode, t: i64) {
-    let mut request = Request2::new();
+    let mut request = RequestV2::new();
     let (help, unit) = (request.symbol("Counts twos"), request.symbol("twos"));
     let exemplar = v2::Exemplar { labels_refs: request.labels(&[("trace_id", "def")]), value: 3.0, timestamp: t };
     let metadata = v2::Metadata { r#type: v2::metadata::MetricType::Counter as i32, help_ref: help, unit_ref: unit };
@@ -112,8 +112,8 @@ async fn write_version_2(node: &TestNode, t: i64) {
 async fn check_everything(node: &TestNode, t: i64) {
     let (at, later) = (seconds(t), seconds(t + 10_000));
     let sample =
-        |labels: &str, value: &str, when: &str| format!(r#"[{{"metric":{{{labels}}},{value}}}]"#).replace('@', when);
-    for (query, when, expected) in [
+        |labels: &str, value: &str, time: &str| format!(r#"[{{"metric":{{{labels}}},{value}}}]"#).replace('@', time);
+    for (query, time, expected) in [
         ("one", t, sample(r#""__name__":"one","job":"a""#, r#""value":[@,"1"]"#, &at)),
         ("one", t + 10_000, sample(r#""__name__":"one","job":"a""#, r#""value":[@,"1.5"]"#, &later)),
         (
@@ -160,11 +160,11 @@ async fn check_everything(node: &TestNode, t: i64) {
         ),
         ("histogram_count(h_int)", t, sample("", r#""value":[@,"6"]"#, &at)),
     ] {
-        assert_eq!(node.instant(query, when).await, expected, "{query}");
+        assert_eq!(node.instant(query, time).await, expected, "{query}");
     }
-    let about = node.api_get("metadata", &[]).await;
+    let metadata = node.api_get("metadata", &[]).await;
     assert_eq!(
-        about.body,
+        metadata.body,
         r#"{"status":"success","data":{"one":[{"type":"gauge","help":"The first \"one\"","unit":""}],"two_total":[{"type":"counter","help":"Counts twos","unit":"twos"}]}}"#
     );
 }
@@ -200,10 +200,10 @@ async fn acknowledged_writes_are_readable_immediately_and_after_flush_and_restar
     node.flush().await;
     check_everything(&node, t).await;
     node.stop().await;
-    starts_are_in_the_table(&dir.path().join("data/bucket"), t).await;
+    assert_start_timestamps_are_flushed(&dir.path().join("data/bucket"), t).await;
 }
 
-async fn starts_are_in_the_table(bucket: &std::path::Path, t: i64) {
+async fn assert_start_timestamps_are_flushed(bucket: &std::path::Path, t: i64) {
     let bucket = Bucket::open_dir(bucket).unwrap();
     let tables = Tables::new(bucket.clone(), store::Metrics::default());
     let table = tables.latest(&TableDir::new(&TenantId::anonymous(), DirEncoding::At)).await.unwrap();
@@ -218,8 +218,10 @@ async fn starts_are_in_the_table(bucket: &std::path::Path, t: i64) {
         let reader = BlockReader::open(Arc::clone(bucket.store()), files).await.unwrap();
         let mut scan = reader.read_all(100);
         while let Some(found) = scan.next().await.unwrap() {
-            let of = found.iter().filter(|s| s.labels.metric() == "two_total").map(|s| &s.samples);
-            starts.extend(of.flat_map(|samples| (0..samples.len()).map(|i| (samples.timestamps[i], samples.start(i)))));
+            let matching = found.iter().filter(|s| s.labels.metric() == "two_total").map(|s| &s.samples);
+            starts.extend(
+                matching.flat_map(|samples| (0..samples.len()).map(|i| (samples.timestamps[i], samples.start(i)))),
+            );
         }
     }
     assert_eq!(starts, [(t, t - 5_000), (t + 10_000, t + 1)]);
@@ -247,7 +249,7 @@ async fn malformed_write_requests_are_rejected_entirely() {
         ("an impossible declared length", inflated, "declare"),
         ("no protobuf", compress(b"\x0a\xff\xff\xff\xff\x0f"), "decode write request"),
         ("a long body", vec![0; (64 << 10) + 1], "write.max_body_bytes (65536)"),
-        ("a body that grows too long", compress(&vec![0; 65 << 10]), "the limit is 65536"),
+        ("a body that is too long after decompression", compress(&vec![0; 65 << 10]), "the limit is 65536"),
     ] {
         let reply = node.send("application/x-protobuf", bytes).await;
         assert_eq!(reply.status, 400, "{case}: {}", reply.body);
@@ -265,19 +267,19 @@ async fn malformed_write_requests_are_rejected_entirely() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_samples_are_named_and_counted_while_the_good_ones_are_stored() {
+async fn invalid_samples_are_reported_and_valid_ones_are_stored() {
     let dir = tempfile::tempdir().unwrap();
     let settings = [("limits.max_label_names_per_series", "3"), ("limits.max_label_value_length", "40")];
     let node = TestNode::start_with(dir.path(), &settings, &[]).await;
     let t = recent();
     assert_eq!(node.write(vec![metric("old", &[(t, 1.0)])]).await.status, STORED);
-    let many: Vec<(&str, &str)> = vec![("__name__", "many"), ("a", "1"), ("b", "1"), ("c", "1")];
+    let many_labels: Vec<(&str, &str)> = vec![("__name__", "many"), ("a", "1"), ("b", "1"), ("c", "1")];
     let long = "x".repeat(41);
     let future = now_ms() + 660_000;
     let too_old = t - 5 * 3_600_000;
     for (bad, reason, example) in [
         (series(&[("job", "x")], &[(t, 1.0)]), "missing_metric_name", "{job=\"x\"} has no metric name"),
-        (series(&many, &[(t, 1.0)]), "max_label_names_per_series", "has 4 labels, the limit is 3"),
+        (series(&many_labels, &[(t, 1.0)]), "max_label_names_per_series", "has 4 labels, the limit is 3"),
         (
             series(&[("__name__", "m"), ("l", &long)], &[(t, 1.0)]),
             "label_value_too_long",
@@ -293,8 +295,8 @@ async fn bad_samples_are_named_and_counted_while_the_good_ones_are_stored() {
         let name = format!("good_{reason}");
         let reply = node.write(vec![bad, metric(&name, &[(t, 7.0)])]).await;
         assert_eq!(reply.written(), (400, ["1", "0", "0"]), "{reason}: {}", reply.body);
-        let counted = format!("1 sample rejected (1 {reason}); first: ");
-        assert!(reply.body.starts_with(&counted) && reply.body.contains(example), "{reason}: {}", reply.body);
+        let expected = format!("1 sample rejected (1 {reason}); first: ");
+        assert!(reply.body.starts_with(&expected) && reply.body.contains(example), "{reason}: {}", reply.body);
         assert!(reply.body.contains("(err-mimir-"), "{}", reply.body);
         assert_eq!(node.instant(&format!("{name} == 7"), t).await.matches("good_").count(), 1, "{reason}");
     }
@@ -308,31 +310,34 @@ async fn bad_samples_are_named_and_counted_while_the_good_ones_are_stored() {
         "{}",
         reply.body
     );
-    bad_series_of_version_2_are_named(&node, t).await;
-    let pages = node.get("/metrics").await.body;
+    assert_invalid_v2_series_are_reported(&node, t).await;
+    let metrics = node.get("/metrics").await.body;
     assert!(node.get("/api/v1/series?match[]=late").await.body.ends_with(r#""data":[]}"#), "a series without a sample");
-    let counted = r#"metrolith_rejected_samples_total{reason="sample_too_old",tenant="anonymous"} 2"#;
-    assert!(pages.contains(counted), "{counted}");
+    let expected = r#"metrolith_rejected_samples_total{reason="sample_too_old",tenant="anonymous"} 2"#;
+    assert!(metrics.contains(expected), "{expected}");
     node.stop().await;
 }
 
 /// Sends a histogram with inconsistent buckets, a label with an invalid symbol reference, and a valid series.
-async fn bad_series_of_version_2_are_named(node: &TestNode, t: i64) {
-    let of = |h: v2::Histogram| v2::TimeSeries { histograms: vec![h], ..v2::TimeSeries::default() };
+async fn assert_invalid_v2_series_are_reported(node: &TestNode, t: i64) {
+    let with_histogram = |h: v2::Histogram| v2::TimeSeries { histograms: vec![h], ..v2::TimeSeries::default() };
     let sample = v2::Sample { value: 1.0, timestamp: t, start_timestamp: 0 };
-    let mut request = Request2::new();
-    request.push(&[("__name__", "h_bad")], of(v2::Histogram { positive_deltas: vec![1], ..custom_histogram(t) }));
+    let mut request = RequestV2::new();
+    request.push(
+        &[("__name__", "h_bad")],
+        with_histogram(v2::Histogram { positive_deltas: vec![1], ..custom_histogram(t) }),
+    );
     request.push_raw(v2::TimeSeries { labels_refs: vec![90, 91], samples: vec![sample], ..v2::TimeSeries::default() });
-    request.push(&[("__name__", "h_good")], of(custom_histogram(t)));
+    request.push(&[("__name__", "h_good")], with_histogram(custom_histogram(t)));
     let reply = node.send(V2, request.body()).await;
     assert_eq!(reply.written(), (400, ["0", "1", "0"]), "{}", reply.body);
-    let counted = "2 samples rejected (1 label_invalid, 1 native_histogram_invalid); first: ";
-    assert!(reply.body.starts_with(counted), "{}", reply.body);
+    let expected = "2 samples rejected (1 label_invalid, 1 native_histogram_invalid); first: ";
+    assert!(reply.body.starts_with(expected), "{}", reply.body);
     assert_eq!(node.instant("count({__name__=~\"h_.*\"})", t).await.matches(r#","1"]"#).count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tenants_see_only_their_own_and_their_limits_are_exact() {
+async fn tenants_are_isolated_and_series_limits_are_exact() {
     let dir = tempfile::tempdir().unwrap();
     let limited = Limits { max_global_series_per_user: 10, ..Limits::default() };
     let node = TestNode::start_with(dir.path(), &[], &[("limited", limited)]).await;
@@ -341,9 +346,9 @@ async fn tenants_see_only_their_own_and_their_limits_are_exact() {
         assert_eq!(node.write_as(tenant, vec![metric("m", &[(t, value)])]).await.status, STORED);
     }
     let at = seconds(t);
-    let only = |value: &str| format!(r#"[{{"metric":{{"__name__":"m"}},"value":[{at},"{value}"]}}]"#);
-    assert_eq!(node.instant_as(Some("team-a"), "m", t).await, only("1"));
-    assert_eq!(node.instant_as(Some("team-b"), "m", t).await, only("2"));
+    let result_with = |value: &str| format!(r#"[{{"metric":{{"__name__":"m"}},"value":[{at},"{value}"]}}]"#);
+    assert_eq!(node.instant_as(Some("team-a"), "m", t).await, result_with("1"));
+    assert_eq!(node.instant_as(Some("team-b"), "m", t).await, result_with("2"));
     assert_eq!(node.instant("m", t).await, "[]");
     let reply = node.api_get_as(Some("team-a"), "label/__name__/values", &[]).await;
     assert_eq!(reply.body, r#"{"status":"success","data":["m"]}"#);
@@ -367,11 +372,15 @@ async fn tenants_see_only_their_own_and_their_limits_are_exact() {
         let samples: u64 = samples.parse().unwrap();
         stored += samples;
         if status == 400 {
-            let counted = format!(
+            let expected = format!(
                 "{} rejected (",
                 if samples == 4 { "1 sample".into() } else { format!("{} samples", 5 - samples) }
             );
-            assert!(reply.body.starts_with(&counted) && reply.body.contains("per_user_series_limit"), "{}", reply.body);
+            assert!(
+                reply.body.starts_with(&expected) && reply.body.contains("per_user_series_limit"),
+                "{}",
+                reply.body
+            );
         } else {
             assert_eq!((status, samples), (STORED, 5), "{}", reply.body);
         }

@@ -30,7 +30,7 @@ impl Nodes {
 
     fn start(&mut self, n: usize) {
         let (http, grpc) = self.ports[n];
-        self.running[n] = Some(self.run(n, &self.home(n), http, grpc));
+        self.running[n] = Some(self.run(n, &self.node_dir(n), http, grpc));
     }
 
     /// Starts a second node with the name and advertised address of node `n`, but its own directory and ports.
@@ -53,12 +53,12 @@ impl Nodes {
         Program::start("metrolith", dir, command)
     }
 
-    fn home(&self, n: usize) -> std::path::PathBuf {
+    fn node_dir(&self, n: usize) -> std::path::PathBuf {
         self.dir.path().join(format!("n{n}"))
     }
 
     fn lose_disk(&mut self, n: usize) {
-        std::fs::remove_dir_all(self.home(n).join("data")).unwrap();
+        std::fs::remove_dir_all(self.node_dir(n).join("data")).unwrap();
     }
 
     fn kill(&mut self, n: usize) {
@@ -76,7 +76,7 @@ impl Nodes {
 
     /// Waits until the node's log contains `needle`.
     async fn wait_for_log(&self, n: usize, needle: &str) {
-        let log = self.home(n).join("metrolith.log");
+        let log = self.node_dir(n).join("metrolith.log");
         until(needle, TIMEOUT, || async { read(&log).contains(needle).then_some(()) }).await;
     }
 
@@ -96,8 +96,8 @@ fn names(status: &Value) -> BTreeSet<String> {
     list(status, "/nodes").iter().map(|node| string(node, "/name").to_owned()).collect()
 }
 
-/// Waits until node `n` reports that every group has a leader and replicas on exactly these nodes. State that only a
-/// leader has would be lost with it.
+/// Waits until node `n` reports that every group has a leader and replicas on exactly these nodes. Before that, losing
+/// a leader's disk could lose state that is not yet replicated.
 async fn wait_for_replicas(nodes: &Nodes, n: usize, expected: [&str; 3]) {
     until("the groups to have their replicas", TIMEOUT, || async {
         let status = nodes.status(n).await;
@@ -115,7 +115,7 @@ async fn wait_for_replicas(nodes: &Nodes, n: usize, expected: [&str; 3]) {
 /// Waits until node `n` lists exactly these nodes.
 async fn wait_for_nodes(nodes: &Nodes, n: usize, expected: &[&str]) -> Value {
     let expected: BTreeSet<String> = expected.iter().map(|e| (*e).to_owned()).collect();
-    until("the node to know the others", TIMEOUT, || async {
+    until("the node to list the expected nodes", TIMEOUT, || async {
         let status = nodes.status(n).await;
         (names(&status) == expected).then_some(status)
     })
@@ -128,7 +128,7 @@ async fn a_shared_join_list_bootstraps_one_cluster_even_if_the_first_node_loses_
     nodes.start(0);
     nodes.start(1);
     nodes.wait_for_log(0, "before creating the cluster").await;
-    assert!(!nodes.home(0).join("data/raft").exists(), "bootstrapped before all listed nodes responded");
+    assert!(!nodes.node_dir(0).join("data/raft").exists(), "bootstrapped before all listed nodes responded");
     nodes.start(2);
     for n in 0..3 {
         nodes.ready(n).await;
@@ -141,7 +141,7 @@ async fn a_shared_join_list_bootstraps_one_cluster_even_if_the_first_node_loses_
     for page in ["/-/healthy", "/-/ready"] {
         assert_eq!(nodes.api(0).get(page).await.unwrap().0, 200);
     }
-    let page = until("a node that counts what it writes", TIMEOUT, || async {
+    let page = until("the written samples counter to appear", TIMEOUT, || async {
         let page = nodes.api(0).get("/metrics").await.unwrap().1;
         page.contains("metrolith_written_samples_total{").then_some(page)
     });
@@ -165,27 +165,27 @@ async fn a_shared_join_list_bootstraps_one_cluster_even_if_the_first_node_loses_
         nodes.kill(n);
     }
     nodes.lose_disk(0);
-    std::fs::remove_file(nodes.home(0).join("metrolith.log")).unwrap();
+    std::fs::remove_file(nodes.node_dir(0).join("metrolith.log")).unwrap();
     nodes.start(0);
     nodes.wait_for_log(0, "cannot join yet").await;
-    assert!(!nodes.home(0).join("data/raft").exists(), "it bootstrapped a second cluster");
+    assert!(!nodes.node_dir(0).join("data/raft").exists(), "it bootstrapped a second cluster");
     // The others are already members and restart without joining. They admit it as a replacement for its old identity.
     nodes.start(1);
     nodes.start(2);
     for n in 0..3 {
         nodes.ready(n).await;
     }
-    let now = wait_for_nodes(&nodes, 0, &["n0-lost-1", "n1", "n2", "n0"]).await;
-    assert_eq!(string(&now, "/cluster"), first, "the same cluster");
-    let lost = list(&now, "/nodes").iter().find(|node| string(node, "/name") == "n0-lost-1").unwrap();
+    let status = wait_for_nodes(&nodes, 0, &["n0-lost-1", "n1", "n2", "n0"]).await;
+    assert_eq!(string(&status, "/cluster"), first, "the same cluster");
+    let lost = list(&status, "/nodes").iter().find(|node| string(node, "/name") == "n0-lost-1").unwrap();
     assert!(lost["replicas"] == 0 && lost["votesInMeta"] == false, "ready, but the old node has replicas: {lost}");
     wait_for_replicas(&nodes, 0, ["n0", "n1", "n2"]).await;
     let form = [("content-type", "application/x-www-form-urlencoded")];
-    let removed = || async {
+    let try_remove = || async {
         let response =
             nodes.api(1).post("/api/v1/admin/cluster/remove", &form, b"node=n0-lost-1".to_vec()).await.unwrap();
         (response.0 < 300).then_some(())
     };
-    until("the old node to be removed", TIMEOUT, removed).await;
+    until("the old node to be removed", TIMEOUT, try_remove).await;
     wait_for_nodes(&nodes, 0, &["n1", "n2", "n0"]).await;
 }

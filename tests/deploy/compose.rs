@@ -48,28 +48,30 @@ fn nodes() -> Vec<(String, Value)> {
     services().into_iter().filter(|(name, _)| name.starts_with("metrolith-")).collect()
 }
 
-/// `source:target[:options]` of a service's mounts.
+/// Returns the source and target of each `source:target[:options]` mount of a service.
 fn mounts(service: &Value) -> Vec<(String, String)> {
     let volumes = strings(service, "/volumes");
-    let halves = volumes.iter().map(|v| v.split(':').collect::<Vec<_>>());
-    halves.map(|parts| (parts[0].to_owned(), parts[1].to_owned())).collect()
+    let split = volumes.iter().map(|v| v.split(':').collect::<Vec<_>>());
+    split.map(|parts| (parts[0].to_owned(), parts[1].to_owned())).collect()
 }
 
 #[test]
-fn services_name_only_what_exists() {
+fn services_refer_only_to_existing_services_volumes_and_files() {
     let (file, services) = (file(), services());
     for (name, service) in &services {
         assert_pinned(string(service, "/image"));
         for key in service.as_object().unwrap().keys() {
             assert!(KEYS.contains(&key.as_str()), "{name}: {key}");
         }
-        for needed in service.get("depends_on").and_then(Value::as_object).into_iter().flatten() {
-            let (other, condition) = (&services[needed.0], string(needed.1, "/condition"));
+        for dependency in service.get("depends_on").and_then(Value::as_object).into_iter().flatten() {
+            let (other, condition) = (&services[dependency.0], string(dependency.1, "/condition"));
             match condition {
                 "service_healthy" => {
-                    assert!(other.get("healthcheck").is_some(), "{name} waits for {} for ever", needed.0)
+                    assert!(other.get("healthcheck").is_some(), "{name} waits for {} for ever", dependency.0)
                 }
-                "service_completed_successfully" => assert!(other.get("restart").is_none(), "{} never ends", needed.0),
+                "service_completed_successfully" => {
+                    assert!(other.get("restart").is_none(), "{} never ends", dependency.0)
+                }
                 other => panic!("{other}"),
             }
         }
@@ -92,11 +94,11 @@ fn services_name_only_what_exists() {
 }
 
 #[test]
-fn three_nodes_are_one_cluster_each_with_its_own_volume() {
+fn three_nodes_form_one_cluster_with_separate_volumes() {
     let nodes = nodes();
     assert_eq!(nodes.len(), 3);
     let configs: Vec<Config> =
-        nodes.iter().map(|(_, node)| configured(&strings(node, "/command"), Some("compose/metrolith.yaml"))).collect();
+        nodes.iter().map(|(_, node)| load_config(&strings(node, "/command"), Some("compose/metrolith.yaml"))).collect();
     assert_one_cluster(&configs);
     let mut volumes = std::collections::BTreeSet::new();
     for ((name, node), config) in nodes.iter().zip(&configs) {
@@ -115,7 +117,7 @@ fn three_nodes_are_one_cluster_each_with_its_own_volume() {
 }
 
 #[test]
-fn the_nodes_know_the_s3_server_and_its_bucket() {
+fn nodes_are_configured_for_the_s3_server_and_its_bucket() {
     let services = services();
     let s3 = at(&services["s3"], "/environment");
     for (name, node) in nodes() {
@@ -125,10 +127,13 @@ fn the_nodes_know_the_s3_server_and_its_bucket() {
         assert_eq!(at(env, "/AWS_ACCESS_KEY_ID"), at(s3, "/MINIO_ROOT_USER"));
         assert_eq!(at(env, "/AWS_SECRET_ACCESS_KEY"), at(s3, "/MINIO_ROOT_PASSWORD"));
     }
-    let make = &services["make-bucket"];
+    let make_bucket = &services["make-bucket"];
     let (user, password) = (string(s3, "/MINIO_ROOT_USER"), string(s3, "/MINIO_ROOT_PASSWORD"));
-    assert_eq!(string(make, "/environment/MC_HOST_s3"), format!("http://{user}:{password}@s3:9000"));
-    let bucket = configured(&strings(&nodes()[0].1, "/command"), Some("compose/metrolith.yaml")).bucket;
-    let made = strings(make, "/entrypoint").pop().unwrap();
-    assert!(bucket.starts_with(&format!("{}/", made.replace("s3/", "s3://"))), "{bucket} is not in {made}");
+    assert_eq!(string(make_bucket, "/environment/MC_HOST_s3"), format!("http://{user}:{password}@s3:9000"));
+    let bucket = load_config(&strings(&nodes()[0].1, "/command"), Some("compose/metrolith.yaml")).bucket;
+    let created_bucket = strings(make_bucket, "/entrypoint").pop().unwrap();
+    assert!(
+        bucket.starts_with(&format!("{}/", created_bucket.replace("s3/", "s3://"))),
+        "{bucket} is not in {created_bucket}"
+    );
 }

@@ -64,8 +64,8 @@ fn settings_secrets_and_sizes_come_from_the_values() {
     assert_eq!(config.join.split(',').count(), 5);
     assert_eq!(config.grpc_tls.cert_file, "/etc/metrolith-tls/tls.crt");
     assert_eq!((config.limits.retention.as_secs(), config.overrides.len()), (400 * 86_400, 1));
-    let set = &rendered[&("StatefulSet".to_owned(), "metrolith".to_owned())];
-    assert_eq!(string(set, "/spec/template/spec/volumes/1/secret/secretName"), "certs");
+    let stateful_set = &rendered[&("StatefulSet".to_owned(), "metrolith".to_owned())];
+    assert_eq!(string(stateful_set, "/spec/template/spec/volumes/1/secret/secretName"), "certs");
 }
 
 #[test]
@@ -76,8 +76,8 @@ fn the_chart_passes_lint_and_rejects_unknown_values() {
     assert!(lint.status.success(), "{}", String::from_utf8_lossy(&lint.stdout));
     let mistyped = helm(&["template", "metrolith", chart, "--set", "replica=3"]).unwrap();
     assert!(!mistyped.status.success() && String::from_utf8_lossy(&mistyped.stderr).contains("replica"));
-    let version = yaml("helm/metrolith/Chart.yaml").remove(0);
-    assert_eq!(string(&version, "/appVersion"), env!("CARGO_PKG_VERSION"));
+    let chart_metadata = yaml("helm/metrolith/Chart.yaml").remove(0);
+    assert_eq!(string(&chart_metadata, "/appVersion"), env!("CARGO_PKG_VERSION"));
 }
 
 #[test]

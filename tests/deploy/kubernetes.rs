@@ -32,8 +32,8 @@ fn manifests() -> BTreeMap<(String, String), Value> {
             let (kind, name) = (string(&manifest, "/kind").to_owned(), string(&manifest, "/metadata/name").to_owned());
             let known = KINDS.iter().find(|(known, ..)| *known == kind).unwrap_or_else(|| panic!("{file}: {kind}"));
             assert_eq!(string(&manifest, "/apiVersion"), known.1, "{file}");
-            for needed in known.2 {
-                at(&manifest, needed);
+            for required_field in known.2 {
+                at(&manifest, required_field);
             }
             assert!(found.insert((kind, name), manifest).is_none(), "{file} repeats an object");
         }
@@ -42,14 +42,13 @@ fn manifests() -> BTreeMap<(String, String), Value> {
 }
 
 #[test]
-fn manifests_fit_the_schemas_of_kubernetes() {
+fn manifests_match_the_kubernetes_schemas() {
     let Some(validate) = support::tool("kubernetes-validate") else { return };
     let kustomization = yaml("kubernetes/kustomization.yaml").remove(0);
     for file in strings(&kustomization, "/resources") {
-        let checked =
-            Command::new(&validate).arg("--strict").arg(path(&format!("kubernetes/{file}"))).output().unwrap();
-        let printed = [checked.stdout, checked.stderr].map(|printed| String::from_utf8(printed).unwrap()).concat();
-        assert!(checked.status.success() && printed.contains("passed"), "{file}: {printed}");
+        let output = Command::new(&validate).arg("--strict").arg(path(&format!("kubernetes/{file}"))).output().unwrap();
+        let printed = [output.stdout, output.stderr].map(|printed| String::from_utf8(printed).unwrap()).concat();
+        assert!(output.status.success() && printed.contains("passed"), "{file}: {printed}");
     }
 }
 
@@ -57,21 +56,21 @@ fn get(kind: &str, name: &str) -> Value {
     manifests().remove(&(kind.to_owned(), name.to_owned())).unwrap_or_else(|| panic!("no {kind} {name}"))
 }
 
-fn set() -> Value {
+fn stateful_set() -> Value {
     get("StatefulSet", "metrolith")
 }
 
-fn container(set: &Value) -> &Value {
-    let containers = list(set, "/spec/template/spec/containers");
+fn container(stateful_set: &Value) -> &Value {
+    let containers = list(stateful_set, "/spec/template/spec/containers");
     assert_eq!(containers.len(), 1);
     &containers[0]
 }
 
 /// Returns the configuration of the pod with this ordinal and zone.
-fn pod(set: &Value, number: u64, zone: &str) -> Config {
-    let name = format!("{}-{number}", string(set, "/metadata/name"));
+fn pod(stateful_set: &Value, number: u64, zone: &str) -> Config {
+    let name = format!("{}-{number}", string(stateful_set, "/metadata/name"));
     let mut env = BTreeMap::new();
-    for variable in list(container(set), "/env") {
+    for variable in list(container(stateful_set), "/env") {
         let value = match string(variable, "/valueFrom/fieldRef/fieldPath") {
             "metadata.name" => name.as_str(),
             "metadata.labels['topology.kubernetes.io/zone']" => zone,
@@ -79,29 +78,29 @@ fn pod(set: &Value, number: u64, zone: &str) -> Config {
         };
         env.insert(string(variable, "/name").to_owned(), value);
     }
-    let mut arguments = strings(container(set), "/args");
+    let mut arguments = strings(container(stateful_set), "/args");
     for argument in &mut arguments {
         for (variable, value) in &env {
             *argument = argument.replace(&format!("$({variable})"), value);
         }
         assert!(!argument.contains("$("), "{argument}: no such variable");
     }
-    configured(&arguments, Some("kubernetes/metrolith.yaml"))
+    load_config(&arguments, Some("kubernetes/metrolith.yaml"))
 }
 
 #[test]
 fn uncommenting_the_tls_lines_enables_tls() {
     let config = text("kubernetes/metrolith.yaml").replace("# grpc_tls: ", "grpc_tls: ");
-    let (set, file) = (
+    let (stateful_set, file) = (
         text("kubernetes/statefulset.yaml").replace("# - {name: tls, ", "- {name: tls, "),
         tempfile::NamedTempFile::new().unwrap(),
     );
     std::fs::write(&file, config).unwrap();
     let tls = Config::load(Some(file.path()), &|_| None, &[]).unwrap().config.grpc_tls;
-    let set: Value = serde_saphyr::from_str(&set).unwrap();
-    let named = |list: &[Value]| list.iter().find(|item| item["name"] == "tls").cloned().unwrap();
-    let mount = named(list(container(&set), "/volumeMounts"));
-    assert!(at(&named(list(&set, "/spec/template/spec/volumes")), "/secret/secretName").is_string());
+    let stateful_set: Value = serde_saphyr::from_str(&stateful_set).unwrap();
+    let find_tls = |list: &[Value]| list.iter().find(|item| item["name"] == "tls").cloned().unwrap();
+    let mount = find_tls(list(container(&stateful_set), "/volumeMounts"));
+    assert!(at(&find_tls(list(&stateful_set, "/spec/template/spec/volumes")), "/secret/secretName").is_string());
     for (path, key) in [(tls.cert_file, "tls.crt"), (tls.key_file, "tls.key"), (tls.ca_file, "ca.crt")] {
         assert_eq!(path, format!("{}/{key}", string(&mount, "/mountPath")));
     }
@@ -109,7 +108,7 @@ fn uncommenting_the_tls_lines_enables_tls() {
 
 #[test]
 fn every_selector_selects_the_pods() {
-    let labels = at(&set(), "/spec/template/metadata/labels").clone();
+    let labels = at(&stateful_set(), "/spec/template/metadata/labels").clone();
     for ((kind, name), manifest) in manifests() {
         let selector = match kind.as_str() {
             "Service" => "/spec/selector",
@@ -118,47 +117,47 @@ fn every_selector_selects_the_pods() {
         };
         assert_eq!(at(&manifest, selector), &labels, "{kind} {name}");
     }
-    let set = set();
-    let spec = at(&set, "/spec/template/spec");
-    let apart = "/affinity/podAntiAffinity/requiredDuringSchedulingIgnoredDuringExecution/0";
-    assert_eq!(at(spec, &format!("{apart}/labelSelector/matchLabels")), &labels);
-    assert_eq!(string(spec, &format!("{apart}/topologyKey")), "kubernetes.io/hostname");
+    let stateful_set = stateful_set();
+    let spec = at(&stateful_set, "/spec/template/spec");
+    let anti_affinity = "/affinity/podAntiAffinity/requiredDuringSchedulingIgnoredDuringExecution/0";
+    assert_eq!(at(spec, &format!("{anti_affinity}/labelSelector/matchLabels")), &labels);
+    assert_eq!(string(spec, &format!("{anti_affinity}/topologyKey")), "kubernetes.io/hostname");
     let spread = at(spec, "/topologySpreadConstraints/0");
     assert_eq!(at(spread, "/labelSelector/matchLabels"), &labels);
     assert_eq!((string(spread, "/topologyKey"), at(spread, "/maxSkew")), ("topology.kubernetes.io/zone", &json!(1)));
 }
 
 #[test]
-fn the_pods_are_one_cluster_and_another_pod_joins_it() {
-    let set = set();
-    let replicas = at(&set, "/spec/replicas").as_u64().unwrap();
-    let nodes: Vec<Config> = (0..replicas).map(|n| pod(&set, n, "a")).collect();
+fn the_pods_form_one_cluster_and_an_added_pod_joins_it() {
+    let stateful_set = stateful_set();
+    let replicas = at(&stateful_set, "/spec/replicas").as_u64().unwrap();
+    let nodes: Vec<Config> = (0..replicas).map(|n| pod(&stateful_set, n, "a")).collect();
     assert_one_cluster(&nodes);
-    let service = string(&set, "/spec/serviceName");
+    let service = string(&stateful_set, "/spec/serviceName");
     for node in &nodes {
         let (host, port) = node.grpc_advertise.split_once(':').unwrap();
         assert_eq!((host, port), (format!("{}.{service}", node.node_name).as_str(), "9095"));
     }
-    let added = pod(&set, replicas, "b");
+    let added = pod(&stateful_set, replicas, "b");
     assert!(added.join == nodes[0].join && !added.join.contains(&added.grpc_advertise), "it must only join");
-    assert_eq!((added.zone.as_str(), pod(&set, 0, "").zone.as_str()), ("b", ""), "the zone may be empty");
+    assert_eq!((added.zone.as_str(), pod(&stateful_set, 0, "").zone.as_str()), ("b", ""), "the zone may be empty");
 }
 
 #[test]
 fn pods_find_each_other_before_they_are_ready_and_all_start_at_once() {
-    let set = set();
-    let peers = get("Service", string(&set, "/spec/serviceName"));
+    let stateful_set = stateful_set();
+    let peers = get("Service", string(&stateful_set, "/spec/serviceName"));
     assert_eq!(at(&peers, "/spec/clusterIP"), "None");
     assert_eq!(at(&peers, "/spec/publishNotReadyAddresses"), true);
-    assert_eq!(at(&set, "/spec/podManagementPolicy"), "Parallel");
+    assert_eq!(at(&stateful_set, "/spec/podManagementPolicy"), "Parallel");
     let budget = get("PodDisruptionBudget", "metrolith");
     assert_eq!(at(&budget, "/spec/maxUnavailable"), 1);
 }
 
 #[test]
 fn ports_have_the_same_names_everywhere() {
-    let set = set();
-    let ports: BTreeMap<String, u64> = list(container(&set), "/ports")
+    let stateful_set = stateful_set();
+    let ports: BTreeMap<String, u64> = list(container(&stateful_set), "/ports")
         .iter()
         .map(|port| (string(port, "/name").to_owned(), at(port, "/containerPort").as_u64().unwrap()))
         .collect();
@@ -173,14 +172,18 @@ fn ports_have_the_same_names_everywhere() {
     for rule in list(&policy, "/spec/ingress") {
         open.insert(string(rule, "/ports/0/port").to_owned(), rule.get("from").is_some());
     }
-    assert_eq!(open, BTreeMap::from([("http".to_owned(), false), ("grpc".to_owned(), true)]), "port, whether guarded");
-    assert_eq!(string(&set, "/spec/template/metadata/annotations/prometheus.io~1port"), PORTS[0].to_string());
+    assert_eq!(
+        open,
+        BTreeMap::from([("http".to_owned(), false), ("grpc".to_owned(), true)]),
+        "each port, and whether its sources are restricted"
+    );
+    assert_eq!(string(&stateful_set, "/spec/template/metadata/annotations/prometheus.io~1port"), PORTS[0].to_string());
 }
 
 #[test]
 fn probes_use_existing_routes_and_the_grace_period_covers_shutdown() {
-    let set = set();
-    let container = container(&set);
+    let stateful_set = stateful_set();
+    let container = container(&stateful_set);
     let expected = [("startupProbe", "/-/healthy"), ("livenessProbe", "/-/healthy"), ("readinessProbe", "/-/ready")];
     for (probe, page) in expected {
         let get = at(container, &format!("/{probe}/httpGet"));
@@ -190,14 +193,14 @@ fn probes_use_existing_routes_and_the_grace_period_covers_shutdown() {
     let number = |pointer: &str| at(container, pointer).as_u64().unwrap();
     let timeout = number("/startupProbe/periodSeconds") * number("/startupProbe/failureThreshold");
     assert!(timeout >= 600, "the startup probe must allow for waiting to join: {timeout} s");
-    let grace = at(&set, "/spec/template/spec/terminationGracePeriodSeconds").as_u64().unwrap();
+    let grace = at(&stateful_set, "/spec/template/spec/terminationGracePeriodSeconds").as_u64().unwrap();
     assert!(grace >= number("/lifecycle/preStop/sleep/seconds") + SHUTDOWN_SECONDS + 10, "{grace} s");
 }
 
 #[test]
 fn pods_are_unprivileged_and_keep_data_on_their_volume() {
-    let set = set();
-    let (spec, container) = (at(&set, "/spec/template/spec"), container(&set));
+    let stateful_set = stateful_set();
+    let (spec, container) = (at(&stateful_set, "/spec/template/spec"), container(&stateful_set));
     let pod = at(spec, "/securityContext");
     assert_eq!(at(pod, "/runAsNonRoot"), true);
     for id in ["/runAsUser", "/runAsGroup", "/fsGroup"] {
@@ -214,7 +217,7 @@ fn pods_are_unprivileged_and_keep_data_on_their_volume() {
 
     let mounts: BTreeMap<&str, &str> =
         list(container, "/volumeMounts").iter().map(|m| (string(m, "/name"), string(m, "/mountPath"))).collect();
-    let claim = &list(&set, "/spec/volumeClaimTemplates")[0];
+    let claim = &list(&stateful_set, "/spec/volumeClaimTemplates")[0];
     assert_eq!(mounts[string(claim, "/metadata/name")], DATA);
     let volume = at(spec, "/volumes/0");
     let file = strings(container, "/args").iter().find_map(|a| a.strip_prefix("--config=").map(str::to_owned)).unwrap();
@@ -228,14 +231,14 @@ fn pods_are_unprivileged_and_keep_data_on_their_volume() {
 }
 
 #[test]
-fn memory_and_disk_suffice_for_what_the_settings_allow() {
-    let set = set();
-    let size = |pointer: &str, of: &Value| string(of, pointer).parse::<Quantity>().unwrap().0;
-    let node = pod(&set, 0, "a");
-    let memory = size("/resources/limits/memory", container(&set));
-    assert!(memory >= bounded_memory(&node) + ByteSize::mib(512).0, "{memory} bytes of memory");
-    let disk = size("/spec/resources/requests/storage", &list(&set, "/spec/volumeClaimTemplates")[0]);
-    assert!(disk >= 2 * bounded_disk(&node), "{disk} bytes of disk");
+fn memory_and_disk_cover_the_configured_limits() {
+    let stateful_set = stateful_set();
+    let size = |pointer: &str, object: &Value| string(object, pointer).parse::<Quantity>().unwrap().0;
+    let node = pod(&stateful_set, 0, "a");
+    let memory = size("/resources/limits/memory", container(&stateful_set));
+    assert!(memory >= max_memory_usage(&node) + ByteSize::mib(512).0, "{memory} bytes of memory");
+    let disk = size("/spec/resources/requests/storage", &list(&stateful_set, "/spec/volumeClaimTemplates")[0]);
+    assert!(disk >= 2 * max_disk_usage(&node), "{disk} bytes of disk");
 }
 
 /// A Kubernetes quantity, in bytes.

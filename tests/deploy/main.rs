@@ -60,11 +60,11 @@ fn strings(value: &Value, pointer: &str) -> Vec<String> {
 }
 
 /// Loads the configuration for a `serve` command line. Panics on an unknown flag or an invalid value.
-fn configured(arguments: &[String], file: Option<&str>) -> Config {
+fn load_config(arguments: &[String], file: Option<&str>) -> Config {
     let (command, arguments) = arguments.split_first().unwrap();
     assert_eq!(command, "serve");
     let known = docs::flags();
-    let (mut flags, mut named) = (Vec::new(), false);
+    let (mut flags, mut has_config_flag) = (Vec::new(), false);
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
         let flag = argument.strip_prefix("--").unwrap_or_else(|| panic!("{argument:?} is not a flag"));
@@ -73,13 +73,17 @@ fn configured(arguments: &[String], file: Option<&str>) -> Config {
             None => (flag, rest.next().unwrap_or_else(|| panic!("--{flag} has no value")).as_str()),
         };
         if flag == "config" {
-            named = true;
+            has_config_flag = true;
             continue;
         }
         let key = known.iter().find(|(_, name, _)| name == flag).unwrap_or_else(|| panic!("serve has no --{flag}"));
         flags.push((key.0.clone(), value.to_owned()));
     }
-    assert_eq!(named, file.is_some(), "a file is mounted exactly if it is read: {arguments:?}");
+    assert_eq!(
+        has_config_flag,
+        file.is_some(),
+        "--config must be passed if and only if a file is mounted: {arguments:?}"
+    );
     let loaded = Config::load(file.map(path).as_deref(), &|_| None, &flags).unwrap();
     assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
     loaded.config
@@ -119,13 +123,13 @@ fn assert_is_route(path: &str) {
 }
 
 /// Returns the sum of a node's memory limits, in bytes.
-fn bounded_memory(config: &Config) -> u64 {
+fn max_memory_usage(config: &Config) -> u64 {
     let Config { head, query, store, write, .. } = config;
     let caches = store.cache_memory_bytes.0 + query.results_cache_bytes.0;
     head.max_memory_bytes.0 + query.max_total_bytes.0 + caches + write.max_inflight_bytes.0
 }
 
 /// Returns a node's maximum disk usage in bytes: block cache, flush backlog, and the log before and during truncation.
-fn bounded_disk(config: &Config) -> u64 {
+fn max_disk_usage(config: &Config) -> u64 {
     config.store.cache_disk_bytes.0 + config.flush.max_backlog_bytes.0 + 4 * config.raft.snapshot_log_bytes.0
 }

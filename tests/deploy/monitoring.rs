@@ -39,25 +39,25 @@ fn expressions() -> Vec<String> {
 fn metrics_of(expression: &str) -> BTreeSet<String> {
     let ast = promql::parse(expression, promql::ParseOptions::default());
     ast.unwrap_or_else(|e| panic!("{expression}: {e}"));
-    let word = |c: char| c.is_alphanumeric() || c == '_';
+    let is_name_char = |c: char| c.is_alphanumeric() || c == '_';
     let words = expression
-        .split(|c| !word(c))
+        .split(|c| !is_name_char(c))
         .filter(|w| w.starts_with("metrolith_") || w.starts_with("process_") || *w == "up");
     words.map(str::to_owned).collect()
 }
 
-/// Whether a page of metrics has a family of this name.
-fn has(page: &str, name: &str) -> bool {
+/// Whether a `/metrics` page has the family that a series of this name belongs to.
+fn has_metric(page: &str, name: &str) -> bool {
     let family = HISTOGRAM_SUFFIXES.iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name);
     [family, name].iter().any(|n| page.contains(&format!("# TYPE {n} ")))
 }
 
-/// Fails for alerts and panels over metrics that a node does not have.
+/// Asserts that a node's `/metrics` page has every metric that the alerts and panels use.
 pub(crate) fn assert_has_metrics(page: &str) {
     let used: BTreeSet<String> = expressions().iter().flat_map(|e| metrics_of(e)).collect();
     assert!(used.len() > 10, "{used:?}");
     let missing: Vec<&String> =
-        used.iter().filter(|n| !EXTERNAL_METRICS.contains(&n.as_str()) && !has(page, n)).collect();
+        used.iter().filter(|n| !EXTERNAL_METRICS.contains(&n.as_str()) && !has_metric(page, n)).collect();
     assert!(missing.is_empty(), "no node has {missing:?}");
 }
 
@@ -82,7 +82,7 @@ fn prometheus_accepts_its_configuration_and_alerts() {
 }
 
 #[test]
-fn prometheus_scrapes_every_node_and_sends_all_of_it_to_them() {
+fn prometheus_scrapes_every_node_and_remote_writes_to_the_cluster() {
     let (prometheus, compose) = (yaml("compose/prometheus.yml").remove(0), yaml("compose/compose.yaml").remove(0));
     let services = at(&compose, "/services");
     for job in list(&prometheus, "/scrape_configs") {

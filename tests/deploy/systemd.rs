@@ -20,30 +20,30 @@ fn arguments(flags: &str) -> Vec<String> {
 }
 
 /// The configuration of a node that the unit starts with this file in /etc/metrolith.
-fn node_of(file: &str) -> Config {
+fn node_config(file: &str) -> Config {
     let flags = "--config /etc/metrolith/metrolith.yaml";
     assert_eq!(service("Environment"), [format!("\"METROLITH_FLAGS={flags}\"")]);
-    configured(&arguments(flags), Some(file))
+    load_config(&arguments(flags), Some(file))
 }
 
 #[test]
 fn flags_in_the_environment_file_work_without_a_configuration_file() {
-    let node = configured(&arguments("--http 0.0.0.0:9009"), None);
+    let node = load_config(&arguments("--http 0.0.0.0:9009"), None);
     assert!(node.http.ip().is_unspecified());
     assert_eq!(node.data_dir.to_str(), Some(DATA));
 }
 
 #[test]
-fn one_node_and_the_nodes_of_a_cluster_start_with_settings_that_exist() {
-    let alone = node_of("systemd/metrolith.yaml");
-    assert!(alone.join.is_empty() && alone.http.ip().is_unspecified());
-    assert_eq!((alone.data_dir.to_str(), alone.bucket), (Some(DATA), format!("file://{DATA}/bucket")));
+fn the_single_node_and_cluster_configurations_are_valid() {
+    let single = node_config("systemd/metrolith.yaml");
+    assert!(single.join.is_empty() && single.http.ip().is_unspecified());
+    assert_eq!((single.data_dir.to_str(), single.bucket), (Some(DATA), format!("file://{DATA}/bucket")));
 
-    let first = node_of("systemd/cluster.yaml");
+    let first = node_config("systemd/cluster.yaml");
     let nodes: Vec<Config> = first
         .join
         .split(',')
-        .map(|at| Config { grpc_advertise: at.to_owned(), node_name: at.to_owned(), ..first.clone() })
+        .map(|address| Config { grpc_advertise: address.to_owned(), node_name: address.to_owned(), ..first.clone() })
         .collect();
     assert_eq!(first.grpc_advertise, nodes[0].grpc_advertise, "the file is that of the first node");
     assert_one_cluster(&nodes);
@@ -59,11 +59,11 @@ fn settings_that_are_commented_out_exist() {
             "{file}"
         );
         // Prose comments have exactly one space after the `#`.
-        let all = text.lines().map(|line| {
+        let uncommented = text.lines().map(|line| {
             line.strip_prefix('#').filter(|rest| !rest.starts_with(' ') || rest.starts_with("  ")).unwrap_or(line)
         });
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, all.collect::<Vec<_>>().join("\n")).unwrap();
+        std::fs::write(&file, uncommented.collect::<Vec<_>>().join("\n")).unwrap();
         let loaded = Config::load(Some(file.path()), &|_| None, &[]).unwrap();
         assert!(loaded.warnings.is_empty(), "{:?}", loaded.warnings);
     }

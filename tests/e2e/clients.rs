@@ -37,8 +37,8 @@ async fn promtool_queries() {
     let url = node.api.url.as_str();
     let run = |args: &[&str]| {
         let out = Command::new(&promtool).arg("query").args(args).output().unwrap();
-        let reply = String::from_utf8(out.stderr).unwrap();
-        assert!(out.status.success(), "promtool query {args:?}: {reply}");
+        let stderr = String::from_utf8(out.stderr).unwrap();
+        assert!(out.status.success(), "promtool query {args:?}: {stderr}");
         String::from_utf8(out.stdout).unwrap()
     };
     let time = format!("--time={}", end / 1000);
@@ -51,9 +51,9 @@ async fn promtool_queries() {
     let series = run(&["series", "--match=m", url]);
     assert_eq!(series.trim(), "{__name__=\"m\", series=\"0\"}\n{__name__=\"m\", series=\"1\"}");
     assert_eq!(run(&["labels", url, "series"]).trim(), "0\n1");
-    let wrong = Command::new(&promtool).args(["query", "instant", url, "sum("]).output().unwrap();
-    let reply = String::from_utf8_lossy(&wrong.stderr).into_owned();
-    assert!(!wrong.status.success() && reply.contains("unclosed left parenthesis"), "{reply}");
+    let invalid = Command::new(&promtool).args(["query", "instant", url, "sum("]).output().unwrap();
+    let stderr = String::from_utf8_lossy(&invalid.stderr).into_owned();
+    assert!(!invalid.status.success() && stderr.contains("unclosed left parenthesis"), "{stderr}");
     node.stop().await;
 }
 
@@ -85,19 +85,19 @@ async fn remote_read_by_prometheus_matches_direct_queries() {
     let dir = tempfile::tempdir().unwrap();
     let (node, end) = node_with_data(&Setup::new(dir.path())).await;
     let config = format!("remote_read:\n- url: {}/api/v1/read\n  read_recent: true\n", node.api.url);
-    let Some(other) = prometheus::start_with(dir.path(), &config, &[]).await else { return };
+    let Some(reader) = prometheus::start_with(dir.path(), &config, &[]).await else { return };
     for flushed in [false, true] {
         if flushed {
             node.api.flush().await;
         }
         // No sample lies on a window's left edge, which is inclusive in Debian's Prometheus but not in current ones.
         for query in ["m", "m{series!~\"0|x\"}[115s]", "sum_over_time(m[175s])", "sum(m offset 1m)", "none"] {
-            let own = node.api.instant(query, end).await.unwrap();
-            let read = other.api.instant(query, end).await.unwrap();
-            assert_eq!(sorted(&read), sorted(&own), "{query}, flushed {flushed}");
+            let direct = node.api.instant(query, end).await.unwrap();
+            let remote = reader.api.instant(query, end).await.unwrap();
+            assert_eq!(sorted(&remote), sorted(&direct), "{query}, flushed {flushed}");
         }
-        let own = node.api.range("m", end - 120_000, end, 10_000).await.unwrap();
-        assert_eq!(sorted(&other.api.range("m", end - 120_000, end, 10_000).await.unwrap()), sorted(&own));
+        let direct = node.api.range("m", end - 120_000, end, 10_000).await.unwrap();
+        assert_eq!(sorted(&reader.api.range("m", end - 120_000, end, 10_000).await.unwrap()), sorted(&direct));
     }
     node.stop().await;
 }
@@ -112,9 +112,9 @@ async fn a_prometheus_federates_from_a_node() {
          scrape_interval: 1s\n  scrape_timeout: 1s\n  params:\n    'match[]': ['m{{series=\"1\"}}']\n  \
          static_configs:\n  - targets: ['{target}']\n"
     );
-    let Some(other) = prometheus::start_with(dir.path(), &config, &[]).await else { return };
+    let Some(federator) = prometheus::start_with(dir.path(), &config, &[]).await else { return };
     let found = until("federated samples", Duration::from_secs(30), || async {
-        let found = other.api.instant("m", end).await.ok()?;
+        let found = federator.api.instant("m", end).await.ok()?;
         found.get(0).cloned()
     })
     .await;
@@ -154,16 +154,16 @@ async fn a_prometheus_federates_native_histograms_from_a_node() {
          static_configs:\n  - targets: ['{target}']\n"
     );
     let flags = ["--enable-feature=native-histograms"];
-    let Some(other) = prometheus::start_with(dir.path(), &config, &flags).await else { return };
+    let Some(federator) = prometheus::start_with(dir.path(), &config, &flags).await else { return };
     let found = until("a federated histogram", Duration::from_secs(30), || async {
-        let found = other.api.instant("lat{job=\"x\"}", t).await.ok()?;
+        let found = federator.api.instant("lat{job=\"x\"}", t).await.ok()?;
         found.get(0).cloned()
     })
     .await;
-    let own = node.api.instant("lat", t).await.unwrap();
-    assert_eq!((found["histogram"][1]["count"].as_str(), &found["histogram"]), (Some("21"), &own[0]["histogram"]));
+    let direct = node.api.instant("lat", t).await.unwrap();
+    assert_eq!((found["histogram"][1]["count"].as_str(), &found["histogram"]), (Some("21"), &direct[0]["histogram"]));
     let query = "histogram_quantile(0.8, lat{job=\"x\"}) + histogram_sum(lat{job=\"x\"})";
-    let values = (node.api.instant(query, t).await.unwrap(), other.api.instant(query, t).await.unwrap());
+    let values = (node.api.instant(query, t).await.unwrap(), federator.api.instant(query, t).await.unwrap());
     assert!(values.0[0]["value"].is_array() && values.1[0]["value"].is_array(), "{values:?}");
     node.stop().await;
 }
@@ -201,12 +201,12 @@ async fn clients_fetch_a_large_response_compressed() {
     assert!(node.api.instant("big", t).await.unwrap() == plain, "the compressed response differs");
 
     let (response, headers) = (dir.path().join("answer"), dir.path().join("headers"));
-    let fetched = Command::new(curl)
+    let curl_output = Command::new(curl)
         .args(["--noproxy", "*", "--silent", "--show-error", "--fail", "--compressed", "--max-time", "120", "--output"])
         .args([response.as_os_str(), "--dump-header".as_ref(), headers.as_os_str(), url.as_ref()])
         .output()
         .unwrap();
-    assert!(fetched.status.success(), "curl: {}", String::from_utf8_lossy(&fetched.stderr));
+    assert!(curl_output.status.success(), "curl: {}", String::from_utf8_lossy(&curl_output.stderr));
     let headers = std::fs::read_to_string(headers).unwrap().to_lowercase();
     assert!(headers.contains("\ncontent-encoding: "), "not compressed:\n{headers}");
     let response: Value = serde_json::from_slice(&std::fs::read(response).unwrap()).unwrap();
@@ -218,9 +218,10 @@ async fn clients_fetch_a_large_response_compressed() {
     assert!(reply["bytes"].as_u64().unwrap() as usize > MIN_RESPONSE_BYTES, "{reply}");
 
     let time = format!("--time={}", t / 1000);
-    let listed = Command::new(promtool).args(["query", "instant", &time, &node.api.url, "big"]).output().unwrap();
-    assert!(listed.status.success(), "promtool: {}", String::from_utf8_lossy(&listed.stderr));
-    assert_eq!(String::from_utf8(listed.stdout).unwrap().lines().count(), BIG_SERIES);
+    let promtool_output =
+        Command::new(promtool).args(["query", "instant", &time, &node.api.url, "big"]).output().unwrap();
+    assert!(promtool_output.status.success(), "promtool: {}", String::from_utf8_lossy(&promtool_output.stderr));
+    assert_eq!(String::from_utf8(promtool_output.stdout).unwrap().lines().count(), BIG_SERIES);
     node.stop().await;
 }
 
@@ -228,20 +229,20 @@ async fn clients_fetch_a_large_response_compressed() {
 async fn prometheus_reads_and_federates_a_large_response() {
     let dir = tempfile::tempdir().unwrap();
     let (node, t) = node_with_large_data(dir.path()).await;
-    let reading = format!("remote_read:\n- url: {}/api/v1/read\n  read_recent: true\n", node.api.url);
-    let federating = format!(
+    let read_config = format!("remote_read:\n- url: {}/api/v1/read\n  read_recent: true\n", node.api.url);
+    let federation_config = format!(
         "scrape_configs:\n- job_name: federate\n  honor_labels: true\n  metrics_path: /federate\n  \
          scrape_interval: 30s\n  scrape_timeout: 30s\n  params:\n    'match[]': [big]\n  \
          static_configs:\n  - targets: ['{}']\n",
         node.api.url.strip_prefix("http://").unwrap()
     );
     // Federate first, because federation omits samples older than five minutes.
-    for (name, config) in [("federating", federating), ("reading", reading)] {
-        let own = dir.path().join(name);
-        std::fs::create_dir(&own).unwrap();
-        let Some(other) = prometheus::start_with(&own, &config, &[]).await else { return };
+    for (name, config) in [("federating", federation_config), ("reading", read_config)] {
+        let prometheus_dir = dir.path().join(name);
+        std::fs::create_dir(&prometheus_dir).unwrap();
+        let Some(server) = prometheus::start_with(&prometheus_dir, &config, &[]).await else { return };
         let found = until(&format!("a {name} Prometheus to have all series"), Duration::from_secs(200), || async {
-            let count = other.api.instant("count(big)", t).await.ok()?;
+            let count = server.api.instant("count(big)", t).await.ok()?;
             count.get(0).map(|count| count["value"][1].clone())
         })
         .await;
@@ -269,7 +270,7 @@ async fn a_browser_fetches_a_large_response() {
         .route("/told", post(async move |body: String| sender.send(body).await.unwrap()));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let pages = tokio::spawn(async { axum::serve(listener, routes).await });
+    let page_server = tokio::spawn(async { axum::serve(listener, routes).await });
 
     let mut command = Command::new(chromium);
     command
@@ -285,7 +286,7 @@ async fn a_browser_fetches_a_large_response() {
     let found = tokio::time::timeout(Duration::from_secs(120), receiver.recv()).await;
     assert_eq!(found.expect("the page reported no result"), Some(BIG_SERIES.to_string()), "{}", browser.tail());
     drop(browser);
-    pages.abort();
+    page_server.abort();
     node.stop().await;
 }
 
@@ -327,7 +328,7 @@ async fn grafanas_requests_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_queries_are_logged_with_what_they_cost() {
+async fn slow_queries_are_logged_with_their_cost() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).flag("query-slow-log-threshold", "1ms");
     let (node, end) = node_with_data(&setup).await;
@@ -338,12 +339,12 @@ async fn slow_queries_are_logged_with_what_they_cost() {
     let log = std::fs::read_to_string(dir.path().join("metrolith.log")).unwrap();
     let line =
         log.lines().find(|l| l.contains("slow query") && l.contains("kind=range")).unwrap_or_else(|| panic!("{log}"));
-    let seconds = |name: &str, ms: i64| format!(" {name}={ms}");
+    let field = |name: &str, ms: i64| format!(" {name}={ms}");
     for part in [
         "tenant=anonymous",
         r#"query="sum by (series) (rate(m[1m]))\n""#,
-        &seconds("start_ms", start),
-        &seconds("end_ms", end),
+        &field("start_ms", start),
+        &field("end_ms", end),
         " step_ms=1000",
         "outcome=answered",
         " series=2 samples=62 ",

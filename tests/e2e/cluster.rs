@@ -36,10 +36,10 @@ impl Load {
     fn start(apis: &[Api], base: i64) -> Self {
         let (end, longest_gap) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let next = Arc::new(AtomicI64::new(base));
-        let last = Arc::new((SystemClock::new(), AtomicU64::new(0)));
+        let last_ack = Arc::new((SystemClock::new(), AtomicU64::new(0)));
         let start = |writer: usize| {
             let (apis, end, next) = (apis.to_vec(), Arc::clone(&end), Arc::clone(&next));
-            let (gap, last) = (Arc::clone(&longest_gap), Arc::clone(&last));
+            let (gap, last_ack) = (Arc::clone(&longest_gap), Arc::clone(&last_ack));
             tokio::spawn(async move {
                 let mut ledger = Ledger::default();
                 let series = writer * SERIES..(writer + 1) * SERIES;
@@ -50,9 +50,9 @@ impl Load {
                     turn += 1;
                     ledger.write(&apis[turn % apis.len()], METRIC, series.clone(), t).await;
                     if ledger.acknowledged() > before {
-                        let now = last.0.monotonic().as_millis() as u64;
-                        let then = last.1.swap(now, Ordering::SeqCst);
-                        gap.fetch_max(now.saturating_sub(then), Ordering::SeqCst);
+                        let now = last_ack.0.monotonic().as_millis() as u64;
+                        let previous = last_ack.1.swap(now, Ordering::SeqCst);
+                        gap.fetch_max(now.saturating_sub(previous), Ordering::SeqCst);
                     } else {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                     }
@@ -83,7 +83,7 @@ async fn check(cluster: &Cluster, ledger: &Ledger, base: i64, to: i64) {
     let mut first: Option<String> = None;
     for n in cluster.running() {
         let found = apis[n].instant(&query, to).await.unwrap();
-        ledger.compare(&found).unwrap_or_else(|wrong| panic!("node {n}: {wrong}"));
+        ledger.compare(&found).unwrap_or_else(|error| panic!("node {n}: {error}"));
         let text = found.to_string();
         match &first {
             None => first = Some(text),
@@ -111,7 +111,7 @@ async fn writes_acknowledged_by_one_node_are_readable_on_all() {
 }
 
 /// Returns how many distributed queries a node has merged.
-async fn merged(api: &Api) -> u64 {
+async fn merged_query_count(api: &Api) -> u64 {
     let (_, text) = api.get("/metrics").await.unwrap();
     let line = text.lines().find_map(|l| l.strip_prefix("metrolith_query_distributed_total{outcome=\"Merged\"} "));
     line.map_or(0, |n| n.parse().unwrap())
@@ -152,21 +152,21 @@ async fn distributed_aggregation_gives_the_same_result_on_every_node() {
         assert_eq!(status, 200, "{local}");
         assert!(!local["data"]["result"].as_array().unwrap().is_empty(), "{local}");
         for (n, api) in apis.iter().enumerate() {
-            let before = merged(api).await;
+            let before = merged_query_count(api).await;
             let (_, found) = api.get(&path).await.unwrap();
             let found: serde_json::Value = serde_json::from_str(&found).unwrap();
             for field in ["result", "infos", "warnings"] {
                 assert_eq!(found["data"][field], local["data"][field], "node {n}: {query}: {field}");
                 assert_eq!(found[field], local[field], "node {n}: {query}: {field}");
             }
-            assert!(merged(api).await > before, "node {n}: {query}");
+            assert!(merged_query_count(api).await > before, "node {n}: {query}");
         }
     }
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_call_writes_the_samples_of_all_nodes_to_the_bucket() {
+async fn cluster_flush_writes_the_samples_of_all_nodes_to_the_bucket() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(dir.path(), 3, SHARDS).await;
     let mut ledger = Ledger::default();
@@ -177,7 +177,7 @@ async fn one_call_writes_the_samples_of_all_nodes_to_the_bucket() {
     assert!(flushed.status.success(), "{flushed:?}");
     for api in &apis {
         // The metrics lag by up to a second.
-        until("memory to be empty, and the catalog in the bucket", Duration::from_secs(10), || async {
+        until("empty heads and an empty catalog backlog", Duration::from_secs(10), || async {
             let (_, metrics) = api.get("/metrics").await.unwrap();
             let is_zero = |name: &str| metrics.lines().any(|line| line == format!("{name} 0"));
             (is_zero("metrolith_head_samples") && is_zero("metrolith_catalog_backlog_versions")).then_some(())
@@ -200,9 +200,9 @@ async fn nothing_acknowledged_is_lost_when_nodes_are_killed_one_after_another() 
         let victim = kill % 3;
         cluster.kill9(victim);
         tokio::time::sleep(Duration::from_millis(rng.random_range(1500..3000))).await;
-        let reported = cluster.status().await.unwrap();
-        let unreachable = reported["nodes"].as_array().unwrap().iter().filter(|node| node["answers"] == false).count();
-        assert_eq!(unreachable, 1, "{}", reported["nodes"]);
+        let status = cluster.status().await.unwrap();
+        let unreachable = status["nodes"].as_array().unwrap().iter().filter(|node| node["answers"] == false).count();
+        assert_eq!(unreachable, 1, "{}", status["nodes"]);
         cluster.restart(victim).await;
     }
     let (ledger, to) = load.end().await;
@@ -260,14 +260,14 @@ async fn without_a_quorum_errors_name_the_shard_and_unreachable_nodes() {
     assert_eq!(send(&api, sample.clone()).await.unwrap().0, 204);
     cluster.kill9(1);
     cluster.kill9(2);
-    let lacks = |status: u16, message: &str| {
+    let assert_no_quorum = |status: u16, message: &str| {
         assert_eq!(status, 503, "{message}");
         assert!(message.contains("shard ") && message.contains("answers (n1, n2 do not)"), "{message}");
     };
-    let refused = api.data_at("up", now).await.unwrap().unwrap_err();
-    lacks(refused.status, &refused.text);
-    let refused = api.data_over("sum(up)", now - 60_000, now, 15_000).await.unwrap().unwrap_err();
-    lacks(refused.status, &refused.text);
+    let error = api.instant_data("up", now).await.unwrap().unwrap_err();
+    assert_no_quorum(error.status, &error.text);
+    let error = api.range_data("sum(up)", now - 60_000, now, 15_000).await.unwrap().unwrap_err();
+    assert_no_quorum(error.status, &error.text);
     let selector = "match[]=up";
     for path in [
         "/api/v1/labels".to_owned(),
@@ -278,17 +278,17 @@ async fn without_a_quorum_errors_name_the_shard_and_unreachable_nodes() {
         format!("/federate?{selector}"),
     ] {
         let (status, message) = api.get(&path).await.unwrap();
-        lacks(status, &message);
+        assert_no_quorum(status, &message);
     }
     for path in ["/-/ready", "/ready"] {
         let message = until("a node that is not ready", Duration::from_secs(60), || async {
             let (status, message) = api.get(path).await.ok()?;
             (status == 503).then_some(message)
         });
-        lacks(503, &message.await);
+        assert_no_quorum(503, &message.await);
     }
     let (status, message) = send(&api, sample.clone()).await.unwrap();
-    lacks(status, &message);
+    assert_no_quorum(status, &message);
 
     cluster.restart(2).await;
     let found = until("a majority", Duration::from_secs(60), || async { api.instant("up", now).await.ok() });
@@ -352,7 +352,7 @@ async fn quiesced_groups_accept_writes_even_after_their_leader_dies() {
     cluster.kill9(2);
     ledger.write(&apis[0], METRIC, 0..100, base + STEP_MS).await;
     assert_eq!(ledger.acknowledged(), 200, "the others have found another leader");
-    // Its groups have two live replicas left; moving one with no target available would stall them.
+    // Draining n1 is rejected: its groups have only two live replicas, and no node could take one over.
     let (status, message) = apis[0].post("/api/v1/admin/cluster/drain?node=n1", &[], Vec::new()).await.unwrap();
     assert!(status == 400 && message.contains("do not answer: n2"), "{status} {message}");
     check(&cluster, &ledger, base, base + STEP_MS).await;
@@ -382,27 +382,27 @@ async fn a_cluster_grows_and_shrinks_under_load() {
     let status = command(&first[0].url, &["status"]).await;
     let table = String::from_utf8(status.stdout).unwrap();
     assert!((0..5).all(|node| table.contains(&format!("n{node}"))), "{table}");
-    for leaves in [4, 3, 2, 1] {
-        let node = format!("n{leaves}");
-        let message = |reported: &std::process::Output| {
-            String::from_utf8_lossy(&[&reported.stdout[..], &reported.stderr].concat()).into_owned()
+    for leaving_node in [4, 3, 2, 1] {
+        let node = format!("n{leaving_node}");
+        let message = |output: &std::process::Output| {
+            String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
         };
-        if leaves == 2 {
-            // Two nodes have one copy of each shard.
-            let reported = command(&first[0].url, &["drain", &node]).await;
-            let left = "would be left with 1 copy instead of 3, because 1 node is missing";
-            assert!(reported.status.code() == Some(1) && message(&reported).contains(left), "{reported:?}");
+        if leaving_node == 2 {
+            // A two-node cluster keeps only one copy of each shard.
+            let output = command(&first[0].url, &["drain", &node]).await;
+            let warning = "would be left with 1 copy instead of 3, because 1 node is missing";
+            assert!(output.status.code() == Some(1) && message(&output).contains(warning), "{output:?}");
         }
-        let mut words = vec!["drain", &node, "--wait"];
-        words.extend((leaves == 2).then_some("--fewer-copies"));
-        let reported = command(&first[0].url, &words).await;
-        assert!(reported.status.success() && message(&reported).contains("has no replicas"), "{reported:?}");
+        let mut args = vec!["drain", &node, "--wait"];
+        args.extend((leaving_node == 2).then_some("--fewer-copies"));
+        let output = command(&first[0].url, &args).await;
+        assert!(output.status.success() && message(&output).contains("has no replicas"), "{output:?}");
         crate::support::until("a drained node to be removed", Duration::from_secs(120), || async {
-            let reported = command(&first[0].url, &["remove", &node]).await;
-            (reported.status.success() && message(&reported).contains("removed from the cluster")).then_some(())
+            let output = command(&first[0].url, &["remove", &node]).await;
+            (output.status.success() && message(&output).contains("removed from the cluster")).then_some(())
         })
         .await;
-        cluster.stop(leaves).await;
+        cluster.stop(leaving_node).await;
     }
     let (ledger, to) = load.end().await;
     check(&cluster, &ledger, base, to).await;

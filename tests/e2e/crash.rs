@@ -26,20 +26,20 @@ const STEP_MS: i64 = 100;
 
 /// Writers that run until the server becomes unreachable.
 struct Load {
-    gone: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     writers: Vec<tokio::task::JoinHandle<Ledger>>,
 }
 
 impl Load {
     fn start(api: &Api, next: &Arc<Vec<AtomicI64>>) -> Self {
-        let gone = Arc::new(AtomicBool::new(false));
+        let should_stop = Arc::new(AtomicBool::new(false));
         let writers = (0..WRITERS)
             .map(|writer| {
-                let (api, next, gone) = (api.clone(), Arc::clone(next), Arc::clone(&gone));
+                let (api, next, should_stop) = (api.clone(), Arc::clone(next), Arc::clone(&should_stop));
                 tokio::spawn(async move {
                     let mut ledger = Ledger::default();
                     let series = writer * SERIES..(writer + 1) * SERIES;
-                    while !gone.load(Ordering::SeqCst) {
+                    while !should_stop.load(Ordering::SeqCst) {
                         let t = next[writer].fetch_add(STEP_MS, Ordering::SeqCst);
                         if !ledger.write(&api, METRIC, series.clone(), t).await {
                             break;
@@ -53,11 +53,11 @@ impl Load {
                 })
             })
             .collect();
-        Self { gone, writers }
+        Self { should_stop, writers }
     }
 
     async fn end(self, into: &mut Ledger) {
-        self.gone.store(true, Ordering::SeqCst);
+        self.should_stop.store(true, Ordering::SeqCst);
         for writer in self.writers {
             into.merge(writer.await.unwrap());
         }
@@ -93,8 +93,8 @@ async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
         assert!(ledger.acknowledged() > before, "nothing was acknowledged in round {kill}");
         let node = setup.start().await;
         let to = next.iter().map(|t| t.load(Ordering::SeqCst)).max().unwrap();
-        if let Err(wrong) = ledger.check(&node.api, METRIC, base, to).await {
-            panic!("after kill {} of {KILLS}: {wrong}", kill + 1);
+        if let Err(error) = ledger.check(&node.api, METRIC, base, to).await {
+            panic!("after kill {} of {KILLS}: {error}", kill + 1);
         }
         node.stop().await;
     }
@@ -109,7 +109,7 @@ fn crash_points() -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_at_any_step_of_a_flush_neither_loses_nor_doubles_a_sample() {
+async fn a_crash_at_any_step_of_a_flush_neither_loses_nor_duplicates_a_sample() {
     let points: Vec<String> = crash_points().into_iter().filter(|p| p.starts_with("flush")).collect();
     assert!(!points.is_empty(), "the sources have no crash point whose name begins with flush");
     for point in &points {
@@ -119,7 +119,7 @@ async fn a_crash_at_any_step_of_a_flush_neither_loses_nor_doubles_a_sample() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_crash_at_any_step_of_a_compaction_neither_loses_nor_doubles_a_sample() {
+async fn a_crash_at_any_step_of_a_compaction_neither_loses_nor_duplicates_a_sample() {
     let points: Vec<String> = crash_points().into_iter().filter(|p| p.starts_with("compact")).collect();
     assert!(points.len() > 1, "the sources lack crash points whose names begin with compact");
     for point in &points {
@@ -148,8 +148,8 @@ async fn crash_in_compaction(point: &str) {
         if compacted {
             node.api.compact().await;
         }
-        let found = ledger.check(&node.api, METRIC, base, to).await;
-        found.unwrap_or_else(|wrong| panic!("crash at {point}, compacted again: {compacted}: {wrong}"));
+        let result = ledger.check(&node.api, METRIC, base, to).await;
+        result.unwrap_or_else(|error| panic!("crash at {point}, compacted again: {compacted}: {error}"));
         assert_table_count(dir.path(), ledger.acknowledged());
     }
     node.stop().await;
@@ -159,20 +159,20 @@ async fn crash_in_flush(point: &str) {
     let dir = tempfile::tempdir().unwrap();
     let base = now_ms() - 30 * 60 * 1000;
     let mut ledger = Ledger::default();
-    let doomed = Setup::new(dir.path()).env("METROLITH_CRASH_AT", point);
-    let node = doomed.start().await;
+    let crashing_setup = Setup::new(dir.path()).env("METROLITH_CRASH_AT", point);
+    let node = crashing_setup.start().await;
     for i in 0..20 {
         assert!(ledger.write(&node.api, METRIC, 0..50, base + i * 15_000).await);
     }
     let response = node.api.post("/api/v1/admin/flush", &[], Vec::new()).await;
     assert!(response.is_err(), "the flush did not pass the crash point {point}: {response:?}");
     drop(node);
-    let healthy = Setup::new(dir.path());
-    let node = healthy.start().await;
+    let healthy_setup = Setup::new(dir.path());
+    let node = healthy_setup.start().await;
     let to = base + 25 * 15_000;
-    let check = async |ledger: &Ledger, when: &str| {
-        let found = ledger.check(&node.api, METRIC, base, to).await;
-        found.unwrap_or_else(|wrong| panic!("crash at {point}, {when}: {wrong}"));
+    let check = async |ledger: &Ledger, phase: &str| {
+        let result = ledger.check(&node.api, METRIC, base, to).await;
+        result.unwrap_or_else(|error| panic!("crash at {point}, {phase}: {error}"));
     };
     check(&ledger, "after the restart").await;
     for i in 20..24 {
@@ -193,7 +193,7 @@ fn assert_table_count(dir: &Path, expected: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_orderly_stop_and_a_new_start_keep_everything() {
+async fn a_graceful_restart_keeps_all_samples() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path());
     let base = now_ms() - 600_000;
@@ -212,15 +212,15 @@ async fn an_orderly_stop_and_a_new_start_keep_everything() {
 fn the_ledger_detects_lost_duplicate_wrong_and_phantom_samples() {
     let mut ledger = Ledger::default();
     for t in [1000, 2000] {
-        ledger.note(3, t, AckStatus::Acknowledged);
+        ledger.record(3, t, AckStatus::Acknowledged);
     }
-    ledger.note(3, 3000, AckStatus::Unknown);
+    ledger.record(3, 3000, AckStatus::Unknown);
     let point = |t: i64, value: f64| json!([t as f64 / 1000.0, value.to_string()]);
     let good = |t: i64| point(t, value_of(3, t));
     let matrix = |values: Vec<serde_json::Value>| json!([{"metric": {"series": "3"}, "values": values}]);
     assert_eq!(ledger.compare(&matrix(vec![good(1000), good(2000)])), Ok(()));
     assert_eq!(ledger.compare(&matrix(vec![good(1000), good(2000), good(3000)])), Ok(()));
-    for (bad, wrong) in [
+    for (bad, expected) in [
         (matrix(vec![good(1000)]), "lost"),
         (matrix(vec![good(1000), good(1000), good(2000)]), "twice"),
         (matrix(vec![good(1000), point(2000, 1.0)]), "was sent as"),
@@ -228,6 +228,6 @@ fn the_ledger_detects_lost_duplicate_wrong_and_phantom_samples() {
         (json!([]), "lost"),
     ] {
         let message = ledger.compare(&bad).unwrap_err();
-        assert!(message.contains(wrong), "{message}");
+        assert!(message.contains(expected), "{message}");
     }
 }

@@ -1,6 +1,6 @@
 //! Pathological queries: each returns a result or an error within its memory budget, and the node stays up.
 //!
-//! `METROLITH_HOSTILE_SERIES` sets how many series the node holds (a million takes a release build: `METROLITH_BIN`).
+//! `METROLITH_HOSTILE_SERIES` sets the number of series. For a million, point `METROLITH_BIN` at a release build.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ const BYTES_PER_SERIES: u64 = 3_000;
 /// The memory allowed beyond the budget: query text and syntax tree, the response in flight, and pages that the
 /// allocator has not yet released.
 const OVERHEAD_BYTES: u64 = 96 << 20;
-/// Allocator rounding may add the budget divided by this, because the budget counts requested sizes.
-const ROUNDING: u64 = 32;
+/// The budget counts requested sizes, so allocator rounding may add up to `budget / ROUNDING_DIVISOR` bytes.
+const ROUNDING_DIVISOR: u64 = 32;
 /// The client timeout. It only detects a missing response; no assertion depends on timing.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(240);
 
@@ -90,25 +90,28 @@ impl Hostile {
         let pid = self.node.program.pid();
         let before = memory::reset_peak(pid);
         let (status, body) = self.post(path, form).await;
-        let grown = memory::peak(pid).saturating_sub(before);
-        let short: String = body.chars().take(200).collect();
-        println!("{name}: {status}, {} KiB more, {} bytes: {short}", grown >> 10, body.len());
-        let max_growth = self.budget + self.budget / ROUNDING + OVERHEAD_BYTES;
-        assert!(grown <= max_growth, "{name}: used {grown} bytes, the limit is {max_growth}");
-        let limits = ["max_bytes", "its budget of", "too many samples", "too large"];
+        let growth = memory::peak(pid).saturating_sub(before);
+        let excerpt: String = body.chars().take(200).collect();
+        println!("{name}: {status}, {} KiB more, {} bytes: {excerpt}", growth >> 10, body.len());
+        let max_growth = self.budget + self.budget / ROUNDING_DIVISOR + OVERHEAD_BYTES;
+        assert!(growth <= max_growth, "{name}: used {growth} bytes, the limit is {max_growth}");
+        let limit_messages = ["max_bytes", "its budget of", "too many samples", "too large"];
         // 800,000 operations on each of 100,000 series exceed the query timeout.
         let timed_out = self.series > SERIES && status == 503 && body.contains("query timed out");
-        let limit = timed_out || (matches!(status, 400 | 422) && limits.iter().any(|part| body.contains(part)));
+        let hit_limit =
+            timed_out || (matches!(status, 400 | 422) && limit_messages.iter().any(|part| body.contains(part)));
         match want {
-            Contains(code, part) => assert!(status == code && body.contains(part), "{name}: {status}: {short}"),
+            Contains(code, part) => assert!(status == code && body.contains(part), "{name}: {status}: {excerpt}"),
             Rows(n) => {
-                assert_eq!(status, 200, "{name}: {short}");
+                assert_eq!(status, 200, "{name}: {excerpt}");
                 let reply: Value = serde_json::from_str(&body).unwrap();
                 let data = if reply["data"].is_array() { &reply["data"] } else { &reply["data"]["result"] };
-                assert_eq!(data.as_array().unwrap().len(), n, "{name}: {short}");
+                assert_eq!(data.as_array().unwrap().len(), n, "{name}: {excerpt}");
             }
-            ResultOrLimit => assert!(status == 200 || limit, "{name}: {status}: {short}"),
-            LimitOr(part) => assert!(limit || (status == 400 && body.contains(part)), "{name}: {status}: {short}"),
+            ResultOrLimit => assert!(status == 200 || hit_limit, "{name}: {status}: {excerpt}"),
+            LimitOr(part) => {
+                assert!(hit_limit || (status == 400 && body.contains(part)), "{name}: {status}: {excerpt}")
+            }
         }
     }
 
@@ -132,15 +135,15 @@ impl Hostile {
             send(api, encode(&[(vec![("__name__", "well".to_owned())], vec![(t, 7.0)])])).await.unwrap();
         assert!((200..300).contains(&status), "{status}: {body}");
         assert_eq!(api.instant("well", t).await.unwrap()[0]["value"][1], "7");
-        self.idle().await;
+        self.wait_until_idle().await;
     }
 
     /// Waits until no query is active; abandoned queries stop by themselves.
-    async fn idle(&self) {
+    async fn wait_until_idle(&self) {
         until("queries to end", Duration::from_secs(600), || async {
-            let (_, listed) = self.node.api.get("/api/v1/status/active_queries").await.ok()?;
-            let listed: Value = serde_json::from_str(&listed).ok()?;
-            listed["data"].as_array().is_some_and(Vec::is_empty).then_some(())
+            let (_, active) = self.node.api.get("/api/v1/status/active_queries").await.ok()?;
+            let active: Value = serde_json::from_str(&active).ok()?;
+            active["data"].as_array().is_some_and(Vec::is_empty).then_some(())
         })
         .await;
     }
@@ -159,13 +162,13 @@ async fn deep_and_long_queries_return_a_result_or_an_error() {
     let range = "[5m:1m]";
     for (name, query, want) in [
         ("400,000 parentheses", nested("(", "1", ")", 400_000), ResultOrLimit),
-        ("parentheses that stay open", "(".repeat(800_000), LimitOr("unclosed left parenthesis")),
+        ("unclosed parentheses", "(".repeat(800_000), LimitOr("unclosed left parenthesis")),
         ("minuses", "-".repeat(800_000) + "m1", ResultOrLimit),
         ("minuses before a number", "-".repeat(800_000) + "1", ResultOrLimit),
         ("functions", nested("abs(", "m1{n=\"1\"}", ")", 160_000), ResultOrLimit),
         ("aggregations", nested("sum(", "m1{n=\"1\"}", ")", 160_000), ResultOrLimit),
         ("subqueries", nested("sum_over_time(", "m1{n=\"1\"}", &format!("{range})"), 1_000), ResultOrLimit),
-        ("a tree to the right", "2^".repeat(300_000) + "1", ResultOrLimit),
+        ("a right-deep tree", "2^".repeat(300_000) + "1", ResultOrLimit),
         ("100,000 numbers", terms(&|n| n.to_string(), 100_000), ResultOrLimit),
         ("100,000 matching selectors", terms(&|n| format!("m1{{n=\"{}1\"}}", n % 99), 100_000), ResultOrLimit),
         ("100,000 empty selectors", terms(&|n| format!("x{n}"), 100_000), ResultOrLimit),
@@ -190,13 +193,13 @@ async fn deep_and_long_queries_return_a_result_or_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn queries_over_everything_stay_within_their_memory() {
+async fn queries_over_all_series_stay_within_the_memory_budget() {
     let dir = tempfile::tempdir().unwrap();
     let hostile = Hostile::start(dir.path()).await;
     let (n, all) = (hostile.series, "{__name__=~\".+\"}");
     hostile.instant("everything", "{__name__=~\".*\"}", Contains(400, "at least one non-empty matcher")).await;
     hostile.instant("a sample of everything", all, Rows(n)).await;
-    let ones = "many-to-many matching not allowed";
+    let many_to_many = "many-to-many matching not allowed";
     for (name, query, want) in [
         ("count", format!("count({all})"), Rows(1)),
         ("sum by n", format!("sum by (n) ({all})"), Rows(n)),
@@ -206,8 +209,8 @@ async fn queries_over_everything_stay_within_their_memory() {
         ("quantile by n", format!("quantile by (n) (0.5, {all})"), ResultOrLimit),
         ("count_values", format!("count_values(\"v\", {all})"), ResultOrLimit),
         ("group_left", format!("{all} * on(n) group_left(job) {all}"), ResultOrLimit),
-        ("a join of everything with everything", format!("{all} * on() {all}"), Contains(422, ones)),
-        ("the same with group_left", format!("{all} * on(job) group_left {all}"), Contains(422, ones)),
+        ("a join of everything with everything", format!("{all} * on() {all}"), Contains(422, many_to_many)),
+        ("the same with group_left", format!("{all} * on(job) group_left {all}"), Contains(422, many_to_many)),
         ("and", format!("{all} and on(n) {all}"), ResultOrLimit),
         ("or", format!("{all} or ignoring(n) {all}"), ResultOrLimit),
         ("label_replace", format!("label_replace({all}, \"m\", \"$1$1\", \"n\", \"(.*)\")"), ResultOrLimit),
@@ -222,14 +225,21 @@ async fn queries_over_everything_stay_within_their_memory() {
     }
     hostile.range("everything on 60 steps", all, 60, ResultOrLimit).await;
     hostile.range("everything on 11,000 steps", all, 11_000, Contains(422, "bytes")).await;
-    hostile.range("a count of it", &format!("count({all})"), 60, ResultOrLimit).await;
-    hostile.range("a join of it", &format!("{all} * on() group_left {all}"), 60, Contains(422, ones)).await;
+    hostile.range("a count of everything on 60 steps", &format!("count({all})"), 60, ResultOrLimit).await;
+    hostile
+        .range(
+            "a join of everything on 60 steps",
+            &format!("{all} * on() group_left {all}"),
+            60,
+            Contains(422, many_to_many),
+        )
+        .await;
     let matches: Vec<(&str, &str)> = (0..2000).map(|_| ("match[]", all)).chain([("limit", "3")]).collect();
     hostile.check("2,000 match[]", "series", &matches, Rows(3)).await;
     hostile.check("2,000 match[] of names", "labels", &matches, Rows(3)).await;
     let different: Vec<String> = (0..30).map(|i| format!("{{__name__=~\".+\",x!=\"{i}\"}}")).collect();
     let different: Vec<(&str, &str)> = different.iter().map(|m| ("match[]", m.as_str())).collect();
-    hostile.check("30 that are different", "series", &different, Rows(n)).await;
+    hostile.check("30 distinct match[]", "series", &different, Rows(n)).await;
     hostile.check("all series", "series", &[("match[]", all)], Rows(n)).await;
     let many: Vec<(&str, &str)> = vec![("match[]", all); 20_000];
     hostile.check("20,000 match[]", "series", &many, Contains(400, "more than 10000 parameters")).await;
@@ -241,16 +251,16 @@ async fn queries_over_everything_stay_within_their_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn long_ranges_patterns_and_labels_that_explode_are_bounded() {
+async fn long_ranges_costly_patterns_and_growing_labels_are_bounded() {
     let dir = tempfile::tempdir().unwrap();
     let hostile = Hostile::start(dir.path()).await;
     let year = |step: &'static str| [("start", "0"), ("end", "31536000"), ("step", step)];
-    let points = "exceeded maximum resolution of 11,000 points";
+    let too_many_points = "exceeded maximum resolution of 11,000 points";
     for (step, query, want) in [
-        ("1", "up", Contains(400, points)),
-        ("1", "vector(1)", Contains(400, points)),
-        ("0.001", "rate(up[1y])", Contains(400, points)),
-        ("2866.5", "up", Contains(400, points)),
+        ("1", "up", Contains(400, too_many_points)),
+        ("1", "vector(1)", Contains(400, too_many_points)),
+        ("0.001", "rate(up[1y])", Contains(400, too_many_points)),
+        ("2866.5", "up", Contains(400, too_many_points)),
         ("2867", "up", Rows(0)),
         ("2867", "vector(1)", Rows(1)),
         ("2867", "m1[1y:1s]", Contains(400, "invalid expression type")),
@@ -261,14 +271,16 @@ async fn long_ranges_patterns_and_labels_that_explode_are_bounded() {
     for (name, query, want) in [
         ("rate over a year", "rate(m1{n=\"1\"}[1y])".to_owned(), Rows(1)),
         ("a year of seconds", "count_over_time(m1{n=\"1\"}[1y:1s])".to_owned(), ResultOrLimit),
-        ("a year of seconds of ones", "sum_over_time(vector(1)[1y:1s])".to_owned(), ResultOrLimit),
+        ("a constant subquery over a year of seconds", "sum_over_time(vector(1)[1y:1s])".to_owned(), ResultOrLimit),
         ("a year of milliseconds", "sum_over_time(vector(1)[1y:1ms])".to_owned(), Contains(422, "too many samples")),
-        ("years in years", "sum_over_time(sum_over_time(m1[1y:1s])[1y:1s])".to_owned(), ResultOrLimit),
+        ("nested year-long subqueries", "sum_over_time(sum_over_time(m1[1y:1s])[1y:1s])".to_owned(), ResultOrLimit),
         ("a hundred years", "last_over_time(m1[100y])".to_owned(), ResultOrLimit),
     ] {
         hostile.instant(name, &query, want).await;
     }
-    hostile.range("days in days", "max_over_time(max_over_time(vector(1)[1h:1s])[1h:1s])", 60, Rows(1)).await;
+    hostile
+        .range("nested hour-long subqueries", "max_over_time(max_over_time(vector(1)[1h:1s])[1h:1s])", 60, Rows(1))
+        .await;
     let words = |n: usize| (0..n).map(|i| format!("w{i}")).collect::<Vec<_>>().join("|");
     for (name, pattern, want) in [
         ("nested quantifiers", "(((.*)*)*)*x".to_owned(), Rows(0)),
@@ -278,8 +290,8 @@ async fn long_ranges_patterns_and_labels_that_explode_are_bounded() {
         ("deep groups", nested("(", "a", ")", 50_000), Rows(0)),
         ("deep repetitions", nested("(?:", "a", ")*", 50_000), Contains(400, "nests too deeply")),
         ("a list of words", words(20_000), Rows(0)),
-        ("words in between", format!(".*({}).*", words(2_000)), Rows(0)),
-        ("words in any case", format!("(?i)({})", words(2_000)), Rows(0)),
+        ("words between wildcards", format!(".*({}).*", words(2_000)), Rows(0)),
+        ("case-insensitive words", format!("(?i)({})", words(2_000)), Rows(0)),
     ] {
         hostile.instant(name, &format!("{{n=~\"{pattern}\"}}"), want).await;
     }
@@ -290,7 +302,7 @@ async fn long_ranges_patterns_and_labels_that_explode_are_bounded() {
     let joined = nested("label_join(", "m1{n=\"1\"}", ",\"n\",\"\",\"n\",\"n\")", 40);
     hostile.instant("a label that doubles", &joined, Contains(422, "label value of")).await;
     let replaced = nested("label_replace(", "m1", ",\"n\",\"$0$0$0$0\",\"n\",\".*\")", 40);
-    hostile.instant("labels that grow by four", &replaced, Contains(422, "bytes")).await;
+    hostile.instant("labels that quadruple", &replaced, Contains(422, "bytes")).await;
     let long = "x".repeat(900_000);
     hostile
         .instant("long labels", &format!("label_replace(m1,\"y\",\"{long}\",\"n\",\".*\")"), Contains(422, "bytes"))
@@ -317,20 +329,20 @@ async fn abandoned_queries_are_cancelled() {
         let form = [("query", query.as_str()), ("time", &hostile.seconds()), ("timeout", "10ms")];
         let (status, body) = hostile.post("query", &form).await;
         assert!(status == 503 || status == 200, "{status}: {body}");
-        hostile.idle().await;
+        hostile.wait_until_idle().await;
         // Cancel by disconnecting.
         let request = hostile.post("query", &form[..2]);
         assert!(tokio::time::timeout(Duration::from_millis(200), request).await.is_err() || status == 200, "{query}");
-        hostile.idle().await;
+        hostile.wait_until_idle().await;
     }
     // Cancel by id.
     let slow = heavy[4].clone();
     let form = [("query", slow.as_str()), ("time", "0")];
     let (request, ()) = tokio::join!(hostile.post("query", &form), async {
         let id = until("the query to be listed", Duration::from_secs(60), || async {
-            let (_, listed) = hostile.node.api.get("/api/v1/status/active_queries").await.ok()?;
-            let listed: Value = serde_json::from_str(&listed).ok()?;
-            listed["data"][0]["id"].as_str().map(str::to_owned)
+            let (_, active) = hostile.node.api.get("/api/v1/status/active_queries").await.ok()?;
+            let active: Value = serde_json::from_str(&active).ok()?;
+            active["data"][0]["id"].as_str().map(str::to_owned)
         })
         .await;
         let url = format!("{}/api/v1/status/active_queries/{id}", hostile.node.api.url);

@@ -79,14 +79,14 @@ async fn all_nodes_enforce_lateness_and_series_limits_identically() {
         write(&apis[1], "limited", &second),
         write(&apis[2], "limited", &third)
     );
-    let refused: Vec<&String> =
+    let rejections: Vec<&String> =
         [&a, &b, &c].into_iter().filter(|(status, _)| *status == 400).map(|(_, text)| text).collect();
     assert!(
-        !refused.is_empty() && [&a, &b, &c].iter().all(|(status, _)| [204, 400].contains(status)),
+        !rejections.is_empty() && [&a, &b, &c].iter().all(|(status, _)| [204, 400].contains(status)),
         "{a:?} {b:?} {c:?}"
     );
     let expected = "limit of 1000 active series (limits.max_global_series_per_user) reached by many{";
-    assert!(refused.iter().all(|text| text.contains(expected)), "{refused:?}");
+    assert!(rejections.iter().all(|text| text.contains(expected)), "{rejections:?}");
     assert_eq!(value(&apis[0], "limited", "count(many)").await, "1000", "{a:?} {b:?} {c:?}");
     cluster.stop_all().await;
 }

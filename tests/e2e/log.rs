@@ -12,7 +12,7 @@ const SERIES: usize = 20;
 /// The number of write requests.
 const ROUNDS: i64 = 300;
 
-fn log(data_dir: &Path, subcommand: &str) -> Output {
+fn run_log_command(data_dir: &Path, subcommand: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
     command.args(["log", subcommand, "--data-dir"]).arg(data_dir).output().unwrap()
 }
@@ -45,7 +45,7 @@ async fn a_single_node_recovers_the_intact_entries_of_a_damaged_log() {
         }
     }
     node.program.kill9();
-    let intact = log(&data_dir, "check");
+    let intact = run_log_command(&data_dir, "check");
     assert!(intact.status.success() && String::from_utf8_lossy(&intact.stdout).starts_with("the log is intact"));
 
     let files = segments(&data_dir);
@@ -54,36 +54,36 @@ async fn a_single_node_recovers_the_intact_entries_of_a_damaged_log() {
     let mut bytes = std::fs::read(file).unwrap();
     bytes[sector].fill(0xa5);
     std::fs::write(file, bytes).unwrap();
-    let message = setup.fails().await;
+    let message = setup.start_expecting_failure().await;
     assert!(message.contains("metrolith log check --data-dir"), "{message}");
-    let checked = log(&data_dir, "check");
-    let (out, err) = (String::from_utf8(checked.stdout).unwrap(), String::from_utf8(checked.stderr).unwrap());
-    assert_eq!(checked.status.code(), Some(1), "{out}{err}");
+    let check_output = run_log_command(&data_dir, "check");
+    let (out, err) = (String::from_utf8(check_output.stdout).unwrap(), String::from_utf8(check_output.stderr).unwrap());
+    assert_eq!(check_output.status.code(), Some(1), "{out}{err}");
     assert!(out.contains(&*file.display().to_string()) && out.contains("entries are lost"), "{out}");
     assert!(err.contains("metrolith log repair"), "{err}");
 
-    let repaired = log(&data_dir, "repair");
-    assert!(repaired.status.success(), "{repaired:?}");
-    println!("{}", String::from_utf8_lossy(&repaired.stdout));
+    let repair_output = run_log_command(&data_dir, "repair");
+    assert!(repair_output.status.success(), "{repair_output:?}");
+    println!("{}", String::from_utf8_lossy(&repair_output.stdout));
     assert!(data_dir.join("raft.damaged/log").is_dir(), "the damaged log is kept");
     let node = setup.start().await;
-    let all = ROUNDS as usize * SERIES;
-    let left = found(&node.api, base, base + ROUNDS * 1000).await;
-    assert!(left < all && left > all / 10 * 9, "{left} samples of {all} are left");
+    let total = ROUNDS as usize * SERIES;
+    let remaining = found(&node.api, base, base + ROUNDS * 1000).await;
+    assert!(remaining < total && remaining > total / 10 * 9, "{remaining} samples of {total} are left");
     // New writes are stored alongside the salvaged samples, and survive a flush and a restart.
-    let mut more = Ledger::default();
+    let mut new_ledger = Ledger::default();
     let t = base + ROUNDS * 1000 + 1000;
-    assert!(more.write(&node.api, METRIC, 0..SERIES, t).await);
+    assert!(new_ledger.write(&node.api, METRIC, 0..SERIES, t).await);
     node.api.flush().await;
     node.stop().await;
     let node = setup.start().await;
-    more.check(&node.api, METRIC, t, t).await.unwrap();
-    assert!(found(&node.api, base, base + ROUNDS * 1000).await >= left);
+    new_ledger.check(&node.api, METRIC, t, t).await.unwrap();
+    assert!(found(&node.api, base, base + ROUNDS * 1000).await >= remaining);
     let found = node.api.instant(&format!("{METRIC}[{}ms]", ROUNDS * 1000), base + ROUNDS * 1000).await.unwrap();
     // Some samples are lost, but none has a wrong value.
-    (0..ROUNDS).for_each(|round| (0..SERIES).for_each(|s| ledger.note(s, base + round * 1000, AckStatus::Unknown)));
+    (0..ROUNDS).for_each(|round| (0..SERIES).for_each(|s| ledger.record(s, base + round * 1000, AckStatus::Unknown)));
     ledger.compare(&found).unwrap();
     node.stop().await;
-    let intact = log(&data_dir, "check");
+    let intact = run_log_command(&data_dir, "check");
     assert!(intact.status.success(), "{intact:?}");
 }

@@ -14,7 +14,7 @@ const METRIC: &str = "moved";
 const SHARDS: &[(&str, &str)] = &[("shards", "4"), ("flush-check-interval", "500ms")];
 
 /// Retries the removal of a node until it succeeds.
-async fn removed(api: &Api, parameters: &str) {
+async fn remove_node(api: &Api, parameters: &str) {
     let remove = format!("/api/v1/admin/cluster/remove?{parameters}");
     until("the node to be removed", Duration::from_secs(120), || async {
         let (status, _) = api.post(&remove, &[], Vec::new()).await.ok()?;
@@ -24,7 +24,7 @@ async fn removed(api: &Api, parameters: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_have_all_moved_find_each_other_by_their_new_list() {
+async fn nodes_with_new_addresses_find_each_other_through_the_join_list() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::start(dir.path(), 3, SHARDS).await;
     let (mut ledger, t) = (Ledger::default(), now_ms() - 60_000);
@@ -63,9 +63,9 @@ async fn a_removed_or_foreign_node_exits_with_the_reason() {
 
     // A running node that is removed transfers its leaderships.
     let (status, message) = api.post("/api/v1/admin/cluster/remove?node=n2&force=true", &[], Vec::new()).await.unwrap();
-    let left = "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing";
-    assert!(status == 400 && message.contains(left) && message.contains("fewer_copies=true"), "{status} {message}");
-    removed(&cluster.apis()[0], "node=n2&force=true&fewer_copies=true").await;
+    let warning = "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing";
+    assert!(status == 400 && message.contains(warning) && message.contains("fewer_copies=true"), "{status} {message}");
+    remove_node(&cluster.apis()[0], "node=n2&force=true&fewer_copies=true").await;
     let t = now_ms() - 60_000;
     until("all series to have a leader elsewhere", Duration::from_secs(30), || async {
         let mut ledger = Ledger::default();
@@ -73,14 +73,14 @@ async fn a_removed_or_foreign_node_exits_with_the_reason() {
     })
     .await;
     cluster.stop(2).await;
-    let message = cluster.setup(2).fails().await;
+    let message = cluster.setup(2).start_expecting_failure().await;
     assert!(message.contains("does not take this node back") && message.contains("empty data directory"), "{message}");
 
-    let alone = dir.path().join("alone");
-    std::fs::create_dir(&alone).unwrap();
-    let alone = Setup::new(&alone);
-    alone.start().await.stop().await;
-    let message = alone.flag("join", &cluster.setup(0).grpc()).fails().await;
+    let standalone = dir.path().join("alone");
+    std::fs::create_dir(&standalone).unwrap();
+    let standalone = Setup::new(&standalone);
+    standalone.start().await.stop().await;
+    let message = standalone.flag("join", &cluster.setup(0).grpc()).start_expecting_failure().await;
     assert!(message.contains("setting join") && message.contains("this node is alone in cluster"), "{message}");
     cluster.stop_all().await;
 }
@@ -88,7 +88,7 @@ async fn a_removed_or_foreign_node_exits_with_the_reason() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_continues_after_losing_the_only_replica_of_a_shard() {
     let dir = tempfile::tempdir().unwrap();
-    // Two nodes have one copy of everything.
+    // A two-node cluster keeps only one copy of each shard.
     let mut cluster = Cluster::start(dir.path(), 2, SHARDS).await;
     until("the second node to have a replica", Duration::from_secs(60), || async {
         let status = cluster.status().await?;
@@ -102,7 +102,7 @@ async fn a_cluster_continues_after_losing_the_only_replica_of_a_shard() {
     cluster.kill9(1);
     let (status, message) = api.post("/api/v1/admin/cluster/remove?node=n1&force=true", &[], Vec::new()).await.unwrap();
     assert!(status == 400 && message.contains("lose_data"), "{status} {message}");
-    removed(&api, "node=n1&force=true&lose_data=true").await;
+    remove_node(&api, "node=n1&force=true&lose_data=true").await;
     cluster.wait_until_converged().await;
     let mut after = Ledger::default();
     assert!(after.write(&api, METRIC, 0..50, t + 15_000).await, "all series have a shard");
@@ -132,8 +132,8 @@ async fn a_node_with_a_new_disk_is_ready_only_once_its_old_replicas_are_replaced
             for group in status["data"]["groups"].as_array().unwrap().iter().filter(|group| group["leader"] == *node_id)
             {
                 let members = group["members"].as_array().into_iter().flatten();
-                let on_lost = members.filter(|member| lost.contains(&&member["node"])).count();
-                assert_eq!(on_lost, 0, "ready, but a group has a member on a lost disk: {group}");
+                let lost_members = members.filter(|member| lost.contains(&&member["node"])).count();
+                assert_eq!(lost_members, 0, "ready, but a group has a member on a lost disk: {group}");
             }
         }
     }

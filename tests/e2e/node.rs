@@ -57,12 +57,12 @@ async fn health_pages_respond_and_documented_metrics_exist() {
     assert_eq!(status, 200);
     let names: Vec<&str> = page.lines().filter_map(|l| l.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     for name in &names {
-        assert!(["metrolith_", "process_", "prometheus_"].iter().any(|of| name.starts_with(of)), "{name}");
+        assert!(["metrolith_", "process_", "prometheus_"].iter().any(|prefix| name.starts_with(prefix)), "{name}");
     }
     let pages = ["operations", "monitoring", "backup", "clusters", "writes", "queries", "rules", "security"];
     for document in pages.map(|page| format!("docs/{page}.md")).into_iter().chain(["README.md".into()]) {
-        let named = metrics_in(&std::fs::read_to_string(root().join(&document)).unwrap());
-        for name in named.into_iter().filter(|name| !CONDITIONAL_METRICS.contains(&name.as_str())) {
+        let documented = metrics_in(&std::fs::read_to_string(root().join(&document)).unwrap());
+        for name in documented.into_iter().filter(|name| !CONDITIONAL_METRICS.contains(&name.as_str())) {
             assert!(
                 names.contains(&name.as_str()),
                 "{document} names {name}, /metrics does not:\n{}",
@@ -74,17 +74,17 @@ async fn health_pages_respond_and_documented_metrics_exist() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_users_of_the_machine_read_no_data() {
+async fn data_files_are_not_readable_by_other_users() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _) = busy_node(&Setup::new(dir.path())).await;
     node.stop().await;
-    let (mut left, mut files) = (vec![dir.path().join("data")], 0);
-    while let Some(path) = left.pop() {
-        let about = std::fs::metadata(&path).unwrap();
-        let forbidden = if about.is_dir() { 0o027 } else { 0o137 };
-        assert_eq!(about.permissions().mode() & forbidden, 0, "{} is {about:?}", path.display());
-        if about.is_dir() {
-            left.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
+    let (mut pending, mut files) = (vec![dir.path().join("data")], 0);
+    while let Some(path) = pending.pop() {
+        let metadata = std::fs::metadata(&path).unwrap();
+        let forbidden = if metadata.is_dir() { 0o027 } else { 0o137 };
+        assert_eq!(metadata.permissions().mode() & forbidden, 0, "{} is {metadata:?}", path.display());
+        if metadata.is_dir() {
+            pending.extend(std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
         } else {
             files += 1;
         }
@@ -94,8 +94,8 @@ async fn other_users_of_the_machine_read_no_data() {
 
 /// Names in a document that look like metrics.
 fn metrics_in(document: &str) -> Vec<String> {
-    let word = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    let words = document.split(|c| !word(c));
+    let is_name_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    let words = document.split(|c| !is_name_char(c));
     words
         .filter(|w| !w.ends_with('_') && (w.starts_with("metrolith_") || w.starts_with("process_")))
         .map(str::to_owned)
@@ -108,7 +108,7 @@ async fn the_query_command_prints_every_format() {
     let (node, base) = busy_node(&Setup::new(dir.path())).await;
     let url = node.api.url.clone();
     let at = format!("{}", (base + 19 * 15_000) / 1000 + 1);
-    let run_query = |more: &[&str]| metrolith(&[&["query", "--url", &url], more].concat());
+    let run_query = |args: &[&str]| metrolith(&[&["query", "--url", &url], args].concat());
 
     let table = run_query(&["--time", &at, "count(busy)"]);
     assert_eq!(text(&table.stdout), "VALUE\n5\n", "{}", text(&table.stderr));
@@ -125,9 +125,9 @@ async fn the_query_command_prints_every_format() {
     let data: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(data["result"].as_array().unwrap().len(), 5);
 
-    let wrong = run_query(&["sum("]);
-    assert_eq!(wrong.status.code(), Some(1));
-    assert!(text(&wrong.stderr).contains("parse error"), "{}", text(&wrong.stderr));
+    let invalid = run_query(&["sum("]);
+    assert_eq!(invalid.status.code(), Some(1));
+    assert!(text(&invalid.stderr).contains("parse error"), "{}", text(&invalid.stderr));
     node.stop().await;
 }
 
@@ -152,9 +152,9 @@ async fn a_second_cluster_can_use_a_bucket_only_after_its_marker_is_removed() {
     let bucket = dir.path().join("bucket");
     let url = format!("file://{}", bucket.display());
     let setup = |name: &str| {
-        let home = dir.path().join(name);
-        std::fs::create_dir(&home).unwrap();
-        Setup::new(&home).flag("node-name", name).flag("bucket", &url)
+        let node_dir = dir.path().join(name);
+        std::fs::create_dir(&node_dir).unwrap();
+        Setup::new(&node_dir).flag("node-name", name).flag("bucket", &url)
     };
     let first = setup("first");
     let (node, _) = busy_node(&first).await;
@@ -162,11 +162,11 @@ async fn a_second_cluster_can_use_a_bucket_only_after_its_marker_is_removed() {
 
     let second = setup("second");
     let data = second.dir.join("data");
-    let anywhere = ["--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0", "--bucket", &url];
+    let flags = ["--http", "127.0.0.1:0", "--grpc", "127.0.0.1:0", "--bucket", &url];
     for _ in 0..2 {
-        let refused = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &anywhere].concat());
-        assert_eq!(refused.status.code(), Some(1));
-        let message = text(&refused.stderr);
+        let output = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &flags].concat());
+        assert_eq!(output.status.code(), Some(1));
+        let message = text(&output.stderr);
         assert!(message.contains("belongs to cluster") && message.contains("remove _metrolith/cluster"), "{message}");
     }
     // The rejected node can still join the first cluster.
@@ -203,24 +203,24 @@ fn the_error_names_an_unreachable_server() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_survives_more_connections_than_its_file_limit_allows() {
     let dir = tempfile::tempdir().unwrap();
-    let setup = Setup::new(dir.path()).with_files(1100);
+    let setup = Setup::new(dir.path()).with_max_open_files(1100);
     let mut node = setup.start().await;
     let address = node.api.url.strip_prefix("http://").unwrap().to_owned();
     // One connection stays open for writes, like a remote write client's.
     let row = |t: i64| vec![(vec![("__name__", "up".to_owned())], vec![(t, 1.0)])];
     let t = now_ms() - 60_000;
     assert_eq!(send(&node.api, encode(&row(t))).await.unwrap().0, 204);
-    let mut open = Vec::new();
+    let mut connections = Vec::new();
     for _ in 0..700 {
-        open.push(tokio::net::TcpStream::connect(&address).await.unwrap());
+        connections.push(tokio::net::TcpStream::connect(&address).await.unwrap());
     }
     // The last connections get a 503; an accepted one would receive nothing.
     let mut message = String::new();
-    let last = open.last_mut().unwrap();
+    let last = connections.last_mut().unwrap();
     tokio::time::timeout(Duration::from_secs(20), last.read_to_string(&mut message)).await.unwrap().unwrap();
     assert!(message.starts_with("HTTP/1.1 503") && message.contains("Retry-After"), "{message}");
     assert_eq!(send(&node.api, encode(&row(t + 1000))).await.unwrap().0, 204);
-    drop(open);
+    drop(connections);
     let poll = || async { Api::new(&node.api.url).instant("count_over_time(up[5m])", t + 2000).await.ok() };
     let result = until("a new client to be served", Duration::from_secs(30), poll).await;
     assert_eq!(result[0]["value"][1], "2");
@@ -230,9 +230,9 @@ async fn a_node_survives_more_connections_than_its_file_limit_allows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_data_directory_can_be_moved_with_its_bucket_and_the_bucket_out_of_it() {
+async fn the_data_directory_and_the_bucket_can_be_moved() {
     let dir = tempfile::tempdir().unwrap();
-    let (old, new, apart) = (dir.path().join("old"), dir.path().join("new"), dir.path().join("apart"));
+    let (old, new, external_bucket) = (dir.path().join("old"), dir.path().join("new"), dir.path().join("apart"));
     std::fs::create_dir(&old).unwrap();
     let (node, t) = busy_node(&Setup::new(&old)).await;
     node.api.flush().await;
@@ -246,10 +246,10 @@ async fn a_data_directory_can_be_moved_with_its_bucket_and_the_bucket_out_of_it(
     assert_eq!(count(&node).await, before);
     assert!(node.program.log().contains("the bucket has moved"));
     node.stop().await;
-    std::fs::rename(new.join("data/bucket"), &apart).unwrap();
-    let named = Setup::new(&new).flag("bucket", &format!("file://{}", apart.display()));
+    std::fs::rename(new.join("data/bucket"), &external_bucket).unwrap();
+    let setup = Setup::new(&new).flag("bucket", &format!("file://{}", external_bucket.display()));
     for _ in 0..2 {
-        let node = named.start().await;
+        let node = setup.start().await;
         assert_eq!(count(&node).await, before);
         node.api.flush().await;
         node.stop().await;
@@ -269,7 +269,7 @@ async fn a_copy_of_the_bucket_is_rejected_if_it_is_outdated_or_the_cluster_uses_
         assert!(metrolith(&["cluster", "flush", "--url", &api.url]).status.success());
         cluster.kill9(0);
         cluster.set(0, "bucket", copy.to_str().unwrap());
-        let message = cluster.setup(0).fails().await;
+        let message = cluster.setup(0).start_expecting_failure().await;
         assert!(message.contains(expected), "{message}");
         cluster.set(0, "bucket", original.to_str().unwrap());
         cluster.restart(0).await;
@@ -279,7 +279,7 @@ async fn a_copy_of_the_bucket_is_rejected_if_it_is_outdated_or_the_cluster_uses_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sighup_does_not_end_a_starting_node() {
+async fn sighup_does_not_terminate_a_starting_node() {
     let dir = tempfile::tempdir().unwrap();
     let mut program = Setup::new(dir.path()).flag("join", &format!("127.0.0.1:{}", free_port())).run();
     let is_joining = async || program.log().contains("join").then_some(());

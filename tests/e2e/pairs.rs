@@ -50,7 +50,7 @@ async fn samples_of_one_replica_are_stored_without_its_label() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_standby_uses_no_rate_and_a_cluster_over_the_limit_loses_only_its_own_samples() {
+async fn standby_writes_are_not_rate_limited_and_only_excess_ha_clusters_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).flag("limits-accept-ha-samples", "true").flag("limits-ha-max-clusters", "1");
     let node = setup.flag("limits-ingestion-rate", "0.001").flag("limits-ingestion-burst-size", "2").start().await;

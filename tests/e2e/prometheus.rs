@@ -53,7 +53,7 @@ async fn compare_scrapes(version: u32) {
     .await;
     scraper.program.terminate(Duration::from_secs(60)).await;
     let Some(reference) = prometheus::start(dir.path(), &[], None).await else { return };
-    let times = settle(&node.api).await;
+    let times = choose_eval_times(&node.api).await;
     compare_queries(&node.api, &reference.api, &questions::read("scrapes.txt"), &times).await;
     node.stop().await;
 }
@@ -78,25 +78,28 @@ async fn results_match_prometheus_2_42_or_differ_as_declared() {
     node.stop().await;
 }
 
-async fn compare_queries(ours: &Api, theirs: &Api, questions: &[MarkedQuery], times: &EvalTimes) {
+async fn compare_queries(ours: &Api, theirs: &Api, queries: &[MarkedQuery], times: &EvalTimes) {
     let EvalTimes { start, end, step, at } = *times;
-    let mut wrong = Vec::new();
-    for MarkedQuery { query, mark } in questions {
-        let responses = (ours.data_at(query, at).await.unwrap(), theirs.data_at(query, at).await.unwrap());
+    let mut failures = Vec::new();
+    for MarkedQuery { query, mark } in queries {
+        let responses = (ours.instant_data(query, at).await.unwrap(), theirs.instant_data(query, at).await.unwrap());
         if let Some(problem) = check_responses(mark, QueryMode::Instant, &responses.0, &responses.1) {
-            wrong.push(format!("{query}\n    at {at}: {problem}"));
+            failures.push(format!("{query}\n    at {at}: {problem}"));
         }
         let responses = (
-            ours.data_over(query, start, end, step).await.unwrap(),
-            theirs.data_over(query, start, end, step).await.unwrap(),
+            ours.range_data(query, start, end, step).await.unwrap(),
+            theirs.range_data(query, start, end, step).await.unwrap(),
         );
         if let Some(problem) = check_responses(mark, QueryMode::Range, &responses.0, &responses.1) {
-            wrong.push(format!("{query}\n    from {start} to {end}: {problem}"));
+            failures.push(format!("{query}\n    from {start} to {end}: {problem}"));
         }
     }
-    assert!(wrong.is_empty(), "{} results are not as declared:\n{}", wrong.len(), wrong.join("\n"));
-    let differ = questions.iter().filter(|q| matches!(q.mark, Mark::Differs(..))).count();
-    println!("{} queries, each at an instant and over a range, behave as declared; {differ} differ", questions.len());
+    assert!(failures.is_empty(), "{} results are not as declared:\n{}", failures.len(), failures.join("\n"));
+    let declared_differences = queries.iter().filter(|q| matches!(q.mark, Mark::Differs(..))).count();
+    println!(
+        "{} queries, each at an instant and over a range, behave as declared; {declared_differences} differ",
+        queries.len()
+    );
 }
 
 /// Returns evaluation times up to which Metrolith has every scrape. Prometheus writes `up` last in each scrape and
@@ -104,7 +107,7 @@ async fn compare_queries(ours: &Api, theirs: &Api, questions: &[MarkedQuery], ti
 ///
 /// Debian's Prometheus includes the left edge of a range and current versions do not. So the times are never a whole
 /// number of seconds away from a scrape.
-async fn settle(api: &Api) -> EvalTimes {
+async fn choose_eval_times(api: &Api) -> EvalTimes {
     let found = api.instant("timestamp(up)", now_ms()).await.unwrap();
     let newest: Vec<i64> = found
         .as_array()
@@ -113,8 +116,9 @@ async fn settle(api: &Api) -> EvalTimes {
         .map(|row| (row["value"][1].as_str().unwrap().parse::<f64>().unwrap() * 1000.0).round() as i64)
         .collect();
     let last = *newest.iter().min().unwrap();
-    let off_beat = |t: &i64| newest.iter().all(|n| (t - n).rem_euclid(1000) > 20 && (n - t).rem_euclid(1000) > 20);
-    let end = (last - 1000..last).rev().find(off_beat).unwrap();
+    let is_between_scrapes =
+        |t: &i64| newest.iter().all(|n| (t - n).rem_euclid(1000) > 20 && (n - t).rem_euclid(1000) > 20);
+    let end = (last - 1000..last).rev().find(is_between_scrapes).unwrap();
     EvalTimes { start: end - 6000, end, step: 1000, at: end }
 }
 
@@ -134,12 +138,13 @@ fn the_queries_cover_the_language() {
     let questions = questions::read("synthetic.txt");
     assert!(questions.len() >= 300, "{} queries", questions.len());
     let text = questions.iter().map(|q| format!(" {} ", q.query)).collect::<String>();
-    let called = |name: &&str| !text.contains(&format!("{name}("));
-    assert_eq!(FUNCTIONS.split_whitespace().filter(called).collect::<Vec<_>>(), [""; 0], "functions");
-    let grouped = |name: &&str| !["by", "without"].iter().all(|how| text.contains(&format!("{name} {how} (")));
-    assert_eq!(AGGREGATIONS.split_whitespace().filter(grouped).collect::<Vec<_>>(), [""; 0], "by and without");
-    let used = |name: &&str| !text.contains(&format!(" {name} "));
-    assert_eq!(OPERATORS.split_whitespace().filter(used).collect::<Vec<_>>(), [""; 0], "operators");
+    let is_never_called = |name: &&str| !text.contains(&format!("{name}("));
+    assert_eq!(FUNCTIONS.split_whitespace().filter(is_never_called).collect::<Vec<_>>(), [""; 0], "functions");
+    let lacks_grouping =
+        |name: &&str| !["by", "without"].iter().all(|modifier| text.contains(&format!("{name} {modifier} (")));
+    assert_eq!(AGGREGATIONS.split_whitespace().filter(lacks_grouping).collect::<Vec<_>>(), [""; 0], "by and without");
+    let is_unused = |name: &&str| !text.contains(&format!(" {name} "));
+    assert_eq!(OPERATORS.split_whitespace().filter(is_unused).collect::<Vec<_>>(), [""; 0], "operators");
 }
 
 #[test]
@@ -152,5 +157,9 @@ fn every_difference_has_documentation_and_a_query() {
             _ => None,
         })
         .collect();
-    assert_eq!(names, questions::explained(), "names in the query files, headings of docs/prometheus.md");
+    assert_eq!(
+        names,
+        questions::documented_differences(),
+        "the differences in the query files must match the headings of docs/prometheus.md"
+    );
 }

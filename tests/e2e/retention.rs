@@ -1,4 +1,4 @@
-//! Samples leave the table when they are older than their tenant's retention, which takes effect with a reload.
+//! Samples older than their tenant's retention are deleted from the table; a reload applies a new retention.
 
 use std::path::Path;
 
@@ -54,9 +54,9 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
     assert!(config.contains("  timeout: 1m # ") && node.program.log().contains("settings=query.timeout"), "{config}");
     assert!(config.contains("overrides:\n  year:\n    retention: 1y\n"), "{config}");
     api.compact().await;
-    let left = count(api, "month").await;
+    let remaining = count(api, "month").await;
     // Thirty daily samples remain, plus those that share a four-week block with the oldest of them.
-    assert!((30..=57).contains(&left), "{left}");
+    assert!((30..=57).contains(&remaining), "{remaining}");
     assert_eq!(count(api, "year").await, 200);
     let (status, message) = write(api, "month", &[now - 31 * DAY]).await;
     assert!(status == 400 && message.contains("is older than 30d (limits.retention)"), "{status} {message}");

@@ -49,10 +49,10 @@ impl MockAlertmanager {
     async fn start() -> (Self, String) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (this, address) = (Self::default(), listener.local_addr().unwrap());
-        let take = |State(this): State<Self>, axum::Json(alerts): axum::Json<Vec<Value>>| async move {
+        let record_alerts = |State(this): State<Self>, axum::Json(alerts): axum::Json<Vec<Value>>| async move {
             this.0.lock().extend(alerts);
         };
-        let router = Router::new().route("/api/v2/alerts", post(take)).with_state(this.clone());
+        let router = Router::new().route("/api/v2/alerts", post(record_alerts)).with_state(this.clone());
         tokio::spawn(async move { axum::serve(listener, router).await });
         (this, address.to_string())
     }
@@ -62,11 +62,11 @@ impl MockAlertmanager {
         let mut received: BTreeMap<String, Vec<(String, bool)>> = BTreeMap::new();
         for alert in self.0.lock().iter() {
             let text = |value: &Value| value.as_str().unwrap().to_owned();
-            let ended = text(&alert["endsAt"]).parse::<jiff::Timestamp>().unwrap().as_millisecond() <= now_ms();
-            let one = (text(&alert["startsAt"]), ended);
-            let all = received.entry(text(&alert["labels"]["alertname"])).or_default();
-            if !all.contains(&one) {
-                all.push(one);
+            let is_resolved = text(&alert["endsAt"]).parse::<jiff::Timestamp>().unwrap().as_millisecond() <= now_ms();
+            let state = (text(&alert["startsAt"]), is_resolved);
+            let states = received.entry(text(&alert["labels"]["alertname"])).or_default();
+            if !states.contains(&state) {
+                states.push(state);
             }
         }
         received
@@ -74,9 +74,9 @@ impl MockAlertmanager {
 }
 
 /// Sends one sample per second to the first node that accepts it.
-fn beat(apis: Vec<Api>, end: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
+fn spawn_writer(apis: Vec<Api>, should_stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
     tokio::spawn(async move {
-        while !end.load(Ordering::SeqCst) {
+        while !should_stop.load(Ordering::SeqCst) {
             let body = encode(&[(vec![("__name__", "beat".to_owned())], vec![(now_ms(), 1.0)])]);
             for api in &apis {
                 if matches!(send(api, body.clone()).await, Ok((200..300, _))) {
@@ -90,18 +90,18 @@ fn beat(apis: Vec<Api>, end: Arc<AtomicBool>) -> tokio::task::JoinHandle<()> {
 
 /// Returns the errors in a recorded series: each slot must have one sample, whose value is `factor` times its time.
 fn slot_errors(name: &str, factor: f64, points: &[(i64, f64)]) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut errors = Vec::new();
     for pair in points.windows(2) {
         if pair[1].0 - pair[0].0 != INTERVAL_MS {
-            wrong.push(format!("{name}: {} is followed by {}", pair[0].0, pair[1].0));
+            errors.push(format!("{name}: {} is followed by {}", pair[0].0, pair[1].0));
         }
     }
     for (t, value) in points {
         if (value - factor * *t as f64 / 1000.0).abs() > 0.01 {
-            wrong.push(format!("{name}: {value} at {t}"));
+            errors.push(format!("{name}: {value} at {t}"));
         }
     }
-    wrong
+    errors
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn slot_errors_finds_missing_extra_and_wrong_samples() {
     assert_eq!(slot_errors("a", 1.0, &[point(1), (2 * INTERVAL_MS, 2.0)]).len(), 1, "another evaluation's value");
 }
 
-async fn recorded(api: &Api, name: &str, seconds: u64) -> Vec<(i64, f64)> {
+async fn recorded_samples(api: &Api, name: &str, seconds: u64) -> Vec<(i64, f64)> {
     let response = api.instant(&format!("{{__name__=\"{name}\"}}[{seconds}s]"), now_ms()).await.unwrap();
     let points = response[0]["values"].as_array().cloned().unwrap_or_default();
     let point = |point: &Value| {
@@ -122,17 +122,17 @@ async fn recorded(api: &Api, name: &str, seconds: u64) -> Vec<(i64, f64)> {
     points.iter().map(point).collect()
 }
 
-/// Waits until all groups are at their newest slots.
-async fn caught_up(api: &Api) {
+/// Waits until every group has been evaluated within the last two intervals.
+async fn wait_until_caught_up(api: &Api) {
     until("rules to be evaluated", Duration::from_secs(60), || async {
         let (_, text) = api.get("/api/v1/rules").await.ok()?;
         let response: Value = serde_json::from_str(&text).ok()?;
         let groups = response["data"]["groups"].as_array()?;
-        let is_new = |group: &Value| {
+        let is_recent = |group: &Value| {
             let last = group["lastEvaluation"].as_str()?.parse::<jiff::Timestamp>().ok()?;
             (now_ms() - last.as_millisecond() < 2 * INTERVAL_MS).then_some(())
         };
-        (groups.len() == GROUPS && groups.iter().all(|group| is_new(group).is_some())).then_some(())
+        (groups.len() == GROUPS && groups.iter().all(|group| is_recent(group).is_some())).then_some(())
     })
     .await;
 }
@@ -147,9 +147,9 @@ async fn every_slot_is_evaluated_once_while_nodes_die() {
     std::fs::write(&config, format!("rule_files: ['{}']\n{targets}", dir.path().join("rules.yml").display())).unwrap();
     let flags = [("shards", "2"), ("config", config.to_str().unwrap())];
     let mut cluster = Cluster::start(dir.path(), 3, &flags).await;
-    let (apis, end) = (cluster.apis(), Arc::new(AtomicBool::new(false)));
-    let beats = beat(apis.clone(), Arc::clone(&end));
-    caught_up(&apis[0]).await;
+    let (apis, should_stop) = (cluster.apis(), Arc::new(AtomicBool::new(false)));
+    let writer = spawn_writer(apis.clone(), Arc::clone(&should_stop));
+    wait_until_caught_up(&apis[0]).await;
 
     let seconds = std::env::var("METROLITH_RULES_SECONDS").map_or(SECONDS, |text| text.parse().unwrap());
     let (clock, mut victim) = (SystemClock::new(), 0);
@@ -160,20 +160,20 @@ async fn every_slot_is_evaluated_once_while_nodes_die() {
         tokio::time::sleep(KILL_INTERVAL / 2).await;
         victim = (victim + 1) % 3;
     }
-    caught_up(&apis[0]).await;
-    end.store(true, Ordering::SeqCst);
-    beats.await.unwrap();
+    wait_until_caught_up(&apis[0]).await;
+    should_stop.store(true, Ordering::SeqCst);
+    writer.await.unwrap();
 
-    let (mut wrong, seconds) = (Vec::new(), clock.monotonic().as_secs());
+    let (mut errors, seconds) = (Vec::new(), clock.monotonic().as_secs());
     for n in 0..GROUPS {
         for (name, factor) in [("now", 1.0), ("double", 2.0)] {
             let name = format!("{name}:{n}");
-            let points = recorded(&apis[n % 3], &name, seconds).await;
+            let points = recorded_samples(&apis[n % 3], &name, seconds).await;
             assert!(points.len() as i64 >= seconds as i64 * 1000 / INTERVAL_MS - 2, "{name}: {} samples", points.len());
-            wrong.extend(slot_errors(&name, factor, &points));
+            errors.extend(slot_errors(&name, factor, &points));
         }
     }
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(errors.is_empty(), "{errors:#?}");
     let received = receiver.received();
     assert_eq!(received.len(), GROUPS, "{received:?}");
     for (alert, received) in received {
@@ -183,19 +183,19 @@ async fn every_slot_is_evaluated_once_while_nodes_die() {
 }
 
 /// Runs `metrolith rules`; returns its output and exit code.
-fn rules_command(api: &str, command: &str, file: &Path) -> (String, Option<i32>) {
-    let mut run = Command::new(env!("CARGO_BIN_EXE_metrolith"));
-    run.args(["rules", command, "--url", api]);
+fn rules_command(url: &str, command: &str, file: &Path) -> (String, Option<i32>) {
+    let mut process = Command::new(env!("CARGO_BIN_EXE_metrolith"));
+    process.args(["rules", command, "--url", url]);
     if command != "ls" {
-        run.arg(file);
+        process.arg(file);
     }
-    let output = run.output().unwrap();
+    let output = process.output().unwrap();
     let printed = [output.stdout, output.stderr].concat();
     (String::from_utf8(printed).unwrap().trim().to_owned(), output.status.code())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
+async fn alerts_reach_a_real_alertmanager_and_survive_a_restart() {
     let Some(alertmanager) = tool("prometheus-alertmanager") else { return };
     if !Path::new("/usr/share/prometheus/alertmanager/default.tmpl").exists() {
         return missing("the package prometheus-alertmanager, whose templates are in /usr/share,");
@@ -203,10 +203,10 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let address = format!("127.0.0.1:{}", crate::support::free_port());
     std::fs::write(dir.path().join("am.yml"), "route: {receiver: none}\nreceivers: [{name: none}]\n").unwrap();
-    let mut run = Command::new(alertmanager);
-    run.args(["--cluster.listen-address=", "--config.file=am.yml", "--storage.path=am"]);
-    run.arg(format!("--web.listen-address={address}")).current_dir(dir.path());
-    let mut program = Program::start("alertmanager", dir.path(), run);
+    let mut command = Command::new(alertmanager);
+    command.args(["--cluster.listen-address=", "--config.file=am.yml", "--storage.path=am"]);
+    command.arg(format!("--web.listen-address={address}")).current_dir(dir.path());
+    let mut program = Program::start("alertmanager", dir.path(), command);
     let manager = Api::new(&format!("http://{address}"));
     program.ready(&format!("http://{address}/-/ready"), Duration::from_secs(30)).await;
 
@@ -228,10 +228,13 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
     assert_eq!(rules_command(&url, "ls", &file), ("team/own: 1 rules".to_owned(), Some(0)));
     assert_eq!(rules_command(&url, "diff", &file), (String::new(), Some(0)));
     // If one group is rejected, the valid ones are still applied but none is deleted.
-    let (text, new) =
+    let (text, invalid_rules) =
         (std::fs::read_to_string(&file).unwrap(), "rules: [{record: a, expr: 'sort_by_label(up, \"a\")'}]");
-    std::fs::write(&file, format!("groups: [{{name: bad, {new}}}, {{name: new, rules: [{{record: a, expr: up}}]}}]\n"))
-        .unwrap();
+    std::fs::write(
+        &file,
+        format!("groups: [{{name: bad, {invalid_rules}}}, {{name: new, rules: [{{record: a, expr: up}}]}}]\n"),
+    )
+    .unwrap();
     let (printed, code) = rules_command(&url, "sync", &file);
     assert!(
         printed.starts_with("+ team/new\nteam/bad: ") && printed.contains("is not enabled") && code == Some(1),
@@ -240,32 +243,32 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
     assert_eq!(rules_command(&url, "ls", &file).0, "team/new: 1 rules\nteam/own: 1 rules");
     std::fs::write(&file, text).unwrap();
     assert_eq!(rules_command(&url, "sync", &file), ("- team/new".to_owned(), Some(0)));
-    let shown = || async {
+    let first_alert = || async {
         let (_, text) = manager.get("/api/v2/alerts").await.ok()?;
         let alerts: Value = serde_json::from_str(&text).ok()?;
         alerts[0].is_object().then(|| alerts[0].clone())
     };
-    let received = until("the alert to be sent", Duration::from_secs(30), shown).await;
+    let received = until("the alert to be sent", Duration::from_secs(30), first_alert).await;
     assert_eq!(received["labels"], serde_json::json!({"alertname": "Up", "cluster": "c1", "severity": "page"}));
     assert_eq!(received["annotations"]["summary"], "is 1");
     let link = received["generatorURL"].as_str().unwrap().split_once("/graph").unwrap().1;
     let (status, page) = api.get(&format!("/graph{link}")).await.unwrap();
     assert!(status == 200 && page.contains("vector(1) &gt; 0") && page.contains("1 of 1 series"), "{page}");
 
-    let active = |api: Api| async move {
+    let alert_state = |api: Api| async move {
         let (_, text) = api.get("/api/v1/alerts").await.ok()?;
         let response: Value = serde_json::from_str(&text).ok()?;
         let alert = &response["data"]["alerts"][0];
         alert["activeAt"].as_str().map(|at| (at.to_owned(), alert["state"].as_str().unwrap().to_owned()))
     };
-    let before = active(api.clone()).await.unwrap();
+    let before = alert_state(api.clone()).await.unwrap();
     std::fs::write(&file, format!("groups: [{{name: renamed, interval: 1s, rules: [{alert}]}}]\n")).unwrap();
     let renamed = "+ team/renamed\n- team/own".to_owned();
     assert_eq!(rules_command(&url, "sync", &file), (renamed, Some(0)));
-    assert_eq!(active(api.clone()).await, Some(before.clone()), "a new name changes nothing");
+    assert_eq!(alert_state(api.clone()).await, Some(before.clone()), "a new name changes nothing");
     node.program.kill9();
     node = setup.start().await;
-    let after = until("the alert to be there again", Duration::from_secs(30), || active(api.clone())).await;
+    let after = until("the alert to be there again", Duration::from_secs(30), || alert_state(api.clone())).await;
     assert_eq!((after, before.1.as_str()), (before.clone(), "firing"));
     let started = now_ms();
     until("the rule to be evaluated again", Duration::from_secs(60), || async {
@@ -279,8 +282,8 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
     std::fs::write(&file, "groups: []\n").unwrap();
     assert_eq!(rules_command(&url, "diff", &file), ("- team/renamed".to_owned(), Some(1)));
     assert_eq!(rules_command(&url, "sync", &file), ("- team/renamed".to_owned(), Some(0)));
-    let (status, none) = api.get("/prometheus/config/v1/rules").await.unwrap();
-    assert_eq!((status, none.trim()), (200, "{}"));
+    let (status, body) = api.get("/prometheus/config/v1/rules").await.unwrap();
+    assert_eq!((status, body.trim()), (200, "{}"));
     until("the alert to be resolved with its rule", Duration::from_secs(30), || async {
         let (_, text) = manager.get("/api/v2/alerts").await.ok()?;
         (text.trim() == "[]").then_some(())
@@ -291,37 +294,37 @@ async fn a_real_alertmanager_shows_what_fires_and_a_restart_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alerts_that_a_group_took_over_stay_when_it_is_set_again() {
+async fn alerts_inherited_by_a_group_survive_updates_of_that_group() {
     let dir = tempfile::tempdir().unwrap();
     let node = Setup::new(dir.path()).start().await;
     let group = |interval: &str, note: &str| {
         let rule = format!("{{alert: A, expr: vector(1), annotations: {{note: {note}}}}}");
         format!("{{name: g, interval: {interval}, rules: [{rule}]}}").into_bytes()
     };
-    let set = async |namespace: &str, body: Vec<u8>| {
+    let put_group = async |namespace: &str, body: Vec<u8>| {
         let path = format!("/prometheus/config/v1/rules/{namespace}");
         until("the group to be accepted", Duration::from_secs(30), async || {
             (node.api.post(&path, &[], body.clone()).await.ok()?.0 == 202).then_some(())
         })
         .await;
     };
-    let since = async || {
+    let active_at = async || {
         let (_, text) = node.api.get("/api/v1/alerts").await.ok()?;
         let response: Value = serde_json::from_str(&text).ok()?;
         Some(response["data"]["alerts"][0]["activeAt"].as_str()?.to_owned())
     };
-    set("old", group("1s", "a")).await;
-    let before = until("an alert", Duration::from_secs(30), since).await;
+    put_group("old", group("1s", "a")).await;
+    let before = until("an alert", Duration::from_secs(30), active_at).await;
     // With this interval the group is not evaluated during the test.
     for note in ["a", "a", "b"] {
-        set("new", group("23h", note)).await;
+        put_group("new", group("23h", note)).await;
     }
     let url = format!("{}/prometheus/config/v1/rules/old", node.api.url);
     assert!(
         reqwest::Client::builder().no_proxy().build().unwrap().delete(url).send().await.unwrap().status().is_success()
     );
-    set("new", group("23h", "b")).await;
-    assert_eq!(since().await, Some(before));
+    put_group("new", group("23h", "b")).await;
+    assert_eq!(active_at().await, Some(before));
     node.stop().await;
 }
 
@@ -335,9 +338,9 @@ async fn rule_backfill_is_idempotent() {
     let (begin, gap) = (now - 3 * 1440 * MINUTE, now - 2 * 1440 * MINUTE..now - 1440 * MINUTE);
     let times: Vec<i64> = (begin..now).step_by(MINUTE as usize).collect();
     let samples = |keep: &dyn Fn(i64) -> bool| times.iter().filter(|t| keep(**t)).map(|t| (*t, *t as f64)).collect();
-    let [whole, parted]: [Vec<(i64, f64)>; 2] = [samples(&|_| true), samples(&|t| !gap.contains(&t))];
+    let [complete, with_gap]: [Vec<(i64, f64)>; 2] = [samples(&|_| true), samples(&|t| !gap.contains(&t))];
     let row = |zone: &str, samples| (vec![("__name__", "seen".to_owned()), ("zone", zone.to_owned())], samples);
-    let rows = [row("a", whole), row("b", parted)];
+    let rows = [row("a", complete), row("b", with_gap)];
     assert_eq!(send(&node.api, encode(&rows)).await.unwrap().0, 204);
 
     let file = dir.path().join("team.yml");
@@ -349,10 +352,10 @@ async fn rule_backfill_is_idempotent() {
     })
     .await;
     let start = (begin / 1000).to_string();
-    let backfill = |more: &[&str]| {
-        let mut run = Command::new(env!("CARGO_BIN_EXE_metrolith"));
-        run.args(["rules", "backfill", "--url", &url, "--start", &start]).args(more);
-        let output = run.output().unwrap();
+    let backfill = |args: &[&str]| {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_metrolith"));
+        command.args(["rules", "backfill", "--url", &url, "--start", &start]).args(args);
+        let output = command.output().unwrap();
         (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap(), output.status.code())
     };
     let (printed, _, code) = backfill(&["--group", "other"]);
@@ -401,9 +404,9 @@ async fn a_rule_fails_while_its_results_are_refused() {
     })
     .await;
     assert!(last_error.contains("limit of 1 active series"), "{last_error}");
-    let one = "{record: more, expr: seen}";
+    let record = "{record: more, expr: seen}";
     for (name, rules, limit) in
-        [("g", format!("{one}, {one}"), "rules per rule group"), ("h", one.into(), "rule groups")]
+        [("g", format!("{record}, {record}"), "rules per rule group"), ("h", record.into(), "rule groups")]
     {
         std::fs::write(&file, format!("groups: [{{name: {name}, rules: [{rules}]}}]\n")).unwrap();
         let (printed, code) = rules_command(&node.api.url, "sync", &file);
@@ -414,7 +417,7 @@ async fn a_rule_fails_while_its_results_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rules_of_files_read_several_tenants() {
+async fn only_groups_from_rule_files_may_read_several_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let (file, data) = (dir.path().join("all.yml"), dir.path().join("node"));
     let rules = "{record: seen, expr: sum by (__tenant_id__) (seen)}, {record: b, expr: 'seen{__tenant_id__=~\"b|c\"}'}, \
@@ -436,14 +439,14 @@ async fn rules_of_files_read_several_tenants() {
         (found.as_array()?.len() == 4).then_some(found)
     })
     .await;
-    let shown = |one: &Value| format!("{} {}", one["metric"], one["value"][1].as_str().unwrap());
+    let format_row = |item: &Value| format!("{} {}", item["metric"], item["value"][1].as_str().unwrap());
     let expected = [
         r#"{"__name__":"b","__tenant_id__":"b","host":"x"} 2"#,
         r#"{"__name__":"b","__tenant_id__":"b","host":"y"} 2"#,
         r#"{"__name__":"seen","__tenant_id__":"a"} 2"#,
         r#"{"__name__":"seen","__tenant_id__":"b"} 4"#,
     ];
-    assert_eq!(found.as_array().unwrap().iter().map(shown).collect::<Vec<_>>(), expected);
+    assert_eq!(found.as_array().unwrap().iter().map(format_row).collect::<Vec<_>>(), expected);
     until("an alert of each tenant", Duration::from_secs(30), || async {
         let received = received.0.lock();
         let has = |tenant: &str| received.iter().any(|alert| alert["labels"]["__tenant_id__"] == tenant);
@@ -484,9 +487,9 @@ async fn an_alert_resolves_if_its_rule_was_removed_while_the_node_was_stopped() 
     rules(&["Stays"]);
     let node = setup.start().await;
     until("the alert to be resolved", Duration::from_secs(30), || async {
-        receiver.received()["Gone"].iter().any(|(_, ended)| *ended).then_some(())
+        receiver.received()["Gone"].iter().any(|(_, is_resolved)| *is_resolved).then_some(())
     })
     .await;
-    assert!(receiver.received()["Stays"].iter().all(|(_, ended)| !ended), "{:?}", receiver.received());
+    assert!(receiver.received()["Stays"].iter().all(|(_, is_resolved)| !is_resolved), "{:?}", receiver.received());
     node.stop().await;
 }

@@ -38,7 +38,7 @@ async fn write_history(api: &Api, first_hour: i64) {
 }
 
 /// Returns the hourly average by PromQL, over all samples of all series in the hour that ends at each step.
-async fn by_promql(api: &Api, first_hour: i64) -> BTreeMap<String, f64> {
+async fn hourly_averages(api: &Api, first_hour: i64) -> BTreeMap<String, f64> {
     let query = format!("sum(sum_over_time({METRIC}[1h])) / sum(count_over_time({METRIC}[1h]))");
     let found = api.range(&query, first_hour + HOUR, first_hour + 3 * HOUR, HOUR).await.unwrap();
     let values = found[0]["values"].as_array().unwrap_or_else(|| panic!("no result: {found}"));
@@ -56,29 +56,29 @@ fn assert_equal(reader: &str, found: &Value, expected: &BTreeMap<String, f64>) {
     }
 }
 
-async fn readers_agree(setup: Setup, table: &str, env: &[(&str, &str)]) {
+async fn assert_readers_agree(setup: Setup, table: &str, env: &[(&str, &str)]) {
     let Some(python) = python::find() else { return };
     let first_hour = (now_ms() / HOUR - 4) * HOUR;
     let node = setup.start().await;
     write_history(&node.api, first_hour).await;
-    let before = by_promql(&node.api, first_hour).await;
+    let before = hourly_averages(&node.api, first_hour).await;
     assert_eq!(before.len(), 3, "{before:?}");
     node.api.flush().await;
-    let seen = python::run(&python, "sql/hourly.py", &[table, METRIC], env);
-    assert_equal("DuckDB", &seen["duckdb"], &before);
-    assert_equal("deltalake", &seen["deltalake"], &before);
-    let after = by_promql(&node.api, first_hour).await;
+    let results = python::run(&python, "sql/hourly.py", &[table, METRIC], env);
+    assert_equal("DuckDB", &results["duckdb"], &before);
+    assert_equal("deltalake", &results["deltalake"], &before);
+    let after = hourly_averages(&node.api, first_hour).await;
     assert_eq!(after, before, "PromQL over blocks and over heads");
-    assert!(node.api.compact().await > 1, "several windows of several shards are one day, or two");
-    let seen = python::run(&python, "sql/hourly.py", &[table, METRIC], env);
-    assert_equal("DuckDB, compacted,", &seen["duckdb"], &before);
-    assert_equal("deltalake, compacted,", &seen["deltalake"], &before);
-    assert_eq!(by_promql(&node.api, first_hour).await, before, "PromQL over compacted blocks");
+    assert!(node.api.compact().await > 1, "compaction must merge the blocks of several windows and shards");
+    let results = python::run(&python, "sql/hourly.py", &[table, METRIC], env);
+    assert_equal("DuckDB, compacted,", &results["duckdb"], &before);
+    assert_equal("deltalake, compacted,", &results["deltalake"], &before);
+    assert_eq!(hourly_averages(&node.api, first_hour).await, before, "PromQL over compacted blocks");
     assert_eq!(node.api.compact().await, 0, "nothing is left to compact");
     // A restarted process reads the same result from the bucket alone.
     node.stop().await;
     let node = setup.start().await;
-    assert_eq!(by_promql(&node.api, first_hour).await, before, "PromQL after a restart");
+    assert_eq!(hourly_averages(&node.api, first_hour).await, before, "PromQL after a restart");
     node.stop().await;
 }
 
@@ -87,7 +87,7 @@ async fn duckdb_and_deltalake_read_a_directory_as_promql_does() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "6h");
     let table = dir.path().join("data/bucket/tables/anonymous");
-    readers_agree(setup, table.to_str().unwrap(), &[]).await;
+    assert_readers_agree(setup, table.to_str().unwrap(), &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,14 +101,14 @@ async fn duckdb_and_deltalake_read_an_s3_bucket_as_promql_does() {
         setup = setup.env(name, value);
     }
     let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    readers_agree(setup, &format!("{bucket}/tables/anonymous"), &env).await;
+    assert_readers_agree(setup, &format!("{bucket}/tables/anonymous"), &env).await;
 }
 
-/// Number of samples in a table, about which all readers agree.
-fn samples(python: &PathBuf, table: &Path) -> u64 {
-    let seen = python::run(python, "sql/readers.py", &[table.to_str().unwrap()], &[]);
-    let found: BTreeMap<String, u64> = serde_json::from_value(seen.clone()).unwrap();
-    assert!(found.len() == 3 && found.values().all(|n| *n == found["duckdb"]), "{seen}");
+/// Returns the number of samples in a table, asserting that all external readers agree on it.
+fn count_by_readers(python: &PathBuf, table: &Path) -> u64 {
+    let output = python::run(python, "sql/readers.py", &[table.to_str().unwrap()], &[]);
+    let found: BTreeMap<String, u64> = serde_json::from_value(output.clone()).unwrap();
+    assert!(found.len() == 3 && found.values().all(|n| *n == found["duckdb"]), "{output}");
     found["duckdb"]
 }
 
@@ -116,10 +116,10 @@ fn samples(python: &PathBuf, table: &Path) -> u64 {
 fn assert_others_cannot_write(python: &PathBuf, table: &Path) {
     // Give `vacuum` a file to remove.
     std::fs::write(table.join("stray.parquet"), b"x").unwrap();
-    let tried = python::run(python, "sql/writers.py", &[table.to_str().unwrap()], &[]);
-    let tried: BTreeMap<String, Option<String>> = serde_json::from_value(tried).unwrap();
-    assert_eq!(tried.len(), 9);
-    for (operation, refusal) in tried {
+    let attempts = python::run(python, "sql/writers.py", &[table.to_str().unwrap()], &[]);
+    let attempts: BTreeMap<String, Option<String>> = serde_json::from_value(attempts).unwrap();
+    assert_eq!(attempts.len(), 9);
+    for (operation, refusal) in attempts {
         let refusal = refusal.unwrap_or_else(|| panic!("{operation} was not refused"));
         assert!(refusal.contains("metrolith"), "{operation}: {refusal}");
     }
@@ -133,16 +133,16 @@ async fn other_tools_can_read_a_table_but_not_write_it() {
     let node = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "6h").start().await;
     let first_hour = (now_ms() / HOUR - 4) * HOUR;
     write_history(&node.api, first_hour).await;
-    let before = by_promql(&node.api, first_hour).await;
+    let before = hourly_averages(&node.api, first_hour).await;
     node.api.flush().await;
     let table = dir.path().join("data/bucket/tables/anonymous");
-    let found = samples(&python, &table);
+    let found = count_by_readers(&python, &table);
     assert_eq!(found, 3 * 12 * 60);
     assert_others_cannot_write(&python, &table);
     assert!(node.api.compact().await > 1);
     assert_others_cannot_write(&python, &table);
-    assert_eq!(samples(&python, &table), found);
-    assert_eq!(by_promql(&node.api, first_hour).await, before);
+    assert_eq!(count_by_readers(&python, &table), found);
+    assert_eq!(hourly_averages(&node.api, first_hour).await, before);
     node.stop().await;
 }
 
@@ -150,7 +150,7 @@ async fn other_tools_can_read_a_table_but_not_write_it() {
 const FIRST_RELEASE: [(&str, &str, u64); 2] = [("anonymous", "anonymous", 720), ("team*", "team%2A", 720)];
 
 /// Copies the bucket written by the first release into the data directory below `dir`.
-fn bucket_of_the_first_release(dir: &Path) -> PathBuf {
+fn copy_first_release_bucket(dir: &Path) -> PathBuf {
     let (from, to) = (root().join("tests/golden/bucket_1"), dir.join("data/bucket"));
     std::fs::create_dir_all(dir.join("data")).unwrap();
     let copied = std::process::Command::new("cp").arg("-r").args([&from, &to]).status().unwrap();
@@ -172,21 +172,24 @@ async fn count_by_promql(api: &Api, tenant: &str) -> u64 {
 async fn tables_of_the_first_release_are_closed_to_other_writers_and_stay_readable() {
     let Some(python) = python::find() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let tables = bucket_of_the_first_release(dir.path()).join("tables");
+    let tables = copy_first_release_bucket(dir.path()).join("tables");
     let anonymous = tables.join("anonymous");
-    assert_eq!(samples(&python, &anonymous), FIRST_RELEASE[0].2);
+    assert_eq!(count_by_readers(&python, &anonymous), FIRST_RELEASE[0].2);
     let node = Setup::new(dir.path()).start().await;
     for (tenant, directory, expected) in FIRST_RELEASE {
         until("the table's new protocol", TIMEOUT, || async {
             let log = tables.join(directory).join("_delta_log");
             let entries = std::fs::read_dir(log).unwrap().map(|entry| std::fs::read(entry.unwrap().path()).unwrap());
-            let rules = br#""writerFeatures":["metrolith"]"#;
-            entries.into_iter().any(|bytes| bytes.windows(rules.len()).any(|text| text == rules)).then_some(())
+            let writer_feature = br#""writerFeatures":["metrolith"]"#;
+            entries
+                .into_iter()
+                .any(|bytes| bytes.windows(writer_feature.len()).any(|text| text == writer_feature))
+                .then_some(())
         })
         .await;
         assert_eq!(count_by_promql(&node.api, tenant).await, expected, "{tenant}");
     }
-    assert_eq!(samples(&python, &anonymous), FIRST_RELEASE[0].2);
+    assert_eq!(count_by_readers(&python, &anonymous), FIRST_RELEASE[0].2);
     assert_others_cannot_write(&python, &anonymous);
     node.stop().await;
 }
@@ -195,26 +198,26 @@ async fn tables_of_the_first_release_are_closed_to_other_writers_and_stay_readab
 async fn foreign_commits_to_a_table_are_reported_and_reverted() {
     let Some(python) = python::find() else { return };
     let dir = tempfile::tempdir().unwrap();
-    let bucket = bucket_of_the_first_release(dir.path());
+    let bucket = copy_first_release_bucket(dir.path());
     let table = bucket.join("tables/anonymous");
     let compacted = python::run(&python, "sql/compact.py", &[table.to_str().unwrap()], &[]);
     assert!(compacted["numFilesRemoved"].as_u64() > Some(1), "{compacted}");
     let setup = Setup::new(dir.path());
-    let log = setup.fails().await;
+    let log = setup.start_expecting_failure().await;
     let url = format!("file://{}", bucket.display());
-    for word in ["table of tenant anonymous", "delta-rs", "metrolith table repair", &url] {
-        assert!(log.contains(word), "{word} is not in\n{log}");
+    for fragment in ["table of tenant anonymous", "delta-rs", "metrolith table repair", &url] {
+        assert!(log.contains(fragment), "{fragment} is not in\n{log}");
     }
-    let repair = |more: &[&str]| {
+    let repair = |args: &[&str]| {
         let program = env!("CARGO_BIN_EXE_metrolith");
-        let out = std::process::Command::new(program).args(["table", "repair", "--bucket", &url]).args(more).output();
+        let out = std::process::Command::new(program).args(["table", "repair", "--bucket", &url]).args(args).output();
         let out = out.unwrap();
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
         String::from_utf8(out.stdout).unwrap()
     };
-    assert!(repair(&[]).contains("take these versions back with --yes"));
-    setup.fails().await;
-    assert!(repair(&["--tenant", "anonymous", "--yes"]).contains("taken back"));
+    assert!(repair(&[]).contains("revert these versions with --yes"));
+    setup.start_expecting_failure().await;
+    assert!(repair(&["--tenant", "anonymous", "--yes"]).contains("reverted;"));
     assert!(repair(&[]).contains("no other tool"));
     let node = setup.start().await;
     assert_eq!(count_by_promql(&node.api, "anonymous").await, FIRST_RELEASE[0].2);
@@ -222,7 +225,7 @@ async fn foreign_commits_to_a_table_are_reported_and_reverted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_conditional_creations_the_test_server_lets_one_win() {
+async fn the_s3_test_server_lets_exactly_one_conditional_put_succeed() {
     use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutOptions, path::Path};
     let dir = tempfile::tempdir().unwrap();
     let s3 = S3::start(&dir.path().join("s3")).await;
@@ -249,7 +252,7 @@ async fn of_many_conditional_creations_the_test_server_lets_one_win() {
 }
 
 /// Runs a look-up over the time around `at`; returns the status and body.
-async fn looked_up(api: &Api, path: &str, at: i64) -> (u16, String) {
+async fn look_up(api: &Api, path: &str, at: i64) -> (u16, String) {
     api.get(&format!("{path}start={}&end={}", (at - 1000) / 1000, at / 1000 + 1)).await.unwrap()
 }
 
@@ -270,8 +273,8 @@ async fn recent_samples_are_readable_after_a_restart_while_the_bucket_is_unavail
     assert_eq!(send(&node.api, sample("fresh", recent)).await.unwrap().0, 204);
     node.api.instant("fresh", recent).await.unwrap();
     until("the node to persist the table's horizon", Duration::from_secs(60), || async {
-        let kept = std::fs::read_to_string(dir.path().join("data/horizons")).ok()?;
-        kept.ends_with(" anonymous\n").then_some(())
+        let horizons = std::fs::read_to_string(dir.path().join("data/horizons")).ok()?;
+        horizons.ends_with(" anonymous\n").then_some(())
     })
     .await;
 
@@ -283,13 +286,13 @@ async fn recent_samples_are_readable_after_a_restart_while_the_bucket_is_unavail
         assert_eq!(found[0]["value"][1], "1");
         let found = node.api.range("fresh", recent, recent + 30_000, 15_000).await.unwrap();
         assert_eq!(found[0]["values"].as_array().unwrap().len(), 3);
-        assert_eq!(looked_up(&node.api, "/api/v1/labels?", recent).await.0, 200);
-        let (status, series) = looked_up(&node.api, "/api/v1/series?match[]={__name__!=''}&", recent).await;
+        assert_eq!(look_up(&node.api, "/api/v1/labels?", recent).await.0, 200);
+        let (status, series) = look_up(&node.api, "/api/v1/series?match[]={__name__!=''}&", recent).await;
         assert!(status == 200 && series.contains("fresh") && !series.contains("flushed"), "{status} {series}");
         // A query that needs the bucket fails rather than returning a partial result.
-        let refused = node.api.data_at("last_over_time({__name__=~'.+'}[1h])", recent).await.unwrap().unwrap_err();
-        assert_eq!(refused.status, 503);
-        assert!(refused.text.contains(&format!("bucket {bucket} cannot be read now: ")), "{}", refused.text);
+        let error = node.api.instant_data("last_over_time({__name__=~'.+'}[1h])", recent).await.unwrap().unwrap_err();
+        assert_eq!(error.status, 503);
+        assert!(error.text.contains(&format!("bucket {bucket} cannot be read now: ")), "{}", error.text);
     }
     s3.set_behaviour(S3Behaviour::Healthy);
     let all = until("the bucket to be read again", Duration::from_secs(60), || async {

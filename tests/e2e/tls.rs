@@ -66,12 +66,12 @@ impl TestCa {
 }
 
 /// Returns a clock fixed at 1 January of `year`.
-fn in_year(year: i32) -> Arc<dyn Clock> {
+fn clock_in_year(year: i32) -> Arc<dyn Clock> {
     Arc::new(ManualClock::at(date_time_ymd(year, 1, 1).unix_timestamp() * 1000))
 }
 
 async fn open(settings: &GrpcTls, year: i32) -> Tls {
-    Tls::open(settings, in_year(year), &mut Registry::default()).await.unwrap().unwrap()
+    Tls::open(settings, clock_in_year(year), &mut Registry::default()).await.unwrap().unwrap()
 }
 
 /// Starts a gRPC server, with or without TLS, and returns its address.
@@ -111,8 +111,8 @@ async fn a_certificate_from_another_ca_is_rejected_on_both_sides() {
     let ours = open(&TestCa::new("ours").issue(&dir.path().join("ours"), SERVER_NAME, 2030), 2025).await;
     let mut settings = TestCa::new("theirs").issue(&dir.path().join("theirs"), SERVER_NAME, 2030);
     let theirs = open(&settings, 2025).await;
-    let refused = call(Some(&ours), &listen(Some(&theirs)).await).await.unwrap_err();
-    assert_eq!(refused, "the certificate is not signed by a CA in ca_file");
+    let error = call(Some(&ours), &listen(Some(&theirs)).await).await.unwrap_err();
+    assert_eq!(error, "the certificate is not signed by a CA in ca_file");
     // Trusting both CAs does not make a node's own certificate trusted.
     let both = dir.path().join("both.pem");
     let authorities =
@@ -132,10 +132,10 @@ async fn an_expired_certificate_is_refused_on_both_sides() {
     // This node's clock is behind, so it considers its certificate valid.
     let behind = open(&short, 2025).await;
     call(Some(&behind), &listen(Some(&long)).await).await.unwrap_err();
-    let refused = call(Some(&long), &listen(Some(&behind)).await).await.unwrap_err();
-    assert_eq!(refused, "the certificate has expired");
-    let refused = Tls::open(&short, in_year(2035), &mut Registry::default()).await.err().unwrap().to_string();
-    assert_eq!(refused, format!("setting grpc_tls.cert_file, {}: the certificate has expired", short.cert_file));
+    let error = call(Some(&long), &listen(Some(&behind)).await).await.unwrap_err();
+    assert_eq!(error, "the certificate has expired");
+    let error = Tls::open(&short, clock_in_year(2035), &mut Registry::default()).await.err().unwrap().to_string();
+    assert_eq!(error, format!("setting grpc_tls.cert_file, {}: the certificate has expired", short.cert_file));
 }
 
 #[tokio::test]
@@ -143,16 +143,16 @@ async fn another_service_of_the_same_ca_is_rejected_on_both_sides() {
     let (dir, ca) = (tempfile::tempdir().unwrap(), TestCa::new("ours"));
     let node = open(&ca.issue(&dir.path().join("node"), SERVER_NAME, 2030), 2025).await;
     let mut settings = ca.issue(&dir.path().join("other"), "127.0.0.1", 2030);
-    let refused = Tls::open(&settings, in_year(2025), &mut Registry::default()).await.err().unwrap().to_string();
-    assert!(refused.contains("grpc_tls.cert_file") && refused.contains(SERVER_NAME), "{refused}");
+    let error = Tls::open(&settings, clock_in_year(2025), &mut Registry::default()).await.err().unwrap().to_string();
+    assert!(error.contains("grpc_tls.cert_file") && error.contains(SERVER_NAME), "{error}");
     settings.server_name = String::new();
     let other = open(&settings, 2025).await;
     // Without `server_name`, clients verify the dialled host and servers accept any client name.
     call(Some(&other), &listen(Some(&other)).await).await.unwrap();
-    let refused = call(Some(&other), &listen(Some(&node)).await).await.unwrap_err();
-    assert!(refused.contains("not valid for name \"127.0.0.1\""), "{refused}");
-    let refused = call(Some(&node), &listen(Some(&other)).await).await.unwrap_err();
-    assert!(refused.contains(&format!("not valid for name {SERVER_NAME:?}")), "{refused}");
+    let error = call(Some(&other), &listen(Some(&node)).await).await.unwrap_err();
+    assert!(error.contains("not valid for name \"127.0.0.1\""), "{error}");
+    let error = call(Some(&node), &listen(Some(&other)).await).await.unwrap_err();
+    assert!(error.contains(&format!("not valid for name {SERVER_NAME:?}")), "{error}");
 }
 
 #[tokio::test]
@@ -197,18 +197,18 @@ async fn certificate_files_are_reloaded_only_if_valid() {
     call(Some(&node), &listen(Some(&with_new)).await).await.unwrap();
 
     let intact = std::fs::read_to_string(&settings.cert_file).unwrap();
-    let strange = KeyPair::generate().unwrap().serialize_pem();
+    let unrelated_key = KeyPair::generate().unwrap().serialize_pem();
     for (setting, file, text) in [
         ("cert_file", &settings.cert_file, &intact[..intact.len() / 2]),
         ("cert_file", &settings.cert_file, ""),
         ("cert_file", &settings.cert_file, &old.pem),
-        ("key_file", &settings.key_file, &strange),
+        ("key_file", &settings.key_file, &unrelated_key),
         ("ca_file", &settings.ca_file, "nothing"),
     ] {
         let before = std::fs::read(file).unwrap();
         std::fs::write(file, text).unwrap();
-        let wrong = node.reload().await.unwrap_err().to_string();
-        assert!(wrong.starts_with(&format!("setting grpc_tls.{setting}, {file}: ")), "{wrong}");
+        let error = node.reload().await.unwrap_err().to_string();
+        assert!(error.starts_with(&format!("setting grpc_tls.{setting}, {file}: ")), "{error}");
         call(Some(&with_new), &address).await.unwrap();
         std::fs::write(file, before).unwrap();
     }

@@ -25,28 +25,27 @@ const ERROR_PREFIX: &str = "invalid parameter \"query\": ";
 /// Describes how a pair of responses violates its mark, if it does.
 pub(crate) fn check_responses(mark: &Mark, mode: QueryMode, ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
     let theirs = &match theirs {
-        Err(refusal) if mode == QueryMode::Range && refusal.kind == "bad_data" => {
-            Err(ErrorResponse { text: format!("{ERROR_PREFIX}{}", refusal.text), ..refusal.clone() })
+        Err(error) if mode == QueryMode::Range && error.kind == "bad_data" => {
+            Err(ErrorResponse { text: format!("{ERROR_PREFIX}{}", error.text), ..error.clone() })
         }
         theirs => theirs.clone(),
     };
     match mark {
         Mark::Exact => difference(ours, theirs, 0.0),
         Mark::Near => difference(ours, theirs, 1e-9),
-        Mark::Ordered => {
-            difference(ours, theirs, 0.0).or_else(|| (mode == QueryMode::Instant).then(|| order(ours, theirs))?)
-        }
+        Mark::Ordered => difference(ours, theirs, 0.0)
+            .or_else(|| (mode == QueryMode::Instant).then(|| order_difference(ours, theirs))?),
         Mark::Error if theirs.is_ok() => Some("Prometheus accepts the query".to_owned()),
         Mark::Error => difference(ours, theirs, 0.0),
-        Mark::OtherWords => other_words(ours, theirs),
+        Mark::DifferentMessage => check_messages_differ(ours, theirs),
         Mark::Differs(name, modes) => {
-            let shows = matches!(
+            let is_expected = matches!(
                 (modes, mode),
                 (QueryModes::Both, _)
                     | (QueryModes::Instant, QueryMode::Instant)
                     | (QueryModes::Range, QueryMode::Range)
             );
-            match (shows, difference(ours, theirs, 1e-9)) {
+            match (is_expected, difference(ours, theirs, 1e-9)) {
                 (true, None) => Some(format!("the results are equal: `{name}` does not occur")),
                 (true, Some(_)) => None,
                 (false, found) => found.map(|found| format!("apart from `{name}`: {found}")),
@@ -55,9 +54,9 @@ pub(crate) fn check_responses(mark: &Mark, mode: QueryMode, ours: &ApiResult, th
     }
 }
 
-fn other_words(ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
+fn check_messages_differ(ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
     let (Err(ours), Err(theirs)) = (ours, theirs) else {
-        return Some(format!("expected two errors: {} and {}", brief(ours), brief(theirs)));
+        return Some(format!("expected two errors: {} and {}", abbreviate(ours), abbreviate(theirs)));
     };
     if (ours.status, &ours.kind) != (theirs.status, &theirs.kind) {
         return Some(format!("Metrolith returns {ours:?}, Prometheus {theirs:?}"));
@@ -70,16 +69,16 @@ fn difference(ours: &ApiResult, theirs: &ApiResult, tolerance: f64) -> Option<St
     let (ours, theirs) = match (ours, theirs) {
         (Ok(ours), Ok(theirs)) => (ours, theirs),
         (Err(ours), Err(theirs)) if ours == theirs => return None,
-        _ => return Some(format!("Metrolith returns {}, Prometheus {}", brief(ours), brief(theirs))),
+        _ => return Some(format!("Metrolith returns {}, Prometheus {}", abbreviate(ours), abbreviate(theirs))),
     };
     if ours["resultType"] != theirs["resultType"] {
         return Some(format!("a {} where Prometheus has a {}", ours["resultType"], theirs["resultType"]));
     }
-    let (ours, theirs) = (flat(&ours["result"]), flat(&theirs["result"]));
+    let (ours, theirs) = (flatten_result(&ours["result"]), flatten_result(&theirs["result"]));
     for (key, expected) in &theirs {
         match ours.get(key) {
             None => return Some(format!("{key:?} is missing, Prometheus returns {expected}")),
-            Some(found) if !same(found, expected, tolerance) => {
+            Some(found) if !values_match(found, expected, tolerance) => {
                 return Some(format!("{key:?} is {found}, Prometheus returns {expected}"));
             }
             Some(_) => {}
@@ -89,7 +88,7 @@ fn difference(ours: &ApiResult, theirs: &ApiResult, tolerance: f64) -> Option<St
     Some(format!("{key:?} is {found}, Prometheus has none"))
 }
 
-fn order(ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
+fn order_difference(ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
     let rows = |response: &ApiResult| -> Vec<Value> {
         let rows = response.as_ref().map(|data| data["result"].as_array().cloned().unwrap_or_default());
         rows.unwrap_or_default().iter().map(|row| row["metric"].clone()).collect()
@@ -98,13 +97,13 @@ fn order(ours: &ApiResult, theirs: &ApiResult) -> Option<String> {
     (ours != theirs).then(|| format!("the order is {ours:?}, Prometheus has {theirs:?}"))
 }
 
-fn same(a: &str, b: &str, tolerance: f64) -> bool {
+fn values_match(a: &str, b: &str, tolerance: f64) -> bool {
     let near = |a: f64, b: f64| (a - b).abs() <= tolerance * a.abs().max(b.abs());
     a == b || (tolerance > 0.0 && a.parse().ok().zip(b.parse().ok()).is_some_and(|(a, b)| near(a, b)))
 }
 
 /// Flattens a result of any type into values by labels and time.
-fn flat(result: &Value) -> BTreeMap<(String, String), String> {
+fn flatten_result(result: &Value) -> BTreeMap<(String, String), String> {
     let mut out = BTreeMap::new();
     let rows = match result {
         // A scalar or a string is one bare point.
@@ -127,13 +126,13 @@ fn flat(result: &Value) -> BTreeMap<(String, String), String> {
     out
 }
 
-fn brief(response: &ApiResult) -> String {
+fn abbreviate(response: &ApiResult) -> String {
     match response {
         Ok(data) => {
             let text = data.to_string();
             text.char_indices().nth(300).map_or(text.clone(), |(at, _)| format!("{}…", &text[..at]))
         }
-        Err(refusal) => format!("{refusal:?}"),
+        Err(error) => format!("{error:?}"),
     }
 }
 
@@ -142,40 +141,40 @@ fn the_comparison_notices_differences() {
     let row = |value: &str| serde_json::json!({"metric": {"a": value.len().to_string()}, "value": [1.5, value]});
     let vector = |rows: &[Value]| Ok(serde_json::json!({"resultType": "vector", "result": rows}));
     let scalar = |value: &str| Ok(serde_json::json!({"resultType": "scalar", "result": [1.5, value]}));
-    let refused = |kind: &str, text: &str| {
+    let error = |kind: &str, text: &str| {
         Err(ErrorResponse {
             status: if kind == "execution" { 422 } else { 400 },
             kind: kind.to_owned(),
             text: text.to_owned(),
         })
     };
-    let fine = |mark: Mark, ours: ApiResult, theirs: ApiResult| {
+    let passes = |mark: Mark, ours: ApiResult, theirs: ApiResult| {
         check_responses(&mark, QueryMode::Instant, &ours, &theirs).is_none()
     };
     let one = |value: &str| vector(&[row(value)]);
-    assert!(fine(Mark::Exact, one("1"), one("1")) && !fine(Mark::Exact, one("1"), one("2")));
-    assert!(fine(Mark::Near, one("NaN"), one("NaN")) && !fine(Mark::Near, one("NaN"), one("1")));
-    assert!(!fine(Mark::Exact, one("0.30000000000000004"), one("0.3")));
-    assert!(!fine(Mark::Near, one("0.31"), one("0.3")));
-    assert!(!fine(Mark::Exact, vector(&[]), one("1")) && !fine(Mark::Exact, one("1"), vector(&[])));
-    assert!(!fine(Mark::Exact, scalar("1"), one("1")) && !fine(Mark::Exact, scalar("1"), scalar("2")));
+    assert!(passes(Mark::Exact, one("1"), one("1")) && !passes(Mark::Exact, one("1"), one("2")));
+    assert!(passes(Mark::Near, one("NaN"), one("NaN")) && !passes(Mark::Near, one("NaN"), one("1")));
+    assert!(!passes(Mark::Exact, one("0.30000000000000004"), one("0.3")));
+    assert!(!passes(Mark::Near, one("0.31"), one("0.3")));
+    assert!(!passes(Mark::Exact, vector(&[]), one("1")) && !passes(Mark::Exact, one("1"), vector(&[])));
+    assert!(!passes(Mark::Exact, scalar("1"), one("1")) && !passes(Mark::Exact, scalar("1"), scalar("2")));
     let (a, b) = (vector(&[row("1"), row("22")]), vector(&[row("22"), row("1")]));
-    assert!(fine(Mark::Exact, a.clone(), b.clone()) && !fine(Mark::Ordered, a, b));
-    assert!(fine(Mark::Error, refused("bad_data", "x"), refused("bad_data", "x")));
-    assert!(!fine(Mark::Error, refused("bad_data", "x"), refused("bad_data", "y")));
-    assert!(!fine(Mark::Error, one("1"), one("1")), "an error is expected");
-    assert!(fine(Mark::OtherWords, refused("bad_data", "x"), refused("bad_data", "y")));
-    assert!(!fine(Mark::OtherWords, refused("bad_data", "x"), refused("bad_data", "x")));
-    assert!(!fine(Mark::OtherWords, refused("bad_data", "x"), refused("execution", "y")));
-    let over_range = |ours: &str| {
-        check_responses(&Mark::Error, QueryMode::Range, &refused("bad_data", ours), &refused("bad_data", "x"))
-    };
+    assert!(passes(Mark::Exact, a.clone(), b.clone()) && !passes(Mark::Ordered, a, b));
+    assert!(passes(Mark::Error, error("bad_data", "x"), error("bad_data", "x")));
+    assert!(!passes(Mark::Error, error("bad_data", "x"), error("bad_data", "y")));
+    assert!(!passes(Mark::Error, one("1"), one("1")), "an error is expected");
+    assert!(passes(Mark::DifferentMessage, error("bad_data", "x"), error("bad_data", "y")));
+    assert!(!passes(Mark::DifferentMessage, error("bad_data", "x"), error("bad_data", "x")));
+    assert!(!passes(Mark::DifferentMessage, error("bad_data", "x"), error("execution", "y")));
+    let over_range =
+        |ours: &str| check_responses(&Mark::Error, QueryMode::Range, &error("bad_data", ours), &error("bad_data", "x"));
     assert!(over_range("invalid parameter \"query\": x").is_none() && over_range("x").is_some());
     let differs = |modes| Mark::Differs("left-open".to_owned(), modes);
     assert!(
-        fine(differs(QueryModes::Both), one("1"), one("2")) && !fine(differs(QueryModes::Both), one("1"), one("1"))
+        passes(differs(QueryModes::Both), one("1"), one("2")) && !passes(differs(QueryModes::Both), one("1"), one("1"))
     );
     assert!(
-        fine(differs(QueryModes::Range), one("1"), one("1")) && !fine(differs(QueryModes::Range), one("1"), one("2"))
+        passes(differs(QueryModes::Range), one("1"), one("1"))
+            && !passes(differs(QueryModes::Range), one("1"), one("2"))
     );
 }

@@ -26,7 +26,7 @@ pub(crate) fn series() -> Vec<Row<'static>> {
     all.counters();
     all.gauges();
     all.interrupted();
-    all.peculiar();
+    all.special_values();
     all.labels();
     all.histograms();
     all.times();
@@ -36,7 +36,7 @@ pub(crate) fn series() -> Vec<Row<'static>> {
 struct SeriesBuilder(Vec<Row<'static>>);
 
 impl SeriesBuilder {
-    /// Adds a series; `value` gives the value of a scrape, counted from 0, if there is one.
+    /// Adds a series; `value` maps a scrape number, from 0, to its value, or to `None` for a missed scrape.
     fn add(&mut self, name: &'static str, labels: &[(&'static str, &str)], value: impl Fn(i64) -> Option<f64>) {
         let points = SCRAPES.enumerate().filter_map(|(k, at)| Some((NOW + at * INTERVAL + PHASE, value(k as i64)?)));
         let points = points.collect();
@@ -54,17 +54,17 @@ impl SeriesBuilder {
         self.add(name, labels, |_| Some(value));
     }
 
-    /// Counters that grow unevenly, two that restart, one that starts near zero, one too large for exact steps.
+    /// Counters that grow unevenly, reset, start near zero, or are too large for exact increments.
     fn counters(&mut self) {
         for (j, job) in ["api", "web"].into_iter().enumerate() {
             for (i, instance) in ["one:80", "two:80"].into_iter().enumerate() {
                 for (c, code) in ["200", "404", "500"].into_iter().enumerate() {
                     let (j, i, c) = (j as i64, i as i64, c as i64);
-                    let restarts =
+                    let last_restart =
                         move |k: i64| if i == 1 { [0, 61, 140].into_iter().rfind(|r| *r <= k) } else { Some(0) };
                     let labels = [("job", job), ("instance", instance), ("code", code)];
                     self.add("req_total", &labels, move |k| {
-                        let since = k - restarts(k)?;
+                        let since = k - last_restart(k)?;
                         Some((1000 * (1 - i) + since * (7 + 3 * j - 2 * c) + (since * since * (c + 1)) % 11) as f64)
                     });
                 }
@@ -106,16 +106,16 @@ impl SeriesBuilder {
     fn interrupted(&mut self) {
         self.add("gap", &[("kind", "none")], |k| Some(k as f64));
         self.add("gap", &[("kind", "hole")], |k| (!(60..115).contains(&k)).then_some(k as f64));
-        let marked = |from: i64, to: i64| {
+        let with_stale_gap = |from: i64, to: i64| {
             move |k: i64| match k {
                 k if k == from => Some(f64::from_bits(STALE)),
                 k if (from..to).contains(&k) => None,
                 k => Some(k as f64),
             }
         };
-        self.add("gap", &[("kind", "marked")], marked(80, 110));
+        self.add("gap", &[("kind", "marked")], with_stale_gap(80, 110));
         self.add("gap", &[("kind", "blinking")], |k| Some(if k % 6 == 3 { f64::from_bits(STALE) } else { k as f64 }));
-        self.add("gap", &[("kind", "ended")], marked(157, 1000));
+        self.add("gap", &[("kind", "ended")], with_stale_gap(157, 1000));
         self.add("gap", &[("kind", "quiet")], |k| (k < 145).then_some(k as f64));
         self.add_points("once", &[], vec![(NOW - 100_123, 42.0)]);
         self.add_points("twice", &[], vec![(NOW - 222_333, 10.0), (NOW - 44_444, 30.0)]);
@@ -124,7 +124,7 @@ impl SeriesBuilder {
     }
 
     /// Extreme and special float values.
-    fn peculiar(&mut self) {
+    fn special_values(&mut self) {
         for (v, value) in [
             ("nan", f64::NAN),
             ("inf", f64::INFINITY),

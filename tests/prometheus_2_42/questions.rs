@@ -19,7 +19,7 @@ pub(crate) enum Mark {
     /// `error`: both servers reject the query with the same message.
     Error,
     /// `other-words`: both reject it with the same status and type, but different messages.
-    OtherWords,
+    DifferentMessage,
     /// The named difference must occur in these query modes; in the other, results are equal within 1e-9.
     Differs(String, QueryModes),
 }
@@ -43,16 +43,16 @@ pub(crate) fn read(file: &str) -> Vec<MarkedQuery> {
     let path = root().join("tests/prometheus_2_42").join(file);
     let text = std::fs::read_to_string(&path).unwrap();
     let lines = text.lines().map(str::trim).enumerate().filter(|(_, l)| !l.is_empty() && !l.starts_with('#'));
-    let questions: Vec<_> = lines
+    let queries: Vec<_> = lines
         .map(|(at, line)| {
             question(line).unwrap_or_else(|| panic!("{file}:{}: expected a mark and a query, got {line:?}", at + 1))
         })
         .collect();
     let mut seen = BTreeSet::new();
-    for question in &questions {
+    for question in &queries {
         assert!(seen.insert(&question.query), "{file} repeats a query: {}", question.query);
     }
-    questions
+    queries
 }
 
 fn question(line: &str) -> Option<MarkedQuery> {
@@ -62,7 +62,7 @@ fn question(line: &str) -> Option<MarkedQuery> {
         "ordered" => Mark::Ordered,
         "near" => Mark::Near,
         "error" => Mark::Error,
-        "other-words" => Mark::OtherWords,
+        "other-words" => Mark::DifferentMessage,
         name => match name.split_once('/') {
             None => Mark::Differs(name.to_owned(), QueryModes::Both),
             Some((name, "instant")) => Mark::Differs(name.to_owned(), QueryModes::Instant),
@@ -74,8 +74,8 @@ fn question(line: &str) -> Option<MarkedQuery> {
 }
 
 /// Names of the differences that `docs/prometheus.md` explains: its headings in backquotes.
-pub(crate) fn explained() -> BTreeSet<String> {
+pub(crate) fn documented_differences() -> BTreeSet<String> {
     let text = std::fs::read_to_string(root().join("docs/prometheus.md")).unwrap();
-    let named = |line: &str| Some(line.strip_prefix("### `")?.split_once('`')?.0.to_owned());
-    text.lines().filter_map(named).collect()
+    let parse_heading = |line: &str| Some(line.strip_prefix("### `")?.split_once('`')?.0.to_owned());
+    text.lines().filter_map(parse_heading).collect()
 }

@@ -26,9 +26,9 @@ pub(crate) fn difference(query: &str, ordered: bool, want: &EvalResult, got: &Ev
             if !same_value(&want.value, &got.value, ordered) {
                 return Some(format!("values:\n  reference {:?}\n  engine    {:?}", want.value, got.value));
             }
-            let notes = |r: &QueryResult, s| r.annotations.render(s, query, 0);
+            let render_annotations = |r: &QueryResult, s| r.annotations.render(s, query, 0);
             [Severity::Warning, Severity::Info].into_iter().find_map(|severity| {
-                let (a, b) = (notes(want, severity), notes(got, severity));
+                let (a, b) = (render_annotations(want, severity), render_annotations(got, severity));
                 (a != b).then(|| format!("annotations:\n  reference {a:?}\n  engine    {b:?}"))
             })
         }
@@ -86,21 +86,21 @@ fn same_float(a: f64, b: f64) -> bool {
     (a.is_nan() && b.is_nan()) || a.to_bits() == b.to_bits()
 }
 
-fn nearly(a: f64, b: f64) -> bool {
+fn nearly_equal(a: f64, b: f64) -> bool {
     (a.is_nan() && b.is_nan()) || a == b || (a - b).abs() <= 1e-12 * (a.abs() + b.abs())
 }
 
 fn same_histogram(a: &Histogram, b: &Histogram) -> bool {
     let (a, b) = (compacted(a.clone()), compacted(b.clone()));
-    let all = |a: &[f64], b: &[f64]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| nearly(*a, *b));
+    let same_counts = |a: &[f64], b: &[f64]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| nearly_equal(*a, *b));
     a.schema == b.schema
         && a.zero_threshold == b.zero_threshold
         && a.custom_values == b.custom_values
-        && nearly(a.count, b.count)
-        && nearly(a.sum, b.sum)
-        && nearly(a.zero_count, b.zero_count)
+        && nearly_equal(a.count, b.count)
+        && nearly_equal(a.sum, b.sum)
+        && nearly_equal(a.zero_count, b.zero_count)
         && a.positive_spans == b.positive_spans
         && a.negative_spans == b.negative_spans
-        && all(&a.positive, &b.positive)
-        && all(&a.negative, &b.negative)
+        && same_counts(&a.positive, &b.positive)
+        && same_counts(&a.negative, &b.negative)
 }

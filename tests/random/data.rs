@@ -33,7 +33,7 @@ pub(crate) struct RandomSeries {
     labels: Vec<(&'static str, &'static str)>,
     cells: Vec<Cell>,
     /// The offset of the samples from the scrape grid, in milliseconds.
-    late: i64,
+    scrape_offset: i64,
     /// Start timestamps as offsets before the samples; 0 means none.
     start_before: Vec<i64>,
     base: Histogram,
@@ -54,13 +54,13 @@ impl RandomData {
             }
             seen.push(labels.clone());
             for (i, cell) in series.cells.iter().enumerate() {
-                let t = i as i64 * SCRAPE + series.late;
+                let t = i as i64 * SCRAPE + series.scrape_offset;
                 let before = series.start_before.get(i).copied().unwrap_or(0);
                 let point = match cell {
                     Cell::Missing => continue,
                     Cell::Float(v) => Point::Float(*v),
                     Cell::Stale => Point::Float(stale_nan()),
-                    Cell::Histogram(n) => Point::Histogram(Arc::new(times(&series.base, f64::from(*n)))),
+                    Cell::Histogram(n) => Point::Histogram(Arc::new(scale_histogram(&series.base, f64::from(*n)))),
                 };
                 source.append(&labels, t, if before == 0 { 0 } else { t - before }, &point).unwrap();
             }
@@ -69,14 +69,14 @@ impl RandomData {
     }
 }
 
-fn times(h: &Histogram, n: f64) -> Histogram {
-    let all = |counts: &[f64]| counts.iter().map(|c| c * n).collect();
+fn scale_histogram(h: &Histogram, factor: f64) -> Histogram {
+    let scale = |counts: &[f64]| counts.iter().map(|c| c * factor).collect();
     Histogram {
-        count: h.count * n,
-        sum: h.sum * n,
-        zero_count: h.zero_count * n,
-        positive: all(&h.positive),
-        negative: all(&h.negative),
+        count: h.count * factor,
+        sum: h.sum * factor,
+        zero_count: h.zero_count * factor,
+        positive: scale(&h.positive),
+        negative: scale(&h.negative),
         ..h.clone()
     }
 }
@@ -101,23 +101,23 @@ fn labels(name: &'static str) -> impl Strategy<Value = Vec<(&'static str, &'stat
     let a = optional("a", &["x", "y", "z", ""]);
     let b = optional("b", &["1", "2", ""]);
     let job = optional("job", &["", "", "j"]);
-    let declared = optional("__type__", &["", "", "", "", "counter", "gauge"]);
-    (a, b, job, declared).prop_map(move |(a, b, job, declared)| vec![("__name__", name), a, b, job, declared])
+    let metric_type = optional("__type__", &["", "", "", "", "counter", "gauge"]);
+    (a, b, job, metric_type).prop_map(move |(a, b, job, metric_type)| vec![("__name__", name), a, b, job, metric_type])
 }
 
 fn float_series(name: &'static str, cells: BoxedStrategy<Vec<Cell>>) -> BoxedStrategy<RandomSeries> {
-    (labels(name), cells, late(), starts())
-        .prop_map(|(labels, cells, late, start_before)| RandomSeries {
+    (labels(name), cells, scrape_offset(), starts())
+        .prop_map(|(labels, cells, scrape_offset, start_before)| RandomSeries {
             labels,
             cells,
-            late,
+            scrape_offset,
             start_before,
             base: Histogram::default(),
         })
         .boxed()
 }
 
-fn late() -> impl Strategy<Value = i64> {
+fn scrape_offset() -> impl Strategy<Value = i64> {
     prop_oneof![4 => Just(0), 1 => Just(1), 1 => Just(7_300)]
 }
 
@@ -198,8 +198,15 @@ fn histograms(name: &'static str) -> impl Strategy<Value = RandomSeries> {
         steps.into_iter().map(cell).collect::<Vec<_>>()
     });
     let cells = prop_oneof![2 => rising, 1 => vec(cell, 1..SAMPLES)];
-    (labels(name), cells, late(), starts(), histogram())
-        .prop_map(|(labels, cells, late, start_before, base)| RandomSeries { labels, cells, late, start_before, base })
+    (labels(name), cells, scrape_offset(), starts(), histogram()).prop_map(
+        |(labels, cells, scrape_offset, start_before, base)| RandomSeries {
+            labels,
+            cells,
+            scrape_offset,
+            start_before,
+            base,
+        },
+    )
 }
 
 fn histogram() -> impl Strategy<Value = Histogram> {
@@ -244,9 +251,9 @@ fn histogram() -> impl Strategy<Value = Histogram> {
             ..Histogram::default()
         }
     });
-    let skewed = prop_oneof![12 => Just(false), 1 => Just(true)];
-    (prop_oneof![3 => exponential, 1 => custom], skewed).prop_map(|(mut h, skewed)| {
-        if skewed {
+    let has_nan = prop_oneof![12 => Just(false), 1 => Just(true)];
+    (prop_oneof![3 => exponential, 1 => custom], has_nan).prop_map(|(mut h, has_nan)| {
+        if has_nan {
             // NaN observations are included in the count but in no bucket.
             h.count += 2.0;
             h.sum = f64::NAN;

@@ -35,7 +35,7 @@ fn vector(depth: u32) -> Text {
         2 => aggregation(inner.clone(), depth),
         2 => function(inner.clone(), depth),
         2 => vector_and_scalar(inner.clone(), depth),
-        3 => vectors(inner.clone()),
+        3 => vector_binary_op(inner.clone()),
         1 => inner.prop_map(|v| format!("-({v})")),
         1 => scalar(depth - 1).prop_map(|s| format!("vector({s})")),
     ]
@@ -68,8 +68,8 @@ fn plain_selector() -> Text {
         .boxed()
 }
 
-/// `offset` and `@`.
-fn shift() -> Text {
+/// Generates optional `offset` and `@` modifiers.
+fn time_modifiers() -> Text {
     let offset = select(&["30s", "-30s", "1m", "7s", "(step() * 2)", "-5m"][..]).prop_map(|o| format!(" offset {o}"));
     let at = select(&["120", "300.5", "start()", "end()", "-100"][..]).prop_map(|t| format!(" @ {t}"));
     prop_oneof![
@@ -83,7 +83,9 @@ fn shift() -> Text {
 
 fn selector() -> Text {
     let smoothed = prop_oneof![12 => Just(""), 1 => Just(" smoothed")];
-    (plain_selector(), smoothed, shift()).prop_map(|(s, smoothed, shift)| format!("{s}{smoothed}{shift}")).boxed()
+    (plain_selector(), smoothed, time_modifiers())
+        .prop_map(|(s, smoothed, time_modifiers)| format!("{s}{smoothed}{time_modifiers}"))
+        .boxed()
 }
 
 fn duration() -> Text {
@@ -95,10 +97,11 @@ fn duration() -> Text {
 }
 
 fn range(depth: u32) -> Text {
-    let stored = (plain_selector(), duration(), shift()).prop_map(|(s, d, shift)| format!("{s}[{d}]{shift}"));
+    let stored = (plain_selector(), duration(), time_modifiers())
+        .prop_map(|(s, d, time_modifiers)| format!("{s}[{d}]{time_modifiers}"));
     let step = prop_oneof![3 => select(&["30s", "15s", "1m", "7s"][..]), 1 => Just("")];
-    let subquery =
-        (vector(depth), duration(), step, shift()).prop_map(|(v, d, step, shift)| format!("({v})[{d}:{step}]{shift}"));
+    let subquery = (vector(depth), duration(), step, time_modifiers())
+        .prop_map(|(v, d, step, time_modifiers)| format!("({v})[{d}:{step}]{time_modifiers}"));
     prop_oneof![4 => stored, 1 => subquery].boxed()
 }
 
@@ -135,9 +138,9 @@ fn range_call(depth: u32) -> Text {
         plain_selector(),
         duration(),
         select(&["anchored", "smoothed"][..]),
-        shift(),
+        time_modifiers(),
     )
-        .prop_map(|(f, s, d, how, shift)| format!("{f}({s}[{d}] {how}{shift})"));
+        .prop_map(|(f, s, d, modifier, time_modifiers)| format!("{f}({s}[{d}] {modifier}{time_modifiers})"));
     let number = scalar(1);
     prop_oneof![
         8 => simple,
@@ -153,9 +156,10 @@ fn range_call(depth: u32) -> Text {
 fn scalar(depth: u32) -> Text {
     let number =
         select(&["1", "0.5", "2", "0", "-1", "3", "0.9", "NaN", "Inf", "1e300", "10"][..]).prop_map(str::to_owned);
-    let of_query = select(&["time()", "pi()", "start()", "end()", "step()", "range()"][..]).prop_map(str::to_owned);
+    let query_constant =
+        select(&["time()", "pi()", "start()", "end()", "step()", "range()"][..]).prop_map(str::to_owned);
     if depth == 0 {
-        return prop_oneof![8 => number, 1 => of_query].boxed();
+        return prop_oneof![8 => number, 1 => query_constant].boxed();
     }
     let inner = scalar(depth - 1);
     let op = select(&["+", "-", "*", "/", "%", "^", "atan2", "== bool", "< bool"][..]);
@@ -186,8 +190,8 @@ fn aggregation(inner: Text, depth: u32) -> Text {
         prop_oneof![4 => select(&["1", "2", "0.5", "3"][..]).prop_map(str::to_owned), 1 => scalar(depth - 1)],
     )
         .prop_map(|(op, param)| (op, Some(param)));
-    let counted = Just(("count_values", Some("\"v\"".to_owned())));
-    (prop_oneof![6 => plain, 3 => ranked, 1 => counted], grouping, inner)
+    let count_values = Just(("count_values", Some("\"v\"".to_owned())));
+    (prop_oneof![6 => plain, 3 => ranked, 1 => count_values], grouping, inner)
         .prop_map(|((op, param), grouping, v)| match param {
             None => format!("{op}{grouping}({v})"),
             Some(param) => format!("{op}{grouping}({param}, {v})"),
@@ -196,7 +200,7 @@ fn aggregation(inner: Text, depth: u32) -> Text {
 }
 
 fn function(inner: Text, depth: u32) -> Text {
-    let one = select(
+    let unary = select(
         &[
             "abs",
             "ceil",
@@ -259,7 +263,7 @@ fn function(inner: Text, depth: u32) -> Text {
     let selector =
         prop_oneof![Just(""), Just(", {version=~\".+\"}"), Just(", {__name__=\"target_info\"}"), Just(", {b=\"1\"}")];
     prop_oneof![
-        6 => (one, inner.clone()).prop_map(|(f, v)| format!("{f}({v})")),
+        6 => (unary, inner.clone()).prop_map(|(f, v)| format!("{f}({v})")),
         1 => (inner.clone(), number.clone()).prop_map(|(v, s)| format!("round({v}, {s})")),
         1 => (inner.clone(), number.clone(), number.clone()).prop_map(|(v, a, b)| format!("clamp({v}, {a}, {b})")),
         1 => (select(&["clamp_min", "clamp_max"][..]), inner.clone(), number.clone()).prop_map(|(f, v, s)| format!("{f}({v}, {s})")),
@@ -268,7 +272,7 @@ fn function(inner: Text, depth: u32) -> Text {
         2 => (number.clone(), histogram.clone()).prop_map(|(q, v)| format!("histogram_quantile({q}, {v})")),
         1 => (number.clone(), histogram.clone()).prop_map(|(q, v)| format!("histogram_quantiles({v}, \"q\", 0.25, {q})")),
         1 => (number.clone(), number, histogram).prop_map(|(a, b, v)| format!("histogram_fraction({a}, {b}, {v})")),
-        1 => selector_text(),
+        1 => simple_call(),
         1 => (self::selector(), selector).prop_map(|(v, s)| format!("info({v}{s})")),
         1 => inner.prop_map(|v| format!("sum_over_time(({v})[1m:15s])")),
     ]
@@ -276,10 +280,11 @@ fn function(inner: Text, depth: u32) -> Text {
 }
 
 /// Generates calls on a bare selector, or without arguments.
-fn selector_text() -> Text {
+fn simple_call() -> Text {
     prop_oneof![
         selector().prop_map(|s| format!("timestamp({s})")),
-        (plain_selector(), shift()).prop_map(|(s, shift)| format!("start_timestamp({s}{shift})")),
+        (plain_selector(), time_modifiers())
+            .prop_map(|(s, time_modifiers)| format!("start_timestamp({s}{time_modifiers})")),
         select(&["hour()", "day_of_week()", "minute()", "month()"][..]).prop_map(str::to_owned),
     ]
     .boxed()
@@ -298,7 +303,7 @@ fn vector_and_scalar(inner: Text, depth: u32) -> Text {
         .boxed()
 }
 
-fn vectors(inner: Text) -> Text {
+fn vector_binary_op(inner: Text) -> Text {
     let matching = prop_oneof![
         2 => Just(String::new()),
         3 => label_list().prop_map(|l| format!(" on ({l})")),

@@ -31,20 +31,20 @@ impl Source {
         self.path.ends_with("/tests.rs") || self.path.contains("/tests/")
     }
 
-    /// Number of lines before the inline tests (all of them where there are none, none in a test file).
+    /// Returns the number of lines before the inline tests: all lines if there are no tests, and 0 for a test file.
     pub(crate) fn lines_before_tests(&self) -> usize {
         if self.is_test_file() {
             return 0;
         }
         let lines: Vec<&str> = self.code.lines().collect();
-        let starts = |at: usize| {
+        let starts_tests = |at: usize| {
             lines[at].trim() == "#[cfg(test)]"
                 && lines[at + 1..].iter().find(|l| !l.trim_start().starts_with("#[")).is_some_and(|l| {
                     let l = l.trim_start();
                     (l.starts_with("mod ") || l.starts_with("pub mod ")) && l.trim_end().ends_with('{')
                 })
         };
-        (0..lines.len()).find(|at| starts(*at)).unwrap_or(lines.len())
+        (0..lines.len()).find(|at| starts_tests(*at)).unwrap_or(lines.len())
     }
 
     /// Modules from the crate's root to this file: `src/raft/log.rs` is `["raft", "log"]`.
@@ -80,7 +80,7 @@ pub(crate) fn code_of(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut at = 0;
     while at < chars.len() {
-        let end = skip(&chars, at);
+        let end = end_of_comment_or_literal(&chars, at);
         if end == at {
             out.push(chars[at]);
             at += 1;
@@ -93,7 +93,7 @@ pub(crate) fn code_of(text: &str) -> String {
 }
 
 /// End of the comment or literal that begins at `at`; `at` itself if none does.
-fn skip(chars: &[char], at: usize) -> usize {
+fn end_of_comment_or_literal(chars: &[char], at: usize) -> usize {
     let next = |ahead: usize| chars.get(at + ahead).copied().unwrap_or('\0');
     let word_before = at > 0 && (chars[at - 1].is_alphanumeric() || chars[at - 1] == '_');
     match chars[at] {
@@ -112,17 +112,17 @@ fn skip(chars: &[char], at: usize) -> usize {
             }
             i
         }
-        '"' => quoted(chars, at, '"'),
-        'r' if !word_before && (next(1) == '"' || next(1) == '#') => raw(chars, at + 1).unwrap_or(at),
-        'b' if !word_before && next(1) == 'r' => raw(chars, at + 2).unwrap_or(at),
-        // A quote is a character if it closes after one (escaped or not), else a lifetime.
-        '\'' if next(1) == '\\' => quoted(chars, at, '\''),
+        '"' => end_of_quoted(chars, at, '"'),
+        'r' if !word_before && (next(1) == '"' || next(1) == '#') => end_of_raw_string(chars, at + 1).unwrap_or(at),
+        'b' if !word_before && next(1) == 'r' => end_of_raw_string(chars, at + 2).unwrap_or(at),
+        // A quote opens a character literal if it closes after one character or an escape; otherwise, a lifetime.
+        '\'' if next(1) == '\\' => end_of_quoted(chars, at, '\''),
         '\'' if next(2) == '\'' => at + 3,
         _ => at,
     }
 }
 
-fn quoted(chars: &[char], at: usize, quote: char) -> usize {
+fn end_of_quoted(chars: &[char], at: usize, quote: char) -> usize {
     let mut i = at + 1;
     while i < chars.len() && chars[i] != quote {
         i += if chars[i] == '\\' { 2 } else { 1 };
@@ -131,7 +131,7 @@ fn quoted(chars: &[char], at: usize, quote: char) -> usize {
 }
 
 /// End of a raw string whose hashes begin at `at`.
-fn raw(chars: &[char], at: usize) -> Option<usize> {
+fn end_of_raw_string(chars: &[char], at: usize) -> Option<usize> {
     let hashes = chars[at..].iter().take_while(|c| **c == '#').count();
     if chars.get(at + hashes) != Some(&'"') {
         return None;

@@ -83,16 +83,16 @@ impl Cluster {
     }
 
     /// Restarts stopped nodes concurrently.
-    pub(crate) async fn restart_all(&mut self, which: &[usize]) {
-        let started = futures::future::join_all(which.iter().map(|n| self.setups[*n].start())).await;
-        for (n, node) in which.iter().zip(started) {
+    pub(crate) async fn restart_all(&mut self, numbers: &[usize]) {
+        let started = futures::future::join_all(numbers.iter().map(|n| self.setups[*n].start())).await;
+        for (n, node) in numbers.iter().zip(started) {
             self.nodes[*n] = Some(node);
         }
     }
 
     /// Assigns new gRPC addresses to all nodes, which must be stopped.
     pub(crate) fn move_all(&mut self) {
-        self.setups = std::mem::take(&mut self.setups).into_iter().map(Setup::moved).collect();
+        self.setups = std::mem::take(&mut self.setups).into_iter().map(Setup::with_new_grpc_port).collect();
         let addresses: Vec<String> = self.setups.iter().map(Setup::grpc).collect();
         let with_join = |setup: Setup| setup.flag("join", &addresses.join(","));
         self.setups = std::mem::take(&mut self.setups).into_iter().map(with_join).collect();
@@ -110,8 +110,8 @@ impl Cluster {
 
     /// Stops all nodes gracefully.
     pub(crate) async fn stop_all(mut self) {
-        let ended = self.nodes.iter_mut().filter_map(Option::take).map(Node::stop);
-        futures::future::join_all(ended).await;
+        let shutdowns = self.nodes.iter_mut().filter_map(Option::take).map(Node::stop);
+        futures::future::join_all(shutdowns).await;
     }
 
     /// Returns the cluster status from the first running node.
@@ -124,7 +124,7 @@ impl Cluster {
     /// Waits until every group's members match its placement, with as many replicas as the running nodes allow.
     pub(crate) async fn wait_until_converged(&self) {
         let reason = std::sync::Mutex::new(String::new());
-        let converged = until_or("the cluster to converge", CONVERGE_TIMEOUT, || async {
+        let converged = try_until("the cluster to converge", CONVERGE_TIMEOUT, || async {
             let status = self.status().await?;
             match unconverged_group(&status, self.running().len()) {
                 None => Some(()),
@@ -140,7 +140,7 @@ impl Cluster {
     }
 }
 
-async fn until_or<F: Future<Output = Option<()>>>(
+async fn try_until<F: Future<Output = Option<()>>>(
     description: &str,
     timeout: Duration,
     poll: impl FnMut() -> F,
@@ -150,20 +150,20 @@ async fn until_or<F: Future<Output = Option<()>>>(
 
 /// Returns a group that has not converged, if any.
 fn unconverged_group(status: &Value, running: usize) -> Option<String> {
-    let wanted = status["replication"].as_u64()?.min(running as u64);
-    let wanted = if wanted % 2 == 0 { wanted - 1 } else { wanted };
+    let min_replicas = status["replication"].as_u64()?.min(running as u64);
+    let min_replicas = if min_replicas % 2 == 0 { min_replicas - 1 } else { min_replicas };
     let groups = status["groups"].as_array()?;
     let nodes = |list: &Value| -> Vec<u64> {
         let mut nodes: Vec<u64> = list.as_array().into_iter().flatten().filter_map(|r| r["node"].as_u64()).collect();
         nodes.sort_unstable();
         nodes
     };
-    let wrong = groups.iter().find(|group| {
+    let unconverged = groups.iter().find(|group| {
         let replicas = nodes(&group["replicas"]);
-        let known = !group["members"].is_null();
-        let settled = nodes(&group["members"]) == replicas && !group["leader"].is_null();
+        let has_members = !group["members"].is_null();
+        let matches_placement = nodes(&group["members"]) == replicas && !group["leader"].is_null();
         // Skip meta: it has a replica on every node and converges with the other groups.
-        group["group"] != "0" && ((replicas.len() as u64) < wanted || (known && !settled))
+        group["group"] != "0" && ((replicas.len() as u64) < min_replicas || (has_members && !matches_placement))
     });
-    wrong.map(ToString::to_string)
+    unconverged.map(ToString::to_string)
 }

@@ -39,12 +39,12 @@ impl Api {
 
     /// Runs an instant query; returns its `result` or the error message.
     pub(crate) async fn instant(&self, query: &str, time_ms: i64) -> Result<Value, String> {
-        Self::result(self.data_at(query, time_ms).await?)
+        Self::result(self.instant_data(query, time_ms).await?)
     }
 
     /// Runs a range query; returns its `result` or the error message.
     pub(crate) async fn range(&self, query: &str, start_ms: i64, end_ms: i64, step_ms: i64) -> Result<Value, String> {
-        Self::result(self.data_over(query, start_ms, end_ms, step_ms).await?)
+        Self::result(self.range_data(query, start_ms, end_ms, step_ms).await?)
     }
 
     fn result(response: Result<Value, ErrorResponse>) -> Result<Value, String> {
@@ -55,12 +55,12 @@ impl Api {
     }
 
     /// Runs an instant query; returns its `data` or the API error. The outer error is a transport failure.
-    pub(crate) async fn data_at(&self, query: &str, time_ms: i64) -> Result<Result<Value, ErrorResponse>, String> {
+    pub(crate) async fn instant_data(&self, query: &str, time_ms: i64) -> Result<Result<Value, ErrorResponse>, String> {
         self.post_query("query", &[("query", query), ("time", &seconds(time_ms))]).await
     }
 
-    /// Like `data_at`, for a range query.
-    pub(crate) async fn data_over(
+    /// Like `instant_data`, for a range query.
+    pub(crate) async fn range_data(
         &self,
         query: &str,
         start_ms: i64,

@@ -35,8 +35,8 @@ pub(crate) fn root() -> &'static Path {
 /// A program from `PATH`, or from `target/tools` where `scripts/tools.sh` puts it.
 pub(crate) fn tool(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let fetched = ["root/usr/bin", "venv/bin", "helm/bin"].map(|dir| root().join("target/tools").join(dir));
-    let found = std::env::split_paths(&path).chain(fetched).map(|dir| dir.join(name)).find(|file| file.is_file());
+    let tool_dirs = ["root/usr/bin", "venv/bin", "helm/bin"].map(|dir| root().join("target/tools").join(dir));
+    let found = std::env::split_paths(&path).chain(tool_dirs).map(|dir| dir.join(name)).find(|file| file.is_file());
     if found.is_none() {
         missing(name);
     }
@@ -56,14 +56,14 @@ const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
 /// Returns a free port that no other test in this process gets. Each process starts at a different offset.
 pub(crate) fn free_port() -> u16 {
-    static TAKEN: AtomicU16 = AtomicU16::new(0);
+    static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
     let first = (std::process::id() * 101 % PORTS.len() as u32) as u16;
-    let free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok();
+    let is_free = |port: &u16| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok();
     let mut ports = std::iter::repeat_with(|| {
-        let next = u32::from(first) + u32::from(TAKEN.fetch_add(1, Ordering::Relaxed));
+        let next = u32::from(first) + u32::from(PORTS_TRIED.fetch_add(1, Ordering::Relaxed));
         PORTS.start + (next % PORTS.len() as u32) as u16
     });
-    ports.by_ref().take(PORTS.len()).find(free).expect("a port of this machine is free")
+    ports.by_ref().take(PORTS.len()).find(is_free).expect("no free port")
 }
 
 /// The wall time in milliseconds.

@@ -18,7 +18,7 @@ pub(crate) struct Setup {
     flags: Vec<String>,
     env: Vec<(String, String)>,
     /// The limit on open files.
-    files: Option<u32>,
+    max_open_files: Option<u32>,
     port: u16,
     grpc_port: u16,
 }
@@ -27,7 +27,14 @@ impl Setup {
     /// Configures a node with its files below `dir` and self-monitoring disabled.
     pub(crate) fn new(dir: &Path) -> Self {
         let flags = ["--self-monitoring-enabled", "false", "--enable-admin-api", "true"].map(str::to_owned).to_vec();
-        Self { dir: dir.to_owned(), flags, env: Vec::new(), files: None, port: free_port(), grpc_port: free_port() }
+        Self {
+            dir: dir.to_owned(),
+            flags,
+            env: Vec::new(),
+            max_open_files: None,
+            port: free_port(),
+            grpc_port: free_port(),
+        }
     }
 
     /// Configures a node that ingests its own metrics every second.
@@ -38,12 +45,12 @@ impl Setup {
 
     /// Sets a flag, replacing any earlier value.
     pub(crate) fn flag(self, name: &str, value: &str) -> Self {
-        let mut this = self.without(name);
+        let mut this = self.without_flag(name);
         this.flags.extend([format!("--{name}"), value.to_owned()]);
         this
     }
 
-    fn without(mut self, name: &str) -> Self {
+    fn without_flag(mut self, name: &str) -> Self {
         if let Some(at) = self.flags.iter().position(|flag| flag.strip_prefix("--") == Some(name)) {
             self.flags.drain(at..at + 2);
         }
@@ -57,8 +64,8 @@ impl Setup {
     }
 
     /// Limits the number of open files.
-    pub(crate) fn with_files(self, files: u32) -> Self {
-        Self { files: Some(files), ..self }
+    pub(crate) fn with_max_open_files(self, max_open_files: u32) -> Self {
+        Self { max_open_files: Some(max_open_files), ..self }
     }
 
     /// Returns the node's gRPC address.
@@ -71,15 +78,15 @@ impl Setup {
     }
 
     /// Assigns a new gRPC port and removes the `join` list.
-    pub(crate) fn moved(mut self) -> Self {
+    pub(crate) fn with_new_grpc_port(mut self) -> Self {
         self.grpc_port = free_port();
-        self.without("join")
+        self.without_flag("join")
     }
 
     /// Starts the node, expects it to exit with code 2, and returns its log.
-    pub(crate) async fn fails(&self) -> String {
+    pub(crate) async fn start_expecting_failure(&self) -> String {
         let mut program = self.run();
-        let status = program.ended(START_TIMEOUT).await;
+        let status = program.wait_for_exit(START_TIMEOUT).await;
         assert_eq!(status.code(), Some(2), "{}", program.tail());
         program.log()
     }
@@ -94,13 +101,13 @@ impl Setup {
     /// Starts the process without waiting for it.
     pub(crate) fn run(&self) -> Program {
         // `METROLITH_BIN` selects another build, for measurements.
-        let built = env!("CARGO_BIN_EXE_metrolith").into();
-        let program = std::env::var_os("METROLITH_BIN").unwrap_or(built);
-        let mut command = match self.files {
+        let default_binary = env!("CARGO_BIN_EXE_metrolith").into();
+        let program = std::env::var_os("METROLITH_BIN").unwrap_or(default_binary);
+        let mut command = match self.max_open_files {
             None => Command::new(program),
-            Some(files) => {
+            Some(max_open_files) => {
                 let mut shell = Command::new("sh");
-                shell.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\"")]).arg(program);
+                shell.args(["-c", &format!("ulimit -n {max_open_files}; exec \"$0\" \"$@\"")]).arg(program);
                 shell
             }
         };
@@ -128,7 +135,7 @@ impl Node {
         let status = self.program.terminate(Duration::from_secs(30)).await;
         assert!(status.success(), "metrolith ended with {status} after SIGTERM:\n{}", self.program.tail());
         let log = self.program.log();
-        let ending = log.rsplit("msg=stopping").next().unwrap_or_default();
-        assert!(!ending.contains("level=error"), "errors during shutdown:\n{ending}");
+        let shutdown_log = log.rsplit("msg=stopping").next().unwrap_or_default();
+        assert!(!shutdown_log.contains("level=error"), "errors during shutdown:\n{shutdown_log}");
     }
 }

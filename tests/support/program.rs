@@ -55,17 +55,17 @@ impl Program {
 
     /// Sends SIGTERM and waits for the process to exit.
     pub(crate) async fn terminate(&mut self, timeout: Duration) -> ExitStatus {
-        let signalled = Command::new("kill").args(["-TERM", &self.pid().to_string()]).status().unwrap();
-        assert!(signalled.success(), "sending SIGTERM to {}", self.name);
-        self.ended(timeout).await
+        let kill_status = Command::new("kill").args(["-TERM", &self.pid().to_string()]).status().unwrap();
+        assert!(kill_status.success(), "sending SIGTERM to {}", self.name);
+        self.wait_for_exit(timeout).await
     }
 
     /// Waits for the process to exit.
-    pub(crate) async fn ended(&mut self, timeout: Duration) -> ExitStatus {
+    pub(crate) async fn wait_for_exit(&mut self, timeout: Duration) -> ExitStatus {
         let description = format!("{} to end", self.name);
         let child = &mut self.child;
-        let ended = std::cell::RefCell::new(child);
-        until(&description, timeout, || async { ended.borrow_mut().try_wait().unwrap() }).await
+        let cell = std::cell::RefCell::new(child);
+        until(&description, timeout, || async { cell.borrow_mut().try_wait().unwrap() }).await
     }
 
     /// Returns all output so far.

@@ -24,7 +24,7 @@ pub(crate) struct RemoteWrite {
     pub version: u32,
 }
 
-/// Newest remote-write protocol the installed Prometheus can send; 2.0 came, stable, with Prometheus 3.
+/// Returns the newest remote write version that the installed Prometheus can send; 2.0 requires Prometheus 3.
 pub(crate) fn newest_remote_write() -> Option<u32> {
     let (major, _) = version()?;
     Some(if major >= 3 { 2 } else { 1 })
@@ -43,11 +43,11 @@ pub(crate) fn version() -> Option<(u32, u32)> {
 /// `remote_write` if there is one. Without targets it scrapes nothing at all. `None` if there is no Prometheus.
 pub(crate) async fn start(dir: &Path, targets: &[String], remote_write: Option<&RemoteWrite>) -> Option<Prometheus> {
     let port = free_port();
-    let own = format!("127.0.0.1:{port}");
+    let address = format!("127.0.0.1:{port}");
     let mut config = String::from("global:\n  scrape_interval: 1s\n  scrape_timeout: 1s\n");
     if !targets.is_empty() {
         config.push_str("scrape_configs:\n");
-        for (job, target) in [("prometheus", &own)].into_iter().chain(targets.iter().map(|t| ("node", t))) {
+        for (job, target) in [("prometheus", &address)].into_iter().chain(targets.iter().map(|t| ("node", t))) {
             config.push_str(&format!("- job_name: {job}\n  static_configs:\n  - targets: ['{target}']\n"));
         }
     }
@@ -63,7 +63,7 @@ pub(crate) async fn start(dir: &Path, targets: &[String], remote_write: Option<&
     start_on(dir, &config, port, &[]).await
 }
 
-/// Starts Prometheus without targets, with data in `dir/prometheus`, to be sent samples of any age by remote write.
+/// Starts Prometheus as a remote write receiver for samples of any age, with data in `dir/prometheus`.
 /// `None` if there is no Prometheus.
 pub(crate) async fn start_receiver(dir: &Path) -> Option<Prometheus> {
     let flags = ["--web.enable-remote-write-receiver", "--storage.tsdb.retention.time=100y"];
@@ -77,18 +77,18 @@ pub(crate) async fn start_with(dir: &Path, config: &str, flags: &[&str]) -> Opti
 }
 
 async fn start_on(dir: &Path, config: &str, port: u16, flags: &[&str]) -> Option<Prometheus> {
-    let (binary, own) = (tool("prometheus")?, format!("127.0.0.1:{port}"));
+    let (binary, address) = (tool("prometheus")?, format!("127.0.0.1:{port}"));
     let file = dir.join("prometheus.yml");
     std::fs::write(&file, config).unwrap();
     let mut command = Command::new(binary);
     command
         .arg(format!("--config.file={}", file.display()))
         .arg(format!("--storage.tsdb.path={}", dir.join("prometheus").display()))
-        .arg(format!("--web.listen-address={own}"))
+        .arg(format!("--web.listen-address={address}"))
         .args(flags);
     let mut program = Program::start("prometheus", dir, command);
-    program.ready(&format!("http://{own}/-/ready"), START_TIMEOUT).await;
-    Some(Prometheus { program, api: Api::new(&format!("http://{own}")) })
+    program.ready(&format!("http://{address}/-/ready"), START_TIMEOUT).await;
+    Some(Prometheus { program, api: Api::new(&format!("http://{address}")) })
 }
 
 /// Starts the node exporter and returns it with its address, or `None` if it is not installed.

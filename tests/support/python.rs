@@ -12,10 +12,10 @@ pub(crate) fn find() -> Option<PathBuf> {
 
 /// Finds a Python interpreter that can import all of `modules`.
 pub(crate) fn find_with(modules: &str) -> Option<PathBuf> {
-    let fetched = root().join("target/tools/venv/bin/python");
-    let found = [fetched, PathBuf::from("python3")].into_iter().find(|python| {
-        let has = Command::new(python).args(["-c", &format!("import {modules}")]).output();
-        has.is_ok_and(|out| out.status.success())
+    let venv_python = root().join("target/tools/venv/bin/python");
+    let found = [venv_python, PathBuf::from("python3")].into_iter().find(|python| {
+        let import_result = Command::new(python).args(["-c", &format!("import {modules}")]).output();
+        import_result.is_ok_and(|out| out.status.success())
     });
     if found.is_none() {
         missing(&format!("Python with {modules}"));

@@ -56,7 +56,7 @@ impl S3 {
         let shared = ServerState { service: builder.build(), keys: Arc::default(), behaviour: Arc::clone(&behaviour) };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let app = Router::new().fallback(answer).with_state(shared);
+        let app = Router::new().fallback(handle_request).with_state(shared);
         tokio::spawn(async move { axum::serve(listener, app).await });
         Self { endpoint, bucket, behaviour }
     }
@@ -78,17 +78,17 @@ impl S3 {
     }
 }
 
-async fn answer(State(shared): State<ServerState>, request: Request) -> Response {
+async fn handle_request(State(shared): State<ServerState>, request: Request) -> Response {
     let behaviour = *shared.behaviour.lock();
     match behaviour {
         S3Behaviour::Healthy => {}
         S3Behaviour::Unavailable => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
         S3Behaviour::Hangs => std::future::pending().await,
     }
-    let writes = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
-    let lock = writes.then(|| Arc::clone(shared.keys.lock().entry(request.uri().path().to_owned()).or_default()));
+    let is_write = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
+    let lock = is_write.then(|| Arc::clone(shared.keys.lock().entry(request.uri().path().to_owned()).or_default()));
     // Hold the lock until the response is ready, to make check and write atomic.
-    let _held = match &lock {
+    let _guard = match &lock {
         Some(lock) => Some(lock.lock().await),
         None => None,
     };

@@ -67,8 +67,8 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Sends one sample at `t` for each of `series` and records the outcome. Returns `false` if the server is
-    /// unreachable.
+    /// Sends one sample at `t` for each of `series` and records the outcome. Returns whether the server responded,
+    /// which includes 429 and 5xx responses.
     pub(crate) async fn write(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
         let rows: Vec<_> = series
             .clone()
@@ -104,7 +104,7 @@ impl Ledger {
     }
 
     /// Records the outcome for the sample of `series` at `t`.
-    pub(crate) fn note(&mut self, series: usize, t: i64, outcome: AckStatus) {
+    pub(crate) fn record(&mut self, series: usize, t: i64, outcome: AckStatus) {
         self.sent.insert((series, t), outcome);
     }
 
@@ -116,7 +116,7 @@ impl Ledger {
                 row["metric"]["series"].as_str().and_then(|s| s.parse().ok()).ok_or("no series label")?;
             let mut last = i64::MIN;
             for point in row["values"].as_array().ok_or("no values")? {
-                let (t, value) = read(point).ok_or_else(|| format!("not a sample: {point}"))?;
+                let (t, value) = parse_point(point).ok_or_else(|| format!("not a sample: {point}"))?;
                 if t <= last {
                     return Err(format!("series {series} has {t} after {last}: twice or out of order"));
                 }
@@ -141,7 +141,7 @@ impl Ledger {
     }
 }
 
-fn read(point: &Value) -> Option<Point> {
+fn parse_point(point: &Value) -> Option<Point> {
     let t = (point[0].as_f64()? * 1000.0).round() as i64;
     Some((t, point[1].as_str()?.parse().ok()?))
 }

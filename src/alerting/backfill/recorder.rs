@@ -98,16 +98,16 @@ mod tests {
     use crate::rules::file::{FileOptions, read_group};
 
     fn matrix(series: &[(&str, &[i64])]) -> QueryValue {
-        let one = |(zone, times): &(&str, &[i64])| RangeSeries {
+        let to_series = |(zone, times): &(&str, &[i64])| RangeSeries {
             labels: Labels::from_pairs([("__name__", "up"), ("zone", *zone)]),
             floats: times.iter().map(|t| (*t, *t as f64)).collect(),
             histograms: Vec::new(),
         };
-        QueryValue::Matrix(series.iter().map(one).collect())
+        QueryValue::Matrix(series.iter().map(to_series).collect())
     }
 
     #[test]
-    fn series_end_where_they_have_no_result() {
+    fn series_are_marked_stale_at_the_first_slot_without_a_result() {
         let text = "name: g\nlimit: 2\nrules: [{record: r, expr: up, labels: {team: x}}]\n";
         let group = read_group(text, FileOptions::default()).unwrap();
         let rules = CompiledRule::compile_group(&group, ParseOptions::default()).unwrap();
@@ -115,13 +115,14 @@ mod tests {
         let steps = |start| StepGrid { start, end: start + 20, step: 10 };
         let mut record = |result: &[(&str, &[i64])], start: i64| {
             let series = recorder.record(matrix(result), steps(start))?;
-            let shown = |(labels, samples): (Labels, RecordedSamples)| {
+            let summarise = |(labels, samples): (Labels, RecordedSamples)| {
                 assert!(labels.get("__name__") == "r" && labels.get("team") == "x");
-                let ends = |sample: &Sample| matches!(sample, Sample::Float(v) if is_stale(*v));
-                let samples: Vec<(i64, bool)> = samples.iter().map(|(t, sample)| (*t, ends(sample))).collect();
+                let is_stale_marker = |sample: &Sample| matches!(sample, Sample::Float(v) if is_stale(*v));
+                let samples: Vec<(i64, bool)> =
+                    samples.iter().map(|(t, sample)| (*t, is_stale_marker(sample))).collect();
                 (labels.get("zone").to_owned(), samples)
             };
-            Ok::<_, String>(series.into_iter().map(shown).collect::<Vec<_>>())
+            Ok::<_, String>(series.into_iter().map(summarise).collect::<Vec<_>>())
         };
         let first = record(&[("a", &[0, 20]), ("b", &[0, 10, 20])], 0).unwrap();
         let (a, b) = (vec![(0, false), (10, true), (20, false)], vec![(0, false), (10, false), (20, false)]);

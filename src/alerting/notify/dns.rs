@@ -12,7 +12,7 @@ pub(super) async fn addresses(dns: &DnsConfig, name: &str) -> Result<Vec<String>
     if dns.kind == DnsKind::Srv {
         // A new resolver for each lookup picks up changes to the system configuration.
         let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
-        return services(&resolver.map_err(|e| e.to_string())?, name).await;
+        return lookup_srv(&resolver.map_err(|e| e.to_string())?, name).await;
     }
     let found = tokio::net::lookup_host((name, dns.port)).await.map_err(|e| e.to_string())?;
     Ok(found
@@ -22,7 +22,7 @@ pub(super) async fn addresses(dns: &DnsConfig, name: &str) -> Result<Vec<String>
 }
 
 /// Returns the targets of a name's SRV records. Their host names are resolved later, when requests are sent.
-async fn services(resolver: &TokioResolver, name: &str) -> Result<Vec<String>, String> {
+async fn lookup_srv(resolver: &TokioResolver, name: &str) -> Result<Vec<String>, String> {
     let found = resolver.srv_lookup(name).await.map_err(|e| e.to_string())?;
     let service = |data: &RData| match data {
         // A target of `.` means that the service does not exist.
@@ -43,21 +43,21 @@ mod tests {
     use super::*;
 
     /// Encodes a name in DNS wire format.
-    fn encoded(name: &str) -> Vec<u8> {
+    fn encode_name(name: &str) -> Vec<u8> {
         let labels = name.split('.').filter(|label| !label.is_empty());
         labels.flat_map(|label| [&[label.len() as u8], label.as_bytes()].concat()).chain([0]).collect()
     }
 
     /// Responds to one DNS query with these SRV records.
-    async fn respond(socket: &UdpSocket, services: &[(&str, u16)]) {
+    async fn respond(socket: &UdpSocket, records: &[(&str, u16)]) {
         let mut question = [0; 512];
         let (length, client) = socket.recv_from(&mut question).await.unwrap();
         let end = 12 + question[12..length].iter().position(|byte| *byte == 0).unwrap() + 5;
         let mut reply = question[..end].to_vec();
         // Header: response, recursion available, one question, one answer per service, no other records.
-        reply[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, services.len() as u8, 0, 0, 0, 0]);
-        for (target, port) in services {
-            let data = [&[0, 0, 0, 0], &port.to_be_bytes()[..], &encoded(target)].concat();
+        reply[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, records.len() as u8, 0, 0, 0, 0]);
+        for (target, port) in records {
+            let data = [&[0, 0, 0, 0], &port.to_be_bytes()[..], &encode_name(target)].concat();
             // Pointer to the question's name, type SRV, class IN, TTL 60 s.
             reply.extend([0xC0, 12, 0, 33, 0, 1, 0, 0, 0, 60, 0, data.len() as u8]);
             reply.extend(data);
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn services_have_the_ports_of_their_records() {
+    async fn srv_lookup_returns_targets_with_their_ports() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap();
         let mut connection = ConnectionConfig::udp();
@@ -74,7 +74,7 @@ mod tests {
         let servers = vec![NameServerConfig::new(address.ip(), true, vec![connection])];
         let config = ResolverConfig::from_parts(None, Vec::new(), servers);
         let resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default()).build().unwrap();
-        let found = services(&resolver, "_web._tcp.alertmanager.test.");
+        let found = lookup_srv(&resolver, "_web._tcp.alertmanager.test.");
         let records = [("am-0.alertmanager.test", 9093), ("am-1.alertmanager.test", 9094), (".", 0)];
         let (found, ()) = tokio::join!(found, respond(&server, &records));
         assert_eq!(found.unwrap(), ["am-0.alertmanager.test:9093", "am-1.alertmanager.test:9094"]);

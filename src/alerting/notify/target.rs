@@ -95,9 +95,10 @@ impl AlertmanagerTargets {
     /// Runs discovery and the send tasks until dropped.
     pub(super) async fn run(&self, notifier: &Arc<Notifier>) {
         let mut senders = JoinSet::new();
-        let mut running = BTreeMap::new();
-        let periods = self.sets.iter().flat_map(|set| &set.config.dns_sd_configs).map(|dns| dns.refresh_interval);
-        let period = periods.min().unwrap_or(DEFAULT_REFRESH_INTERVAL).max(RETRY_BACKOFF[0]);
+        let mut send_tasks = BTreeMap::new();
+        let refresh_intervals =
+            self.sets.iter().flat_map(|set| &set.config.dns_sd_configs).map(|dns| dns.refresh_interval);
+        let refresh_interval = refresh_intervals.min().unwrap_or(DEFAULT_REFRESH_INTERVAL).max(RETRY_BACKOFF[0]);
         loop {
             self.dropped.lock().clear();
             let found = join_all(self.sets.iter().map(|set| self.discover(set))).await;
@@ -111,7 +112,7 @@ impl AlertmanagerTargets {
                     let target = || AlertmanagerTarget { url: url.clone(), set, queue, wake, is_sending, reports };
                     active.entry(url.clone()).or_insert_with(|| Arc::new(target()));
                 }
-                running.retain(|url: &String, task: &mut tokio::task::AbortHandle| {
+                send_tasks.retain(|url: &String, task: &mut tokio::task::AbortHandle| {
                     let is_active = active.contains_key(url);
                     if !is_active {
                         task.abort();
@@ -120,13 +121,13 @@ impl AlertmanagerTargets {
                 });
                 for (url, target) in &*active {
                     let (target, notifier) = (Arc::clone(target), Arc::clone(notifier));
-                    running.entry(url.clone()).or_insert_with(|| senders.spawn(target.run(notifier)));
+                    send_tasks.entry(url.clone()).or_insert_with(|| senders.spawn(target.run(notifier)));
                 }
                 active.values().for_each(|target| target.reports.retain(|key| notifier.is_tracked(key)));
                 notifier.metrics.discovered.set(active.len() as i64);
             }
             while senders.try_join_next().is_some() {}
-            tokio::time::sleep(period).await;
+            tokio::time::sleep(refresh_interval).await;
         }
     }
 
@@ -179,7 +180,7 @@ impl AlertmanagerTarget {
     async fn run(self: Arc<Self>, notifier: Arc<Notifier>) {
         let mut backoff = RETRY_BACKOFF[0];
         loop {
-            while !self.queue.lock().is_empty() && !notifier.is_alive() {
+            while !self.queue.lock().is_empty() && !notifier.has_recent_pulse() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let keys = self.next_batch();
@@ -189,11 +190,11 @@ impl AlertmanagerTarget {
             };
             self.is_sending.store(true, Ordering::Release);
             notifier.metrics.queued(&self.url, self.queue.lock().len() + keys.len());
-            let described = join_all(keys.iter().map(|key| notifier.describe(key, &self.set))).await;
-            let described = keys.iter().cloned().zip(described).filter_map(|(key, payload)| Some((key, payload?)));
+            let payloads = join_all(keys.iter().map(|key| notifier.describe(key, &self.set))).await;
+            let payloads = keys.iter().cloned().zip(payloads).filter_map(|(key, payload)| Some((key, payload?)));
             let (transitions, alerts): (Vec<_>, Vec<_>) =
-                described.map(|(key, (transitions, alert))| ((key, transitions), alert)).unzip();
-            if !notifier.is_alive() {
+                payloads.map(|(key, (transitions, alert))| ((key, transitions), alert)).unzip();
+            if !notifier.has_recent_pulse() {
                 // Annotations were slow or the process was paused, so another node may own these alerts by now.
                 self.queue.lock().extend(keys);
                 self.is_sending.store(false, Ordering::Release);

@@ -20,7 +20,7 @@ use crate::proto::v1::{
 };
 use crate::raft::{Group, GroupId, Host, RaftError, ReplicaId};
 
-/// Receives a streamed snapshot, which is complete only if it ends with an empty piece.
+/// Receives a streamed snapshot, which is complete only if it ends with an empty chunk.
 pub(super) async fn install_snapshot(
     host: &Host,
     mut requests: Streaming<InstallSnapshotRequest>,
@@ -39,7 +39,7 @@ pub(super) async fn install_snapshot(
 
 /// Proposes an entry to a group led by this node. An entry that this release cannot apply must not enter the log.
 pub(super) async fn propose(host: &Host, request: ProposeRequest) -> ProposeReply {
-    let proposed = async {
+    let proposal = async {
         let group = group(host, request.group)?;
         if group.id() == META
             && let Err(e) = Command::decode(&request.entry)
@@ -53,7 +53,7 @@ pub(super) async fn propose(host: &Host, request: ProposeRequest) -> ProposeRepl
         }
         group.propose(request.entry).await
     };
-    match proposed.await {
+    match proposal.await {
         Ok(applied) => ProposeReply { index: applied.index, reply: applied.reply, failure: None },
         Err(e) => ProposeReply { failure: Some(Failure::from(&e)), ..ProposeReply::default() },
     }

@@ -22,7 +22,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
         },
     };
     record_address(meta, &request);
-    let refuse = |kind, text| with_cluster_id(&meta.views.current(), refuse(kind, text));
+    let refuse = |kind, message| with_cluster_id(&meta.views.current(), refuse(kind, message));
     if request.node == 0
         && let Err(e) = check_new_node(meta, &request.grpc_address, ReplicaId(request.meta_replica)).await
     {

@@ -59,8 +59,8 @@ impl PeerService {
 
     /// Wraps the service for a tonic server.
     pub fn server(self) -> PeerServer<Self> {
-        let bytes = crate::peers::MESSAGE_BYTES;
-        PeerServer::new(self).max_decoding_message_size(bytes).max_encoding_message_size(bytes)
+        let max_bytes = crate::peers::MESSAGE_BYTES;
+        PeerServer::new(self).max_decoding_message_size(max_bytes).max_encoding_message_size(max_bytes)
     }
 
     fn roles(&self) -> Result<&Roles, Status> {

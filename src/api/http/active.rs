@@ -41,8 +41,8 @@ pub(super) async fn cancel_any(State(app): State<App>, Path(id): Path<String>) -
 
 fn list_queries(app: &App, tenant: Option<&TenantId>) -> Response {
     let queries = app.queries.active().list(tenant);
-    let described: Vec<Value> = queries.iter().map(|active| describe(app, active)).collect();
-    success(&described)
+    let descriptions: Vec<Value> = queries.iter().map(|active| describe(app, active)).collect();
+    success(&descriptions)
 }
 
 fn cancel_query(app: &App, id: &str, tenant: Option<&TenantId>) -> Result<Response, ApiError> {

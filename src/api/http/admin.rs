@@ -24,8 +24,8 @@ pub(super) async fn flush(State(app): State<App>) -> Response {
     }
 }
 
-/// `POST /api/v1/admin/compact`: merges the blocks of every day now, finished or not, and waits. Reports how many were
-/// merged, and how many tables were skipped because another node is compacting them.
+/// `POST /api/v1/admin/compact`: compacts every day's blocks now, even if the day is not over, and waits. Reports how
+/// many were merged, and how many tables were skipped because another node is compacting them.
 pub(super) async fn compact(State(app): State<App>) -> Response {
     match tokio::spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
         Ok(summary) => Json(serde_json::json!({ "status": "success", "data": summary })).into_response(),

@@ -38,8 +38,8 @@ pub(super) async fn alert_log(
     let alert = params.get("alert");
     app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let state = app.rules.context.client.state.read();
-    let of_tenant = state.groups.iter().filter(|(key, _)| key.tenant == tenant);
-    let mut events: Vec<(i64, Value)> = of_tenant.flat_map(|(key, group)| events_of(key, group, alert)).collect();
+    let tenant_groups = state.groups.iter().filter(|(key, _)| key.tenant == tenant);
+    let mut events: Vec<(i64, Value)> = tenant_groups.flat_map(|(key, group)| events_of(key, group, alert)).collect();
     drop(state);
     events.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
     let events: Vec<Value> = events.into_iter().take(limit).map(|(_, event)| event).collect();

@@ -16,7 +16,7 @@ use crate::alerting::backfill::{BackfillJob, BackfillSpec, JobState};
 use crate::alerting::notify::format_timestamp;
 
 /// `POST /api/v1/backfills`.
-pub(super) async fn begin(
+pub(super) async fn create(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     params: Params,
@@ -28,8 +28,8 @@ pub(super) async fn begin(
         return Err(ApiError::parameter("end", "end timestamp must not be before start timestamp"));
     }
     let text = |name: &str| params.get(name).map(str::to_owned);
-    let request = BackfillSpec { tenant, namespace: text("namespace"), group: text("group"), range: [start, end] };
-    let job = app.rules.backfills.start(request).await.map_err(|e| ApiError::of(&e))?;
+    let spec = BackfillSpec { tenant, namespace: text("namespace"), group: text("group"), range: [start, end] };
+    let job = app.rules.backfills.start(spec).await.map_err(|e| ApiError::of(&e))?;
     Ok(success(&to_json(&job)))
 }
 

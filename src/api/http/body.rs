@@ -88,7 +88,7 @@ async fn send(
             None => std::future::pending().await,
         }
     };
-    let sending = async {
+    let send_chunks = async {
         let (started_at, mut sent) = (Instant::now(), 0);
         let mut next = Some(first);
         let mut has_more = true;
@@ -99,7 +99,7 @@ async fn send(
                 tracing::debug!(sent, "aborted a response: the client reads too slowly");
                 return;
             };
-            // The client may be gone.
+            // The channel is closed if the client has disconnected.
             let Ok(permit) = permit else { return };
             let Some(chunk) = next.take() else {
                 permit.send(BodyMessage::End);
@@ -115,7 +115,7 @@ async fn send(
         }
     };
     tokio::select! {
-        () = sending => {}
+        () = send_chunks => {}
         () = cancelled => {}
     }
 }
@@ -161,37 +161,39 @@ mod tests {
 
     use super::*;
 
-    /// Fetches a list with `encoding`; returns the decoded body and its size on the wire.
-    async fn fetched(numbers: u32, encoding: &str) -> (Vec<u8>, usize) {
+    /// Fetches a list of `count` numbers with `encoding`; returns the decoded body and its size on the wire.
+    async fn fetch_list(count: u32, encoding: &str) -> (Vec<u8>, usize) {
         let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(format!("{n:09}").as_bytes());
         let routes = Router::new()
-            .route("/", get(move || async move { body_of(JsonList::new(0..numbers, write), None) }))
+            .route("/", get(move || async move { body_of(JsonList::new(0..count, write), None) }))
             .layer(CompressionLayer::new());
         let request = Request::get("/").header(header::ACCEPT_ENCODING, encoding).body(Body::empty()).unwrap();
         let response = routes.oneshot(request).await.unwrap();
         let content_encoding = response.headers().get(header::CONTENT_ENCODING).map(|v| v.to_str().unwrap().to_owned());
         assert_eq!(content_encoding.as_deref().unwrap_or("identity"), encoding);
-        let sent = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
-        let mut read = Vec::new();
+        let encoded = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+        let mut decoded = Vec::new();
         match encoding {
-            "gzip" => flate2::read::GzDecoder::new(&sent[..]).read_to_end(&mut read).unwrap(),
-            "deflate" => flate2::read::ZlibDecoder::new(&sent[..]).read_to_end(&mut read).unwrap(),
-            "zstd" => zstd::stream::read::Decoder::new(&sent[..]).unwrap().read_to_end(&mut read).unwrap(),
-            _ => (&sent[..]).read_to_end(&mut read).unwrap(),
+            "gzip" => flate2::read::GzDecoder::new(&encoded[..]).read_to_end(&mut decoded).unwrap(),
+            "deflate" => flate2::read::ZlibDecoder::new(&encoded[..]).read_to_end(&mut decoded).unwrap(),
+            "zstd" => zstd::stream::read::Decoder::new(&encoded[..]).unwrap().read_to_end(&mut decoded).unwrap(),
+            _ => (&encoded[..]).read_to_end(&mut decoded).unwrap(),
         };
-        (read, sent.len())
+        (decoded, encoded.len())
     }
 
     #[tokio::test]
     async fn responses_of_any_size_are_complete_in_every_encoding() {
-        let around_a_piece = (BODY_CHUNK_BYTES / 10) as u32;
-        for numbers in [10, around_a_piece - 1, around_a_piece, around_a_piece + 1, 2 * around_a_piece, 1_000_000] {
-            let (plain, _) = fetched(numbers, "identity").await;
+        let numbers_per_chunk = (BODY_CHUNK_BYTES / 10) as u32;
+        for numbers in
+            [10, numbers_per_chunk - 1, numbers_per_chunk, numbers_per_chunk + 1, 2 * numbers_per_chunk, 1_000_000]
+        {
+            let (plain, _) = fetch_list(numbers, "identity").await;
             assert_eq!(plain.len(), numbers as usize * 10 + 1);
             for encoding in ["gzip", "deflate", "zstd"] {
-                let (read, sent) = fetched(numbers, encoding).await;
-                assert!(read == plain, "{numbers} numbers as {encoding}");
-                assert!(sent < plain.len(), "{numbers} numbers as {encoding} took {sent} bytes");
+                let (decoded, wire_bytes) = fetch_list(numbers, encoding).await;
+                assert!(decoded == plain, "{numbers} numbers as {encoding}");
+                assert!(wire_bytes < plain.len(), "{numbers} numbers as {encoding} took {wire_bytes} bytes");
             }
         }
     }
@@ -201,19 +203,19 @@ mod tests {
         let write = |out: &mut Vec<u8>, n: u32| out.extend_from_slice(n.to_string().as_bytes());
         for n in [0u32, 1, 2, 30_000] {
             let mut list = JsonList::new(0..n, write);
-            let (mut chunks, mut all, mut more) = (0, Vec::new(), true);
-            while more {
+            let (mut chunks, mut encoded, mut has_more) = (0, Vec::new(), true);
+            while has_more {
                 let mut chunk = Vec::new();
-                more = list.fill(&mut chunk);
+                has_more = list.fill(&mut chunk);
                 assert!(chunk.len() < BODY_CHUNK_BYTES + 16);
                 chunks += 1;
-                all.extend(chunk);
+                encoded.extend(chunk);
             }
-            assert!(chunks >= all.len() / (BODY_CHUNK_BYTES + 16));
-            let read: Vec<u32> = serde_json::from_slice(&all).unwrap();
-            assert_eq!(read, (0..n).collect::<Vec<_>>());
+            assert!(chunks >= encoded.len() / (BODY_CHUNK_BYTES + 16));
+            let parsed: Vec<u32> = serde_json::from_slice(&encoded).unwrap();
+            assert_eq!(parsed, (0..n).collect::<Vec<_>>());
             let body = axum::body::to_bytes(body_of(JsonList::new(0..n, write), None), usize::MAX).await.unwrap();
-            assert_eq!(body, all);
+            assert_eq!(body, encoded);
         }
     }
 }

@@ -95,19 +95,19 @@ async fn count_labels(app: &App, tenant: TenantId, params: &Params) -> Result<Jo
         }
     }
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
-    let found = app.queries.look_up(job, move |querier, active| {
+    let lookup = app.queries.look_up(job, move |querier, active| {
         async move { querier.label_counts(&active.job.tenant, &matchers, &active.budget).await }.boxed()
     });
-    found.await.map_err(|e| ApiError::of(&e))
+    lookup.await.map_err(|e| ApiError::of(&e))
 }
 
 fn parse_limit(params: &Params) -> Result<usize, ApiError> {
-    let bad = |message: String| ApiError::new(ErrorType::BadData, message);
+    let bad_data = |message: String| ApiError::new(ErrorType::BadData, message);
     let Some(text) = params.get("limit") else { return Ok(DEFAULT_LIMIT) };
     match text.parse::<usize>() {
-        Ok(n) if n > MAX_LIMIT => Err(bad(format!("'limit' param cannot be greater than '{MAX_LIMIT}'"))),
+        Ok(n) if n > MAX_LIMIT => Err(bad_data(format!("'limit' param cannot be greater than '{MAX_LIMIT}'"))),
         Ok(n) => Ok(n),
-        Err(_) => Err(bad("'limit' param cannot be less than '0'".to_owned())),
+        Err(_) => Err(bad_data("'limit' param cannot be less than '0'".to_owned())),
     }
 }
 

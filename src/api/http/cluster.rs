@@ -33,7 +33,9 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
     let include_remote = match params.get("members") {
         None => false,
         Some("all") => true,
-        Some(other) => return Err(ApiError::parameter("members", format!("{other:?} is not known, \"all\" is"))),
+        Some(other) => {
+            return Err(ApiError::parameter("members", format!("{other:?} is not supported, expected \"all\"")));
+        }
     };
     let reachable = app.cluster.reachable_nodes().await;
     let state = app.cluster.views.current();
@@ -82,15 +84,16 @@ async fn all_members(app: &App, state: &meta::State, reachable: &BTreeSet<NodeId
     known
 }
 
-/// Whether no replica move is in progress or planned. Meta may or may not be waiting for an unreachable node, so an
-/// empty plan under either assumption is enough.
+/// Whether no replica move is in progress or planned. Only meta's leader knows whether an unreachable node already
+/// counts as dead, so an empty plan under either assumption is enough.
 fn is_settled(state: &meta::State, members: &BTreeMap<GroupId, Members>, reachable: &BTreeSet<NodeId>) -> bool {
-    let has_members = |(id, target): (&GroupId, &Placement)| {
+    let matches_placement = |(id, target): (&GroupId, &Placement)| {
         let members = members.get(id);
         members.is_some_and(|current| !current.is_joint() && current.voters == attainable(target, current).replicas)
     };
-    let has_no_moves = |live: &dyn Fn(NodeId) -> bool| placement::plan(state, live, &mut || ReplicaId(0)).is_empty();
-    state.groups.iter().all(has_members)
+    let has_no_moves =
+        |is_live: &dyn Fn(NodeId) -> bool| placement::plan(state, is_live, &mut || ReplicaId(0)).is_empty();
+    state.groups.iter().all(matches_placement)
         && (has_no_moves(&|node| state.has_node(node)) || has_no_moves(&|node| reachable.contains(&node)))
 }
 
@@ -199,7 +202,7 @@ pub(super) async fn reshard(State(app): State<App>, params: Params) -> Result<Re
     respond(admin(&app).reshard(shards).await)
 }
 
-/// Resolves the `node` parameters, after catching up with meta: a name may have passed to another node.
+/// Resolves the `node` parameters, after catching up with meta: a name may now belong to another node.
 async fn resolve_nodes(app: &App, params: &Params) -> Result<BTreeSet<NodeId>, ApiError> {
     app.cluster.barrier().await.map_err(|e| ApiError::of(&e))?;
     let state = app.cluster.views.current();

@@ -75,16 +75,17 @@ async fn wait_for_catalogs(app: &App) -> Result<(), ApiError> {
     let mut views = app.cluster.views.clone();
     let committed_versions: BTreeMap<TenantId, Option<u64>> =
         views.current().tables.iter().map(|(tenant, table)| (tenant.clone(), table.version)).collect();
-    let missing = |state: &meta::State| {
+    let lagging_tables = |state: &meta::State| {
         let is_behind = |(tenant, version): &(&TenantId, &Option<u64>)| {
             state.tables.get(*tenant).is_some_and(|table| table.copied < **version)
         };
         committed_versions.iter().filter(is_behind).count()
     };
-    let wait = async { while missing(&views.current()) > 0 && views.changed().await.is_some() {} };
+    let wait = async { while lagging_tables(&views.current()) > 0 && views.changed().await.is_some() {} };
     if tokio::time::timeout(CATALOG_TIMEOUT, wait).await.is_err() {
-        let missing = missing(&app.cluster.views.current());
-        let message = format!("the samples are flushed, but the logs of {missing} tables have not reached the bucket");
+        let lagging_tables = lagging_tables(&app.cluster.views.current());
+        let message =
+            format!("the samples are flushed, but the catalogs of {lagging_tables} tables have not reached the bucket");
         return Err(ApiError::new(ErrorType::Unavailable, message));
     }
     Ok(())

@@ -18,9 +18,10 @@ use url::Url;
 use super::App;
 use super::reply::{ApiError, ErrorType};
 
-const METHODS: HeaderValue = HeaderValue::from_static("GET, POST, OPTIONS");
-/// `*` would not include `Authorization`.
-const HEADERS: HeaderValue = HeaderValue::from_static("Accept, Authorization, Content-Type, Origin, X-Scope-OrgID");
+const ALLOWED_METHODS: HeaderValue = HeaderValue::from_static("GET, POST, OPTIONS");
+/// The allowed request headers. They are listed because the wildcard `*` does not cover `Authorization`.
+const ALLOWED_HEADERS: HeaderValue =
+    HeaderValue::from_static("Accept, Authorization, Content-Type, Origin, X-Scope-OrgID");
 
 const FORWARDED_HOST: &str = "x-forwarded-host";
 
@@ -36,8 +37,8 @@ pub(super) async fn cors(state: State<App>, request: Request, next: Next) -> Res
     if let Some(origin) = origin {
         let headers = response.headers_mut();
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);
-        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, HEADERS);
+        headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, ALLOWED_METHODS);
+        headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, ALLOWED_HEADERS);
         headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("Date"));
         headers.append(header::VARY, HeaderValue::from_static("Origin"));
     }
@@ -54,11 +55,11 @@ pub(super) async fn guard(State(app): State<App>, request: Request, next: Next) 
     let Some(origin) = foreign_origin(request.uri(), request.headers(), external_url) else {
         return next.run(request).await;
     };
-    let text = format!(
+    let message = format!(
         "a web page of another origin ({origin:?}) may not change anything here. If it belongs to this server, behind a proxy \
          for example, set external_url (--external-url) to the URL that browsers reach it under"
     );
-    ApiError::new(ErrorType::Forbidden, text).into_response()
+    ApiError::new(ErrorType::Forbidden, message).into_response()
 }
 
 /// Returns the request's origin if it matches neither the request's host nor `external_url`.
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_of_http_2_counts_and_a_second_origin_does_too() {
+    fn http2_authority_and_every_origin_header_are_checked() {
         let mut headers = HeaderMap::new();
         headers.append("origin", "http://a:9009".parse().unwrap());
         let uri = Uri::from_static("http://a:9009/api/v1/write");

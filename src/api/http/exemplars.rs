@@ -42,10 +42,10 @@ pub(super) async fn exemplars(
     }
     let text = params.get("query").unwrap_or_default().to_owned();
     let job = QueryJob { tenant, kind: QueryKind::Exemplars, text, times: None };
-    let found = app.queries.look_up(job, move |querier, active| {
+    let lookup = app.queries.look_up(job, move |querier, active| {
         async move { querier.exemplars(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
-    let JobOutput { value, active } = found.await.map_err(|e| ApiError::of(&e))?;
+    let JobOutput { value, active } = lookup.await.map_err(|e| ApiError::of(&e))?;
     Ok(enveloped(JsonList::new(value.into_iter(), push_series), &[], &[], active))
 }
 

@@ -3,7 +3,7 @@
 //! *Invariants:* metrics are sorted by name, and each family is contiguous. Native histograms with exponential buckets
 //! have no text form and are omitted from it; those with custom buckets are written as classic histograms.
 //!
-//! *Not here:* finding the samples (`query::newest`), our own metrics (`api::http::health`).
+//! *Not here:* finding the samples (`query::newest`), the node's own metrics (`api::http::health`).
 //!
 //! Source: Prometheus `web/federate.go`, text format 0.0.4.
 
@@ -30,7 +30,7 @@ use crate::query::{JobOutput, NewestSample, QueryJob, QueryKind};
 /// `Accept` parameter of clients that support quoted UTF-8 names.
 const ALLOW_UTF8: &str = "escaping=allow-utf-8";
 /// Protobuf message type of a metric family.
-const FAMILY: &str = "io.prometheus.client.MetricFamily";
+const METRIC_FAMILY_PROTO: &str = "io.prometheus.client.MetricFamily";
 
 /// `GET /federate`.
 pub(super) async fn federate(
@@ -81,7 +81,7 @@ impl FederateFormat {
             let parameter = |name: &str| parts.clone().find_map(|p| p.strip_prefix(name)?.strip_prefix('='));
             let format = match (kind, parameter("proto"), parameter("encoding")) {
                 ("text/plain", ..) => Self::Text,
-                ("application/vnd.google.protobuf", Some(FAMILY), Some("delimited")) => Self::Protobuf,
+                ("application/vnd.google.protobuf", Some(METRIC_FAMILY_PROTO), Some("delimited")) => Self::Protobuf,
                 _ => continue,
             };
             let weight = parameter("q").map_or(1.0, |q| q.parse().unwrap_or(0.0));
@@ -138,7 +138,7 @@ impl FederateText {
         }
         if self.family.as_ref().is_none_or(|(n, h)| *n != name || *h != histogram.is_some()) {
             out.extend_from_slice(b"# TYPE ");
-            self.write_family(out, name, "");
+            self.write_metric_name(out, name, "");
             out.extend_from_slice(if histogram.is_some() { b" histogram\n" } else { b" untyped\n" });
             self.family = Some((name.to_owned(), histogram.is_some()));
         }
@@ -151,11 +151,11 @@ impl FederateText {
 
     /// Writes cumulative buckets, sum and count.
     fn write_histogram(&self, out: &mut Vec<u8>, newest: &NewestSample, h: &Histogram) {
-        let filled = buckets(h);
-        let mut filled = filled.iter().peekable();
+        let populated = buckets(h);
+        let mut populated = populated.iter().peekable();
         let mut cumulative = 0.0;
         for bound in &h.custom_values {
-            while let Some(bucket) = filled.next_if(|b| b.upper <= *bound) {
+            while let Some(bucket) = populated.next_if(|b| b.upper <= *bound) {
                 cumulative += bucket.count;
             }
             self.write_sample(out, newest, "_bucket", Some(&format_g(*bound)), cumulative);
@@ -167,18 +167,18 @@ impl FederateText {
 
     fn write_sample(&self, out: &mut Vec<u8>, newest: &NewestSample, suffix: &str, le: Option<&str>, v: f64) {
         let labels = &newest.labels;
-        let quoted = self.allow_utf8 && !is_legacy_metric_name(labels.metric());
-        if !quoted {
-            self.write_family(out, labels.metric(), suffix);
+        let is_quoted = self.allow_utf8 && !is_legacy_metric_name(labels.metric());
+        if !is_quoted {
+            self.write_metric_name(out, labels.metric(), suffix);
         }
         let mut separator = b'{';
-        let mut next = |out: &mut Vec<u8>| out.push(std::mem::replace(&mut separator, b','));
-        if quoted {
-            next(out);
-            self.write_family(out, labels.metric(), suffix);
+        let mut push_separator = |out: &mut Vec<u8>| out.push(std::mem::replace(&mut separator, b','));
+        if is_quoted {
+            push_separator(out);
+            self.write_metric_name(out, labels.metric(), suffix);
         }
         for (name, value) in labels_without_name(labels).chain(le.map(|le| ("le", le))) {
-            next(out);
+            push_separator(out);
             self.write_name(out, name, is_legacy_label_name(name));
             out.extend_from_slice(b"=\"");
             push_escaped(out, value);
@@ -190,7 +190,7 @@ impl FederateText {
         let _ = writeln!(out, " {} {}", format_g(v), newest.t);
     }
 
-    fn write_family(&self, out: &mut Vec<u8>, name: &str, suffix: &str) {
+    fn write_metric_name(&self, out: &mut Vec<u8>, name: &str, suffix: &str) {
         self.write_name(out, &format!("{name}{suffix}"), is_legacy_metric_name(name));
     }
 
@@ -210,9 +210,9 @@ impl FederateText {
 
 /// Escapes a name for legacy clients by replacing invalid characters with `_`.
 fn escape_legacy(name: &str) -> String {
-    let digit_first = name.starts_with(|c: char| c.is_ascii_digit()).then_some('_');
-    let plain = name.chars().map(|c| if c.is_ascii_alphanumeric() || c == ':' { c } else { '_' });
-    digit_first.into_iter().chain(plain).collect()
+    let prefix = name.starts_with(|c: char| c.is_ascii_digit()).then_some('_');
+    let escaped = name.chars().map(|c| if c.is_ascii_alphanumeric() || c == ':' { c } else { '_' });
+    prefix.into_iter().chain(escaped).collect()
 }
 
 fn labels_without_name(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
@@ -236,21 +236,22 @@ mod tests {
 
     #[test]
     fn accept_selects_the_format() {
-        let messages = "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited";
-        for (accept, form) in [
+        let protobuf_type =
+            "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited";
+        for (accept, expected) in [
             (String::new(), FederateFormat::Text),
             ("*/*".into(), FederateFormat::Text),
-            (messages.to_owned(), FederateFormat::Protobuf),
+            (protobuf_type.to_owned(), FederateFormat::Protobuf),
             (
-                format!("{messages};q=0.6,application/openmetrics-text;version=1.0.0;q=0.9,*/*;q=0.1"),
+                format!("{protobuf_type};q=0.6,application/openmetrics-text;version=1.0.0;q=0.9,*/*;q=0.1"),
                 FederateFormat::Protobuf,
             ),
-            (format!("text/plain;version=0.0.4;q=0.5, {messages};q=0.4"), FederateFormat::Text),
-            (format!("text/plain;q=0.5,{}", messages.replace(";", " ; ")), FederateFormat::Protobuf),
-            (messages.replace("delimited", "text"), FederateFormat::Text),
-            (format!("{messages};q=0"), FederateFormat::Text),
+            (format!("text/plain;version=0.0.4;q=0.5, {protobuf_type};q=0.4"), FederateFormat::Text),
+            (format!("text/plain;q=0.5,{}", protobuf_type.replace(";", " ; ")), FederateFormat::Protobuf),
+            (protobuf_type.replace("delimited", "text"), FederateFormat::Text),
+            (format!("{protobuf_type};q=0"), FederateFormat::Text),
         ] {
-            assert_eq!(FederateFormat::preferred(&accept), form, "{accept}");
+            assert_eq!(FederateFormat::preferred(&accept), expected, "{accept}");
         }
     }
 }

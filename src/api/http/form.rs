@@ -23,11 +23,11 @@ pub(super) struct Form {
 pub(super) struct TooManyPairs;
 
 impl Form {
-    /// Adds the pairs of `a=1&b=2`.
+    /// Adds the pairs of URL-encoded input such as `a=1&b=2`.
     pub(super) fn read(&mut self, encoded: &[u8]) -> Result<(), TooManyPairs> {
         let max_len = self.pairs.len() + MAX_PAIRS;
         for pair in encoded.split(|b| *b == b'&').filter(|pair| !pair.is_empty()) {
-            let read = match pair.contains(&b';') {
+            let parsed = match pair.contains(&b';') {
                 true => Err("invalid semicolon separator in query".to_owned()),
                 false => {
                     let at = pair.iter().position(|b| *b == b'=');
@@ -35,7 +35,7 @@ impl Form {
                     unescape(name).and_then(|name| Ok((name, unescape(value)?)))
                 }
             };
-            match read {
+            match parsed {
                 Ok(_) if self.pairs.len() == max_len => return Err(TooManyPairs),
                 Ok(pair) => self.pairs.push(pair),
                 Err(problem) => self.record_problem(problem),
@@ -49,8 +49,8 @@ impl Form {
         self.problem.get_or_insert(problem);
     }
 
-    /// Adds the values of a `multipart/form-data` body; files are left out. All or nothing, as Go does.
-    pub(super) fn read_parts(&mut self, body: &[u8], boundary: &str) -> Result<(), TooManyPairs> {
+    /// Adds the values of a `multipart/form-data` body, skipping files. A malformed body adds nothing, as in Go.
+    pub(super) fn read_multipart(&mut self, body: &[u8], boundary: &str) -> Result<(), TooManyPairs> {
         let Some(parts) = parts(body, boundary) else { return Ok(()) };
         if parts.len() > MAX_PAIRS {
             return Err(TooManyPairs);
@@ -60,21 +60,21 @@ impl Form {
     }
 }
 
-/// Decodes `%41` and `+`.
+/// Decodes percent escapes such as `%41`, and `+` as a space.
 fn unescape(text: &[u8]) -> Result<String, String> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text;
-    while let Some((first, after)) = rest.split_first() {
-        rest = after;
+    while let Some((first, tail)) = rest.split_first() {
+        rest = tail;
         out.push(match first {
             b'+' => b' ',
-            b'%' => match hex_pair(after) {
+            b'%' => match hex_pair(tail) {
                 Some(byte) => {
-                    rest = &after[2..];
+                    rest = &tail[2..];
                     byte
                 }
                 None => {
-                    let escape = String::from_utf8_lossy(&after[..after.len().min(2)]);
+                    let escape = String::from_utf8_lossy(&tail[..tail.len().min(2)]);
                     return Err(format!("invalid URL escape {}", Quoted(&format!("%{escape}"))));
                 }
             },
@@ -106,14 +106,14 @@ impl MediaType {
         let (name, mut rest) = text.split_at(text.find(';').unwrap_or(text.len()));
         let mut media_type = Self { name: name.trim().to_ascii_lowercase(), ..Self::default() };
         while !rest.trim().is_empty() && rest.trim() != ";" {
-            let Some((name, value, after)) = parameter(rest) else {
+            let Some((name, value, tail)) = parameter(rest) else {
                 return Self { parameters: Vec::new(), problem: Some("mime: invalid media parameter"), ..media_type };
             };
             if media_type.parameter(&name).is_some() {
                 return Self { parameters: Vec::new(), problem: Some("mime: duplicate parameter name"), ..media_type };
             }
             media_type.parameters.push((name, value));
-            rest = after;
+            rest = tail;
         }
         media_type
     }
@@ -165,16 +165,16 @@ fn parts(body: &[u8], boundary: &str) -> Option<Vec<(String, String)>> {
     // The first boundary needs no preceding line break.
     let mut rest = match body.strip_prefix(&line.as_bytes()[2..]) {
         Some(rest) => rest,
-        None => after(body, line.as_bytes())?.1,
+        None => split_around(body, line.as_bytes())?.1,
     };
     let mut pairs = Vec::new();
     while !rest.starts_with(b"--") {
-        let (padding, part) = after(rest, b"\r\n")?;
+        let (padding, part) = split_around(rest, b"\r\n")?;
         if !padding.trim_ascii().is_empty() {
             return None;
         }
-        let (part, next) = after(part, line.as_bytes())?;
-        let (head, value) = after(part, b"\r\n\r\n")?;
+        let (part, next) = split_around(part, line.as_bytes())?;
+        let (head, value) = split_around(part, b"\r\n\r\n")?;
         let head = String::from_utf8_lossy(head);
         let disposition = head.lines().find_map(|line| {
             let (name, value) = line.split_once(':')?;
@@ -191,7 +191,7 @@ fn parts(body: &[u8], boundary: &str) -> Option<Vec<(String, String)>> {
 }
 
 /// Splits `text` around the first `separator`.
-fn after<'a>(text: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
+fn split_around<'a>(text: &'a [u8], separator: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     let at = text.windows(separator.len()).position(|w| w == separator)?;
     Some((&text[..at], &text[at + separator.len()..]))
 }
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_that_cannot_be_read_are_left_out() {
+    fn malformed_pairs_are_skipped() {
         assert_eq!(read("a=1+2&&b=%41=&c"), (vec![pair("a", "1 2"), pair("b", "A="), pair("c", "")], None));
         assert_eq!(read("a=5%&b=1"), (vec![pair("b", "1")], Some("invalid URL escape \"%\"".into())));
         assert_eq!(read("a=%zz&b=%2&c=1").1.as_deref(), Some("invalid URL escape \"%zz\""));
@@ -225,15 +225,15 @@ mod tests {
     }
 
     #[test]
-    fn media_types_are_read_in_any_case() {
+    fn media_types_are_case_insensitive_and_validated() {
         let parsed = MediaType::parse(" Multipart/Form-Data; Boundary=\"a\\\"b\" ;");
         assert_eq!((parsed.name.as_str(), parsed.parameter("boundary")), ("multipart/form-data", Some("a\"b")));
-        for wrong in ["a/b; charset", "a/b; charset=\"x", "a/b; boundary=", "a/b; x=1 y"] {
-            let parsed = MediaType::parse(wrong);
+        for invalid in ["a/b; charset", "a/b; charset=\"x", "a/b; boundary=", "a/b; x=1 y"] {
+            let parsed = MediaType::parse(invalid);
             assert_eq!(
                 (parsed.name.as_str(), parsed.problem),
                 ("a/b", Some("mime: invalid media parameter")),
-                "{wrong}"
+                "{invalid}"
             );
         }
         assert_eq!(MediaType::parse("a/b; x=1; X=2").problem, Some("mime: duplicate parameter name"));
@@ -241,18 +241,19 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_a_body_are_values_unless_they_are_files() {
-        let part =
-            |about: &str, value: &str| format!("--Zz\r\nContent-Disposition: form-data; {about}\r\n\r\n{value}\r\n");
+    fn multipart_bodies_yield_values_but_not_files() {
+        let part = |parameters: &str, value: &str| {
+            format!("--Zz\r\nContent-Disposition: form-data; {parameters}\r\n\r\n{value}\r\n")
+        };
         let file = part("name=\"f\"; filename=\"x\"", "no");
         let body = format!("before\r\n{}{file}{}--Zz--\r\nafter", part("name=\"a\"", "1\r\n2"), part("name=b", ""));
         let mut form = Form::default();
-        form.read_parts(body.as_bytes(), "Zz").unwrap();
+        form.read_multipart(body.as_bytes(), "Zz").unwrap();
         assert_eq!(form.pairs, [pair("a", "1\r\n2"), pair("b", "")]);
-        for wrong in [&body[..body.len() - 12], "", "--Zz", "--Zz--"] {
+        for invalid in [&body[..body.len() - 12], "", "--Zz", "--Zz--"] {
             let mut form = Form::default();
-            form.read_parts(wrong.as_bytes(), "Zz").unwrap();
-            assert_eq!(form.pairs, [], "{wrong}");
+            form.read_multipart(invalid.as_bytes(), "Zz").unwrap();
+            assert_eq!(form.pairs, [], "{invalid}");
         }
     }
 }

@@ -32,7 +32,7 @@ const STOPPING: u8 = 2;
 impl Readiness {
     /// Marks the node as ready, unless it is already stopping.
     pub fn set_ready(&self) {
-        // The exchange fails only if the node is already ready or stopping.
+        // `compare_exchange` fails only if the node is already ready or stopping.
         let _ = self.phase.compare_exchange(0, READY, Ordering::AcqRel, Ordering::Acquire);
     }
 
@@ -58,25 +58,27 @@ impl Readiness {
 /// `GET /-/ready`.
 pub(super) async fn ready(State(app): State<App>) -> Response {
     // A full disk matters only in a single-node cluster; otherwise other nodes take over leadership.
-    let is_full = app.cluster.group.is_stalled() && app.cluster.views.current().nodes.len() == 1;
-    if app.ready.is_ready() && !is_full {
+    let is_disk_full = app.cluster.group.is_stalled() && app.cluster.views.current().nodes.len() == 1;
+    if app.ready.is_ready() && !is_disk_full {
         let sender_warning =
             app.ingest.senders.skew(app.cluster.clock.monotonic()).map_or_else(String::new, sender_clock_warning);
         return format!("Metrolith is ready.\n{}{sender_warning}", clock_warning(&*app.cluster.clock)).into_response();
     }
-    let stopping = app.ready.phase.load(Ordering::Acquire) == STOPPING;
+    let is_stopping = app.ready.phase.load(Ordering::Acquire) == STOPPING;
     let me = app.cluster.peers.me().map(|me| me.node);
     let is_removed = me.is_some_and(|me| !app.cluster.views.current().has_node(me));
-    let problem = match (is_removed, stopping) {
+    let problem = match (is_removed, is_stopping) {
         (true, _) => Some("this node was removed from its cluster".to_owned()),
         (false, true) => None,
-        (false, false) if is_full => Some("the disk of data_dir is full, and writes wait for free space".to_owned()),
+        (false, false) if is_disk_full => {
+            Some("the disk of data_dir is full, and writes wait for free space".to_owned())
+        }
         (false, false) => app.cluster.quorum_loss().await,
     };
     let message =
         problem.map_or_else(|| "Service Unavailable\n".to_owned(), |reason| format!("Service Unavailable: {reason}\n"));
     let mut response = (StatusCode::SERVICE_UNAVAILABLE, message).into_response();
-    let value = HeaderValue::from_static(if stopping { "true" } else { "false" });
+    let value = HeaderValue::from_static(if is_stopping { "true" } else { "false" });
     response.headers_mut().insert(STOPPING_HEADER, value);
     response
 }
@@ -87,15 +89,15 @@ fn clock_warning(clock: &dyn Clock) -> String {
     if offset_ms.abs() <= CLOCK_TOLERANCE_MS {
         return String::new();
     }
-    let side = if offset_ms > 0 { "ahead of" } else { "behind" };
-    format!("The clock of this machine is {} s {side} those of the other nodes: set it.\n", offset_ms.abs() / 1000)
+    let direction = if offset_ms > 0 { "ahead of" } else { "behind" };
+    format!("The clock of this machine is {} s {direction} those of the other nodes: set it.\n", offset_ms.abs() / 1000)
 }
 
 /// Returns the clock warning for a single-node cluster, where sample timestamps are the only reference.
 fn sender_clock_warning(skew: SenderClockSkew) -> String {
     let (senders, seconds) = (skew.senders, skew.ahead_ms.abs() / 1000);
-    let side = if skew.ahead_ms > 0 { "ahead of" } else { "behind" };
-    format!("The samples of all {senders} senders are {seconds} s {side} the clock of this machine: check it.\n")
+    let direction = if skew.ahead_ms > 0 { "ahead of" } else { "behind" };
+    format!("The samples of all {senders} senders are {seconds} s {direction} the clock of this machine: check it.\n")
 }
 
 /// `GET /-/healthy`.

@@ -56,12 +56,12 @@ impl ChunkedBody for QueryData {
         if let Some(kind) = self.head.take() {
             let _ = write!(out, "{{\"resultType\":\"{kind}\",\"result\":");
         }
-        let more = match &mut self.result {
+        let has_more = match &mut self.result {
             ResultEncoder::Scalar(text) => text.fill(out),
             ResultEncoder::Vector(list) => list.fill(out),
             ResultEncoder::Matrix(matrix) => matrix.fill(out),
         };
-        more || self.tail.fill(out)
+        has_more || self.tail.fill(out)
     }
 }
 
@@ -72,7 +72,7 @@ struct Matrix {
     current: Option<SeriesEncoder>,
 }
 
-/// A partly written series.
+/// A partly written series. `floats` and `histograms` count the samples written so far.
 struct SeriesEncoder {
     series: RangeSeries,
     floats: usize,
@@ -177,9 +177,9 @@ fn push_histogram(out: &mut Vec<u8>, t: i64, h: &Histogram) {
     push_time(out, t);
     let _ = write!(out, ",{{\"count\":\"{}\",\"sum\":\"{}\"", format_json(h.count), format_json(h.sum));
     let mut separator = ",\"buckets\":[";
-    // Prometheus omits the zero bucket unless its count is positive; other negative buckets are kept.
-    let is_zero = |b: &Bucket| !h.is_custom() && b.lower_inclusive && b.upper_inclusive;
-    for b in buckets(h).iter().filter(|b| b.count != 0.0 && (b.count > 0.0 || !is_zero(b))) {
+    // Prometheus omits the zero bucket unless its count is positive, but keeps other buckets with a negative count.
+    let is_zero_bucket = |b: &Bucket| !h.is_custom() && b.lower_inclusive && b.upper_inclusive;
+    for b in buckets(h).iter().filter(|b| b.count != 0.0 && (b.count > 0.0 || !is_zero_bucket(b))) {
         let boundary_rule = match (b.lower_inclusive, b.upper_inclusive) {
             (false, true) => 0,
             (true, false) => 1,
@@ -205,9 +205,9 @@ fn encode_timestamped(t: i64, value: impl FnOnce(&mut Vec<u8>)) -> String {
 
 /// Appends a sample value. Most are integers, which skip the search for the shortest representation.
 pub(super) fn push_number(out: &mut Vec<u8>, v: f64) {
-    const EXACT: f64 = (1u64 << 53) as f64;
+    const MAX_EXACT_INTEGER: f64 = (1u64 << 53) as f64;
     let whole = v as i64;
-    let _ = match whole as f64 == v && v.abs() < EXACT && (whole != 0 || v.is_sign_positive()) {
+    let _ = match whole as f64 == v && v.abs() < MAX_EXACT_INTEGER && (whole != 0 || v.is_sign_positive()) {
         true => write!(out, "{whole}"),
         false => out.write_all(format_json(v).as_bytes()),
     };
@@ -252,17 +252,17 @@ mod tests {
     use std::sync::Arc;
 
     fn json(value: QueryValue) -> String {
-        let (mut data, mut out, mut more) = (QueryData::new(value, None), Vec::new(), true);
-        while more {
+        let (mut data, mut out, mut has_more) = (QueryData::new(value, None), Vec::new(), true);
+        while has_more {
             let mut chunk = Vec::new();
-            more = data.fill(&mut chunk);
+            has_more = data.fill(&mut chunk);
             out.extend(chunk);
         }
         String::from_utf8(out).unwrap()
     }
 
     #[test]
-    fn vectors_look_as_prometheus_writes_them() {
+    fn vector_encoding_matches_prometheus() {
         let labels = Labels::from_pairs([("__name__", "up"), ("a", "<\"x\">")]);
         let value = QueryValue::Vector(vec![InstantSample { labels, t: 1_500, sample: Sample::Float(1e21) }]);
         assert_eq!(
@@ -293,7 +293,7 @@ mod tests {
 
     /// `g - 3*g` has only negative bucket counts (see `allFloatBucketIterator` in Prometheus' `histogram` package).
     #[test]
-    fn a_negative_zero_bucket_is_not_shown() {
+    fn a_zero_bucket_with_a_negative_count_is_omitted() {
         let spans = vec![Span { offset: 0, length: 1 }];
         let h = |zero_count: f64| Histogram {
             zero_threshold: 0.5,
@@ -320,20 +320,20 @@ mod tests {
         };
         let value = QueryValue::Matrix(vec![series("x", 20_000), series("y", 1), series("z", 9_000)]);
         let mut data = QueryData::new(value.clone(), Some("{}".into()));
-        let (mut out, mut chunks, mut more) = (Vec::new(), 0, true);
-        while more {
+        let (mut out, mut chunks, mut has_more) = (Vec::new(), 0, true);
+        while has_more {
             let mut chunk = Vec::new();
-            more = data.fill(&mut chunk);
+            has_more = data.fill(&mut chunk);
             assert!(chunk.len() < BODY_CHUNK_BYTES + 64);
             chunks += 1;
             out.extend(chunk);
         }
         assert!(chunks > 5);
-        let read: serde_json::Value = serde_json::from_slice(&out).unwrap();
-        let rows = read["result"].as_array().unwrap();
+        let parsed: serde_json::Value = serde_json::from_slice(&out).unwrap();
+        let rows = parsed["result"].as_array().unwrap();
         let lengths: Vec<_> = rows.iter().map(|r| r["values"].as_array().unwrap().len()).collect();
         assert_eq!((lengths, rows[2]["values"][8_999][1].as_str()), (vec![20_000, 1, 9_000], Some("8999")));
-        assert!(read["stats"].is_object());
+        assert!(parsed["stats"].is_object());
     }
 
     #[test]
@@ -343,14 +343,14 @@ mod tests {
             push_time(&mut out, ms);
             String::from_utf8(out).unwrap()
         };
-        let want = [(0, "0"), (1, "0.001"), (-1, "-0.001"), (-1500, "-1.5"), (1_700_000_000_120, "1700000000.12")];
-        for (ms, expected) in want {
+        let cases = [(0, "0"), (1, "0.001"), (-1, "-0.001"), (-1500, "-1.5"), (1_700_000_000_120, "1700000000.12")];
+        for (ms, expected) in cases {
             assert_eq!(text(ms), expected);
         }
     }
 
     #[test]
-    fn whole_numbers_are_written_as_the_others_are() {
+    fn the_integer_fast_path_matches_format_json() {
         let all = [0.0, -0.0, 1.0, -17.0, 1e15, 9_007_199_254_740_991.0, 1e20, 1e21, 0.1, f64::NAN, f64::INFINITY];
         for v in all.into_iter().chain([9.3e18, -9.3e18, f64::NEG_INFINITY, 2.5e-7]) {
             let mut out = Vec::new();

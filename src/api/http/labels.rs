@@ -42,7 +42,7 @@ pub(super) async fn series(
         async move { querier.series(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
     let found = found.await.map_err(|e| ApiError::of(&e))?;
-    Ok(list(found, limit, |out, labels: Labels| push_labels(out, &labels)))
+    Ok(list_response(found, limit, |out, labels: Labels| push_labels(out, &labels)))
 }
 
 /// `GET|POST /api/v1/labels`.
@@ -55,7 +55,7 @@ pub(super) async fn names(
     let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |querier, active| {
         async move { querier.label_names(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
     });
-    Ok(list(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
+    Ok(list_response(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
 }
 
 /// `GET /api/v1/label/<name>/values`.
@@ -69,7 +69,7 @@ pub(super) async fn values(
     let found = app.queries.look_up(job(tenant, QueryKind::Labels, &params), move |querier, active| {
         async move { querier.label_values(&active.job.tenant, &name, &selectors, range, &active.budget).await }.boxed()
     });
-    Ok(list(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
+    Ok(list_response(found.await.map_err(|e| ApiError::of(&e))?, limit, |out, text: String| push_text(out, &text)))
 }
 
 /// Extracts the label name from the path.
@@ -86,8 +86,9 @@ impl<S: Send + Sync> FromRequestParts<S> for LabelName {
         if name.contains(&b'/') {
             return Err(paths::not_found().await);
         }
-        let invalid =
-            |shown: String| ApiError::new(ErrorType::BadData, format!("invalid label name: {shown}")).into_response();
+        let invalid = |quoted_name: String| {
+            ApiError::new(ErrorType::BadData, format!("invalid label name: {quoted_name}")).into_response()
+        };
         let name = std::str::from_utf8(&name).map_err(|_| invalid(quote_bytes(&name)))?;
         let name = unescape(name);
         if name.is_empty() { Err(invalid("\"\"".to_owned())) } else { Ok(Self(name)) }
@@ -115,7 +116,7 @@ pub(super) async fn metadata(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (limit, per_metric) = (number(&params, "limit")?, number(&params, "limit_per_metric")?);
+    let (limit, per_metric) = (integer_parameter(&params, "limit")?, integer_parameter(&params, "limit_per_metric")?);
     let (limit, per_metric) = (limit.filter(|n| *n >= 0), per_metric.filter(|n| *n > 0));
     let metric = params.get("metric").map(str::to_owned);
     let text = metric.clone().unwrap_or_default();
@@ -142,7 +143,7 @@ pub(super) async fn metadata(
 struct MetadataEncoder {
     /// Sorted by metric.
     rows: std::vec::IntoIter<MetadataRow>,
-    /// The metric whose list is open.
+    /// The metric whose JSON array is still open.
     last: Option<Arc<str>>,
 }
 
@@ -169,7 +170,7 @@ impl ChunkedBody for MetadataEncoder {
 }
 
 /// Parses an optional integer parameter of `metadata`.
-fn number(params: &Params, name: &str) -> Result<Option<i64>, ApiError> {
+fn integer_parameter(params: &Params, name: &str) -> Result<Option<i64>, ApiError> {
     let invalid = |_| ApiError::new(ErrorType::BadData, format!("{name} must be a number"));
     params.get(name).map(|text| text.parse().map_err(invalid)).transpose()
 }
@@ -187,7 +188,11 @@ fn range(params: &Params) -> Result<TimeRange, ApiError> {
     Ok(TimeRange::new(start.unwrap_or(all.start), end.unwrap_or(all.end)))
 }
 
-fn list<T: Send + 'static>(found: JobOutput<BTreeSet<T>>, limit: usize, write: fn(&mut Vec<u8>, T)) -> Response {
+fn list_response<T: Send + 'static>(
+    found: JobOutput<BTreeSet<T>>,
+    limit: usize,
+    write: fn(&mut Vec<u8>, T),
+) -> Response {
     let is_truncated = limit > 0 && found.value.len() > limit;
     let warnings = if is_truncated { vec![TRUNCATED.to_owned()] } else { Vec::new() };
     let items = found.value.into_iter().take(if is_truncated { limit } else { usize::MAX });
@@ -242,25 +247,25 @@ mod tests {
         for rows in [0, 1, 2, 400] {
             let kinds = [MetricType::Gauge, MetricType::Counter];
             let all: Vec<_> = (0..rows).map(|n| row(n, kinds[n % 2])).collect();
-            let mut pieces = MetadataEncoder { rows: all.into_iter(), last: None };
-            let (mut written, mut more) = (Vec::new(), true);
-            while more {
-                let mut piece = Vec::new();
-                more = pieces.fill(&mut piece);
-                assert!(piece.len() < BODY_CHUNK_BYTES + 8 * help.len());
-                written.extend(piece);
+            let mut encoder = MetadataEncoder { rows: all.into_iter(), last: None };
+            let (mut body, mut has_more) = (Vec::new(), true);
+            while has_more {
+                let mut chunk = Vec::new();
+                has_more = encoder.fill(&mut chunk);
+                assert!(chunk.len() < BODY_CHUNK_BYTES + 8 * help.len());
+                body.extend(chunk);
             }
-            let read: serde_json::Value = serde_json::from_slice(&written).unwrap();
-            assert_eq!(read.as_object().unwrap().len(), rows.div_ceil(2));
+            let parsed: serde_json::Value = serde_json::from_slice(&body).unwrap();
+            assert_eq!(parsed.as_object().unwrap().len(), rows.div_ceil(2));
             for n in 0..rows {
-                let item = &read[format!("m{:03}", n / 2)][n % 2];
+                let item = &parsed[format!("m{:03}", n / 2)][n % 2];
                 assert_eq!(*item, serde_json::json!({"type": kinds[n % 2].as_str(), "help": *help, "unit": "s"}));
             }
         }
     }
 
     #[test]
-    fn names_in_utf8_form_are_read_back() {
+    fn escaped_utf8_names_are_decoded() {
         assert_eq!(unescape("job"), "job");
         assert_eq!(unescape("U__http_2e_status__code"), "http.status_code");
         for name in ["U__bad_zz_", "U__a_000002d_b", "U__a_+2d_b"] {

@@ -83,7 +83,7 @@ pub struct AppState {
     pub rules: RulerHandles,
     pub telemetry: telemetry::Metrics,
     pub ready: Arc<health::Readiness>,
-    pub about: ProcessInfo,
+    pub process_info: ProcessInfo,
     /// Whether the admin API is enabled.
     pub admin: bool,
 }
@@ -108,7 +108,7 @@ pub use startup::StartupRouter;
 
 /// Builds the router with all routes.
 pub fn router(app: App) -> Router {
-    let writing = Router::new()
+    let write_routes = Router::new()
         .route("/api/v1/write", post(write::remote_write))
         .route("/api/v1/push", post(write::remote_write))
         .route("/api/v1/receive", post(write::remote_write))
@@ -116,7 +116,7 @@ pub fn router(app: App) -> Router {
         .route("/prometheus/api/v1/write", post(write::remote_write))
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn(access::require_write));
-    let scraped = Router::new()
+    let scrape_routes = Router::new()
         .route("/metrics", get(health::metrics).layer(from_fn(access::require_all_tenants)))
         .route("/config", get(status::config_file).layer(from_fn(access::require_all_tenants)))
         .route("/federate", get(federate::federate))
@@ -124,19 +124,19 @@ pub fn router(app: App) -> Router {
         // Stronger compression costs more time than it saves on the network.
         .layer(CompressionLayer::new().quality(CompressionLevel::Fastest))
         .layer(from_fn(access::require_read));
-    let reading = reading(&app);
-    let reading = Router::new()
-        .nest(READ_API_PREFIXES[0], reading.clone())
-        .nest(READ_API_PREFIXES[1], reading.clone())
-        .nest(READ_API_PREFIXES[2], reading)
+    let read_routes = read_routes(&app);
+    let read_routes = Router::new()
+        .nest(READ_API_PREFIXES[0], read_routes.clone())
+        .nest(READ_API_PREFIXES[1], read_routes.clone())
+        .nest(READ_API_PREFIXES[2], read_routes)
         .layer(from_fn(access::require_read))
         .layer(from_fn(paths::check));
     let routes = Router::new()
-        .nest("/api/v1/admin", if app.admin { for_operators() } else { Router::new().fallback(any(admin::disabled)) })
+        .nest("/api/v1/admin", if app.admin { admin_routes() } else { Router::new().fallback(any(admin::disabled)) })
         .route("/-/reload", post(ruler::reload).put(ruler::reload).layer(from_fn(access::require_admin)))
-        .merge(writing)
-        .merge(configuring())
-        .merge(scraped)
+        .merge(write_routes)
+        .merge(rule_config_routes())
+        .merge(scrape_routes)
         .route("/-/ready", get(health::ready))
         .route("/ready", get(health::ready))
         .route("/-/healthy", get(health::healthy))
@@ -146,13 +146,13 @@ pub fn router(app: App) -> Router {
         .route("/prometheus/graph", get(graph::graph).layer(from_fn(access::require_read)))
         .layer(from_fn_with_state(Arc::clone(&app), cors::guard))
         // Merged after the guard, because these routes allow cross-origin reads.
-        .merge(reading)
+        .merge(read_routes)
         .with_state(app);
     paths::with_path_normalisation(routes, &READ_API_PREFIXES)
 }
 
 /// The rule configuration API, at Mimir's and Cortex's paths.
-fn configuring() -> Router<App> {
+fn rule_config_routes() -> Router<App> {
     Router::new()
         .route("/prometheus/config/v1/rules", get(ruler::list))
         .route("/config/v1/rules", get(ruler::list))
@@ -165,14 +165,14 @@ fn configuring() -> Router<App> {
         .route("/api/v1/rules/{namespace}/{group}", get(ruler::group).delete(ruler::delete_group))
         .route("/api/prom/rules/{namespace}", get(ruler::namespace).post(ruler::set).delete(ruler::clear))
         .route("/api/prom/rules/{namespace}/{group}", get(ruler::group).delete(ruler::delete_group))
-        .route("/api/v1/backfills", get(backfills::list).post(backfills::begin))
+        .route("/api/v1/backfills", get(backfills::list).post(backfills::create))
         .route("/api/v1/backfills/{id}", delete(backfills::stop))
         .layer(from_fn(access::require_role_by_method))
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
 }
 
 /// Prometheus' read API.
-fn reading(app: &App) -> Router<App> {
+fn read_routes(app: &App) -> Router<App> {
     Router::new()
         .route("/query", get(query::instant).post(query::instant))
         .route("/query_range", get(query::range).post(query::range))
@@ -220,7 +220,7 @@ fn reading(app: &App) -> Router<App> {
 }
 
 /// Routes of the admin API.
-fn for_operators() -> Router<App> {
+fn admin_routes() -> Router<App> {
     Router::new()
         .route("/flush", post(admin::flush))
         .route("/compact", post(admin::compact))

@@ -16,7 +16,7 @@ pub(super) async fn openapi(params: Params) -> Result<Response, ApiError> {
         None | Some("3.1") => "3.1.0",
         Some("3.2") => "3.2.0",
         Some(other) => {
-            let problem = format!("OpenAPI {other:?} is not known, only 3.1 and 3.2");
+            let problem = format!("OpenAPI {other:?} is not supported, expected 3.1 or 3.2");
             return Err(ApiError::parameter("openapi_version", problem));
         }
     };
@@ -46,7 +46,7 @@ mod tests {
     /// Path, method and description of every operation.
     fn operations(document: &Value) -> Vec<(String, String, &Value)> {
         let paths = document["paths"].as_object().unwrap().iter();
-        let methods = paths.flat_map(|(path, of)| of.as_object().unwrap().iter().map(move |(m, o)| (path, m, o)));
+        let methods = paths.flat_map(|(path, item)| item.as_object().unwrap().iter().map(move |(m, o)| (path, m, o)));
         methods.map(|(path, method, operation)| (path.clone(), method.clone(), operation)).collect()
     }
 
@@ -56,9 +56,9 @@ mod tests {
         let mut found = BTreeSet::new();
         for line in include_str!("mod.rs").lines() {
             match line.split_once("fn ").map(|(_, name)| name.split_once('(').map_or(name, |(name, _)| name)) {
-                Some("router" | "configuring") => prefix = "",
-                Some("reading") => prefix = "/api/v1",
-                Some("for_operators") => prefix = "/api/v1/admin",
+                Some("router" | "rule_config_routes") => prefix = "",
+                Some("read_routes") => prefix = "/api/v1",
+                Some("admin_routes") => prefix = "/api/v1/admin",
                 _ => {}
             }
             let Some((path, methods)) = line.trim().strip_prefix(".route(\"").and_then(|l| l.split_once("\", ")) else {
@@ -77,12 +77,12 @@ mod tests {
     #[test]
     fn the_document_matches_the_router() {
         let document = document();
-        let described: BTreeSet<_> = operations(&document).into_iter().map(|(p, m, _)| (p, m)).collect();
+        let documented: BTreeSet<_> = operations(&document).into_iter().map(|(p, m, _)| (p, m)).collect();
         let routes = routes();
         assert!(routes.len() > 50, "{routes:?}");
-        let (undescribed, unknown): (Vec<_>, Vec<_>) =
-            (routes.difference(&described).collect(), described.difference(&routes).collect());
-        assert!(undescribed.is_empty() && unknown.is_empty(), "not described: {undescribed:?}, unknown: {unknown:?}");
+        let (undocumented, unknown): (Vec<_>, Vec<_>) =
+            (routes.difference(&documented).collect(), documented.difference(&routes).collect());
+        assert!(undocumented.is_empty() && unknown.is_empty(), "not described: {undocumented:?}, unknown: {unknown:?}");
     }
 
     #[test]
@@ -90,31 +90,32 @@ mod tests {
         let document = document();
         let mut ids = BTreeSet::new();
         for (path, method, operation) in operations(&document) {
-            let at = format!("{method} {path}");
-            assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{at}: its id is taken");
-            assert!(operation["summary"].is_string() && operation["responses"].is_object(), "{at}");
+            let context = format!("{method} {path}");
+            assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{context}: duplicate operationId");
+            assert!(operation["summary"].is_string() && operation["responses"].is_object(), "{context}");
             let tag = &operation["tags"][0];
-            assert!(document["tags"].as_array().unwrap().iter().any(|t| t["name"] == *tag), "{at}: {tag}");
-            let given = operation["parameters"].as_array().into_iter().flatten();
-            let given: Vec<&Value> =
-                given.map(|p| p["$ref"].as_str().map_or(p, |reference| referenced(&document, reference))).collect();
-            let names: BTreeSet<_> = given.iter().map(|p| (p["in"].to_string(), p["name"].to_string())).collect();
-            assert_eq!(names.len(), given.len(), "{at}: a parameter twice");
-            let in_path =
-                given.iter().filter(|p| p["in"] == "path").map(|p| format!("{{{}}}", p["name"].as_str().unwrap()));
-            let in_path: Vec<_> = in_path.collect();
-            assert_eq!(path.matches('{').count(), in_path.len(), "{at}");
-            assert!(in_path.iter().all(|name| path.contains(name)), "{at}: {in_path:?}");
+            assert!(document["tags"].as_array().unwrap().iter().any(|t| t["name"] == *tag), "{context}: {tag}");
+            let parameters = operation["parameters"].as_array().into_iter().flatten();
+            let parameters: Vec<&Value> = parameters
+                .map(|p| p["$ref"].as_str().map_or(p, |reference| resolve_reference(&document, reference)))
+                .collect();
+            let names: BTreeSet<_> = parameters.iter().map(|p| (p["in"].to_string(), p["name"].to_string())).collect();
+            assert_eq!(names.len(), parameters.len(), "{context}: duplicate parameter");
+            let path_parameters =
+                parameters.iter().filter(|p| p["in"] == "path").map(|p| format!("{{{}}}", p["name"].as_str().unwrap()));
+            let path_parameters: Vec<_> = path_parameters.collect();
+            assert_eq!(path.matches('{').count(), path_parameters.len(), "{context}");
+            assert!(path_parameters.iter().all(|name| path.contains(name)), "{context}: {path_parameters:?}");
         }
     }
 
-    fn referenced<'a>(document: &'a Value, reference: &str) -> &'a Value {
+    fn resolve_reference<'a>(document: &'a Value, reference: &str) -> &'a Value {
         let found = reference.strip_prefix('#').and_then(|pointer| document.pointer(pointer));
-        found.unwrap_or_else(|| panic!("{reference} leads nowhere"))
+        found.unwrap_or_else(|| panic!("{reference} does not resolve"))
     }
 
     #[test]
-    fn references_lead_somewhere_and_components_are_used() {
+    fn references_resolve_and_components_are_used() {
         fn walk(value: &Value, found: &mut BTreeSet<String>) {
             match value {
                 Value::Object(map) => map.iter().for_each(|(key, value)| match (key.as_str(), value.as_str()) {
@@ -129,17 +130,17 @@ mod tests {
         let mut found = BTreeSet::new();
         walk(&document, &mut found);
         for reference in &found {
-            referenced(&document, reference);
+            resolve_reference(&document, reference);
         }
-        for (sort, components) in document["components"].as_object().unwrap() {
+        for (section, components) in document["components"].as_object().unwrap() {
             for name in components.as_object().unwrap().keys() {
-                assert!(found.contains(&format!("#/components/{sort}/{name}")), "{sort}/{name} is not used");
+                assert!(found.contains(&format!("#/components/{section}/{name}")), "{section}/{name} is not used");
             }
         }
     }
 
     #[test]
-    fn the_version_is_ours() {
+    fn the_document_has_the_crate_version() {
         let text = render("3.2.0");
         assert!(text.starts_with("openapi: 3.2.0\n") && !text.contains("METROLITH_VERSION"));
         assert_eq!(document()["info"]["version"], env!("CARGO_PKG_VERSION"));

@@ -25,7 +25,7 @@ use crate::promql::parser::PATTERN_BYTES;
 pub(super) struct Params {
     form: Form,
     /// Number of parameters that are not from a multipart body.
-    plain: usize,
+    non_multipart_len: usize,
 }
 
 impl<S: Send + Sync> FromRequest<S> for Params {
@@ -41,9 +41,9 @@ impl<S: Send + Sync> FromRequest<S> for Params {
             Method::POST => MediaType::parse(content_type.unwrap_or_default()),
             _ => MediaType::default(),
         };
-        let (plain, is_multipart) =
+        let (is_urlencoded, is_multipart) =
             (media.name == "application/x-www-form-urlencoded", media.name == "multipart/form-data");
-        let body = match plain || is_multipart {
+        let body = match is_urlencoded || is_multipart {
             true => Bytes::from_request(request, state)
                 .await
                 .map_err(|e| ApiError::new(ErrorType::BadData, format!("read form: {e}")))?,
@@ -52,15 +52,15 @@ impl<S: Send + Sync> FromRequest<S> for Params {
         let too_many = |TooManyPairs| ApiError::new(ErrorType::BadData, format!("more than {MAX_PAIRS} parameters"));
         let mut form = Form { problem: media.problem.map(str::to_owned), ..Form::default() };
         // Values of the body come first, as Go's net/http merges them.
-        if plain {
+        if is_urlencoded {
             form.read(&body).map_err(too_many)?;
         }
         form.read(&query).map_err(too_many)?;
-        let plain = form.pairs.len();
+        let non_multipart_len = form.pairs.len();
         if let (true, Some(boundary)) = (is_multipart, media.parameter("boundary")) {
-            form.read_parts(&body, boundary).map_err(too_many)?;
+            form.read_multipart(&body, boundary).map_err(too_many)?;
         }
-        Ok(Self { form, plain })
+        Ok(Self { form, non_multipart_len })
     }
 }
 
@@ -75,7 +75,7 @@ impl Params {
 
     /// Whether `name` is present outside a multipart body.
     pub(super) fn has_outside_multipart(&self, name: &str) -> bool {
-        self.form.pairs[..self.plain].iter().any(|(n, _)| n == name)
+        self.form.pairs[..self.non_multipart_len].iter().any(|(n, _)| n == name)
     }
 
     /// The first value of `name`; an empty one counts as absent.
@@ -99,7 +99,7 @@ impl Params {
         parse_time(self.get(name).unwrap_or_default()).map_err(|e| ApiError::parameter(name, e))
     }
 
-    /// A duration in nanoseconds: seconds (fractions allowed) or Prometheus' form.
+    /// Parses seconds (fractions allowed) or a Prometheus duration into nanoseconds.
     pub(super) fn duration(&self, name: &str) -> Result<Option<i64>, ApiError> {
         self.get(name).map(|v| parse_duration(v).map_err(|e| ApiError::parameter(name, e))).transpose()
     }
@@ -149,9 +149,9 @@ mod tests {
     fn patterns_are_bounded() {
         // Each pattern uses a large share of the per-pattern limit.
         let patterns = |n: usize| {
-            let one = |i: usize| ("match[]".to_owned(), format!("{{a=~\"[\\\\p{{L}}{i}]{{50}}\"}}"));
-            let form = Form { pairs: (0..n).map(one).collect(), ..Form::default() };
-            Params { form, plain: n }.selectors()
+            let pair = |i: usize| ("match[]".to_owned(), format!("{{a=~\"[\\\\p{{L}}{i}]{{50}}\"}}"));
+            let form = Form { pairs: (0..n).map(pair).collect(), ..Form::default() };
+            Params { form, non_multipart_len: n }.selectors()
         };
         assert!(patterns(2).is_ok());
         assert_eq!(patterns(100).unwrap_err(), "regular expressions of match[] take more than 67108864 bytes");

@@ -16,7 +16,7 @@ use tower::ServiceExt;
 use super::form::hex_pair;
 
 /// Characters that are invalid in a path, although clients send them.
-const UNSAFE: &AsciiSet =
+const INVALID_PATH_CHARS: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
 /// Middleware for matched API routes: redirects non-canonical paths and rejects HEAD.
@@ -32,21 +32,21 @@ pub(super) async fn check(request: Request, next: Next) -> Response {
 }
 
 /// Adds a fallback that resolves non-canonical and percent-encoded paths.
-pub(super) fn with_path_normalisation(routes: Router, bases: &'static [&'static str]) -> Router {
-    let known = routes.clone().fallback(not_found);
+pub(super) fn with_path_normalisation(routes: Router, prefixes: &'static [&'static str]) -> Router {
+    let exact_routes = routes.clone().fallback(not_found);
     routes.fallback(move |request: Request| async move {
         let (method, uri) = (request.method(), request.uri());
         if let Some(response) = reject_or_redirect(method, uri) {
             return response;
         }
-        if bases.contains(&uri.path()) {
+        if prefixes.contains(&uri.path()) {
             return redirect(method, &format!("{}/", uri.path()), uri.query());
         }
         match decode_unreserved(uri) {
             Some(uri) => {
                 let (mut parts, body) = request.into_parts();
                 parts.uri = uri;
-                known.oneshot(Request::from_parts(parts, body)).await.into_response()
+                exact_routes.oneshot(Request::from_parts(parts, body)).await.into_response()
             }
             None => not_found().await,
         }
@@ -67,8 +67,8 @@ pub(super) async fn method_not_allowed() -> Response {
 fn reject_or_redirect(method: &Method, uri: &Uri) -> Option<Response> {
     let path = uri.path();
     // Nearly every path is already canonical.
-    let suspicious = path.contains("//") || path.contains("/.") || path.contains('%');
-    if !suspicious || method == Method::OPTIONS {
+    let needs_check = path.contains("//") || path.contains("/.") || path.contains('%');
+    if !needs_check || method == Method::OPTIONS {
         return None;
     }
     if path.match_indices('%').any(|(at, _)| hex_pair(&path.as_bytes()[at + 1..]).is_none()) {
@@ -78,7 +78,7 @@ fn reject_or_redirect(method: &Method, uri: &Uri) -> Option<Response> {
     (canonical != path).then(|| redirect(method, &canonical, uri.query()))
 }
 
-/// A path without empty segments, `.` and `..`; a slash at the end stays (Go's `cleanPath`).
+/// Removes empty and `.` segments and resolves `..`, keeping a trailing slash (Go's `cleanPath`).
 fn clean_path(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/') {
@@ -94,15 +94,15 @@ fn clean_path(path: &str) -> String {
 
 /// Redirects to another path on this server, preserving the method.
 fn redirect(method: &Method, path: &str, query: Option<&str>) -> Response {
-    let mut to = utf8_percent_encode(path, UNSAFE).to_string();
+    let mut target = utf8_percent_encode(path, INVALID_PATH_CHARS).to_string();
     if let Some(query) = query {
-        to = format!("{to}?{query}");
+        target = format!("{target}?{query}");
     }
     // Every valid URI is a valid header value.
-    let Ok(location) = HeaderValue::try_from(&to) else { return StatusCode::BAD_REQUEST.into_response() };
+    let Ok(location) = HeaderValue::try_from(&target) else { return StatusCode::BAD_REQUEST.into_response() };
     let mut response = match *method {
         Method::GET => {
-            let link = to.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;");
+            let link = target.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&#34;");
             let link = link.replace('\'', "&#39;");
             let page = format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n");
             ([(header::CONTENT_TYPE, "text/html; charset=utf-8")], page).into_response()
@@ -146,7 +146,7 @@ mod tests {
 
     #[test]
     fn a_redirect_stays_on_this_server() {
-        for (path, short) in [
+        for (path, expected) in [
             ("//api/v1/query", "/api/v1/query"),
             ("/api/v1/x/../query//", "/api/v1/query/"),
             ("/../../a", "/a"),
@@ -154,7 +154,7 @@ mod tests {
             ("//", "/"),
             ("/a/.", "/a"),
         ] {
-            assert_eq!(clean_path(path), short);
+            assert_eq!(clean_path(path), expected);
         }
         // Browsers treat a backslash as a slash.
         let response = redirect(&Method::GET, &clean_path("//\\evil.example"), Some("a=1"));
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_may_be_escaped() {
+    fn percent_encoded_letters_are_decoded() {
         let uri = |text: &'static str| Uri::from_static(text);
         assert_eq!(decode_unreserved(&uri("/api/v1/%71uer%79?a=%41")), Some(uri("/api/v1/query?a=%41")));
         assert_eq!(decode_unreserved(&uri("/api/v1%2Fquery/%2e%2E")), None);

@@ -84,15 +84,15 @@ async fn chunks(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Res
 
 /// Decodes a request into its queries and the negotiated response type.
 fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
-    let declared = snap::raw::decompress_len(body).map_err(|e| format!("decompress request: {e}"))?;
-    if declared > MAX_REQUEST_BYTES {
-        return Err(format!("request declares {declared} bytes, at most {MAX_REQUEST_BYTES} are read"));
+    let declared_bytes = snap::raw::decompress_len(body).map_err(|e| format!("decompress request: {e}"))?;
+    if declared_bytes > MAX_REQUEST_BYTES {
+        return Err(format!("request declares {declared_bytes} bytes, the limit is {MAX_REQUEST_BYTES}"));
     }
     let raw = snap::raw::Decoder::new().decompress_vec(body).map_err(|e| format!("decompress request: {e}"))?;
     let request = ReadRequest::decode(&raw[..]).map_err(|e| format!("decode request: {e}"))?;
     let matchers: usize = request.queries.iter().map(|q| q.matchers.len().max(1)).sum();
     if matchers > MAX_MATCHERS {
-        return Err(format!("request has {matchers} matchers, at most {MAX_MATCHERS} are taken"));
+        return Err(format!("request has {matchers} matchers, the limit is {MAX_MATCHERS}"));
     }
     let accepted: Vec<_> = request.accepted_response_types.iter().map(|t| ResponseType::try_from(*t).ok()).collect();
     let response_type = match accepted.iter().flatten().next() {
@@ -105,7 +105,7 @@ fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
     };
     let mut pattern_bytes = 0;
     let queries = request.queries.iter().map(|q| {
-        let mut bounded = |m| {
+        let mut parse_bounded = |m| {
             let matcher = matcher(m)?;
             pattern_bytes += matcher.pattern_bytes();
             if pattern_bytes > PATTERN_BYTES {
@@ -113,7 +113,7 @@ fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
             }
             Ok(matcher)
         };
-        let matchers = q.matchers.iter().map(&mut bounded).collect::<Result<Vec<_>, String>>()?;
+        let matchers = q.matchers.iter().map(&mut parse_bounded).collect::<Result<Vec<_>, String>>()?;
         Ok(ReadQuery { matchers, range: TimeRange::new(q.start_timestamp_ms, q.end_timestamp_ms) })
     });
     Ok((queries.collect::<Result<_, String>>()?, response_type))

@@ -124,9 +124,9 @@ fn plain_error(status: StatusCode, message: String) -> Response {
 
 /// Builds a plain-text error response for read endpoints outside the JSON API.
 pub(super) fn read_error(error: &Error) -> Response {
-    let api = ApiError::of(error);
-    let (_, status) = api.error_type.parts();
-    plain_error(status, api.message)
+    let api_error = ApiError::of(error);
+    let (_, status) = api_error.error_type.parts();
+    plain_error(status, api_error.message)
 }
 
 /// `{"status":"success","data":…}` around serialisable data.
@@ -197,15 +197,15 @@ pub(super) fn push_html_safe(out: &mut Vec<u8>, data: &impl Serialize) -> serde_
 struct HtmlSafe;
 
 impl serde_json::ser::Formatter for HtmlSafe {
-    fn write_string_fragment<W: ?Sized + std::io::Write>(&mut self, to: &mut W, text: &str) -> std::io::Result<()> {
+    fn write_string_fragment<W: ?Sized + std::io::Write>(&mut self, writer: &mut W, text: &str) -> std::io::Result<()> {
         let mut rest = text;
         while let Some(at) = rest.find(['<', '>', '&', '\u{2028}', '\u{2029}']) {
             let c = rest[at..].chars().next().unwrap_or_default();
-            to.write_all(&rest.as_bytes()[..at])?;
-            write!(to, "\\u{:04x}", u32::from(c))?;
+            writer.write_all(&rest.as_bytes()[..at])?;
+            write!(writer, "\\u{:04x}", u32::from(c))?;
             rest = &rest[at + c.len_utf8()..];
         }
-        to.write_all(rest.as_bytes())
+        writer.write_all(rest.as_bytes())
     }
 }
 
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_are_safe_inside_of_html() {
+    fn strings_are_escaped_for_html() {
         assert_eq!(html_safe(&"a<b>&c\u{2028}\"é").unwrap(), r#""a\u003cb\u003e\u0026c\u2028\"é""#);
     }
 

@@ -40,12 +40,12 @@ pub struct RulerHandles {
 
 /// Proposes a change. After a timeout the change may still be committed.
 async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, ApiError> {
-    let proposed = tokio::time::timeout(CHANGE_TIMEOUT, app.rules.context.client.propose(command)).await;
+    let result = tokio::time::timeout(CHANGE_TIMEOUT, app.rules.context.client.propose(command)).await;
     let timed_out = |_| {
         let message = "no majority of the alerting group responded in time: the change may take effect later; retry it";
         Err(Error::new(Kind::Unavailable, message))
     };
-    proposed.unwrap_or_else(timed_out).map_err(|e| ApiError::of(&e))
+    result.unwrap_or_else(timed_out).map_err(|e| ApiError::of(&e))
 }
 
 fn yaml(data: &impl Serialize) -> Response {
@@ -131,7 +131,7 @@ pub(super) async fn set(
     let definition = Definition::new(group, app.rules.files.defaults, context.parse).map_err(invalid)?;
     let supports_adoption = context.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
     context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
-    // Adopting again would overwrite the alerts that a rule adopted earlier and has not evaluated yet.
+    // `AdoptGroup` lets a rule inherit alerts. Sending it again would overwrite those that are not evaluated yet.
     let has_unevaluated_alerts = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
     let has_adopted =
         context.client.state.group(&key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));
@@ -147,13 +147,13 @@ pub(super) async fn set(
 /// Rejects a group that exceeds its tenant's limits.
 async fn check_limits(app: &App, key: &GroupKey, group: &GroupSpec) -> Result<(), ApiError> {
     let limits = app.ingest.config.limits_of(&key.tenant);
-    let refuse = |resource: &str, setting: &str, max: u64, count: u64| {
+    let limit_error = |resource: &str, setting: &str, max: u64, count: u64| {
         let reason = format!("per-user {resource} limit (limit: {max} actual: {count}) exceeded: limits.{setting}");
         Err(ApiError::new(ErrorType::BadData, reason))
     };
     let (max, rules) = (limits.ruler_max_rules_per_rule_group, group.rules.len() as u64);
     if max > 0 && rules > max {
-        return refuse("rules per rule group", "ruler_max_rules_per_rule_group", max, rules);
+        return limit_error("rules per rule group", "ruler_max_rules_per_rule_group", max, rules);
     }
     let max = limits.ruler_max_rule_groups_per_tenant;
     if max == 0 {
@@ -164,7 +164,7 @@ async fn check_limits(app: &App, key: &GroupKey, group: &GroupSpec) -> Result<()
     let count = groups.values().map(Vec::len).sum::<usize>() as u64 + 1;
     match exists || count <= max {
         true => Ok(()),
-        false => refuse("rule groups", "ruler_max_rule_groups_per_tenant", max, count),
+        false => limit_error("rule groups", "ruler_max_rule_groups_per_tenant", max, count),
     }
 }
 

@@ -48,14 +48,14 @@ impl<'a> RuleFilter<'a> {
             return Err(ApiError::parameter("type", format!("not supported value {}", Quoted(&kind))));
         }
         let selectors = params.selectors().map_err(|e| ApiError::new(ErrorType::BadData, e))?;
-        let alerts = params.get("exclude_alerts").unwrap_or("false");
-        let is_true = ["1", "t", "T", "TRUE", "true", "True"].contains(&alerts);
-        if !is_true && !["0", "f", "F", "FALSE", "false", "False"].contains(&alerts) {
-            let problem = format!("strconv.ParseBool: parsing {}: invalid syntax", Quoted(alerts));
+        let exclude_alerts = params.get("exclude_alerts").unwrap_or("false");
+        let is_true = ["1", "t", "T", "TRUE", "true", "True"].contains(&exclude_alerts);
+        if !is_true && !["0", "f", "F", "FALSE", "false", "False"].contains(&exclude_alerts) {
+            let problem = format!("strconv.ParseBool: parsing {}: invalid syntax", Quoted(exclude_alerts));
             return Err(ApiError::parameter("exclude_alerts", format!("error converting exclude_alerts: {problem}")));
         }
         // Accept Prometheus' parameter names and, like Mimir, the forms without brackets.
-        let all = |name, short| params.all(name).chain(params.all(short)).collect();
+        let all = |name, bare_name| params.all(name).chain(params.all(bare_name)).collect();
         let names = all("rule_name[]", "rule_name");
         let (groups, files) = (all("rule_group[]", "rule_group"), all("file[]", "file"));
         Ok(Self { kind, names, groups, files, selectors, excludes_alerts: is_true })
@@ -92,8 +92,8 @@ pub(super) async fn rules(
     app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let mut all: Vec<(GroupKey, Arc<RuleGroup>)> = {
         let state = app.rules.context.client.state.read();
-        let of_tenant = state.groups.iter().filter(|(key, _)| key.tenant == tenant && filter.includes_group(key));
-        of_tenant.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
+        let tenant_groups = state.groups.iter().filter(|(key, _)| key.tenant == tenant && filter.includes_group(key));
+        tenant_groups.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
     };
     all.sort_by(|(a, _), (b, _)| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
     let (mut groups, mut next) = (Vec::new(), None);
@@ -146,9 +146,9 @@ impl Pagination {
 
     /// Index of the page's first group.
     fn start_index(&self, all: &[(GroupKey, Arc<RuleGroup>)]) -> Result<usize, ApiError> {
-        let Some(wanted) = &self.token else { return Ok(0) };
-        all.iter().position(|(key, _)| token(key) == *wanted).ok_or_else(|| {
-            let problem = format!("invalid group_next_token '{wanted}'. were rule groups changed?");
+        let Some(requested_token) = &self.token else { return Ok(0) };
+        all.iter().position(|(key, _)| token(key) == *requested_token).ok_or_else(|| {
+            let problem = format!("invalid group_next_token '{requested_token}'. were rule groups changed?");
             ApiError::parameter("group_next_token", problem)
         })
     }
@@ -184,18 +184,18 @@ async fn describe_rules(
     let compiled = CompiledRule::compile_group(definition, app.rules.context.parse);
     let compiled = compiled.map_err(|reason| ApiError::new(ErrorType::Internal, reason))?;
     let mut rules = Vec::new();
-    for (number, (rule, state)) in definition.rules.iter().zip(&group.rules).enumerate() {
+    for (index, (rule, state)) in definition.rules.iter().zip(&group.rules).enumerate() {
         let labels = labels_of(definition, rule);
         let is_alert = matches!(rule.kind, RuleKind::Alert(_));
         if !filter.includes_rule(rule.name(), is_alert, &labels) {
             continue;
         }
         let mut fields = Map::new();
-        let query = compiled[number].query.to_string();
+        let query = compiled[index].query.to_string();
         if let RuleKind::Alert(alert) = &rule.kind {
             let alerts = match filter.excludes_alerts {
                 true => Value::Null,
-                false => describe_alerts(app, key, group, (&compiled[number], state)).await?.into(),
+                false => describe_alerts(app, key, group, (&compiled[index], state)).await?.into(),
             };
             fields.insert("state".into(), state_of(state).into());
             fields.insert("name".into(), alert.name.clone().into());
@@ -244,9 +244,9 @@ async fn describe_alerts(
     let mut alerts = Vec::new();
     let slot = rule.evaluated_at.unwrap_or(0);
     for (labels, alert) in rule.alerts.iter().filter(|(_, alert)| alert.times.is_active()) {
-        let described =
+        let description =
             app.rules.context.evaluator.describe(&key.tenant, &group.definition, compiled, (alert, slot)).await;
-        let annotations = described.map_err(|e| ApiError::of(&e))?.annotations;
+        let annotations = description.map_err(|e| ApiError::of(&e))?.annotations;
         let mut fields = Map::new();
         fields.insert("labels".into(), json!(label_map(labels)));
         fields.insert("annotations".into(), json!(annotations));
@@ -288,10 +288,10 @@ pub(super) async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Re
     app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let groups: Vec<(GroupKey, Arc<RuleGroup>)> = {
         let state = app.rules.context.client.state.read();
-        let with_alerts = |(key, group): &(&GroupKey, &Arc<RuleGroup>)| {
+        let has_alerts = |(key, group): &(&GroupKey, &Arc<RuleGroup>)| {
             key.tenant == tenant && group.rules.iter().any(|rule| !rule.alerts.is_empty())
         };
-        state.groups.iter().filter(with_alerts).map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
+        state.groups.iter().filter(has_alerts).map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
     };
     let mut all = Vec::new();
     for (key, group) in groups {
@@ -316,8 +316,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_of_alerts_have_an_exponent() {
-        let shown = [1.0, 0.25, 123456.0, -1e-9, 0.0, f64::INFINITY].map(|v| format_value(&Sample::Float(v)));
-        assert_eq!(shown, ["1e+00", "2.5e-01", "1.23456e+05", "-1e-09", "0e+00", "+Inf"]);
+    fn alert_values_use_exponent_notation() {
+        let formatted = [1.0, 0.25, 123456.0, -1e-9, 0.0, f64::INFINITY].map(|v| format_value(&Sample::Float(v)));
+        assert_eq!(formatted, ["1e+00", "2.5e-01", "1.23456e+05", "-1e-09", "0e+00", "+Inf"]);
     }
 }

@@ -54,7 +54,7 @@ struct SearchRequest {
 
 /// `GET|POST /api/v1/search/metric_names`.
 pub(super) async fn metric_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
-    let metadata = flag(&params, "include_metadata", false)?;
+    let metadata = parse_bool(&params, "include_metadata", false)?;
     respond(&app, tenant, &params, "metric_names", SearchTarget::Values(METRIC_NAME.to_owned()), metadata).await
 }
 
@@ -169,7 +169,7 @@ impl ChunkedBody for SearchEncoder {
 impl SearchEncoder {
     fn record<'a>(&'a self, hit: &'a Hit) -> SearchRecord<'a> {
         let metadata_row = self.metadata.get(&hit.name);
-        let text = |of: fn(&MetadataRow) -> &str| metadata_row.map(of).filter(|text| !text.is_empty());
+        let text = |field: fn(&MetadataRow) -> &str| metadata_row.map(field).filter(|text| !text.is_empty());
         SearchRecord {
             name: &hit.name,
             score: self.include_scores.then_some(hit.score),
@@ -191,8 +191,8 @@ fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> 
     if terms.len() > MAX_TERMS {
         return Err(bad_data(format!("too many search[] parameters: {} (maximum {MAX_TERMS})", terms.len())));
     }
-    if let Some(long) = terms.iter().find(|term| term.len() > MAX_TERM_BYTES) {
-        return Err(bad_data(format!("search[] of {} bytes is too long (maximum {MAX_TERM_BYTES})", long.len())));
+    if let Some(long_term) = terms.iter().find(|term| term.len() > MAX_TERM_BYTES) {
+        return Err(bad_data(format!("search[] of {} bytes is too long (maximum {MAX_TERM_BYTES})", long_term.len())));
     }
     let threshold = match params.get("fuzz_threshold") {
         None => 0,
@@ -210,10 +210,10 @@ fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> 
             return Err(bad_data(format!("unsupported fuzz_alg {}: must be one of {known}", Quoted(text))));
         }
     };
-    let case_sensitive = flag(params, "case_sensitive", true)?;
-    let include_scores = flag(params, "include_score", false)?;
+    let case_sensitive = parse_bool(params, "case_sensitive", true)?;
+    let include_scores = parse_bool(params, "include_score", false)?;
     let order = order(params, endpoint, terms.is_empty())?;
-    let limit = count(params, "limit")?;
+    let limit = parse_count(params, "limit")?;
     if limit > MAX_RESULTS {
         return Err(bad_data(format!("limit {limit} exceeds the maximum of {MAX_RESULTS}")));
     }
@@ -224,15 +224,15 @@ fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> 
         range,
         order,
         limit,
-        batch_size: count(params, "batch_size")?,
+        batch_size: parse_count(params, "batch_size")?,
         include_scores,
         metadata,
     })
 }
 
 fn order(params: &Params, endpoint: &str, no_terms: bool) -> Result<Order, ApiError> {
-    let (by, direction) = (params.get("sort_by"), params.get("sort_dir"));
-    match (by, direction) {
+    let (sort_by, direction) = (params.get("sort_by"), params.get("sort_dir"));
+    match (sort_by, direction) {
         (None, Some(_)) => return Err(bad_data("sort_dir is only valid when sort_by is set")),
         (Some("score"), Some(_)) => return Err(bad_data("sort_dir is not supported for sort_by=score")),
         (_, None | Some("asc" | "dsc")) => {}
@@ -240,7 +240,7 @@ fn order(params: &Params, endpoint: &str, no_terms: bool) -> Result<Order, ApiEr
             return Err(bad_data(format!("invalid sort_dir {}: must be \"asc\" or \"dsc\"", Quoted(other))));
         }
     }
-    match by {
+    match sort_by {
         Some("score") if no_terms => Err(bad_data("sort_by=score requires search[] to be set")),
         Some("score") => Ok(Order::Score),
         Some("alpha") if direction == Some("dsc") => Ok(Order::Descending),
@@ -252,14 +252,14 @@ fn order(params: &Params, endpoint: &str, no_terms: bool) -> Result<Order, ApiEr
 }
 
 /// Parses a result count; absent or 0 selects the default.
-fn count(params: &Params, name: &str) -> Result<usize, ApiError> {
+fn parse_count(params: &Params, name: &str) -> Result<usize, ApiError> {
     let Some(text) = params.get(name) else { return Ok(DEFAULT_RESULTS) };
     let invalid = |_| bad_data(format!("invalid {name} {}: must be non-negative integer", Quoted(text)));
     text.parse().map_err(invalid).map(|n: usize| if n == 0 { DEFAULT_RESULTS } else { n })
 }
 
 /// Parses a boolean like Go's `strconv.ParseBool`.
-fn flag(params: &Params, name: &str, default: bool) -> Result<bool, ApiError> {
+fn parse_bool(params: &Params, name: &str, default: bool) -> Result<bool, ApiError> {
     match params.get(name) {
         None => Ok(default),
         Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),

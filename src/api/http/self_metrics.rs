@@ -109,9 +109,9 @@ mod tests {
     use crate::proto::client::{Bucket, Counter, Gauge};
 
     #[test]
-    fn families_are_written_as_protocol_buffers_write_json() {
+    fn families_follow_the_protobuf_json_mapping() {
         let label = vec![LabelPair { name: "a".into(), value: "b".into() }];
-        let counted = Metric { counter: Some(Counter { value: 0.0, ..Counter::default() }), ..Metric::default() };
+        let counter = Metric { counter: Some(Counter { value: 0.0, ..Counter::default() }), ..Metric::default() };
         let bucket = |upper_bound, cumulative_count| Bucket { upper_bound, cumulative_count, ..Bucket::default() };
         let histogram = Histogram {
             sample_count: u64::MAX,
@@ -119,7 +119,7 @@ mod tests {
             bucket: vec![bucket(1.0, 2), bucket(f64::INFINITY, u64::MAX)],
             ..Histogram::default()
         };
-        let of = |name: &str, kind: MetricType, metric| MetricFamily {
+        let new_family = |name: &str, kind: MetricType, metric| MetricFamily {
             name: name.into(),
             help: "Says.".into(),
             r#type: kind as i32,
@@ -127,18 +127,18 @@ mod tests {
             unit: String::new(),
         };
         let gauge = |value| Metric { label: label.clone(), gauge: Some(Gauge { value }), ..Metric::default() };
-        let written = |f: MetricFamily| family(&f).to_string();
+        let encode = |f: MetricFamily| family(&f).to_string();
         assert_eq!(
-            written(of("c_total", MetricType::Counter, counted)),
+            encode(new_family("c_total", MetricType::Counter, counter)),
             r#"{"name":"c_total","help":"Says.","type":"COUNTER","metric":[{"counter":{"value":0}}]}"#
         );
         assert_eq!(
-            written(MetricFamily { unit: "s".into(), ..of("g", MetricType::Gauge, gauge(f64::NAN)) }),
+            encode(MetricFamily { unit: "s".into(), ..new_family("g", MetricType::Gauge, gauge(f64::NAN)) }),
             r#"{"name":"g","help":"Says.","type":"GAUGE","metric":[{"label":[{"name":"a","value":"b"}],"gauge":{"value":"NaN"}}],"unit":"s"}"#
         );
         let metric = Metric { histogram: Some(histogram), ..Metric::default() };
         assert_eq!(
-            family(&of("h", MetricType::Histogram, metric))["metric"][0].to_string(),
+            family(&new_family("h", MetricType::Histogram, metric))["metric"][0].to_string(),
             r#"{"histogram":{"sampleCount":"18446744073709551615","sampleSum":0.5,"bucket":[{"cumulativeCount":"2","upperBound":1},{"cumulativeCount":"18446744073709551615","upperBound":"Infinity"}]}}"#
         );
         assert_eq!(

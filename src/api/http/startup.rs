@@ -21,7 +21,7 @@ impl StartupRouter {
         Router::new().fallback(move |request: Request| async move {
             match routes.get() {
                 Some(router) => router.clone().oneshot(request).await.into_response(),
-                None => starting(request.uri().path()).await,
+                None => starting_response(request.uri().path()).await,
             }
         })
     }
@@ -33,7 +33,7 @@ impl StartupRouter {
     }
 }
 
-async fn starting(path: &str) -> Response {
+async fn starting_response(path: &str) -> Response {
     if path == "/-/healthy" {
         return health::healthy().await.into_response();
     }
@@ -52,12 +52,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_that_starts_is_healthy_but_not_ready() {
-        let front = StartupRouter::default();
-        let served = front.router();
+    async fn a_starting_node_is_healthy_but_not_ready() {
+        let startup_router = StartupRouter::default();
+        let router = startup_router.router();
         let fetch = async |path: &str| {
             let request = Request::get(path).body(Body::empty()).unwrap();
-            served.clone().oneshot(request).await.unwrap()
+            router.clone().oneshot(request).await.unwrap()
         };
         assert_eq!(fetch("/-/healthy").await.status(), 200);
         for path in ["/-/ready", "/api/v1/write", "/metrics"] {
@@ -65,7 +65,7 @@ mod tests {
             assert_eq!(response.status(), 503, "{path}");
             assert_eq!(response.headers()[header::RETRY_AFTER], "1");
         }
-        front.open(Router::new().route("/-/ready", get(|| async { "yes" })));
+        startup_router.open(Router::new().route("/-/ready", get(|| async { "yes" })));
         assert_eq!(fetch("/-/ready").await.status(), 200);
         assert_eq!(fetch("/metrics").await.status(), 404);
     }

@@ -89,15 +89,16 @@ pub(super) async fn flags(State(app): State<App>) -> Response {
 /// `GET /api/v1/status/runtimeinfo`: fields that only a Go program has are left empty.
 pub(super) async fn runtimeinfo(State(app): State<App>) -> Response {
     let time = |ms: i64| jiff::Timestamp::from_millisecond(ms).map_or_else(|_| String::new(), |t| format!("{t:.3}"));
-    let (started, (is_loaded, loaded_s)) = (time(app.about.started_ms), app.rules.files.metrics.last_reload());
-    let loaded = if loaded_s > 0.0 { time((loaded_s * 1e3) as i64) } else { started.clone() };
+    let (start_time, (reload_succeeded, reload_seconds)) =
+        (time(app.process_info.started_ms), app.rules.files.metrics.last_reload());
+    let reload_time = if reload_seconds > 0.0 { time((reload_seconds * 1e3) as i64) } else { start_time.clone() };
     success(&json!({
-        "startTime": started,
-        "CWD": app.about.directory,
-        "hostname": app.about.node_name,
+        "startTime": start_time,
+        "CWD": app.process_info.directory,
+        "hostname": app.process_info.node_name,
         "serverTime": time(app.queries.now_ms()),
-        "reloadConfigSuccess": is_loaded,
-        "lastConfigTime": loaded,
+        "reloadConfigSuccess": reload_succeeded,
+        "lastConfigTime": reload_time,
         "corruptionCount": 0,
         "goroutineCount": 0,
         "GOMAXPROCS": std::thread::available_parallelism().map_or(1, |n| n.get()),
@@ -119,9 +120,9 @@ pub(super) async fn features(State(app): State<App>) -> Response {
     let is_enabled = |feature| app.queries.options().features.has(feature);
     let functions: BTreeMap<&str, bool> =
         FUNCTIONS.iter().map(|f| (f.name, !f.experimental || options.experimental_functions)).collect();
-    let all = |names: &[&'static str]| names.iter().map(|name| (*name, true)).collect::<BTreeMap<_, _>>();
+    let all_enabled = |names: &[&'static str]| names.iter().map(|name| (*name, true)).collect::<BTreeMap<_, _>>();
     let data = json!({
-        "api": all(&[
+        "api": all_enabled(&[
             "active_queries", "exemplars", "federate", "label_values_match", "query_stats",
             "query_warnings", "remote_read_samples", "remote_read_streamed_xor_chunks", "remote_write_receiver", "search",
             "time_range_labels", "time_range_series",
@@ -148,7 +149,7 @@ pub(super) async fn features(State(app): State<App>) -> Response {
             "without": true,
         },
         "promql_functions": functions,
-        "promql_operators": all(&[
+        "promql_operators": all_enabled(&[
             "!=", "%", "*", "+", "-", "/", "<", "<=", "==", ">", ">=", "@", "^", "and", "atan2", "or", "unless",
         ]),
     });
@@ -158,13 +159,13 @@ pub(super) async fn features(State(app): State<App>) -> Response {
 
 /// `GET /api/v1/status/tsdb`.
 pub(super) async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params: Params) -> Result<Response, ApiError> {
-    let top = top(&params)?;
+    let top_limit = top_limit(&params)?;
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
     let found = app.queries.look_up(job, move |querier, active| {
-        async move { querier.statistics(&active.job.tenant, top, &active.budget).await }.boxed()
+        async move { querier.statistics(&active.job.tenant, top_limit, &active.budget).await }.boxed()
     });
     let JobOutput { value: found, .. } = found.await.map_err(|e| ApiError::of(&e))?;
-    let ranked =
+    let to_json =
         |list: &[NamedCount]| list.iter().map(|(name, n)| json!({"name": name, "value": n})).collect::<Vec<Value>>();
     // Prometheus' bounds of a head without samples.
     let (min, max) = found.range.map_or((i64::MAX, i64::MIN), |r| (r.start, r.end));
@@ -176,20 +177,20 @@ pub(super) async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params:
             "minTime": min,
             "maxTime": max,
         },
-        "seriesCountByMetricName": ranked(&found.series_by_metric),
-        "labelValueCountByLabelName": ranked(&found.values_by_label),
-        "memoryInBytesByLabelName": ranked(&found.bytes_by_label),
-        "seriesCountByLabelValuePair": ranked(&found.series_by_pair),
+        "seriesCountByMetricName": to_json(&found.series_by_metric),
+        "labelValueCountByLabelName": to_json(&found.values_by_label),
+        "memoryInBytesByLabelName": to_json(&found.bytes_by_label),
+        "seriesCountByLabelValuePair": to_json(&found.series_by_pair),
     })))
 }
 
-fn top(params: &Params) -> Result<usize, ApiError> {
-    let bad = |message: String| ApiError::new(ErrorType::BadData, message);
+fn top_limit(params: &Params) -> Result<usize, ApiError> {
+    let bad_data = |message: String| ApiError::new(ErrorType::BadData, message);
     match params.get("limit").map(str::parse::<usize>) {
         None => Ok(DEFAULT_LIMIT),
-        Some(Ok(n)) if n > MAX_LIMIT => Err(bad(format!("limit must not exceed {MAX_LIMIT}"))),
+        Some(Ok(n)) if n > MAX_LIMIT => Err(bad_data(format!("limit must not exceed {MAX_LIMIT}"))),
         Some(Ok(n)) if n > 0 => Ok(n),
-        Some(_) => Err(bad("limit must be a positive number".to_owned())),
+        Some(_) => Err(bad_data("limit must be a positive number".to_owned())),
     }
 }
 

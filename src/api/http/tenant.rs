@@ -31,7 +31,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Tenant {
         let invalid = |message: String| ApiError::new(ErrorType::BadData, format!("X-Scope-OrgID: {message}"));
         let mut tenant: Option<TenantId> = None;
         for header in parts.headers.get_all(TENANT_HEADER) {
-            let text = header.to_str().map_err(|_| invalid("not text".to_owned()))?;
+            let text = header.to_str().map_err(|_| invalid("not valid ASCII".to_owned()))?;
             for name in text.split(',') {
                 let id = TenantId::new(name.trim()).map_err(invalid)?;
                 if let Some(other) = tenant.replace(id.clone()).filter(|other| *other != id) {
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_has_one_tenant_however_often_it_is_named() {
+    async fn repeated_tenant_headers_must_agree() {
         for (values, tenant) in
             [(&[][..], "anonymous"), (&["a"], "a"), (&["a", "a"], "a"), (&["a, a"], "a"), (&["a,a", "a"], "a")]
         {

@@ -14,7 +14,7 @@ use crate::model::time::parse_duration_ms;
 /// The times that clients send for "unbounded" (Prometheus' `MinTime` and `MaxTime`).
 const MIN_TIME: &str = "-292273086-05-16T16:47:06Z";
 pub(super) const MAX_TIME: &str = "292277025-08-18T07:12:54.999999999Z";
-/// The values of `MIN_TIME` and `MAX_TIME` here, in milliseconds.
+/// The timestamps that `MIN_TIME` and `MAX_TIME` map to, in milliseconds.
 const TIME_BOUNDS_MS: (i64, i64) = (i64::MIN / 4, i64::MAX / 4);
 
 /// Parses Unix seconds or RFC 3339 into milliseconds, clamped so that adding a step or lookback never overflows.
@@ -29,22 +29,24 @@ pub(super) fn parse_time(text: &str) -> Result<i64, String> {
     match text {
         MIN_TIME => Ok(TIME_BOUNDS_MS.0),
         MAX_TIME => Ok(TIME_BOUNDS_MS.1),
-        _ => rfc3339(text.as_bytes()).ok_or_else(|| format!("cannot parse {} to a valid timestamp", Quoted(text))),
+        _ => {
+            parse_rfc3339(text.as_bytes()).ok_or_else(|| format!("cannot parse {} to a valid timestamp", Quoted(text)))
+        }
     }
 }
 
 /// Parses a time like Go's `time.RFC3339Nano`: the hour may have one digit, and the fraction may have any length and
 /// follow a dot or a comma.
-fn rfc3339(text: &[u8]) -> Option<i64> {
+fn parse_rfc3339(text: &[u8]) -> Option<i64> {
     let mut rest = text;
-    let year = digits(&mut rest, 4)?;
-    let month = digits(after(&mut rest, b'-')?, 2)?;
-    let day = digits(after(&mut rest, b'-')?, 2)?;
-    after(&mut rest, b'T')?;
+    let year = take_digits(&mut rest, 4)?;
+    let month = take_digits(expect_byte(&mut rest, b'-')?, 2)?;
+    let day = take_digits(expect_byte(&mut rest, b'-')?, 2)?;
+    expect_byte(&mut rest, b'T')?;
     let hour_digits = if rest.get(1) == Some(&b':') { 1 } else { 2 };
-    let hour = digits(&mut rest, hour_digits)?;
-    let minute = digits(after(&mut rest, b':')?, 2)?;
-    let second = digits(after(&mut rest, b':')?, 2)?;
+    let hour = take_digits(&mut rest, hour_digits)?;
+    let minute = take_digits(expect_byte(&mut rest, b':')?, 2)?;
+    let second = take_digits(expect_byte(&mut rest, b':')?, 2)?;
     let (mut ms, mut has_sub_millis) = (0, false);
     if let [b'.' | b',', fraction @ ..] = rest {
         let end = fraction.iter().position(|b| !b.is_ascii_digit()).unwrap_or(fraction.len());
@@ -57,7 +59,7 @@ fn rfc3339(text: &[u8]) -> Option<i64> {
         b"Z" => 0,
         [sign @ (b'+' | b'-'), zone @ ..] => {
             let mut zone = zone;
-            let (hours, minutes) = (digits(&mut zone, 2)?, digits(after(&mut zone, b':')?, 2)?);
+            let (hours, minutes) = (take_digits(&mut zone, 2)?, take_digits(expect_byte(&mut zone, b':')?, 2)?);
             let minutes = (zone.is_empty() && hours <= 24 && minutes < 60).then_some(hours * 60 + minutes)?;
             if *sign == b'-' { -minutes } else { minutes }
         }
@@ -65,7 +67,7 @@ fn rfc3339(text: &[u8]) -> Option<i64> {
     };
     let date = Date::new(year as i16, month as i8, day as i8).ok()?;
     let time = Time::new(hour as i8, minute as i8, second as i8, 0).ok()?;
-    // Not a `Timestamp`, whose range ends a day before the end of the year 9999.
+    // Avoid `jiff::Timestamp`, whose range ends a day before the end of the year 9999.
     let epoch = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
     let seconds = date.to_datetime(time).duration_since(epoch).as_secs() - offset * 60;
     // Fractions of a millisecond are truncated towards 1970.
@@ -73,17 +75,17 @@ fn rfc3339(text: &[u8]) -> Option<i64> {
 }
 
 /// Consumes a number of exactly `count` digits.
-fn digits(rest: &mut &[u8], count: usize) -> Option<i64> {
-    let (number, after) = rest.split_at_checked(count)?;
-    *rest = after;
+fn take_digits(rest: &mut &[u8], count: usize) -> Option<i64> {
+    let (number, tail) = rest.split_at_checked(count)?;
+    *rest = tail;
     let add = |n: i64, b: &u8| b.is_ascii_digit().then(|| n * 10 + i64::from(b - b'0'));
     number.iter().try_fold(0, add)
 }
 
 /// Consumes one byte, which must be `expected`.
-fn after<'a, 'b>(rest: &'a mut &'b [u8], expected: u8) -> Option<&'a mut &'b [u8]> {
-    let (first, after) = rest.split_first()?;
-    *rest = after;
+fn expect_byte<'a, 'b>(rest: &'a mut &'b [u8], expected: u8) -> Option<&'a mut &'b [u8]> {
+    let (first, tail) = rest.split_first()?;
+    *rest = tail;
     (*first == expected).then_some(rest)
 }
 
@@ -131,7 +133,7 @@ mod tests {
             assert_eq!(parse_time(text), Ok(ms), "{text}");
         }
         assert_eq!(parse_time("NaN").unwrap_err(), "cannot parse \"NaN\" to a valid timestamp");
-        for wrong in [
+        for invalid in [
             "",
             "Inf",
             "1e400",
@@ -149,7 +151,7 @@ mod tests {
             "2026-06-01T00:00:00+02:60",
             "2026-06-01T00:00:00Zx",
         ] {
-            assert!(parse_time(wrong).is_err(), "{wrong}");
+            assert!(parse_time(invalid).is_err(), "{invalid}");
         }
         assert!(parse_time(MAX_TIME).unwrap() > parse_time("9999-12-31T23:59:59Z").unwrap());
     }
@@ -160,11 +162,11 @@ mod tests {
         assert_eq!(parse_duration("0.0001"), Ok(100_000));
         assert_eq!(parse_duration("1_0"), Ok(10_000_000_000));
         assert_eq!(parse_duration("1h30m"), Ok(5_400_000_000_000));
-        for wrong in ["x", "NaN", "1e400", "293y"] {
-            assert_eq!(parse_duration(wrong).unwrap_err(), format!("cannot parse \"{wrong}\" to a valid duration"));
+        for invalid in ["x", "NaN", "1e400", "293y"] {
+            assert_eq!(parse_duration(invalid).unwrap_err(), format!("cannot parse \"{invalid}\" to a valid duration"));
         }
-        for wrong in ["Inf", "-infinity", "1e300", "9223372037", "-9223372037", "9223372036.854775807"] {
-            assert!(parse_duration(wrong).unwrap_err().ends_with("It overflows int64"), "{wrong}");
+        for invalid in ["Inf", "-infinity", "1e300", "9223372037", "-9223372037", "9223372036.854775807"] {
+            assert!(parse_duration(invalid).unwrap_err().ends_with("It overflows int64"), "{invalid}");
         }
     }
 }

@@ -29,9 +29,9 @@ use crate::model::TenantId;
 /// Timeout for receiving the request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-const SAMPLES: &str = "x-prometheus-remote-write-samples-written";
-const HISTOGRAMS: &str = "x-prometheus-remote-write-histograms-written";
-const EXEMPLARS: &str = "x-prometheus-remote-write-exemplars-written";
+const SAMPLES_WRITTEN_HEADER: &str = "x-prometheus-remote-write-samples-written";
+const HISTOGRAMS_WRITTEN_HEADER: &str = "x-prometheus-remote-write-histograms-written";
+const EXEMPLARS_WRITTEN_HEADER: &str = "x-prometheus-remote-write-exemplars-written";
 
 /// `POST /api/v1/write` and its aliases.
 pub(super) async fn remote_write(
@@ -55,12 +55,13 @@ async fn respond(
     headers: &HeaderMap,
     body: Body,
 ) -> Response {
-    let text = |name: header::HeaderName| headers.get(name).and_then(|v| v.to_str().ok());
-    let protocol = match WriteProtocol::negotiate(text(header::CONTENT_TYPE), text(header::CONTENT_ENCODING)) {
-        Ok(protocol) => protocol,
-        Err(e) => return (StatusCode::UNSUPPORTED_MEDIA_TYPE, e.to_string()).into_response(),
-    };
-    let length = text(header::CONTENT_LENGTH).and_then(|v| v.parse::<usize>().ok());
+    let header_value = |name: header::HeaderName| headers.get(name).and_then(|v| v.to_str().ok());
+    let protocol =
+        match WriteProtocol::negotiate(header_value(header::CONTENT_TYPE), header_value(header::CONTENT_ENCODING)) {
+            Ok(protocol) => protocol,
+            Err(e) => return (StatusCode::UNSUPPORTED_MEDIA_TYPE, e.to_string()).into_response(),
+        };
+    let length = header_value(header::CONTENT_LENGTH).and_then(|v| v.parse::<usize>().ok());
     // Run in a separate task, so that a client disconnect cannot leave the request half accounted for.
     let sender = client.map(|Extension(ClientAddress(address))| address);
     let app = Arc::clone(app);
@@ -120,7 +121,7 @@ async fn read_and_write(
         return Err(too_long());
     }
     let mut pass = app.ingest.gate.enter(length.unwrap_or(0))?;
-    let reading = async {
+    let read_body = async {
         let read_error = |e: axum::Error| WriteFailure::from((Kind::Invalid, format!("read body: {e}")));
         if length.is_some() {
             return axum::body::to_bytes(body, limit).await.map_err(read_error);
@@ -139,7 +140,7 @@ async fn read_and_write(
     };
     let timed_out =
         |_| WriteFailure::from((Kind::Unavailable, format!("read body: timed out after {} s", BODY_TIMEOUT.as_secs())));
-    let body = tokio::time::timeout(BODY_TIMEOUT, reading).await.map_err(timed_out)??;
+    let body = tokio::time::timeout(BODY_TIMEOUT, read_body).await.map_err(timed_out)??;
     match app.ingest.write(pass, sender, tenant, protocol, &body).await {
         Err(e @ IngestError::AppendTimeout { .. }) => {
             // The request has already waited for `write.timeout`, so a short delay to diagnose the cause is acceptable.
@@ -160,7 +161,11 @@ fn reply(outcome: &WriteOutcome) -> Response {
 }
 
 fn with_counts(mut response: Response, outcome: &WriteOutcome) -> Response {
-    let counts = [(SAMPLES, outcome.samples), (HISTOGRAMS, outcome.histograms), (EXEMPLARS, outcome.exemplars)];
+    let counts = [
+        (SAMPLES_WRITTEN_HEADER, outcome.samples),
+        (HISTOGRAMS_WRITTEN_HEADER, outcome.histograms),
+        (EXEMPLARS_WRITTEN_HEADER, outcome.exemplars),
+    ];
     for (name, n) in counts {
         response.headers_mut().insert(name, HeaderValue::from(n));
     }

@@ -4,9 +4,9 @@ use super::*;
 use crate::chunk::bits::BitReader;
 
 fn chunk_of(samples: &[(i64, f64)]) -> Vec<u8> {
-    let mut chunks = PrometheusEncoder::default();
-    assert!(samples.iter().all(|(t, v)| chunks.push_float(*t, *v).is_none()));
-    chunks.finish().unwrap().bytes
+    let mut encoder = PrometheusEncoder::default();
+    assert!(samples.iter().all(|(t, v)| encoder.push_float(*t, *v).is_none()));
+    encoder.finish().unwrap().bytes
 }
 
 /// A decoder written from the specification, independently of the encoder.
@@ -45,24 +45,24 @@ impl ReferenceDecoder<'_> {
         self.prefixed(&[0, 3, 6, 9, 12, 18, 25, 56, 64]).0
     }
 
-    fn xor(&mut self, before: u64, window: &mut (u32, u32)) -> u64 {
+    fn xor(&mut self, previous: u64, window: &mut (u32, u32)) -> u64 {
         if !self.0.read_bit() {
-            return before;
+            return previous;
         }
         if self.0.read_bit() {
             let (leading, width) = (self.0.read(5) as u32, self.0.read(6) as u32);
             *window = (leading, if width == 0 { 64 } else { width });
         }
-        before ^ self.0.read(window.1) << (64 - window.0 - window.1)
+        previous ^ self.0.read(window.1) << (64 - window.0 - window.1)
     }
 }
 
 fn read_xor(bytes: &[u8]) -> Vec<(i64, u64)> {
     let total = u16::from_be_bytes([bytes[0], bytes[1]]);
     let mut r = ReferenceDecoder(BitReader::new(&bytes[2..]));
-    let z = r.uvarint();
+    let zigzag = r.uvarint();
     let (mut out, mut delta, mut window) = (Vec::new(), 0i64, (0, 0));
-    out.push(((z >> 1) as i64 ^ -((z & 1) as i64), r.0.read(64)));
+    out.push(((zigzag >> 1) as i64 ^ -((zigzag & 1) as i64), r.0.read(64)));
     for n in 1..total {
         match n {
             1 => delta = r.uvarint() as i64,
@@ -147,13 +147,13 @@ fn histograms_read_back() {
         ..Histogram::default()
     };
     for make_histogram in [&exponential as &dyn Fn(f64) -> Histogram, &custom] {
-        let given: Vec<_> =
+        let samples: Vec<_> =
             [(-7, 1.0), (15_000, 2.0), (30_000, 2.0), (1 << 40, 1e15)].map(|(t, n)| (t, make_histogram(n))).into();
-        let mut chunks = PrometheusEncoder::default();
-        assert!(given.iter().all(|(t, h)| chunks.push_histogram(*t, h).is_none()));
-        let chunk = chunks.finish().unwrap();
+        let mut encoder = PrometheusEncoder::default();
+        assert!(samples.iter().all(|(t, h)| encoder.push_histogram(*t, h).is_none()));
+        let chunk = encoder.finish().unwrap();
         let without_hint = |(t, h): (i64, Histogram)| (t, Histogram { reset_hint: ResetHint::Unknown, ..h });
-        let want: Vec<_> = given.into_iter().map(without_hint).collect();
+        let want: Vec<_> = samples.into_iter().map(without_hint).collect();
         assert_eq!(read_histograms(&chunk.bytes), want);
     }
 }
@@ -172,8 +172,8 @@ fn floats_read_back_bit_for_bit() {
 }
 
 #[test]
-fn a_chunk_of_floats_has_the_bytes_prometheus_writes() {
-    // Two samples: count, zig-zag 1000, 1.0; then delta 15 000 and no change.
+fn float_chunk_bytes_match_prometheus() {
+    // The sample count, 1000 as a zigzag varint, and 1.0. The second sample adds the delta 15 000 and a zero bit.
     assert_eq!(chunk_of(&[(1000, 1.0)]), [0, 1, 0xd0, 0x0f, 0x3f, 0xf0, 0, 0, 0, 0, 0, 0]);
     assert_eq!(
         chunk_of(&[(1000, 1.0), (16_000, 1.0)]),
@@ -182,12 +182,12 @@ fn a_chunk_of_floats_has_the_bytes_prometheus_writes() {
 }
 
 #[test]
-fn chunks_end_after_enough_samples_and_between_kinds() {
-    let mut chunks = PrometheusEncoder::default();
-    let mut done: Vec<_> = (0..250).filter_map(|i| chunks.push_float(i, i as f64)).collect();
-    done.extend(chunks.push_histogram(250, &Histogram::default()));
-    done.extend(chunks.finish());
-    let shapes: Vec<_> = done.iter().map(|c| (c.min_t, c.max_t, c.encoding)).collect();
+fn chunks_are_cut_when_full_or_when_the_sample_type_changes() {
+    let mut encoder = PrometheusEncoder::default();
+    let mut chunks: Vec<_> = (0..250).filter_map(|i| encoder.push_float(i, i as f64)).collect();
+    chunks.extend(encoder.push_histogram(250, &Histogram::default()));
+    chunks.extend(encoder.finish());
+    let shapes: Vec<_> = chunks.iter().map(|c| (c.min_t, c.max_t, c.encoding)).collect();
     use Encoding::{FloatHistogram, Xor};
     assert_eq!(shapes, [(0, 119, Xor), (120, 239, Xor), (240, 249, Xor), (250, 250, FloatHistogram)]);
 }
@@ -204,7 +204,7 @@ fn histogram_chunks_are_cut_at_possible_resets() {
     let (one, two) = ([Span { offset: 0, length: 1 }], [Span { offset: 0, length: 2 }]);
     use ResetHint::{Gauge, NotReset, Reset, Unknown};
     let stale = crate::model::stale_nan();
-    let given = [
+    let samples = [
         h(Unknown, &one, 1.0),
         h(NotReset, &one, 2.0),
         h(NotReset, &two, 3.0),
@@ -214,10 +214,10 @@ fn histogram_chunks_are_cut_at_possible_resets() {
         h(NotReset, &two, stale),
         h(NotReset, &two, 1.0),
     ];
-    let mut chunks = PrometheusEncoder::default();
-    let mut done: Vec<_> = given.iter().zip(0..).filter_map(|(h, t)| chunks.push_histogram(t, h)).collect();
-    done.extend(chunks.finish());
-    let shapes: Vec<_> = done.iter().map(|c| (c.bytes[1], c.bytes[2])).collect();
+    let mut encoder = PrometheusEncoder::default();
+    let mut chunks: Vec<_> = samples.iter().zip(0..).filter_map(|(h, t)| encoder.push_histogram(t, h)).collect();
+    chunks.extend(encoder.finish());
+    let shapes: Vec<_> = chunks.iter().map(|c| (c.bytes[1], c.bytes[2])).collect();
     assert_eq!(shapes, [(2, 0), (1, 0x40), (1, 0x80), (2, 0xc0), (1, 0), (1, 0x40)]);
 }
 

@@ -43,10 +43,13 @@ impl ChangeGoal {
                 moving => Some(format!("replicas of {} are moving", format_shard_count(moving))),
             },
             Self::Retired => {
-                let is_older = |group: &&ReportedGroup| group.epoch.is_some_and(|epoch| epoch < view.epoch);
-                let older = view.groups.iter().filter(is_older).count();
-                (older > 0).then(|| {
-                    format!("still to be written to the bucket: {} of earlier epochs", format_shard_count(older))
+                let is_earlier_epoch = |group: &&ReportedGroup| group.epoch.is_some_and(|epoch| epoch < view.epoch);
+                let earlier_shards = view.groups.iter().filter(is_earlier_epoch).count();
+                (earlier_shards > 0).then(|| {
+                    format!(
+                        "still to be written to the bucket: {} of earlier epochs",
+                        format_shard_count(earlier_shards)
+                    )
                 })
             }
         }
@@ -123,20 +126,20 @@ mod tests {
     use super::*;
 
     fn view(settled: Value, members: &[u64], nodes: &[u64]) -> ClusterStatus {
-        let on = |nodes: &[u64]| nodes.iter().map(|node| json!({"node": node})).collect::<Vec<_>>();
+        let replicas_on = |nodes: &[u64]| nodes.iter().map(|node| json!({"node": node})).collect::<Vec<_>>();
         let node = |id: &u64| json!({"id": id, "name": format!("n{id}"), "status": "active"});
         let data = json!({
             "epoch": 2, "settled": settled, "nodes": nodes.iter().map(node).collect::<Vec<_>>(),
             "groups": [
-                {"shard": null, "replicas": on(nodes)},
-                {"shard": 0, "epoch": 1, "replicas": on(&[1]), "members": on(members)},
+                {"shard": null, "replicas": replicas_on(nodes)},
+                {"shard": 0, "epoch": 1, "replicas": replicas_on(&[1]), "members": replicas_on(members)},
             ],
         });
         serde_json::from_value(data).unwrap()
     }
 
     #[test]
-    fn a_drained_node_is_waited_for_until_no_shard_has_it_as_a_member() {
+    fn drain_waits_until_the_node_has_left_every_shard() {
         let goal = ChangeGoal::Empty("n2".to_owned());
         let remaining = |members: &[u64], nodes: &[u64]| goal.remaining(&view(Value::Null, members, nodes));
         assert_eq!(
@@ -156,7 +159,7 @@ mod tests {
         assert_eq!(remaining(Value::Null, &[1]), None, "an earlier release does not report planned moves");
         assert_eq!(remaining(json!(false), &[1]).as_deref(), Some("more replicas are about to move"));
         assert_eq!(remaining(json!(false), &[2]).as_deref(), Some("replicas of 1 shard are moving"));
-        let older = ChangeGoal::Retired.remaining(&view(Value::Null, &[1], &[1]));
-        assert_eq!(older.as_deref(), Some("still to be written to the bucket: 1 shard of earlier epochs"));
+        let message = ChangeGoal::Retired.remaining(&view(Value::Null, &[1], &[1]));
+        assert_eq!(message.as_deref(), Some("still to be written to the bucket: 1 shard of earlier epochs"));
     }
 }

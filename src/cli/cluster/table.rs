@@ -17,23 +17,23 @@ pub(super) fn table(view: &ClusterStatus) -> String {
     let cluster = cell(view.cluster.as_deref().unwrap_or_default());
     let cluster = columns::printable(&cluster);
     let _ = write!(out, "cluster {cluster}, {} shards in epoch {}", view.shards, view.epoch);
-    let older = view.epochs.len().saturating_sub(1);
-    if older > 0 {
-        let _ = write!(out, " ({older} older still draining)");
+    let earlier_epochs = view.epochs.len().saturating_sub(1);
+    if earlier_epochs > 0 {
+        let _ = write!(out, " ({earlier_epochs} older still draining)");
     }
     let _ = writeln!(out, ", {} replicas wanted", view.replication);
-    out.push_str(&view.levels());
+    out.push_str(&view.format_protocol_level());
     out.push('\n');
     let mut rows = vec![heading([
         "NODE", "ID", "ZONE", "STATUS", "META", "REPLICAS", "LEADS", "GRPC", "HTTP", "VERSION", "LEVEL",
     ])];
     for node in &view.nodes {
-        let leads = view.groups.iter().filter(|group| group.leader == Some(node.id)).count();
+        let led_groups = view.groups.iter().filter(|group| group.leader == Some(node.id)).count();
         let meta = if node.votes_in_meta { "voter" } else { "learner" };
         // Being unreachable matters more than the node's administrative status.
         let status = if node.is_unreachable() { "silent" } else { &node.status };
         let mut row = vec![cell(&node.name), node.id.to_string(), cell(&node.zone), cell(status)];
-        row.extend([meta.to_owned(), node.replicas.to_string(), leads.to_string()]);
+        row.extend([meta.to_owned(), node.replicas.to_string(), led_groups.to_string()]);
         row.extend([cell(&node.grpc), cell(&node.http), cell(node.release()), node.level().to_string()]);
         rows.push(row);
     }
@@ -72,19 +72,19 @@ mod tests {
 
     #[test]
     fn a_cluster_is_shown_as_two_tables() {
-        let node = |id: u64, name: &str, status: &str, votes: bool| {
-            json!({"id": id, "name": name, "zone": "", "status": status, "answers": id != 13, "votesInMeta": votes,
+        let node = |id: u64, name: &str, status: &str, is_voter: bool| {
+            json!({"id": id, "name": name, "zone": "", "status": status, "answers": id != 13, "votesInMeta": is_voter,
                 "replicas": 2, "grpc": format!("{name}:9010"), "http": "", "version": "0.1.0", "protocolLevel": 1})
         };
-        let on = |nodes: &[u64]| nodes.iter().map(|node| json!({"node": node})).collect::<Vec<_>>();
+        let replicas_on = |nodes: &[u64]| nodes.iter().map(|node| json!({"node": node})).collect::<Vec<_>>();
         let data = json!({
             "cluster": "c1", "epoch": 2, "shards": 1, "replication": 1, "protocolLevel": 1, "settled": null,
             "epochs": [{"epoch": 1, "shards": 1}, {"epoch": 2, "shards": 1}],
             "nodes": [node(1, "a", "active", true), node(12, "b", "draining", false), node(13, "c", "active", false)],
             "groups": [
-                {"group": "0", "shard": null, "replicas": on(&[1]), "leader": 1, "preferred": 1},
-                {"group": "4294967296", "shard": null, "replicas": on(&[1]), "leader": 1, "preferred": null},
-                {"group": "1", "shard": 0, "epoch": 2, "replicas": on(&[1, 12]), "leader": null, "preferred": 12},
+                {"group": "0", "shard": null, "replicas": replicas_on(&[1]), "leader": 1, "preferred": 1},
+                {"group": "4294967296", "shard": null, "replicas": replicas_on(&[1]), "leader": 1, "preferred": null},
+                {"group": "1", "shard": 0, "epoch": 2, "replicas": replicas_on(&[1, 12]), "leader": null, "preferred": 12},
             ],
         });
         let expected = "\
@@ -102,9 +102,9 @@ alerting          a         a       –
 shard 0, epoch 2  a b       –       b
 ";
         assert_eq!(table(&serde_json::from_value(data.clone()).unwrap()), expected);
-        let mut wrong = data;
-        wrong["nodes"][1]["clockOffsetSeconds"] = json!(-28_800.4);
-        let first = "the clock of b is 28800 s behind those of the other nodes: set it\n";
-        assert_eq!(table(&serde_json::from_value(wrong).unwrap()), format!("{first}{expected}"));
+        let mut skewed = data;
+        skewed["nodes"][1]["clockOffsetSeconds"] = json!(-28_800.4);
+        let warning = "the clock of b is 28800 s behind those of the other nodes: set it\n";
+        assert_eq!(table(&serde_json::from_value(skewed).unwrap()), format!("{warning}{expected}"));
     }
 }

@@ -95,11 +95,11 @@ impl ClusterStatus {
         for node in &self.nodes {
             let offset = node.clock_offset_seconds.unwrap_or_default();
             if offset.abs() * 1000.0 > CLOCK_TOLERANCE_MS as f64 {
-                let side = if offset > 0.0 { "ahead of" } else { "behind" };
+                let direction = if offset > 0.0 { "ahead of" } else { "behind" };
                 let name = columns::printable(&node.name);
                 let _ = writeln!(
                     out,
-                    "the clock of {name} is {:.0} s {side} those of the other nodes: set it",
+                    "the clock of {name} is {:.0} s {direction} those of the other nodes: set it",
                     offset.abs()
                 );
             }
@@ -145,14 +145,14 @@ impl ClusterStatus {
 
     /// Describes shards that are unavailable or have too few copies on reachable nodes; empty if there are none.
     pub(super) fn format_shortages(&self) -> String {
-        let wanted = copies::desired(self.replication);
+        let desired_copies = copies::desired(self.replication);
         let unreachable: BTreeMap<u64, &str> =
             self.nodes.iter().filter(|node| node.is_unreachable()).map(|node| (node.id, node.name.as_str())).collect();
         let (mut shards_by_copies, mut unreachable_holders) = (BTreeMap::<usize, BTreeSet<_>>::new(), BTreeSet::new());
         for (group, id) in self.shard_groups().filter_map(|group| Some((group, group.id()?))) {
             let members = group.member_nodes();
             let reachable = members.iter().filter(|node| !unreachable.contains_key(node)).count();
-            if reachable < wanted {
+            if reachable < desired_copies {
                 shards_by_copies.entry(reachable).or_default().insert(id);
                 unreachable_holders.extend(members.iter().filter_map(|node| unreachable.get(node).copied()));
             }
@@ -163,17 +163,18 @@ impl ClusterStatus {
         }
         out.push_str("Too few copies:\n");
         for (reachable, shards) in &shards_by_copies {
-            let _ = writeln!(out, "  {reachable} of {wanted}: {}", ShardRanges(shards));
+            let _ = writeln!(out, "  {reachable} of {desired_copies}: {}", ShardRanges(shards));
         }
         let eligible_nodes = self.eligible_nodes().count();
         if !unreachable_holders.is_empty() {
             let unreachable_holders = unreachable_holders.into_iter().collect::<Vec<_>>().join(", ");
             let _ = writeln!(out, "  These nodes hold copies but are unreachable: {unreachable_holders}");
         }
-        match wanted.saturating_sub(eligible_nodes) {
+        match desired_copies.saturating_sub(eligible_nodes) {
             0 => out.push_str("  Copies are being added on other nodes, a few shards at a time\n"),
             missing => {
-                let _ = writeln!(out, "  {wanted} copies need {wanted} active nodes: add {missing} more");
+                let _ =
+                    writeln!(out, "  {desired_copies} copies need {desired_copies} active nodes: add {missing} more");
             }
         }
         out.push('\n');
@@ -184,31 +185,31 @@ impl ClusterStatus {
     pub(super) fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
         let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
         let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();
-        let wanted = copies::desired(self.replication);
-        let copies_left = copies::desired(eligible_nodes as u32).min(wanted);
-        let has_more = |group: &&ReportedGroup| group.replicas.len() > copies_left;
+        let desired_copies = copies::desired(self.replication);
+        let copies_left = copies::desired(eligible_nodes as u32).min(desired_copies);
+        let loses_copies = |group: &&ReportedGroup| group.replicas.len() > copies_left;
         let copies_now = self.shard_groups().map(|group| group.replicas.len()).max().unwrap_or(0);
-        let shards: BTreeSet<_> = self.shard_groups().filter(has_more).filter_map(ReportedGroup::id).collect();
-        let is_short = copies_left < wanted && eligible_nodes > 0 && !shards.is_empty();
+        let shards: BTreeSet<_> = self.shard_groups().filter(loses_copies).filter_map(ReportedGroup::id).collect();
+        let is_short = copies_left < desired_copies && eligible_nodes > 0 && !shards.is_empty();
         is_short.then_some(Shortage {
             shards,
-            now: copies_now,
-            left: copies_left,
-            missing_nodes: wanted - eligible_nodes.min(wanted),
+            count_before: copies_now,
+            count_after: copies_left,
+            missing_nodes: desired_copies - eligible_nodes.min(desired_copies),
         })
     }
 
-    /// The protocol level of the cluster, and which nodes keep it from being higher.
-    pub(super) fn levels(&self) -> String {
-        let levels = || self.nodes.iter().map(ReportedNode::level);
-        let cluster_level = self.protocol_level.or_else(|| levels().min()).unwrap_or(0);
-        let newest = levels().max().unwrap_or(0);
+    /// Formats the cluster's protocol level and the nodes that keep it from being higher.
+    pub(super) fn format_protocol_level(&self) -> String {
+        let node_levels = || self.nodes.iter().map(ReportedNode::level);
+        let cluster_level = self.protocol_level.or_else(|| node_levels().min()).unwrap_or(0);
+        let newest = node_levels().max().unwrap_or(0);
         if newest <= cluster_level {
             return format!("protocol level {cluster_level}\n");
         }
-        let behind = self.nodes.iter().filter(|node| node.level() < newest).map(|node| node.name.as_str());
-        let behind = behind.collect::<Vec<_>>().join(", ");
-        format!("protocol level {cluster_level}; {newest} once these nodes run the newer release: {behind}\n")
+        let outdated = self.nodes.iter().filter(|node| node.level() < newest).map(|node| node.name.as_str());
+        let outdated = outdated.collect::<Vec<_>>().join(", ");
+        format!("protocol level {cluster_level}; {newest} once these nodes run the newer release: {outdated}\n")
     }
 }
 
@@ -222,25 +223,25 @@ mod tests {
         serde_json::from_value(data).unwrap()
     }
 
-    /// Three nodes; four shards whose members are on these nodes.
+    /// Builds a cluster of three nodes and four shards. `unreachable` is the id of a node that is down, or 0.
     fn cluster(members: [Option<&[u64]>; 4], unreachable: u64) -> ClusterStatus {
-        let on = |nodes: &[u64]| nodes.iter().map(|node| json!({"node": node})).collect::<Vec<_>>();
+        let replicas_on = |nodes: &[u64]| nodes.iter().map(|node| json!({"node": node})).collect::<Vec<_>>();
         let node =
             |id: u64| json!({"id": id, "name": format!("n{id}"), "status": "active", "answers": id != unreachable});
-        let group = |(shard, members): (usize, &Option<&[u64]>)| json!({"epoch": 1, "shard": shard, "replicas": on(&[1, 2, 3]), "members": members.map(on)});
+        let group = |(shard, members): (usize, &Option<&[u64]>)| json!({"epoch": 1, "shard": shard, "replicas": replicas_on(&[1, 2, 3]), "members": members.map(replicas_on)});
         view(json!({"replication": 3, "nodes": [node(1), node(2), node(3)],
             "groups": members.iter().enumerate().map(group).collect::<Vec<_>>()}))
     }
 
     #[test]
     fn nodes_that_hold_the_protocol_level_back_are_named() {
-        // The format returned by a server of revision 6f0d784.
+        // A server that predates `protocolLevel` reports the level only in the version string.
         let node = |name: &str, version: &str| json!({"name": name, "version": version});
-        let levels = |b: &str, c: &str| {
-            view(json!({"nodes": [node("a", "0.1.0+level.1"), node("b", b), node("c", c)]})).levels()
+        let summary = |b: &str, c: &str| {
+            view(json!({"nodes": [node("a", "0.1.0+level.1"), node("b", b), node("c", c)]})).format_protocol_level()
         };
-        assert_eq!(levels("0.1.0", "0.1.0"), "protocol level 0; 1 once these nodes run the newer release: b, c\n");
-        assert_eq!(levels("0.2.0+level.1", "0.1.0+level.1"), "protocol level 1\n");
+        assert_eq!(summary("0.1.0", "0.1.0"), "protocol level 0; 1 once these nodes run the newer release: b, c\n");
+        assert_eq!(summary("0.2.0+level.1", "0.1.0+level.1"), "protocol level 1\n");
     }
 
     #[test]
@@ -266,16 +267,16 @@ Too few copies:
 
 ";
         assert_eq!(message, expected);
-        let lost = ClusterStatus { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 0) };
-        assert_eq!(lost.format_shortages(), "Not available: shard 0: no majority\n\n");
+        let status = ClusterStatus { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 0) };
+        assert_eq!(status.format_shortages(), "Not available: shard 0: no majority\n\n");
     }
 
     #[test]
     fn loss_of_copies_is_detected_on_the_client() {
-        let three = cluster([None; 4], 0);
-        let message = three.shortage_without(&["n3".to_owned()]).unwrap().to_string();
+        let status = cluster([None; 4], 0);
+        let message = status.shortage_without(&["n3".to_owned()]).unwrap().to_string();
         assert_eq!(message, "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing");
-        assert_eq!(three.shortage_without(&[]), None);
-        assert_eq!(three.shortage_without(&["n9".to_owned()]), None);
+        assert_eq!(status.shortage_without(&[]), None);
+        assert_eq!(status.shortage_without(&["n9".to_owned()]), None);
     }
 }

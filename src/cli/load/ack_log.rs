@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn continues_a_file_of_the_same_seed_only() {
+    fn appends_only_to_a_log_with_the_same_seed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("acks");
         let ack = |t| Ack { series: 0..2000, t };
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn names_the_line_that_is_wrong() {
+    fn a_parse_error_names_the_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("acks");
         std::fs::write(&path, format!("{MAGIC}1\n0 1 2\n0 1\n")).unwrap();

@@ -7,11 +7,11 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use super::slots::{FIELDS, TargetField, ValueTemplate};
+use super::slots::{FIELD_COUNT, TargetField, ValueTemplate};
 use super::workload::Workload;
 use crate::ingest::decode::WriteProtocol;
 
-const ALL_FIELDS: [TargetField; FIELDS] = [
+const ALL_FIELDS: [TargetField; FIELD_COUNT] = [
     TargetField::Cluster,
     TargetField::Instance,
     TargetField::Namespace,
@@ -46,11 +46,11 @@ impl RequestEncoder {
     pub(super) fn new(protocol: WriteProtocol, workload: &Workload) -> Self {
         let mut symbol_ids = HashMap::from([(String::new(), 0)]);
         let mut symbols = Vec::new();
-        bytes_field(&mut symbols, 4, b"");
+        push_bytes_field(&mut symbols, 4, b"");
         let mut intern = |text: &str| {
             let next = symbol_ids.len() as u32;
             *symbol_ids.entry(text.to_owned()).or_insert_with(|| {
-                bytes_field(&mut symbols, 4, text.as_bytes());
+                push_bytes_field(&mut symbols, 4, text.as_bytes());
                 next
             })
         };
@@ -72,7 +72,7 @@ impl RequestEncoder {
         }
     }
 
-    /// The compressed request with one sample at `t` (milliseconds) of each series of `range`.
+    /// Encodes and compresses a request with one sample at `t` (milliseconds) for each series in `range`.
     pub(super) fn encode(&mut self, workload: &Workload, range: Range<u64>, t: i64) -> Result<Vec<u8>, snap::Error> {
         match self.protocol {
             WriteProtocol::V1 => self.encode_v1(workload, range, t),
@@ -89,12 +89,12 @@ impl RequestEncoder {
             for (name, text) in &slot.labels {
                 let value = target.text(text);
                 series.push(0x0a);
-                varint(series, (field_len(name.len()) + field_len(value.len())) as u64);
-                bytes_field(series, 1, name.as_bytes());
-                bytes_field(series, 2, value.as_bytes());
+                push_varint(series, (field_len(name.len()) + field_len(value.len())) as u64);
+                push_bytes_field(series, 1, name.as_bytes());
+                push_bytes_field(series, 2, value.as_bytes());
             }
-            sample(series, workload.value(i, t), t);
-            bytes_field(message, 1, series);
+            push_sample(series, workload.value(i, t), t);
+            push_bytes_field(message, 1, series);
         });
     }
 
@@ -104,7 +104,7 @@ impl RequestEncoder {
         message.extend_from_slice(symbols);
         timeseries.clear();
         let mut next = *symbol_count;
-        let (mut instance, mut fields) = (String::new(), [0u32; FIELDS]);
+        let (mut instance, mut fields) = (String::new(), [0u32; FIELD_COUNT]);
         let mut refs = Vec::new();
         workload.visit(range, |i, slot, target| {
             // The instance label is unique per target, and each new target needs its own symbols.
@@ -112,15 +112,15 @@ impl RequestEncoder {
                 instance.clear();
                 instance.push_str(target.field(TargetField::Instance));
                 for field in ALL_FIELDS {
-                    bytes_field(message, 4, target.field(field).as_bytes());
+                    push_bytes_field(message, 4, target.field(field).as_bytes());
                     fields[field as usize] = next;
                     next += 1;
                 }
             }
             refs.clear();
             for &(name, value) in &references[i as usize % references.len()] {
-                varint(&mut refs, name.into());
-                varint(
+                push_varint(&mut refs, name.into());
+                push_varint(
                     &mut refs,
                     match value {
                         ValueRef::Symbol(number) => number.into(),
@@ -129,25 +129,25 @@ impl RequestEncoder {
                 );
             }
             series.clear();
-            bytes_field(series, 1, &refs);
-            sample(series, workload.value(i, t), t);
+            push_bytes_field(series, 1, &refs);
+            push_sample(series, workload.value(i, t), t);
             // Metadata with only the metric type.
             series.extend_from_slice(&[0x2a, 2, 0x08, slot.kind as u8]);
-            bytes_field(timeseries, 5, series);
+            push_bytes_field(timeseries, 5, series);
         });
         message.extend_from_slice(timeseries);
     }
 }
 
 /// Appends a sample, which is field 2 of a series in both protocol versions.
-fn sample(series: &mut Vec<u8>, v: f64, t: i64) {
+fn push_sample(series: &mut Vec<u8>, v: f64, t: i64) {
     series.extend_from_slice(&[0x12, 10 + varint_len(t as u64) as u8, 0x09]);
     series.extend_from_slice(&v.to_le_bytes());
     series.push(0x10);
-    varint(series, t as u64);
+    push_varint(series, t as u64);
 }
 
-fn varint(out: &mut Vec<u8>, mut n: u64) {
+fn push_varint(out: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         out.push(n as u8 | 0x80);
         n >>= 7;
@@ -164,9 +164,9 @@ fn field_len(len: usize) -> usize {
     1 + varint_len(len as u64) + len
 }
 
-fn bytes_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
+fn push_bytes_field(out: &mut Vec<u8>, field: u8, bytes: &[u8]) {
     out.push(field << 3 | 2);
-    varint(out, bytes.len() as u64);
+    push_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
@@ -184,17 +184,17 @@ mod tests {
             let mut encoder = RequestEncoder::new(protocol, &workload);
             for range in [0..700, 650..1500] {
                 let body = encoder.encode(&workload, range.clone(), t).unwrap();
-                let mut d = Decoder::default();
-                d.decode(protocol, &body, &TenantId::anonymous(), &DecodeLimits::default()).unwrap();
-                assert!(d.rejected.is_empty(), "{}", d.rejected);
-                assert_eq!(d.batch.series.len() as u64, range.end - range.start);
-                for (row, i) in d.batch.series.iter().zip(range) {
-                    assert_eq!(d.batch.labels_of(row), workload.labels(i).canonical());
-                    let samples = d.batch.samples_of(row);
+                let mut decoder = Decoder::default();
+                decoder.decode(protocol, &body, &TenantId::anonymous(), &DecodeLimits::default()).unwrap();
+                assert!(decoder.rejected.is_empty(), "{}", decoder.rejected);
+                assert_eq!(decoder.batch.series.len() as u64, range.end - range.start);
+                for (row, i) in decoder.batch.series.iter().zip(range) {
+                    assert_eq!(decoder.batch.labels_of(row), workload.labels(i).canonical());
+                    let samples = decoder.batch.samples_of(row);
                     assert_eq!((samples.len(), samples[0].t), (1, t));
                     assert_eq!(samples[0].v.to_bits(), workload.value(i, t).to_bits());
                 }
-                assert_eq!(d.batch.metadata.is_empty(), protocol == WriteProtocol::V1);
+                assert_eq!(decoder.batch.metadata.is_empty(), protocol == WriteProtocol::V1);
             }
         }
     }

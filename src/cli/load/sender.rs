@@ -1,6 +1,6 @@
 //! Sends the batches of a run. Each worker sends its own series in time order and retries failed requests.
 //!
-//! *Invariants:* a worker sends the next batch only when the last one was acknowledged or given up, so a series'
+//! *Invariants:* a worker sends the next batch only when the last one was acknowledged or abandoned, so a series'
 //! samples arrive in order. An acknowledgement is in the ack log before the next request goes out.
 //!
 //! *Not here:* request contents (`workload`, `encode`), counters (`stats`).
@@ -78,7 +78,7 @@ impl LoadRun {
         for scrape in 0..self.scrapes {
             let elapsed = scrape as i64 * self.interval;
             if self.paced {
-                self.wait(start_time, elapsed + offset).await;
+                self.wait_until_due(start_time, elapsed + offset).await;
             }
             for batch in (worker..batches).step_by(self.workers as usize) {
                 if self.stop.load(Ordering::Relaxed) {
@@ -93,21 +93,21 @@ impl LoadRun {
         Ok(())
     }
 
-    /// Waits until `due` milliseconds after the worker began.
-    async fn wait(&self, start_time: Duration, due: i64) {
+    /// Waits until `due_ms` milliseconds after the worker began.
+    async fn wait_until_due(&self, start_time: Duration, due_ms: i64) {
         let elapsed = (self.clock.monotonic() - start_time).as_millis() as i64;
-        if elapsed > due + self.interval {
+        if elapsed > due_ms + self.interval {
             self.stats.late();
         }
         // Sleep in short steps to notice `stop` promptly.
-        let mut remaining_ms = due - elapsed;
+        let mut remaining_ms = due_ms - elapsed;
         while remaining_ms > 0 && !self.stop.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(remaining_ms.min(200) as u64)).await;
-            remaining_ms = due - (self.clock.monotonic() - start_time).as_millis() as i64;
+            remaining_ms = due_ms - (self.clock.monotonic() - start_time).as_millis() as i64;
         }
     }
 
-    /// Sends one request until it is acknowledged, refused or given up.
+    /// Sends one request until it is acknowledged, refused or abandoned.
     async fn deliver(&self, series: Range<u64>, t: i64, body: Bytes) -> anyhow::Result<()> {
         let (start_time, samples, size) = (self.clock.monotonic(), series.end - series.start, body.len() as u64);
         let mut backoff = Duration::from_millis(50);

@@ -19,7 +19,7 @@ pub(super) enum TargetField {
 }
 
 /// Number of [`TargetField`]s.
-pub(super) const FIELDS: usize = 7;
+pub(super) const FIELD_COUNT: usize = 7;
 
 /// Where a label's value comes from.
 #[derive(Debug, Clone, PartialEq)]
@@ -105,7 +105,7 @@ impl SlotListBuilder {
         self.add(kind, metric, extra, pattern);
     }
 
-    fn histogram(&mut self, metric: &str, extra: &[(&'static str, &str)], rate: f64, mean: f64) {
+    fn add_histogram(&mut self, metric: &str, extra: &[(&'static str, &str)], rate: f64, mean: f64) {
         self.group += 1;
         for le in ["0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "5", "10", "+Inf"] {
             // Exponentially distributed observations; `+Inf` parses as infinity, whose share is one.
@@ -177,7 +177,12 @@ pub(super) fn service() -> Vec<SeriesSlot> {
     let mut list = SlotListBuilder { target: SERVICE_LABELS, slots: Vec::new(), group: 0 };
     for handler in ["/api/v1/orders", "/api/v1/orders/{id}", "/api/v1/users/{id}", "/healthz"] {
         for method in ["GET", "POST"] {
-            list.histogram("http_request_duration_seconds", &[("handler", handler), ("method", method)], 40.0, 0.08);
+            list.add_histogram(
+                "http_request_duration_seconds",
+                &[("handler", handler), ("method", method)],
+                40.0,
+                0.08,
+            );
             for (code, rate) in [("200", 40.0), ("404", 0.5), ("500", 0.0)] {
                 let extra = [("code", code), ("handler", handler), ("method", method)];
                 list.add_single(COUNTER, "http_requests_total", &extra, ValuePattern::Count(rate));

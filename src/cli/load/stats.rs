@@ -174,7 +174,7 @@ pub(crate) struct LoadReport {
     pub samples_acked: u64,
     /// Samples the server rejected permanently.
     pub samples_rejected: u64,
-    /// Samples given up after retries.
+    /// Samples abandoned after retries.
     pub samples_lost: u64,
     /// Acknowledged samples per second.
     pub samples_per_second: f64,
@@ -224,26 +224,26 @@ mod tests {
 
     #[test]
     fn quantiles_are_close_from_microseconds_to_minutes() {
-        let mut l = Latencies::default();
+        let mut latencies = Latencies::default();
         for micros in [1u64, 5, 40, 1_000, 77_777, 90_000_000] {
-            l = Latencies::default();
-            (0..10).for_each(|_| l.add(Duration::from_micros(micros)));
-            l.add(Duration::from_secs(1000));
-            let got = l.quantile_ms(0.5) * 1e3;
-            assert!(got >= micros as f64 * 0.999 && got <= micros as f64 * 1.04, "{micros}: {got}");
+            latencies = Latencies::default();
+            (0..10).for_each(|_| latencies.add(Duration::from_micros(micros)));
+            latencies.add(Duration::from_secs(1000));
+            let median = latencies.quantile_ms(0.5) * 1e3;
+            assert!(median >= micros as f64 * 0.999 && median <= micros as f64 * 1.04, "{micros}: {median}");
         }
-        assert_eq!(l.quantile_ms(1.0), 1e6);
+        assert_eq!(latencies.quantile_ms(1.0), 1e6);
         assert_eq!(Latencies::default().quantile_ms(0.99), 0.0);
     }
 
     #[test]
     fn every_sample_is_counted_once() {
-        let s = LoadStats::default();
-        s.acked(10, 3, 100, Duration::from_millis(1));
-        s.lost(5, "gone");
-        s.lost(1, "later");
-        let r = s.report(16, Duration::from_secs(2));
-        assert_eq!((r.samples_acked, r.samples_rejected, r.samples_lost), (7, 3, 6));
-        assert_eq!(r.first_error.as_deref(), Some("gone"));
+        let stats = LoadStats::default();
+        stats.acked(10, 3, 100, Duration::from_millis(1));
+        stats.lost(5, "gone");
+        stats.lost(1, "later");
+        let report = stats.report(16, Duration::from_secs(2));
+        assert_eq!((report.samples_acked, report.samples_rejected, report.samples_lost), (7, 3, 6));
+        assert_eq!(report.first_error.as_deref(), Some("gone"));
     }
 }

@@ -41,14 +41,14 @@ async fn write(State(server): State<Arc<MockReceiver>>, headers: HeaderMap, body
     }
     let text = |name: &str| headers.get(name).map(|v| v.to_str().unwrap());
     let protocol = WriteProtocol::negotiate(text("content-type"), text("content-encoding")).unwrap();
-    let mut d = Decoder::default();
+    let mut decoder = Decoder::default();
     let tenant = TenantId::new(text("x-scope-orgid").unwrap()).unwrap();
-    d.decode(protocol, &body, &tenant, &DecodeLimits::default()).unwrap();
+    decoder.decode(protocol, &body, &tenant, &DecodeLimits::default()).unwrap();
     let mut stored = server.stored.lock();
-    for row in &d.batch.series {
-        for s in d.batch.samples_of(row) {
-            let before = stored.insert((d.batch.labels_of(row).to_owned(), s.t), s.v);
-            assert!(before.is_none(), "sent twice although acknowledged");
+    for row in &decoder.batch.series {
+        for s in decoder.batch.samples_of(row) {
+            let previous = stored.insert((decoder.batch.labels_of(row).to_owned(), s.t), s.v);
+            assert!(previous.is_none(), "sent twice although acknowledged");
         }
     }
     StatusCode::NO_CONTENT.into_response()
@@ -87,9 +87,9 @@ async fn acknowledged_samples_can_be_verified() {
         let router = axum::Router::new().route("/api/v1/query", axum::routing::post(query)).with_state(server);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let serving = tokio::spawn(async move { axum::serve(listener, router).await });
+        let server_task = tokio::spawn(async move { axum::serve(listener, router).await });
         reports.push(verify::verify(&reqwest::Client::new(), &url, Some("a"), &log).await.unwrap().to_string());
-        serving.abort();
+        server_task.abort();
     }
     assert!(reports[0].starts_with("900 series, 2700 samples, 0 missing, 0 wrong, digest "), "{reports:?}");
     assert!(reports[1].starts_with("900 series, 2698 samples, 2 missing, 0 wrong") && reports[1].contains("is lost"));
@@ -100,10 +100,10 @@ async fn run_against(server: MockReceiver, flags: &[&str]) -> (Arc<MockReceiver>
     let router = axum::Router::new().route("/api/v1/write", axum::routing::post(write)).with_state(Arc::clone(&server));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let serving = tokio::spawn(async move { axum::serve(listener, router).await });
+    let server_task = tokio::spawn(async move { axum::serve(listener, router).await });
     let args = Cli::parse_from(["load", "--url", &url, "--tenant", "a", "--max-speed"].iter().chain(flags)).args;
-    let report = drive(args).await.unwrap();
-    serving.abort();
+    let report = generate_load(args).await.unwrap();
+    server_task.abort();
     (server, report)
 }
 
@@ -142,7 +142,7 @@ async fn refused_samples_are_reported_as_rejected() {
 }
 
 #[test]
-fn a_url_without_a_path_gets_the_usual_one() {
+fn a_url_without_a_path_gets_the_default_write_path() {
     let urls = write_urls("http://a:1, http://b:1/api/v1/push").unwrap();
     assert_eq!(
         urls.iter().map(|url| url.as_str()).collect::<Vec<_>>(),

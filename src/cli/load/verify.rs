@@ -103,7 +103,7 @@ pub(super) async fn verify(
     let (Some(first), Some(last)) = (acks.iter().map(|ack| ack.t).min(), acks.iter().map(|ack| ack.t).max()) else {
         bail!("nothing was acknowledged according to {}", log.display());
     };
-    let (workload, acked) = (Workload::new(seed), by_series(acks));
+    let (workload, acked) = (Workload::new(seed), group_by_range(acks));
     // Query the series of a target together. A series is in several ranges if runs with different --batch sizes shared
     // the log.
     let mut targets = BTreeMap::<String, BTreeMap<u64, Vec<&BTreeSet<i64>>>>::new();
@@ -134,7 +134,7 @@ pub(super) async fn verify(
 }
 
 /// Groups acknowledged timestamps by series range.
-fn by_series(acks: Vec<Ack>) -> BTreeMap<(u64, u64), BTreeSet<i64>> {
+fn group_by_range(acks: Vec<Ack>) -> BTreeMap<(u64, u64), BTreeSet<i64>> {
     let mut all = BTreeMap::<_, BTreeSet<i64>>::new();
     for Ack { series, t } in acks {
         all.entry((series.start, series.end)).or_default().insert(t);
@@ -152,20 +152,22 @@ async fn fetch_samples(
 ) -> anyhow::Result<BTreeMap<String, Vec<(i64, f64)>>> {
     let url = format!("{server}/api/v1/query");
     let time = format!("{}.{:03}", t.div_euclid(1000), t.rem_euclid(1000));
-    let mut post = client.post(&url).form(&[("query", query), ("time", &time)]);
+    let mut request = client.post(&url).form(&[("query", query), ("time", &time)]);
     if let Some(tenant) = tenant {
-        post = post.header("X-Scope-OrgID", tenant);
+        request = request.header("X-Scope-OrgID", tenant);
     }
-    let response = post.send().await.with_context(|| format!("requesting {url}"))?;
+    let response = request.send().await.with_context(|| format!("requesting {url}"))?;
     let (status, body) = (response.status(), response.text().await.with_context(|| format!("reading from {url}"))?);
     if !status.is_success() {
         bail!("{url} returned {status}: {}", body.chars().take(300).collect::<String>());
     }
     let matrix: MatrixResponse =
         serde_json::from_str(&body).with_context(|| format!("parsing the response from {url}"))?;
-    let samples = |values: Vec<(f64, String)>| -> anyhow::Result<Vec<(i64, f64)>> {
+    let parse_samples = |values: Vec<(f64, String)>| -> anyhow::Result<Vec<(i64, f64)>> {
         values.into_iter().map(|(seconds, v)| Ok(((seconds * 1e3).round() as i64, v.parse()?))).collect()
     };
     let series = matrix.data.result.into_iter();
-    series.map(|item| Ok((Labels::from_pairs(&item.metric).canonical().to_owned(), samples(item.values)?))).collect()
+    series
+        .map(|item| Ok((Labels::from_pairs(&item.metric).canonical().to_owned(), parse_samples(item.values)?)))
+        .collect()
 }

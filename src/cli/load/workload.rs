@@ -10,10 +10,9 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::slots::{FIELDS, SeriesSlot, TargetField, ValuePattern, ValueTemplate, machine, service};
+use super::slots::{FIELD_COUNT, SeriesSlot, TargetField, ValuePattern, ValueTemplate, machine, service};
 use crate::model::Labels;
 
-/// Pods per machine.
 const PODS_PER_MACHINE: usize = 4;
 /// Lifetime of a simulated process, in seconds.
 const LIFETIME_SECONDS: i64 = 7 * 86_400;
@@ -30,7 +29,7 @@ pub(crate) struct Workload {
 #[derive(Default)]
 pub(super) struct TargetLabels {
     number: Option<u64>,
-    fields: [String; FIELDS],
+    fields: [String; FIELD_COUNT],
 }
 
 impl TargetLabels {
@@ -57,18 +56,18 @@ impl Workload {
 
     /// Labels of series `i`.
     pub(crate) fn labels(&self, i: u64) -> Labels {
-        let (slot, number) = self.slot(i);
+        let (slot, target_id) = self.slot(i);
         let mut target = TargetLabels::default();
-        self.fill_target_labels(number, &mut target);
+        self.fill_target_labels(target_id, &mut target);
         Labels::from_pairs(slot.labels.iter().map(|(name, text)| (*name, target.text(text))))
     }
 
     /// Value of series `i` at `t` (milliseconds).
     pub(crate) fn value(&self, i: u64, t: i64) -> f64 {
-        let (slot, number) = self.slot(i);
-        // Series of one histogram draw the same numbers, so that its buckets are cumulative.
-        let series_hash = self.draw(number, slot.group.into(), 0);
-        let noise = to_unit_interval(self.draw(number, slot.group.into(), t as u64));
+        let (slot, target_id) = self.slot(i);
+        // The series of one histogram share their random numbers, so that its buckets are cumulative.
+        let series_hash = self.seeded_hash(target_id, slot.group.into(), 0);
+        let noise = to_unit_interval(self.seeded_hash(target_id, slot.group.into(), t as u64));
         let age =
             (t.div_euclid(1000) + (series_hash % LIFETIME_SECONDS as u64) as i64).rem_euclid(LIFETIME_SECONDS) as f64;
         // Events so far: a constant per-series rate, with up to one second of jitter.
@@ -88,13 +87,13 @@ impl Workload {
         }
     }
 
-    /// Calls `each` for the series of `range` in order, with their targets.
-    pub(super) fn visit(&self, range: Range<u64>, mut each: impl FnMut(u64, &SeriesSlot, &TargetLabels)) {
+    /// Calls `visitor` for the series of `range` in order, with their targets.
+    pub(super) fn visit(&self, range: Range<u64>, mut visitor: impl FnMut(u64, &SeriesSlot, &TargetLabels)) {
         let mut target = TargetLabels::default();
         for i in range {
-            let (slot, number) = self.slot(i);
-            self.fill_target_labels(number, &mut target);
-            each(i, slot, &target);
+            let (slot, target_id) = self.slot(i);
+            self.fill_target_labels(target_id, &mut target);
+            visitor(i, slot, &target);
         }
     }
 
@@ -109,37 +108,37 @@ impl Workload {
         (slot, machine_index * (PODS_PER_MACHINE as u64 + 1) + u64::from(*index))
     }
 
-    fn draw(&self, target: u64, group: u64, t: u64) -> u64 {
+    fn seeded_hash(&self, target: u64, group: u64, t: u64) -> u64 {
         let mut bytes = [0; 24];
-        for (into, n) in bytes.chunks_exact_mut(8).zip([target, group, t]) {
-            into.copy_from_slice(&n.to_le_bytes());
+        for (chunk, n) in bytes.chunks_exact_mut(8).zip([target, group, t]) {
+            chunk.copy_from_slice(&n.to_le_bytes());
         }
         xxh3_64_with_seed(&bytes, self.seed)
     }
 
-    /// Fills in the label values of target `number`, unless `target` already holds them.
-    fn fill_target_labels(&self, number: u64, target: &mut TargetLabels) {
-        if target.number.replace(number) == Some(number) {
+    /// Fills in the label values of target `target_id`, unless `target` already holds them.
+    fn fill_target_labels(&self, target_id: u64, target: &mut TargetLabels) {
+        if target.number.replace(target_id) == Some(target_id) {
             return;
         }
         const SERVICES: [&str; 8] =
             ["checkout", "payments", "inventory-api", "search", "recommendations", "user-profile", "gateway", "mailer"];
-        let hash = self.draw(number, u64::MAX, 0);
-        let machine = number / (PODS_PER_MACHINE as u64 + 1);
+        let hash = self.seeded_hash(target_id, u64::MAX, 0);
+        let machine = target_id / (PODS_PER_MACHINE as u64 + 1);
         let service = SERVICES[(hash % 8) as usize];
         let [a, b, c] = [(machine >> 16) as u8, (machine >> 8) as u8, machine as u8];
-        let index = number % (PODS_PER_MACHINE as u64 + 1);
+        let index = target_id % (PODS_PER_MACHINE as u64 + 1);
         let mut set = |field: TargetField, text: std::fmt::Arguments<'_>| {
-            let into = &mut target.fields[field as usize];
-            into.clear();
+            let value = &mut target.fields[field as usize];
+            value.clear();
             // Writing into a string does not fail.
-            let _ = into.write_fmt(text);
+            let _ = value.write_fmt(text);
         };
         set(TargetField::Cluster, format_args!("prod-{}", machine % 3));
         set(TargetField::Instance, format_args!("10.{a}.{b}.{c}:{}", 9100 + index));
         set(TargetField::Namespace, format_args!("team-{}", hash % 8));
         set(TargetField::Node, format_args!("ip-10-{a}-{b}-{c}.eu-central-1.compute.internal"));
-        set(TargetField::Pod, format_args!("{service}-{:08x}-{:05x}", (hash >> 32) as u32, number & 0xf_ffff));
+        set(TargetField::Pod, format_args!("{service}-{:08x}-{:05x}", (hash >> 32) as u32, target_id & 0xf_ffff));
         set(TargetField::Region, format_args!("eu-central-{}", machine % 3));
         set(TargetField::Service, format_args!("{service}"));
     }
@@ -168,13 +167,13 @@ mod tests {
     #[test]
     fn values_depend_on_seed_series_and_time_alone() {
         let (a, b, other) = (Workload::new(1), Workload::new(1), Workload::new(2));
-        let draw = |w: &Workload| (0..2000).map(|i| w.value(i, 1_760_000_000_000 + i as i64)).collect::<Vec<_>>();
-        assert_eq!(draw(&a), draw(&b));
-        assert_ne!(draw(&a), draw(&other));
+        let values = |w: &Workload| (0..2000).map(|i| w.value(i, 1_760_000_000_000 + i as i64)).collect::<Vec<_>>();
+        assert_eq!(values(&a), values(&b));
+        assert_ne!(values(&a), values(&other));
     }
 
     #[test]
-    fn counters_never_fall_and_buckets_are_cumulative() {
+    fn counters_are_monotonic_and_buckets_are_cumulative() {
         let w = Workload::new(3);
         for i in 0..1000 {
             let labels = w.labels(i);
@@ -184,8 +183,8 @@ mod tests {
             }
             let times = (0..100).map(|k| 1_760_000_000_000 + k * 1000);
             let values: Vec<f64> = times.map(|t| w.value(i, t)).collect();
-            let falls = values.windows(2).filter(|v| v[1] < v[0]).count();
-            assert!(falls <= 1, "{labels} fell {falls} times");
+            let resets = values.windows(2).filter(|v| v[1] < v[0]).count();
+            assert!(resets <= 1, "{labels} fell {resets} times");
             let bound: f64 = labels.get("le").parse().unwrap_or(f64::INFINITY);
             if name.ends_with("_bucket") && bound.is_finite() {
                 let next = w.value(i + 1, 1_760_000_000_000);

@@ -14,10 +14,10 @@ pub(super) fn table(result: &ParsedResult, width: usize) -> String {
     if result.series.is_empty() {
         return "no series\n".to_owned();
     }
-    if result.ranged { ranged(result, width) } else { instant(result) }
+    if result.ranged { ranged(result, width) } else { instant_table(result) }
 }
 
-fn instant(result: &ParsedResult) -> String {
+fn instant_table(result: &ParsedResult) -> String {
     let names = result.label_names();
     let mut rows = vec![
         names.iter().map(|n| if *n == "__name__" { "METRIC".to_owned() } else { (*n).to_owned() }).collect::<Vec<_>>(),
@@ -77,13 +77,13 @@ pub(super) fn csv(result: &ParsedResult) -> String {
     let mut out = String::from("time,value");
     for name in &names {
         out.push(',');
-        out.push_str(&field(name));
+        out.push_str(&csv_field(name));
     }
     out.push('\n');
     for series in &result.series {
-        let labels: String = names.iter().map(|name| format!(",{}", field(label(series, name)))).collect();
+        let labels: String = names.iter().map(|name| format!(",{}", csv_field(label(series, name)))).collect();
         for point in &series.points {
-            out.push_str(&format!("{},{}{labels}\n", point.seconds, field(&point.value)));
+            out.push_str(&format!("{},{}{labels}\n", point.seconds, csv_field(&point.value)));
         }
     }
     out
@@ -95,9 +95,9 @@ fn label<'s>(series: &'s TextSeries, name: &str) -> &'s str {
 
 /// Formats an RFC 4180 field on one line. Text that starts like a formula is prefixed with `'`, so that a label cannot
 /// make a spreadsheet fetch a URL or run a program. Numbers are unchanged.
-fn field(text: &str) -> String {
-    const FORMULA: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
-    let is_formula = text.starts_with(FORMULA) && text.chars().count() > 1 && text.parse::<f64>().is_err();
+fn csv_field(text: &str) -> String {
+    const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+    let is_formula = text.starts_with(FORMULA_PREFIXES) && text.chars().count() > 1 && text.parse::<f64>().is_err();
     let text = format!("{}{}", if is_formula { "'" } else { "" }, printable(text));
     if text.contains([',', '"']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
 }

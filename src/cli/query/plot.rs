@@ -11,7 +11,7 @@ use super::{Screen, time};
 
 /// Height of the plot in rows of four dots each.
 const ROWS: usize = 16;
-/// Further series are counted but not drawn.
+/// Maximum number of series drawn; the rest are only counted.
 const MAX_SERIES: usize = 10;
 /// ANSI foreground colours that are distinguishable on dark and light backgrounds.
 const COLOURS: [u8; 6] = [36, 33, 32, 35, 34, 31];
@@ -50,11 +50,11 @@ pub(super) fn draw(result: &ParsedResult, screen: Screen) -> anyhow::Result<Stri
     let gap = columns.saturating_sub(from.len() + to.len());
     let times = if gap > 0 { format!("{from}{}{to}", " ".repeat(gap)) } else { from };
     out.push_str(&format!("{:margin$}  {times}\n", ""));
-    legend(&mut out, result, screen);
+    push_legend(&mut out, result, screen);
     Ok(out)
 }
 
-fn legend(out: &mut String, result: &ParsedResult, screen: Screen) {
+fn push_legend(out: &mut String, result: &ParsedResult, screen: Screen) {
     for (at, series) in result.series.iter().take(MAX_SERIES).enumerate() {
         let name: String = series.name().chars().take(screen.width.saturating_sub(4)).collect();
         let mark = if screen.colour { "━━".to_owned() } else { format!("{} ", letter(at)) };
@@ -87,8 +87,8 @@ impl Scene {
     fn paint(&self, columns: usize, braille: bool) -> Canvas {
         let mut canvas = Canvas { columns, braille, cells: vec![CanvasCell::default(); columns * ROWS] };
         let scale = |v: f64, (lo, hi): (f64, f64), dots: usize| {
-            let share = if hi > lo { (v / 2.0 - lo / 2.0) / (hi / 2.0 - lo / 2.0) } else { 0.5 };
-            (share * (dots - 1) as f64).round().clamp(0.0, (dots - 1) as f64)
+            let fraction = if hi > lo { (v / 2.0 - lo / 2.0) / (hi / 2.0 - lo / 2.0) } else { 0.5 };
+            (fraction * (dots - 1) as f64).round().clamp(0.0, (dots - 1) as f64)
         };
         for (at, line) in self.lines.iter().enumerate() {
             let mut last = None;
@@ -102,7 +102,7 @@ impl Scene {
     }
 }
 
-/// One character: eight dots, and the series that touched it last.
+/// One character cell: its eight braille dots, and the last series drawn in it.
 #[derive(Debug, Clone, Copy, Default)]
 struct CanvasCell {
     dots: u8,
@@ -121,9 +121,9 @@ impl Canvas {
     fn line(&mut self, from: (f64, f64), to: (f64, f64), series: usize) {
         let steps = (to.0 - from.0).abs().max((to.1 - from.1).abs()).max(1.0);
         for step in 0..=steps as usize {
-            let share = step as f64 / steps;
-            let x = (from.0 + (to.0 - from.0) * share).round() as usize;
-            let y = (from.1 + (to.1 - from.1) * share).round() as usize;
+            let fraction = step as f64 / steps;
+            let x = (from.0 + (to.0 - from.0) * fraction).round() as usize;
+            let y = (from.1 + (to.1 - from.1) * fraction).round() as usize;
             self.dot(x, y, series);
         }
     }

@@ -32,7 +32,7 @@ pub(super) struct TextSeries {
 
 #[derive(Debug, PartialEq)]
 pub(super) struct ParsedResult {
-    /// One point each, or several if `ranged`.
+    /// Each series has one point, or several if `ranged`.
     pub series: Vec<TextSeries>,
     /// Whether the result is a matrix.
     pub ranged: bool,
@@ -127,7 +127,7 @@ impl TextSeries {
         Self { labels, points }
     }
 
-    /// `name{a="b"}` as PromQL writes it, on one line.
+    /// Formats the series as `name{a="b"}`, on one line.
     pub(super) fn name(&self) -> String {
         let quoted = |(name, value): &(String, String)| format!("{name}={value:?}");
         let name = match self.labels.split_first() {

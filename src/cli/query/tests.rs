@@ -19,12 +19,12 @@ fn form(request: &QueryForm, name: &str) -> Option<String> {
     request.form.iter().find(|(n, _)| *n == name).map(|(_, text)| text.clone())
 }
 
-fn answer(data: serde_json::Value) -> ParsedResult {
+fn parsed_result(data: serde_json::Value) -> ParsedResult {
     ParsedResult::from_data(&data).unwrap()
 }
 
 fn vector() -> ParsedResult {
-    answer(json!({"resultType": "vector", "result": [
+    parsed_result(json!({"resultType": "vector", "result": [
         {"metric": {"__name__": "up", "job": "node", "instance": "a:9100"}, "value": [1780000000, "1"]},
         {"metric": {"__name__": "up", "job": "say \"hi\", x"}, "value": [1780000000.5, "0.25"]},
     ]}))
@@ -38,7 +38,7 @@ fn matrix(series: usize) -> ParsedResult {
             json!({"metric": {"__name__": "m", "s": format!("{s}")}, "values": values})
         })
         .collect();
-    answer(json!({"resultType": "matrix", "result": rows}))
+    parsed_result(json!({"resultType": "matrix", "result": rows}))
 }
 
 #[test]
@@ -83,9 +83,9 @@ up      a:9100    node             1
 up                say \"hi\", x   0.25
 ";
     assert_eq!(lines, expected);
-    let scalar = answer(json!({"resultType": "scalar", "result": [1780000000, "2"]}));
+    let scalar = parsed_result(json!({"resultType": "scalar", "result": [1780000000, "2"]}));
     assert_eq!(grid::table(&scalar, 80), "VALUE\n2\n");
-    assert_eq!(grid::table(&answer(json!({"resultType": "vector", "result": []})), 80), "no series\n");
+    assert_eq!(grid::table(&parsed_result(json!({"resultType": "vector", "result": []})), 80), "no series\n");
 }
 
 #[test]
@@ -93,9 +93,9 @@ fn a_range_table_breaks_into_blocks_that_fit() {
     let text = grid::table(&matrix(30), 60);
     assert!(text.lines().all(|l| l.chars().count() <= 60), "{text}");
     assert!(text.contains("#30") && text.contains("m{s=\"29\"}") && text.contains("2026-05-28 20:26:40"), "{text}");
-    let mut gap = matrix(2);
-    gap.series[1].points.remove(3);
-    assert!(grid::table(&gap, 60).contains('–'));
+    let mut with_gap = matrix(2);
+    with_gap.series[1].points.remove(3);
+    assert!(grid::table(&with_gap, 60).contains('–'));
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn csv_quotes_and_keeps_values_as_written() {
     let expected =
         "time,value,__name__,instance,job\n1780000000,1,up,a:9100,node\n1780000000.5,0.25,up,,\"say \"\"hi\"\", x\"\n";
     assert_eq!(text, expected);
-    let histogram = answer(json!({"resultType": "vector", "result": [
+    let histogram = parsed_result(json!({"resultType": "vector", "result": [
         {"metric": {}, "histogram": [1, {"count": "3", "sum": "1e+21", "buckets": [[0, "1", "2", "3"]]}]}]}));
     assert!(grid::csv(&histogram).contains("count=3 sum=1e+21"));
 }
@@ -113,19 +113,24 @@ fn csv_quotes_and_keeps_values_as_written() {
 fn labels_are_escaped_in_tables_csv_and_plots() {
     let series =
         |labels: serde_json::Value| json!({"metric": labels, "value": [1, "-2.5"], "values": [[1, "-2.5"], [2, "3"]]});
-    let of = |kind: &str| {
-        answer(json!({"resultType": kind, "result": [
+    let result_of = |kind: &str| {
+        parsed_result(json!({"resultType": kind, "result": [
             series(json!({"__name__": "up", "job": "b 1\nup  forged\u{1b}[8m"})),
             series(json!({"__name__": "x\ny", "job": "=HYPERLINK(\"http://x/?\"&A1)", "le": "+Inf", "a\u{1b}b": "1"})),
         ]}))
     };
-    let plot = plot::draw(&of("matrix"), Screen { width: 60, colour: false }).unwrap();
-    for text in [grid::table(&of("vector"), 100), grid::table(&of("matrix"), 100), grid::csv(&of("vector")), plot] {
+    let plot = plot::draw(&result_of("matrix"), Screen { width: 60, colour: false }).unwrap();
+    for text in [
+        grid::table(&result_of("vector"), 100),
+        grid::table(&result_of("matrix"), 100),
+        grid::csv(&result_of("vector")),
+        plot,
+    ] {
         assert!(!text.chars().any(|c| c != '\n' && c.is_control()), "{text:?}");
         assert!(!text.lines().any(|line| line.starts_with("up  forged") || line.starts_with('y')), "{text}");
     }
     let cells = ["=1+1", "+Inf", "-1", "-5m", "-1+1", "@SUM(1)", "-", "＝1", "a=1", "-0.5", "+1e3"].map(|text| {
-        let csv = grid::csv(&answer(
+        let csv = grid::csv(&parsed_result(
             json!({"resultType": "vector", "result": [{"metric": {"a": text}, "value": [1, "-2"]}]}),
         ));
         csv.lines().nth(1).unwrap().to_owned()
@@ -137,8 +142,8 @@ fn labels_are_escaped_in_tables_csv_and_plots() {
 #[test]
 fn a_plot_has_axes_and_a_legend_and_fits() {
     let screen = Screen { width: 60, colour: false };
-    let one = plot::draw(&matrix(1), screen).unwrap();
-    assert!(one.chars().any(|c| ('\u{2801}'..='\u{28ff}').contains(&c)), "{one}");
+    let single_series = plot::draw(&matrix(1), screen).unwrap();
+    assert!(single_series.chars().any(|c| ('\u{2801}'..='\u{28ff}').contains(&c)), "{single_series}");
     let text = plot::draw(&matrix(12), screen).unwrap();
     assert!(text.lines().all(|l| l.chars().count() <= 60), "{text}");
     for part in ["a  m{s=\"0\"}", "j  m{s=\"9\"}", "… and 2 more series", "2026-05-28 20:26:40", "┤", "└──"] {
@@ -149,12 +154,13 @@ fn a_plot_has_axes_and_a_legend_and_fits() {
 }
 
 #[test]
-fn plots_survive_flat_huge_and_missing_values() {
+fn plots_handle_flat_huge_and_missing_values() {
     let screen = Screen { width: 60, colour: false };
     for values in [&["5", "5"][..], &["0"], &["NaN", "+Inf"], &["1e308", "-1e308"], &[]] {
         let points: Vec<_> = values.iter().enumerate().map(|(i, v)| json!([i, v])).collect();
-        let answer = answer(json!({"resultType": "matrix", "result": [{"metric": {}, "values": points}]}));
-        assert!(!plot::draw(&answer, screen).unwrap().is_empty(), "{values:?}");
+        let parsed_result =
+            parsed_result(json!({"resultType": "matrix", "result": [{"metric": {}, "values": points}]}));
+        assert!(!plot::draw(&parsed_result, screen).unwrap().is_empty(), "{values:?}");
     }
     assert!(plot::draw(&vector(), screen).is_err());
 }

@@ -45,9 +45,9 @@ pub(crate) fn seconds(ms: i64) -> String {
 
 /// Returns a round step that divides the range into at most [`MAX_DEFAULT_STEPS`] steps.
 pub(super) fn nice_step_ms(range_ms: i64) -> i64 {
-    const NICE_S: [i64; 14] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200];
+    const ROUND_STEP_SECONDS: [i64; 14] = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200];
     let min_step = range_ms / MAX_DEFAULT_STEPS;
-    let nice = NICE_S.iter().map(|s| s * 1000).find(|ms| *ms >= min_step);
+    let nice = ROUND_STEP_SECONDS.iter().map(|s| s * 1000).find(|ms| *ms >= min_step);
     nice.unwrap_or_else(|| (min_step / 7_200_000 + 1) * 7_200_000)
 }
 
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_are_round_and_few() {
+    fn default_steps_are_round_and_bounded_in_number() {
         assert_eq!(nice_step_ms(3_600_000), 30_000);
         assert_eq!(nice_step_ms(0), 1000);
         for range in [1, 60_000, 86_400_000, 365 * 86_400_000] {

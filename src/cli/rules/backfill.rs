@@ -58,9 +58,10 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
                 }
                 state => bail!("the job is {state}: {}", printable(text(&job["error"]))),
             }
-            let (done, rules, to) = (&job["rulesDone"], &job["rules"], text(&job["evaluatedTo"]));
-            let line = format!("{done} of {rules} rules done, current rule at {to}; {} samples", job["samples"]);
-            if line != last_line && !to.is_empty() {
+            let (done, rules, evaluated_to) = (&job["rulesDone"], &job["rules"], text(&job["evaluatedTo"]));
+            let line =
+                format!("{done} of {rules} rules done, current rule at {evaluated_to}; {} samples", job["samples"]);
+            if line != last_line && !evaluated_to.is_empty() {
                 eprintln!("{line}");
                 last_line = line;
             }

@@ -29,7 +29,7 @@ impl JunitSuite {
 }
 
 /// Escapes text for XML, replacing characters that XML does not allow.
-fn escaped(text: &str) -> String {
+fn escape_xml(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -51,17 +51,17 @@ pub(super) fn xml(suites: &[(String, JunitSuite)]) -> String {
     for (name, suite) in suites {
         let (tests, errors) = (suite.cases.len(), u8::from(suite.error.is_some()));
         let failures = suite.cases.iter().filter(|case| !case.failures.is_empty()).count();
-        let name = escaped(name);
+        let name = escape_xml(name);
         out += &format!(
             "  <testsuite name=\"{name}\" tests=\"{tests}\" failures=\"{failures}\" errors=\"{errors}\" skipped=\"0\">\n"
         );
         for case in &suite.cases {
-            out += &format!("    <testcase name=\"{}\">", escaped(&case.name));
-            case.failures.iter().for_each(|message| out += &format!("<failure>{}</failure>", escaped(message)));
+            out += &format!("    <testcase name=\"{}\">", escape_xml(&case.name));
+            case.failures.iter().for_each(|message| out += &format!("<failure>{}</failure>", escape_xml(message)));
             out += "</testcase>\n";
         }
         if let Some(message) = &suite.error {
-            out += &format!("    <testcase name=\"{name}\"><error>{}</error></testcase>\n", escaped(message));
+            out += &format!("    <testcase name=\"{name}\"><error>{}</error></testcase>\n", escape_xml(message));
         }
         out += "  </testsuite>\n";
     }

@@ -94,8 +94,8 @@ fn show_difference(before: &GroupSpec, after: &GroupSpec) -> anyhow::Result<()> 
     let [before, after] = [before, after].map(|group| serde_saphyr::to_string(&SerializedGroup::from(group)));
     let (before, after) = (before?, after?);
     for (sign, lines, others) in [('-', &before, &after), ('+', &after, &before)] {
-        let only = lines.lines().filter(|line| !others.lines().any(|other| other == *line));
-        only.for_each(|line| println!("    {sign} {}", printable(line)));
+        let unique_lines = lines.lines().filter(|line| !others.lines().any(|other| other == *line));
+        unique_lines.for_each(|line| println!("    {sign} {}", printable(line)));
     }
     Ok(())
 }
@@ -177,8 +177,8 @@ impl<'a> RulesClient<'a> {
         let all: BTreeMap<String, Vec<serde_json::Value>> =
             serde_saphyr::from_str(&text).context("read the groups of the cluster")?;
         let mut groups = GroupsByName::new();
-        for (namespace, found) in all {
-            for group in found {
+        for (namespace, namespace_groups) in all {
+            for group in namespace_groups {
                 // JSON is valid YAML.
                 let group = read_group(&group.to_string(), options()).map_err(anyhow::Error::msg)?;
                 groups.insert((namespace.clone(), group.name.clone()), group);

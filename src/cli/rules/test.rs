@@ -89,17 +89,17 @@ fn expand_glob(test_file: &Path, pattern: &str) -> Result<Vec<std::path::PathBuf
 
 /// Returns the lines of a failure that differ, marked `-` (expected) and `+` (actual).
 fn difference(failure: &str) -> String {
-    let Some((head, (want, got))) =
+    let Some((head, (expected, actual))) =
         failure.split_once("exp:").and_then(|(head, rest)| Some((head, rest.split_once("got:")?)))
     else {
         return failure.to_owned();
     };
     let lines = |text: &str| -> Vec<String> {
-        let plain = text.lines().map(|line| line.trim().trim_end_matches(',').to_owned());
-        plain.filter(|line| !line.is_empty()).collect()
+        let trimmed = text.lines().map(|line| line.trim().trim_end_matches(',').to_owned());
+        trimmed.filter(|line| !line.is_empty()).collect()
     };
-    let (want, got) = (lines(want), lines(got));
-    let missing = want.iter().filter(|line| !got.contains(line)).map(|line| format!("        - {line}\n"));
-    let unexpected = got.iter().filter(|line| !want.contains(line)).map(|line| format!("        + {line}\n"));
+    let (expected, actual) = (lines(expected), lines(actual));
+    let missing = expected.iter().filter(|line| !actual.contains(line)).map(|line| format!("        - {line}\n"));
+    let unexpected = actual.iter().filter(|line| !expected.contains(line)).map(|line| format!("        + {line}\n"));
     format!("{}\n{}", head.trim_end(), missing.chain(unexpected).collect::<String>())
 }

@@ -158,7 +158,10 @@ impl BlockReport {
         add_row("times", format!("{} to {}", units::time(self.first_ms), units::time(self.last_ms)));
         add_row("series", format!("{} of {} metrics", self.series, self.metrics.len()));
         add_row("samples", self.samples.to_string());
-        add_row("size", format!("{}, {} bytes/sample", units::bytes(self.bytes), units::per(self.bytes, self.samples)));
+        add_row(
+            "size",
+            format!("{}, {} bytes/sample", units::bytes(self.bytes), units::bytes_per(self.bytes, self.samples)),
+        );
         // This column mixes numbers and text, so it is left-aligned.
         let mut out = String::new();
         for row in &rows {
@@ -174,12 +177,12 @@ impl BlockReport {
         out
     }
 
-    /// A row per file, below it a row per column, the largest first.
+    /// Returns a row per file, each followed by a row per column, largest first.
     fn file_rows(&self) -> Vec<Vec<String>> {
         let mut rows = vec![["FILE", "ROWS", "GROUPS", "SIZE", "OF BLOCK", "BYTES/SAMPLE"].map(str::to_owned).to_vec()];
         for file in &self.files {
             let size_cells =
-                |bytes| [units::bytes(bytes), units::share(bytes, self.bytes), units::per(bytes, self.samples)];
+                |bytes| [units::bytes(bytes), units::percent(bytes, self.bytes), units::bytes_per(bytes, self.samples)];
             let mut row = vec![file.kind.to_owned(), file.rows.to_string(), file.row_groups.to_string()];
             row.extend(size_cells(file.bytes));
             rows.push(row);

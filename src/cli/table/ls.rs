@@ -116,7 +116,7 @@ impl TableLine {
             self.block_series.to_string(),
             self.samples.to_string(),
             units::bytes(self.bytes),
-            units::per(self.bytes, self.samples),
+            units::bytes_per(self.bytes, self.samples),
             or_none(self.first_ms.map(units::time)),
             or_none(self.last_ms.map(units::time)),
         ]
@@ -155,7 +155,7 @@ impl BlockLine {
             self.series.to_string(),
             self.samples.to_string(),
             units::bytes(self.bytes),
-            units::per(self.bytes, self.samples),
+            units::bytes_per(self.bytes, self.samples),
         ]
     }
 }

@@ -91,12 +91,12 @@ impl RepairReport {
         }
         text += &match (self.taken_back, self.lost_files.len()) {
             (true, _) => format!(
-                "  taken back; {} files they added remain in the bucket and can be deleted\n",
+                "  reverted; {} files they added remain in the bucket and can be deleted\n",
                 self.added_files.len()
             ),
-            (false, 0) => "  nothing was changed: take these versions back with --yes\n".to_owned(),
+            (false, 0) => "  nothing was changed: revert these versions with --yes\n".to_owned(),
             (false, lost) => {
-                format!("  cannot be taken back: {lost} files that they replaced are gone from the bucket\n")
+                format!("  cannot be reverted: {lost} files that they replaced are gone from the bucket\n")
             }
         };
         text

@@ -16,7 +16,7 @@ use crate::store::layout::{DataFile, DirEncoding};
 const START: i64 = 1_780_272_000_000;
 const BLOCK: &str = "1-003-1780272000000-00000001";
 
-/// Two metrics with five series in all, 40 samples each: one block for every tenant, under the same name.
+/// Writes one block per tenant, all named alike: two metrics, five series, 40 samples each. Returns the bucket's URL.
 async fn bucket(dir: &FsPath, tenants: &[&str]) -> String {
     let bucket = Bucket::open_dir(dir).unwrap();
     for tenant in tenants {
@@ -92,7 +92,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn ls_sums_up_every_table() {
+async fn ls_summarises_every_table() {
     let dir = tempfile::tempdir().unwrap();
     let url = bucket(dir.path(), &["team-b", "team-a"]).await;
     let text = table(&["ls", "--bucket", &url]).await.unwrap();
@@ -106,10 +106,13 @@ async fn ls_sums_up_every_table() {
     assert!(lines[1].ends_with("2026-06-01 00:00:00  2026-06-01 00:09:45"), "{text}");
 
     let lines = json(&["ls", "--bucket", &url]).await;
-    let one = &lines[0];
-    assert_eq!((&one["tenant"], &one["samples"], &one["block_series"]), (&"team-a".into(), &200.into(), &5.into()));
+    let first_table = &lines[0];
+    assert_eq!(
+        (&first_table["tenant"], &first_table["samples"], &first_table["block_series"]),
+        (&"team-a".into(), &200.into(), &5.into())
+    );
     let on_disk: u64 = walk(dir.path()).filter(|(name, _)| name.ends_with(".parquet")).map(|(_, size)| size).sum();
-    assert_eq!(one["bytes"].as_u64().unwrap() + lines[1]["bytes"].as_u64().unwrap(), on_disk);
+    assert_eq!(first_table["bytes"].as_u64().unwrap() + lines[1]["bytes"].as_u64().unwrap(), on_disk);
 }
 
 fn walk(dir: &FsPath) -> Box<dyn Iterator<Item = (String, u64)>> {
@@ -179,7 +182,7 @@ async fn not_found_errors_list_alternatives() {
 }
 
 #[tokio::test]
-async fn a_damaged_file_is_named() {
+async fn the_error_names_the_damaged_file() {
     let dir = tempfile::tempdir().unwrap();
     let url = bucket(dir.path(), &["team-a"]).await;
     let report = json(&["inspect", "--bucket", &url, BLOCK]).await;

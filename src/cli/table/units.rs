@@ -18,7 +18,7 @@ pub(super) fn bytes(n: u64) -> String {
 }
 
 /// Formats `bytes / count` with three decimals.
-pub(super) fn per(bytes: u64, count: u64) -> String {
+pub(super) fn bytes_per(bytes: u64, count: u64) -> String {
     match count {
         0 => "–".to_owned(),
         _ => format!("{:.3}", bytes as f64 / count as f64),
@@ -26,7 +26,7 @@ pub(super) fn per(bytes: u64, count: u64) -> String {
 }
 
 /// Formats a percentage such as `12.3 %`.
-pub(super) fn share(part: u64, total: u64) -> String {
+pub(super) fn percent(part: u64, total: u64) -> String {
     match total {
         0 => "–".to_owned(),
         _ => format!("{:.1} %", part as f64 * 100.0 / total as f64),
@@ -52,8 +52,8 @@ mod tests {
         {
             assert_eq!(bytes(n), text);
         }
-        assert_eq!((per(1, 0), per(1, 3)), ("–".into(), "0.333".into()));
-        assert_eq!((share(1, 0), share(1, 3)), ("–".into(), "33.3 %".into()));
+        assert_eq!((bytes_per(1, 0), bytes_per(1, 3)), ("–".into(), "0.333".into()));
+        assert_eq!((percent(1, 0), percent(1, 3)), ("–".into(), "33.3 %".into()));
         assert_eq!(
             (time(1_780_272_000_999), time(i64::MAX)),
             ("2026-06-01 00:00:00".into(), format!("{} ms", i64::MAX))

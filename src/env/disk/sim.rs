@@ -28,7 +28,7 @@ struct SimDiskState {
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
     changes: Vec<DirChange>,
-    /// Boot counter; handles from an earlier boot are invalid.
+    /// Incremented by each crash or restart. File handles with an earlier value are invalid.
     boot: u64,
     /// Mutating operations since the last crash, and the operation at which power is lost.
     operations: u64,
@@ -205,14 +205,14 @@ impl Inode {
                 _ => (rng.below(bytes.len() as u64 + 1) as usize, bytes.len()),
             };
             if from < to {
-                put(&mut self.durable, offset + from, &bytes[from..to]);
+                write_into(&mut self.durable, offset + from, &bytes[from..to]);
             }
         }
         self.visible.clone_from(&self.durable);
     }
 }
 
-fn put(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
+fn write_into(file: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
     if file.len() < offset + bytes.len() {
         file.resize(offset + bytes.len(), 0);
     }
@@ -320,7 +320,7 @@ impl DiskFile for SimFile {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let inode = &mut state.inodes[self.inode];
-        put(&mut inode.visible, offset as usize, bytes);
+        write_into(&mut inode.visible, offset as usize, bytes);
         inode.unsynced.push((offset as usize, bytes.to_vec()));
         state.check_power()
     }
@@ -329,9 +329,9 @@ impl DiskFile for SimFile {
         let state = self.disk.state.lock();
         self.check_valid(&state)?;
         let visible = &state.inodes[self.inode].visible;
-        let from = visible.get(offset as usize..).unwrap_or_default();
-        let n = from.len().min(buf.len());
-        buf[..n].copy_from_slice(&from[..n]);
+        let rest = visible.get(offset as usize..).unwrap_or_default();
+        let n = rest.len().min(buf.len());
+        buf[..n].copy_from_slice(&rest[..n]);
         Ok(n)
     }
 
@@ -353,7 +353,7 @@ impl DiskFile for SimFile {
             let inode = &mut state.inodes[self.inode];
             // Replayed rather than copied from `visible`: writes before a failed sync must stay lost.
             for (offset, bytes) in std::mem::take(&mut inode.unsynced) {
-                put(&mut inode.durable, offset, &bytes);
+                write_into(&mut inode.durable, offset, &bytes);
             }
         }
         state.check_power()

@@ -1,53 +1,53 @@
-//! Both disks keep what was synced; the simulated one loses the rest.
+//! Tests the crash and fault behaviour of the simulated disk, and the basic operations of the system disk.
 
 use std::path::Path;
 
 use super::*;
 
-const A: &str = "/d/a";
+const FILE_PATH: &str = "/d/a";
 
 #[test]
-fn a_crash_keeps_what_was_synced_and_nothing_that_was_never_written() {
-    let mut lost = 0;
+fn a_crash_keeps_synced_data_and_may_lose_unsynced_data() {
+    let mut lost_writes = 0;
     for seed in 0..64 {
         let disk = SimDisk::new(seed);
-        let file = disk.create(Path::new(A)).unwrap();
+        let file = disk.create(Path::new(FILE_PATH)).unwrap();
         file.write_at(0, b"durable!").unwrap();
         file.sync().unwrap();
         disk.sync_dir(Path::new("/d")).unwrap();
         file.write_at(8, b"unsynced").unwrap();
         disk.crash();
         assert!(file.read_at(0, &mut [0; 1]).is_err(), "a crash invalidates handles");
-        let got = disk.contents(Path::new(A)).unwrap();
+        let got = disk.contents(Path::new(FILE_PATH)).unwrap();
         assert_eq!(&got[..8], b"durable!");
         for (i, b) in got[8..].iter().enumerate() {
             assert!(*b == b"unsynced"[i] || *b == 0);
         }
-        lost += usize::from(got.len() == 8);
+        lost_writes += usize::from(got.len() == 8);
     }
-    assert!(lost > 0 && lost < 64, "{lost}");
+    assert!(lost_writes > 0 && lost_writes < 64, "{lost_writes}");
 }
 
 #[test]
-fn an_unsynced_name_may_vanish_and_a_synced_one_does_not() {
-    let mut vanished = 0;
+fn a_crash_may_undo_an_unsynced_rename() {
+    let mut lost_renames = 0;
     for seed in 0..32 {
         let disk = SimDisk::new(seed);
-        disk.create(Path::new(A)).unwrap();
+        disk.create(Path::new(FILE_PATH)).unwrap();
         disk.sync_dir(Path::new("/d")).unwrap();
-        disk.rename(Path::new(A), Path::new("/d/b")).unwrap();
+        disk.rename(Path::new(FILE_PATH), Path::new("/d/b")).unwrap();
         disk.crash();
         let names = disk.list(Path::new("/d")).unwrap();
         assert!(names == ["a"] || names == ["b"], "{names:?}");
-        vanished += usize::from(names == ["a"]);
+        lost_renames += usize::from(names == ["a"]);
     }
-    assert!(vanished > 0 && vanished < 32);
+    assert!(lost_renames > 0 && lost_renames < 32);
 }
 
 #[test]
-fn a_failed_sync_loses_its_bytes_although_they_can_be_read() {
+fn data_of_a_failed_sync_stays_readable_but_is_lost_in_a_crash() {
     let disk = SimDisk::new(1);
-    let file = disk.create(Path::new(A)).unwrap();
+    let file = disk.create(Path::new(FILE_PATH)).unwrap();
     disk.sync_dir(Path::new("/d")).unwrap();
     file.write_at(0, b"x").unwrap();
     disk.set_failing_syncs(true);
@@ -56,13 +56,13 @@ fn a_failed_sync_loses_its_bytes_although_they_can_be_read() {
     assert!(file.sync().is_ok());
     assert_eq!(file.len().unwrap(), 1);
     disk.crash();
-    assert_eq!(disk.contents(Path::new(A)).unwrap(), b"");
+    assert_eq!(disk.contents(Path::new(FILE_PATH)).unwrap(), b"");
 }
 
 #[test]
 fn operations_fail_after_a_power_loss() {
     let disk = SimDisk::new(1);
-    let file = disk.create(Path::new(A)).unwrap();
+    let file = disk.create(Path::new(FILE_PATH)).unwrap();
     disk.crash_at(2);
     file.write_at(0, b"x").unwrap();
     assert!(file.sync().is_err());
@@ -72,9 +72,9 @@ fn operations_fail_after_a_power_loss() {
 }
 
 #[test]
-fn a_full_disk_refuses_writes_until_there_is_room() {
+fn a_full_disk_rejects_writes_until_space_is_freed() {
     let disk = SimDisk::new(1);
-    let file = disk.create(Path::new(A)).unwrap();
+    let file = disk.create(Path::new(FILE_PATH)).unwrap();
     disk.set_full(true);
     assert_eq!(file.write_at(0, b"x").unwrap_err().kind(), io::ErrorKind::StorageFull);
     disk.set_full(false);
@@ -82,7 +82,7 @@ fn a_full_disk_refuses_writes_until_there_is_room() {
 }
 
 #[test]
-fn a_used_up_quota_is_a_full_disk_and_damage_is_not() {
+fn only_quota_and_descriptor_errors_are_mapped_to_storage_full() {
     let mapped_kind = |kind: io::ErrorKind| super::map_exhaustion(kind.into()).kind();
     assert_eq!(mapped_kind(io::ErrorKind::QuotaExceeded), io::ErrorKind::StorageFull);
     for other in [io::ErrorKind::StorageFull, io::ErrorKind::FileTooLarge, io::ErrorKind::ReadOnlyFilesystem] {

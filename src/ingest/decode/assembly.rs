@@ -110,7 +110,7 @@ impl BatchAssembler<'_> {
         let canonical = match self.labels.finish() {
             Ok(canonical) => canonical,
             Err(reason) => {
-                self.refuse(offsets, reason, samples as u64);
+                self.reject_series(offsets, reason, samples as u64);
                 return Ok(());
             }
         };
@@ -131,7 +131,7 @@ impl BatchAssembler<'_> {
     }
 
     #[cold]
-    fn refuse(&mut self, offsets: &SeriesOffsets, reason: Reason, samples: u64) {
+    fn reject_series(&mut self, offsets: &SeriesOffsets, reason: Reason, samples: u64) {
         self.batch.samples.truncate(offsets.samples);
         self.batch.histograms.truncate(offsets.histograms);
         self.batch.exemplars.truncate(offsets.exemplars);

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_the_registry_writes() {
+    fn parses_openmetrics_text_and_rejects_malformed_lines() {
         let text = "# HELP a_total Things done.\n# TYPE a_total counter\na_total{x=\"1\",y=\"q\\\"\\n\\\\\"} 3 # {id=\"1\"} 1\n\
                     a_seconds_bucket{le=\"+Inf\"} 4\nb +Inf\n# EOF\n";
         let target = Labels::from_pairs([("job", "metrolith")]);

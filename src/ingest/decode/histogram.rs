@@ -22,7 +22,7 @@ const MAX_ACCEPTED_SCHEMA: i32 = 52;
 pub(super) struct HistogramReader {
     count: u64,
     count_float: f64,
-    /// Decided by the count field that appeared last.
+    /// Whether the last count field in the message was the float variant.
     is_float: bool,
     zero_count: u64,
     zero_count_float: f64,
@@ -53,8 +53,8 @@ impl WireBuckets {
         self.counts.clear();
     }
 
-    /// The absolute counts, each exact.
-    fn absolute(&self, is_float: bool) -> Result<Vec<f64>, String> {
+    /// Returns the absolute bucket counts. Fails if an integer count is negative or not exact as `f64`.
+    fn absolute_counts(&self, is_float: bool) -> Result<Vec<f64>, String> {
         if is_float {
             return Ok(self.counts.clone());
         }
@@ -110,8 +110,8 @@ impl HistogramReader {
         const START: u32 = tag(17, VARINT);
         self.clear();
         loop {
-            let t = r.next_tag()?;
-            match (t >> 3, t & 7) {
+            let field_tag = r.next_tag()?;
+            match (field_tag >> 3, field_tag & 7) {
                 (0, _) => return Ok(()),
                 (1, VARINT) => (self.count, self.is_float) = (r.varint()?, false),
                 (2, FIXED64) => (self.count_float, self.is_float) = (r.double()?, true),
@@ -121,16 +121,16 @@ impl HistogramReader {
                 (6, VARINT) => (self.zero_count, self.zero_count_float) = (r.varint()?, 0.0),
                 (7, FIXED64) => (self.zero_count_float, self.zero_count) = (r.double()?, 0),
                 (8, LEN) => span(&mut r, &mut self.negative.spans, budget)?,
-                (9, VARINT | LEN) => read_zigzags(&mut r, t, &mut self.negative.deltas, budget)?,
-                (10, FIXED64 | LEN) => read_doubles(&mut r, t, &mut self.negative.counts, budget)?,
+                (9, VARINT | LEN) => read_zigzags(&mut r, field_tag, &mut self.negative.deltas, budget)?,
+                (10, FIXED64 | LEN) => read_doubles(&mut r, field_tag, &mut self.negative.counts, budget)?,
                 (11, LEN) => span(&mut r, &mut self.positive.spans, budget)?,
-                (12, VARINT | LEN) => read_zigzags(&mut r, t, &mut self.positive.deltas, budget)?,
-                (13, FIXED64 | LEN) => read_doubles(&mut r, t, &mut self.positive.counts, budget)?,
+                (12, VARINT | LEN) => read_zigzags(&mut r, field_tag, &mut self.positive.deltas, budget)?,
+                (13, FIXED64 | LEN) => read_doubles(&mut r, field_tag, &mut self.positive.counts, budget)?,
                 (14, VARINT) => self.reset_hint = r.varint()?,
                 (15, VARINT) => self.t = r.varint()? as i64,
-                (16, FIXED64 | LEN) => read_doubles(&mut r, t, &mut self.custom_values, budget)?,
-                _ if t == START && with_start => self.start = r.varint()? as i64,
-                _ => r.skip(t, &KNOWN)?,
+                (16, FIXED64 | LEN) => read_doubles(&mut r, field_tag, &mut self.custom_values, budget)?,
+                _ if field_tag == START && with_start => self.start = r.varint()? as i64,
+                _ => r.skip(field_tag, &KNOWN)?,
             }
         }
     }
@@ -160,9 +160,9 @@ impl HistogramReader {
             count,
             sum: self.sum,
             positive_spans: self.positive.spans.clone(),
-            positive: self.positive.absolute(self.is_float)?,
+            positive: self.positive.absolute_counts(self.is_float)?,
             negative_spans: self.negative.spans.clone(),
-            negative: self.negative.absolute(self.is_float)?,
+            negative: self.negative.absolute_counts(self.is_float)?,
             custom_values: self.custom_values.clone(),
         };
         histogram.validate()?;
@@ -174,7 +174,7 @@ impl HistogramReader {
     }
 }
 
-/// Halves the resolution of one side `halvings` times.
+/// Halves the resolution of the positive or negative buckets `halvings` times.
 fn merge_buckets(halvings: u32, spans: &mut Vec<Span>, counts: &mut Vec<f64>) {
     let mut merged = side::Side::<f64>::of(spans, counts);
     merged.remap(|at| coarser(at, halvings));
@@ -199,8 +199,13 @@ fn span(r: &mut ProtoReader<'_>, into: &mut Vec<Span>, budget: &mut BucketBudget
     Ok(())
 }
 
-fn read_zigzags(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<i64>, budget: &mut BucketBudget) -> WireResult<()> {
-    if t & 7 == VARINT {
+fn read_zigzags(
+    r: &mut ProtoReader<'_>,
+    field_tag: u32,
+    into: &mut Vec<i64>,
+    budget: &mut BucketBudget,
+) -> WireResult<()> {
+    if field_tag & 7 == VARINT {
         budget.take(1, r)?;
         into.push(r.zigzag()?);
         return Ok(());
@@ -213,8 +218,13 @@ fn read_zigzags(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<i64>, budget: &m
     Ok(())
 }
 
-fn read_doubles(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<f64>, budget: &mut BucketBudget) -> WireResult<()> {
-    if t & 7 == FIXED64 {
+fn read_doubles(
+    r: &mut ProtoReader<'_>,
+    field_tag: u32,
+    into: &mut Vec<f64>,
+    budget: &mut BucketBudget,
+) -> WireResult<()> {
+    if field_tag & 7 == FIXED64 {
         budget.take(1, r)?;
         into.push(r.double()?);
         return Ok(());

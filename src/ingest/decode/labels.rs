@@ -18,9 +18,10 @@ use crate::model::labels::long_length;
 /// produce a huge set.
 const MAX_SET_BYTES: usize = 2 << 20;
 /// Lengths from this value up use the long encoding.
-const LONG: usize = 127;
-/// Short strings are copied as half a block or a full block: a fixed-size move costs a tenth of a `memcpy`.
-const BLOCK: usize = 64;
+const MIN_LONG_LEN: usize = 127;
+/// Short strings are copied in fixed-size moves of this many bytes, or half as many. Such a move costs a tenth of a
+/// `memcpy` call.
+const COPY_BLOCK: usize = 64;
 
 /// A label set being written.
 #[derive(Default)]
@@ -29,13 +30,13 @@ pub(super) struct LabelWriter {
     out: Vec<u8>,
     len: usize,
     count: usize,
-    sorted: bool,
+    is_sorted: bool,
     last_prefix: u64,
     last_name: Range<usize>,
-    problem: Option<Reason>,
-    /// Scratch space for sorting: the ranges of names and values in `out`. The sorted set goes into `ordered`.
+    rejection: Option<Reason>,
+    /// Scratch space for sorting: the ranges of names and values in `out`. The sorted set goes into `sorted_out`.
     ranges: Vec<(Range<usize>, Range<usize>)>,
-    ordered: Vec<u8>,
+    sorted_out: Vec<u8>,
 }
 
 impl LabelWriter {
@@ -43,16 +44,16 @@ impl LabelWriter {
     pub(super) fn start(&mut self) {
         self.len = 0;
         self.count = 0;
-        self.sorted = true;
+        self.is_sorted = true;
         self.last_prefix = 0;
         self.last_name = 0..0;
-        self.problem = None;
+        self.rejection = None;
     }
 
     /// Marks the set as invalid. The first reason wins.
     #[cold]
-    pub(super) fn refuse(&mut self, reason: Reason) {
-        self.problem.get_or_insert(reason);
+    pub(super) fn invalidate(&mut self, reason: Reason) {
+        self.rejection.get_or_insert(reason);
     }
 
     /// Adds a label whose name and value are at these ranges of `data`. More than `limit` labels invalidate the set.
@@ -60,48 +61,48 @@ impl LabelWriter {
     pub(super) fn push(&mut self, data: &[u8], name: (usize, usize), value: (usize, usize), limit: usize) {
         let (name_len, value_len) = (name.1 - name.0, value.1 - value.0);
         if name_len == 0 {
-            return self.refuse(Reason::LabelInvalid);
+            return self.invalidate(Reason::LabelInvalid);
         }
         if value_len == 0 {
             return;
         }
         self.count += 1;
         if self.count > limit || self.len + name_len + value_len > MAX_SET_BYTES {
-            return self.refuse(Reason::LabelSetTooLong);
+            return self.invalidate(Reason::LabelSetTooLong);
         }
-        let needed = self.len + name_len + value_len + 12 + BLOCK;
+        let needed = self.len + name_len + value_len + 12 + COPY_BLOCK;
         if self.out.len() < needed {
             self.out.resize(needed.next_power_of_two(), 0);
         }
-        self.push_part(data, name.0, name_len);
+        self.push_string(data, name.0, name_len);
         let written = self.len - name_len..self.len;
         self.check_order(prefix(data, name.0, name_len), written);
-        self.push_part(data, value.0, value_len);
+        self.push_string(data, value.0, value_len);
     }
 
     /// Fast path for remote write 1.0. Adds labels while they have the usual encoding: field 1 of the series,
     /// containing name then value, each of 1 to 126 bytes. This is the canonical form plus framing bytes. Returns the
     /// offset in `data` at which the general parser must continue.
     #[inline]
-    pub(super) fn push_plain(&mut self, data: &[u8], mut pos: usize, end: usize, limit: usize) -> usize {
-        const WINDOW: usize = 2 * (2 + LONG) + 2 + BLOCK + BLOCK;
+    pub(super) fn push_fast_path(&mut self, data: &[u8], mut pos: usize, end: usize, limit: usize) -> usize {
+        const LOOKAHEAD: usize = 2 * (2 + MIN_LONG_LEN) + 2 + COPY_BLOCK + COPY_BLOCK;
         const TAG_1: u8 = 0x0a;
         const TAG_2: u8 = 0x12;
-        while let Some(w) = data[pos..].first_chunk::<WINDOW>() {
+        while let Some(w) = data[pos..].first_chunk::<LOOKAHEAD>() {
             let name_len = w[3] as usize;
-            if w[0] != TAG_1 || w[2] != TAG_1 || name_len == 0 || name_len >= LONG || w[4 + name_len] != TAG_2 {
+            if w[0] != TAG_1 || w[2] != TAG_1 || name_len == 0 || name_len >= MIN_LONG_LEN || w[4 + name_len] != TAG_2 {
                 break;
             }
             let value_len = w[5 + name_len] as usize;
             let next = pos + 6 + name_len + value_len;
-            if value_len == 0 || value_len >= LONG || w[1] as usize != 4 + name_len + value_len || next > end {
+            if value_len == 0 || value_len >= MIN_LONG_LEN || w[1] as usize != 4 + name_len + value_len || next > end {
                 break;
             }
             if self.count >= limit {
                 break;
             }
-            if self.out.len() < self.len + WINDOW {
-                self.out.resize((self.len + WINDOW).next_power_of_two(), 0);
+            if self.out.len() < self.len + LOOKAHEAD {
+                self.out.resize((self.len + LOOKAHEAD).next_power_of_two(), 0);
             }
             let at = self.len;
             copy(&mut self.out, at, w, 3, 1 + name_len);
@@ -115,8 +116,8 @@ impl LabelWriter {
     }
 
     #[inline(always)]
-    fn push_part(&mut self, data: &[u8], from: usize, len: usize) {
-        if len < LONG {
+    fn push_string(&mut self, data: &[u8], from: usize, len: usize) {
+        if len < MIN_LONG_LEN {
             self.out[self.len] = len as u8;
             self.len += 1;
         } else {
@@ -132,7 +133,7 @@ impl LabelWriter {
         // Names with equal first eight bytes (zero-padded) are compared in full.
         let is_ascending = prefix > self.last_prefix
             || (prefix == self.last_prefix && self.out[self.last_name.clone()] < self.out[name.clone()]);
-        self.sorted &= is_ascending;
+        self.is_sorted &= is_ascending;
         self.last_prefix = prefix;
         self.last_name = name;
     }
@@ -140,12 +141,12 @@ impl LabelWriter {
     /// Returns the set in canonical form, or the reason it is invalid.
     #[inline]
     pub(super) fn finish(&mut self) -> Result<&str, Reason> {
-        if let Some(reason) = self.problem {
+        if let Some(reason) = self.rejection {
             return Err(reason);
         }
-        if !self.sorted {
+        if !self.is_sorted {
             self.sort()?;
-            return std::str::from_utf8(&self.ordered).map_err(|_| Reason::LabelInvalid);
+            return std::str::from_utf8(&self.sorted_out).map_err(|_| Reason::LabelInvalid);
         }
         std::str::from_utf8(&self.out[..self.len]).map_err(|_| Reason::LabelInvalid)
     }
@@ -156,8 +157,8 @@ impl LabelWriter {
         self.ranges.clear();
         let mut at = 0;
         while at < out.len() {
-            let name = part(out, at);
-            let value = part(out, name.end);
+            let name = string_range(out, at);
+            let value = string_range(out, name.end);
             at = value.end;
             self.ranges.push((name, value));
         }
@@ -165,11 +166,11 @@ impl LabelWriter {
         if self.ranges.windows(2).any(|w| out[w[0].0.clone()] == out[w[1].0.clone()]) {
             return Err(Reason::DuplicateLabelNames);
         }
-        self.ordered.clear();
+        self.sorted_out.clear();
         for (name, value) in &self.ranges {
-            for part in [name, value] {
-                let prefix = if part.len() < LONG { 1 } else { 6 };
-                self.ordered.extend_from_slice(&out[part.start - prefix..part.end]);
+            for string_range in [name, value] {
+                let prefix = if string_range.len() < MIN_LONG_LEN { 1 } else { 6 };
+                self.sorted_out.extend_from_slice(&out[string_range.start - prefix..string_range.end]);
             }
         }
         Ok(())
@@ -178,7 +179,7 @@ impl LabelWriter {
     /// Approximate heap usage in bytes.
     pub(super) fn heap_bytes(&self) -> usize {
         self.out.capacity()
-            + self.ordered.capacity()
+            + self.sorted_out.capacity()
             + self.ranges.capacity() * size_of::<(Range<usize>, Range<usize>)>()
     }
 
@@ -188,8 +189,8 @@ impl LabelWriter {
         let mut text = String::from("{");
         let mut at = 0;
         while at < out.len() && text.len() < 300 {
-            let name = part(out, at);
-            let value = part(out, name.end);
+            let name = string_range(out, at);
+            let value = string_range(out, name.end);
             at = value.end;
             let separator = if text.len() > 1 { ", " } else { "" };
             let lossy = |r: Range<usize>| String::from_utf8_lossy(&out[r.start..r.end.min(r.start + 100)]).into_owned();
@@ -200,14 +201,14 @@ impl LabelWriter {
     }
 }
 
-/// Copies `len` bytes. Uses fixed-size moves for up to [`BLOCK`] bytes if both slices are long enough.
+/// Copies `len` bytes. Uses fixed-size moves for up to [`COPY_BLOCK`] bytes if both slices are long enough.
 #[inline(always)]
 fn copy(to: &mut [u8], at: usize, from: &[u8], start: usize, len: usize) {
-    match (from[start..].first_chunk::<BLOCK>(), to[at..].first_chunk_mut::<BLOCK>()) {
-        (Some(source), Some(target)) if len <= BLOCK => {
-            target[..BLOCK / 2].copy_from_slice(&source[..BLOCK / 2]);
-            if len > BLOCK / 2 {
-                target[BLOCK / 2..].copy_from_slice(&source[BLOCK / 2..]);
+    match (from[start..].first_chunk::<COPY_BLOCK>(), to[at..].first_chunk_mut::<COPY_BLOCK>()) {
+        (Some(source), Some(target)) if len <= COPY_BLOCK => {
+            target[..COPY_BLOCK / 2].copy_from_slice(&source[..COPY_BLOCK / 2]);
+            if len > COPY_BLOCK / 2 {
+                target[COPY_BLOCK / 2..].copy_from_slice(&source[COPY_BLOCK / 2..]);
             }
         }
         _ => to[at..at + len].copy_from_slice(&from[start..start + len]),
@@ -225,9 +226,9 @@ fn prefix(data: &[u8], from: usize, len: usize) -> u64 {
 }
 
 /// The range of the name or value whose length prefix is at offset `at` of a well-formed set.
-fn part(out: &[u8], at: usize) -> Range<usize> {
+fn string_range(out: &[u8], at: usize) -> Range<usize> {
     let first = out[at] as usize;
-    if first < LONG {
+    if first < MIN_LONG_LEN {
         return at + 1..at + 1 + first;
     }
     let len = out[at + 1..at + 6].iter().fold(0usize, |n, d| n << 7 | *d as usize);
@@ -276,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_duplicates_near_and_far_even_after_equal_prefixes() {
+    fn rejects_duplicate_names_at_any_position_and_of_any_length() {
         for names in [[&b"a"[..], b"a", b"b"], [b"a", b"b", b"a"], [b"long_name_x", b"long_name_y", b"long_name_x"]] {
             assert_eq!(write(&names.map(|n| (n, &b"v"[..]))), Err(Reason::DuplicateLabelNames));
         }
@@ -284,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_a_character_split_over_two_labels() {
+    fn rejects_a_character_split_over_two_labels() {
         let split = "é".as_bytes();
         assert_eq!(write(&[(b"a", &split[..1]), (b"b", b"v")]), Err(Reason::LabelInvalid));
         assert_eq!(write(&[(b"a", &split[..1])]), Err(Reason::LabelInvalid));
@@ -293,13 +294,13 @@ mod tests {
 
     #[test]
     fn names_with_zero_bytes_keep_their_order() {
-        let sorted = write(&[(b"a", b"1"), (b"a\0", b"2"), (b"a\0\0", b"3")]).unwrap();
-        assert_eq!(write(&[(b"a\0", b"2"), (b"a\0\0", b"3"), (b"a", b"1")]).unwrap(), sorted);
-        assert!(Labels::from_canonical(&sorted).is_some());
+        let want = write(&[(b"a", b"1"), (b"a\0", b"2"), (b"a\0\0", b"3")]).unwrap();
+        assert_eq!(write(&[(b"a\0", b"2"), (b"a\0\0", b"3"), (b"a", b"1")]).unwrap(), want);
+        assert!(Labels::from_canonical(&want).is_some());
     }
 
     #[test]
-    fn stops_at_the_limit() {
+    fn rejects_more_labels_than_the_limit() {
         let pair = (&b"a"[..], &b"v"[..]);
         assert_eq!(write(&[pair; 65]), Err(Reason::LabelSetTooLong));
     }

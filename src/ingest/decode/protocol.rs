@@ -3,7 +3,7 @@
 //! *Invariants:* unknown values are rejected, never guessed. Absent headers mean 1.0 with snappy, as old senders
 //! expect.
 //!
-//! *Not here:* the status code of a refusal (415, `api`).
+//! *Not here:* the HTTP status for an unsupported request (415, `api`).
 //!
 //! Source: remote write specifications 1.0 and 2.0, "Protocol".
 
@@ -36,12 +36,12 @@ impl WriteProtocol {
         if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
             return Err(UnsupportedMedia::Encoding(encoding.to_owned()));
         }
-        let full = content_type.unwrap_or("").trim();
-        let unsupported = || UnsupportedMedia::Type(full.to_owned());
-        if full.is_empty() {
+        let header = content_type.unwrap_or("").trim();
+        let unsupported = || UnsupportedMedia::Type(header.to_owned());
+        if header.is_empty() {
             return Ok(Self::V1);
         }
-        let mut parts = full.split(';').map(str::trim);
+        let mut parts = header.split(';').map(str::trim);
         if !parts.next().is_some_and(|media| media.eq_ignore_ascii_case(MEDIA_TYPE)) {
             return Err(unsupported());
         }

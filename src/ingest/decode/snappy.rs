@@ -14,7 +14,7 @@ pub(super) fn decompress(body: &[u8], limit: usize, buffer: &mut Vec<u8>) -> Res
     if declared > limit {
         return Err(DecodeError::TooLarge { declared, limit });
     }
-    // Three compressed bytes expand to at most 64, so a larger declared size is false. Do not allocate for it.
+    // Three compressed bytes expand to at most 64, so a larger declared size is invalid. Do not allocate for it.
     if declared / 22 > body.len() {
         return Err(DecodeError::Inflated { declared, body: body.len() });
     }
@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn five_bytes_that_declare_four_gib_allocate_nothing() {
+    fn oversized_declared_lengths_are_rejected_before_allocating() {
         let mut buffer = Vec::new();
         let error = decompress(&[0xff, 0xff, 0xff, 0xff, 0x0f], 32 << 20, &mut buffer).unwrap_err();
         assert!(matches!(error, DecodeError::TooLarge { declared: 0xffff_ffff, .. }), "{error}");
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_of_zeroes_has_the_highest_ratio_and_passes() {
+    fn the_highest_possible_compression_ratio_is_accepted() {
         let raw = vec![0u8; 1 << 20];
         let body = snap::raw::Encoder::new().compress_vec(&raw).unwrap();
         let mut buffer = Vec::new();
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_truncated_and_empty_blocks() {
+    fn rejects_truncated_and_empty_blocks() {
         let body = snap::raw::Encoder::new().compress_vec(b"hello hello hello hello").unwrap();
         let mut buffer = Vec::new();
         for cut in 0..body.len() {

@@ -16,10 +16,10 @@ fn tenant() -> TenantId {
 }
 
 fn decode(protocol: WriteProtocol, message: &[u8]) -> Result<Decoder, DecodeError> {
-    decode_within(protocol, message, &DecodeLimits::default())
+    decode_with_limits(protocol, message, &DecodeLimits::default())
 }
 
-fn decode_within(protocol: WriteProtocol, message: &[u8], limits: &DecodeLimits) -> Result<Decoder, DecodeError> {
+fn decode_with_limits(protocol: WriteProtocol, message: &[u8], limits: &DecodeLimits) -> Result<Decoder, DecodeError> {
     let body = snap::raw::Encoder::new().compress_vec(message).unwrap();
     let mut decoder = Decoder::default();
     decoder.decode(protocol, &body, &tenant(), limits)?;
@@ -59,15 +59,15 @@ struct ComparableSeries {
     exemplars: Vec<(i64, u64, Labels)>,
 }
 
-fn plain(decoder: &Decoder) -> Vec<ComparableSeries> {
+fn comparable_series(decoder: &Decoder) -> Vec<ComparableSeries> {
     let b = &decoder.batch;
-    let of = |row| ComparableSeries {
+    let to_comparable = |row| ComparableSeries {
         labels: Labels::from_canonical(b.labels_of(row)).unwrap(),
         samples: b.samples_of(row).iter().map(|s| (s.t, s.v.to_bits(), s.start)).collect(),
         histograms: b.histograms_of(row).iter().map(|h| (h.t, Histogram::clone(&h.h), h.start)).collect(),
         exemplars: b.exemplars_of(row).iter().map(|e| (e.t, e.v.to_bits(), e.labels.clone())).collect(),
     };
-    b.series.iter().map(of).collect()
+    b.series.iter().map(to_comparable).collect()
 }
 
 /// An integer histogram whose buckets add up to its count.
@@ -111,7 +111,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn v1_gives_what_the_oracle_gives(
+    fn v1_decodes_what_the_generated_types_encode(
         sets in proptest::collection::vec(label_sets(), 0..8),
         values in proptest::collection::vec((any::<i64>(), any::<u64>()), 1..5),
         counts in proptest::collection::vec(0u32..1000, 1..20),
@@ -141,20 +141,20 @@ proptest! {
         }
         let decoder = decode(WriteProtocol::V1, &request(timeseries)).unwrap();
         prop_assert!(decoder.rejected.is_empty(), "{}", decoder.rejected);
-        prop_assert_eq!(plain(&decoder), want);
+        prop_assert_eq!(comparable_series(&decoder), want);
     }
 
     #[test]
-    fn v2_gives_what_v1_gives(
+    fn v2_decodes_what_the_generated_types_encode(
         sets in proptest::collection::vec(label_sets(), 1..8),
         values in proptest::collection::vec((any::<i64>(), any::<u64>()), 1..5),
         created in any::<i64>(),
     ) {
-        let mut symbols = Table::default();
+        let mut symbols = SymbolTable::default();
         let timeseries: Vec<_> = sets
             .iter()
             .map(|set| v2::TimeSeries {
-                labels_refs: set.iter().flat_map(|(n, v)| [n, v]).map(|s| symbols.of(s)).collect(),
+                labels_refs: set.iter().flat_map(|(n, v)| [n, v]).map(|s| symbols.intern(s)).collect(),
                 samples: values
                     .iter()
                     .map(|&(timestamp, v)| v2::Sample { value: f64::from_bits(v), timestamp, start_timestamp: 0 })
@@ -174,25 +174,25 @@ proptest! {
                 exemplars: vec![],
             })
             .collect();
-        prop_assert_eq!(plain(&got), want);
+        prop_assert_eq!(comparable_series(&got), want);
     }
 
     #[test]
     fn damaged_requests_never_panic(cut in 0usize..2000, at in 0usize..2000, byte in any::<u8>()) {
-        for (protocol, mut message) in [(WriteProtocol::V1, rich_v1()), (WriteProtocol::V2, rich_v2())] {
+        for (protocol, mut message) in [(WriteProtocol::V1, v1_with_all_fields()), (WriteProtocol::V2, v2_with_all_fields())] {
             let _ = decode(protocol, &message[..cut.min(message.len())]);
             let at = at % message.len();
             message[at] = byte;
-            let ours = decode(protocol, &message);
+            let result = decode(protocol, &message);
             // If both accept the message, the oracle has at least as many series: it keeps those without samples.
-            if let Ok(decoder) = ours {
-                let kept = decoder.batch.series.len();
+            if let Ok(decoder) = result {
+                let decoded_series = decoder.batch.series.len();
                 match protocol {
                     WriteProtocol::V1 => if let Ok(oracle) = v1::WriteRequest::decode(&message[..]) {
-                        prop_assert!(kept <= oracle.timeseries.len());
+                        prop_assert!(decoded_series <= oracle.timeseries.len());
                     },
                     WriteProtocol::V2 => if let Ok(oracle) = v2::Request::decode(&message[..]) {
-                        prop_assert!(kept <= oracle.timeseries.len());
+                        prop_assert!(decoded_series <= oracle.timeseries.len());
                     },
                 }
             }
@@ -208,12 +208,12 @@ proptest! {
 }
 
 #[derive(Default)]
-struct Table {
+struct SymbolTable {
     list: Vec<String>,
 }
 
-impl Table {
-    fn of(&mut self, text: &str) -> u32 {
+impl SymbolTable {
+    fn intern(&mut self, text: &str) -> u32 {
         if self.list.is_empty() {
             self.list.push(String::new());
         }
@@ -225,7 +225,7 @@ impl Table {
     }
 }
 
-fn rich_v1() -> Vec<u8> {
+fn v1_with_all_fields() -> Vec<u8> {
     let mut a = series(&[("__name__", "up"), ("job", "node"), ("long", &"x".repeat(200))], &[(1_700_000_000_000, 1.0)]);
     a.histograms.push(integer_histogram(5, &[1, 2, 3], 9.0).0);
     a.exemplars.push(v1::Exemplar { labels: vec![label("trace_id", "abc")], value: 2.0, timestamp: 3 });
@@ -234,11 +234,16 @@ fn rich_v1() -> Vec<u8> {
     v1::WriteRequest { timeseries: vec![a, b], metadata: vec![help] }.encode_to_vec()
 }
 
-fn rich_v2() -> Vec<u8> {
-    let mut s = Table::default();
-    let labels_refs = ["__name__", "rpc_bucket", "le", "0.5"].map(|x| s.of(x)).to_vec();
-    let metadata = Some(v2::Metadata { r#type: 3, help_ref: s.of("helps"), unit_ref: s.of("seconds") });
-    let exemplars = vec![v2::Exemplar { labels_refs: vec![s.of("trace_id"), s.of("abc")], value: 2.0, timestamp: 3 }];
+fn v2_with_all_fields() -> Vec<u8> {
+    let mut symbols = SymbolTable::default();
+    let labels_refs = ["__name__", "rpc_bucket", "le", "0.5"].map(|x| symbols.intern(x)).to_vec();
+    let metadata =
+        Some(v2::Metadata { r#type: 3, help_ref: symbols.intern("helps"), unit_ref: symbols.intern("seconds") });
+    let exemplars = vec![v2::Exemplar {
+        labels_refs: vec![symbols.intern("trace_id"), symbols.intern("abc")],
+        value: 2.0,
+        timestamp: 3,
+    }];
     let samples = vec![v2::Sample { value: stale_nan(), timestamp: 9, start_timestamp: 4 }];
     let histogram = v2::Histogram {
         count: Some(v2::histogram::Count::CountFloat(2.5)),
@@ -250,15 +255,15 @@ fn rich_v2() -> Vec<u8> {
         timestamp: 10,
         ..Default::default()
     };
-    let one =
+    let first =
         v2::TimeSeries { labels_refs, samples, histograms: vec![histogram], exemplars, metadata, created_timestamp: 2 };
-    let two = v2::TimeSeries { exemplars: vec![], histograms: vec![], ..one.clone() };
-    v2::Request { symbols: s.list, timeseries: vec![one, two] }.encode_to_vec()
+    let second = v2::TimeSeries { exemplars: vec![], histograms: vec![], ..first.clone() };
+    v2::Request { symbols: symbols.list, timeseries: vec![first, second] }.encode_to_vec()
 }
 
 #[test]
 fn v2_keeps_histograms_exemplars_start_times_and_one_metadata_row_per_family() {
-    let decoder = decode(WriteProtocol::V2, &rich_v2()).unwrap();
+    let decoder = decode(WriteProtocol::V2, &v2_with_all_fields()).unwrap();
     assert!(decoder.rejected.is_empty(), "{}", decoder.rejected);
     let b = &decoder.batch;
     assert_eq!(b.series.len(), 2);
@@ -273,7 +278,7 @@ fn v2_keeps_histograms_exemplars_start_times_and_one_metadata_row_per_family() {
 }
 
 #[test]
-fn help_texts_are_cut_where_a_character_ends() {
+fn help_texts_are_truncated_at_a_character_boundary() {
     let help = format!("a{}", "é".repeat(1000));
     let row = v1::MetricMetadata { metric_family_name: "up".into(), help, ..v1::MetricMetadata::default() };
     let request = v1::WriteRequest { timeseries: vec![], metadata: vec![row] };
@@ -283,22 +288,22 @@ fn help_texts_are_cut_where_a_character_ends() {
 
 #[test]
 fn v2_accepts_symbols_after_the_series() {
-    let message = rich_v2();
+    let message = v2_with_all_fields();
     let request = v2::Request::decode(&message[..]).unwrap();
     let mut swapped = v2::Request { symbols: vec![], timeseries: request.timeseries }.encode_to_vec();
     swapped.extend(v2::Request { symbols: request.symbols, timeseries: vec![] }.encode_to_vec());
     assert_eq!(
-        plain(&decode(WriteProtocol::V2, &swapped).unwrap()),
-        plain(&decode(WriteProtocol::V2, &message).unwrap())
+        comparable_series(&decode(WriteProtocol::V2, &swapped).unwrap()),
+        comparable_series(&decode(WriteProtocol::V2, &message).unwrap())
     );
 }
 
 #[test]
-fn a_bad_series_is_counted_and_the_others_stay() {
+fn invalid_series_are_rejected_individually() {
     let good = series(&[("__name__", "up")], &[(1, 1.0)]);
-    let twice = series(&[("__name__", "up"), ("a", "1"), ("a", "2")], &[(1, 1.0), (2, 2.0)]);
+    let duplicate_names = series(&[("__name__", "up"), ("a", "1"), ("a", "2")], &[(1, 1.0), (2, 2.0)]);
     let nameless = series(&[("", "x")], &[(1, 1.0)]);
-    let decoder = decode(WriteProtocol::V1, &request(vec![good.clone(), twice, nameless, good])).unwrap();
+    let decoder = decode(WriteProtocol::V1, &request(vec![good.clone(), duplicate_names, nameless, good])).unwrap();
     assert_eq!(decoder.batch.series.len(), 2);
     assert_eq!(decoder.batch.samples.len(), 2);
     assert_eq!(decoder.rejected.count(Reason::DuplicateLabelNames), 2);
@@ -327,28 +332,28 @@ fn inconsistent_histograms_are_rejected_individually() {
     huge.count = Some(v1::histogram::Count::CountInt((1 << 53) + 1));
     let mut overflow = good.clone();
     overflow.positive_deltas = vec![i64::MAX, i64::MAX];
-    let mut one = series(&[("__name__", "h")], &[]);
-    one.histograms = vec![missing, negative, good, huge, overflow];
-    let decoder = decode(WriteProtocol::V1, &request(vec![one])).unwrap();
+    let mut time_series = series(&[("__name__", "h")], &[]);
+    time_series.histograms = vec![missing, negative, good, huge, overflow];
+    let decoder = decode(WriteProtocol::V1, &request(vec![time_series])).unwrap();
     assert_eq!(decoder.batch.histograms.len(), 1);
     assert_eq!(decoder.rejected.count(Reason::NativeHistogramInvalid), 4);
 
     let wrong = v2::Histogram { schema: 99, ..Default::default() };
-    let one = v2::TimeSeries { labels_refs: vec![1, 2], histograms: vec![wrong], ..Default::default() };
+    let time_series = v2::TimeSeries { labels_refs: vec![1, 2], histograms: vec![wrong], ..Default::default() };
     let symbols = ["", "__name__", "h"].map(String::from).to_vec();
-    let message = v2::Request { symbols, timeseries: vec![one] };
+    let message = v2::Request { symbols, timeseries: vec![time_series] };
     let text = decode(WriteProtocol::V2, &message.encode_to_vec()).unwrap().rejected.to_string();
     assert!(text.contains("{__name__=\"h\"} at 0: histogram has an unknown schema 99"), "{text}");
 }
 
 #[test]
-fn histograms_finer_than_what_is_stored_are_merged() {
+fn finer_histogram_schemas_are_reduced_to_the_stored_schema() {
     let (mut fine, _) = integer_histogram(1, &[1, 2, 4, 8], 1.0);
     fine.positive_spans = vec![v1::BucketSpan { offset: -1, length: 4 }];
     let stored = |schema: i32| {
-        let mut one = series(&[("__name__", "h")], &[]);
-        one.histograms = vec![v1::Histogram { schema, ..fine.clone() }];
-        let decoder = decode(WriteProtocol::V1, &request(vec![one])).unwrap();
+        let mut time_series = series(&[("__name__", "h")], &[]);
+        time_series.histograms = vec![v1::Histogram { schema, ..fine.clone() }];
+        let decoder = decode(WriteProtocol::V1, &request(vec![time_series])).unwrap();
         decoder.batch.histograms.first().map(|row| {
             let first = row.h.positive_spans.first().map(|span| span.offset);
             (row.h.schema, first, row.h.positive.clone())
@@ -362,9 +367,9 @@ fn histograms_finer_than_what_is_stored_are_merged() {
 }
 
 #[test]
-fn a_body_of_the_other_version_is_refused_with_its_name() {
+fn a_version_mismatch_error_names_the_detected_version() {
     let v1 = request(vec![series(&[("__name__", "up")], &[(1, 1.0)])]);
-    for (protocol, body, found) in [(WriteProtocol::V1, rich_v2(), "2.0"), (WriteProtocol::V2, v1, "1.0")] {
+    for (protocol, body, found) in [(WriteProtocol::V1, v2_with_all_fields(), "2.0"), (WriteProtocol::V2, v1, "1.0")] {
         let Err(e) = decode(protocol, &body) else { panic!("a body of {found} was accepted") };
         assert!(e.to_string().contains(&format!("the body is remote write {found}")), "{e}");
     }
@@ -372,15 +377,15 @@ fn a_body_of_the_other_version_is_refused_with_its_name() {
 
 #[test]
 fn overlong_exemplars_are_rejected_individually() {
-    let mut one = series(&[("__name__", "h")], &[(1, 1.0)]);
+    let mut time_series = series(&[("__name__", "h")], &[(1, 1.0)]);
     for len in [120, 121] {
-        one.exemplars.push(v1::Exemplar {
+        time_series.exemplars.push(v1::Exemplar {
             labels: vec![label("trace_id", &"é".repeat(len))],
             value: 1.0,
             timestamp: 1,
         });
     }
-    let decoder = decode(WriteProtocol::V1, &request(vec![one])).unwrap();
+    let decoder = decode(WriteProtocol::V1, &request(vec![time_series])).unwrap();
     assert_eq!((decoder.batch.exemplars.len(), decoder.rejected.count(Reason::ExemplarInvalid)), (1, 1));
 }
 
@@ -398,63 +403,73 @@ fn errors_name_the_series_the_field_and_the_byte() {
 }
 
 #[test]
-fn count_bombs_stop_at_their_limits() {
+fn requests_with_too_many_elements_are_rejected() {
     let limits =
         DecodeLimits { series: 100, samples: 100, histogram_buckets: 100, symbols: 100, ..DecodeLimits::default() };
-    let too_many = |protocol, message: &[u8], what: &str| {
-        let error = decode_within(protocol, message, &limits).err().unwrap().to_string();
-        assert!(error.contains(what), "{error}");
+    let assert_rejected = |protocol, message: &[u8], want: &str| {
+        let error = decode_with_limits(protocol, message, &limits).err().unwrap().to_string();
+        assert!(error.contains(want), "{error}");
     };
-    too_many(WriteProtocol::V1, &[0x0a, 0].repeat(1 << 20), "more than 100 series");
-    too_many(WriteProtocol::V2, &[0x2a, 0].repeat(1 << 20), "more than 100 series");
-    too_many(WriteProtocol::V2, &[0x22, 0].repeat(1 << 20), "more than 100 symbols");
-    too_many(WriteProtocol::V1, &request(vec![series(&[("a", "b")], &[(1, 1.0); 101])]), "more than 100 samples");
-    let mut one = series(&[("a", "b")], &[]);
-    one.histograms.push(v1::Histogram { positive_counts: vec![0.0; 101], ..Default::default() });
-    too_many(WriteProtocol::V1, &request(vec![one]), "more than 100 histogram buckets");
+    assert_rejected(WriteProtocol::V1, &[0x0a, 0].repeat(1 << 20), "more than 100 series");
+    assert_rejected(WriteProtocol::V2, &[0x2a, 0].repeat(1 << 20), "more than 100 series");
+    assert_rejected(WriteProtocol::V2, &[0x22, 0].repeat(1 << 20), "more than 100 symbols");
+    assert_rejected(
+        WriteProtocol::V1,
+        &request(vec![series(&[("a", "b")], &[(1, 1.0); 101])]),
+        "more than 100 samples",
+    );
+    let mut time_series = series(&[("a", "b")], &[]);
+    time_series.histograms.push(v1::Histogram { positive_counts: vec![0.0; 101], ..Default::default() });
+    assert_rejected(WriteProtocol::V1, &request(vec![time_series]), "more than 100 histogram buckets");
 }
 
 #[test]
-fn symbols_cannot_be_blown_up_by_referring_to_them_again_and_again() {
-    let one = v2::TimeSeries { labels_refs: vec![1, 2], samples: vec![Default::default()], ..Default::default() };
+fn repeated_symbol_references_count_towards_the_text_limit() {
+    let time_series =
+        v2::TimeSeries { labels_refs: vec![1, 2], samples: vec![Default::default()], ..Default::default() };
     let symbols = vec![String::new(), "a".into(), "x".repeat(1 << 20)];
-    let message = v2::Request { symbols, timeseries: vec![one; 100] }.encode_to_vec();
+    let message = v2::Request { symbols, timeseries: vec![time_series; 100] }.encode_to_vec();
     let limits = DecodeLimits { text_bytes: 8 << 20, ..DecodeLimits::default() };
-    let error = decode_within(WriteProtocol::V2, &message, &limits).err().unwrap().to_string();
+    let error = decode_with_limits(WriteProtocol::V2, &message, &limits).err().unwrap().to_string();
     assert!(error.contains("bytes of labels and metadata"), "{error}");
 }
 
 #[test]
-fn a_label_set_cannot_be_blown_up_by_one_symbol() {
-    let one =
+fn repeated_symbol_references_count_towards_the_label_set_limit() {
+    let time_series =
         v2::TimeSeries { labels_refs: [1, 2].repeat(1000), samples: vec![Default::default()], ..Default::default() };
     let symbols = vec![String::new(), "a".into(), "x".repeat(1 << 20)];
-    let message = v2::Request { symbols, timeseries: vec![one] }.encode_to_vec();
+    let message = v2::Request { symbols, timeseries: vec![time_series] }.encode_to_vec();
     let decoder = decode(WriteProtocol::V2, &message).unwrap();
     assert_eq!(decoder.rejected.count(Reason::LabelSetTooLong), 1);
     assert!(decoder.heap_bytes() < 8 << 20, "{}", decoder.heap_bytes());
 }
 
 #[test]
-fn too_many_labels_refuse_the_series_in_both_versions() {
+fn series_with_too_many_labels_are_rejected_in_both_versions() {
     let names: Vec<String> = (0..2000).map(|i| format!("l{i:04}")).collect();
     let pairs: Vec<_> = names.iter().map(|n| (n.as_str(), "v")).collect();
     let decoder = decode(WriteProtocol::V1, &request(vec![series(&pairs, &[(1, 1.0)])])).unwrap();
     assert_eq!(decoder.rejected.count(Reason::LabelSetTooLong), 1);
-    let one = v2::TimeSeries { labels_refs: vec![1; 5000], samples: vec![Default::default()], ..Default::default() };
-    let message = v2::Request { symbols: vec![String::new(), "a".into()], timeseries: vec![one] }.encode_to_vec();
+    let time_series =
+        v2::TimeSeries { labels_refs: vec![1; 5000], samples: vec![Default::default()], ..Default::default() };
+    let message =
+        v2::Request { symbols: vec![String::new(), "a".into()], timeseries: vec![time_series] }.encode_to_vec();
     let decoder = decode(WriteProtocol::V2, &message).unwrap();
     assert_eq!(decoder.rejected.count(Reason::LabelSetTooLong), 1);
 }
 
 #[test]
-fn a_decoder_forgets_the_last_request() {
-    let mut decoder = decode(WriteProtocol::V1, &rich_v1()).unwrap();
+fn a_reused_decoder_keeps_nothing_of_the_previous_request() {
+    let mut decoder = decode(WriteProtocol::V1, &v1_with_all_fields()).unwrap();
     assert!(decoder.decode(WriteProtocol::V1, &[0xff; 3], &tenant(), &DecodeLimits::default()).is_err());
     assert!(decoder.batch.series.is_empty() && decoder.batch.labels.is_empty());
-    let body = snap::raw::Encoder::new().compress_vec(&rich_v2()).unwrap();
+    let body = snap::raw::Encoder::new().compress_vec(&v2_with_all_fields()).unwrap();
     decoder.decode(WriteProtocol::V2, &body, &tenant(), &DecodeLimits::default()).unwrap();
-    assert_eq!(plain(&decoder), plain(&decode(WriteProtocol::V2, &rich_v2()).unwrap()));
+    assert_eq!(
+        comparable_series(&decoder),
+        comparable_series(&decode(WriteProtocol::V2, &v2_with_all_fields()).unwrap())
+    );
 }
 
 #[test]
@@ -462,10 +477,10 @@ fn a_full_body_of_minimal_series_is_within_the_limits() {
     let label = v1::Label { name: "__name__".into(), value: "m".into() };
     let sample = v1::Sample { timestamp: 1_700_000_000_000, value: 1.0 };
     let series = v1::TimeSeries { labels: vec![label], samples: vec![sample], ..v1::TimeSeries::default() };
-    let one = request(vec![series]);
+    let encoded_series = request(vec![series]);
     let limits = DecodeLimits::for_body_size(1 << 20);
-    let message = one.repeat(limits.body_bytes / one.len());
-    let decoded = decode_within(WriteProtocol::V1, &message, &limits).unwrap();
-    assert_eq!(decoded.batch.series.len(), limits.body_bytes / one.len());
+    let message = encoded_series.repeat(limits.body_bytes / encoded_series.len());
+    let decoded = decode_with_limits(WriteProtocol::V1, &message, &limits).unwrap();
+    assert_eq!(decoded.batch.series.len(), limits.body_bytes / encoded_series.len());
     assert!(DecodeLimits::default().series >= 1_000_000);
 }

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* label bytes are copied from the request into the batch in one pass. Fields may appear in any order.
 //!
-//! *Not here:* limits and refusals (`assembly`), canonical form (`labels`).
+//! *Not here:* limits and rejections (`assembly`), canonical form (`labels`).
 //!
 //! Source: `proto/vendor/remote.proto`, `types.proto`.
 
@@ -15,7 +15,10 @@ use crate::model::{MetricType, SampleRow};
 type TextRange = (usize, usize);
 
 /// Decodes a request; an error comes with the index of the series it was found in.
-pub(super) fn decode(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> Result<(), (Option<usize>, WireError)> {
+pub(super) fn decode(
+    mut r: ProtoReader<'_>,
+    assembler: &mut BatchAssembler<'_>,
+) -> Result<(), (Option<usize>, WireError)> {
     const TIMESERIES: u32 = tag(1, LEN);
     const METADATA: u32 = tag(3, LEN);
     // The symbols and series fields of 2.0, which uses none of the field numbers above.
@@ -26,12 +29,12 @@ pub(super) fn decode(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> Resu
             0 => return Ok(()),
             TIMESERIES => {
                 let message = r.message().map_err(request_error)?;
-                let index = a.series;
-                series(message, a).map_err(|e| (Some(index), e.inside("TimeSeries")))?;
+                let index = assembler.series;
+                series(message, assembler).map_err(|e| (Some(index), e.inside("TimeSeries")))?;
             }
             METADATA => {
                 let message = r.message().map_err(request_error)?;
-                metadata(message, a).map_err(|e| (None, e.inside("MetricMetadata")))?;
+                metadata(message, assembler).map_err(|e| (None, e.inside("MetricMetadata")))?;
             }
             other if OTHER_VERSION.contains(&other) => {
                 return r.fail(WireErrorKind::OtherVersion { declared: "1.0", found: "2.0" }).map_err(request_error);
@@ -41,30 +44,30 @@ pub(super) fn decode(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> Resu
     }
 }
 
-fn series(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> {
+fn series(mut r: ProtoReader<'_>, assembler: &mut BatchAssembler<'_>) -> WireResult<()> {
     const LABELS: u32 = tag(1, LEN);
     const SAMPLES: u32 = tag(2, LEN);
     const EXEMPLARS: u32 = tag(3, LEN);
     const HISTOGRAMS: u32 = tag(4, LEN);
-    let offsets = a.begin(&r)?;
-    plain_labels(&mut r, a.labels, a.limits.labels_per_series);
+    let offsets = assembler.begin(&r)?;
+    read_labels_fast(&mut r, assembler.labels, assembler.limits.labels_per_series);
     loop {
         match r.next_tag()? {
-            0 => return a.end(&r, &offsets, 0),
-            LABELS => label(&mut r, a.labels, a.limits.labels_per_series)?,
+            0 => return assembler.end(&r, &offsets, 0),
+            LABELS => label(&mut r, assembler.labels, assembler.limits.labels_per_series)?,
             SAMPLES => {
                 let row = sample(r.message()?).map_err(|e| e.inside("Sample"))?;
-                a.sample(&r, row)?;
+                assembler.sample(&r, row)?;
             }
-            EXEMPLARS => exemplar(r.message()?, a).map_err(|e| e.inside("Exemplar"))?,
-            HISTOGRAMS => histogram(r.message()?, a)?,
+            EXEMPLARS => exemplar(r.message()?, assembler).map_err(|e| e.inside("Exemplar"))?,
+            HISTOGRAMS => histogram(r.message()?, assembler)?,
             other => r.skip(other, &[1, 2, 3, 4])?,
         }
     }
 }
 
-fn histogram(message: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> {
-    a.histogram(message, false)
+fn histogram(message: ProtoReader<'_>, assembler: &mut BatchAssembler<'_>) -> WireResult<()> {
+    assembler.histogram(message, false)
 }
 
 /// Reads one label into `writer`, then resumes the fast path.
@@ -72,14 +75,14 @@ fn histogram(message: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult
 fn label(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) -> WireResult<()> {
     let (name, value) = read_label_ranges(r.message()?).map_err(|e| e.inside("Label"))?;
     writer.push(r.data(), name, value, limit);
-    plain_labels(r, writer, limit);
+    read_labels_fast(r, writer, limit);
     Ok(())
 }
 
-/// Reads labels, including their tags, for as long as the fast path ([`LabelWriter::push_plain`]) applies.
+/// Reads labels, including their tags, for as long as the fast path ([`LabelWriter::push_fast_path`]) applies.
 #[inline]
-fn plain_labels(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) {
-    let pos = writer.push_plain(r.data(), r.pos(), r.end(), limit);
+fn read_labels_fast(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) {
+    let pos = writer.push_fast_path(r.data(), r.pos(), r.end(), limit);
     r.seek(pos);
 }
 
@@ -112,16 +115,16 @@ fn sample(mut r: ProtoReader<'_>) -> WireResult<SampleRow> {
     }
 }
 
-fn exemplar(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> {
+fn exemplar(mut r: ProtoReader<'_>, assembler: &mut BatchAssembler<'_>) -> WireResult<()> {
     const LABELS: u32 = tag(1, LEN);
     const VALUE: u32 = tag(2, FIXED64);
     const TIMESTAMP: u32 = tag(3, VARINT);
     let (mut t, mut v) = (0, 0.0);
-    a.exemplar_labels.start();
+    assembler.exemplar_labels.start();
     loop {
         match r.next_tag()? {
-            0 => return a.exemplar(&r, t, v),
-            LABELS => label(&mut r, a.exemplar_labels, a.limits.labels_per_series)?,
+            0 => return assembler.exemplar(&r, t, v),
+            LABELS => label(&mut r, assembler.exemplar_labels, assembler.limits.labels_per_series)?,
             VALUE => v = r.double()?,
             TIMESTAMP => t = r.varint()? as i64,
             other => r.skip(other, &[1, 2, 3])?,
@@ -129,7 +132,7 @@ fn exemplar(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()
     }
 }
 
-fn metadata(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()> {
+fn metadata(mut r: ProtoReader<'_>, assembler: &mut BatchAssembler<'_>) -> WireResult<()> {
     const TYPE: u32 = tag(1, VARINT);
     const FAMILY: u32 = tag(2, LEN);
     const HELP: u32 = tag(4, LEN);
@@ -137,7 +140,7 @@ fn metadata(mut r: ProtoReader<'_>, a: &mut BatchAssembler<'_>) -> WireResult<()
     let (mut kind, mut family, mut help, mut unit) = (MetricType::Unknown, "", "", "");
     loop {
         match r.next_tag()? {
-            0 => return a.metadata(&r, family, kind, help, unit),
+            0 => return assembler.metadata(&r, family, kind, help, unit),
             TYPE => kind = MetricType::from_wire(r.varint()?),
             FAMILY => family = r.text()?,
             HELP => help = r.text()?,

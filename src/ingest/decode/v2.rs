@@ -3,7 +3,7 @@
 //! *Invariants:* symbols are collected once, wherever they appear in the request. A reference outside the symbol table
 //! rejects only its series.
 //!
-//! *Not here:* limits and refusals (`assembly`), canonical form (`labels`).
+//! *Not here:* limits and rejections (`assembly`), canonical form (`labels`).
 //!
 //! Source: `proto/vendor/io/prometheus/write/v2/types.proto`.
 
@@ -82,19 +82,19 @@ struct MetadataRefs {
 /// Decodes a request; an error comes with the index of the series it was found in.
 pub(super) fn decode(
     r: ProtoReader<'_>,
-    s: &mut Symbols,
-    a: &mut BatchAssembler<'_>,
+    symbols: &mut Symbols,
+    assembler: &mut BatchAssembler<'_>,
 ) -> Result<(), (Option<usize>, WireError)> {
     let request_error = |e: WireError| (None, e.inside("Request"));
-    s.collect(r, a.limits.symbols).map_err(request_error)?;
+    symbols.collect(r, assembler.limits.symbols).map_err(request_error)?;
     let mut r = r;
     loop {
         match r.next_tag().map_err(request_error)? {
             0 => return Ok(()),
             TIMESERIES => {
                 let message = r.message().map_err(request_error)?;
-                let index = a.series;
-                series(message, s, a).map_err(|e| (Some(index), e.inside("TimeSeries")))?;
+                let index = assembler.series;
+                series(message, symbols, assembler).map_err(|e| (Some(index), e.inside("TimeSeries")))?;
             }
             SYMBOLS => r.span().map(drop).map_err(request_error)?,
             other => r.skip(other, &[4, 5]).map_err(request_error)?,
@@ -102,32 +102,32 @@ pub(super) fn decode(
     }
 }
 
-fn series(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -> WireResult<()> {
+fn series(mut r: ProtoReader<'_>, symbols: &mut Symbols, assembler: &mut BatchAssembler<'_>) -> WireResult<()> {
     const SAMPLES: u32 = tag(2, LEN);
     const HISTOGRAMS: u32 = tag(3, LEN);
     const EXEMPLARS: u32 = tag(4, LEN);
     const METADATA: u32 = tag(5, LEN);
     const CREATED: u32 = tag(6, VARINT);
-    let offsets = a.begin(&r)?;
-    let (mut created, mut metadata, mut resolved) = (0, None, 0);
-    s.refs.clear();
+    let offsets = assembler.begin(&r)?;
+    let (mut created, mut metadata, mut resolved_count) = (0, None, 0);
+    symbols.refs.clear();
     loop {
         match r.next_tag()? {
             0 => break,
-            t @ (PACKED_LABEL_REFS | SINGLE_LABEL_REF) => {
-                read_references(&mut r, t, &mut s.refs, 2 * a.limits.labels_per_series)?
+            field_tag @ (PACKED_LABEL_REFS | SINGLE_LABEL_REF) => {
+                read_references(&mut r, field_tag, &mut symbols.refs, 2 * assembler.limits.labels_per_series)?
             }
             SAMPLES => {
                 let row = sample(r.message()?).map_err(|e| e.inside("Sample"))?;
-                a.sample(&r, row)?;
+                assembler.sample(&r, row)?;
             }
             HISTOGRAMS => {
-                resolve_series_labels(r.data(), s, a, &mut resolved);
-                a.histogram(r.message()?, true)?;
+                resolve_series_labels(r.data(), symbols, assembler, &mut resolved_count);
+                assembler.histogram(r.message()?, true)?;
             }
             EXEMPLARS => {
-                resolve_series_labels(r.data(), s, a, &mut resolved);
-                exemplar(r.message()?, s, a).map_err(|e| e.inside("Exemplar"))?;
+                resolve_series_labels(r.data(), symbols, assembler, &mut resolved_count);
+                exemplar(r.message()?, symbols, assembler).map_err(|e| e.inside("Exemplar"))?;
             }
             METADATA => {
                 metadata_refs(r.message()?, metadata.get_or_insert_default()).map_err(|e| e.inside("Metadata"))?
@@ -136,21 +136,26 @@ fn series(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -
             other => r.skip(other, &[1, 2, 3, 4, 5, 6])?,
         }
     }
-    resolve_series_labels(r.data(), s, a, &mut resolved);
-    a.end(&r, &offsets, created)?;
+    resolve_series_labels(r.data(), symbols, assembler, &mut resolved_count);
+    assembler.end(&r, &offsets, created)?;
     match metadata {
-        Some(m) => add_metadata(&r, s, &m, a),
+        Some(m) => add_metadata(&r, symbols, &m, assembler),
         None => Ok(()),
     }
 }
 
-/// Writes the labels of the current series, unless all its references are `resolved` already. It also runs before each
-/// histogram and exemplar, because their rejection messages include the labels.
+/// Writes the labels of the current series, unless its number of references still equals `resolved_count`. It also runs
+/// before each histogram and exemplar, because their rejection messages include the labels.
 #[inline]
-fn resolve_series_labels(data: &[u8], s: &Symbols, a: &mut BatchAssembler<'_>, resolved: &mut usize) {
-    if std::mem::replace(resolved, s.refs.len()) != s.refs.len() {
-        a.labels.start();
-        resolve(data, s, &s.refs, a.labels, a.limits.labels_per_series);
+fn resolve_series_labels(
+    data: &[u8],
+    symbols: &Symbols,
+    assembler: &mut BatchAssembler<'_>,
+    resolved_count: &mut usize,
+) {
+    if std::mem::replace(resolved_count, symbols.refs.len()) != symbols.refs.len() {
+        assembler.labels.start();
+        resolve(data, symbols, &symbols.refs, assembler.labels, assembler.limits.labels_per_series);
     }
 }
 
@@ -159,8 +164,8 @@ const SINGLE_LABEL_REF: u32 = tag(1, VARINT);
 
 /// Reads label references. Keeps at most `limit + 1`, so that [`resolve`] can detect an overflow.
 #[inline]
-fn read_references(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<u32>, limit: usize) -> WireResult<()> {
-    if t == SINGLE_LABEL_REF {
+fn read_references(r: &mut ProtoReader<'_>, field_tag: u32, into: &mut Vec<u32>, limit: usize) -> WireResult<()> {
+    if field_tag == SINGLE_LABEL_REF {
         let reference = r.varint()? as u32;
         if into.len() <= limit {
             into.push(reference);
@@ -179,17 +184,17 @@ fn read_references(r: &mut ProtoReader<'_>, t: u32, into: &mut Vec<u32>, limit: 
 
 /// Writes the labels that `refs` point to.
 #[inline]
-fn resolve(data: &[u8], s: &Symbols, refs: &[u32], writer: &mut LabelWriter, limit: usize) {
+fn resolve(data: &[u8], symbols: &Symbols, refs: &[u32], writer: &mut LabelWriter, limit: usize) {
     if refs.len() > 2 * limit {
-        return writer.refuse(Reason::LabelSetTooLong);
+        return writer.invalidate(Reason::LabelSetTooLong);
     }
     let (pairs, rest) = refs.as_chunks::<2>();
     if !rest.is_empty() {
-        return writer.refuse(Reason::LabelInvalid);
+        return writer.invalidate(Reason::LabelInvalid);
     }
     for &[label_name, value] in pairs {
-        let (Some(label_name), Some(value)) = (s.range(label_name), s.range(value)) else {
-            return writer.refuse(Reason::LabelInvalid);
+        let (Some(label_name), Some(value)) = (symbols.range(label_name), symbols.range(value)) else {
+            return writer.invalidate(Reason::LabelInvalid);
         };
         writer.push(data, label_name, value, limit);
     }
@@ -212,25 +217,25 @@ fn sample(mut r: ProtoReader<'_>) -> WireResult<SampleRow> {
     }
 }
 
-fn exemplar(mut r: ProtoReader<'_>, s: &mut Symbols, a: &mut BatchAssembler<'_>) -> WireResult<()> {
+fn exemplar(mut r: ProtoReader<'_>, symbols: &mut Symbols, assembler: &mut BatchAssembler<'_>) -> WireResult<()> {
     const VALUE: u32 = tag(2, FIXED64);
     const TIMESTAMP: u32 = tag(3, VARINT);
     let (mut t, mut v) = (0, 0.0);
-    s.exemplar_refs.clear();
+    symbols.exemplar_refs.clear();
     loop {
         match r.next_tag()? {
             0 => break,
             t @ (PACKED_LABEL_REFS | SINGLE_LABEL_REF) => {
-                read_references(&mut r, t, &mut s.exemplar_refs, 2 * a.limits.labels_per_series)?
+                read_references(&mut r, t, &mut symbols.exemplar_refs, 2 * assembler.limits.labels_per_series)?
             }
             VALUE => v = r.double()?,
             TIMESTAMP => t = r.varint()? as i64,
             other => r.skip(other, &[1, 2, 3])?,
         }
     }
-    a.exemplar_labels.start();
-    resolve(r.data(), s, &s.exemplar_refs, a.exemplar_labels, a.limits.labels_per_series);
-    a.exemplar(&r, t, v)
+    assembler.exemplar_labels.start();
+    resolve(r.data(), symbols, &symbols.exemplar_refs, assembler.exemplar_labels, assembler.limits.labels_per_series);
+    assembler.exemplar(&r, t, v)
 }
 
 fn metadata_refs(mut r: ProtoReader<'_>, into: &mut MetadataRefs) -> WireResult<()> {
@@ -249,22 +254,30 @@ fn metadata_refs(mut r: ProtoReader<'_>, into: &mut MetadataRefs) -> WireResult<
 }
 
 /// Adds a series' metadata, once per request (senders repeat it with every series of a family).
-fn add_metadata(r: &ProtoReader<'_>, s: &mut Symbols, m: &MetadataRefs, a: &mut BatchAssembler<'_>) -> WireResult<()> {
+fn add_metadata(
+    r: &ProtoReader<'_>,
+    symbols: &mut Symbols,
+    m: &MetadataRefs,
+    assembler: &mut BatchAssembler<'_>,
+) -> WireResult<()> {
     if m.kind == 0 && m.help == 0 && m.unit == 0 {
         return Ok(());
     }
     let data = r.data();
-    let is_name = |index: u32| s.range(index).is_some_and(|(from, to)| &data[from..to] == METRIC_NAME.as_bytes());
-    let Some(&[_, name_ref]) = s.refs.as_chunks::<2>().0.iter().find(|pair| is_name(pair[0])) else { return Ok(()) };
-    if !s.seen.insert((name_ref, m.help, m.unit, m.kind)) {
+    let is_name = |index: u32| symbols.range(index).is_some_and(|(from, to)| &data[from..to] == METRIC_NAME.as_bytes());
+    let Some(&[_, name_ref]) = symbols.refs.as_chunks::<2>().0.iter().find(|pair| is_name(pair[0])) else {
+        return Ok(());
+    };
+    if !symbols.seen.insert((name_ref, m.help, m.unit, m.kind)) {
         return Ok(());
     }
-    let (Some(metric), Some(help), Some(unit)) = (s.text(data, name_ref), s.text(data, m.help), s.text(data, m.unit))
+    let (Some(metric), Some(help), Some(unit)) =
+        (symbols.text(data, name_ref), symbols.text(data, m.help), symbols.text(data, m.unit))
     else {
         return Ok(());
     };
     let kind = MetricType::from_wire(m.kind);
-    a.metadata(r, family(metric, kind), kind, help, unit)
+    assembler.metadata(r, family(metric, kind), kind, help, unit)
 }
 
 /// The family a metric of a classic histogram or summary belongs to.
@@ -275,5 +288,5 @@ fn family(metric: &str, kind: MetricType) -> &str {
         MetricType::Summary => &["_count", "_sum"],
         _ => &[],
     };
-    suffixes.iter().find_map(|s| metric.strip_suffix(s)).unwrap_or(metric)
+    suffixes.iter().find_map(|suffix| metric.strip_suffix(suffix)).unwrap_or(metric)
 }

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_never_leave_the_enclosing_message() {
+    fn a_length_beyond_the_enclosing_message_is_rejected() {
         // A message of three bytes whose inner field claims five, in a buffer that has them.
         let data = [3, 0x0a, 5, b'x', b'y', b'z', b'w', b'v'];
         let mut inner = ProtoReader::new(&data).message().unwrap();
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_groups_and_known_fields_of_another_type() {
+    fn rejects_groups_and_known_fields_with_the_wrong_wire_type() {
         for (bytes, wire_type) in [(&[0x0b][..], 3), (&[0x0c], 4), (&[0x0f], 7), (&[0x08, 1], 0)] {
             let mut r = ProtoReader::new(bytes);
             let tag = r.next_tag().unwrap();

@@ -3,6 +3,7 @@
 //! *Terms:*
 //! - *sequence*: the number a shard assigns to a window generation when it closes it.
 //! - *late window*: a window that was already due when it received its samples.
+//! - *pass*: one run of the flow below over all shards that this node leads.
 //!
 //! *Flow:*
 //! 1. Propose `Close` for windows that are due, by age or because of memory pressure.
@@ -53,7 +54,7 @@ const PRESSURE_CLOSE_INTERVAL: Duration = Duration::from_secs(30);
 /// retried later.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Above this many windows in a head, every check closes late windows, to stay clear of the head's window limit.
+/// Above this many windows in a head, every pass closes late windows, to stay clear of the head's window limit.
 const MANY_WINDOWS: usize = 256;
 
 /// How often to check whether the log has been synced.
@@ -73,7 +74,7 @@ pub struct FlushOptions {
 
 impl FlushOptions {
     /// Whether the window that begins at `start_ms` is due by its age. A window that is overdue by more than
-    /// `late_interval` was reopened by late samples, and waits for a pass that `closes_late` windows.
+    /// `late_interval` was reopened by late samples, and is due only if `closes_late` is set.
     fn is_due(&self, start_ms: i64, now_ms: i64, closes_late: bool) -> bool {
         let overdue_ms = now_ms - start_ms - WINDOW_MS - self.out_of_order_ms;
         overdue_ms >= 0 && (closes_late || overdue_ms < self.late_interval.as_millis() as i64)
@@ -103,7 +104,7 @@ pub struct Flusher {
     pub metrics: Metrics,
     /// Held during a pass, so that only one runs at a time.
     pub pass: Mutex<LastCloseTimes>,
-    /// Triggers a pass before the next scheduled check.
+    /// Triggers a pass before the next scheduled one.
     pub trigger: Notify,
 }
 
@@ -127,7 +128,7 @@ impl Flusher {
         let now = self.clock.now_ms();
         let monotonic = self.clock.monotonic();
         let has_elapsed =
-            |last: Option<Duration>, pause| last.is_none_or(|last| monotonic.saturating_sub(last) >= pause);
+            |last: Option<Duration>, interval| last.is_none_or(|last| monotonic.saturating_sub(last) >= interval);
         // Memory is freed only after the flush, so closing again immediately would just produce small blocks.
         let under_pressure = if has_elapsed(last.under_pressure, PRESSURE_CLOSE_INTERVAL) {
             self.under_pressure()
@@ -144,7 +145,7 @@ impl Flusher {
             last.late = Some(monotonic);
         }
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
-            let epoch_ended = self.has_ended(shard);
+            let epoch_ended = self.has_epoch_ended(shard);
             let close_windows = async {
                 if epoch_ended && !shard.state.read().ledger.sealed {
                     self.propose_step(shard, seal_entry()).await?;
@@ -164,7 +165,7 @@ impl Flusher {
         }
         let flush_result = self.flush_closed().await;
         // A shard that fails to flush must not keep other epochs from retiring.
-        self.report_empty().await?;
+        self.report_empty_shards().await?;
         flush_result
     }
 
@@ -185,14 +186,14 @@ impl Flusher {
     }
 
     /// Whether the shard's epoch has been superseded.
-    fn has_ended(&self, shard: &Shard) -> bool {
+    fn has_epoch_ended(&self, shard: &Shard) -> bool {
         let newest = self.views.current().shard_map.epoch;
         shard_of_group(shard.group.id()).is_some_and(|(epoch, _)| epoch < newest)
     }
 
     /// Reports the empty shards of ended epochs to meta, which retires an epoch once all its shards are empty.
-    async fn report_empty(&self) -> Result<(), IngestError> {
-        for shard in self.shards.all().iter().filter(|s| s.group.is_leader() && self.has_ended(s)) {
+    async fn report_empty_shards(&self) -> Result<(), IngestError> {
+        for shard in self.shards.all().iter().filter(|s| s.group.is_leader() && self.has_epoch_ended(s)) {
             let group = shard.group.id();
             if !shard.state.read().is_drained() || self.views.current().emptied.contains(&group) {
                 continue;
@@ -242,8 +243,8 @@ impl Flusher {
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader()) {
             if let Err(e) = self.flush_shard(shard).await {
                 self.metrics.flush_failures.inc();
-                let what = "flush failed, the windows stay in memory and in the log until it succeeds";
-                tracing::warn!(shard = %shard.id, error = %e, "{what}");
+                let message = "flush failed, the windows stay in memory and in the log until it succeeds";
+                tracing::warn!(shard = %shard.id, error = %e, "{message}");
                 outcome = outcome.and(Err(e));
             }
         }
@@ -283,7 +284,7 @@ impl Flusher {
         self.propose_flushed(shard, window, &versions).await?;
         let samples: u64 = blocks.iter().map(|b| b.samples).sum();
         let bytes: u64 = blocks.iter().flat_map(|b| &b.files).map(|f| f.1.len() as u64).sum();
-        self.metrics.flushed(samples, bytes, self.clock.monotonic().saturating_sub(started_at));
+        self.metrics.record_flush(samples, bytes, self.clock.monotonic().saturating_sub(started_at));
         tracing::info!(shard = %shard.id, window = window.start, sequence = window.sequence, samples, bytes, "window flushed");
         Ok(())
     }
@@ -296,12 +297,12 @@ impl Flusher {
     ) -> Result<Option<BTreeMap<TenantId, u64>>, IngestError> {
         self.meta.barrier().await?;
         let state = self.views.current();
-        let app = flush_app_id(shard.epoch, shard.id);
-        if state.applications.get(&app).is_none_or(|last| *last < sequence) {
+        let app_id = flush_app_id(shard.epoch, shard.id);
+        if state.applications.get(&app_id).is_none_or(|last| *last < sequence) {
             return Ok(None);
         }
         let version = |(tenant, table): (&TenantId, &Arc<meta::Table>)| {
-            table.transactions.get(&app).map(|transaction| (tenant.clone(), transaction.version))
+            table.transactions.get(&app_id).map(|transaction| (tenant.clone(), transaction.version))
         };
         Ok(Some(state.tables.iter().filter_map(version).collect()))
     }
@@ -345,8 +346,8 @@ impl Flusher {
         if blocks.is_empty() {
             return Ok(BTreeMap::new());
         }
-        let app = flush_app_id(shard.epoch, shard.id);
-        let mut commit = Commit::new(app, window.sequence, self.clock.now_ms(), uploaded_ms, schema);
+        let app_id = flush_app_id(shard.epoch, shard.id);
+        let mut commit = Commit::new(app_id, window.sequence, self.clock.now_ms(), uploaded_ms, schema);
         for block in blocks {
             let adds: Vec<_> = block.files.iter().map(|(add, _)| add.clone()).collect();
             commit.table(block.tenant.clone(), &adds, &[]);
@@ -362,7 +363,7 @@ impl Flusher {
 }
 
 impl Shard {
-    /// Starts of the open windows to be closed now.
+    /// Start timestamps of the open windows that are due.
     fn windows_to_close(&self, is_due: impl Fn(i64) -> bool) -> Vec<i64> {
         let windows = self.state.read().head.windows();
         let open = windows.iter().filter(|w| w.state == WindowState::Open);

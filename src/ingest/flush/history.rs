@@ -39,7 +39,7 @@ use crate::store::layout::history_app_id;
 const DAY_MS: i64 = 86_400_000;
 /// Possible block periods: the final period of compaction, or a shorter one if the tenant's retention requires it.
 const PERIODS_MS: [i64; 4] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS, DAY_MS / 3];
-/// Further requests fail with a retryable error.
+/// Maximum number of queued requests. Further requests fail with a retryable error.
 const QUEUE_CAPACITY: usize = 256;
 /// Commits per hour that need no pause. Each further one adds `PAUSE_STEP` to the pause, up to `MAX_PAUSE`. A commit
 /// costs every node work, and requests that arrive during a pause are batched.
@@ -80,12 +80,12 @@ impl HistoryWriter {
     /// Stores samples of one tenant. Returns when they are durable, or fails after `write.timeout`.
     pub async fn write(&self, tenant: &TenantId, samples: Batch) -> Result<(), IngestError> {
         let ((result_tx, result), samples) = (oneshot::channel(), Arc::new(samples));
-        let full = || IngestError::History(format!("history queue is full ({QUEUE_CAPACITY} requests)"));
+        let queue_full = || IngestError::History(format!("history queue is full ({QUEUE_CAPACITY} requests)"));
         let longest_ms = self.config.limits_of(tenant).longest_block_ms();
         let period_ms = PERIODS_MS.into_iter().find(|period| *period <= longest_ms).unwrap_or(WINDOW_MS);
         let pending =
             PendingHistory { tenant: tenant.clone(), samples: Arc::downgrade(&samples), period_ms, result_tx };
-        self.queue.try_send(pending).map_err(|_| full())?;
+        self.queue.try_send(pending).map_err(|_| queue_full())?;
         let timeout = self.config.write.timeout;
         match tokio::time::timeout(timeout, result).await {
             Ok(result) => result.map_err(|_| IngestError::Stopping)?,
@@ -104,10 +104,10 @@ struct HistoryTask {
 impl HistoryTask {
     async fn run(mut self, mut waiting: mpsc::Receiver<PendingHistory>) {
         while let Some(first) = waiting.recv().await {
-            tokio::time::sleep(self.pause()).await;
+            tokio::time::sleep(self.throttle_delay()).await;
             let mut tenants: BTreeMap<TenantId, Vec<(Arc<Batch>, PendingHistory)>> = BTreeMap::new();
-            let more = std::iter::from_fn(|| waiting.try_recv().ok());
-            for request in std::iter::once(first).chain(more) {
+            let queued_requests = std::iter::from_fn(|| waiting.try_recv().ok());
+            for request in std::iter::once(first).chain(queued_requests) {
                 // Skip requests that have timed out: their senders retry.
                 if let Some(samples) = request.samples.upgrade() {
                     tenants.entry(request.tenant.clone()).or_default().push((samples, request));
@@ -125,7 +125,7 @@ impl HistoryTask {
     }
 
     /// How long to wait before the next commit.
-    fn pause(&mut self) -> Duration {
+    fn throttle_delay(&mut self) -> Duration {
         let now = self.flusher.clock.monotonic();
         while self.commits.front().is_some_and(|at| now.saturating_sub(*at) > HOUR) {
             self.commits.pop_front();
@@ -138,16 +138,16 @@ impl HistoryTask {
         let flusher = &self.flusher;
         flusher.meta.barrier().await?;
         let state = flusher.views.current();
-        let app = history_app_id(self.node);
-        let sequence = state.applications.get(&app).map_or(1, |last| last + 1);
+        let app_id = history_app_id(self.node);
+        let sequence = state.applications.get(&app_id).map_or(1, |last| last + 1);
         let (epoch, written_ms) = (state.shard_map.epoch, flusher.clock.now_ms());
         let spec = HistoryBlockSpec { node: self.node, epoch, sequence, written_ms, period_ms };
         let history_blocks = work::offload(build(tenant, batches, spec)).await.map_err(|_| IngestError::Stopping)??;
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
-        let bucket_error = |e: IngestError| IngestError::History(format!("history waits for the bucket: {e}"));
+        let bucket_error = |e: IngestError| IngestError::History(format!("upload history to the bucket: {e}"));
         flusher.upload(&history_blocks, &schema).await.map_err(bucket_error)?;
         let Some(tenant) = history_blocks.first().map(|block| block.tenant.clone()) else { return Ok(()) };
-        let mut commit = Commit::new(app, sequence, flusher.clock.now_ms(), written_ms, schema);
+        let mut commit = Commit::new(app_id, sequence, flusher.clock.now_ms(), written_ms, schema);
         let adds: Vec<AddFile> =
             history_blocks.iter().flat_map(|block| &block.files).map(|(add, _)| add.clone()).collect();
         commit.table(tenant.clone(), &adds, &[]);
@@ -163,7 +163,8 @@ impl HistoryTask {
         self.notify_shards(&versions).await
     }
 
-    /// Records the new table version in every shard, as the minimum version that its readers must use.
+    /// Records the new table version in every shard, as the minimum version that its readers must use. The `Flushed`
+    /// entry has sequence 0, so it drops no window.
     async fn notify_shards(&self, versions: &[(String, u64)]) -> Result<(), IngestError> {
         let (state, entry) = (self.flusher.views.current(), flushed_entry(0, versions));
         let groups = state.epochs.iter().flat_map(|map| map.ids().map(|shard| shard_group(map.epoch, shard)));
@@ -275,6 +276,7 @@ fn series_at<'a, 'b>(
 impl HistorySeries<'_> {
     /// Returns the samples sorted by time. The first sample wins for a repeated timestamp.
     fn columns(&self) -> Columns {
+        // `Result` serves as an either type here: `Ok` is a histogram and `Err` is a float.
         let floats = self.floats.iter().map(|float| (float.t, float.start, Err(float.v)));
         let histograms = self.histograms.iter().map(|row| (row.t, row.start, Ok(Arc::clone(&row.h))));
         let mut all: Vec<(i64, i64, Result<Arc<Histogram>, f64>)> = floats.chain(histograms).collect();

@@ -34,10 +34,10 @@ impl HeadMemory {
         open
     }
 
-    /// Bytes to free to bring the heads well below `pressure`, which is three quarters of their limit. Returns `None`
+    /// Bytes to free to bring the heads well below `threshold`, which is three quarters of their limit. Returns `None`
     /// if less than an eighth of the limit can be freed.
-    pub(crate) fn bytes_to_free(&self, pressure: u64) -> Option<u64> {
-        let eighth_of_limit = pressure / 6;
+    pub(crate) fn bytes_to_free(&self, threshold: u64) -> Option<u64> {
+        let eighth_of_limit = threshold / 6;
         let target_bytes = self.used.saturating_sub(eighth_of_limit * 5);
         (self.freeable >= eighth_of_limit).then(|| target_bytes.min(self.freeable))
     }
@@ -68,11 +68,11 @@ mod tests {
     use crate::model::labels::series_hash;
     use crate::model::{Labels, TenantId};
 
-    /// Writes one minute of samples for `stay` stable series and `replaced` series that churn every `every` minutes.
-    fn write(head: &mut Head, minute: u64, stay: u64, replaced: u64, every: u64) {
+    /// Writes one minute of samples. Each churning series is replaced by a new one after `lifetime_minutes`.
+    fn write_minute(head: &mut Head, minute: u64, stable_series: u64, churning_series: u64, lifetime_minutes: u64) {
         let tenant = TenantId::anonymous();
-        let others = (0..replaced).map(|n| format!("pod-{n}-{}", (minute + n) / every));
-        for name in (0..stay).map(|n| format!("node-{n}")).chain(others) {
+        let churning_names = (0..churning_series).map(|n| format!("pod-{n}-{}", (minute + n) / lifetime_minutes));
+        for name in (0..stable_series).map(|n| format!("node-{n}")).chain(churning_names) {
             let labels = Labels::from_pairs([("__name__", "m"), ("instance", name.as_str())]);
             let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
             for second in (0..60).step_by(15) {
@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn series_that_got_one_sample_free_their_memory_two_minutes_later() {
+    fn single_sample_series_become_freeable_after_two_minutes() {
         let mut head = Head::new(HeadOptions::default(), 0);
         let tenant = TenantId::anonymous();
         for n in 0..2000 {
@@ -92,45 +92,55 @@ mod tests {
             let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
             head.append_float(id, 1000, 0.5, 0, i64::MAX);
         }
-        let mut bytes_to_free = || {
+        let mut is_freeable_next_minute = || {
             head.count_active(|_| 20);
             let mut memory = HeadMemory::default();
             memory.add(&head);
             memory.bytes_to_free(memory.used / 4 * 3).is_some()
         };
-        assert_eq!([bytes_to_free(), bytes_to_free(), bytes_to_free()], [false, true, true]);
+        assert_eq!(
+            [is_freeable_next_minute(), is_freeable_next_minute(), is_freeable_next_minute()],
+            [false, true, true]
+        );
     }
 
     #[test]
     fn early_flushes_free_the_estimated_memory() {
-        let (mut flushes, mut unrelieved) = (0, 0);
+        let (mut flushes, mut skipped_flushes) = (0, 0);
         for seed in 0..6 {
             let rng = SeededRng::new(seed);
-            let (stay, replaced, every) = (rng.below(400), rng.below(400), 2 + rng.below(40));
-            let (pressure, mut head, mut in_vain) = (300_000, Head::new(HeadOptions::default(), 0), 0);
+            let (stable_series, churning_series, lifetime_minutes) =
+                (rng.below(400), rng.below(400), 2 + rng.below(40));
+            let (threshold, mut head, mut consecutive_misses) = (300_000, Head::new(HeadOptions::default(), 0), 0);
             for minute in 0..120 {
-                write(&mut head, minute, stay, replaced, every);
+                write_minute(&mut head, minute, stable_series, churning_series, lifetime_minutes);
                 let mut memory = HeadMemory::default();
                 let open = memory.add(&head);
-                if memory.used <= pressure {
+                if memory.used <= threshold {
                     continue;
                 }
-                let Some(promised) = memory.bytes_to_free(pressure) else {
-                    unrelieved += 1;
+                let Some(estimate) = memory.bytes_to_free(threshold) else {
+                    skipped_flushes += 1;
                     continue;
                 };
                 let windows = open.iter().map(|window| (window.bytes, window.start)).collect();
-                for start in largest_windows(windows, memory.sample_bytes_for(promised)) {
+                for start in largest_windows(windows, memory.sample_bytes_for(estimate)) {
                     let generation = head.close(start).unwrap();
                     assert!(head.mark_flushed(start, generation));
                 }
                 let freed = memory.used.saturating_sub(head.bytes() as u64);
                 // Tables this small have a fixed overhead that belongs to no series.
-                in_vain = if freed < promised / 4 * 3 { in_vain + 1 } else { 0 };
+                consecutive_misses = if freed < estimate / 4 * 3 { consecutive_misses + 1 } else { 0 };
                 flushes += 1;
-                assert!(in_vain < 2, "seed {seed}, minute {minute}: {freed} bytes of {promised}, twice in a row");
+                assert!(
+                    consecutive_misses < 2,
+                    "seed {seed}, minute {minute}: {freed} bytes of {estimate}, twice in a row"
+                );
             }
         }
-        assert!(flushes > 5 && unrelieved > 5, "{flushes} flushes, {unrelieved} times none would have helped");
+        assert!(
+            flushes > 5 && skipped_flushes > 5,
+            "{flushes} flushes, {skipped_flushes} skipped because they would free too little"
+        );
     }
 }

@@ -13,7 +13,7 @@ use crate::ingest::metrics::RetryReason;
 use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
 use crate::model::{NodeId, ShardId};
 use crate::peers::PeerError;
-use crate::proto::v1::failure::Kind as Wire;
+use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{AppendReply, Failure, Rejected};
 use crate::raft::RaftError;
 
@@ -64,18 +64,18 @@ impl AttemptResult {
             return decode_outcome(&response).map_or_else(|e| Self::Failed(IngestError::Reply(e)), Self::Stored);
         };
         let message = failure.message;
-        match Wire::try_from(failure.kind) {
-            Ok(Wire::NotLeader) => {
+        match FailureKind::try_from(failure.kind) {
+            Ok(FailureKind::NotLeader) => {
                 let leader = (failure.leader_node != 0).then_some(NodeId(failure.leader_node));
                 retry(RetryReason::NotLeader, leader, message)
             }
-            Ok(Wire::StaleEpoch) => Self::StaleEpoch,
-            Ok(Wire::Invalid) => Self::Failed(IngestError::Refused { shard, node, reason: message }),
+            Ok(FailureKind::StaleEpoch) => Self::StaleEpoch,
+            Ok(FailureKind::Invalid) => Self::Failed(IngestError::Refused { shard, node, reason: message }),
             // The leader is overloaded, so an immediate retry would not help.
-            Ok(Wire::Limited) => Self::Failed(IngestError::Overloaded(format!("node {node}: {message}"))),
-            Ok(Wire::Unknown) => retry(RetryReason::Unknown, None, message),
+            Ok(FailureKind::Limited) => Self::Failed(IngestError::Overloaded(format!("node {node}: {message}"))),
+            Ok(FailureKind::Unknown) => retry(RetryReason::Unknown, None, message),
             // An internal error is retryable too: a broken node gives up its shards.
-            Ok(Wire::Unavailable | Wire::NotFound | Wire::Internal) | Err(_) => {
+            Ok(FailureKind::Unavailable | FailureKind::NotFound | FailureKind::Internal) | Err(_) => {
                 retry(RetryReason::Unavailable, None, message)
             }
         }
@@ -100,7 +100,7 @@ pub(crate) fn response(outcome: &WriteOutcome) -> AppendReply {
 }
 
 pub(super) fn decode_outcome(response: &AppendReply) -> Result<WriteOutcome, Malformed> {
-    let reason = |name: &str| Reason::named(name).ok_or(Malformed { what: "rejection reason", at: 0 });
+    let reason = |name: &str| Reason::from_name(name).ok_or(Malformed { what: "rejection reason", at: 0 });
     let mut rejected = Rejections::default();
     if !response.rejected.is_empty() {
         // Add the example first, with a count of zero, so that it is kept regardless of the order of the counts.
@@ -117,8 +117,8 @@ pub(super) fn decode_outcome(response: &AppendReply) -> Result<WriteOutcome, Mal
 pub(crate) fn failure(e: &IngestError) -> Failure {
     let kind = match e {
         IngestError::Raft(e) => return Failure::from(e),
-        IngestError::Overloaded(_) => Wire::Limited,
-        IngestError::Sealed => Wire::StaleEpoch,
+        IngestError::Overloaded(_) => FailureKind::Limited,
+        IngestError::Sealed => FailureKind::StaleEpoch,
         e => e.kind().into(),
     };
     Failure::new(kind, e.to_string())
@@ -146,7 +146,7 @@ mod tests {
             AppendReply { rejected: vec![Rejected { reason: "x".into(), samples: 1 }], ..response(&outcome) };
         assert!(
             matches!(AttemptResult::from_remote(ShardId(0), NodeId(2), Ok(unknown_reason)), AttemptResult::Failed(_)),
-            "nothing goes uncounted"
+            "an unknown rejection reason fails the attempt"
         );
     }
 
@@ -154,7 +154,7 @@ mod tests {
     fn local_and_remote_errors_are_classified_alike() {
         let group = GroupId(1);
         let leader = Some((ReplicaId(9), Peer { node: NodeId(3) }));
-        let refusals = [
+        let cases = [
             (IngestError::Raft(RaftError::NotLeader { group, leader }), Ok((RetryReason::NotLeader, Some(NodeId(3))))),
             (IngestError::Raft(RaftError::NotLeader { group, leader: None }), Ok((RetryReason::NotLeader, None))),
             (IngestError::Raft(RaftError::Unknown { group }), Ok((RetryReason::Unknown, None))),
@@ -170,10 +170,10 @@ mod tests {
             AttemptResult::Failed(e) => Err(e.kind()),
             other => panic!("{other:?}"),
         };
-        for (e, want) in refusals {
+        for (e, want) in cases {
             let response = AppendReply { failure: Some(failure(&e)), ..AppendReply::default() };
-            assert_eq!(classify(AttemptResult::from_remote(ShardId(0), NodeId(2), Ok(response))), want, "{e} there");
-            assert_eq!(classify(AttemptResult::from_local(Err(e.clone()))), want, "{e} here");
+            assert_eq!(classify(AttemptResult::from_remote(ShardId(0), NodeId(2), Ok(response))), want, "remote: {e}");
+            assert_eq!(classify(AttemptResult::from_local(Err(e.clone()))), want, "local: {e}");
         }
     }
 }

@@ -54,7 +54,7 @@ impl PartById {
         let section_reply = read_append_reply(&reply.section_reply, 1).ok()?.pop()?;
         let mut outcome = WriteOutcome::default();
         let retired = self.known.tally_reply(request, &section_reply, &mut outcome);
-        // A failure of the attachment is not classified here: the resent rows meet it again if it persists.
+        // A failure of the attachment is not classified here. If it persists, resending the rows reports it.
         let attached = reply.attached.as_deref().filter(|attached| attached.failure.is_none());
         let mut rest = match attached.and_then(|attached| decode_outcome(attached).ok()) {
             Some(stored) => {

@@ -119,12 +119,12 @@ pub struct Distributor {
     /// Shards known to be sealed, in epochs that are not retired yet.
     sealed: RwLock<HashSet<GroupId>>,
     /// Emptied part lists of finished requests, so that splitting does not allocate.
-    spare: Mutex<Vec<Vec<ShardRows>>>,
+    spare_parts: Mutex<Vec<Vec<ShardRows>>>,
 }
 
 impl Distributor {
     pub fn new(context: DistributorContext) -> Self {
-        Self { context, hints: LeaderHints::default(), sealed: RwLock::default(), spare: Mutex::new(Vec::new()) }
+        Self { context, hints: LeaderHints::default(), sealed: RwLock::default(), spare_parts: Mutex::new(Vec::new()) }
     }
 
     /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
@@ -261,22 +261,24 @@ impl Distributor {
         has_failed: bool,
     ) -> LeaderCandidates {
         let me = self.context.me;
-        let leads_here = local.is_some_and(|shard| shard.group.is_leader());
-        if leads_here && !has_failed {
-            return LeaderCandidates { me, leads_here, ..LeaderCandidates::default() };
+        let is_local_leader = local.is_some_and(|shard| shard.group.is_leader());
+        if is_local_leader && !has_failed {
+            return LeaderCandidates { me, is_local_leader, ..LeaderCandidates::default() };
         }
-        let followed = local.and_then(|shard| shard.group.leader()).map(|(_, node)| node);
+        let followed_leader = local.and_then(|shard| shard.group.leader()).map(|(_, node)| node);
         let state = self.context.views.current();
-        let placed = state.groups.get(&group).map(|placement| placement.replicas.values().copied().collect::<Vec<_>>());
-        let mut placed = placed.unwrap_or_default();
-        if let [only] = placed[..] {
+        let placement_nodes =
+            state.groups.get(&group).map(|placement| placement.replicas.values().copied().collect::<Vec<_>>());
+        let mut placement_nodes = placement_nodes.unwrap_or_default();
+        if let [only] = placement_nodes[..] {
             // The only replica may still be moving to that node.
-            placed.extend(state.nodes.keys().filter(|node| **node != only));
+            placement_nodes.extend(state.nodes.keys().filter(|node| **node != only));
         }
-        LeaderCandidates { me, leads_here, followed, hint: self.hints.get(group), placed }
+        LeaderCandidates { me, is_local_leader, followed_leader, hint: self.hints.get(group), placement_nodes }
     }
 
-    /// Sends a part as [`PartById`]. Returns the outcome and the rows to resend with labels, or `None` if all must be.
+    /// Sends a part as [`PartById`]. Returns the outcome and the rows to resend with labels, or `None` if the entire
+    /// part must be sent with labels.
     async fn send_by_id(
         &self,
         request: IngestRequest<'_>,
@@ -354,7 +356,7 @@ impl Distributor {
         }
     }
 
-    /// Updates the leader hint and the metrics from a remote attempt.
+    /// Updates the leader hint and the metrics after a remote attempt.
     fn update_hint(&self, group: GroupId, node: NodeId, result: &AttemptResult, rows: usize) {
         match result {
             AttemptResult::Stored(_) => {
@@ -375,7 +377,7 @@ impl Distributor {
     }
 
     fn parts(&self, map: ShardMap) -> Vec<ShardRows> {
-        let mut parts = self.spare.lock().pop().unwrap_or_default();
+        let mut parts = self.spare_parts.lock().pop().unwrap_or_default();
         parts.resize_with(map.shards as usize, ShardRows::default);
         parts
     }
@@ -414,9 +416,9 @@ impl Distributor {
             part.rows.clear();
             part.metadata.clear();
         });
-        let mut spare = self.spare.lock();
-        if spare.len() < MAX_SPARE_LISTS {
-            spare.push(parts);
+        let mut spare_parts = self.spare_parts.lock();
+        if spare_parts.len() < MAX_SPARE_LISTS {
+            spare_parts.push(parts);
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::ingest::shard::reply::append_reply;
 use crate::ingest::{Ingest, IngestError};
 use crate::meta::{ShardMap, shard_of_group};
 use crate::model::TenantId;
-use crate::proto::v1::failure::Kind as Wire;
+use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{AppendReply, AppendRequest, AttachedRows, Failure};
 use crate::raft::{GroupId, Peer, RaftError};
 
@@ -59,7 +59,7 @@ impl Ingest {
     async fn receive_rows(&self, request: AppendRequest) -> Result<WriteOutcome, Failure> {
         let (shard, map) = self.find_led_shard(&request)?;
         if !request.section.is_empty() {
-            return Err(Failure::new(Wire::Invalid, "the request contains both rows and a section".into()));
+            return Err(Failure::new(FailureKind::Invalid, "the request contains both rows and a section".into()));
         }
         let mut permit = self.gate.enter(request.rows.len()).map_err(|e| failure(&e))?;
         let uncompressed = uncompressed_len(request.uncompressed_bytes).map_err(malformed)?;
@@ -67,13 +67,13 @@ impl Ingest {
         let bytes = unpack(request.rows, request.uncompressed_bytes).map_err(malformed)?;
         let rows = ForwardedRows::read(&bytes).map_err(malformed)?;
         permit.grow(rows.batch_bytes()).map_err(|e| failure(&e))?;
-        let tenant = TenantId::new(rows.tenant()).map_err(|e| Failure::new(Wire::Invalid, e))?;
+        let tenant = TenantId::new(rows.tenant()).map_err(|e| Failure::new(FailureKind::Invalid, e))?;
         let out_of_order_ms = rows.out_of_order_ms();
         let mut decoder = self.decoders.take();
         rows.decode(&mut decoder.batch).map_err(malformed)?;
         let batch = &decoder.batch;
         if batch.series.iter().any(|row| map.shard_of(row.hash) != shard.id) {
-            return Err(Failure::new(Wire::Invalid, format!("a row does not belong to shard {}", shard.id)));
+            return Err(Failure::new(FailureKind::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
         let limits = &*self.config.limits_of(&tenant);
         let (series_limit, series_out_of_order_ms) = (self.series_limit(limits), self.series_out_of_order_ms(limits));
@@ -99,7 +99,7 @@ impl Ingest {
     /// sealed.
     fn find_led_shard(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
         let group = GroupId(request.group);
-        let no_replica = || Failure::new(Wire::NotFound, format!("no replica of {} here", group.name()));
+        let no_replica = || Failure::new(FailureKind::NotFound, format!("no replica of {} here", group.name()));
         let (epoch, _) = shard_of_group(group).ok_or_else(no_replica)?;
         let state = self.distributor.context.views.current();
         let newest = state.shard_map.epoch;
@@ -107,15 +107,17 @@ impl Ingest {
             Some(map) => *map,
             None if epoch > newest => {
                 return Err(Failure::new(
-                    Wire::Unavailable,
+                    FailureKind::Unavailable,
                     format!("this node is at epoch {newest}, not yet {epoch}"),
                 ));
             }
-            None => return Err(Failure::new(Wire::StaleEpoch, format!("epoch {epoch} was replaced by {newest}"))),
+            None => {
+                return Err(Failure::new(FailureKind::StaleEpoch, format!("epoch {epoch} was replaced by {newest}")));
+            }
         };
         if request.shards != map.shards {
             let message = format!("epoch {epoch} has {} shards, not {}", map.shards, request.shards);
-            return Err(Failure::new(Wire::Invalid, message));
+            return Err(Failure::new(FailureKind::Invalid, message));
         }
         let shard = self.distributor.context.shards.get(group).ok_or_else(no_replica)?;
         if shard.group.is_leader() {
@@ -127,7 +129,7 @@ impl Ingest {
 }
 
 fn malformed(e: Malformed) -> Failure {
-    Failure::new(Wire::Invalid, format!("decode forwarded rows: {e}"))
+    Failure::new(FailureKind::Invalid, format!("decode forwarded rows: {e}"))
 }
 
 #[cfg(test)]

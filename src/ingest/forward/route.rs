@@ -23,13 +23,13 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from
 pub(crate) struct LeaderCandidates {
     pub me: NodeId,
     /// Whether the local replica is in the leader state.
-    pub leads_here: bool,
+    pub is_local_leader: bool,
     /// The leader that the local replica follows.
-    pub followed: Option<NodeId>,
-    /// The leader when this node last sent rows.
+    pub followed_leader: Option<NodeId>,
+    /// The node that was the leader when this node last sent rows.
     pub hint: Option<NodeId>,
     /// Nodes that should have a replica.
-    pub placed: Vec<NodeId>,
+    pub placement_nodes: Vec<NodeId>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,21 +58,21 @@ pub(crate) struct DeliveryAttempts {
 
 impl DeliveryAttempts {
     pub(crate) fn next(&mut self, candidates: &LeaderCandidates, rng: &dyn Rng) -> RouteStep {
-        if candidates.leads_here && !self.tried.contains(&candidates.me) {
+        if candidates.is_local_leader && !self.tried.contains(&candidates.me) {
             return RouteStep::Local;
         }
-        let remote_nodes = [self.redirect, candidates.followed, candidates.hint]
+        let remote_nodes = [self.redirect, candidates.followed_leader, candidates.hint]
             .into_iter()
             .flatten()
-            .chain(candidates.placed.iter().copied());
+            .chain(candidates.placement_nodes.iter().copied());
         let is_untried = |node: &NodeId| *node != candidates.me && !self.tried.contains(node);
         if let Some(node) = remote_nodes.into_iter().find(is_untried) {
             return RouteStep::Send(node);
         }
         self.tried.clear();
         self.redirect = None;
-        let (first, longest) = BACKOFF;
-        let pause = first.saturating_mul(1 << self.pauses.min(8)).min(longest);
+        let (min_backoff, max_backoff) = BACKOFF;
+        let pause = min_backoff.saturating_mul(1 << self.pauses.min(8)).min(max_backoff);
         self.pauses += 1;
         // Shorten the pause by up to half, so that requests that failed together do not retry together.
         let jitter = rng.below(pause.as_micros() as u64 / 2 + 1);
@@ -122,16 +122,22 @@ mod tests {
 
     const ME: NodeId = NodeId(1);
 
-    fn candidates(leads_here: bool, followed: u64, hint: u64, placed: &[u64]) -> LeaderCandidates {
+    fn candidates(is_local_leader: bool, followed_leader: u64, hint: u64, placement_nodes: &[u64]) -> LeaderCandidates {
         let node = |n: u64| (n > 0).then_some(NodeId(n));
-        let placed = placed.iter().map(|n| NodeId(*n)).collect();
-        LeaderCandidates { me: ME, leads_here, followed: node(followed), hint: node(hint), placed }
+        let placement_nodes = placement_nodes.iter().map(|n| NodeId(*n)).collect();
+        LeaderCandidates {
+            me: ME,
+            is_local_leader,
+            followed_leader: node(followed_leader),
+            hint: node(hint),
+            placement_nodes,
+        }
     }
 
     /// The next step after these nodes have failed, each naming a leader (0 for none).
-    fn after(refused: &[(u64, u64)], candidates: &LeaderCandidates) -> RouteStep {
+    fn next_step_after(failures: &[(u64, u64)], candidates: &LeaderCandidates) -> RouteStep {
         let mut attempts = DeliveryAttempts::default();
-        for (node, leader) in refused {
+        for (node, leader) in failures {
             attempts.record_failure(NodeId(*node), (*leader > 0).then_some(NodeId(*leader)), "no".into());
         }
         match attempts.next(candidates, &SeededRng::new(1)) {
@@ -149,18 +155,23 @@ mod tests {
             ("the local replica has a leader", none, candidates(false, 2, 3, &[1, 2, 3]), send(2)),
             ("no replica here", none, candidates(false, 0, 3, &[2, 3]), send(3)),
             ("nothing but the placement", none, candidates(false, 0, 0, &[1, 2, 3]), send(2)),
-            ("nothing at all", none, candidates(false, 0, 0, &[]), pause),
-            ("only here, and not leading", none, candidates(false, 1, 1, &[1]), pause),
+            ("no candidates", none, candidates(false, 0, 0, &[]), pause),
+            ("the only replica is local and is not the leader", none, candidates(false, 1, 1, &[1]), pause),
             ("a redirect wins", &[(2, 4)], candidates(false, 2, 3, &[1, 2, 3]), send(4)),
             ("a redirect wins over local state", &[(1, 4)], candidates(true, 1, 3, &[1, 2, 3]), send(4)),
             ("the leader does not respond", &[(2, 0)], candidates(false, 2, 0, &[1, 2, 3]), send(3)),
             ("each names the other", &[(2, 3), (3, 2)], candidates(false, 2, 3, &[1, 2, 3]), pause),
             ("a redirect names this node", &[(2, 1)], candidates(false, 2, 2, &[1, 2]), pause),
-            ("a redirect names this node rightly", &[(2, 1)], candidates(true, 2, 2, &[1, 2]), RouteStep::Local),
-            ("all refused", &[(1, 0), (2, 0), (3, 0)], candidates(true, 2, 3, &[1, 2, 3]), pause),
+            (
+                "a redirect names this node, which is the leader",
+                &[(2, 1)],
+                candidates(true, 2, 2, &[1, 2]),
+                RouteStep::Local,
+            ),
+            ("all nodes failed", &[(1, 0), (2, 0), (3, 0)], candidates(true, 2, 3, &[1, 2, 3]), pause),
         ];
-        for (case, refused, candidates, want) in cases {
-            assert_eq!(after(refused, &candidates), want, "{case}");
+        for (case, failures, candidates, want) in cases {
+            assert_eq!(next_step_after(failures, &candidates), want, "{case}");
         }
     }
 
@@ -189,8 +200,8 @@ mod tests {
             let RouteStep::Pause(pause) = attempts.next(&candidates, &rng) else { panic!("retried without a pause") };
             pauses.push(pause.as_micros() as u64);
         }
-        for (pause, full) in pauses.iter().zip([20, 40, 80, 160, 250, 250, 250, 250].map(|ms| ms * 1000)) {
-            assert!((full / 2..=full).contains(pause), "{pauses:?}");
+        for (pause, max_pause) in pauses.iter().zip([20, 40, 80, 160, 250, 250, 250, 250].map(|ms| ms * 1000)) {
+            assert!((max_pause / 2..=max_pause).contains(pause), "{pauses:?}");
         }
         assert_eq!((attempts.failures, attempts.last), (8, Some((NodeId(2), "away".into()))));
     }

@@ -158,9 +158,14 @@ impl<'a> ForwardedRows<'a> {
         batch.clear();
         self.read_labels(batch)?;
         let Batch { series, samples, histograms, exemplars, metadata, .. } = batch;
-        fill(series, |row| &mut row.samples, self.section.floats(), samples)?;
-        fill(series, |row| &mut row.histograms, self.section.histograms().map(validate_histogram), histograms)?;
-        fill(series, |row| &mut row.exemplars, self.section.exemplars(), exemplars)?;
+        assign_to_series(series, |row| &mut row.samples, self.section.floats(), samples)?;
+        assign_to_series(
+            series,
+            |row| &mut row.histograms,
+            self.section.histograms().map(validate_histogram),
+            histograms,
+        )?;
+        assign_to_series(series, |row| &mut row.exemplars, self.section.exemplars(), exemplars)?;
         for row in self.section.metadata() {
             metadata.push(row?);
         }
@@ -208,7 +213,7 @@ fn validate_histogram(item: DecodedRow<HistogramRow>) -> DecodedRow<HistogramRow
 }
 
 /// Appends items to `table` and records their ranges in `series`. The items must be in series order.
-fn fill<T>(
+fn assign_to_series<T>(
     series: &mut [SeriesRow],
     range_of: fn(&mut SeriesRow) -> &mut Range<u32>,
     items: impl Iterator<Item = DecodedRow<T>>,

@@ -35,8 +35,8 @@ pub(crate) fn admit(
             rejected.add(reason, count as u64, || describe_violation(reason, canonical, limits));
             return false;
         }
-        let times = retention_start_ms.max(EARLIEST_MS)..=latest;
-        let mut refuse = |t: i64| {
+        let accepted_times = retention_start_ms.max(EARLIEST_MS)..=latest;
+        let mut reject = |t: i64| {
             if t < EARLIEST_MS {
                 let text = || format!("{} at {t} ms is before the year 1", describe(canonical));
                 return rejected.add(Reason::SampleTooOld, 1, text);
@@ -60,13 +60,13 @@ pub(crate) fn admit(
                 format!("{series} at {t} is more than {grace} s ahead of {local_time}, this node's time ({limit})")
             });
         };
-        row.samples = retain_in_range(samples, &row.samples, |s| s.t, &times, &mut refuse);
-        row.histograms = retain_in_range(histograms, &row.histograms, |h| h.t, &times, &mut refuse);
+        row.samples = retain_in_range(samples, &row.samples, |s| s.t, &accepted_times, &mut reject);
+        row.histograms = retain_in_range(histograms, &row.histograms, |h| h.t, &accepted_times, &mut reject);
         let mut drop_exemplar = |t: i64| {
             let text = || format!("an exemplar of {} at {t} ms is too old or too far ahead", describe(canonical));
             rejected.add(Reason::ExemplarInvalid, 1, text);
         };
-        row.exemplars = retain_in_range(exemplars, &row.exemplars, |e| e.t, &times, &mut drop_exemplar);
+        row.exemplars = retain_in_range(exemplars, &row.exemplars, |e| e.t, &accepted_times, &mut drop_exemplar);
         has_data(row)
     });
     batch.times().fold(i64::MAX, i64::min)
@@ -82,7 +82,7 @@ fn retain_in_range<T>(
     range: &Range<u32>,
     time: impl Fn(&T) -> i64,
     times: &RangeInclusive<i64>,
-    refuse: &mut impl FnMut(i64),
+    reject: &mut impl FnMut(i64),
 ) -> Range<u32> {
     let rows = &mut rows[range.start as usize..range.end as usize];
     let Some(first) = rows.iter().position(|row| !times.contains(&time(row))) else { return range.clone() };
@@ -93,7 +93,7 @@ fn retain_in_range<T>(
             rows.swap(kept, at);
             kept += 1;
         } else {
-            refuse(t);
+            reject(t);
         }
     }
     range.start..range.start + kept as u32
@@ -211,9 +211,11 @@ mod tests {
 
     #[test]
     fn rejects_samples_beyond_the_grace_period_and_keeps_the_rest_in_order() {
-        let late = NOW + 600_001;
-        let mut b =
-            batch(&[(&[("__name__", "a")], &[1, late, 2, late + 5, NOW + 600_000]), (&[("__name__", "b")], &[late])]);
+        let too_new = NOW + 600_001;
+        let mut b = batch(&[
+            (&[("__name__", "a")], &[1, too_new, 2, too_new + 5, NOW + 600_000]),
+            (&[("__name__", "b")], &[too_new]),
+        ]);
         let rejected = run_admit(&mut b);
         assert_eq!(rejected.count(Reason::TooFarInFuture), 3);
         assert_eq!(b.series.len(), 1);
@@ -261,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_histograms_and_exemplars_of_the_future_too() {
+    fn rejects_histograms_and_exemplars_too_far_in_the_future() {
         let mut b = batch(&[(&[("__name__", "a")], &[1])]);
         b.histograms = [1, i64::MAX].map(|t| HistogramRow { t, h: Arc::new(Histogram::default()), start: 0 }).to_vec();
         b.exemplars = [i64::MAX, 1].map(|t| ExemplarRow { t, v: 0.0, labels: Labels::empty() }).to_vec();
@@ -273,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_label_sets_over_a_limit_by_name() {
+    fn rejects_label_sets_with_the_reason_of_the_violated_limit() {
         let four = [("__name__", "a"), ("b", "1"), ("c", "1"), ("d", "1")];
         let mut b = batch(&[
             (&four, &[1, 2]),

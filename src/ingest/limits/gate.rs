@@ -87,11 +87,12 @@ impl Gate {
         let (head, backlog) = (self.head.load(Ordering::Relaxed), self.backlog.load(Ordering::Relaxed));
         let limit = self.options.head_bytes;
         if head > limit.saturating_add(limit / 4) {
-            return self.refuse(format!("heads hold {head} bytes, head.max_memory_bytes is {limit}"));
+            return self.reject_overloaded(format!("heads hold {head} bytes, head.max_memory_bytes is {limit}"));
         }
         if backlog > self.options.backlog_bytes {
             let limit = self.options.backlog_bytes;
-            return self.refuse(format!("flush backlog is {backlog} bytes, flush.max_backlog_bytes is {limit}"));
+            return self
+                .reject_overloaded(format!("flush backlog is {backlog} bytes, flush.max_backlog_bytes is {limit}"));
         }
         let permit = WritePermit { gate: self, bytes: bytes as u64 };
         self.reserve(bytes as u64, bytes as u64)?;
@@ -101,18 +102,19 @@ impl Gate {
     /// Adds `bytes` to the in-flight count. The permit must already include them in its `total`, so that they are
     /// released even if this fails.
     fn reserve(&self, bytes: u64, total: u64) -> Result<(), IngestError> {
-        let held = self.inflight.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.metrics.inflight_bytes.set(held as i64);
+        let inflight_total = self.inflight.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        self.metrics.inflight_bytes.set(inflight_total as i64);
         let limit = self.options.inflight_bytes;
         // A request is always admitted if no other is in flight: its size was limited when it was read.
-        if held > limit && held > total {
-            return self
-                .refuse(format!("in-flight requests would hold {held} bytes, write.max_inflight_bytes is {limit}"));
+        if inflight_total > limit && inflight_total > total {
+            return self.reject_overloaded(format!(
+                "in-flight requests would hold {inflight_total} bytes, write.max_inflight_bytes is {limit}"
+            ));
         }
         Ok(())
     }
 
-    fn refuse<T>(&self, message: String) -> Result<T, IngestError> {
+    fn reject_overloaded<T>(&self, message: String) -> Result<T, IngestError> {
         self.metrics.overloaded.inc();
         Err(IngestError::Overloaded(message))
     }
@@ -121,9 +123,9 @@ impl Gate {
 /// Logs once when usage exceeds a limit, and again when it falls to seven eighths of it.
 fn log_limit_change(is_over: &AtomicBool, (held, limit): (u64, u64), setting: &str, effect: &str) {
     if held > limit && !is_over.swap(true, Ordering::Relaxed) {
-        tracing::warn!(held, most = limit, setting, effect, "the node is over a capacity limit");
+        tracing::warn!(held, limit, setting, effect, "the node is over a capacity limit");
     } else if held <= limit / 8 * 7 && is_over.swap(false, Ordering::Relaxed) {
-        tracing::info!(held, most = limit, setting, "the node is back under a capacity limit");
+        tracing::info!(held, limit, setting, "the node is back under a capacity limit");
     }
 }
 
@@ -154,13 +156,13 @@ mod tests {
         drop((first, second));
         assert_eq!(gate.inflight.load(Ordering::Relaxed), 0, "rejected requests release their bytes");
         assert!(gate.enter(10_000).is_ok(), "a single large request passes");
-        assert!(gate.enter(600).unwrap().grow(600).is_ok(), "also when it gets large later");
+        assert!(gate.enter(600).unwrap().grow(600).is_ok(), "a single request may also grow beyond the limit");
         gate.close();
         assert!(matches!(gate.enter(1), Err(IngestError::Stopping)));
     }
 
     #[test]
-    fn refuses_while_memory_or_backlog_is_over_its_bound() {
+    fn rejects_requests_while_memory_or_backlog_is_over_its_limit() {
         let gate = gate();
         gate.observe(126, 0);
         assert!(gate.enter(1).is_err());

@@ -139,14 +139,15 @@ mod tests {
     use crate::model::{Labels, SampleRow, SeriesRow};
 
     #[test]
-    fn series_of_the_elected_replica_stay_without_its_label() {
+    fn series_of_the_elected_replica_are_kept_without_the_replica_label() {
         let (tenant, limits, mut batch) = (TenantId::anonymous(), Limits::default(), Batch::default());
-        let named = |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().chain(&[("__name__", "up")]).copied());
+        let labels_with =
+            |pairs: &[(&str, &str)]| Labels::from_pairs(pairs.iter().chain(&[("__name__", "up")]).copied());
         let sent = [
-            named(&[("cluster", "c"), ("__replica__", "a")]),
-            named(&[("cluster", "c"), ("__replica__", "b")]),
-            named(&[("cluster", "d"), ("__replica__", "b"), ("zone", "z")]),
-            named(&[("__replica__", "b")]),
+            labels_with(&[("cluster", "c"), ("__replica__", "a")]),
+            labels_with(&[("cluster", "c"), ("__replica__", "b")]),
+            labels_with(&[("cluster", "d"), ("__replica__", "b"), ("zone", "z")]),
+            labels_with(&[("__replica__", "b")]),
         ];
         for (t, labels) in (0..).zip(&sent) {
             let from = batch.labels.len() as u32;
@@ -157,7 +158,7 @@ mod tests {
         }
         let dropped = keep_elected(&mut batch, &tenant, &limits, |cluster, name| (cluster, name) != ("c", "b"));
         assert_eq!(dropped, HaDropCounts { samples: 1, ..HaDropCounts::default() });
-        let want = [named(&[("cluster", "c")]), named(&[("cluster", "d"), ("zone", "z")]), sent[3].clone()];
+        let want = [labels_with(&[("cluster", "c")]), labels_with(&[("cluster", "d"), ("zone", "z")]), sent[3].clone()];
         let kept: Vec<_> = batch.series.iter().map(|row| (batch.labels_of(row), batch.samples_of(row)[0].t)).collect();
         assert_eq!(kept, [(want[0].canonical(), 0), (want[1].canonical(), 2), (want[2].canonical(), 3)]);
         assert_eq!(batch.series[0].hash, series_hash("anonymous", want[0].canonical()));

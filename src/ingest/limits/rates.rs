@@ -52,7 +52,7 @@ struct TokenBucket {
     /// When `tokens` and `demand` were last updated.
     updated_at: Duration,
     /// When tokens are available again.
-    free_at: Duration,
+    available_at: Duration,
     /// The demand on each of the other nodes, ascending.
     peer_demand: Vec<f64>,
 }
@@ -71,14 +71,14 @@ pub struct RateLimiter {
 
 /// This node's max-min fair share of `rate`, given the ascending demand on the other nodes.
 fn fair_share(rate: f64, peer_demand: &[f64]) -> f64 {
-    let (mut left, mut sharers) = (rate, peer_demand.len() as f64 + 1.0);
+    let (mut left, mut remaining_nodes) = (rate, peer_demand.len() as f64 + 1.0);
     for demand in peer_demand.iter().take_while(|demand| **demand < rate) {
-        if *demand >= left / sharers {
+        if *demand >= left / remaining_nodes {
             break;
         }
-        (left, sharers) = (left - demand, sharers - 1.0);
+        (left, remaining_nodes) = (left - demand, remaining_nodes - 1.0);
     }
-    left / sharers
+    left / remaining_nodes
 }
 
 impl TokenBucket {
@@ -98,12 +98,12 @@ impl TokenBucket {
         let is_admitted = tokens > 0.0;
         let tokens = if is_admitted { tokens - n } else { tokens };
         let wait = Duration::from_secs_f64((-tokens / local_rate).clamp(0.0, MAX_WAIT_S));
-        (self.tokens, self.free_at) = (Some(tokens), now + wait);
+        (self.tokens, self.available_at) = (Some(tokens), now + wait);
         if is_admitted { Ok(()) } else { Err(wait) }
     }
 
     fn is_idle(&self, now: Duration) -> bool {
-        now.saturating_sub(self.free_at) >= IDLE_TIMEOUT
+        now.saturating_sub(self.available_at) >= IDLE_TIMEOUT
     }
 }
 
@@ -225,15 +225,18 @@ mod tests {
         let rates = RateLimiter::new(clock.clone());
         let send = |samples| rates.admit_samples(&tenant, &limits(), samples);
         send(12_500).unwrap();
-        let refused = send(1).unwrap_err();
-        assert_eq!(refused.kind(), Kind::Unavailable);
-        assert!(refused.to_string().contains("limits.ingestion_rate (1000 per second): retry in 3 s"), "{refused}");
-        let mut taken = 12_500;
+        let error = send(1).unwrap_err();
+        assert_eq!(error.kind(), Kind::Unavailable);
+        assert!(error.to_string().contains("limits.ingestion_rate (1000 per second): retry in 3 s"), "{error}");
+        let mut admitted_samples = 12_500;
         for second in 1..=100 {
             clock.set(second * 1000);
-            taken += (0..5).filter(|_| send(500).is_ok()).count() * 500;
+            admitted_samples += (0..5).filter(|_| send(500).is_ok()).count() * 500;
         }
-        assert!((110_000..=110_500).contains(&taken), "a burst, and a thousand each second: {taken}");
+        assert!(
+            (110_000..=110_500).contains(&admitted_samples),
+            "a burst, and a thousand each second: {admitted_samples}"
+        );
         let with_429 = Limits { rate_limits_answer_429: true, ..limits() };
         assert_eq!(rates.admit_samples(&tenant, &with_429, 1).unwrap_err().kind(), Kind::Limited);
         assert!(rates.admit_samples(&tenant, &Limits::default(), usize::MAX).is_ok(), "no limit");
@@ -253,18 +256,18 @@ mod tests {
     fn nodes_share_a_rate_by_demand() {
         let (clock, tenant) = (Arc::new(ManualClock::at(0)), TenantId::anonymous());
         let nodes = [(); 2].map(|()| RateLimiter::new(clock.clone()));
-        let mut taken = [0, 0];
+        let mut admitted_samples = [0, 0];
         for tick in 0..600 {
             clock.set(tick * 500);
             // The second node receives 200 samples per second, the first more than the limit.
             for (node, n) in [(0, 1000), (1, 100)] {
-                taken[node] += if nodes[node].admit_samples(&tenant, &limits(), n).is_ok() { n } else { 0 };
+                admitted_samples[node] += if nodes[node].admit_samples(&tenant, &limits(), n).is_ok() { n } else { 0 };
             }
             nodes[0].update_peer_demand(&[nodes[1].demands()]);
             nodes[1].update_peer_demand(&[nodes[0].demands()]);
         }
-        assert_eq!(taken[1], 60_000, "the second node rejects nothing");
-        assert!((240_000..=262_000).contains(&taken[0]), "{taken:?}");
+        assert_eq!(admitted_samples[1], 60_000, "the second node rejects nothing");
+        assert!((240_000..=262_000).contains(&admitted_samples[0]), "{admitted_samples:?}");
         clock.set(1_000_000);
         nodes[0].update_peer_demand(&[]);
         assert!(nodes[0].demands().is_empty(), "idle tenants are dropped");

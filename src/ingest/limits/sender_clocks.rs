@@ -64,7 +64,7 @@ impl SenderClocks {
     }
 
     /// Logs a rate-limited warning that a sender's samples are too new. Either clock may be the wrong one.
-    pub fn report(&self, sender: IpAddr, ahead_ms: i64, now: Duration) {
+    pub fn warn_too_new(&self, sender: IpAddr, ahead_ms: i64, now: Duration) {
         let mut last = self.1.lock();
         if last.is_none_or(|last| now.saturating_sub(last) >= WARNING_INTERVAL) {
             *last = Some(now);
@@ -111,14 +111,14 @@ mod tests {
     }
 
     #[test]
-    fn two_senders_that_agree_are_believed() {
+    fn skew_is_detected_only_if_several_senders_agree() {
         assert_eq!(skew(&[8 * HOUR, 8 * HOUR - 10_000]), Some(8 * HOUR - 5_000));
         assert_eq!(skew(&[-8 * HOUR, -8 * HOUR]), Some(-8 * HOUR));
-        assert_eq!(skew(&[8 * HOUR]), None, "its own clock may be the wrong one");
+        assert_eq!(skew(&[8 * HOUR]), None, "a single sender's clock may be the wrong one");
         assert_eq!(skew(&[8 * HOUR, 0]), None);
         assert_eq!(skew(&[8 * HOUR, 8 * HOUR, 0]), None);
         assert_eq!(skew(&[8 * HOUR, 7 * HOUR]), None, "they do not agree");
-        assert_eq!(skew(&[-30_000, -35_000]), None, "samples take a while");
+        assert_eq!(skew(&[-30_000, -35_000]), None, "small delays are normal");
     }
 
     #[test]

@@ -33,7 +33,7 @@ struct BudgetCounts {
     /// which is rarer than a disk failure, two series count as one until they are applied.
     reserved: HashMap<u64, u32>,
     /// Sequence number of the last quota grant that these counts include.
-    accounted: u64,
+    last_grant_sequence: u64,
     /// Incremented whenever reserved series are applied.
     apply_count: u64,
 }
@@ -64,8 +64,8 @@ impl SeriesBudget {
         self.quota_lock.lock().await
     }
 
-    /// Joins other requests' reservations of `hashes`. These series need no further quota, whether the other
-    /// requests are applied or fail.
+    /// Shares the reservations that other requests hold for any of `hashes`. These series need no further quota,
+    /// whether the other requests are applied or fail.
     pub fn share_reserved(self: &Arc<Self>, hashes: impl Iterator<Item = u64>) -> SeriesReservation {
         let mut counts = self.counts.lock();
         let mut shared = Vec::new();
@@ -83,24 +83,24 @@ impl SeriesBudget {
     pub fn count(&self, in_heads: impl Fn() -> u64) -> (u64, u64) {
         let read_reserved = || {
             let counts = self.counts.lock();
-            (counts.apply_count, counts.reserved.len() as u64, counts.accounted)
+            (counts.apply_count, counts.reserved.len() as u64, counts.last_grant_sequence)
         };
-        let (mut apply_count, mut reserved, mut accounted) = read_reserved();
+        let (mut apply_count, mut reserved, mut last_grant_sequence) = read_reserved();
         for _ in 1..MAX_COUNT_ATTEMPTS {
             let held = in_heads();
-            let now = read_reserved();
-            if now.0 == apply_count {
-                return (reserved + held, accounted);
+            let latest = read_reserved();
+            if latest.0 == apply_count {
+                return (reserved + held, last_grant_sequence);
             }
-            (apply_count, reserved, accounted) = now;
+            (apply_count, reserved, last_grant_sequence) = latest;
         }
-        (reserved + in_heads(), accounted)
+        (reserved + in_heads(), last_grant_sequence)
     }
 
     /// Locks the budget to reserve the series that the quota coordinator granted.
     pub fn reserve_granted(self: &Arc<Self>, grant: QuotaGrant) -> ReserveGuard<'_> {
         let mut counts = self.counts.lock();
-        counts.accounted = counts.accounted.max(grant.number);
+        counts.last_grant_sequence = counts.last_grant_sequence.max(grant.sequence);
         let limit = (counts.held + counts.reserved.len() as u64).saturating_add(grant.series);
         ReserveGuard { budget: self, counts, limit, hashes: Vec::new() }
     }
@@ -145,14 +145,14 @@ pub struct ReserveGuard<'a> {
 
 impl ReserveGuard<'_> {
     /// Reserves the series with this hash. Returns `false` if that would exceed the limit.
-    pub fn take(&mut self, hash: u64) -> bool {
+    pub fn try_reserve(&mut self, hash: u64) -> bool {
         let BudgetCounts { held, reserved, .. } = &mut *self.counts;
         let active = *held + reserved.len() as u64;
         match reserved.entry(hash) {
             Entry::Occupied(mut requests) => *requests.get_mut() += 1,
             Entry::Vacant(_) if active >= self.limit => return false,
-            Entry::Vacant(free) => {
-                free.insert(1);
+            Entry::Vacant(entry) => {
+                entry.insert(1);
             }
         }
         self.hashes.push(hash);
@@ -244,17 +244,17 @@ mod tests {
         hashes: impl IntoIterator<Item = u64>,
         limit: u64,
     ) -> (SeriesReservation, usize) {
-        let mut reserving = budget.reserve(limit);
-        let granted = hashes.into_iter().filter(|hash| reserving.take(*hash)).count();
-        (reserving.finish(), granted)
+        let mut guard = budget.reserve(limit);
+        let granted = hashes.into_iter().filter(|hash| guard.try_reserve(*hash)).count();
+        (guard.finish(), granted)
     }
 
     #[test]
     fn grants_up_to_the_limit_and_releases_unused_reservations() {
         let budget = SeriesBudgets::default().of(&TenantId::anonymous());
         let (first, granted) = reserve(&budget, 0..7, 10);
-        let (second, left) = reserve(&budget, 10..17, 10);
-        assert_eq!((granted, left, reserve(&budget, [20], 10).1), (7, 3, 0));
+        let (second, granted_second) = reserve(&budget, 10..17, 10);
+        assert_eq!((granted, granted_second, reserve(&budget, [20], 10).1), (7, 3, 0));
         budget.record_applied(5, 0..7);
         first.record_applied();
         assert_eq!(budget.active(), 8, "two of the seven existed");
@@ -266,11 +266,11 @@ mod tests {
     }
 
     #[test]
-    fn a_series_is_counted_once_while_several_requests_bring_it() {
+    fn a_series_reserved_by_several_requests_counts_once() {
         let budget = Arc::new(SeriesBudget::default());
         let (first, _) = reserve(&budget, [1, 2], 2);
         let (second, granted) = reserve(&budget, [2, 3, 1], 2);
-        assert_eq!((granted, budget.active()), (2, 2), "the third would be one too many");
+        assert_eq!((granted, budget.active()), (2, 2), "a third series would exceed the limit");
         drop(first);
         assert_eq!(budget.active(), 2, "the second still reserves both");
         budget.record_applied(2, [2, 1].into_iter());
@@ -282,9 +282,9 @@ mod tests {
     #[test]
     fn a_series_that_is_applied_while_it_is_counted_counts_once() {
         let (budget, calls) = (Arc::new(SeriesBudget::default()), AtomicU64::new(0));
-        let mut reserving = budget.reserve_granted(QuotaGrant { series: 2, number: 7 });
-        assert!(reserving.take(1) && reserving.take(2));
-        let _reservation = reserving.finish();
+        let mut guard = budget.reserve_granted(QuotaGrant { series: 2, sequence: 7 });
+        assert!(guard.try_reserve(1) && guard.try_reserve(2));
+        let _reservation = guard.finish();
         let in_heads = || {
             if calls.fetch_add(1, Ordering::Relaxed) == 0 {
                 budget.record_applied(1, [1].into_iter());
@@ -298,15 +298,15 @@ mod tests {
     #[test]
     fn series_from_another_leader_count_and_clear_local_reservations() {
         let budget = Arc::new(SeriesBudget::default());
-        let (lost, _) = reserve(&budget, [1], 3);
+        let (stale_reservation, _) = reserve(&budget, [1], 3);
         budget.record_applied(2, [1, 2].into_iter());
         assert_eq!(budget.active(), 2);
-        drop(lost);
+        drop(stale_reservation);
         assert_eq!((budget.active(), reserve(&budget, [3, 4], 3).1), (2, 1));
     }
 
     #[test]
-    fn a_lowered_limit_grants_nothing_and_breaks_nothing() {
+    fn a_limit_below_the_held_count_grants_no_series() {
         let budget = Arc::new(SeriesBudget::default());
         budget.add(100);
         assert_eq!(reserve(&budget, [1], 10).1, 0);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn tenants_have_budgets_of_their_own() {
+    fn budgets_are_per_tenant() {
         let budgets = SeriesBudgets::default();
         let (a, b) = (TenantId::new("a").unwrap(), TenantId::new("b").unwrap());
         budgets.clone().of(&a).add(4);
@@ -343,17 +343,17 @@ mod tests {
     }
 
     #[test]
-    fn tenants_without_series_are_forgotten() {
+    fn unused_budgets_are_evicted() {
         let budgets = SeriesBudgets::default();
-        let of = |name: String| budgets.of(&TenantId::new(&name).unwrap());
-        of("stored".into()).add(3);
-        let used = of("in-use".into());
+        let budget_of = |name: String| budgets.of(&TenantId::new(&name).unwrap());
+        budget_of("stored".into()).add(3);
+        let used = budget_of("in-use".into());
         for n in 0..50 * EVICTION_THRESHOLD {
-            of(format!("made-up-{n}"));
+            budget_of(format!("made-up-{n}"));
         }
         assert!(budgets.tenants.read().len() < 4 * EVICTION_THRESHOLD, "{}", budgets.tenants.read().len());
-        assert_eq!(of("stored".into()).active(), 3);
-        assert!(Arc::ptr_eq(&used, &of("in-use".into())));
+        assert_eq!(budget_of("stored".into()).active(), 3);
+        assert!(Arc::ptr_eq(&used, &budget_of("in-use".into())));
     }
 
     #[test]

@@ -87,7 +87,7 @@ pub struct QuotaGrant {
 pub struct QuotaCoordinator {
     nodes: BTreeMap<NodeId, NodeSeriesCount>,
     /// When all nodes were last polled. Cleared when a shard's leader changes, because its series could count twice.
-    refreshed: Option<Duration>,
+    refreshed_at: Option<Duration>,
     /// When a shard's leader last changed. Rows in flight to the old leader request quota again.
     leader_changed_at: Option<Duration>,
 }
@@ -113,11 +113,11 @@ impl QuotaCoordinator {
         self.nodes.values().map(|count| count.active + granted(count)).sum()
     }
 
-    /// Records a node's series count, which includes its grants up to number `usage.accounted`.
+    /// Records a node's series count, which includes its grants up to sequence number `usage.accounted`.
     fn record(&mut self, node: NodeId, usage: QuotaReply, now: Duration) {
         let count = self.nodes.entry(node).or_default();
         if count.led_shards != usage.led_shards {
-            (self.refreshed, self.leader_changed_at) = (None, Some(now));
+            (self.refreshed_at, self.leader_changed_at) = (None, Some(now));
         }
         (count.active, count.led_shards, count.reported_at) = (usage.active, usage.led_shards, now);
         count.granted = count.granted.take().filter(|(grant, _)| grant.sequence > usage.accounted);
@@ -134,15 +134,16 @@ impl QuotaCoordinator {
                 self.record(*node, *reply, now);
             }
         }
-        self.refreshed = Some(now);
+        self.refreshed_at = Some(now);
     }
 
-    /// Grants the requested quota if it is available. Otherwise grants the remainder if `partial`, or returns `None`.
-    fn grant(&mut self, request: &QuotaRequest, now: Duration, partial: bool) -> Option<u64> {
+    /// Grants the requested quota if it is available. Otherwise grants the remainder if `allow_partial` is set, or
+    /// returns `None`.
+    fn grant(&mut self, request: &QuotaRequest, now: Duration, allow_partial: bool) -> Option<u64> {
         // A node sends a tenant's requests one at a time, so this one supersedes its previous grant.
         self.nodes.entry(NodeId(request.node)).or_default().granted = None;
         let left = request.limit.saturating_sub(self.total(now));
-        if left < request.wanted && !partial {
+        if left < request.wanted && !allow_partial {
             return None;
         }
         let grant = QuotaGrant { series: request.wanted.min(left), sequence: request.sequence };
@@ -178,7 +179,7 @@ impl SeriesQuotas {
         QuotaGrant { series: self.decide(tenant, &request).await, sequence }
     }
 
-    /// Handles another node's request for quota, or its poll of the local series count.
+    /// Handles another node's request for quota, or its poll of the local series count (`request.node` is 0).
     pub async fn handle(&self, request: QuotaRequest) -> QuotaReply {
         let Ok(tenant) = TenantId::new(&request.tenant) else { return QuotaReply::default() };
         if request.node != 0 {
@@ -214,7 +215,7 @@ impl SeriesQuotas {
     /// Decides without polling if possible: grants the full request, or the remainder if the counts are fresh.
     fn decide_from_cache(&self, tenant: &TenantId, request: &QuotaRequest) -> Option<u64> {
         let (now, mut coordinators) = (self.clock.monotonic(), self.coordinators.lock());
-        let age = |coordinator: &QuotaCoordinator| coordinator.refreshed.map(|at| now.saturating_sub(at));
+        let age = |coordinator: &QuotaCoordinator| coordinator.refreshed_at.map(|at| now.saturating_sub(at));
         if coordinators.len() >= EVICTION_THRESHOLD && coordinators.len() == coordinators.capacity() {
             coordinators.retain(|_, coordinator| age(coordinator).is_some_and(|age| age < TENANT_IDLE_TIMEOUT));
         }
@@ -250,10 +251,12 @@ impl SeriesQuotas {
 
     fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
         let (newest, all) = (self.views.current().shard_map.epoch, self.shards.all());
-        let led: Vec<_> = all.iter().filter(|shard| shard.epoch == newest && shard.group.is_leader()).collect();
-        let in_heads = || led.iter().map(|shard| shard.state.read().head.active_series(tenant)).sum();
+        let led_replicas: Vec<_> =
+            all.iter().filter(|shard| shard.epoch == newest && shard.group.is_leader()).collect();
+        let in_heads = || led_replicas.iter().map(|shard| shard.state.read().head.active_series(tenant)).sum();
         let (active, accounted) = self.budgets.of(tenant).count(in_heads);
-        let led_shards = led.iter().fold(0, |led_shards, shard| led_shards ^ xxh3_64(&shard.id.0.to_le_bytes()));
+        let led_shards =
+            led_replicas.iter().fold(0, |led_shards, shard| led_shards ^ xxh3_64(&shard.id.0.to_le_bytes()));
         QuotaReply { granted: 0, active, accounted, led_shards }
     }
 }
@@ -298,13 +301,14 @@ mod tests {
 
     #[tokio::test]
     async fn the_next_node_grants_quota_if_the_coordinator_is_unreachable() {
-        let (asked, responses) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(vec![Some(3), None])));
-        let seen = Arc::clone(&asked);
+        let (contacted_nodes, responses) =
+            (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(vec![Some(3), None])));
+        let recorded_nodes = Arc::clone(&contacted_nodes);
         let quotas = first_of_three_nodes(Arc::new(move |node, request| {
             // Node 0 marks a poll of the series count.
             let granted = if request.node == 0 { None } else { responses.lock().pop().flatten() };
             if request.node != 0 {
-                seen.lock().push(node);
+                recorded_nodes.lock().push(node);
             }
             Box::pin(async move { granted.map(|granted| QuotaReply { granted, ..QuotaReply::default() }) })
         }));
@@ -312,17 +316,17 @@ mod tests {
         let tenant = tenants.into_iter().find(|tenant| quotas.coordinators_of(tenant)[2] == quotas.me).unwrap();
         let coordinators = quotas.coordinators_of(&tenant);
         assert_eq!(quotas.grant(&tenant, 10, 20).await.series, 3);
-        assert_eq!(*asked.lock(), coordinators[..2]);
+        assert_eq!(*contacted_nodes.lock(), coordinators[..2]);
         assert_eq!(quotas.grant(&tenant, 10, 20).await.series, 10, "the limit holds without other nodes");
-        assert_eq!(*asked.lock(), [&coordinators[..2], &coordinators[..2]].concat());
+        assert_eq!(*contacted_nodes.lock(), [&coordinators[..2], &coordinators[..2]].concat());
     }
 
     #[tokio::test]
-    async fn all_nodes_are_asked_before_each_refusal_while_leaders_change() {
-        let asked = Arc::new(AtomicU64::default());
-        let counted = Arc::clone(&asked);
+    async fn all_nodes_are_polled_before_each_partial_grant_while_leaders_change() {
+        let poll_count = Arc::new(AtomicU64::default());
+        let counter = Arc::clone(&poll_count);
         let quotas = first_of_three_nodes(Arc::new(move |_, _| {
-            counted.fetch_add(1, Ordering::Relaxed);
+            counter.fetch_add(1, Ordering::Relaxed);
             Box::pin(async { Some(usage(6, 1)) })
         }));
         let clock = Arc::new(ManualClock::at(0));
@@ -332,7 +336,7 @@ mod tests {
             clock.set(now_ms);
             let request = QuotaRequest { wanted: 5, limit: 10, led_shards: 7, ..quota_request(2, sequence, 0) };
             assert_eq!(quotas.decide(&tenant, &request).await, 4);
-            polls.push(asked.load(Ordering::Relaxed));
+            polls.push(poll_count.load(Ordering::Relaxed));
         }
         assert_eq!(polls, [1, 2, 3, 3]);
     }
@@ -356,7 +360,7 @@ mod tests {
         coordinator.record(NodeId(1), usage(600, 1), now);
         assert_eq!(coordinator.total(now), 1000);
         coordinator.record(NodeId(2), usage(300, 1), now);
-        assert_eq!(coordinator.total(now), 900, "a hundred of its series were there already");
+        assert_eq!(coordinator.total(now), 900, "100 of the granted series already existed");
     }
 
     #[test]
@@ -365,15 +369,15 @@ mod tests {
         let at = Duration::from_millis;
         // A poll for node 1 starts at 10, and node 2 obtains quota before it completes.
         coordinator.record(NodeId(1), usage(0, 1), at(10));
-        let none = QuotaReply::default();
+        let empty_reply = QuotaReply::default();
         for (sequence, active) in [(1, 0), (2, 300)] {
             coordinator.record(NodeId(2), usage(active, sequence), at(11));
             assert_eq!(coordinator.grant(&quota_request(2, sequence, 300), at(11), true), Some(300));
         }
-        coordinator.refresh(&[(NodeId(2), none)], NodeId(1), at(10), at(12));
+        coordinator.refresh(&[(NodeId(2), empty_reply)], NodeId(1), at(10), at(12));
         assert_eq!(coordinator.grant(&quota_request(1, 1, 600), at(12), true), Some(400));
         // Later node 2 reports no series, and node 1 counts as empty because it does not respond.
-        coordinator.refresh(&[(NodeId(2), QuotaReply { accounted: 2, ..none })], NodeId(3), at(20), at(21));
+        coordinator.refresh(&[(NodeId(2), QuotaReply { accounted: 2, ..empty_reply })], NodeId(3), at(20), at(21));
         assert_eq!(coordinator.total(at(21)), 0);
     }
 
@@ -383,9 +387,9 @@ mod tests {
         let led_shards = |active, led_shards| QuotaReply { active, led_shards, ..QuotaReply::default() };
         coordinator.refresh(&[(NodeId(1), led_shards(30, 3)), (NodeId(2), led_shards(0, 4))], NodeId(3), now, now);
         coordinator.record(NodeId(2), led_shards(5, 4), now);
-        assert_eq!(coordinator.refreshed, Some(now));
+        assert_eq!(coordinator.refreshed_at, Some(now));
         coordinator.record(NodeId(2), led_shards(10, 5), now);
-        assert_eq!((coordinator.refreshed, coordinator.total(now)), (None, 40), "some series may count twice");
+        assert_eq!((coordinator.refreshed_at, coordinator.total(now)), (None, 40), "some series may count twice");
     }
 
     #[test]

@@ -90,7 +90,7 @@ impl Shard {
             }
             return Ok(outcome);
         }
-        let out_of_order_ms = self.lateness(request.tenant, request.out_of_order_ms);
+        let out_of_order_ms = self.adjusted_lateness(request.tenant, request.out_of_order_ms);
         let request = IngestRequest { out_of_order_ms, ..request };
         let mut outcome = WriteOutcome::default();
         let mut pending: Vec<u32> = rows.to_vec();
@@ -105,7 +105,7 @@ impl Shard {
         Err(IngestError::SeriesRetired { shard: self.id, series: pending.len() })
     }
 
-    /// Encodes the rows of series that exist in this replica as a log section, and returns the other rows beside it.
+    /// Encodes the rows of series that exist in this replica as a log section, and also returns the other rows.
     /// Returns `None` if the section would be empty.
     pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(KnownRows, Vec<u32>)> {
         let (resolved, unknown) = self.resolve(request, rows, false);
@@ -120,9 +120,9 @@ impl Shard {
 
     /// Appends a section that another node built with [`Shard::known_rows`].
     pub async fn append_section(&self, section: Vec<u8>) -> Result<SectionReply, IngestError> {
-        let lateness =
-            |tenant: &str, limit| TenantId::new(tenant).map_or(limit, |tenant| self.lateness(&tenant, limit));
-        let section = with_lateness(section, lateness).map_err(IngestError::Reply)?;
+        let adjusted_lateness =
+            |tenant: &str, limit| TenantId::new(tenant).map_or(limit, |tenant| self.adjusted_lateness(&tenant, limit));
+        let section = with_lateness(section, adjusted_lateness).map_err(IngestError::Reply)?;
         self.queue.append(section).await
     }
 
@@ -135,21 +135,23 @@ impl Shard {
         let newest = state.head.tenant_stats(request.tenant)?.newest_t.min(self.group.now_ms());
         let oldest = newest.saturating_sub(limit);
         let keys = rows.iter().map(|row| &batch.series[*row as usize]).map(|row| (row.hash, batch.labels_of(row)));
-        let mut refused: HashMap<u64, HashSet<i64>> = HashMap::new();
+        let mut rejected_times: HashMap<u64, HashSet<i64>> = HashMap::new();
         for (index, id) in rows.iter().zip(state.head.lookup_all(tenant, keys)) {
             let (row, Some(id)) = (&batch.series[*index as usize], id) else { continue };
             let floats = batch.samples_of(row).iter().map(|sample| sample.t);
             let times = floats.chain(batch.histograms_of(row).iter().map(|sample| sample.t));
-            let late = state.head.out_of_order(id, times.filter(|t| *t < oldest));
-            if !late.is_empty() {
-                refused.insert(row.hash, late);
+            let out_of_order_times = state.head.out_of_order(id, times.filter(|t| *t < oldest));
+            if !out_of_order_times.is_empty() {
+                rejected_times.insert(row.hash, out_of_order_times);
             }
         }
-        if refused.is_empty() {
+        if rejected_times.is_empty() {
             return None;
         }
         let shard_hashes: HashSet<u64> = rows.iter().map(|row| batch.series[*row as usize].hash).collect();
-        let is_kept = |hash: u64, t: i64| refused.get(&hash).is_none_or(|late| !late.contains(&t));
+        let is_kept = |hash: u64, t: i64| {
+            rejected_times.get(&hash).is_none_or(|out_of_order_times| !out_of_order_times.contains(&t))
+        };
         let mut outcome = WriteOutcome::default();
         let remaining = batch.part_of(
             |row, float| shard_hashes.contains(&row.hash) && is_kept(row.hash, float.t),
@@ -157,8 +159,8 @@ impl Shard {
             |row, _| shard_hashes.contains(&row.hash),
         );
         for row in rows.iter().map(|row| &batch.series[*row as usize]) {
-            let Some(late) = refused.get(&row.hash) else { continue };
-            outcome.rejected.add(Reason::SampleOutOfOrder, late.len() as u64, || {
+            let Some(out_of_order_times) = rejected_times.get(&row.hash) else { continue };
+            outcome.rejected.add(Reason::SampleOutOfOrder, out_of_order_times.len() as u64, || {
                 let window = format_duration_ms(limit);
                 let series = describe(batch.labels_of(row));
                 format!("{series} has newer samples, and limits.out_of_order_time_window is {window}")
@@ -169,7 +171,7 @@ impl Shard {
 
     /// The lateness limit to put in the entry, milliseconds. Lateness is measured from the tenant's newest sample. If
     /// that is in the future, the limit is extended so that it does not make other samples late.
-    fn lateness(&self, tenant: &TenantId, limit_ms: i64) -> i64 {
+    fn adjusted_lateness(&self, tenant: &TenantId, limit_ms: i64) -> i64 {
         let newest = self.state.read().head.tenant_stats(tenant).map_or(i64::MIN, |stats| stats.newest_t);
         let ahead = newest.saturating_sub(self.group.now_ms());
         limit_ms.saturating_add(ahead.max(0))
@@ -300,12 +302,12 @@ async fn reserve_new_series(
     resolved: &mut Vec<(u32, SeriesRef)>,
     outcome: &mut WriteOutcome,
 ) -> SeriesReservation {
-    let known = &mut shard.recently_retired(request, unknown);
+    let already_counted = &mut shard.recently_retired(request, unknown);
     if !request.accepts_new_series {
         // Series that a flush just retired do not count as new.
-        let is_known = |index: &u32| known.contains(&request.batch.series[*index as usize].hash);
-        let (retired_rows, new): (Vec<u32>, Vec<u32>) = unknown.iter().copied().partition(is_known);
-        for index in new {
+        let is_counted = |index: &u32| already_counted.contains(&request.batch.series[*index as usize].hash);
+        let (retired_rows, new_rows): (Vec<u32>, Vec<u32>) = unknown.iter().copied().partition(is_counted);
+        for index in new_rows {
             let row = &request.batch.series[index as usize];
             let samples = (row.samples.len() + row.histograms.len()) as u64;
             outcome.rejected.add(Reason::HeadFull, samples, || {
@@ -316,7 +318,7 @@ async fn reserve_new_series(
         return declare_new_series(
             request,
             request.budget.reserve(0),
-            (&retired_rows, known),
+            (&retired_rows, already_counted),
             section,
             resolved,
             outcome,
@@ -324,26 +326,28 @@ async fn reserve_new_series(
     }
     let Some(quotas) = request.quotas else {
         let guard = request.budget.reserve(request.series_limit);
-        return declare_new_series(request, guard, (unknown, known), section, resolved, outcome);
+        return declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome);
     };
     let _quota_lock = request.budget.quota_lock().await;
-    // Concurrent requests may bring the same series. Reservations are checked before the head, so a series that is
+    // Concurrent requests may name the same series. Reservations are checked before the head, so a series that is
     // applied meanwhile is found in one of them.
     let hash = |index: &u32| request.batch.series[*index as usize].hash;
     let shared = request.budget.share_reserved(unknown.iter().map(hash));
-    known.extend(shared.hashes());
-    known.extend(shard.resolve(request, unknown, false).0.iter().map(|(index, _)| hash(index)));
-    let wanted = unknown.iter().map(hash).filter(|hash| !known.contains(hash)).collect::<HashSet<u64>>().len();
+    already_counted.extend(shared.hashes());
+    already_counted.extend(shard.resolve(request, unknown, false).0.iter().map(|(index, _)| hash(index)));
+    let wanted =
+        unknown.iter().map(hash).filter(|hash| !already_counted.contains(hash)).collect::<HashSet<u64>>().len();
     let grant = quotas.grant(request.tenant, request.series_limit, wanted as u64).await;
     let guard = request.budget.reserve_granted(grant);
-    declare_new_series(request, guard, (unknown, known), section, resolved, outcome).merge(shared)
+    declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome).merge(shared)
 }
 
-/// Reserves each new series and declares it in the section. Series over the limit are rejected.
+/// Reserves each new series and declares it in the section. Series over the limit are rejected. Series whose hash is
+/// in `already_counted` already count towards the limit, so they need no reservation.
 fn declare_new_series(
     request: IngestRequest<'_>,
     mut guard: ReserveGuard<'_>,
-    (unknown, known): (&[u32], &HashSet<u64>),
+    (unknown, already_counted): (&[u32], &HashSet<u64>),
     section: &mut SectionBuilder,
     resolved: &mut Vec<(u32, SeriesRef)>,
     outcome: &mut WriteOutcome,
@@ -353,7 +357,7 @@ fn declare_new_series(
     for index in unknown {
         let row = &request.batch.series[*index as usize];
         let series_ref = declared.entry(labels(*index)).or_insert_with(|| {
-            let is_granted = known.contains(&row.hash) || guard.take(row.hash);
+            let is_granted = already_counted.contains(&row.hash) || guard.try_reserve(row.hash);
             is_granted.then(|| section.new_series(row.hash, labels(*index)))
         });
         match series_ref {

@@ -90,7 +90,8 @@ impl Drop for ShardMachine {
 
 impl StateMachine for ShardMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
-        let result = Command::decode(entry).and_then(|command| self.state.write().run(&command, &self.budgets));
+        let result =
+            Command::decode(entry).and_then(|command| self.state.write().apply_command(&command, &self.budgets));
         // The entry passed its CRC, so a malformed one means that an incompatible program wrote the log.
         // Continuing would let replicas diverge silently.
         result.unwrap_or_else(|e| panic!("BUG: entry {index} of a shard cannot be read: {e}"))
@@ -131,7 +132,7 @@ impl ShardState {
         Self { head, ledger: Ledger::default() }
     }
 
-    fn run(&mut self, command: &Command<'_>, budgets: &SeriesBudgets) -> Result<Bytes, Malformed> {
+    fn apply_command(&mut self, command: &Command<'_>, budgets: &SeriesBudgets) -> Result<Bytes, Malformed> {
         match command {
             // An empty reply signals a sealed shard: see `reply`.
             Command::Append(_) if self.ledger.sealed => Ok(Bytes::new()),
@@ -284,6 +285,7 @@ impl ShardState {
 
 impl Ledger {
     fn encode(&self) -> Vec<u8> {
+        // The first byte is the format version.
         let mut out = vec![2];
         put_varint(&mut out, self.last_sequence);
         put_varint(&mut out, self.flushed);

@@ -113,8 +113,8 @@ fn batch_interval(latency: Duration) -> Duration {
 async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
     let mut in_flight = FuturesUnordered::new();
     let mut batch = SectionBatch::default();
-    let pause = tokio::time::sleep(Duration::ZERO);
-    tokio::pin!(pause);
+    let interval_timer = tokio::time::sleep(Duration::ZERO);
+    tokio::pin!(interval_timer);
     let (mut started_at, mut within_interval, mut is_open) = (Instant::now(), false, true);
     loop {
         let is_replicated = group.is_replicated();
@@ -130,7 +130,7 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
         if batch.is_ready(in_flight.len(), is_replicated, within_interval && is_open) {
             in_flight.push(propose(&group, batch.take()));
             (started_at, within_interval) = (Instant::now(), is_replicated);
-            pause.as_mut().reset(started_at + BATCH_INTERVAL[0]);
+            interval_timer.as_mut().reset(started_at + BATCH_INTERVAL[0]);
             continue;
         }
         if !is_open && batch.sections.is_empty() && in_flight.is_empty() {
@@ -138,10 +138,10 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
         }
         tokio::select! {
             Some(()) = in_flight.next() => {
-                pause.as_mut().reset(started_at + batch_interval(started_at.elapsed()));
+                interval_timer.as_mut().reset(started_at + batch_interval(started_at.elapsed()));
                 within_interval = is_replicated;
             }
-            () = &mut pause, if within_interval => within_interval = false,
+            () = &mut interval_timer, if within_interval => within_interval = false,
             received = receiver.recv(), if is_open && !batch.is_full() => match received {
                 Some(pending) => batch.push(pending),
                 None => is_open = false,
@@ -151,7 +151,7 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
 }
 
 async fn propose(group: &Group, batch: Vec<PendingSection>) {
-    let entry = append_entry(batch.iter().map(|w| w.section.as_slice()));
+    let entry = append_entry(batch.iter().map(|queued| queued.section.as_slice()));
     let outcome = match group.propose(entry).await {
         Ok(applied) if applied.reply.is_empty() => Err(IngestError::Sealed),
         Ok(applied) => read_append_reply(&applied.reply, batch.len()).map_err(IngestError::Reply),

@@ -94,7 +94,7 @@ mod tests {
     use crate::testkit::golden::golden;
 
     #[test]
-    fn replies_round_trip_and_full_success_is_two_bytes_a_section() {
+    fn replies_round_trip_and_a_reply_without_rejections_takes_two_bytes() {
         let replies = [
             SectionReply::default(),
             SectionReply {

@@ -112,7 +112,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_survived(bytes in vec(any::<u8>(), 0..200)) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         let _ = Command::decode(&bytes);
         let _ = MetaReply::decode(&bytes);
@@ -134,22 +134,22 @@ fn replies_round_trip() {
         Refusal::UnknownNode(NodeId(300)),
         Refusal::LeaseHeld(NodeId(2)),
     ];
-    let mut answers: Vec<MetaReply> = refusals.into_iter().map(MetaReply::Refused).collect();
-    answers.push(MetaReply::Done);
-    answers.push(MetaReply::Leased(u64::MAX));
-    answers.push(MetaReply::Joined { node: NodeId(9), meta_replica: ReplicaId(u64::MAX) });
-    answers.push(MetaReply::Committed(Committed { versions: vec![(tenant, 300)], repeat: true }));
+    let mut replies: Vec<MetaReply> = refusals.into_iter().map(MetaReply::Refused).collect();
+    replies.push(MetaReply::Done);
+    replies.push(MetaReply::Leased(u64::MAX));
+    replies.push(MetaReply::Joined { node: NodeId(9), meta_replica: ReplicaId(u64::MAX) });
+    replies.push(MetaReply::Committed(Committed { versions: vec![(tenant, 300)], repeat: true }));
     // The golden file holds the replies as the previous release encoded them.
-    let kept = golden_list("meta_answers_1.bin", &answers.iter().map(MetaReply::encode).collect::<Vec<_>>());
-    assert_eq!(kept.iter().map(MetaReply::decode).collect::<Result<Vec<_>, _>>(), Ok(answers));
+    let golden_replies = golden_list("meta_answers_1.bin", &replies.iter().map(MetaReply::encode).collect::<Vec<_>>());
+    assert_eq!(golden_replies.iter().map(MetaReply::decode).collect::<Result<Vec<_>, _>>(), Ok(replies));
 }
 
 #[test]
 fn newer_replies_round_trip() {
     let refusal = Refusal::TableBacklog { tenant: "a".into(), bytes: 300 };
-    let answer = MetaReply::Refused(refusal);
-    assert_eq!(hex(&answer.encode()), "01030b0161ac02");
-    assert_eq!(MetaReply::decode(&answer.encode()), Ok(answer));
+    let reply = MetaReply::Refused(refusal);
+    assert_eq!(hex(&reply.encode()), "01030b0161ac02");
+    assert_eq!(MetaReply::decode(&reply.encode()), Ok(reply));
 }
 
 fn hex(bytes: &Bytes) -> String {

@@ -1,4 +1,4 @@
-//! Publishing, snapshots, damaged snapshots.
+//! Tests of the state machine: published views, snapshots, and compatibility with other releases.
 
 use proptest::prelude::*;
 
@@ -88,7 +88,7 @@ fn restored_machine_has_the_same_state_and_behaviour() {
 }
 
 #[test]
-fn a_snapshot_holds_the_moment_it_was_taken() {
+fn snapshot_excludes_later_entries() {
     let (mut machine, _views) = applied();
     let expected = snapshot(&mut machine);
     let writer = machine.snapshot().unwrap();
@@ -99,7 +99,7 @@ fn a_snapshot_holds_the_moment_it_was_taken() {
 }
 
 #[tokio::test]
-async fn views_see_every_apply_and_old_views_stay_as_they_were() {
+async fn every_apply_is_published_and_old_views_are_unchanged() {
     let (mut machine, mut views) = applied();
     let old = views.current();
     assert_eq!(old.applied, 8);
@@ -114,8 +114,8 @@ async fn views_see_every_apply_and_old_views_stay_as_they_were() {
 #[test]
 fn an_unreadable_entry_is_refused_and_counted_as_applied() {
     let (mut machine, views) = applied();
-    let answer = MetaReply::decode(&machine.apply(9, &Bytes::from_static(b"\x01\x02"))).unwrap();
-    assert!(matches!(answer, MetaReply::Refused(Refusal::Invalid(_))));
+    let reply = MetaReply::decode(&machine.apply(9, &Bytes::from_static(b"\x01\x02"))).unwrap();
+    assert!(matches!(reply, MetaReply::Refused(Refusal::Invalid(_))));
     assert_eq!(views.current().applied, 9);
 }
 
@@ -138,25 +138,25 @@ fn reads_entries_and_snapshots_of_the_previous_release() {
         machine.apply(index, &entry);
     }
     assert_eq!(*views.current(), *applied().1.current());
-    let kept = golden("meta_snapshot_3.bin", &snapshot(&mut machine));
+    let golden_snapshot = golden("meta_snapshot_3.bin", &snapshot(&mut machine));
     let (mut other, restored) = MetaMachine::new();
-    other.restore(&mut &kept[..]).unwrap();
+    other.restore(&mut &golden_snapshot[..]).unwrap();
     assert_eq!(*restored.current(), *views.current());
 }
 
 #[test]
-fn the_noted_time_is_kept_and_older_nodes_read_snapshots_without_one() {
+fn recorded_time_survives_a_snapshot() {
     let (mut machine, views) = applied();
-    let notes =
-        [Command::RecordTime(1_700_000_000_000), Command::RecordTime(1_800_000_000_000)].map(|note| note.encode());
-    for (index, entry) in (9..).zip(golden_list("meta_noted_times_1.bin", &notes)) {
+    let time_entries = [Command::RecordTime(1_700_000_000_000), Command::RecordTime(1_800_000_000_000)]
+        .map(|command| command.encode());
+    for (index, entry) in (9..).zip(golden_list("meta_noted_times_1.bin", &time_entries)) {
         machine.apply(index, &entry);
     }
-    let noted = RecordedTime { last_ms: 1_800_000_000_000, jumped_ms: Some(1_800_000_000_000) };
-    assert_eq!(views.current().time, Some(noted));
-    let kept = golden("meta_snapshot_4.bin", &snapshot(&mut machine));
+    let expected = RecordedTime { last_ms: 1_800_000_000_000, jumped_ms: Some(1_800_000_000_000) };
+    assert_eq!(views.current().time, Some(expected));
+    let golden_snapshot = golden("meta_snapshot_4.bin", &snapshot(&mut machine));
     let (mut other, restored) = MetaMachine::new();
-    other.restore(&mut &kept[..]).unwrap();
+    other.restore(&mut &golden_snapshot[..]).unwrap();
     assert_eq!(*restored.current(), *views.current());
 }
 
@@ -164,7 +164,10 @@ fn the_noted_time_is_kept_and_older_nodes_read_snapshots_without_one() {
 #[test]
 fn reads_snapshots_of_the_first_release() {
     let (mut machine, views) = MetaMachine::new();
-    let bytes: Vec<u8> = (0..V1.len()).step_by(2).map(|at| u8::from_str_radix(&V1[at..at + 2], 16).unwrap()).collect();
+    let bytes: Vec<u8> = (0..SNAPSHOT_V1_HEX.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&SNAPSHOT_V1_HEX[at..at + 2], 16).unwrap())
+        .collect();
     machine.restore(&mut &bytes[..]).unwrap();
     let map = ShardMap { epoch: Epoch(2), shards: 12 };
     let node = Node { id: NodeId(1), name: "one".into(), zone: "z".into(), ..Node::default() };
@@ -194,9 +197,12 @@ fn reads_snapshots_of_the_first_release() {
 
 /// A cluster of the first release becomes a normal cluster once its node has registered its replicas.
 #[test]
-fn a_cluster_of_the_first_release_is_taken_over() {
+fn cluster_of_the_first_release_is_upgraded() {
     let (mut machine, views) = MetaMachine::new();
-    let bytes: Vec<u8> = (0..V1.len()).step_by(2).map(|at| u8::from_str_radix(&V1[at..at + 2], 16).unwrap()).collect();
+    let bytes: Vec<u8> = (0..SNAPSHOT_V1_HEX.len())
+        .step_by(2)
+        .map(|at| u8::from_str_radix(&SNAPSHOT_V1_HEX[at..at + 2], 16).unwrap())
+        .collect();
     machine.restore(&mut &bytes[..]).unwrap();
     let mut apply = |command: Command| {
         let index = views.current().applied + 1;
@@ -221,12 +227,12 @@ fn a_cluster_of_the_first_release_is_taken_over() {
     state.check_invariants();
 }
 
-const V1: &str = "4d544c4d01ac0210000000000000000000000000000000070101036f6e65017a020c010973686172642d312d300401036f6c6402696404\
+const SNAPSHOT_V1_HEX: &str = "4d544c4d01ac0210000000000000000000000000000000070101036f6e65017a020c010973686172642d312d300401036f6c6402696404\
     0301010973686172642d312d30040301037b7d0acf9283a4";
 
 proptest! {
     #[test]
-    fn snapshots_survive_any_bytes(version in 1u8..5, mut body in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn restoring_arbitrary_bytes_never_panics(version in 1u8..5, mut body in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut bytes = b"MTLM".to_vec();
         bytes.push(version);
         bytes.append(&mut body);

@@ -24,18 +24,22 @@ pub(crate) fn desired(replication: u32) -> usize {
 pub(crate) struct Shortage {
     pub shards: BTreeSet<(Epoch, ShardId)>,
     /// The highest copy count among these shards before the change.
-    pub now: usize,
+    pub count_before: usize,
     /// The lowest copy count among these shards after the change.
-    pub left: usize,
+    pub count_after: usize,
     /// Additional nodes needed for full replication.
     pub missing_nodes: usize,
 }
 
 impl fmt::Display for Shortage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { shards, now, left, missing_nodes } = self;
-        let copies = if *left == 1 { "copy" } else { "copies" };
-        write!(f, "{} would be left with {left} {copies} instead of {now}, because ", ShardRanges(shards))?;
+        let Self { shards, count_before, count_after, missing_nodes } = self;
+        let copies = if *count_after == 1 { "copy" } else { "copies" };
+        write!(
+            f,
+            "{} would be left with {count_after} {copies} instead of {count_before}, because ",
+            ShardRanges(shards)
+        )?;
         match missing_nodes {
             1 => f.write_str("1 node is missing"),
             n => write!(f, "{n} nodes are missing"),
@@ -79,15 +83,16 @@ pub(crate) fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId)
     }
     let (before, counts_after) = (copies(state, live), copies(&after, live));
     let desired = desired(state.replication);
-    let mut found = Shortage { shards: BTreeSet::new(), now: 0, left: desired, missing_nodes: 0 };
-    for (group, left) in counts_after {
-        let now = state.groups.get(&group).map_or(0, |placement| placement.replicas.len());
+    let mut found = Shortage { shards: BTreeSet::new(), count_before: 0, count_after: desired, missing_nodes: 0 };
+    for (group, count_after) in counts_after {
+        let count_before = state.groups.get(&group).map_or(0, |placement| placement.replicas.len());
         let baseline = before.get(&group).copied().unwrap_or_default();
-        if left < now.min(baseline).min(desired)
+        if count_after < count_before.min(baseline).min(desired)
             && let Some(shard) = shard_of_group(group)
         {
             found.shards.insert(shard);
-            (found.now, found.left) = (found.now.max(now), found.left.min(left));
+            (found.count_before, found.count_after) =
+                (found.count_before.max(count_before), found.count_after.min(count_after));
         }
     }
     let is_usable = |node: &&Node| node.status == NodeStatus::Active && !node.is_lost() && live(node.id);
@@ -126,7 +131,7 @@ mod tests {
 
     #[test]
     fn removing_one_of_three_nodes_leaves_one_copy() {
-        let mut world = World::of(3, 1);
+        let mut world = World::with_nodes(3, 1);
         let expected = "shards 0-11 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing";
         assert_eq!(shortage_of(&world, &[drain(3)]).as_deref(), Some(expected));
         assert_eq!(shortage_of(&world, &[remove(2)]).as_deref(), Some(expected));
@@ -142,16 +147,24 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_others_replace_can_go() {
-        let mut world = World::of(4, 1);
+    fn no_shortage_if_other_nodes_can_take_the_replicas() {
+        let mut world = World::with_nodes(4, 1);
         assert_eq!(shortage_of(&world, &[drain(4)]), None);
         assert_eq!(shortage_of(&world, &[remove(1)]), None);
         let both = shortage_of(&world, &[drain(4), drain(3)]).unwrap();
         assert!(both.ends_with("would be left with 1 copy instead of 3, because 1 node is missing"), "{both}");
         world.dead.insert(NodeId(4));
         assert!(shortage_of(&world, &[drain(3)]).is_some(), "no node can take over its replicas");
-        assert_eq!(shortage_of(&World::of(2, 1), &[drain(2)]), None, "two nodes have one copy of each shard anyway");
-        assert_eq!(shortage_of(&World::of(1, 1), &[drain(1)]), None, "its copies stay until another node takes them");
+        assert_eq!(
+            shortage_of(&World::with_nodes(2, 1), &[drain(2)]),
+            None,
+            "two nodes have one copy of each shard anyway"
+        );
+        assert_eq!(
+            shortage_of(&World::with_nodes(1, 1), &[drain(1)]),
+            None,
+            "its copies stay until another node takes them"
+        );
     }
 
     #[test]

@@ -29,18 +29,18 @@ impl World {
         };
         let mut world = Self { state: State::default(), dead: BTreeSet::new(), replicas: 1000 };
         assert_eq!(world.apply(Command::Init(init)), MetaReply::Done);
-        world.begin();
+        world.finish_bootstrap();
         world
     }
 
     /// Marks all groups as bootstrapped.
-    fn begin(&mut self) {
+    fn finish_bootstrap(&mut self) {
         let groups = self.state.groups.keys().copied().collect();
         assert_eq!(self.apply(Command::Bootstrapped(groups)), MetaReply::Done);
     }
 
     /// Builds a converged cluster of `nodes` nodes, assigned to `zones` zones round-robin.
-    pub(super) fn of(nodes: usize, zones: usize) -> Self {
+    pub(super) fn with_nodes(nodes: usize, zones: usize) -> Self {
         let mut world = Self::new(3);
         // The first node has the zone "".
         for n in 1..nodes {
@@ -52,9 +52,9 @@ impl World {
 
     pub(super) fn apply(&mut self, command: Command) -> MetaReply {
         self.state.applied += 1;
-        let answer = self.state.apply(command);
+        let reply = self.state.apply(command);
         self.state.check_invariants();
-        answer
+        reply
     }
 
     fn join(&mut self, zone: usize) {
@@ -90,7 +90,7 @@ impl World {
 
     /// Applies one plan; returns the numbers of changed groups and created replicas.
     fn step(&mut self) -> (usize, usize) {
-        let (changes, mut made) = (self.plan(), 0);
+        let (changes, mut created) = (self.plan(), 0);
         assert!(changes.len() <= MAX_MOVES);
         for (group, after) in &changes {
             let before = &self.state.groups[group];
@@ -99,7 +99,7 @@ impl World {
             assert_eq!(after.replicas.len() % 2, 1, "an even number of voters");
             for node in after.voting_nodes().difference(&before.voting_nodes()) {
                 assert!(self.usable().contains(node), "a new replica on an unusable node");
-                made += 1;
+                created += 1;
             }
             let kept = before.replicas.iter().filter(|(_, node)| after.voting_nodes().contains(node));
             assert!(
@@ -109,16 +109,16 @@ impl World {
         }
         let (changed, based_on) = (changes.len(), self.state.applied);
         assert_eq!(self.apply(Command::Place { changes, based_on }), MetaReply::Done);
-        (changed, made)
+        (changed, created)
     }
 
     /// Plans until nothing changes; returns the number of created replicas.
     pub(super) fn converge(&mut self) -> usize {
-        let mut made = 0;
+        let mut created = 0;
         for _ in 0..100 {
             match self.step() {
-                (0, _) => return made,
-                (_, more) => made += more,
+                (0, _) => return created,
+                (_, count) => created += count,
             }
         }
         panic!("does not converge: {:?}", self.plan());
@@ -129,9 +129,10 @@ impl World {
         shards.filter(|(_, placement)| placement.voting_nodes().contains(&node)).count()
     }
 
-    fn leads(&self, node: NodeId) -> usize {
-        let led = self.state.groups.values().filter_map(|placement| placement.replicas.get(&placement.preferred?));
-        led.filter(|on| **on == node).count()
+    fn leader_count(&self, node: NodeId) -> usize {
+        let leader_nodes =
+            self.state.groups.values().filter_map(|placement| placement.replicas.get(&placement.preferred?));
+        leader_nodes.filter(|leader_node| **leader_node == node).count()
     }
 
     fn zone(&self, node: NodeId) -> &str {
@@ -145,7 +146,7 @@ impl World {
             zones.entry(self.zone(node)).or_default().1 += 1;
         }
         for _ in 0..n {
-            let Some(zone) = zones.values_mut().filter(|(used, of)| used < of).min() else { break };
+            let Some(zone) = zones.values_mut().filter(|(used, available)| used < available).min() else { break };
             zone.0 += 1;
         }
         let mut spread: Vec<usize> = zones.into_values().map(|(used, _)| used).filter(|n| *n > 0).collect();
@@ -179,7 +180,10 @@ impl World {
                 );
                 assert_eq!(self.spread(placement), self.best_spread(nodes.len()), "spread of group {group}: {nodes:?}");
             } else {
-                assert!(usable.is_subset(&nodes), "group {group} could do without {nodes:?}");
+                assert!(
+                    usable.is_subset(&nodes),
+                    "group {group} keeps an unusable node although another is free: {nodes:?}"
+                );
             }
             assert!(nodes.len() <= max_voters);
             let leader = placement.preferred.map(|replica| placement.replicas[&replica]);
@@ -193,24 +197,24 @@ impl World {
 }
 
 #[test]
-fn two_nodes_have_one_replica_each_and_three_have_three() {
-    let mut world = World::of(2, 1);
+fn groups_have_one_voter_on_two_nodes_and_three_on_three() {
+    let mut world = World::with_nodes(2, 1);
     assert!(world.state.groups.values().all(|placement| placement.replicas.len() == 1));
     assert!(world.load(NodeId(1)).abs_diff(world.load(NodeId(2))) <= 2);
     world.join(0);
     world.converge();
     assert!(world.state.groups.values().all(|placement| placement.replicas.len() == 3));
-    let leads: Vec<usize> = (1..=3).map(|node| world.leads(NodeId(node))).collect();
-    assert!(leads.iter().max().unwrap() - leads.iter().min().unwrap() <= 1, "{leads:?}");
+    let leader_counts: Vec<usize> = (1..=3).map(|node| world.leader_count(NodeId(node))).collect();
+    assert!(leader_counts.iter().max().unwrap() - leader_counts.iter().min().unwrap() <= 1, "{leader_counts:?}");
 }
 
 #[test]
-fn a_node_that_is_not_there_keeps_its_replicas_until_another_can_take_them() {
-    let mut world = World::of(3, 1);
+fn dead_node_keeps_its_replicas_until_another_can_take_them() {
+    let mut world = World::with_nodes(3, 1);
     world.dead.insert(NodeId(3));
     world.converge();
     assert_eq!(world.load(NodeId(3)), 12);
-    assert_eq!(world.leads(NodeId(3)), 0);
+    assert_eq!(world.leader_count(NodeId(3)), 0);
     world.join(0);
     world.converge();
     assert_eq!((world.load(NodeId(3)), world.load(NodeId(4))), (0, 12));
@@ -218,13 +222,13 @@ fn a_node_that_is_not_there_keeps_its_replicas_until_another_can_take_them() {
 
 #[test]
 fn lost_node_is_not_kept_to_make_the_voter_count_odd() {
-    let mut world = World::of(4, 1);
+    let mut world = World::with_nodes(4, 1);
     let lost = world.state.groups[&META].voting_nodes().into_iter().max().unwrap();
     let name = world.state.nodes[&lost].name.clone();
-    let anew =
+    let replacement =
         JoinDetails { grpc: name.clone(), name, meta_replica: Some(ReplicaId(1 << 40)), ..JoinDetails::default() };
     assert_eq!(
-        world.apply(Command::Join(anew)),
+        world.apply(Command::Join(replacement)),
         MetaReply::Joined { node: NodeId(5), meta_replica: ReplicaId(1 << 40) }
     );
     world.dead.insert(lost);
@@ -234,11 +238,11 @@ fn lost_node_is_not_kept_to_make_the_voter_count_odd() {
 
 #[test]
 fn healthy_replicas_stay_while_a_lost_one_cannot_be_replaced() {
-    let mut world = World::of(3, 1);
+    let mut world = World::with_nodes(3, 1);
     let name = world.state.nodes[&NodeId(3)].name.clone();
-    let anew =
+    let replacement =
         JoinDetails { grpc: name.clone(), name, meta_replica: Some(ReplicaId(1 << 40)), ..JoinDetails::default() };
-    assert!(matches!(world.apply(Command::Join(anew)), MetaReply::Joined { .. }));
+    assert!(matches!(world.apply(Command::Join(replacement)), MetaReply::Joined { .. }));
     world.dead.extend([NodeId(3), NodeId(4)]);
     world.converge();
     let healthy = BTreeSet::from([NodeId(1), NodeId(2)]);
@@ -247,7 +251,7 @@ fn healthy_replicas_stay_while_a_lost_one_cannot_be_replaced() {
 
 #[test]
 fn a_group_without_a_majority_is_left_alone() {
-    let mut world = World::of(3, 1);
+    let mut world = World::with_nodes(3, 1);
     world.dead.extend([NodeId(2), NodeId(3)]);
     world.join(0);
     let before: Vec<_> = world.state.groups.iter().map(|(g, p)| (*g, p.replicas.clone())).collect();
@@ -257,13 +261,13 @@ fn a_group_without_a_majority_is_left_alone() {
 
 #[test]
 fn draining_empties_a_node_a_few_groups_at_a_time() {
-    let mut world = World::of(4, 1);
-    let held = world.load(NodeId(2));
+    let mut world = World::with_nodes(4, 1);
+    let initial_load = world.load(NodeId(2));
     world.apply(Command::SetNodeStatus(NodeId(2), NodeStatus::Draining));
     world.step();
-    assert!(world.load(NodeId(2)) >= held - MAX_MOVES);
+    assert!(world.load(NodeId(2)) >= initial_load - MAX_MOVES);
     world.converge();
-    assert_eq!((world.load(NodeId(2)), world.leads(NodeId(2))), (0, 0));
+    assert_eq!((world.load(NodeId(2)), world.leader_count(NodeId(2))), (0, 0));
     assert_eq!(world.apply(Command::RemoveNode { node: NodeId(2), force: false }), MetaReply::Done);
     assert_eq!(world.converge(), 0);
 }
@@ -271,20 +275,20 @@ fn draining_empties_a_node_a_few_groups_at_a_time() {
 #[test]
 fn one_more_node_moves_no_more_than_its_share() {
     for nodes in 3..9 {
-        let mut world = World::of(nodes, 1);
+        let mut world = World::with_nodes(nodes, 1);
         let replicas = 3 * SHARDS as usize;
         let share = replicas.div_ceil(nodes + 1) + 1;
-        let above: usize = world.usable().into_iter().map(|node| world.load(node).saturating_sub(share)).sum();
+        let excess: usize = world.usable().into_iter().map(|node| world.load(node).saturating_sub(share)).sum();
         world.join(0);
-        let voters = usize::from(nodes == 4) * 2; // of meta
-        assert_eq!(world.converge(), above + voters, "{nodes} nodes");
-        assert!(above <= replicas.div_ceil(nodes + 1));
+        let meta_voters = usize::from(nodes == 4) * 2; // A fifth node raises meta's voters from 3 to 5.
+        assert_eq!(world.converge(), excess + meta_voters, "{nodes} nodes");
+        assert!(excess <= replicas.div_ceil(nodes + 1));
     }
 }
 
 #[test]
 fn a_new_epoch_is_spread_like_the_old_one() {
-    let mut world = World::of(6, 3);
+    let mut world = World::with_nodes(6, 3);
     let live = |_: NodeId| true;
     let mut replica = 1 << 40;
     let shards = place_epoch(&world.state, Epoch(2), 24, &live, &mut || {
@@ -294,14 +298,17 @@ fn a_new_epoch_is_spread_like_the_old_one() {
     assert_eq!(shards.len(), 24);
     assert_eq!(world.apply(Command::Reshard { epoch: Epoch(2), shards }), MetaReply::Done);
     world.check_converged(3);
-    let drained = Command::SetNodeStatus(NodeId(6), NodeStatus::Draining);
-    assert_eq!(world.apply(drained), MetaReply::Done);
+    let drain = Command::SetNodeStatus(NodeId(6), NodeStatus::Draining);
+    assert_eq!(world.apply(drain), MetaReply::Done);
     while world.step().0 > 0 {}
-    let left = world.state.groups.iter().filter(|(_, placement)| placement.voting_nodes().contains(&NodeId(6)));
-    assert!(left.into_iter().all(|(group, _)| world.state.initial_members.contains_key(group)), "only new groups stay");
+    let remaining = world.state.groups.iter().filter(|(_, placement)| placement.voting_nodes().contains(&NodeId(6)));
+    assert!(
+        remaining.into_iter().all(|(group, _)| world.state.initial_members.contains_key(group)),
+        "only new groups stay"
+    );
     assert!(world.load(NodeId(6)) > 0);
     assert_eq!(world.apply(Command::SetNodeStatus(NodeId(6), NodeStatus::Active)), MetaReply::Done);
-    world.begin();
+    world.finish_bootstrap();
     world.converge();
     world.check_converged(3);
     for node in world.usable() {

@@ -53,8 +53,8 @@ impl State {
 
     pub(super) fn renew(&mut self, node: NodeId) -> MetaReply {
         let index = self.applied;
-        if let Some(renew) = self.renewals.get_mut(&node) {
-            *renew = index;
+        if let Some(renewal) = self.renewals.get_mut(&node) {
+            *renewal = index;
         }
         MetaReply::Done
     }
@@ -82,7 +82,7 @@ mod tests {
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);
 
-    fn take(state: &mut State, node: NodeId, expired_renewal: Option<u64>) -> MetaReply {
+    fn acquire(state: &mut State, node: NodeId, expired_renewal: Option<u64>) -> MetaReply {
         apply(state, Command::Lease { name: "work".into(), node, expired_renewal })
     }
 
@@ -99,29 +99,33 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_goes_to_one_node_until_it_is_given_back() {
+    fn lease_is_exclusive_until_it_is_released() {
         let state = &mut two_nodes();
-        assert_eq!(take(state, A, None), MetaReply::Leased(1));
-        assert_eq!(take(state, B, None), MetaReply::Refused(Refusal::LeaseHeld(A)));
+        assert_eq!(acquire(state, A, None), MetaReply::Leased(1));
+        assert_eq!(acquire(state, B, None), MetaReply::Refused(Refusal::LeaseHeld(A)));
         // Reacquiring after a restart fences off the previous process.
-        assert_eq!(take(state, A, None), MetaReply::Leased(3));
+        assert_eq!(acquire(state, A, None), MetaReply::Leased(3));
         assert_eq!(apply(state, Command::Release { name: "work".into(), fence: 1 }), MetaReply::Done);
-        assert_eq!(take(state, B, None), MetaReply::Refused(Refusal::LeaseHeld(A)), "the released token was stale");
+        assert_eq!(acquire(state, B, None), MetaReply::Refused(Refusal::LeaseHeld(A)), "the released token was stale");
         apply(state, Command::Release { name: "work".into(), fence: 3 });
-        assert_eq!(take(state, B, None), MetaReply::Leased(7));
+        assert_eq!(acquire(state, B, None), MetaReply::Leased(7));
     }
 
     #[test]
     fn node_loses_its_leases_unless_it_has_renewed() {
         let state = &mut two_nodes();
-        take(state, A, None);
+        acquire(state, A, None);
         apply(state, Command::Lease { name: "other".into(), node: A, expired_renewal: None });
         apply(state, Command::RenewLeases(A));
-        assert_eq!(take(state, B, Some(2)), MetaReply::Refused(Refusal::LeaseHeld(A)), "the holder has renewed since");
-        assert_eq!(take(state, B, Some(3)), MetaReply::Leased(5));
-        assert_eq!(state.leases.len(), 1, "it loses all it had");
+        assert_eq!(
+            acquire(state, B, Some(2)),
+            MetaReply::Refused(Refusal::LeaseHeld(A)),
+            "the holder has renewed since"
+        );
+        assert_eq!(acquire(state, B, Some(3)), MetaReply::Leased(5));
+        assert_eq!(state.leases.len(), 1, "the old holder loses all its leases");
         apply(state, Command::RenewLeases(A));
         assert!(!state.renewals.contains_key(&A), "it has no leases to renew");
-        assert_eq!(take(state, NodeId(9), None), MetaReply::Refused(Refusal::UnknownNode(NodeId(9))));
+        assert_eq!(acquire(state, NodeId(9), None), MetaReply::Refused(Refusal::UnknownNode(NodeId(9))));
     }
 }

@@ -78,10 +78,10 @@ impl State {
     }
 
     pub(super) fn join(&mut self, join: JoinDetails) -> Result<MetaReply, Refusal> {
-        if let (Some(mine), Some(theirs)) = (self.cluster, join.cluster)
-            && mine != theirs
+        if let (Some(own_cluster), Some(node_cluster)) = (self.cluster, join.cluster)
+            && own_cluster != node_cluster
         {
-            return Err(Refusal::OtherCluster(mine.to_string()));
+            return Err(Refusal::OtherCluster(own_cluster.to_string()));
         }
         if !join.bucket.is_empty() && !self.bucket.is_empty() && join.bucket != self.bucket {
             let text = format!(
@@ -179,7 +179,7 @@ impl State {
                 Err(Refusal::UnknownNode(id))
             };
         }
-        let has_voter = |placement: &&Placement| placement.replicas.values().any(|on| *on == id);
+        let has_voter = |placement: &&Placement| placement.replicas.values().any(|node| *node == id);
         let voter_groups = self.groups.values().filter(has_voter).count();
         let sole_voter_groups =
             self.groups.values().filter(has_voter).filter(|placement| placement.replicas.len() == 1).count();
@@ -268,7 +268,7 @@ impl State {
             return Err(Refusal::Conflict(format!("epoch {epoch} is the newest and still accepts writes")));
         }
         if !self.has_group(group) {
-            return Ok(MetaReply::Done); // a repeat
+            return Ok(MetaReply::Done); // already retired
         }
         self.emptied.insert(group);
         let shards = self.epochs.iter().find(|map| map.epoch == epoch).copied().unwrap_or_default();
@@ -315,11 +315,15 @@ impl State {
     /// Panics if nodes, epochs and placements are inconsistent.
     pub(super) fn check_cluster(&self) {
         let placed: BTreeSet<&GroupId> = self.groups.keys().collect();
-        assert_eq!(placed, self.changed_at.keys().collect(), "BUG: placements and their changes");
+        assert_eq!(placed, self.changed_at.keys().collect(), "BUG: `groups` and `changed_at` list different groups");
         assert!(self.emptied.iter().all(|group| placed.contains(group)), "BUG: unknown emptied group");
         assert!(self.initial_members.keys().all(|group| placed.contains(group)), "BUG: bootstrap of an unknown group");
-        assert_eq!(self.epochs.last().copied().unwrap_or_default(), self.shard_map, "BUG: newest epoch");
-        assert!(self.nodes.keys().all(|node| node.0 < self.next_node), "BUG: next node id");
+        assert_eq!(
+            self.epochs.last().copied().unwrap_or_default(),
+            self.shard_map,
+            "BUG: the shard map is not the newest epoch"
+        );
+        assert!(self.nodes.keys().all(|node| node.0 < self.next_node), "BUG: a node id is not below `next_node`");
         let names: BTreeSet<&str> = self.nodes.values().map(|node| node.name.as_str()).collect();
         assert_eq!(names.len(), self.nodes.len(), "BUG: two nodes have one name");
         for (group, placement) in &self.groups {

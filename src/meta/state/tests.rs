@@ -32,7 +32,7 @@ fn init() -> Command {
     })
 }
 
-fn started() -> State {
+fn initialised_state() -> State {
     let mut state = State::default();
     assert_eq!(state.apply(init()), MetaReply::Done);
     state
@@ -52,20 +52,20 @@ fn commit(app: &str, sequence: u64, tenants: &[&str]) -> Commit {
     commit
 }
 
-fn versions(answer: MetaReply) -> (Vec<u64>, bool) {
-    match answer {
+fn versions(reply: MetaReply) -> (Vec<u64>, bool) {
+    match reply {
         MetaReply::Committed(c) => (c.versions.into_iter().map(|(_, version)| version).collect(), c.repeat),
         other => panic!("not committed: {other:?}"),
     }
 }
 
 #[test]
-fn refuses_everything_before_there_is_a_cluster_and_a_second_one() {
+fn rejects_commands_before_init_and_a_second_cluster() {
     let mut state = State::default();
-    let refused = MetaReply::Refused(Refusal::NotInitialised);
-    assert_eq!(state.apply(Command::RegisterTenant(tenant("a"))), refused);
-    assert_eq!(state.apply(Command::Commit(commit("s", 1, &["a"]))), refused);
-    state = started();
+    let refusal = MetaReply::Refused(Refusal::NotInitialised);
+    assert_eq!(state.apply(Command::RegisterTenant(tenant("a"))), refusal);
+    assert_eq!(state.apply(Command::Commit(commit("s", 1, &["a"]))), refusal);
+    state = initialised_state();
     let before = state.clone();
     assert_eq!(state.apply(init()), MetaReply::Done, "a repeat");
     let Command::Init(mut other) = init() else { unreachable!() };
@@ -75,8 +75,8 @@ fn refuses_everything_before_there_is_a_cluster_and_a_second_one() {
 }
 
 #[test]
-fn decides_versions_of_all_tables_at_once_and_each_once() {
-    let mut state = started();
+fn commit_is_atomic_across_tables_and_idempotent() {
+    let mut state = initialised_state();
     assert_eq!(versions(state.apply(Command::Commit(commit("s", 1, &["a", "b"])))), (vec![0, 0], false));
     assert_eq!(versions(state.apply(Command::Commit(commit("s", 2, &["a"])))), (vec![1], false));
     assert_eq!(versions(state.apply(Command::Commit(commit("t", 1, &["b", "a"])))), (vec![1, 2], false));
@@ -86,19 +86,19 @@ fn decides_versions_of_all_tables_at_once_and_each_once() {
     assert_eq!(
         versions(state.apply(Command::Commit(commit("s", 1, &["a"])))),
         (vec![1], true),
-        "a version that holds it"
+        "an older repeat gets a version that contains it"
     );
     assert_eq!(state, before, "repeats change nothing");
     state.check_invariants();
 }
 
 #[test]
-fn refuses_a_repeat_that_was_never_decided() {
-    let mut state = started();
+fn rejects_a_repeat_that_names_another_table() {
+    let mut state = initialised_state();
     state.apply(Command::Commit(commit("s", 5, &["a"])));
-    let lost = MetaReply::Refused(Refusal::NotARepeat("b".into()));
-    assert_eq!(state.apply(Command::Commit(commit("s", 5, &["a", "b"]))), lost);
-    assert_eq!(state.apply(Command::Commit(commit("s", 4, &["b"]))), lost);
+    let refusal = MetaReply::Refused(Refusal::NotARepeat("b".into()));
+    assert_eq!(state.apply(Command::Commit(commit("s", 5, &["a", "b"]))), refusal);
+    assert_eq!(state.apply(Command::Commit(commit("s", 4, &["b"]))), refusal);
     assert!(!state.tables.contains_key(&tenant("b")));
     assert!(matches!(
         state.apply(Command::Commit(commit("s", 6, &["a", "a"]))),
@@ -107,8 +107,8 @@ fn refuses_a_repeat_that_was_never_decided() {
 }
 
 #[test]
-fn refuses_uploads_that_may_have_been_collected() {
-    let mut state = started();
+fn rejects_uploads_that_may_have_been_swept() {
+    let mut state = initialised_state();
     let mut late = commit("s", 1, &["a"]);
     late.uploaded_ms = late.timestamp_ms - UPLOAD_GRACE_MS - 1;
     assert!(matches!(state.apply(Command::Commit(late.clone())), MetaReply::Refused(Refusal::UploadTooOld(_))));
@@ -117,8 +117,8 @@ fn refuses_uploads_that_may_have_been_collected() {
 }
 
 #[test]
-fn refuses_commits_above_the_backlog_limit_until_copies_are_noted() {
-    let mut state = started();
+fn rejects_commits_above_the_backlog_limit_until_copies_are_recorded() {
+    let mut state = initialised_state();
     let mut big = commit("s", 1, &["a"]);
     big.tables[0].lines = vec![b'\n'; PENDING_MAX_BYTES as usize].into();
     assert_eq!(versions(state.apply(Command::Commit(big))), (vec![0], false), "the first always fits");
@@ -129,8 +129,8 @@ fn refuses_commits_above_the_backlog_limit_until_copies_are_noted() {
 }
 
 #[test]
-fn a_table_that_waits_for_the_bucket_holds_up_no_other() {
-    let mut state = started();
+fn full_backlog_of_one_table_does_not_block_others() {
+    let mut state = initialised_state();
     let with_rules = |sequence, tenants: &[&str], bytes: u64| {
         let mut commit = commit("s", sequence, tenants);
         commit.schema = TableSchema { version: 2, json: "{}".into(), rules: Some(TableRules::read_only()) };
@@ -154,13 +154,13 @@ fn a_table_that_waits_for_the_bucket_holds_up_no_other() {
     }
     assert!(
         matches!(state.apply(with_rules(9, &["i"], full)), MetaReply::Refused(Refusal::Backlog(_))),
-        "all together"
+        "the limit for all tables together is reached"
     );
 }
 
 #[test]
-fn rules_come_with_the_schema_and_once() {
-    let mut state = started();
+fn table_rules_are_written_once_with_the_schema_upgrade() {
+    let mut state = initialised_state();
     let mut versions = Vec::new();
     for (sequence, version, rules) in
         [(1, 1, None), (2, 2, Some(TableRules::read_only())), (3, 1, None), (4, 2, Some(TableRules::read_only()))]
@@ -178,8 +178,8 @@ fn rules_come_with_the_schema_and_once() {
 }
 
 #[test]
-fn a_table_stays_in_the_directory_where_it_was_made() {
-    let mut state = started();
+fn table_keeps_its_original_directory() {
+    let mut state = initialised_state();
     let with_rules = |app, tenants: &[&str]| {
         let mut commit = commit(app, 1, tenants);
         commit.schema = TableSchema { version: 2, json: "{}".into(), rules: Some(TableRules::read_only()) };
@@ -190,14 +190,14 @@ fn a_table_stays_in_the_directory_where_it_was_made() {
     let dir = |name| state.tables[&tenant(name)].dir(&tenant(name)).to_string();
     assert_eq!([dir("old*"), dir("new*"), dir("new")], ["tables/old%2A", "tables/new@", "tables/new"]);
     // A node that does not use table rules yet has uploaded to new%2A.
-    let answer = state.apply(Command::Commit(commit("c", 1, &["old*", "new*"])));
-    assert!(matches!(&answer, MetaReply::Refused(Refusal::Conflict(why)) if why.contains("new*")), "{answer:?}");
+    let reply = state.apply(Command::Commit(commit("c", 1, &["old*", "new*"])));
+    assert!(matches!(&reply, MetaReply::Refused(Refusal::Conflict(reason)) if reason.contains("new*")), "{reply:?}");
     assert_eq!(versions(state.apply(Command::Commit(commit("c", 1, &["old*", "new"])))), (vec![2, 1], false));
 }
 
 #[test]
-fn the_first_version_makes_the_table_and_only_newer_columns_change_it() {
-    let mut state = started();
+fn metadata_is_written_only_on_creation_and_schema_upgrade() {
+    let mut state = initialised_state();
     let lines = |state: &State, version| {
         String::from_utf8(state.tables[&tenant("a")].pending_at(version).unwrap().to_vec()).unwrap()
     };
@@ -234,21 +234,21 @@ fn restored_tables_continue_from_their_version() {
 }
 
 proptest! {
-    /// Any order of commits, repeats and copies: each (table, sequence) has one version and versions have no gaps.
+    /// In any order of commits, repeats and copies, each version holds one commit and versions have no gaps.
     #[test]
-    fn no_order_of_commands_doubles_or_loses_a_commit(
+    fn no_order_of_commands_duplicates_or_loses_a_commit(
         steps in prop::collection::vec((0usize..3, 0u64..6, prop::bool::ANY, 0usize..3), 1..60),
     ) {
-        let (mut state, mut contents) = (started(), BTreeMap::new());
+        let (mut state, mut contents) = (initialised_state(), BTreeMap::new());
         let names = ["a", "b", "c"];
-        for (app, sequence, copy, table) in steps {
-            if copy {
+        for (app, sequence, is_copy, table) in steps {
+            if is_copy {
                 if let Some(version) = state.tables.get(&tenant(names[table])).and_then(|t| t.version) {
                     state.apply(Command::Copied(vec![(tenant(names[table]), version - sequence.min(version))]));
                 }
             } else {
-                let answer = state.apply(Command::Commit(commit(names[app], sequence + 1, &names[..=table])));
-                if let MetaReply::Committed(Committed { versions, repeat: false }) = answer {
+                let reply = state.apply(Command::Commit(commit(names[app], sequence + 1, &names[..=table])));
+                if let MetaReply::Committed(Committed { versions, repeat: false }) = reply {
                     for (tenant, version) in versions {
                         prop_assert_eq!(contents.insert((tenant, version), (app, sequence)), None);
                     }
@@ -257,8 +257,8 @@ proptest! {
             state.check_invariants();
         }
         for (tenant, table) in &state.tables {
-            let held: Vec<_> = contents.keys().filter(|(t, _)| t == tenant).map(|(_, v)| *v).collect();
-            prop_assert_eq!(held, (0..table.version.map_or(0, |v| v + 1)).collect::<Vec<_>>());
+            let table_versions: Vec<_> = contents.keys().filter(|(t, _)| t == tenant).map(|(_, v)| *v).collect();
+            prop_assert_eq!(table_versions, (0..table.version.map_or(0, |v| v + 1)).collect::<Vec<_>>());
         }
     }
 }

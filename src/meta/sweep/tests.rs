@@ -45,10 +45,10 @@ struct Setup {
 
 impl Setup {
     fn new() -> Self {
-        Self::over(Vec::new())
+        Self::with_tables(Vec::new())
     }
 
-    fn over(tables: Vec<RestoredTable>) -> Self {
+    fn with_tables(tables: Vec<RestoredTable>) -> Self {
         let (mut machine, views) = MetaMachine::new();
         let init = Init {
             cluster: ClusterId(uuid::Uuid::from_u128(1)),
@@ -74,7 +74,7 @@ impl Setup {
         self.machine.apply(self.views.current().applied + 1, &command.encode());
     }
 
-    fn decide(&mut self, app: &str, sequence: u64, adds: &[AddFile], removes: &[RemoveFile]) {
+    fn commit_without_copying(&mut self, app: &str, sequence: u64, adds: &[AddFile], removes: &[RemoveFile]) {
         let schema = TableSchema { version: 1, json: "{}".into(), rules: None };
         let mut commit = Commit::new(app.into(), sequence, self.now, self.now, schema);
         commit.table(tenant(), adds, removes);
@@ -91,7 +91,7 @@ impl Setup {
     }
 
     async fn commit(&mut self, app: &str, sequence: u64, adds: &[AddFile], removes: &[RemoveFile]) {
-        self.decide(app, sequence, adds, removes);
+        self.commit_without_copying(app, sequence, adds, removes);
         self.copy().await;
     }
 
@@ -109,7 +109,7 @@ impl Setup {
         sweep.run(|_| log_retention).await
     }
 
-    /// Returns an empty cache of tables, as a restarted node has it.
+    /// Returns an empty table cache, like that of a restarted node.
     fn tables(&self) -> Tables {
         Tables::new(self.bucket.clone(), Metrics::default())
     }
@@ -148,11 +148,11 @@ impl Setup {
 }
 
 #[tokio::test]
-async fn removes_orphans_after_the_grace_and_nothing_else() {
+async fn removes_only_orphans_older_than_the_grace_period() {
     let mut s = Setup::new();
     let app = flush_app_id(Epoch(2), ShardId(0));
     let live = file(2, 1, "samples");
-    let orphan = file(2, 1, "exemplars"); // of a first attempt that cut the block differently
+    let orphan = file(2, 1, "exemplars"); // from a first attempt that split the block differently
     let undecided = file(2, 2, "samples"); // its flush will be repeated
     let dead_epoch = file(1, 9, "samples"); // from the previous cluster
     let foreign = layout::table_file(&dir(), "resolution=raw/notes.txt");
@@ -177,7 +177,7 @@ async fn removes_orphans_after_the_grace_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_removed_file_stays_for_the_grace_so_that_running_queries_find_it() {
+async fn removed_file_is_kept_for_the_grace_period() {
     let mut s = Setup::new();
     let old = file(2, 1, "samples");
     s.upload(&old).await;
@@ -190,12 +190,12 @@ async fn a_removed_file_stays_for_the_grace_so_that_running_queries_find_it() {
 }
 
 #[tokio::test]
-async fn a_file_that_the_buckets_own_log_still_names_stays_until_that_has_caught_up() {
+async fn removed_file_is_kept_until_its_removal_reaches_the_bucket() {
     let mut s = Setup::new();
     let old = file(2, 1, "samples");
     s.upload(&old).await;
     s.commit(&flush_app_id(Epoch(2), ShardId(0)), 1, &[add(old.clone(), 1)], &[]).await;
-    s.decide("compactor", 1, &[], &[RemoveFile { file: old.clone(), size: 1, data_change: false }]);
+    s.commit_without_copying("compactor", 1, &[], &[RemoveFile { file: old.clone(), size: 1, data_change: false }]);
     assert_eq!(s.sweep(s.now + 10 * DAY).await, SweepStats::default());
     s.copy().await;
     assert_eq!(s.sweep(s.now + 10 * DAY).await.removed, 1);
@@ -204,10 +204,10 @@ async fn a_file_that_the_buckets_own_log_still_names_stays_until_that_has_caught
 #[tokio::test]
 async fn files_removed_by_another_tool_are_kept() {
     let mut s = Setup::new();
-    let (app, ours) = (flush_app_id(Epoch(2), ShardId(0)), file(2, 1, "samples"));
-    s.upload(&ours).await;
-    s.commit(&app, 1, &[add(ours.clone(), 1)], &[]).await;
-    let line = format!(r#"{{"remove":{{"path":"{}","deletionTimestamp":1,"dataChange":true}}}}"#, ours.relative());
+    let (app, own_file) = (flush_app_id(Epoch(2), ShardId(0)), file(2, 1, "samples"));
+    s.upload(&own_file).await;
+    s.commit(&app, 1, &[add(own_file.clone(), 1)], &[]).await;
+    let line = format!(r#"{{"remove":{{"path":"{}","deletionTimestamp":1,"dataChange":true}}}}"#, own_file.relative());
     s.bucket.put(&layout::log_entry(&dir(), 1), line.into()).await.unwrap();
     // A new cluster, bootstrapped from the existing table.
     let restored = RestoredTable {
@@ -218,9 +218,9 @@ async fn files_removed_by_another_tool_are_kept() {
         transactions: vec![(app, 1)],
     };
     let (bucket, now) = (s.bucket.clone(), s.now);
-    let s = Setup { bucket, now, ..Setup::over(vec![restored]) };
+    let s = Setup { bucket, now, ..Setup::with_tables(vec![restored]) };
     assert_eq!(s.sweep(s.now + 10 * DAY).await, SweepStats::default());
-    assert!(s.exists(&ours.key(&dir())).await);
+    assert!(s.exists(&own_file.key(&dir())).await);
 }
 
 #[tokio::test]
@@ -243,7 +243,7 @@ async fn log_is_trimmed_to_the_previous_checkpoint_after_the_grace_period() {
 
 #[tokio::test]
 async fn log_is_not_trimmed_without_two_verified_checkpoints() {
-    // Damage to the key leaves a valid file without a checksum, as earlier releases wrote it.
+    // Damaging the checksum's metadata key leaves a valid file without a checksum, as earlier releases wrote it.
     for (version, text) in [(5, "parquet-rs"), (8, "parquet-rs"), (5, "metrolith.checksum"), (8, "metrolith.checksum")]
     {
         let s = Setup::with_checkpoints().await;
@@ -315,7 +315,7 @@ async fn a_file_committed_between_listing_and_snapshot_is_live() {
     let tables = Tables::new(s.bucket.clone(), Metrics::default());
     let snapshot = tables.at(&dir(), table.version, |v| table.pending_at(v)).await.unwrap();
     let decided = DecidedFlushes { applications: &state.applications, first_epoch: Epoch(2) };
-    let swept =
+    let stats =
         gc::sweep(&s.bucket, &Metrics::default(), candidates, &snapshot, decided, LogRetention::All).await.unwrap();
-    assert_eq!((swept.removed, s.exists(&late.key(&dir())).await), (0, true));
+    assert_eq!((stats.removed, s.exists(&late.key(&dir())).await), (0, true));
 }

@@ -61,18 +61,18 @@ pub(super) fn named(name: &str) -> Option<ClassUnicode> {
     if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b' ')) {
         return None;
     }
-    let plain: String = name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect();
-    match &*plain {
+    let normalised: String = name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect();
+    match &*normalised {
         // Surrogates cannot occur in UTF-8.
         "cs" | "surrogate" => return Some(ClassUnicode::empty()),
-        "any" | "assigned" | "ascii" => return lookup(&plain),
+        "any" | "assigned" | "ascii" => return lookup(&normalised),
         // `regex-syntax` would strip this prefix and accept the name.
-        plain if plain.starts_with("is") => return None,
+        normalised if normalised.starts_with("is") => return None,
         _ => {}
     }
-    lookup(&format!("gc={plain}")).or_else(|| {
-        let is_full_name = plain.len() > 4 || plain == "yi" || SHORT_SCRIPTS.contains(&&*plain);
-        is_full_name.then(|| lookup(&format!("sc={plain}"))).flatten()
+    lookup(&format!("gc={normalised}")).or_else(|| {
+        let is_full_name = normalised.len() > 4 || normalised == "yi" || SHORT_SCRIPTS.contains(&&*normalised);
+        is_full_name.then(|| lookup(&format!("sc={normalised}"))).flatten()
     })
 }
 

@@ -260,20 +260,20 @@ impl<'p> RegexParser<'p> {
             self.open(true, Some(name));
             return Ok(&text[end + 1..]);
         }
-        let (mut flags, mut on, mut saw_flag) = (self.flags, true, false);
+        let (mut flags, mut is_enabling, mut saw_flag) = (self.flags, true, false);
         let mut end = 2;
         for c in text[2..].chars() {
             end += c.len_utf8();
             match c {
-                'i' => flags.fold_case = on,
-                'm' => flags.multi_line = on,
-                's' => flags.dot_matches_newline = on,
-                'U' => flags.non_greedy = on,
-                '-' if on => {
-                    (on, saw_flag) = (false, false);
+                'i' => flags.fold_case = is_enabling,
+                'm' => flags.multi_line = is_enabling,
+                's' => flags.dot_matches_newline = is_enabling,
+                'U' => flags.non_greedy = is_enabling,
+                '-' if is_enabling => {
+                    (is_enabling, saw_flag) = (false, false);
                     continue;
                 }
-                ':' | ')' if on || saw_flag => {
+                ':' | ')' if is_enabling || saw_flag => {
                     if c == ':' {
                         self.open(false, None);
                     }
@@ -290,7 +290,7 @@ impl<'p> RegexParser<'p> {
     fn repeat<'r>(
         &mut self,
         (min, max): (i64, Option<i64>),
-        counted: bool,
+        is_counted: bool,
         before: &'r str,
         mut after: &'r str,
         last_repeat: Option<&str>,
@@ -306,7 +306,7 @@ impl<'p> RegexParser<'p> {
             return Err(SyntaxError::new("missing argument to repetition operator", consumed(before, after)));
         };
         let copies = match max.unwrap_or(min) {
-            _ if !counted => item.copies,
+            _ if !is_counted => item.copies,
             _ if max == Some(0) => 1,
             0 => item.copies,
             times => times.saturating_mul(item.copies),

@@ -24,31 +24,31 @@ enum ReplacementPart {
 impl Template {
     pub(super) fn new(mut text: &str, names: &[Option<Box<str>>]) -> Self {
         let mut parts = Vec::new();
-        let mut plain = String::new();
+        let mut literal = String::new();
         while let Some((before, after)) = text.split_once('$') {
-            plain.push_str(before);
+            literal.push_str(before);
             text = after;
             if let Some(rest) = text.strip_prefix('$') {
-                plain.push('$');
+                literal.push('$');
                 text = rest;
                 continue;
             }
             let Some((name, rest)) = reference(text) else {
-                plain.push('$');
+                literal.push('$');
                 continue;
             };
             text = rest;
-            parts.push(ReplacementPart::Text(std::mem::take(&mut plain)));
+            parts.push(ReplacementPart::Text(std::mem::take(&mut literal)));
             parts.push(match number(name) {
                 Some(group) => ReplacementPart::Group(group),
                 None => {
-                    let of_name = |(_, n): &(usize, &Option<Box<str>>)| n.as_deref() == Some(name);
-                    ReplacementPart::Named(names.iter().enumerate().filter(of_name).map(|(i, _)| i).collect())
+                    let has_name = |(_, n): &(usize, &Option<Box<str>>)| n.as_deref() == Some(name);
+                    ReplacementPart::Named(names.iter().enumerate().filter(has_name).map(|(i, _)| i).collect())
                 }
             });
         }
-        plain.push_str(text);
-        parts.push(ReplacementPart::Text(plain));
+        literal.push_str(text);
+        parts.push(ReplacementPart::Text(literal));
         parts.retain(|part| *part != ReplacementPart::Text(String::new()));
         Self { parts }
     }

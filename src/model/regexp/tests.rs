@@ -17,7 +17,7 @@ fn matches(pattern: &str, value: &str) -> bool {
 }
 
 #[test]
-fn errors_are_worded_as_go_words_them() {
+fn error_messages_match_go() {
     for (pattern, message) in [
         ("*", "missing argument to repetition operator: `*`"),
         ("a|*?b", "missing argument to repetition operator: `*?`"),
@@ -142,8 +142,8 @@ fn accepts_go_syntax() {
 fn simple_patterns_need_no_engine() {
     let shape = |pattern: &str| match Pattern::new(pattern).unwrap().shape {
         PatternShape::Set(values) => values.join(","),
-        PatternShape::PrefixSuffix { prefix, suffix, needs_gap: some } => {
-            format!("{prefix}{}{suffix}", if some { ".+" } else { ".*" })
+        PatternShape::PrefixSuffix { prefix, suffix, needs_gap: is_plus } => {
+            format!("{prefix}{}{suffix}", if is_plus { ".+" } else { ".*" })
         }
         PatternShape::Contains(text) => format!(".*{text}.*"),
         PatternShape::Other(_) => "engine".to_owned(),
@@ -190,10 +190,10 @@ fn plain_lists_have_a_higher_length_limit() {
     }
     let plain = |len: usize| "a|b|".repeat(len / 4);
     assert!(check_length(&plain(MAX_LIST_BYTES)).is_ok());
-    let refused = check_length(&plain(MAX_LIST_BYTES + 4)).unwrap_err();
+    let message = check_length(&plain(MAX_LIST_BYTES + 4)).unwrap_err();
     assert!(
-        refused.contains("1048580 bytes") && refused.contains("262144") && refused.contains("1048576"),
-        "{refused}"
+        message.contains("1048580 bytes") && message.contains("262144") && message.contains("1048576"),
+        "{message}"
     );
     assert!(
         check_length(&".".repeat(MAX_PATTERN_BYTES)).is_ok()
@@ -220,7 +220,7 @@ fn deep_and_large_patterns_are_refused_on_a_small_stack() {
 }
 
 #[test]
-fn templates_expand_as_go_expands_them() {
+fn template_expansion_matches_go() {
     let pattern = Replacer::new("(?P<first>a+)(b)?(?<last>c*)").unwrap();
     let expand = |template: &str| pattern.replace("aac", &pattern.template(template));
     for (template, want) in [
@@ -248,8 +248,8 @@ fn templates_expand_as_go_expands_them() {
     }
     assert_eq!(pattern.replace("x", &pattern.template("$1")), None);
     // The pattern is wrapped in `^(?s:…)$`, so unbalanced parentheses can still form two alternatives.
-    let odd = Replacer::new("a)|(b").unwrap();
-    assert_eq!(odd.replace("ax", &odd.template("$1.")).as_deref(), Some("."));
+    let unbalanced = Replacer::new("a)|(b").unwrap();
+    assert_eq!(unbalanced.replace("ax", &unbalanced.template("$1.")).as_deref(), Some("."));
     let same_name = Replacer::new("(?P<n>a)|(?P<n>b)").unwrap();
     assert_eq!(same_name.replace("b", &same_name.template("$n")).as_deref(), Some("b"));
 }
@@ -282,7 +282,7 @@ proptest! {
     }
 
     #[test]
-    fn nothing_panics(pattern in r"[\\(){}\[\]?*+^$.|,:<>P=!\-a-dxQEpL0-3é]{0,24}", value in "[a-dé]{0,4}") {
+    fn arbitrary_patterns_do_not_panic(pattern in r"[\\(){}\[\]?*+^$.|,:<>P=!\-a-dxQEpL0-3é]{0,24}", value in "[a-dé]{0,4}") {
         if let Ok(pattern) = Pattern::new(&pattern) {
             pattern.matches(&value);
         }

@@ -150,8 +150,8 @@ fn verify_own_certificate(
         verify_name(own, name)?;
     }
     // rustls reports the expiry time only in the error for an expired certificate.
-    let at_the_end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
-    match verifier.verify_client_cert(own, intermediates, at_the_end_of_time) {
+    let far_future = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
+    match verifier.verify_client_cert(own, intermediates, far_future) {
         Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
             Ok(i64::try_from(not_after.as_secs()).unwrap_or(i64::MAX))
         }

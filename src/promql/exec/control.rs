@@ -190,12 +190,12 @@ mod tests {
 
     /// Counts reserved bytes and calls.
     #[derive(Default)]
-    struct Counting {
+    struct CountingMeter {
         held: AtomicUsize,
         calls: AtomicUsize,
     }
 
-    impl Meter for Counting {
+    impl Meter for CountingMeter {
         fn take(&self, bytes: usize) -> Result<(), error::Error> {
             self.calls.fetch_add(1, Ordering::Relaxed);
             if self.held.load(Ordering::Relaxed) + bytes > 10 * RESERVATION_BYTES + 7 {
@@ -213,7 +213,7 @@ mod tests {
 
     #[test]
     fn small_columns_are_metered_in_increments_and_fully_released() {
-        let meter = Arc::new(Counting::default());
+        let meter = Arc::new(CountingMeter::default());
         let mut budget = Budget::new(Limits::default(), &CancelToken::default(), Some(meter.clone()));
         for _ in 0..10_000 {
             budget.hold(1, 100).unwrap();
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn reservations_are_exact_near_the_limit() {
-        let meter = Arc::new(Counting::default());
+        let meter = Arc::new(CountingMeter::default());
         let mut budget = Budget::new(Limits::default(), &CancelToken::default(), Some(meter.clone()));
         budget.hold(0, 10 * RESERVATION_BYTES + 3).unwrap();
         budget.check_fits(4).unwrap();

@@ -78,25 +78,25 @@ impl SampleCounts {
             // Edges only advance, so samples before the previous right edge are not new.
             let new_floats = (floats.hi - floats.lo.max(floats_before)) as u64;
             let new_histograms = sum(histograms.lo.max(histograms_before), histograms.hi);
-            let new = if stored { new_floats + new_histograms } else { 0 };
-            self.add(node, windows.grid, step, queryable, new);
+            let newly_read = if stored { new_floats + new_histograms } else { 0 };
+            self.add(node, windows.grid, step, queryable, newly_read);
         }
     }
 
-    fn add(&mut self, node: NodeId, grid: StepGrid, step: usize, queryable: u64, new: u64) {
+    fn add(&mut self, node: NodeId, grid: StepGrid, step: usize, queryable: u64, newly_read: u64) {
         match self.mappings[node.0 as usize] {
             StepMapping::Steps => {
                 self.queryable[step] += queryable;
-                self.read[step] += new;
+                self.read[step] += newly_read;
             }
             StepMapping::Once => {
                 self.queryable.iter_mut().for_each(|n| *n += queryable);
-                self.read[0] += new;
+                self.read[0] += newly_read;
             }
             StepMapping::Subquery => {
                 let elapsed = grid.at(step).saturating_sub(self.grid.start).max(0);
                 let first = (elapsed as u64).div_ceil(self.grid.step.max(1) as u64) as usize;
-                self.read[first.min(self.grid.len() - 1)] += new;
+                self.read[first.min(self.grid.len() - 1)] += newly_read;
             }
         }
     }
@@ -115,11 +115,13 @@ fn mappings(plan: &Plan) -> Vec<StepMapping> {
     for at in (0..plan.nodes.len()).rev() {
         let mapping = mappings[at];
         let op = &plan.nodes[at].op;
-        let within = match (op, mapping) {
+        let input_mapping = match (op, mapping) {
             (Op::Repeat(_), StepMapping::Steps) => StepMapping::Once,
             _ => mapping,
         };
-        op.inputs(|input, subquery| mappings[input.0 as usize] = if subquery { StepMapping::Subquery } else { within });
+        op.inputs(|input, subquery| {
+            mappings[input.0 as usize] = if subquery { StepMapping::Subquery } else { input_mapping }
+        });
     }
     mappings
 }

@@ -50,6 +50,7 @@ pub struct Evaluation<'a> {
     pub(super) notes: Annotations,
     shared_notes: AnnotationRecorder,
     pub(super) removal: NameRemoval,
+    /// A step's result may depend on other steps, so the steps cannot be cached separately.
     pub(super) entangled: bool,
     /// Partial aggregation results from other cluster nodes.
     pub(super) partials: Partials,
@@ -174,17 +175,17 @@ impl<'a> Evaluation<'a> {
 
     /// Takes a node's value. Its bytes stay charged until the consumer finishes.
     pub(super) fn take(&mut self, id: NodeId) -> Result<Value, Error> {
-        let taken = self.values.take(id);
-        let taken = taken.ok_or_else(|| Error::query("BUG: a node was used before it was evaluated"))?;
-        let (samples, bytes) = taken.value.size();
-        if taken.last {
+        let consumed = self.values.take(id);
+        let consumed = consumed.ok_or_else(|| Error::query("BUG: a node was used before it was evaluated"))?;
+        let (samples, bytes) = consumed.value.size();
+        if consumed.last {
             self.retained = (self.retained.0 - samples, self.retained.1 - bytes);
             self.budget.release(samples, 0);
         } else {
             // Not the last use, so this value is a copy.
             self.budget.hold(0, bytes)?;
         }
-        Ok(taken.value)
+        Ok(consumed.value)
     }
 
     /// Like [`Evaluation::take`], but releases the bytes because the consumer reuses the columns in its own value.
@@ -278,8 +279,8 @@ impl<'a> Evaluation<'a> {
         params: &[NodeId],
     ) -> Result<(Leaf, Vec<RankedSeries>), Error> {
         // Annotations of `quantile_over_time` point at its first argument, the quantile.
-        let first = params.first().filter(|_| function == FunctionName::QuantileOverTime);
-        let span = first.map_or(range.span, |p| self.plan.span(*p));
+        let quantile_param = params.first().filter(|_| function == FunctionName::QuantileOverTime);
+        let span = quantile_param.map_or(range.span, |p| self.plan.span(*p));
         let (steps, count) = (range.windows.grid.len(), params.len());
         self.budget.hold(0, 8 * steps * count)?;
         let params = per_step(self.scalars(params)?, steps);
@@ -346,9 +347,9 @@ impl<'a> Evaluation<'a> {
 
     /// Whether name removal may give two series the same labels. Also updates `entangled`.
     pub(super) fn may_collide(&mut self, pipeline: &Pipeline) -> bool {
-        let mixed = pipeline.drops_names() && pipeline.mixes_names();
-        self.entangled |= mixed;
-        mixed && pipeline.may_collide()
+        let drops_mixed_names = pipeline.drops_names() && pipeline.mixes_names();
+        self.entangled |= drops_mixed_names;
+        drops_mixed_names && pipeline.may_collide()
     }
 
     /// Runs a node's pipeline and collects its series.

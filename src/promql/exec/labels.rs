@@ -140,8 +140,8 @@ pub fn merge_equal(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Serie
     let mut out: Vec<Series> = Vec::with_capacity(series.len());
     for s in series {
         budget.check()?;
-        let (n, new) = index.number(s.labels.canonical(), budget)?;
-        if new {
+        let (n, is_new) = index.number(s.labels.canonical(), budget)?;
+        if is_new {
             out.push(s);
         } else if !out[n].column.merge(&s.column) {
             return Err(Error::same_labels());
@@ -154,19 +154,19 @@ pub fn merge_equal(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Serie
 /// earliest sample.
 pub fn merge_steps(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Series>, Error> {
     let mut index = KeyIndex::default();
-    let mut first: Vec<(usize, bool)> = Vec::new();
+    let mut earliest: Vec<(usize, bool)> = Vec::new();
     for s in &series {
         budget.check()?;
         let steps = s.column.values.len();
         let found = ((0..steps).find(|step| s.column.has(*step)).unwrap_or(steps), s.dropped);
         match index.number(s.labels.canonical(), budget)? {
-            (_, true) => first.push(found),
-            (n, false) if found.0 < first[n].0 => first[n] = found,
+            (_, true) => earliest.push(found),
+            (n, false) if found.0 < earliest[n].0 => earliest[n] = found,
             _ => {}
         }
     }
     let mut merged = merge_equal(series, budget)?;
-    merged.iter_mut().zip(first).for_each(|(s, (_, dropped))| s.dropped = dropped);
+    merged.iter_mut().zip(earliest).for_each(|(s, (_, dropped))| s.dropped = dropped);
     Ok(merged)
 }
 
@@ -187,7 +187,7 @@ mod tests {
     use super::super::control::{CancelToken, Limits};
     use super::*;
 
-    fn unbounded() -> Budget {
+    fn default_budget() -> Budget {
         Budget::new(Limits::default(), &CancelToken::default(), None)
     }
 
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_keep_or_leave_out_labels() {
+    fn keys_keep_or_exclude_labels() {
         let all = labels(&[("__name__", "m"), ("a", "1"), ("b", "2")]);
         let names = [Arc::from("b")];
         assert_eq!(KeyLabels::only(&names).of(&all), labels(&[("b", "2")]));
@@ -206,28 +206,28 @@ mod tests {
     }
 
     #[test]
-    fn the_first_sample_of_a_merged_series_decides_about_its_name() {
+    fn a_merged_series_inherits_dropped_from_its_earliest_sample() {
         let absent = Column::absent(1).values[0];
         let series = |values: [f64; 2], dropped| Series {
             labels: Labels::empty(),
             dropped,
             column: Column { values: values.to_vec(), histograms: Vec::new() },
         };
-        let merged = |a, b| merge_steps(vec![a, b], &mut unbounded()).unwrap()[0].dropped;
+        let merged = |a, b| merge_steps(vec![a, b], &mut default_budget()).unwrap()[0].dropped;
         assert!(!merged(series([absent, 1.0], true), series([1.0, absent], false)));
         assert!(merged(series([1.0, absent], true), series([absent, 1.0], false)));
     }
 
     #[test]
-    fn merges_what_does_not_overlap() {
+    fn series_merge_only_if_their_steps_do_not_overlap() {
         let series = |values: [f64; 2]| Series {
             labels: Labels::empty(),
             dropped: false,
             column: Column { values: values.to_vec(), histograms: Vec::new() },
         };
         let absent = Column::absent(1).values[0];
-        let merged = merge_equal(vec![series([1.0, absent]), series([absent, 2.0])], &mut unbounded()).unwrap();
+        let merged = merge_equal(vec![series([1.0, absent]), series([absent, 2.0])], &mut default_budget()).unwrap();
         assert_eq!(merged, [series([1.0, 2.0])]);
-        assert!(merge_equal(vec![series([1.0, absent]), series([2.0, absent])], &mut unbounded()).is_err());
+        assert!(merge_equal(vec![series([1.0, absent]), series([2.0, absent])], &mut default_budget()).is_err());
     }
 }

@@ -272,8 +272,8 @@ impl Engine {
         }
         let mut budget = Budget::new(self.options.limits, cancel, meter);
         budget.counts = self.options.count_samples.then(|| Box::new(SampleCounts::new(plan)));
-        let helpers = (cancel, &*self.helpers);
-        (Evaluation::new(plan, self.options, sets, budget, helpers, annotations), series_read)
+        let cancel_and_helpers = (cancel, &*self.helpers);
+        (Evaluation::new(plan, self.options, sets, budget, cancel_and_helpers, annotations), series_read)
     }
 
     /// Plans, fetches and evaluates.

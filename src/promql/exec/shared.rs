@@ -156,16 +156,16 @@ mod tests {
     use crate::promql::source::{SelectRequest, SeriesSet, Source};
     use crate::promql::{ParseOptions, parse};
 
-    struct Counting(MemorySource, AtomicUsize);
+    struct CountingSource(MemorySource, AtomicUsize);
 
-    impl Source for Counting {
+    impl Source for CountingSource {
         fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
             self.1.fetch_add(1, Ordering::Relaxed);
             self.0.select(request)
         }
     }
 
-    fn source() -> Counting {
+    fn source() -> CountingSource {
         let mut source = MemorySource::new();
         for (name, job) in [("a", "x"), ("a", "y"), ("b", "x")] {
             let labels = Labels::from_pairs([("__name__", name), ("job", job)]);
@@ -173,7 +173,7 @@ mod tests {
                 source.append(&labels, i * 15_000, 0, &Point::Float((i * i) as f64 / 7.0)).unwrap();
             }
         }
-        Counting(source, AtomicUsize::new(0))
+        CountingSource(source, AtomicUsize::new(0))
     }
 
     const TIMES: Times = Times::Range(StepGrid { start: 0, end: 600_000, step: 60_000 });
@@ -187,20 +187,20 @@ mod tests {
     }
 
     #[test]
-    fn equal_parts_are_fetched_and_evaluated_once() {
-        for (query, once, selects, reads) in [
+    fn common_subexpressions_are_fetched_and_evaluated_once() {
+        for (query, subexpression, expected_requests, expected_reads) in [
             ("sum(rate(a[5m])) / sum(rate(a[5m]))", "sum(rate(a[5m]))", 1, 1),
             ("a + a + a", "a", 1, 1),
             ("sum(rate(a[5m])) / count(rate(a[5m]))", "sum(rate(a[5m]))", 1, 2),
             ("a + a offset 1m", "a", 2, 2),
         ] {
             let (result, requests) = run_query(query, false);
-            assert_eq!(requests, selects, "{query}");
-            let one = run_query(once, false).0.stats;
-            assert_eq!(result.stats.series_read, one.series_read * selects as u64, "{query}");
+            assert_eq!(requests, expected_requests, "{query}");
+            let subexpression_stats = run_query(subexpression, false).0.stats;
+            assert_eq!(result.stats.series_read, subexpression_stats.series_read * expected_requests as u64, "{query}");
             // The offset selector reads slightly fewer samples, because its range starts before the data.
-            let reads_done = (result.stats.samples_read as f64 / one.samples_read as f64).round();
-            assert_eq!(reads_done, f64::from(reads), "{query}");
+            let actual_reads = (result.stats.samples_read as f64 / subexpression_stats.samples_read as f64).round();
+            assert_eq!(actual_reads, f64::from(expected_reads), "{query}");
         }
     }
 
@@ -216,10 +216,10 @@ mod tests {
             "absent(c) + absent(c)",
         ] {
             // Counting samples disables sharing.
-            let (shared, apart) = (run_query(query, false).0, run_query(query, true).0);
-            assert_eq!((&shared.value, &shared.annotations), (&apart.value, &apart.annotations), "{query}");
-            let shown = |r: &QueryResult| r.annotations.render(Severity::Info, query, 10);
-            assert_eq!(shown(&shared), shown(&apart), "{query}");
+            let (shared, unshared) = (run_query(query, false).0, run_query(query, true).0);
+            assert_eq!((&shared.value, &shared.annotations), (&unshared.value, &unshared.annotations), "{query}");
+            let render_infos = |r: &QueryResult| r.annotations.render(Severity::Info, query, 10);
+            assert_eq!(render_infos(&shared), render_infos(&unshared), "{query}");
         }
     }
 
@@ -231,10 +231,12 @@ mod tests {
         assert_eq!(infos.len(), 1);
         assert!(infos[0].contains("might not be a counter") && infos[0].ends_with("(1:40)"), "{infos:?}");
         assert_eq!(infos, run_query(query, true).0.annotations.render(Severity::Info, query, 10));
-        let between = "topk(1, rate(a[5m])) + (sum(rate(b[5m])) + topk(1, rate(a[5m])))";
-        let shown = |count| run_query(between, count).0.annotations.render(Severity::Info, between, 1);
-        assert_eq!(shown(false), shown(true));
-        assert!(shown(false)[1].starts_with("1 more"));
+        let interleaved_query = "topk(1, rate(a[5m])) + (sum(rate(b[5m])) + topk(1, rate(a[5m])))";
+        let render_infos = |count_samples| {
+            run_query(interleaved_query, count_samples).0.annotations.render(Severity::Info, interleaved_query, 1)
+        };
+        assert_eq!(render_infos(false), render_infos(true));
+        assert!(render_infos(false)[1].starts_with("1 more"));
     }
 
     #[test]

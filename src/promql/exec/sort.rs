@@ -1,6 +1,6 @@
 //! Cancellable sorting.
 //!
-//! *Invariants:* the sort is stable. At most [`RUN`] elements are sorted or merged between cancellation checks.
+//! *Invariants:* the sort is stable. At most [`RUN_LEN`] elements are sorted or merged between cancellation checks.
 //!
 //! *Not here:* the comparators (`functions::label`, `functions::quantile`).
 
@@ -10,7 +10,7 @@ use super::control::Budget;
 use super::error::Error;
 
 /// Number of elements sorted between cancellation checks.
-const RUN: usize = 8192;
+const RUN_LEN: usize = 8192;
 
 /// Sorts `items`; fails early if the query is cancelled.
 pub fn sorted<T>(
@@ -18,7 +18,7 @@ pub fn sorted<T>(
     compare: impl Fn(&T, &T) -> Ordering,
     budget: &mut Budget,
 ) -> Result<Vec<T>, Error> {
-    if items.len() <= RUN {
+    if items.len() <= RUN_LEN {
         items.sort_by(compare);
         return Ok(items);
     }
@@ -26,11 +26,11 @@ pub fn sorted<T>(
     budget.check_fits(items.len() * (2 * size_of::<u32>() + size_of::<Option<T>>()))?;
     let by_index = |a: &u32, b: &u32| compare(&items[*a as usize], &items[*b as usize]);
     let mut indexes: Vec<u32> = (0..items.len() as u32).collect();
-    for run in indexes.chunks_mut(RUN) {
+    for run in indexes.chunks_mut(RUN_LEN) {
         budget.check()?;
         run.sort_by(by_index);
     }
-    let mut width = RUN;
+    let mut width = RUN_LEN;
     let mut merged = Vec::with_capacity(indexes.len());
     while width < indexes.len() {
         for pair in indexes.chunks(2 * width) {
@@ -54,7 +54,7 @@ fn merge(
     budget: &Budget,
 ) -> Result<(), Error> {
     while let ([a, after_a @ ..], [b, after_b @ ..]) = (left, right) {
-        if out.len().is_multiple_of(RUN) {
+        if out.len().is_multiple_of(RUN_LEN) {
             budget.check()?;
         }
         if compare(a, b).is_le() {
@@ -78,9 +78,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_items_end_up_as_a_stable_sort_leaves_them() {
+    fn result_matches_a_stable_sort() {
         let mut budget = Budget::new(Limits::default(), &CancelToken::default(), None);
-        for n in [0u64, 1, RUN as u64, RUN as u64 + 1, 5 * RUN as u64 + 3] {
+        for n in [0u64, 1, RUN_LEN as u64, RUN_LEN as u64 + 1, 5 * RUN_LEN as u64 + 3] {
             let items: Vec<(u64, u64)> = (0..n).map(|i| (i.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 54, i)).collect();
             let mut want = items.clone();
             want.sort_by_key(|i| i.0);
@@ -89,19 +89,19 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_sort_ends_soon() {
+    fn a_cancelled_sort_stops_early() {
         let cancel = CancelToken::default();
         let mut budget = Budget::new(Limits::default(), &cancel, None);
-        let (seen, limit) = (Cell::new(0), 20 * RUN);
+        let (comparisons, cancel_at) = (Cell::new(0), 20 * RUN_LEN);
         let compare = |a: &u32, b: &u32| {
-            seen.set(seen.get() + 1);
-            if seen.get() == limit {
+            comparisons.set(comparisons.get() + 1);
+            if comparisons.get() == cancel_at {
                 cancel.cancel();
             }
             b.cmp(a)
         };
-        let items: Vec<u32> = (0..40 * RUN as u32).map(|i| i.wrapping_mul(0x9E37_79B9)).collect();
+        let items: Vec<u32> = (0..40 * RUN_LEN as u32).map(|i| i.wrapping_mul(0x9E37_79B9)).collect();
         assert!(matches!(sorted(items, compare, &mut budget), Err(Error::Cancelled)));
-        assert!(seen.get() < limit + 20 * RUN, "{}", seen.get());
+        assert!(comparisons.get() < cancel_at + 20 * RUN_LEN, "{}", comparisons.get());
     }
 }

@@ -27,19 +27,19 @@ fn source() -> MemorySource {
     source
 }
 
-fn with(options: EngineOptions, query: &str, times: Times) -> Result<QueryResult, Error> {
+fn run_with_options(options: EngineOptions, query: &str, times: Times) -> Result<QueryResult, Error> {
     let ast = parse(query, ParseOptions::all()).unwrap();
     block_on(Engine::new(options).query(&source(), &ast, times, &CancelToken::default()))
 }
 
-fn at(query: &str) -> QueryValue {
-    with(EngineOptions::default(), query, Times::Instant(600_000)).unwrap().value
+fn eval_instant(query: &str) -> QueryValue {
+    run_with_options(EngineOptions::default(), query, Times::Instant(600_000)).unwrap().value
 }
 
 /// A source whose read order is the reverse of label order.
-struct Backwards(MemorySource);
+struct ReversedSource(MemorySource);
 
-impl Source for Backwards {
+impl Source for ReversedSource {
     fn select<'a>(
         &'a self,
         request: &'a SelectRequest,
@@ -67,7 +67,7 @@ fn read_order_does_not_affect_results() {
             let run_query = |source: &dyn Source| {
                 block_on(Engine::default().query(source, &ast, times, &CancelToken::default())).unwrap().value
             };
-            assert_eq!(run_query(&Backwards(source())), run_query(&source()), "{query} {times:?}");
+            assert_eq!(run_query(&ReversedSource(source())), run_query(&source()), "{query} {times:?}");
         }
     }
 }
@@ -75,60 +75,60 @@ fn read_order_does_not_affect_results() {
 #[test]
 fn deep_and_long_queries_do_not_exhaust_the_stack() {
     let sum = vec!["1"; 100_000].join(" + ");
-    assert_eq!(at(&sum), QueryValue::Scalar(600_000, 100_000.0));
+    assert_eq!(eval_instant(&sum), QueryValue::Scalar(600_000, 100_000.0));
     let vectors = vec!["vector(1)"; 20_000].join(" + ");
-    assert!(matches!(at(&vectors), QueryValue::Vector(v) if v[0].sample == Sample::Float(20_000.0)));
+    assert!(matches!(eval_instant(&vectors), QueryValue::Vector(v) if v[0].sample == Sample::Float(20_000.0)));
     let calls = format!("{}vector(-1){}", "abs(".repeat(10_000), ")".repeat(10_000));
-    assert!(matches!(at(&calls), QueryValue::Vector(v) if v[0].sample == Sample::Float(1.0)));
+    assert!(matches!(eval_instant(&calls), QueryValue::Vector(v) if v[0].sample == Sample::Float(1.0)));
     let parens = format!("{}1{}", "(".repeat(100_000), ")".repeat(100_000));
-    assert_eq!(at(&parens), QueryValue::Scalar(600_000, 1.0));
+    assert_eq!(eval_instant(&parens), QueryValue::Scalar(600_000, 1.0));
 }
 
 #[test]
-fn limits_stop_a_query_with_their_own_error() {
-    let few = |max_samples, max_bytes| EngineOptions {
+fn sample_and_byte_limits_have_distinct_errors() {
+    let options_with_limits = |max_samples, max_bytes| EngineOptions {
         limits: Limits { max_samples, max_bytes },
         ..EngineOptions::default()
     };
     let times = Times::Range(StepGrid { start: 0, end: 1_500_000, step: 15_000 });
-    let samples = with(few(150, usize::MAX), "a_total", times);
-    assert!(matches!(samples, Err(Error::TooManySamples)), "{samples:?}");
-    let bytes = with(few(usize::MAX, 1000), "a_total", times);
-    assert!(matches!(bytes, Err(Error::TooManyBytes { limit: 1000 })), "{bytes:?}");
-    assert!(with(few(300, 1 << 20), "sum(a_total)", times).is_ok());
+    let over_sample_limit = run_with_options(options_with_limits(150, usize::MAX), "a_total", times);
+    assert!(matches!(over_sample_limit, Err(Error::TooManySamples)), "{over_sample_limit:?}");
+    let over_byte_limit = run_with_options(options_with_limits(usize::MAX, 1000), "a_total", times);
+    assert!(matches!(over_byte_limit, Err(Error::TooManyBytes { limit: 1000 })), "{over_byte_limit:?}");
+    assert!(run_with_options(options_with_limits(300, 1 << 20), "sum(a_total)", times).is_ok());
 }
 
 #[test]
 fn cancellation_and_timeout_have_distinct_errors() {
     let ast = parse("sum(a_total)", ParseOptions::all()).unwrap();
-    let (cancelled, late) = (CancelToken::default(), CancelToken::default());
+    let (cancelled, timed_out) = (CancelToken::default(), CancelToken::default());
     cancelled.cancel();
-    late.time_out();
+    timed_out.time_out();
     let run = |token| block_on(Engine::default().query(&source(), &ast, Times::Instant(0), token));
     assert!(matches!(run(&cancelled), Err(Error::Cancelled)));
-    assert!(matches!(run(&late), Err(Error::TimedOut)));
+    assert!(matches!(run(&timed_out), Err(Error::TimedOut)));
 }
 
 #[test]
-fn names_removed_at_once_must_not_make_series_equal() {
+fn immediate_name_removal_rejects_duplicate_label_sets() {
     let query = r#"sum(rate({job="x"}[5m]))"#;
     let times = Times::Instant(600_000);
-    let at_once = with(EngineOptions::default(), query, times);
+    let at_once = run_with_options(EngineOptions::default(), query, times);
     assert!(matches!(&at_once, Err(Error::Query(e)) if e.contains("same labelset")), "{at_once:?}");
     let delayed = EngineOptions { delayed_name_removal: true, ..EngineOptions::default() };
-    assert!(with(delayed, query, times).is_ok());
-    assert!(with(EngineOptions::default(), r#"sum(rate({__name__="a_total"}[5m]))"#, times).is_ok());
+    assert!(run_with_options(delayed, query, times).is_ok());
+    assert!(run_with_options(EngineOptions::default(), r#"sum(rate({__name__="a_total"}[5m]))"#, times).is_ok());
 }
 
 #[test]
-fn subqueries_step_on_multiples_of_their_step() {
-    let QueryValue::Matrix(series) = at(r#"a_total{job="x"}[4m:1m] offset 10s"#) else { panic!("no matrix") };
+fn subquery_steps_are_aligned_to_multiples_of_the_step() {
+    let QueryValue::Matrix(series) = eval_instant(r#"a_total{job="x"}[4m:1m] offset 10s"#) else { panic!("no matrix") };
     let times: Vec<i64> = series[0].floats.iter().map(|f| f.0).collect();
     assert_eq!(times, [360_000, 420_000, 480_000, 540_000]);
 }
 
 /// Evaluates at 10 minutes over samples at 0 and 10 minutes.
-fn over(series: &[(&str, [Point; 2])], query: &str, options: EngineOptions) -> Result<QueryValue, Error> {
+fn eval_over_series(series: &[(&str, [Point; 2])], query: &str, options: EngineOptions) -> Result<QueryValue, Error> {
     let mut source = MemorySource::new();
     for (metric, points) in series {
         let (labels, _) = parse_metric(metric).unwrap();
@@ -154,7 +154,7 @@ fn histogram() -> [Point; 2] {
 fn incompatible_sample_types_do_not_count_as_a_match() {
     let series = [("a{x=\"1\"}", float(1.0)), ("a{x=\"2\"}", histogram()), ("b", float(2.0))];
     for query in ["a + on () b", "a + on () group_left () b", "b - on () group_right () a"] {
-        let got = over(&series, query, EngineOptions::default());
+        let got = eval_over_series(&series, query, EngineOptions::default());
         assert!(matches!(&got, Ok(QueryValue::Vector(v)) if v.len() == 1), "{query}: {got:?}");
     }
 }
@@ -162,27 +162,29 @@ fn incompatible_sample_types_do_not_count_as_a_match() {
 #[test]
 fn invalid_smoothing_factors_fail_only_if_there_are_samples() {
     let options = EngineOptions::default();
-    let of = |name| over(&[("a", float(1.0))], &format!("double_exponential_smoothing({name}[20m], 1, 0.5)"), options);
-    assert!(matches!(of("a"), Err(Error::Query(e)) if e.ends_with("0 < sf < 1, got: 1.000000")));
-    assert!(of("nothing").is_ok());
+    let eval = |name| {
+        eval_over_series(&[("a", float(1.0))], &format!("double_exponential_smoothing({name}[20m], 1, 0.5)"), options)
+    };
+    assert!(matches!(eval("a"), Err(Error::Query(e)) if e.ends_with("0 < sf < 1, got: 1.000000")));
+    assert!(eval("nothing").is_ok());
 }
 
 #[test]
 fn start_timestamp_is_empty_when_disabled() {
-    let of = |use_start_timestamps| {
+    let series_count = |use_start_timestamps| {
         let options = EngineOptions { use_start_timestamps, ..EngineOptions::default() };
-        match over(&[("a", float(1.0))], "start_timestamp(a)", options) {
+        match eval_over_series(&[("a", float(1.0))], "start_timestamp(a)", options) {
             Ok(QueryValue::Vector(v)) => v.len(),
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!((of(true), of(false)), (1, 0));
+    assert_eq!((series_count(true), series_count(false)), (1, 0));
 }
 
 #[test]
 fn the_error_at_the_earliest_step_is_reported() {
     let mut source = MemorySource::new();
-    // At 0, two series match one. At 1 min, the "one" side is ambiguous too.
+    // At 0, two series of `a` match one of `b`. At 1 min, `b` has a duplicate too, which is a different error.
     for (metric, t) in [("a{x=\"1\"}", 0), ("a{x=\"2\"}", 0), ("b{x=\"1\"}", 0), ("b{x=\"2\"}", 60_000)] {
         source.append(&parse_metric(metric).unwrap().0, t, 0, &Point::Float(1.0)).unwrap();
     }
@@ -193,10 +195,10 @@ fn the_error_at_the_earliest_step_is_reported() {
 }
 
 #[test]
-fn a_parameter_varies_although_the_vector_does_not() {
+fn a_parameter_can_vary_over_a_step_invariant_vector() {
     let times = Times::Range(StepGrid { start: 0, end: 30_000, step: 15_000 });
     let query = r#"quantile(scalar(a_total{job="x"}), vector(1))"#;
-    let QueryValue::Matrix(m) = with(EngineOptions::default(), query, times).unwrap().value else {
+    let QueryValue::Matrix(m) = run_with_options(EngineOptions::default(), query, times).unwrap().value else {
         panic!("no matrix")
     };
     assert_eq!(m[0].floats, [(0, 1.0), (15_000, 1.0), (30_000, f64::INFINITY)]);
@@ -206,46 +208,50 @@ fn a_parameter_varies_although_the_vector_does_not() {
 fn delayed_name_removal_defers_duplicate_label_errors_of_joins() {
     let options = EngineOptions { delayed_name_removal: true, ..EngineOptions::default() };
     let series = [("a{__type__=\"counter\"}", float(1.0)), ("a", float(2.0))];
-    let of = |query| over(&series, query, options);
+    let eval = |query| eval_over_series(&series, query, options);
     assert!(
-        matches!(of("sum(a + on (__name__, __type__) a)"), Ok(QueryValue::Vector(v)) if v[0].sample == Sample::Float(6.0))
+        matches!(eval("sum(a + on (__name__, __type__) a)"), Ok(QueryValue::Vector(v)) if v[0].sample == Sample::Float(6.0))
     );
-    assert!(matches!(of("a + on (__name__, __type__) a"), Err(Error::Query(e)) if e.contains("same labelset")));
+    assert!(matches!(eval("a + on (__name__, __type__) a"), Err(Error::Query(e)) if e.contains("same labelset")));
 }
 
 #[test]
 fn sorting_a_step_invariant_vector_does_not_warn() {
     let times = Times::Range(StepGrid { start: 0, end: 30_000, step: 15_000 });
-    let warns = |query| !with(EngineOptions::default(), query, times).unwrap().annotations.is_empty();
+    let warns = |query| !run_with_options(EngineOptions::default(), query, times).unwrap().annotations.is_empty();
     assert!(warns("sort(a_total)"));
     assert!(!warns("sort(a_total @ 60)"));
 }
 
 #[test]
 fn unmatched_info_series_do_not_conflict() {
-    let clash = [("target_info{job=\"j\",v=\"1\"}", float(1.0)), ("target_info{job=\"j\",v=\"2\"}", float(1.0))];
-    let of = |metric| {
-        let series = [clash.clone().as_slice(), &[(metric, float(1.0))]].concat();
-        over(&series, "info({__name__=\"a\"})", EngineOptions::default())
+    let duplicates = [("target_info{job=\"j\",v=\"1\"}", float(1.0)), ("target_info{job=\"j\",v=\"2\"}", float(1.0))];
+    let eval = |metric| {
+        let series = [duplicates.clone().as_slice(), &[(metric, float(1.0))]].concat();
+        eval_over_series(&series, "info({__name__=\"a\"})", EngineOptions::default())
     };
-    assert!(of("a{job=\"i\"}").is_ok());
-    assert!(matches!(of("a{job=\"j\"}"), Err(Error::Query(e)) if e.starts_with("found duplicate series for info")));
-    assert!(over(&clash, "info(a)", EngineOptions::default()).is_ok(), "no series at all");
+    assert!(eval("a{job=\"i\"}").is_ok());
+    assert!(matches!(eval("a{job=\"j\"}"), Err(Error::Query(e)) if e.starts_with("found duplicate series for info")));
+    assert!(eval_over_series(&duplicates, "info(a)", EngineOptions::default()).is_ok(), "no series at all");
 }
 
 #[test]
 fn bucket_annotations_name_the_metric_only_with_delayed_name_removal() {
-    let of = |delayed_name_removal| {
+    let first_warning = |delayed_name_removal| {
         let options = EngineOptions { delayed_name_removal, ..EngineOptions::default() };
-        let result = with(options, "histogram_quantile(0.5, b_total)", Times::Instant(600_000)).unwrap();
+        let result = run_with_options(options, "histogram_quantile(0.5, b_total)", Times::Instant(600_000)).unwrap();
         result.annotations.render(crate::promql::annotations::Severity::Warning, "", 0).remove(0)
     };
-    assert!(of(true).contains("malformed value of \"\" for metric name \"b_total\""), "{}", of(true));
-    assert!(!of(false).contains("for metric name"), "{}", of(false));
+    assert!(
+        first_warning(true).contains("malformed value of \"\" for metric name \"b_total\""),
+        "{}",
+        first_warning(true)
+    );
+    assert!(!first_warning(false).contains("for metric name"), "{}", first_warning(false));
 }
 
 #[test]
-fn floats_within_reach_of_an_anchored_window_mix_with_histograms() {
+fn a_float_in_the_lookback_makes_an_anchored_window_mixed() {
     let mut source = MemorySource::new();
     let (labels, _) = parse_metric("a").unwrap();
     source.append(&labels, 0, 0, &Point::Float(1.0)).unwrap();
@@ -264,7 +270,7 @@ fn floats_within_reach_of_an_anchored_window_mix_with_histograms() {
 struct CancellingMeter {
     held: AtomicUsize,
     peak: AtomicUsize,
-    takes: AtomicUsize,
+    reservations: AtomicUsize,
     cancel_at: usize,
     cancel: CancelToken,
 }
@@ -273,7 +279,7 @@ impl Meter for CancellingMeter {
     fn take(&self, bytes: usize) -> Result<(), crate::error::Error> {
         let held = self.held.fetch_add(bytes, Relaxed) + bytes;
         self.peak.fetch_max(held, Relaxed);
-        if self.takes.fetch_add(1, Relaxed) + 1 == self.cancel_at {
+        if self.reservations.fetch_add(1, Relaxed) + 1 == self.cancel_at {
             self.cancel.cancel();
         }
         Ok(())
@@ -304,12 +310,16 @@ const ALLOCATING_QUERIES: [&str; 16] = [
     "vector(1) * on() group_right m",
 ];
 
-fn watched(source: &MemorySource, query: &str, cancel_at: usize) -> (Result<QueryResult, Error>, Arc<CancellingMeter>) {
-    let watch = Arc::new(CancellingMeter { cancel_at, ..CancellingMeter::default() });
+fn run_metered(
+    source: &MemorySource,
+    query: &str,
+    cancel_at: usize,
+) -> (Result<QueryResult, Error>, Arc<CancellingMeter>) {
+    let meter = Arc::new(CancellingMeter { cancel_at, ..CancellingMeter::default() });
     let (engine, times) = (Engine::default(), Times::Range(StepGrid { start: 0, end: 450_000, step: 15_000 }));
     let plan = engine.plan(&parse(query, ParseOptions::all()).unwrap(), times).unwrap();
-    let fetched = block_on(engine.fetch(source, &plan, &watch.cancel)).unwrap();
-    (engine.evaluate(&plan, fetched, times, &watch.cancel, Some(watch.clone())), watch)
+    let fetched = block_on(engine.fetch(source, &plan, &meter.cancel)).unwrap();
+    (engine.evaluate(&plan, fetched, times, &meter.cancel, Some(meter.clone())), meter)
 }
 
 #[test]
@@ -322,32 +332,35 @@ fn operators_meter_and_release_memory_and_stop_when_cancelled() {
         }
     }
     for query in ALLOCATING_QUERIES {
-        let (whole, watch) = watched(&source, query, 0);
-        let bytes = whole.unwrap().value.bytes();
-        let (peak, takes) = (watch.peak.load(Relaxed), watch.takes.load(Relaxed));
+        let (full_result, meter) = run_metered(&source, query, 0);
+        let bytes = full_result.unwrap().value.bytes();
+        let (peak, reservations) = (meter.peak.load(Relaxed), meter.reservations.load(Relaxed));
         assert!(peak >= bytes, "{query}: the result has {bytes} bytes, but only {peak} were metered");
-        assert_eq!(watch.held.load(Relaxed), 0, "{query}");
-        for at in (1..takes).step_by(1 + takes / 2) {
-            let (ended, watch) = watched(&source, query, at);
-            let more = watch.takes.load(Relaxed) - at;
-            assert!(matches!(ended, Err(Error::Cancelled)), "{query}: cancelled at {at} of {takes}, {more} followed");
-            assert!(more <= 2, "{query}: reserved memory {more} times after it was cancelled");
-            assert_eq!(watch.held.load(Relaxed), 0, "{query}");
+        assert_eq!(meter.held.load(Relaxed), 0, "{query}");
+        for cancel_at in (1..reservations).step_by(1 + reservations / 2) {
+            let (cancelled_result, meter) = run_metered(&source, query, cancel_at);
+            let extra = meter.reservations.load(Relaxed) - cancel_at;
+            assert!(
+                matches!(cancelled_result, Err(Error::Cancelled)),
+                "{query}: cancelled at {cancel_at} of {reservations}, {extra} followed"
+            );
+            assert!(extra <= 2, "{query}: reserved memory {extra} times after it was cancelled");
+            assert_eq!(meter.held.load(Relaxed), 0, "{query}");
         }
     }
 }
 
 #[test]
-fn series_of_several_metrics_are_not_all_held_to_see_whether_they_collide() {
+fn the_collision_check_does_not_materialise_all_series() {
     let mut source = MemorySource::new();
     for n in 0..1000 {
-        let (name, of) = if n % 2 == 0 { ("a", "even") } else { ("b", "odd") };
-        let labels = Labels::from_pairs([("__name__", name.to_owned()), (of, n.to_string())]);
+        let (name, label) = if n % 2 == 0 { ("a", "even") } else { ("b", "odd") };
+        let labels = Labels::from_pairs([("__name__", name.to_owned()), (label, n.to_string())]);
         for step in 0..31 {
             source.append(&labels, step * 15_000, 0, &Point::Float((n * 31 + step) as f64)).unwrap();
         }
     }
-    // Their columns take 1,000 x 31 x 8 bytes.
+    // Holding all columns would take 1,000 x 31 x 8 bytes, which exceeds this limit.
     let limits = Limits { max_bytes: 100_000, ..Limits::default() };
     let engine = Engine::new(EngineOptions { limits, ..EngineOptions::default() });
     let run_query = |query: &str| {
@@ -362,13 +375,14 @@ fn series_of_several_metrics_are_not_all_held_to_see_whether_they_collide() {
 #[test]
 fn entangled_steps_are_detected() {
     let grid = StepGrid { start: 0, end: 600_000, step: 60_000 };
-    let entangled = |query| with(EngineOptions::default(), query, Times::Range(grid)).unwrap().stats.entangled;
+    let entangled =
+        |query| run_with_options(EngineOptions::default(), query, Times::Range(grid)).unwrap().stats.entangled;
     for query in
         ["a_total", "rate(a_total[5m])", "topk(2, a_total)", "topk(2, sum by (job) (a_total))", "sum(-b_total)"]
     {
         assert!(!entangled(query), "{query}");
     }
-    // Both jobs have the same value; two metrics lose their names.
+    // The first two queries break a tie between the jobs; the third drops the names of two metrics.
     for query in ["topk(1, a_total)", "bottomk(1, sum by (job) (a_total))", "-(b_total or {job='y'})"] {
         assert!(entangled(query), "{query}");
     }

@@ -93,11 +93,11 @@ impl ExtendedHistogramRate {
         window: Window,
         found: &mut Findings,
     ) -> Result<Accumulator<f64>, MixedSchemas> {
-        let gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
+        let is_gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
         if self.counter {
-            found.add_if(points.hs[first..=last].iter().any(|h| gauge(h)), Finding::NotCounter);
+            found.add_if(points.hs[first..=last].iter().any(|h| is_gauge(h)), Finding::NotCounter);
         } else {
-            found.add_if(!gauge(&points.hs[first]) || !gauge(&points.hs[last]), Finding::NotGauge);
+            found.add_if(!is_gauge(&points.hs[first]) || !is_gauge(&points.hs[last]), Finding::NotGauge);
         }
         let at = |i: usize| (points.ts[i], &*points.hs[i]);
         let interpolate_at = |i: usize, t: i64, found: &mut Findings| {

@@ -28,8 +28,8 @@ impl HistogramPoints<'_> {
     /// Whether a counter reset occurred between samples `i - 1` and `i`.
     pub fn is_reset(&self, i: usize) -> bool {
         let (ts, starts) = (self.ts, self.starts);
-        let by_start = !starts.is_empty() && is_start_reset(starts[i - 1], ts[i - 1], starts[i], ts[i]);
-        by_start || detect_reset(&self.hs[i], &self.hs[i - 1])
+        let is_reset_by_start = !starts.is_empty() && is_start_reset(starts[i - 1], ts[i - 1], starts[i], ts[i]);
+        is_reset_by_start || detect_reset(&self.hs[i], &self.hs[i - 1])
     }
 
     /// Whether the start timestamp of sample `i` overlaps the previous sample.
@@ -113,6 +113,7 @@ impl HintsSeen {
 /// The resets of a histogram counter, and other per-series data that rates need.
 #[derive(Debug, Clone, Default)]
 pub struct Counter {
+    /// Indexes of samples that follow a counter reset.
     resets: Vec<u32>,
     /// Indexes of samples whose start timestamp overlaps the previous sample.
     overlaps: Vec<u32>,
@@ -403,9 +404,9 @@ impl MixedTransitions {
     /// there is no sample in `(start, end]`.
     pub fn count_anchored(&self, lookback_start: i64, start: i64, end: i64) -> Option<f64> {
         let first = self.ts.partition_point(|t| *t <= start);
-        let found = self.ts.get(first).is_some_and(|t| *t <= end);
+        let has_sample = self.ts.get(first).is_some_and(|t| *t <= end);
         let anchor = first.checked_sub(1).map(|i| self.ts[i]).filter(|t| *t > lookback_start);
-        found.then(|| self.count(anchor.map_or(start, |t| t - 1), end))
+        has_sample.then(|| self.count(anchor.map_or(start, |t| t - 1), end))
     }
 }
 

@@ -51,18 +51,18 @@ impl Mean {
     }
 
     /// Merges in the mean of later values.
-    pub fn merge(&mut self, after: &Self) {
-        let count = self.count + after.count;
-        if !self.incremental && !after.incremental {
-            let (sum, c) = add(after.value, self.value, self.c);
+    pub fn merge(&mut self, later: &Self) {
+        let count = self.count + later.count;
+        if !self.incremental && !later.incremental {
+            let (sum, c) = add(later.value, self.value, self.c);
             if !sum.is_infinite() {
-                *self = Self { value: sum, c: c + after.c, count, incremental: false };
+                *self = Self { value: sum, c: c + later.c, count, incremental: false };
                 return;
             }
         }
         let (mean, mean_c) = self.as_mean();
-        let (other, other_c) = after.as_mean();
-        let (weight, other_weight) = (self.count / count, after.count / count);
+        let (other, other_c) = later.as_mean();
+        let (weight, other_weight) = (self.count / count, later.count / count);
         let (value, c) = add(other_weight * other, weight * mean, weight * mean_c);
         // An infinite value has no compensation.
         let c = if value.is_infinite() { c } else { c + other_weight * other_c };
@@ -117,12 +117,12 @@ mod tests {
     }
 
     #[test]
-    fn merged_means_are_the_mean_of_all() {
+    fn merged_means_equal_the_overall_mean() {
         let all = [1.0, 1e100, 1.0, -1e100, 4.0, 0.25, -7.5, 2.0];
-        for cut in 1..all.len() {
-            let mut mean = of(&all[..cut]);
-            mean.merge(&Mean::from_parts(of(&all[cut..]).to_parts()));
-            assert_eq!(mean.get(), of(&all).get(), "{cut}");
+        for split in 1..all.len() {
+            let mut mean = of(&all[..split]);
+            mean.merge(&Mean::from_parts(of(&all[split..]).to_parts()));
+            assert_eq!(mean.get(), of(&all).get(), "{split}");
         }
     }
 

@@ -41,7 +41,7 @@ fn compiled(pattern: &str) -> Result<Arc<Replacer>, SyntaxError> {
     Ok(compiled)
 }
 
-fn too_long(bytes: usize, function: &str) -> String {
+fn too_long_message(bytes: usize, function: &str) -> String {
     format!("label value of {bytes} bytes in {function}(), at most {MAX_VALUE_BYTES} are allowed")
 }
 
@@ -78,7 +78,7 @@ impl Replace {
     /// Returns the new label set, or `None` if the pattern does not match. `Err` holds the query's error message.
     pub fn apply(&self, labels: &Labels) -> Result<Option<Labels>, String> {
         let value = self.pattern.replace_within(labels.get(&self.source), &self.replacement, MAX_VALUE_BYTES);
-        let value = value.map_err(|bytes| too_long(bytes, "label_replace"))?;
+        let value = value.map_err(|bytes| too_long_message(bytes, "label_replace"))?;
         Ok(value.map(|value| labels.to_builder().set(&self.target, &value).build()))
     }
 }
@@ -88,20 +88,20 @@ pub fn join(labels: &Labels, target: &str, separator: &str, sources: &[String]) 
     let values: Vec<&str> = sources.iter().map(|s| labels.get(s)).collect();
     let bytes = values.iter().map(|v| v.len()).sum::<usize>() + separator.len() * values.len().saturating_sub(1);
     if bytes > MAX_VALUE_BYTES {
-        return Err(too_long(bytes, "label_join"));
+        return Err(too_long_message(bytes, "label_join"));
     }
     Ok(labels.to_builder().set(target, &values.join(separator)).build())
 }
 
 /// Compares label sets by the values of `names` in natural order, breaking ties by all labels.
 pub fn compare_by(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
-    let by_value = |name: &String| natural(a.get(name), b.get(name));
+    let by_value = |name: &String| natural_order(a.get(name), b.get(name));
     names.iter().map(by_value).find(|order| order.is_ne()).unwrap_or_else(|| a.cmp(b))
 }
 
 /// Natural order: digit runs compare numerically, other runs bytewise, and a prefix sorts first. Matches
 /// `facette/natsort` except where that is inconsistent: it puts `01` and `1` each before the other; here bytes decide.
-fn natural(a: &str, b: &str) -> Ordering {
+fn natural_order(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
     while let (Some((x, after_x)), Some((y, after_y))) = (split_run(left), split_run(right)) {
         let order = if x[0].is_ascii_digit() && y[0].is_ascii_digit() {
@@ -150,21 +150,21 @@ mod tests {
 
     #[test]
     fn values_do_not_grow_without_bound() {
-        let longest = Labels::from_pairs([("a", "x".repeat(MAX_VALUE_BYTES / 2))]);
-        let twice = ["a", "a"].map(str::to_owned);
-        let replaced = |text: &str| Replace::new("a", text, "a", ".*").unwrap().apply(&longest);
-        assert_eq!(join(&longest, "a", "", &twice).unwrap().get("a").len(), MAX_VALUE_BYTES);
-        assert_eq!(replaced("$0$0").unwrap().unwrap().get("a").len(), MAX_VALUE_BYTES);
+        let half_limit_labels = Labels::from_pairs([("a", "x".repeat(MAX_VALUE_BYTES / 2))]);
+        let sources = ["a", "a"].map(str::to_owned);
+        let replace = |text: &str| Replace::new("a", text, "a", ".*").unwrap().apply(&half_limit_labels);
+        assert_eq!(join(&half_limit_labels, "a", "", &sources).unwrap().get("a").len(), MAX_VALUE_BYTES);
+        assert_eq!(replace("$0$0").unwrap().unwrap().get("a").len(), MAX_VALUE_BYTES);
         let prefix = "label value of 1048577 bytes in";
-        assert!(join(&longest, "a", "-", &twice).unwrap_err().starts_with(prefix));
-        assert!(replaced("$0-$0").unwrap_err().starts_with(prefix));
+        assert!(join(&half_limit_labels, "a", "-", &sources).unwrap_err().starts_with(prefix));
+        assert!(replace("$0-$0").unwrap_err().starts_with(prefix));
     }
 
     #[test]
-    fn numbers_inside_values_sort_by_size() {
-        let of = |v: &str| Labels::from_pairs([("a", v)]);
+    fn digit_runs_sort_numerically() {
+        let labels_with = |v: &str| Labels::from_pairs([("a", v)]);
         let mut all =
-            ["x10", "x9", "x1y", "2", "10", "é1", "é", "02", "-1", "", "x9y1", "99999999999999999999"].map(of);
+            ["x10", "x9", "x1y", "2", "10", "é1", "é", "02", "-1", "", "x9y1", "99999999999999999999"].map(labels_with);
         all.sort_by(|a, b| compare_by(a, b, &["a".to_owned()]));
         let want = ["", "-1", "02", "2", "10", "99999999999999999999", "x1y", "x9", "x9y1", "x10", "é", "é1"];
         assert_eq!(all.each_ref().map(|l| l.get("a").to_owned()), want);

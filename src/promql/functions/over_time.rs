@@ -92,8 +92,8 @@ impl Extreme {
     /// Whether `new` supersedes the earlier `old`. On a tie the first wins, or the last if returning timestamps.
     #[inline(always)]
     fn supersedes(&self, new: f64, old: f64) -> bool {
-        let strictly = if self.max { new > old } else { new < old };
-        strictly || (self.time && new == old)
+        let is_strictly_better = if self.max { new > old } else { new < old };
+        is_strictly_better || (self.time && new == old)
     }
 }
 
@@ -188,7 +188,7 @@ mod tests {
     use super::*;
     use crate::model::StepGrid;
 
-    fn compare(mut kernel: impl Kernel, naive: impl Fn(&[f64]) -> f64) {
+    fn assert_matches_naive(mut kernel: impl Kernel, naive: impl Fn(&[f64]) -> f64) {
         let ts: Vec<i64> = (0..300).map(|i| i * 10).collect();
         let value = |i: u64| if i.is_multiple_of(7) { f64::NAN } else { (i * 7919 % 31) as f64 };
         let vs: Vec<f64> = (0..300).map(value).collect();
@@ -197,24 +197,24 @@ mod tests {
         let mut out = vec![0.0; grid.len()];
         run(&mut kernel, Points { ts: &ts, vs: &vs, starts: &[] }, &windows, &mut out);
         for (i, t) in grid.iter().enumerate() {
-            let inside: Vec<f64> = (0..300).filter(|j| ts[*j] > t - 95 && ts[*j] <= t).map(|j| vs[j]).collect();
-            if !inside.is_empty() {
-                let want = naive(&inside);
+            let window_values: Vec<f64> = (0..300).filter(|j| ts[*j] > t - 95 && ts[*j] <= t).map(|j| vs[j]).collect();
+            if !window_values.is_empty() {
+                let want = naive(&window_values);
                 assert!(out[i] == want || (out[i].is_nan() && want.is_nan()), "at {t}: {} {want}", out[i]);
             }
         }
     }
 
     #[test]
-    fn queue_of_candidates_agrees_with_a_scan() {
-        compare(Extreme::new(true, false), |w| w.iter().copied().fold(f64::NAN, f64::max));
-        compare(Extreme::new(false, false), |w| w.iter().copied().fold(f64::NAN, f64::min));
+    fn min_and_max_agree_with_a_scan() {
+        assert_matches_naive(Extreme::new(true, false), |w| w.iter().copied().fold(f64::NAN, f64::max));
+        assert_matches_naive(Extreme::new(false, false), |w| w.iter().copied().fold(f64::NAN, f64::min));
     }
 
     #[test]
-    fn sums_and_variances_of_constants() {
-        compare(Edge::Count, |w| w.len() as f64);
-        compare(Edge::First, |w| w[0]);
-        compare(Sum, |w| w.iter().sum());
+    fn count_first_and_sum_agree_with_a_scan() {
+        assert_matches_naive(Edge::Count, |w| w.len() as f64);
+        assert_matches_naive(Edge::First, |w| w[0]);
+        assert_matches_naive(Sum, |w| w.iter().sum());
     }
 }

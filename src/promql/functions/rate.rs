@@ -46,6 +46,7 @@ pub fn starts_overlap(ts: &[i64], starts: &[i64], others: &[i64], windows: &Wind
 #[derive(Clone, Default)]
 struct Resets {
     at: Vec<u32>,
+    /// Index into `at` of the first reset after the window's first sample.
     from: usize,
 }
 
@@ -319,7 +320,9 @@ pub struct Transitions {
     pub resets: bool,
     /// `anchored`: include the last sample before the window.
     pub anchored: bool,
+    /// Indexes of the samples that are a reset or change.
     at: Vec<u32>,
+    /// `at[lo..hi]` are the transitions in the current window.
     lo: usize,
     hi: usize,
 }
@@ -381,7 +384,7 @@ mod tests {
     use super::*;
     use crate::model::StepGrid;
 
-    fn one<K: Kernel>(mut kernel: K, samples: &[(i64, f64)], t: i64, range: i64) -> f64 {
+    fn eval_window<K: Kernel>(mut kernel: K, samples: &[(i64, f64)], t: i64, range: i64) -> f64 {
         let ts: Vec<i64> = samples.iter().map(|s| s.0).collect();
         let vs: Vec<f64> = samples.iter().map(|s| s.1).collect();
         let windows = Windows { grid: StepGrid::instant(t), offset: 0, range, at: None, before: 0, after: 0 };
@@ -393,30 +396,30 @@ mod tests {
     #[test]
     fn rate_extrapolates_to_both_edges() {
         let samples: Vec<(i64, f64)> = (0..=10).map(|i| (i * 60_000, i as f64 * 60.0)).collect();
-        assert_eq!(one(ExtrapolatedRate::rate(300_000), &samples, 600_000, 300_000), 1.0);
-        assert_eq!(one(ExtrapolatedRate::increase(), &samples, 630_000, 300_000), 300.0);
+        assert_eq!(eval_window(ExtrapolatedRate::rate(300_000), &samples, 600_000, 300_000), 1.0);
+        assert_eq!(eval_window(ExtrapolatedRate::increase(), &samples, 630_000, 300_000), 300.0);
     }
 
     #[test]
-    fn counter_resets_add_what_was_lost() {
+    fn a_counter_reset_adds_the_previous_value() {
         let samples = [(0, 10.0), (60_000, 20.0), (120_000, 5.0), (180_000, 8.0)];
         // 8 − 20 + 20 over (0, 180 s], extrapolated from 120 s to 180 s but not below zero.
-        let got = one(ExtrapolatedRate::increase(), &samples, 180_000, 180_000);
+        let got = eval_window(ExtrapolatedRate::increase(), &samples, 180_000, 180_000);
         assert_eq!(got, 8.0 * (120.0 + 60.0) / 120.0);
-        assert_eq!(one(Transitions::new(true, false), &samples, 180_000, 240_000), 1.0);
+        assert_eq!(eval_window(Transitions::new(true, false), &samples, 180_000, 240_000), 1.0);
     }
 
     #[test]
     fn a_single_sample_yields_no_rate() {
-        assert!(is_absent(one(ExtrapolatedRate::rate(60_000), &[(0, 1.0)], 0, 60_000)));
-        assert!(is_absent(one(InstantRate { rate: true }, &[(0, 1.0)], 0, 60_000)));
+        assert!(is_absent(eval_window(ExtrapolatedRate::rate(60_000), &[(0, 1.0)], 0, 60_000)));
+        assert!(is_absent(eval_window(InstantRate { rate: true }, &[(0, 1.0)], 0, 60_000)));
     }
 
     #[test]
     fn anchored_reset_corrections_are_summed_separately() {
         let kernel = ExtendedRate { counter: true, per: 60.0, smoothed: false };
         let points = [(0, 5.0), (15_000, -0.1), (30_000, -0.2)];
-        assert_eq!(one(kernel, &points, 30_000, 60_000), (-0.2 - 5.0 + (5.0 + -0.1)) / 60.0);
+        assert_eq!(eval_window(kernel, &points, 30_000, 60_000), (-0.2 - 5.0 + (5.0 + -0.1)) / 60.0);
     }
 
     #[test]
@@ -429,24 +432,24 @@ mod tests {
     }
 
     #[test]
-    fn starts_overlap_only_inside_of_one_window() {
+    fn start_overlap_needs_both_samples_in_one_window() {
         let ts = [10, 20, 30, 40];
         let at = |t: i64, range: i64, starts: &[i64; 4]| {
             let windows = Windows { grid: StepGrid::instant(t), offset: 0, range, at: None, before: 0, after: 0 };
             starts_overlap(&ts, starts, &[5], &windows)
         };
-        let overlap = [5, 5, 15, 15];
-        assert!(!at(40, 40, &overlap), "the window has mixed sample types");
-        assert!(at(40, 35, &overlap));
-        assert!(at(30, 11, &overlap));
-        assert!(!at(30, 10, &overlap), "the sample before is outside");
-        assert!(!at(29, 24, &overlap));
-        assert!(!at(40, 20, &overlap), "15 again is a continuation");
+        let overlapping_starts = [5, 5, 15, 15];
+        assert!(!at(40, 40, &overlapping_starts), "the window has mixed sample types");
+        assert!(at(40, 35, &overlapping_starts));
+        assert!(at(30, 11, &overlapping_starts));
+        assert!(!at(30, 10, &overlapping_starts), "the sample before is outside");
+        assert!(!at(29, 24, &overlapping_starts));
+        assert!(!at(40, 20, &overlapping_starts), "15 again is a continuation");
         assert!(!at(40, 35, &[5, 10, 20, 0]));
     }
 
     #[test]
-    fn a_rate_since_the_start_rounds_as_the_rate_between_samples_does() {
+    fn increase_from_a_start_timestamp_rounds_as_in_prometheus() {
         let points = Points { ts: &[20_000, 30_000], vs: &[0.2, 0.9], starts: &[10_000, 10_000] };
         let windows =
             Windows { grid: StepGrid::instant(30_000), offset: 0, range: 30_000, at: None, before: 0, after: 0 };
@@ -467,7 +470,7 @@ mod tests {
         run(&mut ExtrapolatedRate::increase(), points, &windows, &mut fast);
         for (i, t) in grid.iter().enumerate() {
             let samples: Vec<_> = ts.iter().copied().zip(vs.iter().copied()).collect();
-            let slow = one(ExtrapolatedRate::increase(), &samples, t, 7000);
+            let slow = eval_window(ExtrapolatedRate::increase(), &samples, t, 7000);
             assert_eq!(fast[i].to_bits(), slow.to_bits(), "step {t}");
         }
     }

@@ -10,18 +10,18 @@ use super::window::{ABSENT, Kernel, Points, Window};
 /// Slope (per second) of the least-squares line through samples, and its value at `origin`.
 pub fn linear_regression(ts: &[i64], vs: &[f64], origin: i64) -> (f64, f64) {
     let first = vs[0];
-    let (mut n, mut constant) = (0.0, true);
+    let (mut n, mut is_constant) = (0.0, true);
     let (mut x, mut y, mut xy, mut xx) = ((0.0, 0.0), (0.0, 0.0), (0.0, 0.0), (0.0, 0.0));
     for (&t, &v) in ts.iter().zip(vs) {
-        constant &= n == 0.0 || v == first;
+        is_constant &= n == 0.0 || v == first;
         n += 1.0;
-        let at = (t - origin) as f64 / 1e3;
-        x = kahan::add(at, x.0, x.1);
+        let seconds = (t - origin) as f64 / 1e3;
+        x = kahan::add(seconds, x.0, x.1);
         y = kahan::add(v, y.0, y.1);
-        xy = kahan::add(at * v, xy.0, xy.1);
-        xx = kahan::add(at * at, xx.0, xx.1);
+        xy = kahan::add(seconds * v, xy.0, xy.1);
+        xx = kahan::add(seconds * seconds, xx.0, xx.1);
     }
-    if constant {
+    if is_constant {
         return if first.is_infinite() { (f64::NAN, f64::NAN) } else { (0.0, first) };
     }
     let (x, y, xy, xx) = (x.0 + x.1, y.0 + y.1, xy.0 + xy.1, xx.0 + xx.1);
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_the_line_through_points_on_a_line() {
+    fn fits_collinear_points_exactly() {
         let ts = [0, 1000, 2000, 3000];
         assert_eq!(linear_regression(&ts, &[1.0, 3.0, 5.0, 7.0], 0), (2.0, 1.0));
         assert_eq!(linear_regression(&ts, &[4.0; 4], 0), (0.0, 4.0));

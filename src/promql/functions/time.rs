@@ -87,7 +87,7 @@ fn day_of_year(c: CivilTime) -> f64 {
 mod tests {
     use super::*;
 
-    fn all(t: f64) -> Vec<f64> {
+    fn calendar_fields(t: f64) -> Vec<f64> {
         use FunctionName as F;
         [F::Year, F::Month, F::DayOfMonth, F::DayOfWeek, F::DayOfYear, F::Hour, F::Minute, F::DaysInMonth]
             .map(|name| calendar(name).unwrap()(t))
@@ -95,11 +95,11 @@ mod tests {
     }
 
     #[test]
-    fn knows_dates_before_and_after_the_epoch() {
-        assert_eq!(all(0.0), [1970., 1., 1., 4., 1., 0., 0., 31.]);
-        assert_eq!(all(1_456_790_399.0), [2016., 2., 29., 1., 60., 23., 59., 29.]);
-        assert_eq!(all(-1.0), [1969., 12., 31., 3., 365., 23., 59., 31.]);
-        assert_eq!(all(1_230_768_000.0), [2009., 1., 1., 4., 1., 0., 0., 31.]);
+    fn converts_times_before_and_after_the_epoch() {
+        assert_eq!(calendar_fields(0.0), [1970., 1., 1., 4., 1., 0., 0., 31.]);
+        assert_eq!(calendar_fields(1_456_790_399.0), [2016., 2., 29., 1., 60., 23., 59., 29.]);
+        assert_eq!(calendar_fields(-1.0), [1969., 12., 31., 3., 365., 23., 59., 31.]);
+        assert_eq!(calendar_fields(1_230_768_000.0), [2009., 1., 1., 4., 1., 0., 0., 31.]);
     }
 
     /// Go on amd64 converts all these values to `i64::MIN` (`CVTTSD2SQ`), which its calendar wraps to second 2^63:
@@ -107,10 +107,10 @@ mod tests {
     #[test]
     fn out_of_range_times_yield_the_same_date_as_go() {
         for t in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, 1e300, i64::MAX as f64, i64::MIN as f64] {
-            assert_eq!(all(t), [292_277_026_596., 12., 4., 0., 339., 15., 30., 31.], "{t}");
+            assert_eq!(calendar_fields(t), [292_277_026_596., 12., 4., 0., 339., 15., 30., 31.], "{t}");
         }
         // The smallest and largest floats within the calendar's range.
-        assert_eq!(all(FIRST_SECOND as f64)[..3], [-292_277_022_400., 3., 1.]);
-        assert_eq!(all(9_223_372_036_854_774_784.)[..3], [292_277_026_596., 12., 4.]);
+        assert_eq!(calendar_fields(FIRST_SECOND as f64)[..3], [-292_277_022_400., 3., 1.]);
+        assert_eq!(calendar_fields(9_223_372_036_854_774_784.)[..3], [292_277_026_596., 12., 4.]);
     }
 }

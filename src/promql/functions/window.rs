@@ -117,7 +117,7 @@ pub fn seek(ts: &[i64], from: usize, t: i64) -> usize {
 }
 
 /// Number of window samples processed between cancellation checks.
-const CHECK_EVERY: usize = 1 << 18;
+const SAMPLES_PER_CANCEL_CHECK: usize = 1 << 18;
 
 /// Runs a kernel over all windows of one series.
 pub fn run<K: Kernel>(kernel: &mut K, points: Points<'_>, windows: &Windows, out: &mut [f64]) {
@@ -140,7 +140,7 @@ pub fn run_until<K: Kernel>(
         edges.advance(points.ts, window.start - windows.before, window.end + windows.after);
         *slot = if edges.lo < edges.hi { kernel.eval(points, edges.lo, edges.hi, window) } else { ABSENT };
         samples_since_check += edges.hi - edges.lo;
-        if samples_since_check >= CHECK_EVERY {
+        if samples_since_check >= SAMPLES_PER_CANCEL_CHECK {
             samples_since_check = 0;
             if stopped() {
                 return;
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeks_near_and_far() {
+    fn seek_agrees_with_a_binary_search() {
         let ts: Vec<i64> = (0..1000).map(|i| i * 10).collect();
         for from in [0, 3, 500] {
             for t in [-5, 0, 9, 10, 55, 4999, 5000, 9990, 99_999] {

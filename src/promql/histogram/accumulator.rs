@@ -69,7 +69,7 @@ impl<C: Cell> Accumulator<C> {
             let bounds = (&h.custom_values, &self.bounds);
             let cells = indexed(&h.positive_spans, &h.positive).map(|(at, c)| (at, C::of(c)));
             if bounds_reconciled {
-                self.positive.add(cells.map(|(at, c)| (to_common(at, bounds.0, bounds.1), c)), sign);
+                self.positive.add(cells.map(|(at, c)| (index_in_common_bounds(at, bounds.0, bounds.1), c)), sign);
             } else {
                 self.positive.add(cells, sign);
             }
@@ -83,11 +83,11 @@ impl<C: Cell> Accumulator<C> {
         let zero = self.reconcile_zero(h);
         self.zero.absorb(zero.cell, sign);
         self.reduce_to(h.schema);
-        let by = steps(h.schema, self.schema);
+        let halvings = steps(h.schema, self.schema);
         // Skip buckets that were merged into the zero bucket.
         let cells = |spans, counts, skip| indexed(spans, counts).skip(skip).map(|(at, c)| (at, C::of(c)));
-        self.positive.add(SchemaReduction::of(cells(&h.positive_spans, &h.positive, zero.positive), by), sign);
-        self.negative.add(SchemaReduction::of(cells(&h.negative_spans, &h.negative, zero.negative), by), sign);
+        self.positive.add(SchemaReduction::of(cells(&h.positive_spans, &h.positive, zero.positive), halvings), sign);
+        self.negative.add(SchemaReduction::of(cells(&h.negative_spans, &h.negative, zero.negative), halvings), sign);
     }
 
     /// Lowers the resolution to that of `schema`, if it is higher.
@@ -95,9 +95,9 @@ impl<C: Cell> Accumulator<C> {
         if self.schema == CUSTOM_BUCKETS_SCHEMA || schema >= self.schema {
             return;
         }
-        let by = steps(self.schema, schema);
-        self.positive.remap(|at| coarser(at, by));
-        self.negative.remap(|at| coarser(at, by));
+        let halvings = steps(self.schema, schema);
+        self.positive.remap(|at| coarser(at, halvings));
+        self.negative.remap(|at| coarser(at, halvings));
         self.schema = schema;
     }
 
@@ -107,7 +107,7 @@ impl<C: Cell> Accumulator<C> {
             return false;
         }
         let common: Vec<f64> = self.bounds.iter().copied().filter(|b| h.custom_values.contains(b)).collect();
-        self.positive.remap(|at| to_common(at, &self.bounds, &common));
+        self.positive.remap(|at| index_in_common_bounds(at, &self.bounds, &common));
         self.bounds = common;
         true
     }
@@ -121,7 +121,7 @@ impl<C: Cell> Accumulator<C> {
                 other = widened_zero_bucket(h, self.zero_threshold);
             } else if other.threshold > self.zero_threshold {
                 let zero_bucket =
-                    widened(self.zero, other.threshold, self.schema, || self.positive.iter(), || self.negative.iter());
+                    widen(self.zero, other.threshold, self.schema, || self.positive.iter(), || self.negative.iter());
                 (self.zero, self.zero_threshold) = (zero_bucket.cell, zero_bucket.threshold);
                 self.positive.drop_first(zero_bucket.positive);
                 self.negative.drop_first(zero_bucket.negative);
@@ -187,7 +187,7 @@ fn combined_hint(a: ResetHint, b: ResetHint) -> ResetHint {
 }
 
 /// Maps a bucket index under `bounds` to the index of the enclosing bucket under `common`.
-fn to_common(at: i32, bounds: &[f64], common: &[f64]) -> i32 {
+fn index_in_common_bounds(at: i32, bounds: &[f64], common: &[f64]) -> i32 {
     let upper = bounds.get(at.max(0) as usize).copied().unwrap_or(f64::INFINITY);
     common.partition_point(|bound| *bound < upper) as i32
 }
@@ -208,10 +208,10 @@ pub(super) struct WidenedZeroBucket<C> {
 pub(super) fn widened_zero_bucket<C: Cell>(h: &Histogram, threshold: f64) -> WidenedZeroBucket<C> {
     let cells = |spans, counts| indexed(spans, counts).map(|(at, c)| (at, C::of(c)));
     let positive = || cells(&h.positive_spans, &h.positive);
-    widened(C::of(h.zero_count), threshold, h.schema, positive, || cells(&h.negative_spans, &h.negative))
+    widen(C::of(h.zero_count), threshold, h.schema, positive, || cells(&h.negative_spans, &h.negative))
 }
 
-fn widened<C: Cell, P: Iterator<Item = (i32, C)>, N: Iterator<Item = (i32, C)>>(
+fn widen<C: Cell, P: Iterator<Item = (i32, C)>, N: Iterator<Item = (i32, C)>>(
     zero: C,
     threshold: f64,
     schema: i32,

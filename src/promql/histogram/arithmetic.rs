@@ -58,7 +58,7 @@ pub fn divided(h: &Histogram, by: f64) -> Histogram {
 }
 
 fn mapped(h: &Histogram, f: impl Fn(f64) -> f64, to_gauge: bool) -> Histogram {
-    let all = |counts: &[f64]| counts.iter().map(|c| f(*c)).collect();
+    let map_counts = |counts: &[f64]| counts.iter().map(|c| f(*c)).collect();
     Histogram {
         integer: false,
         schema: h.schema,
@@ -68,9 +68,9 @@ fn mapped(h: &Histogram, f: impl Fn(f64) -> f64, to_gauge: bool) -> Histogram {
         count: f(h.count),
         sum: f(h.sum),
         positive_spans: h.positive_spans.clone(),
-        positive: all(&h.positive),
+        positive: map_counts(&h.positive),
         negative_spans: h.negative_spans.clone(),
-        negative: all(&h.negative),
+        negative: map_counts(&h.negative),
         custom_values: h.custom_values.clone(),
     }
 }
@@ -88,18 +88,18 @@ pub fn compacted(mut h: Histogram) -> Histogram {
 
 /// Whether two histograms hold the same data, bit for bit, ignoring reset hints.
 pub fn same(a: &Histogram, b: &Histogram) -> bool {
-    let bits = |a: f64, b: f64| a.to_bits() == b.to_bits();
-    let counts = |a: &[f64], b: &[f64]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| bits(*a, *b));
+    let same_bits = |a: f64, b: f64| a.to_bits() == b.to_bits();
+    let same_counts = |a: &[f64], b: &[f64]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_bits(*a, *b));
     a.schema == b.schema
-        && bits(a.count, b.count)
-        && bits(a.sum, b.sum)
-        && bits(a.zero_count, b.zero_count)
+        && same_bits(a.count, b.count)
+        && same_bits(a.sum, b.sum)
+        && same_bits(a.zero_count, b.zero_count)
         && a.zero_threshold == b.zero_threshold
         && a.custom_values == b.custom_values
         && same_spans(&a.positive_spans, &b.positive_spans)
         && same_spans(&a.negative_spans, &b.negative_spans)
-        && counts(&a.positive, &b.positive)
-        && counts(&a.negative, &b.negative)
+        && same_counts(&a.positive, &b.positive)
+        && same_counts(&a.negative, &b.negative)
 }
 
 /// Whether two span lists are equal after folding zero-length spans into the next offset.
@@ -127,8 +127,8 @@ mod tests {
     fn combines_at_the_lower_resolution() {
         let sum = add(&of(1, 1, &[1.0, 2.0, 3.0, 4.0]), &of(0, 1, &[10.0, 20.0])).unwrap().histogram;
         assert_eq!((sum.schema, sum.positive), (0, vec![13.0, 27.0]));
-        let none = sub(&of(0, 1, &[1.0]), &of(0, 1, &[1.0])).unwrap().histogram;
-        assert!(none.positive_spans.is_empty());
+        let difference = sub(&of(0, 1, &[1.0]), &of(0, 1, &[1.0])).unwrap().histogram;
+        assert!(difference.positive_spans.is_empty());
     }
 
     #[test]
@@ -142,8 +142,8 @@ mod tests {
             assert_eq!((sum.zero_threshold, sum.zero_count), (1.0, 21.0));
             assert_eq!((sum.positive, sum.negative), (vec![2.0], vec![8.0]));
         }
-        let odd = Histogram { zero_threshold: f64::NAN, ..Histogram::default() };
-        assert!(add(&narrow, &odd).is_ok());
+        let nan_threshold = Histogram { zero_threshold: f64::NAN, ..Histogram::default() };
+        assert!(add(&narrow, &nan_threshold).is_ok());
     }
 
     #[test]
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_that_name_the_same_buckets_are_the_same() {
+    fn equality_ignores_empty_spans_and_reset_hints() {
         let span = |offset, length| Span { offset, length };
         assert!(same_spans(&[span(1, 1), span(2, 0), span(1, 2)], &[span(1, 1), span(3, 2)]));
         assert!(!same_spans(&[span(1, 1), span(0, 1)], &[span(1, 1), span(1, 1)]));

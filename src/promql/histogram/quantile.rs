@@ -131,15 +131,15 @@ pub fn quantile(q: f64, h: &Histogram) -> (f64, Option<NanObservations>) {
 }
 
 /// The value below which the given fraction of a bucket's observations lie.
-fn interpolate(h: &Histogram, b: &Bucket, share: f64) -> f64 {
+fn interpolate(h: &Histogram, b: &Bucket, fraction: f64) -> f64 {
     if h.is_custom() || (b.lower <= 0.0 && b.upper >= 0.0) {
-        return b.lower + (b.upper - b.lower) * share;
+        return b.lower + (b.upper - b.lower) * fraction;
     }
     let (log_lower, log_upper) = (b.lower.abs().log2(), b.upper.abs().log2());
     if b.lower > 0.0 {
-        return (log_lower + (log_upper - log_lower) * share).exp2();
+        return (log_lower + (log_upper - log_lower) * fraction).exp2();
     }
-    -(log_upper + (log_lower - log_upper) * (1.0 - share)).exp2()
+    -(log_upper + (log_lower - log_upper) * (1.0 - fraction)).exp2()
 }
 
 /// The fraction of a bucket's observations below `v`, interpolated logarithmically. `v` must be in the bucket.
@@ -228,19 +228,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_lie_evenly_on_a_logarithmic_scale() {
+    fn quantiles_interpolate_logarithmically_except_in_custom_buckets() {
         let h = of(0, 0, &[1.0, 2.0, 1.0]);
         assert_eq!(quantile(0.5, &h).0, std::f64::consts::SQRT_2);
         assert_eq!(quantile(1.0, &h).0, 4.0);
         assert_eq!(quantile(0.5, &custom(&[5.0, 10.0], &[1.0, 2.0, 1.0])).0, 7.5);
         assert_eq!(quantile(1.0, &custom(&[5.0, 10.0], &[1.0, 2.0, 1.0])).0, 10.0);
-        let upside_down =
+        let mirrored =
             Histogram { count: 4.0, negative: h.positive, negative_spans: h.positive_spans, ..of(0, 0, &[]) };
-        assert_eq!(quantile(0.5, &upside_down).0, -std::f64::consts::SQRT_2);
+        assert_eq!(quantile(0.5, &mirrored).0, -std::f64::consts::SQRT_2);
     }
 
     #[test]
-    fn nan_observations_are_the_highest() {
+    fn nan_observations_rank_highest() {
         let h = Histogram { sum: f64::NAN, count: 15.0, ..of(0, 0, &[12.0]) };
         assert_eq!(quantile(0.8, &h), (1.0, Some(NanObservations::Skew)));
         let (v, nan_effect) = quantile(0.81, &h);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn fractions_undo_quantiles() {
+    fn fraction_is_the_inverse_of_quantile() {
         let h =
             Histogram { zero_count: 2.0, zero_threshold: 0.001, count: 12.0, ..of(0, 0, &[2.0, 3.0, 0.0, 1.0, 4.0]) };
         for q in [0.05, 0.2, 0.45, 0.6, 0.99] {

@@ -34,10 +34,12 @@ pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
     if zero.threshold != h.zero_threshold || h.zero_count < zero.cell {
         return true;
     }
-    let by = steps(before.schema, h.schema);
-    let outside = |(at, _): &(i32, f64)| exponential_bound(*at, h.schema) > h.zero_threshold;
-    let current = |spans, counts| indexed(spans, counts).skip_while(move |c| !outside(c));
-    let previous = |spans, counts| SchemaReduction::of(indexed(spans, counts), by).skip_while(move |c| !outside(c));
+    let halvings = steps(before.schema, h.schema);
+    let is_outside_zero_bucket = |(at, _): &(i32, f64)| exponential_bound(*at, h.schema) > h.zero_threshold;
+    let current = |spans, counts| indexed(spans, counts).skip_while(move |c| !is_outside_zero_bucket(c));
+    let previous = |spans, counts| {
+        SchemaReduction::of(indexed(spans, counts), halvings).skip_while(move |c| !is_outside_zero_bucket(c))
+    };
     any_bucket_decreased(current(&h.positive_spans, &h.positive), previous(&before.positive_spans, &before.positive))
         || any_bucket_decreased(
             current(&h.negative_spans, &h.negative),
@@ -87,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_smaller_bucket_is_a_reset() {
+    fn a_decreased_bucket_count_is_a_reset() {
         assert!(detect_reset(&of(0, 1, &[1.0, 5.0]), &of(0, 1, &[2.0, 3.0])));
         assert!(!detect_reset(&of(0, 1, &[2.0, 5.0]), &of(0, 1, &[2.0, 3.0])));
         assert!(!detect_reset(&of(0, 1, &[2.0, 5.0]), &of(1, 1, &[1.0, 1.0, 2.0, 3.0])));
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_decides() {
+    fn only_a_definite_hint_overrides_the_counts() {
         let mut h = of(0, 1, &[1.0]);
         h.reset_hint = ResetHint::NotReset;
         assert!(!detect_reset(&h, &of(0, 1, &[5.0])));

@@ -13,6 +13,7 @@ use crate::model::buckets::indexed;
 /// Sparse buckets, sorted by index.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Side<C> {
+    /// The bucket index of each cell.
     at: Vec<i32>,
     cells: Vec<C>,
 }
@@ -173,19 +174,19 @@ mod tests {
     }
 
     #[test]
-    fn inserts_what_is_missing_anywhere() {
+    fn add_inserts_missing_buckets_at_any_position() {
         let mut a = side(&[(2, 1.0), (5, 1.0)]);
         a.add([(1, 10.0), (2, 20.0), (3, 30.0), (3, 1.0), (9, 40.0)].into_iter(), -1.0);
         assert_eq!(a, side(&[(1, -10.0), (2, -19.0), (3, -31.0), (5, 1.0), (9, -40.0)]));
     }
 
     #[test]
-    fn coarser_buckets_add_up() {
-        // Buckets −1 and 0 end at 2^-1/2 and 1, 1 and 2 at √2 and 2.
+    fn schema_reduction_sums_merged_buckets() {
+        // In schema 1, buckets −1 and 0 together span (0.5, 1], and buckets 1 and 2 span (1, 2].
         let fine = [(-1, 1.0), (0, 2.0), (1, 4.0), (2, 8.0)];
         assert_eq!(SchemaReduction::of(fine.into_iter(), 1).collect::<Vec<_>>(), [(0, 3.0), (1, 12.0)]);
-        let mut own = side(&fine);
-        own.remap(|at| coarser(at, 1));
-        assert_eq!(own, side(&[(0, 3.0), (1, 12.0)]));
+        let mut remapped = side(&fine);
+        remapped.remap(|at| coarser(at, 1));
+        assert_eq!(remapped, side(&[(0, 3.0), (1, 12.0)]));
     }
 }

@@ -29,9 +29,9 @@ struct RetainedTotals {
 
 impl RetainedTotals {
     /// Records a bucket's retained count and the midpoint of those observations.
-    fn record(&mut self, slot: &mut f64, (kept, middle): (f64, f64)) {
+    fn record(&mut self, slot: &mut f64, (kept, midpoint): (f64, f64)) {
         self.count += kept;
-        self.sum += middle * kept;
+        self.sum += midpoint * kept;
         self.changed |= *slot != kept;
         *slot = kept;
     }
@@ -41,10 +41,10 @@ impl RetainedTotals {
 pub fn trimmed(h: &Histogram, at: f64, keep: TrimSide) -> Histogram {
     let (mut out, mut retained) = (h.clone(), RetainedTotals::default());
     let kept = |b: &Bucket, geometric_sign: f64| {
-        let whole = if keep == TrimSide::Below { b.upper <= at } else { b.lower >= at };
-        let split = if keep == TrimSide::Below { b.lower < at } else { b.upper > at };
-        match (whole, split) {
-            (true, _) => Some((b.count, middle(b.lower, b.upper, geometric_sign))),
+        let is_fully_kept = if keep == TrimSide::Below { b.upper <= at } else { b.lower >= at };
+        let is_partly_kept = if keep == TrimSide::Below { b.lower < at } else { b.upper > at };
+        match (is_fully_kept, is_partly_kept) {
+            (true, _) => Some((b.count, midpoint(b.lower, b.upper, geometric_sign))),
             (false, true) => Some(split_bucket(b, at, keep, geometric_sign)),
             (false, false) => None,
         }
@@ -91,37 +91,37 @@ fn split_bucket(b: &Bucket, at: f64, keep: TrimSide, geometric_sign: f64) -> (f6
         b.count * fraction_below(b, at)
     };
     match keep {
-        TrimSide::Below => (below, middle(b.lower, at, geometric_sign)),
-        TrimSide::Above => (b.count - below, middle(at, b.upper, geometric_sign)),
+        TrimSide::Below => (below, midpoint(b.lower, at, geometric_sign)),
+        TrimSide::Above => (b.count - below, midpoint(at, b.upper, geometric_sign)),
     }
 }
 
 /// An infinite bucket cannot be interpolated, so it is kept in full if its infinite end is on the retained side, and
 /// dropped otherwise. The exception is a lowest bucket with a positive upper bound, which is assumed to start at 0.
 fn split_infinite_bucket(b: &Bucket, at: f64, keep: TrimSide) -> (f64, f64) {
-    let finite = |v: f64| if v.is_infinite() { 0.0 } else { v };
+    let finite_or_zero = |v: f64| if v.is_infinite() { 0.0 } else { v };
     if b.lower != f64::NEG_INFINITY {
         let is_retained = keep == TrimSide::Above && at >= b.lower;
-        return if is_retained { (b.count, at) } else { (0.0, finite(b.lower)) };
+        return if is_retained { (b.count, at) } else { (0.0, finite_or_zero(b.lower)) };
     }
-    let bounded = b.upper != f64::INFINITY;
+    let has_finite_upper = b.upper != f64::INFINITY;
     match keep {
         TrimSide::Below if at >= b.upper => (b.count, 0.0),
-        TrimSide::Below if at > 0.0 && b.upper > 0.0 && bounded => (b.count * at / b.upper, at / 2.0),
+        TrimSide::Below if at > 0.0 && b.upper > 0.0 && has_finite_upper => (b.count * at / b.upper, at / 2.0),
         TrimSide::Below if b.upper <= 0.0 => (b.count, at),
         TrimSide::Above if at <= b.lower => (b.count, 0.0),
-        TrimSide::Above if at >= 0.0 && b.upper > at && bounded => {
+        TrimSide::Above if at >= 0.0 && b.upper > at && has_finite_upper => {
             (b.count * (1.0 - at / b.upper), (at + b.upper) / 2.0)
         }
-        _ => (0.0, finite(b.upper)),
+        _ => (0.0, finite_or_zero(b.upper)),
     }
 }
 
 /// The retained count and midpoint of the zero bucket, which is one-sided if all other observations have one sign.
 fn zero_bucket(h: &Histogram, at: f64, keep: TrimSide) -> (f64, f64) {
     let mut b = zero(h);
-    let any = |counts: &[f64]| counts.iter().any(|c| *c != 0.0);
-    match (any(&h.negative), any(&h.positive)) {
+    let is_populated = |counts: &[f64]| counts.iter().any(|c| *c != 0.0);
+    match (is_populated(&h.negative), is_populated(&h.positive)) {
         (true, false) => b.upper = 0.0,
         (false, true) => b.lower = 0.0,
         _ => {}
@@ -139,7 +139,7 @@ fn zero_bucket(h: &Histogram, at: f64, keep: TrimSide) -> (f64, f64) {
 }
 
 /// The midpoint of two bounds: the geometric mean times `geometric_sign`, or the arithmetic mean if the sign is 0.
-fn middle(lower: f64, upper: f64, geometric_sign: f64) -> f64 {
+fn midpoint(lower: f64, upper: f64, geometric_sign: f64) -> f64 {
     match (lower.is_infinite(), upper.is_infinite()) {
         (true, true) => 0.0,
         (true, false) if upper > 0.0 => upper / 2.0,

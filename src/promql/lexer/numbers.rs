@@ -24,7 +24,7 @@ impl Lexer<'_> {
         Err(self.error(format!("bad number or duration syntax: {}", Quoted(text))))
     }
 
-    /// `[.]digits` followed by digits, dots, underscores and an exponent, in the order the language allows.
+    /// Scans a decimal or hexadecimal number, with optional fraction, exponent and underscores; `false` if malformed.
     fn scan_number(&mut self) -> bool {
         let mut digits = "0123456789";
         if self.accept('0') && self.accept_any("xX") {
@@ -33,17 +33,17 @@ impl Lexer<'_> {
         }
         self.accept('.');
         self.accept_any(digits);
-        let (mut dot, mut exponent) = (false, false);
+        let (mut has_dot, mut has_exponent) = (false, false);
         while let Some(c) = self.peek() {
             let ok = match c {
                 '.' => {
                     self.pos += 1;
                     // One dot only, no fractions in base 16.
-                    !std::mem::replace(&mut dot, true) && !self.accept_any("_.") && digits.len() == 10
+                    !std::mem::replace(&mut has_dot, true) && !self.accept_any("_.") && digits.len() == 10
                 }
                 'e' | 'E' => {
                     self.pos += 1;
-                    if std::mem::replace(&mut exponent, true) {
+                    if std::mem::replace(&mut has_exponent, true) {
                         return false;
                     }
                     self.accept_any("+-");

@@ -13,7 +13,7 @@
 //! with an explicit stack, so nesting cannot overflow the call stack. Duration expressions recurse, but at most
 //! [`DURATION_LIMIT`] deep.
 //!
-//! *Not here:* types (`check`), tokens (`lexer`), series descriptions of test scripts (`testkit`).
+//! *Not here:* types (`check`), tokens (`lexer`), sample values of test scripts (`series_values`).
 
 use std::sync::Arc;
 
@@ -115,6 +115,7 @@ struct Parser<'a> {
     options: ParseOptions,
     ast: Ast,
     stack: Vec<expression::ParseFrame>,
+    /// Number of parts that the current duration expression may still have.
     duration_budget: usize,
     /// Bytes of compiled regular expressions.
     pattern_bytes: usize,
@@ -229,17 +230,17 @@ impl<'a> Parser<'a> {
         self.ast.push(expr, span)
     }
 
-    /// Reserves the AST's current size plus `more` bytes through `admit`.
-    fn reserve(&mut self, more: usize, span: Span) -> Result<(), RawParseError> {
-        let missing = (self.held_bytes() + more).saturating_sub(self.admitted);
+    /// Reserves the AST's current size plus `extra_bytes` bytes through `admit`.
+    fn reserve(&mut self, extra_bytes: usize, span: Span) -> Result<(), RawParseError> {
+        let missing = (self.held_bytes() + extra_bytes).saturating_sub(self.admitted);
         if missing == 0 {
             return Ok(());
         }
-        let step = missing.next_multiple_of(RESERVATION_BYTES);
-        if !(self.admit)(step) {
+        let increment = missing.next_multiple_of(RESERVATION_BYTES);
+        if !(self.admit)(increment) {
             return Err(RawParseError::new(span, "not enough memory to parse the query".to_owned()));
         }
-        self.admitted += step;
+        self.admitted += increment;
         Ok(())
     }
 

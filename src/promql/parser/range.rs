@@ -58,7 +58,7 @@ impl Parser<'_> {
         let (offset_ms, offset_expr) = self.offset_duration(OFFSET)?;
         let span = self.ast.span(operand);
         let Some(shift) = self.shift_mut(operand) else {
-            return Err(not_shiftable("offset", span));
+            return Err(misplaced_modifier_error("offset", span));
         };
         if has_offset(shift) {
             return Err(RawParseError::new(span, "offset may not be set multiple times"));
@@ -73,12 +73,12 @@ impl Parser<'_> {
         let token = self.peek()?;
         let span = self.ast.span(operand);
         let at = match token.kind {
-            TokenKind::Word(Keyword::Start) => self.at_word(At::Start)?,
-            TokenKind::Word(Keyword::End) => self.at_word(At::End)?,
+            TokenKind::Word(Keyword::Start) => self.at_start_or_end(At::Start)?,
+            TokenKind::Word(Keyword::End) => self.at_start_or_end(At::End)?,
             _ => self.at_timestamp(token, span)?,
         };
         let Some(shift) = self.shift_mut(operand) else {
-            return Err(not_shiftable("@", span));
+            return Err(misplaced_modifier_error("@", span));
         };
         if shift.at.is_some() {
             return Err(RawParseError::new(span, "@ <timestamp> may not be set multiple times"));
@@ -88,7 +88,7 @@ impl Parser<'_> {
         Ok(operand)
     }
 
-    fn at_word(&mut self, at: At) -> Result<At, RawParseError> {
+    fn at_start_or_end(&mut self, at: At) -> Result<At, RawParseError> {
         self.take()?;
         self.expect(TokenKind::LeftParen, AT)?;
         self.expect(TokenKind::RightParen, AT)?;
@@ -181,7 +181,7 @@ fn has_offset(shift: &Shift) -> bool {
     shift.offset_ms != 0 || shift.offset_expr.is_some()
 }
 
-fn not_shiftable(modifier: &str, span: Span) -> RawParseError {
+fn misplaced_modifier_error(modifier: &str, span: Span) -> RawParseError {
     let expected = "an instant vector selector or range vector selector or a subquery";
     RawParseError::new(span, format!("{modifier} modifier must be preceded by {expected}"))
 }

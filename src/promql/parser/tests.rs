@@ -20,35 +20,35 @@ fn message(text: &str) -> String {
 
 #[test]
 fn passes_every_prometheus_parser_case() {
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for case in cases("parse_cases.json") {
         let input = case["input"].as_str().unwrap();
         let got = parse(input, ParseOptions::all());
-        let wanted = case["errors"][0].as_array();
-        let right = match (&got, wanted, case["fail"].as_bool().unwrap()) {
+        let expected = case["errors"][0].as_array();
+        let is_correct = match (&got, expected, case["fail"].as_bool().unwrap()) {
             (Ok(_), _, false) => true,
             (Err(_), None, true) => true,
-            (Err(e), Some(wanted), true) => {
-                // The corpus keeps a format directive where the number would be.
-                let text = wanted[2].as_str().unwrap();
-                e.span.start == wanted[0]
-                    && e.span.end == wanted[1]
+            (Err(e), Some(expected), true) => {
+                // Some upstream messages end in an unexpanded `%f`, so only the text before it is compared.
+                let text = expected[2].as_str().unwrap();
+                e.span.start == expected[0]
+                    && e.span.end == expected[1]
                     && text.strip_suffix("%f").map_or(e.message == text, |head| e.message.starts_with(head))
             }
             _ => false,
         };
-        if !right {
+        if !is_correct {
             let input: String = input.chars().take(200).collect();
-            wrong.push(format!("{input:?}: {:?}, expected {:?}", got.map(|_| ()), wanted));
+            failures.push(format!("{input:?}: {:?}, expected {:?}", got.map(|_| ()), expected));
         }
     }
-    assert!(wrong.is_empty(), "{} wrong:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(failures.is_empty(), "{} wrong:\n{}", failures.len(), failures.join("\n"));
 }
 
 #[test]
-fn every_query_of_the_corpus_parses_and_prints_back() {
+fn every_corpus_query_round_trips() {
     let Some(dir) = shared() else { return };
-    let mut seen = 0;
+    let mut query_count = 0;
     for entry in std::fs::read_dir(dir.join("promql/testdata")).unwrap() {
         let path = entry.unwrap().path();
         if path.extension().is_none_or(|e| e != "test") {
@@ -58,23 +58,23 @@ fn every_query_of_the_corpus_parses_and_prints_back() {
         let lines: Vec<&str> = script.lines().collect();
         for (at, line) in lines.iter().enumerate() {
             let Some(query) = query_of(line) else { continue };
-            seen += 1;
+            query_count += 1;
             let location = format!("{}:{}", path.display(), at + 1);
             match parse(query, ParseOptions::all()) {
                 Ok(ast) => assert_round_trip(&ast, &location),
                 // Some queries are deliberately invalid.
                 Err(e) => {
-                    let fails = line.starts_with("eval_fail")
+                    let expects_failure = line.starts_with("eval_fail")
                         || lines[at + 1..]
                             .iter()
                             .take_while(|l| !l.trim().is_empty())
                             .any(|l| l.contains("expect fail"));
-                    assert!(fails, "{location}: {query}: {e}");
+                    assert!(expects_failure, "{location}: {query}: {e}");
                 }
             }
         }
     }
-    assert!(seen > 2000, "{seen} queries");
+    assert!(query_count > 2000, "{query_count} queries");
 }
 
 /// The query of an `eval` line of a test script.
@@ -83,9 +83,9 @@ fn query_of(line: &str) -> Option<&str> {
     if !command.starts_with("eval") {
         return None;
     }
-    let words = if line.contains(" instant at ") { 1 } else { 5 };
+    let words_to_skip = if line.contains(" instant at ") { 1 } else { 5 };
     let mut rest = rest.trim_start();
-    for _ in 0..words {
+    for _ in 0..words_to_skip {
         rest = rest.split_once(char::is_whitespace)?.1.trim_start();
     }
     Some(rest)
@@ -96,15 +96,15 @@ fn assert_round_trip(ast: &Ast, location: &str) {
     let mut ast = ast.clone();
     for node in &mut ast.nodes {
         if let Expr::Vector(selector) = &mut node.expr {
-            let named = selector.name.is_some() as usize;
-            let unnamed = selector.matchers.len() - named;
-            selector.matchers[..unnamed].sort_by_key(|m| m.to_string());
+            let name_matchers = selector.name.is_some() as usize;
+            let braced_matchers = selector.matchers.len() - name_matchers;
+            selector.matchers[..braced_matchers].sort_by_key(|m| m.to_string());
         }
     }
     let printed = ast.to_string();
-    let again = parse(&printed, ParseOptions::all()).unwrap_or_else(|e| panic!("{location}: {printed}: {e}"));
-    assert_eq!(again.to_string(), printed, "{location}");
-    assert_eq!(again.to_json(), ast.to_json(), "{location}: {printed}");
+    let reparsed = parse(&printed, ParseOptions::all()).unwrap_or_else(|e| panic!("{location}: {printed}: {e}"));
+    assert_eq!(reparsed.to_string(), printed, "{location}");
+    assert_eq!(reparsed.to_json(), ast.to_json(), "{location}: {printed}");
     let pretty =
         parse(&ast.pretty(), ParseOptions::all()).unwrap_or_else(|e| panic!("{location}: {}: {e}", ast.pretty()));
     assert_eq!(pretty.to_json(), ast.to_json(), "{location}: {}", ast.pretty());
@@ -112,7 +112,7 @@ fn assert_round_trip(ast: &Ast, location: &str) {
 
 /// Found by fuzzing.
 #[test]
-fn odd_queries_print_back() {
+fn a_negative_zero_duration_round_trips() {
     let query = "1 / -0h";
     assert_round_trip(&parse(query, ParseOptions::all()).unwrap(), query);
 }
@@ -122,25 +122,25 @@ fn errors_name_line_and_column() {
     assert_eq!(message("a +\n  b c"), "2:5: parse error: unexpected identifier \"c\"");
     assert_eq!(message("sum(a b)"), "1:7: parse error: unexpected identifier \"b\" in aggregation");
     assert_eq!(message("a</b>"), "1:6: parse error: unexpected end of input");
-    let open = |what: &str| format!("parse error: unexpected {what} in grouping opts, expected \"(\"");
-    assert_eq!(message("a + on (b) group_left"), format!("1:22: {}", open("end of input")));
-    assert_eq!(message("(a + on (b) group_right)"), format!("1:24: {}", open("\")\"")));
+    let missing_paren_error = |what: &str| format!("parse error: unexpected {what} in grouping opts, expected \"(\"");
+    assert_eq!(message("a + on (b) group_left"), format!("1:22: {}", missing_paren_error("end of input")));
+    assert_eq!(message("(a + on (b) group_right)"), format!("1:24: {}", missing_paren_error("\")\"")));
     assert!(
         ["c", "-c", "(c) d", "{d=\"e\"}", "sum(c)", "fill(1) c"]
             .iter()
             .all(|operand| { parse(&format!("a + on (b) group_left {operand}"), ParseOptions::all()).is_ok() })
     );
-    let flags_off = |text| parse(text, ParseOptions::default()).expect_err(text).message;
-    assert_eq!(flags_off("info(a)"), "function \"info\" is not enabled");
-    assert_eq!(flags_off("a anchored"), "anchored modifier is experimental and not enabled");
-    assert_eq!(flags_off("a + fill(1) b"), "binop fill modifiers are experimental and not enabled");
-    assert!(flags_off("limitk(1, a)").starts_with("limitk() is experimental and must be enabled with"));
+    let error_without_flags = |text| parse(text, ParseOptions::default()).expect_err(text).message;
+    assert_eq!(error_without_flags("info(a)"), "function \"info\" is not enabled");
+    assert_eq!(error_without_flags("a anchored"), "anchored modifier is experimental and not enabled");
+    assert_eq!(error_without_flags("a + fill(1) b"), "binop fill modifiers are experimental and not enabled");
+    assert!(error_without_flags("limitk(1, a)").starts_with("limitk() is experimental and must be enabled with"));
     assert!(parse("a offset (5m) * 2", ParseOptions::default()).is_ok());
 }
 
 #[test]
 fn postfix_and_signs_bind_as_documented() {
-    let shape = |text| {
+    let root_kind = |text| {
         let ast = parse(text, ParseOptions::all()).unwrap();
         match ast.expr(ast.root) {
             Expr::Binary(binary) => binary.op.as_str(),
@@ -149,14 +149,14 @@ fn postfix_and_signs_bind_as_documented() {
             _ => "other",
         }
     };
-    assert_eq!(shape("-a^2"), "sign");
-    assert_eq!(shape("-a*2"), "*");
-    assert_eq!(shape("a offset -2^2"), "^");
-    assert_eq!(shape("a offset (5m) * 2"), "selector");
-    assert_eq!(shape("a offset -(5m) * 2"), "*");
-    assert_eq!(shape("a offset step() * 2"), "*");
-    assert_eq!(shape("a or b and c == d + e * f ^ g"), "or");
-    assert_eq!(shape("fill + fill"), "+");
+    assert_eq!(root_kind("-a^2"), "sign");
+    assert_eq!(root_kind("-a*2"), "*");
+    assert_eq!(root_kind("a offset -2^2"), "^");
+    assert_eq!(root_kind("a offset (5m) * 2"), "selector");
+    assert_eq!(root_kind("a offset -(5m) * 2"), "*");
+    assert_eq!(root_kind("a offset step() * 2"), "*");
+    assert_eq!(root_kind("a or b and c == d + e * f ^ g"), "or");
+    assert_eq!(root_kind("fill + fill"), "+");
 }
 
 #[test]
@@ -172,8 +172,8 @@ fn deep_nesting_does_not_overflow_the_stack() {
     ] {
         let ast = parse(&text, ParseOptions::all()).unwrap();
         let printed = ast.to_string();
-        let again = parse(&printed, ParseOptions::all()).unwrap();
-        assert_eq!((again.depth(), again.to_string() == printed), (ast.depth(), true));
+        let reparsed = parse(&printed, ParseOptions::all()).unwrap();
+        assert_eq!((reparsed.depth(), reparsed.to_string() == printed), (ast.depth(), true));
         assert!(ast.to_json().len() > text.len() / 8);
         assert!(!ast.pretty().is_empty());
         assert!(!ast.post_order(ast.root).is_empty());
@@ -192,7 +192,7 @@ fn deep_nesting_does_not_overflow_the_stack() {
 }
 
 #[test]
-fn selectors_and_metrics_stand_alone() {
+fn standalone_selectors_and_metrics_are_parsed() {
     let matchers = parse_selector(r#"m{a=~"b|c", "d.e"!="f"}"#).unwrap();
     assert_eq!(format!("{matchers:?}"), r#"[a=~"b|c", "d.e"!="f", __name__="m"]"#);
     assert_eq!(parse_selector("{}").unwrap(), []);
@@ -266,14 +266,14 @@ proptest! {
     }
 
     #[test]
-    fn no_text_panics(text in r#"([a-z_:]|sum|by|\(|\)|\[|\]|\{|\}|"|'|`|,|=|!|~|[0-9]|\.|e|@|offset|[+*/%^<>-]| |\\|#|\n|é|step|bool|on|fill){0,40}"#) {
+    fn arbitrary_tokens_do_not_panic(text in r#"([a-z_:]|sum|by|\(|\)|\[|\]|\{|\}|"|'|`|,|=|!|~|[0-9]|\.|e|@|offset|[+*/%^<>-]| |\\|#|\n|é|step|bool|on|fill){0,40}"#) {
         let _ = parse(&text, ParseOptions::all());
         let _ = parse_selector(&text);
         let _ = parse_metric(&text);
     }
 
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
         let text = String::from_utf8_lossy(&bytes);
         let _ = parse(&text, ParseOptions::all());
         let _ = parse_metric(&text);
@@ -285,21 +285,24 @@ fn an_oversized_ast_is_rejected_early() {
     let text = vec!["m"; 10_000].join("+");
     let ast = parse(&text, ParseOptions::all()).unwrap();
     assert!(super::parse_within(&text, ParseOptions::all(), 4 * ast.heap_bytes(), &|_| true).is_ok());
-    let refused = super::parse_within(&text, ParseOptions::all(), 100_000, &|_| true).unwrap_err();
-    assert_eq!(refused.message, "query is too large: parsing it takes more than 100000 bytes");
-    assert!((200..2000).contains(&refused.span.start), "{}", refused.span.start);
-    let open = "(".repeat(1_000_000);
+    let error = super::parse_within(&text, ParseOptions::all(), 100_000, &|_| true).unwrap_err();
+    assert_eq!(error.message, "query is too large: parsing it takes more than 100000 bytes");
+    assert!((200..2000).contains(&error.span.start), "{}", error.span.start);
+    let open_parens = "(".repeat(1_000_000);
     assert!(
-        super::parse_within(&open, ParseOptions::all(), 1 << 20, &|_| true).unwrap_err().message.contains("too large")
+        super::parse_within(&open_parens, ParseOptions::all(), 1 << 20, &|_| true)
+            .unwrap_err()
+            .message
+            .contains("too large")
     );
 }
 
 #[test]
-fn compiled_patterns_of_a_text_are_bounded_together() {
+fn total_size_of_compiled_patterns_is_limited() {
     let pattern = |i| format!("a=~\"[\\\\pL{i}]{{40}}\"");
-    let all: Vec<String> = (0..100).map(pattern).collect();
-    let refused = parse(&format!("{{{}}}", all.join(",")), ParseOptions::all()).unwrap_err();
-    assert_eq!(refused.message, "compiled regular expressions take more than 67108864 bytes");
+    let matchers: Vec<String> = (0..100).map(pattern).collect();
+    let error = parse(&format!("{{{}}}", matchers.join(",")), ParseOptions::all()).unwrap_err();
+    assert_eq!(error.message, "compiled regular expressions take more than 67108864 bytes");
 }
 
 #[test]

@@ -29,7 +29,7 @@ const INFO_METRICS: &str = ".+_info";
 pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
     let mut builder = PlanBuilder {
         ast,
-        query: grid,
+        query_grid: grid,
         options,
         invariance: invariant::analyse(ast),
         nodes: Vec::new(),
@@ -84,7 +84,7 @@ enum PlanTask {
 
 struct PlanBuilder<'a> {
     ast: &'a Ast,
-    query: StepGrid,
+    query_grid: StepGrid,
     options: PlanOptions,
     invariance: Vec<Invariance>,
     nodes: Vec<PlanNode>,
@@ -169,15 +169,15 @@ impl PlanBuilder<'_> {
         let (ast, span) = (self.ast, self.ast.span(id));
         let Expr::Call(call) = ast.expr(id) else { return };
         let seconds = |ms: i64| ms as f64 / 1000.0;
-        let range = self.query.end - self.query.start;
-        let folded = match call.function.id {
-            FunctionName::Start => Some(seconds(self.query.start)),
-            FunctionName::End => Some(seconds(self.query.end)),
+        let range = self.query_grid.end - self.query_grid.start;
+        let constant = match call.function.id {
+            FunctionName::Start => Some(seconds(self.query_grid.start)),
+            FunctionName::End => Some(seconds(self.query_grid.end)),
             FunctionName::Range => Some(seconds(range)),
-            FunctionName::Step => Some(if range == 0 { 0.0 } else { seconds(self.query.step) }),
+            FunctionName::Step => Some(if range == 0 { 0.0 } else { seconds(self.query_grid.step) }),
             _ => None,
         };
-        if let Some(value) = folded {
+        if let Some(value) = constant {
             return self.push(Op::Number(value), grid, span);
         }
         let pick = match call.function.id {
@@ -228,8 +228,8 @@ impl PlanBuilder<'_> {
     fn at(&self, shift: &Shift) -> Option<i64> {
         shift.at.map(|at| match at {
             At::Time(t) => t,
-            At::Start => self.query.start,
-            At::End => self.query.end,
+            At::Start => self.query_grid.start,
+            At::End => self.query_grid.end,
         })
     }
 
@@ -250,9 +250,9 @@ impl PlanBuilder<'_> {
             ReadWindows { end: first.saturating_add(windows.after), every: windows.grid.step, length, newest };
         // Adjacent or overlapping windows leave no samples to skip.
         let read_windows = (newest || length < windows.grid.step).then_some(read_windows);
-        let conditions = matchers.iter().map(|m| (Arc::clone(&m.name), m.op, Arc::clone(&m.value))).collect();
+        let matcher_keys = matchers.iter().map(|m| (Arc::clone(&m.name), m.op, Arc::clone(&m.value))).collect();
         let requests = &mut self.requests;
-        let index = match self.request_indexes.entry((conditions, range)) {
+        let index = match self.request_indexes.entry((matcher_keys, range)) {
             Entry::Occupied(entry) => {
                 self.has_repeated_request = true;
                 *entry.get()
@@ -411,9 +411,9 @@ fn first_shift(ast: &Ast, id: ExprId) -> Shift {
 }
 
 fn binary_op(ast: &Ast, b: &Binary, lhs: NodeId, rhs: NodeId) -> Op {
-    let scalar = |id| ast.value_type(id) == ValueType::Scalar;
+    let is_scalar = |id| ast.value_type(id) == ValueType::Scalar;
     let (op, return_bool) = (b.op, b.return_bool);
-    match (scalar(b.lhs), scalar(b.rhs)) {
+    match (is_scalar(b.lhs), is_scalar(b.rhs)) {
         (true, true) => Op::ScalarBinary { op, lhs, rhs },
         (true, false) => Op::VectorScalar { op, vector: rhs, scalar: lhs, scalar_left: true, return_bool },
         (false, true) => Op::VectorScalar { op, vector: lhs, scalar: rhs, scalar_left: false, return_bool },

@@ -25,13 +25,13 @@ impl Plan {
     /// All fragments, in the order of their aggregations. Linear in the size of the plan.
     pub fn fragments(&self) -> Vec<Fragment> {
         let shared: HashSet<NodeId> = self.shared.iter().map(|s| s.root).collect();
-        let mut begins: Vec<u32> = Vec::with_capacity(self.nodes.len());
+        let mut subtree_starts: Vec<u32> = Vec::with_capacity(self.nodes.len());
         let mut found = Vec::new();
         for (at, node) in (0u32..).zip(&self.nodes) {
             let mut begin = at;
-            node.op.inputs(|input, _| begin = begin.min(begins[input.0 as usize]));
+            node.op.inputs(|input, _| begin = begin.min(subtree_starts[input.0 as usize]));
             // The subtree that `Op::Same` refers to lies elsewhere in the plan.
-            begins.push(if matches!(node.op, Op::Same(_)) { at } else { begin });
+            subtree_starts.push(if matches!(node.op, Op::Same(_)) { at } else { begin });
             if let Op::Aggregate { op, input, param: None, .. } = &node.op
                 && op.merges()
                 && let Some((leaf, request)) = self.leaf(*input)
@@ -90,16 +90,16 @@ mod tests {
         let ast = parse(query, ParseOptions::all()).unwrap();
         let times = Times::Range(StepGrid { start: 0, end: 600_000, step: 60_000 });
         let plan = Engine::new(EngineOptions::default()).plan(&ast, times).unwrap();
-        let of = |f: &Fragment| {
+        let text_of = |f: &Fragment| {
             let span = plan.span(f.node);
             &query[span.start as usize..span.end as usize]
         };
-        plan.fragments().iter().map(of).collect()
+        plan.fragments().iter().map(text_of).collect()
     }
 
     #[test]
     fn a_fragment_ends_with_the_innermost_aggregation_of_stored_series() {
-        for (query, found) in [
+        for (query, expected) in [
             ("sum(a)", &["sum(a)"][..]),
             ("topk(3, sum by (x) (rate(a[5m])))", &["sum by (x) (rate(a[5m]))"]),
             ("sum(sum by (x) (a))", &["sum by (x) (a)"]),
@@ -111,7 +111,7 @@ mod tests {
             ("sum(rate(a[5m])) / count(rate(a[5m]))", &["sum(rate(a[5m]))", "count(rate(a[5m]))"]),
             ("sum(a) / sum(a)", &["sum(a)"]),
         ] {
-            assert_eq!(fragments(query), found, "{query}");
+            assert_eq!(fragments(query), expected, "{query}");
         }
     }
 

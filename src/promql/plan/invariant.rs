@@ -22,20 +22,25 @@ pub(super) struct Invariance {
 pub(super) fn analyse(ast: &Ast) -> Vec<Invariance> {
     let mut out = vec![Invariance::default(); ast.nodes.len()];
     for (i, node) in ast.nodes.iter().enumerate() {
-        let of = |id: ExprId| out[id.0 as usize];
-        let both = |v: bool| Invariance { invariant: v, hoist: v };
+        let invariance_of = |id: ExprId| out[id.0 as usize];
+        let hoist_if_invariant = |is_invariant: bool| Invariance { invariant: is_invariant, hoist: is_invariant };
         let found = match &node.expr {
             Expr::Number { .. } | Expr::String(_) | Expr::Duration(_) => Invariance { invariant: true, hoist: false },
-            Expr::Vector(vs) => both(vs.shift.at.is_some()),
-            Expr::Matrix(ms) => Invariance { invariant: of(ms.vector).invariant, hoist: false },
-            Expr::Subquery(sub) => both(sub.shift.at.is_some()),
-            Expr::Unary { expr, .. } | Expr::Paren(expr) => of(*expr),
+            Expr::Vector(vs) => hoist_if_invariant(vs.shift.at.is_some()),
+            Expr::Matrix(ms) => Invariance { invariant: invariance_of(ms.vector).invariant, hoist: false },
+            Expr::Subquery(sub) => hoist_if_invariant(sub.shift.at.is_some()),
+            Expr::Unary { expr, .. } | Expr::Paren(expr) => invariance_of(*expr),
             Expr::Aggregate(a) => {
-                let param = a.param.is_none_or(|param| of(param).invariant);
-                Invariance { invariant: of(a.expr).invariant && param, hoist: of(a.expr).hoist && param }
+                let param = a.param.is_none_or(|param| invariance_of(param).invariant);
+                Invariance {
+                    invariant: invariance_of(a.expr).invariant && param,
+                    hoist: invariance_of(a.expr).hoist && param,
+                }
             }
-            Expr::Binary(b) => both(of(b.lhs).invariant && of(b.rhs).invariant),
-            Expr::Call(call) => both(!depends_on_step(call.function.id) && call.args.iter().all(|a| of(*a).invariant)),
+            Expr::Binary(b) => hoist_if_invariant(invariance_of(b.lhs).invariant && invariance_of(b.rhs).invariant),
+            Expr::Call(call) => hoist_if_invariant(
+                !depends_on_step(call.function.id) && call.args.iter().all(|a| invariance_of(*a).invariant),
+            ),
         };
         out[i] = found;
     }

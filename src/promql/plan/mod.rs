@@ -151,6 +151,7 @@ pub enum Op {
         request: usize,
         /// Steps and lookback.
         windows: Windows,
+        /// The value to yield at each step.
         pick: SelectorOutput,
     },
     /// A range vector as the result of an instant query.

@@ -20,7 +20,7 @@ use crate::promql::position::Span;
 
 /// Replaces every subtree that equals an earlier one with [`Op::Same`].
 pub(super) fn share(plan: &mut Plan) {
-    let mut sharing = Sharing { nodes: Vec::with_capacity(plan.nodes.len()), ..Sharing::default() };
+    let mut sharing = Deduplicator { nodes: Vec::with_capacity(plan.nodes.len()), ..Deduplicator::default() };
     // Maps old node ids to new ones.
     let mut new_ids: Vec<NodeId> = Vec::with_capacity(plan.nodes.len());
     for mut node in std::mem::take(&mut plan.nodes) {
@@ -33,7 +33,7 @@ pub(super) fn share(plan: &mut Plan) {
 }
 
 #[derive(Default)]
-struct Sharing {
+struct Deduplicator {
     nodes: Vec<PlanNode>,
     /// The subtree start and equivalence class of each node.
     subtrees: Vec<PlanSubtree>,
@@ -49,15 +49,15 @@ struct PlanSubtree {
     class: u32,
 }
 
-impl Sharing {
+impl Deduplicator {
     fn push(&mut self, node: PlanNode) -> NodeId {
         let at = self.nodes.len() as u32;
         let mut begin = at;
         node.op.inputs(|input, _| begin = begin.min(self.subtrees[input.0 as usize].begin));
         let class = self.class_of(&node);
-        let has_value = !node.streamed && !matches!(node.op, Op::Number(_) | Op::String(_) | Op::Time);
+        let is_shareable = !node.streamed && !matches!(node.op, Op::Number(_) | Op::String(_) | Op::Time);
         match &mut self.first[class as usize] {
-            Some(original) if has_value => {
+            Some(original) if is_shareable => {
                 let same = PlanNode { op: Op::Same(*original), streamed: false, ..node };
                 // A subtree is contiguous and ends with its root, so truncating removes exactly the duplicate.
                 self.nodes.truncate(begin as usize);
@@ -65,7 +65,7 @@ impl Sharing {
                 self.nodes.push(same);
             }
             first => {
-                if has_value {
+                if is_shareable {
                     *first = Some(NodeId(at));
                 }
                 self.nodes.push(node);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     /// Returns the number of requests and the reuse count of each shared node.
-    fn shape(query: &str) -> (usize, Vec<u32>) {
+    fn requests_and_reuses(query: &str) -> (usize, Vec<u32>) {
         let plan = plan(query);
         for (i, node) in plan.nodes.iter().enumerate() {
             node.op.inputs(|input, _| assert!((input.0 as usize) < i, "{query}: {node:?}"));
@@ -269,8 +269,8 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_equal_parts_are_shared() {
-        for (query, requests, again) in [
+    fn the_largest_common_subexpressions_are_shared() {
+        for (query, requests, reuse_counts) in [
             ("a + a", 1, vec![1]),
             ("a + (a) + a", 1, vec![2]),
             ("sum(rate(a[5m])) / sum(rate(a[5m]))", 1, vec![1]),
@@ -282,14 +282,14 @@ mod tests {
             ("topk(3, a) or bottomk(3, a)", 1, vec![1]),
             ("time() + time()", 0, vec![]),
         ] {
-            assert_eq!(shape(query), (requests, again), "{query}");
+            assert_eq!(requests_and_reuses(query), (requests, reuse_counts), "{query}");
         }
     }
 
     #[test]
     fn streamed_nodes_share_only_their_request() {
-        assert_eq!(shape("sum(rate(a[5m])) / count(rate(a[5m]))"), (1, vec![]));
-        assert_eq!(shape("rate(a[5m]) / on () group_left () sum(rate(a[5m]))"), (1, vec![]));
+        assert_eq!(requests_and_reuses("sum(rate(a[5m])) / count(rate(a[5m]))"), (1, vec![]));
+        assert_eq!(requests_and_reuses("rate(a[5m]) / on () group_left () sum(rate(a[5m]))"), (1, vec![]));
     }
 
     #[test]
@@ -320,11 +320,11 @@ mod tests {
     }
 
     #[test]
-    fn a_hundred_thousand_equal_terms_are_one_request_and_one_node_more_each() {
+    fn equal_terms_of_a_very_long_sum_share_one_request() {
         let plan = plan(&vec!["a"; 100_000].join(" + "));
         assert_eq!((plan.requests.len(), plan.shared[0].again), (1, 99_999));
         assert_eq!(plan.nodes.len(), 199_999);
         let deep = format!("{}a{}", "abs(".repeat(5_000), ")".repeat(5_000));
-        assert_eq!(shape(&format!("{deep} + {deep}")), (1, vec![1]));
+        assert_eq!(requests_and_reuses(&format!("{deep} + {deep}")), (1, vec![1]));
     }
 }

@@ -74,12 +74,12 @@ mod tests {
         let ast = parse(query, ParseOptions::all()).unwrap();
         let plan =
             build(&ast, StepGrid::instant(0), PlanOptions { lookback: 300_000, subquery_step: 60_000, share: false });
-        let of = |op: &Op| match op {
+        let drops_buckets = |op: &Op| match op {
             Op::Select { pick, .. } => Some(*pick == SelectorOutput::Totals),
             Op::RangeCall { range, .. } if matches!(range.input, RangeInput::Stored(_)) => Some(range.totals),
             _ => None,
         };
-        plan.nodes.iter().filter_map(|n| of(&n.op)).collect()
+        plan.nodes.iter().filter_map(|n| drops_buckets(&n.op)).collect()
     }
 
     #[test]

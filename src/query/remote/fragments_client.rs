@@ -57,10 +57,10 @@ impl QueryEvaluator<'_> {
             return None;
         }
         let local = self.runtime.block_on(self.source.local());
-        let (map, missing) = self.source.querier.missing(local)?;
-        let local = local.restricted(ShardSubset::of(map, |shard| !missing.contains(&shard)))?;
+        let (map, missing_shards) = self.source.querier.missing_shards(local)?;
+        let local = local.restricted(ShardSubset::of(map, |shard| !missing_shards.contains(&shard)))?;
         let budget = &self.active.budget;
-        let held = budget.held();
+        let held_before = budget.held();
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
         let client = FragmentClient {
             call: &call,
@@ -74,12 +74,12 @@ impl QueryEvaluator<'_> {
             let fetched = self.engine.fetch(&source, plan, &self.active.cancel).await;
             fetched.map_err(|e| Error::new(e.kind(), e.to_string()))
         };
-        let missing_groups: Vec<_> = missing.iter().map(|shard| meta::shard_group(map.epoch, *shard)).collect();
+        let missing_groups: Vec<_> = missing_shards.iter().map(|shard| meta::shard_group(map.epoch, *shard)).collect();
         let remote_partials = self
             .source
             .querier
             .remote
-            .unless_quorum_lost(&missing_groups, self.source.querier.fetch_partials(&client, missing));
+            .unless_quorum_lost(&missing_groups, self.source.querier.fetch_partials(&client, missing_shards));
         let both = async { futures::try_join!(fetched, remote_partials) };
         let result = self.runtime.block_on(both).and_then(|(fetched, responses)| {
             self.active.record_cost(|s| s.prepare += self.timer.next());
@@ -96,7 +96,7 @@ impl QueryEvaluator<'_> {
             Err(e) => {
                 tracing::debug!(error = %e, "distributed evaluation failed, evaluating locally");
                 self.metrics.distributed(Distribution::Whole);
-                budget.set_held(held);
+                budget.set_held(held_before);
                 None
             }
         }
@@ -128,7 +128,7 @@ impl QueryEvaluator<'_> {
     }
 }
 
-/// Returns the cell shape of each fragment.
+/// Returns the shape of each fragment's partial result: its aggregation and number of steps.
 pub(crate) fn shapes(plan: &Plan, fragments: &[Fragment]) -> Vec<Shape> {
     let shape = |f: &Fragment| match &plan.node(f.node).op {
         Op::Aggregate { op, .. } => Shape { op: *op, steps: plan.node(f.node).grid.len() },
@@ -151,28 +151,30 @@ fn by_fragment(fragments: &[Fragment], responses: Vec<Vec<Partial>>) -> Partials
 impl Querier {
     /// Returns the shard map and the shards without a local replica; `None` if all are local or several epochs are
     /// live.
-    fn missing(&self, local: &LocalShards) -> Option<(meta::ShardMap, BTreeSet<ShardId>)> {
+    fn missing_shards(&self, local: &LocalShards) -> Option<(meta::ShardMap, BTreeSet<ShardId>)> {
         let map = sole_shard_map(&self.meta.current())?;
-        let missing: BTreeSet<ShardId> = map.ids().filter(|s| !local.has(meta::shard_group(map.epoch, *s))).collect();
-        (!missing.is_empty()).then_some((map, missing))
+        let missing_shards: BTreeSet<ShardId> =
+            map.ids().filter(|s| !local.has(meta::shard_group(map.epoch, *s))).collect();
+        (!missing_shards.is_empty()).then_some((map, missing_shards))
     }
 
-    /// Fetches partial results for the `missing` shards, retrying on other nodes after a failure.
+    /// Fetches partial results for the `missing_shards` shards, retrying on other nodes after a failure.
     async fn fetch_partials(
         &self,
         client: &FragmentClient<'_>,
-        mut missing: BTreeSet<ShardId>,
+        mut missing_shards: BTreeSet<ShardId>,
     ) -> Result<Vec<Vec<Partial>>, Error> {
         let (mut responses, mut failed) = (Vec::new(), BTreeSet::new());
-        while !missing.is_empty() {
-            let assigned = assign_shards(&self.meta.current(), client.map, &missing, &failed, &self.remote.avoided())?;
+        while !missing_shards.is_empty() {
+            let assigned =
+                assign_shards(&self.meta.current(), client.map, &missing_shards, &failed, &self.remote.avoided())?;
             let calls = assigned
                 .into_iter()
                 .map(|(node, shards)| async move { (client.call(node, &shards).await, node, shards) });
             for (response, node, shards) in join_all(calls).await {
                 match response {
                     Ok(response) => {
-                        missing.retain(|shard| !shards.contains(shard));
+                        missing_shards.retain(|shard| !shards.contains(shard));
                         responses.push(response);
                     }
                     Err(RemoteReadError::Fatal(e)) => return Err(e),
@@ -193,11 +195,11 @@ impl Querier {
 fn assign_shards(
     state: &meta::State,
     map: meta::ShardMap,
-    missing: &BTreeSet<ShardId>,
+    missing_shards: &BTreeSet<ShardId>,
     failed: &BTreeSet<NodeId>,
     avoided: &BTreeSet<NodeId>,
 ) -> Result<BTreeMap<NodeId, Vec<ShardId>>, Error> {
-    let mut unassigned = missing.clone();
+    let mut unassigned = missing_shards.clone();
     let mut assigned = BTreeMap::new();
     while let Some(first) = unassigned.first().copied() {
         let nodes_of = |shard: ShardId| {
@@ -223,7 +225,7 @@ impl FragmentClient<'_> {
     async fn call(&self, node: NodeId, shards: &[ShardId]) -> Result<Vec<Partial>, RemoteReadError> {
         let shard_ids = shards.iter().map(|shard| shard.0).collect();
         let mut replies = (self.call)(node, EvaluateRequest { shard_ids, ..self.request.clone() });
-        let mut held = ChargeGuard::new(self.budget);
+        let mut charge_guard = ChargeGuard::new(self.budget);
         let mut reader = Reader::new(self.shapes.clone());
         while let Some(reply) = next(&mut replies, self.budget, MAX_IDLE_POLLS[0]).await? {
             let reply = reply.map_err(|e| RemoteReadError::Retryable(Error::new(e.kind(), e.to_string())))?;
@@ -231,19 +233,19 @@ impl FragmentClient<'_> {
                 return Err(classify_failure(node, &failure));
             }
             let bytes = reply.data.len() as u64 + u64::from(reply.raw_bytes);
-            held.charge(bytes).map_err(RemoteReadError::Fatal)?;
+            charge_guard.charge(bytes).map_err(RemoteReadError::Fatal)?;
             let data = decompress(&reply.data, reply.raw_bytes).map_err(|e| corrupt_response(node, &e))?;
-            reader.read(&data, &mut |bytes| held.charge(bytes as u64)).map_err(RemoteReadError::Fatal)?;
-            held.release(bytes);
+            reader.read(&data, &mut |bytes| charge_guard.charge(bytes as u64)).map_err(RemoteReadError::Fatal)?;
+            charge_guard.release(bytes);
         }
         let partials =
             reader.finish().map_err(|e| RemoteReadError::Retryable(Error::new(Kind::Unavailable, e.to_string())))?;
         self.check(&partials, shards).map_err(|e| corrupt_response(node, &e))?;
-        held.keep();
+        charge_guard.keep();
         Ok(partials)
     }
 
-    /// Checks that all cells belong to requested shards.
+    /// Checks that all rows belong to requested shards.
     fn check(&self, partials: &[Partial], shards: &[ShardId]) -> Result<(), String> {
         for (partial, shape) in partials.iter().zip(&self.shapes) {
             let is_requested = |partition: u32| match shape.op.depends_on_order() {
@@ -281,60 +283,60 @@ mod tests {
     use crate::model::Epoch;
     use crate::raft::ReplicaId;
 
-    /// Builds a meta state; `placed` lists the nodes of each shard.
-    fn state(placed: &[&[u64]]) -> (meta::State, ShardMap) {
-        let map = ShardMap { epoch: Epoch(1), shards: placed.len() as u32 };
+    /// Builds a meta state; `placements` lists the nodes of each shard.
+    fn state(placements: &[&[u64]]) -> (meta::State, ShardMap) {
+        let map = ShardMap { epoch: Epoch(1), shards: placements.len() as u32 };
         let mut state = meta::State { epochs: vec![map], ..meta::State::default() };
-        for (shard, nodes) in map.ids().zip(placed) {
+        for (shard, nodes) in map.ids().zip(placements) {
             let replicas = nodes.iter().map(|n| (ReplicaId(u64::from(shard.0) * 10 + n), NodeId(*n))).collect();
             state.groups.insert(shard_group(map.epoch, shard), Placement { replicas, ..Placement::default() });
         }
         (state, map)
     }
 
-    fn assigned(placed: &[&[u64]], missing: &[u32], failed: &[u64]) -> Result<Vec<(u64, Vec<u32>)>, String> {
-        assigned_avoiding(&[], placed, missing, failed)
+    fn assigned(placements: &[&[u64]], missing_shards: &[u32], failed: &[u64]) -> Result<Vec<(u64, Vec<u32>)>, String> {
+        assigned_avoiding(&[], placements, missing_shards, failed)
     }
 
     fn assigned_avoiding(
         avoided: &[u64],
-        placed: &[&[u64]],
-        missing: &[u32],
+        placements: &[&[u64]],
+        missing_shards: &[u32],
         failed: &[u64],
     ) -> Result<Vec<(u64, Vec<u32>)>, String> {
-        let (state, map) = state(placed);
-        let missing = missing.iter().copied().map(ShardId).collect();
+        let (state, map) = state(placements);
+        let missing_shards = missing_shards.iter().copied().map(ShardId).collect();
         let [failed, avoided] = [failed, avoided].map(|nodes| nodes.iter().copied().map(NodeId).collect());
-        let assigned = assign_shards(&state, map, &missing, &failed, &avoided).map_err(|e| e.message)?;
+        let assigned = assign_shards(&state, map, &missing_shards, &failed, &avoided).map_err(|e| e.message)?;
         Ok(assigned.into_iter().map(|(node, shards)| (node.0, shards.iter().map(|s| s.0).collect())).collect())
     }
 
     #[test]
     fn shards_are_assigned_once_and_to_few_nodes() {
-        let placed: [&[u64]; 4] = [&[1, 2], &[2, 3], &[3, 4], &[2, 4]];
-        assert_eq!(assigned(&placed, &[0, 1, 3], &[]).unwrap(), [(2, vec![0, 1, 3])]);
-        let two = assigned(&placed, &[0, 1, 2, 3], &[]).unwrap();
-        assert_eq!(two.len(), 2);
-        let mut all: Vec<u32> = two.into_iter().flat_map(|(_, shards)| shards).collect();
+        let placements: [&[u64]; 4] = [&[1, 2], &[2, 3], &[3, 4], &[2, 4]];
+        assert_eq!(assigned(&placements, &[0, 1, 3], &[]).unwrap(), [(2, vec![0, 1, 3])]);
+        let assignment = assigned(&placements, &[0, 1, 2, 3], &[]).unwrap();
+        assert_eq!(assignment.len(), 2);
+        let mut all: Vec<u32> = assignment.into_iter().flat_map(|(_, shards)| shards).collect();
         all.sort_unstable();
         assert_eq!(all, [0, 1, 2, 3]);
     }
 
     #[test]
     fn failed_nodes_are_skipped_until_a_shard_has_none_left() {
-        let placed: [&[u64]; 2] = [&[1, 2], &[2, 3]];
-        assert_eq!(assigned(&placed, &[0, 1], &[2]).unwrap(), [(1, vec![0]), (3, vec![1])]);
-        assert_eq!(assigned(&placed, &[0, 1], &[2, 3]).unwrap_err(), "no node evaluates shard 1");
+        let placements: [&[u64]; 2] = [&[1, 2], &[2, 3]];
+        assert_eq!(assigned(&placements, &[0, 1], &[2]).unwrap(), [(1, vec![0]), (3, vec![1])]);
+        assert_eq!(assigned(&placements, &[0, 1], &[2, 3]).unwrap_err(), "no node evaluates shard 1");
         assert_eq!(assigned(&[&[]], &[0], &[]).unwrap_err(), "no node evaluates shard 0");
     }
 
     #[test]
     fn an_avoided_node_is_the_last_resort() {
-        let placed: [&[u64]; 3] = [&[2], &[1, 2], &[2, 3]];
+        let placements: [&[u64]; 3] = [&[2], &[1, 2], &[2, 3]];
         assert_eq!(
-            assigned_avoiding(&[2], &placed, &[0, 1, 2], &[]).unwrap(),
+            assigned_avoiding(&[2], &placements, &[0, 1, 2], &[]).unwrap(),
             [(1, vec![1]), (2, vec![0]), (3, vec![2])]
         );
-        assert_eq!(assigned_avoiding(&[2], &placed, &[1], &[1]).unwrap(), [(2, vec![1])]);
+        assert_eq!(assigned_avoiding(&[2], &placements, &[1], &[1]).unwrap(), [(2, vec![1])]);
     }
 }

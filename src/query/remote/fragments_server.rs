@@ -100,10 +100,14 @@ struct FragmentRequest {
 }
 
 impl FragmentRequest {
-    fn of(request: EvaluateRequest, local: Limits) -> Result<Self, Error> {
+    fn of(request: EvaluateRequest, local_limit: Limits) -> Result<Self, Error> {
         let invalid = |message: String| Error::new(Kind::Invalid, message);
         if request.version != partial::VERSION {
-            let message = format!("fragment format is version {} there, {} here", request.version, partial::VERSION);
+            let message = format!(
+                "the request uses fragment format version {}, this node uses {}",
+                request.version,
+                partial::VERSION
+            );
             return Err(Error::new(Kind::Unavailable, message));
         }
         let tenant = TenantId::new(&request.tenant).map_err(invalid)?;
@@ -118,11 +122,12 @@ impl FragmentRequest {
             fill_modifiers: request.fill_modifiers,
             long_patterns: true,
         };
-        let capped =
-            |requested: u64, local: usize| usize::try_from(requested).map_or(local, |requested| requested.min(local));
+        let capped = |requested: u64, local_limit: usize| {
+            usize::try_from(requested).map_or(local_limit, |requested| requested.min(local_limit))
+        };
         let limits = Limits {
-            max_samples: capped(request.max_samples, local.max_samples),
-            max_bytes: capped(request.max_bytes, local.max_bytes),
+            max_samples: capped(request.max_samples, local_limit.max_samples),
+            max_bytes: capped(request.max_bytes, local_limit.max_bytes),
         };
         let options = EngineOptions {
             lookback: request.lookback,
@@ -154,21 +159,22 @@ impl FragmentRequest {
         active: &Arc<ActiveQuery>,
         runtime: &Handle,
     ) -> Result<Vec<Vec<u8>>, Error> {
-        let failed = |e: crate::promql::exec::error::Error| Error::new(e.kind(), e.to_string());
+        let to_error = |e: crate::promql::exec::error::Error| Error::new(e.kind(), e.to_string());
         let (plan, fragments) = self.plan(engine, active)?;
         let source = querier.source(active);
         let local = runtime.block_on(source.local());
-        let only = ShardSubset::of(self.map, |shard| self.shard_ids.contains(&shard.0));
+        let subset = ShardSubset::of(self.map, |shard| self.shard_ids.contains(&shard.0));
         let is_map_current = sole_shard_map(&querier.meta.current()) == Some(self.map)
-            && self.shard_ids.iter().all(|n| only.has(ShardId(*n)));
+            && self.shard_ids.iter().all(|n| subset.has(ShardId(*n)));
         let no_replica = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");
-        let local = local.restricted(only).filter(|_| is_map_current).ok_or_else(no_replica)?;
+        let local = local.restricted(subset).filter(|_| is_map_current).ok_or_else(no_replica)?;
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
         let source = RestrictedSource { source: &source, local, requests };
-        let wanted = |request| fragments.iter().any(|f| f.request == request);
-        let fetched = runtime.block_on(engine.fetch_some(&source, &plan, wanted, &active.cancel)).map_err(failed)?;
+        let is_wanted = |request| fragments.iter().any(|f| f.request == request);
+        let fetched =
+            runtime.block_on(engine.fetch_some(&source, &plan, is_wanted, &active.cancel)).map_err(to_error)?;
         let meter = Some(Arc::clone(&active.budget) as _);
-        let partials = engine.partials(&plan, &fragments, fetched, &active.cancel, meter).map_err(failed)?;
+        let partials = engine.partials(&plan, &fragments, fetched, &active.cancel, meter).map_err(to_error)?;
         active.record_cost(|s| {
             s.series += partials.iter().map(|p| p.end.series_read).sum::<u64>();
             s.samples += partials.iter().map(|p| p.end.samples_read).sum::<u64>();
@@ -195,7 +201,7 @@ impl FragmentRequest {
         let all = plan.fragments();
         let find = |node: &u32| all.iter().find(|f| f.node.0 == *node).copied();
         let fragments: Option<Vec<Fragment>> = self.nodes.iter().map(find).collect();
-        let plan_mismatch = || Error::new(Kind::Unavailable, "the query is planned in another way here");
+        let plan_mismatch = || Error::new(Kind::Unavailable, "this node planned the query differently");
         fragments.map(|fragments| (plan, fragments)).ok_or_else(plan_mismatch)
     }
 }

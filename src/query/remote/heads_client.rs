@@ -65,7 +65,7 @@ pub(crate) struct RemotePart<'b> {
     pub(crate) table_version: Option<u64>,
     pub(crate) sealed: bool,
     pub(crate) head: Head,
-    _held: ChargeGuard<'b>,
+    _charge_guard: ChargeGuard<'b>,
 }
 
 /// The reason a request to a node failed.
@@ -91,7 +91,7 @@ impl RemoteHeads {
         let Some(quorum) = &self.quorum else { return future.await };
         tokio::select! {
             biased;
-            read = future => read,
+            output = future => output,
             never = quorum.watch() => match never {},
         }
     }
@@ -105,8 +105,8 @@ impl RemoteHeads {
         let Some(quorum) = &self.quorum else { return future.await };
         tokio::select! {
             biased;
-            read = future => read,
-            lost = quorum.lost(groups) => Err(lost),
+            result = future => result,
+            error = quorum.lost(groups) => Err(error),
         }
     }
 
@@ -197,7 +197,7 @@ impl RemoteHeads {
         max_polls: u32,
     ) -> Result<RemotePart<'b>, RemoteReadError> {
         let mut replies = (self.read_head)(node, encode_request(group, query, budget.remaining()));
-        let mut held = ChargeGuard::new(budget);
+        let mut charge_guard = ChargeGuard::new(budget);
         let mut reader = PartReader::default();
         let mut floors: Option<HeadFloors> = None;
         let retryable = |kind, reason: &str| RemoteReadError::Retryable(Error::new(kind, reason));
@@ -207,19 +207,21 @@ impl RemoteHeads {
                 return Err(classify_failure(node, group, &failure));
             }
             floors = floors.or(reply.floors);
-            held.charge(wire::len(&reply)).map_err(RemoteReadError::Fatal)?;
+            charge_guard.charge(wire::len(&reply)).map_err(RemoteReadError::Fatal)?;
             let result = wire::unpack(&reply).and_then(|data| reader.read(&data).map_err(wire::MalformedReply::Part));
             result.map_err(|e| {
                 let message = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());
                 RemoteReadError::Fatal(Error::new(Kind::Corrupt, message))
             })?;
             // A decoded head is larger than its wire form; the difference is known only now.
-            held.charge((reader.bytes() as u64).saturating_sub(held.bytes())).map_err(RemoteReadError::Fatal)?;
+            charge_guard
+                .charge((reader.bytes() as u64).saturating_sub(charge_guard.bytes()))
+                .map_err(RemoteReadError::Fatal)?;
         }
         let truncated = || retryable(Kind::Unavailable, "the stream ended in the middle of the response");
         let (head, floors) = reader.finish().zip(floors).ok_or_else(truncated)?;
         let HeadFloors { flushed, table_version, sealed } = floors;
-        Ok(RemotePart { group, flushed, table_version, sealed, head, _held: held })
+        Ok(RemotePart { group, flushed, table_version, sealed, head, _charge_guard: charge_guard })
     }
 }
 
@@ -255,12 +257,12 @@ pub(crate) fn nodes_of(state: &meta::State, group: GroupId, include_all_nodes: b
 }
 
 async fn sleep(duration: Duration, budget: &QueryBudget) -> Result<(), Error> {
-    let mut left = duration;
-    while !left.is_zero() {
+    let mut remaining = duration;
+    while !remaining.is_zero() {
         budget.check()?;
-        let step = left.min(POLL_INTERVAL);
+        let step = remaining.min(POLL_INTERVAL);
         tokio::time::sleep(step).await;
-        left -= step;
+        remaining -= step;
     }
     Ok(())
 }
@@ -279,7 +281,7 @@ fn classify_failure(node: NodeId, group: GroupId, failure: &crate::proto::v1::Fa
         Wire::Limited => RemoteReadError::Fatal(Error::new(Kind::Limited, failure.message.clone())),
         // This node built the request, so a rejection is an internal error.
         Wire::Invalid | Wire::StaleEpoch => {
-            let message = format!("node {node} refuses to read {}: {}", group.name(), failure.message);
+            let message = format!("node {node} rejected the read of {}: {}", group.name(), failure.message);
             RemoteReadError::Fatal(Error::new(Kind::Internal, message))
         }
     }

@@ -123,7 +123,7 @@ impl ExtractedPart {
         let Self { part, floors, budget } = self;
         let mut floors = Some(floors);
         stream::iter(part.into_frames()).map(move |frame| {
-            let _until_sent = &budget;
+            let _charged_until_sent = &budget;
             match frame {
                 Ok(data) => ReadHeadReply { floors: floors.take(), ..pack(data) },
                 Err(e) => failure(&Error::new(Kind::Internal, format!("encode head part: {e}"))),

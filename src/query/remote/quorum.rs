@@ -110,25 +110,28 @@ mod tests {
 
     /// Replays probe rounds (milliseconds, majority missing) for shard 1 and returns whether it ends up lost.
     fn is_lost(probes: &[(u64, bool)]) -> bool {
-        let (mut all, mut now, group) = (QuorumProbes::default(), Duration::ZERO, GroupId(1));
-        for (ms, lacks) in probes {
+        let (mut state, mut now, group) = (QuorumProbes::default(), Duration::ZERO, GroupId(1));
+        for (ms, lacks_majority) in probes {
             now = Duration::from_millis(*ms);
-            all.record(now, lacks.then(|| (group, "away".to_owned())));
-            all.at = Some(now);
+            state.record(now, lacks_majority.then(|| (group, "away".to_owned())));
+            state.at = Some(now);
         }
-        all.loss_reason(&[GroupId(0), group], now).is_some()
+        state.loss_reason(&[GroupId(0), group], now).is_some()
     }
 
     #[test]
     fn a_shard_is_lost_after_three_continuous_seconds_without_a_majority() {
-        let every = |from: u64, to: u64| (from..=to).step_by(500).map(|ms| (ms, true)).collect::<Vec<_>>();
-        assert!(is_lost(&every(0, 3000)));
-        assert!(!is_lost(&every(0, 2500)));
+        let failed_rounds = |from: u64, to: u64| (from..=to).step_by(500).map(|ms| (ms, true)).collect::<Vec<_>>();
+        assert!(is_lost(&failed_rounds(0, 3000)));
+        assert!(!is_lost(&failed_rounds(0, 2500)));
         assert!(
-            !is_lost(&[every(0, 2000), vec![(2250, false)], every(2500, 5000)].concat()),
+            !is_lost(&[failed_rounds(0, 2000), vec![(2250, false)], failed_rounds(2500, 5000)].concat()),
             "the majority returned in between"
         );
-        assert!(!is_lost(&[every(0, 1000), every(4000, 4500)].concat()), "it may have returned between probes");
+        assert!(
+            !is_lost(&[failed_rounds(0, 1000), failed_rounds(4000, 4500)].concat()),
+            "it may have returned between probes"
+        );
         assert!(!is_lost(&[(0, false), (4000, false)]));
     }
 

@@ -49,7 +49,7 @@ pub(crate) enum MalformedReply {
     #[error("decompress {0} bytes")]
     Compressed(u32, #[source] std::io::Error),
     /// The data is shorter than declared.
-    #[error("a reply of {0} bytes has {1}")]
+    #[error("a reply of {0} bytes has {1} after decompression")]
     Length(u32, usize),
     /// The data is not a valid head part.
     #[error("{0}")]
@@ -126,7 +126,7 @@ fn matcher_to_wire(m: &Matcher) -> LabelMatcher {
 }
 
 fn matcher_from_wire(m: &LabelMatcher) -> Result<Matcher, String> {
-    let op = match Op::try_from(m.op).map_err(|_| format!("comparison {} of a matcher is unknown", m.op))? {
+    let op = match Op::try_from(m.op).map_err(|_| format!("matcher operator {} is unknown", m.op))? {
         Op::Equal => MatchOp::Equal,
         Op::NotEqual => MatchOp::NotEqual,
         Op::Regex => MatchOp::Regex,
@@ -160,13 +160,17 @@ pub(crate) fn compress(data: Vec<u8>) -> (Bytes, u32) {
 }
 
 /// Inverse of [`compress`].
-pub(crate) fn decompress(data: &[u8], raw: u32) -> Result<Cow<'_, [u8]>, MalformedReply> {
-    if raw == 0 {
+pub(crate) fn decompress(data: &[u8], raw_bytes: u32) -> Result<Cow<'_, [u8]>, MalformedReply> {
+    if raw_bytes == 0 {
         return Ok(Cow::Borrowed(data));
     }
-    if raw as usize > MESSAGE_BYTES {
-        return Err(MalformedReply::TooLarge(raw));
+    if raw_bytes as usize > MESSAGE_BYTES {
+        return Err(MalformedReply::TooLarge(raw_bytes));
     }
-    let data = decompress_zstd(data, raw as usize).map_err(|e| MalformedReply::Compressed(raw, e))?;
-    if data.len() == raw as usize { Ok(Cow::Owned(data)) } else { Err(MalformedReply::Length(raw, data.len())) }
+    let data = decompress_zstd(data, raw_bytes as usize).map_err(|e| MalformedReply::Compressed(raw_bytes, e))?;
+    if data.len() == raw_bytes as usize {
+        Ok(Cow::Owned(data))
+    } else {
+        Err(MalformedReply::Length(raw_bytes, data.len()))
+    }
 }

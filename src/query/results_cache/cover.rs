@@ -1,4 +1,4 @@
-//! Splits a query's steps into runs that come from an extent or must be evaluated.
+//! Splits a query's steps into runs that come from an extent, and *gaps*: runs that must be evaluated.
 //!
 //! *Invariants:* runs are contiguous and cover all requested steps. An evaluated run has at least two steps: the engine
 //! treats a single step as an instant query, which it may order and annotate differently.
@@ -15,7 +15,7 @@ const MAX_GAPS: usize = 3;
 pub(crate) struct StepRun {
     pub steps: StepRange,
     /// Index of the extent that holds the steps; `None` if they must be evaluated.
-    pub from: Option<usize>,
+    pub extent_index: Option<usize>,
 }
 
 /// Steps of an extent that may be used.
@@ -32,13 +32,13 @@ pub(crate) struct UsableSteps {
 pub(crate) fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
     let mut runs = cover_greedily(requested, usable);
     widen_gaps(&mut runs, usable);
-    if runs.iter().filter(|run| run.from.is_none()).count() > MAX_GAPS {
-        let longest = runs.iter().filter(|run| run.from.is_some()).map(|run| run.steps.count()).max();
-        let mut kept = false;
+    if runs.iter().filter(|run| run.extent_index.is_none()).count() > MAX_GAPS {
+        let longest = runs.iter().filter(|run| run.extent_index.is_some()).map(|run| run.steps.count()).max();
+        let mut has_kept_run = false;
         for run in &mut runs {
-            let keep = !kept && run.from.is_some() && Some(run.steps.count()) == longest;
-            kept |= keep;
-            run.from = run.from.filter(|_| keep);
+            let keep = !has_kept_run && run.extent_index.is_some() && Some(run.steps.count()) == longest;
+            has_kept_run |= keep;
+            run.extent_index = run.extent_index.filter(|_| keep);
         }
         widen_gaps(&mut runs, usable);
     }
@@ -54,7 +54,7 @@ fn cover_greedily(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> 
     };
     while next <= requested.last {
         let best = usable.iter().filter(|u| can_supply(u, next)).max_by_key(|u| u.steps.last);
-        let (last, from) = match best {
+        let (last, extent_index) = match best {
             Some(best) => (best.steps.last.min(requested.last), Some(best.extent)),
             None => {
                 let later = usable.iter().map(|u| u.steps).filter(|s| s.first > next && !s.clip(requested).is_empty());
@@ -62,7 +62,7 @@ fn cover_greedily(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> 
                 (last.min(requested.last), None)
             }
         };
-        runs.push(StepRun { steps: StepRange { first: next, last }, from });
+        runs.push(StepRun { steps: StepRange { first: next, last }, extent_index });
         next = last + 1;
     }
     runs
@@ -71,15 +71,15 @@ fn cover_greedily(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> 
 /// Widens every single-step gap at the expense of a neighbouring run.
 fn widen_gaps(runs: &mut Vec<StepRun>, usable: &[UsableSteps]) {
     join_gaps(runs);
-    let indivisible = |run: &StepRun| usable.iter().any(|u| run.from == Some(u.extent) && u.indivisible);
+    let indivisible = |run: &StepRun| usable.iter().any(|u| run.extent_index == Some(u.extent) && u.indivisible);
     for i in 0..runs.len() {
-        if runs[i].from.is_some() || runs[i].steps.count() != 1 {
+        if runs[i].extent_index.is_some() || runs[i].steps.count() != 1 {
             continue;
         }
         let neighbour = if i > 0 { i - 1 } else { 1 };
         let Some(donor) = runs.get(neighbour).copied() else { continue };
         if indivisible(&donor) || donor.steps.count() == 1 {
-            runs[neighbour].from = None;
+            runs[neighbour].extent_index = None;
         } else if neighbour < i {
             runs[neighbour].steps.last -= 1;
             runs[i].steps.first -= 1;
@@ -94,7 +94,7 @@ fn widen_gaps(runs: &mut Vec<StepRun>, usable: &[UsableSteps]) {
 /// Merges adjacent gaps.
 fn join_gaps(runs: &mut Vec<StepRun>) {
     runs.dedup_by(|next, kept| {
-        let are_gaps = next.from.is_none() && kept.from.is_none();
+        let are_gaps = next.extent_index.is_none() && kept.extent_index.is_none();
         if are_gaps {
             kept.steps.last = next.steps.last;
         }
@@ -112,46 +112,49 @@ mod tests {
         StepRange { first, last }
     }
 
-    fn part(extent: usize, first: i64, last: i64) -> UsableSteps {
+    fn cached(extent: usize, first: i64, last: i64) -> UsableSteps {
         UsableSteps { extent, steps: steps(first, last), indivisible: false }
     }
 
     fn covered(requested: (i64, i64), usable: &[UsableSteps]) -> Vec<(i64, i64, Option<usize>)> {
         let runs = cover(steps(requested.0, requested.1), usable);
-        runs.into_iter().map(|run| (run.steps.first, run.steps.last, run.from)).collect()
+        runs.into_iter().map(|run| (run.steps.first, run.steps.last, run.extent_index)).collect()
     }
 
     #[test]
     fn cached_steps_are_used_and_the_rest_evaluated() {
         assert_eq!(covered((0, 9), &[]), [(0, 9, None)]);
-        assert_eq!(covered((0, 9), &[part(0, -5, 20)]), [(0, 9, Some(0))]);
-        assert_eq!(covered((0, 9), &[part(0, -5, 4)]), [(0, 4, Some(0)), (5, 9, None)]);
-        assert_eq!(covered((0, 9), &[part(0, 3, 6)]), [(0, 2, None), (3, 6, Some(0)), (7, 9, None)]);
-        assert_eq!(covered((0, 9), &[part(0, 20, 30), part(1, -9, -1)]), [(0, 9, None)]);
-        assert_eq!(covered((0, 9), &[part(0, 0, 4), part(1, 0, 6), part(2, 5, 9)]), [(0, 6, Some(1)), (7, 9, Some(2))]);
+        assert_eq!(covered((0, 9), &[cached(0, -5, 20)]), [(0, 9, Some(0))]);
+        assert_eq!(covered((0, 9), &[cached(0, -5, 4)]), [(0, 4, Some(0)), (5, 9, None)]);
+        assert_eq!(covered((0, 9), &[cached(0, 3, 6)]), [(0, 2, None), (3, 6, Some(0)), (7, 9, None)]);
+        assert_eq!(covered((0, 9), &[cached(0, 20, 30), cached(1, -9, -1)]), [(0, 9, None)]);
+        assert_eq!(
+            covered((0, 9), &[cached(0, 0, 4), cached(1, 0, 6), cached(2, 5, 9)]),
+            [(0, 6, Some(1)), (7, 9, Some(2))]
+        );
     }
 
     #[test]
     fn no_single_step_is_evaluated() {
-        assert_eq!(covered((0, 9), &[part(0, 0, 8)]), [(0, 7, Some(0)), (8, 9, None)]);
-        assert_eq!(covered((0, 9), &[part(0, 1, 9)]), [(0, 1, None), (2, 9, Some(0))]);
-        assert_eq!(covered((0, 9), &[part(0, 0, 0), part(1, 2, 9)]), [(0, 1, None), (2, 9, Some(1))]);
-        assert_eq!(covered((0, 1), &[part(0, 0, 0)]), [(0, 1, None)]);
+        assert_eq!(covered((0, 9), &[cached(0, 0, 8)]), [(0, 7, Some(0)), (8, 9, None)]);
+        assert_eq!(covered((0, 9), &[cached(0, 1, 9)]), [(0, 1, None), (2, 9, Some(0))]);
+        assert_eq!(covered((0, 9), &[cached(0, 0, 0), cached(1, 2, 9)]), [(0, 1, None), (2, 9, Some(1))]);
+        assert_eq!(covered((0, 1), &[cached(0, 0, 0)]), [(0, 1, None)]);
     }
 
     #[test]
     fn annotated_extents_are_taken_whole_or_not_at_all() {
-        let indivisible = |first, last| UsableSteps { indivisible: true, ..part(0, first, last) };
+        let indivisible = |first, last| UsableSteps { indivisible: true, ..cached(0, first, last) };
         assert_eq!(covered((0, 9), &[indivisible(0, 5)]), [(0, 5, Some(0)), (6, 9, None)]);
         assert_eq!(covered((0, 9), &[indivisible(-1, 5)]), [(0, 9, None)]);
         assert_eq!(covered((0, 9), &[indivisible(0, 8)]), [(0, 9, None)], "the gap would need its last step");
-        assert_eq!(covered((0, 9), &[indivisible(3, 9), part(1, 0, 4)]), [(0, 4, Some(1)), (5, 9, None)]);
+        assert_eq!(covered((0, 9), &[indivisible(3, 9), cached(1, 0, 4)]), [(0, 4, Some(1)), (5, 9, None)]);
     }
 
     #[test]
     fn with_too_many_gaps_only_the_longest_extent_is_used() {
-        let pieces = [part(0, 2, 3), part(1, 6, 9), part(2, 12, 13), part(3, 16, 17)];
-        assert_eq!(covered((0, 19), &pieces), [(0, 5, None), (6, 9, Some(1)), (10, 19, None)]);
+        let extents = [cached(0, 2, 3), cached(1, 6, 9), cached(2, 12, 13), cached(3, 16, 17)];
+        assert_eq!(covered((0, 19), &extents), [(0, 5, None), (6, 9, Some(1)), (10, 19, None)]);
     }
 
     proptest! {
@@ -172,18 +175,18 @@ mod tests {
             for run in &runs {
                 prop_assert_eq!(run.steps.first, next);
                 prop_assert!(!run.steps.is_empty());
-                match run.from {
+                match run.extent_index {
                     None => prop_assert!(run.steps.count() >= 2),
-                    Some(from) => {
-                        prop_assert!(usable[from].steps.contains(run.steps));
-                        prop_assert!(!usable[from].indivisible || usable[from].steps == run.steps);
+                    Some(extent_index) => {
+                        prop_assert!(usable[extent_index].steps.contains(run.steps));
+                        prop_assert!(!usable[extent_index].indivisible || usable[extent_index].steps == run.steps);
                     }
                 }
                 next = run.steps.last + 1;
             }
             prop_assert_eq!(next, requested.last + 1);
-            prop_assert!(runs.iter().filter(|run| run.from.is_none()).count() <= MAX_GAPS);
-            prop_assert!(runs.windows(2).all(|two| two[0].from.is_some() || two[1].from.is_some()));
+            prop_assert!(runs.iter().filter(|run| run.extent_index.is_none()).count() <= MAX_GAPS);
+            prop_assert!(runs.windows(2).all(|two| two[0].extent_index.is_some() || two[1].extent_index.is_some()));
         }
     }
 }

@@ -140,8 +140,8 @@ pub(crate) fn join(parts: &[SeriesSlice<'_>]) -> Vec<RangeSeries> {
     let mut at = vec![0; parts.len()];
     let mut out = Vec::with_capacity(parts.iter().map(|p| p.series.len()).max().unwrap_or(0));
     loop {
-        let heads = parts.iter().zip(&at).filter_map(|(part, at)| part.series.get(*at));
-        let Some(labels) = heads.map(|s| &s.labels).min() else { return out };
+        let next_series = parts.iter().zip(&at).filter_map(|(part, at)| part.series.get(*at));
+        let Some(labels) = next_series.map(|s| &s.labels).min() else { return out };
         let mut joined_series = RangeSeries { labels: labels.clone(), ..RangeSeries::default() };
         let has_series =
             |part: &SeriesSlice<'_>, at: usize| part.series.get(at).is_some_and(|s| s.labels == joined_series.labels);
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_have_the_same_numbers_whatever_the_range() {
+    fn step_numbers_do_not_depend_on_the_range() {
         let grid = StepGrid { start: -25, end: 17, step: 10 };
         let alignment = StepAlignment::of(grid);
         assert_eq!(alignment, StepAlignment { step: 10, phase: 5 });
@@ -184,16 +184,18 @@ mod tests {
     }
 
     #[test]
-    fn steps_touch_where_none_is_missing() {
-        let at = |first, last| StepRange { first, last };
-        assert!(at(0, 4).touches(at(5, 9)) && at(5, 9).touches(at(0, 4)) && at(0, 9).touches(at(3, 4)));
-        assert!(!at(0, 4).touches(at(6, 9)) && !at(6, 9).touches(at(0, 4)));
-        assert!(at(0, 9).contains(at(0, 9)) && !at(0, 9).contains(at(5, 10)));
-        assert_eq!((at(0, 9).clip(at(5, 20)), at(0, 4).count(), at(3, 2).count()), (at(5, 9), 5, 0));
+    fn ranges_touch_if_they_overlap_or_are_adjacent() {
+        let range = |first, last| StepRange { first, last };
+        assert!(
+            range(0, 4).touches(range(5, 9)) && range(5, 9).touches(range(0, 4)) && range(0, 9).touches(range(3, 4))
+        );
+        assert!(!range(0, 4).touches(range(6, 9)) && !range(6, 9).touches(range(0, 4)));
+        assert!(range(0, 9).contains(range(0, 9)) && !range(0, 9).contains(range(5, 10)));
+        assert_eq!((range(0, 9).clip(range(5, 20)), range(0, 4).count(), range(3, 2).count()), (range(5, 9), 5, 0));
     }
 
     #[test]
-    fn parts_are_joined_by_labels_and_only_within_their_times() {
+    fn slices_are_joined_by_labels_within_their_time_ranges() {
         let (early, late) =
             ([series("x", &[0, 10, 20]), series("z", &[10])], [series("x", &[20, 30]), series("y", &[40])]);
         let parts = [SeriesSlice { series: &early, times: (5, 15) }, SeriesSlice { series: &late, times: (20, 30) }];

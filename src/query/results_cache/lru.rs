@@ -19,20 +19,20 @@ pub(crate) struct Lru<K, V> {
     clock: u64,
     entries: HashMap<Arc<K>, LruEntry<V>>,
     /// Keys ordered by last use.
-    used: BTreeMap<u64, Arc<K>>,
+    last_use: BTreeMap<u64, Arc<K>>,
 }
 
 #[derive(Debug)]
 struct LruEntry<V> {
     value: V,
     bytes: usize,
-    used: u64,
+    last_use: u64,
 }
 
 impl<K: Hash + Eq, V: Clone> Lru<K, V> {
     /// Creates an empty cache of `capacity` bytes.
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { capacity, bytes: 0, clock: 0, entries: HashMap::new(), used: BTreeMap::new() }
+        Self { capacity, bytes: 0, clock: 0, entries: HashMap::new(), last_use: BTreeMap::new() }
     }
 
     /// Bytes of all entries.
@@ -47,19 +47,19 @@ impl<K: Hash + Eq, V: Clone> Lru<K, V> {
 
     /// Returns the value of `key` and marks it as most recently used.
     pub(crate) fn get(&mut self, key: &K) -> Option<V> {
-        let (key, slot) = self.entries.get_key_value(key)?;
-        let (key, last, value) = (Arc::clone(key), slot.used, slot.value.clone());
-        self.used.remove(&last);
+        let (key, entry) = self.entries.get_key_value(key)?;
+        let (key, last, value) = (Arc::clone(key), entry.last_use, entry.value.clone());
+        self.last_use.remove(&last);
         self.touch(key);
         Some(value)
     }
 
     fn touch(&mut self, key: Arc<K>) {
         self.clock += 1;
-        if let Some(slot) = self.entries.get_mut(&key) {
-            slot.used = self.clock;
+        if let Some(entry) = self.entries.get_mut(&key) {
+            entry.last_use = self.clock;
         }
-        self.used.insert(self.clock, key);
+        self.last_use.insert(self.clock, key);
     }
 
     /// Inserts or replaces an entry of size `bytes`. Returns the removed values, for the caller to drop outside its
@@ -73,23 +73,23 @@ impl<K: Hash + Eq, V: Clone> Lru<K, V> {
         }
         let mut evicted = 0;
         while self.bytes + bytes > self.capacity {
-            let Some((_, oldest)) = self.used.first_key_value() else { break };
+            let Some((_, oldest)) = self.last_use.first_key_value() else { break };
             let oldest = Arc::clone(oldest);
             removed.extend(self.remove(&oldest));
             evicted += 1;
         }
         let key = Arc::new(key);
         self.bytes += bytes;
-        self.entries.insert(Arc::clone(&key), LruEntry { value, bytes, used: 0 });
+        self.entries.insert(Arc::clone(&key), LruEntry { value, bytes, last_use: 0 });
         self.touch(key);
         (removed, evicted)
     }
 
     fn remove(&mut self, key: &K) -> Option<V> {
-        let slot = self.entries.remove(key)?;
-        self.used.remove(&slot.used);
-        self.bytes -= slot.bytes;
-        Some(slot.value)
+        let entry = self.entries.remove(key)?;
+        self.last_use.remove(&entry.last_use);
+        self.bytes -= entry.bytes;
+        Some(entry.value)
     }
 }
 
@@ -117,6 +117,6 @@ mod tests {
         assert_eq!(lru.insert("a", 2, 20), (vec![1], 0));
         assert_eq!((lru.get(&"a"), lru.bytes()), (Some(2), ENTRY_BYTES + 20));
         assert_eq!(lru.insert("a", 3, 1001), (vec![2], 0), "the stale value is removed");
-        assert_eq!((lru.get(&"a"), lru.bytes(), lru.used.len()), (None, 0, 0));
+        assert_eq!((lru.get(&"a"), lru.bytes(), lru.last_use.len()), (None, 0, 0));
     }
 }

@@ -28,8 +28,8 @@ impl Cluster {
         let host = host.await.unwrap();
         let members = (1..=3).map(|n| (ReplicaId(100 + n), Peer { node: NodeId(n) })).collect();
         let journal = Journal::default();
-        let begin = Bootstrap::Members { replica: ReplicaId(100 + node), members };
-        let group = host.start_group(G, Box::new(journal.clone()), begin).await.unwrap();
+        let bootstrap = Bootstrap::Members { replica: ReplicaId(100 + node), members };
+        let group = host.start_group(GROUP, Box::new(journal.clone()), bootstrap).await.unwrap();
         self.nodes.insert(node, (host, group, journal));
     }
 
@@ -86,33 +86,33 @@ async fn all_of_many_groups_send_heartbeats() {
     for node in 1..=2 {
         let (disk, rng) = (Arc::new(SimDisk::new(node)), Arc::new(SeededRng::new(node)));
         // Missing heartbeats must not trigger an election.
-        let patient = HostOptions { heartbeat_ms: 300, election_ms: (600_000, 600_001), ..options(node) };
-        let host = Host::open_with_router(patient, disk, clock(), rng, metrics(), router.clone()).await.unwrap();
+        let host_options = HostOptions { heartbeat_ms: 300, election_ms: (600_000, 600_001), ..options(node) };
+        let host = Host::open_with_router(host_options, disk, clock(), rng, metrics(), router.clone()).await.unwrap();
         for id in 0..140 {
-            let begin = Bootstrap::Members { replica: ReplicaId(node), members: members.clone() };
-            host.start_group(GroupId(id), Box::new(Journal::default()), begin).await.unwrap();
+            let bootstrap = Bootstrap::Members { replica: ReplicaId(node), members: members.clone() };
+            host.start_group(GroupId(id), Box::new(Journal::default()), bootstrap).await.unwrap();
         }
         hosts.push(host);
     }
     // Both nodes campaign once in the same term; the second wins because its vote is greater.
-    let led = hosts[1].groups();
-    let until = async |is: fn(&Group) -> bool| {
-        while !led.iter().all(is) {
+    let leaders = hosts[1].groups();
+    let wait_for_all = async |condition: fn(&Group) -> bool| {
+        while !leaders.iter().all(condition) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), until(Group::is_leader)).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(30), wait_for_all(Group::is_leader)).await.unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    let is_heard =
-        |group: &Group| group.time_since_response().values().flatten().all(|silent| *silent < Duration::from_secs(1));
-    tokio::time::timeout(Duration::from_secs(30), until(is_heard)).await.unwrap();
+    let has_recent_responses =
+        |group: &Group| group.time_since_response().values().flatten().all(|elapsed| *elapsed < Duration::from_secs(1));
+    tokio::time::timeout(Duration::from_secs(30), wait_for_all(has_recent_responses)).await.unwrap();
     for host in hosts {
         host.shutdown().await;
     }
 }
 
-fn assert_has_all(entries: &[Bytes], want: impl Iterator<Item = usize>) {
-    for n in want {
+fn assert_has_all(entries: &[Bytes], expected: impl Iterator<Item = usize>) {
+    for n in expected {
         assert!(entries.contains(&payload(n)), "entry {n} was acknowledged and is gone");
     }
 }
@@ -136,19 +136,20 @@ async fn keeps_every_acknowledged_entry_when_leaders_lose_power() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_acknowledges_nothing_and_reads_nothing() {
+async fn partitioned_leader_serves_neither_writes_nor_reads() {
     let cluster = Cluster::start().await;
     cluster.propose(payload(0)).await;
-    let old = cluster.leader().await;
-    for other in (1..=3).filter(|n| *n != old) {
-        cluster.router.cut(ReplicaId(100 + old), ReplicaId(100 + other));
+    let old_leader = cluster.leader().await;
+    for other in (1..=3).filter(|n| *n != old_leader) {
+        cluster.router.cut(ReplicaId(100 + old_leader), ReplicaId(100 + other));
     }
-    let (_, cut, _) = &cluster.nodes[&old];
-    assert!(cut.read_index().await.is_err(), "a read needs a majority");
-    let lost = tokio::time::timeout(Duration::from_secs(2), cut.propose(payload(1))).await;
-    assert!(!matches!(lost, Ok(Ok(_))), "a write needs a majority");
+    let (_, isolated_replica, _) = &cluster.nodes[&old_leader];
+    assert!(isolated_replica.read_index().await.is_err(), "a read needs a majority");
+    let result = tokio::time::timeout(Duration::from_secs(2), isolated_replica.propose(payload(1))).await;
+    assert!(!matches!(result, Ok(Ok(_))), "a write needs a majority");
 
-    let others: Vec<_> = cluster.nodes.iter().filter(|(n, _)| **n != old).map(|(_, (_, group, _))| group).collect();
+    let others: Vec<_> =
+        cluster.nodes.iter().filter(|(n, _)| **n != old_leader).map(|(_, (_, group, _))| group).collect();
     'found: loop {
         for group in &others {
             if group.propose(payload(2)).await.is_ok() {
@@ -168,23 +169,23 @@ async fn a_leader_that_is_cut_off_acknowledges_nothing_and_reads_nothing() {
 async fn replica_gets_a_snapshot_after_a_long_outage() {
     let mut cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let away = (1..=3).find(|n| *n != leader).unwrap();
-    cluster.stop_node(away).await;
+    let follower = (1..=3).find(|n| *n != leader).unwrap();
+    cluster.stop_node(follower).await;
     for n in 0..100 {
         cluster.propose(payload(n)).await;
     }
     for (_, group, _) in cluster.nodes.values() {
         group.release_log().await.unwrap();
     }
-    cluster.start_node(away).await;
+    cluster.start_node(follower).await;
     cluster.propose(payload(100)).await;
     let entries = cluster.converged().await;
     assert_has_all(&entries, 0..=100);
-    let names = cluster.disks[away as usize].list(format!("/node{away}/snapshots").as_ref()).unwrap();
+    let names = cluster.disks[follower as usize].list(format!("/node{follower}/snapshots").as_ref()).unwrap();
     assert_eq!(names.len(), 1, "{names:?}");
 
-    cluster.stop_node(away).await;
-    cluster.start_node(away).await;
+    cluster.stop_node(follower).await;
+    cluster.start_node(follower).await;
     cluster.propose(payload(101)).await;
     assert_has_all(&cluster.converged().await, 0..=101);
     cluster.stop().await;

@@ -29,7 +29,7 @@ fn entry(term: u64, index: u64) -> Entry {
 /// The operations that were acknowledged, and those that were only requested.
 #[derive(Clone, Default)]
 struct Expected {
-    /// Entries by index that were acknowledged, from the oldest not purged.
+    /// The acknowledged entries that have not been purged, by index.
     acked: BTreeMap<u64, Entry>,
     /// Everything ever appended.
     appended: Vec<Entry>,
@@ -40,71 +40,79 @@ struct Expected {
 }
 
 /// Runs a mix of operations on two groups until the disk fails.
-async fn work(log: &Arc<Log>, seen: &mut [Expected; 2]) -> io::Result<()> {
+async fn run_workload(log: &Arc<Log>, expected: &mut [Expected; 2]) -> io::Result<()> {
     for term in 1..4u64 {
-        for (which, seen) in seen.iter_mut().enumerate() {
-            let group = match log.group(GroupId(which as u64)) {
+        for (group_index, expected) in expected.iter_mut().enumerate() {
+            let group = match log.group(GroupId(group_index as u64)) {
                 Some(group) => group,
-                None => log.create_group(GroupId(which as u64), 1).await?,
+                None => log.create_group(GroupId(group_index as u64), 1).await?,
             };
-            seen.requested_vote = Some(term);
+            expected.requested_vote = Some(term);
             log.save_vote(&group, Vote::new(term, 1)).await?;
-            seen.vote = Some(term);
+            expected.vote = Some(term);
 
             // A new term overwrites the last two entries of the one before.
             let last = Log::bounds(&group).0.map_or(0, |l| l.index() + 1);
             let from = last.saturating_sub(if term > 1 { 2 } else { 0 });
             if from < last {
                 let keep = from.checked_sub(1).map(|index| id(term - 1, index));
-                seen.acked.retain(|index, _| *index < from);
+                expected.acked.retain(|index, _| *index < from);
                 log.truncate_after(&group, keep)?;
             }
             for index in from..from + 4 {
-                let new = entry(term, index);
-                seen.appended.push(new.clone());
+                let new_entry = entry(term, index);
+                expected.appended.push(new_entry.clone());
                 let (sender, receiver) = tokio::sync::oneshot::channel();
-                log.append(&group, vec![new.clone()], WriteCallback::Waiter(sender))?;
+                log.append(&group, vec![new_entry.clone()], WriteCallback::Waiter(sender))?;
                 Log::save_committed(&group, index.checked_sub(2).map(|i| id(term, i)).filter(|i| i.index() >= from));
                 receiver.await.map_err(io::Error::other)??;
-                seen.acked.insert(index, new);
+                expected.acked.insert(index, new_entry);
             }
-            // The first group is carried over from old segments, which its next commit deletes.
-            if which == 0 {
-                let old = log.shared.usage().newest - 1;
-                while log.carry_over(&group, old, u64::MAX).await? > 0 {}
+            // Carry the first group's entries over, so that it no longer pins old segments.
+            if group_index == 0 {
+                let old_segment = log.shared.usage().newest - 1;
+                while log.carry_over(&group, old_segment, u64::MAX).await? > 0 {}
             }
             // The second group is slower to purge: it pins segments.
-            if term as usize > which {
+            if term as usize > group_index {
                 let upto = from;
-                seen.requested_purge = Some(upto);
+                expected.requested_purge = Some(upto);
                 log.purge(&group, id(term, upto))?;
-                seen.acked.retain(|index, _| *index > upto);
+                expected.acked.retain(|index, _| *index > upto);
             }
         }
     }
     Ok(())
 }
 
-fn check(log: &Log, seen: &[Expected; 2], fate: &str) {
-    for (which, seen) in seen.iter().enumerate() {
-        let Some(group) = log.group(GroupId(which as u64)) else {
-            assert!(seen.vote.is_none(), "{fate}: group {which} is gone");
+fn assert_log_matches(log: &Log, expected: &[Expected; 2], scenario: &str) {
+    for (group_index, expected) in expected.iter().enumerate() {
+        let Some(group) = log.group(GroupId(group_index as u64)) else {
+            assert!(expected.vote.is_none(), "{scenario}: group {group_index} is gone");
             continue;
         };
         let state = group.state.lock();
         let vote = state.vote.map(|v| v.leader_id.term);
-        assert!(vote >= seen.vote && vote <= seen.requested_vote, "{fate}: vote {vote:?}, promised {:?}", seen.vote);
+        assert!(
+            vote >= expected.vote && vote <= expected.requested_vote,
+            "{scenario}: vote {vote:?}, acknowledged {:?}",
+            expected.vote
+        );
         let purged = state.purged.map(|p| p.index());
-        assert!(purged >= seen.purged && purged <= seen.requested_purge, "{fate}: purged {purged:?}");
-        assert!(state.committed <= state.last(), "{fate}: committed beyond the log");
+        assert!(purged >= expected.purged && purged <= expected.requested_purge, "{scenario}: purged {purged:?}");
+        assert!(state.committed <= state.last(), "{scenario}: committed beyond the log");
         drop(state);
         let found = log.read(&group, 0, u64::MAX, usize::MAX).unwrap();
         for found in &found {
-            assert!(seen.appended.contains(found), "{fate}: entry {} was never written", found.log_id);
+            assert!(expected.appended.contains(found), "{scenario}: entry {} was never written", found.log_id);
         }
-        for (index, want) in &seen.acked {
-            let there = found.iter().any(|e| e == want);
-            assert!(there || purged >= Some(*index), "{fate}: acknowledged entry {} is gone", want.log_id);
+        for (index, acked_entry) in &expected.acked {
+            let is_present = found.iter().any(|e| e == acked_entry);
+            assert!(
+                is_present || purged >= Some(*index),
+                "{scenario}: acknowledged entry {} is gone",
+                acked_entry.log_id
+            );
         }
     }
 }
@@ -114,36 +122,36 @@ async fn acknowledged_writes_survive_power_loss_at_any_point() {
     let total = {
         let disk = SimDisk::new(0);
         let log = open(&disk).unwrap();
-        work(&log, &mut Default::default()).await.unwrap();
+        run_workload(&log, &mut Default::default()).await.unwrap();
         log.close();
         disk.operations()
     };
     assert!(total > 60, "{total} operations");
-    for moment in 1..=total {
-        let disk = SimDisk::new(moment);
-        disk.crash_at(moment);
-        let mut seen = <[Expected; 2]>::default();
+    for operation in 1..=total {
+        let disk = SimDisk::new(operation);
+        disk.crash_at(operation);
+        let mut expected = <[Expected; 2]>::default();
         if let Ok(log) = open(&disk) {
-            drop(work(&log, &mut seen).await);
+            drop(run_workload(&log, &mut expected).await);
             log.close();
         }
-        for fate in 0..6 {
-            let mut disk = disk.fork(moment * 100 + fate);
+        for scenario in 0..6 {
+            let mut disk = disk.fork(operation * 100 + scenario);
             disk.crash();
             // Power may fail again during recovery.
-            if fate % 2 == 1 {
-                disk.crash_at(1 + fate);
+            if scenario % 2 == 1 {
+                disk.crash_at(1 + scenario);
                 drop(open(&disk));
-                disk = disk.fork(fate);
+                disk = disk.fork(scenario);
                 disk.crash();
             }
-            let fate = format!("power lost at operation {moment} of {total}, fate {fate}");
-            let log = open(&disk).unwrap_or_else(|e| panic!("{fate}: {e}"));
-            check(&log, &seen, &fate);
+            let scenario = format!("power lost at operation {operation} of {total}, scenario {scenario}");
+            let log = open(&disk).unwrap_or_else(|e| panic!("{scenario}: {e}"));
+            assert_log_matches(&log, &expected, &scenario);
             // The recovered log accepts further writes.
-            let mut more = seen.clone();
-            if let Err(e) = work(&log, &mut more).await {
-                panic!("{fate}: {e}");
+            let mut expected_later = expected.clone();
+            if let Err(e) = run_workload(&log, &mut expected_later).await {
+                panic!("{scenario}: {e}");
             }
             log.close();
         }
@@ -163,35 +171,35 @@ fn dump(log: &Log) -> String {
 
 #[tokio::test]
 async fn recovery_makes_cached_bytes_durable() {
-    for moment in 1..200 {
-        let disk = SimDisk::new(moment);
-        if moment % 4 == 0 {
-            disk.crash_at(moment);
+    for operation in 1..200 {
+        let disk = SimDisk::new(operation);
+        if operation % 4 == 0 {
+            disk.crash_at(operation);
         }
         if let Ok(log) = open(&disk) {
-            if moment % 4 != 0 {
-                disk.set_failing_syncs(moment % 4 == 1);
-                disk.crash_at(moment);
+            if operation % 4 != 0 {
+                disk.set_failing_syncs(operation % 4 == 1);
+                disk.crash_at(operation);
             }
-            drop(work(&log, &mut Default::default()).await);
+            drop(run_workload(&log, &mut Default::default()).await);
             log.close();
         }
         disk.set_failing_syncs(false);
         disk.restart();
-        let shown = dump(&open(&disk).unwrap());
+        let before_power_loss = dump(&open(&disk).unwrap());
         disk.crash();
-        assert_eq!(dump(&open(&disk).unwrap()), shown, "process died at operation {moment}");
+        assert_eq!(dump(&open(&disk).unwrap()), before_power_loss, "process died at operation {operation}");
     }
 }
 
 /// Builds a log with several segments and returns its expected content.
-async fn filled() -> (SimDisk, [Expected; 2]) {
+async fn filled_log() -> (SimDisk, [Expected; 2]) {
     let disk = SimDisk::new(5);
-    let mut seen = <[Expected; 2]>::default();
+    let mut expected = <[Expected; 2]>::default();
     let log = open(&disk).unwrap();
-    work(&log, &mut seen).await.unwrap();
+    run_workload(&log, &mut expected).await.unwrap();
     log.close();
-    (disk, seen)
+    (disk, expected)
 }
 
 fn segments(disk: &SimDisk) -> Vec<PathBuf> {
@@ -200,11 +208,11 @@ fn segments(disk: &SimDisk) -> Vec<PathBuf> {
 }
 
 #[tokio::test]
-async fn damage_is_an_error_or_cuts_the_last_commit_and_never_invents() {
-    let (disk, seen) = filled().await;
+async fn damage_is_an_error_or_truncates_the_last_segment() {
+    let (disk, expected) = filled_log().await;
     let files = segments(&disk);
     assert!(files.len() > 2);
-    let (mut refused, mut cut) = (0, 0);
+    let (mut refused, mut opened) = (0, 0);
     for (at, path) in files.iter().enumerate() {
         let good = disk.contents(path).unwrap();
         for offset in (0..good.len()).step_by(5) {
@@ -220,30 +228,30 @@ async fn damage_is_an_error_or_cuts_the_last_commit_and_never_invents() {
                 }
                 let disk = disk.fork(1);
                 disk.corrupt(path, bad);
-                let what = format!("damage {kind} of {} at {offset}", path.display());
+                let scenario = format!("damage {kind} of {} at {offset}", path.display());
                 match open(&disk) {
                     Err(RaftError::Corrupt { .. }) => refused += 1,
-                    Err(e) => panic!("{what}: {e}"),
+                    Err(e) => panic!("{scenario}: {e}"),
                     Ok(log) => {
-                        // The damage hit padding, stale bytes or the last commit, or cut the last file cleanly.
-                        cut += 1;
-                        let mut less = seen.clone();
+                        // The damage hit padding, stale bytes or the last commit, or truncated the last file.
+                        opened += 1;
+                        let mut relaxed = expected.clone();
                         if at + 1 == files.len() {
-                            less.iter_mut().for_each(|s| (s.vote, s.purged) = (None, None));
-                            less.iter_mut().for_each(|s| s.acked.clear());
+                            relaxed.iter_mut().for_each(|s| (s.vote, s.purged) = (None, None));
+                            relaxed.iter_mut().for_each(|s| s.acked.clear());
                         }
-                        check(&log, &less, &what);
+                        assert_log_matches(&log, &relaxed, &scenario);
                         log.close();
                     }
                 }
             }
         }
     }
-    assert!(refused > cut && cut > 0, "{refused} refused, {cut} opened");
+    assert!(refused > opened && opened > 0, "{refused} refused, {opened} opened");
 }
 
 #[tokio::test]
-async fn a_commit_whose_padding_is_missing_is_cut() {
+async fn commit_with_missing_padding_is_truncated() {
     for length in 1..=8 {
         let disk = SimDisk::new(1);
         let log = open(&disk).unwrap();
@@ -258,15 +266,15 @@ async fn a_commit_whose_padding_is_missing_is_cut() {
         for cut in 1..=8 {
             let disk = disk.fork(1);
             disk.corrupt(&last, good[..good.len() - cut].to_vec());
-            let opened = open(&disk).map(|log| log.close());
-            assert!(opened.is_ok(), "{length} bytes, {cut} cut: {opened:?}");
+            let result = open(&disk).map(|log| log.close());
+            assert!(result.is_ok(), "{length} bytes, {cut} cut: {result:?}");
         }
     }
 }
 
 #[tokio::test]
 async fn a_missing_segment_is_damage() {
-    let (disk, _) = filled().await;
+    let (disk, _) = filled_log().await;
     let files = segments(&disk);
     disk.remove(&files[files.len() / 2]).unwrap();
     assert!(matches!(open(&disk), Err(RaftError::Corrupt { .. })));
@@ -292,7 +300,7 @@ async fn out_of_range_counters_are_corruption() {
 
 /// The last entry may have a later term than a commit record with a higher index.
 #[tokio::test]
-async fn a_commit_record_beyond_the_log_is_cut_back_to_it() {
+async fn commit_index_beyond_the_log_falls_back_to_the_purged_id() {
     let disk = SimDisk::new(1);
     let segments = Segments::new(Arc::new(disk.clone()), PathBuf::from("/log"));
     let mut buf = BatchBuf { bytes: Vec::new(), segment: 1, batch: 1 };
@@ -306,8 +314,8 @@ async fn a_commit_record_beyond_the_log_is_cut_back_to_it() {
 }
 
 #[tokio::test]
-async fn survives_any_bytes_in_any_file() {
-    let (disk, _) = filled().await;
+async fn segment_of_random_bytes_is_an_error() {
+    let (disk, _) = filled_log().await;
     let rng = SeededRng::new(11);
     use crate::env::Rng;
     for path in segments(&disk) {
@@ -323,7 +331,7 @@ async fn survives_any_bytes_in_any_file() {
 
 #[tokio::test]
 async fn snapshots_survive_power_loss_at_every_step_and_damage_is_noticed() {
-    let total = {
+    let crash_range = {
         let disk = SimDisk::new(0);
         let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
         for n in 0..12 {
@@ -336,13 +344,13 @@ async fn snapshots_survive_power_loss_at_every_step_and_damage_is_noticed() {
         host.shutdown().await;
         (before, after)
     };
-    for moment in total.0..=total.1 + 1 {
-        let disk = SimDisk::new(moment);
+    for operation in crash_range.0..=crash_range.1 + 1 {
+        let disk = SimDisk::new(operation);
         let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
         for n in 0..12 {
             group.propose(payload(n)).await.unwrap();
         }
-        disk.crash_at((moment + 1).saturating_sub(disk.operations()).max(1));
+        disk.crash_at((operation + 1).saturating_sub(disk.operations()).max(1));
         let mut acked = 12;
         if group.snapshot_now().await.is_ok() && group.propose(payload(12)).await.is_ok() {
             acked = 13;
@@ -351,12 +359,12 @@ async fn snapshots_survive_power_loss_at_every_step_and_damage_is_noticed() {
         disk.crash();
         let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
         let entries = journal.entries();
-        assert!(entries.len() >= acked, "operation {moment}: {} of {acked}", entries.len());
-        assert_eq!(entries, (0..entries.len()).map(payload).collect::<Vec<_>>(), "operation {moment}");
+        assert!(entries.len() >= acked, "operation {operation}: {} of {acked}", entries.len());
+        assert_eq!(entries, (0..entries.len()).map(payload).collect::<Vec<_>>(), "operation {operation}");
         group.snapshot_now().await.unwrap();
         host.shutdown().await;
 
-        if moment == total.1 {
+        if operation == crash_range.1 {
             let name = disk.list("/node1/snapshots".as_ref()).unwrap().pop().unwrap();
             let path = PathBuf::from("/node1/snapshots").join(name);
             let good = disk.contents(&path).unwrap();
@@ -365,8 +373,8 @@ async fn snapshots_survive_power_loss_at_every_step_and_damage_is_noticed() {
                 let mut bad = good.clone();
                 bad[offset] ^= 1;
                 disk.corrupt(&path, bad);
-                let opened = single_replica(&disk, options(1)).await;
-                assert!(matches!(opened, Err(RaftError::Corrupt { .. })), "flipped byte {offset}");
+                let result = single_replica(&disk, options(1)).await;
+                assert!(matches!(result, Err(RaftError::Corrupt { .. })), "flipped byte {offset}");
             }
         }
     }

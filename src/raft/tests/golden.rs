@@ -36,13 +36,14 @@ fn entries() -> Vec<Entry> {
 }
 
 /// Writes a segment with every frame kind, for a deleted group and a group that starts from a checkpoint.
-fn write(disk: &SimDisk) {
+fn write_segment(disk: &SimDisk) {
     let mut buf = BatchBuf { bytes: Vec::new(), segment: 1, batch: 12 };
-    let (gone, group) = (GroupId(1), GroupId(5));
+    let (deleted_group, group) = (GroupId(1), GroupId(5));
     let vote = Vote { leader_id: LeaderId { term: 2, node_id: 6 }, committed: true };
-    let check = GroupCheckpoint { replica: 6, vote: Some(vote), purged: Some(id(2, 3)), committed: Some(id(2, 3)) };
-    buf.push(FrameHeader::new(FrameKind::Checkpoint, group), |out| put_checkpoint(out, &check));
-    buf.push(FrameHeader::new(FrameKind::GroupCreated, gone).with_replica(8), |_| {});
+    let checkpoint =
+        GroupCheckpoint { replica: 6, vote: Some(vote), purged: Some(id(2, 3)), committed: Some(id(2, 3)) };
+    buf.push(FrameHeader::new(FrameKind::Checkpoint, group), |out| put_checkpoint(out, &checkpoint));
+    buf.push(FrameHeader::new(FrameKind::GroupCreated, deleted_group).with_replica(8), |_| {});
     buf.push(FrameHeader::new(FrameKind::Vote, group).with_vote(3, 6, true), |_| {});
     let mut all = entries();
     let overwritten = Entry { log_id: id(2, 7), payload: Payload::Blank };
@@ -54,7 +55,7 @@ fn write(disk: &SimDisk) {
     buf.push_entry(group, &last);
     buf.push(FrameHeader::new(FrameKind::Purged, group).with_log_id(Some(&id(3, 4))), |_| {});
     buf.push(FrameHeader::new(FrameKind::Committed, group).with_log_id(Some(&id(3, 6))), |_| {});
-    buf.push(FrameHeader::new(FrameKind::GroupDeleted, gone), |_| {});
+    buf.push(FrameHeader::new(FrameKind::GroupDeleted, deleted_group), |_| {});
     let segments = Segments::new(Arc::new(disk.clone()), PathBuf::from("/log"));
     let header = SegmentHeader { number: 1, previous_end: 48, previous_batch: 11 };
     segments.create(header, &buf.bytes, false).unwrap();
@@ -63,10 +64,10 @@ fn write(disk: &SimDisk) {
 #[tokio::test]
 async fn reads_a_log_of_the_previous_release() {
     let disk = SimDisk::new(1);
-    write(&disk);
+    write_segment(&disk);
     let path = Segments::new(Arc::new(disk.clone()), PathBuf::from("/log")).path(1);
-    let kept = golden("log_segment_1.bin", &disk.contents(&path).unwrap());
-    disk.corrupt(&path, kept);
+    let golden_segment = golden("log_segment_1.bin", &disk.contents(&path).unwrap());
+    disk.corrupt(&path, golden_segment);
     let shared = LogContext::new(clock(), metrics());
     let log = Log::open(Arc::new(disk.clone()), PathBuf::from("/log"), OPTIONS, shared).unwrap();
     assert!(log.group(GroupId(1)).is_none());

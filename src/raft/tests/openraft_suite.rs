@@ -27,8 +27,8 @@ impl StoreBuilder<TypeConfig, LogStore, MachineAdapter> for Builder {
         // So small that every test rotates segments and reads entries back from them.
         let writer = LogWriterOptions { segment_bytes: 512, log_bytes: u64::MAX, cache_bytes: 100, recycle: true };
         let log = Log::open(disk.clone(), format!("/{n}/log").into(), writer, shared.clone()).unwrap();
-        let group = log.create_group(G, 0).await.unwrap();
-        let snapshots = Snapshots::new(disk, shared.clone(), format!("/{n}/snapshots").into(), G);
+        let group = log.create_group(GROUP, 0).await.unwrap();
+        let snapshots = Snapshots::new(disk, shared.clone(), format!("/{n}/snapshots").into(), GROUP);
         let machine = MachineAdapter::new(Box::new(Journal::default()), group.clone(), shared, snapshots, None);
         Ok(((), LogStore { log, group }, machine))
     }

@@ -18,9 +18,9 @@ use crate::testkit::grpc;
 /// The running nodes, and a count of replica status requests.
 #[derive(Default)]
 struct TestNetwork {
-    up: Mutex<BTreeMap<NodeId, Host>>,
-    /// A node whose incoming messages are delayed by this duration.
-    slow: Mutex<Option<(NodeId, Duration)>>,
+    hosts: Mutex<BTreeMap<NodeId, Host>>,
+    /// A node whose incoming Raft messages are delayed, and the delay.
+    slow_node: Mutex<Option<(NodeId, Duration)>>,
     status_requests: AtomicU64,
 }
 
@@ -29,11 +29,11 @@ impl TestNetwork {
     async fn call(self: Arc<Self>, to: NodeId, request: http::Request<Body>) -> Result<http::Response<Body>, StdError> {
         let is_exchange = request.uri().path() == grpc::EXCHANGE;
         let exchange_request = grpc::decode::<ExchangeRequest>(&request.into_body().collect().await?.to_bytes());
-        let host = self.up.lock().get(&to).cloned().ok_or("the node is down")?;
+        let host = self.hosts.lock().get(&to).cloned().ok_or("the node is down")?;
         let reply = match exchange_request.filter(|_| is_exchange).and_then(|exchange_request| exchange_request.payload)
         {
             Some(RequestPayload::Raft(message)) => {
-                let delay = self.slow.lock().filter(|(node, _)| *node == to).map(|(_, delay)| delay);
+                let delay = self.slow_node.lock().filter(|(node, _)| *node == to).map(|(_, delay)| delay);
                 tokio::time::sleep(delay.unwrap_or_default()).await;
                 ResponsePayload::Raft(host.deliver(message).await?)
             }
@@ -70,14 +70,14 @@ impl Cluster {
             let (disk, rng) = (Arc::new(SimDisk::new(node)), Arc::new(SeededRng::new(node)));
             let router = Arc::new(Router::over(network.peers()));
             let host = Host::open_with_router(options, disk, clock(), rng, metrics(), router).await.unwrap();
-            network.up.lock().insert(NodeId(node), host.clone());
+            network.hosts.lock().insert(NodeId(node), host.clone());
             let started = GROUPS.map(|group| {
                 let host = host.clone();
                 let members = (1..=3).map(|n| (ReplicaId(100 + n), Peer { node: NodeId(n) })).collect();
                 async move {
-                    let (journal, begin) =
+                    let (journal, bootstrap) =
                         (Journal::default(), Bootstrap::Members { replica: ReplicaId(100 + node), members });
-                    (host.start_group(group, Box::new(journal.clone()), begin).await.unwrap(), journal)
+                    (host.start_group(group, Box::new(journal.clone()), bootstrap).await.unwrap(), journal)
                 }
             });
             groups.insert(node, join_all(started).await);
@@ -86,7 +86,7 @@ impl Cluster {
     }
 
     /// Transfers leadership until `node` leads all groups.
-    async fn led_by(&self, node: u64) {
+    async fn transfer_leadership_to(&self, node: u64) {
         for (at, (group, _)) in self.groups[&node].iter().enumerate() {
             while group.propose(payload(0)).await.is_err() {
                 for replicas in self.groups.values().filter(|replicas| replicas[at].0.is_leader()) {
@@ -109,15 +109,15 @@ impl Cluster {
     }
 
     async fn stop(self) {
-        let up = std::mem::take(&mut *self.network.up.lock());
-        join_all(up.values().map(Host::shutdown)).await;
+        let hosts = std::mem::take(&mut *self.network.hosts.lock());
+        join_all(hosts.values().map(Host::shutdown)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_read_of_all_groups_on_any_node_sees_what_was_acknowledged_and_asks_each_node_once() {
+async fn batched_read_sees_acknowledged_entries_with_one_request_per_peer() {
     let cluster = Cluster::start().await;
-    cluster.led_by(1).await;
+    cluster.transfer_leadership_to(1).await;
     for n in 1..20 {
         let at = n % GROUPS.len();
         cluster.groups[&1][at].0.propose(payload(n)).await.unwrap();
@@ -126,7 +126,7 @@ async fn a_read_of_all_groups_on_any_node_sees_what_was_acknowledged_and_asks_ea
             let groups: Vec<&Group> = replicas.iter().map(|(group, _)| group).collect();
             let statuses = ReplicaStatuses::fetch(&groups).await;
             for group in &groups {
-                group.read_index_by(&statuses).await.unwrap();
+                group.read_index_from(&statuses).await.unwrap();
             }
             assert!(replicas[at].1.entries().contains(&payload(n)), "entry {n} was acknowledged and is not seen");
             // The second peer may not be contacted if the first completes the majority.
@@ -139,25 +139,27 @@ async fn a_read_of_all_groups_on_any_node_sees_what_was_acknowledged_and_asks_ea
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forced_election_replaces_a_dead_leader() {
     let cluster = Cluster::start().await;
-    cluster.led_by(1).await;
+    cluster.transfer_leadership_to(1).await;
     cluster.converged().await;
-    let gone = cluster.network.up.lock().remove(&NodeId(1)).unwrap();
-    gone.shutdown().await;
+    let old_leader = cluster.network.hosts.lock().remove(&NodeId(1)).unwrap();
+    old_leader.shutdown().await;
     let mut cluster = cluster;
     cluster.groups.remove(&1);
     for (group, _) in &cluster.groups[&2] {
         group.force_election().await.unwrap();
     }
-    tokio::time::timeout(Duration::from_secs(60), cluster.led_by(2)).await.expect("node 2 must take over");
+    tokio::time::timeout(Duration::from_secs(60), cluster.transfer_leadership_to(2))
+        .await
+        .expect("node 2 must take over");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_is_slow_but_steady_does_not_keep_the_log_long() {
+async fn slow_follower_blocks_only_one_purge() {
     let cluster = Cluster::start().await;
-    cluster.led_by(1).await;
+    cluster.transfer_leadership_to(1).await;
     cluster.converged().await;
-    *cluster.network.slow.lock() = Some((NodeId(3), Duration::from_millis(100)));
+    *cluster.network.slow_node.lock() = Some((NodeId(3), Duration::from_millis(100)));
     // Only one entry fits in a message, so the follower needs ten seconds for all of them.
     let (group, _) = &cluster.groups[&1][0];
     for _ in 0..100 {

@@ -7,8 +7,8 @@ use crate::raft::{NewLog, ReplayStep, ReplaySummary, Salvage};
 
 const ENTRIES: usize = 60;
 
-/// The log of a node that was killed, and its segments.
-async fn filled(with_snapshot: bool) -> (SimDisk, Vec<PathBuf>) {
+/// Writes a log of [`ENTRIES`] entries, and returns its disk and the paths of its segments.
+async fn filled_log(with_snapshot: bool) -> (SimDisk, Vec<PathBuf>) {
     let disk = SimDisk::new(1);
     let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     for n in 0..ENTRIES {
@@ -30,7 +30,7 @@ fn read(disk: &SimDisk) -> Salvage {
 /// Replays the group into a journal.
 fn replay(salvage: &mut Salvage) -> (Journal, ReplaySummary) {
     let mut journal = Journal::default();
-    let replayed = salvage.replay(G, &mut |step| {
+    let summary = salvage.replay(GROUP, &mut |step| {
         match step {
             ReplayStep::Restore(from) => journal.restore(from)?,
             ReplayStep::Entry(index, entry) => drop(journal.apply(index, entry)),
@@ -38,23 +38,23 @@ fn replay(salvage: &mut Salvage) -> (Journal, ReplaySummary) {
         }
         Ok(())
     });
-    (journal, replayed.unwrap())
+    (journal, summary.unwrap())
 }
 
 #[tokio::test]
 async fn intact_log_has_no_damage() {
     for with_snapshot in [false, true] {
-        let (disk, _) = filled(with_snapshot).await;
+        let (disk, _) = filled_log(with_snapshot).await;
         let mut salvage = read(&disk);
-        let (journal, replayed) = replay(&mut salvage);
-        assert_eq!((salvage.damage.as_slice(), replayed.lost), (&[][..], 0));
+        let (journal, summary) = replay(&mut salvage);
+        assert_eq!((salvage.damage.as_slice(), summary.lost), (&[][..], 0));
         assert_eq!(journal.entries(), (0..ENTRIES).map(payload).collect::<Vec<_>>());
     }
 }
 
 #[tokio::test]
 async fn only_damaged_entries_are_lost_and_the_new_log_works() {
-    let (disk, segments) = filled(true).await;
+    let (disk, segments) = filled_log(true).await;
     let mut gaps = 0;
     for path in &segments {
         let good = disk.contents(path).unwrap();
@@ -63,25 +63,25 @@ async fn only_damaged_entries_are_lost_and_the_new_log_works() {
             let mut bad = good.clone();
             bad[at..].iter_mut().take(16).for_each(|byte| *byte ^= 0x5a);
             disk.corrupt(path, bad);
-            let what = format!("{} at {at}", path.display());
+            let scenario = format!("{} at {at}", path.display());
             let mut salvage = read(&disk);
-            let (journal, replayed) = replay(&mut salvage);
+            let (journal, summary) = replay(&mut salvage);
             let entries = journal.entries();
             // At most one frame is lost, or the remainder of a torn commit.
-            assert!(entries.len() + 2 >= ENTRIES, "{what}: {} entries are left", entries.len());
+            assert!(entries.len() + 2 >= ENTRIES, "{scenario}: {} entries are left", entries.len());
             let mut expected = (0..ENTRIES).map(payload);
-            assert!(entries.iter().all(|entry| expected.any(|other| other == *entry)), "{what}: out of order");
-            gaps += u64::from(replayed.lost > 0);
+            assert!(entries.iter().all(|entry| expected.any(|other| other == *entry)), "{scenario}: out of order");
+            gaps += u64::from(summary.lost > 0);
 
-            assert_rebuilt_log_works(&disk, &salvage, &replayed, journal).await;
+            assert_rebuilt_log_works(&disk, &salvage, &summary, journal).await;
         }
     }
     assert!(gaps > 5, "{gaps} of the damaged logs lack entries in their middle");
 }
 
 #[tokio::test]
-async fn a_damaged_snapshot_is_reported_and_what_follows_it_is_replayed() {
-    let (disk, _) = filled(true).await;
+async fn damaged_snapshot_is_reported_and_later_entries_are_replayed() {
+    let (disk, _) = filled_log(true).await;
     let name = disk.list("/node1/snapshots".as_ref()).unwrap().pop().unwrap();
     let path = PathBuf::from("/node1/snapshots").join(name);
     let mut bad = disk.contents(&path).unwrap();
@@ -89,24 +89,24 @@ async fn a_damaged_snapshot_is_reported_and_what_follows_it_is_replayed() {
     bad[middle] ^= 1;
     disk.corrupt(&path, bad);
     let mut salvage = read(&disk);
-    let (journal, replayed) = replay(&mut salvage);
+    let (journal, summary) = replay(&mut salvage);
     assert_eq!(salvage.damage[0].file, path);
-    assert!(replayed.lost > 0 && !journal.entries().is_empty());
-    assert_rebuilt_log_works(&disk, &salvage, &replayed, journal).await;
+    assert!(summary.lost > 0 && !journal.entries().is_empty());
+    assert_rebuilt_log_works(&disk, &salvage, &summary, journal).await;
 }
 
 /// Builds a new log and checks that its group elects itself and accepts entries.
-async fn assert_rebuilt_log_works(disk: &SimDisk, salvage: &Salvage, replayed: &ReplaySummary, journal: Journal) {
+async fn assert_rebuilt_log_works(disk: &SimDisk, salvage: &Salvage, summary: &ReplaySummary, journal: Journal) {
     let entries = journal.entries();
-    let new = NewLog::create(Arc::new(disk.clone()), ("/new".into(), NodeId(1)), clock(), metrics()).unwrap();
-    new.add(salvage, G, replayed, journal.clone().snapshot().unwrap()).await.unwrap();
-    new.finish().unwrap();
+    let new_log = NewLog::create(Arc::new(disk.clone()), ("/new".into(), NodeId(1)), clock(), metrics()).unwrap();
+    new_log.add(salvage, GROUP, summary, journal.clone().snapshot().unwrap()).await.unwrap();
+    new_log.finish().unwrap();
     let host = host(disk, HostOptions { dir: "/new".into(), ..options(1) }).await.unwrap();
-    let again = Journal::default();
-    let group = host.start_group(G, Box::new(again.clone()), Bootstrap::Resume).await.unwrap();
-    assert_eq!(again.entries(), entries);
+    let new_journal = Journal::default();
+    let group = host.start_group(GROUP, Box::new(new_journal.clone()), Bootstrap::Resume).await.unwrap();
+    assert_eq!(new_journal.entries(), entries);
     group.propose(payload(ENTRIES)).await.unwrap();
-    assert_eq!(again.entries().len(), entries.len() + 1);
+    assert_eq!(new_journal.entries().len(), entries.len() + 1);
     host.shutdown().await;
 }
 
@@ -121,10 +121,10 @@ async fn group_that_lost_everything_is_rebuilt() {
     for name in disk.list(&snapshots).unwrap() {
         disk.remove(&snapshots.join(name)).unwrap();
     }
-    let opened = single_replica(&disk, options(1)).await.map(drop);
-    assert!(opened.unwrap_err().to_string().contains("the snapshot of shard 6 is missing"));
+    let result = single_replica(&disk, options(1)).await.map(drop);
+    assert!(result.unwrap_err().to_string().contains("the snapshot of shard 6 is missing"));
     let mut salvage = read(&disk);
-    let (journal, replayed) = replay(&mut salvage);
-    assert!(replayed.lost > 0 && journal.entries().is_empty(), "{replayed:?}");
-    assert_rebuilt_log_works(&disk, &salvage, &replayed, journal).await;
+    let (journal, summary) = replay(&mut salvage);
+    assert!(summary.lost > 0 && journal.entries().is_empty(), "{summary:?}");
+    assert_rebuilt_log_works(&disk, &salvage, &summary, journal).await;
 }

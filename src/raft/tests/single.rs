@@ -7,16 +7,18 @@ use crate::env::clock::ManualClock;
 use crate::peers::Peers;
 
 #[tokio::test]
-async fn answers_a_proposal_once_it_is_applied_and_keeps_it_over_a_restart() {
+async fn proposal_returns_once_applied_and_survives_a_restart() {
     let disk = SimDisk::new(1);
     let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
     assert!(group.is_leader());
     let mut last = 0;
     for n in 0..50 {
-        let done = group.propose(payload(n)).await.unwrap();
-        assert_eq!(done.reply, (n + 1).to_string());
-        assert!(done.index > last && group.applied_index() >= done.index && group.flushed_index() >= done.index);
-        last = done.index;
+        let applied = group.propose(payload(n)).await.unwrap();
+        assert_eq!(applied.reply, (n + 1).to_string());
+        assert!(
+            applied.index > last && group.applied_index() >= applied.index && group.flushed_index() >= applied.index
+        );
+        last = applied.index;
     }
     assert!(group.read_index().await.unwrap() >= last);
     assert_eq!(journal.entries().len(), 50);
@@ -26,7 +28,7 @@ async fn answers_a_proposal_once_it_is_applied_and_keeps_it_over_a_restart() {
     let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
     assert_eq!(journal.entries(), (0..50).map(payload).collect::<Vec<_>>());
     assert_eq!(group.propose(payload(50)).await.unwrap().reply, "51");
-    assert_eq!(host.stored_groups(), [G]);
+    assert_eq!(host.stored_groups(), [GROUP]);
     host.shutdown().await;
 }
 
@@ -35,16 +37,20 @@ async fn many_proposals_at_once_share_group_commits() {
     let disk = SimDisk::new(1);
     let (host, group, journal) = single_replica(&disk, options(1)).await.unwrap();
     let before = disk.operations();
-    let all = (0..200).map(|n| {
+    let handles = (0..200).map(|n| {
         let group = group.clone();
         tokio::spawn(async move { group.propose(payload(n)).await.unwrap() })
     });
-    let all: Vec<_> = all.collect();
-    for one in all {
-        one.await.unwrap();
+    let handles: Vec<_> = handles.collect();
+    for handle in handles {
+        handle.await.unwrap();
     }
     assert_eq!(journal.entries().len(), 200);
-    assert!(disk.operations() - before < 400, "a write and a sync for each: {}", disk.operations() - before);
+    assert!(
+        disk.operations() - before < 400,
+        "proposals did not share writes and syncs: {}",
+        disk.operations() - before
+    );
     host.shutdown().await;
 }
 
@@ -75,18 +81,18 @@ async fn a_snapshot_frees_the_log_and_bounds_the_replay() {
 }
 
 /// Writes past the log's size limit, and continues until the log has been trimmed.
-async fn write_until_short(host: &Host, busy: &Group) {
+async fn write_until_trimmed(host: &Host, busy: &Group) {
     for n in 0..2000 {
         busy.propose(payload(n)).await.unwrap();
     }
     // Trimming runs concurrently with the proposals, so poll the log's size.
     for n in 2000.. {
         busy.propose(payload(n)).await.unwrap();
-        let extent = host.log_bytes();
-        if extent < 40 << 10 {
+        let log_bytes = host.log_bytes();
+        if log_bytes < 40 << 10 {
             break;
         }
-        assert!(n < 20_000, "{extent} bytes of log");
+        assert!(n < 20_000, "{log_bytes} bytes of log");
     }
 }
 
@@ -95,22 +101,22 @@ async fn groups_that_pin_a_long_log_are_snapshotted() {
     let disk = SimDisk::new(1);
     let (host, busy, _) =
         single_replica(&disk, HostOptions { snapshot_log_bytes: 20 << 10, ..options(1) }).await.unwrap();
-    let quiet = host.start_group(GroupId(9), Box::new(Journal::default()), Bootstrap::SingleVoter).await.unwrap();
-    quiet.propose(payload(0)).await.unwrap();
-    write_until_short(&host, &busy).await;
+    let idle = host.start_group(GroupId(9), Box::new(Journal::default()), Bootstrap::SingleVoter).await.unwrap();
+    idle.propose(payload(0)).await.unwrap();
+    write_until_trimmed(&host, &busy).await;
     host.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_group_without_a_majority_does_not_keep_the_log_long() {
+async fn group_without_a_majority_does_not_prevent_trimming() {
     let disk = SimDisk::new(1);
     let (host, busy, _) =
         single_replica(&disk, HostOptions { snapshot_log_bytes: 20 << 10, ..options(1) }).await.unwrap();
     // This group's first entry, its membership, is never committed.
     let members = (1..=3).map(|n| (ReplicaId(n), Peer { node: NodeId(n) })).collect();
-    let begin = Bootstrap::Members { replica: ReplicaId(1), members };
-    host.start_group(GroupId(9), Box::new(Journal::default()), begin).await.unwrap();
-    write_until_short(&host, &busy).await;
+    let bootstrap = Bootstrap::Members { replica: ReplicaId(1), members };
+    host.start_group(GroupId(9), Box::new(Journal::default()), bootstrap).await.unwrap();
+    write_until_trimmed(&host, &busy).await;
     host.shutdown().await;
     disk.crash();
 
@@ -120,7 +126,7 @@ async fn a_group_without_a_majority_does_not_keep_the_log_long() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_is_final() {
+async fn failed_sync_is_fatal() {
     let disk = SimDisk::new(1);
     let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     disk.set_failing_syncs(true);
@@ -140,7 +146,7 @@ async fn full_disk_stalls_the_log_until_space_is_freed() {
     let disk = SimDisk::new(1);
     let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     disk.set_full(true);
-    let waiting = tokio::spawn({
+    let proposal = tokio::spawn({
         let group = group.clone();
         async move { group.propose(payload(0)).await }
     });
@@ -150,7 +156,7 @@ async fn full_disk_stalls_the_log_until_space_is_freed() {
     assert!(matches!(group.propose(payload(1)).await, Err(RaftError::Unavailable { .. })));
     group.read_index().await.unwrap();
     disk.set_full(false);
-    waiting.await.unwrap().unwrap();
+    proposal.await.unwrap().unwrap();
     assert!(!host.is_stalled());
     host.shutdown().await;
 }
@@ -163,21 +169,21 @@ async fn a_node_that_starts_on_a_full_disk_waits_for_space() {
     host.shutdown().await;
     disk.restart();
     disk.set_full(true);
-    let starting = tokio::spawn({
+    let startup = tokio::spawn({
         let disk = disk.clone();
         async move { single_replica(&disk, options(1)).await }
     });
     tokio::time::sleep(Duration::from_millis(500)).await;
-    assert!(!starting.is_finished());
+    assert!(!startup.is_finished());
     disk.set_full(false);
-    let (host, group, journal) = starting.await.unwrap().unwrap();
+    let (host, group, journal) = startup.await.unwrap().unwrap();
     assert_eq!(journal.entries().len(), 1);
     group.propose(payload(1)).await.unwrap();
     host.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_snapshot_waits_for_space_and_the_group_goes_on() {
+async fn snapshot_waits_for_space_without_blocking_reads() {
     let disk = SimDisk::new(1);
     let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     group.propose(payload(0)).await.unwrap();
@@ -196,13 +202,13 @@ async fn a_snapshot_waits_for_space_and_the_group_goes_on() {
 }
 
 #[tokio::test]
-async fn refuses_entries_over_the_limit_and_groups_it_does_not_have() {
+async fn rejects_oversized_entries_and_duplicate_or_unknown_groups() {
     let disk = SimDisk::new(1);
     let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
     let huge = Bytes::from(vec![0; (64 << 20) + 1]);
     assert!(matches!(group.propose(huge).await, Err(RaftError::TooLarge { .. })));
-    let again = host.start_group(G, Box::new(Journal::default()), Bootstrap::SingleVoter).await;
-    assert!(matches!(again, Err(RaftError::NoSuchGroup { .. })));
+    let duplicate = host.start_group(GROUP, Box::new(Journal::default()), Bootstrap::SingleVoter).await;
+    assert!(matches!(duplicate, Err(RaftError::NoSuchGroup { .. })));
     let unknown = host.start_group(GroupId(1), Box::new(Journal::default()), Bootstrap::Resume).await;
     assert!(matches!(unknown, Err(RaftError::NoSuchGroup { .. })));
     host.shutdown().await;
@@ -217,7 +223,7 @@ async fn a_deleted_group_does_not_come_back() {
         group.propose(payload(n)).await.unwrap();
     }
     group.snapshot_now().await.unwrap();
-    host.delete_group(G).await.unwrap();
+    host.delete_group(GROUP).await.unwrap();
     other.propose(payload(0)).await.unwrap();
     host.shutdown().await;
     disk.crash();
@@ -231,14 +237,14 @@ async fn a_deleted_group_does_not_come_back() {
 async fn reads_on_a_removed_replica_fail_immediately() {
     let disk = SimDisk::new(5);
     // The clock is frozen, so no deadline expires. The router has peers, so reads would normally be retried.
-    let (still, router) = (Arc::new(ManualClock::at(0)), Arc::new(Router::over(Peers::default())));
+    let (frozen_clock, router) = (Arc::new(ManualClock::at(0)), Arc::new(Router::over(Peers::default())));
     let (rng, disk) = (Arc::new(SeededRng::new(5)), Arc::new(disk));
-    let host = Host::open_with_router(options(1), disk, still, rng, metrics(), router).await.unwrap();
-    let group = host.start_group(G, Box::new(Journal::default()), Bootstrap::SingleVoter).await.unwrap();
+    let host = Host::open_with_router(options(1), disk, frozen_clock, rng, metrics(), router).await.unwrap();
+    let group = host.start_group(GROUP, Box::new(Journal::default()), Bootstrap::SingleVoter).await.unwrap();
     group.read_index().await.unwrap();
-    host.delete_group(G).await.unwrap();
-    let refused = tokio::time::timeout(Duration::from_secs(10), group.read_index()).await;
-    assert!(matches!(refused.unwrap(), Err(RaftError::Unavailable { .. })));
+    host.delete_group(GROUP).await.unwrap();
+    let result = tokio::time::timeout(Duration::from_secs(10), group.read_index()).await;
+    assert!(matches!(result.unwrap(), Err(RaftError::Unavailable { .. })));
     host.shutdown().await;
 }
 
@@ -263,19 +269,19 @@ async fn snapshot_overrides_a_conflicting_log_tail() {
     let writer = LogWriterOptions { segment_bytes: 4 << 10, log_bytes: u64::MAX, cache_bytes: 512, recycle: true };
     let log =
         Log::open(Arc::new(disk.clone()), "/node1/log".into(), writer, LogContext::new(clock(), metrics())).unwrap();
-    log.save_vote(&log.group(G).unwrap(), Vote::new(9, 2)).await.unwrap();
+    log.save_vote(&log.group(GROUP).unwrap(), Vote::new(9, 2)).await.unwrap();
     log.close();
-    let theirs = Journal::default();
-    theirs.0.lock().push((last - 2, Bytes::from_static(b"theirs")));
+    let leader_journal = Journal::default();
+    leader_journal.0.lock().push((last - 2, Bytes::from_static(b"theirs")));
     let meta = SnapshotMeta { last_log_id: Some(log_id(9, 2, last - 2)), ..SnapshotMeta::default() };
     let snapshots =
-        Snapshots::new(Arc::new(disk.clone()), LogContext::new(clock(), metrics()), "/node1/snapshots".into(), G);
-    snapshots.save(&meta, theirs.clone().snapshot().unwrap()).unwrap();
+        Snapshots::new(Arc::new(disk.clone()), LogContext::new(clock(), metrics()), "/node1/snapshots".into(), GROUP);
+    snapshots.save(&meta, leader_journal.clone().snapshot().unwrap()).unwrap();
 
     let host = super::host(&disk, options(1)).await.unwrap();
     let journal = Journal::default();
-    let group = host.start_group(G, Box::new(journal.clone()), Bootstrap::Resume).await.unwrap();
-    assert_eq!((journal.entries(), group.applied_index()), (theirs.entries(), last - 2));
+    let group = host.start_group(GROUP, Box::new(journal.clone()), Bootstrap::Resume).await.unwrap();
+    assert_eq!((journal.entries(), group.applied_index()), (leader_journal.entries(), last - 2));
     host.shutdown().await;
 }
 

@@ -1,4 +1,4 @@
-//! Rule files that Prometheus loads or refuses, from the shared test data.
+//! Compares rule file validation with Prometheus, using the shared test data.
 
 use serde_json::Value as Json;
 
@@ -28,8 +28,10 @@ fn files_are_accepted_or_rejected_as_in_prometheus() {
             (false, Ok(_)) => false,
             (false, Err(_)) if DIFFERENT_WORDING.contains(&name) => true,
             (false, Err(e)) => {
-                let is_placed = |want: &str| DURATION_POSITIONS.iter().any(|place| e.strip_prefix(place) == Some(want));
-                let is_same = |want: &str| if want.contains("duration") { is_placed(want) } else { want == e };
+                let matches_with_position =
+                    |want: &str| DURATION_POSITIONS.iter().any(|position| e.strip_prefix(position) == Some(want));
+                let is_same =
+                    |want: &str| if want.contains("duration") { matches_with_position(want) } else { want == e };
                 let exact = case["error"].as_str().is_none_or(is_same);
                 exact && case["error_contains"].as_str().is_none_or(|part| e.contains(part))
             }
@@ -49,7 +51,7 @@ fn files_are_accepted_or_rejected_as_in_prometheus() {
 }
 
 #[test]
-fn public_rules_load() {
+fn public_mixin_rules_load() {
     let Some(dir) = shared() else { return };
     let mut rules = 0;
     for entry in std::fs::read_dir(dir.join("rules/testdata/mixins")).unwrap() {
@@ -66,7 +68,7 @@ fn public_rules_load() {
 }
 
 #[test]
-fn a_group_of_the_configuration_api_may_have_fields_of_mimir() {
+fn api_groups_may_have_mimir_fields() {
     let text = "name: g\nsource_tenants: [a, b]\nalign_evaluation_time_on_interval: true\nevaluation_delay: 1m\n\
                 rules: [{record: r, expr: up}]\n";
     let mimir = FileOptions { allows_mimir_fields: true, ..FileOptions::default() };
@@ -86,14 +88,16 @@ fn labels_can_be_merged_from_several_maps() {
 }
 
 #[test]
-fn aliases_of_aliases_are_refused_before_they_take_long() {
-    let twice: String = (1..60).map(|n| format!("x{n}: &x{n} {{<<: [*x{0}, *x{0}]}}\n", n - 1)).collect();
-    let many = |item: &str| vec![item; 5000].join(", ");
-    let lists = format!("r: &r {{record: r, expr: up}}\nrs: &rs [{}]\n", many("*r"));
+fn excessive_aliasing_is_rejected_early() {
+    let doubling_aliases: String = (1..60).map(|n| format!("x{n}: &x{n} {{<<: [*x{0}, *x{0}]}}\n", n - 1)).collect();
+    let repeat = |item: &str| vec![item; 5000].join(", ");
+    let lists = format!("r: &r {{record: r, expr: up}}\nrs: &rs [{}]\n", repeat("*r"));
     let texts = [
-        format!("x0: &x0 {{alert: A, expr: up}}\n{twice}groups: [{{name: g, rules: [*x59]}}]\n"),
-        format!("x0: &x0 {{a: b}}\n{twice}groups: [{{name: g, rules: [{{record: r, expr: up, labels: *x59}}]}}]\n"),
-        format!("{lists}g: &g {{name: g, rules: *rs}}\ngroups: [{}]\n", many("*g")),
+        format!("x0: &x0 {{alert: A, expr: up}}\n{doubling_aliases}groups: [{{name: g, rules: [*x59]}}]\n"),
+        format!(
+            "x0: &x0 {{a: b}}\n{doubling_aliases}groups: [{{name: g, rules: [{{record: r, expr: up, labels: *x59}}]}}]\n"
+        ),
+        format!("{lists}g: &g {{name: g, rules: *rs}}\ngroups: [{}]\n", repeat("*g")),
     ];
     let options = FileOptions { ignores_unknown: true, ..FileOptions::default() };
     for text in texts {

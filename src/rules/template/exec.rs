@@ -1,6 +1,6 @@
 //! Executes a template.
 //!
-//! *Invariants:* as in Go's `text/template`, an error points at the node visited last. Output and work are limited.
+//! *Invariants:* as in Go's `text/template`, an error points at the last node visited. Output and work are limited.
 //! Execution never waits: if a query result is missing, it stops and returns the query text.
 //!
 //! *Not here:* function implementations (`functions`, `builtins`).
@@ -73,7 +73,7 @@ pub(super) fn execute(
     data: TemplateValue,
     context: &FunctionContext<'_>,
 ) -> ExecResult<String> {
-    let mut state = TemplateExecutor {
+    let mut executor = TemplateExecutor {
         name,
         text,
         trees,
@@ -86,8 +86,8 @@ pub(super) fn execute(
         steps: 0,
         work_bytes: 0,
     };
-    state.walk(&trees.root, &data)?;
-    Ok(state.out)
+    executor.walk(&trees.root, &data)?;
+    Ok(executor.out)
 }
 
 impl<'a> TemplateExecutor<'a> {
@@ -156,18 +156,18 @@ impl<'a> TemplateExecutor<'a> {
     }
 
     fn branch(&mut self, branch: &'a Branch, dot: &TemplateValue, is_with: bool) -> ExecResult<()> {
-        let mark = self.variables.len();
+        let scope_start = self.variables.len();
         let value = self.pipeline(dot, &branch.pipeline)?;
         match value.is_true() {
             true => self.walk(&branch.body, if is_with { &value } else { dot })?,
             false => self.walk(&branch.otherwise, dot)?,
         }
-        self.variables.truncate(mark);
+        self.variables.truncate(scope_start);
         Ok(())
     }
 
     fn range(&mut self, branch: &'a Branch, dot: &TemplateValue) -> ExecResult<()> {
-        let mark = self.variables.len();
+        let scope_start = self.variables.len();
         let collection = self.pipeline(dot, &branch.pipeline)?;
         let Some(items) = items(&collection) else {
             let mut printed = String::new();
@@ -176,25 +176,25 @@ impl<'a> TemplateExecutor<'a> {
         };
         self.charge(size_of_val(&*items))?;
         if items.is_empty() {
-            self.variables.truncate(mark);
+            self.variables.truncate(scope_start);
             return self.walk(&branch.otherwise, dot);
         }
-        let (inner, names) = (self.variables.len(), &branch.pipeline.variables);
+        let (body_scope_start, names) = (self.variables.len(), &branch.pipeline.variables);
         for (key, item) in items {
             // With two variables the key comes first.
             let values = if names.len() > 1 { vec![key, item.clone()] } else { vec![item.clone()] };
             for (name, value) in names.iter().zip(values) {
-                self.set(name, value);
+                self.set_variable(name, value);
             }
             let result = self.walk(&branch.body, &item);
-            self.variables.truncate(inner);
+            self.variables.truncate(body_scope_start);
             match result {
                 Err(ExecInterrupt::Break) => break,
                 Ok(()) | Err(ExecInterrupt::Continue) => {}
-                Err(stop) => return Err(stop),
+                Err(interrupt) => return Err(interrupt),
             }
         }
-        self.variables.truncate(mark);
+        self.variables.truncate(scope_start);
         Ok(())
     }
 
@@ -219,7 +219,7 @@ impl<'a> TemplateExecutor<'a> {
         Ok(())
     }
 
-    fn set(&mut self, name: &str, value: TemplateValue) {
+    fn set_variable(&mut self, name: &str, value: TemplateValue) {
         if let Some((_, known)) = self.variables.iter_mut().rev().find(|(known, _)| *known == name) {
             *known = value;
         }
@@ -234,7 +234,7 @@ impl<'a> TemplateExecutor<'a> {
         let value = value.unwrap_or(TemplateValue::Missing);
         for name in &pipeline.variables {
             match pipeline.assigns {
-                true => self.set(name, value.clone()),
+                true => self.set_variable(name, value.clone()),
                 false => self.variables.push((name, value.clone())),
             }
         }

@@ -117,7 +117,7 @@ struct FormatFlags {
 
 /// Go's `Sprintf`. Stops formatting beyond [`MAX_TEXT_BYTES`]; the executor rejects such a result.
 pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
-    let (mut out, mut next, mut reordered) = (String::new(), 0, false);
+    let (mut out, mut next, mut is_reordered) = (String::new(), 0, false);
     let mut rest = format;
     while let Some(percent) = rest.find('%').filter(|_| out.len() <= MAX_TEXT_BYTES) {
         out.push_str(&rest[..percent]);
@@ -134,7 +134,7 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
             rest = &rest[1..];
         }
         let mut number = |rest: &mut &str, next: &mut usize| {
-            reordered |= parse_argument_index(rest, next, values.len());
+            is_reordered |= parse_argument_index(rest, next, values.len());
             match rest.strip_prefix('*') {
                 Some(after) => {
                     *rest = after;
@@ -152,7 +152,7 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
             rest = after;
             flags.precision = Some(number(&mut rest, &mut next).unwrap_or(0));
         }
-        reordered |= parse_argument_index(&mut rest, &mut next, values.len());
+        is_reordered |= parse_argument_index(&mut rest, &mut next, values.len());
         let Some(verb) = rest.chars().next() else {
             out.push_str("%!(NOVERB)");
             break;
@@ -169,7 +169,7 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
         next += 1;
     }
     out.push_str(rest);
-    if !reordered && next < values.len() {
+    if !is_reordered && next < values.len() {
         let extra = values[next..].iter().map(|value| match value {
             TemplateValue::Nil | TemplateValue::Missing => "<nil>".to_owned(),
             value => format!("{}={}", value.type_name(), sprint(std::slice::from_ref(value))),
@@ -180,9 +180,11 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
 }
 
 /// Parses an explicit argument index, `[n]`, and returns whether there was one.
-fn parse_argument_index(rest: &mut &str, next: &mut usize, values: usize) -> bool {
+fn parse_argument_index(rest: &mut &str, next: &mut usize, value_count: usize) -> bool {
     let Some((index, after)) = rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) else { return false };
-    let Some(index) = index.parse::<usize>().ok().filter(|index| (1..=values).contains(index)) else { return false };
+    let Some(index) = index.parse::<usize>().ok().filter(|index| (1..=value_count).contains(index)) else {
+        return false;
+    };
     (*rest, *next) = (after, index - 1);
     true
 }
@@ -219,11 +221,11 @@ fn format_value(out: &mut String, flags: FormatFlags, verb: char, value: &Templa
             let max_chars = flags.precision.filter(|_| matches!(verb, 's' | 'v')).unwrap_or(usize::MAX);
             pad(out, flags, &text.chars().take(max_chars).collect::<String>());
         }
-        None => wrong_verb(out, flags, verb, value),
+        None => report_bad_verb(out, flags, verb, value),
     }
 }
 
-fn wrong_verb(out: &mut String, flags: FormatFlags, verb: char, value: &TemplateValue) {
+fn report_bad_verb(out: &mut String, flags: FormatFlags, verb: char, value: &TemplateValue) {
     if let TemplateValue::Nil | TemplateValue::Missing = value {
         return out.push_str(&format!("%!{verb}(<nil>)"));
     }
@@ -234,8 +236,8 @@ fn wrong_verb(out: &mut String, flags: FormatFlags, verb: char, value: &Template
 
 /// Appends text padded to the requested width.
 fn pad(out: &mut String, flags: FormatFlags, text: &str) {
-    let missing = flags.width.unwrap_or(0).saturating_sub(text.chars().count());
-    let fill = if flags.zero { "0" } else { " " }.repeat(missing);
+    let padding = flags.width.unwrap_or(0).saturating_sub(text.chars().count());
+    let fill = if flags.zero { "0" } else { " " }.repeat(padding);
     if flags.minus { out.extend([text, &fill]) } else { out.extend([fill.as_str(), text]) }
 }
 
@@ -248,15 +250,15 @@ fn pad_number(out: &mut String, flags: FormatFlags, is_negative: bool, unsigned:
         _ => "",
     };
     if flags.zero {
-        let missing = flags.width.unwrap_or(0).saturating_sub(sign.len() + unsigned.len());
-        return out.extend([sign, &"0".repeat(missing), unsigned]);
+        let padding = flags.width.unwrap_or(0).saturating_sub(sign.len() + unsigned.len());
+        return out.extend([sign, &"0".repeat(padding), unsigned]);
     }
     pad(out, flags, &format!("{sign}{unsigned}"));
 }
 
 fn float(out: &mut String, flags: FormatFlags, verb: char, v: f64) {
     if !matches!(verb, 'v' | 'g' | 'G' | 'e' | 'E' | 'f' | 'F' | 'x' | 'X') {
-        return wrong_verb(out, flags, verb, &TemplateValue::Float(v));
+        return report_bad_verb(out, flags, verb, &TemplateValue::Float(v));
     }
     if !v.is_finite() {
         let text = match (v.is_nan(), v > 0.0, flags.plus) {
@@ -294,8 +296,8 @@ fn hexadecimal(v: f64, precision: Option<usize>) -> String {
     if exponent == -1023 {
         // Zero or a subnormal number.
         let fraction = bits & ((1 << 52) - 1);
-        let missing = fraction.leading_zeros().min(63) - 11;
-        (mantissa, exponent) = (fraction << missing, if fraction == 0 { 0 } else { -1022 - i64::from(missing) });
+        let shift = fraction.leading_zeros().min(63) - 11;
+        (mantissa, exponent) = (fraction << shift, if fraction == 0 { 0 } else { -1022 - i64::from(shift) });
     }
     if let Some(dropped) = precision.filter(|digits| *digits < DIGITS).map(|digits| (DIGITS - digits) * 4) {
         let (kept, rest, half) = (mantissa >> dropped, mantissa & ((1 << dropped) - 1), 1 << (dropped - 1));
@@ -334,7 +336,7 @@ fn integer(out: &mut String, flags: FormatFlags, verb: char, n: i128, value: &Te
             };
             return pad(out, flags, &text);
         }
-        _ => return wrong_verb(out, flags, verb, value),
+        _ => return report_bad_verb(out, flags, verb, value),
     };
     // The precision is the minimum number of digits.
     let digits = format!("{digits:0>width$}", width = flags.precision.unwrap_or(0));

@@ -336,7 +336,7 @@ fn strip_domain(address: &str) -> String {
 }
 
 /// Returns the converted character, or `c` if the conversion yields several. Go maps case one to one.
-fn single(c: char, mut converted: impl Iterator<Item = char>) -> char {
+fn single_char_or(c: char, mut converted: impl Iterator<Item = char>) -> char {
     match (converted.next(), converted.next()) {
         (Some(only), None) => only,
         _ => c,
@@ -344,11 +344,11 @@ fn single(c: char, mut converted: impl Iterator<Item = char>) -> char {
 }
 
 fn upper(c: char) -> char {
-    single(c, c.to_uppercase())
+    single_char_or(c, c.to_uppercase())
 }
 
 fn lower(c: char) -> char {
-    single(c, c.to_lowercase())
+    single_char_or(c, c.to_lowercase())
 }
 
 /// Converts the first letter of each word to title case.

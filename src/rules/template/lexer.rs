@@ -61,8 +61,8 @@ impl TemplateToken {
             TemplateTokenKind::Error => self.text.clone(),
             TemplateTokenKind::Dot | TemplateTokenKind::Nil | TemplateTokenKind::Keyword => format!("<{}>", self.text),
             _ if self.text.len() > 10 => {
-                let cut: String = self.text.chars().take(10).collect();
-                format!("{}...", Quoted(&cut))
+                let prefix: String = self.text.chars().take(10).collect();
+                format!("{}...", Quoted(&prefix))
             }
             _ => Quoted(&self.text).to_string(),
         }
@@ -75,9 +75,9 @@ pub(super) struct TemplateLexer<'a> {
     line: usize,
     /// Whether the next character belongs to an action.
     in_action: bool,
-    parens: usize,
-    ready: VecDeque<TemplateToken>,
-    ended: bool,
+    paren_depth: usize,
+    pending_tokens: VecDeque<TemplateToken>,
+    is_finished: bool,
 }
 
 fn is_space(c: char) -> bool {
@@ -97,16 +97,24 @@ fn format_char(c: char) -> String {
 
 impl<'a> TemplateLexer<'a> {
     pub(super) fn new(text: &'a str) -> Self {
-        Self { text, at: 0, line: 1, in_action: false, parens: 0, ready: VecDeque::new(), ended: false }
+        Self {
+            text,
+            at: 0,
+            line: 1,
+            in_action: false,
+            paren_depth: 0,
+            pending_tokens: VecDeque::new(),
+            is_finished: false,
+        }
     }
 
     /// Returns the next token. At the end of input, keeps returning [`TemplateTokenKind::Eof`].
     pub(super) fn next(&mut self) -> TemplateToken {
         loop {
-            if let Some(token) = self.ready.pop_front() {
+            if let Some(token) = self.pending_tokens.pop_front() {
                 return token;
             }
-            if self.ended {
+            if self.is_finished {
                 return TemplateToken {
                     kind: TemplateTokenKind::Eof,
                     offset: self.text.len(),
@@ -131,7 +139,7 @@ impl<'a> TemplateLexer<'a> {
         let text = self.rest()[..len].to_owned();
         let (at, line) = (self.at, self.line);
         self.skip(len);
-        self.ready.push_back(TemplateToken { kind, offset: at, line, text });
+        self.pending_tokens.push_back(TemplateToken { kind, offset: at, line, text });
     }
 
     fn skip(&mut self, len: usize) {
@@ -140,13 +148,13 @@ impl<'a> TemplateLexer<'a> {
     }
 
     fn fail(&mut self, message: impl Into<String>) {
-        self.ready.push_back(TemplateToken {
+        self.pending_tokens.push_back(TemplateToken {
             kind: TemplateTokenKind::Error,
             offset: self.at,
             line: self.line,
             text: message.into(),
         });
-        self.ended = true;
+        self.is_finished = true;
     }
 
     /// Scans the text up to the next action, and the opening delimiter.
@@ -155,7 +163,7 @@ impl<'a> TemplateLexer<'a> {
             if !self.rest().is_empty() {
                 self.emit(TemplateTokenKind::Text, self.rest().len());
             }
-            self.ended = true;
+            self.is_finished = true;
             return;
         };
         let trims = trims_left(&self.rest()[open + OPEN.len()..]);
@@ -171,7 +179,7 @@ impl<'a> TemplateLexer<'a> {
         }
         self.emit(TemplateTokenKind::Open, OPEN.len());
         self.skip(marker);
-        (self.in_action, self.parens) = (true, 0);
+        (self.in_action, self.paren_depth) = (true, 0);
     }
 
     fn comment(&mut self) {
@@ -183,7 +191,7 @@ impl<'a> TemplateLexer<'a> {
         }
     }
 
-    /// Length of the closing delimiter here, and whether it trims what follows.
+    /// The length of the closing delimiter at the current offset, if any, and whether it trims the following text.
     fn close_len(&self) -> Option<(usize, bool)> {
         let rest = self.rest();
         let trimmed = rest.strip_prefix(is_space).and_then(|rest| rest.strip_prefix('-'));
@@ -204,11 +212,11 @@ impl<'a> TemplateLexer<'a> {
 
     fn action(&mut self) {
         if let Some((len, trims)) = self.close_len() {
-            if self.parens > 0 {
+            if self.paren_depth > 0 {
                 return self.fail("unclosed left paren");
             }
             let (at, line) = (self.at, self.line);
-            self.ready.push_back(TemplateToken {
+            self.pending_tokens.push_back(TemplateToken {
                 kind: TemplateTokenKind::Close,
                 offset: at,
                 line,
@@ -235,12 +243,12 @@ impl<'a> TemplateLexer<'a> {
             '.' | '+' | '-' | '0'..='9' => self.number(),
             c if is_alphanumeric(c) => self.identifier(),
             '(' => {
-                self.parens += 1;
+                self.paren_depth += 1;
                 self.emit(TemplateTokenKind::LeftParen, 1);
             }
             ')' => {
-                let is_open = self.parens > 0;
-                self.parens = self.parens.saturating_sub(1);
+                let is_open = self.paren_depth > 0;
+                self.paren_depth = self.paren_depth.saturating_sub(1);
                 self.emit(TemplateTokenKind::RightParen, 1);
                 if !is_open {
                     self.fail("unexpected right paren");
@@ -322,11 +330,11 @@ impl<'a> TemplateLexer<'a> {
         for (at, c) in digits.char_indices() {
             let before = digits[..at].chars().next_back();
             let is_exponent = matches!((c, is_hex), ('e' | 'E', false) | ('p' | 'P', true));
-            let is_signed = matches!(c, '+' | '-')
+            let is_exponent_sign = matches!(c, '+' | '-')
                 && matches!((before, is_hex), (Some('e' | 'E'), false) | (Some('p' | 'P'), true));
             let is_prefix = at == 1 && matches!(c, 'x' | 'X' | 'o' | 'O' | 'b' | 'B') && digits.starts_with('0');
             let is_digit = c.is_ascii_digit() || c == '_' || c == '.' || (is_hex && c.is_ascii_hexdigit());
-            if !(is_digit || is_exponent || is_signed || is_prefix) {
+            if !(is_digit || is_exponent || is_exponent_sign || is_prefix) {
                 break;
             }
             len = at + 1;

@@ -26,7 +26,7 @@ pub(super) fn parse(name: &str, text: &str) -> Result<ParsedTemplate, String> {
         lookahead: Vec::new(),
         line: 1,
         variables: vec!["$".into()],
-        ranges: 0,
+        range_depth: 0,
         depth: 0,
         trees: ParsedTemplate::default(),
     };
@@ -43,7 +43,7 @@ struct TemplateParser<'a> {
     line: usize,
     variables: Vec<Box<str>>,
     /// Number of enclosing `range` actions.
-    ranges: usize,
+    range_depth: usize,
     depth: usize,
     trees: ParsedTemplate,
 }
@@ -65,7 +65,7 @@ impl BlockEnd {
 enum ListElement {
     Node(TemplateNode),
     /// A `define` action, which adds no node.
-    Nothing,
+    Definition,
     End(BlockEnd),
 }
 
@@ -134,7 +134,7 @@ impl TemplateParser<'_> {
         while self.peek().kind != TemplateTokenKind::Eof {
             match self.element()? {
                 ListElement::Node(node) => self.trees.root.push(node),
-                ListElement::Nothing => {}
+                ListElement::Definition => {}
                 ListElement::End(end) => return self.fail(format!("unexpected {}", end.as_str())),
             }
         }
@@ -146,7 +146,7 @@ impl TemplateParser<'_> {
         while self.peek_non_space().kind != TemplateTokenKind::Eof {
             match self.element()? {
                 ListElement::Node(node) => nodes.push(node),
-                ListElement::Nothing => {}
+                ListElement::Definition => {}
                 ListElement::End(end) => return Ok((nodes, end)),
             }
         }
@@ -177,7 +177,7 @@ impl TemplateParser<'_> {
                 ListElement::End(BlockEnd::End)
             }
             "else" => {
-                // `else if` is an `if` inside of the `else`.
+                // `else if` is parsed as an `if` nested in the `else`.
                 let next = self.peek_non_space();
                 if !(next.kind == TemplateTokenKind::Keyword && matches!(next.text.as_str(), "if" | "with")) {
                     self.close("else")?;
@@ -194,7 +194,7 @@ impl TemplateParser<'_> {
     fn loop_control(&mut self, word: &str) -> TemplateParseResult<TemplateNode> {
         let action_text = format!("{{{{{word}}}}}");
         self.close(&action_text)?;
-        if self.ranges == 0 {
+        if self.range_depth == 0 {
             return self.fail(format!("{action_text} outside {{{{range}}}}"));
         }
         Ok(if word == "break" { TemplateNode::Break } else { TemplateNode::Continue })
@@ -203,10 +203,10 @@ impl TemplateParser<'_> {
     fn branch(&mut self, context: &str) -> TemplateParseResult<Branch> {
         let scope_start = self.variables.len();
         let pipeline = self.pipeline(context, TemplateTokenKind::Close)?;
-        let is_range = usize::from(context == "range");
-        self.ranges += is_range;
+        let range_levels = usize::from(context == "range");
+        self.range_depth += range_levels;
         let (body, end) = self.list()?;
-        self.ranges -= is_range;
+        self.range_depth -= range_levels;
         let otherwise = match end {
             BlockEnd::End => Vec::new(),
             BlockEnd::Else => self.otherwise(context)?,
@@ -240,23 +240,23 @@ impl TemplateParser<'_> {
     fn definition(&mut self) -> TemplateParseResult<ListElement> {
         let (_, name) = self.quoted_name("define clause")?;
         self.close("define clause")?;
-        let body = self.body_of_definition("define clause")?;
+        let body = self.definition_body("define clause")?;
         self.trees.defined.insert(name, Arc::new(body));
-        Ok(ListElement::Nothing)
+        Ok(ListElement::Definition)
     }
 
-    fn body_of_definition(&mut self, context: &str) -> TemplateParseResult<Vec<TemplateNode>> {
+    fn definition_body(&mut self, context: &str) -> TemplateParseResult<Vec<TemplateNode>> {
         // A definition cannot access the variables of the enclosing template.
-        let outer = (std::mem::replace(&mut self.variables, vec!["$".into()]), std::mem::take(&mut self.ranges));
+        let outer = (std::mem::replace(&mut self.variables, vec!["$".into()]), std::mem::take(&mut self.range_depth));
         let (body, end) = self.list()?;
-        (self.variables, self.ranges) = outer;
+        (self.variables, self.range_depth) = outer;
         if end == BlockEnd::End { Ok(body) } else { self.fail(format!("unexpected {} in {context}", end.as_str())) }
     }
 
     fn block(&mut self) -> TemplateParseResult<ListElement> {
         let (at, name) = self.quoted_name("block clause")?;
         let data = self.pipeline("block clause", TemplateTokenKind::Close)?;
-        let body = self.body_of_definition("block clause")?;
+        let body = self.definition_body("block clause")?;
         self.trees.defined.insert(name.clone(), Arc::new(body));
         Ok(ListElement::Node(TemplateNode::Template(at, name, Some(data))))
     }
@@ -305,7 +305,7 @@ impl TemplateParser<'_> {
             return self.fail(format!("missing value for {context}"));
         }
         let is_constant = |command: &TemplateCommand| {
-            let first = command.operands.first().map(|word| &word.kind);
+            let first = command.operands.first().map(|operand| &operand.kind);
             matches!(
                 first,
                 Some(
@@ -360,8 +360,8 @@ impl TemplateParser<'_> {
     fn command(&mut self) -> TemplateParseResult<TemplateCommand> {
         let mut command = TemplateCommand { offset: self.peek_non_space().offset, operands: Vec::new() };
         loop {
-            if let Some(word) = self.operand()? {
-                command.operands.push(word);
+            if let Some(operand) = self.operand()? {
+                command.operands.push(operand);
             }
             let token = self.next();
             match token.kind {

@@ -16,7 +16,7 @@ use crate::rules::result::to_template_result;
 use crate::testkit::shared;
 
 const NOW_MS: i64 = 1_353_755_652_000;
-/// An incorrect input in the test data, and the value from Prometheus's own test that matches the expected output.
+/// An incorrect input in the test data, and its correction from Prometheus's own test.
 const WRONG_DURATION: (f64, f64) = (-2_117_045.0, -183_845.0);
 
 fn cases(part: &str) -> Vec<Json> {
@@ -31,7 +31,7 @@ fn number(json: &Json) -> f64 {
     json.as_f64().unwrap_or_else(|| json.as_str().unwrap().trim_start_matches('+').parse().unwrap())
 }
 
-fn typed(kind: &str, value: &Json) -> TemplateValue {
+fn typed_value(kind: &str, value: &Json) -> TemplateValue {
     match kind {
         "int" | "int64" => TemplateValue::Int(value.as_i64().unwrap()),
         "uint" | "uint64" => TemplateValue::Uint(value.as_u64().unwrap()),
@@ -51,10 +51,11 @@ fn input(case: &Json) -> TemplateValue {
                 Some(wrong) if wrong == WRONG_DURATION.0 => Json::from(WRONG_DURATION.1),
                 _ => value.clone(),
             };
-            let values = input["values"].as_array().unwrap().iter().map(|value| typed(&list[2..], &corrected(value)));
+            let values =
+                input["values"].as_array().unwrap().iter().map(|value| typed_value(&list[2..], &corrected(value)));
             TemplateValue::List(Arc::new(values.collect()))
         }
-        Some(kind) => typed(kind, &input["values"]),
+        Some(kind) => typed_value(kind, &input["values"]),
     }
 }
 
@@ -68,8 +69,8 @@ fn sample(labels: &Json, value: &Json) -> TemplateSample {
 }
 
 #[test]
-fn texts_are_expanded_as_prometheus_expands_them() {
-    let (mut wrong, mut checked) = (Vec::new(), 0);
+fn expansion_matches_prometheus() {
+    let (mut mismatches, mut checked) = (Vec::new(), 0);
     for case in cases("expander") {
         // Skip console templates, which use HTML and their own options. Metrolith has no consoles.
         if case["html"] == true || case["options"].as_array().is_some_and(|options| !options.is_empty()) {
@@ -77,24 +78,26 @@ fn texts_are_expanded_as_prometheus_expands_them() {
         }
         let text = case["text"].as_str().unwrap();
         let result = case["query_result"].as_array().map(|samples| {
-            let of = |one: &Json| {
-                let value = if one["histogram"].is_object() { one } else { &one["value"] };
-                Arc::new(sample(&one["metric"], value))
+            let to_sample = |json: &Json| {
+                let value = if json["histogram"].is_object() { json } else { &json["value"] };
+                Arc::new(sample(&json["metric"], value))
             };
-            Arc::new(samples.iter().map(of).collect::<Vec<_>>())
+            Arc::new(samples.iter().map(to_sample).collect::<Vec<_>>())
         });
-        let answers = |_: &str| result.clone().map(Ok);
+        let lookup = |_: &str| result.clone().map(Ok);
         let context = FunctionContext {
             now_ms: NOW_MS,
             external_url: Some("http://testhost:9090/path/prefix"),
-            query_lookup: &answers,
+            query_lookup: &lookup,
         };
         let got = match parser::parse("test", text) {
             Err(e) => Err(format!("error parsing template test: {e}")),
-            Ok(trees) => exec::execute("test", text, &trees, input(&case), &context).map_err(|stop| match stop {
-                exec::ExecInterrupt::Failed(why) => format!("error executing template test: {why}"),
-                stop => format!("{stop:?}"),
-            }),
+            Ok(trees) => {
+                exec::execute("test", text, &trees, input(&case), &context).map_err(|interrupt| match interrupt {
+                    exec::ExecInterrupt::Failed(reason) => format!("error executing template test: {reason}"),
+                    interrupt => format!("{interrupt:?}"),
+                })
+            }
         };
         let want = match case["output"].as_str() {
             Some(output) => Ok(output.to_owned()),
@@ -102,10 +105,10 @@ fn texts_are_expanded_as_prometheus_expands_them() {
         };
         checked += 1;
         if got != want {
-            wrong.push(format!("{text}\n  want {want:?}\n  got  {got:?}"));
+            mismatches.push(format!("{text}\n  want {want:?}\n  got  {got:?}"));
         }
     }
-    assert!(wrong.is_empty(), "{} of {checked}:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{} of {checked}:\n{}", mismatches.len(), mismatches.join("\n"));
 }
 
 fn evaluate(source: &MemorySource, query: &str) -> TemplateQueryResult {
@@ -122,7 +125,7 @@ fn annotations_match_prometheus_exactly() {
         let labels = Labels::from_pairs([("__name__", "m2"), ("i", name)]);
         source.append(&labels, 0, 0, &Point::Float(value)).unwrap();
     }
-    let (mut wrong, mut checked) = (Vec::new(), 0);
+    let (mut mismatches, mut checked) = (Vec::new(), 0);
     for case in cases("alert_fields") {
         let text = case["template"].as_str().unwrap();
         let labels = [("__name__", "m"), ("instance", "host1.example.com:9100"), ("job", "node")];
@@ -137,46 +140,46 @@ fn annotations_match_prometheus_exactly() {
             value,
         });
         let template = Template::parse("T", text).unwrap();
-        let mut answers = TemplateQueryResults::new();
+        let mut results = TemplateQueryResults::new();
         let got = loop {
-            match template.expand(&data, 0, None, &answers) {
+            match template.expand(&data, 0, None, &results) {
                 Ok(text) => break text,
                 Err(super::NeedsQuery(query)) => {
-                    let answer = evaluate(&source, &query);
-                    assert!(answers.insert(query, answer).is_none());
+                    let result = evaluate(&source, &query);
+                    assert!(results.insert(query, result).is_none());
                 }
             }
         };
         checked += 1;
         if got != case["output"].as_str().unwrap() {
-            wrong.push(format!("{text}\n  want {}\n  got  {got}", case["output"].as_str().unwrap()));
+            mismatches.push(format!("{text}\n  want {}\n  got  {got}", case["output"].as_str().unwrap()));
         }
     }
-    assert!(wrong.is_empty(), "{} of {checked}:\n{}", wrong.len(), wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{} of {checked}:\n{}", mismatches.len(), mismatches.join("\n"));
 }
 
 #[test]
 fn parse_errors_match_go() {
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for case in cases("alert_parse") {
         let text = case["template"].as_str().unwrap();
         let got = Template::parse("T", text).err();
         if got.as_deref() != case["error"].as_str() {
-            wrong.push(format!("{text}\n  want {}\n  got  {got:?}", case["error"]));
+            mismatches.push(format!("{text}\n  want {}\n  got  {got:?}", case["error"]));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
 }
 
 #[test]
-fn values_are_printed_as_by_go() {
+fn value_formatting_matches_go() {
     let labels = string_map([("i", "a")]);
     let data =
         Data { labels, external_labels: string_map([]), external_url: "".into(), value: TemplateValue::Float(1.0) };
     let sample = TemplateSample { labels: string_map([("i", "a")]), value: TemplateValue::Float(1.0) };
-    let answers = TemplateQueryResults::from([("x".to_owned(), Ok(Arc::new(vec![Arc::new(sample)])))]);
+    let results = TemplateQueryResults::from([("x".to_owned(), Ok(Arc::new(vec![Arc::new(sample)])))]);
     let data = Arc::new(data);
-    let expand = |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &answers).unwrap();
+    let expand = |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &results).unwrap();
     // The expected values come from promtool 2.42.
     let numbers = expand("{{ printf \"%x|%X|%x|%x|%8x|%+x|%x\" 0.1 255.5 0.0 -1e-310 1.0 2.0 1e300 }}");
     let want =
@@ -192,7 +195,7 @@ fn values_are_printed_as_by_go() {
 }
 
 #[test]
-fn templates_that_call_themselves_or_each_other_without_end_are_stopped() {
+fn unbounded_recursion_and_nesting_are_stopped() {
     let data = Arc::new(Data {
         labels: string_map([]),
         external_labels: string_map([]),
@@ -201,21 +204,21 @@ fn templates_that_call_themselves_or_each_other_without_end_are_stopped() {
     });
     let expand =
         |text: &str| Template::parse("A", text).unwrap().expand(&data, 0, None, &TemplateQueryResults::new()).unwrap();
-    let own = expand("{{define \"a\"}}{{template \"a\"}}{{end}}{{template \"a\"}}");
-    assert!(own.contains("exceeded maximum template depth"), "{own}");
-    let twice: String = (0..60)
+    let self_recursion = expand("{{define \"a\"}}{{template \"a\"}}{{end}}{{template \"a\"}}");
+    assert!(self_recursion.contains("exceeded maximum template depth"), "{self_recursion}");
+    let doubling_templates: String = (0..60)
         .map(|n| {
             format!("{{{{define \"t{n}\"}}}}x{{{{template \"t{0}\"}}}}{{{{template \"t{0}\"}}}}{{{{end}}}}", n + 1)
         })
         .collect();
-    let many = expand(&(twice + "{{define \"t60\"}}x{{end}}{{template \"t0\"}}"));
-    assert!(many.contains("steps"), "{many:.200}");
+    let exponential_output = expand(&(doubling_templates + "{{define \"t60\"}}x{{end}}{{template \"t0\"}}"));
+    assert!(exponential_output.contains("steps"), "{exponential_output:.200}");
     let nested = |inner: &str| format!("{}{inner}{}", "{{if true}}".repeat(90), "{{end}}".repeat(90));
     let chain: String = (0..90)
         .map(|n| format!("{{{{define \"n{n}\"}}}}{}{{{{end}}}}", nested(&format!("{{{{template \"n{}\"}}}}", n + 1))))
         .collect();
-    let stack = expand(&(chain + "{{define \"n90\"}}x{{end}}{{template \"n0\"}}"));
-    assert!(stack.contains("exceeded maximum template depth"), "{stack:.200}");
+    let deep_output = expand(&(chain + "{{define \"n90\"}}x{{end}}{{template \"n0\"}}"));
+    assert!(deep_output.contains("exceeded maximum template depth"), "{deep_output:.200}");
     let deep = format!("{{{{ {}1{} }}}}", "(".repeat(5000), ")".repeat(5000));
     assert!(Template::parse("A", &deep).unwrap_err().contains("nested deeper"));
 }

@@ -90,7 +90,7 @@ pub(super) fn format_time(ns: i64, layout: &str) -> String {
     let time = civil(ns);
     let (mut out, mut rest) = (String::new(), layout);
     while let Some(first) = rest.chars().next() {
-        if let Some(len) = fraction(rest) {
+        if let Some(len) = fraction_len(rest) {
             out.push_str(&format_fraction(time.subsec_nanosecond(), &rest[..len]));
             rest = &rest[len..];
             continue;
@@ -116,7 +116,7 @@ fn starts_with_element(rest: &str, part: &str) -> bool {
 }
 
 /// The length of a leading fractional-seconds element, such as `.000` or `.999`.
-fn fraction(rest: &str) -> Option<usize> {
+fn fraction_len(rest: &str) -> Option<usize> {
     let digits = rest.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;
     let after = digits.trim_start_matches(digit);
@@ -125,8 +125,8 @@ fn fraction(rest: &str) -> Option<usize> {
 
 fn format_fraction(ns: i32, layout: &str) -> String {
     let digits = format!("{ns:09}");
-    let cut = &digits[..(layout.len() - 1).min(9)];
-    let kept = if layout.ends_with('9') { cut.trim_end_matches('0') } else { cut };
+    let truncated = &digits[..(layout.len() - 1).min(9)];
+    let kept = if layout.ends_with('9') { truncated.trim_end_matches('0') } else { truncated };
     if kept.is_empty() { String::new() } else { format!("{}{kept}", &layout[..1]) }
 }
 
@@ -212,17 +212,19 @@ pub(super) fn call_method(
     };
     if let (TemplateValue::Time(ns), "Format") = (value, name) {
         check_arity(1)?;
-        let TemplateValue::Text(layout) = &arguments[0] else { return Err(expected("string", &arguments[0])) };
+        let TemplateValue::Text(layout) = &arguments[0] else { return Err(wrong_type_error("string", &arguments[0])) };
         return Ok(Some(TemplateValue::text(format_time(*ns, layout))));
     }
     if let (TemplateValue::Time(ns), "Add") = (value, name) {
         check_arity(1)?;
-        let TemplateValue::Duration(by) = arguments[0] else { return Err(expected("time.Duration", &arguments[0])) };
-        return Ok(Some(TemplateValue::Time(ns.saturating_add(by))));
+        let TemplateValue::Duration(duration) = arguments[0] else {
+            return Err(wrong_type_error("time.Duration", &arguments[0]));
+        };
+        return Ok(Some(TemplateValue::Time(ns.saturating_add(duration))));
     }
     if let (TemplateValue::Time(ns), "Sub") = (value, name) {
         check_arity(1)?;
-        let TemplateValue::Time(other) = arguments[0] else { return Err(expected("time.Time", &arguments[0])) };
+        let TemplateValue::Time(other) = arguments[0] else { return Err(wrong_type_error("time.Time", &arguments[0])) };
         return Ok(Some(TemplateValue::Duration(ns.saturating_sub(other))));
     }
     let result = match value {
@@ -236,7 +238,7 @@ pub(super) fn call_method(
     Ok(result)
 }
 
-fn expected(type_name: &str, value: &TemplateValue) -> String {
+fn wrong_type_error(type_name: &str, value: &TemplateValue) -> String {
     format!("wrong type for value; expected {type_name}; got {}", value.type_name())
 }
 

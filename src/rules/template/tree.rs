@@ -103,8 +103,8 @@ impl fmt::Display for TemplateExpr {
                 f.write_str(name)?;
                 fields(f, names)
             }
-            TemplateExprKind::Chain(of, names) => {
-                write!(f, "{of}")?;
+            TemplateExprKind::Chain(receiver, names) => {
+                write!(f, "{receiver}")?;
                 fields(f, names)
             }
             TemplateExprKind::Function(name) => f.write_str(name),
@@ -115,8 +115,8 @@ impl fmt::Display for TemplateExpr {
 
 impl fmt::Display for TemplateCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, word) in self.operands.iter().enumerate() {
-            write!(f, "{}{word}", if i == 0 { "" } else { " " })?;
+        for (i, operand) in self.operands.iter().enumerate() {
+            write!(f, "{}{operand}", if i == 0 { "" } else { " " })?;
         }
         Ok(())
     }

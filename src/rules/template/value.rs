@@ -111,19 +111,20 @@ const MAX_NESTING: usize = 100;
 impl TemplateValue {
     /// Approximate size in bytes, with shared values counted at every use; `None` if it is nested too deeply.
     pub(super) fn size(&self, depth: usize) -> Option<usize> {
-        let of_strings = |map: &Strings| map.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
-        let of_inner = |value: &Self| value.size(depth + 1);
-        let of_sample = |sample: &Arc<TemplateSample>| Some(of_strings(&sample.labels) + of_inner(&sample.value)?);
+        let strings_size = |map: &Strings| map.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+        let nested_size = |value: &Self| value.size(depth + 1);
+        let sample_size =
+            |sample: &Arc<TemplateSample>| Some(strings_size(&sample.labels) + nested_size(&sample.value)?);
         let content = match self {
             _ if depth > MAX_NESTING => None,
             Self::Text(text) | Self::Histogram(text) => Some(text.len()),
-            Self::Strings(map) => Some(of_strings(map)),
-            Self::Arguments(map) => map.values().map(of_inner).sum(),
-            Self::List(list) => list.iter().map(of_inner).sum(),
-            Self::Samples(samples) => samples.iter().map(of_sample).sum(),
-            Self::Sample(sample) => of_sample(sample),
+            Self::Strings(map) => Some(strings_size(map)),
+            Self::Arguments(map) => map.values().map(nested_size).sum(),
+            Self::List(list) => list.iter().map(nested_size).sum(),
+            Self::Samples(samples) => samples.iter().map(sample_size).sum(),
+            Self::Sample(sample) => sample_size(sample),
             Self::Data(data) => {
-                Some(of_strings(&data.labels) + of_strings(&data.external_labels) + of_inner(&data.value)?)
+                Some(strings_size(&data.labels) + strings_size(&data.external_labels) + nested_size(&data.value)?)
             }
             _ => Some(0),
         };

@@ -102,17 +102,17 @@ impl TestRun<'_> {
             Err(reason) => return vec![reason],
         };
         let times = test.alerts.iter().map(|case| case.at_ms).chain(test.queries.iter().map(|case| case.at_ms));
-        let (end, mut loaded, mut failures) = (times.max().unwrap_or(0), 0, Vec::new());
+        let (end, mut loaded_points, mut failures) = (times.max().unwrap_or(0), 0, Vec::new());
         for elapsed_ms in (0..=end).step_by(usize::try_from(file.interval_ms).unwrap_or(usize::MAX)) {
-            while loaded as i64 * test.interval_ms <= elapsed_ms {
-                let t = test.start_ms + loaded as i64 * test.interval_ms;
+            while loaded_points as i64 * test.interval_ms <= elapsed_ms {
+                let t = test.start_ms + loaded_points as i64 * test.interval_ms;
                 for (labels, points) in &series {
-                    let Some(Some(value)) = points.get(loaded) else { continue };
+                    let Some(Some(value)) = points.get(loaded_points) else { continue };
                     if let Err(reason) = self.source.append(labels, t, 0, &value.point) {
                         return vec![reason];
                     }
                 }
-                loaded += 1;
+                loaded_points += 1;
             }
             let now = test.start_ms + elapsed_ms;
             let to_error = |rule: &mut RuleUnderTest| {
@@ -124,9 +124,9 @@ impl TestRun<'_> {
                 failures.extend(errors);
                 return failures;
             }
-            let due =
+            let due_cases =
                 test.alerts.iter().filter(|case| (elapsed_ms..elapsed_ms + file.interval_ms).contains(&case.at_ms));
-            failures.extend(due.filter_map(|case| self.check_alerts(case, rules)));
+            failures.extend(due_cases.filter_map(|case| self.check_alerts(case, rules)));
         }
         failures.extend(test.queries.iter().filter_map(|case| self.check_query(case, file.is_fuzzy)));
         failures
@@ -175,9 +175,9 @@ impl TestRun<'_> {
             self.source.append(&labels, t, 0, &point)?;
             written.insert(labels);
         }
-        for gone in rule.written.difference(&written) {
+        for ended_series in rule.written.difference(&written) {
             // Another rule may already have written this series at `t`.
-            let _ = self.source.append(gone, t, 0, &Point::Float(stale_nan()));
+            let _ = self.source.append(ended_series, t, 0, &Point::Float(stale_nan()));
         }
         rule.written = written;
         Ok(())
@@ -224,11 +224,11 @@ impl TestRun<'_> {
     }
 
     fn check_query(&self, case: &QueryCase, is_fuzzy: bool) -> Option<String> {
-        let head = format!("    expr: {}, time: {}", Quoted(&case.expr), format_duration_ms(case.at_ms));
+        let prefix = format!("    expr: {}, time: {}", Quoted(&case.expr), format_duration_ms(case.at_ms));
         let got = self.query(&case.expr, self.test.start_ms + case.at_ms).and_then(rule_samples);
         let (mut got, want) = match got.and_then(|got| Ok((got, expected(case)?))) {
             Ok(both) => both,
-            Err(reason) => return Some(format!("{head}, err: {reason}")),
+            Err(reason) => return Some(format!("{prefix}, err: {reason}")),
         };
         got.sort_by(|a, b| a.labels.cmp(&b.labels));
         let same = |(a, b): (&RuleSample, &RuleSample)| a.labels == b.labels && is_same(&a.value, &b.value, is_fuzzy);
@@ -236,7 +236,7 @@ impl TestRun<'_> {
             return None;
         }
         let (want, got) = (format_samples(&want), format_samples(&got));
-        Some(self.with_test_name(format!("{head},\n        exp: {want}\n        got: {got}")))
+        Some(self.with_test_name(format!("{prefix},\n        exp: {want}\n        got: {got}")))
     }
 }
 

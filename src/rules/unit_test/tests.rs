@@ -26,7 +26,7 @@ fn trim_lines(text: &str) -> String {
 }
 
 #[test]
-fn small_cases_get_the_verdicts_and_texts_of_promtool() {
+fn inline_cases_match_promtool_verdicts_and_output() {
     let Some(dir) = shared() else { return };
     let text = std::fs::read_to_string(dir.join("rules/testdata/unit_tests/verdicts.json")).unwrap();
     let all: Json = serde_json::from_str(&text).unwrap();
@@ -50,7 +50,7 @@ fn small_cases_get_the_verdicts_and_texts_of_promtool() {
 }
 
 #[test]
-fn files_get_the_verdicts_of_promtool() {
+fn test_files_match_promtool_verdicts() {
     let Some(dir) = shared() else { return };
     let dir = dir.join("rules/testdata/unit_tests");
     let text = |name: &str| std::fs::read_to_string(dir.join(name)).ok();
@@ -65,7 +65,7 @@ fn files_get_the_verdicts_of_promtool() {
 }
 
 #[test]
-fn queries_of_templates_ignore_the_query_offset() {
+fn template_queries_ignore_the_query_offset() {
     let rules = r#"groups:
 - name: g
   query_offset: 1m

@@ -64,7 +64,7 @@ impl YamlDecoder {
     }
 
     /// Counts nodes about to be decoded, and returns whether the limit is exceeded.
-    fn is_exhausted(&mut self, nodes: usize) -> bool {
+    fn exceeds_node_limit(&mut self, nodes: usize) -> bool {
         self.nodes_read = self.nodes_read.saturating_add(nodes + 1);
         if self.nodes_read > MAX_NODES {
             self.fatal.get_or_insert_with(|| "yaml: document contains excessive aliasing".into());
@@ -72,7 +72,7 @@ impl YamlDecoder {
         self.nodes_read > MAX_NODES
     }
 
-    fn mismatch(&mut self, node: &YamlNode, expected: &str) {
+    fn report_mismatch(&mut self, node: &YamlNode, expected: &str) {
         let value = match &node.kind {
             YamlKind::Scalar(text, _) if text.len() > MAX_QUOTED_BYTES => {
                 format!(" `{}...`", &text[..text.floor_char_boundary(MAX_QUOTED_BYTES - 3)])
@@ -88,17 +88,17 @@ impl YamlDecoder {
     pub(crate) fn fields<'a>(&mut self, node: &'a YamlNode, kind: &str, known: &[&str]) -> Fields<'a> {
         let YamlKind::Map(entries) = &node.kind else {
             if !node.is_null() {
-                self.mismatch(node, kind);
+                self.report_mismatch(node, kind);
             }
             return Fields::default();
         };
-        if self.is_exhausted(entries.len()) || !self.keys_are_unique(entries) {
+        if self.exceeds_node_limit(entries.len()) || !self.keys_are_unique(entries) {
             return Fields::default();
         }
         let (mut fields, mut merged) = (Fields::default(), Vec::new());
         for (key, value) in entries {
             let YamlKind::Scalar(name, _) = &key.kind else {
-                self.mismatch(key, "string");
+                self.report_mismatch(key, "string");
                 continue;
             };
             match &**name {
@@ -136,10 +136,10 @@ impl YamlDecoder {
     pub(crate) fn list<'a>(&mut self, node: Option<&'a Arc<YamlNode>>, kind: &str) -> &'a [Arc<YamlNode>] {
         match node.map(|node| (node, &node.kind)) {
             None => &[],
-            Some((_, YamlKind::List(items))) if self.is_exhausted(items.len()) => &[],
+            Some((_, YamlKind::List(items))) if self.exceeds_node_limit(items.len()) => &[],
             Some((_, YamlKind::List(items))) => items,
             Some((node, _)) => {
-                self.mismatch(node, kind);
+                self.report_mismatch(node, kind);
                 &[]
             }
         }
@@ -150,10 +150,10 @@ impl YamlDecoder {
         match node.map(|node| (node, &node.kind)) {
             None => String::new(),
             Some((node, YamlKind::Scalar(..))) if node.is_null() => String::new(),
-            Some((_, YamlKind::Scalar(text, _))) if self.is_exhausted(text.len() / TEXT_BYTES) => String::new(),
+            Some((_, YamlKind::Scalar(text, _))) if self.exceeds_node_limit(text.len() / TEXT_BYTES) => String::new(),
             Some((_, YamlKind::Scalar(text, _))) => text.to_string(),
             Some((node, _)) => {
-                self.mismatch(node, "string");
+                self.report_mismatch(node, "string");
                 String::new()
             }
         }
@@ -163,10 +163,10 @@ impl YamlDecoder {
     pub(crate) fn string_map(&mut self, node: Option<&Arc<YamlNode>>) -> BTreeMap<String, String> {
         let Some(node) = node else { return BTreeMap::new() };
         let YamlKind::Map(entries) = &node.kind else {
-            self.mismatch(node, "map[string]string");
+            self.report_mismatch(node, "map[string]string");
             return BTreeMap::new();
         };
-        if self.is_exhausted(entries.len()) || !self.keys_are_unique(entries) {
+        if self.exceeds_node_limit(entries.len()) || !self.keys_are_unique(entries) {
             return BTreeMap::new();
         }
         let mut string_map = BTreeMap::new();
@@ -194,7 +194,7 @@ impl YamlDecoder {
             _ => None,
         };
         number.unwrap_or_else(|| {
-            self.mismatch(node, "int");
+            self.report_mismatch(node, "int");
             0
         })
     }
@@ -211,7 +211,7 @@ impl YamlDecoder {
             _ => None,
         };
         number.unwrap_or_else(|| {
-            self.mismatch(node, "float64");
+            self.report_mismatch(node, "float64");
             0.0
         })
     }
@@ -221,7 +221,7 @@ impl YamlDecoder {
         match &node.kind {
             YamlKind::Scalar(text, true) if node.tag() == "!!bool" => text.eq_ignore_ascii_case("true"),
             _ => {
-                self.mismatch(node, "bool");
+                self.report_mismatch(node, "bool");
                 false
             }
         }

@@ -62,7 +62,8 @@ fn is_float(text: &str) -> bool {
     special || (text.contains(|c: char| c.is_ascii_digit()) && text.parse::<f64>().is_ok())
 }
 
-/// A list or mapping that is still being parsed.
+/// A list or mapping that is still being parsed: its position, anchor id and items. A mapping also holds the key that
+/// awaits its value.
 enum OpenCollection {
     List(YamlPosition, usize, Vec<Arc<YamlNode>>),
     Map(YamlPosition, usize, Vec<(Arc<YamlNode>, Arc<YamlNode>)>, Option<Arc<YamlNode>>),
@@ -137,8 +138,8 @@ fn position_of(span: &Span) -> YamlPosition {
 
 /// Finds the `|` or `>` indicator of a block scalar whose text starts on `line`. Prometheus reports that position.
 fn block_indicator_position(text: &str, line: usize, style: ScalarStyle) -> Option<YamlPosition> {
-    let above = text.lines().take(line.saturating_sub(1)).enumerate();
-    let (at, header) = above.filter(|(_, line)| !line.trim().is_empty()).last()?;
+    let preceding_lines = text.lines().take(line.saturating_sub(1)).enumerate();
+    let (at, header) = preceding_lines.filter(|(_, line)| !line.trim().is_empty()).last()?;
     let header = header.split(" #").next()?;
     let indicator = header.rfind(if style == ScalarStyle::Literal { '|' } else { '>' })?;
     Some(YamlPosition { line: at + 1, column: header[..indicator].chars().count() + 1 })

@@ -19,7 +19,7 @@ fn config(memory_bytes: usize, disk: Option<(PathBuf, usize)>) -> CacheConfig {
 }
 
 /// Returns a cache over one file of `len` bytes, the cache's metrics and the file's key.
-async fn cached(len: usize, config: CacheConfig) -> (CachedStore, Metrics, Path) {
+async fn cache_with_file(len: usize, config: CacheConfig) -> (CachedStore, Metrics, Path) {
     let (memory, key, metrics) = (Arc::new(InMemory::new()), Path::from("a/b.parquet"), Metrics::default());
     memory.put(&key, content(len).into()).await.unwrap();
     (CachedStore::open(memory, config, metrics.clone()).await.unwrap(), metrics, key)
@@ -28,7 +28,7 @@ async fn cached(len: usize, config: CacheConfig) -> (CachedStore, Metrics, Path)
 #[tokio::test]
 async fn ranges_match_file_content() {
     let len = 700_001;
-    let (store, _, key) = cached(len, config(64 << 20, None)).await;
+    let (store, _, key) = cache_with_file(len, config(64 << 20, None)).await;
     let expected = content(len);
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let ranges = prop::collection::vec((0..len as u64, 1u64..200_000), 1..5);
@@ -48,7 +48,7 @@ async fn ranges_match_file_content() {
 
 #[tokio::test]
 async fn each_part_is_fetched_once_and_counted_for_the_fetching_query() {
-    let (store, metrics, key) = cached(1 << 20, config(64 << 20, None)).await;
+    let (store, metrics, key) = cache_with_file(1 << 20, config(64 << 20, None)).await;
     let (first, second) = (Arc::new(FetchStats::default()), Arc::new(FetchStats::default()));
     // One request covers parts 0, 1 (adjacent) and 3 (across a small gap); part 12 needs another.
     let ranges = [
@@ -88,9 +88,10 @@ async fn concurrent_misses_share_one_request_and_one_error() {
                 .await
                 .unwrap();
         // All readers join the fetch before it is polled.
-        let file = 7;
-        let claims: Vec<_> = (0..20).flat_map(|_| store.fetches(&key, file, &[2, 3])).collect();
-        let results = join_all(claims.into_iter().map(|(_, _, fetch)| fetch)).await;
+        let file_hash = 7;
+        let part_fetches: Vec<_> =
+            (0..20).flat_map(|_| store.join_or_start_fetches(&key, file_hash, &[2, 3])).collect();
+        let results = join_all(part_fetches.into_iter().map(|(_, _, fetch)| fetch)).await;
         assert!(results.iter().all(|r| r.is_err() == fail));
         assert_eq!(calls.load(Ordering::SeqCst), 1, "fail: {fail}");
         assert!(store.inner.inflight.lock().is_empty());
@@ -99,19 +100,19 @@ async fn concurrent_misses_share_one_request_and_one_error() {
 
 #[tokio::test]
 async fn cancelled_reader_leaves_no_inflight_entry() {
-    let (store, _, key) = cached(1 << 20, config(1 << 20, None)).await;
-    let abandoned = store.fetches(&key, 7, &[1]);
-    let other = store.fetches(&key, 7, &[1]);
+    let (store, _, key) = cache_with_file(1 << 20, config(1 << 20, None)).await;
+    let abandoned = store.join_or_start_fetches(&key, 7, &[1]);
+    let other = store.join_or_start_fetches(&key, 7, &[1]);
     drop(abandoned);
     assert_eq!(other[0].2.clone().await.unwrap().len(), 1, "the remaining reader completes the fetch");
-    drop(store.fetches(&key, 7, &[2]));
+    drop(store.join_or_start_fetches(&key, 7, &[2]));
     assert!(store.inner.inflight.lock().is_empty());
 }
 
 #[tokio::test]
 async fn memory_is_bounded() {
     let limit = 1 << 20;
-    let (store, _, key) = cached(16 << 20, config(limit, None)).await;
+    let (store, _, key) = cache_with_file(16 << 20, config(limit, None)).await;
     for part in 0..256 {
         store.get_range(&key, part * CACHE_PART_BYTES..(part + 1) * CACHE_PART_BYTES).await.unwrap();
     }
@@ -122,18 +123,25 @@ async fn memory_is_bounded() {
 async fn disk_cache_survives_restart() {
     let dir = tempfile::tempdir().unwrap();
     let disk = Some((dir.path().join("cache"), 64 << 20));
-    let (store, metrics, key) = cached(1 << 20, config(4 << 20, disk.clone())).await;
+    let (store, metrics, key) = cache_with_file(1 << 20, config(4 << 20, disk.clone())).await;
     let expected = content(1 << 20);
     assert_eq!(store.get_range(&key, 0..1 << 20).await.unwrap(), expected);
     store.close().await.unwrap();
     drop(store);
-    let (store, restarted, key) = cached(1 << 20, config(4 << 20, disk.clone())).await;
+    let (store, metrics_after_restart, key) = cache_with_file(1 << 20, config(4 << 20, disk.clone())).await;
     assert_eq!(store.get_range(&key, 0..1 << 20).await.unwrap(), expected);
-    assert_eq!((metrics.fetch_requests.get(), restarted.fetch_requests.get(), restarted.cache_hits.get()), (1, 0, 16));
+    assert_eq!(
+        (
+            metrics.fetch_requests.get(),
+            metrics_after_restart.fetch_requests.get(),
+            metrics_after_restart.cache_hits.get()
+        ),
+        (1, 0, 16)
+    );
     drop(store);
     // Another cluster with the same bucket name must not see the cached parts.
     let other = CacheConfig { namespace: "other".into(), ..config(4 << 20, disk) };
-    let (store, metrics, key) = cached(1 << 20, other).await;
+    let (store, metrics, key) = cache_with_file(1 << 20, other).await;
     store.get_range(&key, 0..1).await.unwrap();
     assert_eq!(metrics.cache_hits.get(), 0);
 }

@@ -93,13 +93,13 @@ pub struct BlockTags {
     pub range: TimeRange,
     /// The shard that flushed the block; `None` if the block spans several shards.
     pub shard: Option<ShardId>,
-    /// Epoch of that shard.
+    /// The epoch in which the block was flushed or written as history; `None` for a compacted block.
     pub epoch: Option<Epoch>,
     /// Start of the window, in milliseconds.
     pub window_start: i64,
     /// 0 for the first flush of a window, incremented for each late flush.
     pub generation: u32,
-    /// Sequence number of the flush within its shard.
+    /// Sequence number of the flush or compaction. For history, the time of the write in milliseconds.
     pub sequence: u64,
     /// Samples in the block (floats and histograms).
     pub samples: u64,

@@ -20,7 +20,7 @@ pub(super) fn placeholder() -> KeyValue {
 
 /// Replaces the placeholder in a finished file with the file's checksum.
 pub(super) fn fill(file: &mut [u8], version: u64) -> Result<(), String> {
-    let start = memmem::rfind(file, PLACEHOLDER.as_bytes()).ok_or("the footer has no room for a checksum")?;
+    let start = memmem::rfind(file, PLACEHOLDER.as_bytes()).ok_or("the footer has no checksum placeholder")?;
     let end = start + PLACEHOLDER.len();
     let checksum = compute(version, &file[..start], &file[end..]);
     file[start..end].copy_from_slice(checksum.as_bytes());

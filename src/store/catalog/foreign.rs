@@ -79,7 +79,7 @@ pub(crate) struct ForeignChanges {
     /// Data files that these commits added, relative to the table. They are unused once the commits are undone.
     pub added: Vec<String>,
     /// The newest version that Metrolith wrote.
-    last_own: Option<u64>,
+    last_own_version: Option<u64>,
 }
 
 /// Scans a table's entire log for foreign commits.
@@ -93,7 +93,7 @@ pub(crate) async fn find(bucket: &Bucket, dir: &TableDir) -> Result<ForeignChang
     let (mut found, mut removed) = (ForeignChanges::default(), BTreeSet::new());
     while let Some((version, lines)) = entries.try_next().await? {
         let Some(commit) = ForeignCommit::of(version, &lines) else {
-            found.last_own = Some(version);
+            found.last_own_version = Some(version);
             continue;
         };
         found.commits.push(commit);
@@ -139,7 +139,7 @@ pub(crate) async fn undo(bucket: &Bucket, dir: &TableDir, found: &ForeignChanges
         if current.and_then(|bytes| ForeignCommit::of_bytes(commit.version, &bytes)).is_none() {
             continue;
         }
-        if Some(commit.version) > found.last_own {
+        if Some(commit.version) > found.last_own_version {
             bucket.delete(&key).await?;
         } else {
             bucket.put(&key, empty_commit(&commit.writer)).await?;

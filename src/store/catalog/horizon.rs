@@ -19,7 +19,7 @@ use crate::model::TenantId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Horizon {
     pub version: u64,
-    /// See [`TableSnapshot::history`].
+    /// The last version that added or deleted samples other than by a flush; see [`TableSnapshot::history`].
     pub history: Option<u64>,
     /// No block holds a sample after this time, in milliseconds.
     pub newest_ms: i64,
@@ -78,8 +78,8 @@ impl Horizons {
     /// Records a horizon, unless this process has already recorded one of a newer version.
     pub(super) fn record(&self, tenant: &TenantId, horizon: Horizon) {
         let mut state = self.state.lock();
-        let is_older = |entry: &HorizonEntry| !entry.is_restored && entry.horizon.version > horizon.version;
-        if state.all.get(tenant).is_some_and(|entry| is_older(entry) || entry.horizon == horizon) {
+        let has_newer_version = |entry: &HorizonEntry| !entry.is_restored && entry.horizon.version > horizon.version;
+        if state.all.get(tenant).is_some_and(|entry| has_newer_version(entry) || entry.horizon == horizon) {
             return;
         }
         state.all.insert(tenant.clone(), HorizonEntry { horizon, is_restored: false });
@@ -160,22 +160,26 @@ mod tests {
     async fn horizon_is_derived_from_pending_versions_without_the_bucket() {
         let (bucket, contents) = (Bucket::open("memory://").unwrap(), contents());
         let offline = Tables::new(FaultyStore::over(bucket.store().clone(), |_, _| Fault::Reject), Metrics::default());
-        let read = Tables::new(bucket.clone(), Metrics::default());
+        let online = Tables::new(bucket.clone(), Metrics::default());
         for (version, content) in (0..).zip(&contents) {
             write_version(&bucket, &Metrics::default(), &dir(), version, content).await.unwrap();
-            let table = Horizon::of(&read.at(&dir(), Some(version), |_| None).await.unwrap()).unwrap();
-            let known = offline.horizon(&dir(), version, |n| contents.get(n as usize).cloned()).unwrap();
-            assert_eq!((known.version, known.history), (version, table.history), "version {version}");
-            assert!(known.newest_ms >= table.newest_ms, "version {version}");
+            let from_snapshot = Horizon::of(&online.at(&dir(), Some(version), |_| None).await.unwrap()).unwrap();
+            let from_entries = offline.horizon(&dir(), version, |n| contents.get(n as usize).cloned()).unwrap();
+            assert_eq!(
+                (from_entries.version, from_entries.history),
+                (version, from_snapshot.history),
+                "version {version}"
+            );
+            assert!(from_entries.newest_ms >= from_snapshot.newest_ms, "version {version}");
             let is_exact = version < 4;
-            assert!(!is_exact || known == table, "version {version}");
-            assert_eq!(known.newest_ms == i64::MAX, version == 6, "a foreign file makes the horizon unbounded");
-            assert_eq!(read.horizons().get(&tenant()), Some(table));
+            assert!(!is_exact || from_entries == from_snapshot, "version {version}");
+            assert_eq!(from_entries.newest_ms == i64::MAX, version == 6, "a foreign file makes the horizon unbounded");
+            assert_eq!(online.horizons().get(&tenant()), Some(from_snapshot));
         }
     }
 
     #[test]
-    fn a_version_that_is_missed_makes_the_horizon_unknown() {
+    fn missing_version_makes_the_horizon_unknown() {
         let (tables, contents) = (Tables::new(Bucket::open("memory://").unwrap(), Metrics::default()), contents());
         let pending = |from: u64| {
             let contents = &contents;
@@ -189,12 +193,12 @@ mod tests {
 
     #[test]
     fn recorded_horizons_override_restored_ones() {
-        let (horizons, one) = (Horizons::default(), |version| Horizon { version, history: None, newest_ms: 5 });
-        horizons.restore([(tenant(), one(9))]);
-        horizons.record(&tenant(), one(3));
-        horizons.record(&tenant(), one(2));
-        horizons.restore([(tenant(), one(9))]);
-        assert_eq!(horizons.get(&tenant()), Some(one(3)));
-        assert_eq!(horizons.take_unsaved(), [(tenant(), one(3))].into());
+        let (horizons, horizon) = (Horizons::default(), |version| Horizon { version, history: None, newest_ms: 5 });
+        horizons.restore([(tenant(), horizon(9))]);
+        horizons.record(&tenant(), horizon(3));
+        horizons.record(&tenant(), horizon(2));
+        horizons.restore([(tenant(), horizon(9))]);
+        assert_eq!(horizons.get(&tenant()), Some(horizon(3)));
+        assert_eq!(horizons.take_unsaved(), [(tenant(), horizon(3))].into());
     }
 }

@@ -149,11 +149,11 @@ mod tests {
     }
 
     fn horizons(version: u64) -> BTreeMap<TenantId, Horizon> {
-        let one = |history, newest_ms| Horizon { version, history, newest_ms };
+        let horizon = |history, newest_ms| Horizon { version, history, newest_ms };
         BTreeMap::from([
-            (tenant("anonymous"), one(None, 1_700_006_400_000)),
-            (tenant("team-1"), one(Some(3), i64::MAX)),
-            (tenant("(a)'*!"), one(Some(0), i64::MIN)),
+            (tenant("anonymous"), horizon(None, 1_700_006_400_000)),
+            (tenant("team-1"), horizon(Some(3), i64::MAX)),
+            (tenant("(a)'*!"), horizon(Some(0), i64::MIN)),
         ])
     }
 

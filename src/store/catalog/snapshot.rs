@@ -186,17 +186,17 @@ impl TableSnapshot {
         if !is_flush(&lines) {
             self.history = Some(version);
         }
-        let mut latest = i64::MIN;
+        let mut latest_ms = i64::MIN;
         for line in lines {
-            latest = latest.max(line.remove.as_ref().and_then(|r| r.deletion_timestamp).unwrap_or(i64::MIN));
-            latest = latest.max(line.txn.as_ref().and_then(|t| t.last_updated).unwrap_or(i64::MIN));
+            latest_ms = latest_ms.max(line.remove.as_ref().and_then(|r| r.deletion_timestamp).unwrap_or(i64::MIN));
+            latest_ms = latest_ms.max(line.txn.as_ref().and_then(|t| t.last_updated).unwrap_or(i64::MIN));
             self.apply_line(line)?;
         }
         if self.protocol.is_none() || self.meta_data.is_none() {
             return Err("the first version lacks protocol or metaData".into());
         }
         self.removed
-            .retain(|_, r| r.deletion_timestamp.unwrap_or(i64::MAX) > latest.saturating_sub(TOMBSTONE_RETENTION_MS));
+            .retain(|_, r| r.deletion_timestamp.unwrap_or(i64::MAX) > latest_ms.saturating_sub(TOMBSTONE_RETENTION_MS));
         self.version = Some(version);
         Ok(())
     }
@@ -227,11 +227,13 @@ impl TableSnapshot {
         Ok(())
     }
 
+    /// Completes a snapshot that was read from the checkpoint of `version`. A checkpoint has no commit information, so
+    /// foreign files are recognised by their missing tags.
     pub(crate) fn set_version(&mut self, version: u64) {
         (self.version, self.history) = (Some(version), Some(version));
         let untagged = self.files.values().find(|add| add.tags.as_ref().and_then(BlockTags::from_map).is_none());
         self.foreign = untagged.map(|add| {
-            let (writer, file) = ("another tool (or an earlier version was)".to_owned(), Some(add.path.clone()));
+            let (writer, file) = ("another tool (in this or an earlier version)".to_owned(), Some(add.path.clone()));
             Arc::new(ForeignCommit { version, writer, file })
         });
     }

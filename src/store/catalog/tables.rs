@@ -198,7 +198,7 @@ impl Tables {
 /// The newest version whose entry is in the bucket, `None` if there is no table.
 pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
     let hint = match checkpoint::last_version(bucket, dir).await {
-        Err(Error::Corrupt { .. }) => None, // only a hint: list everything
+        Err(Error::Corrupt { .. }) => None, // the entire log is listed instead
         hint => hint?,
     };
     // A copy of a live table may have a hint that is ahead of its entries.

@@ -63,7 +63,7 @@ pub(crate) fn files_of_flush(n: u64) -> Vec<AddFile> {
     vec![file("samples"), file("series")]
 }
 
-fn content(version: u64) -> Bytes {
+fn entry_bytes(version: u64) -> Bytes {
     let lines =
         actions::commit_lines("shard-1-3", version, START + version as i64 * 2 * HOUR, &files_of_flush(version), &[]);
     if version > 0 {
@@ -75,19 +75,19 @@ fn content(version: u64) -> Bytes {
 
 async fn write_versions(bucket: &Bucket, versions: std::ops::Range<u64>) {
     for version in versions {
-        write_version(bucket, &Metrics::default(), &dir(), version, &content(version)).await.unwrap();
+        write_version(bucket, &Metrics::default(), &dir(), version, &entry_bytes(version)).await.unwrap();
     }
 }
 
 #[test]
-fn lines_are_pinned() {
-    let text = String::from_utf8(content(0).to_vec()).unwrap().replace(env!("CARGO_PKG_VERSION"), "VERSION");
+fn log_entry_format_is_pinned() {
+    let text = String::from_utf8(entry_bytes(0).to_vec()).unwrap().replace(env!("CARGO_PKG_VERSION"), "VERSION");
     assert_eq!(text, include_str!("golden_version_0.json"), "the stored format must not change");
 }
 
 #[tokio::test]
 async fn a_version_is_written_once_despite_bucket_faults() {
-    let (ours, other) = (content(0), content(1));
+    let (ours, other) = (entry_bytes(0), entry_bytes(1));
     let faults =
         [Fault::LostResponse, Fault::Reject, Fault::FalseConflict, Fault::IgnoreCondition, Fault::NotImplemented];
     for fault in [Fault::None].into_iter().chain(faults) {
@@ -130,10 +130,10 @@ async fn snapshots_group_files_into_blocks_and_find_them_by_time() {
     assert_eq!(block.tags, files_of_flush(2)[0].tags);
     let samples = block.file("samples").unwrap();
     assert_eq!((samples.size, samples.rows, &samples.key), (1002, 12, &files_of_flush(2)[0].file.key(&dir())));
-    let names = |range| snapshot.blocks_in("raw", range).map(|b| b.tags.sequence).collect::<Vec<_>>();
-    assert_eq!(names(TimeRange::new(START + 2 * HOUR, START + 4 * HOUR)), [1, 2]);
-    assert_eq!(names(TimeRange::new(START - HOUR, START - 1)), [0; 0]);
-    assert_eq!(names(TimeRange::all()), [0, 1, 2, 3, 4]);
+    let sequences = |range| snapshot.blocks_in("raw", range).map(|b| b.tags.sequence).collect::<Vec<_>>();
+    assert_eq!(sequences(TimeRange::new(START + 2 * HOUR, START + 4 * HOUR)), [1, 2]);
+    assert_eq!(sequences(TimeRange::new(START - HOUR, START - 1)), [0; 0]);
+    assert_eq!(sequences(TimeRange::all()), [0, 1, 2, 3, 4]);
     assert_eq!(snapshot.blocks_in("5m", TimeRange::all()).count(), 0);
 }
 
@@ -143,8 +143,8 @@ async fn history_version_ignores_flushes_and_compactions() {
     write_versions(&bucket, 0..3).await;
     let tables = Tables::new(bucket.clone(), Metrics::default());
     let history = |version| {
-        let (tables, tenant) = (&tables, dir());
-        async move { tables.at(&tenant, Some(version), |_| None).await.unwrap().history() }
+        let (tables, table_dir) = (&tables, dir());
+        async move { tables.at(&table_dir, Some(version), |_| None).await.unwrap().history() }
     };
     assert_eq!(history(2).await, None);
     let removed: Vec<_> = files_of_flush(0)
@@ -169,8 +169,8 @@ async fn history_version_ignores_flushes_and_compactions() {
     write(7, "shard-1-3", multi_shard, vec![]).await;
     assert_eq!(history(7).await, Some(7));
     checkpoint::write(&bucket, &tables.latest(&dir()).await.unwrap()).await.unwrap();
-    let read = Tables::new(bucket, Metrics::default()).latest(&dir()).await.unwrap();
-    assert_eq!(read.history(), Some(7));
+    let from_checkpoint = Tables::new(bucket, Metrics::default()).latest(&dir()).await.unwrap();
+    assert_eq!(from_checkpoint.history(), Some(7));
 }
 
 #[tokio::test]
@@ -183,12 +183,16 @@ async fn refreshes_read_each_version_once_and_pending_ones_not_at_all() {
     tables.at(&dir(), Some(2), |_| None).await.unwrap();
     assert_eq!(metrics.versions_read.get(), 3);
     // Versions 3 and 4 are committed in meta but not yet copied to the bucket.
-    let pending = |version| (version >= 3).then(|| content(version));
+    let pending = |version| (version >= 3).then(|| entry_bytes(version));
     let newest = tables.at(&dir(), Some(4), pending).await.unwrap();
     assert_eq!((newest.version(), newest.blocks().len(), metrics.versions_read.get()), (Some(4), 5, 3));
-    assert_eq!(tables.at(&dir(), Some(1), |_| None).await.unwrap().version(), Some(4), "never goes back");
-    let missing = tables.at(&dir(), Some(9), |_| None).await.unwrap_err();
-    assert!(matches!(missing, Error::NoVersion { version: 5, .. }), "{missing}");
+    assert_eq!(
+        tables.at(&dir(), Some(1), |_| None).await.unwrap().version(),
+        Some(4),
+        "the cached version never decreases"
+    );
+    let error = tables.at(&dir(), Some(9), |_| None).await.unwrap_err();
+    assert!(matches!(error, Error::NoVersion { version: 5, .. }), "{error}");
     assert_eq!(tables.at_exact(&dir(), 1).await.unwrap().version(), Some(1));
     assert_eq!(Tables::new(bucket, metrics).latest(&dir()).await.unwrap().version(), Some(2));
 }
@@ -206,17 +210,20 @@ async fn checkpoints_restore_the_table_without_log_replay() {
     write_version(&bucket, &Metrics::default(), &dir(), 6, &lines).await.unwrap();
     let replayed = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
     checkpoint::write(&bucket, &replayed).await.unwrap();
-    write_version(&bucket, &Metrics::default(), &dir(), 7, &content(7)).await.unwrap();
+    write_version(&bucket, &Metrics::default(), &dir(), 7, &entry_bytes(7)).await.unwrap();
 
     let metrics = Metrics::default();
     let tables = Tables::new(bucket.clone(), metrics.clone());
-    let read = tables.at(&dir(), Some(6), |_| None).await.unwrap();
+    let from_checkpoint = tables.at(&dir(), Some(6), |_| None).await.unwrap();
     assert_eq!(metrics.versions_read.get(), 0);
-    assert_eq!(read.blocks(), replayed.blocks());
-    assert_eq!(read.transactions(), replayed.transactions());
-    assert_eq!((read.table_id(), read.schema_version()), (replayed.table_id(), 1));
-    assert_eq!(read.removed_at(&removed[0].file.relative()), Some(START + 20 * HOUR));
-    assert!(!read.has_file(&removed[0].file.relative()) && read.has_file(&files_of_flush(5)[1].file.relative()));
+    assert_eq!(from_checkpoint.blocks(), replayed.blocks());
+    assert_eq!(from_checkpoint.transactions(), replayed.transactions());
+    assert_eq!((from_checkpoint.table_id(), from_checkpoint.schema_version()), (replayed.table_id(), 1));
+    assert_eq!(from_checkpoint.removed_at(&removed[0].file.relative()), Some(START + 20 * HOUR));
+    assert!(
+        !from_checkpoint.has_file(&removed[0].file.relative())
+            && from_checkpoint.has_file(&files_of_flush(5)[1].file.relative())
+    );
     assert_eq!(tables.latest(&dir()).await.unwrap().version(), Some(7));
     assert_eq!(metrics.versions_read.get(), 1);
 }
@@ -234,8 +241,8 @@ async fn table_loads_despite_a_corrupt_checkpoint() {
         damaged[at] ^= 0x55;
         damaged.truncate(intact.len() - at % 3);
         bucket.put(&key, damaged.into()).await.unwrap();
-        let read = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
-        assert_eq!((read.version(), read.blocks()), (Some(2), snapshot.blocks()), "byte {at}");
+        let table = Tables::new(bucket.clone(), Metrics::default()).latest(&dir()).await.unwrap();
+        assert_eq!((table.version(), table.blocks()), (Some(2), snapshot.blocks()), "byte {at}");
     }
     bucket.put(&layout::last_checkpoint(&dir()), Bytes::from_static(b"{")).await.unwrap();
     assert_eq!(Tables::new(bucket, Metrics::default()).latest(&dir()).await.unwrap().blocks().len(), 3);
@@ -262,7 +269,7 @@ async fn no_damaged_byte_of_a_checkpoint_passes_verification() {
 }
 
 #[tokio::test]
-async fn a_copy_whose_hint_is_ahead_of_its_entries_opens() {
+async fn table_loads_when_the_hint_is_ahead_of_the_log() {
     let bucket = Bucket::open("memory://").unwrap();
     write_versions(&bucket, 0..3).await;
     bucket.put(&layout::last_checkpoint(&dir()), r#"{"version":50,"size":1}"#.into()).await.unwrap();
@@ -283,7 +290,7 @@ async fn tombstones_expire() {
     let mut snapshot = TableSnapshot::empty(&dir());
     let removed = RemoveFile { file: files_of_flush(0)[0].file.clone(), size: 1, data_change: false };
     let lines = |bytes: Bytes| actions::parse_lines(&bytes).unwrap();
-    snapshot.apply(0, lines(content(0))).unwrap();
+    snapshot.apply(0, lines(entry_bytes(0))).unwrap();
     snapshot.apply(1, lines(actions::commit_lines("c", 1, START, &[], std::slice::from_ref(&removed)))).unwrap();
     assert_eq!(snapshot.removed_at(&removed.file.relative()), Some(START));
     snapshot
@@ -301,7 +308,7 @@ proptest! {
             let _ = snapshot.apply(0, lines);
         }
         // Also try a valid entry that is truncated and ends in random bytes.
-        let intact = content(0);
+        let intact = entry_bytes(0);
         bytes.truncate(20);
         let mut damaged = intact[..cut.min(intact.len())].to_vec();
         damaged.splice(at.min(damaged.len()).., bytes);

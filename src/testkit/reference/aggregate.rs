@@ -5,8 +5,8 @@
 //!
 //! *Not here:* aggregations that select series (`ranking`).
 
+use super::annotations::{self, HistogramOperation};
 use super::evaluator::Evaluator;
-use super::notes::{self, HistogramOperation};
 use super::running::{self, CompensatedSum};
 use super::unpacked::UnpackedHistogram;
 use super::value::{Sample, StepSamples, StepSeries};
@@ -27,7 +27,7 @@ pub(super) fn groups<'s>(aggregate: &Aggregate, series: &'s [StepSeries]) -> Vec
     let mut out: Vec<(Labels, Vec<&StepSeries>)> = Vec::new();
     for s in series {
         let labels = group_labels(aggregate, &s.labels);
-        match out.iter_mut().find(|(known, _)| *known == labels) {
+        match out.iter_mut().find(|(group, _)| *group == labels) {
             Some((_, members)) => members.push(s),
             None => out.push((labels, vec![s])),
         }
@@ -85,27 +85,27 @@ impl Evaluator<'_> {
                 let found = self.aggregate_step(aggregate.op, span, &members, t);
                 samples.extend(found.map(|sample| (t, sample)));
             }
-            let dropped = members.iter().any(|s| s.dropped);
+            let is_name_dropped = members.iter().any(|s| s.is_name_dropped);
             if !samples.is_empty() {
-                out.push(StepSeries { labels, dropped, samples });
+                out.push(StepSeries { labels, is_name_dropped, samples });
             }
         }
         Ok(out)
     }
 
     fn aggregate_step(&mut self, op: AggregateOp, span: Span, members: &[&StepSeries], t: i64) -> Option<Sample> {
-        let mut present = GroupSamples { floats: Vec::new(), histograms: Vec::new(), floats_before: Vec::new() };
+        let mut samples = GroupSamples { floats: Vec::new(), histograms: Vec::new(), floats_before: Vec::new() };
         for s in members {
             match s.samples.get(&t) {
-                Some(Sample::Float(v)) => present.floats.push(*v),
+                Some(Sample::Float(v)) => samples.floats.push(*v),
                 Some(Sample::Histogram(h)) => {
-                    present.histograms.push((s.labels.metric(), h));
-                    present.floats_before.push(present.floats.len());
+                    samples.histograms.push((s.labels.metric(), h));
+                    samples.floats_before.push(samples.floats.len());
                 }
                 None => {}
             }
         }
-        let (floats, histograms) = (&present.floats, &present.histograms);
+        let (floats, histograms) = (&samples.floats, &samples.histograms);
         let count = floats.len() + histograms.len();
         if count == 0 {
             return None;
@@ -115,13 +115,13 @@ impl Evaluator<'_> {
             AggregateOp::Group => return Some(Sample::Float(1.0)),
             AggregateOp::Sum | AggregateOp::Avg if !histograms.is_empty() => {
                 // Series order matters: histograms after a float are not added, and incompatible buckets end the sum.
-                let context = if present.is_mixed() { SumContext::MixedGroup } else { SumContext::Group };
-                let follows_floats = present.floats_before[0] > 0;
+                let context = if samples.is_mixed() { SumContext::MixedGroup } else { SumContext::Group };
+                let follows_floats = samples.floats_before[0] > 0;
                 let sum = (!follows_floats)
                     .then(|| self.sum_of_histograms(histograms, op == AggregateOp::Avg, context, span))
                     .flatten();
-                if present.is_mixed() {
-                    self.notes.warning(span, notes::FLOATS_AND_HISTOGRAMS_AGGREGATED);
+                if samples.is_mixed() {
+                    self.annotations.warning(span, annotations::FLOATS_AND_HISTOGRAMS_AGGREGATED);
                     return None;
                 }
                 return sum;
@@ -129,7 +129,7 @@ impl Evaluator<'_> {
             _ => {}
         }
         if !histograms.is_empty() {
-            self.notes.info(span, notes::ignored_in_aggregation(op.as_str()));
+            self.annotations.info(span, annotations::ignored_in_aggregation(op.as_str()));
         }
         (!floats.is_empty()).then(|| Sample::Float(float_aggregate(op, floats)))
     }
@@ -145,7 +145,7 @@ impl Evaluator<'_> {
         let (_, first) = histograms.first()?;
         let has = |hint| histograms.iter().any(|(_, h)| h.reset_hint == hint);
         let has_conflicting_hints = has(crate::model::ResetHint::Reset) && has(crate::model::ResetHint::NotReset);
-        let (mut sum, mut reconciled) = (UnpackedHistogram::of(first), false);
+        let (mut sum, mut were_bounds_reconciled) = (UnpackedHistogram::of(first), false);
         let mut running_mean: Option<UnpackedHistogram> = None;
         for (i, (metric, h)) in histograms.iter().enumerate().skip(1) {
             let count = (i + 1) as f64;
@@ -167,19 +167,19 @@ impl Evaluator<'_> {
                 Some(mean) => add_to_mean(mean, h, count),
             };
             let Ok(mismatches) = result else {
-                if reconciled && context != SumContext::Window {
-                    self.notes.info(span, notes::bounds_reconciled(HistogramOperation::Aggregation));
+                if were_bounds_reconciled && context != SumContext::Window {
+                    self.annotations.info(span, annotations::bounds_reconciled(HistogramOperation::Aggregation));
                 }
-                self.notes.warning(span, notes::exponential_and_custom(metric));
+                self.annotations.warning(span, annotations::exponential_and_custom(metric));
                 return None;
             };
-            reconciled |= mismatches.bounds_reconciled;
+            were_bounds_reconciled |= mismatches.bounds_reconciled;
         }
-        if reconciled {
-            self.notes.info(span, notes::bounds_reconciled(HistogramOperation::Aggregation));
+        if were_bounds_reconciled {
+            self.annotations.info(span, annotations::bounds_reconciled(HistogramOperation::Aggregation));
         }
         if has_conflicting_hints && context != SumContext::MixedGroup {
-            self.notes.warning(span, notes::conflicting_resets(HistogramOperation::Aggregation));
+            self.annotations.warning(span, annotations::conflicting_resets(HistogramOperation::Aggregation));
         }
         if let Some(mean) = running_mean {
             return Some(Sample::Histogram(mean.to_histogram().into()));
@@ -206,8 +206,8 @@ fn add_to_mean(
 /// Aggregates a non-empty list of floats.
 fn float_aggregate(op: AggregateOp, values: &[f64]) -> f64 {
     // Any number replaces NaN.
-    let extreme = |better: fn(f64, f64) -> bool| {
-        values.iter().skip(1).fold(values[0], |best, v| if better(*v, best) || best.is_nan() { *v } else { best })
+    let extreme = |is_better: fn(f64, f64) -> bool| {
+        values.iter().skip(1).fold(values[0], |best, v| if is_better(*v, best) || best.is_nan() { *v } else { best })
     };
     match op {
         AggregateOp::Avg => running::mean(values),

@@ -10,7 +10,7 @@ use super::data;
 use super::evaluator::Evaluator;
 use super::range_call::{absent, absent_labels};
 use super::value::{self, Element, ReferenceValue, Sample, StepSamples, StepSeries};
-use super::{float_math, native, notes};
+use super::{annotations, float_math, native};
 use crate::model::{Histogram, Labels, METRIC_NAME, StepGrid};
 use crate::promql::ast::{Call, Expr, ExprId, VectorSelector};
 use crate::promql::exec::error::Error;
@@ -31,7 +31,9 @@ impl Evaluator<'_> {
             return Ok(ReferenceValue::Scalar(number));
         }
         let series = match function {
-            F::Scalar => return Ok(ReferenceValue::Scalar(only_float(&self.vector(call.args[0], grid)?, grid))),
+            F::Scalar => {
+                return Ok(ReferenceValue::Scalar(single_float_or_nan(&self.vector(call.args[0], grid)?, grid)));
+            }
             F::MinOf | F::MaxOf => return self.min_or_max_of(call, grid),
             F::Vector => {
                 let steps = self.scalar(call.args[0], grid)?;
@@ -96,10 +98,10 @@ impl Evaluator<'_> {
         let mut steps = Vec::new();
         for t in grid.iter() {
             let mut out = Vec::new();
-            for Element { labels, mut dropped, sample, from } in value::at(input, t) {
+            for Element { labels, mut is_name_dropped, sample, from } in value::at(input, t) {
                 let Some(v) = f(t, &sample) else { continue };
-                let labels = self.drop_name(labels, &mut dropped);
-                out.push(Element { labels, dropped, sample: Sample::Float(v), from });
+                let labels = self.drop_name(labels, &mut is_name_dropped);
+                out.push(Element { labels, is_name_dropped, sample: Sample::Float(v), from });
             }
             steps.push((t, out));
         }
@@ -127,7 +129,7 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Maps each native histogram to a number. Immediate name removal keeps the type and unit labels here.
+    /// Maps each native histogram to a number. Unless name removal is delayed, the type and unit labels are kept.
     fn histogram_function(&mut self, call: &Call, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let f: fn(&Histogram) -> f64 = match call.function.id {
             FunctionName::HistogramCount => |h| h.count,
@@ -143,8 +145,8 @@ impl Evaluator<'_> {
             for mut element in value::at(&input, t) {
                 let Sample::Histogram(h) = &element.sample else { continue };
                 element.sample = Sample::Float(f(h));
-                element.dropped = self.options.delayed_name_removal;
-                if !element.dropped {
+                element.is_name_dropped = self.options.delayed_name_removal;
+                if !element.is_name_dropped {
                     element.labels = element.labels.to_builder().remove(METRIC_NAME).build();
                 }
                 out.push(element);
@@ -178,10 +180,10 @@ impl Evaluator<'_> {
             for (from, (labels, points)) in data::select(self.data, &vs.matchers).into_iter().enumerate() {
                 let selector_t = self.selector_time(&vs.shift, t);
                 let Some(point) = data::newest(&points, selector_t, self.options.lookback) else { continue };
-                let mut dropped = false;
-                let labels = self.drop_name(labels, &mut dropped);
+                let mut is_name_dropped = false;
+                let labels = self.drop_name(labels, &mut is_name_dropped);
                 let ms = if is_start { point.start } else { point.t };
-                out.push(Element { labels, dropped, sample: Sample::Float(ms as f64 / 1000.0), from });
+                out.push(Element { labels, is_name_dropped, sample: Sample::Float(ms as f64 / 1000.0), from });
             }
             steps.push((t, out));
         }
@@ -191,7 +193,7 @@ impl Evaluator<'_> {
     /// Warns that sorting has no effect in a range query, whose result is always ordered by labels.
     pub(super) fn warn_if_range_query(&mut self, span: Span, grid: StepGrid) {
         if grid.start != grid.end {
-            self.notes.warning(span, notes::SORT_IN_RANGE_QUERY);
+            self.annotations.warning(span, annotations::SORT_IN_RANGE_QUERY);
         }
     }
 }
@@ -201,8 +203,8 @@ fn clamped(v: f64, min: f64, max: f64) -> Option<f64> {
     if max < min { None } else { Some(float_math::max(min, float_math::min(max, v))) }
 }
 
-/// `scalar(v)`: the only float, or NaN.
-fn only_float(series: &[StepSeries], grid: StepGrid) -> BTreeMap<i64, f64> {
+/// `scalar(v)`: at each step, the vector's float if it has exactly one, otherwise NaN.
+fn single_float_or_nan(series: &[StepSeries], grid: StepGrid) -> BTreeMap<i64, f64> {
     let at = |t: i64| {
         let floats = series.iter().filter_map(|s| match s.samples.get(&t) {
             Some(Sample::Float(v)) => Some(*v),
@@ -218,5 +220,5 @@ fn only_float(series: &[StepSeries], grid: StepGrid) -> BTreeMap<i64, f64> {
 
 /// A vector of one series without labels.
 fn unlabelled(samples: StepSamples) -> Vec<StepSeries> {
-    vec![StepSeries { labels: Labels::empty(), dropped: false, samples }]
+    vec![StepSeries { labels: Labels::empty(), is_name_dropped: false, samples }]
 }

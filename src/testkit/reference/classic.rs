@@ -7,7 +7,7 @@
 
 use super::evaluator::Evaluator;
 use super::value::{self, Element, Sample, StepSeries};
-use super::{native, notes};
+use super::{annotations, native};
 use crate::model::{Histogram, Labels, StepGrid};
 use crate::promql::annotations::ForcedMonotonicity;
 use crate::promql::ast::Call;
@@ -57,19 +57,19 @@ impl Evaluator<'_> {
         for t in grid.iter() {
             let qs: Vec<(f64, Span)> = quantiles.iter().filter_map(|(q, span)| Some((*q.get(&t)?, *span))).collect();
             for (q, span) in qs.iter().filter(|(q, _)| !(0.0..=1.0).contains(q)) {
-                self.notes.warning(*span, notes::bad_quantile(*q));
+                self.annotations.warning(*span, annotations::bad_quantile(*q));
             }
             let histograms = self.histograms(value::at(&input, t), span);
             let mut out = Vec::new();
             for (q, _) in qs {
                 for (from, (labels, v)) in self.quantiles_of(&histograms, q, t, span).into_iter().enumerate() {
-                    let mut dropped = false;
-                    let labels = self.drop_name(labels, &mut dropped);
+                    let mut is_name_dropped = false;
+                    let labels = self.drop_name(labels, &mut is_name_dropped);
                     let labels = match &label {
                         Some(label) => labels.to_builder().set(label, &format_open_metrics(q)).build(),
                         None => labels,
                     };
-                    out.push(Element { labels, dropped, sample: Sample::Float(v), from });
+                    out.push(Element { labels, is_name_dropped, sample: Sample::Float(v), from });
                 }
             }
             steps.push((t, out));
@@ -80,16 +80,16 @@ impl Evaluator<'_> {
     fn quantiles_of(&mut self, histograms: &StepHistograms, q: f64, t: i64, span: Span) -> Vec<(Labels, f64)> {
         let mut out = Vec::new();
         for (labels, h) in &histograms.native {
-            let (v, note) = native::quantile(q, h, self.annotation_metric(labels));
-            note.into_iter().for_each(|text| self.notes.info(span, text));
+            let (v, annotation) = native::quantile(q, h, self.annotation_metric(labels));
+            annotation.into_iter().for_each(|text| self.annotations.info(span, text));
             out.push((labels.clone(), v));
         }
         for (labels, buckets) in &histograms.classic {
             let (v, fix) = classic_quantile(q, buckets.clone());
             if let Some((bounds, max_diff)) = fix {
                 let found = ForcedMonotonicity { steps: (t, t), buckets: bounds, max_diff, samples: 1 };
-                let text = notes::forced_monotonicity(self.annotation_metric(labels));
-                self.notes.forced_monotonicity(span, text, found);
+                let text = annotations::forced_monotonicity(self.annotation_metric(labels));
+                self.annotations.forced_monotonicity(span, text, found);
             }
             out.push((labels.clone(), v));
         }
@@ -106,17 +106,17 @@ impl Evaluator<'_> {
             let histograms = self.histograms(value::at(&input, t), span);
             let mut found = Vec::new();
             for (labels, h) in histograms.native {
-                let (v, note) = native::fraction(lower, upper, &h, self.annotation_metric(&labels));
-                note.into_iter().for_each(|text| self.notes.info(span, text));
+                let (v, annotation) = native::fraction(lower, upper, &h, self.annotation_metric(&labels));
+                annotation.into_iter().for_each(|text| self.annotations.info(span, text));
                 found.push((labels, v));
             }
             for (labels, buckets) in histograms.classic {
                 found.push((labels, classic_fraction(lower, upper, buckets)));
             }
             let element = |(from, (labels, v)): (usize, (Labels, f64))| {
-                let mut dropped = false;
-                let labels = self.drop_name(labels, &mut dropped);
-                Element { labels, dropped, sample: Sample::Float(v), from }
+                let mut is_name_dropped = false;
+                let labels = self.drop_name(labels, &mut is_name_dropped);
+                Element { labels, is_name_dropped, sample: Sample::Float(v), from }
             };
             let out = found.into_iter().enumerate().map(element).collect();
             steps.push((t, out));
@@ -141,20 +141,20 @@ impl Evaluator<'_> {
             };
             let le = labels.get("le");
             let Ok(upper) = le.parse::<f64>() else {
-                self.notes.warning(span, notes::bad_bucket_label(le, self.annotation_metric(&labels)));
+                self.annotations.warning(span, annotations::bad_bucket_label(le, self.annotation_metric(&labels)));
                 continue;
             };
             let bucket = CumulativeBucket { upper, count };
             let labels = labels.to_builder().remove("le").build();
-            match out.classic.iter_mut().find(|(known, _)| *known == labels) {
+            match out.classic.iter_mut().find(|(existing, _)| *existing == labels) {
                 Some((_, buckets)) => buckets.push(bucket),
                 None => out.classic.push((labels, vec![bucket])),
             }
         }
-        let both: Vec<Labels> =
+        let conflicting: Vec<Labels> =
             out.native.iter().map(|(l, _)| l).filter(|l| out.classic.iter().any(|(c, _)| c == *l)).cloned().collect();
-        for labels in both {
-            self.notes.warning(span, notes::classic_and_native(self.annotation_metric(&labels)));
+        for labels in conflicting {
+            self.annotations.warning(span, annotations::classic_and_native(self.annotation_metric(&labels)));
             out.native.retain(|(l, _)| *l != labels);
             out.classic.retain(|(l, _)| *l != labels);
         }
@@ -189,20 +189,20 @@ type MonotonicityFix = ((f64, f64), f64);
 
 /// Raises each count to at least its predecessor. Rounding differences are not reported.
 fn force_monotonicity(buckets: &mut [CumulativeBucket]) -> Option<MonotonicityFix> {
-    let mut before = buckets[0].count;
+    let mut previous_count = buckets[0].count;
     let mut fix: Option<MonotonicityFix> = None;
     for b in &mut buckets[1..] {
-        if b.count == before {
+        if b.count == previous_count {
             continue;
         }
-        if nearly_equal(before, b.count) {
-            b.count = before;
-        } else if b.count < before {
+        if nearly_equal(previous_count, b.count) {
+            b.count = previous_count;
+        } else if b.count < previous_count {
             let ((lowest, _), max_diff) = fix.unwrap_or(((b.upper, b.upper), 0.0));
-            fix = Some(((lowest, b.upper), max_diff.max(before - b.count)));
-            b.count = before;
+            fix = Some(((lowest, b.upper), max_diff.max(previous_count - b.count)));
+            b.count = previous_count;
         } else {
-            before = b.count;
+            previous_count = b.count;
         }
     }
     fix
@@ -228,9 +228,9 @@ fn classic_quantile(q: f64, buckets: Vec<CumulativeBucket>) -> (f64, Option<Mono
         return (finite[finite.len() - 1].upper, fix);
     };
     let end = finite[at].upper;
-    let v = match at.checked_sub(1).map(|before| finite[before]) {
-        Some(before) => {
-            before.upper + (end - before.upper) * ((rank - before.count) / (finite[at].count - before.count))
+    let v = match at.checked_sub(1).map(|previous| finite[previous]) {
+        Some(previous) => {
+            previous.upper + (end - previous.upper) * ((rank - previous.count) / (finite[at].count - previous.count))
         }
         // The lowest bucket starts at zero if its upper bound is positive.
         None if end <= 0.0 => end,
@@ -255,19 +255,19 @@ fn classic_fraction(lower: f64, upper: f64, buckets: Vec<CumulativeBucket>) -> f
 /// Returns the number of observations below `v`, or `None` if `v` is above all buckets.
 fn classic_rank(v: f64, buckets: &[CumulativeBucket]) -> Option<f64> {
     let mut rank = 0.0;
-    let mut from = if buckets[0].upper <= 0.0 { f64::NEG_INFINITY } else { 0.0 };
+    let mut lower = if buckets[0].upper <= 0.0 { f64::NEG_INFINITY } else { 0.0 };
     for b in buckets {
-        if from >= v {
+        if lower >= v {
             return Some(rank);
         }
         if b.upper > v {
             // A bucket from `-Inf` cannot be interpolated and counts in full. A bucket up to `+Inf` adds nothing,
             // because the division yields zero.
-            let is_bounded = from != f64::NEG_INFINITY;
-            return Some(if is_bounded { rank + (b.count - rank) * (v - from) / (b.upper - from) } else { b.count });
+            let is_bounded = lower != f64::NEG_INFINITY;
+            return Some(if is_bounded { rank + (b.count - rank) * (v - lower) / (b.upper - lower) } else { b.count });
         }
         rank = b.count;
-        from = b.upper;
+        lower = b.upper;
     }
     None
 }

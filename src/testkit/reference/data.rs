@@ -91,8 +91,8 @@ impl WindowSamples {
 
 /// Returns the matching series in label order, with all their samples.
 pub(super) fn select(data: &MemorySource, matchers: &[Matcher]) -> Vec<(Labels, Vec<TimedSample>)> {
-    let wanted = |labels: &Labels| matchers.iter().all(|m| m.matches(labels.get(&m.name)));
-    let found = data.iter().filter(|(labels, _)| wanted(labels));
+    let is_match = |labels: &Labels| matchers.iter().all(|m| m.matches(labels.get(&m.name)));
+    let found = data.iter().filter(|(labels, _)| is_match(labels));
     found.map(|(labels, columns)| (labels.clone(), points_of(columns))).collect()
 }
 
@@ -115,20 +115,20 @@ pub(super) fn without_buckets(points: &[TimedSample]) -> Vec<TimedSample> {
     for i in 0..points.len() {
         let Sample::Histogram(h) = &points[i].sample else { continue };
         let mut reset_hint = h.reset_hint;
-        if let Some(Sample::Histogram(before)) = i.checked_sub(1).map(|before| &points[before].sample)
+        if let Some(Sample::Histogram(previous)) = i.checked_sub(1).map(|previous| &points[previous].sample)
             && reset_hint == ResetHint::Unknown
-            && !before.is_stale()
+            && !previous.is_stale()
             && !h.is_stale()
         {
-            reset_hint = if is_reset(h, before) { ResetHint::Reset } else { ResetHint::NotReset };
+            reset_hint = if is_reset(h, previous) { ResetHint::Reset } else { ResetHint::NotReset };
         }
-        let bare = Histogram { reset_hint, schema: h.schema, count: h.count, sum: h.sum, ..Histogram::default() };
-        out[i].sample = Sample::Histogram(Arc::new(bare));
+        let reduced = Histogram { reset_hint, schema: h.schema, count: h.count, sum: h.sum, ..Histogram::default() };
+        out[i].sample = Sample::Histogram(Arc::new(reduced));
     }
     out
 }
 
-/// The newest sample at `t` that is not older than the lookback.
+/// Returns the newest sample in `(t - lookback, t]`, unless it is a stale marker.
 pub(super) fn newest(points: &[TimedSample], t: i64, lookback: i64) -> Option<&TimedSample> {
     points.iter().rfind(|p| p.t <= t).filter(|p| p.t > t - lookback && !p.is_stale())
 }

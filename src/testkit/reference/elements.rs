@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::annotations::{self, HistogramOperation};
 use super::evaluator::Evaluator;
 use super::native;
-use super::notes::{self, HistogramOperation};
 use super::trim::trimmed;
 use super::unpacked::UnpackedHistogram;
 use super::value::{self, Sample, StepSeries};
@@ -29,11 +29,11 @@ pub(super) fn float_operator(op: BinaryOp, a: f64, b: f64) -> f64 {
         BinaryOp::Mod => a % b,
         BinaryOp::Pow => a.powf(b),
         BinaryOp::Atan2 => a.atan2(b),
-        _ => f64::from(holds(op, a, b)),
+        _ => f64::from(comparison_holds(op, a, b)),
     }
 }
 
-fn holds(op: BinaryOp, a: f64, b: f64) -> bool {
+fn comparison_holds(op: BinaryOp, a: f64, b: f64) -> bool {
     match op {
         BinaryOp::Eq => a == b,
         BinaryOp::Ne => a != b,
@@ -63,8 +63,8 @@ pub(super) enum PairResult {
 }
 
 impl PairResult {
-    fn of_comparison(holds: bool, left: &Sample) -> Self {
-        if holds { Self::Sample(left.clone()) } else { Self::Filtered }
+    fn of_comparison(is_true: bool, left: &Sample) -> Self {
+        if is_true { Self::Sample(left.clone()) } else { Self::Filtered }
     }
 
     fn of_histogram(h: Histogram) -> Self {
@@ -89,7 +89,7 @@ impl Evaluator<'_> {
         use Sample::{Float as F, Histogram as H};
         let is_trim = matches!(op, B::TrimUpper | B::TrimLower);
         match (lhs, rhs) {
-            (F(a), F(b)) if op.is_comparison() => PairResult::of_comparison(holds(op, *a, *b), lhs),
+            (F(a), F(b)) if op.is_comparison() => PairResult::of_comparison(comparison_holds(op, *a, *b), lhs),
             (F(a), F(b)) if !is_trim => PairResult::Sample(F(float_operator(op, *a, *b))),
             (F(a), H(b)) if op == B::Mul => {
                 PairResult::of_histogram(UnpackedHistogram::of(&scaled(b, *a)).to_histogram())
@@ -103,38 +103,38 @@ impl Evaluator<'_> {
             (H(a), F(b)) if is_trim => PairResult::of_histogram(trimmed(a, *b, op == B::TrimUpper)),
             (H(a), H(b)) if op == B::Eq => PairResult::of_comparison(native::equal(a, b), lhs),
             (H(a), H(b)) if op == B::Ne => PairResult::of_comparison(!native::equal(a, b), lhs),
-            (H(a), H(b)) if op == B::Add => self.combined(op, span, a, b),
-            (H(a), H(b)) if op == B::Sub => self.combined(op, span, a, b),
+            (H(a), H(b)) if op == B::Add => self.add_or_subtract(op, span, a, b),
+            (H(a), H(b)) if op == B::Sub => self.add_or_subtract(op, span, a, b),
             _ => {
                 let type_name = |s: &Sample| if matches!(s, F(_)) { "float" } else { "histogram" };
                 let operands = format!("{} {op} {}", type_name(lhs), type_name(rhs));
                 let text = format!("incompatible sample types encountered for binary operator \"{op}\": {operands}");
-                self.notes.info(span, text);
+                self.annotations.info(span, text);
                 PairResult::Unsupported
             }
         }
     }
 
     /// Adds or subtracts two histograms and records annotations. A difference is a gauge.
-    fn combined(&mut self, op: BinaryOp, span: Span, a: &Histogram, b: &Histogram) -> PairResult {
-        let mut combined = UnpackedHistogram::of(a);
-        let Ok(mismatches) = combined.add(b, if op == BinaryOp::Add { 1.0 } else { -1.0 }) else {
+    fn add_or_subtract(&mut self, op: BinaryOp, span: Span, a: &Histogram, b: &Histogram) -> PairResult {
+        let mut result = UnpackedHistogram::of(a);
+        let Ok(mismatches) = result.add(b, if op == BinaryOp::Add { 1.0 } else { -1.0 }) else {
             let text = format!("incompatible bucket layout encountered for binary operator {op}");
-            self.notes.warning(span, text);
+            self.annotations.warning(span, text);
             return PairResult::Unsupported;
         };
         let operation =
             if op == BinaryOp::Add { HistogramOperation::Addition } else { HistogramOperation::Subtraction };
         if mismatches.hints_conflict {
-            self.notes.warning(span, notes::conflicting_resets(operation));
+            self.annotations.warning(span, annotations::conflicting_resets(operation));
         }
         if mismatches.bounds_reconciled {
-            self.notes.info(span, notes::bounds_reconciled(operation));
+            self.annotations.info(span, annotations::bounds_reconciled(operation));
         }
         if op == BinaryOp::Sub {
-            combined.hint = ResetHint::Gauge;
+            result.hint = ResetHint::Gauge;
         }
-        PairResult::of_histogram(combined.to_histogram())
+        PairResult::of_histogram(result.to_histogram())
     }
 
     /// Applies an operator to each sample of a vector and a scalar.
@@ -158,7 +158,7 @@ impl Evaluator<'_> {
                     element.sample = found;
                 }
                 if changes_metric(binary.op) || binary.return_bool {
-                    element.labels = self.drop_name(element.labels, &mut element.dropped);
+                    element.labels = self.drop_name(element.labels, &mut element.is_name_dropped);
                 }
                 out.push(element);
             }

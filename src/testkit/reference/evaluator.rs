@@ -30,7 +30,7 @@ pub(super) struct Evaluator<'a> {
     pub query: StepGrid,
     /// Spans of the selectors that need only the counts and sums of histograms.
     pub without_buckets: HashSet<Span>,
-    pub notes: Annotations,
+    pub annotations: Annotations,
 }
 
 /// Collects the selectors below `id` that need only histogram counts and sums. These lie below `histogram_count`,
@@ -38,7 +38,7 @@ pub(super) struct Evaluator<'a> {
 /// differently, which affects their reset hints.
 pub(super) fn without_buckets(ast: &Ast, id: ExprId, needs_buckets: Option<bool>, out: &mut HashSet<Span>) {
     use FunctionName as F;
-    let buckets = match ast.expr(id) {
+    let node_needs_buckets = match ast.expr(id) {
         Expr::Vector(_) if needs_buckets == Some(false) => {
             out.insert(ast.span(id));
             return;
@@ -54,14 +54,14 @@ pub(super) fn without_buckets(ast: &Ast, id: ExprId, needs_buckets: Option<bool>
         _ => None,
     };
     // Buckets are needed if any ancestor needs them.
-    let needs_buckets = if needs_buckets == Some(true) { needs_buckets } else { buckets.or(needs_buckets) };
+    let needs_buckets = if needs_buckets == Some(true) { needs_buckets } else { node_needs_buckets.or(needs_buckets) };
     ast.children(id).into_iter().for_each(|child| without_buckets(ast, child, needs_buckets, out));
 }
 
 /// One series of a range vector, before it is split into windows.
 pub(super) struct RangeSource {
     pub labels: Labels,
-    pub dropped: bool,
+    pub is_name_dropped: bool,
     pub points: Vec<TimedSample>,
 }
 
@@ -86,8 +86,8 @@ impl Evaluator<'_> {
     /// Evaluates an expression at each step of `grid`. An expression pinned by `@` is evaluated once and repeated.
     pub(super) fn eval(&mut self, id: ExprId, grid: StepGrid) -> Result<ReferenceValue, Error> {
         if grid.start < grid.end && is_pinned(self.ast, id) {
-            let once = self.eval_steps(id, StepGrid { end: grid.start, ..grid })?;
-            return Ok(value::repeated(once, grid));
+            let first_step = self.eval_steps(id, StepGrid { end: grid.start, ..grid })?;
+            return Ok(value::repeat_at_all_steps(first_step, grid));
         }
         self.eval_steps(id, grid)
     }
@@ -136,9 +136,9 @@ impl Evaluator<'_> {
     }
 
     /// Removes the metric name, or marks it for removal if name removal is delayed.
-    pub(super) fn drop_name(&self, labels: Labels, dropped: &mut bool) -> Labels {
+    pub(super) fn drop_name(&self, labels: Labels, is_name_dropped: &mut bool) -> Labels {
         if self.options.delayed_name_removal {
-            *dropped = true;
+            *is_name_dropped = true;
             return labels;
         }
         value::without_metadata(&labels)
@@ -156,7 +156,7 @@ impl Evaluator<'_> {
             }
             ReferenceValue::Vector(mut series) => {
                 for s in &mut series {
-                    s.labels = self.drop_name(std::mem::take(&mut s.labels), &mut s.dropped);
+                    s.labels = self.drop_name(std::mem::take(&mut s.labels), &mut s.is_name_dropped);
                     for sample in s.samples.values_mut() {
                         *sample = match sample {
                             Sample::Float(v) => Sample::Float(-*v),
@@ -229,7 +229,7 @@ impl Evaluator<'_> {
                 samples.extend(sample.map(|s| (t, s)));
             }
             if !samples.is_empty() {
-                out.push(StepSeries { labels, dropped: false, samples });
+                out.push(StepSeries { labels, is_name_dropped: false, samples });
             }
         }
         Ok(out)
@@ -251,7 +251,7 @@ impl Evaluator<'_> {
             |(t, sample): (i64, Sample)| TimedSample { t, start: 0, sample: super::native::without_reset_hint(sample) };
         let source = |s: StepSeries| RangeSource {
             labels: s.labels,
-            dropped: s.dropped,
+            is_name_dropped: s.is_name_dropped,
             points: s.samples.into_iter().map(point).collect(),
         };
         Ok(series.into_iter().map(source).collect())
@@ -266,7 +266,7 @@ impl Evaluator<'_> {
         if !self.options.use_start_timestamps {
             found.iter_mut().flat_map(|(_, points)| points).for_each(|p| p.start = 0);
         }
-        found.into_iter().map(|(labels, points)| RangeSource { labels, dropped: false, points }).collect()
+        found.into_iter().map(|(labels, points)| RangeSource { labels, is_name_dropped: false, points }).collect()
     }
 
     /// Returns how far before and after its window a range selector reads, in milliseconds.
@@ -311,6 +311,6 @@ impl Evaluator<'_> {
             window.floats = super::extended::with_edges(&window, vs.smoothed);
         }
         let samples = window.points().into_iter().map(|p| (p.t, p.sample)).collect();
-        Ok(StepSeries { labels: source.labels, dropped: false, samples })
+        Ok(StepSeries { labels: source.labels, is_name_dropped: false, samples })
     }
 }

@@ -6,9 +6,9 @@
 //!
 //! *Not here:* plain windows (`rate`).
 
+use super::annotations::{self, HistogramOperation};
 use super::data::{FloatPoint, HistogramPoint, TimedSample, WindowSamples};
 use super::evaluator::Evaluator;
-use super::notes::{self, HistogramOperation};
 use super::range_call::WindowCall;
 use super::unpacked::{UnpackedHistogram, is_reset};
 use super::value::Sample;
@@ -24,7 +24,7 @@ fn interpolate(a: &FloatPoint, b: &FloatPoint, t: i64, is_counter: bool) -> f64 
 }
 
 /// Scales all counts and the sum by `fraction`. Empty buckets remain, because nothing is merged.
-fn share_of(h: &Histogram, fraction: f64) -> Histogram {
+fn scale_by(h: &Histogram, fraction: f64) -> Histogram {
     let part = |counts: &[f64]| counts.iter().map(|v| v * fraction).collect();
     Histogram {
         integer: false,
@@ -38,7 +38,7 @@ fn share_of(h: &Histogram, fraction: f64) -> Histogram {
 }
 
 /// Returns the indexes of the samples at or just beyond the window's edges; `None` if no sample applies.
-fn bracket(times: &[i64], window: &WindowSamples, smoothed: bool) -> Option<(usize, usize)> {
+fn edge_indexes(times: &[i64], window: &WindowSamples, smoothed: bool) -> Option<(usize, usize)> {
     let newest = times.len().checked_sub(1)?;
     let first = times[..newest].iter().filter(|t| **t <= window.start).count().saturating_sub(1);
     let last = if smoothed { times[..newest].iter().filter(|t| **t < window.end).count() } else { newest };
@@ -66,11 +66,11 @@ fn edge_values(
     (left, right)
 }
 
-/// The samples of a window with one at each edge.
+/// Returns the floats inside the window, plus a sample at each of its edges.
 pub(super) fn with_edges(window: &WindowSamples, smoothed: bool) -> Vec<FloatPoint> {
     let times: Vec<i64> = window.floats.iter().map(|p| p.t).collect();
-    let Some(found) = bracket(&times, window, smoothed) else { return Vec::new() };
-    let (left, right) = edge_values(&window.floats, window, found, smoothed, false);
+    let Some(edges) = edge_indexes(&times, window, smoothed) else { return Vec::new() };
+    let (left, right) = edge_values(&window.floats, window, edges, smoothed, false);
     let edge = |t, v| FloatPoint { t, start: 0, v };
     let inside = window.floats.iter().filter(|p| p.t > window.start && p.t < window.end).copied();
     [edge(window.start, left)].into_iter().chain(inside).chain([edge(window.end, right)]).collect()
@@ -81,26 +81,26 @@ impl Evaluator<'_> {
     pub(super) fn extended_rate(&mut self, call: &WindowCall<'_>) -> Option<Sample> {
         let window = call.window;
         if window.is_mixed() {
-            self.notes.warning(call.span, notes::floats_and_histograms(call.metric));
+            self.annotations.warning(call.span, annotations::floats_and_histograms(call.metric));
             return None;
         }
         if !window.histograms.is_empty() {
             return self.extended_histogram_rate(call);
         }
         let times: Vec<i64> = window.floats.iter().map(|p| p.t).collect();
-        let found = bracket(&times, window, call.smoothed)?;
+        let edges = edge_indexes(&times, window, call.smoothed)?;
         let is_counter = call.function != FunctionName::Delta;
-        let (left, right) = edge_values(&window.floats, window, found, call.smoothed, is_counter);
+        let (left, right) = edge_values(&window.floats, window, edges, call.smoothed, is_counter);
         let mut increase = right - left;
         if is_counter {
             let inside = window.floats.iter().filter(|p| p.t > window.start && p.t < window.end).map(|p| p.v);
             let mut correction = 0.0;
-            let mut before = left;
+            let mut previous = left;
             for v in inside.chain([right]) {
-                if v < before {
-                    correction += before;
+                if v < previous {
+                    correction += previous;
                 }
-                before = v;
+                previous = v;
             }
             increase += correction;
         }
@@ -111,16 +111,16 @@ impl Evaluator<'_> {
     fn extended_histogram_rate(&mut self, call: &WindowCall<'_>) -> Option<Sample> {
         let (window, points) = (call.window, &call.window.histograms);
         let times: Vec<i64> = points.iter().map(|p| p.t).collect();
-        let (first, last) = bracket(&times, window, call.smoothed)?;
+        let (first, last) = edge_indexes(&times, window, call.smoothed)?;
         let is_counter = call.function != FunctionName::Delta;
         let used = &points[first..=last];
         if used.iter().any(|p| p.h.is_custom() != used[0].h.is_custom()) {
-            self.notes.warning(call.span, notes::exponential_and_custom(call.metric));
+            self.annotations.warning(call.span, annotations::exponential_and_custom(call.metric));
             return None;
         }
         let is_gauge = |h: &Histogram| h.reset_hint == ResetHint::Gauge;
         if is_counter && used.iter().any(|p| is_gauge(&p.h)) {
-            self.notes.warning(call.span, notes::not_a_counter(call.metric));
+            self.annotations.warning(call.span, annotations::not_a_counter(call.metric));
         }
         let left = match call.smoothed && points[first].t < window.start {
             true => self.interpolate_histogram(call, &points[first], &points[first + 1], window.start, is_counter)?,
@@ -131,7 +131,7 @@ impl Evaluator<'_> {
             false => (*points[last].h).clone(),
         };
         if !is_counter && [&left, &right].iter().any(|h| !is_gauge(h)) {
-            self.notes.warning(call.span, notes::not_a_gauge(call.metric));
+            self.annotations.warning(call.span, annotations::not_a_gauge(call.metric));
         }
         let mut increase = UnpackedHistogram::of(&right);
         self.subtract_histogram(call, &mut increase, &left)?;
@@ -155,11 +155,11 @@ impl Evaluator<'_> {
         right: &Histogram,
     ) -> Option<()> {
         let points = &call.window.histograms;
-        let (mut before, mut next) = (left, first + 1);
-        let left_is_between = call.smoothed && points[first].t < call.window.start;
-        if left_is_between && is_reset(&points[first + 1].h, &points[first].h) {
+        let (mut previous, mut next) = (left, first + 1);
+        let is_left_interpolated = call.smoothed && points[first].t < call.window.start;
+        if is_left_interpolated && is_reset(&points[first + 1].h, &points[first].h) {
             // The interpolated left edge already accounts for that reset.
-            (before, next) = (&points[first + 1].h, first + 2);
+            (previous, next) = (&points[first + 1].h, first + 2);
         }
         if next > last {
             return Some(());
@@ -167,13 +167,13 @@ impl Evaluator<'_> {
         // The right edge replaces the last sample.
         let mut correction: Option<UnpackedHistogram> = None;
         for h in points[next..last].iter().map(|p| &*p.h).chain([right]) {
-            if is_reset(h, before) {
+            if is_reset(h, previous) {
                 match &mut correction {
-                    None => correction = Some(UnpackedHistogram::of(before)),
-                    Some(correction) => self.add_histogram(call, correction, before)?,
+                    None => correction = Some(UnpackedHistogram::of(previous)),
+                    Some(correction) => self.add_histogram(call, correction, previous)?,
                 }
             }
-            before = h;
+            previous = h;
         }
         match correction {
             Some(correction) => self.add_histogram(call, increase, &correction.to_histogram()),
@@ -206,22 +206,22 @@ impl Evaluator<'_> {
             return Some(if t == a.t { (*a.h).clone() } else { (*b.h).clone() });
         }
         if a.h.is_custom() != b.h.is_custom() {
-            self.notes.warning(span, notes::exponential_and_custom(metric));
+            self.annotations.warning(span, annotations::exponential_and_custom(metric));
             return None;
         }
         let fraction = (t - a.t) as f64 / (b.t - a.t) as f64;
         if is_counter && is_reset(&b.h, &a.h) {
-            return Some(share_of(&b.h, fraction));
+            return Some(scale_by(&b.h, fraction));
         }
         let mut out = UnpackedHistogram::of(&b.h);
         for (sign, operation) in [(-1.0, HistogramOperation::Subtraction), (1.0, HistogramOperation::Addition)] {
             match out.add(&a.h, sign) {
                 Ok(mismatches) if mismatches.bounds_reconciled => {
-                    self.notes.info(span, notes::bounds_reconciled(operation))
+                    self.annotations.info(span, annotations::bounds_reconciled(operation))
                 }
                 Ok(_) => {}
                 Err(_) => {
-                    self.notes.warning(span, notes::exponential_and_custom(metric));
+                    self.annotations.warning(span, annotations::exponential_and_custom(metric));
                     return None;
                 }
             }
@@ -241,14 +241,14 @@ impl Evaluator<'_> {
         span: Span,
     ) -> Result<Option<Sample>, Error> {
         let lookback = self.options.lookback;
-        let around = WindowSamples::of(points, t - lookback, t + lookback, (0, 0));
-        if around.is_mixed() {
-            self.notes.warning(span, notes::floats_and_histograms(metric));
+        let window = WindowSamples::of(points, t - lookback, t + lookback, (0, 0));
+        if window.is_mixed() {
+            self.annotations.warning(span, annotations::floats_and_histograms(metric));
             return Ok(None);
         }
-        if !around.histograms.is_empty() {
-            let before = around.histograms.iter().rfind(|p| p.t <= t);
-            let after = around.histograms.iter().find(|p| p.t >= t);
+        if !window.histograms.is_empty() {
+            let before = window.histograms.iter().rfind(|p| p.t <= t);
+            let after = window.histograms.iter().find(|p| p.t >= t);
             return Ok(match (before, after) {
                 (Some(a), Some(b)) => {
                     // Interpolate as a gauge if either end is a gauge.
@@ -259,8 +259,8 @@ impl Evaluator<'_> {
                 (None, _) => None,
             });
         }
-        let before = around.floats.iter().rfind(|p| p.t <= t);
-        let after = around.floats.iter().find(|p| p.t >= t);
+        let before = window.floats.iter().rfind(|p| p.t <= t);
+        let after = window.floats.iter().find(|p| p.t >= t);
         Ok(match (before, after) {
             (Some(a), _) if a.t == t => Some(Sample::Float(a.v)),
             (Some(a), Some(b)) => Some(Sample::Float(interpolate(a, b, t, false))),

@@ -114,20 +114,20 @@ fn days_in_month(year: i64, month: i64) -> i64 {
 
 /// Year, month and day of a time: whole cycles of 400 years first, then years and months one by one.
 fn date(v: f64) -> (i64, i64, i64) {
-    const CYCLE: i64 = 146_097;
+    const DAYS_PER_400_YEARS: i64 = 146_097;
     let days = days(v);
-    let mut year = 1970 + 400 * days.div_euclid(CYCLE);
-    let mut left = days.rem_euclid(CYCLE);
-    while left >= 365 + i64::from(is_leap(year)) {
-        left -= 365 + i64::from(is_leap(year));
+    let mut year = 1970 + 400 * days.div_euclid(DAYS_PER_400_YEARS);
+    let mut remaining_days = days.rem_euclid(DAYS_PER_400_YEARS);
+    while remaining_days >= 365 + i64::from(is_leap(year)) {
+        remaining_days -= 365 + i64::from(is_leap(year));
         year += 1;
     }
     let mut month = 1;
-    while left >= days_in_month(year, month) {
-        left -= days_in_month(year, month);
+    while remaining_days >= days_in_month(year, month) {
+        remaining_days -= days_in_month(year, month);
         month += 1;
     }
-    (year, month, left + 1)
+    (year, month, remaining_days + 1)
 }
 
 fn day_of_year(v: f64) -> f64 {
@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_follow_the_calendar_both_ways() {
+    fn dates_are_correct_before_and_after_1970() {
         assert_eq!(date(0.0), (1970, 1, 1));
         assert_eq!(date(1_456_790_399.0), (2016, 2, 29));
         assert_eq!(date(-1.0), (1969, 12, 31));

@@ -38,16 +38,16 @@ impl Evaluator<'_> {
             names = vec![Matcher::equal(METRIC_NAME, TARGET_INFO)];
         }
         let shift = first_selector_shift(ast, call.args[0]);
-        let wanted = wanted(&names, &data_labels)?;
-        let known: Vec<Labels> = base.iter().map(|s| &s.labels).filter(|l| !is_info(&names, l)).map(target).collect();
-        let known: Vec<Labels> = known.into_iter().filter(|l| !l.is_empty()).collect();
+        let info_matchers = info_matchers(&names, &data_labels)?;
+        let targets: Vec<Labels> = base.iter().map(|s| &s.labels).filter(|l| !is_info(&names, l)).map(target).collect();
+        let targets: Vec<Labels> = targets.into_iter().filter(|l| !l.is_empty()).collect();
         let mut steps = Vec::new();
         for t in grid.iter() {
             let elements = value::at(&base, t);
             let mut out = Vec::new();
-            let infos = match elements.is_empty() || known.is_empty() {
+            let infos = match elements.is_empty() || targets.is_empty() {
                 true => Vec::new(),
-                false => self.info_samples(&wanted, &known, self.selector_time(&shift, t))?,
+                false => self.info_samples(&info_matchers, &targets, self.selector_time(&shift, t))?,
             };
             for element in elements {
                 if is_info(&names, &element.labels) {
@@ -97,7 +97,7 @@ impl Evaluator<'_> {
 }
 
 /// Builds the matchers for info series. If all name matchers are negative, all other `*_info` metrics match.
-fn wanted(names: &[Matcher], data_labels: &[Matcher]) -> Result<Vec<Matcher>, Error> {
+fn info_matchers(names: &[Matcher], data_labels: &[Matcher]) -> Result<Vec<Matcher>, Error> {
     let mut out: Vec<Matcher> = names.iter().chain(data_labels).cloned().collect();
     if names.is_empty() {
         out.push(Matcher::equal(METRIC_NAME, TARGET_INFO));

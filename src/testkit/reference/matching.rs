@@ -40,10 +40,10 @@ impl Evaluator<'_> {
         for t in grid.iter() {
             let (l, r) = (value::at(lhs, t), value::at(rhs, t));
             let out = match binary.op {
-                BinaryOp::And => with_counterpart(&matching, l, &r, true),
-                BinaryOp::Unless => with_counterpart(&matching, l, &r, false),
+                BinaryOp::And => filter_by_counterpart(&matching, l, &r, true),
+                BinaryOp::Unless => filter_by_counterpart(&matching, l, &r, false),
                 BinaryOp::Or => {
-                    let mut others = with_counterpart(&matching, r, &l, false);
+                    let mut others = filter_by_counterpart(&matching, r, &l, false);
                     others.iter_mut().for_each(|e| e.from += lhs.len());
                     l.into_iter().chain(others).collect()
                 }
@@ -69,11 +69,11 @@ impl Evaluator<'_> {
         }
         let swapped = matching.cardinality == Cardinality::OneToMany;
         let (many, one) = if swapped { (rhs, lhs) } else { (lhs, rhs) };
-        let ones = by_signature(matching, &one)?;
-        let present: HashSet<Labels> = many.iter().map(|e| signature(matching, &e.labels)).collect();
+        let one_side = by_signature(matching, &one)?;
+        let many_signatures: HashSet<Labels> = many.iter().map(|e| signature(matching, &e.labels)).collect();
         let fill_element = |counterpart: &Element, fill: f64| Element {
             labels: signature(matching, &counterpart.labels),
-            dropped: false,
+            is_name_dropped: false,
             sample: Sample::Float(fill),
             // Sorts after all series of the "many" side.
             from: counterpart.from + usize::MAX / 2,
@@ -84,7 +84,7 @@ impl Evaluator<'_> {
             Ok(())
         };
         for element in &many {
-            match ones.get(&signature(matching, &element.labels)) {
+            match one_side.get(&signature(matching, &element.labels)) {
                 Some(one) => emit(self, element, one)?,
                 // `group_right` swaps the vectors but not the fill values: `fill_right` always fills the "one" side.
                 None => {
@@ -95,7 +95,7 @@ impl Evaluator<'_> {
             }
         }
         if let Some(fill) = matching.fill_left {
-            for element in one.iter().filter(|e| !present.contains(&signature(matching, &e.labels))) {
+            for element in one.iter().filter(|e| !many_signatures.contains(&signature(matching, &e.labels))) {
                 emit(self, &fill_element(element, fill), element)?;
             }
         }
@@ -117,10 +117,10 @@ impl Evaluator<'_> {
         if matches!(outcome, PairResult::Unsupported) {
             return Ok(None);
         }
-        let mut dropped = many.dropped;
+        let mut is_name_dropped = many.is_name_dropped;
         let mut labels = result_labels(binary.op, matching, &many.labels, &one.labels);
         if binary.return_bool {
-            labels = self.drop_name(labels, &mut dropped);
+            labels = self.drop_name(labels, &mut is_name_dropped);
         }
         let seen_labels = matched.entry(signature(matching, &many.labels)).or_default();
         let text = match matching.cardinality {
@@ -136,14 +136,24 @@ impl Evaluator<'_> {
             return Err(Error::query(format!("multiple matches for labels: {text}")));
         }
         seen_labels.insert(labels.clone());
-        Ok(outcome.sample(binary.return_bool).map(|sample| Element { labels, dropped, sample, from: many.from }))
+        Ok(outcome.sample(binary.return_bool).map(|sample| Element {
+            labels,
+            is_name_dropped,
+            sample,
+            from: many.from,
+        }))
     }
 }
 
-/// Keeps the elements whose signature occurs in `others` or, if `wanted` is false, does not.
-fn with_counterpart(matching: &Matching, elements: Vec<Element>, others: &[Element], wanted: bool) -> Vec<Element> {
+/// Keeps the elements whose signature occurs in `others` or, if `keep_matched` is false, does not.
+fn filter_by_counterpart(
+    matching: &Matching,
+    elements: Vec<Element>,
+    others: &[Element],
+    keep_matched: bool,
+) -> Vec<Element> {
     let present: HashSet<Labels> = others.iter().map(|e| signature(matching, &e.labels)).collect();
-    elements.into_iter().filter(|e| present.contains(&signature(matching, &e.labels)) == wanted).collect()
+    elements.into_iter().filter(|e| present.contains(&signature(matching, &e.labels)) == keep_matched).collect()
 }
 
 /// The "one" side by signature; two elements of one signature are an error.

@@ -15,6 +15,7 @@
 //! *Not here:* speed, limits, cancellation.
 
 mod aggregate;
+mod annotations;
 mod call;
 mod classic;
 mod data;
@@ -26,7 +27,6 @@ mod float_math;
 mod info;
 mod matching;
 mod native;
-mod notes;
 mod over_time;
 mod range_call;
 mod ranking;
@@ -68,14 +68,15 @@ impl Reference {
         durations::fold(&mut ast, grid)?;
         let mut without_buckets = HashSet::new();
         evaluator::without_buckets(&ast, ast.root, None, &mut without_buckets);
-        let notes = Annotations::default();
-        let mut evaluator = Evaluator { ast: &ast, data, options: self.options, query: grid, without_buckets, notes };
+        let annotations = Annotations::default();
+        let mut evaluator =
+            Evaluator { ast: &ast, data, options: self.options, query: grid, without_buckets, annotations };
         let value = evaluator.eval(ast.root, grid)?;
         let value = match times {
             Times::Instant(t) => instant_result(value, t)?,
             Times::Range(_) => QueryValue::Matrix(range_result(value)?),
         };
-        Ok(QueryResult { value, annotations: evaluator.notes, stats: QueryStats::default() })
+        Ok(QueryResult { value, annotations: evaluator.annotations, stats: QueryStats::default() })
     }
 }
 
@@ -104,13 +105,14 @@ fn range_result(value: ReferenceValue) -> Result<Vec<RangeSeries>, Error> {
     let series = match value {
         ReferenceValue::Scalar(steps) => {
             let samples = steps.into_iter().map(|(t, v)| (t, Sample::Float(v))).collect();
-            vec![StepSeries { labels: Labels::empty(), dropped: false, samples }]
+            vec![StepSeries { labels: Labels::empty(), is_name_dropped: false, samples }]
         }
         ReferenceValue::Vector(series) | ReferenceValue::Matrix(series) => series,
         ReferenceValue::Text(_) => return Err(Error::query("BUG: a range query cannot return a string")),
     };
     let named = series.into_iter().map(final_labels);
-    let merged = value::merge(named.map(|(labels, samples)| StepSeries { labels, dropped: false, samples }).collect())?;
+    let merged =
+        value::merge(named.map(|(labels, samples)| StepSeries { labels, is_name_dropped: false, samples }).collect())?;
     let mut out: Vec<RangeSeries> = merged.into_iter().map(range_series).collect();
     out.retain(|s| !s.floats.is_empty() || !s.histograms.is_empty());
     out.sort_by(|a, b| a.labels.cmp(&b.labels));
@@ -118,7 +120,7 @@ fn range_result(value: ReferenceValue) -> Result<Vec<RangeSeries>, Error> {
 }
 
 fn final_labels(series: StepSeries) -> (Labels, value::StepSamples) {
-    let labels = if series.dropped { value::without_metadata(&series.labels) } else { series.labels };
+    let labels = if series.is_name_dropped { value::without_metadata(&series.labels) } else { series.labels };
     (labels, series.samples)
 }
 

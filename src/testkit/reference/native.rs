@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use super::notes;
+use super::annotations;
 use super::running::CompensatedSum;
 use super::value::Sample;
 use crate::model::buckets::{Bucket, buckets};
@@ -33,12 +33,12 @@ pub(super) fn equal(a: &Histogram, b: &Histogram) -> bool {
 /// Returns the bucket indexes that the spans cover.
 fn bucket_indexes(spans: &[Span]) -> Vec<i32> {
     let mut next = 0;
-    let of_span = |span: &Span| {
+    let indexes_of = |span: &Span| {
         let first = next + span.offset;
         next = first + span.length as i32;
         first..next
     };
-    spans.iter().flat_map(of_span).collect()
+    spans.iter().flat_map(indexes_of).collect()
 }
 
 /// Clears a counter's reset hint, as a subquery does.
@@ -68,7 +68,7 @@ fn all_buckets(h: &Histogram) -> Vec<Bucket> {
 }
 
 /// Returns the buckets; for a one-sided histogram, the bucket spanning zero is clipped at zero.
-fn one_sided(h: &Histogram) -> Vec<Bucket> {
+fn clipped_buckets(h: &Histogram) -> Vec<Bucket> {
     let mut all = all_buckets(h);
     let spans_zero = |b: &Bucket| match h.is_custom() {
         true => b.lower <= 0.0 && b.upper >= 0.0,
@@ -97,7 +97,7 @@ pub(super) fn quantile(q: f64, h: &Histogram, metric: &str) -> (f64, Option<Stri
     }
     // Start from the nearer end for precision, but from the bottom if there are NaN observations, which sort last.
     let from_below = h.sum.is_nan() || q < 0.5;
-    let mut all = if h.is_custom() { all_buckets(h) } else { one_sided(h) };
+    let mut all = if h.is_custom() { all_buckets(h) } else { clipped_buckets(h) };
     if !from_below {
         all.reverse();
     }
@@ -123,18 +123,18 @@ pub(super) fn quantile(q: f64, h: &Histogram, metric: &str) -> (f64, Option<Stri
     count = count.min(h.count);
     if count < rank {
         return match h.sum.is_nan() {
-            true => (f64::NAN, Some(notes::quantile_is_nan(metric))),
+            true => (f64::NAN, Some(annotations::quantile_is_nan(metric))),
             false => (bucket.upper, None),
         };
     }
     let rank_in_bucket = if from_below { rank - (count - bucket.count) } else { count - rank };
-    let found = all.iter().skip(at + 1).fold(count, |n, b| n + b.count);
-    let note = (h.sum.is_nan() && found < h.count).then(|| notes::quantile_is_skewed(metric));
-    (point_in(&bucket, rank_in_bucket / bucket.count, h.is_custom()), note)
+    let bucket_total = all.iter().skip(at + 1).fold(count, |n, b| n + b.count);
+    let annotation = (h.sum.is_nan() && bucket_total < h.count).then(|| annotations::quantile_is_skewed(metric));
+    (interpolate_in_bucket(&bucket, rank_in_bucket / bucket.count, h.is_custom()), annotation)
 }
 
-/// The value a fraction of the way through a bucket.
-fn point_in(b: &Bucket, fraction: f64, is_custom: bool) -> f64 {
+/// Returns the value at `fraction` of the way from a bucket's lower to its upper bound.
+fn interpolate_in_bucket(b: &Bucket, fraction: f64, is_custom: bool) -> f64 {
     if is_custom || (b.lower <= 0.0 && b.upper >= 0.0) {
         return b.lower + (b.upper - b.lower) * fraction;
     }
@@ -154,12 +154,12 @@ pub(super) fn fraction(lower: f64, upper: f64, h: &Histogram, metric: &str) -> (
     if lower >= upper {
         return (0.0, None);
     }
-    let all = one_sided(h);
+    let all = clipped_buckets(h);
     let in_buckets: f64 = all.iter().fold(0.0, |n, b| n + b.count);
     let max_rank = if h.sum.is_nan() { in_buckets } else { h.count };
-    let note = (h.sum.is_nan() && in_buckets < h.count).then(|| notes::fraction_without_nan(metric));
+    let annotation = (h.sum.is_nan() && in_buckets < h.count).then(|| annotations::fraction_without_nan(metric));
     let rank = |v: f64| rank_of(v, &all, h.is_custom()).unwrap_or(max_rank).min(max_rank);
-    ((rank(upper) - rank(lower)) / h.count, note)
+    ((rank(upper) - rank(lower)) / h.count, annotation)
 }
 
 /// Returns the number of observations below `v`, or `None` if `v` is above all buckets.

@@ -5,9 +5,9 @@
 //! *Not here:* rates (`rate`), slopes (`trend`).
 
 use super::aggregate::SumContext;
+use super::annotations;
 use super::data::WindowSamples;
 use super::evaluator::Evaluator;
-use super::notes;
 use super::range_call::WindowCall;
 use super::running::{self, CompensatedSum};
 use super::value::Sample;
@@ -30,7 +30,7 @@ impl Evaluator<'_> {
             F::TsOfLastOverTime => return seconds(last.t),
             F::SumOverTime | F::AvgOverTime if !window.histograms.is_empty() => {
                 if window.is_mixed() {
-                    self.notes.warning(call.span, notes::floats_and_histograms(call.metric));
+                    self.annotations.warning(call.span, annotations::floats_and_histograms(call.metric));
                     return None;
                 }
                 let histograms: Vec<(&str, &Histogram)> =
@@ -48,10 +48,10 @@ impl Evaluator<'_> {
             return None;
         }
         if call.function == F::QuantileOverTime && !(0.0..=1.0).contains(&call.params[0]) {
-            self.notes.warning(call.span, notes::bad_quantile(call.params[0]));
+            self.annotations.warning(call.span, annotations::bad_quantile(call.params[0]));
         }
         if window.is_mixed() {
-            self.notes.info(call.span, notes::ignored_in_range(call.metric));
+            self.annotations.info(call.span, annotations::ignored_in_range(call.metric));
         }
         Some(Sample::Float(float_over_time(call, window)))
     }
@@ -76,10 +76,10 @@ fn float_over_time(call: &WindowCall<'_>, window: &WindowSamples) -> f64 {
 }
 
 /// Returns the time and value of the extreme sample; any value replaces NaN.
-fn extreme(window: &WindowSamples, better: fn(f64, f64) -> bool) -> (i64, f64) {
+fn extreme(window: &WindowSamples, is_better: fn(f64, f64) -> bool) -> (i64, f64) {
     let mut best = (window.floats[0].t, window.floats[0].v);
     for p in &window.floats {
-        if better(p.v, best.1) || best.1.is_nan() {
+        if is_better(p.v, best.1) || best.1.is_nan() {
             best = (p.t, p.v);
         }
     }

@@ -5,9 +5,9 @@
 //!
 //! *Not here:* the individual functions (`over_time`, `rate`, `extended`, `trend`).
 
+use super::annotations;
 use super::data::WindowSamples;
 use super::evaluator::{Evaluator, RangeSource};
-use super::notes;
 use super::value::{self, Sample, StepSamples, StepSeries};
 use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher, StepGrid};
 use crate::promql::ast::{Call, Expr, ExprId, Shift};
@@ -123,11 +123,11 @@ impl Evaluator<'_> {
     }
 
     fn range_result(&self, function: FunctionName, source: &RangeSource, samples: StepSamples) -> StepSeries {
-        let (mut labels, mut dropped) = (source.labels.clone(), source.dropped);
-        if dropped || !matches!(function, FunctionName::FirstOverTime | FunctionName::LastOverTime) {
-            labels = self.drop_name(labels, &mut dropped);
+        let (mut labels, mut is_name_dropped) = (source.labels.clone(), source.is_name_dropped);
+        if is_name_dropped || !matches!(function, FunctionName::FirstOverTime | FunctionName::LastOverTime) {
+            labels = self.drop_name(labels, &mut is_name_dropped);
         }
-        StepSeries { labels, dropped, samples }
+        StepSeries { labels, is_name_dropped, samples }
     }
 
     /// Adds an info annotation if `rate` or `increase` reads a metric that is not named or declared as a counter.
@@ -147,10 +147,10 @@ impl Evaluator<'_> {
         if self.options.type_and_unit_labels {
             let declared = labels.get("__type__");
             if !["counter", "histogram"].contains(&declared) {
-                self.notes.info(span, notes::possible_non_counter_label(declared, metric));
+                self.annotations.info(span, annotations::possible_non_counter_label(declared, metric));
             }
         } else if !["_total", "_sum", "_count", "_bucket"].iter().any(|suffix| metric.ends_with(suffix)) {
-            self.notes.info(span, notes::possible_non_counter_name(metric));
+            self.annotations.info(span, annotations::possible_non_counter_name(metric));
         }
     }
 
@@ -186,7 +186,7 @@ fn check_modifiers(function: FunctionName, name: &str, argument: &RangeArgument)
 pub(super) fn absent(series: &[StepSeries], labels: Labels, grid: StepGrid) -> Vec<StepSeries> {
     let missing = |t: &i64| !series.iter().any(|s| s.samples.contains_key(t));
     let samples: StepSamples = grid.iter().filter(missing).map(|t| (t, Sample::Float(1.0))).collect();
-    if samples.is_empty() { Vec::new() } else { vec![StepSeries { labels, dropped: false, samples }] }
+    if samples.is_empty() { Vec::new() } else { vec![StepSeries { labels, is_name_dropped: false, samples }] }
 }
 
 /// Returns the labels fixed by equality matchers. A further matcher on the same label removes it.

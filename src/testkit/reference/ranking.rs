@@ -12,7 +12,7 @@ use xxhash_rust::xxh64::xxh64;
 use super::aggregate::{group_labels, groups};
 use super::evaluator::Evaluator;
 use super::value::{self, Element, Sample, StepSamples, StepSeries};
-use super::{notes, running};
+use super::{annotations, running};
 use crate::model::labels::quote_bytes;
 use crate::model::number::{format_f, format_g};
 use crate::model::{Labels, StepGrid};
@@ -65,10 +65,10 @@ impl Evaluator<'_> {
                 return Err(Error::query("Ratio value is NaN"));
             }
             if max > 1.0 {
-                self.notes.warning(span, notes::bad_ratio(max, 1.0));
+                self.annotations.warning(span, annotations::bad_ratio(max, 1.0));
             }
             if min < -1.0 {
-                self.notes.warning(span, notes::bad_ratio(min, -1.0));
+                self.annotations.warning(span, annotations::bad_ratio(min, -1.0));
             }
             return Ok(max != 0.0 || min != 0.0);
         }
@@ -103,7 +103,9 @@ impl Evaluator<'_> {
                 for element in members {
                     match element.sample {
                         Sample::Float(v) => heap.offer(v, element, k),
-                        Sample::Histogram(_) => self.notes.info(span, notes::ignored_in_aggregation(op.as_str())),
+                        Sample::Histogram(_) => {
+                            self.annotations.info(span, annotations::ignored_in_aggregation(op.as_str()))
+                        }
                     }
                 }
                 heap.best_first()
@@ -119,16 +121,20 @@ impl Evaluator<'_> {
         input: &[StepSeries],
     ) -> Vec<StepSeries> {
         let span = self.ast.span(self.ast.unwrap_parens(aggregate.expr));
-        let bad = match params.values().any(|q| q.is_nan()) {
+        let invalid = match params.values().any(|q| q.is_nan()) {
             true => vec![f64::NAN],
             false => {
                 let max = params.values().copied().fold(0.0, f64::max);
                 let min = params.values().copied().fold(1.0, f64::min);
-                [(max, max > 1.0), (min, min < 0.0)].into_iter().filter(|(_, bad)| *bad).map(|(q, _)| q).collect()
+                [(max, max > 1.0), (min, min < 0.0)]
+                    .into_iter()
+                    .filter(|(_, invalid)| *invalid)
+                    .map(|(q, _)| q)
+                    .collect()
             }
         };
-        for q in bad {
-            self.notes.warning(param_span, notes::bad_quantile(q));
+        for q in invalid {
+            self.annotations.warning(param_span, annotations::bad_quantile(q));
         }
         let mut out = Vec::new();
         for (labels, members) in groups(aggregate, input) {
@@ -138,22 +144,24 @@ impl Evaluator<'_> {
                 for sample in members.iter().filter_map(|s| s.samples.get(t)) {
                     match sample {
                         Sample::Float(v) => values.push(*v),
-                        Sample::Histogram(_) => self.notes.info(span, notes::ignored_in_aggregation("quantile")),
+                        Sample::Histogram(_) => {
+                            self.annotations.info(span, annotations::ignored_in_aggregation("quantile"))
+                        }
                     }
                 }
                 if !values.is_empty() {
                     samples.insert(*t, Sample::Float(running::quantile(*q, &values)));
                 }
             }
-            let dropped = members.iter().any(|s| s.dropped);
+            let is_name_dropped = members.iter().any(|s| s.is_name_dropped);
             if !samples.is_empty() {
-                out.push(StepSeries { labels, dropped, samples });
+                out.push(StepSeries { labels, is_name_dropped, samples });
             }
         }
         out
     }
 
-    /// One series for each value of a group, counting the members that have it.
+    /// Returns one series for each distinct value in a group, with the number of members that have that value.
     fn count_values(&mut self, aggregate: &Aggregate, param: ExprId, grid: StepGrid) -> Result<Vec<StepSeries>, Error> {
         let bytes = self.text(param, grid)?;
         let label = match std::str::from_utf8(&bytes) {
@@ -174,13 +182,13 @@ impl Evaluator<'_> {
                     Sample::Histogram(h) => histogram::text(h),
                 };
                 let labels = group_labels(&by_value, &element.labels.to_builder().set(&label, &text).build());
-                match counts.iter_mut().find(|(known, ..)| *known == labels) {
+                match counts.iter_mut().find(|(group, ..)| *group == labels) {
                     Some((_, count, _)) => *count += 1.0,
                     None => counts.push((labels, 1.0, element.from)),
                 }
             }
             let element =
-                |(labels, count, from)| Element { labels, dropped: false, sample: Sample::Float(count), from };
+                |(labels, count, from)| Element { labels, is_name_dropped: false, sample: Sample::Float(count), from };
             steps.push((t, counts.into_iter().map(element).collect()));
         }
         self.collect(steps)
@@ -206,8 +214,8 @@ impl Heap {
             return;
         }
         let worst = self.elements[0].0;
-        let beats = if self.best_is_greatest { worst < v } else { worst > v };
-        if beats || (worst.is_nan() && !v.is_nan()) {
+        let is_better = if self.best_is_greatest { worst < v } else { worst > v };
+        if is_better || (worst.is_nan() && !v.is_nan()) {
             self.elements[0] = (v, element);
             self.sift_down(0);
         }
@@ -234,16 +242,16 @@ impl Heap {
 
     /// Sorts best first and NaN last; ties stay in heap order.
     fn best_first(mut self) -> Vec<Element> {
-        let greatest = self.best_is_greatest;
-        self.elements.sort_by(|(a, _), (b, _)| best_first(*a, *b, greatest));
+        let descending = self.best_is_greatest;
+        self.elements.sort_by(|(a, _), (b, _)| best_first(*a, *b, descending));
         self.elements.into_iter().map(|(_, element)| element).collect()
     }
 }
 
 /// The order of `sort_desc` (greatest first) or `sort`: NaN last either way.
-pub(super) fn best_first(a: f64, b: f64, greatest: bool) -> std::cmp::Ordering {
+pub(super) fn best_first(a: f64, b: f64, descending: bool) -> std::cmp::Ordering {
     use std::cmp::Ordering as O;
-    let order = if greatest { b.partial_cmp(&a) } else { a.partial_cmp(&b) };
+    let order = if descending { b.partial_cmp(&a) } else { a.partial_cmp(&b) };
     order.unwrap_or(match (a.is_nan(), b.is_nan()) {
         (true, false) => O::Greater,
         (false, true) => O::Less,

@@ -5,10 +5,10 @@
 //!
 //! *Not here:* `anchored` and `smoothed` (`extended`).
 
+use super::annotations::{self, HistogramOperation};
 use super::data::{FloatPoint, HistogramPoint, TimedSample, WindowSamples};
 use super::evaluator::Evaluator;
 use super::native;
-use super::notes::{self, HistogramOperation};
 use super::range_call::WindowCall;
 use super::unpacked::{UnpackedHistogram, is_reset};
 use super::value::Sample;
@@ -21,8 +21,8 @@ fn start_indicates_reset((start_before, t_before): (i64, i64), (start, t): (i64,
     if start == 0 || start >= t || start < t_before {
         return false;
     }
-    let known_before = start_before != 0 && start_before < t_before;
-    start > t_before || known_before
+    let is_previous_start_known = start_before != 0 && start_before < t_before;
+    start > t_before || is_previous_start_known
 }
 
 /// Whether `start` precedes the previous sample's time and differs from that sample's start.
@@ -50,7 +50,7 @@ impl Evaluator<'_> {
     pub(super) fn extrapolated_rate(&mut self, call: &WindowCall<'_>) -> Option<Sample> {
         let window = call.window;
         if window.is_mixed() {
-            self.notes.warning(call.span, notes::floats_and_histograms(call.metric));
+            self.annotations.warning(call.span, annotations::floats_and_histograms(call.metric));
             return None;
         }
         if window.histograms.is_empty() { self.float_rate(call, window) } else { self.histogram_rate(call, window) }
@@ -63,7 +63,7 @@ impl Evaluator<'_> {
         let mut increase = last.v - first.v;
         if is_counter {
             if points.windows(2).any(|w| start_overlaps((w[0].start, w[0].t), w[1].start)) {
-                self.notes.warning(call.span, notes::start_overlaps(call.metric));
+                self.annotations.warning(call.span, annotations::start_overlaps(call.metric));
             }
             for pair in points.windows(2).filter(|w| is_float_reset(&w[0], &w[1])) {
                 increase += pair[0].v;
@@ -102,7 +102,7 @@ impl Evaluator<'_> {
         Some(Sample::Histogram(increase.to_histogram().into()))
     }
 
-    /// The increase between first and last of at least two histograms.
+    /// Returns the increase from the first to the last of at least two histograms.
     fn histogram_increase(
         &mut self,
         call: &WindowCall<'_>,
@@ -110,9 +110,9 @@ impl Evaluator<'_> {
         is_counter: bool,
     ) -> Option<UnpackedHistogram> {
         let (first, last) = (&points[0], &points[points.len() - 1]);
-        let gauge = |p: &HistogramPoint| p.h.reset_hint == ResetHint::Gauge;
-        if is_counter && points.iter().any(gauge) {
-            self.notes.warning(call.span, notes::not_a_counter(call.metric));
+        let is_gauge = |p: &HistogramPoint| p.h.reset_hint == ResetHint::Gauge;
+        if is_counter && points.iter().any(is_gauge) {
+            self.annotations.warning(call.span, annotations::not_a_counter(call.metric));
         }
         // After a reset at the second sample, the bucket layout of the first is irrelevant.
         let mut base = (*first.h).clone();
@@ -124,7 +124,7 @@ impl Evaluator<'_> {
         let is_compatible =
             custom(&last.h) == custom(&base) && (!is_counter || middle.iter().all(|p| custom(&p.h) == custom(&base)));
         if !is_compatible {
-            self.notes.warning(call.span, notes::exponential_and_custom(call.metric));
+            self.annotations.warning(call.span, annotations::exponential_and_custom(call.metric));
             return None;
         }
         let mut schema = last.h.schema.min(base.schema);
@@ -136,17 +136,17 @@ impl Evaluator<'_> {
         self.subtract_histogram(call, &mut increase, &base)?;
         if is_counter {
             if points.windows(2).any(|w| start_overlaps((w[0].start, w[0].t), w[1].start)) {
-                self.notes.warning(call.span, notes::start_overlaps(call.metric));
+                self.annotations.warning(call.span, annotations::start_overlaps(call.metric));
             }
-            let mut before = HistogramPoint { h: base.into(), ..first.clone() };
+            let mut previous = HistogramPoint { h: base.into(), ..first.clone() };
             for point in &points[1..] {
-                if is_histogram_reset(&before, point) {
-                    self.add_histogram(call, &mut increase, &before.h)?;
+                if is_histogram_reset(&previous, point) {
+                    self.add_histogram(call, &mut increase, &previous.h)?;
                 }
-                before = point.clone();
+                previous = point.clone();
             }
-        } else if !gauge(first) || !gauge(last) {
-            self.notes.warning(call.span, notes::not_a_gauge(call.metric));
+        } else if !is_gauge(first) || !is_gauge(last) {
+            self.annotations.warning(call.span, annotations::not_a_gauge(call.metric));
         }
         increase.hint = ResetHint::Gauge;
         Some(increase)
@@ -181,11 +181,11 @@ impl Evaluator<'_> {
     ) -> Option<()> {
         match to.add(h, sign) {
             Ok(mismatches) if mismatches.bounds_reconciled => {
-                self.notes.info(call.span, notes::bounds_reconciled(operation))
+                self.annotations.info(call.span, annotations::bounds_reconciled(operation))
             }
             Ok(_) => {}
             Err(_) => {
-                self.notes.warning(call.span, notes::exponential_and_custom(call.metric));
+                self.annotations.warning(call.span, annotations::exponential_and_custom(call.metric));
                 return None;
             }
         }
@@ -208,10 +208,10 @@ impl Evaluator<'_> {
             (Sample::Histogram(x), Sample::Histogram(y)) => {
                 let gauges = [x, y].map(|h| h.reset_hint == ResetHint::Gauge);
                 if is_rate && gauges.contains(&true) {
-                    self.notes.warning(call.span, notes::not_a_counter(call.metric));
+                    self.annotations.warning(call.span, annotations::not_a_counter(call.metric));
                 }
                 if !is_rate && gauges.contains(&false) {
-                    self.notes.warning(call.span, notes::not_a_gauge(call.metric));
+                    self.annotations.warning(call.span, annotations::not_a_gauge(call.metric));
                 }
                 let mut increase = UnpackedHistogram::of(y);
                 if !(restarted || (is_rate && is_reset(y, x))) {
@@ -224,7 +224,7 @@ impl Evaluator<'_> {
                 Some(Sample::Histogram(increase.to_histogram().into()))
             }
             _ => {
-                self.notes.warning(call.span, notes::floats_and_histograms(call.metric));
+                self.annotations.warning(call.span, annotations::floats_and_histograms(call.metric));
                 None
             }
         }
@@ -270,30 +270,30 @@ fn factor(call: &WindowCall<'_>, times: &SampleTimes, zero_ratio: Option<f64>) -
     if times.count < 2 {
         return None;
     }
-    let sampled = (times.last - times.first) as f64 / 1000.0;
-    let average = sampled / (times.count - 1) as f64;
-    let threshold = average * 1.1;
-    let extrapolate = |gap: f64| if gap >= threshold { average / 2.0 } else { gap };
+    let sampled_seconds = (times.last - times.first) as f64 / 1000.0;
+    let average_interval = sampled_seconds / (times.count - 1) as f64;
+    let threshold = average_interval * 1.1;
+    let extrapolate = |gap: f64| if gap >= threshold { average_interval / 2.0 } else { gap };
     let mut to_start = extrapolate((times.first - call.window.start) as f64 / 1000.0);
     if let Some(zero_ratio) = zero_ratio {
-        let to_zero = sampled * zero_ratio;
+        let to_zero = sampled_seconds * zero_ratio;
         if to_zero < to_start {
             to_start = to_zero;
         }
     }
     let to_end = extrapolate((call.window.end - times.last) as f64 / 1000.0);
-    Some(per_second(call, (sampled + to_start + to_end) / sampled))
+    Some(per_second(call, (sampled_seconds + to_start + to_end) / sampled_seconds))
 }
 
 /// Like `factor`, for a counter known to have started at zero inside the window.
 fn factor_from_start(call: &WindowCall<'_>, times: &SampleTimes, start: i64) -> f64 {
-    let between = (times.last - times.first) as f64 / 1000.0;
+    let first_to_last = (times.last - times.first) as f64 / 1000.0;
     // A single sample gives no sample interval.
-    let average = if times.count > 1 { between / (times.count - 1) as f64 } else { 0.0 };
+    let average_interval = if times.count > 1 { first_to_last / (times.count - 1) as f64 } else { 0.0 };
     let gap = (call.window.end - times.last) as f64 / 1000.0;
-    let to_end = if gap >= average * 1.1 { average / 2.0 } else { gap };
-    let sampled = (times.last - start) as f64 / 1000.0;
-    per_second(call, if sampled == 0.0 { 1.0 } else { (sampled + 0.0 + to_end) / sampled })
+    let to_end = if gap >= average_interval * 1.1 { average_interval / 2.0 } else { gap };
+    let sampled_seconds = (times.last - start) as f64 / 1000.0;
+    per_second(call, if sampled_seconds == 0.0 { 1.0 } else { (sampled_seconds + 0.0 + to_end) / sampled_seconds })
 }
 
 fn per_second(call: &WindowCall<'_>, factor: f64) -> f64 {

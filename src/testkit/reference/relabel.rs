@@ -1,6 +1,6 @@
-//! `label_replace`, `label_join`, and the sorts.
+//! `label_replace`, `label_join` and the sort functions.
 //!
-//! *Invariants:* writing a label merges series that became equal, or fails where they have samples at the same time.
+//! *Invariants:* writing a label merges series that became equal, or fails if they have samples at the same time.
 //!
 //! *Not here:* labels of info metrics (`info`).
 
@@ -90,7 +90,7 @@ fn write_label(
     for s in &mut series {
         if let Some(text) = value_of(&s.labels) {
             s.labels = s.labels.to_builder().set(target, &text).build();
-            s.dropped &= target != METRIC_NAME;
+            s.is_name_dropped &= target != METRIC_NAME;
         }
     }
     value::merge(series)

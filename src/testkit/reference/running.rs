@@ -88,14 +88,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn small_numbers_survive_next_to_large_ones() {
+    fn sums_keep_precision_and_means_do_not_overflow() {
         let sum = [1.0, 1e100, 1.0, -1e100].into_iter().fold(CompensatedSum::default(), CompensatedSum::add);
         assert_eq!(sum.total(), 2.0);
         assert_eq!(mean(&[f64::MAX, f64::MAX]), f64::MAX);
     }
 
     #[test]
-    fn quantiles_lie_between_values() {
+    fn quantiles_are_interpolated() {
         assert_eq!(quantile(0.5, &[3.0, 1.0]), 2.0);
         assert_eq!(quantile(1.5, &[3.0]), f64::INFINITY);
         assert!(quantile(0.0, &[1.0, f64::NAN]).is_nan());

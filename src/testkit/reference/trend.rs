@@ -4,9 +4,9 @@
 //!
 //! *Not here:* rates (`rate`).
 
+use super::annotations;
 use super::data::FloatPoint;
 use super::evaluator::Evaluator;
-use super::notes;
 use super::range_call::WindowCall;
 use super::running::CompensatedSum;
 use super::value::Sample;
@@ -21,7 +21,7 @@ impl Evaluator<'_> {
             check_factor("trend", "tf", call.params[1])?;
         }
         if call.window.is_mixed() {
-            self.notes.info(call.span, notes::ignored_in_range(call.metric));
+            self.annotations.info(call.span, annotations::ignored_in_range(call.metric));
         }
         if floats.len() < 2 {
             return Ok(None);
@@ -38,11 +38,11 @@ impl Evaluator<'_> {
     }
 }
 
-fn check_factor(name: &str, short: &str, v: f64) -> Result<(), Error> {
+fn check_factor(name: &str, abbreviation: &str, v: f64) -> Result<(), Error> {
     if v <= 0.0 || v >= 1.0 {
         // Go's `%f`.
         let v = if v.is_infinite() { format!("{}Inf", if v > 0.0 { "+" } else { "-" }) } else { format!("{v:.6}") };
-        return Err(Error::query(format!("invalid {name} factor. Expected: 0 < {short} < 1, got: {v}")));
+        return Err(Error::query(format!("invalid {name} factor. Expected: 0 < {abbreviation} < 1, got: {v}")));
     }
     Ok(())
 }
@@ -67,16 +67,16 @@ fn least_squares(points: &[FloatPoint], origin: i64) -> (f64, f64) {
 
 /// Holt's linear smoothing: each sample moves the level and the trend by their respective factors.
 fn smoothed(points: &[FloatPoint], smoothing: f64, trend_factor: f64) -> f64 {
-    let mut before = 0.0;
+    let mut previous = 0.0;
     let mut value = points[0].v;
     let mut trend = points[1].v - points[0].v;
     for (i, p) in points.iter().enumerate().skip(1) {
         let x = smoothing * p.v;
         if i > 1 {
-            trend = trend_factor * (value - before) + (1.0 - trend_factor) * trend;
+            trend = trend_factor * (value - previous) + (1.0 - trend_factor) * trend;
         }
         let y = (1.0 - smoothing) * (value + trend);
-        (before, value) = (value, x + y);
+        (previous, value) = (value, x + y);
     }
     value
 }

@@ -12,18 +12,18 @@ use crate::model::buckets::{Bucket, buckets};
 /// The interpolation used to split a bucket.
 #[derive(Clone, Copy, PartialEq)]
 enum Scale {
-    /// The zero bucket and custom ones.
+    /// For the zero bucket and custom buckets.
     Linear,
     Positive,
     Negative,
 }
 
-/// The histogram without the observations above (`upper`) or below the value.
-pub(super) fn trimmed(h: &Histogram, at: f64, upper: bool) -> Histogram {
+/// Returns the histogram without the observations above `at` if `trims_above` is set, otherwise without those below.
+pub(super) fn trimmed(h: &Histogram, at: f64, trims_above: bool) -> Histogram {
     let mut out = Histogram { integer: false, ..h.clone() };
     let (mut count, mut sum, mut has_trimmed) = (0.0, 0.0, false);
     let mut keep = |b: &Bucket, scale| {
-        let (kept, middle) = cut(b, at, upper, scale);
+        let (kept, middle) = cut(b, at, trims_above, scale);
         has_trimmed |= kept != b.count;
         count += kept;
         if kept != 0.0 {
@@ -74,19 +74,19 @@ fn sides(h: &Histogram) -> (Vec<Bucket>, Vec<Bucket>) {
 }
 
 /// Returns the remaining count of a bucket and the midpoint of the remaining part.
-fn cut(b: &Bucket, at: f64, upper: bool, scale: Scale) -> (f64, f64) {
+fn cut(b: &Bucket, at: f64, trims_above: bool, scale: Scale) -> (f64, f64) {
     if at.is_nan() {
         return if b.count.is_nan() { (f64::NAN, f64::NAN) } else { (0.0, 0.0) };
     }
     if b.lower == f64::NEG_INFINITY || b.upper == f64::INFINITY {
-        return if upper { cut_unbounded_above(b, at) } else { cut_unbounded_below(b, at) };
+        return if trims_above { cut_unbounded_above(b, at) } else { cut_unbounded_below(b, at) };
     }
     let below = position(b, at, scale);
-    let share = if upper { below } else { 1.0 - below };
+    let share = if trims_above { below } else { 1.0 - below };
     if share == 0.0 {
         return (0.0, 0.0);
     }
-    let (from, to) = if upper { (b.lower, at.min(b.upper)) } else { (at.max(b.lower), b.upper) };
+    let (from, to) = if trims_above { (b.lower, at.min(b.upper)) } else { (at.max(b.lower), b.upper) };
     let middle = match scale {
         Scale::Linear => (from + to) / 2.0,
         Scale::Positive => (from * to).sqrt(),
@@ -106,7 +106,7 @@ fn position(b: &Bucket, v: f64, scale: Scale) -> f64 {
 
 /// Trims the observations above `at` from an unbounded custom bucket.
 fn cut_unbounded_above(b: &Bucket, at: f64) -> (f64, f64) {
-    let all = (
+    let whole_bucket = (
         b.count,
         if b.upper == f64::INFINITY {
             b.lower
@@ -117,7 +117,7 @@ fn cut_unbounded_above(b: &Bucket, at: f64) -> (f64, f64) {
         },
     );
     if at >= b.upper {
-        return all;
+        return whole_bucket;
     }
     if b.upper == f64::INFINITY || at == f64::NEG_INFINITY {
         return (0.0, 0.0);

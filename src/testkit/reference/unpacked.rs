@@ -4,7 +4,7 @@
 //! Exponential histograms are combined at the coarser schema and the wider zero bucket, custom ones at their common
 //! bounds.
 //!
-//! *Not here:* annotation texts (`notes`), quantiles (`native`).
+//! *Not here:* annotation texts (`annotations`), quantiles (`native`).
 
 use std::collections::BTreeMap;
 
@@ -51,8 +51,8 @@ impl UnpackedHistogram {
             zero: exact(h.zero_count),
             count: exact(h.count),
             sum: exact(h.sum),
-            positive: cells(&h.positive_spans, &h.positive),
-            negative: cells(&h.negative_spans, &h.negative),
+            positive: unpack_buckets(&h.positive_spans, &h.positive),
+            negative: unpack_buckets(&h.negative_spans, &h.negative),
         }
     }
 
@@ -90,26 +90,27 @@ impl UnpackedHistogram {
             Mismatches { hints_conflict: self.merge_hint(other.hint), bounds_reconciled: self.bounds != other.bounds };
         if self.is_custom() {
             let common_bounds: Vec<f64> = self.bounds.iter().copied().filter(|b| other.bounds.contains(b)).collect();
-            self.narrow(&common_bounds);
-            other.narrow(&common_bounds);
+            self.reduce_to_bounds(&common_bounds);
+            other.reduce_to_bounds(&common_bounds);
         } else {
             while self.zero_threshold != other.zero_threshold {
-                let wide = self.zero_threshold.max(other.zero_threshold);
-                self.widen_zero(wide);
-                other.widen_zero(wide);
+                let threshold = self.zero_threshold.max(other.zero_threshold);
+                self.widen_zero(threshold);
+                other.widen_zero(threshold);
             }
             let schema = self.schema.min(other.schema);
             self.coarsen(schema);
             other.coarsen(schema);
         }
-        let accumulate = |cell: &mut CompensatedSum, from: CompensatedSum| {
-            *cell = merged(*cell, CompensatedSum { value: sign * from.value, compensation: sign * from.compensation })
+        let accumulate = |bucket: &mut CompensatedSum, from: CompensatedSum| {
+            *bucket =
+                merged(*bucket, CompensatedSum { value: sign * from.value, compensation: sign * from.compensation })
         };
         accumulate(&mut self.zero, other.zero);
         accumulate(&mut self.count, other.count);
         accumulate(&mut self.sum, other.sum);
         for (into, from) in [(&mut self.positive, other.positive), (&mut self.negative, other.negative)] {
-            from.into_iter().for_each(|(i, cell)| accumulate(into.entry(i).or_default(), cell));
+            from.into_iter().for_each(|(i, bucket)| accumulate(into.entry(i).or_default(), bucket));
         }
         Ok(mismatches)
     }
@@ -117,20 +118,20 @@ impl UnpackedHistogram {
     /// Merges `other` into this reset hint. Returns `true` if the two conflict.
     fn merge_hint(&mut self, other: ResetHint) -> bool {
         use ResetHint as R;
-        let (hint, clash) = match (self.hint, other) {
+        let (hint, is_conflict) = match (self.hint, other) {
             (a, b) if a == b => (a, false),
             (R::Gauge, _) | (_, R::Gauge) => (R::Gauge, false),
             (R::Unknown, _) | (_, R::Unknown) => (R::Unknown, false),
             _ => (R::Unknown, true),
         };
         self.hint = hint;
-        clash
+        is_conflict
     }
 
     /// Applies `f` to every count and to the sum.
     pub(super) fn scale(&mut self, f: impl Fn(f64) -> f64) {
-        let apply = |cell: &mut CompensatedSum| {
-            *cell = CompensatedSum { value: f(cell.value), compensation: f(cell.compensation) }
+        let apply = |bucket: &mut CompensatedSum| {
+            *bucket = CompensatedSum { value: f(bucket.value), compensation: f(bucket.compensation) }
         };
         [&mut self.zero, &mut self.count, &mut self.sum].into_iter().for_each(apply);
         self.positive.values_mut().chain(self.negative.values_mut()).for_each(apply);
@@ -144,23 +145,23 @@ impl UnpackedHistogram {
 
     /// Merges buckets down to a coarser schema.
     pub(super) fn coarsen(&mut self, schema: i32) {
-        let by = (self.schema - schema).max(0);
+        let shift = (self.schema - schema).max(0);
         for side in [&mut self.positive, &mut self.negative] {
-            for (i, cell) in std::mem::take(side) {
-                let into = side.entry(((i - 1) >> by) + 1).or_default();
-                *into = merged(*into, cell);
+            for (i, bucket) in std::mem::take(side) {
+                let into = side.entry(((i - 1) >> shift) + 1).or_default();
+                *into = merged(*into, bucket);
             }
         }
-        self.schema -= by;
+        self.schema -= shift;
     }
 
     /// Merges custom buckets so that only `bounds` remain.
-    fn narrow(&mut self, bounds: &[f64]) {
-        for (i, cell) in std::mem::take(&mut self.positive) {
+    fn reduce_to_bounds(&mut self, bounds: &[f64]) {
+        for (i, bucket) in std::mem::take(&mut self.positive) {
             let upper = self.bounds.get(i as usize).copied().unwrap_or(f64::INFINITY);
             let to = bounds.iter().position(|b| *b >= upper).unwrap_or(bounds.len());
             let into = self.positive.entry(to as i32).or_default();
-            *into = merged(*into, cell);
+            *into = merged(*into, bucket);
         }
         self.bounds = bounds.to_vec();
     }
@@ -169,9 +170,9 @@ impl UnpackedHistogram {
     fn aligned_threshold(&self, threshold: f64) -> f64 {
         let mut candidate = threshold;
         loop {
-            let split_bucket_upper = |(i, cell): (&i32, &CompensatedSum)| {
+            let split_bucket_upper = |(i, bucket): (&i32, &CompensatedSum)| {
                 let (lower, upper) = (exponential_bound(i - 1, self.schema), exponential_bound(*i, self.schema));
-                (cell.total() != 0.0 && lower < candidate && upper > candidate).then_some(upper)
+                (bucket.total() != 0.0 && lower < candidate && upper > candidate).then_some(upper)
             };
             let found = self.positive.iter().chain(&self.negative).find_map(split_bucket_upper);
             match found {
@@ -188,11 +189,11 @@ impl UnpackedHistogram {
         }
         self.zero_threshold = self.aligned_threshold(threshold);
         for side in [&mut self.positive, &mut self.negative] {
-            for (i, cell) in std::mem::take(side) {
+            for (i, bucket) in std::mem::take(side) {
                 if exponential_bound(i - 1, self.schema) < self.zero_threshold {
-                    self.zero = merged(self.zero, cell);
+                    self.zero = merged(self.zero, bucket);
                 } else {
-                    side.insert(i, cell);
+                    side.insert(i, bucket);
                 }
             }
         }
@@ -213,8 +214,8 @@ pub(super) fn is_reset(h: &Histogram, before: &Histogram) -> bool {
     let (mut current, mut previous) = (UnpackedHistogram::of(h), UnpackedHistogram::of(before));
     if current.is_custom() {
         let common_bounds: Vec<f64> = current.bounds.iter().copied().filter(|b| previous.bounds.contains(b)).collect();
-        current.narrow(&common_bounds);
-        previous.narrow(&common_bounds);
+        current.reduce_to_bounds(&common_bounds);
+        previous.reduce_to_bounds(&common_bounds);
         return has_decreased(&current.positive, &previous.positive);
     }
     if h.schema > before.schema || h.zero_threshold < before.zero_threshold {
@@ -232,7 +233,7 @@ pub(super) fn is_reset(h: &Histogram, before: &Histogram) -> bool {
 fn has_decreased(current: &BucketCounts, previous: &BucketCounts) -> bool {
     previous
         .iter()
-        .any(|(i, cell)| current.get(i).map_or(cell.total() != 0.0, |current| current.total() < cell.total()))
+        .any(|(i, bucket)| current.get(i).map_or(bucket.total() != 0.0, |current| current.total() < bucket.total()))
 }
 
 /// Returns the total, preserving the sign of a zero that was never added to.
@@ -249,7 +250,7 @@ fn merged(into: CompensatedSum, from: CompensatedSum) -> CompensatedSum {
     CompensatedSum { compensation: sum.compensation + from.compensation, ..sum }
 }
 
-fn cells(spans: &[Span], counts: &[f64]) -> BucketCounts {
+fn unpack_buckets(spans: &[Span], counts: &[f64]) -> BucketCounts {
     let (mut out, mut i, mut counts) = (BucketCounts::new(), 0, counts.iter());
     for span in spans {
         i += span.offset;
@@ -261,14 +262,14 @@ fn cells(spans: &[Span], counts: &[f64]) -> BucketCounts {
     out
 }
 
-fn spans(cells: &BucketCounts) -> (Vec<Span>, Vec<f64>) {
+fn spans(buckets: &BucketCounts) -> (Vec<Span>, Vec<f64>) {
     let (mut spans, mut counts, mut next) = (Vec::<Span>::new(), Vec::new(), 0);
-    for (i, cell) in cells.iter().filter(|(_, cell)| cell.total() != 0.0) {
+    for (i, bucket) in buckets.iter().filter(|(_, bucket)| bucket.total() != 0.0) {
         match spans.last_mut() {
             Some(span) if *i == next => span.length += 1,
             _ => spans.push(Span { offset: i - next, length: 1 }),
         }
-        counts.push(total(cell));
+        counts.push(total(bucket));
         next = i + 1;
     }
     (spans, counts)
@@ -294,12 +295,12 @@ mod tests {
         // At schema 0 the bucket containing 1.2 would extend to 2.
         let mut sum = UnpackedHistogram::of(&of(1, 0.0, &[1.0, 2.0, 4.0]));
         sum.add(&of(0, 1.2, &[]), 1.0).unwrap();
-        let whole = sum.to_histogram();
-        assert_eq!((whole.schema, whole.zero_threshold, whole.zero_count), (0, exponential_bound(1, 1), 1.0));
+        let result = sum.to_histogram();
+        assert_eq!((result.schema, result.zero_threshold, result.zero_count), (0, exponential_bound(1, 1), 1.0));
     }
 
     #[test]
-    fn a_smaller_bucket_is_a_reset() {
+    fn a_decreased_bucket_count_is_a_reset() {
         assert!(is_reset(&of(0, 0.0, &[1.0, 9.0]), &of(0, 0.0, &[2.0, 3.0])));
         assert!(!is_reset(&of(0, 0.0, &[2.0, 9.0]), &of(1, 0.0, &[1.0, 1.0, 2.0, 3.0])));
     }

@@ -19,7 +19,7 @@ pub(super) type StepSamples = BTreeMap<i64, Sample>;
 pub(super) struct StepSeries {
     pub labels: Labels,
     /// The name is still in `labels` but is to be removed at the end of the query.
-    pub dropped: bool,
+    pub is_name_dropped: bool,
     pub samples: StepSamples,
 }
 
@@ -27,7 +27,7 @@ pub(super) struct StepSeries {
 #[derive(Debug, Clone)]
 pub(super) struct Element {
     pub labels: Labels,
-    pub dropped: bool,
+    pub is_name_dropped: bool,
     pub sample: Sample,
     /// The index of the operand series it derives from; results keep that order.
     pub from: usize,
@@ -49,7 +49,7 @@ pub(super) enum ReferenceValue {
 pub(super) fn at(series: &[StepSeries], t: i64) -> Vec<Element> {
     let element = |(from, s): (usize, &StepSeries)| {
         let sample = s.samples.get(&t)?.clone();
-        Some(Element { labels: s.labels.clone(), dropped: s.dropped, sample, from })
+        Some(Element { labels: s.labels.clone(), is_name_dropped: s.is_name_dropped, sample, from })
     };
     series.iter().enumerate().filter_map(element).collect()
 }
@@ -60,11 +60,11 @@ pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, reject_duplicates: bool) 
     let is_single_step = steps.len() == 1;
     let mut out: Vec<(usize, StepSeries)> = Vec::new();
     for (t, elements) in steps {
-        for Element { labels, dropped, sample, from } in elements {
-            let known = out.iter().position(|(_, s)| s.labels == labels);
-            let known = known.filter(|_| !is_single_step || reject_duplicates);
-            let n = known.unwrap_or_else(|| {
-                out.push((from, StepSeries { labels, dropped, samples: StepSamples::new() }));
+        for Element { labels, is_name_dropped, sample, from } in elements {
+            let position = out.iter().position(|(_, s)| s.labels == labels);
+            let position = position.filter(|_| !is_single_step || reject_duplicates);
+            let n = position.unwrap_or_else(|| {
+                out.push((from, StepSeries { labels, is_name_dropped, samples: StepSamples::new() }));
                 out.len() - 1
             });
             out[n].0 = out[n].0.min(from);
@@ -80,8 +80,8 @@ pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, reject_duplicates: bool) 
 }
 
 /// Repeats the value of one step at all steps.
-pub(super) fn repeated(once: ReferenceValue, grid: StepGrid) -> ReferenceValue {
-    match once {
+pub(super) fn repeat_at_all_steps(value: ReferenceValue, grid: StepGrid) -> ReferenceValue {
+    match value {
         ReferenceValue::Scalar(steps) => match steps.into_values().next() {
             Some(v) => ReferenceValue::Scalar(grid.iter().map(|t| (t, v)).collect()),
             None => ReferenceValue::Scalar(BTreeMap::new()),
@@ -102,12 +102,12 @@ pub(super) fn repeated(once: ReferenceValue, grid: StepGrid) -> ReferenceValue {
 pub(super) fn merge(series: Vec<StepSeries>) -> Result<Vec<StepSeries>, Error> {
     let mut out: Vec<StepSeries> = Vec::new();
     for s in series {
-        let Some(same) = out.iter_mut().find(|o| o.labels == s.labels) else {
+        let Some(existing) = out.iter_mut().find(|o| o.labels == s.labels) else {
             out.push(s);
             continue;
         };
         for (t, sample) in s.samples {
-            if same.samples.insert(t, sample).is_some() {
+            if existing.samples.insert(t, sample).is_some() {
                 return Err(Error::same_labels());
             }
         }
@@ -115,10 +115,10 @@ pub(super) fn merge(series: Vec<StepSeries>) -> Result<Vec<StepSeries>, Error> {
     Ok(out)
 }
 
-/// Fails where two series have the same labels, whether or not they have a sample at the same time.
+/// Fails if two series have the same labels, whether or not they have a sample at the same time.
 pub(super) fn check_distinct(series: &[StepSeries]) -> Result<(), Error> {
-    let equal = |i: usize| series[..i].iter().any(|s| s.labels == series[i].labels);
-    if (0..series.len()).any(equal) { Err(Error::same_labels()) } else { Ok(()) }
+    let is_duplicate = |i: usize| series[..i].iter().any(|s| s.labels == series[i].labels);
+    if (0..series.len()).any(is_duplicate) { Err(Error::same_labels()) } else { Ok(()) }
 }
 
 /// Whether a label is the metric's name, type or unit.

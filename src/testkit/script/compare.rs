@@ -49,12 +49,12 @@ fn histograms_equal(want: &Histogram, got: &Histogram, with_hint: bool) -> bool 
 }
 
 fn check_sample(labels: &Labels, want: &ParsedValue, got: &Sample) -> Result<(), String> {
-    let same = match (&want.point, got) {
+    let is_equal = match (&want.point, got) {
         (Point::Float(a), Sample::Float(b)) => floats_equal(*a, *b),
         (Point::Histogram(a), Sample::Histogram(b)) => histograms_equal(a, b, want.has_hint),
         _ => false,
     };
-    if same { Ok(()) } else { Err(format!("expected {:?} for {labels} but got {got:?}", want.point)) }
+    if is_equal { Ok(()) } else { Err(format!("expected {:?} for {labels} but got {got:?}", want.point)) }
 }
 
 pub fn check_vector(eval: &Eval, got: &[InstantSample], ordered: bool) -> Result<(), String> {
@@ -133,16 +133,16 @@ fn check_severity(want: &ExpectedAnnotations, severity: &str, got: &[String]) ->
     if want.none && !got.is_empty() {
         return Err(format!("expected no {severity} but got {got:?}"));
     }
-    if (want.any || !want.some.is_empty()) && got.is_empty() {
+    if (want.any || !want.patterns.is_empty()) && got.is_empty() {
         return Err(format!("expected a {severity} but got none"));
     }
-    if want.some.is_empty() {
+    if want.patterns.is_empty() {
         return Ok(());
     }
-    if let Some(unmatched) = want.some.iter().find(|p| !got.iter().any(|g| p.matches(g))) {
+    if let Some(unmatched) = want.patterns.iter().find(|p| !got.iter().any(|g| p.matches(g))) {
         return Err(format!("expected {severity} {unmatched:?}, got {got:?}"));
     }
-    match got.iter().find(|g| !want.some.iter().any(|p| p.matches(g))) {
+    match got.iter().find(|g| !want.patterns.iter().any(|p| p.matches(g))) {
         Some(extra) => Err(format!("unexpected {severity} {extra:?}")),
         None => Ok(()),
     }

@@ -23,12 +23,12 @@ struct ClassicSamples {
 
 /// Builds labels, timestamps and histograms from all `_bucket`, `_count` and `_sum` series.
 pub(crate) fn convert(load: &Load) -> Result<Vec<(Labels, i64, Point)>, String> {
-    let mut found: BTreeMap<Labels, BTreeMap<i64, ClassicSamples>> = BTreeMap::new();
+    let mut histograms: BTreeMap<Labels, BTreeMap<i64, ClassicSamples>> = BTreeMap::new();
     for series in &load.series {
-        collect(series, load.step, &mut found);
+        collect(series, load.step, &mut histograms);
     }
     let mut out = Vec::new();
-    for (labels, steps) in found {
+    for (labels, steps) in histograms {
         for (t, classic) in steps {
             out.push((
                 labels.clone(),
@@ -40,20 +40,20 @@ pub(crate) fn convert(load: &Load) -> Result<Vec<(Labels, i64, Point)>, String> 
     Ok(out)
 }
 
-fn collect(series: &LoadSeries, step: i64, found: &mut BTreeMap<Labels, BTreeMap<i64, ClassicSamples>>) {
+fn collect(series: &LoadSeries, step: i64, histograms: &mut BTreeMap<Labels, BTreeMap<i64, ClassicSamples>>) {
     let name = series.labels.metric();
-    let Some((base, part)) = name.rsplit_once('_').filter(|(_, p)| matches!(*p, "bucket" | "count" | "sum")) else {
+    let Some((base, suffix)) = name.rsplit_once('_').filter(|(_, p)| matches!(*p, "bucket" | "count" | "sum")) else {
         return;
     };
     let bound = series.labels.get("le").parse::<f64>().ok().filter(|b| !b.is_nan());
-    if part == "bucket" && bound.is_none() {
+    if suffix == "bucket" && bound.is_none() {
         return;
     }
     let labels = series.labels.to_builder().set(METRIC_NAME, base).remove("le").build();
     for (i, point) in series.points.iter().enumerate() {
         let Some(Point::Float(v)) = point.as_ref().map(|w| &w.point) else { continue };
-        let classic = found.entry(labels.clone()).or_default().entry(i as i64 * step).or_default();
-        match (part, bound) {
+        let classic = histograms.entry(labels.clone()).or_default().entry(i as i64 * step).or_default();
+        match (suffix, bound) {
             ("bucket", Some(f64::INFINITY)) => classic.infinite = Some(*v),
             ("bucket", Some(bound)) => classic.buckets.push((bound, *v)),
             ("count", _) => classic.count = Some(*v),
@@ -71,13 +71,13 @@ fn build(mut classic: ClassicSamples) -> Result<Histogram, String> {
     if infinite != count {
         return Err(format!("count {count} differs from the +Inf bucket, {infinite}"));
     }
-    let (mut before, mut counts) = (0.0, Vec::new());
+    let (mut previous, mut counts) = (0.0, Vec::new());
     for v in classic.buckets.iter().map(|b| b.1).chain([infinite]) {
-        if v < before {
-            return Err(format!("buckets are not cumulative: {v} after {before}"));
+        if v < previous {
+            return Err(format!("buckets are not cumulative: {v} after {previous}"));
         }
-        counts.push(v - before);
-        before = v;
+        counts.push(v - previous);
+        previous = v;
     }
     let h = Histogram {
         schema: CUSTOM_BUCKETS_SCHEMA,

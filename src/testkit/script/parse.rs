@@ -72,7 +72,7 @@ impl Pattern {
 #[derive(Debug, Clone, Default)]
 pub struct ExpectedAnnotations {
     /// Each pattern must match an annotation, and each annotation a pattern.
-    pub some: Vec<Pattern>,
+    pub patterns: Vec<Pattern>,
     /// No annotation is allowed.
     pub none: bool,
     /// At least one annotation is required (`eval_warn`).
@@ -120,21 +120,21 @@ pub(crate) fn parse_script(text: &str) -> Result<Vec<Command>, String> {
         let line = lines[at];
         let end = (at..lines.len()).find(|i| lines[*i].is_empty()).unwrap_or(lines.len());
         let word = line.split_whitespace().next().unwrap_or("").to_ascii_lowercase();
-        let number = at + 1;
-        let with_line = |e: String| format!("line {number}: {e}");
+        let line_number = at + 1;
+        let with_line = |e: String| format!("line {line_number}: {e}");
         if word.is_empty() {
             at += 1;
         } else if word == "clear" {
-            out.push(Command { line: number, kind: CommandKind::Clear });
+            out.push(Command { line: line_number, kind: CommandKind::Clear });
             at += 1;
         } else if word.starts_with("load") {
             let load = parse_load(&lines[at..end]).map_err(with_line)?;
-            out.push(Command { line: number, kind: CommandKind::Load(load) });
+            out.push(Command { line: line_number, kind: CommandKind::Load(load) });
             at = end;
         } else if word.starts_with("eval") {
-            let (eval, used) = parse_eval(&lines[at..end]).map_err(with_line)?;
-            out.push(Command { line: number, kind: CommandKind::Eval(Box::new(eval)) });
-            at += used;
+            let (eval, lines_read) = parse_eval(&lines[at..end]).map_err(with_line)?;
+            out.push(Command { line: line_number, kind: CommandKind::Eval(Box::new(eval)) });
+            at += lines_read;
         } else {
             return Err(with_line(format!("invalid command {line:?}")));
         }
@@ -220,7 +220,7 @@ fn parse_eval(lines: &[&str]) -> Result<(Eval, usize), String> {
     Ok((eval, lines.len()))
 }
 
-/// Reads one line of an eval's body; `true` when it ends the block.
+/// Parses one line of an eval's body. Returns `true` if the line ends the body.
 fn parse_expectation(line: &str, eval: &mut Eval, expects_failure: bool) -> Result<bool, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     if expects_failure && words[0] == "expected_fail_message" {
@@ -266,9 +266,9 @@ fn parse_expect(text: &str, eval: &mut Eval) -> Result<(), String> {
     match kind {
         "ordered" => eval.ordered = true,
         "fail" => eval.fail.push(pattern),
-        "warn" => eval.warn.some.push(pattern),
+        "warn" => eval.warn.patterns.push(pattern),
         "no_warn" => eval.warn.none = true,
-        "info" => eval.info.some.push(pattern),
+        "info" => eval.info.patterns.push(pattern),
         "no_info" => eval.info.none = true,
         _ => return Err(format!("invalid expectation {text:?}")),
     }
@@ -286,7 +286,7 @@ fn bare_number(line: &str) -> Option<f64> {
     is_number.then(|| line.parse().ok()).flatten()
 }
 
-/// The text of a Go string literal.
+/// Returns the bytes that a Go string literal denotes.
 fn unquote(text: &str) -> Result<Vec<u8>, String> {
     use crate::promql::ast::Expr;
     // A string literal is itself a valid query.

@@ -1,7 +1,7 @@
 //! Runs test scripts against the engine, or another evaluator.
 //!
-//! *Invariants:* every instant query is also evaluated at other times with its own time pinned by `@`, and as a range
-//! query around each of those times; all must agree.
+//! *Invariants:* except in [`run_script_on`], every instant query is also evaluated at other times with its own time
+//! pinned by `@`, and as a range query around each of those times; all must agree.
 //!
 //! *Not here:* reading scripts (`parse`), comparing (`compare`).
 
@@ -30,7 +30,7 @@ pub struct EvalOutcome {
     pub error: Option<String>,
 }
 
-/// Returns the engine options that upstream's own tests use.
+/// Returns the engine options that Prometheus' own tests use.
 pub fn options() -> EngineOptions {
     EngineOptions {
         delayed_name_removal: true,
@@ -77,7 +77,7 @@ pub fn run_script(text: &str, options: EngineOptions) -> Result<Vec<EvalOutcome>
 
 /// Runs a script against any evaluator. `Err` means that the script itself is invalid.
 pub fn run_script_with(text: &str, evaluate: Evaluate<'_, MemorySource>) -> Result<Vec<EvalOutcome>, String> {
-    run(text, &mut MemorySource::new(), Runner { evaluate, variants: true })
+    run(text, &mut MemorySource::new(), Runner { evaluate, runs_variants: true })
 }
 
 /// Runs a script against the engine over any storage. Each eval runs as written, on one thread and on four, and the
@@ -96,7 +96,7 @@ pub fn run_script_on<S: Storage + Source>(
             false => Err(format!("one thread returns {serial:?}, four return {parallel:?}")),
         }
     };
-    run(text, storage, Runner { evaluate: &evaluate, variants: false })
+    run(text, storage, Runner { evaluate: &evaluate, runs_variants: false })
 }
 
 fn query(engine: &Engine, source: &dyn Source, ast: &Ast, times: Times) -> Result<QueryResult, String> {
@@ -139,8 +139,8 @@ fn store(load: &Load, storage: &mut impl Storage) -> Result<(), String> {
 
 struct Runner<'a, S> {
     evaluate: Evaluate<'a, S>,
-    /// Instant queries are also evaluated at other times and as range queries.
-    variants: bool,
+    /// Whether instant queries are also evaluated at other times and as range queries.
+    runs_variants: bool,
 }
 
 impl<S> Runner<'_, S> {
@@ -154,7 +154,7 @@ impl<S> Runner<'_, S> {
             EvalTime::Instant(t) => {
                 let t = eval.matrix.map_or(t, |grid| grid.end);
                 self.check_once(eval, source, &ast, Times::Instant(t))?;
-                if !self.variants {
+                if !self.runs_variants {
                     return Ok(());
                 }
                 self.check_as_range(eval, source, &ast, t)?;
@@ -193,8 +193,8 @@ impl<S> Runner<'_, S> {
         check_sorted(&matrix).map_err(with_context)?;
         if let Some(want) = eval.scalar {
             let got = matrix.iter().flat_map(|s| &s.floats).find(|p| p.0 == t).map(|p| p.1);
-            let same = got.is_some_and(|v| super::compare::floats_equal(want, v));
-            return if same { Ok(()) } else { Err(with_context(format!("expected {want}, got {got:?}"))) };
+            let is_equal = got.is_some_and(|v| super::compare::floats_equal(want, v));
+            return if is_equal { Ok(()) } else { Err(with_context(format!("expected {want}, got {got:?}"))) };
         }
         let mut samples = Vec::new();
         for series in matrix {
@@ -214,16 +214,16 @@ fn check_failure(eval: &Eval, result: Result<QueryResult, String>) -> Result<Opt
         (Ok(_), false) => Err("expected an error, but there was none".into()),
         (Err(e), true) => Err(format!("failed: {e}")),
         (Err(e), false) => {
-            let expected = eval.fail.iter().all(|p| p.matches(&e));
-            if expected { Ok(None) } else { Err(format!("expected error {:?}, got {e:?}", eval.fail)) }
+            let is_expected = eval.fail.iter().all(|p| p.matches(&e));
+            if is_expected { Ok(None) } else { Err(format!("expected error {:?}, got {e:?}", eval.fail)) }
         }
     }
 }
 
 /// Pins every selector to `t`. Returns `None` if the query calls a function that depends on the evaluation time.
 fn pin(ast: &Ast, t: i64) -> Option<Ast> {
-    let forbidden = |e: &Expr| matches!(e, Expr::Call(c) if depends_on_time(c.function.id));
-    if ast.post_order(ast.root).iter().any(|id| forbidden(ast.expr(*id))) {
+    let is_time_dependent = |e: &Expr| matches!(e, Expr::Call(c) if depends_on_time(c.function.id));
+    if ast.post_order(ast.root).iter().any(|id| is_time_dependent(ast.expr(*id))) {
         return None;
     }
     let mut pinned = ast.clone();
@@ -251,7 +251,7 @@ fn pin_at(at: &mut Option<At>, t: i64) {
     }
 }
 
-/// Functions whose value depends on the evaluation time whatever their arguments are pinned to.
+/// Whether a function depends on the evaluation time even if its arguments are pinned.
 fn depends_on_time(name: FunctionName) -> bool {
     use FunctionName as F;
     matches!(name, F::DaysInMonth | F::DayOfMonth | F::DayOfWeek | F::DayOfYear | F::Hour | F::Minute | F::Month)

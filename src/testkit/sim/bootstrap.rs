@@ -32,11 +32,11 @@ fn placement(group: GroupId, nodes: u64) -> Placement {
 
 pub(super) async fn bootstrap(world: &Arc<World>) {
     let name = |node: u64| format!("n{node}");
-    let announced = protocol::announced_version();
+    let announced_version = protocol::announced_version();
     let version = || match world.planted(Planted::JudgedByShards) {
-        // Announce no protocol level, like a release whose shards each judge lateness.
-        true => protocol::release_of(&announced).to_owned(),
-        false => announced.clone(),
+        // Announce no protocol level, like an old release in which each shard decides which samples are late.
+        true => protocol::release_of(&announced_version).to_owned(),
+        false => announced_version.clone(),
     };
     let first = Node {
         id: NodeId(1),
@@ -75,10 +75,10 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
 
 async fn propose_until_applied(world: &World, command: Command) {
     loop {
-        if let Some(running) = world.running(1) {
-            match running.meta.propose(command.clone()).await {
+        if let Some(process) = world.process(1) {
+            match process.meta.propose(command.clone()).await {
                 Ok(MetaReply::Refused(refusal)) => {
-                    return world.record_violation("the_cluster_is_made", refusal.to_string());
+                    return world.record_violation("cluster_bootstraps", refusal.to_string());
                 }
                 Ok(_) => return,
                 Err(e) => world.trace.event(|| format!("the cluster is not bootstrapped yet: {e}")),

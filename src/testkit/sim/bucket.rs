@@ -51,7 +51,7 @@ impl SimBucket {
 
     /// Returns the total size in bytes of the objects in a directory.
     pub(super) async fn size(&self, dir: &Path) -> Result<u64, object_store::Error> {
-        self.store.list(Some(dir)).map_ok(|object| object.size).try_fold(0, async |all, size| Ok(all + size)).await
+        self.store.list(Some(dir)).map_ok(|object| object.size).try_fold(0, async |total, size| Ok(total + size)).await
     }
 
     pub(super) fn heal(&self) {
@@ -64,7 +64,7 @@ impl SimBucket {
 pub(super) fn for_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket {
     let (fault_world, latency_world, clock_world) = (Arc::clone(world), Arc::clone(world), Arc::clone(world));
     let plan = move |op, key: &Path| match alive.load(Ordering::Relaxed) {
-        true => fault(&fault_world, op, key),
+        true => choose_fault(&fault_world, op, key),
         false => Fault::Reject,
     };
     let latency = move || {
@@ -78,7 +78,7 @@ pub(super) fn for_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket 
     FaultyStore::with_modified_times(Arc::clone(&world.bucket.store), plan, latency, modified_at)
 }
 
-fn fault(world: &World, op: StoreOp, key: &Path) -> Fault {
+fn choose_fault(world: &World, op: StoreOp, key: &Path) -> Fault {
     match op {
         StoreOp::Put | StoreOp::Create => drop(world.bucket.modified_at.lock().insert(key.clone(), world.now_ms())),
         StoreOp::Delete => world.count("object removed"),

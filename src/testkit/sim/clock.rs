@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::env::Clock;
 
 /// The wall time at the start of a simulation, in milliseconds: half an hour before a window ends.
-pub(super) const BEGIN_MS: i64 = 1_700_004_600_000;
+pub(super) const START_MS: i64 = 1_700_004_600_000;
 /// The speed-up of the wall clock when nodes do not compare clocks.
 const SPEED: i64 = 3_600;
 
@@ -21,8 +21,8 @@ pub(super) struct SimClock {
 }
 
 impl SimClock {
-    pub(super) fn new(are_compared: bool) -> Self {
-        let speed = if are_compared { 1 } else { SPEED };
+    pub(super) fn new(compares_clocks: bool) -> Self {
+        let speed = if compares_clocks { 1 } else { SPEED };
         Self { origin: Instant::now(), speed, skew_ms: AtomicI64::new(0) }
     }
 
@@ -38,7 +38,7 @@ impl SimClock {
 
 impl Clock for SimClock {
     fn now_ms(&self) -> i64 {
-        BEGIN_MS + self.origin.elapsed().as_millis() as i64 * self.speed + self.skew_ms.load(Ordering::Relaxed)
+        START_MS + self.origin.elapsed().as_millis() as i64 * self.speed + self.skew_ms.load(Ordering::Relaxed)
     }
 
     fn monotonic(&self) -> Duration {

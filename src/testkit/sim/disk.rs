@@ -42,7 +42,6 @@ struct NodeFile {
     node_disk: NodeDisk,
     /// Whether the file is a log segment.
     is_log: bool,
-    /// The kind of the last write.
     last_write: Mutex<WriteKind>,
 }
 

@@ -20,10 +20,9 @@ use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 use crate::store::layout::{self, DirEncoding, TableDir};
 
 const RETENTION: Duration = Duration::from_secs(2 * 3600);
-/// The interval between two requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// The clock skew of all nodes under `Planted::ExpiredByOneClock`, in milliseconds.
-pub(super) const AHEAD_MS: i64 = 3_600_000;
+pub(super) const PLANTED_SKEW_MS: i64 = 3_600_000;
 const NAME: &str = "expiring";
 
 /// Returns the tenant and its limits.
@@ -53,24 +52,24 @@ pub(super) async fn run(world: Arc<World>) {
         tokio::time::sleep(REQUEST_INTERVAL).await;
         world.idle_period().await;
         let (t, node) = (world.now_ms(), 1 + rng.below(NODES));
-        let Some(running) = world.running(node) else { continue };
+        let Some(process) = world.process(node) else { continue };
         if rng.below(3) > 0 {
-            if write(&running, &tenant, t).await {
+            if write(&process, &tenant, t).await {
                 acked.insert(t);
             }
             continue;
         }
         let matcher = Matcher::equal("__name__", NAME);
-        let read = select_series(&running, tenant.clone(), matcher, TimeRange::all());
+        let read = select_series(&process, tenant.clone(), matcher, TimeRange::all());
         let Ok(Ok(read)) = tokio::time::timeout(REQUEST_TIMEOUT, read).await else { continue };
-        if !running.alive.load(Ordering::Relaxed) {
+        if !process.alive.load(Ordering::Relaxed) {
             continue;
         }
-        let found: BTreeSet<i64> = read.iter().flat_map(|(_, samples)| samples).map(|(t, _)| *t).collect();
+        let timestamps: BTreeSet<i64> = read.iter().flat_map(|(_, samples)| samples).map(|(t, _)| *t).collect();
         // Read the clock again: time has passed during the query.
-        let kept_from = world.now_ms() - RETENTION.as_millis() as i64;
-        acked = acked.split_off(&kept_from);
-        if let Some(missing) = acked.range(..=t).find(|t| !found.contains(t)) {
+        let retention_start = world.now_ms() - RETENTION.as_millis() as i64;
+        acked = acked.split_off(&retention_start);
+        if let Some(missing) = acked.range(..=t).find(|t| !timestamps.contains(t)) {
             let age = (world.now_ms() - missing) / 60_000;
             world.record_violation("samples_are_kept", format!("node {node}: a sample is gone after {age} min"));
         }
@@ -78,10 +77,10 @@ pub(super) async fn run(world: Arc<World>) {
 }
 
 /// Writes one sample and returns whether it was acknowledged.
-async fn write(running: &SimProcess, tenant: &TenantId, t: i64) -> bool {
+async fn write(process: &SimProcess, tenant: &TenantId, t: i64) -> bool {
     let mut batch = Batch::default();
     push(&mut batch, tenant, &Labels::from_pairs([("__name__", NAME)]), SampleRow { t, v: 1.0, start: 0 });
-    let stored = running.ingest.store(tenant, &mut batch, Rejections::default());
-    let stored = tokio::time::timeout(REQUEST_TIMEOUT, stored).await;
-    matches!(stored, Ok(Ok(outcome)) if outcome.samples == 1) && running.alive.load(Ordering::Relaxed)
+    let response = process.ingest.store(tenant, &mut batch, Rejections::default());
+    let response = tokio::time::timeout(REQUEST_TIMEOUT, response).await;
+    matches!(response, Ok(Ok(outcome)) if outcome.samples == 1) && process.alive.load(Ordering::Relaxed)
 }

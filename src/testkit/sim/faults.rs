@@ -1,6 +1,6 @@
 //! Fault injection, driven by the seed.
 //!
-//! *Invariants:* every fault heals, either by itself or when the fault phase ends.
+//! *Invariants:* every fault except clock skew heals, either by itself or when the fault phase ends.
 //!
 //! *Not here:* the effects of a crash (`node`, `env::disk::sim`), message delivery (`network`).
 
@@ -39,7 +39,7 @@ pub(super) async fn idle_periods(world: Arc<World>) {
         let until = Instant::now() + world.random_duration(Duration::from_secs(15));
         *world.idle_period.lock() = until;
         tokio::time::sleep_until(until).await;
-        if (1..=NODES).filter_map(|id| world.running(id)).any(|running| running.quiesced.get() > 0) {
+        if (1..=NODES).filter_map(|id| world.process(id)).any(|process| process.quiesced.get() > 0) {
             world.count("groups quiesced");
         }
     }
@@ -97,7 +97,7 @@ fn inject_one(world: &Arc<World>) {
 }
 
 fn crash(world: &Arc<World>, node: u64, loses_power: bool, downtime: Duration, reason: &'static str) {
-    if world.running(node).is_some() {
+    if world.process(node).is_some() {
         world.count(reason);
         world.crash(node, loses_power, downtime, reason);
     }
@@ -113,8 +113,8 @@ pub(super) fn maybe_crash(world: &Arc<World>, node: u64, weight: u64, reason: &'
 
 /// May pause a process just before it sends a message, in seeds that evaluate rules.
 pub(super) fn maybe_pause(world: &World, node: u64) {
-    if world.compares_clocks && !world.is_healed() && world.pauses.below(100_000) < world.crash_rate {
-        world.pause(node, Duration::from_millis(100 + world.pauses.below(6_000)));
+    if world.compares_clocks && !world.is_healed() && world.pause_rng.below(100_000) < world.crash_rate {
+        world.pause(node, Duration::from_millis(100 + world.pause_rng.below(6_000)));
     }
 }
 
@@ -122,9 +122,9 @@ fn partition(world: &World) {
     let side = world.rng.below(1 << NODES);
     let is_on_side = |node: u64| side >> (node - 1) & 1 == 1;
     let one_way = world.rng.below(2) == 0;
-    let all = (1..=NODES).flat_map(|a| (1..=NODES).map(move |b| (a, b)));
-    let links =
-        all.filter(|(a, b)| if one_way { is_on_side(*a) && !is_on_side(*b) } else { is_on_side(*a) != is_on_side(*b) });
+    let all_links = (1..=NODES).flat_map(|a| (1..=NODES).map(move |b| (a, b)));
+    let links = all_links
+        .filter(|(a, b)| if one_way { is_on_side(*a) && !is_on_side(*b) } else { is_on_side(*a) != is_on_side(*b) });
     world.network.cut(links);
     world.count(if one_way { "cut one way" } else { "cut" });
     world.trace.event(|| format!("cut {side:05b}{}", if one_way { ", one way" } else { "" }));
@@ -133,7 +133,7 @@ fn partition(world: &World) {
 fn heal(world: &World) {
     world.trace.event(|| "network and bucket healed".into());
     world.network.heal();
-    world.link_quality(HEALTHY_LINKS);
+    world.set_link_quality(HEALTHY_LINKS);
     world.bucket.heal();
 }
 
@@ -147,17 +147,17 @@ fn bucket(world: &World) {
 }
 
 fn degrade_network(world: &World) {
-    let lost = [0, 10, 100, 300][world.rng.below(4) as usize];
-    let max = [1_000, 20_000, 300_000][world.rng.below(3) as usize];
+    let loss_per_mille = [0, 10, 100, 300][world.rng.below(4) as usize];
+    let max_delay_us = [1_000, 20_000, 300_000][world.rng.below(3) as usize];
     world.count("network degraded");
-    world.trace.event(|| format!("{lost} of 1000 messages are lost, delays up to {max} us"));
-    world.link_quality(LinkQuality { lost, delay_us: (100, max) });
+    world.trace.event(|| format!("{loss_per_mille} of 1000 messages are lost, delays up to {max_delay_us} us"));
+    world.set_link_quality(LinkQuality { lost: loss_per_mille, delay_us: (100, max_delay_us) });
 }
 
 /// Makes a random replica write a snapshot and truncate its log.
 fn trigger_snapshot(world: &Arc<World>) {
-    let running = world.running(node(world));
-    if let Some(replica) = running.and_then(|running| running.host.group(group(world))) {
+    let process = world.process(node(world));
+    if let Some(replica) = process.and_then(|process| process.host.group(group(world))) {
         world.count("snapshot");
         // The snapshot fails if the node crashes.
         tokio::spawn(async move { drop(replica.snapshot_now().await) });

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::clock::BEGIN_MS;
+use super::clock::START_MS;
 use crate::model::TimeRange;
 
 #[derive(Default)]
@@ -18,17 +18,17 @@ pub(super) struct History {
 struct ClientHistory {
     attempted: BTreeSet<i64>,
     /// Timestamps that were acknowledged, or returned by any read.
-    promised: BTreeSet<i64>,
+    required: BTreeSet<i64>,
     acked: usize,
 }
 
 /// The value a client writes at a time.
 pub(super) fn value(client: u64, t: i64) -> f64 {
-    (client * 1_000_000_000_000) as f64 + (t - BEGIN_MS) as f64
+    (client * 1_000_000_000_000) as f64 + (t - START_MS) as f64
 }
 
 impl History {
-    /// The timestamp of a client's next sample: the first one at or after `t` that it has not written yet.
+    /// Records and returns the timestamp of a client's next sample: the first unused one at or after `t`.
     pub(super) fn next(&mut self, client: u64, mut t: i64) -> i64 {
         let client = self.clients.entry(client).or_default();
         while !client.attempted.insert(t) {
@@ -45,19 +45,19 @@ impl History {
 
     pub(super) fn acked(&mut self, client: u64, t: i64) {
         let client = self.clients.entry(client).or_default();
-        client.promised.insert(t);
+        client.required.insert(t);
         client.acked += 1;
     }
 
     /// Records the result of a read. Later reads must return these samples too, even if they were never acknowledged.
     pub(super) fn read(&mut self, client: u64, read: &[(i64, f64)]) {
-        self.clients.entry(client).or_default().promised.extend(read.iter().map(|(t, _)| *t));
+        self.clients.entry(client).or_default().required.extend(read.iter().map(|(t, _)| *t));
     }
 
     /// Returns the timestamps that a client's series must contain from now on.
-    pub(super) fn promised(&self, client: u64, range: TimeRange) -> BTreeSet<i64> {
-        let promised = self.clients.get(&client).map(|c| c.promised.range(range.start..=range.end));
-        promised.into_iter().flatten().copied().collect()
+    pub(super) fn required(&self, client: u64, range: TimeRange) -> BTreeSet<i64> {
+        let required = self.clients.get(&client).map(|c| c.required.range(range.start..=range.end));
+        required.into_iter().flatten().copied().collect()
     }
 
     pub(super) fn count(&self) -> usize {
@@ -71,8 +71,8 @@ impl History {
             return Some(format!("client {client}: {} comes after {}", pair[1].0, pair[0].0));
         }
         let attempted = self.clients.get(&client).map(|c| &c.attempted);
-        let wrong =
+        let is_wrong =
             |(t, v): &&(i64, f64)| !attempted.is_some_and(|attempted| attempted.contains(t)) || *v != value(client, *t);
-        read.iter().find(wrong).map(|(t, v)| format!("client {client} never wrote {v} at {t}"))
+        read.iter().find(is_wrong).map(|(t, v)| format!("client {client} never wrote {v} at {t}"))
     }
 }

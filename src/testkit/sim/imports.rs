@@ -20,7 +20,7 @@ use crate::ingest::outcome::{Reason, Rejections, WriteOutcome};
 use crate::model::{Batch, Labels, Matcher, SampleRow, TenantId, TimeRange};
 
 const HOUR_MS: i64 = 3_600_000;
-/// How far back requests reach.
+/// The maximum age of an imported sample.
 const MAX_AGE_HOURS: u64 = 60 * 24;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// The maximum pause between two imports.
@@ -86,10 +86,10 @@ impl Import {
     /// Retries the request until it returns an outcome.
     async fn store(&self, world: &Arc<World>) -> Option<WriteOutcome> {
         loop {
-            if let Some(SimProcess { ingest, alive, .. }) = world.running(1 + world.rng.below(NODES)) {
+            if let Some(SimProcess { ingest, alive, .. }) = world.process(1 + world.rng.below(NODES)) {
                 let mut batch = self.batch();
-                let stored = ingest.store(&self.tenant, &mut batch, Rejections::default());
-                let response = tokio::time::timeout(REQUEST_TIMEOUT, stored).await;
+                let request = ingest.store(&self.tenant, &mut batch, Rejections::default());
+                let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
                 if let (Ok(Ok(outcome)), true) = (response, alive.load(Ordering::Relaxed)) {
                     return Some(outcome);
                 }
@@ -104,11 +104,11 @@ impl Import {
     /// Reads the samples back through a random node.
     async fn read(&self, world: &Arc<World>) -> Option<()> {
         loop {
-            if let Some(running) = world.running(1 + world.rng.below(NODES)) {
+            if let Some(process) = world.process(1 + world.rng.below(NODES)) {
                 let matcher = Matcher::equal("__name__", "imported");
-                let read = select_series(&running, self.tenant.clone(), matcher, TimeRange::all());
+                let read = select_series(&process, self.tenant.clone(), matcher, TimeRange::all());
                 let response = tokio::time::timeout(REQUEST_TIMEOUT, read).await;
-                match response.ok().filter(|_| running.alive.load(Ordering::Relaxed)) {
+                match response.ok().filter(|_| process.alive.load(Ordering::Relaxed)) {
                     Some(Ok(read)) => {
                         self.compare(world, &read);
                         return Some(());

@@ -6,6 +6,7 @@
 //! - *process*: one incarnation of a node, from start to crash.
 //! - *trace*: a hash of all events.
 //! - *planted mistake*: a deliberate bug that an invariant must detect.
+//! - *candidacy*: a Raft term together with one of its candidates.
 //!
 //! *Flow:*
 //! 1. Bootstrap the cluster and start the clients.
@@ -47,7 +48,7 @@ use crate::meta::{META, shard_of_group};
 
 /// The time for in-flight messages to drain after a fault begins.
 const DRAIN_TIME: Duration = Duration::from_secs(10);
-/// How long a shard is unavailable.
+/// How long a shard is unavailable in [`without_a_shard`].
 const OUTAGE: Duration = Duration::from_secs(300);
 
 /// A deliberate bug that an invariant must detect.
@@ -59,21 +60,21 @@ pub enum Planted {
     SkippedReadIndex,
     /// Votes are not synced until the next write.
     VoteNotSynced,
-    /// The catalog names files before they are in the bucket.
+    /// The catalog lists files before they are in the bucket.
     CommitBeforeUpload,
     /// A new leader repeats, under another transaction id, flushes that its predecessor may have committed.
     DuplicateFlush,
     /// Each shard decides independently which samples are late.
     JudgedByShards,
-    /// Results of rules are written before they are decided.
+    /// Rule results are written before they are decided.
     WrittenBeforeDecided,
-    /// A new owner of rules does not write the last decision again.
+    /// A rule group's new owner does not rewrite the results of the last decision.
     NotWrittenAgain,
     /// Rule owners schedule evaluations by their local clock.
     SlotsByOwnClock,
     /// A rule marks a series stale that its group still produces.
     LivingSeriesEnded,
-    /// Samples expire by the clock of one node.
+    /// A node expires samples by its own clock alone, without checking the bucket's clock.
     ExpiredByOneClock,
 }
 
@@ -94,7 +95,7 @@ impl Planted {
     ];
 
     /// Whether detecting this mistake requires rules.
-    fn is_about_rules(self) -> bool {
+    fn requires_rules(self) -> bool {
         use Planted::{LivingSeriesEnded, NotWrittenAgain, SlotsByOwnClock, WrittenBeforeDecided};
         matches!(self, LivingSeriesEnded | NotWrittenAgain | SlotsByOwnClock | WrittenBeforeDecided)
     }
@@ -124,7 +125,7 @@ pub struct SimOutcome {
     pub blocks: usize,
     /// The number of checked reads.
     pub reads: u64,
-    /// How often each kind of fault happened.
+    /// How often each kind of fault or other counted event happened.
     pub faults: Vec<(&'static str, u64)>,
 }
 
@@ -132,7 +133,7 @@ pub struct SimOutcome {
 async fn healthy_cluster(seed: u64) -> Arc<world::World> {
     rng::seed_thread(seed);
     let world = world::World::new(Options { seed, seconds: 0, planted: None, print: false });
-    world.begin().await;
+    world.start_cluster().await;
     world.heal();
     world
 }
@@ -142,8 +143,8 @@ async fn healthy_cluster(seed: u64) -> Arc<world::World> {
 pub async fn without_a_shard(seed: u64) -> SimOutcome {
     let world = healthy_cluster(seed).await;
     let mut clients = rules::clients(&world);
-    let began = Instant::now();
-    while world.alertmanagers.firing(&world).is_empty() && began.elapsed() < OUTAGE {
+    let started_at = Instant::now();
+    while world.alertmanagers.firing(&world).is_empty() && started_at.elapsed() < OUTAGE {
         tokio::time::sleep(DRAIN_TIME).await;
     }
     let shard = world.groups().into_iter().find(|group| shard_of_group(*group).is_some());
@@ -151,17 +152,20 @@ pub async fn without_a_shard(seed: u64) -> SimOutcome {
     tokio::time::sleep(DRAIN_TIME).await;
     let firing = world.alertmanagers.firing(&world);
     if firing.is_empty() {
-        world.record_violation("told", "no alert fires, so the test proves nothing".into());
+        world.record_violation("alertmanagers_are_notified", "no alert fires, so the test proves nothing".into());
     }
     tokio::time::sleep(OUTAGE).await;
-    for replica in (1..=world::NODES).filter_map(|id| world.running(id)?.host.group(shard?)) {
+    for replica in (1..=world::NODES).filter_map(|id| world.process(id)?.host.group(shard?)) {
         if let Ok(Ok(index)) = tokio::time::timeout(DRAIN_TIME, replica.read_index()).await {
-            world.record_violation("shard_is_away", format!("the shard returned read index {index}"));
+            world.record_violation("shard_is_unavailable", format!("the shard returned read index {index}"));
         }
     }
     let still_firing = world.alertmanagers.firing(&world);
     if !firing.is_subset(&still_firing) {
-        world.record_violation("told", format!("{firing:?} fired, but Alertmanagers have only {still_firing:?}"));
+        world.record_violation(
+            "alertmanagers_are_notified",
+            format!("{firing:?} fired, but Alertmanagers have only {still_firing:?}"),
+        );
     }
     world.network.isolate(None);
     clients.extend(workload::start(&world));
@@ -178,10 +182,10 @@ pub async fn without_meta(seed: u64) -> SimOutcome {
     invariants::liveness::check(&world).await;
     world.network.isolate(Some(META));
     tokio::time::sleep(Duration::from_secs(30)).await;
-    if let Some(running) = world.running(1)
-        && running.meta.barrier().await.is_ok()
+    if let Some(process) = world.process(1)
+        && process.meta.barrier().await.is_ok()
     {
-        world.record_violation("meta_is_away", "meta still serves reads".into());
+        world.record_violation("meta_is_unavailable", "meta still serves reads".into());
     }
     let reads = world.outcome().reads;
     invariants::liveness::check(&world).await;
@@ -192,7 +196,7 @@ pub async fn without_meta(seed: u64) -> SimOutcome {
     finish(&world, clients).await
 }
 
-/// Returns the peak size in bytes of a table with two hours of retention, log included, for each of `days` days.
+/// Returns the peak size in bytes of a table with two hours of retention, catalog included, for each of `days` days.
 /// Requires a single-threaded runtime with paused time.
 pub async fn peak_table_sizes(days: usize) -> (SimOutcome, Vec<u64>) {
     let seed = (1..).find(|seed| expiring::is_enabled(*seed) && !world::has_compared_clocks(*seed));
@@ -221,13 +225,13 @@ async fn finish(world: &Arc<world::World>, tasks: Vec<JoinHandle<()>>) -> SimOut
 pub async fn run(options: Options) -> SimOutcome {
     rng::seed_thread(options.seed);
     let world = world::World::new(options);
-    world.begin().await;
+    world.start_cluster().await;
     let mut tasks = workload::start(&world);
     tasks.push(tokio::spawn(operator::run(world.clone())));
     tasks.push(tokio::spawn(operator::reshard(world.clone())));
     tasks.push(tokio::spawn(faults::idle_periods(world.clone())));
     tasks.extend(rules::clients(&world));
-    if world.has_expiring {
+    if world.has_expiring_client {
         tasks.push(tokio::spawn(expiring::run(world.clone())));
     }
     faults::run(&world, Duration::from_secs(options.seconds)).await;

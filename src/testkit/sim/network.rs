@@ -92,11 +92,11 @@ impl Network {
         self.state.lock().cut.clear();
     }
 
-    pub(super) fn plug_in(&self, node: u64, listener: Listener) {
+    pub(super) fn add_listener(&self, node: u64, listener: Listener) {
         self.state.lock().listeners.insert(node, listener);
     }
 
-    pub(super) fn unplug(&self, node: u64) {
+    pub(super) fn remove_listener(&self, node: u64) {
         self.state.lock().listeners.remove(&node);
     }
 
@@ -214,10 +214,10 @@ async fn serve(
     let (trailers, data) = (body.trailers().cloned(), body.to_bytes());
     if let Some(message) = raft_message
         && let Some(ExchangeResponse { payload: Some(ResponsePayload::Raft(reply)), .. }) = grpc::decode(&data)
-        && let Some((promise, granted)) = vote_of(&message.body, &reply.body)
+        && let Some((promise, is_granted)) = vote_of(&message.body, &reply.body)
     {
         world.promises.lock().record(world, message.group, message.to, promise);
-        if granted {
+        if is_granted {
             super::faults::maybe_crash(world, node, 5, "after a vote");
         }
     }
@@ -235,8 +235,8 @@ fn raft_message_of(request: &http::Request<Bytes>) -> Option<RaftMessage> {
     }
 }
 
-/// Answers a replica's requests for read indexes so that it reads whatever it has applied. Returns `None` for all other
-/// requests.
+/// Fakes the response to a read index request, so that the replica reads whatever it has applied. Returns `None` for
+/// all other requests.
 fn skip_read_index(request: &http::Request<Bytes>) -> Option<Result<http::Response<Body>, Status>> {
     if let Some(RequestPayload::Statuses(statuses)) = request_payload(request) {
         // A request without groups is a probe.

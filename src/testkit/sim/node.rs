@@ -20,7 +20,7 @@ use super::bootstrap;
 use super::clock::SimClock;
 use super::disk::NodeDisk;
 use super::network::{Listener, Port};
-use super::planted::flush_again;
+use super::planted::flush_duplicates;
 use super::world::{DISK_LATENCY_US, World};
 use super::{Planted, bucket, rules};
 use crate::alerting::group_task::RulerContext;
@@ -50,7 +50,7 @@ pub(super) struct SimNode {
     pub(super) latency_us: Arc<AtomicU64>,
     /// The process is paused until this time.
     paused_until: Arc<Mutex<Instant>>,
-    pub(super) running: Mutex<Option<SimProcess>>,
+    pub(super) process: Mutex<Option<SimProcess>>,
     rng: SeededRng,
     incarnations: AtomicU64,
 }
@@ -78,7 +78,7 @@ impl SimNode {
             clock: Arc::new(clock),
             latency_us: Arc::new(AtomicU64::new(latency_us)),
             paused_until: Arc::new(Mutex::new(Instant::now())),
-            running: Mutex::default(),
+            process: Mutex::default(),
             rng: SeededRng::new(!seed),
             incarnations: AtomicU64::new(0),
         }
@@ -114,15 +114,15 @@ impl World {
         loop {
             let alive = Arc::new(AtomicBool::new(true));
             match self.open(id, alive.clone()).await {
-                Ok(running) => {
-                    *node.running.lock() = Some(running.clone());
+                Ok(process) => {
+                    *node.process.lock() = Some(process.clone());
                     self.trace.event(|| format!("node {id} is up"));
-                    tokio::spawn(crash_on_disk_failure(self.clone(), id, running));
+                    tokio::spawn(crash_on_disk_failure(self.clone(), id, process));
                     return;
                 }
                 Err(e) => {
                     alive.store(false, Ordering::Relaxed);
-                    self.network.unplug(id);
+                    self.network.remove_listener(id);
                     if !node.disk.is_down() {
                         self.record_violation("nodes_stay_up", format!("node {id} cannot start: {e:#}"));
                         return;
@@ -168,12 +168,12 @@ impl World {
         for group in &host.stored_groups() {
             self.promises.lock().check_recovered(self, *group, host.stored_replica(*group), host.stored_vote(*group));
         }
-        let built = self.build(id, host.clone(), (port, peers), metrics, (clock, cluster_clock)).await;
-        if built.is_err() {
+        let result = self.build(id, host.clone(), (port, peers), metrics, (clock, cluster_clock)).await;
+        if result.is_err() {
             alive.store(false, Ordering::Relaxed);
             host.shutdown().await;
         }
-        built
+        result
     }
 
     /// Starts meta and the roles. Unlike `node::Node`, it needs no sockets, files or HTTP server.
@@ -193,7 +193,7 @@ impl World {
         let group = host.start_group(META, Box::new(machine), bootstrap).await?;
         let meta = meta::Client { group, views, peers, clock };
         let service = grpc::PeerService::new(host.clone(), meta.clone());
-        self.network.plug_in(id, Listener { server: service.clone().server(), alive: alive.clone() });
+        self.network.add_listener(id, Listener { server: service.clone().server(), alive: alive.clone() });
         let identity =
             NodeIdentity::new(bootstrap::CLUSTER.to_string(), NodeId(id), bootstrap::meta_replica(id), String::new());
         let (bucket, quiesced) = (bucket::for_process(self, alive.clone()), metrics.raft.quiet_groups.clone());
@@ -210,7 +210,7 @@ impl World {
         let roles = (&ingest, &queries, shards.clone());
         let rules = self.compares_clocks.then(|| rules::start(&port, &components, roles, &mut tasks)).transpose()?;
         if self.planted(Planted::DuplicateFlush) {
-            tasks.spawn(flush_again(ingest.flusher.clone()));
+            tasks.spawn(flush_duplicates(ingest.flusher.clone()));
         }
         let tasks = Arc::new(Mutex::new(tasks));
         Ok(SimProcess { alive, host, meta, shards, ingest, queries, rules, quiesced, tasks })
@@ -219,22 +219,22 @@ impl World {
     /// Kills a node's process, with a power loss if `loses_power` is set, and restarts it after `downtime`.
     pub(super) fn crash(self: &Arc<Self>, id: u64, loses_power: bool, downtime: Duration, reason: &str) {
         let node = &self.nodes[&id];
-        let Some(running) = node.running.lock().take() else { return };
+        let Some(process) = node.process.lock().take() else { return };
         self.trace.event(|| format!("node {id} {}: {reason}", if loses_power { "loses power" } else { "is killed" }));
-        running.alive.store(false, Ordering::Relaxed);
-        self.network.unplug(id);
+        process.alive.store(false, Ordering::Relaxed);
+        self.network.remove_listener(id);
         if loses_power {
             node.disk.crash()
         } else {
             node.disk.restart()
         }
-        running.tasks.lock().abort_all();
+        process.tasks.lock().abort_all();
         let world = self.clone();
         tokio::spawn(async move {
-            if tokio::time::timeout(SHUTDOWN_TIMEOUT, running.host.shutdown()).await.is_err() {
+            if tokio::time::timeout(SHUTDOWN_TIMEOUT, process.host.shutdown()).await.is_err() {
                 world.record_violation("nodes_stay_up", format!("node {id} does not shut down after its disk failed"));
             }
-            drop(running);
+            drop(process);
             tokio::time::sleep(downtime).await;
             if !world.is_healed() && world.rng.below(4) == 0 {
                 world.nodes[&id].disk.crash_at(1 + world.rng.below(30));
@@ -246,9 +246,9 @@ impl World {
 
 /// Crashes a process whose log has failed, as `node` does; only a disk failure is a valid cause. Also polls the disk,
 /// because the log does not detect a power loss during a write to another file.
-async fn crash_on_disk_failure(world: Arc<World>, id: u64, running: SimProcess) {
-    let (host, alive) = (running.host.clone(), running.alive.clone());
-    drop(running);
+async fn crash_on_disk_failure(world: Arc<World>, id: u64, process: SimProcess) {
+    let (host, alive) = (process.host.clone(), process.alive.clone());
+    drop(process);
     let power_lost = async {
         while !world.nodes[&id].disk.is_down() {
             tokio::time::sleep(POWER_CHECK_INTERVAL).await;

@@ -15,22 +15,22 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Moves replicas until the fault phase ends.
 pub(super) async fn run(world: Arc<World>) {
-    // Seeds move replicas never, rarely or often.
+    // Depending on the seed, replicas move never, rarely or often.
     let one_in = [0, 40, 8][world.rng.below(3) as usize];
     while one_in > 0 && !world.is_healed() {
         tokio::time::sleep(POLL_INTERVAL).await;
         for group in world.groups() {
             if world.rng.below(one_in) == 0 {
-                move_one(&world, group).await;
+                move_replica(&world, group).await;
             }
         }
     }
 }
 
 /// Proposes moving one replica to another node.
-async fn move_one(world: &World, group: GroupId) {
-    let Some(running) = world.running(1 + world.rng.below(NODES)) else { return };
-    let state = running.meta.views.current();
+async fn move_replica(world: &World, group: GroupId) {
+    let Some(process) = world.process(1 + world.rng.below(NODES)) else { return };
+    let state = process.meta.views.current();
     let Some(mut placement) = state.groups.get(&group).cloned() else { return };
     let free_nodes: Vec<u64> = (1..=NODES).filter(|node| placement.replica_on(NodeId(*node)).is_none()).collect();
     let from = placement.replicas.keys().copied().nth(world.rng.below(REPLICAS) as usize);
@@ -41,7 +41,7 @@ async fn move_one(world: &World, group: GroupId) {
     placement.preferred = placement.preferred.filter(|preferred| *preferred != from);
     placement.replicas.insert(ReplicaId(world.rng.next_u64()), NodeId(*to));
     let place = Command::Place { changes: vec![(group, placement)], based_on: state.applied };
-    if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, running.meta.propose(place)).await {
+    if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, process.meta.propose(place)).await {
         world.trace.event(|| format!("group {group}: replica {from} is reassigned to node {to}"));
         world.count("replica moved");
     }
@@ -53,12 +53,12 @@ pub(super) async fn reshard(world: Arc<World>) {
     let reshards = rng.below(4) == 0;
     while reshards && !world.is_healed() {
         tokio::time::sleep(Duration::from_millis(500 + rng.below(20_000))).await;
-        let Some(running) = world.running(1 + rng.below(NODES)) else { continue };
-        let state = running.meta.views.current();
+        let Some(process) = world.process(1 + rng.below(NODES)) else { continue };
+        let state = process.meta.views.current();
         let epoch = Epoch(state.shard_map.epoch.0 + 1);
         let shards = place_epoch(&state, epoch, 1 + rng.below(3) as u32, &|_| true, &mut || ReplicaId(rng.next_u64()));
         let n = shards.len();
-        let proposal = running.meta.propose(Command::Reshard { epoch, shards });
+        let proposal = process.meta.propose(Command::Reshard { epoch, shards });
         if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await {
             world.trace.event(|| format!("epoch {epoch} begins with {n} shards"));
             world.count("epoch begun");

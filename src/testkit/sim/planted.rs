@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const SEQUENCE_OFFSET: u64 = 1 << 20;
 
 /// Flushes a shard's closed windows again whenever this node becomes its leader. Runs until dropped.
-pub(super) async fn flush_again(flusher: Arc<Flusher>) {
+pub(super) async fn flush_duplicates(flusher: Arc<Flusher>) {
     let mut previously_led = BTreeSet::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -43,11 +43,11 @@ pub(super) async fn flush_again(flusher: Arc<Flusher>) {
 async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
     let closed = shard.state.read().ledger.closed.clone();
     for window in closed {
-        let (now, number) = (flusher.clock.now_ms(), SEQUENCE_OFFSET + window.sequence);
-        let name = BlockName::of_flush(shard.epoch, shard.id, window.start, number);
+        let (now, sequence) = (flusher.clock.now_ms(), SEQUENCE_OFFSET + window.sequence);
+        let name = BlockName::of_flush(shard.epoch, shard.id, window.start, sequence);
         let snapshot = shard.state.read().head.window_series(window.start, window.generation);
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
-        let mut commit = Commit::new(flush_app_id(shard.epoch, shard.id) + "-again", number, now, now, schema);
+        let mut commit = Commit::new(flush_app_id(shard.epoch, shard.id) + "-again", sequence, now, now, schema);
         for block in build(snapshot, name, shard.id, shard.epoch, window, now).ok()? {
             let dir = directory_for(&flusher.meta, &commit.schema, &block.tenant).await.ok()?;
             for (add, bytes) in &block.files {
@@ -74,15 +74,15 @@ pub(super) fn run_group_without_rewrite(context: Arc<RulerContext>, key: GroupKe
 /// Evaluates locally the next step of every group that is due.
 async fn evaluate_due_steps(context: &RulerContext) -> Vec<(GroupKey, Arc<RuleGroup>, StepPosition, Vec<RuleState>)> {
     let keys: Vec<GroupKey> = context.client.state.read().groups.keys().cloned().collect();
-    let mut all = Vec::new();
+    let mut steps = Vec::new();
     for key in keys {
         let Some((group, rules)) = context.load_group(&key).await else { continue };
         let Some(at) = group.next(&key).filter(|at| at.slot <= context.clock.now_ms()) else { continue };
         if let Ok(results) = context.evaluator.step(&key, &group, &rules, at).await {
-            all.push((key, group, at, results));
+            steps.push((key, group, at, results));
         }
     }
-    all
+    steps
 }
 
 /// Writes results before they are decided.

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* only clusters whose nodes compare clocks have rules: in the others an hour passes in a second.
 //!
-//! *Not here:* the checks (`invariants::decisions`, `invariants::results_are_decided`, `invariants::rulers_go_on`).
+//! *Not here:* the checks (`invariants::decisions`, `invariants::results_are_decided`, `invariants::rules_make_progress`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,7 +72,7 @@ const PHASE_MS: i64 = 5_000;
 /// The maximum lateness of input samples, in milliseconds.
 const MAX_LATENESS_MS: u64 = 2_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The part size in seeds that split decisions; small enough to split most of them.
+/// Some seeds split decisions into parts of this size, which is small enough to split most decisions.
 const PART_BYTES: usize = 64;
 /// The time limit for some node to accept the rules, faults included.
 const DEFINE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -89,14 +89,14 @@ pub(super) type ReceivedAlert = (String, String);
 
 /// The simulated Alertmanagers: for each, its alerts by label set and the end of its current outage.
 pub(super) struct SimAlertmanagers {
-    pub(super) known: Mutex<BTreeMap<String, BTreeMap<String, ReceivedAlert>>>,
+    pub(super) received: Mutex<BTreeMap<String, BTreeMap<String, ReceivedAlert>>>,
     down_until: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Default for SimAlertmanagers {
     fn default() -> Self {
-        let known = ALERTMANAGERS.map(|name| (name.to_owned(), BTreeMap::new()));
-        Self { known: Mutex::new(known.into()), down_until: Mutex::default() }
+        let received = ALERTMANAGERS.map(|name| (name.to_owned(), BTreeMap::new()));
+        Self { received: Mutex::new(received.into()), down_until: Mutex::default() }
     }
 }
 
@@ -107,12 +107,12 @@ impl SimAlertmanagers {
 
     /// Returns the alerts that each Alertmanager considers firing.
     pub(super) fn firing(&self, world: &World) -> BTreeSet<(String, String)> {
-        let (known, now) = (self.known.lock(), format_timestamp(world.now_ms()));
+        let (received, now) = (self.received.lock(), format_timestamp(world.now_ms()));
         let firing_of = |name: &String, alerts: &BTreeMap<String, ReceivedAlert>| {
-            let firing = alerts.iter().filter(|(_, (_, ends))| *ends > now);
+            let firing = alerts.iter().filter(|(_, (_, ends_at))| *ends_at > now);
             firing.map(|(labels, _)| (name.clone(), labels.clone())).collect::<Vec<_>>()
         };
-        known.iter().flat_map(|(name, alerts)| firing_of(name, alerts)).collect()
+        received.iter().flat_map(|(name, alerts)| firing_of(name, alerts)).collect()
     }
 
     fn receive(&self, address: &str, alerts: &[Value]) -> Result<(), DeliveryError> {
@@ -120,11 +120,12 @@ impl SimAlertmanagers {
         if self.down_until.lock().get(name).is_some_and(|until| *until > Instant::now()) {
             return Err(DeliveryError::Failed("alertmanager is unavailable".into()));
         }
-        let mut known = self.known.lock();
-        let known = known.get_mut(name).ok_or_else(|| DeliveryError::Refused(format!("unknown address {address}")))?;
+        let mut received = self.received.lock();
+        let received =
+            received.get_mut(name).ok_or_else(|| DeliveryError::Refused(format!("unknown address {address}")))?;
         for alert in alerts {
             let text = |field: &str| alert[field].as_str().unwrap_or_default().to_owned();
-            known.insert(alert["labels"].to_string(), (text("startsAt"), text("endsAt")));
+            received.insert(alert["labels"].to_string(), (text("startsAt"), text("endsAt")));
         }
         Ok(())
     }
@@ -139,7 +140,7 @@ pub(super) fn alerting() -> Alerting {
 }
 
 /// Returns a process's transport to the Alertmanagers.
-fn post(port: &Port) -> PostAlerts {
+fn alert_transport(port: &Port) -> PostAlerts {
     let port = port.clone();
     Arc::new(move |address, _, alerts| {
         let port = port.clone();
@@ -208,8 +209,8 @@ pub(super) fn start(
     let (world, id) = (&port.world, port.node);
     let observer = Arc::clone(world);
     components.alerting.observe(Box::new(move |state| observer.decisions.lock().observe(&observer, id, state)));
-    let mut context =
-        components.ruler_context(ingest, Arc::new(InlineEvaluator(Arc::clone(queries))), &|_| Ok(post(port)))?;
+    let mut context = components
+        .ruler_context(ingest, Arc::new(InlineEvaluator(Arc::clone(queries))), &|_| Ok(alert_transport(port)))?;
     if world.planted(Planted::SlotsByOwnClock) {
         context.clock = world.nodes[&id].clock.clone();
     }
@@ -218,8 +219,8 @@ pub(super) fn start(
     }
     let context = Arc::new(context);
     tasks.spawn(Arc::clone(&context.notifier).run());
-    let work = if world.planted(Planted::NotWrittenAgain) { run_group_without_rewrite } else { run_group };
-    tasks.spawn(Ruler { me: NodeId(id), context: Arc::clone(&context), shards, run_group: work }.run());
+    let group_runner = if world.planted(Planted::NotWrittenAgain) { run_group_without_rewrite } else { run_group };
+    tasks.spawn(Ruler { me: NodeId(id), context: Arc::clone(&context), shards, run_group: group_runner }.run());
     if world.planted(Planted::WrittenBeforeDecided) {
         tasks.spawn(write_early(Arc::clone(&context)));
     }
@@ -229,7 +230,7 @@ pub(super) fn start(
     Ok(context)
 }
 
-/// Starts the tasks that define rules, write their input and inject their faults.
+/// Starts the tasks that define the rules, write their input, pause processes and take Alertmanagers down.
 pub(super) fn clients(world: &Arc<World>) -> Vec<JoinHandle<()>> {
     if !world.has_rules() {
         return Vec::new();
@@ -253,18 +254,18 @@ fn files() -> Result<SetFiles, String> {
 async fn propose_rules(world: Arc<World>) {
     let files = match files() {
         Ok(files) => files,
-        Err(reason) => return world.record_violation("rules_are_taken", reason),
+        Err(reason) => return world.record_violation("rules_are_accepted", reason),
     };
-    let began = Instant::now();
+    let started_at = Instant::now();
     for id in (1..=NODES).cycle() {
-        if let Some(context) = world.running(id).and_then(|running| running.rules)
+        if let Some(context) = world.process(id).and_then(|process| process.rules)
             && let Ok(Ok(result)) = tokio::time::timeout(REQUEST_TIMEOUT, context.client.propose(&files)).await
         {
             world.trace.event(|| format!("rules are in force: {result:?}"));
             return;
         }
-        if began.elapsed() > DEFINE_TIMEOUT {
-            return world.record_violation("rules_are_taken", "no node accepts the rules".into());
+        if started_at.elapsed() > DEFINE_TIMEOUT {
+            return world.record_violation("rules_are_accepted", "no node accepts the rules".into());
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
@@ -276,7 +277,7 @@ async fn write(world: Arc<World>, writer: u64) {
     while !world.is_stopped() {
         tokio::time::sleep(Duration::from_millis(50 + rng.below(300))).await;
         let (series, node) = (rng.below(SERIES), 1 + rng.below(NODES));
-        let Some(running) = world.running(node) else { continue };
+        let Some(process) = world.process(node) else { continue };
         let t = world.now_ms() - rng.below(MAX_LATENESS_MS) as i64;
         let is_high = (t / PHASE_MS + series as i64) % 2 == 0;
         let v = (rng.below(50) + if is_high { 51 } else { 0 }) as f64;
@@ -285,7 +286,7 @@ async fn write(world: Arc<World>, writer: u64) {
         push(&mut batch, &tenant, &labels, SampleRow { t, v, start: 0 });
         // Failed writes do not matter here.
         drop(
-            tokio::time::timeout(REQUEST_TIMEOUT, running.ingest.store(&tenant, &mut batch, Rejections::default()))
+            tokio::time::timeout(REQUEST_TIMEOUT, process.ingest.store(&tenant, &mut batch, Rejections::default()))
                 .await,
         );
     }

@@ -1,7 +1,6 @@
 //! The trace of a simulation: a hash of all events and, optionally, their printed text.
 
 use std::hash::Hasher;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -11,12 +10,11 @@ pub(super) struct Trace {
     start: Instant,
     hash: Mutex<Xxh3>,
     print: bool,
-    events: AtomicU64,
 }
 
 impl Trace {
     pub(super) fn new(print: bool) -> Self {
-        Self { start: Instant::now(), hash: Mutex::new(Xxh3::new()), print, events: AtomicU64::new(0) }
+        Self { start: Instant::now(), hash: Mutex::new(Xxh3::new()), print }
     }
 
     /// Hashes an event, and prints it if printing is enabled.
@@ -30,7 +28,6 @@ impl Trace {
 
     /// Hashes an event without printing it.
     pub(super) fn record(&self, words: &[u64]) {
-        self.events.fetch_add(1, Ordering::Relaxed);
         let mut hash = self.hash.lock();
         hash.write_u64(self.start.elapsed().as_micros() as u64);
         words.iter().for_each(|word| hash.write_u64(*word));

@@ -1,5 +1,5 @@
-//! Clients: writers retry a sample until it is acknowledged, and readers query a few hours or everything. Both use
-//! random nodes.
+//! Clients: writers retry a sample until it is acknowledged or they give up, and readers query a few hours or
+//! everything. Both use random nodes.
 //!
 //! *Invariants:* a response counts only if the node was still alive when it responded.
 //!
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::faults;
 use super::history::value;
 use super::imports;
-use super::invariants::{reads_see_acks, results_are_decided, settled_stays};
+use super::invariants::{reads_see_acks, results_are_decided, settled_reads_repeat};
 use super::node::SimProcess;
 use super::world::{CLIENTS, NODES, World};
 use crate::env::Rng;
@@ -73,7 +73,7 @@ async fn write(world: Arc<World>, client: u64) {
                     faults::maybe_crash(&world, node, 1, "after an acknowledgement");
                     break;
                 }
-                Attempt::Refused => break,
+                Attempt::Rejected => break,
                 Attempt::Unknown => {}
             }
             if world.is_stopped() {
@@ -87,27 +87,28 @@ async fn write(world: Arc<World>, client: u64) {
 
 enum Attempt {
     Acked,
-    Refused,
+    Rejected,
     Unknown,
 }
 
 async fn attempt(world: &Arc<World>, client: u64, node: u64, t: i64) -> Attempt {
-    let Some(SimProcess { ingest, alive, .. }) = world.running(node) else { return Attempt::Unknown };
+    let Some(SimProcess { ingest, alive, .. }) = world.process(node) else { return Attempt::Unknown };
     let (tenant, mut batch) = (tenant(), Batch::default());
     push(&mut batch, &tenant, &labels_of(client), SampleRow { t, v: value(client, t), start: 0 });
-    let stored = tokio::time::timeout(REQUEST_TIMEOUT, ingest.store(&tenant, &mut batch, Rejections::default())).await;
-    let Ok(Ok(outcome)) = stored else { return Attempt::Unknown };
+    let response =
+        tokio::time::timeout(REQUEST_TIMEOUT, ingest.store(&tenant, &mut batch, Rejections::default())).await;
+    let Ok(Ok(outcome)) = response else { return Attempt::Unknown };
     if !alive.load(Ordering::Relaxed) {
         return Attempt::Unknown;
     }
     match outcome.rejected.first() {
         None if outcome.samples == 1 => Attempt::Acked,
         Some((Reason::SampleTooOld, _)) if world.history.lock().lateness(t) > OUT_OF_ORDER.as_millis() as i64 => {
-            Attempt::Refused
+            Attempt::Rejected
         }
-        refused => {
-            world.record_violation("good_samples_are_taken", format!("client {client} at {t}: {refused:?}"));
-            Attempt::Refused
+        rejection => {
+            world.record_violation("valid_samples_are_accepted", format!("client {client} at {t}: {rejection:?}"));
+            Attempt::Rejected
         }
     }
 }
@@ -122,7 +123,7 @@ async fn read(world: Arc<World>) {
         // Reads may fail; the loop issues another.
         drop(reads_see_acks::check(&world, node, client, range).await);
         if world.rng.below(4) == 0 {
-            settled_stays::check(&world, node, client).await;
+            settled_reads_repeat::check(&world, node, client).await;
         }
         if world.compares_clocks {
             drop(results_are_decided::check(&world, node).await);
@@ -131,28 +132,28 @@ async fn read(world: Arc<World>) {
 }
 
 /// Reads a client's samples from a node.
-pub(super) async fn select(running: &SimProcess, client: u64, range: TimeRange) -> Result<Vec<(i64, f64)>, Error> {
-    let series = select_series(running, tenant(), Matcher::equal("client", &client.to_string()), range).await?;
+pub(super) async fn select(process: &SimProcess, client: u64, range: TimeRange) -> Result<Vec<(i64, f64)>, Error> {
+    let series = select_series(process, tenant(), Matcher::equal("client", &client.to_string()), range).await?;
     Ok(series.into_iter().flat_map(|(_, samples)| samples).collect())
 }
 
 /// Reads a tenant's matching series from a node.
 pub(super) async fn select_series(
-    running: &SimProcess,
+    process: &SimProcess,
     tenant: TenantId,
     matcher: Matcher,
     range: TimeRange,
 ) -> Result<Vec<(Labels, Vec<(i64, f64)>)>, Error> {
     let job = QueryJob { tenant, kind: QueryKind::Series, text: String::new(), times: None };
-    let active = running.queries.begin(job);
-    let source = running.queries.querier.source(&active);
-    let (mut all, mut piece) = (Vec::new(), Columns::default());
+    let active = process.queries.begin(job);
+    let source = process.queries.querier.source(&active);
+    let (mut result, mut chunk) = (Vec::new(), Columns::default());
     for mut series in source.select(&SelectRequest { matchers: vec![matcher], sight: range.into() }).await?.series {
         let mut samples = Vec::new();
-        while series.cursor.next(&mut piece)? {
-            samples.extend(piece.timestamps.iter().copied().zip(piece.values.iter().copied()));
+        while series.cursor.next(&mut chunk)? {
+            samples.extend(chunk.timestamps.iter().copied().zip(chunk.values.iter().copied()));
         }
-        all.push((series.labels.clone(), samples));
+        result.push((series.labels.clone(), samples));
     }
-    Ok(all)
+    Ok(result)
 }

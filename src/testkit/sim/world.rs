@@ -18,7 +18,7 @@ use super::clock::SimClock;
 use super::expiring;
 use super::history::History;
 use super::invariants::{
-    Decisions, EqualHeads, FlushedBlocks, Leaders, Promises, SERIES_LIMIT, limited_tenant, settled_stays,
+    Decisions, EqualHeads, FlushedBlocks, Leaders, Promises, SERIES_LIMIT, limited_tenant, settled_reads_repeat,
 };
 use super::network::{HEALTHY_LINKS, LinkQuality, Network};
 use super::node::{SimNode, SimProcess};
@@ -61,8 +61,8 @@ pub(super) struct World {
     pub(super) config: LiveConfig,
     /// Whether nodes compare their clocks; if so, the wall clock runs at normal speed.
     pub(super) compares_clocks: bool,
-    /// Whether samples of a tenant expire.
-    pub(super) has_expiring: bool,
+    /// Whether the client with a short retention runs (`expiring`).
+    pub(super) has_expiring_client: bool,
     /// The reference clock, without skew.
     clock: SimClock,
     pub(super) history: Mutex<History>,
@@ -70,7 +70,7 @@ pub(super) struct World {
     pub(super) promises: Mutex<Promises>,
     pub(super) heads: Mutex<EqualHeads>,
     pub(super) flushed: Mutex<FlushedBlocks>,
-    pub(super) settled: Mutex<settled_stays::SettledReads>,
+    pub(super) settled: Mutex<settled_reads_repeat::SettledReads>,
     pub(super) decisions: Mutex<Decisions>,
     pub(super) alertmanagers: SimAlertmanagers,
     /// Targeted crashes per thousand critical moments.
@@ -87,7 +87,7 @@ pub(super) struct World {
     /// The shared generator, drawn from in event order.
     pub(super) rng: SeededRng,
     /// The generator for process pauses.
-    pub(super) pauses: SeededRng,
+    pub(super) pause_rng: SeededRng,
 }
 
 /// The groups of the first epoch's shards.
@@ -100,7 +100,7 @@ pub(super) fn has_compared_clocks(seed: u64) -> bool {
     SeededRng::new(seed ^ 0xC10C).below(3) == 0
 }
 
-fn config(seed: u64, compares_clocks: bool, has_expiring: bool) -> Config {
+fn config(seed: u64, compares_clocks: bool, has_expiring_client: bool) -> Config {
     let mut config = Config { replace_after: Duration::from_secs(8), ..Config::default() };
     config.write.timeout = Duration::from_secs(5);
     config.alerting = rules::alerting();
@@ -121,7 +121,7 @@ fn config(seed: u64, compares_clocks: bool, has_expiring: bool) -> Config {
     }
     let limited = Limits { max_global_series_per_user: SERIES_LIMIT, ..config.limits.clone() };
     config.overrides.insert(limited_tenant(), limited);
-    let expiring = has_expiring.then(|| expiring::limits(&config.limits)).flatten();
+    let expiring = has_expiring_client.then(|| expiring::limits(&config.limits)).flatten();
     config.overrides.extend(expiring);
     config
 }
@@ -131,10 +131,10 @@ impl World {
         let rng = SeededRng::new(options.seed ^ 0x5EED);
         let network = Network::new(rng.next_u64());
         let disk_latency_us = if rng.below(3) == 0 { 20_000 } else { DISK_LATENCY_US };
-        let breaks_rules = options.planted.is_some_and(Planted::is_about_rules);
+        let breaks_rules = options.planted.is_some_and(Planted::requires_rules);
         let expires_early = options.planted == Some(Planted::ExpiredByOneClock);
         let compares_clocks = (has_compared_clocks(options.seed) && !expires_early) || breaks_rules;
-        let has_expiring = expiring::is_enabled(options.seed) || expires_early;
+        let has_expiring_client = expiring::is_enabled(options.seed) || expires_early;
         let clock = || SimClock::new(compares_clocks);
         let nodes: BTreeMap<u64, SimNode> =
             (1..=NODES).map(|id| (id, SimNode::new(rng.next_u64(), disk_latency_us, clock()))).collect();
@@ -144,7 +144,7 @@ impl World {
             nodes.values().take(SKEWED_CLOCKS).for_each(skew);
         }
         if expires_early {
-            nodes.values().for_each(|node| node.clock.skew(expiring::AHEAD_MS));
+            nodes.values().for_each(|node| node.clock.skew(expiring::PLANTED_SKEW_MS));
         }
         let crash_rate = [0, 2, 20][rng.below(3) as usize].max(if breaks_rules { 20 } else { 0 });
         let bucket = SimBucket::new();
@@ -156,9 +156,9 @@ impl World {
             nodes,
             bucket,
             tables,
-            config: config(options.seed, compares_clocks, has_expiring).into(),
+            config: config(options.seed, compares_clocks, has_expiring_client).into(),
             compares_clocks,
-            has_expiring,
+            has_expiring_client,
             clock: clock(),
             history: Mutex::default(),
             leaders: Mutex::default(),
@@ -177,12 +177,12 @@ impl World {
             violations: Mutex::default(),
             idle_period: Mutex::new(Instant::now()),
             rng,
-            pauses: SeededRng::new(options.seed ^ 0x9A05E),
+            pause_rng: SeededRng::new(options.seed ^ 0x9A05E),
         })
     }
 
     /// Starts all nodes and bootstraps the cluster.
-    pub(super) async fn begin(self: &Arc<Self>) {
+    pub(super) async fn start_cluster(self: &Arc<Self>) {
         for id in 1..=NODES {
             self.start(id).await;
         }
@@ -200,8 +200,8 @@ impl World {
         self.nodes.values().for_each(SimNode::heal);
     }
 
-    pub(super) fn link_quality(&self, link_quality: LinkQuality) {
-        self.network.set_quality(link_quality);
+    pub(super) fn set_link_quality(&self, quality: LinkQuality) {
+        self.network.set_quality(quality);
     }
 
     pub(super) fn is_healed(&self) -> bool {
@@ -249,13 +249,13 @@ impl World {
     }
 
     /// Returns a node's process, or `None` if it is down.
-    pub(super) fn running(&self, node: u64) -> Option<SimProcess> {
-        self.nodes.get(&node)?.running.lock().clone()
+    pub(super) fn process(&self, node: u64) -> Option<SimProcess> {
+        self.nodes.get(&node)?.process.lock().clone()
     }
 
     /// A node's replica of a shard.
     pub(super) fn shard(&self, node: u64, group: GroupId) -> Option<Arc<Shard>> {
-        self.running(node)?.shards.get(group)
+        self.process(node)?.shards.get(group)
     }
 
     /// Returns a node whose replica of a shard is in the leader state, possibly deposed.
@@ -265,13 +265,13 @@ impl World {
 
     /// Like `leader`, for any group including meta.
     pub(super) fn group_leader(&self, group: GroupId) -> Option<(u64, Group)> {
-        let group_leader = |id| Some((id, self.running(id)?.host.group(group).filter(Group::is_leader)?));
+        let group_leader = |id| Some((id, self.process(id)?.host.group(group).filter(Group::is_leader)?));
         (1..=NODES).find_map(group_leader)
     }
 
     /// Returns the newest meta state on any running node.
     pub(super) fn meta_state(&self) -> Arc<meta::State> {
-        let states = (1..=NODES).filter_map(|id| Some(self.running(id)?.meta.views.current()));
+        let states = (1..=NODES).filter_map(|id| Some(self.process(id)?.meta.views.current()));
         states.max_by_key(|state| state.applied).unwrap_or_default()
     }
 
@@ -287,7 +287,7 @@ impl World {
         read.map_err(|e| self.record_violation("catalog_and_heads_cover_once", e.to_string())).ok()
     }
 
-    /// The clients' table as the bucket alone shows it.
+    /// Returns the newest version of the clients' table in the bucket, without consulting meta.
     pub(super) async fn table_in_bucket(&self) -> Option<Arc<TableSnapshot>> {
         let read = self.bucket.tables().latest(&dir()).await;
         read.map_err(|e| self.record_violation("catalog_and_heads_cover_once", e.to_string())).ok()

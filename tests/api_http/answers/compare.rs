@@ -60,13 +60,13 @@ impl fmt::Display for ComparedResponse {
 fn dechunk(mut rest: &[u8]) -> Vec<u8> {
     let mut body = Vec::new();
     loop {
-        let line = rest.windows(2).position(|w| w == b"\r\n").unwrap();
-        let size = usize::from_str_radix(std::str::from_utf8(&rest[..line]).unwrap(), 16).unwrap();
+        let line_end = rest.windows(2).position(|w| w == b"\r\n").unwrap();
+        let size = usize::from_str_radix(std::str::from_utf8(&rest[..line_end]).unwrap(), 16).unwrap();
         if size == 0 {
             return body;
         }
-        body.extend_from_slice(&rest[line + 2..line + 2 + size]);
-        rest = &rest[line + 2 + size + 2..];
+        body.extend_from_slice(&rest[line_end + 2..line_end + 2 + size]);
+        rest = &rest[line_end + 2 + size + 2..];
     }
 }
 
@@ -104,35 +104,35 @@ fn sort_result(response: &mut ComparedResponse) {
     }
 }
 
-/// Removes members of objects that `model` does not have.
-fn keep_members(value: &mut Value, model: &Value) {
-    if let (Value::Object(members), Value::Object(model)) = (value, model) {
-        members.retain(|name, _| model.contains_key(name));
-        members.iter_mut().for_each(|(name, value)| keep_members(value, &model[name]));
+/// Recursively removes the object members that `template` does not have.
+fn keep_members(value: &mut Value, template: &Value) {
+    if let (Value::Object(members), Value::Object(template)) = (value, template) {
+        members.retain(|name, _| template.contains_key(name));
+        members.iter_mut().for_each(|(name, value)| keep_members(value, &template[name]));
     }
 }
 
 #[test]
-fn notices_each_sort_of_difference() {
+fn every_kind_of_difference_is_detected() {
     let response = |body: &str| ComparedResponse {
         status: 200,
         content_type: Some("application/json".into()),
         location: None,
         body: serde_json::from_str(body).unwrap(),
     };
-    let of = |expected: &str, actual: &str, ignore: &[&str], difference| {
+    let passes = |expected: &str, actual: &str, ignore: &[&str], difference| {
         let ignore: Vec<String> = ignore.iter().map(|s| (*s).to_owned()).collect();
         check_response(&response(expected), &response(actual), &ignore, difference).is_ok()
     };
     let result = |items: &str| format!(r#"{{"data":{{"result":{items}}}}}"#);
-    assert!(of("[1]", "[1]", &[], None) && !of("[1]", "[1.5]", &[], None));
+    assert!(passes("[1]", "[1]", &[], None) && !passes("[1]", "[1.5]", &[], None));
     // A listed difference that no longer occurs is an error.
     let ours = Some(Difference::Ours("200 application/json None [2]"));
-    assert!(of("[1]", "[2]", &[], ours) && !of("[1]", "[3]", &[], ours) && !of("[2]", "[2]", &[], ours));
-    assert!(of(&result("[1,2]"), &result("[2,1]"), &[], Some(Difference::Order)));
-    assert!(!of(&result("[1,2]"), &result("[2,2]"), &[], Some(Difference::Order)));
-    assert!(of(r#"{"a":1}"#, r#"{"a":1,"b":2}"#, &[], Some(Difference::ExtraMembers)));
-    assert!(!of(r#"{"a":1}"#, r#"{"a":2,"b":2}"#, &[], Some(Difference::ExtraMembers)));
-    assert!(of(r#"{"a":1}"#, r#"{"a":2}"#, &["/a"], None) && !of(r#"{"a":1}"#, "{}", &["/a"], None));
+    assert!(passes("[1]", "[2]", &[], ours) && !passes("[1]", "[3]", &[], ours) && !passes("[2]", "[2]", &[], ours));
+    assert!(passes(&result("[1,2]"), &result("[2,1]"), &[], Some(Difference::Order)));
+    assert!(!passes(&result("[1,2]"), &result("[2,2]"), &[], Some(Difference::Order)));
+    assert!(passes(r#"{"a":1}"#, r#"{"a":1,"b":2}"#, &[], Some(Difference::ExtraMembers)));
+    assert!(!passes(r#"{"a":1}"#, r#"{"a":2,"b":2}"#, &[], Some(Difference::ExtraMembers)));
+    assert!(passes(r#"{"a":1}"#, r#"{"a":2}"#, &["/a"], None) && !passes(r#"{"a":1}"#, "{}", &["/a"], None));
     assert!(check_response(&response("1"), &ComparedResponse { status: 400, ..response("1") }, &[], None).is_err());
 }

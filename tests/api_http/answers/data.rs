@@ -60,13 +60,13 @@ pub(super) struct Metadata {
     unit: String,
 }
 
-/// The body of the request that writes everything.
+/// Returns the compressed body of one request that writes all series and metadata.
 pub(super) fn request(series: &[Series], metadata: &[Metadata]) -> Vec<u8> {
-    let metadata = metadata.iter().map(|about| wire::MetricMetadata {
-        r#type: MetricType::from_str_name(&about.r#type.to_uppercase()).unwrap() as i32,
-        metric_family_name: about.metric.clone(),
-        help: about.help.clone(),
-        unit: about.unit.clone(),
+    let metadata = metadata.iter().map(|entry| wire::MetricMetadata {
+        r#type: MetricType::from_str_name(&entry.r#type.to_uppercase()).unwrap() as i32,
+        metric_family_name: entry.metric.clone(),
+        help: entry.help.clone(),
+        unit: entry.unit.clone(),
     });
     let request = wire::WriteRequest { metadata: metadata.collect(), ..wire::WriteRequest::default() };
     let mut body = request.encode_to_vec();
@@ -80,7 +80,7 @@ fn encode(series: &Series) -> Vec<u8> {
     for (t, value) in &series.samples {
         let mut sample = Vec::new();
         encode_key(1, WireType::SixtyFourBit, &mut sample);
-        sample.extend_from_slice(&number(value).to_le_bytes());
+        sample.extend_from_slice(&parse_value(value).to_le_bytes());
         encode_key(2, WireType::Varint, &mut sample);
         encode_varint(*t as u64, &mut sample);
         push_message(&mut body, 2, &sample);
@@ -95,8 +95,11 @@ fn push_message(out: &mut Vec<u8>, field: u32, message: &[u8]) {
 }
 
 fn without_samples(series: &Series) -> wire::TimeSeries {
-    let exemplar =
-        |e: &Exemplar| wire::Exemplar { labels: labels(&e.labels), value: number(&e.value), timestamp: e.timestamp };
+    let exemplar = |e: &Exemplar| wire::Exemplar {
+        labels: labels(&e.labels),
+        value: parse_value(&e.value),
+        timestamp: e.timestamp,
+    };
     wire::TimeSeries {
         labels: labels(&series.labels),
         samples: Vec::new(),
@@ -109,14 +112,14 @@ fn labels(pairs: &BTreeMap<String, String>) -> Vec<wire::Label> {
     pairs.iter().map(|(name, value)| wire::Label { name: name.clone(), value: value.clone() }).collect()
 }
 
-fn number(text: &str) -> f64 {
+fn parse_value(text: &str) -> f64 {
     if text == "stale" { stale_nan() } else { text.parse().unwrap() }
 }
 
 fn histogram(timestamp: i64, native: &Native) -> wire::Histogram {
     let b = match native {
         Native::Stale(text) => {
-            return wire::Histogram { timestamp, sum: number(text), ..wire::Histogram::default() };
+            return wire::Histogram { timestamp, sum: parse_value(text), ..wire::Histogram::default() };
         }
         Native::Buckets(buckets) => buckets,
     };
@@ -125,9 +128,9 @@ fn histogram(timestamp: i64, native: &Native) -> wire::Histogram {
     };
     wire::Histogram {
         count: Some(histogram::Count::CountInt(b.count)),
-        sum: number(&b.sum),
+        sum: parse_value(&b.sum),
         schema: b.schema,
-        zero_threshold: number(&b.zero_threshold),
+        zero_threshold: parse_value(&b.zero_threshold),
         zero_count: Some(histogram::ZeroCount::ZeroCountInt(b.zero_count)),
         negative_spans: spans(&b.negative_spans),
         negative_deltas: b.negative_deltas.clone(),

@@ -6,9 +6,13 @@ use super::compare::Difference::{self, ExtraMembers, Order, Ours};
 
 /// Returns the expected differences by request name.
 pub(super) fn by_name() -> BTreeMap<&'static str, Difference> {
-    let same = |how: Difference, names: &[&'static str]| names.iter().map(|name| (*name, how)).collect::<Vec<_>>();
-    let mut all = [same(Order, &UNORDERED), same(ExtraMembers, &EXTRA_MEMBERS)].concat();
-    all.extend(PROMETHEUS_BUGS.iter().flat_map(|(_, answers)| answers.iter().map(|(name, ours)| (*name, Ours(ours)))));
+    let with_difference = |difference: Difference, names: &[&'static str]| {
+        names.iter().map(|name| (*name, difference)).collect::<Vec<_>>()
+    };
+    let mut all = [with_difference(Order, &UNORDERED), with_difference(ExtraMembers, &EXTRA_MEMBERS)].concat();
+    all.extend(
+        PROMETHEUS_BUGS.iter().flat_map(|(_, responses)| responses.iter().map(|(name, ours)| (*name, Ours(ours)))),
+    );
     all.into_iter().collect()
 }
 
@@ -36,7 +40,7 @@ const EXTRA_MEMBERS: [&str; 14] = [
 /// Prometheus bugs, each with the affected requests and Metrolith's responses.
 const PROMETHEUS_BUGS: [(&str, &[(&str, &str)]); 5] = [
     (
-        "Prometheus calculates in 64 bits of nanoseconds, which end in 1677 and 2262",
+        "Prometheus uses 64-bit nanoseconds, which overflow before 1677 and after 2262",
         &[
             ("query: query=time(), time=1735691400000", r#"[1735691400000,"1735691400000"]"#),
             ("query: query=time(), time=253402300799", r#"[253402300799,"253402300799"]"#),
@@ -134,7 +138,7 @@ const PROMETHEUS_BUGS: [(&str, &[(&str, &str)]); 5] = [
         &[("query: query=time(), time=2025-01-01T00:30:00+02:60", "to a valid timestamp")],
     ),
     (
-        "label names and values are given for times at which there are none",
+        "label names and values are returned for time ranges without samples",
         &[
             ("labels: start=1735689600, end=1735689660", r#""handler","instance""#),
             (

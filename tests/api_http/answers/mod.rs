@@ -51,11 +51,11 @@ async fn responses_match_prometheus_except_for_listed_differences() {
     let dir = tempfile::tempdir().unwrap();
     let features = [("query.features", "promql-experimental-functions,promql-duration-expr")];
     let node = TestNode::start_with(dir.path(), &features, &[]).await;
-    let written = node.send("application/x-protobuf", data::request(&data, &metadata)).await;
-    assert_eq!(written.status, 204, "{}", written.body);
+    let write_reply = node.send("application/x-protobuf", data::request(&data, &metadata)).await;
+    assert_eq!(write_reply.status, 204, "{}", write_reply.body);
 
     let mut known = differences::by_name();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for exchange in &requests {
         let expected = ComparedResponse {
             status: exchange.status,
@@ -66,16 +66,16 @@ async fn responses_match_prometheus_except_for_listed_differences() {
         let actual = replay(&node, exchange).await;
         if let Err(problem) = check_response(&expected, &actual, &exchange.ignore, known.remove(exchange.name.as_str()))
         {
-            let wanted = serde_json::to_string(&expected.body).unwrap();
-            wrong.push(format!(
-                "{}: {problem}\n  Prometheus: {} {:?} {wanted}\n  Metrolith:  {actual}",
+            let expected_body = serde_json::to_string(&expected.body).unwrap();
+            failures.push(format!(
+                "{}: {problem}\n  Prometheus: {} {:?} {expected_body}\n  Metrolith:  {actual}",
                 exchange.name, expected.status, expected.location
             ));
         }
     }
-    wrong.extend(known.keys().map(|name| format!("{name}: a difference is listed, but there is no such request")));
+    failures.extend(known.keys().map(|name| format!("{name}: a difference is listed, but there is no such request")));
     node.stop().await;
-    assert!(wrong.is_empty(), "{} of {} responses differ\n{}", wrong.len(), requests.len(), wrong.join("\n"));
+    assert!(failures.is_empty(), "{} of {} responses differ\n{}", failures.len(), requests.len(), failures.join("\n"));
 }
 
 /// Sends a request exactly as recorded: a client library would normalise paths and query strings.

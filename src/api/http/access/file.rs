@@ -76,7 +76,7 @@ pub(super) struct TlsServer {
     pub(super) client_ca_file: PathBuf,
     pub(super) min_version: String,
     pub(super) max_version: String,
-    /// Accepted but ignored, as in Go.
+    /// Accepted but ignored, as in Go's `crypto/tls`.
     pub(super) prefer_server_cipher_suites: bool,
 }
 
@@ -106,7 +106,7 @@ pub(super) struct WebFile {
     pub(super) keys: Option<ServerTls>,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) basic_auth_users: BTreeMap<String, String>,
-    /// Names by the SHA-256 of the token.
+    /// Token names, keyed by the SHA-256 of the token.
     tokens: BTreeMap<[u8; 32], String>,
     callers: BTreeMap<String, Caller>,
     /// Digest of the file and the certificates it names, used to detect changes.
@@ -162,9 +162,9 @@ pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
         }
     }
     for (name, digest) in &raw.bearer_tokens {
-        let expected =
+        let invalid_digest =
             || invalid(format!("bearer_tokens.{name}: expected the SHA-256 of the token, 64 hexadecimal digits"));
-        file.tokens.insert(parse_sha256_hex(digest).ok_or_else(expected)?, name.clone());
+        file.tokens.insert(parse_sha256_hex(digest).ok_or_else(invalid_digest)?, name.clone());
     }
     file.basic_auth_users = raw.basic_auth_users;
     for (name, Access { tenants, roles }) in raw.access {

@@ -75,11 +75,11 @@ impl WebConfig {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let path = path.clone();
-            let Ok(found) = tokio::task::spawn_blocking(move || read(&path)).await else { continue };
-            match found.map_err(|e| e.to_string()).and_then(|found| self.reject_if_emptied(found)) {
-                Ok(found) if found != **self.0.current.load() => {
+            let Ok(reloaded) = tokio::task::spawn_blocking(move || read(&path)).await else { continue };
+            match reloaded.map_err(|e| e.to_string()).and_then(|reloaded| self.reject_if_emptied(reloaded)) {
+                Ok(reloaded) if reloaded != **self.0.current.load() => {
                     tracing::info!("reloaded the web configuration file");
-                    self.0.current.store(Arc::new(found));
+                    self.0.current.store(Arc::new(reloaded));
                     last_error = None;
                 }
                 Ok(_) => last_error = None,
@@ -92,13 +92,13 @@ impl WebConfig {
         }
     }
 
-    /// Rejects an empty file in place of one with settings: a file that is being rewritten must not open the node.
-    fn reject_if_emptied(&self, found: WebFile) -> Result<WebFile, String> {
-        let is_open = |file: &WebFile| !file.requires_authentication() && file.keys.is_none();
-        if is_open(&found) && found.headers.is_empty() && !is_open(&self.0.current.load()) {
+    /// Rejects an empty file in place of one with settings: a half-written file must not disable authentication or TLS.
+    fn reject_if_emptied(&self, reloaded: WebFile) -> Result<WebFile, String> {
+        let is_unprotected = |file: &WebFile| !file.requires_authentication() && file.keys.is_none();
+        if is_unprotected(&reloaded) && reloaded.headers.is_empty() && !is_unprotected(&self.0.current.load()) {
             return Err("the file is empty: restart the node to turn off authentication and TLS".to_owned());
         }
-        Ok(found)
+        Ok(reloaded)
     }
 
     /// Whether requests must authenticate.
@@ -115,14 +115,14 @@ impl WebConfig {
     async fn caller(&self, headers: &HeaderMap) -> Option<Caller> {
         let current = self.0.current.load_full();
         let authorization = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-        let (scheme, rest) = authorization.split_once(' ')?;
+        let (scheme, credentials) = authorization.split_once(' ')?;
         let name = match scheme.to_ascii_lowercase().as_str() {
             "basic" => {
-                let (name, password) = passwords::basic(rest)?;
+                let (name, password) = passwords::parse_basic_auth(credentials)?;
                 let hash = current.basic_auth_users.get(&name).cloned();
                 self.0.passwords.verify(&name, password, hash).await.then_some(name)?
             }
-            "bearer" => current.token_name(rest.trim())?.to_owned(),
+            "bearer" => current.token_name(credentials.trim())?.to_owned(),
             _ => return None,
         };
         Some(current.caller(name))

@@ -19,27 +19,27 @@ const DUMMY_HASH: &str = "$2b$10$7EqJtq98hPqEX7fNZaFWoO5rJfTjCjzYFCZ6pQhZpVOJ8VX
 /// Cache of verified passwords.
 pub(super) struct Passwords {
     verified: Mutex<HashSet<[u8; 32]>>,
-    checks: Semaphore,
+    check_permits: Semaphore,
 }
 
 impl Default for Passwords {
     fn default() -> Self {
-        Self { verified: Mutex::default(), checks: Semaphore::new(1) }
+        Self { verified: Mutex::default(), check_permits: Semaphore::new(1) }
     }
 }
 
 impl Passwords {
     /// Verifies a password. `hash` is `None` for an unknown user.
     pub(super) async fn verify(&self, name: &str, password: String, hash: Option<String>) -> bool {
-        let exists = hash.is_some();
+        let user_exists = hash.is_some();
         let hash = hash.unwrap_or_else(|| DUMMY_HASH.to_owned());
         let digest: [u8; 32] = Sha256::digest(format!("{name}\0{hash}\0{password}")).into();
         if self.verified.lock().contains(&digest) {
             return true;
         }
-        let Ok(_permit) = self.checks.acquire().await else { return false };
-        let checked = tokio::task::spawn_blocking(move || bcrypt::verify(password, &hash)).await;
-        if !exists || !matches!(checked, Ok(Ok(true))) {
+        let Ok(_permit) = self.check_permits.acquire().await else { return false };
+        let result = tokio::task::spawn_blocking(move || bcrypt::verify(password, &hash)).await;
+        if !user_exists || !matches!(result, Ok(Ok(true))) {
             return false;
         }
         let mut verified = self.verified.lock();
@@ -52,7 +52,7 @@ impl Passwords {
 }
 
 /// User and password of an `Authorization: Basic` header.
-pub(super) fn basic(encoded: &str) -> Option<(String, String)> {
+pub(super) fn parse_basic_auth(encoded: &str) -> Option<(String, String)> {
     let text = String::from_utf8(BASE64.decode(encoded.trim()).ok()?).ok()?;
     text.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
 }

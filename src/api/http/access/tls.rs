@@ -48,7 +48,7 @@ impl ServerTls {
                 builder.build().map_err(|e| format!("tls_server_config.client_ca_file: {e}"))?
             }
             (_, true) => {
-                return Err("tls_server_config.client_ca_file: needed to check certificates of clients".to_owned());
+                return Err("tls_server_config.client_ca_file: required to verify client certificates".to_owned());
             }
             (kind, false) => {
                 let known = "NoClientCert, VerifyClientCertIfGiven or RequireAndVerifyClientCert";
@@ -69,20 +69,21 @@ fn certificates(key: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, S
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match all {
         Ok(all) if !all.is_empty() => Ok(all),
-        Ok(_) => Err(format!("tls_server_config.{key}: it holds no certificate")),
+        Ok(_) => Err(format!("tls_server_config.{key}: the file contains no certificate")),
         Err(e) => Err(format!("tls_server_config.{key}: {e}")),
     }
 }
 
 /// The TLS versions from `min_version` to `max_version`. Versions before 1.2 are broken, and no client needs them.
 fn versions(tls: &TlsServer) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
-    let number = |key: &str, text: &str, default: u8| match text {
+    let minor_version = |key: &str, text: &str, default: u8| match text {
         "" => Ok(default),
         "TLS10" | "TLS11" | "TLS12" => Ok(2),
         "TLS13" => Ok(3),
         _ => Err(format!("tls_server_config.{key}: expected TLS12 or TLS13, got {text:?}")),
     };
-    let (min, max) = (number("min_version", &tls.min_version, 2)?, number("max_version", &tls.max_version, 3)?);
+    let (min, max) =
+        (minor_version("min_version", &tls.min_version, 2)?, minor_version("max_version", &tls.max_version, 3)?);
     let versions = [(2, &TLS12), (3, &TLS13)].into_iter().filter(|(n, _)| (min..=max).contains(n));
     let versions: Vec<_> = versions.map(|(_, version)| version).collect();
     if versions.is_empty() {

@@ -1,6 +1,6 @@
 //! Federation as delimited `io.prometheus.client.MetricFamily` messages, the only format with native histograms.
 //!
-//! *Invariants:* a family is one message, so one family at a time is in memory twice. A histogram keeps its count type,
+//! *Invariants:* a family is one message, so it is encoded whole, one at a time. A histogram keeps its count type,
 //! integer or float. An empty native histogram gets an empty span, or clients would read it as a classic one.
 //!
 //! *Not here:* the text format (`api::http::federate`), exemplars and start times (only the newest sample is exposed).
@@ -52,8 +52,8 @@ impl FederateProtobuf {
             .collect();
         let (untyped, histogram) = match &newest.sample {
             Sample::Float(value) => (Some(Untyped { value: *value }), None),
-            Sample::Histogram(h) if h.is_custom() => (None, Some(classic(h))),
-            Sample::Histogram(h) => (None, Some(native(h))),
+            Sample::Histogram(h) if h.is_custom() => (None, Some(to_classic(h))),
+            Sample::Histogram(h) => (None, Some(to_native(h))),
         };
         Metric { label, untyped, histogram, timestamp_ms: newest.t, ..Metric::default() }
     }
@@ -82,7 +82,7 @@ fn type_of(sample: &Sample) -> MetricType {
 }
 
 /// Converts a histogram with exponential buckets.
-fn native(h: &Histogram) -> client::Histogram {
+fn to_native(h: &Histogram) -> client::Histogram {
     let mut out = client::Histogram {
         sample_sum: h.sum,
         schema: h.schema,
@@ -105,14 +105,14 @@ fn native(h: &Histogram) -> client::Histogram {
 }
 
 /// Converts custom buckets to classic cumulative buckets.
-fn classic(h: &Histogram) -> client::Histogram {
-    let filled = buckets(h);
-    let mut filled = filled.iter().peekable();
+fn to_classic(h: &Histogram) -> client::Histogram {
+    let populated = buckets(h);
+    let mut populated = populated.iter().peekable();
     let mut cumulative = 0.0;
     let mut bucket = Vec::with_capacity(h.custom_values.len() + 1);
     let count = |n: f64| if h.integer { (n as u64, 0.0) } else { (0, n) };
     for bound in h.custom_values.iter().copied().chain([f64::INFINITY]) {
-        while let Some(next) = filled.next_if(|b| b.upper <= bound) {
+        while let Some(next) = populated.next_if(|b| b.upper <= bound) {
             cumulative += next.count;
         }
         // The `+Inf` bucket is the total count.
@@ -129,6 +129,6 @@ fn spans(spans: &[Span]) -> Vec<BucketSpan> {
 
 /// Delta-encodes counts, starting from 0.
 fn deltas(counts: &[f64]) -> Vec<i64> {
-    let mut before = 0;
-    counts.iter().map(|count| *count as i64 - std::mem::replace(&mut before, *count as i64)).collect()
+    let mut previous = 0;
+    counts.iter().map(|count| *count as i64 - std::mem::replace(&mut previous, *count as i64)).collect()
 }

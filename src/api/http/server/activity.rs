@@ -3,7 +3,7 @@
 //! *Invariants:* a slow handler never closes a connection, because queries have their own timeout. Idle connections are
 //! closed sooner while many are open, to leave capacity for new clients.
 //!
-//! *Not here:* clients that read a response too slowly (`api::http::body`).
+//! *Not here:* clients that read a response too slowly (`api::http::body_wait_since`).
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -24,40 +24,47 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// I/O progress of one connection. Times are milliseconds since it was opened; 0 means unset.
 #[derive(Debug)]
 pub(super) struct ConnectionActivity {
-    opened: Instant,
+    opened_at: Instant,
     /// Number of requests in flight.
     requests: AtomicUsize,
     /// Time of the last read or finished request.
     last_active: AtomicU64,
     /// Start of the wait for a complete request head.
-    head: AtomicU64,
+    head_wait_since: AtomicU64,
     /// Start of the wait for more of the request body.
-    body: AtomicU64,
+    body_wait_since: AtomicU64,
     /// Time at which writes began to block.
     blocked_since: AtomicU64,
 }
 
 impl ConnectionActivity {
     pub(super) fn new() -> Self {
-        let [last_active, head, body, blocked_since] = [0, 1, 0, 0].map(AtomicU64::new);
-        Self { opened: Instant::now(), requests: AtomicUsize::new(0), last_active, head, body, blocked_since }
+        let [last_active, head_wait_since, body_wait_since, blocked_since] = [0, 1, 0, 0].map(AtomicU64::new);
+        Self {
+            opened_at: Instant::now(),
+            requests: AtomicUsize::new(0),
+            last_active,
+            head_wait_since,
+            body_wait_since,
+            blocked_since,
+        }
     }
 
     fn now(&self) -> u64 {
-        (self.opened.elapsed().as_millis() as u64).max(1)
+        (self.opened_at.elapsed().as_millis() as u64).max(1)
     }
 
     /// Records a read; `awaits_head` is true if it ended inside a request head.
     pub(super) fn read(&self, awaits_head: bool) {
         self.last_active.store(self.now(), Ordering::Relaxed);
-        self.body.store(0, Ordering::Relaxed);
+        self.body_wait_since.store(0, Ordering::Relaxed);
         // Trickling bytes do not extend the head timeout.
-        self.mark(&self.head, awaits_head);
+        self.mark(&self.head_wait_since, awaits_head);
     }
 
     /// Records that reading the request body would block.
     pub(super) fn awaits_body(&self) {
-        self.mark(&self.body, true);
+        self.mark(&self.body_wait_since, true);
     }
 
     /// Sets `since` when a condition starts, and clears it when the condition ends.
@@ -96,14 +103,14 @@ impl ConnectionActivity {
         if has_timed_out(&self.blocked_since, WRITE_TIMEOUT) {
             return Some("timed out writing the response");
         }
-        if has_timed_out(&self.body, BODY_TIMEOUT) {
+        if has_timed_out(&self.body_wait_since, BODY_TIMEOUT) {
             return Some("timed out reading the request body");
         }
         if self.requests.load(Ordering::Relaxed) > 0 {
             return None;
         }
         match () {
-            () if has_timed_out(&self.head, HEAD_TIMEOUT) => Some("timed out reading the request head"),
+            () if has_timed_out(&self.head_wait_since, HEAD_TIMEOUT) => Some("timed out reading the request head"),
             () if has_timed_out(&self.last_active, idle) => Some("idle timeout"),
             () => None,
         }
@@ -121,42 +128,42 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn trickling_does_not_extend_the_head_timeout() {
         let silent = ConnectionActivity::new();
-        let trickles = ConnectionActivity::new();
+        let trickling = ConnectionActivity::new();
         for _ in 0..30 {
             advance(SECOND).await;
-            trickles.read(true);
-            assert_eq!((silent.close_reason(false), trickles.close_reason(false)), (None, None));
+            trickling.read(true);
+            assert_eq!((silent.close_reason(false), trickling.close_reason(false)), (None, None));
         }
         advance(SECOND).await;
-        assert!(silent.close_reason(false).is_some() && trickles.close_reason(false).is_some());
+        assert!(silent.close_reason(false).is_some() && trickling.close_reason(false).is_some());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_idle_connection_waits_longer_unless_there_are_many() {
-        let one = ConnectionActivity::new();
-        one.read(false);
-        one.begin();
+    async fn the_idle_timeout_is_shorter_when_crowded() {
+        let activity = ConnectionActivity::new();
+        activity.read(false);
+        activity.begin();
         advance(SECOND * 3600).await;
-        assert_eq!(one.close_reason(true), None, "a request is in flight");
-        one.end();
+        assert_eq!(activity.close_reason(true), None, "a request is in flight");
+        activity.end();
         advance(SECOND * 6).await;
-        assert_eq!((one.close_reason(false), one.close_reason(true).is_some()), (None, true));
+        assert_eq!((activity.close_reason(false), activity.close_reason(true).is_some()), (None, true));
         advance(IDLE_TIMEOUT).await;
-        assert!(one.close_reason(false).is_some());
+        assert!(activity.close_reason(false).is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_stops_reading_times_out() {
-        let one = ConnectionActivity::new();
-        one.read(false);
-        one.begin();
-        one.record_write(false);
+        let activity = ConnectionActivity::new();
+        activity.read(false);
+        activity.begin();
+        activity.record_write(false);
         advance(WRITE_TIMEOUT).await;
-        one.record_write(true);
-        one.record_write(false);
+        activity.record_write(true);
+        activity.record_write(false);
         advance(WRITE_TIMEOUT).await;
-        assert_eq!(one.close_reason(false), None);
+        assert_eq!(activity.close_reason(false), None);
         advance(SECOND).await;
-        assert!(one.close_reason(false).is_some());
+        assert!(activity.close_reason(false).is_some());
     }
 }

@@ -33,11 +33,11 @@ pub(super) struct Framing {
 enum FramingState {
     /// The head of a request.
     RequestHead(RequestHead),
-    /// A body, or a chunk with its trailing line break, with `missing` bytes still to come.
-    Body { missing: u64, chunked: bool },
-    /// The line before a chunk; its size so far, and whether the size has ended.
+    /// A body, or a chunk with its trailing line break, with `remaining` bytes still to come.
+    Body { remaining: u64, chunked: bool },
+    /// A chunk's size line: the size parsed so far, and whether its digits have ended.
     ChunkSize { size: u64, ended: bool },
-    /// Lines after the last chunk; whether the current one is empty so far.
+    /// The lines after the last chunk. `empty` is true while the current line is empty.
     Trailers { empty: bool },
     /// Another protocol or invalid input, passed through.
     Other,
@@ -55,7 +55,7 @@ struct RequestHead {
     /// Bytes read but not yet forwarded.
     buffered: Vec<u8>,
     /// Length of the current line so far.
-    line: usize,
+    line_len: usize,
     /// Whether a non-empty line was seen. Empty lines before a request are skipped, as in hyper.
     has_started: bool,
 }
@@ -67,14 +67,14 @@ impl RequestHead {
         loop {
             let line_end = memchr::memchr(b'\n', &rest[at..]);
             let part = &rest[at..line_end.map_or(rest.len(), |length| at + length)];
-            self.line += part.iter().filter(|b| **b != b'\r').count();
+            self.line_len += part.iter().filter(|b| **b != b'\r').count();
             at += part.len() + 1;
             line_end?;
-            if self.line == 0 && self.has_started {
+            if self.line_len == 0 && self.has_started {
                 return Some(at);
             }
-            self.has_started |= self.line > 0;
-            self.line = 0;
+            self.has_started |= self.line_len > 0;
+            self.line_len = 0;
         }
     }
 }
@@ -103,36 +103,36 @@ impl Framing {
     }
 
     /// Bytes read but not yet forwarded.
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(super) fn buffered_bytes(&self) -> usize {
         match &self.state {
             FramingState::RequestHead(head) => head.buffered.len(),
             _ => 0,
         }
     }
 
-    /// Processes `read` and returns the bytes to forward, borrowed if unchanged.
-    pub(super) fn pass<'a>(&mut self, read: &'a [u8], cut: &mut Vec<CutQuery>) -> Cow<'a, [u8]> {
-        let mut changed: Option<Vec<u8>> = None;
-        let mut rest = read;
+    /// Processes `input` and returns the bytes to forward, borrowed if unchanged.
+    pub(super) fn process<'a>(&mut self, input: &'a [u8], cut: &mut Vec<CutQuery>) -> Cow<'a, [u8]> {
+        let mut rewritten: Option<Vec<u8>> = None;
+        let mut rest = input;
         while !rest.is_empty() {
-            let from = read.len() - rest.len();
+            let from = input.len() - rest.len();
             if let FramingState::RequestHead(head) = &mut self.state {
                 let head = take(head);
-                let (taken, head) = self.head(head, rest, cut);
-                rest = &rest[taken..];
-                let unchanged = matches!(head, Cow::Borrowed(head) if head.len() == taken);
-                if !unchanged || changed.is_some() {
-                    changed.get_or_insert_with(|| read[..from].to_vec()).extend_from_slice(&head);
+                let (consumed, head) = self.head(head, rest, cut);
+                rest = &rest[consumed..];
+                let is_unchanged = matches!(head, Cow::Borrowed(head) if head.len() == consumed);
+                if !is_unchanged || rewritten.is_some() {
+                    rewritten.get_or_insert_with(|| input[..from].to_vec()).extend_from_slice(&head);
                 }
             } else {
-                let taken = self.body(rest);
-                if let Some(out) = &mut changed {
-                    out.extend_from_slice(&rest[..taken]);
+                let consumed = self.body(rest);
+                if let Some(out) = &mut rewritten {
+                    out.extend_from_slice(&rest[..consumed]);
                 }
-                rest = &rest[taken..];
+                rest = &rest[consumed..];
             }
         }
-        changed.map_or(Cow::Borrowed(read), Cow::Owned)
+        rewritten.map_or(Cow::Borrowed(input), Cow::Owned)
     }
 
     /// Continues parsing a head. Returns the number of bytes consumed and the bytes to forward.
@@ -179,17 +179,17 @@ impl Framing {
         match &mut self.state {
             FramingState::RequestHead(_) => 0,
             FramingState::Other => rest.len(),
-            FramingState::Body { missing, chunked } => {
-                let taken = rest.len().min(usize::try_from(*missing).unwrap_or(usize::MAX));
-                *missing -= taken as u64;
-                if *missing == 0 {
+            FramingState::Body { remaining, chunked } => {
+                let consumed = rest.len().min(usize::try_from(*remaining).unwrap_or(usize::MAX));
+                *remaining -= consumed as u64;
+                if *remaining == 0 {
                     self.state = if *chunked {
                         FramingState::ChunkSize { size: 0, ended: false }
                     } else {
                         FramingState::default()
                     };
                 }
-                taken
+                consumed
             }
             FramingState::ChunkSize { size, ended } => {
                 let (byte, digit) = (rest[0], char::from(rest[0]).to_digit(16));
@@ -198,13 +198,13 @@ impl Framing {
                     None => *ended = true,
                 }
                 if byte == b'\n' {
-                    let last = *size == 0;
+                    let is_last = *size == 0;
                     // A chunk is followed by a line end of two bytes.
-                    let missing = size.saturating_add(2);
-                    self.state = if last {
+                    let remaining = size.saturating_add(2);
+                    self.state = if is_last {
                         FramingState::Trailers { empty: true }
                     } else {
-                        FramingState::Body { missing, chunked: true }
+                        FramingState::Body { remaining, chunked: true }
                     };
                 }
                 1
@@ -233,7 +233,7 @@ fn state_after_head(headers: &[httparse::Header<'_>]) -> FramingState {
     let length = header_value("content-length").and_then(|v| std::str::from_utf8(v).ok()?.trim().parse().ok());
     match length {
         None | Some(0) => FramingState::default(),
-        Some(missing) => FramingState::Body { missing, chunked: false },
+        Some(remaining) => FramingState::Body { remaining, chunked: false },
     }
 }
 
@@ -241,11 +241,11 @@ fn state_after_head(headers: &[httparse::Header<'_>]) -> FramingState {
 mod tests {
     use super::*;
 
-    /// Feeds `sent` in chunks of `size`; returns the forwarded bytes and the extracted query strings.
-    fn passed(sent: &[u8], size: usize) -> (Vec<u8>, Vec<CutQuery>, Framing) {
+    /// Feeds `input` in chunks of `size`; returns the forwarded bytes and the extracted query strings.
+    fn feed(input: &[u8], size: usize) -> (Vec<u8>, Vec<CutQuery>, Framing) {
         let (mut framing, mut cut, mut out) = (Framing::default(), Vec::new(), Vec::new());
-        for piece in sent.chunks(size) {
-            out.extend_from_slice(&framing.pass(piece, &mut cut));
+        for chunk in input.chunks(size) {
+            out.extend_from_slice(&framing.process(chunk, &mut cut));
         }
         (out, cut, framing)
     }
@@ -255,51 +255,51 @@ mod tests {
     }
 
     #[test]
-    fn a_long_query_string_is_cut_out_wherever_its_request_stands() {
+    fn a_long_query_string_is_cut_out_of_any_pipelined_request() {
         let query = "match%5B%5D=up&".repeat(10_000);
         let long = get(&format!("/api/v1/series?{query}"));
         let posts = "POST /a HTTP/1.1\r\nContent-Length: 12\r\n\r\nGET /?x HTTP\
                      POST /b?c HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n\
                      A;x=1\r\nGET /?y\r\n\r\r\n0\r\nT: GET /\r\n\r\n";
-        let sent = [&get("/short?a=b"), posts, &long, posts, "\r\n", &long, &get("/last")].concat();
+        let input = [&get("/short?a=b"), posts, &long, posts, "\r\n", &long, &get("/last")].concat();
         let expected =
             [&get("/short?a=b"), posts, &get("/api/v1/series"), posts, "\r\n", &get("/api/v1/series"), &get("/last")]
                 .concat();
-        for size in [1, 7, 1000, 16 << 10, sent.len()] {
-            let (out, cut, framing) = passed(sent.as_bytes(), size);
+        for size in [1, 7, 1000, 16 << 10, input.len()] {
+            let (out, cut, framing) = feed(input.as_bytes(), size);
             assert!(out == expected.as_bytes(), "pieces of {size}: {}", String::from_utf8_lossy(&out));
             let numbers: Vec<u64> = cut.iter().map(|c| c.request).collect();
             assert_eq!(numbers, [3, 6], "pieces of {size}");
             assert!(cut.iter().all(|c| c.query == query.as_bytes()));
-            assert_eq!((framing.requests, framing.held_bytes(), framing.awaits_head()), (8, 0, false));
+            assert_eq!((framing.requests, framing.buffered_bytes(), framing.awaits_head()), (8, 0, false));
         }
     }
 
     #[test]
     fn a_query_that_is_not_escaped_is_cut_out() {
-        let sent = get("/api/v1/query?query=up{job=\"node\"}>0");
-        let (out, cut, _) = passed(sent.as_bytes(), 5);
+        let input = get("/api/v1/query?query=up{job=\"node\"}>0");
+        let (out, cut, _) = feed(input.as_bytes(), 5);
         assert_eq!(String::from_utf8(out).unwrap(), get("/api/v1/query"));
         assert_eq!(cut, [CutQuery { request: 0, query: b"query=up{job=\"node\"}>0".to_vec() }]);
     }
 
     #[test]
-    fn usual_requests_are_not_copied() {
+    fn ordinary_requests_are_not_copied() {
         let (mut framing, mut cut) = (Framing::default(), Vec::new());
         assert!(framing.awaits_head());
-        let sent = get("/api/v1/query?query=up").repeat(3);
-        assert!(matches!(framing.pass(sent.as_bytes(), &mut cut), Cow::Borrowed(_)));
+        let input = get("/api/v1/query?query=up").repeat(3);
+        assert!(matches!(framing.process(input.as_bytes(), &mut cut), Cow::Borrowed(_)));
         assert!(!framing.awaits_head());
-        assert_eq!(framing.pass(b"GET", &mut cut).len(), 0);
+        assert_eq!(framing.process(b"GET", &mut cut).len(), 0);
         assert!(framing.awaits_head());
     }
 
     #[test]
     fn other_protocols_pass_unchanged() {
         let endless = "GET /".to_owned() + &"a".repeat(MAX_HEAD_BYTES + 10);
-        for sent in ["PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nGET /?x", "no request\r\n\r\nat all", &endless] {
-            let (out, cut, _) = passed(sent.as_bytes(), 4096);
-            assert!(out == sent.as_bytes() && cut.is_empty());
+        for input in ["PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nGET /?x", "no request\r\n\r\nat all", &endless] {
+            let (out, cut, _) = feed(input.as_bytes(), 4096);
+            assert!(out == input.as_bytes() && cut.is_empty());
         }
     }
 }

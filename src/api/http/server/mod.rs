@@ -51,7 +51,7 @@ use activity::ConnectionActivity;
 use request_body::RequestBody;
 use stream::{CutQueries, HttpStream};
 
-/// File descriptors withheld from connections, capped at half the limit. The disk cache alone has 256 files.
+/// File descriptors reserved for other uses, capped at half the limit. The disk cache alone has 256 files.
 const RESERVED_DESCRIPTORS: u64 = 512;
 /// Fraction of the connection limit at which the short idle timeout applies.
 const CROWDED_SHARE: (usize, usize) = (1, 2);
@@ -67,7 +67,7 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-
     Content-Type: text/plain\r\nContent-Length: 26\r\n\r\ntoo many open connections\n";
 
 /// Response to plain HTTP on a TLS port, worded as in Go's server.
-const PLAIN_TEXT: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
+const PLAIN_HTTP_RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A query string that `framing` cut out of the request line.
@@ -88,8 +88,8 @@ pub async fn serve(
     let routes = routes.layer(from_fn_with_state(web.clone(), authenticate));
     let descriptors = crate::env::descriptors::limit();
     let max_open = usize::try_from(max_connections(descriptors)).unwrap_or(usize::MAX);
-    let server = Arc::new(Server { routes, web, max_open, open: AtomicUsize::new(0), held: Arc::default() });
-    let (closing, closed) = watch::channel(false);
+    let server = Arc::new(Server { routes, web, max_open, open: AtomicUsize::new(0), buffered: Arc::default() });
+    let (shutdown_sender, shutdown) = watch::channel(false);
     let connections = TaskTracker::new();
     let mut warnings = ThrottledWarning::default();
     let mut stop = pin!(stop.fuse());
@@ -105,7 +105,7 @@ pub async fn serve(
             }
             Ok((socket, client)) => {
                 let client = ClientAddress(client.ip());
-                connections.spawn(Arc::clone(&server).connection(socket, client, closed.clone()));
+                connections.spawn(Arc::clone(&server).connection(socket, client, shutdown.clone()));
             }
             // The client has already disconnected.
             Err(e) if matches!(e.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) => {}
@@ -117,7 +117,7 @@ pub async fn serve(
     }
     drop(listener);
     // Sending fails only if no connection is left.
-    let _ = closing.send(true);
+    let _ = shutdown_sender.send(true);
     connections.close();
     connections.wait().await;
     Ok(())
@@ -145,7 +145,7 @@ async fn tls_handshake(tls: TlsAcceptor, mut socket: TcpStream) -> io::Result<Tl
     let mut first = [0];
     socket.peek(&mut first).await?;
     if first[0].is_ascii_uppercase() {
-        socket.write_all(PLAIN_TEXT).await?;
+        socket.write_all(PLAIN_HTTP_RESPONSE).await?;
         socket.shutdown().await?;
         return Err(io::Error::other("the client sent plain HTTP"));
     }
@@ -163,17 +163,17 @@ struct Server {
     max_open: usize,
     open: AtomicUsize,
     /// Bytes of incomplete request heads across all connections.
-    held: Arc<AtomicUsize>,
+    buffered: Arc<AtomicUsize>,
 }
 
 impl Server {
-    async fn connection(self: Arc<Self>, socket: TcpStream, client: ClientAddress, closing: watch::Receiver<bool>) {
-        let _open = ConnectionGuard::take(&self.open);
+    async fn connection(self: Arc<Self>, socket: TcpStream, client: ClientAddress, shutdown: watch::Receiver<bool>) {
+        let _open = ConnectionGuard::acquire(&self.open);
         // Responses are written in full, so Nagle's algorithm would only delay them.
         let _ = socket.set_nodelay(true);
-        let Some(tls) = self.web.tls() else { return self.serve_requests(socket, client, closing).await };
+        let Some(tls) = self.web.tls() else { return self.serve_requests(socket, client, shutdown).await };
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls_handshake(tls, socket)).await {
-            Ok(Ok(socket)) => self.serve_requests(socket, client, closing).await,
+            Ok(Ok(socket)) => self.serve_requests(socket, client, shutdown).await,
             Ok(Err(e)) => tracing::debug!(error = %e, "TLS handshake failed"),
             Err(_) => tracing::debug!("TLS handshake timed out"),
         }
@@ -183,18 +183,18 @@ impl Server {
         &self,
         socket: S,
         client: ClientAddress,
-        mut closing: watch::Receiver<bool>,
+        mut shutdown: watch::Receiver<bool>,
     ) {
         let (activity, queries) = (Arc::new(ConnectionActivity::new()), CutQueries::default());
-        let stream = HttpStream::new(socket, Arc::clone(&queries), Arc::clone(&activity), Arc::clone(&self.held));
-        let requests = RequestDispatcher {
+        let stream = HttpStream::new(socket, Arc::clone(&queries), Arc::clone(&activity), Arc::clone(&self.buffered));
+        let dispatcher = RequestDispatcher {
             routes: self.routes.clone(),
             client,
             activity: Arc::clone(&activity),
             queries,
             number: AtomicU64::new(0),
         };
-        let service = hyper::service::service_fn(move |request| requests.dispatch(request));
+        let service = hyper::service::service_fn(move |request| dispatcher.dispatch(request));
         let builder = Builder::new(TokioExecutor::new());
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
@@ -208,7 +208,7 @@ impl Server {
                     return;
                 }
                 // The sender lives as long as connections do.
-                _ = closing.wait_for(|closing| *closing), if !*closing.borrow() => {
+                _ = shutdown.wait_for(|shutdown| *shutdown), if !*shutdown.borrow() => {
                     connection.as_mut().graceful_shutdown();
                 }
                 _ = checks.tick() => {
@@ -227,7 +227,7 @@ impl Server {
 struct ConnectionGuard<'a>(&'a AtomicUsize);
 
 impl<'a> ConnectionGuard<'a> {
-    fn take(open: &'a AtomicUsize) -> Self {
+    fn acquire(open: &'a AtomicUsize) -> Self {
         open.fetch_add(1, Ordering::Relaxed);
         Self(open)
     }

@@ -32,7 +32,7 @@ pub(super) struct HttpStream<S> {
     pending: (Vec<u8>, usize),
     queries: CutQueries,
     activity: Arc<ConnectionActivity>,
-    held: BufferedShare,
+    buffered: BufferedShare,
 }
 
 /// This connection's share of the total buffered bytes.
@@ -59,28 +59,28 @@ impl Drop for BufferedShare {
 }
 
 impl<S> HttpStream<S> {
-    /// `held` counts the bytes buffered by all connections.
+    /// `buffered` counts the bytes buffered by all connections.
     pub(super) fn new(
         socket: S,
         queries: CutQueries,
         activity: Arc<ConnectionActivity>,
-        held: Arc<AtomicUsize>,
+        buffered: Arc<AtomicUsize>,
     ) -> Self {
-        let held = BufferedShare { bytes: 0, total: held };
-        Self { socket, framing: Framing::default(), pending: (Vec::new(), 0), queries, activity, held }
+        let buffered = BufferedShare { bytes: 0, total: buffered };
+        Self { socket, framing: Framing::default(), pending: (Vec::new(), 0), queries, activity, buffered }
     }
 
     /// Copies pending bytes into `buffer`, and returns whether there were any.
     fn copy_pending(&mut self, buffer: &mut ReadBuf<'_>) -> bool {
-        let (bytes, read) = &mut self.pending;
-        let rest = &bytes[*read..];
+        let (bytes, offset) = &mut self.pending;
+        let rest = &bytes[*offset..];
         if rest.is_empty() {
             return false;
         }
         let chunk = &rest[..rest.len().min(buffer.remaining())];
         buffer.put_slice(chunk);
-        *read += chunk.len();
-        if *read == bytes.len() {
+        *offset += chunk.len();
+        if *offset == bytes.len() {
             self.pending = (Vec::new(), 0);
         }
         true
@@ -95,26 +95,26 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
         }
         loop {
             let before = buffer.filled().len();
-            let polled = Pin::new(&mut this.socket).poll_read(cx, buffer);
-            if polled.is_pending() && this.framing.awaits_body() {
+            let poll = Pin::new(&mut this.socket).poll_read(cx, buffer);
+            if poll.is_pending() && this.framing.awaits_body() {
                 this.activity.awaits_body();
             }
-            ready!(polled)?;
+            ready!(poll)?;
             let read = &buffer.filled()[before..];
             if read.is_empty() {
                 return Poll::Ready(Ok(()));
             }
             let mut cut = Vec::new();
-            let passed = this.framing.pass(read, &mut cut);
+            let forwarded = this.framing.process(read, &mut cut);
             if !cut.is_empty() {
                 this.queries.lock().extend(cut);
             }
             this.activity.read(this.framing.awaits_head());
-            if !this.held.set(this.framing.held_bytes()) {
+            if !this.buffered.set(this.framing.buffered_bytes()) {
                 let problem = "too many requests with long query strings at once";
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, problem)));
             }
-            if let Cow::Owned(bytes) = passed {
+            if let Cow::Owned(bytes) = forwarded {
                 buffer.set_filled(before);
                 this.pending = (bytes, 0);
                 if !this.copy_pending(buffer) {

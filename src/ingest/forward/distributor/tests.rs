@@ -14,7 +14,7 @@ use crate::ingest::outcome::Reason;
 use crate::meta::{ClusterId, Command, Init, MetaMachine, Node, Placement};
 use crate::model::{Batch, Epoch, Labels, SampleRow, TenantId};
 use crate::proto::v1::Failure;
-use crate::proto::v1::failure::Kind as Wire;
+use crate::proto::v1::failure::Kind as FailureKind;
 use crate::raft::{Peer, RaftError, ReplicaId, StateMachine};
 
 /// The expected target node and its response, for each request. Each response takes 100 ms.
@@ -40,12 +40,13 @@ fn meta(shards: u32) -> (MetaMachine, Views) {
 /// A distributor on node 1, which has no replica. Requests must go to the nodes in `responses`, in order.
 fn distributor(views: Views, responses: ScriptedResponses) -> (Distributor, Arc<Mutex<VecDeque<AppendRequest>>>) {
     let (clock, requests) = (Arc::new(ManualClock::at(0)), Arc::new(Mutex::new(VecDeque::new())));
-    let (responses, time, seen) = (Mutex::new(VecDeque::from(responses)), Arc::clone(&clock), Arc::clone(&requests));
+    let (responses, mock_clock, recorded_requests) =
+        (Mutex::new(VecDeque::from(responses)), Arc::clone(&clock), Arc::clone(&requests));
     let send: SendRows = Arc::new(move |node, request| {
         let (expected, response) = responses.lock().pop_front().expect("no further request is expected");
         assert_eq!(node, NodeId(expected));
-        seen.lock().push_back(request);
-        time.set(time.now_ms() + 100);
+        recorded_requests.lock().push_back(request);
+        mock_clock.set(mock_clock.now_ms() + 100);
         Box::pin(async move { response })
     });
     let context = DistributorContext {
@@ -62,7 +63,7 @@ fn distributor(views: Views, responses: ScriptedResponses) -> (Distributor, Arc<
     (Distributor::new(context), requests)
 }
 
-/// Series with a sample each.
+/// A batch of `series` series with one sample each.
 fn batch(series: u32) -> Batch {
     let mut batch = Batch::default();
     for n in 0..series {
@@ -87,7 +88,7 @@ async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome
     distributor.append(request).await
 }
 
-fn stored(samples: u64) -> Result<AppendReply, PeerError> {
+fn success(samples: u64) -> Result<AppendReply, PeerError> {
     let mut outcome = WriteOutcome { samples, ..WriteOutcome::default() };
     outcome.rejected.add(Reason::SampleTooOld, 1, || "m0".into());
     Ok(response(&outcome))
@@ -95,14 +96,14 @@ fn stored(samples: u64) -> Result<AppendReply, PeerError> {
 
 fn not_leader(leader: u64) -> Result<AppendReply, PeerError> {
     let leader = (leader > 0).then_some((ReplicaId(9), Peer { node: NodeId(leader) }));
-    refused(&RaftError::NotLeader { group: GroupId(1 << 32 | 1), leader })
+    raft_failure(&RaftError::NotLeader { group: GroupId(1 << 32 | 1), leader })
 }
 
-fn refused(e: &RaftError) -> Result<AppendReply, PeerError> {
+fn raft_failure(e: &RaftError) -> Result<AppendReply, PeerError> {
     Ok(AppendReply { failure: Some(failure(&IngestError::Raft(e.clone()))), ..AppendReply::default() })
 }
 
-fn refused_as(kind: Wire) -> Result<AppendReply, PeerError> {
+fn failure_of_kind(kind: FailureKind) -> Result<AppendReply, PeerError> {
     Ok(AppendReply { failure: Some(Failure::new(kind, "mock failure".into())), ..AppendReply::default() })
 }
 
@@ -111,7 +112,7 @@ const GROUP: GroupId = GroupId(1 << 32 | 1);
 #[tokio::test]
 async fn a_redirect_is_followed_immediately_and_cached() {
     let (_machine, views) = meta(1);
-    let (distributor, requests) = distributor(views, vec![(2, not_leader(3)), (3, stored(2)), (3, stored(3))]);
+    let (distributor, requests) = distributor(views, vec![(2, not_leader(3)), (3, success(2)), (3, success(3))]);
     distributor.hints.set(GROUP, NodeId(2));
     let outcome = append(&distributor, &batch(3)).await.unwrap();
     assert_eq!((outcome.samples, outcome.rejected.count(Reason::SampleTooOld)), (2, 1), "counted once");
@@ -126,26 +127,26 @@ async fn a_redirect_is_followed_immediately_and_cached() {
 async fn rows_are_resent_until_an_attempt_succeeds() {
     let (_machine, views) = meta(1);
     let responses = vec![
-        (2, refused(&RaftError::Unknown { group: GROUP })),
+        (2, raft_failure(&RaftError::Unknown { group: GROUP })),
         (3, Err(PeerError::Unknown(NodeId(3)))),
         (3, not_leader(2)),
-        (2, refused_as(Wire::Unavailable)),
-        (2, stored(3)),
+        (2, failure_of_kind(FailureKind::Unavailable)),
+        (2, success(3)),
     ];
     let (distributor, requests) = distributor(views, responses);
     let has_sent = |n: usize| requests.lock().len() == n;
     // The hint changes between attempts, as if other requests had updated it.
     distributor.hints.set(GROUP, NodeId(2));
-    let hint = async {
-        for (after, node) in [(1, 3), (2, 3), (4, 2)] {
-            while !has_sent(after) {
+    let update_hints = async {
+        for (sent_count, node) in [(1, 3), (2, 3), (4, 2)] {
+            while !has_sent(sent_count) {
                 tokio::task::yield_now().await;
             }
             distributor.hints.set(GROUP, NodeId(node));
         }
     };
     let batch = batch(3);
-    let (outcome, ()) = futures::join!(append(&distributor, &batch), hint);
+    let (outcome, ()) = futures::join!(append(&distributor, &batch), update_hints);
     let outcome = outcome.unwrap();
     assert_eq!((outcome.samples, outcome.rejected.total()), (3, 1), "only the last attempt counts");
     assert!(has_sent(5));
@@ -154,7 +155,7 @@ async fn rows_are_resent_until_an_attempt_succeeds() {
 #[tokio::test]
 async fn a_timeout_reports_the_last_error() {
     let (_machine, views) = meta(1);
-    let responses = (0..10).map(|_| (2, refused_as(Wire::Unavailable))).collect();
+    let responses = (0..10).map(|_| (2, failure_of_kind(FailureKind::Unavailable))).collect();
     let (distributor, requests) = distributor(views, responses);
     let reset_hint = async {
         loop {
@@ -171,8 +172,10 @@ async fn a_timeout_reports_the_last_error() {
 
 #[tokio::test]
 async fn permanent_failures_are_not_retried() {
-    for (response, kind) in [(refused_as(Wire::Limited), Kind::Unavailable), (refused_as(Wire::Invalid), Kind::Invalid)]
-    {
+    for (response, kind) in [
+        (failure_of_kind(FailureKind::Limited), Kind::Unavailable),
+        (failure_of_kind(FailureKind::Invalid), Kind::Invalid),
+    ] {
         let (_machine, views) = meta(1);
         let (distributor, requests) = distributor(views, vec![(2, response)]);
         distributor.hints.set(GROUP, NodeId(2));
@@ -192,7 +195,7 @@ fn reshard(machine: &mut MetaMachine, distributor: &Distributor) {
 #[tokio::test]
 async fn rows_of_a_sealed_shard_are_split_again_once_the_next_epoch_is_known() {
     let (mut machine, views) = meta(1);
-    let responses = vec![(2, refused_as(Wire::StaleEpoch)), (3, stored(1)), (3, stored(2))];
+    let responses = vec![(2, failure_of_kind(FailureKind::StaleEpoch)), (3, success(1)), (3, success(2))];
     let (distributor, requests) = distributor(views, responses);
     distributor.hints.set(GROUP, NodeId(2));
     let batch = batch(8);
@@ -216,10 +219,10 @@ async fn rows_of_a_sealed_shard_are_split_again_once_the_next_epoch_is_known() {
 }
 
 #[tokio::test]
-async fn a_shard_gets_its_rows_until_it_is_sealed_and_is_not_asked_after_that() {
+async fn rows_go_to_the_old_shard_only_until_it_reports_being_sealed() {
     let (mut machine, views) = meta(1);
-    let next_epoch = || [(3, stored(1)), (3, stored(2))];
-    let responses = [(2, stored(8)), (2, refused_as(Wire::StaleEpoch))].into_iter().chain(next_epoch());
+    let next_epoch = || [(3, success(1)), (3, success(2))];
+    let responses = [(2, success(8)), (2, failure_of_kind(FailureKind::StaleEpoch))].into_iter().chain(next_epoch());
     let (distributor, requests) = distributor(views, responses.chain(next_epoch()).collect());
     distributor.hints.set(GROUP, NodeId(2));
     reshard(&mut machine, &distributor);

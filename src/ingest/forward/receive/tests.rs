@@ -30,7 +30,7 @@ use crate::store::Bucket;
 use crate::store::catalog::actions::TableSchema;
 
 const SHARDS: u32 = 2;
-const LIMIT: u64 = 5;
+const SERIES_LIMIT: u64 = 5;
 const NOW: i64 = 1_700_000_000_000;
 
 struct Leader {
@@ -84,8 +84,8 @@ async fn leader(inflight_bytes: u64) -> Leader {
         trigger: tokio::sync::Notify::new(),
     };
     let mut config = Config::default();
-    config.limits.max_global_series_per_user = LIMIT;
-    let bounds = GateOptions { inflight_bytes, head_bytes: 1 << 30, backlog_bytes: u64::MAX };
+    config.limits.max_global_series_per_user = SERIES_LIMIT;
+    let gate_options = GateOptions { inflight_bytes, head_bytes: 1 << 30, backlog_bytes: u64::MAX };
     let (flusher, quota_shards) = (Arc::new(flusher), shards.clone());
     let ingest = Ingest {
         config: config.into(),
@@ -107,7 +107,7 @@ async fn leader(inflight_bytes: u64) -> Leader {
         },
         rates: Arc::new(RateLimiter::new(clock())),
         senders: Default::default(),
-        gate: Gate::new(bounds, metrics.clone()),
+        gate: Gate::new(gate_options, metrics.clone()),
         budgets,
         decoders: DecoderPool::new(2),
         decode_limits: DecodeLimits::default(),
@@ -140,7 +140,7 @@ fn context(
 }
 
 /// A node without shards that sends everything to the leader.
-fn other(leader: &Leader) -> Distributor {
+fn remote_distributor(leader: &Leader) -> Distributor {
     let ingest = Arc::clone(&leader.ingest);
     let send: crate::ingest::forward::distributor::SendRows = Arc::new(move |node, request| {
         assert_eq!(node, NodeId(1), "the shards are placed on node 1");
@@ -177,8 +177,8 @@ async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome
     distributor.append(request(&TenantId::anonymous(), batch, &Arc::default())).await
 }
 
-/// Sends series 0 to 3 of shard 0, of which the leader knows the first two, in one message. `alter` changes it on the
-/// way. Returns the samples stored, the number of rows to resend and the number of series in the shard.
+/// Sends four series of shard 0 in one message, after `alter` has modified it. The leader knows the first two series.
+/// Returns the number of samples stored, of rows to resend and of series in the shard.
 async fn send_known_and_new_series(alter: fn(&mut AppendRequest)) -> Option<(u64, usize, u64)> {
     let leader = leader(1 << 20).await;
     let (tenant, budget, batch) = (TenantId::anonymous(), Arc::default(), batch(0..32, 1.0));
@@ -211,27 +211,36 @@ async fn attached_rows_are_resent_unless_the_leader_stored_them() {
 }
 
 #[tokio::test]
-async fn rows_from_another_node_are_stored_as_if_they_had_come_here() {
+async fn forwarded_rows_are_stored_like_local_writes() {
     let leader = leader(1 << 20).await;
-    let other = other(&leader);
-    let outcome = append(&other, &batch(0..4, 1.0)).await.unwrap();
+    let remote_distributor = remote_distributor(&leader);
+    let outcome = append(&remote_distributor, &batch(0..4, 1.0)).await.unwrap();
     assert_eq!((outcome.samples, outcome.rejected.total()), (4, 0));
-    let held = |leader: &Leader| {
+    let series_per_shard = |leader: &Leader| {
         let shards = leader.ingest.distributor.context.shards.all();
         shards.iter().map(|s| s.state.read().series_of(&TenantId::anonymous())).collect::<Vec<_>>()
     };
-    assert!(held(&leader).iter().all(|n| *n > 0), "every shard has some: {:?}", held(&leader));
-    let outcome = append(&other, &batch(0..4, 1.0)).await.unwrap();
+    assert!(
+        series_per_shard(&leader).iter().all(|n| *n > 0),
+        "every shard has series: {:?}",
+        series_per_shard(&leader)
+    );
+    let outcome = append(&remote_distributor, &batch(0..4, 1.0)).await.unwrap();
     assert_eq!((outcome.samples, outcome.rejected.total()), (4, 0), "a repeat is stored once and acknowledged");
-    let outcome = append(&other, &batch(0..4, 2.0)).await.unwrap();
+    let outcome = append(&remote_distributor, &batch(0..4, 2.0)).await.unwrap();
     assert_eq!((outcome.samples, outcome.rejected.count(Reason::NewValueForTimestamp)), (0, 4));
     assert!(outcome.rejected.to_string().contains("another value is stored"), "{}", outcome.rejected);
-    let outcome = append(&other, &batch(2..9, 1.0)).await.unwrap();
-    let refused = outcome.rejected.count(Reason::MaxSeriesPerUser);
-    assert_eq!((outcome.samples, refused, held(&leader).iter().sum::<u64>()), (3, 4, LIMIT), "the leader's limit");
-    assert_eq!(leader.ingest.budgets.of(&TenantId::anonymous()).active(), LIMIT);
-    let here = leader.ingest.store(&TenantId::anonymous(), &mut batch(4..6, 1.0), Rejections::default()).await.unwrap();
-    assert_eq!(here.samples + here.rejected.total(), 2);
+    let outcome = append(&remote_distributor, &batch(2..9, 1.0)).await.unwrap();
+    let over_limit = outcome.rejected.count(Reason::MaxSeriesPerUser);
+    assert_eq!(
+        (outcome.samples, over_limit, series_per_shard(&leader).iter().sum::<u64>()),
+        (3, 4, SERIES_LIMIT),
+        "the leader's limit"
+    );
+    assert_eq!(leader.ingest.budgets.of(&TenantId::anonymous()).active(), SERIES_LIMIT);
+    let local_outcome =
+        leader.ingest.store(&TenantId::anonymous(), &mut batch(4..6, 1.0), Rejections::default()).await.unwrap();
+    assert_eq!(local_outcome.samples + local_outcome.rejected.total(), 2);
     leader.host.shutdown().await;
 }
 
@@ -240,34 +249,35 @@ async fn other_nodes_are_tried_after_the_local_leader_fails() {
     let leader = leader(1 << 20).await;
     let distributor = &leader.ingest.distributor;
     let shard = &distributor.context.shards.all()[0];
-    let placed = |is_refused| distributor.leader_candidates(shard.group.id(), Some(shard), is_refused).placed;
-    assert_eq!([placed(false), placed(true)], [vec![], vec![NodeId(1)]]);
+    let placement_nodes =
+        |has_failed| distributor.leader_candidates(shard.group.id(), Some(shard), has_failed).placement_nodes;
+    assert_eq!([placement_nodes(false), placement_nodes(true)], [vec![], vec![NodeId(1)]]);
     leader.host.shutdown().await;
 }
 
-/// One sample of a series, `hours` from now.
-fn at(series: u32, hours: i64) -> Batch {
+/// A batch with one sample of a series, `hours` from now.
+fn sample_at(series: u32, hours: i64) -> Batch {
     let mut batch = batch(series..series + 1, 1.0);
     batch.samples[0].t = clock().now_ms() + hours * 3_600_000;
     batch
 }
 
 #[tokio::test]
-async fn a_sample_from_a_clock_that_was_ahead_makes_no_others_late() {
+async fn a_sample_in_the_future_does_not_make_other_samples_late() {
     let leader = leader(1 << 20).await;
-    let other = other(&leader);
+    let remote_distributor = remote_distributor(&leader);
     let stored = async |mut batch: Batch| {
         let stored = leader.ingest.store(&TenantId::anonymous(), &mut batch, Rejections::default()).await;
         stored.unwrap().samples
     };
-    assert_eq!(stored(at(0, 0)).await, 1);
+    assert_eq!(stored(sample_at(0, 0)).await, 1);
     // The receiving node's clock is ahead too, so it accepts the sample.
-    assert_eq!(append(&other, &at(0, 9)).await.unwrap().samples, 1);
+    assert_eq!(append(&remote_distributor, &sample_at(0, 9)).await.unwrap().samples, 1);
     // Covers existing and new series, written locally and forwarded.
     for series in 0..4 {
-        assert_eq!(stored(at(series, 0)).await, 1, "series {series}");
-        assert_eq!(stored(at(series, -3)).await, 1, "series {series}");
-        assert_eq!(append(&other, &at(series, 0)).await.unwrap().samples, 1, "series {series}");
+        assert_eq!(stored(sample_at(series, 0)).await, 1, "series {series}");
+        assert_eq!(stored(sample_at(series, -3)).await, 1, "series {series}");
+        assert_eq!(append(&remote_distributor, &sample_at(series, 0)).await.unwrap().samples, 1, "series {series}");
     }
     leader.host.shutdown().await;
 }
@@ -296,16 +306,16 @@ async fn full_heads_accept_existing_and_recently_retired_series() {
 #[tokio::test]
 async fn an_overloaded_leader_rejects_rows_before_unpacking() {
     let leader = leader(1000).await;
-    let _taken = leader.ingest.gate.enter(990).unwrap();
-    let e = append(&other(&leader), &batch(0..4, 1.0)).await.unwrap_err();
-    assert!(matches!(&e, IngestError::Overloaded(why) if why.contains("node 1: in-flight requests")), "{e}");
+    let _permit = leader.ingest.gate.enter(990).unwrap();
+    let e = append(&remote_distributor(&leader), &batch(0..4, 1.0)).await.unwrap_err();
+    assert!(matches!(&e, IngestError::Overloaded(reason) if reason.contains("node 1: in-flight requests")), "{e}");
     leader.host.shutdown().await;
 }
 
 #[tokio::test]
-async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
+async fn misrouted_and_malformed_rows_are_rejected() {
     let leader = leader(1 << 20).await;
-    let of = |epoch, shard, shards, rows: &'static [u8]| {
+    let send = |epoch, shard, shards, rows: &'static [u8]| {
         let group = shard_group(Epoch(epoch), ShardId(shard)).0;
         leader.ingest.append_rows(AppendRequest {
             group,
@@ -316,12 +326,15 @@ async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
         })
     };
     let cases = [
-        (of(0, 0, SHARDS, b"").await, Wire::StaleEpoch),
-        (of(1, 0, SHARDS + 1, b"").await, Wire::Invalid),
-        (of(2, 0, SHARDS, b"").await, Wire::Unavailable),
-        (of(1, SHARDS, SHARDS, b"").await, Wire::NotFound),
-        (of(1, 0, SHARDS, b"rows").await, Wire::Invalid),
-        (leader.ingest.append_rows(AppendRequest { shards: SHARDS, ..AppendRequest::default() }).await, Wire::NotFound),
+        (send(0, 0, SHARDS, b"").await, FailureKind::StaleEpoch),
+        (send(1, 0, SHARDS + 1, b"").await, FailureKind::Invalid),
+        (send(2, 0, SHARDS, b"").await, FailureKind::Unavailable),
+        (send(1, SHARDS, SHARDS, b"").await, FailureKind::NotFound),
+        (send(1, 0, SHARDS, b"rows").await, FailureKind::Invalid),
+        (
+            leader.ingest.append_rows(AppendRequest { shards: SHARDS, ..AppendRequest::default() }).await,
+            FailureKind::NotFound,
+        ),
     ];
     for (n, (reply, want)) in cases.into_iter().enumerate() {
         let failure = reply.failure.unwrap();
@@ -341,6 +354,6 @@ async fn rows_of_another_epoch_or_shard_and_broken_rows_are_refused() {
         ..Default::default()
     };
     let failure = leader.ingest.append_rows(misplaced).await.failure.unwrap();
-    assert_eq!((failure.kind(), failure.message.as_str()), (Wire::Invalid, "a row does not belong to shard 0"));
+    assert_eq!((failure.kind(), failure.message.as_str()), (FailureKind::Invalid, "a row does not belong to shard 0"));
     leader.host.shutdown().await;
 }

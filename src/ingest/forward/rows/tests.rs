@@ -64,7 +64,7 @@ fn packed(batch: &Batch, rows: &[u32]) -> PackedRows {
     pack(request, GroupId(1), rows, &metadata).unwrap()
 }
 
-fn unpacked(packed: PackedRows) -> Result<Batch, Malformed> {
+fn unpack_and_decode(packed: PackedRows) -> Result<Batch, Malformed> {
     let bytes = unpack(packed.bytes, packed.uncompressed)?;
     let mut batch = Batch::default();
     ForwardedRows::read(&bytes)?.decode(&mut batch)?;
@@ -90,33 +90,33 @@ fn content() -> impl Strategy<Value = Content> {
 
 proptest! {
     #[test]
-    fn rows_come_back_as_they_were_sent(
+    fn rows_round_trip(
         series in prop::collection::vec((prop::collection::vec(("[ab\u{e4}\u{e5}]{1,3}", ".{0,140}"), 0..4), content()), 0..12),
         metadata in prop::collection::vec(".{0,9}", 0..3),
-        left_out in any::<u16>(),
+        omit_mask in any::<u16>(),
     ) {
         let batch = batch(&series, &metadata);
-        let rows: Vec<u32> = (0..series.len() as u32).filter(|n| left_out >> n & 1 == 0).collect();
+        let rows: Vec<u32> = (0..series.len() as u32).filter(|n| omit_mask >> n & 1 == 0).collect();
         let packed = packed(&batch, &rows);
         let bytes = unpack(packed.bytes.clone(), packed.uncompressed).unwrap();
-        let head = ForwardedRows::read(&bytes).unwrap();
-        prop_assert_eq!((head.tenant(), head.out_of_order_ms()), (TENANT, 77));
-        let back = unpacked(packed).unwrap();
+        let header = ForwardedRows::read(&bytes).unwrap();
+        prop_assert_eq!((header.tenant(), header.out_of_order_ms()), (TENANT, 77));
+        let decoded = unpack_and_decode(packed).unwrap();
         let sent: Vec<_> = rows.iter().map(|n| contents_of(&batch, &batch.series[*n as usize])).collect();
-        prop_assert_eq!(back.series.iter().map(|row| contents_of(&back, row)).collect::<Vec<_>>(), sent);
-        prop_assert_eq!(back.metadata, batch.metadata);
+        prop_assert_eq!(decoded.series.iter().map(|row| contents_of(&decoded, row)).collect::<Vec<_>>(), sent);
+        prop_assert_eq!(decoded.metadata, batch.metadata);
     }
 
     #[test]
-    fn any_bytes_are_rows_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..300), uncompressed in 0u64..600) {
-        let _ = unpacked(PackedRows { bytes: bytes.clone().into(), uncompressed });
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), uncompressed in 0u64..600) {
+        let _ = unpack_and_decode(PackedRows { bytes: bytes.clone().into(), uncompressed });
         let mut versioned = vec![VERSION];
         versioned.extend(bytes);
-        let _ = unpacked(PackedRows { bytes: versioned.into(), uncompressed: 0 });
+        let _ = unpack_and_decode(PackedRows { bytes: versioned.into(), uncompressed: 0 });
     }
 
     #[test]
-    fn damaged_rows_are_rows_or_refused(
+    fn corrupt_rows_are_rejected_or_decode_to_a_valid_batch(
         series in prop::collection::vec((prop::collection::vec(("[a-c]{1,3}", "[a-z]{0,9}"), 1..4), content()), 1..6),
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
@@ -125,10 +125,10 @@ proptest! {
         let packed = packed(&batch, &rows);
         let mut bytes = packed.bytes.to_vec();
         damage.iter().for_each(|(at, byte)| { let at = at.index(bytes.len()); bytes[at] = *byte });
-        if let Ok(back) = unpacked(PackedRows { bytes: bytes.into(), uncompressed: packed.uncompressed }) {
-            for row in &back.series {
-                prop_assert!(is_canonical(back.labels_of(row)));
-                contents_of(&back, row);
+        if let Ok(decoded) = unpack_and_decode(PackedRows { bytes: bytes.into(), uncompressed: packed.uncompressed }) {
+            for row in &decoded.series {
+                prop_assert!(is_canonical(decoded.labels_of(row)));
+                contents_of(&decoded, row);
             }
         }
     }
@@ -143,22 +143,22 @@ fn scrape(series: usize) -> Batch {
 }
 
 #[test]
-fn many_rows_are_compressed_and_few_are_not() {
+fn only_large_payloads_are_compressed() {
     let batch = scrape(2000);
     let all: Vec<u32> = (0..2000).collect();
     let (many, few) = (packed(&batch, &all), packed(&batch, &all[..20]));
     assert_eq!(few.uncompressed, 0);
     assert!(many.bytes.len() * 2 < many.uncompressed as usize, "{} of {}", many.bytes.len(), many.uncompressed);
-    assert_eq!(unpacked(many).unwrap().series.len(), 2000);
+    assert_eq!(unpack_and_decode(many).unwrap().series.len(), 2000);
 }
 
 #[test]
-fn false_lengths_are_rejected_before_allocating() {
+fn wrong_declared_lengths_are_rejected_before_allocating() {
     let batch = scrape(2000);
     let all: Vec<u32> = (0..2000).collect();
     let good = packed(&batch, &all);
     for uncompressed in [good.uncompressed - 1, good.uncompressed + 1, u64::MAX] {
-        assert_eq!(unpacked(PackedRows { uncompressed, ..good.clone() }).unwrap_err().what, "compressed rows");
+        assert_eq!(unpack_and_decode(PackedRows { uncompressed, ..good.clone() }).unwrap_err().what, "compressed rows");
     }
     let mut bytes = vec![VERSION];
     put_varint(&mut bytes, MAX_BYTES as u64 + 1);
@@ -166,28 +166,28 @@ fn false_lengths_are_rejected_before_allocating() {
 }
 
 #[test]
-fn labels_longer_than_announced_are_refused() {
+fn labels_longer_than_declared_are_rejected() {
     // Front coding can expand greatly: 200 rows share 1,000 bytes.
-    let (mut front, label) = (Vec::new(), Labels::from_pairs([("a", "b".repeat(1000))]));
+    let (mut front_coded, label) = (Vec::new(), Labels::from_pairs([("a", "b".repeat(1000))]));
     for n in 0..200 {
         let labels = label.canonical().as_bytes();
         let shared = if n == 0 { 0 } else { labels.len() };
-        put_varint(&mut front, shared as u64);
-        put_varint(&mut front, (labels.len() - shared) as u64);
-        front.extend_from_slice(&labels[shared..]);
+        put_varint(&mut front_coded, shared as u64);
+        put_varint(&mut front_coded, (labels.len() - shared) as u64);
+        front_coded.extend_from_slice(&labels[shared..]);
     }
-    let read = |announced: usize| {
+    let read = |declared_bytes: usize| {
         let mut bytes = vec![VERSION];
-        put_varint(&mut bytes, announced as u64);
+        put_varint(&mut bytes, declared_bytes as u64);
         put_varint(&mut bytes, 200);
-        put_varint(&mut bytes, front.len() as u64);
-        bytes.extend_from_slice(&front);
+        put_varint(&mut bytes, front_coded.len() as u64);
+        bytes.extend_from_slice(&front_coded);
         bytes.extend(SectionBuilder::default().finish(TENANT, 0));
         ForwardedRows::read(&bytes).unwrap().decode(&mut Batch::default())
     };
-    let all = 200 * label.canonical().len();
-    assert!(read(all).is_ok());
-    assert_eq!(read(all - 1).unwrap_err().what, "labels of a row");
+    let total_bytes = 200 * label.canonical().len();
+    assert!(read(total_bytes).is_ok());
+    assert_eq!(read(total_bytes - 1).unwrap_err().what, "labels of a row");
 }
 
 #[test]
@@ -197,8 +197,8 @@ fn reads_rows_of_the_previous_release() {
     let batch = batch(&[(pairs("a-1"), content.clone()), (pairs("a-2"), content)], &["is it".to_owned()]);
     let packed = packed(&batch, &[0, 1]);
     assert_eq!(packed.uncompressed, 0);
-    let kept = golden("rows_1.bin", &packed.bytes);
-    let back = unpacked(PackedRows { bytes: kept.into(), uncompressed: 0 }).unwrap();
+    let golden_bytes = golden("rows_1.bin", &packed.bytes);
+    let decoded = unpack_and_decode(PackedRows { bytes: golden_bytes.into(), uncompressed: 0 }).unwrap();
     let all = |batch: &Batch| batch.series.iter().map(|row| contents_of(batch, row)).collect::<Vec<_>>();
-    assert_eq!((all(&back), &back.metadata), (all(&batch), &batch.metadata));
+    assert_eq!((all(&decoded), &decoded.metadata), (all(&batch), &batch.metadata));
 }

@@ -86,14 +86,14 @@ fn read_all(entry: &[u8]) -> Result<(), Malformed> {
 
 proptest! {
     #[test]
-    fn any_bytes_are_refused_or_read(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..5) {
+    fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..5) {
         bytes.insert(0, kind);
         bytes.insert(0, VERSION);
         let _ = read_all(&bytes);
     }
 
     #[test]
-    fn a_changed_byte_never_panics(at in 0usize..400, with in any::<u8>()) {
+    fn a_changed_byte_never_panics(at in 0usize..400, byte in any::<u8>()) {
         let mut b = SectionBuilder::default();
         let new = b.new_series(7, "\u{1}a\u{1}1");
         for i in 0..20 {
@@ -103,7 +103,7 @@ proptest! {
         let section = b.finish("t", 5);
         let mut entry = append_entry([section.as_slice()].into_iter()).to_vec();
         let len = entry.len();
-        entry[at % len] = with;
+        entry[at % len] = byte;
         let _ = read_all(&entry);
     }
 }
@@ -137,15 +137,15 @@ fn reads_entries_of_the_previous_release() {
     b.exemplar(SeriesRef::Known(1), &ExemplarRow { t: 4, v: 0.5, labels: Labels::from_pairs([("trace_id", "x")]) });
     b.metadata(&MetadataRow { metric: "up".into(), kind: MetricType::Gauge, help: "is it".into(), unit: "".into() });
     let section = b.finish("team-a", 3_600_000);
-    let kept = |name: &str, entry: Bytes| golden(name, &entry);
-    let append = kept("entry_append_1.bin", append_entry([section.as_slice()].into_iter()));
+    let golden_entry = |name: &str, entry: Bytes| golden(name, &entry);
+    let append = golden_entry("entry_append_1.bin", append_entry([section.as_slice()].into_iter()));
     assert!(read_all(&append).is_ok());
     let Ok(Command::Append(sections)) = Command::decode(&append) else { panic!("not an append") };
     assert_eq!((sections[0].tenant, sections[0].float_count()), ("team-a", 2));
-    let close = kept("entry_close_1.bin", close_entry(-7_200_000));
+    let close = golden_entry("entry_close_1.bin", close_entry(-7_200_000));
     assert!(matches!(Command::decode(&close), Ok(Command::Close { window_start: -7_200_000 })));
-    let flushed = kept("entry_flushed_1.bin", flushed_entry(12, &[("a".into(), 3)]));
+    let flushed = golden_entry("entry_flushed_1.bin", flushed_entry(12, &[("a".into(), 3)]));
     assert!(matches!(Command::decode(&flushed), Ok(Command::Flushed { sequence: 12, .. })));
-    let seal = kept("entry_seal_1.bin", seal_entry());
+    let seal = golden_entry("entry_seal_1.bin", seal_entry());
     assert!(matches!(Command::decode(&seal), Ok(Command::Seal)));
 }

@@ -124,16 +124,16 @@ mod tests {
 
     #[test]
     fn no_sample_goes_to_another_series_after_a_gap() {
-        let (map_id, new) = (SeriesRef::Known, SeriesRef::New);
+        let (known, new) = (SeriesRef::Known, SeriesRef::New);
         let mut salvaged = SalvagedShard::new(1);
         salvaged.apply(1, &entry(&["a"], &[(new(0), 1)]));
         // An entry is lost, and with it the series whose id was 2.
         salvaged.mark_gap();
         let entries = [
-            entry(&["b"], &[(map_id(1), 3), (new(0), 3)]),
+            entry(&["b"], &[(known(1), 3), (new(0), 3)]),
             close_entry(0),
             flushed_entry(1, &[]),
-            entry(&[], &[(map_id(1), 4), (map_id(2), 4), (map_id(3), 4)]),
+            entry(&[], &[(known(1), 4), (known(2), 4), (known(3), 4)]),
         ];
         (3..).zip(&entries).for_each(|(index, entry)| salvaged.apply(index, entry));
         assert_eq!(times(&salvaged, "a"), [1, 3, 4]);

@@ -17,7 +17,7 @@ fn machine() -> (ShardMachine, SharedShard) {
 }
 
 /// The tenant's series count in the machine's budget.
-fn counted(machine: &ShardMachine) -> u64 {
+fn budget_count(machine: &ShardMachine) -> u64 {
     machine.budgets.of(&TenantId::new(TENANT).unwrap()).active()
 }
 
@@ -65,10 +65,10 @@ fn verdicts_depend_on_what_the_shard_holds() {
     let (mut m, state) = machine();
     let first = append(&mut m, 1, Ok("a"), &[(10 * HOUR, 1.0), (10 * HOUR + 1, 2.0)]);
     assert_eq!(first, SectionReply { created: 1, ..SectionReply::default() });
-    let again =
+    let second =
         append(&mut m, 2, Ok("a"), &[(10 * HOUR, 1.0), (10 * HOUR + 1, 9.0), (8 * HOUR, 0.0), (9 * HOUR + 5, 0.5)]);
     assert_eq!(
-        again,
+        second,
         SectionReply {
             refused: vec![(1, RowRejection::Conflict), (2, RowRejection::TooOld)],
             ..SectionReply::default()
@@ -80,7 +80,7 @@ fn verdicts_depend_on_what_the_shard_holds() {
 }
 
 #[test]
-fn a_flushed_window_leaves_and_its_idle_series_retire() {
+fn a_flush_drops_the_window_and_retires_empty_series() {
     let (mut m, state) = machine();
     append(&mut m, 1, Ok("a"), &[(WINDOW_MS, 1.0)]);
     append(&mut m, 2, Ok("b"), &[(WINDOW_MS + 1, 1.0), (2 * WINDOW_MS, 2.0)]);
@@ -95,9 +95,9 @@ fn a_flushed_window_leaves_and_its_idle_series_retire() {
     assert_eq!(read(&state, "a").len(), 1, "closed windows are still read");
     let late = append(&mut m, 5, Ok("b"), &[(2 * WINDOW_MS - 5, 1.5)]);
     assert_eq!(late.refused, []);
-    assert_eq!(counted(&m), 2);
+    assert_eq!(budget_count(&m), 2);
     m.apply(6, &flushed_entry(1, &[(TENANT.to_owned(), 4)]));
-    assert_eq!(counted(&m), 1, "one series retired");
+    assert_eq!(budget_count(&m), 1, "one series retired");
     assert_eq!(read(&state, "a"), []);
     assert_eq!(read(&state, "b"), [(2 * WINDOW_MS - 5, 1.5), (2 * WINDOW_MS, 2.0)]);
     assert_eq!((state.read().ledger.flushed, state.read().ledger.tables[TENANT]), (1, 4));
@@ -111,14 +111,14 @@ fn a_repeated_flushed_entry_changes_nothing() {
     append(&mut m, 1, Ok("a"), &[(0, 1.0), (WINDOW_MS, 2.0)]);
     m.apply(2, &close_entry(0));
     m.apply(3, &flushed_entry(1, &[(TENANT.to_owned(), 9)]));
-    let (before, series) = (state.read().ledger.clone(), counted(&m));
+    let (before, series) = (state.read().ledger.clone(), budget_count(&m));
     m.apply(4, &flushed_entry(1, &[(TENANT.to_owned(), 9)]));
-    assert_eq!(counted(&m), series);
+    assert_eq!(budget_count(&m), series);
     assert_eq!(state.read().ledger, before);
 }
 
 #[test]
-fn a_restored_shard_goes_on_as_the_old_one_would() {
+fn a_restored_shard_behaves_like_the_original() {
     let (mut old, old_state) = machine();
     append(&mut old, 1, Ok("a"), &[(0, 1.0), (5, 2.0), (WINDOW_MS, 3.0)]);
     old.apply(2, &close_entry(0));
@@ -137,7 +137,7 @@ fn a_restored_shard_goes_on_as_the_old_one_would() {
 }
 
 #[test]
-fn the_series_budget_follows_the_replicas() {
+fn the_series_budget_tracks_the_series_of_all_local_replicas() {
     let budgets = SeriesBudgets::default();
     let budget = budgets.of(&TenantId::new(TENANT).unwrap());
     let replica = || {
@@ -149,7 +149,7 @@ fn the_series_budget_follows_the_replicas() {
     append(&mut first, 2, Ok("a"), &[(1, 1.0)]);
     append(&mut first, 3, Ok("b"), &[(WINDOW_MS, 1.0)]);
     append(&mut second, 1, Ok("c"), &[(0, 1.0)]);
-    assert_eq!(budget.active(), 3, "a follower counts what it never reserved");
+    assert_eq!(budget.active(), 3, "a follower counts series that it never reserved");
     let snapshot = snapshot_of(&mut first);
     first.apply(4, &close_entry(0));
     first.apply(5, &flushed_entry(1, &[]));
@@ -165,7 +165,7 @@ fn the_series_budget_follows_the_replicas() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_refused() {
+fn a_corrupt_snapshot_is_rejected() {
     let (mut m, _) = machine();
     append(&mut m, 1, Ok("a"), &[(0, 1.0)]);
     let good = snapshot_of(&mut m);
@@ -186,19 +186,19 @@ fn a_sealed_shard_rejects_appends_and_drains() {
     append(&mut m, 1, Ok("a"), &[(0, 1.0)]);
     m.apply(2, &seal_entry());
     assert!(!state.read().is_drained(), "a sample is not in the table yet");
-    assert_eq!(counted(&m), 0, "the series is counted in the next epoch");
+    assert_eq!(budget_count(&m), 0, "the series is counted in the next epoch");
     let mut section = SectionBuilder::default();
     let series = section.new_series(1, labels("a").canonical());
     section.float(series, &SampleRow { t: 1, v: 2.0, start: 0 });
     let late = section.finish(TENANT, 0);
     assert!(m.apply(3, &append_entry([late.as_slice()].into_iter())).is_empty(), "an empty reply means sealed");
-    let (mut copy, copied) = machine();
+    let (mut copy, copy_state) = machine();
     copy.restore(&mut snapshot_of(&mut m).as_slice()).unwrap();
-    for (m, state) in [(&mut m, &state), (&mut copy, &copied)] {
+    for (m, state) in [(&mut m, &state), (&mut copy, &copy_state)] {
         assert_eq!(read(state, "a"), [(0, 1.0)]);
         m.apply(4, &close_entry(0));
         m.apply(5, &flushed_entry(1, &[]));
         assert!(state.read().is_drained());
-        assert_eq!(counted(m), 0);
+        assert_eq!(budget_count(m), 0);
     }
 }

@@ -105,8 +105,8 @@ impl Aggregation {
     ) -> Result<(), Error> {
         let rank = position.rank;
         self.keys.write(&mut self.buf, &series.labels, nameless);
-        let (n, new) = self.index.number(&self.buf, budget)?;
-        if new {
+        let (n, is_new) = self.index.number(&self.buf, budget)?;
+        if is_new {
             let labels = Labels::from_canonical(&self.buf).unwrap_or_default();
             budget.hold(0, size_of::<AggregationGroup>() + labels.heap_bytes())?;
             self.groups.push(AggregationGroup::new(labels, rank));
@@ -144,8 +144,8 @@ impl Aggregation {
     /// Merges a row of a remote partial result. Its cells have already been charged.
     pub fn absorb(&mut self, row: Row, budget: &mut Budget) -> Result<(), Error> {
         let first_labels = self.first_labels.get_or_insert_default();
-        let (n, new) = self.index.number(row.labels.canonical(), budget)?;
-        if new {
+        let (n, is_new) = self.index.number(row.labels.canonical(), budget)?;
+        if is_new {
             budget.hold(0, size_of::<AggregationGroup>())?;
             self.groups.push(AggregationGroup::new(row.labels, u32::MAX));
             first_labels.push(row.first);

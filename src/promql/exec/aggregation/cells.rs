@@ -9,7 +9,7 @@ use crate::promql::functions::kahan::{self, Mean};
 use crate::promql::functions::window::{ABSENT, is_absent};
 use crate::promql::operator::AggregateOp;
 
-/// One accumulator per step. The first column is [`ABSENT`] at steps that have no sample yet.
+/// One accumulator per step. At a step without samples, a variant's first vector holds [`ABSENT`] (`None` for `Avg`).
 #[derive(Debug, Clone)]
 pub enum Cells {
     /// Compensated sums.
@@ -35,16 +35,16 @@ pub enum Cells {
 
 impl Cells {
     pub fn new(op: AggregateOp, steps: usize) -> Self {
-        let empty = || vec![ABSENT; steps];
+        let absent = || vec![ABSENT; steps];
         let zero = || vec![0.0; steps];
         match op {
             AggregateOp::Avg => Self::Avg(vec![None; steps]),
-            AggregateOp::Min => Self::Min(empty()),
-            AggregateOp::Max => Self::Max(empty()),
-            AggregateOp::Count => Self::Count(empty()),
-            AggregateOp::Group => Self::Group(empty()),
-            AggregateOp::Stddev | AggregateOp::Stdvar => Self::Variance { m2: empty(), mean: zero(), count: zero() },
-            _ => Self::Sum { sum: empty(), c: zero() },
+            AggregateOp::Min => Self::Min(absent()),
+            AggregateOp::Max => Self::Max(absent()),
+            AggregateOp::Count => Self::Count(absent()),
+            AggregateOp::Group => Self::Group(absent()),
+            AggregateOp::Stddev | AggregateOp::Stdvar => Self::Variance { m2: absent(), mean: zero(), count: zero() },
+            _ => Self::Sum { sum: absent(), c: zero() },
         }
     }
 
@@ -111,8 +111,8 @@ impl Cells {
     /// Merges in the cells of later series. Both must have the same operator and number of steps.
     pub fn merge(&mut self, other: &Self) {
         match (self, other) {
-            (Self::Sum { sum, c }, Self::Sum { sum: sums, c: other_c }) => {
-                for ((sum, c), (v, other_c)) in sum.iter_mut().zip(c).zip(sums.iter().zip(other_c)) {
+            (Self::Sum { sum, c }, Self::Sum { sum: other_sums, c: other_c }) => {
+                for ((sum, c), (v, other_c)) in sum.iter_mut().zip(c).zip(other_sums.iter().zip(other_c)) {
                     if is_absent(*v) {
                         continue;
                     }

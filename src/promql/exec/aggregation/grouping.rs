@@ -39,7 +39,7 @@ impl Evaluation<'_> {
                 let Value::Text(label) = self.take(*param)? else {
                     return Err(Error::query("BUG: the label of count_values is not a string"));
                 };
-                let label = label_name(&label)?;
+                let label = parse_label_name(&label)?;
                 if !without {
                     let mut names = grouping.clone();
                     names.push(label.as_str().into());
@@ -83,8 +83,8 @@ impl Evaluation<'_> {
             metric = pipeline.metric().map(Box::from);
         } else if removes_at_once && self.may_collide(&pipeline) {
             // Label collisions can only be resolved once all series are collected.
-            let all = pipeline.collect_at_once(&mut self.context())?;
-            for (rank, series) in (0u32..).zip(&all) {
+            let all_series = pipeline.collect_at_once(&mut self.context())?;
+            for (rank, series) in (0u32..).zip(&all_series) {
                 self.budget.check()?;
                 aggregation.push(series, SeriesPosition { rank, partition: 0 }, false, &mut self.budget)?;
             }
@@ -154,7 +154,7 @@ impl Evaluation<'_> {
 }
 
 /// Validates the label name parameter of `count_values`.
-fn label_name(bytes: &[u8]) -> Result<String, Error> {
+fn parse_label_name(bytes: &[u8]) -> Result<String, Error> {
     match std::str::from_utf8(bytes) {
         Ok(name) if !name.is_empty() => Ok(name.to_owned()),
         _ => Err(Error::query(format!("invalid label name {}", quote_bytes(bytes)))),

@@ -39,7 +39,7 @@ pub struct SelectK<'a> {
 }
 
 impl SelectK<'_> {
-    /// Evaluates the aggregation. The flag is set if series order broke a tie.
+    /// Evaluates the aggregation; also returns whether series order broke a tie.
     pub fn eval(
         &self,
         input: Vec<Series>,
@@ -62,9 +62,10 @@ impl SelectK<'_> {
                 if any_nan {
                     return Err(Error::query("Ratio value is NaN"));
                 }
-                for (q, to) in [(max, 1.0), (min, -1.0)].into_iter().filter(|(q, to)| q.abs() > 1.0 && q * to > 0.0) {
+                for (q, cap) in [(max, 1.0), (min, -1.0)].into_iter().filter(|(q, cap)| q.abs() > 1.0 && q * cap > 0.0)
+                {
                     let text = "ratio value should be between -1 and 1, got";
-                    notes.warning(self.param_span, format!("{text} {}, capping to {to}", format_g(q)));
+                    notes.warning(self.param_span, format!("{text} {}, capping to {cap}", format_g(q)));
                 }
             }
             _ => {
@@ -93,8 +94,8 @@ impl SelectK<'_> {
         for s in input {
             budget.check()?;
             self.keys.write(&mut buf, &s.labels, false);
-            let (n, new) = index.number(&buf, budget)?;
-            if new {
+            let (n, is_new) = index.number(&buf, budget)?;
+            if is_new {
                 let group_labels = Labels::from_canonical(&buf).unwrap_or_default();
                 budget.hold(0, size_of::<Labels>() + group_labels.heap_bytes())?;
                 labels.push(group_labels);
@@ -184,8 +185,8 @@ impl SelectK<'_> {
                 series.push(Series { column, ..s });
             }
         }
-        let tied = heaps.iter().any(|group| group.tied);
-        Ok((Vector { series, ordered: matches!(self.op, AggregateOp::Topk | AggregateOp::Bottomk) }, tied))
+        let has_tie = heaps.iter().any(|group| group.has_tie);
+        Ok((Vector { series, ordered: matches!(self.op, AggregateOp::Topk | AggregateOp::Bottomk) }, has_tie))
     }
 
     #[allow(clippy::too_many_arguments, reason = "selecting a sample depends on all of these")]
@@ -225,7 +226,7 @@ impl SelectK<'_> {
 struct TopKHeap {
     heap: Vec<(f64, usize)>,
     /// At some step, a series was excluded while another with the same value was kept.
-    tied: bool,
+    has_tie: bool,
 }
 
 impl TopKHeap {
@@ -248,9 +249,9 @@ impl TopKHeap {
         if worst < v || (worst.is_nan() && !v.is_nan()) {
             self.heap[0] = (v, i);
             self.sift_down();
-            self.tied |= is_equal(worst, self.heap[0].0);
+            self.has_tie |= is_equal(worst, self.heap[0].0);
         } else {
-            self.tied |= is_equal(worst, v);
+            self.has_tie |= is_equal(worst, v);
         }
     }
 
@@ -322,8 +323,8 @@ pub fn count_values(
     let mut out: Vec<Series> = Vec::new();
     let mut output_index = |s: &Series, value: &str, out: &mut Vec<Series>| -> Result<usize, Error> {
         let labels = keys.of(&s.labels.to_builder().set(label, value).build());
-        let (n, new) = index.number(labels.canonical(), budget)?;
-        if new {
+        let (n, is_new) = index.number(labels.canonical(), budget)?;
+        if is_new {
             budget.check_fits(8 * steps)?;
             let series = Series { labels, dropped: false, column: Column::absent(steps) };
             budget.hold(0, series.bytes())?;
@@ -351,13 +352,13 @@ pub fn count_values(
             };
             count(&mut out[n], step);
         }
-        let mut last: Option<(&Arc<Histogram>, usize)> = None;
+        let mut last_histogram: Option<(&Arc<Histogram>, usize)> = None;
         for (step, h) in &s.column.histograms {
-            let n = match last {
+            let n = match last_histogram {
                 Some((previous, n)) if Arc::ptr_eq(previous, h) => n,
                 _ => output_index(s, &text(h), &mut out)?,
             };
-            last = Some((h, n));
+            last_histogram = Some((h, n));
             count(&mut out[n], *step as usize);
         }
     }

@@ -220,15 +220,15 @@ impl EvaluatedCall {
         for native in &histograms.native {
             budget.check()?;
             let labels = histograms.labels(native);
-            let (mut nan, mut skewed) = (false, false);
+            let (mut is_nan, mut is_skewed) = (false, false);
             let column = histograms.map_native(native, |step, h| {
                 let (value, nan_effect) = quantile(q.at(step), h);
-                nan |= nan_effect == Some(NanObservations::Result);
-                skewed |= nan_effect == Some(NanObservations::Skew);
+                is_nan |= nan_effect == Some(NanObservations::Result);
+                is_skewed |= nan_effect == Some(NanObservations::Skew);
                 value
             });
             let text = "input to histogram_quantile has NaN observations, result is";
-            for (_, result) in [(nan, "NaN"), (skewed, "skewed higher")].iter().filter(|(found, _)| *found) {
+            for (_, result) in [(is_nan, "NaN"), (is_skewed, "skewed higher")].iter().filter(|(found, _)| *found) {
                 notes.info(span, with_metric(format!("{text} {result}"), self.metric(labels)));
             }
             push_series(&mut out, labels, column, budget)?;
@@ -236,8 +236,8 @@ impl EvaluatedCall {
         for classic in &histograms.classic {
             budget.check()?;
             let metric = self.metric(&classic.labels);
-            let at = |step: usize| self.grid.at(step);
-            let column = histograms.quantile(classic, |step| q.at(step), at, (span, metric), notes);
+            let step_time = |step: usize| self.grid.at(step);
+            let column = histograms.quantile(classic, |step| q.at(step), step_time, (span, metric), notes);
             push_series(&mut out, &classic.labels, column, budget)?;
         }
         Ok(out)
@@ -259,8 +259,8 @@ impl EvaluatedCall {
                 for (step, v) in s.column.values.iter().enumerate().filter(|(_, v)| !is_absent(**v)) {
                     let value = open_metrics_float(q.at(step));
                     let labels = s.labels.to_builder().set(&label, &value).build();
-                    let (at, new) = index.number(labels.canonical(), budget)?;
-                    if new {
+                    let (at, is_new) = index.number(labels.canonical(), budget)?;
+                    if is_new {
                         push_series(&mut out, &labels, Column::absent(self.grid.len()), budget)?;
                     }
                     if !is_absent(out[at].column.values[step]) {
@@ -279,13 +279,13 @@ impl EvaluatedCall {
         let mut out = Vec::new();
         for native in &histograms.native {
             budget.check()?;
-            let (labels, mut nan) = (histograms.labels(native), false);
+            let (labels, mut any_has_nan) = (histograms.labels(native), false);
             let column = histograms.map_native(native, |step, h| {
                 let (value, has_nan) = fraction(lower.at(step), upper.at(step), h);
-                nan |= has_nan;
+                any_has_nan |= has_nan;
                 value
             });
-            if nan {
+            if any_has_nan {
                 let text = "input to histogram_fraction has NaN observations, which are excluded from all fractions";
                 notes.info(self.spans[2], with_metric(text.to_owned(), self.metric(labels)));
             }

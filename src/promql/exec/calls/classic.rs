@@ -24,7 +24,8 @@ const BUCKET_LABEL: &str = "le";
 pub struct ClassicHistogram {
     /// Labels without `le`.
     pub labels: Labels,
-    members: Vec<(f64, usize)>,
+    /// Upper bound and series index of each bucket, sorted by bound.
+    bucket_series: Vec<(f64, usize)>,
     /// Index of the native histogram series with the same labels.
     counterpart: Option<usize>,
 }
@@ -76,17 +77,18 @@ impl VectorHistograms {
                 continue;
             };
             keys.write(&mut buf, &s.labels);
-            let (n, new) = index.number(&buf, budget)?;
-            if new {
+            let (n, is_new) = index.number(&buf, budget)?;
+            if is_new {
                 let labels = Labels::from_canonical(&buf).unwrap_or_default();
                 budget.hold(0, size_of::<ClassicHistogram>() + labels.heap_bytes())?;
-                classic.push(ClassicHistogram { labels, members: Vec::new(), counterpart: None });
+                classic.push(ClassicHistogram { labels, bucket_series: Vec::new(), counterpart: None });
             }
-            classic[n].members.push((upper, i));
+            classic[n].bucket_series.push((upper, i));
         }
-        for ClassicHistogram { members, .. } in &mut classic {
+        for ClassicHistogram { bucket_series, .. } in &mut classic {
             // Counts of numerically equal bounds are summed, so break ties by labels for a deterministic order.
-            members.sort_by(|(a, i), (b, j)| a.total_cmp(b).then_with(|| series[*i].labels.cmp(&series[*j].labels)));
+            bucket_series
+                .sort_by(|(a, i), (b, j)| a.total_cmp(b).then_with(|| series[*i].labels.cmp(&series[*j].labels)));
         }
         for native in &mut native {
             native.counterpart = index.find(series[native.series].labels.canonical());
@@ -117,7 +119,7 @@ impl VectorHistograms {
     }
 
     fn is_present(&self, classic: &ClassicHistogram, step: usize) -> bool {
-        classic.members.iter().any(|(_, i)| !is_absent(self.series[*i].column.values[step]))
+        classic.bucket_series.iter().any(|(_, i)| !is_absent(self.series[*i].column.values[step]))
     }
 
     /// Fills `out` with a classic histogram's buckets at `step`; empty if it conflicts with a native histogram there.
@@ -130,7 +132,7 @@ impl VectorHistograms {
         notes: &mut Annotations,
     ) {
         out.clear();
-        for (upper, i) in &classic.members {
+        for (upper, i) in &classic.bucket_series {
             let count = self.series[*i].column.values[step];
             if !is_absent(count) {
                 out.push(ClassicBucket { upper: *upper, count });
@@ -162,7 +164,7 @@ impl VectorHistograms {
             }
             let (value, repair) = bucket_quantile(q(step), &mut buckets);
             if let Some(repair) = repair {
-                note_repair(repair, times(step), span, metric, notes);
+                annotate_repair(repair, times(step), span, metric, notes);
             }
             value
         })
@@ -185,12 +187,12 @@ impl VectorHistograms {
     }
 
     fn map(&self, classic: &ClassicHistogram, f: impl FnMut(usize) -> f64) -> Column {
-        let steps = classic.members.first().map_or(0, |(_, i)| self.series[*i].column.values.len());
+        let steps = classic.bucket_series.first().map_or(0, |(_, i)| self.series[*i].column.values.len());
         Column { values: (0..steps).map(f).collect(), histograms: Vec::new() }
     }
 }
 
-/// Parses an `le` value; covers the subset of Go's `ParseFloat` that bounds need.
+/// Parses an `le` value. Unlike Go's `ParseFloat`, it does not accept hexadecimal floats.
 fn parse_bound(text: &str) -> Option<f64> {
     text.parse().ok()
 }
@@ -200,12 +202,12 @@ pub fn with_metric(text: String, metric: &str) -> String {
     if metric.is_empty() { text } else { format!("{text} for metric name {}", Quoted(metric)) }
 }
 
-fn note_repair(repair: MonotonicityRepair, t: i64, span: Span, metric: &str, notes: &mut Annotations) {
+fn annotate_repair(repair: MonotonicityRepair, t: i64, span: Span, metric: &str, notes: &mut Annotations) {
     let link = "https://prometheus.io/docs/prometheus/latest/querying/functions/#histogram_quantile";
     let text = format!("input to histogram_quantile needed to be fixed for monotonicity (see {link})");
-    let found =
+    let corrections =
         ForcedMonotonicity { steps: (t, t), buckets: (repair.min, repair.max), max_diff: repair.diff, samples: 1 };
-    notes.forced_monotonicity(span, with_metric(text, metric), found);
+    notes.forced_monotonicity(span, with_metric(text, metric), corrections);
 }
 
 /// The grouping key of bucket series: all labels except `le`, including the metric name.

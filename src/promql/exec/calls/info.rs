@@ -17,7 +17,7 @@ use crate::promql::exec::labels::{KeyIndex, KeyLabels};
 use crate::promql::functions::window::is_absent;
 
 /// Labels that identify a target.
-const IDENTIFYING: [&str; 2] = ["instance", "job"];
+const IDENTIFYING_LABELS: [&str; 2] = ["instance", "job"];
 
 /// The default info metric.
 const TARGET_INFO: &str = "target_info";
@@ -33,17 +33,19 @@ pub fn info(
     steps: usize,
     budget: &mut Budget,
 ) -> Result<Vec<Series>, Error> {
-    let (names, data): (Vec<&Matcher>, Vec<&Matcher>) = matchers.iter().partition(|m| *m.name == *METRIC_NAME);
+    let (name_matchers, data_matchers): (Vec<&Matcher>, Vec<&Matcher>) =
+        matchers.iter().partition(|m| *m.name == *METRIC_NAME);
     let target_info = Matcher::equal(METRIC_NAME, TARGET_INFO);
-    let names = if names.is_empty() && data.is_empty() { vec![&target_info] } else { names };
+    let name_matchers =
+        if name_matchers.is_empty() && data_matchers.is_empty() { vec![&target_info] } else { name_matchers };
     // Info series in `base` pass through unchanged. Only a positive name matcher can identify them.
-    let has_positive_matcher = names.iter().any(|m| !m.op.is_negative());
-    let is_info = |l: &Labels| has_positive_matcher && names.iter().all(|m| m.matches(l.metric()));
+    let has_positive_matcher = name_matchers.iter().any(|m| !m.op.is_negative());
+    let is_info = |l: &Labels| has_positive_matcher && name_matchers.iter().all(|m| m.matches(l.metric()));
     if info.iter().any(|s| !s.column.histograms.is_empty()) {
         return Err(Error::query("info sample should be float"));
     }
-    check_newest(&base, &is_info, info, steps, budget)?;
-    let pairing = Pairing::new(info, &data, budget)?;
+    check_newest_is_unique(&base, &is_info, info, steps, budget)?;
+    let info_index = InfoIndex::new(info, &data_matchers, budget)?;
     let mut out = InfoOutput { index: KeyIndex::default(), series: Vec::new(), steps, budget };
     for s in base {
         out.budget.check()?;
@@ -54,14 +56,14 @@ pub fn info(
             }
             continue;
         }
-        pairing.enrich(&s, steps, &mut out)?;
+        info_index.enrich(&s, steps, &mut out)?;
     }
     Ok(out.series)
 }
 
 /// Checks that each info metric and target has a unique newest sample at every step where `base` has samples. Ignores
 /// info series whose identifying label values do not occur in `base`.
-fn check_newest(
+fn check_newest_is_unique(
     base: &[Series],
     is_info: &impl Fn(&Labels) -> bool,
     info: &[Series],
@@ -69,15 +71,15 @@ fn check_newest(
     budget: &mut Budget,
 ) -> Result<(), Error> {
     // Collect the identifying label values in `base`, and the steps where it has samples.
-    let mut base_values = IDENTIFYING.map(|_| HashSet::<&str>::new());
+    let mut base_values = IDENTIFYING_LABELS.map(|_| HashSet::<&str>::new());
     let mut base_has_sample = vec![false; steps];
     for s in base {
         budget.check()?;
-        base_has_sample.iter_mut().enumerate().for_each(|(step, l)| *l |= s.column.has(step));
+        base_has_sample.iter_mut().enumerate().for_each(|(step, has_sample)| *has_sample |= s.column.has(step));
         if is_info(&s.labels) {
             continue;
         }
-        for (values, name) in base_values.iter_mut().zip(IDENTIFYING) {
+        for (values, name) in base_values.iter_mut().zip(IDENTIFYING_LABELS) {
             let value = s.labels.get(name);
             if !value.is_empty() && values.insert(value) {
                 budget.hold(0, 2 * size_of::<&str>())?;
@@ -87,11 +89,11 @@ fn check_newest(
     if base_values.iter().all(|values| values.is_empty()) {
         return Ok(());
     }
-    let occurs =
+    let occurs_in_base =
         |(values, name): (&HashSet<&str>, &str), s: &Series| values.is_empty() || values.contains(s.labels.get(name));
-    let keys = KeyLabels::only(&IDENTIFYING.map(std::sync::Arc::from));
+    let keys = KeyLabels::only(&IDENTIFYING_LABELS.map(std::sync::Arc::from));
     let mut groups: BTreeMap<(Labels, &str), Vec<&Series>> = BTreeMap::new();
-    for s in info.iter().filter(|s| base_values.iter().zip(IDENTIFYING).all(|pair| occurs(pair, s))) {
+    for s in info.iter().filter(|s| base_values.iter().zip(IDENTIFYING_LABELS).all(|pair| occurs_in_base(pair, s))) {
         budget.check()?;
         let key = (keys.of(&s.labels), s.labels.metric());
         budget.hold(0, GROUP_BYTES + key.0.heap_bytes())?;
@@ -125,6 +127,7 @@ fn newest<'s>(times: impl Iterator<Item = (&'s Series, f64)>) -> Result<Option<&
     Ok(best.map(|(series, _)| series))
 }
 
+/// The output series, one per distinct label set.
 struct InfoOutput<'b> {
     index: KeyIndex,
     series: Vec<Series>,
@@ -133,9 +136,10 @@ struct InfoOutput<'b> {
 }
 
 impl InfoOutput<'_> {
+    /// Returns the index of the output series with these labels, creating it if needed.
     fn number(&mut self, labels: &Labels, dropped: bool) -> Result<usize, Error> {
-        let (n, new) = self.index.number(labels.canonical(), self.budget)?;
-        if new {
+        let (n, is_new) = self.index.number(labels.canonical(), self.budget)?;
+        if is_new {
             let series = Series { labels: labels.clone(), dropped, column: Column::absent(self.steps) };
             self.budget.hold(0, series.bytes())?;
             self.series.push(series);
@@ -153,17 +157,18 @@ impl InfoOutput<'_> {
     }
 }
 
-struct Pairing<'a> {
+/// The info series, indexed for matching against base series.
+struct InfoIndex<'a> {
     info: &'a [Series],
-    data: &'a [&'a Matcher],
+    data_matchers: &'a [&'a Matcher],
     keys: KeyLabels,
     /// Indexes into `info`, grouped by identifying labels and then by metric name.
     by_target: HashMap<Labels, Vec<(&'a str, Vec<usize>)>>,
 }
 
-impl<'a> Pairing<'a> {
-    fn new(info: &'a [Series], data: &'a [&'a Matcher], budget: &mut Budget) -> Result<Self, Error> {
-        let keys = KeyLabels::only(&IDENTIFYING.map(std::sync::Arc::from));
+impl<'a> InfoIndex<'a> {
+    fn new(info: &'a [Series], data_matchers: &'a [&'a Matcher], budget: &mut Budget) -> Result<Self, Error> {
+        let keys = KeyLabels::only(&IDENTIFYING_LABELS.map(std::sync::Arc::from));
         let mut by_target: HashMap<Labels, Vec<(&str, Vec<usize>)>> = HashMap::new();
         for (i, s) in info.iter().enumerate() {
             budget.check()?;
@@ -175,13 +180,13 @@ impl<'a> Pairing<'a> {
                 None => metrics.push((s.labels.metric(), vec![i])),
             }
         }
-        Ok(Self { info, data, keys, by_target })
+        Ok(Self { info, data_matchers, keys, by_target })
     }
 
     fn enrich(&self, base: &Series, steps: usize, out: &mut InfoOutput<'_>) -> Result<(), Error> {
         let target = self.keys.of(&base.labels);
-        let none = Vec::new();
-        let metrics = if target.is_empty() { &none } else { self.by_target.get(&target).unwrap_or(&none) };
+        let no_metrics = Vec::new();
+        let metrics = if target.is_empty() { &no_metrics } else { self.by_target.get(&target).unwrap_or(&no_metrics) };
         let mut output_indexes: HashMap<Vec<usize>, Option<usize>> = HashMap::new();
         for step in (0..steps).filter(|step| base.column.has(*step)) {
             let mut info_indexes = Vec::new();
@@ -215,14 +220,14 @@ impl<'a> Pairing<'a> {
     /// Combines the base labels with those of the chosen info series; `None` if the series is filtered out.
     fn merge_labels(&self, base: &Labels, info_indexes: &[usize]) -> Result<Option<Labels>, Error> {
         if info_indexes.is_empty() {
-            let all_optional = self.data.iter().all(|m| m.matches_empty());
+            let all_optional = self.data_matchers.iter().all(|m| m.matches_empty());
             return Ok(all_optional.then(|| base.clone()));
         }
         let mut added = LabelsBuilder::new();
         let mut values: HashMap<&str, &str> = HashMap::new();
         for i in info_indexes {
             for (name, value) in self.info[*i].labels.iter().filter(|(n, _)| *n != METRIC_NAME) {
-                if !self.data.is_empty() && !self.data.iter().any(|m| *m.name == *name) {
+                if !self.data_matchers.is_empty() && !self.data_matchers.iter().any(|m| *m.name == *name) {
                     continue;
                 }
                 if values.get(name).is_some_and(|v| *v != value) {

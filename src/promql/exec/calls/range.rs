@@ -173,8 +173,8 @@ impl RangeFunction {
         }
         // After cancellation the column is incomplete.
         self.cancel.check()?;
-        let counter = matches!(self.function, FunctionName::Rate | FunctionName::Increase) && !self.extended;
-        if counter && starts_overlap(&samples.ts, &samples.starts, &samples.histogram_ts, &self.windows) {
+        let is_counter_rate = matches!(self.function, FunctionName::Rate | FunctionName::Increase) && !self.extended;
+        if is_counter_rate && starts_overlap(&samples.ts, &samples.starts, &samples.histogram_ts, &self.windows) {
             notes.warning(self.span, start_overlap(labels.metric()));
         }
         for (step, q) in &self.bad_quantiles {
@@ -281,7 +281,7 @@ fn check_modifiers(function: FunctionName, range: &RangeVector) -> Result<(), Er
 }
 
 /// The steps on which a factor is not between 0 and 1.
-fn check_factors(name: &str, short: &str, values: &[f64]) -> Vec<(usize, String)> {
+fn check_factors(name: &str, symbol: &str, values: &[f64]) -> Vec<(usize, String)> {
     let bad = values.iter().enumerate().filter(|(_, v)| **v <= 0.0 || **v >= 1.0);
-    bad.map(|(step, v)| (step, format!("invalid {name} factor. Expected: 0 < {short} < 1, got: {v:.6}"))).collect()
+    bad.map(|(step, v)| (step, format!("invalid {name} factor. Expected: 0 < {symbol} < 1, got: {v:.6}"))).collect()
 }

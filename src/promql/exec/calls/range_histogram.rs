@@ -108,17 +108,17 @@ impl HistogramFunction {
     pub fn eval(&mut self, contents: WindowContents<'_>, float: Option<f64>, window: Window) -> Option<Sample> {
         use FunctionName as F;
         let WindowContents { samples, floats, histograms } = contents;
-        let mixed = floats.lo < floats.hi;
+        let has_floats = floats.lo < floats.hi;
         let histogram = |h| Sample::Histogram(Arc::new(h));
         match self.function {
             F::CountOverTime => Some(Sample::Float((floats.hi - floats.lo + histograms.hi - histograms.lo) as f64)),
             F::PresentOverTime | F::AbsentOverTime => Some(Sample::Float(1.0)),
             F::FirstOverTime | F::LastOverTime | F::TsOfFirstOverTime | F::TsOfLastOverTime => {
-                Some(self.edge(contents, mixed))
+                Some(self.edge(contents, has_floats))
             }
             F::Resets | F::Changes => Some(Sample::Float(self.transitions.count(window.start, window.end))),
             F::Irate | F::Idelta => self.instant(contents, float),
-            F::Rate | F::Increase | F::Delta | F::SumOverTime | F::AvgOverTime if mixed => {
+            F::Rate | F::Increase | F::Delta | F::SumOverTime | F::AvgOverTime if has_floats => {
                 self.found.add(Finding::MixedFloats);
                 None
             }
@@ -132,21 +132,21 @@ impl HistogramFunction {
             }
             // The remaining functions ignore histograms.
             _ => {
-                self.found.add_if(mixed, Finding::IgnoredHistograms);
+                self.found.add_if(has_floats, Finding::IgnoredHistograms);
                 float.map(Sample::Float)
             }
         }
     }
 
     /// The first or last sample, or its time.
-    fn edge(&self, contents: WindowContents<'_>, mixed: bool) -> Sample {
+    fn edge(&self, contents: WindowContents<'_>, has_floats: bool) -> Sample {
         use FunctionName as F;
         let WindowContents { samples, floats, histograms } = contents;
-        let first = matches!(self.function, F::FirstOverTime | F::TsOfFirstOverTime);
-        let at = |e: Edges| if first { e.lo } else { e.hi - 1 };
-        let (h, f) = (at(histograms), mixed.then(|| at(floats)));
+        let is_first = matches!(self.function, F::FirstOverTime | F::TsOfFirstOverTime);
+        let at = |e: Edges| if is_first { e.lo } else { e.hi - 1 };
+        let (h, f) = (at(histograms), has_floats.then(|| at(floats)));
         let t = samples.histogram_ts[h];
-        let float = f.filter(|f| if first { samples.ts[*f] < t } else { samples.ts[*f] > t });
+        let float = f.filter(|f| if is_first { samples.ts[*f] < t } else { samples.ts[*f] > t });
         match (self.function, float) {
             (F::FirstOverTime | F::LastOverTime, Some(f)) => Sample::Float(samples.vs[f]),
             (F::FirstOverTime | F::LastOverTime, None) => Sample::Histogram(Arc::clone(&samples.histograms[h])),
@@ -158,9 +158,10 @@ impl HistogramFunction {
     fn instant(&mut self, contents: WindowContents<'_>, float: Option<f64>) -> Option<Sample> {
         let WindowContents { samples, floats, histograms } = contents;
         // Timestamps of the two newest samples of each type.
-        let nth = |ts: &[i64], e: Edges, n: usize| (e.hi - e.lo >= n).then(|| ts[e.hi - n]);
-        let (f1, f2) = (nth(&samples.ts, floats, 1), nth(&samples.ts, floats, 2));
-        let (h1, h2) = (nth(&samples.histogram_ts, histograms, 1), nth(&samples.histogram_ts, histograms, 2));
+        let nth_newest = |ts: &[i64], e: Edges, n: usize| (e.hi - e.lo >= n).then(|| ts[e.hi - n]);
+        let (f1, f2) = (nth_newest(&samples.ts, floats, 1), nth_newest(&samples.ts, floats, 2));
+        let (h1, h2) =
+            (nth_newest(&samples.histogram_ts, histograms, 1), nth_newest(&samples.histogram_ts, histograms, 2));
         if f2 > h1 {
             return float.map(Sample::Float);
         }

@@ -36,11 +36,11 @@ impl ElementwiseOp {
     pub fn is_possible(&self, lhs: &Sample, rhs: &Sample) -> bool {
         use BinaryOp as B;
         use Sample::{Float as F, Histogram as H};
-        let trims = matches!(self.op, B::TrimUpper | B::TrimLower);
+        let is_trim = matches!(self.op, B::TrimUpper | B::TrimLower);
         match (lhs, rhs) {
-            (F(_), F(_)) => !trims,
+            (F(_), F(_)) => !is_trim,
             (F(_), H(_)) => self.op == B::Mul,
-            (H(_), F(_)) => trims || matches!(self.op, B::Mul | B::Div),
+            (H(_), F(_)) => is_trim || matches!(self.op, B::Mul | B::Div),
             (H(a), H(b)) if matches!(self.op, B::Add | B::Sub) => a.is_custom() == b.is_custom(),
             (H(_), H(_)) => matches!(self.op, B::Eq | B::Ne),
         }
@@ -116,8 +116,8 @@ impl ElementwiseOp {
 
     /// Applies the operator at each step where both columns have a sample, writing the results to `out`.
     pub fn columns(&self, lhs: &Column, rhs: &Column, out: &mut Column, notes: &mut Annotations) {
-        let trims = matches!(self.op, BinaryOp::TrimUpper | BinaryOp::TrimLower);
-        if !lhs.histograms.is_empty() || !rhs.histograms.is_empty() || trims {
+        let is_trim = matches!(self.op, BinaryOp::TrimUpper | BinaryOp::TrimLower);
+        if !lhs.histograms.is_empty() || !rhs.histograms.is_empty() || is_trim {
             for step in 0..lhs.values.len() {
                 if let (Some(l), Some(r)) = (lhs.sample(step), rhs.sample(step))
                     && let Some(sample) = self.pair(&l, &r, notes)
@@ -140,8 +140,8 @@ impl ElementwiseOp {
     /// Applies the operator to a column and a scalar in place. A filter keeps the column's value, whichever side it is
     /// on.
     pub fn with_scalar(&self, column: &mut Column, scalar: &ScalarColumn, scalar_left: bool, notes: &mut Annotations) {
-        let trims = matches!(self.op, BinaryOp::TrimUpper | BinaryOp::TrimLower);
-        if !column.histograms.is_empty() || trims {
+        let is_trim = matches!(self.op, BinaryOp::TrimUpper | BinaryOp::TrimLower);
+        if !column.histograms.is_empty() || is_trim {
             return self.samples_with_scalar(column, scalar, scalar_left, notes);
         }
         let filter = self.op.is_comparison() && !self.return_bool;

@@ -23,8 +23,9 @@ use crate::promql::exec::work::NameRemoval;
 /// Marks a step at which no series has been seen.
 const NONE: u32 = u32::MAX;
 
-/// A join: the "many" side is the left one except with `group_right`.
+/// A binary operation between two vectors. The "many" side is the left operand, except with `group_right`.
 pub struct Join<'a> {
+    /// The operator applied to each matched pair of samples.
     pub elements: ElementwiseOp,
     pub matching: &'a Matching,
     pub removal: NameRemoval,
@@ -32,7 +33,7 @@ pub struct Join<'a> {
 }
 
 /// Number of pairs between cancellation checks.
-const CHECK_EVERY: usize = 1024;
+const PAIRS_PER_CANCEL_CHECK: usize = 1024;
 
 /// A matching error and the step at which it occurs.
 type MatchFailure = (usize, Error);
@@ -44,6 +45,7 @@ struct MatchedPair {
     one: Option<usize>,
 }
 
+/// The series of both operands, with the id of each one's signature (the labels that it is matched on).
 struct Sides {
     many: Vec<Series>,
     one: Vec<Series>,
@@ -188,7 +190,7 @@ impl Join<'_> {
         if self.matching.fill_left.is_some() || self.matching.fill_right.is_some() {
             return Ok(vec![true; self.steps]);
         }
-        let any = |series: &[Series]| {
+        let steps_with_samples = |series: &[Series]| {
             let mut found = vec![false; self.steps];
             for s in series {
                 budget.check()?;
@@ -196,7 +198,7 @@ impl Join<'_> {
             }
             Ok::<_, Error>(found)
         };
-        let (mut active_steps, one) = (any(&sides.many)?, any(&sides.one)?);
+        let (mut active_steps, one) = (steps_with_samples(&sides.many)?, steps_with_samples(&sides.one)?);
         active_steps.iter_mut().zip(one).for_each(|(many, one)| *many &= one);
         Ok(active_steps)
     }
@@ -246,9 +248,9 @@ impl Join<'_> {
                 many: Some(m as usize),
                 one: one.map(|o| o as usize),
             };
-            let fills = usize::from(self.matching.fill_right.is_some());
+            let fill_pairs = usize::from(self.matching.fill_right.is_some());
             budget.check_fits(
-                many_indexes.len() * (sides.one_indexes[signature].len() + fills) * size_of::<MatchedPair>(),
+                many_indexes.len() * (sides.one_indexes[signature].len() + fill_pairs) * size_of::<MatchedPair>(),
             )?;
             let mut pairs: Vec<MatchedPair> = Vec::new();
             for m in many_indexes {
@@ -273,7 +275,7 @@ impl Join<'_> {
         for step in 0..sides.until {
             let mut matched = 0;
             for (i, pair) in pairs.clone().enumerate() {
-                if i % CHECK_EVERY == 0 {
+                if i % PAIRS_PER_CANCEL_CHECK == 0 {
                     budget.check()?;
                 }
                 matched += usize::from(self.is_matched(sides, pair, step));
@@ -350,9 +352,9 @@ impl Join<'_> {
         pairs: &[MatchedPair],
         budget: &mut Budget,
     ) -> Result<Option<MatchFailure>, Error> {
-        type Same<'o> = SmallVec<[&'o MatchedPair; 1]>;
-        budget.hold(0, 2 * pairs.len() * size_of::<((usize, &str), Same<'_>)>())?;
-        let mut pairs_by_labels: HashMap<(usize, &str), Same<'_>> = HashMap::new();
+        type PairGroup<'o> = SmallVec<[&'o MatchedPair; 1]>;
+        budget.hold(0, 2 * pairs.len() * size_of::<((usize, &str), PairGroup<'_>)>())?;
+        let mut pairs_by_labels: HashMap<(usize, &str), PairGroup<'_>> = HashMap::new();
         for (i, pair) in pairs.iter().enumerate() {
             budget.check()?;
             pairs_by_labels.entry((pair.signature, out[i].labels.canonical())).or_default().push(pair);

@@ -33,6 +33,7 @@ impl Default for WorkSplit {
 #[derive(Debug, Default)]
 pub struct Helpers {
     free: AtomicUsize,
+    /// When to use helpers, and how to split the work among them.
     pub cut: WorkSplit,
 }
 
@@ -57,20 +58,20 @@ impl Helpers {
         let free = match self.free.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take) {
             Ok(free) | Err(free) => free,
         };
-        HelperPermits { from: self, count: free.min(wanted) }
+        HelperPermits { pool: self, count: free.min(wanted) }
     }
 }
 
 /// Helpers borrowed by one query; returned on drop.
 #[derive(Debug)]
 pub struct HelperPermits<'a> {
-    from: &'a Helpers,
+    pool: &'a Helpers,
     pub count: usize,
 }
 
 impl Drop for HelperPermits<'_> {
     fn drop(&mut self) {
-        self.from.free.fetch_add(self.count, Ordering::Relaxed);
+        self.pool.free.fetch_add(self.count, Ordering::Relaxed);
     }
 }
 
@@ -85,14 +86,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn helpers_are_lent_until_there_are_none_and_come_back() {
+    fn permits_are_limited_and_returned_on_drop() {
         let helpers = Helpers::new(3);
-        let one = helpers.borrow(2);
-        let two = helpers.borrow(2);
-        assert_eq!((one.count, two.count, helpers.borrow(1).count), (2, 1, 0));
-        drop(one);
+        let first = helpers.borrow(2);
+        let second = helpers.borrow(2);
+        assert_eq!((first.count, second.count, helpers.borrow(1).count), (2, 1, 0));
+        drop(first);
         assert_eq!(helpers.borrow(9).count, 2);
-        drop(two);
+        drop(second);
         assert_eq!(helpers.borrow(9).count, 3);
     }
 }

@@ -45,8 +45,11 @@ pub type Take<'t> = dyn FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error
 #[derive(Debug, Default)]
 pub struct Seen {
     pub series: usize,
+    /// Total samples read plus steps computed.
     work: usize,
+    /// Size of the largest column.
     column_bytes: usize,
+    /// Decoded size of the largest series.
     read_bytes: usize,
 }
 
@@ -75,8 +78,8 @@ impl Seen {
         let helpers = context.helpers.borrow(max_helpers.min(series / split.shortest_run));
         let threads = helpers.count + 1;
         let buffers = threads + EXTRA_RUNS + threads;
-        let bytes = RUN_BYTES.min(context.max_bytes / 8 / buffers);
-        let longest = (bytes / self.column_bytes.max(8 * steps).max(1)).min(split.longest_run);
+        let max_run_bytes = RUN_BYTES.min(context.max_bytes / 8 / buffers);
+        let longest = (max_run_bytes / self.column_bytes.max(8 * steps).max(1)).min(split.longest_run);
         if helpers.count == 0 || longest == 0 {
             return None;
         }
@@ -138,7 +141,7 @@ pub fn run(
                 break;
             }
         }
-        queue.take_in_order(worker, decoded_bytes * helpers.count, context, take)
+        queue.consume_in_order(worker, decoded_bytes * helpers.count, context, take)
     })
 }
 
@@ -179,7 +182,7 @@ enum ConsumerAction {
 impl RunQueue {
     /// Computes runs until there are none left.
     fn run_helper(&self, mut worker: Worker, cancel: &CancelToken) {
-        while let Some((number, mut run)) = self.begin_or_wait() {
+        while let Some((number, mut run)) = self.start_run_or_wait() {
             let outcome = catch_unwind(AssertUnwindSafe(|| run.compute(&mut worker, cancel, &self.stopped)));
             if outcome.is_err() {
                 run.error = Some(Error::Panicked);
@@ -191,13 +194,13 @@ impl RunQueue {
         }
     }
 
-    fn begin_or_wait(&self) -> Option<(usize, Run)> {
+    fn start_run_or_wait(&self) -> Option<(usize, Run)> {
         let mut state = self.state.lock();
         loop {
             if self.stopped.load(Ordering::Relaxed) || state.series.as_slice().is_empty() {
                 return None;
             }
-            if let Some(next_run) = self.begin(&mut state) {
+            if let Some(next_run) = self.try_start_run(&mut state) {
                 return Some(next_run);
             }
             self.changed.wait(&mut state);
@@ -205,7 +208,7 @@ impl RunQueue {
     }
 
     /// Starts the next run, unless no series remain or too many runs are in flight.
-    fn begin(&self, state: &mut RunQueueState) -> Option<(usize, Run)> {
+    fn try_start_run(&self, state: &mut RunQueueState) -> Option<(usize, Run)> {
         if state.series.as_slice().is_empty() || state.started >= state.consumed + self.max_in_flight {
             return None;
         }
@@ -216,9 +219,10 @@ impl RunQueue {
         while let Some((rank, input)) = state.series.next() {
             let batch = input.batch();
             run.inputs.push((rank, input));
-            let (length, next) = (run.inputs.len(), state.series.as_slice().first().map_or(0, |(_, i)| i.batch()));
+            let (length, next_batch) =
+                (run.inputs.len(), state.series.as_slice().first().map_or(0, |(_, i)| i.batch()));
             let max_length = if batch == 0 { self.lengths.unbatched } else { self.lengths.longest };
-            if length >= max_length || (batch != 0 && next != batch && length >= self.lengths.shortest) {
+            if length >= max_length || (batch != 0 && next_batch != batch && length >= self.lengths.shortest) {
                 break;
             }
         }
@@ -237,7 +241,7 @@ impl RunQueue {
             if let Some(run) = state.done.remove(&number) {
                 return ConsumerAction::Take(run);
             }
-            if let Some((number, run)) = self.begin(&mut state) {
+            if let Some((number, run)) = self.try_start_run(&mut state) {
                 return ConsumerAction::Compute(number, run);
             }
             if state.started == number {
@@ -256,7 +260,7 @@ impl RunQueue {
         state.allocated
     }
 
-    fn take_in_order(
+    fn consume_in_order(
         &self,
         worker: &mut Worker,
         decoded_bytes: usize,

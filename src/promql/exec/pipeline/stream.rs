@@ -128,8 +128,8 @@ impl Pipeline {
     /// and summing in a different order can change the last bit or the sign of an overflow.
     pub fn order_by_labels(&mut self) {
         let all = self.series.as_slice();
-        let stored = matches!(all.first(), Some((_, InputSeries::Stored(_))));
-        if !stored && !all.is_sorted_by(|(_, a), (_, b)| a.labels() <= b.labels()) {
+        let is_stored = matches!(all.first(), Some((_, InputSeries::Stored(_))));
+        if !is_stored && !all.is_sorted_by(|(_, a), (_, b)| a.labels() <= b.labels()) {
             let mut sorted: Vec<RankedSeries> = std::mem::take(&mut self.series).collect();
             sorted.sort_by(|(_, a), (_, b)| a.labels().cmp(b.labels()));
             self.series = sorted.into_iter();
@@ -188,13 +188,13 @@ impl Pipeline {
         context: &mut Context<'_>,
         mut take: impl FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let first = context.helpers.cut.first;
+        let sampled_series = context.helpers.cut.first;
         let (mut out, mut stats) = (Series::default(), Seen::default());
         loop {
             // Counting samples requires a single thread. Otherwise try periodically to borrow helpers.
             if context.budget.counts.is_none()
-                && stats.series >= first
-                && (stats.series - first).is_multiple_of(HELPER_RETRY_SERIES)
+                && stats.series >= sampled_series
+                && (stats.series - sampled_series).is_multiple_of(HELPER_RETRY_SERIES)
                 && let Some(steps) = self.worker.leaf.steps()
                 && let Some(share) = stats.share(steps, self.series.as_slice(), context)
             {

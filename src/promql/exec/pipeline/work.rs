@@ -65,6 +65,7 @@ pub enum Leaf {
     Select {
         /// Steps and lookback.
         windows: Windows,
+        /// The value to yield at each step.
         pick: SelectorOutput,
         span: Span,
     },
@@ -147,10 +148,12 @@ pub struct Worker {
     node: NodeId,
     /// Ordered from the leaf outwards.
     pub stages: Arc<[Stage]>,
+    /// The engine options that apply to every series.
     pub rules: SeriesOptions,
     columns: Columns,
     scratch: Columns,
     samples: RangeSamples,
+    /// The metric last annotated as not being a counter, to avoid formatting the same text for every series.
     last_metric: String,
 }
 
@@ -233,11 +236,11 @@ impl Worker {
                 }
                 self.samples.take(&mut self.columns, self.rules.with_starts);
                 function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
-                note_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
+                annotate_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
             Leaf::Subquery { function, .. } => {
                 function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
-                note_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
+                annotate_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
         }
         if self.leaf.drops_names() {
@@ -283,7 +286,7 @@ fn remove_name(series: &mut Series, removal: NameRemoval, keep_metadata: bool) {
 }
 
 /// Adds an info annotation if `rate` or `increase` is applied to a metric that does not look like a counter.
-fn note_non_counter(
+fn annotate_non_counter(
     function: &RangeFunction,
     series: &Series,
     last_metric: &mut String,
@@ -294,9 +297,12 @@ fn note_non_counter(
         return;
     }
     let metric = series.labels.metric();
-    let counter_name = ["_total", "_sum", "_count", "_bucket"].iter().any(|suffix| metric.ends_with(suffix));
+    let has_counter_suffix = ["_total", "_sum", "_count", "_bucket"].iter().any(|suffix| metric.ends_with(suffix));
     let has_floats = |c: &Column| c.values.iter().any(|v| !is_absent(*v));
-    if metric.is_empty() || (!type_labels && (counter_name || *last_metric == metric)) || !has_floats(&series.column) {
+    if metric.is_empty()
+        || (!type_labels && (has_counter_suffix || *last_metric == metric))
+        || !has_floats(&series.column)
+    {
         return;
     }
     if !type_labels {

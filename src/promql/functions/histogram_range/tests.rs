@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn of(count: f64, hint: ResetHint) -> Arc<Histogram> {
+fn histogram(count: f64, hint: ResetHint) -> Arc<Histogram> {
     let span = crate::model::Span { offset: 0, length: 1 };
     let (positive, positive_spans) = (vec![count], vec![span]);
     Arc::new(Histogram { reset_hint: hint, count, sum: 2.0 * count, positive, positive_spans, ..Histogram::default() })
 }
 
 fn counts(counts: &[f64]) -> Vec<Arc<Histogram>> {
-    counts.iter().map(|c| of(*c, ResetHint::Unknown)).collect()
+    counts.iter().map(|c| histogram(*c, ResetHint::Unknown)).collect()
 }
 
 fn increase(hs: &[Arc<Histogram>], range: i64) -> (Option<f64>, Findings) {
@@ -45,16 +45,16 @@ fn a_first_sample_before_a_reset_is_treated_as_zero() {
 }
 
 #[test]
-fn gauges_are_found_wherever_they_are() {
+fn a_gauge_in_the_middle_of_a_window_is_reported() {
     let mut hs = counts(&[1.0, 2.0, 3.0]);
     assert!(increase(&hs, 180_000).1.is_empty());
-    hs[1] = of(2.0, ResetHint::Gauge);
+    hs[1] = histogram(2.0, ResetHint::Gauge);
     assert!(increase(&hs, 180_000).1.has(Finding::NotCounter));
 }
 
 #[test]
-fn conflicting_hints_are_found_in_sums() {
-    let hs = [of(1.0, ResetHint::Reset), of(2.0, ResetHint::NotReset)];
+fn conflicting_hints_are_reported_for_sums() {
+    let hs = [histogram(1.0, ResetHint::Reset), histogram(2.0, ResetHint::NotReset)];
     let mut found = Findings::default();
     assert_eq!(total(true, &hs, &mut found).map(|h| h.count), Some(3.0));
     assert_eq!(total(false, &hs, &mut found).map(|h| h.count), Some(1.5));
@@ -62,7 +62,7 @@ fn conflicting_hints_are_found_in_sums() {
 }
 
 #[test]
-fn floats_and_histograms_differ() {
+fn a_switch_between_floats_and_histograms_is_a_change() {
     let hs = counts(&[5.0, 5.0]);
     let floats = Points { ts: &[0, 10, 40], vs: &[1.0, 1.0, 0.0], starts: &[] };
     let mut transitions = MixedTransitions::default();

@@ -137,9 +137,9 @@ async fn foreign_checkpoint_is_used_only_if_log_entries_are_missing() {
     write_flushes(&bucket, 0..4).await;
     let intact = latest(&bucket).await;
     // A foreign checkpoint that lacks one flush, at a version that Metrolith wrote.
-    let mut theirs = (*intact).clone();
-    theirs.files.retain(|path, _| files_of_flush(0).iter().all(|add| add.file.relative() != *path));
-    write_foreign_checkpoint(&bucket, &theirs).await;
+    let mut foreign_table = (*intact).clone();
+    foreign_table.files.retain(|path, _| files_of_flush(0).iter().all(|add| add.file.relative() != *path));
+    write_foreign_checkpoint(&bucket, &foreign_table).await;
     assert_eq!(latest(&bucket).await.blocks(), intact.blocks());
     for version in 0..3 {
         bucket.delete(&layout::log_entry(&dir(), version)).await.unwrap();
@@ -148,8 +148,8 @@ async fn foreign_checkpoint_is_used_only_if_log_entries_are_missing() {
     // A Metrolith checkpoint is preferred even if it is older.
     write_flushes(&bucket, 4..5).await;
     checkpoint::write(&bucket, &intact).await.unwrap();
-    theirs.set_version(4);
-    write_foreign_checkpoint(&bucket, &theirs).await;
+    foreign_table.set_version(4);
+    write_foreign_checkpoint(&bucket, &foreign_table).await;
     assert_eq!(latest(&bucket).await.blocks().len(), 5);
 }
 
@@ -157,11 +157,11 @@ async fn foreign_checkpoint_is_used_only_if_log_entries_are_missing() {
 async fn checkpoint_of_a_pending_version_is_ignored() {
     let bucket = Bucket::open("memory://").unwrap();
     write_flushes(&bucket, 0..3).await;
-    let mut theirs = (*latest(&bucket).await).clone();
+    let mut foreign_table = (*latest(&bucket).await).clone();
     write_foreign_commit(&bucket, 3, 0).await;
-    theirs.files.clear();
-    theirs.set_version(3);
-    checkpoint::write(&bucket, &theirs).await.unwrap();
+    foreign_table.files.clear();
+    foreign_table.set_version(3);
+    checkpoint::write(&bucket, &foreign_table).await.unwrap();
     let pending = |version| (version == 3).then(|| commit_lines("shard-1-3", 3, 1000, &files_of_flush(3), &[]));
     let tables = Tables::new(bucket, Metrics::default());
     assert_eq!(tables.at(&dir(), Some(3), pending).await.unwrap().blocks().len(), 4);
@@ -181,7 +181,7 @@ async fn checkpoints_preserve_writer_features() {
 }
 
 #[test]
-fn rules_are_pinned() {
+fn table_rules_are_pinned() {
     let rules = TableRules::read_only();
     assert_eq!(
         &*rules.protocol,

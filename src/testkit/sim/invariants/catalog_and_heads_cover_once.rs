@@ -47,8 +47,8 @@ impl FlushedBlocks {
     }
 
     /// Records the block of a window generation. Returns the earlier block if another one already holds it.
-    fn record_generation(&mut self, part: WindowGeneration, name: &BlockName) -> Option<BlockName> {
-        let first = self.generations.entry(part).or_insert_with(|| name.clone());
+    fn record_generation(&mut self, generation: WindowGeneration, name: &BlockName) -> Option<BlockName> {
+        let first = self.generations.entry(generation).or_insert_with(|| name.clone());
         (first != name).then(|| first.clone())
     }
 }
@@ -72,7 +72,8 @@ pub(in super::super) async fn observe(world: &World) {
                 world.record_violation("catalog_and_heads_cover_once", details);
             }
         }
-        let duplicate = generation_of(block).and_then(|part| world.flushed.lock().record_generation(part, &block.name));
+        let duplicate =
+            generation_of(block).and_then(|generation| world.flushed.lock().record_generation(generation, &block.name));
         if let Some(first) = duplicate {
             let details = format!("{first} and {} hold the same window generation", block.name);
             world.record_violation("catalog_and_heads_cover_once", details);
@@ -87,20 +88,21 @@ pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
     for (node, shard) in replicas {
         let head_samples = check_head(world, *node, shard);
         // A sample counts only if every replica has it.
-        let all = heads.entry(shard.group.id()).or_insert_with(|| head_samples.clone());
-        all.retain(|sample| head_samples.contains(sample));
+        let common_samples = heads.entry(shard.group.id()).or_insert_with(|| head_samples.clone());
+        common_samples.retain(|sample| head_samples.contains(sample));
     }
     let Some(table) = world.table_in_bucket().await else { return };
     check_compactions(world, table.version()).await;
-    let stored = stored(world, &table).await;
+    let stored_samples = stored_samples(world, &table).await;
     for client in 0..CLIENTS {
-        let promised = world.history.lock().promised(client, TimeRange::all());
+        let required = world.history.lock().required(client, TimeRange::all());
         let is_present = |t: i64| {
-            stored.contains(&(client, t)) || heads.values().any(|head_samples| head_samples.contains(&(client, t)))
+            stored_samples.contains(&(client, t))
+                || heads.values().any(|head_samples| head_samples.contains(&(client, t)))
         };
-        let lost: Vec<i64> = promised.iter().copied().filter(|t| !is_present(*t)).collect();
+        let lost: Vec<i64> = required.iter().copied().filter(|t| !is_present(*t)).collect();
         if let Some(first) = lost.first() {
-            let (n, total) = (lost.len(), promised.len());
+            let (n, total) = (lost.len(), required.len());
             world.record_violation(
                 "catalog_and_heads_cover_once",
                 format!("client {client}: {n} of {total} lost, first {first}"),
@@ -112,7 +114,7 @@ pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
 /// Checks that no compaction up to version `newest` added more samples than it removed.
 async fn check_compactions(world: &World, newest: Option<u64>) {
     let Some(newest) = newest else { return };
-    let (tables, mut before) = (world.bucket.tables(), BTreeMap::new());
+    let (tables, mut previous_blocks) = (world.bucket.tables(), BTreeMap::new());
     for version in 0..=newest {
         let table = match tables.at(&dir(), Some(version), |_| None).await {
             Ok(table) => table,
@@ -121,16 +123,17 @@ async fn check_compactions(world: &World, newest: Option<u64>) {
         let live: BTreeMap<BlockName, u64> =
             table.blocks().iter().map(|block| (block.name.clone(), block.tags.samples)).collect();
         // Count only compactions: history written after a clock jump also adds blocks, but replaces none.
-        let is_merged = |block: &&Arc<Block>| block.name.0.starts_with("compact-") && !before.contains_key(&block.name);
+        let is_merged =
+            |block: &&Arc<Block>| block.name.0.starts_with("compact-") && !previous_blocks.contains_key(&block.name);
         let merged = table.blocks().iter().filter(is_merged);
         let added: u64 = merged.map(|block| block.tags.samples).sum();
         let removed: u64 =
-            before.iter().filter(|(name, _)| !live.contains_key(*name)).map(|(_, samples)| samples).sum();
+            previous_blocks.iter().filter(|(name, _)| !live.contains_key(*name)).map(|(_, samples)| samples).sum();
         if added > removed {
             let details = format!("version {version} merges {removed} samples into {added}");
             world.record_violation("catalog_and_heads_cover_once", details);
         }
-        before = live;
+        previous_blocks = live;
     }
 }
 
@@ -150,15 +153,15 @@ fn check_head(world: &World, node: u64, shard: &Shard) -> ClientSamples {
 }
 
 /// Returns the samples in the live files.
-async fn stored(world: &World, table: &TableSnapshot) -> ClientSamples {
-    let mut all = BTreeSet::new();
+async fn stored_samples(world: &World, table: &TableSnapshot) -> ClientSamples {
+    let mut samples = BTreeSet::new();
     for block in table.blocks() {
         let read = async {
             let reader = BlockReader::open(world.bucket.store.clone(), block.file_refs()?).await?;
             reader.select(&[], TimeRange::all()).await
         };
         match read.await {
-            Ok(found) => all.extend(found.iter().flat_map(|series| {
+            Ok(found) => samples.extend(found.iter().flat_map(|series| {
                 let client = series.labels.get("client").parse().unwrap_or(u64::MAX);
                 series.samples.timestamps.iter().map(move |t| (client, *t))
             })),
@@ -167,5 +170,5 @@ async fn stored(world: &World, table: &TableSnapshot) -> ClientSamples {
             }
         }
     }
-    all
+    samples
 }

@@ -4,7 +4,7 @@
 //!
 //! *Invariants:* the checks read only states, and recompute what the owner computed.
 //!
-//! *Not here:* whether groups make progress (`rulers_go_on`).
+//! *Not here:* whether groups make progress (`rules_make_progress`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub(in super::super) type RuleSamples = BTreeMap<(Labels, i64), u64>;
 pub(in super::super) struct Decisions {
     /// For each log index, the first node seen at it and the digest of its state.
     states: BTreeMap<u64, (u64, u64)>,
-    /// Each group after each of its steps.
+    /// The state of each rule group after each of its steps.
     groups: BTreeMap<GroupKey, BTreeMap<StepPosition, Arc<RuleGroup>>>,
     /// Decided samples that must be stored by now.
     written: RuleSamples,
@@ -53,28 +53,28 @@ impl Decisions {
         let (first, expected) = *self.states.entry(state.applied).or_insert((node, digest));
         if expected != digest {
             let details = format!("entry {}: the states of nodes {node} and {first} differ", state.applied);
-            world.record_violation("equal_machines", details);
+            world.record_violation("equal_alerting_states", details);
         }
         for (key, group) in &state.groups {
-            let decided = self.groups.entry(key.clone()).or_default();
-            let Some(at) = group.position.filter(|at| !decided.contains_key(at)) else { continue };
+            let steps = self.groups.entry(key.clone()).or_default();
+            let Some(at) = group.position.filter(|at| !steps.contains_key(at)) else { continue };
             world.trace.record(&[at.slot as u64, u64::from(at.step)]);
             world.count("step decided");
-            let before =
-                decided.insert(at, Arc::clone(group)).or_else(|| decided.range(..at).next_back().map(|d| d.1.clone()));
+            let previous =
+                steps.insert(at, Arc::clone(group)).or_else(|| steps.range(..at).next_back().map(|d| d.1.clone()));
             if at.slot > world.now_ms() + MAX_EARLY_MS {
                 let details = format!("{}: slot {} is decided at {}", key.name, at.slot, world.now_ms());
-                world.record_violation("slots_have_come", details);
+                world.record_violation("slots_are_not_early", details);
             }
             if let Some(last) = self.last.insert(key.clone(), RuleSamples::new()) {
                 self.written.extend(last);
             }
-            if let Some(before) = before {
-                if before.gap != group.gap {
+            if let Some(previous) = previous {
+                if previous.gap != group.gap {
                     world.count("slots skipped");
                     continue;
                 }
-                check(world, key, &before, group, at);
+                check(world, key, &previous, group, at);
             }
             self.last.insert(key.clone(), results(group, at));
             if let Some(owner) = Owners::of(state).owner_of(key) {
@@ -97,8 +97,8 @@ impl Decisions {
     }
 }
 
-fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, at: StepPosition) {
-    let next = before.next(key);
+fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup, at: StepPosition) {
+    let next = previous.next(key);
     if next != Some(at) {
         world.record_violation("no_gap", format!("{}: {at:?} was decided, expected {next:?}", key.name));
     }
@@ -106,7 +106,7 @@ fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, a
     let series_of = |group: &RuleGroup| -> BTreeSet<Labels> {
         step.clone().flat_map(|rule| group.samples_of(rule)).map(|(labels, _)| labels).collect()
     };
-    let expected: Vec<Labels> = series_of(before).difference(&series_of(group)).cloned().collect();
+    let expected: Vec<Labels> = series_of(previous).difference(&series_of(group)).cloned().collect();
     let mut ended: Vec<Labels> = group.rules[step.clone()].iter().flat_map(|rule| rule.ended.clone()).collect();
     ended.sort();
     if ended != expected {
@@ -121,7 +121,7 @@ fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, a
         if state.error.is_some() {
             continue;
         }
-        let mut times = times_before(before, number, at.slot, state);
+        let mut times = times_before(previous, number, at.slot, state);
         let is_present =
             |alert: &&crate::alerting::state::Alert| alert.times.is_active() && alert.times.keep_firing_since.is_none();
         let present = state.alerts.iter().filter(|(_, alert)| is_present(alert)).map(|(labels, _)| labels.clone());
@@ -133,29 +133,33 @@ fn check(world: &World, key: &GroupKey, before: &RuleGroup, group: &RuleGroup, a
         let is_consistent =
             advance(&mut times, &present.collect(), at.slot, timing).is_ok() && times == state.alert_times();
         if !is_consistent {
-            let (name, now) = (&rule.name, state.alert_times());
-            world
-                .record_violation("alerts_follow", format!("{name} at {at:?}: alerts are {now:?}, expected {times:?}"));
+            let (name, actual) = (&rule.name, state.alert_times());
+            world.record_violation(
+                "alerts_match_results",
+                format!("{name} at {at:?}: alerts are {actual:?}, expected {times:?}"),
+            );
         }
     }
 }
 
 /// Returns a rule's alert times before an evaluation. While senders catch up, time during which a pending alert is
 /// absent from the result does not count towards its `for` duration.
-fn times_before(before: &RuleGroup, rule: usize, slot: i64, now: &RuleState) -> Alerts {
-    let last = before.rules[rule].evaluated_at.max(before.gap.map(|jump| jump.to));
-    let unobserved_ms = last.filter(|_| before.may_miss_samples(slot)).map(|last| slot - last);
-    let time = |(labels, alert): (&Labels, &Alert)| {
+fn times_before(before: &RuleGroup, rule: usize, slot: i64, current: &RuleState) -> Alerts {
+    let last_slot = before.rules[rule].evaluated_at.max(before.gap.map(|jump| jump.to));
+    let unobserved_ms = last_slot.filter(|_| before.may_miss_samples(slot)).map(|last_slot| slot - last_slot);
+    let times_of = |(labels, alert): (&Labels, &Alert)| {
         let mut times = alert.times;
         let shifted_active_at = unobserved_ms
             .map(|unobserved_ms| times.active_at + unobserved_ms)
             .filter(|_| times.state() == AlertState::Pending);
-        if shifted_active_at.is_some() && now.alerts.get(labels).map(|now| now.times.active_at) == shifted_active_at {
+        if shifted_active_at.is_some()
+            && current.alerts.get(labels).map(|current| current.times.active_at) == shifted_active_at
+        {
             times.active_at = shifted_active_at.unwrap_or_default();
         }
         (labels.clone(), times)
     };
-    before.alerts_before(rule).iter().map(time).collect()
+    before.alerts_before(rule).iter().map(times_of).collect()
 }
 
 /// Returns the samples of a step. If two rules produce the same series, the first wins.

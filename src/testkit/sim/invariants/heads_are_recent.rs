@@ -1,9 +1,10 @@
 //! No head holds samples that were already old on arrival: history goes directly into the table.
 
-use super::super::clock::BEGIN_MS;
+use super::super::clock::START_MS;
 use super::super::world::{NODES, World};
 
-/// One day, plus the leaders' extra margin, plus the maximum skew before clocks are compared, in milliseconds.
+/// The age at which samples become history (a day), plus the leaders' extra margin, plus the maximum skew before clocks
+/// are compared, in milliseconds.
 const MAX_WINDOW_AGE_MS: i64 = (24 + 4 + 8) * 3_600_000;
 
 /// Checks the oldest window of every head.
@@ -11,8 +12,8 @@ pub(super) fn observe(world: &World) {
     for group in world.groups() {
         for (node, shard) in (1..=NODES).filter_map(|node| Some((node, world.shard(node, group)?))) {
             let oldest = shard.state.read().head.windows().iter().map(|window| window.start).min();
-            if let Some(oldest) = oldest.filter(|start| *start < BEGIN_MS - MAX_WINDOW_AGE_MS) {
-                let hours = (BEGIN_MS - oldest) / 3_600_000;
+            if let Some(oldest) = oldest.filter(|start| *start < START_MS - MAX_WINDOW_AGE_MS) {
+                let hours = (START_MS - oldest) / 3_600_000;
                 let details =
                     format!("group {group}, node {node}: a window is {hours} h older than the start of the run");
                 world.record_violation("heads_are_recent", details);

@@ -19,14 +19,15 @@ impl Leaders {
         candidacy: Candidacy,
         process: (u64, u64),
     ) {
-        let known = self.0.entry((group, candidacy)).or_insert_with(|| {
+        let known_leader = self.0.entry((group, candidacy)).or_insert_with(|| {
             let (term, (node, _)) = (candidacy.0, process);
             world.trace.event(|| format!("group {}: node {node} leads in term {term}", GroupId(group)));
             process
         });
-        if *known != process {
-            let details = format!("group {group}, {candidacy:?}: processes {known:?} and {process:?} are both leader");
-            *known = process;
+        if *known_leader != process {
+            let details =
+                format!("group {group}, {candidacy:?}: processes {known_leader:?} and {process:?} are both leader");
+            *known_leader = process;
             world.record_violation("leaders_are_elected", details);
         }
     }

@@ -12,7 +12,7 @@ use crate::model::{Batch, Labels, SampleRow, TenantId};
 /// How many series [`limited_tenant`] may have.
 pub(in super::super) const SERIES_LIMIT: u64 = 30;
 /// The number of new series written through each node.
-const SERIES: u64 = 12;
+const SERIES_PER_NODE: u64 = 12;
 
 pub(in super::super) fn limited_tenant() -> TenantId {
     TenantId::new("limited").unwrap_or_else(|_| TenantId::anonymous())
@@ -26,32 +26,32 @@ pub(super) async fn check(world: &Arc<World>) {
     }
     let (tenant, t) = (limited_tenant(), world.now_ms());
     let outcomes =
-        join_all((1..=NODES).filter_map(|node| Some((node, world.running(node)?))).map(|(node, running)| {
+        join_all((1..=NODES).filter_map(|node| Some((node, world.process(node)?))).map(|(node, process)| {
             let tenant = tenant.clone();
             async move {
                 let mut batch = Batch::default();
-                for n in 0..SERIES {
+                for n in 0..SERIES_PER_NODE {
                     let labels = Labels::from_pairs([("__name__", "new"), ("n", &format!("{node}-{n}"))]);
                     push(&mut batch, &tenant, &labels, SampleRow { t, v: 1.0, start: 0 });
                 }
-                running.ingest.store(&tenant, &mut batch, Rejections::default()).await
+                process.ingest.store(&tenant, &mut batch, Rejections::default()).await
             }
         }))
         .await;
-    let (mut stored, mut refused) = (0, 0);
+    let (mut stored, mut rejected) = (0, 0);
     for outcome in outcomes {
         match outcome {
             Ok(outcome) => {
                 stored += outcome.samples;
-                refused += outcome.rejected.count(Reason::MaxSeriesPerUser);
+                rejected += outcome.rejected.count(Reason::MaxSeriesPerUser);
             }
             Err(e) => return world.record_violation("limits_are_exact", format!("write failed without faults: {e}")),
         }
     }
-    if (stored, refused) != (SERIES_LIMIT, NODES * SERIES - SERIES_LIMIT) {
+    if (stored, rejected) != (SERIES_LIMIT, NODES * SERIES_PER_NODE - SERIES_LIMIT) {
         world.record_violation(
             "limits_are_exact",
-            format!("{stored} series of {SERIES_LIMIT} stored, {refused} refused"),
+            format!("{stored} series of {SERIES_LIMIT} stored, {rejected} refused"),
         );
     }
 }

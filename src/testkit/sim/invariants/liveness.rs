@@ -30,14 +30,16 @@ pub(in super::super) async fn check(world: &Arc<World>) {
             .filter(|(_, at)| *at > healed_at)
             .map(|(client_and_node, _)| client_and_node)
             .unzip();
-        let waiting: Vec<u64> = (0..CLIENTS).filter(|client| !clients.contains(client)).collect();
-        let idle: Vec<u64> = (1..=NODES).filter(|node| !nodes.contains(node)).collect();
-        if waiting.is_empty() && idle.is_empty() {
+        let unserved_clients: Vec<u64> = (0..CLIENTS).filter(|client| !clients.contains(client)).collect();
+        let idle_nodes: Vec<u64> = (1..=NODES).filter(|node| !nodes.contains(node)).collect();
+        if unserved_clients.is_empty() && idle_nodes.is_empty() {
             return;
         }
         if healed_at.elapsed() > TIMEOUT {
-            world
-                .record_violation("liveness", format!("clients {waiting:?} are not served, nodes {idle:?} serve none"));
+            world.record_violation(
+                "liveness",
+                format!("clients {unserved_clients:?} are not served, nodes {idle_nodes:?} serve none"),
+            );
             return;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -49,12 +51,12 @@ pub(super) async fn wait_for_convergence(world: &Arc<World>) -> Option<Vec<(u64,
     let start = Instant::now();
     loop {
         let state = world.meta_state();
-        let all: Result<Vec<_>, String> =
+        let replicas: Result<Vec<_>, String> =
             world.groups().into_iter().map(|group| converged_replicas(world, group, &state)).collect();
-        let reason = match all {
-            Ok(_) if state.epochs.len() > 1 => "an ended epoch does not retire".to_owned(),
+        let reason = match replicas {
+            Ok(_) if state.epochs.len() > 1 => "an old epoch has not been retired".to_owned(),
             Ok(_) if state.backlog().0 > 0 => "the catalog is not in the bucket".to_owned(),
-            Ok(all) => return Some(all.into_iter().flatten().collect()),
+            Ok(replicas) => return Some(replicas.into_iter().flatten().collect()),
             Err(reason) => reason,
         };
         if start.elapsed() > TIMEOUT {
@@ -68,15 +70,16 @@ pub(super) async fn wait_for_convergence(world: &Arc<World>) -> Option<Vec<(u64,
 /// Returns the replicas of a group, or the reason why it has not converged.
 fn converged_replicas(world: &World, group: GroupId, state: &State) -> Result<Vec<(u64, Arc<Shard>)>, String> {
     let describe = |problem: &str| format!("group {group}: {problem}");
-    let wanted = state.groups.get(&group).ok_or_else(|| describe("has no placement"))?;
+    let placement = state.groups.get(&group).ok_or_else(|| describe("has no placement"))?;
     let (node, leader) = world.leader(group).ok_or_else(|| describe("has no leader"))?;
     if world.compares_clocks && world.nodes[&node].clock.skew_ms().abs() > CLOCK_TOLERANCE_MS {
-        return Err(describe("it is led by a node whose clock is wrong"));
+        return Err(describe("its leader's clock is skewed"));
     }
     let members = leader.group.members();
-    if members.is_joint() || members.voters != attainable(wanted, &members).replicas || !members.learners.is_empty() {
-        let wanted = &wanted.replicas;
-        return Err(describe(&format!("its members do not match the placement: {members:?} instead of {wanted:?}")));
+    if members.is_joint() || members.voters != attainable(placement, &members).replicas || !members.learners.is_empty()
+    {
+        let placement = &placement.replicas;
+        return Err(describe(&format!("its members do not match the placement: {members:?} instead of {placement:?}")));
     }
     let replicas = members.voters.values().map(|node| Some((node.0, world.shard(node.0, group)?)));
     let replicas: Vec<_> = replicas.collect::<Option<_>>().ok_or_else(|| describe("a replica is down"))?;

@@ -10,8 +10,8 @@ pub(super) mod liveness;
 mod promises_are_kept;
 pub(super) mod reads_see_acks;
 pub(super) mod results_are_decided;
-mod rulers_go_on;
-pub(super) mod settled_stays;
+mod rules_make_progress;
+pub(super) mod settled_reads_repeat;
 
 use std::sync::Arc;
 
@@ -31,15 +31,15 @@ use crate::model::{Columns, Matcher, TimeRange};
 pub(super) fn head_of(shard: &Shard, client: u64) -> Vec<(i64, f64)> {
     let matchers = [Matcher::equal("client", &client.to_string())];
     let found = shard.state.read().head.select(&tenant(), &matchers, TimeRange::all());
-    let mut all = Vec::new();
+    let mut samples = Vec::new();
     for series in found {
         let (mut cursor, mut out) = (series.into_cursor(), Columns::default());
         while cursor.next(&mut out).unwrap_or(false) {
-            all.extend(out.timestamps.drain(..).zip(out.values.drain(..)));
+            samples.extend(out.timestamps.drain(..).zip(out.values.drain(..)));
             out.clear();
         }
     }
-    all
+    samples
 }
 
 /// Checks the invariants that hold at all times.
@@ -56,6 +56,6 @@ pub(super) async fn run_final_checks(world: &Arc<World>) {
         catalog_and_heads_cover_once::check(world, &replicas).await;
         liveness::read_from_every_node(world).await;
         limits_are_exact::check(world).await;
-        rulers_go_on::check(world).await;
+        rules_make_progress::check(world).await;
     }
 }

@@ -19,10 +19,10 @@ pub(in super::super) async fn check(
     client: u64,
     range: TimeRange,
 ) -> Result<(), String> {
-    let running = world.running(node).ok_or("node is down")?;
-    let promised = world.history.lock().promised(client, range);
-    let result = tokio::time::timeout(READ_TIMEOUT, select(&running, client, range)).await;
-    if !running.alive.load(Ordering::Relaxed) {
+    let process = world.process(node).ok_or("node is down")?;
+    let required = world.history.lock().required(client, range);
+    let result = tokio::time::timeout(READ_TIMEOUT, select(&process, client, range)).await;
+    if !process.alive.load(Ordering::Relaxed) {
         // A node that crashed meanwhile could not have responded.
         return Err("node crashed".to_owned());
     }
@@ -35,10 +35,10 @@ pub(in super::super) async fn check(
         }
     };
     world.count_read();
-    let missing = promised.iter().filter(|t| read.binary_search_by_key(*t, |(t, _)| *t).is_err());
+    let missing = required.iter().filter(|t| read.binary_search_by_key(*t, |(t, _)| *t).is_err());
     let missing: Vec<i64> = missing.copied().collect();
     if let Some(first) = missing.first() {
-        let (n, total) = (missing.len(), promised.len());
+        let (n, total) = (missing.len(), required.len());
         world.record_violation(
             "reads_see_acks",
             format!("node {node}, client {client}: {n} of {total} not seen, first {first}"),

@@ -15,12 +15,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reads all rule results from a node and checks them. `Err` gives the reason why the read did not complete.
 pub(in super::super) async fn check(world: &Arc<World>, node: u64) -> Result<(), String> {
-    let running = world.running(node).ok_or("node is down")?;
+    let process = world.process(node).ok_or("node is down")?;
     let written = world.decisions.lock().written();
     let matcher = Matcher::new(METRIC_NAME, MatchOp::Regex, "r:.+|ALERTS.*").map_err(|e| e.to_string())?;
-    let request = select_series(&running, tenant(), matcher, TimeRange::all());
+    let request = select_series(&process, tenant(), matcher, TimeRange::all());
     let result = tokio::time::timeout(READ_TIMEOUT, request).await.map_err(|_| "read timed out")?;
-    if !running.alive.load(Ordering::Relaxed) {
+    if !process.alive.load(Ordering::Relaxed) {
         return Err("node crashed".to_owned());
     }
     let read = match result {

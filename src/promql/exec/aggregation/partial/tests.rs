@@ -26,7 +26,7 @@ const TIMES: Times = Times::Range(StepGrid { start: 0, end: 300_000, step: 30_00
 struct PartitionedSource<'a> {
     all: &'a MemorySource,
     partitions: &'a [u32],
-    wanted: Vec<u32>,
+    local_partitions: Vec<u32>,
 }
 
 impl Source for PartitionedSource<'_> {
@@ -39,13 +39,13 @@ impl Source for PartitionedSource<'_> {
                 // As in real storage, read order depends only on labels but differs from label order.
                 series.place = (n * 7 % 11) as u32;
             }
-            set.series.retain(|s| self.wanted.contains(&s.partition));
+            set.series.retain(|s| self.local_partitions.contains(&s.partition));
             Ok(set)
         })
     }
 }
 
-fn data(values: &[Vec<f64>], histograms: bool) -> MemorySource {
+fn source_with_series(values: &[Vec<f64>], with_histogram: bool) -> MemorySource {
     let mut source = MemorySource::new();
     for (n, values) in values.iter().enumerate() {
         let group = (n % 3).to_string();
@@ -55,7 +55,7 @@ fn data(values: &[Vec<f64>], histograms: bool) -> MemorySource {
             source.append(&labels, i as i64 * 15_000, 0, &Point::Float(*v)).unwrap();
         }
     }
-    if histograms {
+    if with_histogram {
         let labels = Labels::from_pairs([("__name__", "m_total"), ("n", "0"), ("h", "1")]);
         source.append(&labels, 0, 0, &Point::Histogram(Default::default())).unwrap();
     }
@@ -63,10 +63,10 @@ fn data(values: &[Vec<f64>], histograms: bool) -> MemorySource {
 }
 
 /// A series with its values as bit patterns.
-type Bits = (Labels, Vec<(i64, u64)>);
+type SeriesBits = (Labels, Vec<(i64, u64)>);
 
 /// Converts a result for bit-exact comparison.
-fn bits(result: &QueryResult) -> (Vec<Bits>, Annotations, u64, u64) {
+fn bits(result: &QueryResult) -> (Vec<SeriesBits>, Annotations, u64, u64) {
     let QueryValue::Matrix(series) = &result.value else { panic!("no matrix") };
     let floats = |s: &[(i64, f64)]| s.iter().map(|(t, v)| (*t, v.to_bits())).collect();
     let value = series.iter().map(|s| (s.labels.clone(), floats(&s.floats))).collect();
@@ -78,7 +78,12 @@ fn engine() -> Engine {
 }
 
 /// Evaluates a query across simulated nodes. `nodes` maps partitions to nodes; node 0 merges the results.
-fn in_parts(query: &str, all: &MemorySource, partitions: &[u32], nodes: &[usize]) -> Result<QueryResult, EvalError> {
+fn run_distributed(
+    query: &str,
+    all: &MemorySource,
+    partitions: &[u32],
+    nodes: &[usize],
+) -> Result<QueryResult, EvalError> {
     let (ast, engine, cancel) = (parse(query, ParseOptions::all()).unwrap(), engine(), CancelToken::default());
     let plan = engine.plan(&ast, TIMES).unwrap();
     let fragments = plan.fragments();
@@ -88,28 +93,28 @@ fn in_parts(query: &str, all: &MemorySource, partitions: &[u32], nodes: &[usize]
         _ => unreachable!(),
     };
     let shapes: Vec<Shape> = fragments.iter().map(shape).collect();
-    let of = |node| (0..8).filter(|p| nodes[*p as usize % nodes.len()] == node).collect();
+    let partitions_of = |node| (0..8).filter(|p| nodes[*p as usize % nodes.len()] == node).collect();
     let mut merged = Partials::new();
     for node in 1..4 {
-        let source = PartitionedSource { all, partitions, wanted: of(node) };
+        let source = PartitionedSource { all, partitions, local_partitions: partitions_of(node) };
         let fetched = block_on(engine.fetch(&source, &plan, &cancel)).unwrap();
         let partials = engine.partials(&plan, &fragments, fetched, &cancel, None)?;
         let mut reader = Reader::new(shapes.clone());
-        for piece in pieces(&partials).unwrap() {
-            reader.read(&piece, &mut |_| Ok(())).unwrap();
+        for chunk in pieces(&partials).unwrap() {
+            reader.read(&chunk, &mut |_| Ok(())).unwrap();
         }
         for (fragment, partial) in fragments.iter().zip(reader.finish().unwrap()) {
             merged.entry(fragment.node).or_default().push(partial);
         }
     }
-    let source = PartitionedSource { all, partitions, wanted: of(0) };
+    let source = PartitionedSource { all, partitions, local_partitions: partitions_of(0) };
     let fetched = block_on(engine.fetch(&source, &plan, &cancel)).unwrap();
     engine.evaluate_with(&plan, (fetched, merged), TIMES, &cancel, None)
 }
 
-fn alone(query: &str, all: &MemorySource, partitions: &[u32]) -> QueryResult {
+fn run_on_one_node(query: &str, all: &MemorySource, partitions: &[u32]) -> QueryResult {
     let ast = parse(query, ParseOptions::all()).unwrap();
-    let source = PartitionedSource { all, partitions, wanted: (0..8).collect() };
+    let source = PartitionedSource { all, partitions, local_partitions: (0..8).collect() };
     block_on(engine().query(&source, &ast, TIMES, &CancelToken::default())).unwrap()
 }
 
@@ -137,76 +142,78 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn an_answer_is_the_same_whoever_evaluates_which_partitions(
+    fn result_does_not_depend_on_partition_placement(
         values in vec(vec(value(), 1..24), 1..12),
         partitions in vec(0u32..6, 12),
         nodes in vec(0usize..4, 6),
     ) {
-        let all = data(&values, false);
+        let all = source_with_series(&values, false);
         for query in QUERIES {
-            let got = in_parts(query, &all, &partitions, &nodes).unwrap();
-            prop_assert_eq!(bits(&got), bits(&alone(query, &all, &partitions)), "{}", query);
+            let got = run_distributed(query, &all, &partitions, &nodes).unwrap();
+            prop_assert_eq!(bits(&got), bits(&run_on_one_node(query, &all, &partitions)), "{}", query);
         }
     }
 
     #[test]
-    fn any_bytes_end_in_rows_or_in_an_error(
+    fn arbitrary_bytes_decode_or_fail_within_bounded_memory(
         bytes in vec(any::<u8>(), 0..80),
         changes in vec((any::<Index>(), any::<u8>()), 1..4),
         op in select(&[AggregateOp::Sum, AggregateOp::Avg, AggregateOp::Count][..]),
     ) {
         let shape = Shape { op, steps: 3 };
-        let survives = |bytes: &[u8]| {
-            let mut asked = 0;
+        let decode = |bytes: &[u8]| {
+            let mut requested_bytes = 0;
             let mut reader = Reader::new(vec![shape]);
-            let read = reader.read(bytes, &mut |bytes| { asked += bytes; Ok(()) });
-            assert!(asked <= 200 * bytes.len() + 200, "{asked}");
-            read.and_then(|()| Ok(reader.finish()?))
+            let outcome = reader.read(bytes, &mut |bytes| { requested_bytes += bytes; Ok(()) });
+            assert!(requested_bytes <= 200 * bytes.len() + 200, "{requested_bytes}");
+            outcome.and_then(|()| Ok(reader.finish()?))
         };
-        let _ = survives(&bytes);
+        let _ = decode(&bytes);
         let mut cells = Cells::new(op, 3);
         cells.push(&[1.0, 2.0, 3.0]);
         let labels = Labels::from_pairs([("a", "b")]);
         let rows = vec![Row { first: labels.clone(), labels, dropped: true, partition: 300, cells }];
         let mut end = End { metric: Some("m".into()), samples_read: 7, ..End::default() };
         end.notes.info(Span::new(1, 2), "something");
-        let whole = pieces(&[Partial { rows, end: end.clone() }]).unwrap().concat();
-        prop_assert_eq!(&survives(&whole).unwrap()[0].end, &end);
-        for cut in 0..whole.len() {
-            prop_assert!(survives(&whole[..cut]).is_err());
+        let encoded = pieces(&[Partial { rows, end: end.clone() }]).unwrap().concat();
+        prop_assert_eq!(&decode(&encoded).unwrap()[0].end, &end);
+        for len in 0..encoded.len() {
+            prop_assert!(decode(&encoded[..len]).is_err());
         }
-        let mut changed = whole.clone();
-        changes.iter().for_each(|(at, byte)| changed[at.index(whole.len())] ^= byte);
-        let _ = survives(&changed);
+        let mut corrupted = encoded.clone();
+        changes.iter().for_each(|(at, byte)| corrupted[at.index(encoded.len())] ^= byte);
+        let _ = decode(&corrupted);
     }
 }
 
 #[test]
 fn partials_that_depend_on_other_series_are_not_mergeable() {
-    let all = data(&[vec![1.0; 20], vec![2.0; 20], vec![3.0; 20]], true);
-    let refused = in_parts("sum(m_total)", &all, &[0, 1, 2], &[0, 1, 2]).unwrap_err();
-    assert!(matches!(refused, EvalError::NotMergeable(_)), "{refused}");
-    let mut all = data(&[vec![1.0; 20], vec![2.0; 20]], false);
+    let all = source_with_series(&[vec![1.0; 20], vec![2.0; 20], vec![3.0; 20]], true);
+    let error = run_distributed("sum(m_total)", &all, &[0, 1, 2], &[0, 1, 2]).unwrap_err();
+    assert!(matches!(error, EvalError::NotMergeable(_)), "{error}");
+    let mut all = source_with_series(&[vec![1.0; 20], vec![2.0; 20]], false);
     let labels = Labels::from_pairs([("__name__", "other"), ("g", "0"), ("n", "2")]);
     for i in 0..20 {
         all.append(&labels, i * 15_000, 0, &Point::Float(i as f64)).unwrap();
     }
     let query = "sum(rate({g=~\".+\"}[1m]))";
     for nodes in [&[0, 1, 2][..], &[1, 1, 1], &[0, 1, 1], &[1, 2, 3]] {
-        let refused = in_parts(query, &all, &[0, 1, 2], nodes).unwrap_err();
-        assert!(matches!(refused, EvalError::NotMergeable(_)), "{refused}");
+        let error = run_distributed(query, &all, &[0, 1, 2], nodes).unwrap_err();
+        assert!(matches!(error, EvalError::NotMergeable(_)), "{error}");
     }
-    assert!(in_parts("sum({g=~\".+\"})", &all, &[0, 1, 2], &[0, 1, 2]).is_ok());
+    assert!(run_distributed("sum({g=~\".+\"})", &all, &[0, 1, 2], &[0, 1, 2]).is_ok());
 }
 
 #[test]
 fn merged_sums_keep_the_compensation_of_each_partition() {
-    // Each addition rounds to even.
+    // 1e16 + 1 rounds back to 1e16, so only the compensation terms keep the ones.
     let values: Vec<Vec<f64>> = [1e16, 1.0, -1e16, 1.0].iter().map(|v| vec![*v]).collect();
     let sums: BTreeSet<u64> = [[0, 0, 0, 0], [0, 1, 2, 3], [3, 2, 1, 0], [0, 1, 0, 1]]
         .iter()
         .map(|partitions| {
-            let QueryValue::Matrix(series) = alone("sum(m_total)", &data(&values, false), partitions).value else {
+            let QueryValue::Matrix(series) =
+                run_on_one_node("sum(m_total)", &source_with_series(&values, false), partitions).value
+            else {
                 panic!("no matrix")
             };
             series[0].floats[0].1.to_bits()
@@ -216,7 +223,7 @@ fn merged_sums_keep_the_compensation_of_each_partition() {
 }
 
 #[test]
-fn partial_results_of_the_release_before_are_read() {
+fn partial_results_of_the_previous_release_are_decoded() {
     let shapes = [AggregateOp::Sum, AggregateOp::Max, AggregateOp::Count].map(|op| Shape { op, steps: 5 });
     let partial = |shape: &Shape| {
         let mut cells = Cells::new(shape.op, shape.steps);
@@ -229,10 +236,10 @@ fn partial_results_of_the_release_before_are_read() {
         end.notes.info(Span::new(4, 11), "metric might not be a counter");
         Partial { rows, end }
     };
-    let whole = pieces(&shapes.iter().map(partial).collect::<Vec<_>>()).unwrap().concat();
+    let encoded = pieces(&shapes.iter().map(partial).collect::<Vec<_>>()).unwrap().concat();
     let mut reader = Reader::new(shapes.to_vec());
-    reader.read(&golden("partials_1.bin", &whole), &mut |_| Ok(())).unwrap();
-    let back = reader.finish().unwrap();
-    assert_eq!(pieces(&back).unwrap().concat(), whole);
-    assert!(back.iter().all(|p| p.rows[0].partition == 300 && p.end.series_read == 2));
+    reader.read(&golden("partials_1.bin", &encoded), &mut |_| Ok(())).unwrap();
+    let decoded = reader.finish().unwrap();
+    assert_eq!(pieces(&decoded).unwrap().concat(), encoded);
+    assert!(decoded.iter().all(|p| p.rows[0].partition == 300 && p.end.series_read == 2));
 }

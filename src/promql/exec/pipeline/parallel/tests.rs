@@ -27,20 +27,20 @@ fn is_helper() -> bool {
 }
 
 /// Blocks the query thread, but not helpers, until `done`, so that tests do not depend on scheduling.
-fn until(done: impl Fn() -> bool) {
+fn block_query_thread_until(done: impl Fn() -> bool) {
     while !is_helper() && !done() {
         std::thread::yield_now();
     }
 }
 
 /// Series of 100 samples, decoded in batches of 5, whose storage order differs from label order.
-struct Numbered {
+struct NumberedSource {
     series: usize,
     on_read: OnRead,
 }
 
-impl Numbered {
-    fn plain(series: usize) -> Self {
+impl NumberedSource {
+    fn without_hook(series: usize) -> Self {
         Self { series, on_read: Arc::new(|_| Ok(())) }
     }
 }
@@ -70,7 +70,7 @@ impl SampleCursor for Cursor {
     }
 }
 
-impl Source for Numbered {
+impl Source for NumberedSource {
     fn select<'a>(&'a self, _: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         let series = (0..self.series).map(|number| SelectedSeries {
             labels: Labels::from_pairs([("__name__", "m"), ("n", &format!("{number:05}"))]),
@@ -85,7 +85,7 @@ impl Source for Numbered {
 }
 
 fn run_query(
-    source: &Numbered,
+    source: &NumberedSource,
     query: &str,
     helpers: &Arc<Helpers>,
     limits: Limits,
@@ -96,13 +96,13 @@ fn run_query(
     block_on(engine.query(source, &ast, TIMES, cancel))
 }
 
-fn run_with_defaults(source: &Numbered, query: &str, helpers: &Arc<Helpers>) -> Result<QueryResult, EvalError> {
+fn run_with_defaults(source: &NumberedSource, query: &str, helpers: &Arc<Helpers>) -> Result<QueryResult, EvalError> {
     run_query(source, query, helpers, Limits::default(), &CancelToken::default())
 }
 
 #[test]
 fn one_and_many_threads_agree_bit_for_bit() {
-    let source = Numbered::plain(301);
+    let source = NumberedSource::without_hook(301);
     for query in [
         "sum(m)",
         "avg(rate(m[5m]))",
@@ -115,33 +115,37 @@ fn one_and_many_threads_agree_bit_for_bit() {
         "quantile_over_time(2, m[5m])",
         "histogram_count(m) or sum(m)",
     ] {
-        let alone = format!("{:?}", run_with_defaults(&source, query, &Helpers::new(0)));
+        let single_threaded = format!("{:?}", run_with_defaults(&source, query, &Helpers::new(0)));
         for helpers in [Helpers::new(1), Helpers::new(7), Helpers::eager(1), Helpers::eager(3), Helpers::eager(50)] {
-            assert_eq!(format!("{:?}", run_with_defaults(&source, query, &helpers)), alone, "{query} {helpers:?}");
+            assert_eq!(
+                format!("{:?}", run_with_defaults(&source, query, &helpers)),
+                single_threaded,
+                "{query} {helpers:?}"
+            );
         }
     }
 }
 
 #[test]
 fn helpers_are_used_only_for_large_queries() {
-    let (all, helped) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let (reads, count) = (Arc::clone(&all), Arc::clone(&helped));
+    let (total_reads, helper_reads) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (hook_total_reads, hook_helper_reads) = (Arc::clone(&total_reads), Arc::clone(&helper_reads));
     let on_read: OnRead = Arc::new(move |_| {
         if is_helper() {
-            count.fetch_add(1, Ordering::Relaxed);
+            hook_helper_reads.fetch_add(1, Ordering::Relaxed);
         }
-        let early = reads.fetch_add(1, Ordering::Relaxed) < 100;
-        until(|| early || count.load(Ordering::Relaxed) > 0);
+        let is_early_read = hook_total_reads.fetch_add(1, Ordering::Relaxed) < 100;
+        block_query_thread_until(|| is_early_read || hook_helper_reads.load(Ordering::Relaxed) > 0);
         Ok(())
     });
-    let source = Numbered { series: 3000, on_read };
+    let source = NumberedSource { series: 3000, on_read };
     run_with_defaults(&source, "sum(rate(m[5m]))", &Helpers::new(3)).unwrap();
-    assert!(helped.load(Ordering::Relaxed) > 0);
-    let few = Numbered { series: 40, on_read: Arc::clone(&source.on_read) };
-    helped.store(0, Ordering::Relaxed);
-    all.store(0, Ordering::Relaxed);
-    run_with_defaults(&few, "sum(rate(m[5m]))", &Helpers::new(3)).unwrap();
-    assert_eq!(helped.load(Ordering::Relaxed), 0, "too few series to use helpers");
+    assert!(helper_reads.load(Ordering::Relaxed) > 0);
+    let small_source = NumberedSource { series: 40, on_read: Arc::clone(&source.on_read) };
+    helper_reads.store(0, Ordering::Relaxed);
+    total_reads.store(0, Ordering::Relaxed);
+    run_with_defaults(&small_source, "sum(rate(m[5m]))", &Helpers::new(3)).unwrap();
+    assert_eq!(helper_reads.load(Ordering::Relaxed), 0, "too few series to use helpers");
 }
 
 #[test]
@@ -150,31 +154,31 @@ fn the_first_error_in_series_order_is_reported() {
         100 | 200 | 250 => Err(Error::new(Kind::Corrupt, format!("series {number}"))),
         _ => Ok(()),
     });
-    let source = Numbered { series: 301, on_read };
-    let alone = run_with_defaults(&source, "sum(m)", &Helpers::new(0)).unwrap_err().to_string();
+    let source = NumberedSource { series: 301, on_read };
+    let single_threaded = run_with_defaults(&source, "sum(m)", &Helpers::new(0)).unwrap_err().to_string();
     for _ in 0..20 {
-        let together = run_with_defaults(&source, "sum(m)", &Helpers::eager(3)).unwrap_err().to_string();
-        assert_eq!(together, alone);
+        let multi_threaded = run_with_defaults(&source, "sum(m)", &Helpers::eager(3)).unwrap_err().to_string();
+        assert_eq!(multi_threaded, single_threaded);
     }
 }
 
 #[test]
 fn limits_do_not_depend_on_the_number_of_threads() {
-    let source = Numbered::plain(301);
-    let with = |max_samples, helpers| {
+    let source = NumberedSource::without_hook(301);
+    let run_with_limit = |max_samples, helpers| {
         let limits = Limits { max_samples, ..Limits::default() };
         run_query(&source, "rate(m[5m])", &helpers, limits, &CancelToken::default())
     };
     for max_samples in [50, 2_000, 20_000, 25_000] {
         for helpers in [Helpers::new(0), Helpers::eager(3)] {
-            assert!(matches!(with(max_samples, helpers), Err(EvalError::TooManySamples)), "{max_samples}");
+            assert!(matches!(run_with_limit(max_samples, helpers), Err(EvalError::TooManySamples)), "{max_samples}");
         }
     }
-    let peak = |helpers| with(40_000, helpers).unwrap().stats.peak_samples;
+    let peak = |helpers| run_with_limit(40_000, helpers).unwrap().stats.peak_samples;
     assert_eq!(peak(Helpers::eager(3)), peak(Helpers::new(0)));
     let limits = Limits { max_bytes: 20_000, ..Limits::default() };
-    let bytes = run_query(&source, "rate(m[5m])", &Helpers::eager(3), limits, &CancelToken::default());
-    assert!(matches!(bytes, Err(EvalError::TooManyBytes { limit: 20_000 })), "{bytes:?}");
+    let result = run_query(&source, "rate(m[5m])", &Helpers::eager(3), limits, &CancelToken::default());
+    assert!(matches!(result, Err(EvalError::TooManyBytes { limit: 20_000 })), "{result:?}");
     assert!(
         run_query(&source, "sum(m)", &Helpers::eager(3), limits, &CancelToken::default()).is_ok(),
         "runs shrink to fit"
@@ -182,34 +186,34 @@ fn limits_do_not_depend_on_the_number_of_threads() {
 }
 
 #[test]
-fn a_cancelled_query_ends_on_all_threads() {
+fn cancellation_stops_all_threads() {
     let cancel = CancelToken::default();
     let (token, reads) = (cancel.clone(), Arc::new(AtomicUsize::new(0)));
-    let count = Arc::clone(&reads);
+    let hook_reads = Arc::clone(&reads);
     let on_read: OnRead = Arc::new(move |_| {
-        if count.fetch_add(1, Ordering::Relaxed) == 100 {
+        if hook_reads.fetch_add(1, Ordering::Relaxed) == 100 {
             token.cancel();
         }
         Ok(())
     });
-    let source = Numbered { series: 5000, on_read };
+    let source = NumberedSource { series: 5000, on_read };
     let got = run_query(&source, "sum(m)", &Helpers::eager(3), Limits::default(), &cancel);
     assert!(matches!(got, Err(EvalError::Cancelled)), "{got:?}");
     assert!(reads.load(Ordering::Relaxed) < 200, "{}", reads.load(Ordering::Relaxed));
 }
 
 #[test]
-fn a_panic_of_a_helper_is_an_error_of_the_query() {
-    let failed = Arc::new(AtomicUsize::new(0));
+fn a_helper_panic_becomes_a_query_error() {
+    let panics = Arc::new(AtomicUsize::new(0));
     let on_read: OnRead = Arc::new(move |_| {
         if is_helper() {
-            failed.fetch_add(1, Ordering::Relaxed);
+            panics.fetch_add(1, Ordering::Relaxed);
             panic!("a helper fails on purpose");
         }
-        until(|| failed.load(Ordering::Relaxed) > 0);
+        block_query_thread_until(|| panics.load(Ordering::Relaxed) > 0);
         Ok(())
     });
-    let source = Numbered { series: 3000, on_read };
+    let source = NumberedSource { series: 3000, on_read };
     let helpers = Helpers::eager(2);
     let got = run_with_defaults(&source, "sum(m)", &helpers);
     assert!(matches!(got, Err(EvalError::Panicked)), "{got:?}");
@@ -217,26 +221,27 @@ fn a_panic_of_a_helper_is_an_error_of_the_query() {
 }
 
 #[test]
-fn many_queries_at_once_never_have_more_helpers_than_there_are() {
-    let (now, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-    let (n, m) = (Arc::clone(&now), Arc::clone(&peak));
+fn concurrent_queries_stay_within_the_helper_limit() {
+    let (active, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let (hook_active, hook_peak) = (Arc::clone(&active), Arc::clone(&peak));
     let on_read: OnRead = Arc::new(move |_| {
         if is_helper() {
-            m.fetch_max(n.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
+            hook_peak.fetch_max(hook_active.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
             std::thread::yield_now();
-            n.fetch_sub(1, Ordering::SeqCst);
+            hook_active.fetch_sub(1, Ordering::SeqCst);
         }
-        until(|| m.load(Ordering::SeqCst) > 0);
+        block_query_thread_until(|| hook_peak.load(Ordering::SeqCst) > 0);
         Ok(())
     });
-    let source = Numbered { series: 400, on_read };
+    let source = NumberedSource { series: 400, on_read };
     let helpers = Helpers::eager(2);
-    let alone = format!("{:?}", run_with_defaults(&Numbered::plain(400), "sum(m)", &Helpers::new(0)));
+    let single_threaded =
+        format!("{:?}", run_with_defaults(&NumberedSource::without_hook(400), "sum(m)", &Helpers::new(0)));
     std::thread::scope(|scope| {
         for _ in 0..6 {
             scope.spawn(|| {
                 for _ in 0..5 {
-                    assert_eq!(format!("{:?}", run_with_defaults(&source, "sum(m)", &helpers)), alone);
+                    assert_eq!(format!("{:?}", run_with_defaults(&source, "sum(m)", &helpers)), single_threaded);
                 }
             });
         }

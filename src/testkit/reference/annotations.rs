@@ -1,4 +1,4 @@
-//! The texts of warnings and infos.
+//! The texts of warning and info annotations.
 //!
 //! *Invariants:* texts are Prometheus' own, without prefix and position.
 //!

@@ -1,5 +1,5 @@
-//! Samples that a node reports as settled never change while the table's history is unchanged. The results cache relies
-//! on it.
+//! Samples that a node reports as settled never change unless history is committed to the table. The results cache
+//! relies on this.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,20 +26,20 @@ pub(in super::super) struct SettledRead {
 
 /// Reads a client's settled samples from a node and compares them with the previous read.
 pub(in super::super) async fn check(world: &World, node: u64, client: u64) {
-    let Some(running) = world.running(node) else { return };
+    let Some(process) = world.process(node) else { return };
     let job = QueryJob { tenant: tenant(), kind: QueryKind::Range, text: String::new(), times: None };
-    let (active, tenant) = (running.queries.begin(job), tenant());
-    let request = running.queries.querier.settled(&tenant, &active.budget, running.queries.now_ms());
+    let (active, tenant) = (process.queries.begin(job), tenant());
+    let request = process.queries.querier.settled(&tenant, &active.budget, process.queries.now_ms());
     let Ok(Ok(settled)) = tokio::time::timeout(READ_TIMEOUT, request).await else { return };
-    let read = select(&running, client, TimeRange::new(i64::MIN, settled.until));
+    let read = select(&process, client, TimeRange::new(i64::MIN, settled.until));
     let Ok(Ok(read)) = tokio::time::timeout(READ_TIMEOUT, read).await else { return };
-    if !running.alive.load(Ordering::Relaxed) {
+    if !process.alive.load(Ordering::Relaxed) {
         return;
     }
-    let new = SettledRead { process: running.alive, settled, times: read.into_iter().map(|(t, _)| t).collect() };
-    let before = world.settled.lock().remove(&(node, client));
-    let before = before.filter(|old| Arc::ptr_eq(&old.process, &new.process));
-    if let Some(old) = before.as_ref().filter(|old| old.settled.history == new.settled.history) {
+    let new = SettledRead { process: process.alive, settled, times: read.into_iter().map(|(t, _)| t).collect() };
+    let previous = world.settled.lock().remove(&(node, client));
+    let previous = previous.filter(|old| Arc::ptr_eq(&old.process, &new.process));
+    if let Some(old) = previous.as_ref().filter(|old| old.settled.history == new.settled.history) {
         world.count("settled samples read again");
         let until = old.settled.until.min(new.settled.until);
         let [old_times, new_times] = [old, &new].map(|read| &read.times[..read.times.partition_point(|t| *t <= until)]);
@@ -49,7 +49,7 @@ pub(in super::super) async fn check(world: &World, node: u64, client: u64) {
                 old_times.len(),
                 new_times.len()
             );
-            world.record_violation("settled_stays", details);
+            world.record_violation("settled_reads_repeat", details);
         }
     }
     world.settled.lock().insert((node, client), new);

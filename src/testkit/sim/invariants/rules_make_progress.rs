@@ -27,20 +27,23 @@ pub(in super::super) async fn check(world: &Arc<World>) {
     if !world.has_rules() {
         return;
     }
-    wait(world, "goes_on", CATCH_UP_TIMEOUT, check_caught_up).await;
+    wait_for(world, "rules_make_progress", CATCH_UP_TIMEOUT, check_caught_up).await;
     let start = Instant::now();
     for node in 1..=NODES {
         while let Err(reason) = results_are_decided::check(world, node).await {
             if start.elapsed() > CATCH_UP_TIMEOUT {
-                return world.record_violation("goes_on", format!("node {node} cannot serve rule results: {reason}"));
+                return world.record_violation(
+                    "rules_make_progress",
+                    format!("node {node} cannot serve rule results: {reason}"),
+                );
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
-    wait(world, "told", NOTIFY_TIMEOUT, check_notified).await;
+    wait_for(world, "alertmanagers_are_notified", NOTIFY_TIMEOUT, check_notified).await;
 }
 
-async fn wait(world: &World, name: &'static str, timeout: Duration, condition: fn(&World) -> Result<(), String>) {
+async fn wait_for(world: &World, name: &'static str, timeout: Duration, condition: fn(&World) -> Result<(), String>) {
     let start = Instant::now();
     while let Err(reason) = condition(world) {
         if start.elapsed() > timeout {
@@ -52,7 +55,7 @@ async fn wait(world: &World, name: &'static str, timeout: Duration, condition: f
 
 /// Returns the rule groups of the replica with the highest applied index.
 fn groups(world: &World) -> Vec<Arc<RuleGroup>> {
-    let states = (1..=NODES).filter_map(|id| world.running(id)?.rules);
+    let states = (1..=NODES).filter_map(|id| world.process(id)?.rules);
     let newest = states.max_by_key(|rules| rules.client.state.read().applied);
     newest.map(|rules| rules.client.state.read().groups.values().cloned().collect()).unwrap_or_default()
 }
@@ -77,12 +80,12 @@ fn check_notified(world: &World) -> Result<(), String> {
             }
         }
     }
-    for (name, known) in &*world.alertmanagers.known.lock() {
-        let known = known.iter().filter(|(_, (_, ends))| *ends > now);
-        let known: BTreeMap<String, String> =
-            known.map(|(labels, (starts, _))| (labels.clone(), starts.clone())).collect();
-        if known != firing {
-            return Err(format!("Alertmanager {name} has {known:?} firing, expected {firing:?}"));
+    for (name, received) in &*world.alertmanagers.received.lock() {
+        let received = received.iter().filter(|(_, (_, ends_at))| *ends_at > now);
+        let received: BTreeMap<String, String> =
+            received.map(|(labels, (starts_at, _))| (labels.clone(), starts_at.clone())).collect();
+        if received != firing {
+            return Err(format!("Alertmanager {name} has {received:?} firing, expected {firing:?}"));
         }
     }
     Ok(())
