@@ -154,7 +154,7 @@ pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<GroupSpec, 
     let (root, _) = yaml::parse(text)?;
     let mut decoder = YamlDecoder::new(options.ignores_unknown);
     let mut validator = RuleValidator { options, errors: Vec::new() };
-    let empty = Arc::new(YamlNode { position: YamlPosition::default(), kind: yaml::YamlKind::Map(Vec::new()) });
+    let empty = Arc::new(YamlNode::empty_map());
     let group = group(&mut decoder, &root.unwrap_or(empty), &mut validator);
     decoder.finish()?;
     let mut errors = validator.errors.concat();

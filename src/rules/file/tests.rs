@@ -88,6 +88,13 @@ fn labels_can_be_merged_from_several_maps() {
 }
 
 #[test]
+fn long_alias_chains_are_rejected() {
+    let chain: String = (1..30_000).map(|n| format!("x{n}: &x{n} {{<<: *x{}}}\n", n - 1)).collect();
+    let text = format!("x0: &x0 {{alert: A, expr: up}}\n{chain}groups: [{{name: g, rules: [*x29999]}}]\n");
+    assert_eq!(read(&text, FileOptions::default()).unwrap_err(), "yaml: line 256: exceeded max depth of 256");
+}
+
+#[test]
 fn excessive_aliasing_is_rejected_early() {
     let doubling_aliases: String = (1..60).map(|n| format!("x{n}: &x{n} {{<<: [*x{0}, *x{0}]}}\n", n - 1)).collect();
     let repeat = |item: &str| vec![item; 5000].join(", ");

@@ -1,11 +1,15 @@
 //! A YAML document as a tree of nodes with their positions.
 //!
-//! *Invariants:* everything is resolved here except merge keys (`<<`), which the decoder handles.
+//! *Invariants:* everything is resolved here except merge keys (`<<`), which the decoder handles. The tree is at
+//! most [`MAX_DEPTH`] deep, so it can be decoded and dropped recursively.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use granit_parser::{Event, Parser, ScalarStyle, Span};
+
+/// Maximum depth of the tree. Aliases count with the depth of their anchor, so a flat document can exceed it.
+const MAX_DEPTH: usize = 256;
 
 /// A line and column, both starting at 1. Both are zero if the position is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -20,6 +24,8 @@ pub(crate) struct YamlNode {
     /// The start of the node.
     pub position: YamlPosition,
     pub kind: YamlKind,
+    /// Number of levels, including this node.
+    depth: usize,
 }
 
 #[derive(Debug, Clone)]
@@ -32,6 +38,23 @@ pub(crate) enum YamlKind {
 }
 
 impl YamlNode {
+    fn new(position: YamlPosition, kind: YamlKind) -> Result<Arc<Self>, String> {
+        let below = match &kind {
+            YamlKind::Scalar(..) => None,
+            YamlKind::List(items) => items.iter().map(|item| item.depth).max(),
+            YamlKind::Map(entries) => entries.iter().map(|(key, value)| key.depth.max(value.depth)).max(),
+        };
+        let depth = below.unwrap_or(0) + 1;
+        if depth > MAX_DEPTH {
+            return Err(format!("yaml: line {}: exceeded max depth of {MAX_DEPTH}", position.line));
+        }
+        Ok(Arc::new(Self { position, kind, depth }))
+    }
+
+    pub(crate) fn empty_map() -> Self {
+        Self { position: YamlPosition::default(), kind: YamlKind::Map(Vec::new()), depth: 1 }
+    }
+
     /// The YAML tag of the node's type.
     pub(crate) fn tag(&self) -> &'static str {
         match &self.kind {
@@ -99,16 +122,16 @@ pub(crate) fn parse(text: &str) -> Result<(Option<Arc<YamlNode>>, bool), String>
             }
             Event::SequenceEnd | Event::MappingEnd => match open.pop() {
                 Some(OpenCollection::List(position, anchor, items)) => {
-                    (Arc::new(YamlNode { position, kind: YamlKind::List(items) }), anchor)
+                    (YamlNode::new(position, YamlKind::List(items))?, anchor)
                 }
                 Some(OpenCollection::Map(position, anchor, entries, _)) => {
-                    (Arc::new(YamlNode { position, kind: YamlKind::Map(entries) }), anchor)
+                    (YamlNode::new(position, YamlKind::Map(entries))?, anchor)
                 }
                 None => continue,
             },
             Event::Scalar(text, style, anchor, _) => {
                 let kind = YamlKind::Scalar(text.into(), style == ScalarStyle::Plain);
-                (Arc::new(YamlNode { position, kind }), anchor)
+                (YamlNode::new(position, kind)?, anchor)
             }
             Event::Alias(anchor) => match anchors.get(&anchor) {
                 Some(node) => (Arc::clone(node), 0),

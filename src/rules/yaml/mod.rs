@@ -8,4 +8,4 @@ mod decode;
 mod document;
 
 pub(crate) use decode::{Fields, YamlDecoder};
-pub(crate) use document::{YamlKind, YamlNode, YamlPosition, parse};
+pub(crate) use document::{YamlNode, YamlPosition, parse};
