@@ -40,8 +40,9 @@ pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
         "ne" => function(&[Any, Any], false, |a, _| is_equal(a).map(|equal| TemplateValue::Bool(!equal))),
         "lt" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)? == Some(Ordering::Less)))),
         "le" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)?.is_some_and(Ordering::is_le)))),
-        "gt" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)? == Some(Ordering::Greater)))),
-        "ge" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)?.is_some_and(Ordering::is_ge)))),
+        // Go defines these as the negations of `le` and `lt`, so they are true for NaN.
+        "gt" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)?.is_none_or(Ordering::is_gt)))),
+        "ge" => function(&[Any, Any], false, |a, _| Ok(TemplateValue::Bool(compare(a)?.is_none_or(Ordering::is_ge)))),
         _ => None,
     }
 }

@@ -195,6 +195,15 @@ fn value_formatting_matches_go() {
 }
 
 #[test]
+fn nan_compares_as_in_go() {
+    let (labels, value) = (string_map([]), TemplateValue::Float(f64::NAN));
+    let data = Arc::new(Data { labels, external_labels: string_map([]), external_url: "".into(), value });
+    let text = "{{ lt $value 1.0 }} {{ le $value 1.0 }} {{ gt $value 1.0 }} {{ ge $value 1.0 }}";
+    let expanded = Template::parse("A", text).unwrap().expand(&data, 0, None, &TemplateQueryResults::new());
+    assert_eq!(expanded.unwrap(), "false false true true");
+}
+
+#[test]
 fn unbounded_recursion_and_nesting_are_stopped() {
     let data = Arc::new(Data {
         labels: string_map([]),
