@@ -210,9 +210,8 @@ impl FederateText {
 
 /// Escapes a name for legacy clients by replacing invalid characters with `_`.
 fn escape_legacy(name: &str) -> String {
-    let prefix = name.starts_with(|c: char| c.is_ascii_digit()).then_some('_');
-    let escaped = name.chars().map(|c| if c.is_ascii_alphanumeric() || c == ':' { c } else { '_' });
-    prefix.into_iter().chain(escaped).collect()
+    let is_valid = |at: usize, c: char| c.is_ascii_alphabetic() || c == ':' || at > 0 && c.is_ascii_digit();
+    name.char_indices().map(|(at, c)| if is_valid(at, c) { c } else { '_' }).collect()
 }
 
 fn labels_without_name(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
@@ -233,6 +232,11 @@ fn push_escaped(out: &mut Vec<u8>, text: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn legacy_names_are_escaped_as_in_prometheus() {
+        assert_eq!(["a.b1", "1a", "é:_"].map(escape_legacy), ["a_b1", "_a", "_:_"]);
+    }
 
     #[test]
     fn accept_selects_the_format() {
