@@ -199,6 +199,7 @@ impl Server {
         let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
         let mut checks = tokio::time::interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut is_closing = false;
         loop {
             tokio::select! {
                 result = connection.as_mut() => {
@@ -208,7 +209,8 @@ impl Server {
                     return;
                 }
                 // The sender lives as long as connections do.
-                _ = shutdown.wait_for(|shutdown| *shutdown), if !*shutdown.borrow() => {
+                _ = shutdown.wait_for(|shutdown| *shutdown), if !is_closing => {
+                    is_closing = true;
                     connection.as_mut().graceful_shutdown();
                 }
                 _ = checks.tick() => {
