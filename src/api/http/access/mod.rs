@@ -57,6 +57,16 @@ struct WebConfigState {
     passwords: Passwords,
 }
 
+/// Prometheus rejects such a file. Earlier releases accepted it, so it must keep working here.
+fn warn_of_ignored_client_ca(file: &WebFile) {
+    if file.keys.as_ref().is_some_and(|keys| keys.ignores_client_ca) {
+        tracing::warn!(
+            "tls_server_config.client_ca_file has no effect, and clients without a certificate are accepted: \
+             set client_auth_type to RequireAndVerifyClientCert"
+        );
+    }
+}
+
 impl WebConfig {
     /// Reads the file. An empty path gives the default configuration.
     pub fn open(path: &str) -> Result<Self, WebError> {
@@ -65,6 +75,7 @@ impl WebConfig {
         }
         let path: Box<Path> = Path::new(path).into();
         let current = ArcSwap::from_pointee(read(&path)?);
+        warn_of_ignored_client_ca(&current.load());
         Ok(Self(Arc::new(WebConfigState { path: Some(path), current, passwords: Passwords::default() })))
     }
 
@@ -79,6 +90,7 @@ impl WebConfig {
             match reloaded.map_err(|e| e.to_string()).and_then(|reloaded| self.reject_if_emptied(reloaded)) {
                 Ok(reloaded) if reloaded != **self.0.current.load() => {
                     tracing::info!("reloaded the web configuration file");
+                    warn_of_ignored_client_ca(&reloaded);
                     self.0.current.store(Arc::new(reloaded));
                     last_error = None;
                 }

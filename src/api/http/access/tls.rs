@@ -20,6 +20,8 @@ pub(super) struct ServerTls {
     pub(super) acceptor: TlsAcceptor,
     /// Digest of the certificate, key and CA files.
     pub(super) digest: [u8; 32],
+    /// `client_ca_file` is set, but `client_auth_type` does not ask for a certificate.
+    pub(super) ignores_client_ca: bool,
 }
 
 impl ServerTls {
@@ -55,13 +57,14 @@ impl ServerTls {
                 return Err(format!("tls_server_config.client_auth_type: expected {known}, got {kind:?}"));
             }
         };
+        let ignores_client_ca = !verifier.offer_client_auth() && !tls.client_ca_file.as_os_str().is_empty();
         let invalid = |e| format!("tls_server_config: {e}");
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(tls)?);
         let server = server.map_err(invalid)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
         let mut server = server.map_err(invalid)?;
         server.alpn_protocols =
             if http2 { vec![b"h2".to_vec(), b"http/1.1".to_vec()] } else { vec![b"http/1.1".to_vec()] };
-        Ok(Self { acceptor: Arc::new(server).into(), digest: digest.finalize().into() })
+        Ok(Self { acceptor: Arc::new(server).into(), digest: digest.finalize().into(), ignores_client_ca })
     }
 }
 
