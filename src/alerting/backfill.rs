@@ -93,6 +93,12 @@ pub struct BackfillJob {
     progress: Mutex<BackfillProgress>,
 }
 
+impl JobState {
+    fn is_unfinished(&self) -> bool {
+        matches!(self, Self::Waiting | Self::Running)
+    }
+}
+
 impl BackfillJob {
     pub fn progress(&self) -> BackfillProgress {
         self.progress.lock().clone()
@@ -102,10 +108,14 @@ impl BackfillJob {
         change(&mut self.progress.lock());
     }
 
+    fn is_finished(&self) -> bool {
+        !self.progress.lock().state.is_unfinished()
+    }
+
     /// Moves the job to a final state. Returns `false`, and changes nothing, if it had already finished.
     fn finish(&self, state: JobState) -> bool {
         let mut progress = self.progress.lock();
-        let is_unfinished = matches!(progress.state, JobState::Waiting | JobState::Running);
+        let is_unfinished = progress.state.is_unfinished();
         if is_unfinished {
             progress.state = state;
         }
@@ -166,7 +176,11 @@ impl Backfills {
             jobs.tasks.spawn(run(Arc::clone(&self.context), Arc::clone(&self.run_lock), Arc::clone(&job), groups));
         jobs.by_id.insert(id, (Arc::clone(&job), task));
         if jobs.by_id.len() > MAX_LISTED_JOBS {
-            jobs.by_id.pop_first();
+            // An unfinished job must stay listed, or it could not be stopped.
+            let oldest_finished = jobs.by_id.values().map(|(job, _)| job).find(|job| job.is_finished());
+            if let Some(id) = oldest_finished.map(|job| job.id) {
+                jobs.by_id.remove(&id);
+            }
         }
         Ok(job)
     }
@@ -203,7 +217,12 @@ async fn run(
     groups: SelectedGroups,
 ) {
     let _guard = run_lock.lock().await;
-    job.update_progress(|progress| progress.state = JobState::Running);
+    job.update_progress(|progress| {
+        // The job may have been stopped since this task was last polled.
+        if progress.state.is_unfinished() {
+            progress.state = JobState::Running;
+        }
+    });
     let mut outcome = Ok(());
     for (key, group) in &groups {
         let backfill = GroupBackfill { context: &context, job: &job, key, definition: &group.definition };
