@@ -127,7 +127,7 @@ impl Disk for SystemDisk {
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(SystemFile(fs::OpenOptions::new().read(true).write(true).open(path)?)))
+        Ok(Arc::new(SystemFile(fs::OpenOptions::new().read(true).write(true).open(path).map_err(map_exhaustion)?)))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -140,7 +140,7 @@ impl Disk for SystemDisk {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(dir)? {
+        for entry in fs::read_dir(dir).map_err(map_exhaustion)? {
             let entry = entry?;
             if entry.file_type()?.is_file() {
                 names.extend(entry.file_name().into_string());
