@@ -9,7 +9,8 @@ use super::series::MemSeries;
 
 const SLOTS_PER_PAGE: usize = 512;
 const IDS_PER_PAGE: usize = 1024;
-const PAIRS_PER_PAGE: usize = 1 << 14;
+/// Also the maximum number of labels of a series, which must fit in one page.
+pub(super) const PAIRS_PER_PAGE: usize = 1 << 14;
 const NO_SLOT: u32 = u32::MAX;
 
 /// Stores series, indexed by slot.

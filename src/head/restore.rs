@@ -234,7 +234,7 @@ impl Restorer {
             return Err(SectionError::Malformed("series ids in a head part are not consecutive"));
         }
         let has_tenant = self.head.tenants.get(tenant as usize).is_some();
-        if !has_tenant || LabelIter::over(canonical).count() > usize::from(u16::MAX) {
+        if !has_tenant || LabelIter::over(canonical).count() > super::arena::PAIRS_PER_PAGE {
             return Err(SectionError::Malformed("a series has an unknown tenant or too many labels"));
         }
         if Labels::from_canonical(canonical).is_none() {
