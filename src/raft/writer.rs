@@ -408,11 +408,11 @@ fn dequeue_batch(first: LogOp, queue: &Receiver<LogOp>, ops: &mut Vec<LogOp>, ne
     let mut bytes = first.size();
     ops.push(first);
     while let Ok(op) = queue.try_recv() {
-        bytes += op.size();
-        if bytes > BATCH_BYTES {
+        if bytes + op.size() > BATCH_BYTES {
             *next = Some(op);
             break;
         }
+        bytes += op.size();
         ops.push(op);
     }
     bytes
