@@ -191,6 +191,9 @@ fn list(text: &str) -> Result<Vec<f64>, String> {
 pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
     let mut out = Vec::new();
     for item in text.split_whitespace() {
+        if out.len() > VALUES_LIMIT {
+            return Err("too many values".into());
+        }
         let (base, count) = match item.rsplit_once('x') {
             Some((base, count)) => (base, Some(repeat_count(count)?)),
             None => (item, None),
@@ -205,7 +208,7 @@ pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
         };
         for _ in 0..=count.unwrap_or(0) {
             out.push(Some(v));
-            v += step;
+            v = v.saturating_add(step);
         }
     }
     Ok(out)
