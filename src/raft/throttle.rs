@@ -50,7 +50,8 @@ mod tests {
         // The last chunk waits for the nine before it.
         assert_eq!(started_at.elapsed().as_millis(), 900);
         tokio::time::sleep(Duration::from_secs(60)).await;
-        let (idle, started_at) = (throttle.acquire(1).await, Instant::now());
-        assert_eq!((idle, started_at.elapsed()), ((), Duration::ZERO), "unused capacity does not accumulate");
+        let started_at = Instant::now();
+        send().await;
+        assert_eq!(started_at.elapsed().as_millis(), 400, "unused capacity does not accumulate");
     }
 }

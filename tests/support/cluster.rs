@@ -150,9 +150,9 @@ async fn try_until<F: Future<Output = Option<()>>>(
 
 /// Returns a group that has not converged, if any.
 fn unconverged_group(status: &Value, running: usize) -> Option<String> {
-    let min_replicas = status["replication"].as_u64()?.min(running as u64);
-    let min_replicas = if min_replicas % 2 == 0 { min_replicas - 1 } else { min_replicas };
-    let groups = status["groups"].as_array()?;
+    let min_replicas = status["replication"].as_u64().unwrap().min(running as u64);
+    let min_replicas = if min_replicas.is_multiple_of(2) { min_replicas - 1 } else { min_replicas };
+    let groups = status["groups"].as_array().unwrap();
     let nodes = |list: &Value| -> Vec<u64> {
         let mut nodes: Vec<u64> = list.as_array().into_iter().flatten().filter_map(|r| r["node"].as_u64()).collect();
         nodes.sort_unstable();

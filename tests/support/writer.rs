@@ -60,6 +60,8 @@ pub(crate) enum AckStatus {
     Unknown,
 }
 
+const WRITE_ATTEMPTS: usize = 20;
+
 /// The outcome of every write to one metric, by series and timestamp.
 #[derive(Default)]
 pub(crate) struct Ledger {
@@ -67,9 +69,24 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
+    /// Like [`Self::write_once`], but retries after 429 and 5xx, as senders do. Returns whether the write was
+    /// acknowledged.
+    pub(crate) async fn write(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
+        for _ in 0..WRITE_ATTEMPTS {
+            if !self.write_once(api, metric, series.clone(), t).await {
+                return false;
+            }
+            if series.clone().all(|s| self.sent[&(s, t)] == AckStatus::Acknowledged) {
+                return true;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        }
+        false
+    }
+
     /// Sends one sample at `t` for each of `series` and records the outcome. Returns whether the server responded,
     /// which includes 429 and 5xx responses.
-    pub(crate) async fn write(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
+    pub(crate) async fn write_once(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
         let rows: Vec<_> = series
             .clone()
             .map(|s| {
@@ -83,7 +100,7 @@ impl Ledger {
             Ok((status, text)) if *status < 500 && *status != 429 => panic!("refused: {status}: {text}"),
             _ => AckStatus::Unknown,
         };
-        self.sent.extend(series.map(|s| ((s, t), outcome)));
+        series.for_each(|s| self.record(s, t, outcome));
         response.is_ok()
     }
 
@@ -103,9 +120,12 @@ impl Ledger {
         self.compare(&api.instant(&format!("{metric}[{range}ms]"), to).await?)
     }
 
-    /// Records the outcome for the sample of `series` at `t`.
+    /// Records the outcome for the sample of `series` at `t`. A failed retry does not undo an acknowledgement.
     pub(crate) fn record(&mut self, series: usize, t: i64, outcome: AckStatus) {
-        self.sent.insert((series, t), outcome);
+        let status = self.sent.entry((series, t)).or_insert(outcome);
+        if outcome == AckStatus::Acknowledged {
+            *status = outcome;
+        }
     }
 
     /// Checks that a matrix has every acknowledged sample, and none that is duplicated, wrong in value or never sent.

@@ -94,6 +94,9 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|node| Command::RenewLeases(NodeId(node))),
         vec(any::<u64>().prop_map(GroupId), 0..4).prop_map(Command::Bootstrapped),
         tenant().prop_map(Command::RegisterTenant),
+        placement().prop_map(Command::CreateAlerting),
+        any::<i64>().prop_map(Command::RecordTime),
+        ".{0,9}".prop_map(Command::MoveBucket),
         commit,
         vec((tenant(), any::<u64>()), 0..5).prop_map(Command::Copied),
     ]
@@ -238,10 +241,16 @@ fn bytes_are_pinned() {
              00000000",
         ),
         (
-            Command::Reshard { epoch: Epoch(2), shards: vec![placement] },
+            Command::Reshard { epoch: Epoch(2), shards: vec![placement.clone()] },
             "010a0201010801000000000000000201080300000000000000040801\
              00000000000000",
         ),
+        (
+            Command::CreateAlerting(placement),
+            "0111010801000000000000000201080300000000000000040801\
+             00000000000000",
+        ),
+        (Command::MoveBucket("a".into()), "01130161"),
         (Command::Emptied(GroupId(300)), "010bac02"),
         (Command::Lease { name: "a".into(), node: NodeId(2), expired_renewal: Some(128) }, "010c0161028101"),
         (Command::Release { name: "a".into(), fence: 128 }, "010d01618001"),

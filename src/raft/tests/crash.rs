@@ -35,7 +35,7 @@ struct Expected {
     appended: Vec<Entry>,
     vote: Option<u64>,
     requested_vote: Option<u64>,
-    purged: Option<u64>,
+    /// A purge is not synced, so a crash may undo it.
     requested_purge: Option<u64>,
 }
 
@@ -99,7 +99,7 @@ fn assert_log_matches(log: &Log, expected: &[Expected; 2], scenario: &str) {
             expected.vote
         );
         let purged = state.purged.map(|p| p.index());
-        assert!(purged >= expected.purged && purged <= expected.requested_purge, "{scenario}: purged {purged:?}");
+        assert!(purged <= expected.requested_purge, "{scenario}: purged {purged:?}");
         assert!(state.committed <= state.last(), "{scenario}: committed beyond the log");
         drop(state);
         let found = log.read(&group, 0, u64::MAX, usize::MAX).unwrap();
@@ -237,7 +237,7 @@ async fn damage_is_an_error_or_truncates_the_last_segment() {
                         opened += 1;
                         let mut relaxed = expected.clone();
                         if at + 1 == files.len() {
-                            relaxed.iter_mut().for_each(|s| (s.vote, s.purged) = (None, None));
+                            relaxed.iter_mut().for_each(|s| s.vote = None);
                             relaxed.iter_mut().for_each(|s| s.acked.clear());
                         }
                         assert_log_matches(&log, &relaxed, &scenario);
