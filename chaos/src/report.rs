@@ -201,7 +201,9 @@ fn format_report(verdict: &Value) -> String {
     );
     for entry in verdict["write_gaps_ms"].as_array().into_iter().flatten() {
         let fault = entry["fault"].as_str().unwrap_or_default();
-        let _ = writeln!(out, "  {fault:<18} {:>5} {:>7} {:>7}", entry["times"], entry["p50"], entry["p99"]);
+        // JSON values ignore the width of a format.
+        let [times, p50, p99] = ["times", "p50", "p99"].map(|key| entry[key].to_string());
+        let _ = writeln!(out, "  {fault:<18} {times:>5} {p50:>7} {p99:>7}");
     }
     out
 }

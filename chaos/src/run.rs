@@ -199,16 +199,17 @@ impl Run {
         let mut rng = StdRng::seed_from_u64(self.plan.seed ^ 0x5eed);
         let deadline = Instant::now() + Duration::from_secs(self.plan.profile.seconds);
         for round in 0.. {
-            let schedule = self.plan.profile.round(self.plan.seed, round);
+            let mut schedule = self.plan.profile.round(self.plan.seed, round);
+            schedule.retain(|fault| self.is_supported(fault.kind));
+            if schedule.is_empty() {
+                tokio::time::sleep(Duration::from_millis(self.plan.profile.period_ms)).await;
+            }
             let half = schedule.len() / 2;
             for (at, fault) in schedule.into_iter().enumerate() {
                 if round > 0 && Instant::now() >= deadline {
                     return Ok(());
                 }
                 let next = Instant::now() + Duration::from_millis(self.plan.profile.period_ms);
-                if !self.is_supported(fault.kind) {
-                    continue;
-                }
                 let begin = self.clients.now();
                 self.record("begin", json!(fault.kind.name()))?;
                 let outcome = faults::inject(&mut self.cluster, fault, &mut rng).await;
