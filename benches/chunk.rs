@@ -25,22 +25,20 @@ fn sample(shape: &str, i: i64) -> (i64, f64) {
     }
 }
 
-fn encode_chunk(shape: &str) -> Chunk {
+fn encode_chunk(samples: &[(i64, f64)]) -> Chunk {
     let mut encoder = FloatEncoder::default();
-    for i in 0..SAMPLES {
-        let (t, v) = sample(shape, i);
-        encoder.push(t, v);
-    }
+    samples.iter().for_each(|(t, v)| encoder.push(*t, *v));
     encoder.finish(None).unwrap_or_else(|| panic!("samples"))
 }
 
 fn floats(c: &mut Criterion) {
     for shape in ["constant", "slow", "jitter", "counter", "decimal", "noisy"] {
-        let chunk = encode_chunk(shape);
+        let samples: Vec<_> = (0..SAMPLES).map(|i| sample(shape, i)).collect();
+        let chunk = encode_chunk(&samples);
         println!("chunk: {shape}: {:.3} bytes per sample", chunk.bytes().len() as f64 / SAMPLES as f64);
         let mut group = c.benchmark_group("chunk/encode");
         group.throughput(Throughput::Elements(SAMPLES as u64));
-        group.bench_function(BenchmarkId::from_parameter(shape), |b| b.iter(|| encode_chunk(black_box(shape))));
+        group.bench_function(BenchmarkId::from_parameter(shape), |b| b.iter(|| encode_chunk(black_box(&samples))));
         group.finish();
         let mut group = c.benchmark_group("chunk/decode");
         group.throughput(Throughput::Elements(SAMPLES as u64));
