@@ -5,7 +5,7 @@
 //! *Invariants:*
 //! - Every request completes once, with a response or an error.
 //! - When the stream ends, all pending requests fail immediately, and the next request opens a new exchange.
-//! - At most [`MAX_QUEUED`] requests wait to be sent. Requests that are ready together share one write.
+//! - At most [`MAX_QUEUED`] requests wait to be sent. tonic writes those that are ready together at once.
 //!
 //! *Not here:* node addresses (`peers`), the server side (`api::grpc`).
 
@@ -41,15 +41,6 @@ pub(super) struct Exchange {
 /// The stream of outgoing requests.
 pub(super) struct RequestStream(mpsc::Receiver<ExchangeRequest>);
 
-/// Yields once to other runnable tasks before passing on a burst of items. Messages of many groups thus share one
-/// write, without a timer.
-pub struct CoalescingStream<S: Stream> {
-    inner: S,
-    /// The first item of a burst, held while yielding.
-    first: Option<S::Item>,
-    in_burst: bool,
-}
-
 /// The waiting callers by request id, or the status with which the stream ended.
 struct PendingRequests(Mutex<Result<HashMap<u64, oneshot::Sender<ExchangeResult>>, Status>>);
 
@@ -62,14 +53,14 @@ struct PendingRequestGuard<'a> {
 impl Exchange {
     /// Starts an exchange. `open` turns the request stream into the response stream; requests can be queued meanwhile.
     /// `closed` is notified when the stream ends.
-    pub(super) fn start<F, A>(open: impl FnOnce(CoalescingStream<RequestStream>) -> F, closed: Arc<Notify>) -> Arc<Self>
+    pub(super) fn start<F, A>(open: impl FnOnce(RequestStream) -> F, closed: Arc<Notify>) -> Arc<Self>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
         A: Stream<Item = Result<ExchangeResponse, Status>> + Send + Unpin + 'static,
     {
         let (requests, queued) = mpsc::channel(MAX_QUEUED);
         let pending = Arc::new(PendingRequests(Mutex::new(Ok(HashMap::new()))));
-        let (connection, dispatcher) = (open(CoalescingStream::new(RequestStream(queued))), Arc::clone(&pending));
+        let (connection, dispatcher) = (open(RequestStream(queued)), Arc::clone(&pending));
         tokio::spawn(async move {
             let end_status = match connection.await {
                 Ok(responses) => dispatcher.dispatch_all(responses).await,
@@ -134,33 +125,6 @@ impl Stream for RequestStream {
     }
 }
 
-impl<S: Stream> CoalescingStream<S> {
-    pub fn new(inner: S) -> Self {
-        Self { inner, first: None, in_burst: false }
-    }
-}
-
-impl<S: Stream<Item: Unpin> + Unpin> Stream for CoalescingStream<S> {
-    type Item = S::Item;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
-        if let Some(first) = self.first.take() {
-            return Poll::Ready(Some(first));
-        }
-        let next = self.inner.poll_next_unpin(cx);
-        let was_in_burst = std::mem::replace(&mut self.in_burst, next.is_ready());
-        match next {
-            Poll::Ready(Some(first)) if !was_in_burst => {
-                self.first = Some(first);
-                // A task that wakes itself runs again after those that are ready.
-                cx.waker().wake_by_ref();
-                Poll::Pending
-            }
-            next => next,
-        }
-    }
-}
-
 impl PendingRequests {
     /// Dispatches responses until the stream ends, and returns its final status.
     async fn dispatch_all(
@@ -209,7 +173,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    type ServerEnd = (CoalescingStream<RequestStream>, mpsc::UnboundedSender<Result<ExchangeResponse, Status>>);
+    type ServerEnd = (RequestStream, mpsc::UnboundedSender<Result<ExchangeResponse, Status>>);
 
     /// Creates an exchange and its server end.
     async fn exchange() -> (Arc<Exchange>, ServerEnd) {
@@ -283,19 +247,6 @@ mod tests {
         handle.abort();
         assert!(handle.await.is_err());
         assert_eq!(pending(), 0);
-    }
-
-    #[tokio::test]
-    async fn concurrent_requests_are_coalesced() {
-        let (sender, requests) = mpsc::channel(9);
-        let exchange_request = |id| ExchangeRequest { id, ..ExchangeRequest::default() };
-        let batches = tokio::spawn(CoalescingStream::new(RequestStream(requests)).ready_chunks(9).into_future());
-        tokio::task::yield_now().await;
-        sender.send(exchange_request(1)).await.unwrap();
-        // This task runs after the stream was woken.
-        tokio::spawn(async move { sender.send(exchange_request(2)).await.unwrap() });
-        let (first, _rest) = batches.await.unwrap();
-        assert_eq!(first.unwrap().len(), 2);
     }
 
     #[test]

@@ -35,7 +35,6 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Endpoint, Server};
 use tonic::{Request, Status};
 
-pub use self::exchange::CoalescingStream;
 use self::exchange::Exchange;
 use crate::error::{HasKind, Kind, root_cause};
 use crate::model::{NodeId, TenantId};

@@ -4,7 +4,7 @@
 //! *Invariants:* a busy group skips one heartbeat and never delays other groups. A single-replica group needs no
 //! timers.
 //!
-//! *Not here:* quiesced groups (`node::quiesce`), coalescing of messages per node (`peers::exchange`).
+//! *Not here:* quiesced groups (`node::quiesce`), the shared stream to each node (`peers::exchange`).
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -21,7 +21,6 @@
 
 mod activity;
 mod codec;
-mod commits;
 mod context;
 mod delivery;
 mod error;

@@ -10,20 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::Stream;
-use futures::future::BoxFuture;
-use futures::stream::BoxStream;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
-use openraft::network::{Backoff, RPCOption, stream_append_sequential};
+use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory};
 use parking_lot::Mutex;
 
-use super::commits::CommitCoalescer;
 use super::index::GroupLog;
 use super::machine::{MachineAdapter, Snapshot};
 use super::snapshot::{SnapshotFile, Snapshots};
@@ -38,9 +34,6 @@ use crate::proto::v1::RaftMessage;
 pub(crate) type Raft = openraft::Raft<TypeConfig, MachineAdapter>;
 
 pub(crate) type OpenraftError = openraft::errors::RaftError<TypeConfig>;
-
-/// The result of one append request.
-type AppendRpcResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 /// Assumed throughput of a slow link between nodes: about 1 MiB/s.
 const SLOW_LINK_BYTES_PER_MS: usize = 1 << 10;
@@ -275,17 +268,6 @@ impl RaftNetworkV2<TypeConfig> for Link {
             RaftResponse::Append(reply) => Ok(reply),
             _ => Err(self.unexpected_response().into()),
         }
-    }
-
-    fn stream_append<'s, S>(
-        &'s mut self,
-        input: S,
-        option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendRpcResult>, RPCError<TypeConfig>>>
-    where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
-    {
-        stream_append_sequential(self, CommitCoalescer::new(input), option)
     }
 
     async fn vote(

@@ -12,7 +12,7 @@ use tonic::{Status, Streaming};
 
 use super::Roles;
 use crate::model::TenantId;
-use crate::peers::{CoalescingStream, decompress_request};
+use crate::peers::decompress_request;
 use crate::proto::v1::{
     AppendRequest, ExchangeRequest, ExchangeResponse, FlushReply, FlushRequest, RatesReply, RatesRequest,
     RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, StatusRequest,
@@ -38,7 +38,7 @@ pub(super) fn serve(
             Ok(ExchangeResponse { id: request.id, payload: Some(payload), wall_ms })
         }
     };
-    CoalescingStream::new(requests.map_ok(respond).try_buffer_unordered(MAX_IN_FLIGHT).boxed()).boxed()
+    requests.map_ok(respond).try_buffer_unordered(MAX_IN_FLIGHT).boxed()
 }
 
 /// Whether the request is a probe: a replica status request for no groups.
