@@ -152,24 +152,19 @@ pub fn long_length(len: usize) -> [u8; 6] {
 
 /// Splits off the first part. Returns `None` at the end or on malformed input. A long prefix on a short part is
 /// malformed, because each label set has exactly one encoding.
+#[inline(always)]
 fn split_part(rest: &str) -> Option<(&str, &str)> {
-    let bytes = rest.as_bytes();
-    let first = *bytes.first()?;
-    let (len, at) = if first < LONG_LENGTH_MARKER {
-        (first as usize, 1)
-    } else {
-        let digits = bytes.get(1..6)?;
-        if first > LONG_LENGTH_MARKER || digits.iter().any(|d| *d > 0x7f) {
-            return None;
-        }
-        let len = digits.iter().fold(0usize, |n, d| (n << 7) | *d as usize);
-        if len < LONG_LENGTH_MARKER as usize {
-            return None;
-        }
-        (len, 6)
-    };
+    let first = *rest.as_bytes().first()?;
+    let (len, at) = if first < LONG_LENGTH_MARKER { (first as usize, 1) } else { (read_long_length(rest)?, 6) };
     let end = at + len;
     Some((rest.get(at..end)?, rest.get(end..)?))
+}
+
+#[cold]
+fn read_long_length(rest: &str) -> Option<usize> {
+    let [LONG_LENGTH_MARKER, digits @ ..] = rest.as_bytes().get(..6)? else { return None };
+    let len = digits.iter().fold(0usize, |n, d| (n << 7) | *d as usize);
+    (digits.is_ascii() && len >= LONG_LENGTH_MARKER as usize).then_some(len)
 }
 
 /// Whether a string is a label set in canonical form.
@@ -203,6 +198,7 @@ impl<'a> LabelIter<'a> {
 impl<'a> Iterator for LabelIter<'a> {
     type Item = (&'a str, &'a str);
 
+    #[inline]
     fn next(&mut self) -> Option<Self::Item> {
         let (name, rest) = split_part(self.rest)?;
         let (value, rest) = split_part(rest)?;
