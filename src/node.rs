@@ -48,6 +48,7 @@ use tokio::task::JoinSet;
 use crate::alerting::notify::Notifier;
 use crate::api::http::{self, AppState, Readiness, StartupRouter, WebConfig};
 use crate::config::{self, Config, LiveConfig};
+use crate::env::work::{SpawnBoxed, spawn};
 use crate::env::{Clock, ClusterClock, SystemClock};
 use crate::ingest::Ingest;
 use crate::peers::Peers;
@@ -131,7 +132,7 @@ async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Send
             never = web.watch() => match never {},
         }
     };
-    Ok((startup_router, stop, tokio::spawn(server), bound))
+    Ok((startup_router, stop, spawn(server), bound))
 }
 
 /// A running node.
@@ -166,7 +167,7 @@ impl RunningNode {
         let mut background = JoinSet::new();
         let tls = Tls::open(&config.grpc_tls, Arc::clone(&clock), root.modules()).await?;
         if let Some(tls) = tls.clone() {
-            background.spawn(tls.watch());
+            background.spawn_boxed(tls.watch());
         }
         let rejection_reason = Arc::new(SetOnce::new());
         let components =
@@ -183,7 +184,7 @@ impl RunningNode {
         let telemetry = root.finish();
         if components.config.self_monitoring.enabled {
             let (me, views) = (components.me.node(), components.meta.views.clone());
-            background.spawn(background::ingest_own_metrics(Arc::clone(&ingest), telemetry.clone(), me, views));
+            background.spawn_boxed(background::ingest_own_metrics(Arc::clone(&ingest), telemetry.clone(), me, views));
         }
         let ready = Arc::new(Readiness::default());
         let notifier = Arc::clone(&rules.context.notifier);
@@ -247,7 +248,7 @@ impl RunningNode {
             tracing::warn!("leadership transfer timed out, the remaining groups will hold elections");
         }
         // Leadership can return, through a transfer already in flight or because another node stopped.
-        let transfer_task = tokio::spawn(async move {
+        let transfer_task = spawn(async move {
             loop {
                 tokio::time::sleep(LEADER_TRANSFER_INTERVAL).await;
                 // A group without a transfer target may have one on the next attempt.

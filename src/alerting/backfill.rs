@@ -21,6 +21,7 @@ use super::definition::{Definition, GroupKey};
 use super::group_task::RulerContext;
 use super::state::RuleGroup;
 use super::writer::push;
+use crate::env::work::SpawnBoxed;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{Batch, StepGrid, TenantId};
 use crate::promql::exec::Times;
@@ -172,8 +173,12 @@ impl Backfills {
             failure: None,
         };
         let job = Arc::new(BackfillJob { id, spec, rules, progress: Mutex::new(progress) });
-        let task =
-            jobs.tasks.spawn(run(Arc::clone(&self.context), Arc::clone(&self.run_lock), Arc::clone(&job), groups));
+        let task = jobs.tasks.spawn_boxed(run(
+            Arc::clone(&self.context),
+            Arc::clone(&self.run_lock),
+            Arc::clone(&job),
+            groups,
+        ));
         jobs.by_id.insert(id, (Arc::clone(&job), task));
         if jobs.by_id.len() > MAX_LISTED_JOBS {
             // An unfinished job must stay listed, or it could not be stopped.

@@ -17,6 +17,7 @@ use super::client::Client;
 use super::command::{Command, reply};
 use super::metrics::Metrics;
 use super::state::{CommandRejection, State};
+use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::ingest::limits::ha::{HaElections, HaReplica};
@@ -158,7 +159,7 @@ impl ReplicaElections {
     /// Updates the elected replica's last-seen time in the background, so its samples are not delayed.
     fn refresh(&self, key: HaClusterKey, command: ObserveReplica) {
         let (client, refreshing) = (self.client.clone(), Arc::clone(&self.refreshing));
-        tokio::spawn(async move {
+        spawn(async move {
             if let Err(e) = client.propose(&command).await {
                 tracing::debug!(cluster = key.1, error = %e, "cannot update the last-seen time of an HA replica");
             }

@@ -15,6 +15,7 @@ use super::command::{Command, SetFiles};
 use super::definition::{Definition, GroupDefaults, GroupKey, GroupOrigin};
 use super::metrics::Metrics;
 use crate::config::{Config, LiveConfig};
+use crate::env::work::run_blocking;
 use crate::error::{Error, Kind};
 use crate::model::{NodeId, TenantId};
 use crate::promql::ParseOptions;
@@ -115,7 +116,7 @@ impl RuleFiles {
     /// Reloads the configuration and the rule files. If either is invalid, nothing changes.
     pub async fn reload(&self, config: &LiveConfig, client: &Client) -> Result<(), Error> {
         let config = config.clone();
-        let read = tokio::task::spawn_blocking(move || config.prepare_reload()).await;
+        let read = run_blocking(move || config.prepare_reload()).await;
         let read = read.map_err(|_| Error::new(Kind::Internal, "reading the configuration stopped unexpectedly"))?;
         let new_config = read.map_err(|e| {
             tracing::error!(error = %e, "invalid configuration, keeping the current settings");
@@ -132,7 +133,7 @@ impl RuleFiles {
 
     async fn try_load(&self, client: &Client, force: bool) -> Result<(), Error> {
         let this = self.clone();
-        let read = tokio::task::spawn_blocking(move || this.groups()).await;
+        let read = run_blocking(move || this.groups()).await;
         let read = read.map_err(|_| Error::new(Kind::Internal, "reading rule files stopped unexpectedly"))?;
         let groups = read.map_err(|message| Error::new(Kind::Invalid, message))?;
         let (count, mut files) = (groups.len(), SetFiles { node: self.me, digest: 0, groups });

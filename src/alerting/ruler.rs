@@ -22,6 +22,7 @@ use super::command::{EvictNode, RecordPulse};
 use super::definition::GroupKey;
 use super::group_task::{GroupRunner, RulerContext};
 use super::owners::Assignment;
+use crate::env::work::SpawnBoxed;
 use crate::ingest::Shards;
 use crate::model::NodeId;
 
@@ -136,7 +137,7 @@ impl Ruler {
             keep
         });
         for key in &assignment.owned_groups {
-            let spawn_task = || tasks.spawn((self.run_group)(Arc::clone(context), key.clone()));
+            let spawn_task = || tasks.spawn_boxed((self.run_group)(Arc::clone(context), key.clone()));
             owned.entry(key.clone()).or_insert_with(spawn_task);
         }
         context.metrics.owned.set(owned.len() as i64);
@@ -148,7 +149,7 @@ impl Ruler {
         let available_since_ms = ruler_state.available_since_ms.unwrap_or(now);
         let command =
             RecordPulse { node: self.me, wall_ms: context.clock.machine_ms(), now_ms: now, available_since_ms };
-        ruler_state.tasks.spawn(async move {
+        ruler_state.tasks.spawn_boxed(async move {
             let proposed_at = context.clock.monotonic();
             match tokio::time::timeout(PROPOSAL_TIMEOUT, context.client.propose(&command)).await {
                 Ok(Ok(_)) => context.notifier.record_pulse(proposed_at),
@@ -160,7 +161,7 @@ impl Ruler {
 
     fn evict(&self, command: EvictNode, ruler_state: &mut RulerState) {
         let context = Arc::clone(&self.context);
-        ruler_state.tasks.spawn(async move {
+        ruler_state.tasks.spawn_boxed(async move {
             if let Ok(Ok(Ok(()))) = tokio::time::timeout(PROPOSAL_TIMEOUT, context.client.propose(&command)).await {
                 tracing::info!(node = command.node.0, "node is unreachable, reassigning its rule groups");
             }

@@ -24,6 +24,7 @@ use parking_lot::Mutex;
 
 use super::columns::printable;
 use super::server;
+use crate::env::work::spawn;
 use crate::env::{Clock, SystemClock};
 use crate::ingest::decode::WriteProtocol;
 use crate::model::time::parse_duration_ms;
@@ -150,9 +151,9 @@ pub(crate) async fn generate_load(args: Args) -> anyhow::Result<LoadReport> {
     let servers: Vec<String> = run.urls.iter().map(|url| url.origin().ascii_serialization()).collect();
     eprintln!("writing {} series to {} at {}", run.series, tenant_name(&args), servers.join(", "));
     let start = clock.monotonic();
-    let workers: Vec<_> = (0..run.workers).map(|w| tokio::spawn(Arc::clone(&run).work(w))).collect();
-    let progress_task = tokio::spawn(show_progress(Arc::clone(&run)));
-    let stop = tokio::spawn({
+    let workers: Vec<_> = (0..run.workers).map(|w| spawn(Arc::clone(&run).work(w))).collect();
+    let progress_task = spawn(show_progress(Arc::clone(&run)));
+    let stop = spawn({
         let run = Arc::clone(&run);
         async move {
             if tokio::signal::ctrl_c().await.is_ok() {

@@ -29,6 +29,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
+use super::work::run_blocking;
+
 pub use sim::SimDisk;
 
 /// A real or simulated file system.
@@ -59,7 +61,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     match disk.device_time() {
-        None => tokio::task::spawn_blocking(work).await.map_err(io::Error::other),
+        None => run_blocking(work).await.map_err(io::Error::other),
         Some(time) => {
             tokio::time::sleep(time).await;
             Ok(work())

@@ -1,11 +1,43 @@
-//! Runs CPU-heavy work on a blocking thread, or inline in a single-threaded simulation.
+//! Starts tasks, and runs blocking work on a thread or, in a single-threaded simulation, inline.
 //!
-//! *Invariants:* a simulation starts no other threads, so equal seeds give the same order of events.
+//! tokio compiles its task machinery anew for every type of future or closure, which slows the build.
+//! These functions box their argument first, so all callers share one copy.
+//!
+//! *Invariants:* [`offload`] starts no thread in a simulation, so equal seeds give the same order of events.
 
+use std::any::Any;
+
+use futures::FutureExt;
 use tokio::runtime::Handle;
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 
 use super::rng;
+
+/// [`tokio::spawn`], for a boxed future.
+pub(crate) fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(future.boxed())
+}
+
+/// Adds a boxing `spawn` to [`JoinSet`].
+pub(crate) trait SpawnBoxed {
+    fn spawn_boxed(&mut self, future: impl Future<Output = ()> + Send + 'static) -> AbortHandle;
+}
+
+impl SpawnBoxed for JoinSet<()> {
+    fn spawn_boxed(&mut self, future: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        self.spawn(future.boxed())
+    }
+}
+
+type AnyOutput = Box<dyn Any + Send>;
+
+/// Runs `work` on a thread that may block. Fails if it panics or the runtime shuts down.
+pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
+    let work: Box<dyn FnOnce() -> AnyOutput + Send> = Box::new(move || Box::new(work()));
+    let task: JoinHandle<AnyOutput> = tokio::task::spawn_blocking(work);
+    let Ok(output) = task.await?.downcast() else { unreachable!("BUG: the closure above returns a T") };
+    Ok(*output)
+}
 
 /// Runs a CPU-heavy future without stalling async tasks. Fails if it panics or the runtime shuts down.
 pub(crate) async fn offload<F>(work: F) -> Result<F::Output, JoinError>
@@ -16,5 +48,5 @@ where
         return Ok(work.await);
     }
     let runtime = Handle::current();
-    spawn_blocking(move || runtime.block_on(work)).await
+    run_blocking(move || runtime.block_on(work)).await
 }

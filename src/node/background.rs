@@ -15,6 +15,7 @@ use super::bucket;
 use crate::api::http::Readiness;
 use crate::config::LiveConfig;
 use crate::env::Clock;
+use crate::env::work::run_blocking;
 use crate::ingest::Ingest;
 use crate::ingest::decode::exposition;
 use crate::ingest::outcome::Rejections;
@@ -178,7 +179,7 @@ impl Sweeper {
     async fn remove_staged(&self, now_ms: i64) {
         let Some(dir) = self.bucket.directory().map(Path::to_owned) else { return };
         let before_ms = now_ms - self.config.store.gc_age.as_millis() as i64;
-        let Ok(removed) = tokio::task::spawn_blocking(move || staged::remove(&dir, before_ms)).await else { return };
+        let Ok(removed) = run_blocking(move || staged::remove(&dir, before_ms)).await else { return };
         if removed.files > 0 {
             tracing::info!(removed = removed.files, "removed parts of incomplete uploads");
         }

@@ -19,6 +19,7 @@ use super::components::Components;
 use super::identity::NodeIdentity;
 use crate::config::{self, Config};
 use crate::env::SystemDisk;
+use crate::env::work::SpawnBoxed;
 use crate::meta::{self, Command, HorizonKeeper, MetaReply, protocol};
 use crate::store::catalog::HorizonFile;
 use crate::store::catalog::tables::newest_version;
@@ -180,7 +181,7 @@ impl Components {
             HorizonFile::open(Arc::clone(&disk) as _, &self.config.data_dir, cluster, self.bucket.url());
         self.tables.horizons().restore(saved);
         let keeper = HorizonKeeper { tables: Arc::clone(&self.tables), views: self.meta.views.clone(), disk };
-        background.spawn(keeper.run(file));
+        background.spawn_boxed(keeper.run(file));
     }
 }
 

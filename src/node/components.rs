@@ -35,6 +35,7 @@ use crate::api::http::{ProcessInfo, Readiness};
 use crate::block;
 use crate::compact;
 use crate::config::LiveConfig;
+use crate::env::work::SpawnBoxed;
 use crate::env::{Clock, ClusterClock, SystemDisk, SystemRng};
 use crate::ingest::decode::{DecodeLimits, DecoderPool};
 use crate::ingest::flush::flusher::{FlushOptions, Flusher};
@@ -132,7 +133,7 @@ impl Components {
         let grpc::PeerService { host, meta, roles } = service;
         let tables = Arc::new(Tables::new(bucket.clone(), metrics.store.clone()));
         let (clock, leases) = (Arc::clone(&meta.clock), Leases::new(me.node(), meta.clone()));
-        background.spawn(Arc::clone(&leases).run());
+        background.spawn_boxed(Arc::clone(&leases).run());
         let (budgets, alerting, copy_backoff) = (Default::default(), Default::default(), meta::copier::RETRY_BACKOFF);
         Self { config, clock, host, bucket, me, roles, tables, meta, leases, budgets, alerting, metrics, copy_backoff }
     }
@@ -184,17 +185,17 @@ impl Components {
         let meta = meta::Client { group, views, peers: peers.clone(), clock: Arc::clone(&clock) };
         let service = grpc::PeerService::new(host, meta.clone());
         let (address, server) = (socket.address.clone(), peers::server().add_service(service.clone().server()));
-        background.spawn(async move {
+        background.spawn_boxed(async move {
             if let Err(e) = socket.serve(server, false).await {
                 tracing::error!(error = %e, "the gRPC server failed");
             }
         });
-        background.spawn(startup::sync_addresses(peers, meta.views.clone()));
+        background.spawn_boxed(startup::sync_addresses(peers, meta.views.clone()));
         let rejection = Arc::clone(&rejection_reason);
         let announcer =
             Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), rejection_reason };
         // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
-        background.spawn(announcer.run());
+        background.spawn_boxed(announcer.run());
         tokio::select! {
             result = startup::wait_until_member(&meta, &me, &clock) => result?,
             reason = rejection.wait() => return Err(PermanentFailure(reason.clone()).into()),
@@ -207,8 +208,8 @@ impl Components {
     pub(crate) fn start_clock_sync(&self, clock: Arc<ClusterClock>, background: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         let (probes, metrics) = (peers.probes(), self.metrics.clocks.clone());
-        background.spawn(Prober { me, views: views.clone(), peers, clock: Arc::clone(&self.clock) }.run());
-        background.spawn(ClockSynchroniser { views, probes, clock, metrics }.run());
+        background.spawn_boxed(Prober { me, views: views.clone(), peers, clock: Arc::clone(&self.clock) }.run());
+        background.spawn_boxed(ClockSynchroniser { views, probes, clock, metrics }.run());
     }
 
     /// Starts the local replicas and the tasks that manage them. Returns once the stored replicas are running.
@@ -232,7 +233,7 @@ impl Components {
             // No other node can serve the shards, so the first start must wait for them.
             replicas.reconcile(&state).await.context("start the shards")?;
         }
-        background.spawn(replicas.run());
+        background.spawn_boxed(replicas.run());
         let (clock, replace_after) = (Arc::clone(&self.clock), self.config.replace_after);
         let quiescer = Quiescer {
             host: host.clone(),
@@ -242,11 +243,11 @@ impl Components {
             metrics: self.metrics.raft.clone(),
         };
         let (views, peers) = (meta.views.clone(), meta.peers.clone());
-        background.spawn(Failover { me, host: host.clone(), views, peers, clock: Arc::clone(&clock) }.run());
+        background.spawn_boxed(Failover { me, host: host.clone(), views, peers, clock: Arc::clone(&clock) }.run());
         if !self.config.raft.quiesce_after.is_zero() {
-            background.spawn(quiescer.run());
+            background.spawn_boxed(quiescer.run());
         }
-        background.spawn(Reconciler { host, meta, clock, replace_after }.run());
+        background.spawn_boxed(Reconciler { host, meta, clock, replace_after }.run());
         Ok(shards)
     }
 
@@ -276,11 +277,11 @@ impl Components {
     /// Reports the node as ready until it is removed. A replacement node first waits for lost replicas to be rebuilt.
     pub(crate) fn report_readiness(&self, ready: &Arc<Readiness>, background: &mut JoinSet<()>) {
         let (me, meta) = (self.me.node(), self.meta.clone());
-        background.spawn(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
-        background.spawn(background::watch_isolation(meta.clone(), Arc::clone(ready)));
+        background.spawn_boxed(background::watch_removal(me, meta.views.clone(), Arc::clone(ready)));
+        background.spawn_boxed(background::watch_isolation(meta.clone(), Arc::clone(ready)));
         let replacement = ReplacementNode { me, host: self.host.clone(), meta };
         if replacement.is_replacement() {
-            background.spawn(replacement.run(Arc::clone(ready)));
+            background.spawn_boxed(replacement.run(Arc::clone(ready)));
         } else {
             ready.set_ready();
             tracing::info!("ready");

@@ -11,6 +11,7 @@ use super::background;
 use super::components::Components;
 use crate::api::grpc;
 use crate::compact::{CompactOptions, Compactor};
+use crate::env::work::SpawnBoxed;
 use crate::error::{Error, HasKind};
 use crate::ingest::{Ingest, Shards};
 use crate::meta::Copier;
@@ -32,19 +33,19 @@ impl Components {
         store: Arc<dyn ObjectStore>,
         tasks: &mut JoinSet<()>,
     ) -> anyhow::Result<RunningRoles> {
-        tasks.spawn(self.copier().run());
+        tasks.spawn_boxed(self.copier().run());
         let ingest = Arc::new(self.ingest(shards.clone()));
-        tasks.spawn(Arc::clone(&ingest.flusher).run(self.config.flush.check_interval));
+        tasks.spawn_boxed(Arc::clone(&ingest.flusher).run(self.config.flush.check_interval));
         let heads = self.heads(shards.clone());
         let queries = Arc::new(self.queries(shards.clone(), heads.clone(), store));
         let is_new = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
         let roles = grpc::Roles { ingest: Arc::clone(&ingest), heads, queries: Arc::clone(&queries) };
         ensure!(is_new && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
         self.host.set_accepts_leadership(true);
-        tasks.spawn(self.sweeper().run());
+        tasks.spawn_boxed(self.sweeper().run());
         let compactor = Arc::new(self.compactor());
         if self.config.compaction.enabled {
-            tasks.spawn(Arc::clone(&compactor).run());
+            tasks.spawn_boxed(Arc::clone(&compactor).run());
         }
         Ok(RunningRoles { ingest, queries, compactor })
     }
@@ -52,9 +53,9 @@ impl Components {
     /// Starts tracking head memory, write rates and active series. Simulated nodes run without this.
     pub(crate) fn monitor_ingest(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
-        tasks.spawn(background::monitor_heads(Arc::clone(ingest)));
-        tasks.spawn(Arc::clone(&ingest.rates).poll_peers(me, views, peers));
-        tasks.spawn(background::count_active(Arc::clone(ingest)));
+        tasks.spawn_boxed(background::monitor_heads(Arc::clone(ingest)));
+        tasks.spawn_boxed(Arc::clone(&ingest.rates).poll_peers(me, views, peers));
+        tasks.spawn_boxed(background::count_active(Arc::clone(ingest)));
     }
 
     fn copier(&self) -> Copier {

@@ -27,6 +27,7 @@ use crate::alerting::writer::RuleResultWriter;
 use crate::alerting::{Client, Ruler};
 use crate::api::http::RulerHandles;
 use crate::config::LiveConfig;
+use crate::env::work::SpawnBoxed;
 use crate::error::Kind;
 use crate::ingest::{Ingest, Shards};
 use crate::query::{Queries, parse_options};
@@ -51,9 +52,15 @@ impl Components {
         let elections = ReplicaElections::new(ruler_context.client.clone(), self.metrics.alerting.clone());
         // Cannot fail: this runs once for the node's only write path.
         let _ = ingest.elections.set(Arc::new(elections));
-        background.spawn(Arc::clone(&ruler_context.notifier).run());
-        background.spawn(watch_rule_files(hangups, files.clone(), self.config.clone(), Arc::clone(&ruler_context)));
-        background.spawn(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), shards, run_group }.run());
+        background.spawn_boxed(Arc::clone(&ruler_context.notifier).run());
+        background.spawn_boxed(watch_rule_files(
+            hangups,
+            files.clone(),
+            self.config.clone(),
+            Arc::clone(&ruler_context),
+        ));
+        background
+            .spawn_boxed(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), shards, run_group }.run());
         Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), context: ruler_context, files })
     }
 

@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::net::TcpListener;
 use tonic::transport::server::{Router, TcpIncoming};
 
@@ -31,7 +32,7 @@ use crate::config::Config;
 use crate::env::{Clock, Rng, SystemRng};
 use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
 use crate::model::NodeId;
-use crate::peers::tls::Tls;
+use crate::peers::tls::{PeerConnection, Tls};
 use crate::peers::{self, Peers};
 use crate::proto::v1::JoinRequest;
 use crate::raft::{Bootstrap, Group, Host, ReplicaId};
@@ -80,13 +81,15 @@ impl GrpcSocket {
     /// Serves gRPC. Open connections outlive this future unless `is_temporary` is set.
     pub(super) async fn serve(self, server: Router, is_temporary: bool) -> Result<(), tonic::transport::Error> {
         let incoming = TcpIncoming::from(self.listener).with_nodelay(Some(true));
+        // One type for both kinds of connection, because tonic compiles its server once per type.
+        let incoming: BoxStream<'static, std::io::Result<PeerConnection>> = match self.tls {
+            Some(tls) => tls.incoming(incoming).boxed(),
+            None => incoming.map_ok(PeerConnection::plain).boxed(),
+        };
         // A server with a shutdown signal closes its connections when dropped, even if the signal never fires.
-        let never = std::future::pending::<()>;
-        match (self.tls, is_temporary) {
-            (None, false) => server.serve_with_incoming(incoming).await,
-            (None, true) => server.serve_with_incoming_shutdown(incoming, never()).await,
-            (Some(tls), false) => server.serve_with_incoming(tls.incoming(incoming)).await,
-            (Some(tls), true) => server.serve_with_incoming_shutdown(tls.incoming(incoming), never()).await,
+        match is_temporary {
+            true => server.serve_with_incoming_shutdown(incoming, std::future::pending()).await,
+            false => server.serve_with_incoming(incoming).await,
         }
     }
 }

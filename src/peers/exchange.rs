@@ -23,6 +23,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tonic::Status;
 
 use super::{Client, compression};
+use crate::env::work::spawn;
 use crate::proto::v1::{ExchangeRequest, ExchangeResponse, RequestPayload, ResponsePayload};
 
 /// Capacity of the send queue; further callers wait.
@@ -61,7 +62,7 @@ impl Exchange {
         let (requests, queued) = mpsc::channel(MAX_QUEUED);
         let pending = Arc::new(PendingRequests(Mutex::new(Ok(HashMap::new()))));
         let (connection, dispatcher) = (open(RequestStream(queued)), Arc::clone(&pending));
-        tokio::spawn(async move {
+        spawn(async move {
             let end_status = match connection.await {
                 Ok(responses) => dispatcher.dispatch_all(responses).await,
                 Err(status) => status,

@@ -28,7 +28,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::{client, rustls, server};
+use tokio_rustls::{client, rustls};
 use tonic::transport::server::{Connected, TcpIncoming};
 use tonic::transport::{Channel, Endpoint, Uri};
 
@@ -148,7 +148,7 @@ impl Tls {
     }
 
     /// Performs the handshake on each incoming connection and yields the authenticated ones.
-    pub fn incoming(self, incoming: TcpIncoming) -> impl Stream<Item = io::Result<TlsConnection>> {
+    pub fn incoming(self, incoming: TcpIncoming) -> impl Stream<Item = io::Result<PeerConnection>> {
         let handshake = incoming.map(move |connection| {
             let tls = self.clone();
             async move {
@@ -161,7 +161,7 @@ impl Tls {
         handshake.buffer_unordered(MAX_HANDSHAKES).filter_map(ready)
     }
 
-    async fn accept(&self, tcp: TcpStream) -> Option<TlsConnection> {
+    async fn accept(&self, tcp: TcpStream) -> Option<PeerConnection> {
         let from = tcp.peer_addr().map_or_else(|e| e.to_string(), |address| address.ip().to_string());
         let handshake = timeout(HANDSHAKE_TIMEOUT, self.0.keys.load_full().server.accept(tcp)).await;
         let handshake = handshake.map_err(io::Error::from).flatten().and_then(|stream| {
@@ -171,7 +171,7 @@ impl Tls {
                     certificate.ok_or(rustls::Error::NoCertificatesPresented).map_err(io::Error::other)?;
                 verify_name(certificate, name).map_err(io::Error::other)?;
             }
-            Ok(TlsConnection(stream))
+            Ok(PeerConnection(Box::new(stream)))
         });
         handshake.map_err(|e| self.record_failure(&format!("from {from}"), &e)).ok()
     }
@@ -187,22 +187,32 @@ impl Tls {
     }
 }
 
-/// An authenticated connection from another node.
-pub struct TlsConnection(server::TlsStream<TcpStream>);
+/// A connection from another node, with or without TLS.
+pub struct PeerConnection(Box<dyn Socket>);
 
-impl Connected for TlsConnection {
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
+
+impl PeerConnection {
+    pub fn plain(tcp: TcpStream) -> Self {
+        Self(Box::new(tcp))
+    }
+}
+
+impl Connected for PeerConnection {
     type ConnectInfo = ();
 
     fn connect_info(&self) {}
 }
 
-impl AsyncRead for TlsConnection {
+impl AsyncRead for PeerConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, into)
     }
 }
 
-impl AsyncWrite for TlsConnection {
+impl AsyncWrite for PeerConnection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, from: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, from)
     }

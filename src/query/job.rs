@@ -21,6 +21,7 @@ use super::error::Interrupted;
 use super::frontend::Queries;
 use super::querier::Querier;
 use super::source::unless_cancelled;
+use crate::env::work::run_blocking;
 use crate::error::Error;
 use crate::store::fetch_stats::with_fetch_stats;
 
@@ -124,7 +125,7 @@ impl Queries {
             active.record_cost(|s| s.cpu = cpu);
             outcome
         };
-        tokio::task::spawn_blocking(blocking_task).await.map_err(|_| Interrupted::Lost)?
+        run_blocking(blocking_task).await.map_err(|_| Interrupted::Lost)?
     }
 }
 

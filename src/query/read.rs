@@ -20,6 +20,7 @@ use super::active::{ActiveQuery, JobOutput, QueryJob};
 use super::frontend::{Queries, check_length};
 use super::source::TenantSource;
 use crate::chunk::prometheus::{PrometheusChunk, PrometheusEncoder};
+use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};
 use crate::promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
@@ -68,7 +69,7 @@ impl Queries {
     ) -> mpsc::Receiver<Result<Bytes, Error>> {
         let (frames, receiver) = mpsc::channel(BUFFERED_FRAMES);
         let (this, error_sender) = (Arc::clone(self), frames.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let work = this.job(job, None, move |querier, active, runtime| {
                 let source = querier.source(active);
                 queries.into_iter().enumerate().try_for_each(|(index, query)| {

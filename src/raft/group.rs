@@ -32,6 +32,7 @@ use super::index::GroupLog;
 use super::machine;
 use super::transport::{Raft, Router};
 use super::types::{Command, GroupId, ReplicaId, TypeConfig};
+use crate::env::work::spawn;
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::proto::v1::ReadIndexRequest;
@@ -183,7 +184,7 @@ impl Group {
         };
         if is_first_reader {
             let group = self.clone();
-            tokio::spawn(async move { group.run_rounds().await });
+            spawn(async move { group.run_rounds().await });
         }
         receiver.await.unwrap_or_else(|_| Err(self.unavailable("group is stopping")))
     }
@@ -354,7 +355,7 @@ impl Group {
         self.inner.router.unregister(self.id(), self.inner.log.replica);
         let raft = self.inner.raft.clone();
         // Spawned because cancelling a shutdown halfway makes openraft panic on the next call.
-        let result = tokio::spawn(async move { raft.shutdown().await }).await;
+        let result = spawn(async move { raft.shutdown().await }).await;
         if !matches!(result, Ok(Ok(()))) {
             self.inner.shared.fail(format!("BUG: group {} panicked", self.id()));
         }

@@ -39,6 +39,7 @@ use super::transport::{LinkFactory, Raft, Router};
 use super::types::{GroupId, Peer, ReplicaId};
 use super::writer::LogWriterOptions;
 use crate::env::disk::{self, Disk};
+use crate::env::work::spawn;
 use crate::env::{Clock, Rng};
 use crate::model::ids::NodeId;
 
@@ -182,9 +183,9 @@ impl Host {
         };
         let weak = Arc::downgrade(&host.inner);
         let groups = move || Some(Self { inner: weak.upgrade()? }.groups());
-        tokio::spawn(heartbeat::run(Duration::from_millis(host.inner.options.heartbeat_ms), groups));
+        spawn(heartbeat::run(Duration::from_millis(host.inner.options.heartbeat_ms), groups));
         let weak = Arc::downgrade(&host.inner);
-        *host.inner.trimmer.lock() = Some(tokio::spawn(async move {
+        *host.inner.trimmer.lock() = Some(spawn(async move {
             // Trims after each new segment, until the host is dropped.
             while let Some(inner) = weak.upgrade() {
                 let shared = inner.shared.clone();
@@ -258,7 +259,7 @@ impl Host {
             group.shutdown().await;
             return Err(e);
         }
-        tokio::spawn(tick_while_replicated(raft, group.inner.log.replica));
+        spawn(tick_while_replicated(raft, group.inner.log.replica));
         Ok(group)
     }
 

@@ -33,6 +33,7 @@ use super::segment::Segments;
 use super::types::{Entry, GroupId, LogId, Vote, next_index};
 use super::writer::{LogOp, LogOpKind, LogWriter, LogWriterOptions, WriteCallback};
 use crate::env::Disk;
+use crate::env::work::spawn;
 
 /// Maximum bytes of entries carried over at once.
 const MAX_CARRY_OVER_BYTES: usize = 1 << 20;
@@ -73,7 +74,7 @@ impl Log {
         let (queue, ops) = mpsc::channel();
         let thread = match wake.clone() {
             Some(wake) => {
-                tokio::spawn(writer.run_as_task(ops, wake));
+                spawn(writer.run_as_task(ops, wake));
                 None
             }
             None => {

@@ -16,6 +16,7 @@ use openraft::{ChangeMembers, Instant as _};
 use super::error::RaftError;
 use super::group::Group;
 use super::types::{Peer, ReplicaId, StoredMembership, TypeConfig};
+use crate::env::work::spawn;
 use crate::model::NodeId;
 
 /// Maximum lag, in entries, of a replica that counts as caught up. Not zero, because the leader keeps appending.
@@ -180,7 +181,7 @@ impl Group {
         }
         self.inner.raft.trigger().transfer_leader(to.0).await.map_err(|e| self.fatal(&e))?;
         if !self.inner.is_transferring.swap(true, Ordering::Relaxed) {
-            tokio::spawn(self.clone().retry_transfer(to));
+            spawn(self.clone().retry_transfer(to));
         }
         Ok(())
     }

@@ -27,6 +27,7 @@ use super::snapshot_sender::{SendError, SnapshotSender};
 use super::throttle::ByteThrottle;
 use super::types::{GroupId, Peer, ReplicaId, TypeConfig, Vote};
 use super::wire::{self, RaftRequest, RaftResponse};
+use crate::env::work::spawn;
 use crate::model::NodeId;
 use crate::peers::Peers;
 use crate::proto::v1::RaftMessage;
@@ -204,7 +205,7 @@ impl Link {
     fn replace_snapshot(&self) {
         if let Some(raft) = self.router.replica(self.group, self.from) {
             // Errors are ignored: a stopped replica sends no snapshots.
-            tokio::spawn(async move { drop(raft.trigger().snapshot().await) });
+            spawn(async move { drop(raft.trigger().snapshot().await) });
         }
     }
 

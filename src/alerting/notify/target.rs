@@ -21,6 +21,7 @@ use super::reports::DeliveryRecorder;
 use super::{AlertKey, Notifier};
 use crate::alerting::relabel::{LabelMap, RelabelRule, relabel};
 use crate::config::alerting::Alertmanagers;
+use crate::env::work::SpawnBoxed;
 
 /// Maximum number of alerts per request.
 const MAX_BATCH_SIZE: usize = 256;
@@ -121,7 +122,7 @@ impl AlertmanagerTargets {
                 });
                 for (url, target) in &*active {
                     let (target, notifier) = (Arc::clone(target), Arc::clone(notifier));
-                    send_tasks.entry(url.clone()).or_insert_with(|| senders.spawn(target.run(notifier)));
+                    send_tasks.entry(url.clone()).or_insert_with(|| senders.spawn_boxed(target.run(notifier)));
                 }
                 active.values().for_each(|target| target.reports.retain(|key| notifier.is_tracked(key)));
                 notifier.metrics.discovered.set(active.len() as i64);

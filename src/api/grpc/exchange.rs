@@ -11,6 +11,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use tonic::{Status, Streaming};
 
 use super::Roles;
+use crate::env::work::spawn;
 use crate::model::TenantId;
 use crate::peers::decompress_request;
 use crate::proto::v1::{
@@ -88,7 +89,7 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
 
 /// Flushes in a separate task, so that a caller's disconnect cannot interrupt the flush between steps.
 async fn flush(roles: Arc<OnceLock<Roles>>) -> ResponsePayload {
-    let task = tokio::spawn(async move {
+    let task = spawn(async move {
         let roles = roles.get().ok_or_else(|| "this node is still starting".to_owned())?;
         roles.ingest.flush_now().await.map_err(|e| e.to_string())
     });

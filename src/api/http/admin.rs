@@ -13,11 +13,12 @@ use axum::response::{IntoResponse, Response};
 use super::App;
 use super::reply::{ApiError, ErrorType};
 use crate::compact::plan::Eligibility;
+use crate::env::work::spawn;
 
 /// `POST /api/v1/admin/flush`: closes every window now and waits until the table holds them.
 pub(super) async fn flush(State(app): State<App>) -> Response {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
-    match tokio::spawn(async move { app.ingest.flush_now().await }).await {
+    match spawn(async move { app.ingest.flush_now().await }).await {
         Ok(Ok(_)) => StatusCode::NO_CONTENT.into_response(),
         Ok(Err(e)) => ApiError::of(&e).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("flush failed: {e}")).into_response(),
@@ -27,7 +28,7 @@ pub(super) async fn flush(State(app): State<App>) -> Response {
 /// `POST /api/v1/admin/compact`: compacts every day's blocks now, even if the day is not over, and waits. Reports how
 /// many were merged, and how many tables were skipped because another node is compacting them.
 pub(super) async fn compact(State(app): State<App>) -> Response {
-    match tokio::spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
+    match spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
         Ok(summary) => Json(serde_json::json!({ "status": "success", "data": summary })).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("compaction failed: {e}")).into_response(),
     }

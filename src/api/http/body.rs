@@ -15,6 +15,7 @@ use futures::{Stream, StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::env::work::spawn;
 use crate::query::ActiveQuery;
 
 pub(super) const BODY_CHUNK_BYTES: usize = 64 << 10;
@@ -59,7 +60,7 @@ pub(super) fn body_of(mut chunks: impl ChunkedBody, query: impl Into<Option<Arc<
         return Body::from(first);
     }
     let (sender, receiver) = mpsc::channel(1);
-    tokio::spawn(send(first, chunks, query.into(), sender));
+    spawn(send(first, Box::new(chunks), query.into(), sender));
     streamed(stream::unfold(receiver, |mut receiver| async move {
         match receiver.recv().await {
             Some(BodyMessage::Chunk(chunk)) => Some((Ok(chunk), receiver)),
@@ -78,7 +79,7 @@ enum BodyMessage {
 /// Sends `first`, then encodes and sends the remaining chunks as fast as the client reads them.
 async fn send(
     first: Vec<u8>,
-    mut chunks: impl ChunkedBody,
+    mut chunks: Box<dyn ChunkedBody>,
     query: Option<Arc<ActiveQuery>>,
     client: mpsc::Sender<BodyMessage>,
 ) {

@@ -14,6 +14,7 @@ use futures::future::join_all;
 
 use super::App;
 use super::reply::{ApiError, ErrorType, no_data};
+use crate::env::work::spawn;
 use crate::meta;
 use crate::model::{NodeId, TenantId};
 use crate::raft::GroupId;
@@ -29,7 +30,7 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(60);
 /// `POST /api/v1/admin/cluster/flush`.
 pub(super) async fn flush(State(app): State<App>) -> Result<Response, ApiError> {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
-    let work = tokio::spawn(async move {
+    let work = spawn(async move {
         flush_shards(&app).await?;
         wait_for_catalogs(&app).await
     });

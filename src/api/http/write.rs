@@ -20,6 +20,7 @@ use super::App;
 use super::reply::write_error;
 use super::server::ClientAddress;
 use super::tenant::Tenant;
+use crate::env::work::spawn;
 use crate::error::{HasKind, Kind};
 use crate::ingest::IngestError;
 use crate::ingest::decode::WriteProtocol;
@@ -65,7 +66,7 @@ async fn respond(
     // Run in a separate task, so that a client disconnect cannot leave the request half accounted for.
     let sender = client.map(|Extension(ClientAddress(address))| address);
     let app = Arc::clone(app);
-    let work = tokio::spawn(async move { read_and_write(&app, (sender, &tenant), protocol, length, body).await });
+    let work = spawn(async move { read_and_write(&app, (sender, &tenant), protocol, length, body).await });
     match work.await {
         Ok(Ok(outcome)) => reply(&outcome),
         Ok(Err(failure)) => failure.into_response(),

@@ -21,6 +21,7 @@ use super::flusher::Flusher;
 use crate::block::{self, BlockWriter, SeriesInput, WriterOptions};
 use crate::config::LiveConfig;
 use crate::env::work;
+use crate::env::work::spawn;
 use crate::ingest::IngestError;
 use crate::ingest::shard::entry::flushed_entry;
 use crate::meta::upgrade::schema_for;
@@ -73,7 +74,7 @@ impl HistoryWriter {
     /// Starts the writer task, which uses the bucket and meta client of `flusher` and ends when this value is dropped.
     pub fn start(flusher: Arc<Flusher>, node: NodeId, config: LiveConfig) -> Self {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(HistoryTask { flusher, node, commits: VecDeque::new() }.run(receiver));
+        spawn(HistoryTask { flusher, node, commits: VecDeque::new() }.run(receiver));
         Self { config, queue }
     }
 

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::entry::append_entry;
 use super::reply::{SectionReply, read_append_reply};
+use crate::env::work::spawn;
 use crate::ingest::IngestError;
 use crate::raft::Group;
 
@@ -53,7 +54,7 @@ impl AppendQueue {
     /// Starts the task that proposes to `group`; it ends when all senders are gone.
     pub(crate) fn start(group: Group) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        tokio::spawn(run(group, receiver));
+        spawn(run(group, receiver));
         Self { sender }
     }
 

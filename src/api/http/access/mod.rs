@@ -25,6 +25,7 @@ use axum::response::{IntoResponse, Response};
 use tokio_rustls::TlsAcceptor;
 
 use super::reply::{ApiError, ErrorType};
+use crate::env::work::run_blocking;
 use crate::model::TenantId;
 pub(super) use file::Role;
 pub use file::WebError;
@@ -86,7 +87,7 @@ impl WebConfig {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let path = path.clone();
-            let Ok(reloaded) = tokio::task::spawn_blocking(move || read(&path)).await else { continue };
+            let Ok(reloaded) = run_blocking(move || read(&path)).await else { continue };
             match reloaded.map_err(|e| e.to_string()).and_then(|reloaded| self.reject_if_emptied(reloaded)) {
                 Ok(reloaded) if reloaded != **self.0.current.load() => {
                     tracing::info!("reloaded the web configuration file");

@@ -11,6 +11,8 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
+use crate::env::work::run_blocking;
+
 /// The cache is cleared when it reaches this many passwords.
 const MAX_CACHED_PASSWORDS: usize = 1000;
 /// Checked for unknown users, to equalise timing.
@@ -38,7 +40,7 @@ impl Passwords {
             return true;
         }
         let Ok(_permit) = self.check_permits.acquire().await else { return false };
-        let result = tokio::task::spawn_blocking(move || bcrypt::verify(password, &hash)).await;
+        let result = run_blocking(move || bcrypt::verify(password, &hash)).await;
         if !user_exists || !matches!(result, Ok(Ok(true))) {
             return false;
         }
