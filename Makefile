@@ -55,7 +55,7 @@ chaos-short: # two minutes of faults on the debug build
 	cargo build --quiet --locked --examples
 	METROLITH_BIN=target/debug/metrolith CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh short
 
-fix: ## format, apply clippy's suggestions, write the generated page
+fix: ## format, apply clippy's suggestions, regenerate docs/configuration.md
 	cargo clippy --fix --allow-dirty --allow-staged --all-targets
 	cargo fmt
 	cargo run --quiet -- config docs > target/configuration.md && mv target/configuration.md docs/configuration.md
@@ -66,16 +66,16 @@ tools: ## fetch the programs that the end-to-end tests need, into target/tools
 bench: ## criterion benches
 	cargo bench --benches
 
-peers: ## CPU time and memory of writes: METROLITH_BINS="old=PATH new=PATH", beside VictoriaMetrics and Prometheus
+peers: ## CPU time and memory of writes: METROLITH_BINS="old=PATH new=PATH", compared with VictoriaMetrics and Prometheus
 	./scripts/peers.sh
 
-query-peers: ## CPU time and memory of queries, beside the same peers
+query-peers: ## CPU time and memory of queries, compared with the same servers
 	./scripts/peers.sh query_peers
 
-rule-peers: ## CPU time of rules, beside Prometheus
+rule-peers: ## CPU time of rules, compared with Prometheus
 	./scripts/peers.sh rule_peers
 
-cluster-cost: ## CPU time of three nodes beside that of one, for the same writes and queries
+cluster-cost: ## CPU time of three nodes compared with one, for the same writes and queries
 	./scripts/peers.sh cluster_cost
 
 idle-cost: ## CPU time of a cluster with a thousand quiesced shards, and the latency of the first write
@@ -91,7 +91,7 @@ simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)
 
-chaos: ## real nodes and faults: PROFILE (long: an hour; short, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
+chaos: ## real nodes and faults: PROFILE (long: an hour; short, rules, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
 upgrade: ## a cluster of revision FROM, upgraded node by node under load: nothing fails or is lost for clients behind a balancer that follows /-/ready; SEED, METROLITH_OLD_BIN, METROLITH_BIN

@@ -1,7 +1,7 @@
 //! Writing and reading blocks: `block/{write,read_full,read_1pct}/<series>`, a 2 h window of generated scrapes.
 //!
-//! Throughput is in samples per second. A check value is printed: if it changes, the results are not comparable with
-//! earlier runs.
+//! Throughput is in samples per second. The block's sample count and size are printed: if they change, the results are
+//! not comparable with earlier runs.
 
 #![allow(
     missing_docs,

@@ -1,4 +1,4 @@
-//! Decoding of write requests, snappy to batch: `decode/<version>/<series>x<labels>`.
+//! Decompresses and decodes write requests into batches: `decode/<version>/<series>x<labels>`.
 //!
 //! Throughput is in samples: one per series, as Prometheus sends them.
 

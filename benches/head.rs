@@ -1,4 +1,4 @@
-//! The head: appending, resolving, selecting, snapshots; prints bytes per series first.
+//! The head: appending, resolving label sets to series ids, selecting, snapshots; prints bytes per series first.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! From a decoded batch to a shard's log entry and into its head: resolve + encode, decode + apply.
+//! Two stages of a write: resolving a batch's series ids and encoding its log entry; applying that entry to a head.
 //!
 //! Throughput counts samples.
 

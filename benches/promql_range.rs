@@ -13,14 +13,14 @@ use metrolith::promql::exec::{Engine, Times};
 use metrolith::promql::memory::MemorySource;
 use metrolith::promql::{ParseOptions, parse};
 
-const SERIES: u64 = 1000;
+const TARGETS: u64 = 1000;
 const SAMPLES: i64 = 5760;
 const INTERVAL_MS: i64 = 15_000;
 
 /// Generates two counters, with resets, for each of 1,000 targets.
 fn source() -> MemorySource {
     let mut source = MemorySource::new();
-    for target in 0..SERIES {
+    for target in 0..TARGETS {
         let (job, instance) = (format!("job-{}", target % 10), format!("host-{target}:9100"));
         for name in ["x", "y"] {
             let (mut columns, mut v) = (Columns::default(), target as f64);

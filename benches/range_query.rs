@@ -69,7 +69,7 @@ impl Source for HeadSource {
     }
 }
 
-/// Keeps samples packed until the engine reads them, as a node's queries do.
+/// Leaves a block's samples encoded until the engine reads them, as a node's queries do.
 struct PackedSource<'a>(&'a BlockReader);
 
 impl Source for PackedSource<'_> {

@@ -1,4 +1,4 @@
-//! Generates the seed inputs of the fuzz targets with the real encoders. Findings are added to the corpus by hand.
+//! Generates the seed inputs of the fuzz targets with the real encoders. Crashing inputs are added by hand.
 #![allow(clippy::unwrap_used)]
 
 use std::path::Path as FilePath;
@@ -123,7 +123,7 @@ fn commands() -> Vec<u8> {
     framed.collect::<Vec<_>>().concat()
 }
 
-/// Returns a snapshot of meta after those commands.
+/// Returns a snapshot of meta after applying [`commands`].
 fn meta_snapshot() -> Vec<u8> {
     let (mut machine, _views) = MetaMachine::new();
     let (mut index, all) = (0, commands());

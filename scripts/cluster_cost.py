@@ -39,12 +39,12 @@ class Cluster:
         self.urls: list[str] = []
         self.peer_ports: list[int] = []
         try:
-            self._begin(directory, nodes)
+            self._start(directory, nodes)
         except BaseException:
-            self.end()
+            self.stop()
             raise
 
-    def _begin(self, directory: str, nodes: int) -> None:
+    def _start(self, directory: str, nodes: int) -> None:
         first = None
         for n in range(nodes):
             port, grpc = peers.free_port(), peers.free_port()
@@ -60,15 +60,15 @@ class Cluster:
             self.urls.append(f"http://127.0.0.1:{port}")
             self.peer_ports.append(grpc)
             peers.wait_ready(self.urls[-1], self.children[-1], log)
-        self.wait_rest(min(nodes, 3))
+        self.wait_replicated(min(nodes, 3))
 
     def reshard(self, shards: int) -> None:
         """Reshards the cluster and waits for the new shards."""
         subprocess.run([peers.METROLITH, "cluster", "reshard", "--url", self.urls[0], str(shards)], check=True)
         time.sleep(5)
-        self.wait_rest(min(len(self.urls), 3))
+        self.wait_replicated(min(len(self.urls), 3))
 
-    def wait_rest(self, replicas: int) -> None:
+    def wait_replicated(self, replicas: int) -> None:
         """Waits until every shard has all its replicas, then for SETTLE seconds."""
         for _ in range(1200):
             with urllib.request.urlopen(self.urls[0] + "/api/v1/cluster", timeout=10) as answer:
@@ -88,7 +88,7 @@ class Cluster:
         listed = subprocess.run(["ss", "-tinH", ends], stdout=subprocess.PIPE, check=True, text=True).stdout
         return sum(map(int, re.findall(r"bytes_sent:(\d+)", listed)))
 
-    def end(self) -> None:
+    def stop(self) -> None:
         for child in self.children:
             child.kill()
             child.wait()
@@ -111,15 +111,15 @@ def measure(nodes: int) -> dict[str, float]:
             time.sleep(SETTLE)
             rows = {"writes, per million samples": 1e6 * (cluster.cpu_seconds() - before) / samples}
             for name, query, ranged in query_peers.QUERIES:
-                query_peers.ask(cluster.urls[0], query, ranged, start, end)
+                query_peers.run_query(cluster.urls[0], query, ranged, start, end)
                 before = cluster.cpu_seconds()
                 for _ in range(query_peers.ROUNDS):
-                    query_peers.ask(cluster.urls[0], query, ranged, start, end)
+                    query_peers.run_query(cluster.urls[0], query, ranged, start, end)
                 rows[name] = (cluster.cpu_seconds() - before) / query_peers.ROUNDS
             rows["all these queries"] = sum(cpu for name, cpu in rows.items() if not name.startswith("writes"))
             return rows
         finally:
-            cluster.end()
+            cluster.stop()
 
 
 def main() -> None:

@@ -33,7 +33,7 @@ def load(url: str, *options: object) -> list[str]:
     return [peers.METROLITH, "load", "--url", url, "--concurrency", "1", "--json", *map(str, options)]
 
 
-def share(cluster: cluster_cost.Cluster) -> str:
+def cpu_share(cluster: cluster_cost.Cluster) -> str:
     """CPU usage of each node over IDLE seconds, as a percentage of one core."""
     before = [peers.cpu_seconds(child.pid) for child in cluster.children]
     time.sleep(IDLE)
@@ -61,17 +61,17 @@ def main() -> None:
             cluster.reshard(SHARDS)
             time.sleep(SETTLE)
             print(f"{cluster_cost.NODES} nodes, {SHARDS} shards, at rest after {time.time() - began:.0f} s")
-            print("nothing happens:", share(cluster), flush=True)
+            print("idle:", cpu_share(cluster), flush=True)
             options = ["--series", ACTIVE, "--interval", "5s", "--duration", f"{int(IDLE) + 20}s"]
             writer = subprocess.Popen(load(cluster.urls[0], *options), stdout=subprocess.DEVNULL)
             time.sleep(10)
-            print(f"{ACTIVE} series written:", share(cluster), flush=True)
+            print(f"{ACTIVE} series written:", cpu_share(cluster), flush=True)
             writer.wait()
             print("first write to a silent shard:", first_writes(cluster.urls[0], 1000), flush=True)
             cluster.children[-1].kill()
             print("the same after a node died:", first_writes(cluster.urls[0], 2000), flush=True)
         finally:
-            cluster.end()
+            cluster.stop()
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ QUERIES = [
 ]
 
 
-def ask(url: str, query: str, ranged: bool, start: int, end: int) -> tuple[int, int]:
+def run_query(url: str, query: str, ranged: bool, start: int, end: int) -> tuple[int, int]:
     """Runs a query and returns the numbers of series and points in its result."""
     times = {"start": start, "end": end, "step": STEP} if ranged else {"time": end}
     # Bypass result caches filled by the previous round.
@@ -105,10 +105,10 @@ def measure_queries(pid: int, url: str, start: int, end: int) -> dict[str, Cost]
     for name, query, ranged in QUERIES:
         pathlib.Path(f"/proc/{pid}/clear_refs").write_text("5")
         held = peers.resident_bytes(pid)
-        found = ask(url, query, ranged, start, end)
+        found = run_query(url, query, ranged, start, end)
         before = peers.cpu_seconds(pid)
         for _ in range(ROUNDS):
-            found = ask(url, query, ranged, start, end)
+            found = run_query(url, query, ranged, start, end)
         cpu = (peers.cpu_seconds(pid) - before) / ROUNDS
         rows[name] = Cost(cpu, max(peak_bytes(pid) - held, 0), found)
     return rows

@@ -37,7 +37,7 @@ WINDOW = int(os.environ.get("WINDOW", "120"))
 
 SCRAPE = 15
 PAST = 120
-CALM = 60
+BASELINE = 60
 WARM = 30
 
 
@@ -144,8 +144,8 @@ def measure(server: peers.Server, scrapes: Scrapes) -> tuple[float, int, float]:
             feed = Feed(scrapes, url)
             feed.run(SCRAPE)
             before = peers.cpu_seconds(child.pid)
-            feed.run(CALM)
-            calm = (peers.cpu_seconds(child.pid) - before) / CALM
+            feed.run(BASELINE)
+            baseline = (peers.cpu_seconds(child.pid) - before) / BASELINE
             for path in RULES.glob("*.yaml"):
                 text = re.sub(r"^\s+interval:.*\n", "", path.read_text(), flags=re.MULTILINE)
                 pathlib.Path(directory, "rules", path.name).write_text(text)
@@ -159,11 +159,11 @@ def measure(server: peers.Server, scrapes: Scrapes) -> tuple[float, int, float]:
             child.wait()
     if counted == 0:
         sys.exit(f"{server.name} evaluated no rules")
-    return (used - calm * WINDOW) / counted * 1e6, counted, calm
+    return (used - baseline * WINDOW) / counted * 1e6, counted, baseline
 
 
 def main() -> None:
-    scrapes = Scrapes(PAST + (SCRAPE + CALM + WARM + WINDOW) // SCRAPE + 2)
+    scrapes = Scrapes(PAST + (SCRAPE + BASELINE + WARM + WINDOW) // SCRAPE + 2)
     servers, costs = peers.chosen(), []
     for server in servers:
         print(f"rule peers: {server.name}", file=sys.stderr)
@@ -174,7 +174,7 @@ def main() -> None:
         ("evaluations", [str(count) for _, count, _ in costs]),
         ("CPU-us / evaluation", [f"{cost:.0f}" for cost, _, _ in costs]),
         ("ratio", [f"{cost / first:.2f}" for cost, _, _ in costs]),
-        ("CPU share without rules", [f"{100 * calm:.1f} %" for _, _, calm in costs]),
+        ("CPU share without rules", [f"{100 * baseline:.1f} %" for _, _, baseline in costs]),
     ]
     peers.show("rules", servers, rows)
 

@@ -137,7 +137,7 @@ impl SettingOrigin {
 }
 
 /// Resolves a path or pattern relative to the configuration file, as Prometheus does. Falls back to the working
-/// directory if it matches only there.
+/// directory if only that has a matching file.
 fn resolve_path(config: &Path, pattern: &str) -> String {
     let exists = |pattern: &str| glob::glob(pattern).is_ok_and(|mut found| found.next().is_some());
     let path = config.parent().unwrap_or(Path::new("")).join(pattern).display().to_string();
@@ -357,9 +357,9 @@ fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(
 fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
     let similarity = |name: &str| {
         let key_score = strsim::normalized_damerau_levenshtein(key, name);
-        // Compare the last segments too, to recognise a key in the wrong section.
-        let segment_score = strsim::normalized_damerau_levenshtein(last_segment(key), last_segment(name)) * 0.9;
-        key_score.max(segment_score)
+        // Compare the parts after the last dot too, to recognise a key in the wrong section.
+        let component_score = strsim::normalized_damerau_levenshtein(last_component(key), last_component(name)) * 0.9;
+        key_score.max(component_score)
     };
     let best = known.iter().map(|name| (similarity(name.as_ref()), name.as_ref())).max_by(|a, b| a.0.total_cmp(&b.0));
     match best {
@@ -368,7 +368,7 @@ fn unknown_key_message<S: AsRef<str>>(key: &str, known: &[S]) -> String {
     }
 }
 
-fn last_segment(key: &str) -> &str {
+fn last_component(key: &str) -> &str {
     key.rsplit('.').next().unwrap_or(key)
 }
 

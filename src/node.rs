@@ -60,7 +60,7 @@ use crate::telemetry;
 use components::{Components, Metrics};
 use roles::RunningRoles;
 
-/// Time allowed at shutdown for the groups to write their snapshots.
+/// Time allowed at shutdown for the groups to write their snapshots. Open HTTP connections get a quarter as long.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time allowed at shutdown for transferring leadership.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -159,7 +159,7 @@ impl RunningNode {
         let cluster_clock = Arc::new(ClusterClock::new(Arc::new(SystemClock::new())));
         let clock: Arc<dyn Clock> = Arc::clone(&cluster_clock) as _;
         let (config, started_at): (LiveConfig, _) = (config.into(), clock.monotonic());
-        // Without a handler, SIGHUP ends the process. A SIGHUP during start-up reloads the node once it has started.
+        // Without a handler, SIGHUP ends the process. A SIGHUP during start-up triggers a reload afterwards.
         let hangups = signal(SignalKind::hangup()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
         let (startup_router, stop_http, http, address) = listen(&config).await?;
@@ -247,7 +247,7 @@ impl RunningNode {
         if transfer_leadership().await.is_err() {
             tracing::warn!("leadership transfer timed out, the remaining groups will hold elections");
         }
-        // Leadership can return, through a transfer already in flight or because another node stopped.
+        // This node can become a leader again, through a transfer already in flight or because another node stopped.
         let transfer_task = spawn(async move {
             loop {
                 tokio::time::sleep(LEADER_TRANSFER_INTERVAL).await;

@@ -56,8 +56,8 @@ impl HasKind for Error {
 }
 
 /// Default levels for libraries that are verbose at `info`; a directive for the same target in `log.level` overrides
-/// them. The two openraft modules log an error whenever a group stops. Their other errors are also returned to the
-/// caller, which logs them.
+/// them. Two openraft modules are off because they log an error whenever a group stops. Their real errors are also
+/// returned to the caller, which logs them.
 const LIBRARY_LOG_LEVELS: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off,\
                      object_store=warn,foyer=warn,foyer_storage=warn,foyer_memory=warn";
 

@@ -48,7 +48,7 @@ const TEST_ONLY_MODULE: &str = "testkit";
 /// The 1-based line of an import and the top-level module it refers to.
 type Import = (usize, String);
 
-/// Every path of `code` that begins at the crate's root.
+/// Returns the line and top-level module of every `crate::` path in `code`.
 fn imports(code: &str) -> Vec<Import> {
     let mut found = Vec::new();
     for (at, _) in code.match_indices("crate::") {
@@ -59,7 +59,7 @@ fn imports(code: &str) -> Vec<Import> {
         let line = code[..at].matches('\n').count() + 1;
         let rest = &code[at + "crate::".len()..];
         if let Some(group) = rest.trim_start().strip_prefix('{') {
-            found.extend(first_segments(group).into_iter().map(|head| (line, head)));
+            found.extend(first_segments(group).into_iter().map(|segment| (line, segment)));
         } else {
             found.push((line, ident(rest)));
         }

@@ -76,7 +76,7 @@ fn evals_pass_with_immediate_name_removal() {
     for name in FILES.into_iter().filter(|name| !matches!(*name, "name_label_dropping" | "type_and_unit")) {
         failed.extend(failures(name, run(&dir, name, options)));
     }
-    // With immediate removal these annotations omit the metric name, which is their only difference.
+    // Ignore the evals that fail only because these annotations omit the metric name under immediate removal.
     let all_failures = failed.len();
     let histogram_annotations =
         ["has NaN observations", "mix of classic and native histograms", "is missing or has a malformed value"];

@@ -1,8 +1,8 @@
 //! The fast engine against the reference evaluator, on random queries and data.
 //!
 //! *Invariants:* both return the same values, errors and annotations, as defined by `random::answers`. The engine's
-//! results and statistics are bit-identical on one thread and on four. The seed and the number of pairs determine a
-//! run.
+//! results and statistics are bit-identical on one thread and on four. The seed and the number of pairs (a query with
+//! its data) determine a run.
 //!
 //! *Not here:* Prometheus' own scripts (`promql_conformance`, `promql_reference`).
 //!
@@ -32,9 +32,9 @@ use random::data::RandomData;
 
 /// The default number of query and data pairs.
 const PAIRS: u32 = 300;
-/// The number of pairs per batch; a difference skips the rest of its batch.
+/// The number of pairs per proptest run. A run stops at its first difference.
 const BATCH: u32 = 500;
-/// The run stops after this many differences.
+/// The test stops after this many differences.
 const MAX_DIFFERENCES: usize = 12;
 
 /// Classifies a result, to report how much the run covered.

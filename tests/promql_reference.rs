@@ -1,6 +1,7 @@
 //! Prometheus' own PromQL test scripts against the reference evaluator.
 //!
-//! *Invariants:* every eval of every script passes in all the runner's variants, which validates the engine's oracle.
+//! *Invariants:* every eval of every script passes, in each variant that `testkit::script` derives from it. This
+//! justifies using the reference evaluator as the oracle for the engine.
 //!
 //! *Not here:* the scripts (shared test data), the comparison (`promql_equivalence`).
 

@@ -46,7 +46,7 @@ fn failures(location: SampleLocation) -> Vec<String> {
     failed
 }
 
-/// Writes counters of 300 targets, half an hour per load.
+/// Writes the counters of 300 targets in `loads` commits of half an hour each.
 fn fill(storage: &mut impl Storage, loads: i64) {
     for load in 0..loads {
         for target in 0..300 {
@@ -100,7 +100,7 @@ fn results_over_heads_and_blocks_are_identical_on_one_and_four_threads() {
             let (filtered, unfiltered) = (count_reads(&memory), count_reads(&UnfilteredSource(&memory)));
             let expected = match location {
                 SampleLocation::Head => unfiltered..=unfiltered,
-                // A block that ends inside a window also returns its newest sample.
+                // A block that ends inside a step's lookback also returns its newest sample.
                 SampleLocation::Blocks => filtered..=filtered + (unfiltered - filtered) / 10,
                 SampleLocation::Both => filtered..=unfiltered,
             };

@@ -186,7 +186,7 @@ impl World {
         change(&mut state.head, id)
     }
 
-    /// Fills the heads: samples in order, half of the windows closed, then late ones, exemplars and metadata.
+    /// Appends `data`, closes the first window in half of the shards, then adds late samples, exemplars and metadata.
     async fn fill(&self, data: &RandomData, late: &[(usize, i64, u8)], exemplars: &[(usize, i64)]) -> Vec<Labels> {
         self.shards.iter().for_each(|shard| *shard.state.write() = new_state());
         let source = data.source();
@@ -413,7 +413,7 @@ proptest! {
     }
 }
 
-/// Returns a world with `series` series of 120 samples each, hashed over the shards.
+/// Returns a world with the given number of series, of 120 samples each, hashed over the shards.
 async fn filled_world(series: usize) -> World {
     let world = World::new().await;
     for n in 0..series {
@@ -555,9 +555,9 @@ const EVAL_TIMES: [Times; 3] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn distributed_aggregations_match_local_evaluation() {
     let world = world_with_inexact_sums(60).await;
-    let (full, heads, parts) = (world.full_node(), Traffic::default(), Traffic::default());
+    let (full, heads, fragments) = (world.full_node(), Traffic::default(), Traffic::default());
     for shard_mask in [0b0000, 0b0101, 0b0111] {
-        let evaluate = with_fragment_traffic(world.evaluate(), parts.clone());
+        let evaluate = with_fragment_traffic(world.evaluate(), fragments.clone());
         let read_head = with_head_traffic(world.read_head_rpc(), heads.clone());
         let sparse = world.distributing_queries(shard_mask, 1 << 30, read_head, Some(evaluate));
         for query in [
@@ -586,10 +586,10 @@ async fn distributed_aggregations_match_local_evaluation() {
             for times in EVAL_TIMES {
                 let want = run_query(&full, query, times).await;
                 heads.take();
-                parts.take();
+                fragments.take();
                 assert_eq!(run_query(&sparse, query, times).await, want, "{query} {times:?} {shard_mask:b}");
-                assert_eq!(parts.take().0, 1, "{query} is evaluated elsewhere");
-                // The only head requests were for the tenant's settled time.
+                assert_eq!(fragments.take().0, 1, "{query} is evaluated elsewhere");
+                // Heads were asked only for the end of the tenant's settled range, which takes few bytes.
                 let head_traffic = heads.take();
                 assert!(head_traffic.1 < 1000, "{query}: {head_traffic:?}");
             }
@@ -618,21 +618,21 @@ async fn distributed_aggregations_match_local_evaluation() {
 #[tokio::test(flavor = "multi_thread")]
 async fn distributed_sums_transfer_far_less_than_heads() {
     let world = world_with_inexact_sums(600).await;
-    let (heads, parts) = (Traffic::default(), Traffic::default());
+    let (heads, fragments) = (Traffic::default(), Traffic::default());
     let read_head = with_head_traffic(world.read_head_rpc(), heads.clone());
     let plain = world.queries(0b0001, 1 << 30, Arc::clone(&read_head));
     let fanout = world.distributing_queries(
         0b0001,
         1 << 30,
         read_head,
-        Some(with_fragment_traffic(world.evaluate(), parts.clone())),
+        Some(with_fragment_traffic(world.evaluate(), fragments.clone())),
     );
     for query in ["sum(rate(x_total[5m]))", "avg by (g) (x_total)"] {
         for times in EVAL_TIMES {
             let want = run_query(&plain, query, times).await;
             let head_bytes = heads.take().1;
             assert_eq!(run_query(&fanout, query, times).await, want);
-            let distributed_bytes = heads.take().1 + parts.take().1;
+            let distributed_bytes = heads.take().1 + fragments.take().1;
             println!("{query}: {distributed_bytes} bytes instead of {head_bytes}");
             assert!(
                 distributed_bytes * 8 < head_bytes,

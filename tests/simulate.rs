@@ -23,11 +23,12 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The default number of seeds.
 const SEEDS: u64 = 20;
+/// The default length of the fault phase.
 const SECONDS: u64 = 5;
 
-/// Replaces libc's `getrandom` with constant output, which fixes the standard library's hash map keys. tokio derives
-/// its own randomness (which waiting task wakes first) from those keys, and can otherwise be seeded only with a
-/// compiler flag.
+/// Replaces libc's `getrandom` with constant output, which makes the standard library's hash seeds deterministic. tokio
+/// derives its own randomness (which waiting task wakes first) from those seeds, and can otherwise be seeded only with
+/// a compiler flag.
 #[unsafe(no_mangle)]
 #[allow(unsafe_code, reason = "the standard library calls this weak C symbol, which is meant to be replaced")]
 extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
@@ -124,7 +125,7 @@ fn one_seed() {
     let planted = (!planted.is_empty()).then(find);
     let quiet = std::env::var_os("METROLITH_SIM_QUIET").is_some();
     if let Ok(targets) = std::env::var("RUST_LOG") {
-        // Avoid `EnvFilter`: its hash maps would shift the keys of all later ones and change the trace.
+        // Avoid `EnvFilter`: creating its hash maps would change the hash seeds of all later maps, and so the trace.
         let targets: Targets = targets.parse().unwrap();
         tracing_subscriber::registry().with(tracing_subscriber::fmt::layer().without_time()).with(targets).init();
     }
@@ -181,7 +182,8 @@ fn retention_bounds_the_size_of_the_bucket() {
     }
     let (outcome, peaks) = simulate(peak_table_sizes(10));
     assert!(outcome.violations.is_empty(), "{outcome:?}");
-    // Tombstones, `gc_age` and two checkpoints take four days to build up. The log is then trimmed every second day.
+    // The table grows for four days, until tombstones, `gc_age` and two checkpoints allow deletion. Its catalog is then
+    // trimmed every second day, so compare the peaks of two-day periods.
     let (earlier, later) = (peaks[4].max(peaks[5]), peaks[8].max(peaks[9]));
     assert!(earlier > 0 && later < earlier + earlier / 4, "peak size of the table by day: {peaks:?}");
 }

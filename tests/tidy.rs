@@ -30,7 +30,7 @@ fn every_module_has_a_module_comment() {
             problems.push(format!("{}: the first line must describe the module: `//! …`", source.path));
             continue;
         }
-        let head: String = source
+        let module_comment: String = source
             .text
             .lines()
             .take_while(|l| l.starts_with("//!") || l.starts_with("#!["))
@@ -38,7 +38,7 @@ fn every_module_has_a_module_comment() {
             .join("\n");
         if source.lines_before_tests() > LONG_FILE_LINES {
             for word in ["*Invariants:*", "*Not here:*"] {
-                if !head.contains(word) {
+                if !module_comment.contains(word) {
                     problems.push(format!("{}: the module comment of a file this long needs {word}", source.path));
                 }
             }

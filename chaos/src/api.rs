@@ -112,27 +112,27 @@ impl Api {
         }
     }
 
-    /// Queries the samples in `read` (batch, first step, last step) and returns the response body.
+    /// Queries the samples in `range` (batch, first step, last step) and returns the response body.
     pub async fn read(
         &self,
         url: &str,
         shape: &WorkloadShape,
-        read: (usize, usize, usize),
+        range: (usize, usize, usize),
         timeout: Duration,
     ) -> Result<Vec<u8>> {
-        self.query(url, &selector(shape, read), shape.time(read.2), timeout).await
+        self.query(url, &selector(shape, range), shape.time(range.2), timeout).await
     }
 
-    /// Counts the samples in `read` (batch, first step, last step) with an aggregation query.
+    /// Counts the samples in `range` (batch, first step, last step) with an aggregation query.
     pub async fn count(
         &self,
         url: &str,
         shape: &WorkloadShape,
-        read: (usize, usize, usize),
+        range: (usize, usize, usize),
         timeout: Duration,
     ) -> Result<usize> {
-        let query = format!("sum(count_over_time({}))", selector(shape, read));
-        let response: Value = serde_json::from_slice(&self.query(url, &query, shape.time(read.2), timeout).await?)?;
+        let query = format!("sum(count_over_time({}))", selector(shape, range));
+        let response: Value = serde_json::from_slice(&self.query(url, &query, shape.time(range.2), timeout).await?)?;
         match response["data"]["result"].as_array().map(Vec::as_slice) {
             Some([]) => Ok(0),
             Some([sum]) => Ok(sum["value"][1].as_str().context("no number in the response")?.parse()?),

@@ -72,6 +72,7 @@ type Locks = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
 #[derive(Clone)]
 struct Server {
     objects: S3Service,
+    /// One write lock per object key.
     keys: Arc<Locks>,
     state: Arc<FaultState>,
 }
@@ -110,7 +111,7 @@ impl Bucket {
     }
 
     /// Sets or clears the fault, and returns how many requests the previous fault affected.
-    pub fn set(&self, fault: Option<BucketFault>) -> u64 {
+    pub fn set_fault(&self, fault: Option<BucketFault>) -> u64 {
         *self.state.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
         self.state.hit.swap(0, Ordering::Relaxed)
     }
@@ -212,11 +213,11 @@ mod tests {
         let status = |response: reqwest::Result<reqwest::Response>| response.unwrap().status().as_u16();
         // The request is unsigned.
         assert_eq!(status(request().await), 403);
-        assert_eq!(bucket.set(Some(BucketFault::Unavailable)), 0);
+        assert_eq!(bucket.set_fault(Some(BucketFault::Unavailable)), 0);
         assert!(request().await.is_err());
-        assert_ne!(bucket.set(Some(BucketFault::Failing)), 0);
+        assert_ne!(bucket.set_fault(Some(BucketFault::Failing)), 0);
         assert_eq!([status(request().await), status(request().await)], [503, 500]);
-        assert_eq!(bucket.set(None), 2);
+        assert_eq!(bucket.set_fault(None), 2);
         assert_eq!(status(request().await), 403);
         std::fs::remove_dir_all(dir).unwrap();
     }

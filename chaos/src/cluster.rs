@@ -32,6 +32,7 @@ pub struct Cluster {
     pub nodes: BTreeMap<usize, Node>,
     pub targets: Targets,
     api: Api,
+    /// Number of times an address slot was reused; gives the new node a unique name.
     generation: usize,
 }
 
@@ -318,6 +319,7 @@ fn instability_reason(status: &Value, nodes: usize) -> Option<String> {
     }
     let active = list(status, "nodes").filter(|node| node["status"] == "active").count() as u64;
     let min_replicas = status["replication"].as_u64().unwrap_or(3).min(active);
+    // Round down to an odd number.
     let min_replicas = if min_replicas.is_multiple_of(2) { min_replicas.saturating_sub(1) } else { min_replicas };
     let ids = |replicas: &Value| -> BTreeSet<String> {
         replicas.as_array().into_iter().flatten().map(|r| r["replica"].to_string()).collect()

@@ -8,6 +8,7 @@
 //! *Terms:*
 //! - *victim*: the node that a fault targets.
 //! - *hold*: how long a fault lasts.
+//! - *evidence*: an observation that shows a fault took effect, such as a count of dropped packets.
 //!
 //! *Flow:*
 //! 1. Pick a victim, preferring nodes that lead a group.
@@ -40,7 +41,7 @@ pub const DISK_MIB: u64 = 2048;
 /// How long a node may take to exit once its fsync fails.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Allows shards to end up with fewer copies, which removing nodes from these small clusters requires.
+/// Lets a removal leave shards with fewer replicas; these small clusters have no spare node.
 const FEWER_COPIES: (&str, &str) = ("fewer_copies", "true");
 
 #[derive(Debug, Clone)]
@@ -222,10 +223,10 @@ async fn fail_fsync(cluster: &mut Cluster, victim: usize) -> Result<FaultEffect>
 
 /// Injects a bucket fault while the nodes flush.
 async fn bucket(cluster: &Cluster, fault: BucketFault, hold: Duration) -> Result<FaultEffect> {
-    cluster.setup.bucket.set(Some(fault));
+    cluster.setup.bucket.set_fault(Some(fault));
     // The flush may fail: the data is flushed again and checked at the end of the run.
     let _ = tokio::time::timeout(hold, cluster.flush()).await;
-    let affected_requests = cluster.setup.bucket.set(None);
+    let affected_requests = cluster.setup.bucket.set_fault(None);
     Ok((Vec::new(), (affected_requests > 0).then(|| format!("{affected_requests} requests affected"))))
 }
 
@@ -327,7 +328,7 @@ async fn shrink(cluster: &mut Cluster, rng: &mut StdRng) -> Result<FaultEffect> 
 
 async fn skew(cluster: &mut Cluster, victim: usize, hold: Duration, seconds: i32) -> Result<FaultEffect> {
     let setup = cluster.setup.clone();
-    let file = cluster.node(victim)?.clock(&setup);
+    let file = cluster.node(victim)?.clock_file(&setup);
     std::fs::write(&file, format!("{seconds:+}s\n"))?;
     // libfaketime rereads the file once a second; then the node must compare clocks with its peers.
     tokio::time::sleep(hold.max(SKEW_DETECTION_TIME)).await;

@@ -78,7 +78,7 @@ impl Hosts {
         }
     }
 
-    /// Whether links can be cut.
+    /// Whether the nodes run in namespaces, which the network and disk-full faults need.
     pub fn namespaces(&self) -> bool {
         matches!(self, Self::Namespaces(_))
     }

@@ -26,7 +26,7 @@ use crate::history::{History, WriteOutcome};
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum attempts per request, each to a random node.
 const MAX_ATTEMPTS: usize = 4;
-/// Maximum concurrent requests per batch; a step that gets no permit is skipped.
+/// Maximum concurrent writes per batch, and maximum concurrent reads; further requests are skipped.
 const MAX_IN_FLIGHT: usize = 32;
 const READ_INTERVAL: Duration = Duration::from_millis(70);
 const READINESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -44,11 +44,11 @@ pub struct ClientStats {
     pub last_acked_at: BTreeMap<String, u64>,
     /// Times of successful reads.
     pub reads: Vec<u64>,
-    /// Unacknowledged writes, excluding connection failures.
+    /// Write attempts with an unknown outcome.
     pub unknown: u64,
     /// Requests that failed to connect.
     pub unsent: u64,
-    /// Steps skipped for lack of a permit.
+    /// Steps skipped because [`MAX_IN_FLIGHT`] writes of their batch were in flight.
     pub skipped: u64,
     /// Steps that no node acknowledged.
     pub given_up: u64,
@@ -70,7 +70,7 @@ impl ClientStats {
         }
     }
 
-    fn error(&mut self, now: u64, text: String) {
+    fn record_error(&mut self, now: u64, text: String) {
         if let Some((_, count, _)) = self.errors.iter_mut().find(|(message, ..)| *message == text) {
             *count += 1;
         } else if self.errors.len() < MAX_MESSAGES {
@@ -195,7 +195,7 @@ impl Clients {
         let shape = self.history().shape;
         let body = match body(&shape, batch, step) {
             Ok(body) => body,
-            Err(e) => return self.stats().error(0, format!("encoding: {e:#}")),
+            Err(e) => return self.stats().record_error(0, format!("encoding: {e:#}")),
         };
         let mut was_sent = false;
         for _ in 0..MAX_ATTEMPTS {
@@ -222,7 +222,7 @@ impl Clients {
                     was_sent = true;
                     let mut stats = self.stats();
                     stats.unknown += 1;
-                    stats.error(self.now(), format!("write: {text}"));
+                    stats.record_error(self.now(), format!("write: {text}"));
                 }
                 AttemptOutcome::Rejected(text) => {
                     let t = shape.time(step);
@@ -298,7 +298,7 @@ impl Clients {
         } else {
             stats.failed_reads += 1
         }
-        stats.error(now, format!("read: {text}"));
+        stats.record_error(now, format!("read: {text}"));
     }
 
     /// Reads and checks a range of a random batch, ending at its last acknowledged step.

@@ -1,7 +1,7 @@
 //! One `metrolith serve` process.
 //!
 //! *Invariants:* only unreaped child processes are signalled, so their ids cannot have been reused. Children exit with
-//! this process, however it ends.
+//! this process; if it is killed, they do so only where `setpriv` is installed.
 //!
 //! *Not here:* the set of nodes (`cluster`).
 
@@ -103,7 +103,7 @@ impl Node {
             command.args(["--join", &self.join.join(",")]);
         }
         if let Some(library) = &setup.faketime {
-            let file = self.clock(setup);
+            let file = self.clock_file(setup);
             std::fs::write(&file, "+0s\n")?;
             command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", file);
             command.env("FAKETIME_CACHE_DURATION", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
@@ -114,7 +114,7 @@ impl Node {
     }
 
     /// The libfaketime file that sets the node's clock offset.
-    pub fn clock(&self, setup: &Setup) -> PathBuf {
+    pub fn clock_file(&self, setup: &Setup) -> PathBuf {
         setup.dir.join(format!("n{}.clock", self.slot))
     }
 

@@ -1,7 +1,7 @@
 //! The output of a run: an event log, a verdict and a readable report.
 //!
-//! *Invariants:* a run is valid only if every kind of fault took effect, some fault affected a leader, and no guarantee
-//! was violated. An inconclusive run is unknown, never valid.
+//! *Invariants:* a run is valid only if every supported kind of fault took effect, some fault affected a leader, and no
+//! guarantee was violated. An inconclusive run is unknown, never valid.
 //!
 //! *Not here:* the guarantees (`check`).
 
@@ -127,7 +127,7 @@ fn missed_targets(findings: &Findings<'_>) -> Vec<String> {
     if findings.profile.forbids_failed_queries && findings.stats.failed_reads > 0 {
         missed_targets.push(format!("{} queries failed, expected none", findings.stats.failed_reads));
     }
-    // A request that fails at one node is sent to another.
+    // Failed attempts are retried, so count only the writes that no node acknowledged.
     let failed = findings.stats.skipped + findings.stats.given_up;
     if findings.profile.is_load_balanced && failed > 0 {
         missed_targets.push(format!("{failed} writes failed, expected none"));

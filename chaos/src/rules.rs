@@ -47,7 +47,7 @@ pub fn recorded_names_regex(group: usize) -> String {
 
 fn group(group: usize) -> Value {
     let record = |rule: usize| match rule == RULES_PER_GROUP - 2 {
-        // This rule reads other rules' results, so it needs its own step.
+        // This rule reads other rules' results, so the ruler evaluates it in a later step of the group.
         true => {
             json!({"record": format!("slot:{group}:{rule}"), "expr": format!("max({{__name__=~\"slot:{group}:[0-9]\"}})")})
         }

@@ -204,12 +204,12 @@ impl Run {
             if schedule.is_empty() {
                 tokio::time::sleep(Duration::from_millis(self.plan.profile.period_ms)).await;
             }
-            let half = schedule.len() / 2;
+            let flush_after = schedule.len() / 2;
             for (at, fault) in schedule.into_iter().enumerate() {
                 if round > 0 && Instant::now() >= deadline {
                     return Ok(());
                 }
-                let next = Instant::now() + Duration::from_millis(self.plan.profile.period_ms);
+                let next_fault_at = Instant::now() + Duration::from_millis(self.plan.profile.period_ms);
                 let begin = self.clients.now();
                 self.record("begin", json!(fault.kind.name()))?;
                 let outcome = faults::inject(&mut self.cluster, fault, &mut rng).await;
@@ -218,10 +218,10 @@ impl Run {
                 self.record("healed", details)?;
                 self.faults.push(Fault { outcome, begin, end: self.clients.now() });
                 tokio::time::sleep(Duration::from_millis(fault.rest_ms)).await;
-                if at == half && round % FLUSH_ROUNDS == 0 {
+                if at == flush_after && round % FLUSH_ROUNDS == 0 {
                     self.flush().await?;
                 }
-                tokio::time::sleep_until(next).await;
+                tokio::time::sleep_until(next_fault_at).await;
             }
             if Instant::now() >= deadline {
                 return Ok(());

@@ -147,7 +147,7 @@ pub struct Profile {
     pub load_series: u64,
     /// Number of rule groups evaluated during the run.
     pub rule_groups: usize,
-    /// Maximum p99 write gap after a fault; 0 sets no target.
+    /// Maximum p99 of the write gaps: each fault's longest time without an acknowledgement. 0 sets no target.
     pub max_write_gap_ms: u64,
     /// Whether no query may fail.
     pub forbids_failed_queries: bool,
@@ -198,7 +198,7 @@ impl Profile {
         };
         let profile = match name {
             "short" => short,
-            // These faults keep a majority and interrupt shards only briefly, so no slot may be skipped.
+            // These faults keep a majority and interrupt shards only briefly, so no rule evaluation may be skipped.
             "rules" => Self {
                 name: "rules",
                 seconds: 600,

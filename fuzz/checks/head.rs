@@ -4,7 +4,7 @@
 use metrolith::head::Head;
 use metrolith::model::{Columns, TenantId, TimeRange};
 
-/// Bytes of tag and length before each section's payload.
+/// Bytes of tag and length before the payload of each section of a snapshot file.
 const SECTION_HEADER: usize = 9;
 
 /// Checks that restoring never panics, and that a restored head can be queried and survives a snapshot round trip.

@@ -32,7 +32,7 @@ pub fn peer_messages(data: &[u8]) -> bool {
         4 => commands(bytes),
         5 => MetaReply::decode(&Bytes::copy_from_slice(bytes)).is_ok(),
         6 => snapshot(bytes),
-        7 => exchange_request(bytes),
+        7 => compressed_request(bytes),
         _ => false,
     }
 }
@@ -48,7 +48,7 @@ fn compressed_rows(bytes: &[u8]) -> bool {
     unpack(Bytes::copy_from_slice(rest), length).is_ok_and(|bytes| rows(&bytes))
 }
 
-fn exchange_request(bytes: &[u8]) -> bool {
+fn compressed_request(bytes: &[u8]) -> bool {
     let Some((length, rest)) = bytes.split_first_chunk() else { return false };
     let uncompressed_bytes = u64::from(u32::from_le_bytes(*length));
     let body = Bytes::copy_from_slice(rest);

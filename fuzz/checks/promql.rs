@@ -35,8 +35,8 @@ fn with_sorted_matchers(ast: &Ast) -> Ast {
     let mut ast = ast.clone();
     for node in &mut ast.nodes {
         if let Expr::Vector(selector) = &mut node.expr {
-            let unnamed = selector.matchers.len() - usize::from(selector.name.is_some());
-            selector.matchers[..unnamed].sort_by_key(ToString::to_string);
+            let label_matcher_count = selector.matchers.len() - usize::from(selector.name.is_some());
+            selector.matchers[..label_matcher_count].sort_by_key(ToString::to_string);
         }
     }
     ast

@@ -1,4 +1,4 @@
-//! Checks the remote write decoders with arbitrary bodies.
+//! Checks the remote write decoders with arbitrary bodies, using the generated protobuf types as the oracle.
 #![allow(clippy::expect_used)]
 #![allow(dead_code, reason = "each target uses its own part")]
 
@@ -44,7 +44,8 @@ pub fn remote_write_v2(data: &[u8]) {
     compare(&ours, want);
 }
 
-/// Runs the hand-written decoder. Returns `None` if it rejects the request, as the oracle does or by a stricter rule.
+/// Runs the hand-written decoder. Returns `None` if it rejects the request, and then checks that the oracle rejects it
+/// too or that a stricter rule applies.
 fn decode(protocol: WriteProtocol, data: &[u8]) -> Option<Decoder> {
     let (tenant, limits) = (TenantId::anonymous(), DecodeLimits::default());
     let mut decoder = Decoder::default();

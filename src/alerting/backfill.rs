@@ -32,7 +32,7 @@ use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
 use recorder::Recorder;
 
-/// Initial and maximum number of slots per query. The number doubles after a success and halves after a failure.
+/// Initial and maximum number of slots per query. It halves when a query of several slots fails; otherwise it doubles.
 const SLOTS_PER_QUERY: [i64; 2] = [250, 11_000];
 /// Samples are stored once their [`Batch::weight`] reaches this.
 const BATCH_WEIGHT: usize = 500_000;
@@ -61,7 +61,7 @@ pub enum JobState {
     /// Queued behind another job.
     Waiting,
     Running,
-    /// The job ran to its end. Individual evaluations may have failed.
+    /// The job ran to its end. Evaluations may have failed, and rules may have been abandoned for that reason.
     Done,
     /// Stopped on request.
     Stopped,
@@ -71,7 +71,7 @@ pub enum JobState {
 #[derive(Debug, Clone)]
 pub struct BackfillProgress {
     pub state: JobState,
-    /// Number of rules completed.
+    /// Number of rules completed or abandoned.
     pub rules_done: usize,
     /// The last slot evaluated for the current rule, in milliseconds.
     pub evaluated_to: Option<i64>,
@@ -237,6 +237,7 @@ async fn run(
         }
     }
     let (tenant, BackfillProgress { samples, failed, failure, .. }) = (job.spec.tenant.as_str(), job.progress());
+    // Failed evaluations fail the job only if it stored no samples.
     if let Some(reason) = failure.filter(|_| samples == 0) {
         outcome = outcome.and(Err(reason));
     }

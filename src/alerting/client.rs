@@ -34,7 +34,8 @@ impl Client {
         self.host.group(GroupId::ALERTING)
     }
 
-    /// Waits briefly for the local replica. A node that has just started or joined does not have one yet.
+    /// Waits briefly for the local replica. A node that has just started or joined does not have one yet. Returns `Ok`
+    /// at once if meta does not list the alerting group.
     pub async fn wait_for_replica(&self) -> Result<(), Error> {
         let started_at = self.meta.clock.monotonic();
         loop {

@@ -164,7 +164,7 @@ impl SetFiles {
     }
 }
 
-/// Adds a group of the configuration API, or replaces it.
+/// Adds or replaces a rule group that is managed through the configuration API.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct SetGroup {
     pub key: GroupKey,

@@ -58,7 +58,7 @@ pub struct GroupDefaults {
 }
 
 impl GroupKey {
-    /// The group's evaluation times. A group from a rule file has the same grid as in Prometheus.
+    /// The group's slots. An unaligned group from a rule file is evaluated at the same times as in Prometheus.
     pub fn grid(&self, definition: &Definition) -> SlotGrid {
         match (definition.group.is_aligned, self.origin) {
             (true, _) => SlotGrid::aligned(definition.interval_ms),

@@ -1,7 +1,7 @@
 //! Delta encoding of rule state. Series in the previous state are referenced by index, so their labels are sent once.
 //!
-//! *Invariants:* decoding against the base state used for encoding restores the encoded state. Snapshots use an empty
-//! base.
+//! *Invariants:* a delta decodes correctly only against the base state that it was encoded against. Snapshots use an
+//! empty base.
 //!
 //! *Not here:* checking that the base is the same (`state`).
 
@@ -16,7 +16,7 @@ use crate::rules::alert::AlertTimes;
 /// The label sets of the base state, in an order that encoder and decoder share.
 struct LabelDictionary<'a> {
     label_sets: Vec<&'a Labels>,
-    /// Index into `label_sets`; empty when decoding.
+    /// Maps each label set to its index in `label_sets`; empty when decoding.
     at: HashMap<&'a Labels, usize>,
     /// The index after the last one referenced, which is usually referenced next.
     next: usize,

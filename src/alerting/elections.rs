@@ -1,5 +1,7 @@
 //! Elects the active replica of each HA pair in the alerting group, so all nodes agree and elections survive restarts.
 //!
+//! *Terms:* a *replica* is here one Prometheus server of an HA pair, and a *cluster* is the pair.
+//!
 //! *Invariants:* a replica stays elected while it sends samples. Another replica takes over after [`FAILOVER_MS`]
 //! without any. While the group has no leader, the last election stands.
 //!
@@ -48,7 +50,7 @@ pub struct ElectedReplica {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ObserveReplica {
     pub replica: HaReplica,
-    /// When the samples arrived, in cluster time.
+    /// When the samples arrived, in Metrolith's cluster time.
     pub seen_ms: i64,
     /// The tenant's limit on HA clusters.
     pub max_clusters: u64,

@@ -1,5 +1,7 @@
 //! Evaluates a step: runs the queries of its rules and derives series and alerts from the results.
 //!
+//! *Terms:* an alert is *present* if the rule's query returns it; a *batch* is consecutive rules queried together.
+//!
 //! *Invariants:* all results of a step come from one evaluation. If any data is temporarily unavailable, the whole step
 //! fails and is retried. A series produced by one rule of the step is never marked stale by another.
 //!
@@ -31,9 +33,9 @@ use crate::rules::template::{NeedsQuery, TemplateQueryResult, TemplateQueryResul
 
 /// Maximum number of a step's query batches that run concurrently.
 const MAX_CONCURRENT_BATCHES: usize = 4;
-/// Time budget of a batch, estimated from the previous durations of its queries.
+/// A query joins a batch only if the previous durations of all its queries add up to less than this.
 const BATCH_BUDGET_US: u64 = 20_000;
-/// The budget for adding a query whose selectors the batch already reads: reading dominated its previous duration.
+/// Replaces [`BATCH_BUDGET_US`] for a query whose selectors the batch already reads, because it adds little work.
 const SHARED_BUDGET_US: u64 = 1_000_000;
 
 /// Runs the queries of rules.
@@ -162,7 +164,7 @@ impl RuleEvaluator {
         let duration_us = (query_time + self.clock.monotonic().saturating_sub(started_at)).as_micros() as u64;
         let evaluated = RuleState { evaluated_at: Some(eval.slot), duration_us, ..RuleState::default() };
         Ok(match outcome {
-            // Sample timestamps must increase, so some slots produce none after the query offset grows.
+            // After the query offset grows, `t` may not be newer than the last samples. Write none for this slot.
             Ok((_, alerts)) if before.written_t >= Some(t) => {
                 RuleState { alerts, written_t: before.written_t, series: before.series.clone(), ..evaluated }
             }

@@ -39,15 +39,15 @@ use crate::rules::compiled::CompiledRule;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
 const MAX_SLEEP_MS: i64 = 10_000;
-/// Evaluation starts are rounded up to a multiple of the interval divided by the first value, capped at the second in
-/// milliseconds. Groups then share wake-ups and log syncs, which dominate the cost of a small group.
+/// `(divisor, max_ms)`: an evaluation starts at the next multiple of `min(interval / divisor, max_ms)`. Groups then
+/// share wake-ups and log syncs, which dominate the cost of a small group.
 const START_ALIGNMENT: (i64, i64) = (30, 1000);
 /// How often to check for a fresh pulse once a slot is due.
 const PULSE_POLL_INTERVAL_MS: i64 = 100;
 /// A group that is further behind than this skips to its newest slot instead of catching up.
 const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
-/// Slots that precede the end of an outage by more than this are skipped. Senders deliver those samples later, so
-/// queries would find nothing.
+/// Slots at least this long before the end of an outage are skipped. Remote-write senders deliver those samples
+/// later, so queries would find nothing.
 const OUTAGE_TOLERANCE_MS: i64 = 10_000;
 /// Time allowed after an outage for senders to deliver their backlog.
 const SENDER_GRACE_MS: i64 = 10_000;
@@ -55,7 +55,7 @@ const SENDER_GRACE_MS: i64 = 10_000;
 /// An evaluation that is this late logs a warning.
 const LAG_WARNING_MS: i64 = 60_000;
 
-/// Size limits for the results of a step: as a single log entry, and split into parts.
+/// Size limits for the results of a step: while some node does not support parts, and once all nodes do.
 const MAX_RESULT_BYTES: [usize; 2] = [32 << 20, 512 << 20];
 
 /// Larger results are split into parts of this size.
@@ -149,7 +149,8 @@ impl RulerContext {
             let mut results = results;
             let max_bytes = MAX_RESULT_BYTES[usize::from(self.supports_parts())];
             if decision.bytes() > max_bytes {
-                results = group.failed(at, &format!("the results of this step take more than {max_bytes} bytes"));
+                results =
+                    group.failed_results(at, &format!("the results of this step take more than {max_bytes} bytes"));
                 decision = Decide::new(base, &group, at, &results);
             }
             match self.propose_decision(&decision).await {
@@ -197,7 +198,8 @@ impl RulerContext {
         self.client.propose(&commit).await
     }
 
-    /// Waits until a slot is due. Returns `false` if the group's definition changed in the meantime.
+    /// Waits until a slot is due, pulses show whether it fell in an outage, and senders have had time to catch up.
+    /// Returns `false` if the group was redefined or deleted in the meantime.
     async fn wait_for_slot(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> bool {
         let mut redefined = self.redefined.subscribe();
         let start_time = start_time(at.slot, group.definition.interval_ms);

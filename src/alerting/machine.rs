@@ -1,7 +1,7 @@
 //! The state machine of the alerting group.
 //!
 //! *Invariants:* entries modify the state in place, because it is large and changes many times a second. Readers hold
-//! the lock only to clone a pointer; rule groups are copy-on-write.
+//! the lock only briefly. Rule groups are copy-on-write, so a reader can keep one after releasing the lock.
 //!
 //! *Not here:* the effects of commands (`state`), consensus (`raft`).
 
@@ -26,7 +26,7 @@ use crate::model::{NodeId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
 const VERSION: u8 = 1;
-/// Adds pending decision parts at the end. Written only if there are any.
+/// The snapshot format that adds pending decision parts at the end. Used only if there are any.
 const VERSION_WITH_PARTS: u8 = 2;
 /// Adds elected HA replicas after the decision parts. Written only if any replica is elected.
 const VERSION_WITH_ELECTIONS: u8 = 3;

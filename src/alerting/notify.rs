@@ -53,7 +53,7 @@ const VALIDITY_INTERVALS: i64 = 4;
 const WITHDRAWN_RETENTION_MS: i64 = 15 * 60_000;
 /// How often to check for alerts whose resend is overdue.
 const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a committed pulse counts as proof that this node is not partitioned.
+/// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
 const PULSE_VALIDITY: Duration = Duration::from_secs(2);
 
 /// How long a starting node waits for Alertmanager discovery in order to send withdrawn alerts.
@@ -254,8 +254,8 @@ impl Notifier {
         self.tracked_groups.lock().clear();
     }
 
-    /// Withdraws the alerts of rules that were replaced at start-up. An earlier process sent them, so this one does not
-    /// track them.
+    /// Withdraws the alerts of rules that were replaced at start-up. They were sent before the restart, so
+    /// `tracked_groups` does not contain them.
     pub async fn withdraw_replaced(&self, before: &BTreeMap<GroupKey, Arc<RuleGroup>>, parse: ParseOptions) {
         let has_firing_alerts = |group: &RuleGroup| {
             let mut alerts = group.rules.iter().flat_map(|rule| rule.alerts.values());
@@ -374,7 +374,7 @@ fn has_fired(alert: &Alert) -> bool {
     alert.times.fired_at.is_some()
 }
 
-/// Whether an alert, last sent at slot `last`, must be sent after `slot`.
+/// Whether an alert, last queued at slot `last`, must be queued again now that `slot` is decided.
 fn is_due(alert: &Alert, last: Option<i64>, slot: i64) -> bool {
     let is_new = |at: Option<i64>| at.is_some_and(|at| last.is_none_or(|last| at > last));
     // Firing again also counts as a change.

@@ -127,7 +127,7 @@ impl DecideParts {
 }
 
 impl Decide {
-    /// Splits the results into parts of at most `bytes`, and returns them with the command that commits them.
+    /// Splits the results into parts of at most `bytes` bytes, and returns them with the command that commits them.
     pub(crate) fn split(&self, token: u64, bytes: usize) -> (impl Iterator<Item = DecisionPart>, DecideParts) {
         let (base, rules) = (&self.base, &self.rules);
         let decide = DecideParts { base: base.clone(), at: self.at, token, count: rules.chunks(bytes).len() as u64 };

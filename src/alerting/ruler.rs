@@ -192,7 +192,7 @@ impl RulerState {
     fn stop(&mut self, context: &RulerContext) {
         self.owned.drain().for_each(|(_, task)| task.abort());
         context.metrics.owned.set(0);
-        // Other nodes send these alerts and their updates from now on.
+        // If any rule groups remain, their new owners send their alerts.
         context.notifier.untrack_all();
         self.last_pulse_at = None;
     }

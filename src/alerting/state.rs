@@ -32,7 +32,7 @@ const MAX_AHEAD_MS: i64 = 5_000;
 /// How long a pulse counts as proof that a node is alive.
 const PULSE_VALIDITY_MS: i64 = 5_000;
 
-/// The query lookback. After a longer outage, queries find no samples.
+/// The default query lookback. After a longer outage, queries find no samples until senders catch up.
 const LOOKBACK_MS: i64 = 5 * 60_000;
 
 /// Everything the alerting group replicates.
@@ -194,8 +194,8 @@ impl RuleGroup {
     }
 
     /// Returns results in which every rule of the step failed with `reason`.
-    pub fn failed(&self, at: StepPosition, reason: &str) -> Vec<RuleState> {
-        let failed = |rule: usize| {
+    pub fn failed_results(&self, at: StepPosition, reason: &str) -> Vec<RuleState> {
+        let failed_results = |rule: usize| {
             let (ended, alerts) = (Vec::new(), self.alerts_before(rule).into_owned());
             RuleState {
                 evaluated_at: Some(at.slot),
@@ -205,7 +205,7 @@ impl RuleGroup {
                 ..self.rules[rule].clone()
             }
         };
-        self.definition.step(at.step).map(failed).collect()
+        self.definition.step(at.step).map(failed_results).collect()
     }
 
     /// The current samples of a rule, without their timestamp.
@@ -242,10 +242,10 @@ impl State {
         live.map(|pulse| pulse.available_since_ms).min()
     }
 
-    /// The start of availability for a node whose shards have just become available at `now`. The node inherits the
-    /// earliest time from the live nodes; otherwise a rolling restart would look like an outage.
+    /// The `available_since_ms` to report for a node whose shards have just become available at `now`. It is the
+    /// earliest value of the live nodes; otherwise a rolling restart would look like an outage.
     pub fn inherited_availability_ms(&self, now: i64) -> i64 {
-        // A node that has not confirmed availability reports the time of its pulse.
+        // A node whose shards are unavailable reports `available_since_ms == now_ms`.
         let is_confirmed =
             |pulse: &&Pulse| pulse.now_ms >= now - PULSE_VALIDITY_MS && pulse.available_since_ms < pulse.now_ms;
         self.nodes
@@ -363,7 +363,7 @@ impl State {
             let slot = before.and_then(|before| before.position).map(|position| position.slot);
             let position = slot.map(|slot| StepPosition { slot, step: definition.last_step() });
             let log = before.map(|before| before.log.clone()).unwrap_or_default();
-            let removed_series = inheritable.orphaned_series(&key);
+            let removed_series = inheritable.uninherited_series(&key);
             let definition = Arc::new(definition);
             let group = RuleGroup { definition, version, position, gap: None, missed: 0, rules, removed_series, log };
             self.groups.insert(key, Arc::new(group));
@@ -456,7 +456,7 @@ impl ReplacedRules {
     }
 
     /// The series of a group's replaced rules whose state was not inherited.
-    fn orphaned_series(&self, key: &GroupKey) -> Vec<Labels> {
+    fn uninherited_series(&self, key: &GroupKey) -> Vec<Labels> {
         let remaining = self.remaining.iter().flatten().filter(|remaining| remaining.key == *key);
         remaining.flat_map(|remaining| remaining.group.samples_of(remaining.rule)).map(|(labels, _)| labels).collect()
     }

@@ -29,7 +29,7 @@ pub struct RuleResultWriter {
 }
 
 impl RuleResultWriter {
-    /// Writes the samples decided at a position and waits for all shards to store them. Returns the reasons for any
+    /// Writes the samples decided for the step `at` and waits for all shards to store them. Returns the reasons for any
     /// rejections, by rule index.
     pub async fn write(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> BTreeMap<usize, String> {
         let step = group.definition.step(at.step);
@@ -71,7 +71,7 @@ fn is_head_full(rejected: &Rejections) -> bool {
     [Reason::TooManyWindows, Reason::HeadFull].iter().any(|reason| rejected.count(*reason) > 0)
 }
 
-/// Collects the samples and stale markers of `rules` at a position.
+/// Collects the samples and stale markers that `rules` produced in the slot of `at`.
 fn build_batch(tenant: &TenantId, group: &RuleGroup, at: StepPosition, rules: Range<usize>) -> Batch {
     let (mut batch, mut seen) = (Batch::default(), HashSet::new());
     let t = at.slot - group.definition.query_offset_ms;
@@ -97,7 +97,7 @@ pub(super) fn push(
     labels: &Labels,
     samples: impl IntoIterator<Item = (i64, Sample)>,
 ) {
-    let (at, floats, histograms) =
+    let (labels_start, floats_start, histograms) =
         (batch.labels.len() as u32, batch.samples.len() as u32, batch.histograms.len() as u32);
     batch.labels.push_str(labels.canonical());
     for (t, sample) in samples {
@@ -107,9 +107,9 @@ pub(super) fn push(
         }
     }
     batch.series.push(SeriesRow {
-        labels: at..batch.labels.len() as u32,
+        labels: labels_start..batch.labels.len() as u32,
         hash: series_hash(tenant.as_str(), labels.canonical()),
-        samples: floats..batch.samples.len() as u32,
+        samples: floats_start..batch.samples.len() as u32,
         histograms: histograms..batch.histograms.len() as u32,
         exemplars: 0..0,
     });

@@ -10,7 +10,7 @@
 //! 2. Decode the request and call the module that implements it.
 //! 3. Encode the result, or map the error kind to a status code.
 //!
-//! *Invariants:* no lower module names a status code or a header. This module makes no decisions about samples.
+//! *Invariants:* no lower module names a status code or a header. Lower modules accept or reject samples.
 //!
 //! *Not here:* evaluation (`query`), ingestion (`ingest`).
 

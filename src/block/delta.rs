@@ -14,7 +14,9 @@ pub(super) struct DeltaReader<'a> {
     bytes: &'a [u8],
     /// Number of unread values, including those already in `decoded`.
     left: usize,
+    /// Number of values per miniblock.
     miniblock: usize,
+    /// Number of miniblocks per block of the delta encoding.
     miniblocks: usize,
     /// Bit widths of the remaining miniblocks of the current block.
     widths: &'a [u8],

@@ -46,12 +46,14 @@ impl RowDirectory {
     pub(crate) fn extend(&mut self, batch: &RecordBatch) -> Result<(), String> {
         let from = self.series.len();
         let ids = |name: &str| {
-            let values =
-                required(batch, name)?.as_primitive_opt::<Int32Type>().ok_or_else(|| invalid_column(name))?.values();
+            let values = non_null_column(batch, name)?
+                .as_primitive_opt::<Int32Type>()
+                .ok_or_else(|| invalid_column(name))?
+                .values();
             values.iter().map(|n| u32::try_from(*n).map_err(|_| invalid_column(name))).collect::<Result<Vec<_>, _>>()
         };
         let times = |name: &str| {
-            let values = required(batch, name)?.as_primitive_opt::<TimestampMillisecondType>();
+            let values = non_null_column(batch, name)?.as_primitive_opt::<TimestampMillisecondType>();
             Ok::<_, String>(values.ok_or_else(|| invalid_column(name))?.values().to_vec())
         };
         self.series.extend(ids("series_id")?);
@@ -105,7 +107,7 @@ fn column<'a>(batch: &'a RecordBatch, name: &str) -> Result<&'a ArrayRef, String
     batch.column_by_name(name).ok_or_else(|| format!("no column {name}"))
 }
 
-fn required<'a>(batch: &'a RecordBatch, name: &str) -> Result<&'a ArrayRef, String> {
+fn non_null_column<'a>(batch: &'a RecordBatch, name: &str) -> Result<&'a ArrayRef, String> {
     column(batch, name).and_then(|c| if c.null_count() > 0 { Err(invalid_column(name)) } else { Ok(c) })
 }
 

@@ -1,7 +1,8 @@
 //! Parquet writer properties for each kind of file, and helpers that write a column page by page.
 //!
-//! *Invariants:* the caller chooses the page boundaries of lists; scalars take one page per row group; only scalars
-//! have statistics. No host name or wall-clock time goes into a file.
+//! *Invariants:* in samples and timelines files, the caller chooses the page boundaries of lists, a scalar column takes
+//! one page per row group, and `created` is the only list with statistics. No host name or wall-clock time goes into a
+//! file.
 //!
 //! *Not here:* column definitions (`schema`), column contents (`samples`, `timelines`, `series`, `histograms`).
 //!
@@ -83,7 +84,7 @@ pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties>
 fn slice_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
     let p = with_scalar_column(p, "series_id", Encoding::DELTA_BINARY_PACKED);
     let p = with_scalar_column(p, "timeline_id", Encoding::DELTA_BINARY_PACKED);
-    // These take one page per row group and are read once and cached (`directory`), so compression pays off.
+    // The scalar columns are read once per row group and cached (`directory`), so compression pays off.
     p.set_compression(zstd)
 }
 

@@ -1,7 +1,8 @@
 //! A Parquet file in the object store: the footer is held in memory and pages are fetched on demand.
 //!
-//! *Invariants:* only the footer, the offset index and the pages that hold selected rows are fetched. Every decoder
-//! failure, including a panic, becomes [`Error::Corrupt`].
+//! *Invariants:* unless the caller asks for the whole file, only its tail (footer and offset index), the pages of
+//! selected rows and small gaps between them are fetched. Every decoder failure, including a panic, becomes
+//! [`Error::Corrupt`].
 //!
 //! *Not here:* caching, metrics and retries, which the given object store provides.
 

@@ -151,9 +151,12 @@ struct StructReader<'a> {
     integer: &'a arrow_array::BooleanArray,
     schema: &'a [i32],
     hint: &'a [i8],
+    /// `zero_threshold`, `zero_count`, `count` and `sum`.
     doubles: [&'a [f64]; 4],
+    /// `positive_spans` and `negative_spans`.
     spans: [&'a ListArray; 2],
-    counts: [&'a ListArray; 3],
+    /// `positive`, `negative` and `custom_values`.
+    double_lists: [&'a ListArray; 3],
 }
 
 impl<'a> StructReader<'a> {
@@ -182,7 +185,7 @@ impl<'a> StructReader<'a> {
                 .values(),
             doubles: [double("zero_threshold")?, double("zero_count")?, double("count")?, double("sum")?],
             spans: [spans("positive_spans")?, spans("negative_spans")?],
-            counts: [floats("positive")?, floats("negative")?, floats("custom_values")?],
+            double_lists: [floats("positive")?, floats("negative")?, floats("custom_values")?],
         })
     }
 
@@ -207,10 +210,10 @@ impl<'a> StructReader<'a> {
             count: self.doubles[2][i],
             sum: self.doubles[3][i],
             positive_spans: spans(self.spans[0])?,
-            positive: floats(self.counts[0])?,
+            positive: floats(self.double_lists[0])?,
             negative_spans: spans(self.spans[1])?,
-            negative: floats(self.counts[1])?,
-            custom_values: floats(self.counts[2])?,
+            negative: floats(self.double_lists[1])?,
+            custom_values: floats(self.double_lists[2])?,
         };
         // The query engine iterates over spans and buckets together, so they must be consistent.
         histogram.validate()?;

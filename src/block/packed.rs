@@ -1,8 +1,10 @@
 //! Fetched samples, which stay encoded until they are consumed and are then decoded a page or two at a time.
 //!
-//! *Invariants:* a batch of adjacent series is decoded when its first series is consumed and dropped after its last. A
-//! pass in block order therefore holds one batch at a time, as does a second pass afterwards. Batches start at page
-//! boundaries where possible.
+//! *Terms:*
+//! - *batch*: adjacent series that are decoded together (unrelated to the batch of a write request).
+//!
+//! *Invariants:* a batch is decoded when its first series is consumed, and dropped after its last. Each pass in block
+//! order therefore holds one batch at a time. Batches start at page boundaries where possible.
 //!
 //! *Not here:* fetching (`select`), Parquet (`fetch`).
 
@@ -23,6 +25,7 @@ use crate::model::{Columns, Labels, TimeRange};
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
 const MIN_BATCH_SERIES: usize = 16;
 
+/// Number of series after which a batch ends even within a page. A batch can be larger: see [`batch_starts`].
 const MAX_BATCH_SERIES: usize = 64;
 
 /// The pages and timelines that a selection needs from one file.
@@ -100,7 +103,7 @@ impl PackedSelection {
         bytes
     }
 
-    /// Bounds of the timestamps of each series that may have samples, by position.
+    /// Returns the time bounds of each selected series; `None` if it has no row in the range.
     fn spans(&self) -> Vec<Option<TimeRange>> {
         let mut spans: Vec<Option<TimeRange>> = vec![None; self.series_count];
         for hit in self.files.iter().flat_map(|f| &f.plans).flat_map(RowGroupPlan::hits) {
@@ -115,8 +118,8 @@ impl PackedSelection {
     fn take(&self, at: usize, out: &mut Columns) -> Result<()> {
         let batch_index = self.batch_of(at);
         let first = self.batch_starts[batch_index];
-        let slot = Arc::clone(self.open.lock().entry(batch_index).or_default());
-        let mut batch = slot.lock();
+        let shared_batch = Arc::clone(self.open.lock().entry(batch_index).or_default());
+        let mut batch = shared_batch.lock();
         let batch = match &mut *batch {
             Some(batch) => batch,
             empty => {
@@ -186,8 +189,8 @@ impl PackedSelection {
     }
 }
 
-/// Computes batch starts. A batch ends when it is full or, once large enough, at a page boundary of the first row group
-/// that holds its series.
+/// Returns the index of the first series of each batch. A batch ends after [`MAX_BATCH_SERIES`] series, or at a page
+/// boundary after [`MIN_BATCH_SERIES`]. Only a series with a row in a plan's first column can start a batch.
 fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
     let mut starts = vec![0];
     let (mut start, mut last_page) = (0, None);

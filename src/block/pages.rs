@@ -96,7 +96,7 @@ impl RowValues<'_, '_> {
         self.consume(n)?;
         match self.values {
             PageValues::Integers(reader) => reader.skip(n),
-            PageValues::Doubles(bytes) => doubles(bytes, n).map(drop),
+            PageValues::Doubles(bytes) => take_double_bytes(bytes, n).map(drop),
         }
     }
 
@@ -110,7 +110,7 @@ impl RowValues<'_, '_> {
         match self.values {
             PageValues::Integers(reader) => reader.take(n, |integers| out.extend(integers.iter().map(|i| convert(*i)))),
             PageValues::Doubles(bytes) => {
-                let bytes = doubles(bytes, n)?.as_chunks::<8>().0;
+                let bytes = take_double_bytes(bytes, n)?.as_chunks::<8>().0;
                 out.extend(bytes.iter().map(|b| f64::from_le_bytes(*b)));
                 Ok(())
             }
@@ -132,7 +132,7 @@ impl RowValues<'_, '_> {
     }
 }
 
-fn doubles<'p>(bytes: &mut &'p [u8], n: usize) -> Result<&'p [u8], String> {
+fn take_double_bytes<'p>(bytes: &mut &'p [u8], n: usize) -> Result<&'p [u8], String> {
     let len = n.checked_mul(8).ok_or("too many doubles")?;
     let (found, rest) = bytes.split_at_checked(len).ok_or("truncated doubles")?;
     *bytes = rest;

@@ -105,7 +105,7 @@ impl BlockReader {
         self.select_hashes(matchers, selection.into(), |_| true, admit).await
     }
 
-    /// Like [`BlockReader::select_within`], but reads only the series whose stable hash passes `wanted`.
+    /// Like [`BlockReader::select_within`], but reads only the series whose series hash passes `wanted`.
     pub async fn select_hashes(
         &self,
         matchers: &[Matcher],

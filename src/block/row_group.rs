@@ -27,7 +27,7 @@ use crate::model::{Columns, Histogram, STALE_NAN_BITS};
 /// The decoded samples of a series. Floats refer to shared timelines, so that their timestamps are copied only once.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DecodedSamples {
-    /// The samples. If `timelines` is not empty, it holds their timestamps instead.
+    /// The samples. Their timestamps are in `timelines` instead if that is not empty.
     pub(crate) columns: Columns,
     /// The timestamps of each row, in time order.
     pub(crate) timelines: SmallVec<[Arc<Vec<i64>>; 1]>,

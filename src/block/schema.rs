@@ -19,7 +19,7 @@ pub const VERSION: &str = "1";
 /// Key of the layout version in a file's metadata.
 pub const VERSION_KEY: &str = "metrolith.block.version";
 
-/// Key of the tenant's name in the metadata of a series file whose hashes are derived from it.
+/// Key of the tenant's name in a series file's metadata. The reader uses the name to compute omitted series hashes.
 pub const TENANT_KEY: &str = "metrolith.tenant";
 
 /// Table columns that are encoded in paths instead of stored in files.
@@ -96,7 +96,8 @@ pub fn promoted_column(name: &str) -> String {
     format!("l_{name}")
 }
 
-/// Checks that promoted labels have legacy names that are unique ignoring case, as Delta requires.
+/// Checks that promoted labels match `[a-zA-Z_][a-zA-Z0-9_]*`, do not start with `__`, and are unique ignoring case,
+/// as Delta requires.
 pub fn check_promoted(names: &[Arc<str>]) -> Result<(), String> {
     for (i, name) in names.iter().enumerate() {
         if !is_legacy_label_name(name) || name.starts_with("__") {

@@ -3,7 +3,7 @@
 //! *Flow:*
 //! 1. Prune row groups by their statistics, and find the rows of the series in the directories of the rest.
 //! 2. Fetch the timelines of those rows.
-//! 3. Fetch all their pages at once; they take a few bits per sample.
+//! 3. Fetch the value pages of all those rows at once; encoded values take only a few bits per sample.
 //!
 //! *Not here:* matching series (`index`), decoding (`packed`, `row_group`).
 

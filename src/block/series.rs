@@ -62,14 +62,14 @@ pub(crate) fn encode(
     if let Some(tenant) = tenant {
         file.append_key_value_metadata(KeyValue::new(TENANT_KEY.to_owned(), tenant.to_string()));
     }
-    let mut first = 0;
+    let mut first_row = 0;
     for group in rows.chunks(ROW_GROUP_ROWS) {
         for batch in group.chunks(BATCH_ROWS) {
             file.write(&RecordBatch::try_new(
                 Arc::clone(&schema),
-                columns(batch, first, block, tenant.is_none(), &promoted),
+                columns(batch, first_row, block, tenant.is_none(), &promoted),
             )?)?;
-            first += batch.len();
+            first_row += batch.len();
         }
         file.flush()?;
     }
@@ -78,12 +78,12 @@ pub(crate) fn encode(
 
 fn columns(
     rows: &[SeriesFileRow],
-    first: usize,
+    first_row: usize,
     block: &str,
     store_hashes: bool,
     promoted: &PromotedColumns<'_>,
 ) -> Vec<ArrayRef> {
-    let ids = first as i32..(first + rows.len()) as i32;
+    let ids = first_row as i32..(first_row + rows.len()) as i32;
     let times = |field: fn(&SeriesFileRow) -> i64| {
         TimestampMillisecondArray::from_iter_values(rows.iter().map(field)).with_timezone("UTC")
     };

@@ -21,7 +21,7 @@ pub(super) const MAX_VALUES: u64 = 1 << 27;
 /// Maximum uncompressed size of a page.
 pub(super) const MAX_PAGE_BYTES: u64 = 1 << 29;
 
-/// Validates the footer before parsing. An invalid length or a too short `tail` is left for the parser to report.
+/// Validates the footer before parsing. The parser itself reports an invalid length or a `tail` that is too short.
 pub(super) fn check_footer(tail: &Bytes, size: u64) -> Result<(), ParquetError> {
     let Some(trailer) = tail.len().checked_sub(8) else { return Ok(()) };
     let length = tail[trailer..].first_chunk().map_or(0, |n| u32::from_le_bytes(*n) as usize);

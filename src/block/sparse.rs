@@ -1,6 +1,6 @@
 //! A partially fetched file, exposed through the interface that Parquet decoders use.
 //!
-//! *Invariants:* a read within one part is zero-copy; only a read that spans parts is copied.
+//! *Invariants:* a read is zero-copy if one part holds all the requested bytes; other reads may be copied.
 //!
 //! *Not here:* which parts are fetched (`fetch`).
 

@@ -413,7 +413,7 @@ fn refuses_forged_sizes_before_they_are_allocated() {
         (index, &[0x19, 0xfc, 0xff, 0xff, 0xff, 0xff, 0x07], "broken offset index"),
         // A page of 2^31 - 1 bytes.
         (page, &[0x15, 0, 0x15, 0xfe, 0xff, 0xff, 0xff, 0x0f, 0x15, 2, 0], "0 values in 2147483647 bytes"),
-        // Statistics with a smallest value of 2^40 bytes.
+        // Statistics whose minimum value is 2^40 bytes long.
         (page, &[0x5c, 0x5c, 0x58, 0x80, 0x80, 0x80, 0x80, 0x80, 0x20], "a broken header"),
         // A schema of deeply nested structs.
         (footer, &[0x29, 0xfc, 70].into_iter().chain([0x55, 2, 0].repeat(70)).collect::<Vec<u8>>(), "broken metadata"),

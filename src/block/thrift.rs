@@ -11,8 +11,8 @@
 /// Deepest nesting of structs and lists.
 const MAX_DEPTH: u32 = 16;
 
-/// Maximum number of schema elements with children; the crate builds the tree recursively.
-const MAX_GROUPS: usize = 64;
+/// Maximum number of schema elements with children; the `parquet` crate builds the schema tree recursively.
+const MAX_SCHEMA_GROUPS: usize = 64;
 
 /// Field types, which are the types of list elements too.
 mod kind {
@@ -53,6 +53,8 @@ impl PageHeader {
         let mut walker = ThriftWalker {
             rest: bytes,
             on_integer: |parent, field, n: i64| {
+                // Field ids from `parquet.thrift`: 2 and 3 are the page's sizes; 5, 7 and 8 are the headers of a data
+                // page, a dictionary page and a version 2 data page, whose field 1 is the number of values.
                 let size = u64::try_from(n);
                 has_negative_size |= size.is_err() && matches!((parent, field), (0, 2 | 3) | (5 | 7 | 8, 1));
                 let size = size.unwrap_or(0);
@@ -79,13 +81,14 @@ pub(crate) fn check(bytes: &[u8]) -> bool {
 
 /// Whether `bytes` starts with file metadata whose declared sizes fit the input and whose schema is not too deep.
 pub(crate) fn check_footer(bytes: &[u8]) -> bool {
+    // Counts the `num_children` fields (5) in the schema list (2).
     let mut groups = 0;
     let on_integer = |parent, field, _| groups += usize::from((parent, field) == (2, 5));
-    ThriftWalker { rest: bytes, on_integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_GROUPS
+    ThriftWalker { rest: bytes, on_integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_SCHEMA_GROUPS
 }
 
 /// Traverses a struct and calls `on_integer(parent, field, value)` for each integer field. `parent` is the id of the
-/// enclosing top-level struct or list field, or 0 for a field of the outermost struct.
+/// enclosing top-level struct or list field, 0 for a field of the outermost struct, and `i16::MIN` at deeper levels.
 struct ThriftWalker<'a, F> {
     rest: &'a [u8],
     on_integer: F,
@@ -125,15 +128,15 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
         let depth = depth.checked_sub(1)?;
         let mut field = 0i16;
         loop {
-            let head = self.byte()?;
-            if head == 0 {
+            let field_header = self.byte()?;
+            if field_header == 0 {
                 return Some(());
             }
-            field = match head >> 4 {
+            field = match field_header >> 4 {
                 0 => i16::try_from(self.zigzag()?).ok()?,
                 delta => field.checked_add(i16::from(delta))?,
             };
-            self.value(parent, field, head & 15, depth)?;
+            self.value(parent, field, field_header & 15, depth)?;
         }
     }
 
@@ -161,8 +164,8 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
 
     fn list(&mut self, parent: i16, depth: u32) -> Option<()> {
         let depth = depth.checked_sub(1)?;
-        let head = self.byte()?;
-        let len = match head >> 4 {
+        let list_header = self.byte()?;
+        let len = match list_header >> 4 {
             15 => self.varint()?,
             len => u64::from(len),
         };
@@ -171,7 +174,7 @@ impl<F: FnMut(i16, i16, i64)> ThriftWalker<'_, F> {
             return None;
         }
         for _ in 0..len {
-            match head & 15 {
+            match list_header & 15 {
                 kind::TRUE | kind::FALSE => self.skip(1)?,
                 kind::STRUCT => self.fields(parent, depth)?,
                 kind => self.value(i16::MIN, 0, kind, depth)?,

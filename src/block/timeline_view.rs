@@ -47,7 +47,7 @@ impl TimelineView {
     }
 }
 
-/// Reads the timelines with the given ids from `file`, which the rows of `referrer` refer to.
+/// Reads the timelines `ids` from `file`. The ids come from rows of `referrer`, which is corrupt if one is missing.
 pub(super) async fn read_timelines(
     file: Option<&OpenFile>,
     referrer: &OpenFile,

@@ -14,7 +14,7 @@ use parquet::errors::Result;
 use super::encoding::{self, Levels};
 use super::schema::{FileKind, file_schema};
 
-/// Timelines per page. A query often needs only one, but eight neighbours compress better.
+/// Timelines per page. A query often needs only one, but eight compress better together.
 const PAGE_ROWS: usize = 8;
 
 /// All timelines of a block.

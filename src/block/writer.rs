@@ -9,7 +9,8 @@
 //! 2. Once enough series are buffered, the writer emits one row group per slice.
 //! 3. [`BlockWriter::finish`] adds the series, timelines and exemplars files.
 //!
-//! *Invariants:* equal input and options give equal bytes. Memory is bounded by one row group per slice plus the files.
+//! *Invariants:* equal input and options give equal bytes. The writer buffers at most one row group of samples and one
+//! of histograms per slice. It keeps all labels, timelines, exemplars and encoded files until it finishes.
 //!
 //! *Not here:* file names and paths (`store`), sorting series (`ingest`).
 
@@ -54,7 +55,7 @@ pub struct WriterOptions {
     pub row_group_rows: usize,
     /// Rows per page of values.
     pub page_rows: usize,
-    /// zstd level of lists.
+    /// zstd level of all files except the series file.
     pub level: i32,
     /// zstd level of the series file, which is small and always read in full.
     pub series_level: i32,
@@ -122,7 +123,7 @@ pub struct FileBounds {
     pub max_ts: i64,
     /// Smallest and largest metric name, if this kind of file has the column.
     pub metric: Option<(String, String)>,
-    /// Smallest and largest series hash of the block, as stored (signed), in the series file.
+    /// Smallest and largest series hash, compared as signed numbers. Set only for the series file.
     pub series_hash: Option<(i64, i64)>,
     /// Samples in the file (floats or histograms; 0 in other kinds).
     pub samples: u64,
@@ -179,7 +180,7 @@ impl<F> FileInProgress<F> {
         self.stats.samples += rows.len.iter().map(|n| u64::from(*n)).sum::<u64>();
         self.stats.min_ts = rows.min_ts.iter().copied().fold(self.stats.min_ts, i64::min);
         self.stats.max_ts = rows.max_ts.iter().copied().fold(self.stats.max_ts, i64::max);
-        // Metrics are not sorted across row groups, because the order restarts with each slice.
+        // Metric names are not sorted across row groups, because the order restarts with each slice.
         for metric in &rows.metric {
             let metric = metric.as_utf8()?;
             match &mut self.stats.metric {

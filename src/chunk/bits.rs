@@ -146,7 +146,7 @@ pub(crate) fn read_signed(r: &mut BitReader<'_>) -> i64 {
     sign_extend(r.read(bits), bits)
 }
 
-/// Appends a timestamp delta-of-delta of up to 33 bits: `0`, `10` + 5, `110` + 9, `1110` + 16 or `1111` + 33.
+/// Appends a timestamp delta-of-delta: a unary class (`0`, `10`, `110`, `1110`, `1111`), then 0, 5, 9, 16 or 33 bits.
 #[inline]
 pub(crate) fn push_dod(buf: &mut Vec<u8>, free: &mut FreeBits, dod: i64) {
     let (prefix, prefix_len, bits) = match dod {

@@ -14,7 +14,7 @@ pub enum Error {
         /// The part of the chunk that was being read.
         part: &'static str,
     },
-    /// This version does not support the kind byte.
+    /// The first byte names no chunk kind that this release knows.
     #[error("read chunk: unknown kind byte {0:#04x}")]
     UnknownKind(u8),
     /// The content violates the format.

@@ -160,7 +160,7 @@ impl FloatEncoder {
         {
             self.scale = scale;
             push_bits(&mut self.buf, &mut self.free, (0b1111 << 3) | u64::from(scale), 7);
-            return self.push_class(step, class);
+            return self.push_class_and_step(step, class);
         }
         if xor_cost < new_window_cost {
             let bits = 64 - u32::from(self.leading) - u32::from(self.trailing);
@@ -177,10 +177,10 @@ impl FloatEncoder {
 
     fn push_step(&mut self, step: i64, class: usize) {
         push_bits(&mut self.buf, &mut self.free, 0b10, 2);
-        self.push_class(step, class);
+        self.push_class_and_step(step, class);
     }
 
-    fn push_class(&mut self, step: i64, class: usize) {
+    fn push_class_and_step(&mut self, step: i64, class: usize) {
         let bits = STEP_BITS[class];
         let low = step as u64 & ((1 << bits) - 1);
         push_bits(&mut self.buf, &mut self.free, ((class as u64) << bits) | low, 2 + bits);

@@ -109,7 +109,7 @@ impl HistogramEncoder {
         if self.count == 0 {
             self.integer = counts_are_integers(&h);
             self.push_header(t, &h);
-            self.push_counts(&empty, &h, true);
+            self.push_values(&empty, &h, true);
         } else {
             let delta = (t - self.t) as u32;
             push_dod(&mut self.buf, &mut self.free, i64::from(delta) - i64::from(self.delta));
@@ -117,9 +117,9 @@ impl HistogramEncoder {
             let last = self.last.take().unwrap_or_default();
             if is_stale {
                 // A stale marker is identified by its sum, so its buckets are dropped.
-                self.push_counts(&last, &Histogram { sum: h.sum, ..empty }, false);
+                self.push_values(&last, &Histogram { sum: h.sum, ..empty }, false);
             } else {
-                self.push_counts(&last, &h, false);
+                self.push_values(&last, &h, false);
             }
         }
         self.t = t;
@@ -143,7 +143,7 @@ impl HistogramEncoder {
     }
 
     /// Appends layout, counts and sum relative to `last`. After a layout change, buckets are relative to 0.
-    fn push_counts(&mut self, last: &Histogram, h: &Histogram, is_first: bool) {
+    fn push_values(&mut self, last: &Histogram, h: &Histogram, is_first: bool) {
         let same_layout =
             !is_first && h.positive_spans == last.positive_spans && h.negative_spans == last.negative_spans;
         push_bits(&mut self.buf, &mut self.free, u64::from(!same_layout), 1);

@@ -1,7 +1,7 @@
 //! Reads the chunks of one series in time order, merging overlapping chunks.
 //!
 //! *Invariants:* output timestamps increase strictly. For duplicate timestamps, the chunk listed first wins. A
-//! histogram keeps its `NotReset` hint only if it still follows its predecessor in the chunk.
+//! histogram loses its `NotReset` hint if merging gives it a different predecessor.
 //!
 //! *Not here:* decoding one chunk (`float`, `histogram`).
 
@@ -23,7 +23,7 @@ impl ChunkCursor {
     pub fn new(chunks: impl IntoIterator<Item = Chunk>, range: TimeRange) -> Self {
         let mut remaining: Vec<_> =
             chunks.into_iter().enumerate().filter(|(_, c)| c.range().overlaps(&range)).collect();
-        remaining.sort_by_key(|(rank, chunk)| std::cmp::Reverse((chunk.first_t(), *rank)));
+        remaining.sort_by_key(|(input_index, chunk)| std::cmp::Reverse((chunk.first_t(), *input_index)));
         Self { remaining, range }
     }
 
@@ -34,17 +34,17 @@ impl ChunkCursor {
 
     /// Replaces the contents of `out` with the next samples. Returns `false` at the end.
     pub fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
-        while let Some((rank, chunk)) = self.remaining.pop() {
+        while let Some((input_index, chunk)) = self.remaining.pop() {
             out.clear();
             let mut end = chunk.last_t();
             let overlaps = |(_, next): &mut (usize, Chunk), end: i64| next.first_t() <= end;
             if self.remaining.last_mut().is_some_and(|next| overlaps(next, end)) {
-                let mut group = vec![(rank, chunk)];
+                let mut group = vec![(input_index, chunk)];
                 while let Some(next) = self.remaining.pop_if(|next| overlaps(next, end)) {
                     end = end.max(next.1.last_t());
                     group.push(next);
                 }
-                group.sort_by_key(|(rank, _)| *rank);
+                group.sort_by_key(|(input_index, _)| *input_index);
                 *out = merge_chunks(&group)?;
             } else {
                 chunk.decode(out)?;
@@ -75,8 +75,8 @@ pub fn merge(sources: &[Columns]) -> Columns {
     let mut positions = vec![0usize; sources.len()];
     let mut previous_source = usize::MAX;
     loop {
-        let heads = sources.iter().zip(&positions).enumerate();
-        let next = heads.filter_map(|(s, (c, i))| c.timestamps.get(*i).map(|t| (*t, s))).min();
+        let cursors = sources.iter().zip(&positions).enumerate();
+        let next = cursors.filter_map(|(s, (c, i))| c.timestamps.get(*i).map(|t| (*t, s))).min();
         let Some((t, s)) = next else { return out };
         let (source, i) = (&sources[s], positions[s]);
         // Whether the sample has the same predecessor in the output as in its source.

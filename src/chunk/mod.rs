@@ -11,7 +11,8 @@
 //! 3. [`ChunkCursor`] decodes the chunks of a series and merges overlaps.
 //!
 //! *Invariants:* a chunk is a self-describing byte string (`format.md`) with strictly increasing timestamps. Decoding
-//! arbitrary bytes returns samples or an [`Error`], with memory bounded by the length of the input.
+//! arbitrary bytes returns samples or an [`Error`]. Its memory is proportional to the input for floats, and has a fixed
+//! limit for histograms.
 //!
 //! *Not here:* assigning samples to chunks, windows, duplicates (`head`); long-term storage (`block`).
 #![doc = ""]

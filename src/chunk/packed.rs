@@ -12,7 +12,7 @@ use super::{Error, StartRuns, float, histogram};
 use crate::model::{Columns, TimeRange};
 
 pub(super) const HEADER_LEN: usize = 16;
-/// Flag in the kind byte: a section of start timestamps follows the payload.
+/// Flag in the kind byte: start timestamps follow the payload.
 const HAS_STARTS: u8 = 0x80;
 
 /// The sample type and encoding of a chunk.
@@ -130,14 +130,14 @@ impl Chunk {
             return Err(Error::Malformed("the last timestamp does not match the header"));
         }
         match starts {
-            Some(section) => StartRuns::read_into(section, before, out)?,
+            Some(encoded_runs) => StartRuns::read_into(encoded_runs, before, out)?,
             None if !out.starts.is_empty() => out.starts.resize(out.timestamps.len(), 0),
             None => {}
         }
         Ok(())
     }
 
-    /// Appends at least the samples up to `until` to `out`. Float chunks omit their start timestamps.
+    /// Appends at least the samples up to `until` to `out`. Skips the start timestamps of a float chunk.
     pub fn decode_until(&self, until: i64, out: &mut Columns) -> Result<(), Error> {
         if self.kind() != ChunkKind::Float {
             return self.decode(out);

@@ -61,12 +61,12 @@ impl StartRuns {
     }
 
     /// Decodes the start timestamps for the samples of `out`, beginning at index `from`.
-    pub(super) fn read_into(mut section: &[u8], from: usize, out: &mut Columns) -> Result<(), Error> {
+    pub(super) fn read_into(mut encoded_runs: &[u8], from: usize, out: &mut Columns) -> Result<(), Error> {
         out.starts.resize(from, 0);
         let mut last = 0i64;
-        while !section.is_empty() {
-            let n = take_varint(&mut section)?;
-            last = last.wrapping_add(take_zigzag(&mut section)?);
+        while !encoded_runs.is_empty() {
+            let n = take_varint(&mut encoded_runs)?;
+            last = last.wrapping_add(take_zigzag(&mut encoded_runs)?);
             if n > (out.timestamps.len() - out.starts.len()) as u64 {
                 return Err(Error::Malformed("more start timestamps than samples"));
             }

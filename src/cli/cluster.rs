@@ -1,7 +1,7 @@
 //! `metrolith cluster`: inspects and changes a cluster through any of its nodes.
 //!
 //! *Invariants:*
-//! - `--json` prints the server's response unchanged.
+//! - `--json` prints the whole `data` field of the server's response, including fields that this release does not know.
 //! - A change reports its effect and any replicas that are still moving.
 //! - No change leaves shards with fewer copies unless the user allows it, even if the server runs an earlier release
 //!   that does not check this.
@@ -140,7 +140,7 @@ impl ClusterClient {
             Command::Status { json: true } => {
                 print(&(serde_json::to_string_pretty(&self.request("cluster", None).await?)? + "\n"))
             }
-            Command::Status { json: false } => print(&table::table(&self.view().await?)),
+            Command::Status { json: false } => print(&table::table(&self.fetch_status().await?)),
             Command::Drain { node, copies, wait } => {
                 self.check_copies_kept(std::slice::from_ref(&node), &copies).await?;
                 self.change("drain", vec![("node", node.clone()), copies.parameter()]).await?;
@@ -152,7 +152,7 @@ impl ClusterClient {
             Command::Activate { node, wait } => {
                 self.change("activate", vec![("node", node.clone())]).await?;
                 print(&format!("{node} accepts replicas again\n"))?;
-                self.report_progress(ChangeGoal::Settled, wait, ALL_SETTLED).await
+                self.report_progress(ChangeGoal::InPlace, wait, ALL_IN_PLACE).await
             }
             Command::Remove { nodes, force, lose_data, copies, wait } => {
                 if force && !lose_data {
@@ -162,7 +162,7 @@ impl ClusterClient {
                 let form = nodes.iter().map(|node| ("node", node.clone())).chain(flags);
                 self.change("remove", form.collect()).await?;
                 print(&format!("removed from the cluster: {}. Removed nodes can now be stopped\n", nodes.join(", ")))?;
-                self.report_progress(ChangeGoal::Settled, wait, ALL_SETTLED).await
+                self.report_progress(ChangeGoal::InPlace, wait, ALL_IN_PLACE).await
             }
             Command::Flush => {
                 self.change("flush", Vec::new()).await?;
@@ -180,17 +180,17 @@ impl ClusterClient {
         self.request(&format!("admin/cluster/{action}"), Some(form)).await.map(drop)
     }
 
-    async fn view(&self) -> anyhow::Result<ClusterStatus> {
+    async fn fetch_status(&self) -> anyhow::Result<ClusterStatus> {
         let data = self.request("cluster?members=all", None).await?;
         serde_json::from_value(data).with_context(|| format!("parsing the cluster status from {}", self.url))
     }
 
-    /// Fails if shards would lose copies without these nodes and the server is too old to check that itself.
+    /// Fails if shards would lose copies when these nodes leave, and the server is too old to check that itself.
     async fn check_copies_kept(&self, leaving_nodes: &[String], copies: &CopiesArgs) -> anyhow::Result<()> {
         if copies.fewer_copies {
             return Ok(());
         }
-        let view = self.view().await?;
+        let view = self.fetch_status().await?;
         match view.shortage_without(leaving_nodes).filter(|_| view.protocol_level.is_none()) {
             Some(shortage) => bail!("{shortage}. Start more nodes first, or confirm with --fewer-copies"),
             None => Ok(()),
@@ -200,10 +200,10 @@ impl ClusterClient {
     /// Reports the remaining work, or waits until it is done.
     async fn report_progress(&self, goal: ChangeGoal, wait: WaitArgs, done_message: &str) -> anyhow::Result<()> {
         if wait.wait {
-            progress::wait(&goal, async || self.view().await).await?;
+            progress::wait(&goal, async || self.fetch_status().await).await?;
             return print(&format!("{done_message}\n"));
         }
-        match self.view().await {
+        match self.fetch_status().await {
             Ok(view) => match goal.remaining(&view) {
                 Some(remaining) => print(&format!("{remaining}. See `metrolith cluster status`, or use --wait\n")),
                 None => print(&format!("{done_message}\n")),
@@ -246,7 +246,7 @@ impl ClusterClient {
 }
 
 /// Printed once no replicas are moving.
-const ALL_SETTLED: &str = "all replicas are where they should be";
+const ALL_IN_PLACE: &str = "all replicas are where they should be";
 
 impl CopiesArgs {
     fn parameter(&self) -> (&'static str, String) {

@@ -153,7 +153,7 @@ pub(crate) async fn generate_load(args: Args) -> anyhow::Result<LoadReport> {
     let start = clock.monotonic();
     let workers: Vec<_> = (0..run.workers).map(|w| spawn(Arc::clone(&run).work(w))).collect();
     let progress_task = spawn(show_progress(Arc::clone(&run)));
-    let stop = spawn({
+    let ctrl_c_task = spawn({
         let run = Arc::clone(&run);
         async move {
             if tokio::signal::ctrl_c().await.is_ok() {
@@ -170,7 +170,7 @@ pub(crate) async fn generate_load(args: Args) -> anyhow::Result<LoadReport> {
         }
     }
     progress_task.abort();
-    stop.abort();
+    ctrl_c_task.abort();
     if std::io::stderr().is_terminal() {
         eprint!("\r\x1b[K");
     }
@@ -187,9 +187,9 @@ async fn show_progress(run: Arc<LoadRun>) {
     loop {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let now = run.clock.monotonic();
-        let (line, acked) = run.stats.line(run.series, previous_acked, now - previous_time);
+        let (progress_line, acked) = run.stats.progress_line(run.series, previous_acked, now - previous_time);
         (previous_acked, previous_time) = (acked, now);
-        eprint!("\r\x1b[K{line}");
+        eprint!("\r\x1b[K{progress_line}");
     }
 }
 

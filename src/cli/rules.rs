@@ -100,6 +100,7 @@ struct ParsingArgs {
 }
 
 impl ParsingArgs {
+    /// Returns the options for the PromQL parser.
     fn parse(&self) -> ParseOptions {
         if self.experimental { ParseOptions::all() } else { ParseOptions::default() }
     }

@@ -1,6 +1,6 @@
 //! Server URLs and the HTTP client shared by the commands.
 //!
-//! *Invariants:* requests to loopback servers bypass any proxy set in the environment.
+//! *Invariants:* if all servers are on loopback, requests bypass any proxy set in the environment.
 
 use anyhow::Context;
 use reqwest::ClientBuilder;

@@ -153,6 +153,7 @@ impl BucketTables {
         Ok(Self { bucket, tables })
     }
 
+    /// Lists all tables; fails if there are none.
     async fn all(&self) -> anyhow::Result<Vec<TableDir>> {
         let tables = self.tables.all().await.with_context(|| format!("listing tables in {}", self.bucket.url()))?;
         if tables.is_empty() {

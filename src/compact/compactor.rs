@@ -128,7 +128,7 @@ impl Compactor {
     /// Compacts every eligible period of every tenant. Failures are logged, and retried in the next pass.
     pub async fn compact(&self, eligibility: Eligibility) -> CompactionSummary {
         let _guard = self.pass_lock.lock().await;
-        // Retry missing blocks: their mount may have been temporarily unavailable.
+        // Retry missing blocks: the bucket may be a directory that was temporarily unmounted.
         self.quarantined.lock().retain(|_, kind| *kind == Kind::Corrupt);
         let mut summary = CompactionSummary::default();
         let now = self.expiry_time().await.unwrap_or_else(|e| {
@@ -147,8 +147,8 @@ impl Compactor {
         summary
     }
 
-    /// Removes a tenant's blocks that have expired at `now`, and compacts every eligible period. Skips the table if
-    /// another node holds its lease.
+    /// Removes a tenant's blocks that have expired at `now`, unless it is `None`, and compacts every eligible period.
+    /// Skips the table if another node holds its lease.
     async fn compact_tenant(
         &self,
         tenant: &TenantId,
@@ -219,10 +219,10 @@ impl Compactor {
         self.meta.barrier().await?;
         let Some((job, snapshot, sequence)) = self.next_job(tenant, eligibility).await? else { return Ok(None) };
         let started = self.clock.monotonic();
-        let uploaded_ms = self.clock.now_ms();
+        let upload_start_ms = self.clock.now_ms();
         let inputs = self.open(&job).await?;
         let (dir, naming) = (snapshot.dir().clone(), OutputNaming { start: job.start, length: job.length, sequence });
-        let rewriter = BlockRewriter { dir, naming, bucket: self.bucket.clone(), modified_ms: uploaded_ms };
+        let rewriter = BlockRewriter { dir, naming, bucket: self.bucket.clone(), modified_ms: upload_start_ms };
         let rewrite = async move { rewriter.run(inputs).await };
         let adds = work::offload(rewrite).await.map_err(|_| CompactError::Stopping)??;
         let bytes_out: u64 = adds.iter().map(|add| add.size).sum();
@@ -231,7 +231,7 @@ impl Compactor {
             return Err(CompactError::Superseded);
         }
         let app = layout::compaction_app_id(tenant);
-        self.commit(tenant, app, sequence, uploaded_ms, &adds, &removes(&snapshot, &job.blocks, false)).await?;
+        self.commit(tenant, app, sequence, upload_start_ms, &adds, &removes(&snapshot, &job.blocks, false)).await?;
         crash::point("compact-committed");
         let elapsed = self.clock.monotonic().saturating_sub(started);
         let samples = job.blocks.iter().map(|b| b.tags.samples).sum();
@@ -295,7 +295,7 @@ struct BlockRewriter {
 }
 
 impl BlockRewriter {
-    /// Splits a large period into several blocks. Each is uploaded and freed before the next one starts.
+    /// Writes the merged series as one block, or several if large. Each is uploaded and freed before the next starts.
     async fn run(&self, inputs: Vec<MergeInput>) -> Result<Vec<AddFile>, CompactError> {
         let mut merger = SeriesMerger::new(inputs).await?;
         let (mut adds, mut open_writer, mut samples, mut part) = (Vec::new(), None, 0, 0);

@@ -4,7 +4,7 @@
 //! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, which
 //!   must not have jumped recently (`meta::RecordedTime`).
 //! - A single wrong configuration file cannot expire data. Every reachable node must have the same retention.
-//! - No block is read or rewritten, so all its samples remain until the newest has expired.
+//! - Blocks are removed whole and never rewritten, so a block keeps all its samples until its newest has expired.
 //!
 //! *Not here:* block lengths (`plan`), deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
 

@@ -1,9 +1,9 @@
 //! Merges several blocks into one stream of series.
 //!
 //! *Invariants:*
-//! - Each series is returned once, in block order, with its samples in time order.
+//! - Each series is returned once, sorted as in a block (`block::order`), with its samples in time order.
 //! - For duplicate timestamps the sample committed first wins, as in queries.
-//! - Regardless of a block's size, memory holds only a few thousand of its series encoded, and a few dozen decoded.
+//! - Memory holds each block's index and all its exemplars, but the samples of only a few thousand of its series.
 //!
 //! *Not here:* writing (`compactor`).
 
@@ -81,11 +81,11 @@ impl SeriesMerger {
             }
             let (mut parts, mut exemplars) = (Vec::with_capacity(entries.len()), Vec::new());
             for HeapEntry { series, input } in entries {
-                let source = &mut self.inputs[input];
-                exemplars.extend(source.exemplars.remove(&labels).unwrap_or_default());
-                let samples = series.samples().map_err(|e| source.input.block_error(e))?;
+                let cursor = &mut self.inputs[input];
+                exemplars.extend(cursor.exemplars.remove(&labels).unwrap_or_default());
+                let samples = series.samples().map_err(|e| cursor.input.block_error(e))?;
                 if !samples.is_empty() {
-                    parts.push((source.input.rank, samples));
+                    parts.push((cursor.input.rank, samples));
                 }
                 self.advance(input).await?;
             }
@@ -101,16 +101,16 @@ impl SeriesMerger {
 
     /// Pushes the next series of an input onto the heap, fetching a batch if necessary.
     async fn advance(&mut self, input: usize) -> Result<(), CompactError> {
-        let source = &mut self.inputs[input];
-        let series_count = source.input.reader.series_count();
-        while source.fetched_series.as_slice().is_empty() && source.next_row < series_count {
-            let end = series_count.min(source.next_row + SERIES_BATCH_SIZE);
-            let rows: Vec<u32> = (source.next_row as u32..end as u32).collect();
-            let packed = source.input.reader.fetch_series(&rows, TimeRange::all().into(), &|_| Ok(())).await;
-            source.fetched_series = packed.map_err(|e| source.input.block_error(e))?.into_iter();
-            source.next_row = end;
+        let cursor = &mut self.inputs[input];
+        let series_count = cursor.input.reader.series_count();
+        while cursor.fetched_series.as_slice().is_empty() && cursor.next_row < series_count {
+            let end = series_count.min(cursor.next_row + SERIES_BATCH_SIZE);
+            let rows: Vec<u32> = (cursor.next_row as u32..end as u32).collect();
+            let packed = cursor.input.reader.fetch_series(&rows, TimeRange::all().into(), &|_| Ok(())).await;
+            cursor.fetched_series = packed.map_err(|e| cursor.input.block_error(e))?.into_iter();
+            cursor.next_row = end;
         }
-        if let Some(series) = source.fetched_series.next() {
+        if let Some(series) = cursor.fetched_series.next() {
             self.next.push(Reverse(HeapEntry { series, input }));
         }
         Ok(())

@@ -49,8 +49,8 @@ pub(crate) const MAX_LONG_SAMPLES: u64 = 1 << 26;
 const MAX_LONG_BYTES: u64 = 512 << 20;
 
 /// Limit on the blocks merged at once, because each stays open with its index and a few thousand series. Above the
-/// limit, ingested blocks are merged in commit order, so that the earliest samples still win. Compacted blocks wait for
-/// the last round, so that they are rewritten only once.
+/// limit, a period takes several jobs. These merge the ingested blocks in commit order, so that the sample committed
+/// first still wins. Compacted blocks wait for the last job, so that they are rewritten only once.
 const MAX_INPUTS: usize = 256;
 
 /// A period longer than a day is rewritten once 1/16 of its samples are outside its largest block.
@@ -61,7 +61,8 @@ const MIN_NEW_SAMPLES_DIVISOR: u64 = 16;
 pub struct Eligibility {
     /// Periods that end after this time are skipped.
     pub ended_by_ms: i64,
-    /// Periods with a block ingested after this time are skipped, because more blocks may follow.
+    /// Periods with a block ingested after this time are skipped, because more blocks may follow, unless they already
+    /// have `MAX_INPUTS` ingested blocks.
     pub quiet_since_ms: i64,
 }
 
@@ -81,7 +82,8 @@ pub(crate) struct CompactionJob {
     pub blocks: Vec<Arc<Block>>,
 }
 
-/// Plans the jobs of a table, oldest first, for periods of up to `longest_ms`. Blocks in `excluded` are skipped.
+/// Plans the jobs of a table, oldest first, for periods of up to `longest_ms` or 2 h, whichever is longer. Blocks in
+/// `excluded` are skipped.
 pub(crate) fn jobs(
     table: &TableSnapshot,
     eligibility: Eligibility,
@@ -147,7 +149,7 @@ fn is_ingested(block: &Arc<Block>) -> bool {
     block.tags.epoch.is_some()
 }
 
-/// Epoch and sequence number of a block's commit. The lowest rank wins for duplicate timestamps.
+/// Epoch (0 for a compacted block) and sequence number of a block's commit. The lowest wins for duplicate timestamps.
 pub(crate) fn rank(block: &Block) -> (u64, u64) {
     (block.tags.epoch.map_or(0, |epoch| epoch.0), block.tags.sequence)
 }

@@ -153,7 +153,7 @@ fn table(adds: &[AddFile]) -> TableSnapshot {
     for line in parse_lines(&commit_lines("shard-1-0", 1, 0, adds, &[])).unwrap() {
         table.apply_line(line).unwrap();
     }
-    table.index();
+    table.rebuild_blocks();
     table
 }
 

@@ -10,7 +10,7 @@ use std::path::Path;
 use super::value::SettingValue;
 use super::{ByteSize, LoadedConfig};
 
-/// Percentage of the limit available to all memory settings. The rest is for threads, connections and the allocator.
+/// Percentage of the memory limit that the memory settings share. Threads, connections and the allocator use the rest.
 const MEMORY_BUDGET_PERCENT: u64 = 70;
 
 impl LoadedConfig {
@@ -48,7 +48,7 @@ impl LoadedConfig {
                 changed.push((name, size.show()));
             }
         }
-        // The per-query default may exceed an explicit total.
+        // An explicit total may be below the default per-query limit, so cap that limit.
         config.query.max_bytes = config.query.max_bytes.min(config.query.max_total_bytes);
         changed
     }

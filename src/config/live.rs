@@ -80,7 +80,7 @@ impl LiveConfig {
         self.0.current.load().loaded.to_yaml()
     }
 
-    /// Like [`Self::to_yaml`], plus the tenant limits that differ from `limits`.
+    /// Like [`Self::to_yaml`], plus the tenant limits that differ from the `limits` section.
     pub fn to_yaml_with_overrides(&self) -> String {
         let current = self.0.current.load();
         let (mut yaml, default) = (current.loaded.to_yaml(), values_of(&mut (*current.limits).clone()));
@@ -164,7 +164,7 @@ impl Reload {
         effective.rule_files = new.rule_files.clone();
         (effective.log.level, effective.query.slow_log_threshold) =
             (new.log.level.clone(), new.query.slow_log_threshold);
-        let (from, to, mut pending) =
+        let (from, to, mut unapplied) =
             (values_of(&mut old.clone()), values_of(&mut effective.clone()), values_of(&mut new.clone()));
         for (setting, to) in to.iter().filter(|(setting, to)| from.get(*setting) != Some(*to)) {
             tracing::info!(setting, from = from.get(setting), to, "a setting has changed");
@@ -176,20 +176,20 @@ impl Reload {
                 tracing::info!(%tenant, limit, from = from.get(limit), to, "the limits of a tenant have changed");
             }
         }
-        pending.retain(|setting, value| to.get(setting) != Some(value));
+        unapplied.retain(|setting, value| to.get(setting) != Some(value));
         let structured = [
             ("alerting", old.alerting != new.alerting),
             ("external_labels", old.external_labels != new.external_labels),
         ];
         let structured = structured.into_iter().filter(|(_, has_changed)| *has_changed).map(|(name, _)| name);
-        let needs_restart: Vec<&str> = pending.keys().map(String::as_str).chain(structured).collect();
+        let needs_restart: Vec<&str> = unapplied.keys().map(String::as_str).chain(structured).collect();
         if !needs_restart.is_empty() {
             let settings = needs_restart.join(", ");
             tracing::warn!(settings, "these changed settings only take effect once this node is restarted");
         }
         (inner.set_log_level)(&effective.log.level);
         let mut origins = loaded.origins.clone();
-        for key in pending.keys() {
+        for key in unapplied.keys() {
             match previous.loaded.origins.get(key) {
                 Some(origin) => origins.insert(key.clone(), origin.clone()),
                 None => origins.remove(key),

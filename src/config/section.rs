@@ -27,7 +27,7 @@ pub(crate) trait SettingsSection {
 }
 
 /// Defines a struct of settings: `name: Type = default[, within min, max];`, then nested `sections`, then under
-/// `structured` the structured fields that only the file can set.
+/// `structured` the maps and nested structs that only the file can set.
 macro_rules! section {
     (
         $(#[doc = $doc:literal])+

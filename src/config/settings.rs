@@ -4,7 +4,7 @@
 //!
 //! *Terms:*
 //! - `within`: a setting's inclusive range.
-//! - `structured`: structured fields that only the file can set.
+//! - `structured`: maps and nested structs that only the file can set.
 //!
 //! *Flow:*
 //! 1. `section!` turns each definition into a struct field with a default.
@@ -175,8 +175,8 @@ section! {
 section! {
     /// Recent samples in memory.
     pub struct Head {
-        /// Memory limit for all heads on the node. At three quarters of it windows are closed early; at the limit
-        /// writes fail with 503.
+        /// Memory limit for all heads on the node. At three quarters of it windows are closed early. At the limit new
+        /// series are refused with 503, and at 125 % all writes.
         max_memory_bytes: ByteSize = ByteSize::gib(2), within ByteSize::mib(64), ByteSize::gib(4096);
     }
 }
@@ -340,7 +340,7 @@ section! {
 
 impl SelfMonitoring {
     /// The tenant that stores the metrics.
-    pub fn owner(&self) -> TenantId {
+    pub fn tenant_id(&self) -> TenantId {
         TenantId::new(&self.tenant).unwrap_or_else(|_| TenantId::anonymous())
     }
 

@@ -1,7 +1,7 @@
 //! The value types of settings, and their syntax in files and flags.
 //!
 //! *Invariants:* `set(show())` gives the same value back. Durations carry their unit when written; sizes are bytes,
-//! with `KiB`, `MiB`, `GiB` as allowed suffixes.
+//! with `KiB`, `MiB`, `GiB`, `TiB` as allowed suffixes.
 //!
 //! *Not here:* the list of settings (`config::settings`).
 
@@ -252,7 +252,7 @@ impl SettingValue for PathBuf {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StringList(pub Vec<String>);
 
-/// Separator for the items of a YAML list, which may contain commas.
+/// Joins the items of a YAML list into one string. It is not a comma, because an item may contain commas.
 pub(super) const LIST_SEPARATOR: char = '\n';
 
 impl SettingValue for StringList {

@@ -84,20 +84,20 @@ struct RawConfig {
     entries: Vec<RawSetting>,
     alerting: Alerting,
     external_labels: BTreeMap<String, String>,
-    /// Line numbers of `alerting` and `external_labels`, which have no entries.
+    /// Line numbers of `alerting` and `external_labels`, which are not in `entries`.
     lines: BTreeMap<String, u64>,
 }
 
 /// One scalar of the file.
 struct RawSetting {
-    /// Set below `overrides.<tenant>`; `key` is then a limit's name.
+    /// The tenant, for a value under `overrides.<tenant>`; `key` is then a limit's name.
     tenant: Option<String>,
     key: String,
     text: String,
     line: u64,
 }
 
-/// A hint for programmers that the YAML library appends to duplicate key errors.
+/// The YAML library appends this hint to duplicate key errors. It is removed, because users cannot act on it.
 const DUPLICATE_KEY_HINT: &str = ", set DuplicateKeyPolicy in Options if acceptable";
 
 fn parse_raw(text: &str) -> Result<RawConfig, String> {
@@ -198,7 +198,7 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
                 YamlScope::Tenant(tenant) => {
                     let tenant = Some(tenant.clone());
                     let key = canonical_name(&key).to_owned();
-                    // Mimir has limits that are lists and maps.
+                    // Skip the value of an unknown limit: in a Mimir file it may be a list or a map.
                     let text = match self.known_keys.contains(&format!("limits.{key}")) {
                         true => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?,
                         false => map.next_value::<IgnoredAny>().map(|_| Some(String::new()))?,

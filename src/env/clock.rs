@@ -21,7 +21,7 @@ pub const CLOCK_TOLERANCE_MS: i64 = 10_000;
 
 /// A source of time.
 pub trait Clock: Send + Sync + 'static {
-    /// Wall time, milliseconds since the Unix epoch.
+    /// Wall time, milliseconds since the Unix epoch. A [`ClusterClock`] returns the earliest plausible time.
     fn now_ms(&self) -> i64;
     /// Time since some fixed moment of this process.
     fn monotonic(&self) -> Duration;
@@ -92,11 +92,11 @@ pub struct ClusterClock {
     offset_ms: [AtomicI64; 2],
 }
 
-/// The offset before the first clock comparison.
+/// Marks an offset that no clock comparison has set yet.
 const UNKNOWN: i64 = i64::MIN;
 
 impl ClusterClock {
-    /// Creates a clock that has not been compared yet.
+    /// Creates a clock that returns machine time until [`Self::set_offsets`] is called.
     pub fn new(machine: Arc<dyn Clock>) -> Self {
         Self { machine, offset_ms: [AtomicI64::new(UNKNOWN), AtomicI64::new(UNKNOWN)] }
     }

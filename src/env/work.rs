@@ -13,7 +13,7 @@ use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 
 use super::rng;
 
-/// [`tokio::spawn`], for a boxed future.
+/// Boxes the future and passes it to [`tokio::spawn`].
 pub(crate) fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(future.boxed())
 }

@@ -34,8 +34,8 @@ impl ActiveSeriesCounts {
         self.written += 1;
     }
 
-    /// Counts a series that is retired `idle_minutes` minutes after its last sample. Call [`Self::finish_retiring`] after the
-    /// last one.
+    /// Records that a series is retired `idle_minutes` after its last sample. Call [`Self::finish_retiring`] after the
+    /// last series.
     pub(super) fn retire(&mut self, hash: u64, last_sample_minute: u16, idle_minutes: u16) {
         self.active = self.active.saturating_sub(1);
         if idle_minutes <= WRITTEN_MINUTES {
@@ -55,8 +55,8 @@ impl ActiveSeriesCounts {
 }
 
 impl Head {
-    /// Advances the head's clock by a minute and recounts the series that received a sample within their tenant's idle
-    /// timeout. O(series).
+    /// Advances the head's minute counter, so call it once a minute. Recounts the series that are active (not idle for
+    /// longer than their tenant's timeout) and those being written. O(series).
     pub fn count_active(&mut self, idle_minutes: impl Fn(&TenantId) -> u16) {
         self.minute = self.minute.wrapping_add(1);
         let minute = self.minute;
@@ -71,12 +71,12 @@ impl Head {
             let activity = &mut self.tenants[tenant].activity;
             activity.active += u64::from(age_minutes <= idle_timeouts[tenant]);
             let written_minutes =
-                if series.has_single_sample() { SINGLE_SAMPLE_WRITTEN_MINUTES } else { WRITTEN_MINUTES };
+                if series.has_at_most_one_sample() { SINGLE_SAMPLE_WRITTEN_MINUTES } else { WRITTEN_MINUTES };
             activity.written += u64::from(age_minutes <= written_minutes);
         }
     }
 
-    /// Active series of a tenant, including any that became idle since the last count.
+    /// Active series of a tenant, including recently retired ones and any that became idle since the last count.
     pub fn active_series(&self, tenant: &TenantId) -> u64 {
         let activity = self.tenant(tenant).map(|n| &self.tenants[n.0 as usize].activity);
         activity.map_or(0, |activity| activity.active + activity.retired.len())
@@ -87,7 +87,8 @@ impl Head {
         self.tenant(tenant).is_some_and(|n| self.tenants[n.0 as usize].activity.retired.contains(hash))
     }
 
-    /// Number of series being written, over all tenants. A flush does not free them: they are recreated at once.
+    /// Number of series being written, over all tenants. A flush does not free them: their next sample
+    /// recreates them.
     pub fn written_series(&self) -> u64 {
         self.tenants.iter().map(|tenant| tenant.activity.written).sum()
     }

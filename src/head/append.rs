@@ -1,7 +1,7 @@
 //! Appends one sample and returns its verdict.
 //!
-//! *Terms:* a sample is *in order* if it is newer than all others of its series, and *late* otherwise. An *entry* is
-//! the log entry being applied.
+//! *Terms:* a sample is *in order* if it is newer than all others of its series, and *late* otherwise, whether or not
+//! its window is closed. An *entry* is the log entry being applied.
 //!
 //! *Flow:*
 //! 1. Look up the series and reject the sample if it is too old.
@@ -69,8 +69,8 @@ impl Head {
         verdict.unwrap_or_else(|| self.apply_one_late(late))
     }
 
-    /// Appends a float, the `row`th sample of an entry. A late sample may be deferred to `late`, and then gets its
-    /// verdict in [`Head::apply_late`].
+    /// Appends a float, the `row`th sample of an entry. Returns `None` if it defers the sample to `late`; the sample
+    /// then gets its verdict in [`Head::apply_late`].
     #[inline]
     pub fn append_float_row(
         &mut self,
@@ -162,7 +162,7 @@ impl Head {
         encoder.push(t, h);
         let added_bytes = encoder.bytes() - len;
         series.floats.set_last_t(t);
-        // The series may shrink: the encoder keeps the newest histogram, and stale markers have no buckets.
+        // Memory use may fall: the encoder keeps the newest histogram, and a stale marker has no buckets.
         self.series_bytes = self.series_bytes + series.heap_bytes() - before;
         self.windows.record(window, t, added_bytes);
         tenant.newest = tenant.newest.max(t);
@@ -182,7 +182,7 @@ impl Head {
     }
 }
 
-/// Finishes the open chunk and opens the window of the next one.
+/// Seals the open chunk and assigns the next chunk to `window`, which it opens if necessary.
 #[cold]
 fn start_chunk(series: &mut MemSeries, windows: &mut HeadWindows, bytes: &mut usize, window: i32) {
     let before = series.heap_bytes();

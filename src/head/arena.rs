@@ -1,6 +1,6 @@
 //! Paged storage for series, the id → slot map and label lists, which avoids an allocation per series.
 //!
-//! *Invariants:* a page is filled before the next is allocated, so slack is at most one page per table. A slot is
+//! *Invariants:* a slab page is filled before the next is allocated, so only the last page is partly filled. A slot is
 //! reused only after its series was removed.
 //!
 //! *Not here:* the contents of a series (`series`).

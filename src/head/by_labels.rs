@@ -80,7 +80,7 @@ impl SeriesLookup {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        // One control byte per slot, of which 7/8 are used.
+        // Each hash bucket holds an entry and one control byte; the capacity is 7/8 of the buckets.
         self.table.capacity() * 8 / 7 * (size_of::<LookupEntry>() + 1)
     }
 }

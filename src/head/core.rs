@@ -1,4 +1,4 @@
-//! The head: its tables, its tenants and series, and its memory accounting.
+//! The head: its lookup structures, its tenants and series, and its memory accounting.
 //!
 //! *Terms:*
 //! - *series id*: identifies a series in log entries. It is the same on all replicas and never reused.
@@ -6,7 +6,7 @@
 //!
 //! *Flow:* label set → series id (`by_labels`) → slot (`ids`) → series (`slab`).
 //!
-//! *Invariants:* `bytes` tracks every change to a series; `check_invariants` recounts it.
+//! *Invariants:* `series_bytes` tracks every change to a series; `check_invariants` recounts it.
 //!
 //! *Not here:* appending (`append`), closing and dropping windows (`flush`), reading (`select`), snapshots (`snapshot`,
 //! `restore`).
@@ -43,7 +43,7 @@ impl Default for HeadOptions {
     }
 }
 
-/// A tenant's index within one head.
+/// A tenant's position in one head's list of tenants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TenantIdx(pub u32);
 
@@ -122,12 +122,12 @@ impl Head {
         }
     }
 
-    /// The index of a tenant, if it has ever been written to.
+    /// The position of a tenant, if it has ever been written to.
     pub fn tenant(&self, tenant: &TenantId) -> Option<TenantIdx> {
         self.by_tenant.get(tenant).map(|n| TenantIdx(*n))
     }
 
-    /// The index of a tenant, assigned on first use.
+    /// The position of a tenant, assigned on first use.
     pub fn tenant_or_create(&mut self, tenant: &TenantId) -> TenantIdx {
         if let Some(n) = self.by_tenant.get(tenant) {
             return TenantIdx(*n);
@@ -163,7 +163,7 @@ impl Head {
 
     /// Like [`Head::lookup`], for many label sets of one tenant. Preserves their order.
     ///
-    /// The table is far larger than the CPU caches. Hashing all labels first makes the lookup loop so short that
+    /// The hash table is far larger than the CPU caches. Hashing all labels first makes the lookup loop so short that
     /// several cache misses overlap.
     pub fn lookup_all<'a>(
         &self,
@@ -199,7 +199,7 @@ impl Head {
     }
 
     /// The id that the next new series gets.
-    pub fn next_series(&self) -> SeriesId {
+    pub fn next_series_id(&self) -> SeriesId {
         SeriesId(self.next_id)
     }
 
@@ -220,7 +220,7 @@ impl Head {
         slot
     }
 
-    /// Returns `false` for a retired series too.
+    /// Whether the head holds this series; `false` if the id is unknown or retired.
     pub fn series_exists(&self, id: SeriesId) -> bool {
         self.ids.get(id.0).is_some()
     }
@@ -240,7 +240,7 @@ impl Head {
         HeadUsage { series: self.series, bytes: self.bytes(), samples }
     }
 
-    /// Heap bytes held: exact for samples and tables, estimated for postings. O(tenants).
+    /// Heap bytes held: exact for samples and lookup structures, estimated for postings. O(tenants).
     pub fn bytes(&self) -> usize {
         let tenants = self.tenants.iter().map(|t| {
             size_of::<HeadTenant>()
@@ -287,6 +287,6 @@ impl Head {
             });
         }
         let recorded_counts = self.windows.list().iter().map(|w| ((w.start, w.generation), w.samples));
-        self.windows.is_ordered() && recorded_counts.eq(actual_counts)
+        self.windows.is_valid() && recorded_counts.eq(actual_counts)
     }
 }

@@ -45,7 +45,7 @@ fn entry_bytes(entry: &ExemplarEntry) -> usize {
 }
 
 impl ExemplarRing {
-    /// Adds an exemplar, evicting the oldest to stay within `max`.
+    /// Adds an exemplar, evicting the oldest to stay within `max`. Skips a duplicate or an out-of-order exemplar.
     pub(super) fn push(&mut self, entry: ExemplarEntry, max: usize) -> Verdict {
         if let Some(last) = self.newest.get(&entry.series).and_then(|n| self.ring.get((n - self.first) as usize)) {
             let (old, new) = (&last.exemplar, &entry.exemplar);

@@ -54,9 +54,9 @@ impl WindowSeries {
             return chunk.decode(out);
         }
         let mut cursor = ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all());
-        let mut part = Columns::default();
-        while cursor.next(&mut part)? {
-            append(out, &mut part);
+        let mut decoded = Columns::default();
+        while cursor.next(&mut decoded)? {
+            append(out, &mut decoded);
         }
         Ok(())
     }
@@ -70,18 +70,18 @@ impl WindowSeries {
     }
 }
 
-fn append(out: &mut Columns, part: &mut Columns) {
+fn append(out: &mut Columns, decoded: &mut Columns) {
     let base = out.len() as u32;
-    if !out.starts.is_empty() || !part.starts.is_empty() {
+    if !out.starts.is_empty() || !decoded.starts.is_empty() {
         out.starts.resize(out.timestamps.len(), 0);
-        out.starts.append(&mut part.starts);
+        out.starts.append(&mut decoded.starts);
     }
-    out.timestamps.append(&mut part.timestamps);
-    out.values.append(&mut part.values);
+    out.timestamps.append(&mut decoded.timestamps);
+    out.values.append(&mut decoded.values);
     if !out.starts.is_empty() {
         out.starts.resize(out.timestamps.len(), 0);
     }
-    out.histograms.extend(part.histograms.drain(..).map(|(i, h)| (base + i, h)));
+    out.histograms.extend(decoded.histograms.drain(..).map(|(i, h)| (base + i, h)));
 }
 
 impl MemSeries {
@@ -149,22 +149,23 @@ impl Head {
     }
 
     /// Returns the contents of a generation by tenant. Cheap if it is closed: chunks are shared, labels copied.
-    pub fn window_series(&self, window_start: i64, generation: u32) -> WindowSnapshot {
+    pub fn window_snapshot(&self, window_start: i64, generation: u32) -> WindowSnapshot {
         let mut out = WindowSnapshot { start: window_start, generation, tenants: Vec::new() };
         let Some(window) = window_of(window_start) else { return out };
         for tenant in &self.tenants {
-            let mut part = TenantWindow { tenant: tenant.id.clone(), series: Vec::new(), exemplars: Vec::new() };
+            let mut tenant_window =
+                TenantWindow { tenant: tenant.id.clone(), series: Vec::new(), exemplars: Vec::new() };
             for series in tenant.index.all.iter().filter_map(|id| self.series_by_id(id)) {
                 let chunks = series.chunks_of(window, generation);
                 if !chunks.is_empty() {
                     let labels = self.labels_of(series);
-                    part.series.push(WindowSeries { labels, hash: series.hash, chunks });
+                    tenant_window.series.push(WindowSeries { labels, hash: series.hash, chunks });
                 }
             }
             let range = TimeRange::new(start_of(window), start_of(window) + time::WINDOW_MS - 1);
-            part.exemplars = self.exemplars_where(tenant, range, |e| e.generation == generation);
-            if !part.series.is_empty() || !part.exemplars.is_empty() {
-                out.tenants.push(part);
+            tenant_window.exemplars = self.exemplars_where(tenant, range, |e| e.generation == generation);
+            if !tenant_window.series.is_empty() || !tenant_window.exemplars.is_empty() {
+                out.tenants.push(tenant_window);
             }
         }
         out

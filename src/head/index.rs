@@ -198,7 +198,7 @@ impl InvertedIndex {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        // Each slot takes 4 bytes and one control byte; the capacity is 7/8 of the slots.
+        // Each hash bucket takes 4 bytes and one control byte; the capacity is 7/8 of the buckets.
         let table = |t: &HashTable<u32>| t.capacity() * 8 / 7 * 5;
         self.bytes
             + self.pairs.capacity() * size_of::<InternedPair>()
@@ -209,7 +209,7 @@ impl InvertedIndex {
     }
 }
 
-/// Grows a full list slowly, because doubling would waste too much memory in large tables.
+/// Grows a full list by an eighth (at least 4 items), because doubling a large list would waste too much memory.
 fn grow_by_an_eighth<T>(list: &mut Vec<T>) {
     if list.len() == list.capacity() {
         list.reserve_exact((list.len() / 8).max(4));

@@ -111,12 +111,12 @@ impl Head {
 }
 
 impl MemSeries {
-    /// Sets the verdict `Duplicate` or `Conflict` on samples whose timestamp is stored. `samples` must be sorted.
+    /// Marks samples whose timestamp is already stored as `Duplicate` or `Conflict`. `samples` must be sorted by time.
     fn mark_already_stored(&self, samples: &mut [LateSample], columns: &mut Columns) {
         let newest = samples.last().map_or(i64::MIN, |late| late.sample.t);
-        let open_from = self.floats.first_t().filter(|_| !self.floats.is_empty());
-        let open_from = open_from.or_else(|| self.histograms().and_then(HistogramEncoder::first_t));
-        let open = open_from.filter(|from| *from <= newest).and_then(|_| self.open_chunk());
+        let open_first_t = self.floats.first_t().filter(|_| !self.floats.is_empty());
+        let open_first_t = open_first_t.or_else(|| self.histograms().and_then(HistogramEncoder::first_t));
+        let open = open_first_t.filter(|from| *from <= newest).and_then(|_| self.open_chunk());
         for chunk in open.iter().chain(self.sealed.iter().map(|sealed| &sealed.chunk)) {
             let from = samples.partition_point(|late| late.sample.t < chunk.first_t());
             let to = samples.partition_point(|late| late.sample.t <= chunk.last_t());

@@ -83,7 +83,7 @@ impl HeadReader<'_> {
         ids
     }
 
-    /// Filters `ids` by a matcher that has no list of literal values.
+    /// Filters `ids` by a matcher that has no list of literal values, or that also matches an absent label.
     fn scan(&mut self, m: &Matcher, ids: &mut RoaringBitmap) {
         let matches_absent = m.matches_empty();
         let Some((_, tenant)) = self.current() else { return ids.clear() };
@@ -123,7 +123,8 @@ impl HeadReader<'_> {
 
     /// Returns the series whose value matches (or does not, if `should_match` is false), by scanning the values.
     fn find_by_value_scan(&mut self, m: &Matcher, should_match: bool) -> RoaringBitmap {
-        // Next index, list length at the start (no candidate has a value added later), series found.
+        // The index of the next value, the number of values when the scan began, and the series found. Values added
+        // later belong only to new series, which are not candidates.
         type ValueScan = (usize, usize, RoaringBitmap);
         let (.., found) = infallible(self.scan_index(ValueScan::default, |tenant, (next, end, found)| {
             let Some(name) = tenant.index.name(&m.name) else { return Ok(false) };
@@ -147,7 +148,7 @@ impl HeadReader<'_> {
     }
 }
 
-/// Series that have one of the values of each list; `None` if there are none.
+/// Series that have one of the values of each list; `None` if no series has any value of some list.
 fn intersect_literals(index: &InvertedIndex, lists: &[LiteralMatcher<'_>]) -> Option<RoaringBitmap> {
     let mut postings =
         lists.iter().map(|(m, values)| LiteralPostings::find(index, m, values)).collect::<Option<Vec<_>>>()?;

@@ -20,7 +20,7 @@
 //! - A chunk belongs to one generation of one window. No open chunk belongs to a closed generation.
 //!
 //! *Not here:* the log and the order of calls (`ingest::shard::machine`), writing blocks (`block`,
-//! `ingest::flush::flusher`), locking. The owner wraps the head in a `RwLock`; `reader` yields to writers between short
+//! `ingest::flush::flusher`), locking. The shard wraps the head in a `RwLock`; `reader` yields to writers between short
 //! slices of work, and results are decoded outside the lock.
 #![doc = ""]
 #![doc = include_str!("format.md")]

@@ -1,8 +1,8 @@
 //! Buffers the out-of-order samples of one series, for one generation of one window.
 //!
-//! *Invariants:* samples are sorted and their timestamps unique. They are packed once there are at least
-//! [`MIN_PACK_SAMPLES`] and a quarter as many as in the sealed chunks they overlap. Each sample is therefore re-encoded
-//! only a few times, however many arrive.
+//! *Invariants:* samples are sorted and their timestamps unique. The buffer is *packed* (encoded into chunks) once it
+//! holds [`MIN_PACK_SAMPLES`] and a quarter as many samples as the sealed chunks it overlaps, or once it holds about
+//! [`MAX_BUFFERED_SAMPLES`]. Each sample is therefore re-encoded only a few times, however many arrive.
 //!
 //! *Not here:* verdicts (`late`), merging on read (`chunk::iter`).
 

@@ -24,7 +24,7 @@ use crate::chunk::Chunk;
 use crate::chunk::bits::push_varint;
 use crate::model::{Matcher, MetadataRow, TimeRange};
 
-/// Size at which a section, or a frame of sections, is full.
+/// Size at which a [`SnapshotSection`], or a frame of them, is full.
 const FRAME_BYTES: usize = 128 << 10;
 
 /// The read that a part is extracted for.
@@ -56,7 +56,7 @@ pub struct HeadPart {
 }
 
 impl HeadPart {
-    /// Encodes the part for a [`PartReader`], in frames of less than 256 KiB (unless a single series is larger).
+    /// Encodes the part for a [`PartReader`]. A frame holds at most about 256 KiB plus one series.
     pub fn into_frames(self) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
         let mut sections = self.sections.into_iter();
         let mut is_first = true;
@@ -115,7 +115,7 @@ impl HeadReader<'_> {
             HeadPartKind::Metadata(metric) => return self.metadata(metric, |row| builder.metadata(row)),
             HeadPartKind::Exemplars => {
                 let ids = self.matching(matchers);
-                // No need to pause: `HeadOptions` limits the number of exemplars.
+                // This read is short and need not yield to writers: `HeadOptions` limits the number of exemplars.
                 return self.current().map_or(Ok(()), |(head, tenant)| builder.exemplars(head, tenant, &ids, range));
             }
             HeadPartKind::Samples => {
@@ -177,7 +177,8 @@ impl HeadReader<'_> {
 
 /// Builds the `Head` section, with which every part starts.
 fn part_head_section(head: &Head, series: u32, kind: HeadPartKind<'_>) -> SnapshotSection {
-    // A part is already filtered by range. Without windows, readers do not filter it again.
+    // A part is already filtered by range, so it omits the windows by which readers would filter it again.
+    // Only `Counts` needs them, for `Head::windows`.
     let windows = if kind == HeadPartKind::Counts { head.windows.list() } else { &[] };
     let mut section = SnapshotSection::new(SectionTag::Head);
     let out = &mut section.inline_bytes;

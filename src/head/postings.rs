@@ -68,8 +68,8 @@ impl Postings {
                     return 2 * (before - after);
                 }
                 let mut ids = [0; INLINE];
-                for (slot, id) in ids.iter_mut().zip(bitmap.iter()) {
-                    *slot = id;
+                for (inline_id, id) in ids.iter_mut().zip(bitmap.iter()) {
+                    *inline_id = id;
                 }
                 *self = Self::Inline { len: after as u8, ids };
                 BITMAP_BYTES + 2 * before
@@ -144,7 +144,7 @@ impl Postings {
         }
     }
 
-    /// Whether the set has an id below `id`.
+    /// Whether `self` has an id below `id`.
     pub(super) fn has_below(&self, id: u32) -> bool {
         match self {
             Self::Inline { .. } => self.inline().first().is_some_and(|first| *first < id),
@@ -152,7 +152,7 @@ impl Postings {
         }
     }
 
-    /// Whether some id is in `set`.
+    /// Whether `self` and `set` share an id.
     pub(super) fn intersects(&self, set: &RoaringBitmap) -> bool {
         match self {
             Self::Inline { .. } => self.inline().iter().any(|id| set.contains(*id)),

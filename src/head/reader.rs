@@ -8,11 +8,11 @@
 //! - A slice takes about a millisecond at most, however slow a regular expression is and however many series are
 //!   selected.
 //! - A read finds everything that was in the head when it began, unless a flush removed it meanwhile. That data is then
-//!   in a block, which the head's owner reports after the read.
+//!   in a block, which the caller finds by checking the shard's flush progress after the read.
 //! - A scan by list position restarts when positions change, so it never mistakes a newer item for the one that was
 //!   there.
 //!
-//! *Not here:* the lock (its owner implements [`SharedHead`]), the reads themselves (`matching`, `select`, `part`).
+//! *Not here:* the lock (behind [`SharedHead`]), the reads themselves (`matching`, `select`, `part`).
 
 use std::sync::Arc;
 
@@ -101,12 +101,12 @@ impl<'a> HeadReader<'a> {
         }
     }
 
-    /// Scans lists of the tenant's index. `step` does one slice of work, resuming from its state, and returns whether
+    /// Scans lists of the tenant's index. `scan_slice` does one slice of work, resuming from its state, and returns whether
     /// more remains. If list positions change, the scan restarts with a new state from `init`.
     pub(super) fn scan_index<T, E>(
         &mut self,
         init: impl Fn() -> T,
-        mut step: impl FnMut(&HeadTenant, &mut T) -> Result<bool, E>,
+        mut scan_slice: impl FnMut(&HeadTenant, &mut T) -> Result<bool, E>,
     ) -> Result<T, E> {
         let (mut layout_token, mut state) = (Arc::clone(&self.head().layout_token), init());
         loop {
@@ -114,7 +114,7 @@ impl<'a> HeadReader<'a> {
             if !Arc::ptr_eq(&layout_token, &head.layout_token) {
                 (layout_token, state) = (Arc::clone(&head.layout_token), init());
             }
-            if !step(tenant, &mut state)? {
+            if !scan_slice(tenant, &mut state)? {
                 return Ok(state);
             }
             self.pause();
@@ -164,7 +164,7 @@ mod tests {
         }
     }
 
-    /// A head whose first window is closed. Every second series has samples only in that window.
+    /// A head whose first window is closed. The odd-numbered series have samples only in that window.
     fn head_with_series(series: usize) -> Head {
         let mut head = Head::new(HeadOptions::default(), 0);
         for n in 0..series {

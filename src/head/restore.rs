@@ -156,7 +156,7 @@ pub(super) fn read_section(from: &mut dyn Read, section: usize, buf: &mut Vec<u8
 
 pub(super) struct Restorer {
     pub(super) head: Head,
-    /// Buffered until all series are restored.
+    /// Exemplars with the index of their tenant, buffered until all series are restored.
     exemplars: Vec<(usize, ExemplarEntry)>,
     /// Whether the input is a head part: one tenant, series numbered from 1 without gaps, some samples omitted.
     is_part: bool,
@@ -201,15 +201,15 @@ impl Restorer {
         self.head.next_id = take_u32(data)?;
         self.head.options =
             HeadOptions { exemplars: take_varint(data)? as usize, metadata_metrics: take_varint(data)? as usize };
-        let mut list = Vec::new();
+        let mut windows = Vec::new();
         for _ in 0..take_varint(data)? {
-            list.push(take_window_info(data)?);
+            windows.push(take_window_info(data)?);
         }
-        let mut next = BTreeMap::new();
+        let mut next_generations = BTreeMap::new();
         for _ in 0..take_varint(data)? {
-            next.insert(take_window(data)?, take_u32(data)?);
+            next_generations.insert(take_window(data)?, take_u32(data)?);
         }
-        self.head.windows = HeadWindows::from_snapshot(list, next);
+        self.head.windows = HeadWindows::from_snapshot(windows, next_generations);
         Ok(())
     }
 
@@ -218,8 +218,8 @@ impl Restorer {
         if self.head.tenant(&id).is_some() || self.is_part && !self.head.tenants.is_empty() {
             return Err(SectionError::Malformed("duplicate tenant, or several tenants in a head part"));
         }
-        let n = self.head.tenant_or_create(&id);
-        self.head.tenants[n.0 as usize].newest = take_zigzag(data)?;
+        let tenant_idx = self.head.tenant_or_create(&id);
+        self.head.tenants[tenant_idx.0 as usize].newest = take_zigzag(data)?;
         Ok(())
     }
 

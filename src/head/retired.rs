@@ -1,4 +1,4 @@
-//! Series that a flush retired while they were being written, by hash and by the minute of their last sample.
+//! Series that a flush retired although they still received samples, by hash and by the minute of their last sample.
 //!
 //! *Terms:* a retired series *returns* when a new sample recreates it in the head.
 //!
@@ -75,7 +75,7 @@ impl RetiredSeries {
         self.minutes.iter().any(|minute| minute.find(hash).is_some())
     }
 
-    /// Drops the series whose last sample is too old.
+    /// Keeps only the minutes that satisfy `is_recent` and still have a series that has not returned.
     pub(super) fn retain(&mut self, is_recent: impl Fn(u16) -> bool) {
         self.minutes.retain(|minute| is_recent(minute.last_sample_minute) && minute.unreturned_count > 0);
     }

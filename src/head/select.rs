@@ -49,7 +49,7 @@ impl HeadSeries {
         ranges.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))).unwrap_or(TimeRange::new(0, -1))
     }
 
-    /// Upper bound of the samples in the range.
+    /// Upper bound on the number of samples in the range.
     pub fn samples(&self) -> usize {
         self.chunks.iter().map(Chunk::len).sum()
     }
@@ -182,13 +182,13 @@ impl HeadReader<'_> {
     fn all_names(&mut self) -> Vec<String> {
         let first_new_id = self.head().next_id;
         let (_, names) = infallible(self.scan_index(<(usize, Vec<String>)>::default, |tenant, (next, names)| {
-            let batch = tenant.index.names_from(*next, ITEMS_PER_SLICE);
-            *next += batch.len();
+            let slice = tenant.index.names_from(*next, ITEMS_PER_SLICE);
+            *next += slice.len();
             let is_used = |name: &&InternedName| {
                 name.pairs.iter().any(|id| tenant.index.pair(*id).postings.has_below(first_new_id))
             };
-            names.extend(batch.iter().filter(is_used).map(|name| name.text.to_string()));
-            Ok(batch.len() == ITEMS_PER_SLICE)
+            names.extend(slice.iter().filter(is_used).map(|name| name.text.to_string()));
+            Ok(slice.len() == ITEMS_PER_SLICE)
         }));
         names
     }
@@ -234,9 +234,9 @@ impl HeadReader<'_> {
         let ids = (!selects_all).then(|| self.matching_in(matchers, range));
         let result = self.scan_index(usize::default, |tenant, next| {
             let Some(name) = tenant.index.name(name) else { return Ok(false) };
-            let batch = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
-            *next += batch.len();
-            for pair in batch.iter().map(|id| tenant.index.pair(*id)) {
+            let slice = &name.pairs[*next..name.pairs.len().min(*next + ITEMS_PER_SLICE)];
+            *next += slice.len();
+            for pair in slice.iter().map(|id| tenant.index.pair(*id)) {
                 if ids
                     .as_ref()
                     .map_or_else(|| pair.postings.has_below(first_new_id), |ids| pair.postings.intersects(ids))
@@ -244,7 +244,7 @@ impl HeadReader<'_> {
                     visit(&pair.value)?;
                 }
             }
-            Ok(batch.len() == ITEMS_PER_SLICE)
+            Ok(slice.len() == ITEMS_PER_SLICE)
         });
         result.map(drop)
     }
@@ -252,7 +252,7 @@ impl HeadReader<'_> {
     /// Exemplars of the matching series within the range.
     pub fn exemplars(&mut self, matchers: &[Matcher], range: TimeRange) -> Vec<SeriesExemplars> {
         let ids = self.matching(matchers);
-        // No need to pause: `HeadOptions` limits the number of exemplars.
+        // This scan does not yield to writers: it is short, because `HeadOptions` limits the number of exemplars.
         let found =
             self.current().map(|(head, tenant)| head.exemplars_where(tenant, range, |e| ids.contains(e.series)));
         found.unwrap_or_default()
@@ -275,7 +275,7 @@ impl HeadReader<'_> {
     }
 }
 
-/// Reads that never pause, for callers that do not share the head with a writer.
+/// Reads that never yield the lock, for callers that do not share the head with a writer.
 impl Head {
     pub(super) fn series_by_id(&self, id: u32) -> Option<&MemSeries> {
         self.slab.get(self.ids.get(id)?)

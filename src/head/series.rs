@@ -41,6 +41,7 @@ pub(super) struct MemSeries {
     pub(super) extra: Option<Box<SeriesExtra>>,
     pub(super) id: u32,
     pub(super) tenant: u32,
+    /// Position of the series' label list in the head's label arena.
     pub(super) labels_at: u32,
     pub(super) label_count: u16,
     /// The head's minute counter at the last sample.
@@ -68,6 +69,7 @@ impl MemSeries {
         }
     }
 
+    /// Returns the optional state, allocating it if necessary.
     pub(super) fn extra(&mut self) -> &mut SeriesExtra {
         self.extra.get_or_insert_default()
     }
@@ -77,7 +79,7 @@ impl MemSeries {
     }
 
     /// Whether the series holds at most one float sample and nothing else.
-    pub(super) fn has_single_sample(&self) -> bool {
+    pub(super) fn has_at_most_one_sample(&self) -> bool {
         self.sealed.is_empty() && self.extra.is_none() && self.floats.len() <= 1
     }
 

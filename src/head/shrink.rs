@@ -9,7 +9,7 @@ use super::arena::{IdMap, LabelArena};
 use super::core::Head;
 
 impl Head {
-    /// Rebuilds tables that are mostly empty. The cost grows with the number of remaining series.
+    /// Rebuilds the slab, label arena and indexes if they are mostly empty. The cost grows with the remaining series.
     pub(super) fn shrink(&mut self) {
         if self.slab.is_sparse() {
             self.compact_slab();

@@ -1,5 +1,7 @@
 //! Captures the head, and writes the capture as a stream.
 //!
+//! *Terms:* a *section* is a tagged, checksummed record of the stream; it is unrelated to the sections of a log entry.
+//!
 //! *Invariants:* the capture is consistent and cheap: sealed chunks are shared, and everything else is encoded into
 //! memory immediately. Equal heads produce equal bytes.
 //!
@@ -41,7 +43,7 @@ pub(super) struct SnapshotSection {
     /// Item count, written before the items; `None` if the section is not a list.
     items: Option<u64>,
     pub(super) inline_bytes: Vec<u8>,
-    /// Offset in `inline_bytes` before which a chunk is to be written, ascending.
+    /// Shared chunks, each with the offset in `inline_bytes` at which it is inserted; ascending by offset.
     spliced: Vec<(u32, Chunk)>,
 }
 
@@ -133,9 +135,9 @@ impl Head {
         let mut slots: Vec<(u32, u32)> = self.slab.iter().map(|(slot, s)| (s.id, slot)).collect();
         slots.sort_unstable();
         let mut canonical = String::new();
-        for batch in slots.chunks(SERIES_PER_SECTION) {
+        for section_slots in slots.chunks(SERIES_PER_SECTION) {
             let mut section = SnapshotSection::list(SectionTag::Series);
-            for series in batch.iter().filter_map(|(_, slot)| self.slab.get(*slot)) {
+            for series in section_slots.iter().filter_map(|(_, slot)| self.slab.get(*slot)) {
                 canonical.clear();
                 let list = self.labels.get(series.labels_at, series.label_count);
                 self.tenants[series.tenant as usize].index.write_canonical(list, &mut canonical);

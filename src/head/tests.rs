@@ -104,6 +104,7 @@ struct Model {
     newest: Option<i64>,
     /// Window start and number of each closed generation.
     closed: Vec<(i64, u32)>,
+    /// By window start: the generation that receives new samples; 0 if absent.
     next: BTreeMap<i64, u32>,
 }
 
@@ -214,7 +215,7 @@ proptest! {
                 }
                 Op::Flush { nth } => {
                     if let Some((start, generation)) = model.closed.get(nth).copied() {
-                        let snapshot = head.window_series(start, generation);
+                        let snapshot = head.window_snapshot(start, generation);
                         let series: Vec<_> = snapshot.tenants.iter().flat_map(|t| &t.series).collect();
                         let mut count = 0;
                         for n in 0..4 {
@@ -482,20 +483,23 @@ fn exemplars_and_metadata_are_bounded_and_survive_restores() {
     let verdicts: Vec<_> = [1, 2, 2, 1, 3].map(|t| head.append_exemplar(id, &row(t * 1000))).into();
     use Verdict::{Accepted, Duplicate, TooOld};
     assert_eq!(verdicts, [Accepted, Accepted, Duplicate, TooOld, Accepted]);
-    let meta = |metric: &str, help: &str| MetadataRow {
+    let metadata_row = |metric: &str, help: &str| MetadataRow {
         metric: metric.into(),
         kind: MetricType::Counter,
         help: help.into(),
         unit: "".into(),
     };
-    assert!(head.put_metadata(&tenant(), meta("m", "one")) && head.put_metadata(&tenant(), meta("m", "two")));
-    assert!(!head.put_metadata(&tenant(), meta("other", "no room")));
+    assert!(
+        head.put_metadata(&tenant(), metadata_row("m", "one"))
+            && head.put_metadata(&tenant(), metadata_row("m", "two"))
+    );
+    assert!(!head.put_metadata(&tenant(), metadata_row("other", "no room")));
     let head = snapshot_and_restore(&head);
     let found = head.exemplars(&tenant(), &[equal("n", "0")], TimeRange::new(0, 2500));
     assert_eq!(found.iter().flat_map(|s| &s.exemplars).map(|e| e.t).collect::<Vec<_>>(), [2000]);
     assert_eq!(head.metadata(&tenant(), Some("m")).len(), 2);
     assert_eq!(head.metadata(&tenant(), None).len(), 2);
-    assert_eq!(head.window_series(0, 0).tenants[0].exemplars[0].exemplars.len(), 2);
+    assert_eq!(head.window_snapshot(0, 0).tenants[0].exemplars[0].exemplars.len(), 2);
 }
 
 /// A head with every kind of data.

@@ -79,7 +79,7 @@ impl HeadWindows {
     }
 
     /// Whether the list satisfies the module's invariants.
-    pub(super) fn is_ordered(&self) -> bool {
+    pub(super) fn is_valid(&self) -> bool {
         let key = |w: &WindowInfo| (w.start, w.generation);
         let is_ascending = self.list.is_sorted_by(|a, b| key(a) < key(b));
         // All generations of a window except the newest must be closed.
@@ -112,7 +112,7 @@ impl HeadWindows {
         at.checked_sub(1).is_some_and(|at| self.list[at].start == start && self.list[at].state == WindowState::Open)
     }
 
-    /// Whether any window would still be admitted after opening `more` others.
+    /// Whether the head stays below the window limit after opening `more` windows.
     pub(super) fn has_capacity_for(&self, more: usize) -> bool {
         self.list.len() + more < MAX_WINDOWS
     }
@@ -162,7 +162,7 @@ impl HeadWindows {
         window.max_t = window.max_t.max(t);
     }
 
-    /// Closes the open generation of a window and returns its number.
+    /// Closes the open generation of window `number` and returns that generation.
     pub(super) fn close(&mut self, number: i32) -> Option<u32> {
         let open = |w: &&mut WindowInfo| w.start == start_of(number) && w.state == WindowState::Open;
         let window = self.list.iter_mut().find(open)?;

@@ -4,8 +4,8 @@
 //! - Lateness is measured against the tenant's newest stored sample, regardless of the shard a series hashes to.
 //! - A sample that is already stored with the same value is not late, so a request whose response was lost can be
 //!   retried.
-//! - A request's stored samples are never newer than its unstored ones by more than the allowed lateness, so a request
-//!   that failed half-way can be retried too.
+//! - Storing one part of a request never makes the remaining parts late, so a request that failed half-way can be
+//!   retried too.
 //!
 //! *Not here:* requests with only live samples (`pipeline`), history blocks (`flush::history`), order within a series
 //! (`head`).
@@ -23,7 +23,7 @@ const MIN_LATENESS_MS: i64 = 3_600_000;
 const HISTORY_AGE_MS: i64 = 12 * WINDOW_MS;
 /// Extra lateness that shard leaders allow, because they check later than the receiving node and by another clock.
 const LEADER_SLACK_MS: i64 = 5_000;
-/// Covers the time needed to store locally computed samples, and small clock differences.
+/// Rule results this close to becoming late bypass the heads, because storing takes time and clocks differ slightly.
 const COMPUTED_MARGIN_MS: i64 = 60_000;
 
 /// How far behind the newest sample of its tenant a sample may be, milliseconds.
@@ -129,18 +129,18 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// Whether a tenant's only samples after `time` come from self-monitoring in a single-node cluster. They carry the
+    /// Whether all the tenant's samples after `time` come from self-monitoring in a one-node cluster. They carry the
     /// local clock, which no other node can verify, so they must not make other samples late. Samples that would be
     /// late go into the table instead, like history.
     fn is_newest_from_self_monitoring(&self, tenant: &TenantId, time: i64) -> bool {
         let self_monitoring = &self.config.self_monitoring;
         let is_self_monitoring_tenant =
-            self_monitoring.enabled && self_monitoring.owner() == *tenant && self.is_single_node();
+            self_monitoring.enabled && self_monitoring.tenant_id() == *tenant && self.is_single_node();
         is_self_monitoring_tenant
             && self.senders.newest(self.clock.monotonic()).is_some_and(|newest_sent| newest_sent < time)
     }
 
-    /// Removes late samples from `batch`. They count as stored if they are already stored, and as rejected otherwise.
+    /// Removes late samples from `batch`. Those already stored count as written, and the rest as rejected.
     async fn remove_late(
         &self,
         tenant: &TenantId,
@@ -189,7 +189,7 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// Returns the samples of `late` that are not stored.
+    /// Returns the samples of `late` that are not stored, or all of them if there are too many to look up.
     async fn find_unstored(&self, tenant: &TenantId, late: &Batch) -> Result<Batch, IngestError> {
         let stored = self.read_stored_values(tenant, late).await.map_err(IngestError::ReadStored)?;
         Ok(stored.map_or_else(|| late.clone(), |stored| stored.missing(late)))

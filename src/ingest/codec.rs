@@ -90,8 +90,8 @@ impl<'a> ByteReader<'a> {
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
-    /// Reads a count of items of at least one byte each. It is checked against the remaining bytes, so it is safe to
-    /// allocate from.
+    /// Reads a count of items of at least one byte each. The count is checked against the remaining bytes, so it is
+    /// safe to use as an allocation size.
     pub fn count(&mut self, what: &'static str) -> Result<usize, Malformed> {
         let n = self.varint(what)?;
         if n > self.rest.len() as u64 {

@@ -15,7 +15,7 @@ use crate::model::{Batch, Labels, SeriesRow, TenantId};
 
 /// Requests with more series are not looked up.
 const MAX_LOOKUP_SERIES: usize = 10_000;
-/// Up to this many series are looked up directly. With more, the oldest sample is probed first.
+/// Up to this many series are looked up directly. With more, the oldest sample is looked up first.
 const MAX_DIRECT_LOOKUP_SERIES: usize = 10;
 /// Limits how long live samples wait for a slow or unavailable bucket.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -42,7 +42,8 @@ impl Ingest {
     }
 
     /// Reads the stored values at the timestamps of `samples`. Returns `None` if there are none, or too many to look
-    /// up. With many series, the rest is read only if the oldest sample is stored, because a request is retried whole.
+    /// up. With many series, it also returns `None` if the oldest sample is not stored: samples are stored oldest
+    /// first, so the request is then unlikely to be a retry.
     pub(super) async fn read_stored_values(
         &self,
         tenant: &TenantId,

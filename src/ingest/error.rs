@@ -38,7 +38,7 @@ pub enum IngestError {
     /// The shard's Raft group failed to append the entry.
     #[error("append to the log: {0}")]
     Raft(#[from] RaftError),
-    /// On every attempt, series were retired between resolving and applying.
+    /// On every attempt, a flush retired series after their ids were looked up and before the entry was applied.
     #[error("append to shard {shard}: {series} series were repeatedly retired by flushes, retry the request")]
     SeriesRetired { shard: ShardId, series: usize },
     /// A shard's reply could not be decoded.
@@ -87,7 +87,7 @@ pub enum IngestError {
     /// Samples too old for the heads could not be written to the bucket.
     #[error("{0}")]
     History(String),
-    /// Samples appear to be in the future, but this node's clock is not verified yet.
+    /// Samples appear to be in the future, and this node has not yet compared its clock with the other nodes.
     #[error("this node is still comparing its clock with the others")]
     ClockNotCompared,
     /// The local clock is probably wrong and would cause valid samples to be rejected.

@@ -64,7 +64,7 @@ struct RefusedLabel {
 pub struct Metrics {
     /// Time from the start of decoding to the outcome.
     pub write_seconds: Histogram,
-    /// Decompressed bytes of in-flight requests.
+    /// Bytes reserved by in-flight requests, for their bodies and their decoded form.
     pub inflight_bytes: Gauge,
     refused: Family<RefusedLabel, Counter>,
     /// Requests rejected because the node was overloaded.
@@ -161,7 +161,7 @@ impl Metrics {
     }
 
     /// Counts a request that was rejected in full or in part.
-    pub fn refused(&self, code: u16) {
+    pub fn record_refused(&self, code: u16) {
         self.refused.get_or_create(&RefusedLabel { code }).inc();
     }
 

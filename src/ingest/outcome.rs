@@ -233,13 +233,13 @@ pub struct WriteOutcome {
     /// Native histograms stored.
     pub histograms: u64,
     pub exemplars: u64,
-    /// Exemplars of the whole request that were dropped: older than those kept, or of a series without samples.
+    /// Exemplars dropped because they are older than the stored ones, or because their series has no samples.
     pub dropped_exemplars: u64,
     pub rejected: Rejections,
 }
 
 impl WriteOutcome {
-    /// Adds the outcome of another part of the same request.
+    /// Adds the outcome of another part of the same request, except `dropped_exemplars`, which is set once per request.
     pub fn merge(&mut self, other: &WriteOutcome) {
         self.samples += other.samples;
         self.histograms += other.histograms;

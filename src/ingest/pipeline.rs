@@ -52,7 +52,7 @@ pub struct Ingest {
     pub history: HistoryWriter,
     /// Reads stored samples. Set once the node can serve queries.
     pub stored: OnceLock<Arc<dyn StoredSamples>>,
-    /// The HA tracker. Set once rule evaluation has started.
+    /// The HA tracker. The alerting group holds its elections, so it is set once rule evaluation has started.
     pub elections: OnceLock<Arc<dyn HaElections>>,
     pub gate: Gate,
     /// Per-tenant rate limits.
@@ -147,10 +147,10 @@ impl Ingest {
         mut rejected: Rejections,
     ) -> Result<WriteOutcome, IngestError> {
         let limits = &*self.config.limits_of(tenant);
-        let (now, too_new_before) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
+        let (now, earlier_future_rejections) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
         let times = (self.clock.latest_ms(), self.retention_start_ms(limits, now));
         let oldest = admit(batch, limits, times, &mut rejected);
-        if rejected.count(Reason::TooFarInFuture) > too_new_before && !self.clock.is_synchronised() {
+        if rejected.count(Reason::TooFarInFuture) > earlier_future_rejections && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();

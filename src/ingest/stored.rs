@@ -21,7 +21,7 @@ pub trait StoredSamples: Send + Sync {
     fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<StoredValues, Error>>;
 }
 
-/// Stored samples by the hash of their series, ascending.
+/// Stored samples by the hash of their series. The samples of a series are sorted by timestamp.
 #[derive(Debug, Default)]
 pub struct StoredValues(pub HashMap<u64, Columns>);
 

@@ -49,13 +49,13 @@ pub(crate) struct ClusterAdmin<'a> {
 
 impl ClusterAdmin<'_> {
     /// Moves all replicas off a node, and places no new ones on it.
-    pub(crate) async fn drain(&self, node: NodeId, fewer_copies: bool) -> Result<(), Error> {
-        // Replicas may move to any active node. A group that has lost one and moves another to an unreachable node
-        // stalls.
+    pub(crate) async fn drain(&self, node: NodeId, allow_fewer_copies: bool) -> Result<(), Error> {
+        // Replicas may move to any active node, so all must be reachable. A group stalls if it has already lost a
+        // replica and moves another to an unreachable node.
         let accepts_replicas = |other: &Node| other.id != node && other.status == NodeStatus::Active;
         self.check_reachable(&accepts_replicas, "the other nodes must take over its replicas").await?;
         let drain = Command::SetNodeStatus(node, NodeStatus::Draining);
-        if !fewer_copies {
+        if !allow_fewer_copies {
             self.check_copies(std::slice::from_ref(&drain)).await?;
         }
         self.propose(drain).await
@@ -70,7 +70,7 @@ impl ClusterAdmin<'_> {
         &self,
         nodes: &BTreeSet<NodeId>,
         removal: Removal,
-        fewer_copies: bool,
+        allow_fewer_copies: bool,
     ) -> Result<(), Error> {
         let (force, lose_data) = (removal != Removal::Drained, removal == Removal::LosingData);
         if lose_data {
@@ -79,7 +79,7 @@ impl ClusterAdmin<'_> {
         self.check_removal(nodes, force).await?;
         let commands: Vec<Command> = nodes.iter().map(|node| Command::RemoveNode { node: *node, force }).collect();
         // Accepting data loss implies accepting fewer copies.
-        if !fewer_copies && !lose_data {
+        if !allow_fewer_copies && !lose_data {
             self.check_copies(&commands).await?;
         }
         for command in commands {
@@ -95,7 +95,7 @@ impl ClusterAdmin<'_> {
         self.begin_epoch(shards, &|_| true).await
     }
 
-    /// Fails if groups depend on the nodes. A forced removal retries, because groups of a dead leader need an election.
+    /// Fails if groups depend on the nodes. A forced removal retries while groups that lost their leader elect another.
     async fn check_removal(&self, nodes: &BTreeSet<NodeId>, force: bool) -> Result<(), Error> {
         let deadline = self.meta.clock.monotonic() + ELECTION_WAIT;
         loop {
@@ -192,8 +192,8 @@ impl ClusterAdmin<'_> {
         Ok(())
     }
 
-    /// Shards without a reachable leader, unless already emptied. Includes the alerting group, which is then created
-    /// anew.
+    /// Shards without a reachable leader, except those marked as emptied. The alerting group counts as a shard here;
+    /// once abandoned, it is created again.
     async fn unreachable_shards(&self) -> BTreeSet<GroupId> {
         let state = self.meta.views.current();
         let shards = state.groups.keys().filter(|group| **group != super::META && !state.emptied.contains(group));

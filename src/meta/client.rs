@@ -157,11 +157,11 @@ impl Client {
     pub async fn quorum_loss(&self) -> Option<String> {
         let reachable_nodes = self.reachable_nodes().await;
         let state = self.views.current();
-        state.describe_quorum_loss(&state.without_majority(&reachable_nodes), &reachable_nodes)
+        state.describe_quorum_loss(&state.shards_without_majority(&reachable_nodes), &reachable_nodes)
     }
 
-    /// Whether `node` should stop retrying a rejected announcement. A member stays in the cluster even if the name it
-    /// requests is taken.
+    /// Whether `node` should stop retrying a refused [`Command::Join`]. A conflict, such as a name that is taken, is
+    /// permanent only if the node is not a member of the cluster.
     pub async fn is_permanent_refusal(&self, refusal: &Refusal, node: NodeId) -> bool {
         match refusal {
             // The local view may be stale.

@@ -55,7 +55,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// The new name of a node that lost its disk, whose replacement has taken over `name`.
+    /// The name given to a node that lost its disk, once its replacement has taken over `name`.
     pub fn lost_name(name: &str, id: NodeId) -> String {
         format!("{name}-lost-{id}")
     }

@@ -14,10 +14,10 @@ pub enum MetaDecodeError {
     /// The input ends prematurely.
     #[error("unexpected end of input")]
     Truncated,
-    /// A number is longer than 64 bits.
+    /// A number does not fit its type, or a replica id is missing or not 8 bytes long.
     #[error("a number is too long")]
     Number,
-    /// A string is not UTF-8 or not a valid name.
+    /// A string is not UTF-8 or not a valid tenant name, or a UUID is not 16 bytes long.
     #[error("a string is malformed")]
     Text,
     /// An unknown kind of entry or an unknown format version.

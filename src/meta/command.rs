@@ -62,8 +62,8 @@ pub enum Command {
         /// The placement of each shard, in shard order.
         shards: Vec<Placement>,
     },
-    /// Records that a shard of an old epoch is sealed and empty, or abandoned. The epoch is retired with its last
-    /// shard. For the alerting group, drops its placement so that it is created again.
+    /// Records that a shard of an old epoch is sealed and empty, or abandoned. The epoch is retired once this holds for
+    /// all its shards. For the alerting group, drops its placement so that it is created again.
     Emptied(GroupId),
     /// Grants a lease unless another node holds it.
     Lease {
@@ -142,7 +142,7 @@ pub struct RestoredTable {
     /// The newest table version.
     pub version: u64,
     pub schema_version: u32,
-    /// Last transaction per application.
+    /// The last committed sequence of each application, see [`Commit::app`].
     pub transactions: Vec<(String, u64)>,
 }
 
@@ -158,8 +158,8 @@ pub struct Commit {
     pub timestamp_ms: i64,
     /// When the upload of the oldest file began, by the same clock.
     pub uploaded_ms: i64,
-    /// The columns the files were written with, and the table's rules for other Delta tools. A commit with rules is
-    /// proposed only once every node can apply it, see [`super::upgrade`].
+    /// The columns the files were written with, and the table's rules: its Delta protocol and properties. A commit with
+    /// rules is proposed only once every node can apply it, see [`super::upgrade`].
     pub schema: TableSchema,
     /// At most one element per tenant.
     pub tables: Vec<TableCommit>,

@@ -136,7 +136,7 @@ impl Copier {
                 return false;
             }
         }
-        // A flush adds a version to every tenant's table in its shard, so many checkpoints fall due together.
+        // Write checkpoints concurrently: one flush adds a version to many tables, so many fall due together.
         let write_checkpoint = |(tenant, last_copied): (TenantId, u64)| async move {
             let Some(table) = state.tables.get(&tenant) else { return };
             self.checkpoint_if_due(&table.dir(&tenant), table.copied, last_copied).await;
@@ -145,7 +145,7 @@ impl Copier {
         is_complete
     }
 
-    /// Upgrades the next batch of tables to the newest schema. Returns whether this created versions to copy.
+    /// Upgrades the next few tables to the newest schema. Returns whether this created versions to copy.
     async fn upgrade(&self, state: &State) -> bool {
         let schema = upgrade::schema_for(state, &self.schema);
         let Some(commit) = upgrade::next_commit(state, &schema, self.clock.now_ms()) else { return false };
@@ -170,7 +170,7 @@ impl Copier {
             match write_version(&self.bucket, &self.store_metrics, &dir, version, content).await {
                 Ok(written) => {
                     last_copied = Some(version);
-                    self.metrics.blocked(tenant, 0);
+                    self.metrics.set_blocked(tenant, 0);
                     if written == VersionWrite::Created {
                         self.metrics.copied.inc();
                     }
@@ -179,7 +179,7 @@ impl Copier {
                     self.metrics.copy_failures.inc();
                     if e.kind() == Kind::Corrupt {
                         self.metrics.conflicts.inc();
-                        self.metrics.blocked(tenant, table.pending.len());
+                        self.metrics.set_blocked(tenant, table.pending.len());
                         tracing::error!(
                             %tenant, version, waiting = table.pending.len(), error = %e,
                             "commits to a table are blocked: the version in the bucket differs from the cluster's"

@@ -1,7 +1,7 @@
 //! Updates table horizons as versions are committed, and saves them to the local disk for the next start.
 //!
-//! *Invariants:* this task blocks nothing and never reads the bucket. A version that reaches the bucket before this
-//! node sees it is missed until a query reads the table. A disk failure loses only the saved copy.
+//! *Invariants:* this task blocks nothing and never reads the bucket. If meta has already dropped a version's content,
+//! the horizon is updated only when a query reads the table. A disk failure loses only the saved copy.
 //!
 //! *Not here:* the definition of a horizon (`store::catalog::horizon`), its use (`query::heads`).
 

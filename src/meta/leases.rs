@@ -40,7 +40,7 @@ pub struct Leases {
 struct LeaseTracker {
     /// The leases that this node holds or is acquiring.
     owned_names: BTreeSet<String>,
-    /// The start time of the last committed renewal.
+    /// When the last committed renewal was proposed, in monotonic time.
     renewed: Duration,
     /// Number of gaps between renewals that were long enough to lose the leases.
     lapses: u64,
@@ -79,7 +79,7 @@ impl Leases {
         let command = Command::Lease { name: name.to_owned(), node: self.me, expired_renewal };
         match self.meta.propose(command).await? {
             MetaReply::Leased(_) => {
-                guard.lapses = self.tracker.lock().renewed(started_at, self.meta.clock.monotonic());
+                guard.lapses = self.tracker.lock().record_renewal(started_at, self.meta.clock.monotonic());
                 Ok(Some(guard))
             }
             MetaReply::Refused(Refusal::LeaseHeld(_)) => Ok(None),
@@ -111,7 +111,7 @@ impl Leases {
         }
         if !kept.is_empty() {
             self.meta.propose(Command::RenewLeases(self.me)).await?;
-            self.tracker.lock().renewed(now, self.meta.clock.monotonic());
+            self.tracker.lock().record_renewal(now, self.meta.clock.monotonic());
         }
         Ok(())
     }
@@ -119,7 +119,7 @@ impl Leases {
 
 impl LeaseTracker {
     /// Records a committed renewal and returns the updated `lapses`.
-    fn renewed(&mut self, started_at: Duration, committed_at: Duration) -> u64 {
+    fn record_renewal(&mut self, started_at: Duration, committed_at: Duration) -> u64 {
         // Meta also accepts a renewal that commits after a takeover, so only one that committed in time counts.
         self.lapses += u64::from(committed_at.saturating_sub(self.renewed) >= LEASE_VALIDITY);
         self.renewed = self.renewed.max(started_at);
@@ -137,7 +137,7 @@ impl LeaseTracker {
         }
     }
 
-    /// Returns a node's last renewal if it is at least [`TAKEOVER_DELAY`] old.
+    /// Returns a node's last renewal if this node first saw it at least [`TAKEOVER_DELAY`] ago.
     fn expired_renewal(&self, node: NodeId, now: Duration) -> Option<u64> {
         let (renewal, since) = self.observed.get(&node)?;
         (now.saturating_sub(*since) >= TAKEOVER_DELAY).then_some(*renewal)
@@ -168,16 +168,24 @@ mod tests {
     #[test]
     fn leases_are_lost_after_a_long_renewal_gap() {
         let (mut tracker, secs) = (LeaseTracker::default(), Duration::from_secs);
-        let initial_lapses = tracker.renewed(secs(100), secs(100));
-        assert_eq!([105, 119].map(|at| tracker.renewed(secs(at), secs(at))), [initial_lapses, initial_lapses]);
-        assert_ne!(tracker.renewed(secs(134), secs(134)), initial_lapses, "another node may have taken it in between");
+        let initial_lapses = tracker.record_renewal(secs(100), secs(100));
+        assert_eq!([105, 119].map(|at| tracker.record_renewal(secs(at), secs(at))), [initial_lapses, initial_lapses]);
+        assert_ne!(
+            tracker.record_renewal(secs(134), secs(134)),
+            initial_lapses,
+            "another node may have taken it in between"
+        );
     }
 
     #[test]
     fn a_renewal_that_commits_late_does_not_revive_leases() {
         let (mut tracker, secs) = (LeaseTracker::default(), Duration::from_secs);
-        let initial_lapses = tracker.renewed(secs(100), secs(100));
-        assert_ne!(tracker.renewed(secs(110), secs(121)), initial_lapses, "another node may have taken over at 120 s");
+        let initial_lapses = tracker.record_renewal(secs(100), secs(100));
+        assert_ne!(
+            tracker.record_renewal(secs(110), secs(121)),
+            initial_lapses,
+            "another node may have taken over at 120 s"
+        );
     }
 
     #[test]

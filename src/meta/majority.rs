@@ -16,7 +16,7 @@ const MAX_LISTED_NODES: usize = 5;
 
 impl State {
     /// The shards that have no majority of replicas on `reachable` nodes.
-    pub fn without_majority(&self, reachable: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
+    pub fn shards_without_majority(&self, reachable: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
         let shards = self.groups.iter().filter(|(group, _)| group.shard().is_some() && !self.emptied.contains(group));
         let affected = shards.filter(|(_, placement)| {
             let available = placement.replicas.values().filter(|node| reachable.contains(node)).count();
@@ -73,7 +73,7 @@ mod tests {
 
     fn describe(shard_nodes: &[&[u64]], reachable: &[u64]) -> Option<String> {
         let (state, reachable) = (state(shard_nodes), reachable.iter().copied().map(NodeId).collect());
-        state.describe_quorum_loss(&state.without_majority(&reachable), &reachable)
+        state.describe_quorum_loss(&state.shards_without_majority(&reachable), &reachable)
     }
 
     #[test]

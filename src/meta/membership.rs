@@ -18,7 +18,7 @@ pub(crate) enum MembershipStep {
     /// The group matches its placement, or must wait for replicas to catch up.
     Nothing,
     AddLearner(ReplicaId, NodeId),
-    /// Replaces the voters; the other voters leave the group.
+    /// Makes these replicas the voters. Current voters that are not listed leave the group.
     ChangeVoters(BTreeSet<ReplicaId>),
     RemoveLearners(BTreeSet<ReplicaId>),
     TransferLeader(ReplicaId),

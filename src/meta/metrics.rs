@@ -75,7 +75,7 @@ impl Metrics {
     }
 
     /// Sets the number of versions of `tenant`'s table that are blocked by a conflict; 0 removes the series.
-    pub fn blocked(&self, tenant: &TenantId, versions: usize) {
+    pub fn set_blocked(&self, tenant: &TenantId, versions: usize) {
         let labels = TableLabels { tenant: tenant.to_string() };
         match versions {
             0 => {

@@ -2,7 +2,9 @@
 //!
 //! *Terms:*
 //! - usable node: a node that is live and not draining.
-//! - load: the number of shard replicas on a node; its *share* is the maximum load it should have.
+//! - load: the number of shard replicas on a node.
+//! - share: the maximum load that a node should have: the average, rounded up, plus one.
+//! - lost node: a node that lost its disk and never returns.
 //!
 //! *Flow:* place meta, alerting and the shards, then balance the load, then balance the leaders.
 //!
@@ -27,7 +29,7 @@ use crate::raft::{GroupId, ReplicaId};
 pub(crate) mod copies;
 mod leaders;
 
-/// Maximum number of groups changed per plan; each move copies a head to another node.
+/// Maximum number of groups changed per plan, because moving a shard's replica copies its head to another node.
 pub(crate) const MAX_MOVES: usize = 4;
 /// Maximum number of voters in the meta and alerting groups.
 pub(crate) const META_VOTERS: usize = 5;
@@ -114,7 +116,7 @@ impl<'a> PlacementPlan<'a> {
         Self { state, new_replica_id, usable, live, load, shards, replication, changes: BTreeMap::new() }
     }
 
-    fn is_full(&self) -> bool {
+    fn has_max_changes(&self) -> bool {
         self.changes.len() >= MAX_MOVES
     }
 
@@ -124,7 +126,7 @@ impl<'a> PlacementPlan<'a> {
         self.changes.get(&group).or_else(|| self.state.groups.get(&group)).unwrap_or(&NONE)
     }
 
-    /// The shards whose replicas can move.
+    /// The shards that have finished bootstrapping.
     fn shard_groups(&self) -> impl Iterator<Item = GroupId> + use<'a> {
         let state = self.state;
         state
@@ -190,7 +192,7 @@ impl<'a> PlacementPlan<'a> {
 
     fn plan_shards(&mut self) {
         for group in self.shard_groups() {
-            if self.is_full() {
+            if self.has_max_changes() {
                 return;
             }
             let before = self.placement(group).voting_nodes();
@@ -203,7 +205,7 @@ impl<'a> PlacementPlan<'a> {
 
     /// Moves replicas off nodes that exceed their share, without worsening any group's zone spread.
     fn balance_load(&mut self) {
-        while !self.is_full() {
+        while !self.has_max_changes() {
             let share = self.share();
             let overloaded: Vec<NodeId> = self.usable.keys().copied().filter(|node| self.load(*node) > share).collect();
             let Some((group, from, to)) = overloaded.into_iter().find_map(|node| self.find_replica_move(node, share))
@@ -281,7 +283,7 @@ impl<'a> PlacementPlan<'a> {
         chosen
     }
 
-    /// The usable node that should be added.
+    /// The best usable node to add to `chosen`: one in the zone with the fewest replicas, then by [`Self::distance`].
     fn best_node(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh_by_load: bool) -> Option<NodeId> {
         let zones = self.zones(chosen);
         let rank = |node: NodeId| {
@@ -294,7 +296,7 @@ impl<'a> PlacementPlan<'a> {
         })
     }
 
-    /// The node that should be left out.
+    /// The node to remove from `chosen`: an unusable one first, then one in the zone with the most replicas.
     fn worst_node(&self, group: GroupId, chosen: &BTreeSet<NodeId>, weigh_by_load: bool) -> Option<NodeId> {
         let zones = self.zones(chosen);
         let rank = |node: NodeId| {

@@ -13,22 +13,22 @@
 /// The level of this build.
 pub(crate) const CURRENT: u32 = 6;
 
-/// Tables may name a Delta writer feature.
+/// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
 
 /// Nodes report their clocks to each other.
 pub(crate) const CLOCKS: u32 = 2;
 
-/// The node that receives a write classifies late samples, and stores old ones without passing through heads.
+/// The node that receives a write checks how late its samples are, and writes history directly to the table.
 pub(crate) const LATENESS: u32 = 2;
 
 /// The alerting group may exist. Older nodes treat every group except meta as a shard.
 pub(crate) const ALERTING: u32 = 3;
 
-/// A rule group that is being set may adopt alerts from other groups.
+/// A rule group that is created or updated may take over alerts from other rule groups.
 pub(crate) const ADOPTED_ALERTS: u32 = 4;
 
-/// Results of rules that are too large for one entry are decided in parts.
+/// A decision that is too large for one entry may be split into several.
 pub(crate) const DECISIONS_IN_PARTS: u32 = 5;
 
 /// Samples expire based on the time recorded in meta, and nodes report their retention settings to each other.

@@ -21,7 +21,7 @@ pub struct RecordedTime {
 }
 
 impl RecordedTime {
-    /// Returns the state after recording `now_ms`. A cluster with data but no earlier record must assume a jump.
+    /// Returns the state after recording `now_ms`. The first record counts as a jump if the cluster already has data.
     pub fn after(before: Option<Self>, now_ms: i64, has_data: bool) -> Self {
         let (has_jumped, jumped_ms) = match before {
             Some(before) => (before.is_far_from(now_ms), before.jumped_ms),

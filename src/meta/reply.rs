@@ -54,10 +54,11 @@ pub enum Refusal {
     /// There is no cluster yet.
     #[error("the cluster is not initialised")]
     NotInitialised,
-    /// The cluster has a different id.
+    /// The command names another cluster; holds the id of this one.
     #[error("the cluster is initialised as {0}")]
     OtherCluster(String),
-    /// The files may have been deleted as orphans and must be uploaded again.
+    /// The upload began this many milliseconds before the commit. The sweep may have deleted its files, so they must
+    /// be uploaded again.
     #[error("the upload began {0} ms before the commit, so its files may have been deleted as orphans")]
     UploadTooOld(u64),
     /// A retry names a table that the original commit with this sequence number did not.

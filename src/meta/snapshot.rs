@@ -4,12 +4,13 @@
 //! snapshot      "MTLM" | version | applied | cluster? | topology | applications | tables | crc32 (4, LE)
 //! v4 topology   as v3 | last recorded time | time after the last clock jump?
 //! v3 topology   as v2 | leases | lease renewals
-//! v2 topology   bucket | replication | next node | nodes | epochs, newest last | placements, each with its last change
+//! v2 topology   bucket | replication | next node | nodes | epochs, newest last | groups | emptied shards
+//! group         id | placement | log index of its last change | initial members
 //! v1 topology   nodes (id, name, zone) | shard map
 //! ```
 //!
-//! *Invariants:* every version stays readable. Version 3 is written while some node may not support a later one. A
-//! corrupt snapshot is rejected entirely.
+//! *Invariants:* every version stays readable. Version 3 is written until a time is recorded, which happens only once
+//! every node can read version 4. A corrupt snapshot is rejected entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 
@@ -87,8 +88,8 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
 }
 
 pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
-    let body = bytes.len().checked_sub(4).ok_or(MetaDecodeError::Truncated)?;
-    let crc = bytes.split_off(body);
+    let body_len = bytes.len().checked_sub(4).ok_or(MetaDecodeError::Truncated)?;
+    let crc = bytes.split_off(body_len);
     if crc32fast::hash(&bytes).to_le_bytes() != crc[..] {
         return Err(MetaDecodeError::Checksum);
     }
@@ -99,10 +100,10 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     let version = r.number()?;
     let mut state = State { applied: r.number()?, cluster: r.optional_uuid()?.map(ClusterId), ..State::default() };
     match version {
-        1 => decode_cluster_v1(&mut r, &mut state)?,
-        2 => decode_cluster(&mut r, &mut state)?,
+        1 => decode_topology_v1(&mut r, &mut state)?,
+        2 => decode_topology(&mut r, &mut state)?,
         VERSION_WITHOUT_TIME | VERSION_WITH_TIME => {
-            decode_cluster(&mut r, &mut state)?;
+            decode_topology(&mut r, &mut state)?;
             decode_leases(&mut r, &mut state)?;
             if version == VERSION_WITH_TIME {
                 let (last_ms, has_jumped, jumped_ms) = (r.signed()?, r.number()? != 0, r.signed()?);
@@ -121,7 +122,7 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     Ok(state)
 }
 
-fn decode_cluster(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecodeError> {
+fn decode_topology(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecodeError> {
     (state.bucket, state.replication, state.next_node) = (r.text()?, r.number32()?, r.number()?);
     for _ in 0..r.count()? {
         let node = r.node()?;
@@ -158,7 +159,7 @@ fn decode_leases(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecod
 }
 
 /// Reads the first release's topology: nodes without addresses, one epoch, no placements.
-fn decode_cluster_v1(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecodeError> {
+fn decode_topology_v1(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecodeError> {
     for _ in 0..r.count()? {
         let node = r.node_v1()?;
         state.nodes.insert(node.id, node);

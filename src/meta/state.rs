@@ -37,10 +37,10 @@ use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir};
 
-/// Maximum time from a file's upload to its commit; the sweep waits longer before it deletes an orphan.
+/// Maximum time from a file's upload to its commit. The sweep deletes only orphans that are older than this.
 pub(crate) const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
 /// Maximum size of one table's pending versions. Flushes upload before they commit, so this is reached only if the
-/// bucket accepts data files but no log entries, or another tool wrote into the table's log.
+/// bucket accepts data files but no catalog versions, or another Delta tool wrote into the catalog.
 pub(crate) const PENDING_MAX_BYTES: u64 = 64 << 20;
 /// Maximum size of the pending versions of all tables, which must fit in a snapshot.
 pub(crate) const ALL_PENDING_MAX_BYTES: u64 = 512 << 20;
@@ -75,7 +75,7 @@ pub struct State {
     /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster of the first release until
     /// its node registers its replicas.
     pub groups: BTreeMap<GroupId, Placement>,
-    /// The initial members of each new group, kept until all have started. The leader adds any other replica.
+    /// The initial members of each new group, kept until all have started. Later replicas are added by its leader.
     pub initial_members: BTreeMap<GroupId, BTreeMap<ReplicaId, NodeId>>,
     /// Shards of old epochs that no longer hold samples.
     pub emptied: BTreeSet<GroupId>,
@@ -238,7 +238,8 @@ impl State {
         let is_full =
             |backlog_bytes: u64, added_bytes: u64, limit: u64| backlog_bytes > 0 && backlog_bytes + added_bytes > limit;
         let (backlog_bytes, added_bytes) = (self.backlog().1, commit.tables.iter().map(|t| t.lines.len() as u64).sum());
-        // Nodes of the first release apply the lower limit to all tables together, and all replicas must agree.
+        // A commit without table rules may also be applied by nodes of the first release. They apply the per-table
+        // limit to all tables together, and all replicas must agree.
         let limit = if commit.schema.rules.is_some() { ALL_PENDING_MAX_BYTES } else { PENDING_MAX_BYTES };
         if is_full(backlog_bytes, added_bytes, limit) {
             return Err(Refusal::Backlog(backlog_bytes));
@@ -252,7 +253,8 @@ impl State {
         Ok(())
     }
 
-    /// Rejects a commit whose proposer assumed the old directory encoding for a table that uses the new one.
+    /// Rejects a commit without table rules if it names a table that is not in its percent-encoded directory, because
+    /// the proposer of such a commit uploaded its files there.
     fn check_directories(&self, commit: &Commit) -> Result<(), Refusal> {
         let has_new_directory = |tenant: &TenantId| {
             let table = self.tables.get(tenant).filter(|table| table.version.is_some());
@@ -268,7 +270,7 @@ impl State {
         }
     }
 
-    /// Replies to a retried commit with versions that contain it.
+    /// Replies to a retried commit with versions that contain it. `last` is the application's newest sequence number.
     fn repeat(&self, commit: &Commit, last: u64) -> Result<Committed, Refusal> {
         let version = |table: &TableCommit| {
             let transaction = self.tables.get(&table.tenant).and_then(|t| t.transactions.get(&commit.app));

@@ -1,9 +1,9 @@
 //! One pass over all tables that replaces damaged checkpoints and removes files that are no longer needed.
 //!
 //! *Invariants:*
-//! - For each table the order is: list the files, read meta's view, load a snapshot of at least that version; see
-//!   [`gc`].
-//! - A table with pending versions is skipped, because the log in the bucket may still name files that they remove.
+//! - For each table the order is: list the files, read its version from meta, load its catalog at that version or a
+//!   later one; see [`gc`].
+//! - A table with pending versions is skipped, because the catalog in the bucket may still list files that they remove.
 //! - A table changed by another tool is skipped, because the files that the tool removed still hold its data.
 //!
 //! *Not here:* the deletion rule (`store::gc`), scheduling (`node`).
@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::machine::Views;
 use crate::model::TenantId;
 use crate::store::catalog::{Tables, checkpoint};
-use crate::store::gc::{self, DecidedFlushes, LogRetention, SweepStats};
+use crate::store::gc::{self, DecidedCommits, LogRetention, SweepStats};
 use crate::store::{Bucket, Error, Metrics};
 
 /// The inputs of one pass.
@@ -60,17 +60,17 @@ impl Sweep<'_> {
             let (tenant, bucket) = (tenant.clone(), self.bucket.url().to_owned());
             return Err(Error::Foreign { tenant, bucket, commit: commit.clone() });
         }
-        // A newer snapshot may include versions that are not in the bucket yet.
+        // Repair only if the catalog was loaded at the copied version: later versions may not be in the bucket yet.
         if snapshot.version() == table.copied
             && checkpoint::repair(self.bucket, &snapshot, &candidates.checkpoints).await?
         {
             self.metrics.checkpoints_repaired.inc();
-            // The listing is outdated now.
+            // The repair has outdated the listing, so deletion waits for the next pass.
             return Ok(SweepStats::default());
         }
-        // Shards of older epochs never flush again: they were retired when empty, or lost with their cluster.
+        // Shards of epochs before `first_epoch` never flush again: they were retired, or lost with their cluster.
         let first_epoch = state.epochs.first().map_or(state.shard_map.epoch, |map| map.epoch);
-        let decided = DecidedFlushes { applications: &state.applications, first_epoch };
+        let decided = DecidedCommits { applications: &state.applications, first_epoch };
         gc::sweep(self.bucket, self.metrics, candidates, &snapshot, decided, log_retention).await
     }
 }

@@ -1,7 +1,8 @@
 //! Upgrades tables to the newest schema: their columns, and the rules for other Delta tools.
 //!
 //! *Invariants:* a table is upgraded only once every node supports the new schema. An older node could not apply the
-//! commit, and would omit the rules from its checkpoints. The proposer supplies the bytes.
+//! commit, and would omit the rules from its checkpoints. The commit carries the schema, so all replicas write the
+//! same table version whatever their release.
 //!
 //! *Not here:* copying (`copier`).
 
@@ -53,7 +54,7 @@ fn empty_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Commit {
 /// Returns the directory for files of `tenant` that will be committed with `schema`.
 ///
 /// If the directory has two possible encodings, the table is created before the first upload. All nodes then agree on
-/// the directory, whichever node or release got there first.
+/// the directory, whichever of them creates the table.
 pub(crate) async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantId) -> Result<TableDir, Error> {
     while needs_encoding(tenant) && schema.rules.is_some() {
         let state = meta.views.current();

@@ -1,6 +1,6 @@
-//! A decoded write request: flat tables of rows, and one string of canonical label sets.
+//! A decoded write request: flat arrays of rows, and one string of canonical label sets.
 //!
-//! *Invariants:* the ranges of a [`SeriesRow`] are within the bounds of their tables; `labels` is a concatenation of
+//! *Invariants:* the ranges of a [`SeriesRow`] are within the bounds of their arrays; `labels` is a concatenation of
 //! canonical forms (`model::labels`). Rows are not yet admitted: limits and ordering are checked later.
 //!
 //! *Terms:*
@@ -65,7 +65,7 @@ pub struct ExemplarRow {
     pub labels: Labels,
 }
 
-/// The type of a metric, as declared by its source.
+/// The type of a metric, as declared by its exporter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[repr(u8)]
 pub enum MetricType {
@@ -147,7 +147,8 @@ impl Batch {
         self.samples.len() + self.histograms.len() * HISTOGRAM_WEIGHT
     }
 
-    /// Splits the rows into batches of at most `max_weight`, preserving their order.
+    /// Splits the rows into batches of at most `max_weight`, preserving their order. A sample that is heavier than that
+    /// gets a batch of its own. The last batch holds the metadata.
     pub fn parts(&self, max_weight: usize) -> Vec<Self> {
         let (mut parts, mut part) = (Vec::new(), Self::default());
         for row in &self.series {
@@ -158,28 +159,28 @@ impl Batch {
                 if weight > max_weight && !part.series.is_empty() {
                     parts.push(std::mem::take(&mut part));
                 }
-                let begin = part.table_lengths();
+                let begin = part.row_counts();
                 part.samples.extend_from_slice(floats);
                 part.histograms.extend_from_slice(histograms);
-                part.close_row(self.labels_of(row), row.hash, begin);
+                part.push_series(self.labels_of(row), row.hash, begin);
             }
             // Exemplars follow the samples, because their series must already exist.
-            let begin = part.table_lengths();
+            let begin = part.row_counts();
             part.exemplars.extend_from_slice(self.exemplars_of(row));
-            part.close_row(self.labels_of(row), row.hash, begin);
+            part.push_series(self.labels_of(row), row.hash, begin);
         }
         part.metadata.clone_from(&self.metadata);
         parts.push(part);
         parts
     }
 
-    fn table_lengths(&self) -> [u32; 3] {
+    fn row_counts(&self) -> [u32; 3] {
         [self.samples.len(), self.histograms.len(), self.exemplars.len()].map(|end| end as u32)
     }
 
     /// Adds a series for the rows appended since `begin`, unless there are none.
-    fn close_row(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
-        let end = self.table_lengths();
+    fn push_series(&mut self, labels: &str, hash: u64, begin: [u32; 3]) {
+        let end = self.row_counts();
         if end == begin {
             return;
         }
@@ -208,16 +209,17 @@ impl Batch {
     ) -> Self {
         let mut part = Self::default();
         for row in &self.series {
-            let begin = part.table_lengths();
+            let begin = part.row_counts();
             part.samples.extend(self.samples_of(row).iter().filter(|sample| float(row, sample)));
             part.histograms.extend(self.histograms_of(row).iter().filter(|sample| histogram(row, sample)).cloned());
             part.exemplars.extend(self.exemplars_of(row).iter().filter(|entry| exemplar(row, entry)).cloned());
-            part.close_row(self.labels_of(row), row.hash, begin);
+            part.push_series(self.labels_of(row), row.hash, begin);
         }
         part
     }
 
-    /// Timestamps of the floats and histograms of all series. Samples that were removed from their series are skipped.
+    /// Timestamps of the floats and histograms of all series. Samples outside the range of any [`SeriesRow`] are
+    /// skipped.
     pub fn times(&self) -> impl Iterator<Item = i64> {
         self.series.iter().flat_map(|row| {
             let floats = self.samples_of(row).iter().map(|sample| sample.t);
@@ -264,11 +266,11 @@ mod tests {
     fn parts_preserve_row_order_and_respect_the_weight_limit() {
         let mut batch = Batch::default();
         for (labels, floats, histograms) in [("a", 25, 0), ("b", 1, 3), ("c", 0, 0)] {
-            let begin = batch.table_lengths();
+            let begin = batch.row_counts();
             batch.samples.extend((0..floats).map(|t| SampleRow { t, v: 1.0, start: 0 }));
             batch.histograms.extend((0..histograms).map(|t| HistogramRow { t, h: Arc::default(), start: 0 }));
             batch.exemplars.push(ExemplarRow { t: 1, v: 1.0, labels: Labels::empty() });
-            batch.close_row(labels, 7, begin);
+            batch.push_series(labels, 7, begin);
         }
         let parts = batch.parts(20);
         assert!(parts.iter().all(|part| part.weight() <= 20), "{parts:?}");

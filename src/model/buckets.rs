@@ -16,8 +16,8 @@ use super::{Histogram, Span};
 /// The schema with the highest resolution.
 const MAX_SCHEMA: i32 = 8;
 
-/// `2^(k/256)/2`, with the same rounding errors as the tables in Prometheus. Each entry is a product of repeated square
-/// roots of 2, largest factor first, with `1/√2` in place of `√2/2`.
+/// Entry `k` is `2^(k/256)/2`. To get the same rounding errors as Prometheus, it is computed as a product of repeated
+/// square roots of 2, largest root first, with `1/√2` in place of `√2/2`.
 static FRACTIONS: LazyLock<[f64; 1 << MAX_SCHEMA]> = LazyLock::new(|| {
     std::array::from_fn(|k| {
         let mut root = std::f64::consts::SQRT_2;

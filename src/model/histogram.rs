@@ -84,7 +84,7 @@ impl Histogram {
         super::is_stale(self.sum)
     }
 
-    /// Whether two histograms are equal, ignoring their reset hints. All stale markers are equal.
+    /// Whether two histogram samples have the same value, ignoring their reset hints. All stale markers are equal.
     pub fn is_same_observation(&self, other: &Self) -> bool {
         if self.is_stale() || other.is_stale() {
             return self.is_stale() && other.is_stale();
@@ -134,9 +134,10 @@ impl Histogram {
         if self.custom_values.iter().any(|b| !b.is_finite()) || !self.custom_values.is_sorted_by(|a, b| a < b) {
             return Err("custom buckets: bounds must be finite and strictly ascending".into());
         }
-        let last = self.positive_spans.iter().fold(0i64, |at, s| at + i64::from(s.offset) + i64::from(s.length));
-        if last > self.custom_values.len() as i64 + 1 {
-            return Err(format!("custom buckets: {last} buckets but {} bounds", self.custom_values.len()));
+        let bucket_count =
+            self.positive_spans.iter().fold(0i64, |at, s| at + i64::from(s.offset) + i64::from(s.length));
+        if bucket_count > self.custom_values.len() as i64 + 1 {
+            return Err(format!("custom buckets: {bucket_count} buckets but {} bounds", self.custom_values.len()));
         }
         Ok(())
     }

@@ -112,8 +112,8 @@ impl BlockName {
         Self(format!("compact-{start}-{sequence:08}-{part}").into())
     }
 
-    /// Appends the content hash to form the name in the bucket. As a result, neither a delayed upload nor another
-    /// leader, which may lay out the block differently, can overwrite the block with different content.
+    /// Returns the name in the bucket, which ends in the content hash. A delayed upload, or another leader that lays
+    /// out the block differently, therefore cannot overwrite the block with different content.
     pub fn stored(&self, content_hash: u64) -> Self {
         Self(format!("{self}-{content_hash:016x}").into())
     }

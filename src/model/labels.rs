@@ -208,7 +208,7 @@ impl<'a> Iterator for LabelIter<'a> {
 }
 
 impl Ord for Labels {
-    /// Compares label by label, name before value. A prefix sorts before the longer set.
+    /// Compares label by label, name before value. If one set is a prefix of the other, the shorter sorts first.
     fn cmp(&self, other: &Self) -> Ordering {
         if Arc::ptr_eq(&self.0, &other.0) {
             return Ordering::Equal;

@@ -74,7 +74,7 @@ impl Matcher {
     }
 
     /// Builds a matcher that another node has already accepted. Skips the length check, because that node may run an
-    /// earlier release.
+    /// earlier release that allows longer patterns.
     pub fn accepted(name: &str, op: MatchOp, value: &str) -> Result<Self, String> {
         let pattern = match op {
             MatchOp::Regex | MatchOp::NotRegex => Some(Arc::new(Pattern::new(value).map_err(|e| e.to_string())?)),
@@ -89,7 +89,7 @@ impl Matcher {
     }
 
     /// Returns a cancellable copy, since matching a pattern against millions of values can be slow. Once the check
-    /// returns true, pattern results are meaningless, so the caller must run the check before using them.
+    /// returns true, patterns match nothing, so the caller must call `is_cancelled` before it uses any results.
     pub fn until(&self, is_cancelled: &CancelCheck) -> Self {
         Self { is_cancelled: Some(Arc::clone(is_cancelled)), ..self.clone() }
     }

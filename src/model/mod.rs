@@ -7,7 +7,7 @@
 //! - canonical form: the unique string encoding of a label set ([`labels`]).
 //! - batch: the decoded contents of one write request.
 //! - stale marker: the NaN bit pattern that marks the end of a series.
-//! - selection: the time range, and the windows within it, that a query reads.
+//! - selection: the time range, and the intervals within it, that a query reads.
 //!
 //! *Flow:*
 //! - A write request is decoded into a [`Batch`], whose series are routed by [`labels::series_hash`].

@@ -11,7 +11,7 @@ pub fn format_f(v: f64) -> String {
     special_value_name(v).map_or_else(|| plain(v), str::to_owned)
 }
 
-/// The shortest decimal, with an exponent below 1e-6 and from 1e21 upwards. Used for sample values in JSON responses.
+/// The shortest decimal, as in JSON responses. Magnitudes below 1e-6 or from 1e21 upwards use scientific notation.
 pub fn format_json(v: f64) -> String {
     let magnitude = v.abs();
     if magnitude != 0. && magnitude.is_finite() && !(1e-6..1e21).contains(&magnitude) {
@@ -20,7 +20,8 @@ pub fn format_json(v: f64) -> String {
     format_f(v)
 }
 
-/// The shortest decimal, with an exponent below 1e-4 and from 1e6 upwards (`%v`, `%g`, `FormatFloat(v, 'g', -1, 64)`).
+/// The shortest decimal (`%v`, `%g`, `FormatFloat(v, 'g', -1, 64)`). Magnitudes below 1e-4 or from 1e6 upwards use
+/// scientific notation.
 pub fn format_g(v: f64) -> String {
     if let Some(text) = special_value_name(v) {
         return text.to_owned();
@@ -63,8 +64,9 @@ fn scientific(v: f64) -> String {
     round_tie_to_even(v, text, |v| format!("{v:.decimals$e}"))
 }
 
-/// Breaks a tie between two equally close shortest decimals. Rust picks the greater; Go and `exact` round to even, so
-/// 29.8023223876953125 becomes `29.802322387695312`.
+/// Breaks a tie between two equally close shortest decimals. Rust picks the greater, but Go rounds to even, so
+/// 29.8023223876953125 becomes `29.802322387695312`. `exact` formats `v` with as many decimals as `shortest` has, and
+/// rounds to even.
 fn round_tie_to_even(v: f64, shortest: String, exact: impl Fn(f64) -> String) -> String {
     // A tied float is exactly the shortest decimal plus half a unit in the last place. It has at most 18 digits, and so
     // at most 25 fractional bits. Decimals of 15 digits cannot tie: they are further apart than floats.

@@ -37,7 +37,7 @@ pub struct Exemplar {
 /// element per sample, and 0 means absent.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Columns {
-    /// Milliseconds since the epoch, strictly ascending.
+    /// Unix time in milliseconds, strictly ascending.
     pub timestamps: Vec<i64>,
     /// Float values, or the `sum` of a histogram, so that all stale markers appear in one column.
     pub values: Vec<f64>,

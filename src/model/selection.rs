@@ -1,5 +1,7 @@
 //! Describes which samples of a series a query reads.
 //!
+//! *Terms:* a *window* here is the time span that a selector reads at one step, not a window of a head.
+//!
 //! *Invariants:* a sample that the query reads is never skipped. Other samples may be skipped to save memory.
 //!
 //! *Not here:* computing the windows of a query (`promql::plan`), skipping samples (`block`).
@@ -60,7 +62,7 @@ impl SampleSelection {
             return Vec::new();
         }
         let runs = self.windows.map(|windows| windows.runs(timestamps, start..end));
-        // Many short runs are slower to read than one long run with up to twice as many samples.
+        // Many short runs are slow to read, so use them only if they skip at least half of the samples.
         let is_sparse = |runs: &Vec<Range<usize>>| 2 * runs.iter().map(Range::len).sum::<usize>() <= end - start;
         runs.filter(is_sparse).unwrap_or_else(|| std::iter::once(start..end).collect())
     }
@@ -73,7 +75,7 @@ impl ReadWindows {
             |from: usize, edge: i64| from + timestamps[from..inside.end].iter().take_while(|t| **t <= edge).count();
         let mut at = inside.start;
         while at < inside.end {
-            let end = self.end_after(timestamps[at]);
+            let end = self.end_at_or_after(timestamps[at]);
             let first = index_after(at, end.saturating_sub(self.length));
             at = index_after(first, end);
             let from = if self.newest { first.max(at - 1) } else { first };
@@ -87,7 +89,7 @@ impl ReadWindows {
     }
 
     /// End of the first window that does not end before `t`.
-    fn end_after(&self, t: i64) -> i64 {
+    fn end_at_or_after(&self, t: i64) -> i64 {
         let every = self.every.max(1);
         let windows = t.saturating_sub(self.end).max(0).saturating_add(every - 1) / every;
         // The computed end is before `t` only if the arithmetic saturated.

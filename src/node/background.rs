@@ -62,7 +62,7 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
 /// Ingests the node's own metrics, so that a new user has something to query.
 pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me: NodeId, views: meta::Views) {
     let settings = &ingest.config.self_monitoring;
-    let tenant = settings.owner();
+    let tenant = settings.tenant_id();
     let mut ticks = tokio::time::interval(settings.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut batch = Batch::default();
@@ -92,7 +92,7 @@ pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me
     }
 }
 
-/// Probe intervals while some peer is reachable, and while none is.
+/// Check intervals: the first applies while some peer is reachable, the second while none is.
 const ISOLATION_CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(1));
 
 /// Reports the node as not ready while it cannot reach any other node.
@@ -168,7 +168,7 @@ impl Sweeper {
         }
     }
 
-    /// A tenant that keeps its samples for ever also keeps the whole log, which can rebuild any checkpoint.
+    /// A tenant that keeps its samples for ever also keeps every catalog commit, so any checkpoint can be rebuilt.
     fn log_retention(&self, tenant: &TenantId) -> LogRetention {
         match self.config.limits_of(tenant).retention_ms() {
             Some(_) => LogRetention::SinceCheckpoint,
@@ -176,6 +176,7 @@ impl Sweeper {
         }
     }
 
+    /// Removes the files that incomplete uploads left in a directory bucket, once they are older than `store.gc_age`.
     async fn remove_staged(&self, now_ms: i64) {
         let Some(dir) = self.bucket.directory().map(Path::to_owned) else { return };
         let before_ms = now_ms - self.config.store.gc_age.as_millis() as i64;

@@ -96,7 +96,7 @@ pub(super) async fn resolve_location(
     Ok((bucket, me))
 }
 
-/// Rejects an outdated copy of the bucket: new versions would leave a gap in its logs and make the tables unreadable.
+/// Rejects an outdated copy of the bucket: new versions would leave gaps in its catalogs and make tables unreadable.
 async fn check_up_to_date(copy: &Bucket, state: &meta::State, original: &str) -> anyhow::Result<()> {
     for (tenant, table) in &state.tables {
         let Some(expected) = table.copied else { continue };
@@ -140,7 +140,7 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
 /// is never claimed: it may be an unmounted disk, or a local directory with the same path.
 pub(super) fn may_claim(bucket: &Bucket) -> bool {
     let Some(dir) = bucket.directory() else { return true };
-    // The node that bootstrapped the cluster ran a write probe there.
+    // The node that bootstrapped the cluster wrote a test file, which left its parent directory behind.
     let probe = Path::new(layout::PROBE);
     dir.join(layout::TABLES).exists() || probe.parent().is_some_and(|parent| dir.join(parent).exists())
 }

@@ -72,6 +72,7 @@ impl ClockSynchroniser {
             return;
         }
         let now = self.clock.monotonic();
+        // Each reading is a node's wall clock minus this node's monotonic clock.
         let mut clocks = self.probes.clocks(now, MAX_READING_AGE);
         clocks.push(self.clock.machine_ms() - now.as_millis() as i64);
         // Releases below this protocol level do not report their clocks.

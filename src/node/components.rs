@@ -65,7 +65,7 @@ use crate::store::{self, Bucket, Tables};
 
 /// Version of the tables' columns and rules.
 const SCHEMA_VERSION: u32 = 2;
-/// Open block readers get the cache memory divided by this.
+/// The cache of block readers gets `store.cache_memory_bytes` divided by this. The block cache gets the rest.
 const READER_CACHE_DIVISOR: u64 = 2;
 /// How long a starting node waits for all its groups to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -88,7 +88,7 @@ pub(crate) struct Components {
     pub budgets: SeriesBudgets,
     pub alerting: alerting::AlertingStateHandle,
     pub metrics: Metrics,
-    /// Initial and maximum delay after a failed copy of table versions.
+    /// Initial and maximum delay after a failure to copy table versions from meta to the bucket.
     pub copy_backoff: (Duration, Duration),
 }
 
@@ -399,7 +399,7 @@ impl Components {
         CachedStore::open(store, cache, self.metrics.store.clone()).await.context("open the block cache")
     }
 
-    /// Serves the local heads to other nodes. The memory used counts against this node's query budget.
+    /// Builds the server through which other nodes read the local heads. It uses this node's query memory budget.
     pub(crate) fn heads(&self, shards: Shards) -> HeadServer {
         let config = &self.config.query;
         HeadServer::new(shards, NodeBudget::new(config.max_total_bytes.0), config.max_concurrency)

@@ -61,7 +61,7 @@ impl Failover {
             let now = self.clock.monotonic();
             let was_paused = now.saturating_sub(std::mem::replace(&mut last_check, now)) > CHECK_INTERVAL * 4;
             if was_paused {
-                // This node itself was paused, so wait for fresh probe results.
+                // This process did not run for a while, so every peer looks hung. Wait for fresh probe results.
                 tokio::time::sleep(HANG_RANGE[0] * 2).await;
                 last_check = self.clock.monotonic();
                 continue;
@@ -123,14 +123,14 @@ impl Failover {
     }
 }
 
-/// Stands for election in a group whose leader is dead, when it is this replica's turn.
-async fn campaign(group: Group, dead_leader: ReplicaId) {
+/// Stands for election in a group whose leader is dead or hung, when it is this replica's turn.
+async fn campaign(group: Group, failed_leader: ReplicaId) {
     let voters = group.members().voters;
-    let Some(turn) = voters.into_keys().filter(|id| *id != dead_leader).position(|id| id == group.replica()) else {
+    let Some(turn) = voters.into_keys().filter(|id| *id != failed_leader).position(|id| id == group.replica()) else {
         return;
     };
     tokio::time::sleep(CAMPAIGN_STAGGER * turn as u32).await;
-    if group.leader().is_some_and(|(leader, _)| leader == dead_leader)
+    if group.leader().is_some_and(|(leader, _)| leader == failed_leader)
         && let Err(e) = group.force_election().await
     {
         tracing::debug!(group = group.id().0, error = %e, "cannot start an election");

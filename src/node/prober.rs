@@ -33,7 +33,7 @@ impl Prober {
     pub(super) async fn run(self) {
         let probes = self.peers.probes();
         let mut in_flight = FuturesUnordered::new();
-        let mut waiting = BTreeSet::new();
+        let mut nodes_in_flight = BTreeSet::new();
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -42,10 +42,10 @@ impl Prober {
                     let state = self.views.current();
                     probes.retain(|node| state.has_node(node));
                     let others = state.nodes.keys().copied().filter(|node| *node != self.me);
-                    in_flight.extend(others.filter(|node| waiting.insert(*node)).map(|node| self.probe(node, &probes)));
+                    in_flight.extend(others.filter(|node| nodes_in_flight.insert(*node)).map(|node| self.probe(node, &probes)));
                 }
                 Some(node) = in_flight.next() => {
-                    waiting.remove(&node);
+                    nodes_in_flight.remove(&node);
                 }
             }
         }

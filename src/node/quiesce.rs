@@ -22,7 +22,7 @@ use crate::raft::{Group, GroupId, Host, Metrics, ReplicaActivity};
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum idle time before quiescing, long enough for a group that lost its leader to elect another.
 pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(3);
-/// A node that has not responded for this long is considered dead.
+/// A node that has not responded to probes for this long is considered unreachable.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Quiesces and wakes the groups of this node.
@@ -85,7 +85,7 @@ impl Quiescer {
             let is_alive = |node: NodeId| self.probes.is_alive(node, now, LIVENESS_TIMEOUT);
             seen.retain(|id, _| self.host.group(*id).is_some());
             groups.iter().for_each(|group| self.check_group(group, now, &is_alive, &mut seen));
-            self.metrics.quiet_groups.set(seen.values().filter(|seen| seen.is_quiesced).count() as i64);
+            self.metrics.quiesced_groups.set(seen.values().filter(|seen| seen.is_quiesced).count() as i64);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Reconciles the membership of groups led by this node, and proposes better placements to meta.
 //!
-//! *Invariants:* a group takes one step at a time, each computed from its current membership, so a new leader continues
-//! where the previous one stopped.
+//! *Invariants:* a group makes one membership change or leadership transfer (a *step*) at a time. Each is computed from
+//! its current membership, so a new leader continues where the previous one stopped.
 //!
 //! *Not here:* choosing steps and placements (`meta::membership`, `meta::placement`), local replicas
 //! (`node::replicas`).
@@ -90,7 +90,8 @@ impl Reconciler {
                 led_groups.retain(|(group, _)| group.is_leader());
             }
             self.report_bootstrapped(&state, &led_groups, &mut bootstrapping_since, now).await;
-            let step = |(group, desired)| take_step(group, desired, (&self.meta.peers, &may_lead), &cooldowns, now);
+            let step =
+                |(group, desired)| step_with_timeout(group, desired, (&self.meta.peers, &may_lead), &cooldowns, now);
             stream::iter(led_groups).for_each_concurrent(MAX_CONCURRENT_CHANGES, step).await;
         }
     }
@@ -138,7 +139,8 @@ impl Reconciler {
         })
     }
 
-    /// Proposes better placements, and returns whether there were any.
+    /// Proposes the alerting group if it is missing, otherwise better placements. Returns whether it made a proposal,
+    /// even one that failed.
     async fn propose_placements(
         &self,
         state: &State,
@@ -207,8 +209,8 @@ impl LastContacts {
     }
 }
 
-/// When this node last transferred the leadership of each group. Leadership that returns at once is kept for a while;
-/// otherwise a machine too slow for its elections would do nothing but transfer.
+/// When this node last transferred the leadership of each group. If it is re-elected at once, it leads for a while.
+/// Otherwise it would transfer again and again to a node that is too slow to stay leader.
 #[derive(Default)]
 struct TransferCooldowns(Mutex<BTreeMap<GroupId, Duration>>);
 
@@ -228,7 +230,7 @@ impl TransferCooldowns {
 pub(super) type TransferTargets<'a> = (&'a Peers, &'a (dyn Fn(NodeId) -> bool + Sync));
 
 /// Runs the next membership step of a group led by this node, with a timeout.
-async fn take_step(
+async fn step_with_timeout(
     group: Group,
     desired: Placement,
     targets: TransferTargets<'_>,

@@ -1,7 +1,7 @@
 //! Checks the log of a stopped node, and repairs the log of a single-node cluster.
 //!
 //! *Invariants:* a repair writes a new log next to the damaged one, swaps them atomically, and keeps the damaged log.
-//! A repair is refused if the resulting catalog would differ from the bucket, or if other nodes have replicas.
+//! A repair is refused if meta has lost a table version, or if the cluster has other nodes.
 //!
 //! *Not here:* reading the intact entries (`raft::salvage`), shards with gaps (`ingest::shard::machine`).
 
@@ -116,7 +116,7 @@ impl StoppedLog {
         all.into_iter().map(recovery).collect()
     }
 
-    /// If the log cannot be repaired, returns the reason and the alternative.
+    /// If the log cannot be repaired, returns the reason and how to recover instead.
     pub(crate) fn repair_blocker(&self) -> Option<String> {
         match self.nodes() {
             1 => None,
@@ -269,7 +269,8 @@ impl GroupRecovery {
     }
 }
 
-/// Replays a group, skipping lost entries. This suits meta and alerting, whose commands name the state they change.
+/// Replays a group, skipping lost entries. This works for meta and alerting, whose commands use explicit keys. A shard
+/// needs `replay_shard`, because its entries refer to series ids that earlier entries assigned.
 fn replay(salvage: &mut Salvage, id: GroupId, machine: &mut dyn StateMachine) -> anyhow::Result<ReplaySummary> {
     let summary = salvage.replay(id, &mut |step| {
         match step {

@@ -19,8 +19,8 @@ use crate::raft::{GroupId, Host};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CHECKS_PER_LOG_LINE: u32 = 60;
 
-/// Consecutive checks to wait for an unresponsive group that has no placement on a lost disk. Its nodes may be down for
-/// a long time.
+/// The node stops waiting for a group after this many consecutive checks without a response, because the group's nodes
+/// may be down for a long time. A group whose placement still includes a lost disk misses no checks.
 const MAX_MISSED_CHECKS: u32 = 2 * CHECKS_PER_LOG_LINE;
 
 /// Determines when a replacement node is ready.
@@ -42,7 +42,7 @@ impl ReplacementNode {
     pub(super) async fn run(self, ready: Arc<Readiness>) {
         let mut waiting_for: BTreeMap<GroupId, u32> =
             self.meta.views.current().groups.keys().map(|group| (*group, 0)).collect();
-        let (mut checks, mut unresponsive, mut unrecoverable) = (0, BTreeSet::new(), BTreeSet::new());
+        let (mut checks, mut previously_leaderless, mut unrecoverable) = (0, BTreeSet::new(), BTreeSet::new());
         loop {
             waiting_for = self.still_waiting(&waiting_for).await;
             waiting_for.retain(|group, checks| *checks < MAX_MISSED_CHECKS || unrecoverable.contains(group));
@@ -53,8 +53,8 @@ impl ReplacementNode {
                 let groups = waiting_for.len();
                 tracing::info!(groups, "not ready: groups still rely on the disk that this node lost");
                 let leaderless_groups = self.leaderless(waiting_for.keys()).await;
-                unrecoverable = unresponsive.intersection(&leaderless_groups).copied().collect();
-                unresponsive = leaderless_groups;
+                unrecoverable = previously_leaderless.intersection(&leaderless_groups).copied().collect();
+                previously_leaderless = leaderless_groups;
             }
             checks += 1;
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -96,8 +96,8 @@ impl ReplacementNode {
             return Some(false);
         };
         // This local check is cheap, and sufficient until most groups have moved.
-        let is_missing = placement.voting_nodes().contains(&self.me) && !self.is_voter_in(group);
-        if is_missing || lost_replicas(state, placement) > 0 {
+        let awaits_this_node = placement.voting_nodes().contains(&self.me) && !self.is_voter_in(group);
+        if awaits_this_node || lost_replicas(state, placement) > 0 {
             return Some(true);
         }
         // A lost node may have been removed from the list by force.

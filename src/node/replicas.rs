@@ -28,7 +28,7 @@ use crate::raft::{Bootstrap, GroupId, GroupKind, Host, Peer, RaftError, ReplicaI
 /// Reconciliation interval while meta does not change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a retired group is kept for queries that still refer to it.
+/// How long a retired group (a shard of an old epoch that meta no longer lists) is kept for queries that refer to it.
 const RETIRED_GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// Reconciles this node's replicas with the placements.
@@ -79,11 +79,11 @@ impl ReplicaManager {
                 state.initial_members.get(group).filter(|initial_members| initial_members.contains_key(replica));
             // An initial member that lost power before storing its membership must bootstrap again. Otherwise it would
             // wait for a leader, for ever if all members did the same.
-            let local_replica = self
+            let blank_replica = self
                 .host
                 .group(*group)
-                .filter(|local_replica| local_replica.replica() == *replica && local_replica.is_blank());
-            if self.host.stored_replica(*group).is_some() && (initial_members.is_none() || local_replica.is_none()) {
+                .filter(|blank_replica| blank_replica.replica() == *replica && blank_replica.is_blank());
+            if self.host.stored_replica(*group).is_some() && (initial_members.is_none() || blank_replica.is_none()) {
                 continue;
             }
             if !std::mem::replace(&mut is_view_confirmed, true) {
@@ -97,8 +97,8 @@ impl ReplicaManager {
             let members = |initial_members: &BTreeMap<ReplicaId, NodeId>| {
                 initial_members.iter().map(|(id, node)| (*id, Peer { node: *node })).collect()
             };
-            match (local_replica, initial_members.map(members)) {
-                (Some(local_replica), Some(members)) => local_replica.bootstrap(&members).await?,
+            match (blank_replica, initial_members.map(members)) {
+                (Some(blank_replica), Some(members)) => blank_replica.bootstrap(&members).await?,
                 (_, Some(members)) => self.start(*group, Bootstrap::Members { replica: *replica, members }).await?,
                 (_, None) => self.start(*group, Bootstrap::Joining { replica: *replica }).await?,
             }
@@ -139,7 +139,7 @@ impl ReplicaManager {
                 let machine = alerting::Machine::new(self.alerting.clone());
                 return self.host.start_group(id, Box::new(machine), bootstrap).await.map(drop);
             }
-            // The replica is already running. Meta's starts before all others.
+            // The replica is already running. The meta replica always is, because it starts first.
             _ => return Ok(()),
         };
         let state = Arc::new(RwLock::new(ShardState::new(Head::new(HeadOptions::default(), SystemRng.next_u64()))));

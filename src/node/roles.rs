@@ -38,9 +38,9 @@ impl Components {
         tasks.spawn_boxed(Arc::clone(&ingest.flusher).run(self.config.flush.check_interval));
         let heads = self.heads(shards.clone());
         let queries = Arc::new(self.queries(shards.clone(), heads.clone(), store));
-        let is_new = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
+        let is_first_call = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
         let roles = grpc::Roles { ingest: Arc::clone(&ingest), heads, queries: Arc::clone(&queries) };
-        ensure!(is_new && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
+        ensure!(is_first_call && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
         self.host.set_accepts_leadership(true);
         tasks.spawn_boxed(self.sweeper().run());
         let compactor = Arc::new(self.compactor());

@@ -113,7 +113,8 @@ impl Components {
 async fn watch_rule_files(mut hangups: Signal, files: RuleFiles, config: LiveConfig, ruler_context: Arc<RulerContext>) {
     let (client, mut is_reload) = (&ruler_context.client, false);
     loop {
-        // Only needed at start-up. Later the notifier tracks the groups and withdraws their alerts itself.
+        // At start-up, remember the rule groups that the files may replace, to withdraw their alerts after loading.
+        // On a reload the notifier already tracks the rule groups and does this itself.
         let may_replace = !is_reload && !files.patterns.is_empty() && client.barrier().await.is_ok();
         let previous_groups = if may_replace { client.state.read().groups.clone() } else { BTreeMap::new() };
         let result = match is_reload {

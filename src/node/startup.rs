@@ -107,7 +107,7 @@ pub(super) async fn identify(
         Some(stored) if stored.is_member() => return Ok(Some(stored)),
         Some(provisional) => provisional,
         None if join_list.is_empty() => return Ok(None),
-        // A joining node gets its id before it has a log, so this node was interrupted while bootstrapping.
+        // A log without an identity means an interrupted bootstrap, because a joining node writes its identity first.
         None if join_list.is_first() && config.data_dir.join(RAFT_DIR).exists() => return Ok(None),
         None => {
             // Persist the replica id before sending it, so the cluster recognises a retry after a lost response.
@@ -152,7 +152,7 @@ pub(super) fn request(config: &Config, address: &str) -> JoinRequest {
     }
 }
 
-/// The node's id before its log is opened.
+/// The id to open the log with. A node without an identity bootstraps the cluster, so it gets the first id.
 pub(super) fn node_of(identity: Option<&NodeIdentity>) -> NodeId {
     identity.map_or(FIRST_NODE_ID, NodeIdentity::node)
 }

@@ -5,7 +5,7 @@
 //! *Invariants:*
 //! - Every request completes once, with a response or an error.
 //! - When the stream ends, all pending requests fail immediately, and the next request opens a new exchange.
-//! - At most [`MAX_QUEUED`] requests wait to be sent. tonic writes those that are ready together at once.
+//! - At most [`MAX_QUEUED`] requests wait to be sent. tonic sends all queued requests in one write.
 //!
 //! *Not here:* node addresses (`peers`), the server side (`api::grpc`).
 

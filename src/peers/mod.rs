@@ -223,7 +223,7 @@ impl Peers {
         }
     }
 
-    /// Fetches the encoded status of a node's replicas of `groups`.
+    /// Fetches the encoded statuses of the replicas that `node` has in `groups`.
     pub async fn replica_statuses(
         &self,
         node: NodeId,
@@ -263,7 +263,7 @@ impl Peers {
         }
     }
 
-    /// Fetches a node's ingestion rates of rate-limited tenants.
+    /// Fetches the ingestion rate of each rate-limited tenant on `node`.
     pub async fn rates_of(&self, node: NodeId, timeout: Duration) -> Result<Vec<TenantRate>, PeerError> {
         match self.call(node, RequestPayload::Rates(RatesRequest {}), timeout).await?.payload {
             Some(ResponsePayload::Rates(RatesReply { rates })) => Ok(rates),
@@ -290,6 +290,7 @@ impl Peers {
         self.0.read().probes.clone()
     }
 
+    /// Sends a request over the exchange. `timeout` is only passed to the peer; the caller must enforce it.
     async fn call(
         &self,
         node: NodeId,
@@ -308,13 +309,13 @@ impl Peers {
         matches!(request.await, Ok(Ok(_)))
     }
 
-    /// Resolves when the stream to any node has ended. Notifications may be late, but the last one is never lost.
+    /// Waits until the exchange with any node ends. If one or more ended while no task waited, it returns at once.
     pub async fn wait_for_disconnect(&self) {
         let exchange_closed = Arc::clone(&self.0.read().exchange_closed);
         exchange_closed.notified().await;
     }
 
-    /// Whether a stream is open to a node.
+    /// Whether the exchange with a node is open or still being opened.
     pub fn is_connected_to(&self, node: NodeId) -> bool {
         self.0.read().exchanges.get(&node).is_some_and(|exchange| !exchange.is_closed())
     }

@@ -41,8 +41,8 @@ use keys::{TlsFiles, TlsKeys, describe_error, verify_name};
 /// How often the files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent incoming handshakes; further connections wait. An idle client occupies one until the
-/// timeout, so the limit is high enough to leave capacity for real nodes.
+/// Maximum number of concurrent incoming handshakes; further connections wait. The limit is high because a client that
+/// sends nothing counts against it until [`HANDSHAKE_TIMEOUT`], and must not lock out other nodes.
 const MAX_HANDSHAKES: usize = 4096;
 
 /// This node's TLS credentials and verification settings; clones share them.

@@ -1,6 +1,6 @@
 //! Annotations: the warnings and infos returned with a successful query.
 //!
-//! *Invariants:* annotations are deduplicated by severity and text, and the last one added determines the position.
+//! *Invariants:* annotations are deduplicated by severity and text; the last duplicate sets the position in the query.
 //! Memory is limited to [`MAX_BYTES`], even if each of a million series has its own annotation.
 //!
 //! *Not here:* the texts (defined by the modules that raise them), their encoding in responses (`api`).
@@ -110,7 +110,7 @@ impl Annotations {
         self.omitted == [0; 2]
     }
 
-    /// Lists all annotations with their spans; `None` if any was dropped, came from storage or carries extra data.
+    /// Lists all annotations with their spans; `None` if any was dropped, came from storage or has bucket corrections.
     pub fn plain(&self) -> Option<Vec<(Severity, &str, Span)>> {
         let entries = self.entries.iter().map(|((severity, text), origin)| match origin {
             AnnotationOrigin::Expression(span, None) => Some((*severity, &**text, *span)),

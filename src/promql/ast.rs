@@ -6,6 +6,7 @@
 //! - A node has at most one parent; unreferenced nodes may exist.
 //! - The child of an [`Expr::Matrix`] is an [`Expr::Vector`].
 //! - Duration expressions ([`Expr::Duration`] and their number literals) are reachable only through `*_expr` fields.
+//!   *Folding* evaluates each of them into its `*_ms` field.
 //!
 //! *Not here:* parsing (`parser`), type checks (`check`), printing (`printer`), duration arithmetic (`duration`).
 
@@ -80,7 +81,7 @@ pub enum Expr {
 /// The evaluation time set by the `@` modifier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum At {
-    /// Milliseconds since the epoch.
+    /// Milliseconds since the Unix epoch.
     Time(i64),
     /// `start()`: first step of the query.
     Start,

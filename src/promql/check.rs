@@ -31,7 +31,7 @@ enum OperandRole {
     Call(&'static str),
 }
 
-/// Checks the tree and completes the matching of its binary operations.
+/// Checks the tree, and adapts the vector matching of each binary operation to its operator and operand types.
 pub(super) fn check(ast: &mut Ast) -> Result<(), RawParseError> {
     let mut tasks = vec![CheckTask::Enter(ast.root)];
     while let Some(task) = tasks.pop() {
@@ -207,7 +207,7 @@ fn check_binary(ast: &mut Ast, id: ExprId) -> Result<(), RawParseError> {
     Err(RawParseError::new(span, error_message))
 }
 
-/// Removes the matching unless both operands are vectors, and makes that of a set operator many-to-many.
+/// Removes the vector matching unless both operands are vectors. For a set operator, makes it many-to-many.
 fn complete_matching(ast: &mut Ast, id: ExprId, both_vectors: bool) -> Result<(), RawParseError> {
     if let Expr::Binary(binary) = ast.expr_mut(id) {
         match &mut binary.matching {

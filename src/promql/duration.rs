@@ -15,7 +15,7 @@ use crate::model::StepGrid;
 
 /// Returns the AST with its duration expressions folded, cloning it only if it has any.
 pub fn folded<'a>(ast: &'a Ast, grid: &StepGrid) -> Result<Cow<'a, Ast>, ParseError> {
-    let is_computed = |expr: &Expr| match expr {
+    let has_duration_expr = |expr: &Expr| match expr {
         Expr::Vector(selector) => selector.shift.offset_expr.is_some(),
         Expr::Matrix(matrix) => matrix.range_expr.is_some(),
         Expr::Subquery(subquery) => {
@@ -23,7 +23,7 @@ pub fn folded<'a>(ast: &'a Ast, grid: &StepGrid) -> Result<Cow<'a, Ast>, ParseEr
         }
         _ => false,
     };
-    if !ast.nodes.iter().any(|node| is_computed(&node.expr)) {
+    if !ast.nodes.iter().any(|node| has_duration_expr(&node.expr)) {
         return Ok(Cow::Borrowed(ast));
     }
     let mut ast = ast.clone();

@@ -23,6 +23,7 @@ pub(super) struct Lexer<'a> {
     in_brackets: bool,
     /// In brackets, before the first number of a duration.
     before_duration: bool,
+    /// The current brackets already contain a number or a duration function, so a colon may follow.
     got_duration: bool,
     got_colon: bool,
 }
@@ -53,7 +54,7 @@ impl<'a> Lexer<'a> {
         } else if self.before_duration {
             self.duration_expression()?
         } else {
-            self.statement()?
+            self.general_token()?
         };
         Ok(Token { kind, span: Span::new(self.start, self.pos) })
     }
@@ -108,7 +109,8 @@ impl<'a> Lexer<'a> {
         self.error(message)
     }
 
-    fn statement(&mut self) -> LexResult {
+    /// Scans a token outside braces. In brackets, it takes over after the first number.
+    fn general_token(&mut self) -> LexResult {
         let Some(c) = self.bump() else { return self.end_of_input() };
         Ok(match c {
             ',' => TokenKind::Comma,
@@ -202,6 +204,7 @@ impl<'a> Lexer<'a> {
             .ok_or_else(|| self.error(format!("unexpected character: {}, expected ':'", quoted_char(Some(first)))))
     }
 
+    /// Scans a token in brackets, up to and including the first number.
     fn duration_expression(&mut self) -> LexResult {
         let Some(c) = self.bump() else {
             return Err(self.error("unexpected end of input in duration expression"));

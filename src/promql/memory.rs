@@ -52,7 +52,7 @@ impl MemorySource {
             }
         }
         match point {
-            // Stale markers of a histogram series are histograms.
+            // A stale marker that follows a histogram is stored as a histogram.
             Point::Float(v) if is_stale(*v) && ends_with_histogram(columns) => {
                 columns.push_histogram(t, Arc::new(Histogram { sum: *v, ..Histogram::default() }));
             }

@@ -118,7 +118,7 @@ impl AggregateOp {
         matches!(self, Self::Sum | Self::Avg | Self::Min | Self::Max | Self::Count | Self::Group)
     }
 
-    /// Whether the operator is mergeable and series order can affect its result (a sum's last bit, or a zero's sign).
+    /// Whether [`Self::merges`] holds and series order can affect the result (a sum's last bit, or a zero's sign).
     pub fn depends_on_order(self) -> bool {
         matches!(self, Self::Sum | Self::Avg | Self::Min | Self::Max)
     }

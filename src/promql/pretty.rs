@@ -19,7 +19,7 @@ enum PrettyTask {
     OneLine(PrintItem),
     Indent(usize),
     /// Suppresses the next indentation, for the operand of a unary sign.
-    Unindent,
+    SkipNextIndent,
 }
 
 impl Ast {
@@ -33,28 +33,28 @@ impl Ast {
         let lengths = self.one_line_lengths();
         let mut out = String::new();
         let mut tasks = vec![PrettyTask::Pretty(self.root, 0)];
-        let mut unindent = false;
+        let mut skip_indent = false;
         while let Some(task) = tasks.pop() {
-            let first = tasks.len();
+            let first_new_task = tasks.len();
             match task {
                 PrettyTask::Pretty(id, level) => {
                     self.push_tasks(id, level, lengths[id.0 as usize] <= width, &mut tasks);
-                    tasks[first..].reverse();
+                    tasks[first_new_task..].reverse();
                 }
                 PrettyTask::OneLine(PrintItem::Node(id)) => {
                     tasks.extend(print_items(self, id).into_iter().rev().map(PrettyTask::OneLine));
                 }
                 PrettyTask::OneLine(PrintItem::Text(text)) => {
-                    unindent = false;
+                    skip_indent = false;
                     out.push_str(&text);
                 }
                 PrettyTask::OneLine(PrintItem::Fixed(text)) => {
-                    unindent = false;
+                    skip_indent = false;
                     out.push_str(text);
                 }
-                PrettyTask::Indent(_) if unindent => {}
+                PrettyTask::Indent(_) if skip_indent => {}
                 PrettyTask::Indent(level) => push_indent(&mut out, level),
-                PrettyTask::Unindent => unindent = true,
+                PrettyTask::SkipNextIndent => skip_indent = true,
             }
             if out.len() > OUTPUT_LIMIT {
                 return self.to_string();
@@ -70,7 +70,12 @@ impl Ast {
         match self.expr(id) {
             Expr::Unary { negative, expr } => {
                 let sign = fixed(if *negative { "-" } else { "+" });
-                tasks.extend([PrettyTask::Indent(level), sign, PrettyTask::Unindent, PrettyTask::Pretty(*expr, level)]);
+                tasks.extend([
+                    PrettyTask::Indent(level),
+                    sign,
+                    PrettyTask::SkipNextIndent,
+                    PrettyTask::Pretty(*expr, level),
+                ]);
             }
             // A subquery that fits on one line is never indented.
             Expr::Subquery(_) if fits => tasks.push(PrettyTask::OneLine(PrintItem::Node(id))),

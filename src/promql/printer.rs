@@ -112,6 +112,7 @@ fn is_name_matcher(matcher: &Matcher, name: &str) -> bool {
     !name.is_empty() && *matcher.name == *METRIC_NAME && matcher.op == MatchOp::Equal && *matcher.value == *name
 }
 
+/// The `anchored` or `smoothed` modifier of an extended range selector, with a leading space.
 fn extended_text(selector: &VectorSelector) -> &'static str {
     match (selector.anchored, selector.smoothed) {
         (true, _) => " anchored",

@@ -18,7 +18,7 @@ const VALUES_LIMIT: usize = 1_000_000;
 #[derive(Debug, Clone, PartialEq)]
 pub struct ParsedValue {
     pub point: Point,
-    /// The script specifies the reset hint, so comparisons must include it.
+    /// Whether the text sets `counter_reset_hint`. If so, a test must compare the hint too.
     pub has_hint: bool,
 }
 
@@ -85,10 +85,10 @@ fn parse_float_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -> Re
         return Ok(rest);
     };
     // Add repeatedly instead of multiplying: expected values in scripts depend on this rounding.
-    let (mut v, step) = (number(&base[..at])?, number(&base[at..])?);
+    let (mut v, increment) = (number(&base[..at])?, number(&base[at..])?);
     for _ in 0..=count {
         out.push(float(v));
-        v += step;
+        v += increment;
     }
     Ok(rest)
 }
@@ -108,19 +108,20 @@ fn parse_histogram_item<'a>(text: &'a str, out: &mut Vec<Option<ParsedValue>>) -
         push(&current, has_hint);
         return Ok(rest);
     };
-    let (step, step_hint, rest) = histogram(&rest[1..])?;
+    let (increment, increment_has_hint, rest) = histogram(&rest[1..])?;
     let count = rest.strip_prefix('x').ok_or("expected xN after a histogram increment")?;
     let (count, rest) = count.split_at(end(count));
-    if current.schema > step.schema {
+    if current.schema > increment.schema {
         return Err("error combining histograms: cannot merge from schema to a lower one".into());
     }
-    has_hint = step_hint;
+    has_hint = increment_has_hint;
     push(&current, has_hint);
     for _ in 0..repeat_count(count)? {
-        let combined = if sign == '+' { histogram::add(&current, &step) } else { histogram::sub(&current, &step) };
+        let combined =
+            if sign == '+' { histogram::add(&current, &increment) } else { histogram::sub(&current, &increment) };
         current = combined.map_err(|_| "incompatible histograms")?.histogram;
         if has_hint {
-            current.reset_hint = step.reset_hint;
+            current.reset_hint = increment.reset_hint;
         }
         push(&current, has_hint);
     }
@@ -202,13 +203,13 @@ pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
             out.extend(std::iter::repeat_n(None, count.unwrap_or(1)));
             continue;
         }
-        let (mut v, step) = match increment_offset(base) {
+        let (mut v, increment) = match increment_offset(base) {
             Some(at) => (duration(&base[..at])?, duration(&base[at..])?),
             None => (duration(base)?, 0),
         };
         for _ in 0..=count.unwrap_or(0) {
             out.push(Some(v));
-            v = v.saturating_add(step);
+            v = v.saturating_add(increment);
         }
     }
     Ok(out)

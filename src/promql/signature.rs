@@ -13,7 +13,7 @@ pub struct Function {
     pub name: &'static str,
     /// Types of the declared arguments. If `variadic` is not 0, the last one is optional and may be repeated.
     pub args: &'static [ValueType],
-    /// 0: exactly `args`; n > 0: the last argument is given up to n times; −1: any number of times.
+    /// How often the last of `args` may appear. 0: exactly once; n > 0: zero to n times; −1: any number of times.
     pub variadic: i32,
     /// Type of the result.
     pub returns: ValueType,

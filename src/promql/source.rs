@@ -15,8 +15,8 @@ use crate::model::{Columns, Labels, Matcher, SampleSelection};
 pub struct SelectRequest {
     /// A series must satisfy all matchers.
     pub matchers: Vec<Matcher>,
-    /// The time range and windows to read, already adjusted for lookback, range and offset. The source may omit floats
-    /// that no window uses.
+    /// The samples to read: a time range, and the part of it that each step uses. Both already include lookback, range
+    /// and offset. The source may omit floats that no step uses.
     pub sight: SampleSelection,
 }
 
@@ -45,8 +45,8 @@ pub struct SelectedSeries {
     /// The storage partition, which must depend only on the labels; 0 if there is only one. Partitions are aggregated
     /// separately, so each yields the same partial result on any cluster node.
     pub partition: u32,
-    /// Series adjacent by `place` with the same batch are decoded together and best read by one thread; 0 if series are
-    /// decoded individually.
+    /// Number of the decode batch; 0 if the series is decoded individually. Series that have the same number and are
+    /// adjacent by `place` are decoded together, so one thread should read them.
     pub batch: u32,
     pub cursor: Box<dyn SampleCursor>,
 }

@@ -5,7 +5,7 @@
 //! - name removal is not delayed;
 //! - the read order of series depends only on their labels;
 //! - the query has at least two steps;
-//! - evaluation does not set `exec::result::QueryStats::entangled`.
+//! - evaluation finds no dependency between steps, such as a tie in `topk` (`exec::result::QueryStats::entangled`).
 //!
 //! *Not here:* the cache (`query::results_cache`).
 
@@ -29,9 +29,9 @@ pub enum StepDependency {
     Order,
     /// A parameter can vary by step and is validated across all steps.
     Parameter,
-    /// Some steps of a subquery fall in no outer window.
+    /// A subquery's range is shorter than the outer step, so some inner steps are evaluated but used by no outer step.
     Gaps,
-    /// The result depends on histogram reset hints, and the first histogram read has none.
+    /// The result depends on histogram reset hints. The first histogram read has none, so the range's start matters.
     Hints,
     /// The query reads no series, so it is cheaper to evaluate than to cache.
     Constant,
@@ -83,8 +83,8 @@ struct StepContext {
     in_subquery: bool,
 }
 
-/// Returns how far after a step its newest input sample can lie, in milliseconds. `step` is the query's step, and the
-/// AST's durations must already be folded.
+/// Returns the query's *reach*: how far after a step its newest input sample can lie, in milliseconds. Fails if the
+/// steps cannot be cached independently. `step` is the interval between steps. Call `fold_durations` on the AST first.
 pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, StepDependency> {
     let uses_range = |e: &Expr| matches!(e, Expr::Duration(d) if matches!(d.op, DurationOp::Step | DurationOp::Range));
     if ast.nodes.iter().any(|node| uses_range(&node.expr)) {

@@ -118,7 +118,7 @@ impl TokenKind {
         }
     }
 
-    /// Whether the token may be a label in a list of labels.
+    /// Whether the token may be a label name in a list such as `by (…)` or `on (…)`.
     pub(super) fn is_label(self) -> bool {
         match self {
             Self::Op(op) => op.is_set() || op == BinaryOp::Atan2,

@@ -140,7 +140,7 @@ impl ActiveQuery {
         self.stop.cancelled().await;
     }
 
-    /// Peak memory use. Columns are charged in coarse increments.
+    /// Peak memory use. It is approximate, because the engine charges its intermediate results in large increments.
     pub fn peak_bytes(&self) -> u64 {
         self.budget.peak()
     }
@@ -175,7 +175,7 @@ impl ActiveQueries {
         self: &Arc<Self>,
         job: QueryJob,
         (since_ms, since): (i64, Duration),
-        budget: impl FnOnce(CancelToken) -> QueryBudget,
+        make_budget: impl FnOnce(CancelToken) -> QueryBudget,
     ) -> Arc<ActiveQuery> {
         let id = QueryId(self.next.fetch_add(1, Ordering::Relaxed));
         let cancel = CancelToken::default();
@@ -184,7 +184,7 @@ impl ActiveQueries {
             job,
             since_ms,
             since,
-            budget: Arc::new(budget(cancel.clone())),
+            budget: Arc::new(make_budget(cancel.clone())),
             fetched: Arc::default(),
             cost: Mutex::default(),
             cancel,

@@ -62,14 +62,14 @@ impl BlockReaders {
         if let Some(opening) = in_flight.get(key).and_then(WeakShared::upgrade) {
             return opening;
         }
-        let opening = self.read(key.clone(), files).shared();
+        let opening = self.open_and_cache(key.clone(), files).shared();
         // Remove finished opens.
         in_flight.retain(|_, opening| opening.upgrade().is_some());
         in_flight.extend(opening.downgrade().map(|weak| (key.clone(), weak)));
         opening
     }
 
-    fn read(&self, key: Path, files: Vec<FileRef>) -> OpenFuture {
+    fn open_and_cache(&self, key: Path, files: Vec<FileRef>) -> OpenFuture {
         let (store, open, permits) = (Arc::clone(&self.store), self.open.clone(), Arc::clone(&self.permits));
         async move {
             let shutdown_error = |_| Error::new(error::Kind::Unavailable, "node is stopping");

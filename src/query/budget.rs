@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* bytes are charged when read from storage and released when the query ends; the engine's intermediate
 //! columns, charged through [`Meter`], are released as soon as they are dropped. A charge that would exceed either
-//! limit fails, reports usage and limit, and changes nothing. A cancelled query cannot charge more bytes.
+//! limit fails, reports usage and limit, and changes nothing. [`QueryBudget::charge`] also fails after a cancellation.
 //!
 //! *Not here:* tracking columns (`promql::exec::control`).
 
@@ -121,8 +121,8 @@ impl QueryBudget {
         self.node_budget.held.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Runs `work` with a callback that charges bytes before they are allocated, and releases them afterwards. Fails if
-    /// a charge was rejected.
+    /// Runs `work`, which passes each allocation size to a callback that charges it and returns whether it fits.
+    /// Releases all these charges when `work` returns. Fails if one was rejected.
     pub fn with_temporary_charge<T>(&self, work: impl FnOnce(&dyn Fn(usize) -> bool) -> T) -> Result<T, Error> {
         let (charged_bytes, rejection) = (Cell::new(0), Cell::new(None));
         let outcome = work(&|bytes| match self.charge(bytes as u64) {

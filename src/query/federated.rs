@@ -46,6 +46,6 @@ fn with_tenant_label(series: SelectedSeries, tenant: &TenantId) -> SelectedSerie
         labels.set(ORIGINAL_LABEL, original);
     }
     labels.set(TENANT_LABEL, tenant.as_str());
-    // Positions and batch numbers are not comparable across tenants.
+    // Storage positions (`place`) and decode batch numbers are not comparable across tenants.
     SelectedSeries { labels: labels.build(), place: 0, batch: 0, ..series }
 }

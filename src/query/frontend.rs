@@ -49,7 +49,7 @@ use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse_within};
 use crate::store::fetch_stats::with_fetch_stats;
 
-/// Maximum length in bytes, and number of regular expressions, of a query that is parsed before it has a permit.
+/// Maximum bytes and `~` characters (an estimate of regex matchers) in a query that is parsed before it has a permit.
 const EAGER_PARSE_LIMITS: (usize, usize) = (16 << 10, 8);
 
 /// Largest AST that is kept while a query waits for a permit.
@@ -217,7 +217,7 @@ impl Queries {
         let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, no_cache, partial } =
             request;
         let kind = if matches!(times, Times::Instant(_)) { QueryKind::Instant } else { QueryKind::Range };
-        let (times, is_hidden) =
+        let (times, all_steps_hidden) =
             self.visible_times(&tenant, times).inspect_err(|_| self.metrics.record_rejected(kind))?;
         let (options, max_ast_bytes) = (self.parse_options(), self.options.limits.max_bytes / AST_BUDGET_DIVISOR);
         let parse_eagerly = text.len() <= EAGER_PARSE_LIMITS.0 && text.matches('~').count() <= EAGER_PARSE_LIMITS.1;
@@ -228,10 +228,10 @@ impl Queries {
         let mut ast = ast.transpose()?;
         let lookback = lookback_ms.unwrap_or(self.options.lookback_ms);
         let engine = self.engine(lookback_ms, count_samples);
-        let caching = CachingOptions { lookback, count_samples, no_cache: no_cache || partial || is_hidden };
+        let caching = CachingOptions { lookback, count_samples, no_cache: no_cache || partial || all_steps_hidden };
         // A query too large to parse eagerly is unlikely to repeat, so it skips the cache.
         let cache_request = ast.as_ref().and_then(|ast| self.cache_request(&tenant, ast, &engine, times, caching));
-        let cached = self.results_cache.clone().zip(cache_request);
+        let cache_lookup = self.results_cache.clone().zip(cache_request);
         // Queued queries must hold little memory: drop a large AST and parse it again later.
         ast = ast.filter(|ast| ast.heap_bytes() <= MAX_QUEUED_AST_BYTES);
         let job = QueryJob { tenant, kind, text, times: Some(times) };
@@ -252,7 +252,7 @@ impl Queries {
             let (ast, source) = (Arc::new(ast), querier.source(active).with_source_tenants(&sources).partial(partial));
             let mut evaluator =
                 QueryEvaluator { engine, parser_options: options, ast, source, active, runtime, metrics, timer };
-            let result = match cached {
+            let result = match cache_lookup {
                 Some((results_cache, cache_request)) => {
                     let settled = unless_cancelled(&active.stop, querier.settled(&active.job.tenant, budget, now));
                     let settled = with_fetch_stats(Arc::clone(&active.fetched), settled);
@@ -269,8 +269,8 @@ impl Queries {
         self.job(job, timeout, work).await.map(|JobOutput { value: result, active }| QueryOutput { result, active })
     }
 
-    /// Drops the steps hidden by the tenant's limits. If all are hidden, returns them unchanged with `true`: the caller
-    /// must bypass the results cache, which may still hold them.
+    /// Drops the steps older than `max_query_lookback` and checks the length of the rest. If all are that old, returns
+    /// them unchanged with `true`: the caller must bypass the results cache, which may still hold them.
     fn visible_times(&self, tenant: &TenantId, times: Times) -> Result<(Times, bool), QueryError> {
         let Times::Range(grid) = times else { return Ok((times, false)) };
         let limits = self.querier.config.limits_of(tenant);
@@ -317,7 +317,7 @@ impl Queries {
             () => engine.reach(ast, grid).map_err(BypassReason::Entangled),
         };
         let scope = QueryScope::of(&self.querier.config.limits_of(tenant), self.clock.now_ms());
-        // Steps whose windows `max_query_lookback` clips change as time passes, so they neither fill nor use the cache.
+        // A query that reads further back than `max_query_lookback` changes as time passes, so it bypasses the cache.
         let reads_within_scope =
             |plan: Plan| plan.requests.iter().all(|read| read.sight.range.start >= scope.oldest_ms);
         let is_within_scope = || scope.oldest_ms == i64::MIN || engine.plan(ast, times).is_ok_and(reads_within_scope);
@@ -357,6 +357,7 @@ pub(super) struct QueryEvaluator<'a> {
 
 impl QueryEvaluator<'_> {
     pub(super) fn run(&mut self, times: Times) -> Result<QueryResult, QueryError> {
+        // Start the first stage; the time before it is not recorded.
         self.timer.next();
         let (engine, ast, cancel) = (&self.engine, &self.ast, &self.active.cancel);
         let budget = &self.active.budget;

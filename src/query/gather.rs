@@ -19,7 +19,7 @@ use crate::promql::source::{SampleCursor, SelectedSeries};
 pub const SERIES_BYTES: usize =
     2 * (size_of::<(Labels, Vec<SampleRun>)>() + size_of::<SelectedSeries>()) + size_of::<SampleRun>();
 
-/// Low bits of a batch number that identify the batch within its block.
+/// Number of low bits in a decode batch number that identify the batch within its block.
 const BLOCK_SHIFT: u32 = 20;
 
 /// Accumulates series and their sample runs.
@@ -100,8 +100,8 @@ impl SeriesCollector {
     }
 }
 
-/// Numbers series in block order, even if no block is read: the last bit of a sum must not depend on flushes or on the
-/// length of the range.
+/// Sets each series' `place` to its position in the sort order of blocks, even if no block is read. Floats are summed
+/// in this order, and their rounding must not depend on flushes or on the length of the range.
 fn assign_block_order(series: &mut [SelectedSeries]) {
     let keys: Vec<order::Key<'_>> = series.iter().map(|s| order::Key::new(&s.labels)).collect();
     let mut by_place: Vec<u32> = (0..series.len() as u32).collect();

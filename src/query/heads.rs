@@ -59,7 +59,7 @@ enum TableLookup {
 /// The result of reading one shard's head.
 pub(super) struct HeadRead<T> {
     pub(super) group: GroupId,
-    /// The shard's flush floor: the sequence number of its last completed flush.
+    /// The sequence number of the shard's last completed flush.
     pub(super) flushed: u64,
     /// The version of the tenant's table that includes everything the shard has flushed.
     pub(super) table_version: Option<u64>,
@@ -92,7 +92,7 @@ pub(super) struct LocalShards {
     /// Sorted by group id.
     shards: Vec<Arc<Shard>>,
     /// Whether this node has applied everything meta committed before the query began.
-    current: bool,
+    is_meta_current: bool,
     /// Restricts the read to these partitions.
     pub(super) subset: Option<ShardSubset>,
     /// Set if the client allows a partial response.
@@ -115,7 +115,12 @@ impl LocalShards {
         let is_wanted = |(epoch, shard)| epoch == subset.map.epoch && subset.has(shard);
         let is_wanted_replica = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);
         let shards = self.shards.iter().filter(is_wanted_replica).cloned().collect();
-        is_all_local.then_some(Self { shards, current: self.current, subset: Some(subset), missing_data: None })
+        is_all_local.then_some(Self {
+            shards,
+            is_meta_current: self.is_meta_current,
+            subset: Some(subset),
+            missing_data: None,
+        })
     }
 
     /// Allows a partial response if `missing_data` is set.
@@ -171,7 +176,7 @@ impl Querier {
         }));
         ready.extend(caught_up.await.into_iter().flatten());
         ready.sort_by_key(|shard| shard.group.id());
-        LocalShards { shards: ready, current: is_meta_current == Some(true), subset: None, missing_data: None }
+        LocalShards { shards: ready, is_meta_current: is_meta_current == Some(true), subset: None, missing_data: None }
     }
 
     /// Calls `from_head` on every head with the matchers still to apply (none for remote parts, which are already
@@ -215,7 +220,7 @@ impl Querier {
             }
             let mut locked = LockedShard(shard.state.read());
             let value = from_head(&mut HeadReader::new(&mut locked, query.tenant), query.matchers);
-            // Read the ledger after the head, so that its table version covers anything flushed during the read.
+            // Read the flush progress after the head, so that its table version covers anything flushed meanwhile.
             let ledger = &locked.0.ledger;
             found.push(HeadRead {
                 group,
@@ -226,9 +231,9 @@ impl Querier {
             });
         }
         found.extend(parts.map(|part| read_part(part, &mut from_head)));
-        // A sealed shard in the newest known epoch means that its series continue in a later one.
+        // If a shard of the newest known epoch is sealed, a later epoch exists whose heads this read has missed.
         let newest_epoch = state.shard_map.epoch.0;
-        if !local.current && found.iter().any(|head| head.sealed && head.epoch() == newest_epoch) {
+        if !local.is_meta_current && found.iter().any(|head| head.sealed && head.epoch() == newest_epoch) {
             let message = "this node has not learnt of the cluster's newest shards, and meta is unavailable";
             let error = Error::new(Kind::Unavailable, message);
             if !local.skip_unavailable(&error) {
@@ -253,7 +258,11 @@ impl Querier {
     }
 
     /// The last table version that changed the tenant's past samples, see [`TableSnapshot::history`].
-    pub(super) async fn history<T>(&self, tenant: &TenantId, heads: &[HeadRead<T>]) -> Result<Option<u64>, Error> {
+    pub(super) async fn history_version<T>(
+        &self,
+        tenant: &TenantId,
+        heads: &[HeadRead<T>],
+    ) -> Result<Option<u64>, Error> {
         Ok(match self.table(tenant, heads, |_| true).await? {
             TableLookup::None => None,
             TableLookup::HorizonOnly(horizon) => horizon.history,

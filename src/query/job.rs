@@ -133,6 +133,7 @@ impl Queries {
 struct JobRecorder<'a> {
     queries: &'a Queries,
     active: &'a ActiveQuery,
+    /// Whether the job has not been recorded yet.
     is_pending: bool,
 }
 

@@ -18,7 +18,7 @@ use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange};
 
 /// Approximate overhead per entry of a sorted set or map.
-const NODE_BYTES: usize = 32;
+const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// Memory use of a look-up result.
 trait LookupSize {
@@ -28,19 +28,19 @@ trait LookupSize {
 
 impl LookupSize for Labels {
     fn bytes(&self) -> usize {
-        NODE_BYTES + self.heap_bytes()
+        ENTRY_OVERHEAD_BYTES + self.heap_bytes()
     }
 }
 
 impl LookupSize for String {
     fn bytes(&self) -> usize {
-        NODE_BYTES + self.capacity()
+        ENTRY_OVERHEAD_BYTES + self.capacity()
     }
 }
 
 /// Accumulates distinct results and charges them to the budget.
 struct LookupResults<'a, T> {
-    /// Sorted only at the end: selectors find the same series again, and comparing labels in order is slow.
+    /// A hash set, sorted only at the end: many results are duplicates, and sorted insertion of label sets is slow.
     all: hashbrown::HashSet<T>,
     charges: BatchedCharge<'a>,
 }

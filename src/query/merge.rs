@@ -147,12 +147,12 @@ struct Overlap {
 }
 
 /// Maximum samples returned per call.
-const BATCH_SAMPLES: usize = 512;
+const MAX_SAMPLES_PER_CALL: usize = 512;
 
 impl SampleCursor for Overlap {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
         out.clear();
-        while out.len() < BATCH_SAMPLES {
+        while out.len() < MAX_SAMPLES_PER_CALL {
             let mut first: Option<(i64, usize)> = None;
             for i in 0..self.inputs.len() {
                 if let Some(t) = self.inputs[i].peek()?

@@ -152,7 +152,7 @@ impl Metrics {
     }
 
     /// Counts a results cache look-up.
-    pub fn cached(&self, outcome: CacheOutcome) {
+    pub fn record_cache_outcome(&self, outcome: CacheOutcome) {
         self.cache_requests.get_or_create(&CacheLabels { outcome, reason: None }).inc();
     }
 
@@ -163,7 +163,7 @@ impl Metrics {
     }
 
     /// Counts an attempt at distributed evaluation.
-    pub fn distributed(&self, outcome: Distribution) {
+    pub fn record_distribution(&self, outcome: Distribution) {
         self.distributed.get_or_create(&DistributedLabels { outcome }).inc();
     }
 

@@ -33,14 +33,14 @@ impl Queries {
         now: i64,
     ) -> Result<JobOutput<Vec<NewestSample>>, Error> {
         let start = now.saturating_sub(self.options.lookback_ms).saturating_add(1);
-        let sight = SampleSelection::newest(TimeRange::new(start, now));
+        let selection = SampleSelection::newest(TimeRange::new(start, now));
         self.job(job, None, move |querier, active, runtime| {
             let source = querier.source(active);
             let mut found: BTreeMap<(String, Labels), NewestSample> = BTreeMap::new();
             let mut columns = Columns::default();
             let mut charges = BatchedCharge::new(&active.budget);
             for matchers in selectors {
-                let set = runtime.block_on(source.select(&SelectRequest { matchers, sight }))?;
+                let set = runtime.block_on(source.select(&SelectRequest { matchers, sight: selection }))?;
                 active.record_cost(|s| s.series += set.series.len() as u64);
                 for mut series in set.series {
                     let Some((t, sample)) = last_sample(series.cursor.as_mut(), &mut columns)? else { continue };

@@ -30,7 +30,7 @@ struct SemaphoreState {
     waiting: usize,
     /// Sequence number of the next waiter.
     next: u64,
-    /// Tenants with waiters, next to be served first.
+    /// Tenants with waiters, in the order in which they will be served.
     tenant_order: VecDeque<TenantId>,
     /// Each tenant's waiters, oldest first: sequence number and wake-up channel.
     queues: HashMap<TenantId, VecDeque<(u64, oneshot::Sender<()>)>>,
@@ -119,8 +119,8 @@ impl SemaphoreState {
         self.free += 1;
     }
 
-    /// Evicts the newest waiter of the tenant with the longest queue, unless a new waiter would make `tenant`'s queue
-    /// at least as long. Returns whether a waiter was evicted.
+    /// Makes room for a waiter of `tenant` by evicting the newest waiter of the longest queue, if that queue has at
+    /// least two more waiters than `tenant`'s. Returns whether a waiter was evicted.
     fn evict_waiter(&mut self, tenant: &TenantId) -> bool {
         let own_len = self.queues.get(tenant).map_or(0, VecDeque::len);
         let longest = self.queues.iter().max_by_key(|(_, queue)| queue.len());

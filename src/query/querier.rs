@@ -1,4 +1,4 @@
-//! The querier's dependencies. Its reads are in `heads`, `source` and `lookup`.
+//! Defines [`Querier`]. Its methods are in `heads`, `source` and `lookup`, among others.
 
 use std::sync::Arc;
 

@@ -126,13 +126,13 @@ fn for_each_sample(
 
 /// Encodes a `QueryResult`. A series' samples are charged while they are collected and released once encoded.
 fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Error> {
-    let (mut out, mut columns, mut samples) = (Vec::new(), Columns::default(), 0);
+    let (mut out, mut columns, mut sample_count) = (Vec::new(), Columns::default(), 0);
     for mut series in found.series {
         let mut encoded_series = wire::TimeSeries { labels: labels_of(&series.labels), ..wire::TimeSeries::default() };
         let mut charged_bytes = 0;
         for_each_sample(series.cursor.as_mut(), active, &mut columns, |columns, i, histogram| {
-            samples += 1;
-            if samples > MAX_SAMPLES {
+            sample_count += 1;
+            if sample_count > MAX_SAMPLES {
                 return Err(Error::new(Kind::Invalid, format!("exceeded sample limit ({MAX_SAMPLES})")));
             }
             let timestamp = columns.timestamps[i];

@@ -5,8 +5,9 @@
 //!
 //! *Why cached steps stay valid:* [`Settled`] is read before evaluation, and only steps that read nothing after its
 //! `until` are cached. Heads that already hold the tenant accept only later samples. Anything else that changes the
-//! past changes `history`: the tenant's first write to a shard, or blocks added or removed other than by a flush, which
-//! only moves samples. Steps are used only under the history version they were cached under, which never recurs.
+//! past also changes the [`HistoryVersion`]: the tenant's first write to a shard, or blocks added or removed other than
+//! by a flush, which only moves samples. Steps are used only under the version they were cached under, which never
+//! recurs.
 //!
 //! *Why a step does not depend on the range:* see `promql::stepwise`. An *entangled* result, whose steps do depend on
 //! each other, is never cached.
@@ -124,14 +125,14 @@ impl ResultsCache {
         {
             let gaps = runs.iter().filter(|run| run.extent_index.is_none());
             let outcome = if gaps.clone().count() > 0 { CacheOutcome::Partial } else { CacheOutcome::Hit };
-            self.metrics.cached(outcome);
+            self.metrics.record_cache_outcome(outcome);
             let until = request.settled(settled);
             if gaps.clone().any(|run| run.steps.first <= until) {
                 self.store(request, settled, &result);
             }
             return Ok(result);
         }
-        self.metrics.cached(CacheOutcome::Miss);
+        self.metrics.record_cache_outcome(CacheOutcome::Miss);
         let result = evaluate(request.grid)?;
         self.store(request, settled, &result);
         Ok(result)

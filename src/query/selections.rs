@@ -1,7 +1,7 @@
-//! Caches selections within a query batch: the rules of a group often read the same series.
+//! Caches selections for queries that run together: the rules of a rule group often read the same series.
 //!
-//! *Invariants:* cached cursors are never read, only forked. The cache lives as long as the batch, whose queries all
-//! see at least the writes acknowledged before it began.
+//! *Invariants:* cached cursors are never read, only forked. The cache lives as long as these queries, which all see at
+//! least the writes acknowledged before the first began.
 //!
 //! *Not here:* client queries, which always select afresh.
 

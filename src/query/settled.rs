@@ -18,7 +18,7 @@ use crate::model::{Matcher, TenantId};
 /// Changes whenever a tenant's settled samples may have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HistoryVersion {
-    /// The newest epoch: its shards accept a tenant's first sample at any age.
+    /// The newest epoch. A new epoch has empty heads, which accept a tenant's first sample however old it is.
     pub epoch: u64,
     /// Number of shards whose head has not seen the tenant and would accept a sample of any age. Heads never forget a
     /// tenant, so such a write lowers this number for good.
@@ -44,7 +44,7 @@ impl Querier {
         let newest =
             |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);
         let heads = self.read_heads(&local, query, budget, newest).await?;
-        let table = self.history(tenant, &heads).await?;
+        let table = self.history_version(tenant, &heads).await?;
         let newest_per_head = || heads.iter().filter_map(|head| head.found);
         let max_lateness_ms = leader_max_lateness_ms(&self.config.limits_of(tenant));
         // A head accepts samples up to the lateness limit behind its newest one. A newest sample in the future does not

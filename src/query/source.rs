@@ -209,7 +209,8 @@ impl TenantSource {
         self.missing_data.is_some()
     }
 
-    /// Passes the read barrier once per query: all selectors see at least the writes acknowledged when the first began.
+    /// Returns the local replicas that have passed the read barrier. The barrier runs once per query, so all selectors
+    /// see at least the writes acknowledged when the first began.
     pub(super) async fn local(&self) -> &LocalShards {
         match self.barrier.get() {
             Some(local) => local,

@@ -37,7 +37,7 @@ pub struct Statistics {
     pub series_by_metric: Vec<NamedCount>,
     /// Label names with the most values.
     pub values_by_label: Vec<NamedCount>,
-    /// Label names with the most bytes of values, counted for each series.
+    /// Label names with the most bytes of values. A value counts once for every series that has it.
     pub bytes_by_label: Vec<NamedCount>,
     /// Label pairs (`name=value`) with the most series.
     pub series_by_pair: Vec<NamedCount>,

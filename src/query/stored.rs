@@ -88,7 +88,7 @@ impl Querier {
         for matchers in selectors {
             let request = SelectRequest { matchers, sight: TimeRange::new(first, last).into() };
             for mut series in self.select(&local, tenant, &request, budget).await?.series {
-                // A series whose labels are a superset of another's matches both selectors.
+                // Read each series once: if its labels are a superset of another's, it matches both selectors.
                 if let Some(hash) = hash_by_labels.get(&series.labels).filter(|hash| !stored.0.contains_key(hash)) {
                     series.cursor.read_into(stored.0.entry(*hash).or_default(), &mut scratch)?;
                 }

@@ -1,7 +1,7 @@
 //! Binary encoding of log ids, votes, memberships and checkpoints, as specified in `format.md`.
 //!
-//! *Invariants:* decoding never panics and never allocates more than the input's size. Every encoding begins with a
-//! version. No derived encoding of openraft's types is ever stored.
+//! *Invariants:* decoding never panics and allocates only in proportion to the input's size. Memberships and
+//! checkpoints begin with a version. openraft's types are never stored through a derived serialiser.
 //!
 //! *Not here:* frames and segments (`frame`, `segment`), the meaning of entries (state machines).
 

@@ -1,4 +1,5 @@
-//! The state of a node's log that all its users share: failure, stall and size.
+//! The state of a node's log that all its users share: its fatal failure, its size, and whether it is *stalled*
+//! (waiting for disk space).
 //!
 //! *Invariants:* the first fatal failure is kept, and never cleared.
 

@@ -36,23 +36,23 @@ impl Host {
         Ok(RaftMessage { body: reply.encode(), ..message })
     }
 
-    /// Installs a snapshot on a local replica. `head` identifies the replica and the covered log; `chunks` are the
+    /// Installs a snapshot on a local replica. `header` identifies the replica and the covered log; `chunks` are the
     /// body.
     pub async fn install(
         &self,
-        head: RaftMessage,
+        header: RaftMessage,
         chunks: BoxStream<'_, io::Result<Bytes>>,
     ) -> Result<RaftMessage, RaftError> {
-        let group = GroupId(head.group);
-        let raft = self.replica(group, head.to)?;
-        let (vote, meta) = wire::snapshot_head(&head.body).ok_or_else(|| decode_error(group))?;
+        let group = GroupId(header.group);
+        let raft = self.replica(group, header.to)?;
+        let (vote, meta) = wire::decode_snapshot_header(&header.body).ok_or_else(|| decode_error(group))?;
         let received = self.snapshots(group).receive(&meta, chunks).await;
         let received =
             received.map_err(|e| RaftError::Unavailable { group, reason: format!("receive a snapshot: {e}") })?;
         let snapshot = Snapshot { meta, snapshot: received };
         let reply =
             self.install_or_commit(&raft, group, vote, snapshot).await.map_err(|e| self.replica_error(group, e))?;
-        Ok(RaftMessage { body: RaftResponse::Snapshot(reply).encode(), ..head })
+        Ok(RaftMessage { body: RaftResponse::Snapshot(reply).encode(), ..header })
     }
 
     /// Converts a replica's error. A fatal error stops the node; otherwise the group would run with one copy fewer,

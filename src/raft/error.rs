@@ -32,7 +32,7 @@ pub enum RaftError {
         /// Maximum entry size in bytes.
         limit: usize,
     },
-    /// The group is not on this node, or already exists on it.
+    /// The group or replica is not on this node. Also returned for starting a group that is already started.
     #[error("{}: {reason}", .group.name())]
     NoSuchGroup { group: GroupId, reason: String },
     /// Stored data failed verification.

@@ -1,5 +1,7 @@
 //! Frames: the records in a log segment, as specified in `format.md`.
 //!
+//! *Terms:* a *group commit* is one write and sync of frames from any number of Raft groups. Names call it a *batch*.
+//!
 //! *Invariants:* a frame verifies only in the segment it was written for (its CRC is seeded with the segment's number),
 //! so stale bytes in a recycled file are never replayed. Frames are 8-byte aligned. Decoding never panics.
 //!
@@ -105,7 +107,7 @@ impl FrameHeader {
         matches!(self.kind, FrameKind::Blank | FrameKind::Normal | FrameKind::Membership)
     }
 
-    /// Whether the batch, term and index are below [`MAX_COUNTER`].
+    /// Whether the group commit number, term and index are below [`MAX_COUNTER`].
     pub(crate) fn has_valid_counters(&self) -> bool {
         [self.batch, self.term, self.index].iter().all(|n| *n < MAX_COUNTER)
     }

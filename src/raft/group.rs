@@ -41,7 +41,8 @@ use crate::proto::v1::ReadIndexRequest;
 const LEASE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const LEASE_RETRIES: usize = 100;
 
-/// For reads: total wait for a leader, retry interval, and timeout of one request.
+/// For read barriers: the longest wait for a leader (and again for this replica to catch up), the retry interval, and
+/// the timeout of one request.
 const READ_MAX_WAIT: Duration = Duration::from_secs(5);
 const READ_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -119,7 +120,7 @@ impl Group {
 
     /// The last index durable on this node. A follower may apply entries before they are durable, so data that leaves
     /// the node (a block) must not include entries above this index.
-    pub fn flushed_index(&self) -> u64 {
+    pub fn durable_index(&self) -> u64 {
         self.inner.log.flushed().unwrap_or(0)
     }
 
@@ -280,7 +281,8 @@ impl Group {
         }
     }
 
-    /// Writes a snapshot of at least the current state and purges the log before it. Returns the last covered index.
+    /// Writes a snapshot of at least the current state and purges the entries that it covers, except the last
+    /// [`KEEP_FOR_FOLLOWERS`] if there are other voters. Returns the last covered index.
     pub async fn snapshot_now(&self) -> Result<u64, RaftError> {
         let index = self.snapshot().await?;
         let voters = self.inner.raft.voter_ids().count();
@@ -293,7 +295,8 @@ impl Group {
     pub(crate) async fn release_log(&self) -> Result<u64, RaftError> {
         let index = self.snapshot().await?;
         if !self.purge(index).await? {
-            // Retained entries must be served to any follower: openraft sends no snapshot in their place.
+            // Stop at `purge_limit`: entries retained for a snapshot recipient must still be served, because openraft
+            // sends no snapshot in their place.
             self.inner.log.record_blocked_purge(self.purge_limit(index));
             self.purge(index).await?;
         }
@@ -319,8 +322,8 @@ impl Group {
         self.inner.log.retained_after().map_or(upto, |covered| upto.min(covered))
     }
 
-    /// Returns whether the purge has completed. It waits for followers that are reading the log, so it may finish
-    /// later.
+    /// Purges the log up to `upto`. Returns `false` if that takes longer than [`TRIGGER_TIMEOUT`]: openraft delays a
+    /// purge while followers read those entries.
     async fn purge(&self, upto: u64) -> Result<bool, RaftError> {
         let raft = &self.inner.raft;
         let upto = self.purge_limit(upto);

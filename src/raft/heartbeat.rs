@@ -1,8 +1,8 @@
 //! Raft ticks and heartbeats. All groups led by a node send heartbeats at the same moment, so that those for one peer
 //! share a write.
 //!
-//! *Invariants:* a busy group skips one heartbeat and never delays other groups. A single-replica group needs no
-//! timers.
+//! *Invariants:* a group whose queue is full skips that heartbeat and never delays other groups. A single-replica group
+//! needs no timers.
 //!
 //! *Not here:* quiesced groups (`node::quiesce`), the shared stream to each node (`peers::exchange`).
 
@@ -34,7 +34,7 @@ pub(super) async fn run(interval: Duration, groups: impl Fn() -> Option<Vec<Grou
     }
 }
 
-/// Whether a replica is the only one of its group.
+/// Whether a replica is its group's only voter, and the group has no learners.
 pub(super) fn is_sole_voter(raft: &Raft, replica: u64) -> bool {
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();

@@ -3,8 +3,8 @@
 //! *Terms:* a group *pins* the segments that hold its unpurged entries; *carrying over* rewrites these at the log's
 //! end.
 //!
-//! *Flow:* after each new segment, groups that pin excess segments are snapshotted and purged; the rest is carried
-//! over.
+//! *Flow:* after each new segment, groups that pin segments beyond the size limit are snapshotted and purged. Entries
+//! that cannot be purged are carried over.
 //!
 //! *Invariants:* the log never grows much beyond [`HostOptions::snapshot_log_bytes`], or twice the size of the entries
 //! that cannot be purged. A log failure is fatal for the node: [`Host::fatal`] resolves.
@@ -156,8 +156,9 @@ impl Host {
             let log = Log::open(Arc::clone(&log_disk), dir.join("log"), writer, context)?;
             // A log without groups may have been lost, so the snapshots are kept in that case.
             if !log.groups().is_empty() {
-                let remove_result =
-                    snapshot::remove_orphans(&*log_disk, &dir.join("snapshots"), |id| log.group(id).is_some());
+                let remove_result = snapshot::remove_for_deleted_groups(&*log_disk, &dir.join("snapshots"), |id| {
+                    log.group(id).is_some()
+                });
                 remove_result.map_err(RaftError::disk(format!("remove old snapshots in {}", dir.display())))?;
             }
             Ok(log)
@@ -455,7 +456,7 @@ fn raft_config(options: &HostOptions) -> Result<Config, RaftError> {
         election_timeout_max: options.election_ms.1,
         // The `heartbeat` module triggers the heartbeats of all groups together.
         enable_heartbeat: false,
-        // Our own triggers count bytes; openraft's count entries.
+        // `Host::trim` triggers snapshots by the log's size in bytes; openraft's policy can only count entries.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: u64::MAX,

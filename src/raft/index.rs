@@ -53,8 +53,9 @@ pub(crate) struct GroupLog {
     recipients: Mutex<BTreeMap<u64, (u64, Option<Instant>)>>,
 }
 
-/// Retains the entries after a snapshot during its transfer, and for as long again. Otherwise a replica whose transfer
-/// outlasts the log's retention would need another snapshot straight away, and would never catch up.
+/// Retains the entries after a snapshot during its transfer, and afterwards for as long as the transfer took, at least
+/// [`MIN_CATCH_UP_TIME`]. Otherwise a replica whose transfer outlasts the log's retention would need another snapshot
+/// straight away, and would never catch up.
 pub(crate) struct LogRetentionGuard {
     log: Arc<GroupLog>,
     replica: u64,
@@ -181,7 +182,7 @@ impl GroupLog {
     }
 
     /// Records that the entries up to `upto` were purged; a snapshot keeps them durable.
-    pub(crate) fn purged(&self, upto: &LogId) {
+    pub(crate) fn record_purge(&self, upto: &LogId) {
         self.flushed.fetch_max(upto.index() + 1, Ordering::AcqRel);
     }
 

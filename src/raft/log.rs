@@ -60,7 +60,7 @@ impl Log {
         let wake = disk.device_time().map(|_| Arc::new(Notify::new()));
         let segments = Segments::new(disk, dir.clone());
         let recovered = recover::recover(&segments, &shared)?;
-        shared.metrics.log_cut.inc_by(recovered.truncated_bytes);
+        shared.metrics.log_truncated_bytes.inc_by(recovered.truncated_bytes);
         if recovered.truncated_bytes > 0 {
             tracing::info!(
                 bytes = recovered.truncated_bytes,
@@ -200,7 +200,7 @@ impl Log {
         Ok(bytes)
     }
 
-    /// Records the commit index, which is written with the next group commit.
+    /// Records the commit index in memory. It reaches the disk with the group's next write.
     pub(crate) fn save_committed(group: &GroupLog, committed: Option<LogId>) {
         let mut state = group.state.lock();
         state.committed = committed;

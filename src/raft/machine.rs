@@ -46,8 +46,8 @@ pub(crate) struct MachineAdapter {
     shared: Arc<LogContext>,
     lag: Gauge,
     snapshots: Snapshots,
-    current: Arc<Mutex<Option<SnapshotFile>>>,
-    last: Option<LogId>,
+    current_snapshot: Arc<Mutex<Option<SnapshotFile>>>,
+    last_applied: Option<LogId>,
     membership: StoredMembership,
     applied: Arc<AppliedIndex>,
 }
@@ -58,7 +58,7 @@ impl MachineAdapter {
         group: Arc<GroupLog>,
         shared: Arc<LogContext>,
         snapshots: Snapshots,
-        current: Option<SnapshotFile>,
+        current_snapshot: Option<SnapshotFile>,
     ) -> Self {
         let lag = shared.metrics.apply_lag.get_or_create(&[("group", group.id.0)]).clone();
         Self {
@@ -67,8 +67,8 @@ impl MachineAdapter {
             shared,
             lag,
             snapshots,
-            current: Arc::new(Mutex::new(current)),
-            last: None,
+            current_snapshot: Arc::new(Mutex::new(current_snapshot)),
+            last_applied: None,
             membership: StoredMembership::default(),
             applied: Arc::default(),
         }
@@ -84,19 +84,19 @@ impl MachineAdapter {
         if body.read(&mut [0])? > 0 {
             return Err(io::Error::other("BUG: state machine left snapshot bytes unread"));
         }
-        self.last = from.meta.last_log_id;
+        self.last_applied = from.meta.last_log_id;
         self.membership = from.meta.last_membership.clone();
         self.publish_progress();
         Ok(())
     }
 
     fn publish_progress(&self) {
-        let next = next_index(self.last.as_ref());
+        let next = next_index(self.last_applied.as_ref());
         self.applied.next.store(next, Ordering::Release);
         if self.membership.membership().nodes().nth(1).is_none() {
             self.group.allow_eviction_below(next);
         }
-        self.lag.set(Log::lag(&self.group, self.last.as_ref()) as i64);
+        self.lag.set(Log::lag(&self.group, self.last_applied.as_ref()) as i64);
     }
 }
 
@@ -105,7 +105,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     type SnapshotBuilder = SnapshotJob;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        Ok((self.last, self.membership.clone()))
+        Ok((self.last_applied, self.membership.clone()))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
@@ -122,7 +122,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
                     Bytes::new()
                 }
             };
-            self.last = Some(entry.log_id);
+            self.last_applied = Some(entry.log_id);
             // Publish the applied index first, so that the proposer sees it on receiving the reply.
             self.publish_progress();
             self.shared.metrics.applied.inc();
@@ -134,18 +134,22 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotJob {
-        let meta = SnapshotMeta { last_log_id: self.last, last_membership: self.membership.clone() };
+        let meta = SnapshotMeta { last_log_id: self.last_applied, last_membership: self.membership.clone() };
         SnapshotJob {
             writer: Mutex::new(Some(self.inner.get_mut().snapshot())),
             meta,
             snapshots: self.snapshots.clone(),
-            current: self.current.clone(),
+            current_snapshot: self.current_snapshot.clone(),
             shared: self.shared.clone(),
         }
     }
 
     async fn install_snapshot(&mut self, _: &SnapshotMeta, snapshot: SnapshotFile) -> io::Result<()> {
-        let is_current = self.current.lock().as_ref().is_some_and(|current| current.is_same_file(&snapshot));
+        let is_current = self
+            .current_snapshot
+            .lock()
+            .as_ref()
+            .is_some_and(|current_snapshot| current_snapshot.is_same_file(&snapshot));
         let snapshot = if is_current {
             snapshot
         } else {
@@ -153,20 +157,23 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
             self.snapshots.blocking(move || snapshots.adopt(snapshot)).await?
         };
         self.restore(&snapshot)?;
-        replace_if_newer(&self.current, snapshot);
+        replace_if_newer(&self.current_snapshot, snapshot);
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        Ok(self.current.lock().clone().map(|s| Snapshot { meta: s.meta.clone(), snapshot: s }))
+        Ok(self.current_snapshot.lock().clone().map(|s| Snapshot { meta: s.meta.clone(), snapshot: s }))
     }
 }
 
 /// Replaces the current snapshot unless it is newer: one may have been received while a local one was being built.
-fn replace_if_newer(current: &Mutex<Option<SnapshotFile>>, snapshot: SnapshotFile) {
-    let mut current = current.lock();
-    if current.as_ref().is_none_or(|current| current.meta.last_log_id <= snapshot.meta.last_log_id) {
-        *current = Some(snapshot);
+fn replace_if_newer(current_snapshot: &Mutex<Option<SnapshotFile>>, snapshot: SnapshotFile) {
+    let mut current_snapshot = current_snapshot.lock();
+    if current_snapshot
+        .as_ref()
+        .is_none_or(|current_snapshot| current_snapshot.meta.last_log_id <= snapshot.meta.last_log_id)
+    {
+        *current_snapshot = Some(snapshot);
     }
 }
 
@@ -176,7 +183,7 @@ pub(crate) struct SnapshotJob {
     writer: Mutex<Option<io::Result<SnapshotWriter>>>,
     meta: SnapshotMeta,
     snapshots: Snapshots,
-    current: Arc<Mutex<Option<SnapshotFile>>>,
+    current_snapshot: Arc<Mutex<Option<SnapshotFile>>>,
     shared: Arc<LogContext>,
 }
 
@@ -196,7 +203,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotJob {
         metrics.snapshots.inc();
         metrics.snapshot_bytes.inc_by(file.body_bytes);
         metrics.snapshot_seconds.observe(self.shared.clock.monotonic().saturating_sub(started_at).as_secs_f64());
-        replace_if_newer(&self.current, file.clone());
+        replace_if_newer(&self.current_snapshot, file.clone());
         Ok(Snapshot { meta: file.meta.clone(), snapshot: file })
     }
 }

@@ -69,8 +69,8 @@ impl Group {
         members_in(&self.inner.raft.server_metrics().borrow_watched().membership_config)
     }
 
-    /// The committed membership; `None` while a change is uncommitted and could be lost with its leader. A replica that
-    /// deleted itself because of such a change would remain a member, with its vote and entries gone.
+    /// The committed membership; `None` while a change is uncommitted. A replica must not delete itself before its
+    /// removal commits: if the removal were lost with the leader, it would remain a member without vote or entries.
     pub fn committed_members(&self) -> Option<Members> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -172,8 +172,8 @@ impl Group {
     }
 
     /// Starts a leadership transfer to the voter `to` and notifies the others, without waiting for the result. Until it
-    /// completes, this replica accepts no proposals and sends no heartbeats. Quiesced replicas would not notice that,
-    /// so the request is retried.
+    /// completes, this replica accepts no proposals and sends no heartbeats. Quiesced replicas start no election when
+    /// heartbeats stop, so the request is retried in case it is lost.
     pub async fn transfer_leader(&self, to: ReplicaId) -> ChangeResult {
         if to == self.replica() {
             // A transfer to itself would never complete.
@@ -199,11 +199,11 @@ impl Group {
         self.inner.is_transferring.store(false, Ordering::Relaxed);
     }
 
-    async fn change(&self, change: ChangeMembers<u64, Peer>, retain: bool) -> ChangeResult {
+    async fn change(&self, change: ChangeMembers<u64, Peer>, keep_removed_as_learners: bool) -> ChangeResult {
         use openraft::errors::RaftError as OpenraftError;
         // The leader lease may have expired while the group was idle.
         self.leader_read_index().await?;
-        match self.inner.raft.change_membership(change, retain).await {
+        match self.inner.raft.change_membership(change, keep_removed_as_learners).await {
             Ok(_) => Ok(()),
             Err(OpenraftError::Fatal(e)) => Err(self.fatal(&e)),
             Err(OpenraftError::APIError(ClientWriteError::ForwardToLeader(f))) => Err(self.not_leader(f)),

@@ -23,14 +23,14 @@ pub struct Metrics {
     pub(crate) log_cached: Gauge,
     pub(crate) log_stalled: Gauge,
     pub(crate) log_reads: Counter,
-    pub(crate) log_cut: Counter,
+    pub(crate) log_truncated_bytes: Counter,
     pub(crate) proposals: Counter,
     pub(crate) proposals_failed: Counter,
     pub(crate) read_indexes: Counter,
     pub(crate) applied: Counter,
     pub(crate) apply_lag: Family<GroupLabels, Gauge>,
     /// Number of quiesced groups.
-    pub quiet_groups: Gauge,
+    pub quiesced_groups: Gauge,
     pub(crate) snapshots: Counter,
     pub(crate) snapshots_failed: Counter,
     pub(crate) snapshot_bytes: Counter,
@@ -53,13 +53,13 @@ impl Metrics {
             log_cached: Gauge::default(),
             log_stalled: Gauge::default(),
             log_reads: Counter::default(),
-            log_cut: Counter::default(),
+            log_truncated_bytes: Counter::default(),
             proposals: Counter::default(),
             proposals_failed: Counter::default(),
             read_indexes: Counter::default(),
             applied: Counter::default(),
             apply_lag: Family::default(),
-            quiet_groups: Gauge::default(),
+            quiesced_groups: Gauge::default(),
             snapshots: Counter::default(),
             snapshots_failed: Counter::default(),
             snapshot_bytes: Counter::default(),
@@ -76,12 +76,12 @@ impl Metrics {
         r.register_with_unit("log_cached", "Recent entries kept in memory", bytes(), this.log_cached.clone());
         r.register("log_stalled", "1 while the log waits for disk space", this.log_stalled.clone());
         r.register("log_reads", "Entries read back from segments", this.log_reads.clone());
-        r.register_with_unit("log_cut", "Torn bytes truncated at start-up", bytes(), this.log_cut.clone());
+        r.register_with_unit("log_cut", "Torn bytes truncated at start-up", bytes(), this.log_truncated_bytes.clone());
         r.register("proposals", "Entries proposed", this.proposals.clone());
         r.register("proposals_failed", "Proposals that returned an error", this.proposals_failed.clone());
         r.register("read_indexes", "Linearizable read barriers", this.read_indexes.clone());
         r.register("applied_entries", "Entries applied to state machines", this.applied.clone());
-        r.register("quiet_groups", "Quiesced (idle) groups on this node", this.quiet_groups.clone());
+        r.register("quiet_groups", "Quiesced (idle) groups on this node", this.quiesced_groups.clone());
         r.register("apply_lag_entries", "Entries durable on this node but not yet applied", this.apply_lag.clone());
         r.register("snapshots", "Snapshots written", this.snapshots.clone());
         r.register("snapshots_failed", "Snapshots that could not be written", this.snapshots_failed.clone());

@@ -14,7 +14,7 @@
 //! 3. Once it is durable on a majority, `machine` applies it and the proposer receives the reply.
 //! 4. When the log exceeds its limit, [`Host`] snapshots groups so that old segments can be deleted.
 //!
-//! *Invariants:* only this module uses openraft's types, and none of them is ever stored in an openraft encoding.
+//! *Invariants:* only this module uses openraft's types. They are stored in our own encodings, never in openraft's.
 //!
 //! *Not here:* the meaning of entries (`ingest::shard::machine`, `meta::state`), which groups exist and where (`meta`).
 #![doc = include_str!("format.md")]

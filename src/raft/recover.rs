@@ -3,9 +3,9 @@
 //! *Invariants:*
 //! - Only the last segment may end in a torn group commit, which is truncated. Any other frame that fails verification
 //!   is [`RaftError::Corrupt`], never skipped.
-//! - A commit is written only after the previous one is synced. A bad frame followed by a later commit was therefore
-//!   once durable, and is corruption even in the last segment.
-//! - During replay a group may lack entries that were carried over to a later segment. At the end it must have every
+//! - A group commit is written only after the previous one is synced. A bad frame followed by a later group commit was
+//!   therefore once durable, and is corruption even in the last segment.
+//! - During replay a group may lack entries that were rewritten into a later segment. At the end it must have every
 //!   entry after the last purged one.
 //!
 //! *Not here:* writing (`writer`), frame encoding (`frame`).
@@ -111,7 +111,7 @@ fn previous_segment_end(segments: &Segments, number: u64) -> Result<u64, RaftErr
     Ok(segments.header(number)?.ok_or_else(bad_header)?.previous_end)
 }
 
-/// The length of `bytes` without trailing zeros, which is the size of a torn commit's remains.
+/// The length of `bytes` without trailing zeros. Used to measure a torn group commit.
 pub(crate) fn len_without_zeros(bytes: &[u8]) -> u64 {
     bytes.iter().rposition(|b| *b != 0).map_or(0, |at| at as u64 + 1)
 }
@@ -150,8 +150,8 @@ impl Replay {
         FrameLocation { segment: Arc::clone(segment), offset: at as u64, len }
     }
 
-    /// Returns `at` as the end of the log if the bad frame there belongs to the last group commit. It may continue the
-    /// current commit or be the first frame of the next (which may even parse, if only its padding is torn).
+    /// Returns `at` as the end of the log, or an error if a later group commit follows the bad frame there. That frame
+    /// may continue the current group commit or start the next, and may even parse if only its padding is torn.
     pub(crate) fn check_torn_tail(&self, bytes: &[u8], at: usize, segment: u64) -> Result<usize, String> {
         // Payloads may resemble long frames that are costly to checksum, so only plausible commit numbers are checked.
         let plausible_batches = self.last_batch + 1..=self.last_batch + 1 + (bytes.len() / frame::HEADER) as u64;
@@ -265,8 +265,8 @@ impl RecoveredGroup {
         }
         let slots = self.entries.into_values().collect();
         let mut state = GroupState { vote: self.vote, purged: self.purged, first, slots, ..Default::default() };
-        // A commit record may reach the disk before its entries, which may be lost or may have replaced the entries
-        // found here. The commit index is then unknown until a leader sends it.
+        // The committed id may reach the disk before its entry, so the log may have another entry at that index, or
+        // none. The purged id is then used until a leader sends the commit index.
         let verified = self.committed.filter(|committed| state.id_at(committed.index()) == Some(*committed));
         state.committed = if self.committed.is_some() { verified.or(state.purged) } else { None };
         Ok(state)

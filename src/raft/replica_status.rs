@@ -29,7 +29,7 @@ const MIN_STATUS_BYTES: usize = 8 + 8 + 17 + 1;
 /// How long to wait for peers before falling back to a read index per group.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A replica's current vote, which names the leader it supports.
+/// A replica's current vote, which names the leader it supports, and on a leader also the commit index and voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ReplicaStatus {
     group: GroupId,

@@ -39,7 +39,7 @@ pub struct Damage {
     pub file: PathBuf,
     /// Start offset, inclusive.
     pub from: u64,
-    /// End offset, exclusive.
+    /// End offset, exclusive; `u64::MAX` if the whole file is missing or unusable.
     pub to: u64,
 }
 
@@ -235,7 +235,7 @@ impl Replay {
                     }
                     at += frame.size;
                 }
-                // A commit interrupted by a crash is not damage.
+                // A group commit interrupted by a crash is not damage.
                 None if bad_from.is_none()
                     && end.is_none()
                     && self.check_torn_tail(bytes, at, segment.number).is_ok() =>
@@ -254,8 +254,8 @@ impl Replay {
         0
     }
 
-    /// Prepares for a frame that depends on a lost one: creates its group, or removes the state it replaces. In a
-    /// single-node cluster, the local replica is the leader that the frame names.
+    /// Prepares for a frame that depends on a lost one: creates its group, or removes the state it replaces. A group
+    /// created here takes the frame's leader as its replica id, which is correct in a single-node cluster.
     fn prepare_for(&mut self, head: &FrameHeader) {
         match head.kind {
             FrameKind::Checkpoint | FrameKind::GroupDeleted => {}

@@ -20,7 +20,7 @@ pub(crate) const HEADER: usize = 48;
 const MAGIC: &[u8; 8] = b"MLRAFTL1";
 const SPARE: &str = "spare.tmp";
 
-/// One file of the log. It is not recycled while any index slot refers to it.
+/// One file of the log. It is neither deleted nor reused while the in-memory index locates an entry in it.
 pub(crate) struct Segment {
     pub(crate) number: u64,
     pub(crate) file: Arc<dyn DiskFile>,

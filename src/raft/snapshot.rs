@@ -218,7 +218,11 @@ pub(crate) fn remove_leftovers(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
 }
 
 /// Removes snapshots of groups that are not in the log, left by a crash during a group's deletion.
-pub(crate) fn remove_orphans(disk: &dyn Disk, dir: &Path, is_known: impl Fn(GroupId) -> bool) -> io::Result<()> {
+pub(crate) fn remove_for_deleted_groups(
+    disk: &dyn Disk,
+    dir: &Path,
+    is_known: impl Fn(GroupId) -> bool,
+) -> io::Result<()> {
     for name in disk.list(dir)?.iter().filter(|name| name.ends_with(".snap")) {
         let group = name.split('-').next().and_then(|group| u64::from_str_radix(group, 16).ok());
         if group.is_some_and(|group| !is_known(GroupId(group))) {

@@ -30,10 +30,10 @@ pub(crate) enum SendError {
 
 /// One transfer of a snapshot.
 pub(crate) struct SnapshotSender<'a> {
-    /// Runs the reads of `body`.
+    /// Used only to run the blocking reads of `body`.
     pub(crate) snapshots: &'a Snapshots,
     pub(crate) throttle: &'a ByteThrottle,
-    /// Identifies the receiving replica and the covered log.
+    /// The first message of the stream: the receiving replica, the sender's vote and the snapshot's metadata.
     pub(crate) head: RaftMessage,
     pub(crate) body: SnapshotReader,
 }

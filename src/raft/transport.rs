@@ -189,7 +189,8 @@ impl Link {
         snapshot: Snapshot,
     ) -> Result<SnapshotResponse<TypeConfig>, Unreachable<TypeConfig>> {
         let client = peers.client(self.node).map_err(|e| self.unreachable(&e.to_string()))?;
-        let (head, body) = (self.message(wire::put_snapshot_head(&vote, &snapshot.meta)), snapshot.snapshot.reader());
+        let (head, body) =
+            (self.message(wire::encode_snapshot_header(&vote, &snapshot.meta)), snapshot.snapshot.reader());
         let sender = SnapshotSender { snapshots: &self.snapshots, throttle: &self.router.throttle, head, body };
         sender.send(client).await.map_err(|e| match e {
             SendError::Transfer(reason) => self.unreachable(&reason),
@@ -261,7 +262,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // While a follower reads entries, however slowly, openraft purges none of those it has yet to read.
+        // openraft does not purge entries while it replicates them, so a slow follower could block purging for ever.
+        // Failing the request lets the purge proceed, and the follower then receives a snapshot.
         if !rpc.entries.is_empty() && !self.log.serves_entries_after(rpc.prev_log_id.as_ref()) {
             return Err(self.unreachable("too far behind, it needs a snapshot").into());
         }

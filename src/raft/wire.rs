@@ -39,7 +39,7 @@ pub(crate) enum RaftResponse {
 #[cfg(any(test, feature = "testkit"))]
 pub(crate) type Candidacy = (u64, u64);
 
-/// The leader that sent an append request; for observers of the traffic.
+/// The leader that sent an append request. The simulated network uses this to check Raft's invariants.
 #[cfg(any(test, feature = "testkit"))]
 pub(crate) fn leader_of(raft_request: &Bytes) -> Option<Candidacy> {
     match RaftRequest::decode(raft_request)? {
@@ -170,15 +170,15 @@ impl RaftResponse {
 }
 
 /// Encodes the header of a snapshot transfer: the sender's vote and the snapshot's metadata.
-pub(crate) fn put_snapshot_head(vote: &Vote, meta: &SnapshotMeta) -> Bytes {
+pub(crate) fn encode_snapshot_header(vote: &Vote, meta: &SnapshotMeta) -> Bytes {
     let mut out = vec![VERSION];
     codec::put_vote(&mut out, vote);
     codec::put_snapshot_meta(&mut out, meta.last_log_id.as_ref(), &meta.last_membership);
     out.into()
 }
 
-/// The inverse of [`put_snapshot_head`].
-pub(crate) fn snapshot_head(bytes: &Bytes) -> Option<(Vote, SnapshotMeta)> {
+/// The inverse of [`encode_snapshot_header`].
+pub(crate) fn decode_snapshot_header(bytes: &Bytes) -> Option<(Vote, SnapshotMeta)> {
     let mut input = ByteCursor(bytes);
     if input.u8()? != VERSION {
         return None;
@@ -349,8 +349,8 @@ mod tests {
         let golden_bytes = golden_list("raft_replies_1.bin", &replies.each_ref().map(RaftResponse::encode));
         assert_eq!(golden_bytes.iter().filter_map(RaftResponse::decode).collect::<Vec<_>>(), replies);
         let meta = SnapshotMeta { last_log_id: Some(id(9)), ..SnapshotMeta::default() };
-        let golden_bytes = golden("raft_snapshot_head_1.bin", &put_snapshot_head(&vote, &meta));
-        assert_eq!(snapshot_head(&golden_bytes.into()), Some((vote, meta)));
+        let golden_bytes = golden("raft_snapshot_head_1.bin", &encode_snapshot_header(&vote, &meta));
+        assert_eq!(decode_snapshot_header(&golden_bytes.into()), Some((vote, meta)));
     }
 
     proptest! {
@@ -371,7 +371,7 @@ mod tests {
             let bytes = Bytes::from(bytes);
             RaftRequest::decode(&bytes);
             RaftResponse::decode(&bytes);
-            snapshot_head(&bytes);
+            decode_snapshot_header(&bytes);
         }
 
         #[test]

@@ -56,7 +56,7 @@ pub(crate) enum LogOpKind {
     /// Rewrites existing entries so that their old segment can be deleted.
     CarryOver(Vec<Entry>),
     Vote(Vote),
-    /// The removed slots are dropped once the record is durable.
+    /// Holds the removed slots until the frame is durable, so that their segments are not deleted earlier.
     TruncateAfter(Option<LogId>, VecDeque<EntrySlot>),
     Purged(LogId, VecDeque<EntrySlot>),
     Created,
@@ -102,7 +102,7 @@ pub(crate) struct LogWriter {
     active: Arc<Segment>,
     end: u64,
     buf: BatchBuf,
-    /// Entries in memory, oldest first.
+    /// The group, index and size in bytes of each cached entry, oldest first.
     cached: VecDeque<(Arc<GroupLog>, u64, usize)>,
     cached_bytes: u64,
 }
@@ -330,7 +330,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Updates the group's index for a durable operation and notifies the caller.
+    /// Records a durable operation in the group's in-memory state and notifies the caller.
     fn finish(&mut self, op: LogOp, locations: &mut VecDeque<(u64, u32)>) {
         match op.kind {
             LogOpKind::Append(entries) if entries.is_empty() => {
@@ -357,7 +357,7 @@ impl LogWriter {
                 drop(slots);
             }
             LogOpKind::Purged(upto, slots) => {
-                op.group.purged(&upto);
+                op.group.record_purge(&upto);
                 drop(slots);
             }
         }

@@ -120,7 +120,7 @@ fn selector_hashes(query: &Ast) -> Box<[u64]> {
 
 impl CompiledAlert {
     /// Builds the alerts of rule `name` from its results at `now_ms`. The outer error names a template query that the
-    /// caller must run first.
+    /// caller must run before calling again. The inner error means that two alerts have the same labels.
     pub fn present(
         &self,
         name: &str,

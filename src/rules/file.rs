@@ -2,8 +2,8 @@
 //!
 //! *Flow:* parse the YAML (`yaml`), decode the fields, then validate names, expressions and templates.
 //!
-//! *Invariants:* every accepted rule can be evaluated, because its expression and templates have been parsed. All
-//! errors in a file are reported together, with Prometheus's wording and the position of the invalid value.
+//! *Invariants:* every accepted rule can be evaluated, because its expression and templates have been parsed. Errors
+//! have Prometheus's wording and positions. All validation errors are reported together, unless decoding fails.
 //!
 //! *Not here:* finding the files and assigning their tenant (`alerting`).
 
@@ -126,7 +126,7 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
     let mut validator = RuleValidator { options, errors: Vec::new() };
     let groups: Vec<GroupSpec> = nodes.iter().map(|node| group(&mut decoder, node, &mut validator)).collect();
     if let Err(reason) = decoder.finish() {
-        // Prometheus decodes a file twice and reports this error both times.
+        // Prometheus decodes a file twice, into different types. If the root is not a map, it reports both failures.
         let repeated_error =
             if root.tag() == "!!map" { None } else { Some(reason.replace(FILE_TYPE_NAME, "rulefmt.ruleGroups")) };
         return Err([Some(reason), repeated_error].into_iter().flatten().collect::<Vec<_>>().join("\n"));
@@ -264,13 +264,13 @@ impl RuleValidator {
             errors.push(invalid(&["expr"], format!("could not parse expression: {e}")));
         }
         if !record.is_empty() {
-            let recording = self.recording(record, alert);
-            errors.extend(recording.into_iter().map(|detail| invalid(&["record"], detail)));
+            let recording_errors = self.recording_errors(record, alert);
+            errors.extend(recording_errors.into_iter().map(|detail| invalid(&["record"], detail)));
         }
-        let mut others = Vec::new();
-        self.labels(labels, &mut others);
+        let mut errors_without_position = Vec::new();
+        self.labels(labels, &mut errors_without_position);
         let names = alert.annotations.keys().filter(|name| !self.is_label_name(name));
-        others.extend(names.map(|name| format!("invalid annotation name: {name}")));
+        errors_without_position.extend(names.map(|name| format!("invalid annotation name: {name}")));
         if !alert.name.is_empty() {
             let templates = |detail: &'static str, texts: &BTreeMap<String, String>| -> Vec<String> {
                 let failed = |(name, text): (&String, &String)| {
@@ -279,14 +279,14 @@ impl RuleValidator {
                 };
                 texts.iter().filter_map(failed).collect()
             };
-            others.extend(templates("label", labels));
-            others.extend(templates("annotation", &alert.annotations));
+            errors_without_position.extend(templates("label", labels));
+            errors_without_position.extend(templates("annotation", &alert.annotations));
         }
-        errors.extend(others.into_iter().map(|detail| invalid(&[], detail)));
+        errors.extend(errors_without_position.into_iter().map(|detail| invalid(&[], detail)));
         errors
     }
 
-    fn recording(&self, record: &str, alert: &AlertRule) -> Vec<String> {
+    fn recording_errors(&self, record: &str, alert: &AlertRule) -> Vec<String> {
         let mut errors = Vec::new();
         let fields = [
             ("annotations", !alert.annotations.is_empty()),

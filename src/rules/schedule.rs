@@ -1,7 +1,7 @@
 //! Computes the evaluation times of a rule group and splits its rules into steps.
 //!
 //! *Terms:* a *slot* is a time at which a group is evaluated, and the group's slots form its *grid*. A *step* is a run
-//! of rules that do not read each other's results.
+//! of consecutive rules in which no rule reads the result of an earlier one.
 //!
 //! *Invariants:* a group has the same grid as in Prometheus, so both produce the same timestamps. Steps preserve rule
 //! order: a rule sees the current results of earlier rules, and the previous slot's results of later rules.
@@ -27,7 +27,8 @@ pub struct SlotGrid {
 }
 
 impl SlotGrid {
-    /// The grid of a group in a file. Its offset is a hash of both names, which spreads groups over the interval.
+    /// The grid of a group in a file. Its offset spreads groups over the interval: as in Prometheus, it is the hash of
+    /// the label set `{file, name}`, in Prometheus's length-prefixed encoding.
     pub fn of(file: &str, group: &str, interval_ms: i64) -> Self {
         let mut bytes = Vec::with_capacity(file.len() + group.len() + 16);
         for text in ["file", file, "name", group] {
@@ -49,7 +50,7 @@ impl SlotGrid {
         Self { interval_ns: interval_ms.max(1).saturating_mul(NS_PER_MS), offset_ns: 0 }
     }
 
-    /// The last slot at or before `ms`, in milliseconds.
+    /// The last slot whose exact time, in nanoseconds, is at or before `ms`. The result is truncated to milliseconds.
     pub fn slot_at(&self, ms: i64) -> i64 {
         let since = i128::from(ms) * i128::from(NS_PER_MS) - i128::from(self.offset_ns);
         let slot = since.div_euclid(i128::from(self.interval_ns)) * i128::from(self.interval_ns);
@@ -65,8 +66,8 @@ impl SlotGrid {
     /// The slot that follows `slot_ms`.
     pub fn after(&self, slot_ms: i64) -> i64 {
         // Slots are truncated to milliseconds. The extra millisecond ensures that we land in the next interval.
-        let ms = (self.interval_ns / NS_PER_MS).max(1);
-        self.slot_at(slot_ms + ms + 1).max(slot_ms + 1)
+        let interval_ms = (self.interval_ns / NS_PER_MS).max(1);
+        self.slot_at(slot_ms + interval_ms + 1).max(slot_ms + 1)
     }
 }
 

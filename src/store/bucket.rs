@@ -43,8 +43,8 @@ use super::mounted::MountedStore;
 
 /// Larger objects use multipart uploads, so that a lost connection costs only one part.
 const MULTIPART_BYTES: usize = 16 << 20;
-/// Maximum concurrent parts per upload. Parts share bandwidth and each must finish within the request timeout, so with
-/// more of them an upload over a slow link would never complete.
+/// Maximum concurrent parts per upload. Parts share bandwidth, so on a slow link more of them would all exceed the
+/// request timeout.
 const PARTS_IN_FLIGHT: usize = 2;
 /// Default timeout per request, including the body. `AWS_TIMEOUT`, `GOOGLE_TIMEOUT` or `AZURE_TIMEOUT` overrides it.
 const REQUEST_TIMEOUT: &str = "60 seconds";
@@ -209,7 +209,8 @@ impl Bucket {
     /// without list permission, and some stores return it to all callers.
     async fn denied_or_missing(&self, key: &Path, denied: object_store::Error) -> object_store::Error {
         let path = key.to_string();
-        // Keys are already encoded. If the offset does not parse, the entire folder is listed.
+        // List from just before the key: the key without its last character. `parse` does not encode it a second time;
+        // if it fails, the entire folder is listed.
         let offset = Path::parse(&path[..path.floor_char_boundary(path.len().saturating_sub(1))]).unwrap_or_default();
         let folder = Path::from_iter(key.parts().take(key.parts().count().saturating_sub(1)));
         let mut found = self.store.list_with_offset(Some(&folder), &offset);

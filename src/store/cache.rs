@@ -1,8 +1,8 @@
 //! A bounded cache of data files, in memory and on local disk, implemented as an object store that wraps the bucket.
 //!
-//! The cache stores aligned parts. Caching exact ranges would waste nothing on the first read, but overlapping queries
-//! would share nothing, the file size would not limit the number of entries, and a page index next to a footer would be
-//! fetched twice. Transferring a part takes about a millisecond, a tenth of a request's latency.
+//! The cache stores aligned parts rather than exact ranges. Overlapping reads then share entries, a file's size bounds
+//! its number of entries, and one request fetches both a Parquet footer and the page index next to it. The extra bytes
+//! cost little: transferring a part takes about a millisecond, a tenth of a request's latency.
 //!
 //! *Invariants:*
 //! - Data files are immutable, so entries are never invalidated. The namespace separates a recreated bucket from the
@@ -217,16 +217,16 @@ impl CachedStore {
         let key = |part| CachePartKey { file, part };
         let mut part_fetches = Vec::with_capacity(missing.len());
         let mut inflight = self.inner.inflight.lock();
-        let mut unclaimed = Vec::with_capacity(missing.len());
+        let mut to_fetch = Vec::with_capacity(missing.len());
         for &part in missing {
             match inflight.get(&key(part)).and_then(|(fetch, first)| Some((fetch.upgrade()?, *first))) {
                 Some((fetch, first)) => part_fetches.push((part, first, fetch)),
-                None => unclaimed.push(part),
+                None => to_fetch.push(part),
             }
         }
         self.inner.metrics.cache_shared.inc_by(part_fetches.len() as u64);
         let is_near = |a: &u64, b: &u64| b - a <= 1 + MAX_GAP_PARTS;
-        for run in unclaimed.chunk_by(is_near) {
+        for run in to_fetch.chunk_by(is_near) {
             let mut rest = run;
             while let Some(&first) = rest.first() {
                 let (request, later) = rest.split_at(rest.partition_point(|part| part - first < MAX_PARTS_PER_FETCH));
@@ -328,17 +328,17 @@ impl ObjectStore for CachedStore {
         self.inner.store.put_multipart_opts(location, options).await
     }
 
-    /// Serves unconditional, bounded range reads from the cache. Their `meta` has no modification time, and its size is
-    /// the end of the range.
+    /// Serves unconditional, bounded range reads from the cache. Their [`ObjectMeta`] is a placeholder: it has no
+    /// modification time, and its size is the end of the range.
     async fn get_opts(&self, location: &Path, options: GetOptions) -> Result<GetResult> {
         let plain = GetOptions { range: None, ..options.clone() };
-        let is_plain = !plain.head
+        let is_cacheable = !plain.head
             && plain.version.is_none()
             && plain.if_match.is_none()
             && plain.if_none_match.is_none()
             && plain.if_modified_since.is_none()
             && plain.if_unmodified_since.is_none();
-        let Some(GetRange::Bounded(range)) = options.range.clone().filter(|_| is_plain) else {
+        let Some(GetRange::Bounded(range)) = options.range.clone().filter(|_| is_cacheable) else {
             let result = self.inner.store.get_opts(location, options).await?;
             if let Some(stats) = fetch_stats::current() {
                 stats.record_fetch(result.range.end.saturating_sub(result.range.start));

@@ -1,6 +1,6 @@
 //! Errors of the bucket and its tables.
 //!
-//! *Invariants:* every message names the affected key or table.
+//! *Invariants:* every message names the affected bucket, key, table or directory.
 //!
 //! *Not here:* retries (`bucket` for a single request, `meta::copier` over hours).
 
@@ -17,7 +17,7 @@ pub enum Error {
         url: String,
         reason: String,
     },
-    /// The start-up probe failed.
+    /// The start-up check of the bucket (`Bucket::probe`) failed.
     #[error("bucket {url} cannot be {step}: {source}")]
     Probe {
         url: String,

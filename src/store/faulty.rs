@@ -69,12 +69,12 @@ pub struct FaultyStore {
 }
 
 impl FaultyStore {
-    /// Runs `plan` before every operation on `inner`.
+    /// Runs `plan` before every operation on `inner`, except copies and listings with a delimiter.
     pub fn over(inner: Arc<dyn ObjectStore>, plan: impl FnMut(StoreOp, &Path) -> Fault + Send + 'static) -> Bucket {
         Self::with_latency(inner, plan, || Duration::ZERO)
     }
 
-    /// Like [`FaultyStore::over`], but delays requests and responses by `latency`.
+    /// Like [`FaultyStore::over`], but delays each get by `latency`, and each put by twice that.
     pub fn with_latency(
         inner: Arc<dyn ObjectStore>,
         plan: impl FnMut(StoreOp, &Path) -> Fault + Send + 'static,
@@ -83,7 +83,7 @@ impl FaultyStore {
         Self::with_modified_times(inner, plan, latency, |_| None)
     }
 
-    /// Like [`FaultyStore::with_latency`], but listings report the modification times that `modified_at` returns.
+    /// Like [`FaultyStore::with_latency`], but `list` backdates objects to the times that `modified_at` returns.
     pub fn with_modified_times(
         inner: Arc<dyn ObjectStore>,
         plan: impl FnMut(StoreOp, &Path) -> Fault + Send + 'static,

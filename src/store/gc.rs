@@ -8,7 +8,7 @@
 //! - A table snapshot at least as new as that decision does not list it.
 //!
 //! Checkpoints and log entries are deleted only if two later checkpoints are verified, so the table survives the loss
-//! of either. The older one has existed for the grace period, so running readers and backups start no earlier.
+//! of either. The older one has existed for the grace period, so no running reader or backup needs anything before it.
 //!
 //! *Terms:*
 //! - *orphan*: a data file that the table does not list. Orphans come from flushes that crashed between upload and
@@ -20,7 +20,7 @@
 //! 2. The caller then reads meta and takes a table snapshot, which includes any file committed during the listing.
 //! 3. [`sweep`] deletes the orphans, then old checkpoints and log entries.
 //!
-//! *Not here:* tracking decided flushes (`meta` passes its view), scheduling.
+//! *Not here:* tracking decided commits (`meta` passes its view), scheduling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -76,7 +76,7 @@ pub(crate) struct SweepCandidates {
     grace: Duration,
 }
 
-/// Step one: lists a table's log entries, and its data files and checkpoints that are older than `grace` at `now_ms`.
+/// Lists a table's log entries and checkpoints, and those of its data files that are older than `grace` at `now_ms`.
 pub(crate) async fn candidates(
     bucket: &Bucket,
     dir: &TableDir,
@@ -116,21 +116,21 @@ pub(crate) async fn candidates(
 }
 
 /// The commits that meta has accepted, which determine whether an unlisted file can still be committed.
-pub(crate) struct DecidedFlushes<'a> {
+pub(crate) struct DecidedCommits<'a> {
     /// Last committed sequence number per transaction id.
     pub applications: &'a BTreeMap<String, u64>,
     /// Shards of epochs below this one will never flush again.
     pub first_epoch: Epoch,
 }
 
-/// Step two: deletes the candidates that `snapshot` does not list. `decided` must come from a view of meta taken after
-/// step one, and `snapshot` must be at least as new as that view.
+/// Deletes the candidates that `snapshot` does not list. `decided` must come from a view of meta taken after they were
+/// listed, and `snapshot` must be at least as new as that view.
 pub(crate) async fn sweep(
     bucket: &Bucket,
     metrics: &Metrics,
     candidates: SweepCandidates,
     snapshot: &TableSnapshot,
-    decided: DecidedFlushes<'_>,
+    decided: DecidedCommits<'_>,
     log_retention: LogRetention,
 ) -> Result<SweepStats, Error> {
     let SweepCandidates { now_ms, grace, .. } = candidates;
@@ -170,12 +170,12 @@ async fn trim_log(
     if checkpoints.is_empty() {
         return Ok(());
     }
-    let Some(current) = checkpoint::last_version(bucket, dir).await? else { return Ok(()) };
-    let Some(&oldest_kept) = checkpoints.range(..current).next_back() else { return Ok(()) };
+    let Some(hinted) = checkpoint::hinted_version(bucket, dir).await? else { return Ok(()) };
+    let Some(&oldest_kept) = checkpoints.range(..hinted).next_back() else { return Ok(()) };
     if checkpoints.range(..oldest_kept).chain(entries.range(..oldest_kept)).next().is_none() {
         return Ok(());
     }
-    for version in [oldest_kept, current] {
+    for version in [oldest_kept, hinted] {
         if !checkpoint::read(bucket, dir, version).await?.is_verified {
             tracing::debug!(table = %dir, version, "log not trimmed: a checkpoint has no checksum");
             return Ok(());

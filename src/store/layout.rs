@@ -43,7 +43,7 @@ pub enum DirEncoding {
 }
 
 impl DirEncoding {
-    /// Returns the encoding of the table with this Delta id. Tables never move, and version 8 UUIDs imply `@`.
+    /// Returns the encoding that a table's Delta id records: a version 8 UUID means `At`, any other id means `Percent`.
     pub fn of_table(id: &str) -> Self {
         match uuid::Uuid::try_parse(id).map(|id| id.get_version_num()) {
             Ok(8) => Self::At,

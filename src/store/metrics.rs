@@ -27,8 +27,9 @@ pub struct Metrics {
     pub versions_repeated: Counter,
     pub checkpoints_written: Counter,
     pub checkpoints_repaired: Counter,
-    /// Log entries read to bring a table up to date.
+    /// Table versions read from the bucket to bring a table up to date.
     pub versions_read: Counter,
+    /// Orphans and superseded checkpoints that the sweep deleted.
     pub orphans_removed: Counter,
     pub log_entries_removed: Counter,
 }

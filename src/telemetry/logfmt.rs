@@ -63,7 +63,7 @@ struct PairWriter<'w> {
 }
 
 impl PairWriter<'_> {
-    fn pair(&mut self, field: &Field, value: fmt::Arguments<'_>) {
+    fn write_pair(&mut self, field: &Field, value: fmt::Arguments<'_>) {
         self.value.clear();
         let name = if field.name() == "message" { "msg" } else { field.name() };
         self.outcome = self.outcome.and_then(|()| {
@@ -76,11 +76,11 @@ impl PairWriter<'_> {
 
 impl Visit for PairWriter<'_> {
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.pair(field, format_args!("{value}"));
+        self.write_pair(field, format_args!("{value}"));
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        self.pair(field, format_args!("{value:?}"));
+        self.write_pair(field, format_args!("{value:?}"));
     }
 
     fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
@@ -90,7 +90,7 @@ impl Visit for PairWriter<'_> {
             let _ = write!(text, ": {source}");
             next = source.source();
         }
-        self.pair(field, format_args!("{text}"));
+        self.write_pair(field, format_args!("{text}"));
     }
 }
 

@@ -76,6 +76,7 @@ impl ProcStat {
     fn parse(text: &str) -> Option<Self> {
         let fields: Vec<f64> =
             text.rsplit_once(')')?.1.split_whitespace().map(|field| field.parse().unwrap_or(f64::NAN)).collect();
+        // Field numbers are those of proc(5), where the first field after the name is number 3.
         let field = |number: usize| fields.get(number - 3).copied().filter(|v| !v.is_nan());
         Some(Self {
             cpu_seconds: (field(14)? + field(15)?) / TICKS_PER_SECOND,
@@ -92,7 +93,7 @@ fn boot_seconds() -> Option<f64> {
     stat.lines().find_map(|l| l.strip_prefix("btime "))?.trim().parse().ok()
 }
 
-/// Allocated and resident bytes as jemalloc counts them; its statistics are cached until the epoch advances.
+/// Allocated and resident bytes as jemalloc counts them; `epoch::advance` refreshes its cached statistics.
 fn allocator_stats() -> Option<(f64, f64)> {
     tikv_jemalloc_ctl::epoch::advance().ok()?;
     let allocated = tikv_jemalloc_ctl::stats::allocated::read().ok()?;

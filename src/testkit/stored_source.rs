@@ -36,7 +36,7 @@ pub enum SampleLocation {
     Head,
     /// All in blocks.
     Blocks,
-    /// The earlier half of each load is in blocks, the later half in the head.
+    /// The earlier half of each `load` command of a test script is in blocks, the later half in the head.
     Both,
 }
 
@@ -52,6 +52,7 @@ pub struct StoredSource {
     location: SampleLocation,
     tenant: TenantId,
     head: Head,
+    /// The flushed blocks, each with its sequence number.
     blocks: Vec<(u64, BlockReader)>,
     /// The samples of the `load` command that is not committed yet.
     rows: Vec<Row>,
@@ -90,11 +91,11 @@ impl StoredSource {
         for window in self.head.windows() {
             let start = window.start;
             let Some(generation) = self.head.close(start) else { continue };
-            let snapshot = self.head.window_series(start, generation);
+            let series = self.head.window_snapshot(start, generation);
             let sequence = self.blocks.len() as u64 + 1;
             let name = BlockName::of_flush(EPOCH, SHARD, start, sequence);
             let closed = ClosedWindow { sequence, start, generation };
-            let new_blocks = blocks::build(snapshot, name, SHARD, EPOCH, closed, 0).map_err(|e| e.to_string())?;
+            let new_blocks = blocks::build(series, name, SHARD, EPOCH, closed, 0).map_err(|e| e.to_string())?;
             for block in new_blocks {
                 let reader = block_on(open(block)).map_err(|e| e.to_string())?;
                 self.blocks.push((sequence, reader));

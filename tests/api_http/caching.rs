@@ -17,7 +17,8 @@ use super::{TestNode, now_ms, seconds};
 const SCRAPE: i64 = 15_000;
 /// The maximum lateness of accepted samples, in milliseconds.
 const MAX_LATENESS_MS: i64 = 120_000;
-/// How far a tenant's newest sample is ahead of the rest; samples within an hour of it never count as late.
+/// How far [`cutoff_samples`] lie ahead of the scrapes. Samples within an hour of a tenant's newest one never count as
+/// late, so only this lead lets samples of about [`MAX_LATENESS_MS`] ago be rejected.
 const LEAD_MS: i64 = 3_605_000 - MAX_LATENESS_MS;
 
 /// Cacheable and uncacheable queries, with and without annotations, and sums whose rounding depends on series order.
@@ -111,7 +112,7 @@ fn case() -> impl Strategy<Value = Case> {
 }
 
 /// The tenant that a case runs against.
-struct World<'a> {
+struct TestTenant<'a> {
     node: &'a TestNode,
     tenant: String,
     now: i64,
@@ -121,8 +122,9 @@ struct World<'a> {
 /// The number of distinct series.
 const SERIES: usize = 16;
 
-impl World<'_> {
-    /// Builds one series with the samples of some scrapes. Its labels sort differently by name than in block order.
+impl TestTenant<'_> {
+    /// Builds series `index` with one sample per scrape, starting at `t`. The labels are chosen so that label order
+    /// differs from the order of series in a block.
     fn row(&self, index: usize, scrapes: std::ops::Range<u64>, t: i64) -> v1::TimeSeries {
         let pod = ["a", "b", "c"][index % 3];
         let (job, az) = (["x", "y"][index % 2], ["5", "4", "3", "2", "1"][index % 5]);
@@ -209,7 +211,7 @@ fn limits() -> Limits {
     Limits { out_of_order_time_window: std::time::Duration::from_secs(3600), ..Limits::default() }
 }
 
-/// Returns samples for every shard that move the lateness cut-off to [`MAX_LATENESS_MS`] before `t`.
+/// Returns enough series to reach every shard. They move the lateness cut-off to about [`MAX_LATENESS_MS`] before `t`.
 fn cutoff_samples(t: i64) -> Vec<v1::TimeSeries> {
     (0..30).map(|n| series(&[("__name__", "newest"), ("n", &n.to_string())], &[(t + LEAD_MS, 0.0)])).collect()
 }
@@ -242,10 +244,10 @@ fn random_queries_return_the_same_with_and_without_the_cache() {
         tenants.set(tenants.get() + 1);
         let now = now_ms() / 60_000 * 60_000 - 5 * 3_600_000;
         let tenant = format!("team-{}", tenants.get());
-        let mut world = World { node: &node, tenant, now, scrapes: 0 };
+        let mut test_tenant = TestTenant { node: &node, tenant, now, scrapes: 0 };
         runtime.block_on(async {
             for event in &case.events {
-                world.apply(&case, event).await?;
+                test_tenant.apply(&case, event).await?;
             }
             Ok(())
         })

@@ -12,8 +12,8 @@ async fn connect(node: &TestNode) -> TcpStream {
     TcpStream::connect(node.url.strip_prefix("http://").unwrap()).await.unwrap()
 }
 
-/// Sends a raw request on a persistent connection, because libraries reject such long URLs. Returns the status line and
-/// body.
+/// Sends a raw request on a persistent connection, because HTTP client libraries reject very long URLs. Returns the
+/// status line and body.
 async fn raw_get(connection: &mut TcpStream, target: &str) -> (String, String) {
     let request = format!("GET {target} HTTP/1.1\r\nHost: x\r\n\r\n");
     connection.write_all(request.as_bytes()).await.unwrap();

@@ -43,7 +43,7 @@ async fn search_returns_the_best_matches_as_ndjson() {
     expect("metric_names", &[], &format!("{all}\n{}", more(false))).await;
     let scored = r#"{"results":[{"name":"up","score":1.0}]}"#;
     let score_parameters = [("search[]", "up"), ("sort_by", "score"), ("include_score", "true"), ("limit", "1")];
-    // "node_cpu_seconds_total" contains these letters only in reverse order.
+    // The fuzzy search for "up" does not match "node_cpu_seconds_total", where "p" comes before "u".
     expect("metric_names", &score_parameters, &format!("{scored}\n{}", more(false))).await;
     let with_metadata = r#"{"results":[{"name":"up","type":"gauge","help":"whether it is \u003cup\u003e"}]}"#;
     let metadata_parameters =

@@ -34,6 +34,7 @@ async fn exemplar_queries_merge_heads_and_blocks_without_duplicates() {
         node.write(vec![with_exemplars("a", t + 10_000, vec![exemplar("3", 2.0, t + 10_000)])]).await.status,
         204
     );
+    // In `data`, `@n` stands for the timestamp `n` seconds after `t`.
     let expect = async |parameters: &[(&str, &str)], data: &str| {
         let reply = node.api_get("query_exemplars", parameters).await;
         let at = |ms| seconds(t + ms);
@@ -342,6 +343,7 @@ async fn remote_read_returns_samples_and_chunks() {
             (series.labels.last().unwrap().value.clone(), chunks)
         })
         .collect();
+    // Each chunk: its encoding, the indexes of its first and last sample, and its number of samples.
     let floats = vec![(1, 0, 119, 120), (1, 120, 239, 120), (1, 240, 249, 10)];
     assert_eq!(shapes, [("h".into(), vec![(3, 0, 0, 1)]), ("a".into(), floats.clone()), ("b".into(), floats)]);
 

@@ -28,6 +28,7 @@ fn daily(name: &str, now: i64, days: std::ops::Range<i64>) -> Vec<TimeSeries> {
     vec![metric(name, &samples)]
 }
 
+/// Returns the value of the first series of an instant query, or `none` if the result is empty.
 async fn count(node: &TestNode, tenant: &str, query: &str) -> String {
     let result = node.instant_as(Some(tenant), query, recent()).await;
     let result: serde_json::Value = serde_json::from_str(&result).unwrap();
@@ -79,13 +80,13 @@ async fn old_samples_of_a_live_tenant_are_accepted_only_within_its_window() {
     assert_eq!(count(&node, "live", "count(count_over_time(old[60d]))").await, "none");
     assert_eq!(node.write_as("wide", old).await.status, STORED);
     assert_eq!(count(&node, "wide", "count(count_over_time(old[60d]))").await, "100");
-    // With a wide window, too, history goes into the table rather than the heads.
+    // Even with a wide out-of-order window, history goes into the table rather than the heads.
     assert_eq!(node.write_as("wide", daily("years", now, 0..3000)).await.status, STORED);
     assert_eq!(count(&node, "wide", "count_over_time(years[10y])").await, "3000");
     let metrics = node.get("/metrics").await.body;
     let flushes = metrics.lines().find_map(|line| line.strip_prefix("metrolith_flushes_total ")).unwrap();
     assert!(flushes.parse::<u32>().unwrap() < 10, "{flushes} windows were flushed");
-    // A live tenant accepts only the last hours of a request that spans years.
+    // With the default out-of-order window, only the newest sample of a request that spans years is stored.
     let reply = node.write_as("live", daily("years", now, 0..1000)).await;
     assert_eq!((reply.status, reply.written().1[0]), (400, "1"), "{}", reply.body);
     node.stop().await;
@@ -234,7 +235,7 @@ async fn new_samples_are_checked_for_conflicts_with_flushed_ones() {
     let stored: serde_json::Value = serde_json::from_str(&stored).unwrap();
     let values = stored[0]["values"].as_array().unwrap().iter().map(|point| point[1].as_str().unwrap());
     assert_eq!(values.collect::<Vec<_>>(), ["3", "1", "4"]);
-    // History goes directly into the table.
+    // Conflicts are also detected in history, which goes directly into the table.
     for (t, value, status) in
         [(now, 1.0, 204), (now - 9 * DAY, 1.0, 204), (now - 9 * DAY, 2.0, 400), (now - 9 * DAY, 1.0, 204)]
     {

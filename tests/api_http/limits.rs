@@ -18,7 +18,7 @@ async fn writes_above_the_rate_limits_are_rejected() {
         assert_eq!(node.write_as(tenant, vec![metric("first", &[(t, 1.0)])]).await.status, STORED);
         let rejection = node.write_as(tenant, vec![metric("second", &[(t, 1.0)])]).await;
         assert_eq!(rejection.status, status, "{}", rejection.body);
-        // The rate is one per 1,000 s with a burst of 1 % of that, so the first write leaves a debt of 990 s.
+        // The rate is 0.001 per second and the burst is 0.01, so after the first write the next must wait 990 s.
         let wait: u64 = rejection.header("retry-after").parse().unwrap();
         assert!((980..=991).contains(&wait), "{wait}");
         assert!(rejection.body.contains(setting), "{}", rejection.body);

@@ -281,7 +281,7 @@ async fn methods_prefixes_time_formats_and_encodings_are_accepted() {
     assert!(expected.contains("\"5\""), "{expected}");
     let time = fixture.expand_times("@10");
     assert_eq!(node.post_form("query", &[("query", "sum(up)"), ("time", &time)]).await.body, expected);
-    // URL and form merge; the form wins.
+    // Parameters may come from both the URL and the form; the form wins if both have the same one.
     let merged = node.post_form(&format!("query?time={time}&query=up"), &[("query", "sum(up)")]).await;
     assert_eq!(merged.body, expected);
     assert_eq!(node.get(&format!("/prometheus/api/v1/query?query=sum(up)&time={time}")).await.body, expected);
@@ -350,7 +350,7 @@ async fn a_query_reports_statistics_on_request() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn per_step_sample_counts_match_prometheus() {
     let fixture = Fixture::with_settings(&[("query.features", "promql-per-step-stats")]).await;
-    // Each row: the query, the samples used at steps 0, 10 and 20, and the samples first read at each step.
+    // Each row: the query, the samples used by the steps at 0, 10 and 20 s, and the samples first read by each step.
     let rows: [(&str, &[u64], &[u64]); 7] = [
         ("sum(up)", &[2, 2, 2], &[2, 2, 2]),
         ("up + up", &[4, 4, 4], &[4, 4, 4]),

@@ -41,7 +41,7 @@ async fn wait_for_tenant_metrics(node: &TestNode, viewer: &str, expected: &str) 
 async fn a_tenant_sees_no_metrics_about_other_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let node = monitored_node(dir.path(), &[]).await;
-    // The tenant's first samples are the node's own metrics; the next collection counts them.
+    // Self-monitoring writes to `anonymous`, so that tenant appears in the counter from the second collection on.
     wait_for_tenant_metrics(&node, "anonymous", "anonymous").await;
     let stored = node.instant_as(None, "{tenant=~\"customer|victim|made-up\"}", now_ms()).await;
     assert!(!stored.contains("customer") && !stored.contains("victim"), "{stored}");

@@ -176,7 +176,7 @@ async fn acknowledged_writes_are_readable_immediately_and_after_flush_and_restar
     let t = recent();
     write_version_1(&node, t).await;
     write_version_2(&node, t).await;
-    // Out of order within the window, and the same sample twice.
+    // Samples out of order, but within the out-of-order window, and one of them twice.
     for (at, value) in [(t + 20_000, 3.0), (t, 1.0), (t + 10_000, 2.0), (t, 1.0)] {
         assert_eq!(node.write(vec![metric("late", &[(at, value)])]).await.written(), (STORED, ["1", "0", "0"]));
     }

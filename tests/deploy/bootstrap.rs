@@ -15,7 +15,7 @@ use super::*;
 /// Allows for debug builds on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Nodes by number, with the same `join` list and bucket.
+/// Nodes that share one `join` list and bucket, indexed from 0.
 struct Nodes {
     dir: tempfile::TempDir,
     ports: Vec<(u16, u16)>,

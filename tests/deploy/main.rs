@@ -111,7 +111,7 @@ fn assert_one_cluster(nodes: &[Config]) {
 fn assert_pinned(image: &str) {
     let (name, tag) = image.rsplit_once(':').unwrap_or_else(|| panic!("{image} has no tag"));
     assert!(!name.is_empty() && !tag.contains('/') && tag != "latest", "{image}");
-    // Distroless has no version tags; its user tag at least selects the variant.
+    // Distroless images have no version tags, so a tag such as `nonroot` is accepted for them.
     assert!(tag.starts_with(|c: char| c.is_ascii_digit()) || tag.len() > 4, "{image}");
     assert!(name.ends_with("/cc-debian12") || tag.contains(|c: char| c.is_ascii_digit()), "{image}");
 }

@@ -13,7 +13,7 @@ const EXTERNAL_METRICS: [&str; 1] = ["up"];
 /// The suffixes of a histogram's series.
 const HISTOGRAM_SUFFIXES: [&str; 3] = ["_bucket", "_count", "_sum"];
 
-/// Alerts that the nodes evaluate, and those that only Prometheus can.
+/// The rule files: alerts that the nodes evaluate, and alerts that only an external Prometheus can evaluate.
 const ALERTS: [&str; 2] = ["compose/alerts.yml", "compose/majority.yml"];
 
 fn dashboard() -> Value {

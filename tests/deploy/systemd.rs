@@ -58,7 +58,7 @@ fn settings_that_are_commented_out_exist() {
             settings,
             "{file}"
         );
-        // Prose comments have exactly one space after the `#`.
+        // Uncomment the settings. Prose comments, which have exactly one space after the `#`, stay comments.
         let uncommented = text.lines().map(|line| {
             line.strip_prefix('#').filter(|rest| !rest.starts_with(' ') || rest.starts_with("  ")).unwrap_or(line)
         });

@@ -90,7 +90,7 @@ async fn remote_read_by_prometheus_matches_direct_queries() {
         if flushed {
             node.api.flush().await;
         }
-        // No sample lies on a window's left edge, which is inclusive in Debian's Prometheus but not in current ones.
+        // No sample lies on a range's left edge, which is inclusive in Debian's Prometheus but not in current ones.
         for query in ["m", "m{series!~\"0|x\"}[115s]", "sum_over_time(m[175s])", "sum(m offset 1m)", "none"] {
             let direct = node.api.instant(query, end).await.unwrap();
             let remote = reader.api.instant(query, end).await.unwrap();
@@ -332,7 +332,7 @@ async fn slow_queries_are_logged_with_their_cost() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path()).flag("query-slow-log-threshold", "1ms");
     let (node, end) = node_with_data(&setup).await;
-    // 11,000 steps take more than a millisecond on any machine; the range spans two windows.
+    // 11,000 steps take more than a millisecond on any machine.
     let start = end - 10_999_000;
     node.api.range("sum by (series) (rate(m[1m]))\n", start, end, 1000).await.unwrap();
     node.api.instant("sum(", end).await.unwrap_err();

@@ -348,7 +348,7 @@ async fn quiesced_groups_accept_writes_even_after_their_leader_dies() {
     assert_eq!(ledger.acknowledged(), 100, "quiesced groups accept a write immediately");
     ledger.check(&apis[2], METRIC, base, base).await.unwrap();
     wait_until_quiesced(&cluster, QUIESCED_GROUPS).await;
-    // Leadership is spread, so this node leads a group. Quiesced followers have no heartbeat to miss.
+    // Leadership is spread, so n2 leads a group. Its quiesced followers must notice its death without heartbeats.
     cluster.kill9(2);
     ledger.write_once(&apis[0], METRIC, 0..100, base + STEP_MS).await;
     assert_eq!(ledger.acknowledged(), 200, "the others have found another leader");

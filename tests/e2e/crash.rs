@@ -31,16 +31,17 @@ struct Load {
 }
 
 impl Load {
-    fn start(api: &Api, next: &Arc<Vec<AtomicI64>>) -> Self {
+    fn start(api: &Api, next_timestamps: &Arc<Vec<AtomicI64>>) -> Self {
         let should_stop = Arc::new(AtomicBool::new(false));
         let writers = (0..WRITERS)
             .map(|writer| {
-                let (api, next, should_stop) = (api.clone(), Arc::clone(next), Arc::clone(&should_stop));
+                let (api, next_timestamps, should_stop) =
+                    (api.clone(), Arc::clone(next_timestamps), Arc::clone(&should_stop));
                 tokio::spawn(async move {
                     let mut ledger = Ledger::default();
                     let series = writer * SERIES..(writer + 1) * SERIES;
                     while !should_stop.load(Ordering::SeqCst) {
-                        let t = next[writer].fetch_add(STEP_MS, Ordering::SeqCst);
+                        let t = next_timestamps[writer].fetch_add(STEP_MS, Ordering::SeqCst);
                         if !ledger.write_once(&api, METRIC, series.clone(), t).await {
                             break;
                         }
@@ -70,13 +71,13 @@ async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
     let dir = tempfile::tempdir().unwrap();
     let setup = Setup::new(dir.path());
     let base = now_ms() - 40 * 60 * 1000;
-    let next: Arc<Vec<AtomicI64>> = Arc::new((0..WRITERS).map(|_| AtomicI64::new(base)).collect());
+    let next_timestamps: Arc<Vec<AtomicI64>> = Arc::new((0..WRITERS).map(|_| AtomicI64::new(base)).collect());
     let mut ledger = Ledger::default();
     let mut rng = StdRng::seed_from_u64(1);
     for kill in 0..KILLS {
         let mut node = setup.start().await;
         let before = ledger.acknowledged();
-        let load = Load::start(&node.api, &next);
+        let load = Load::start(&node.api, &next_timestamps);
         tokio::time::sleep(Duration::from_millis(rng.random_range(150..600))).await;
         // Every third kill races with a flush.
         let flush = (kill % 3 == 2).then(|| {
@@ -92,7 +93,7 @@ async fn every_acknowledged_sample_survives_twenty_kills_in_a_row() {
         }
         assert!(ledger.acknowledged() > before, "nothing was acknowledged in round {kill}");
         let node = setup.start().await;
-        let to = next.iter().map(|t| t.load(Ordering::SeqCst)).max().unwrap();
+        let to = next_timestamps.iter().map(|t| t.load(Ordering::SeqCst)).max().unwrap();
         if let Err(error) = ledger.check(&node.api, METRIC, base, to).await {
             panic!("after kill {} of {KILLS}: {error}", kill + 1);
         }

@@ -59,7 +59,7 @@ async fn all_nodes_enforce_lateness_and_series_limits_identically() {
         assert_eq!(value(api, "new", "sum(count_over_time(years[3y]))").await, "3000");
     }
 
-    // A live tenant rejects old samples, whichever shard they hash to.
+    // Once a tenant has a recent sample, its old samples are rejected, whichever shard they hash to.
     let old: Vec<Row<'_>> = (0..100).map(|n| row("old", n, vec![(now - 30 * DAY, 1.0)])).collect();
     for (n, api) in apis.iter().enumerate() {
         let tenant = format!("live-{n}");
@@ -92,7 +92,7 @@ async fn all_nodes_enforce_lateness_and_series_limits_identically() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_nodes_treat_recent_samples_identically_without_a_window() {
+async fn all_nodes_treat_recent_samples_identically_without_an_out_of_order_window() {
     let dir = tempfile::tempdir().unwrap();
     let settings = [("shards", "4"), ("limits-out-of-order-time-window", "0s")];
     let cluster = Cluster::start(dir.path(), 3, &settings).await;
@@ -101,7 +101,7 @@ async fn all_nodes_treat_recent_samples_identically_without_a_window() {
     for n in 0..apis.len() {
         let (one, other, tenant) = (&apis[n], &apis[(n + 1) % apis.len()], format!("live-{n}"));
         let rows = |name: &str, t: i64| -> Vec<Row<'_>> { (0..20).map(|n| row(name, n, vec![(t, 1.0)])).collect() };
-        // Two senders that are ten minutes apart.
+        // Two senders write different series; the second one's timestamps are ten minutes behind.
         assert_eq!(write(one, &tenant, &rows("a", now)).await, (204, String::new()));
         assert_eq!(write(other, &tenant, &rows("b", now - 600_000)).await, (204, String::new()));
         // Samples older than the newest of their series are out of order.

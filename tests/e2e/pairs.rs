@@ -32,7 +32,7 @@ async fn samples_of_one_replica_are_stored_without_its_label() {
     }
     assert_eq!(statuses, [204; 3]);
     node.stop().await;
-    // The election survives a restart.
+    // Replica `a` is still elected after a restart.
     let node = setup.start().await;
     assert_eq!(write(&node.api, "b", now - 1000, 4.0).await, 204);
     let found = node.api.instant("up[1m]", now).await.unwrap().to_string();

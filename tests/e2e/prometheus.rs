@@ -105,8 +105,8 @@ async fn compare_queries(ours: &Api, theirs: &Api, queries: &[MarkedQuery], time
 /// Returns evaluation times up to which Metrolith has every scrape. Prometheus writes `up` last in each scrape and
 /// sends in order, so everything older than the newest `up` of both targets has arrived.
 ///
-/// Debian's Prometheus includes the left edge of a range and current versions do not. So the times are never a whole
-/// number of seconds away from a scrape.
+/// The times lie between scrapes, so that no sample falls on the left edge of a range: Debian's Prometheus includes
+/// that edge, and current versions do not.
 async fn choose_eval_times(api: &Api) -> EvalTimes {
     let found = api.instant("timestamp(up)", now_ms()).await.unwrap();
     let newest: Vec<i64> = found
@@ -135,9 +135,9 @@ const OPERATORS: &str =
 
 #[test]
 fn the_queries_cover_the_language() {
-    let questions = questions::read("synthetic.txt");
-    assert!(questions.len() >= 300, "{} queries", questions.len());
-    let text = questions.iter().map(|q| format!(" {} ", q.query)).collect::<String>();
+    let queries = questions::read("synthetic.txt");
+    assert!(queries.len() >= 300, "{} queries", queries.len());
+    let text = queries.iter().map(|q| format!(" {} ", q.query)).collect::<String>();
     let is_never_called = |name: &&str| !text.contains(&format!("{name}("));
     assert_eq!(FUNCTIONS.split_whitespace().filter(is_never_called).collect::<Vec<_>>(), [""; 0], "functions");
     let lacks_grouping =
@@ -149,8 +149,8 @@ fn the_queries_cover_the_language() {
 
 #[test]
 fn every_difference_has_documentation_and_a_query() {
-    let questions = [questions::read("synthetic.txt"), questions::read("scrapes.txt")].concat();
-    let names: BTreeSet<String> = questions
+    let queries = [questions::read("synthetic.txt"), questions::read("scrapes.txt")].concat();
+    let names: BTreeSet<String> = queries
         .iter()
         .filter_map(|q| match &q.mark {
             Mark::Differs(name, _) => Some(name.clone()),

@@ -38,7 +38,7 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
     std::fs::write(&file, "query:\n  timeout: 60s\n").unwrap();
     let node = Setup::new(dir.path()).flag("config", &file.display().to_string()).flag("shards", "2").start().await;
     let (api, now) = (&node.api, now_ms() / 1000 * 1000);
-    // Let the compactor record the clock while there is no data to expire.
+    // Let the compactor record the time while there is no data: retention applies only once the clock is trusted.
     assert_eq!(api.compact().await, 0);
     let days: Vec<i64> = (0..200).rev().map(|day| now - day * DAY).collect();
     for tenant in ["month", "year"] {

@@ -140,7 +140,7 @@ async fn wait_until_caught_up(api: &Api) {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_slot_is_evaluated_once_while_nodes_die() {
     let dir = tempfile::tempdir().unwrap();
-    let (receiver, address) = MockAlertmanager::start().await;
+    let (alertmanager, address) = MockAlertmanager::start().await;
     std::fs::write(dir.path().join("rules.yml"), rules()).unwrap();
     let config = dir.path().join("metrolith.yml");
     let targets = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}\n");
@@ -174,7 +174,7 @@ async fn every_slot_is_evaluated_once_while_nodes_die() {
         }
     }
     assert!(errors.is_empty(), "{errors:#?}");
-    let received = receiver.received();
+    let received = alertmanager.received();
     assert_eq!(received.len(), GROUPS, "{received:?}");
     for (alert, received) in received {
         assert!(received.len() == 1 && !received[0].1, "{alert} must fire once and keep firing: {received:?}");
@@ -367,7 +367,7 @@ async fn rule_backfill_is_idempotent() {
             let (api, query) = (node.api.clone(), query.to_owned());
             async move { api.instant(&query, t).await.unwrap()[0]["value"][1].as_str().unwrap_or("none").to_owned() }
         };
-        // Counts are approximate, because the group's slots have their own offset.
+        // Counts are approximate, because the group's slots are not aligned to whole minutes.
         for (name, expected) in
             [("zones", 4319), ("zones:last", 4319), ("by:zone{zone='a'}", 4319), ("by:zone{zone='b'}", 2880)]
         {
@@ -464,7 +464,7 @@ async fn only_groups_from_rule_files_may_read_several_tenants() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_alert_resolves_if_its_rule_was_removed_while_the_node_was_stopped() {
     let dir = tempfile::tempdir().unwrap();
-    let (receiver, address) = MockAlertmanager::start().await;
+    let (alertmanager, address) = MockAlertmanager::start().await;
     let config = dir.path().join("metrolith.yml");
     let alerting = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}");
     std::fs::write(&config, format!("rule_files: [rules.yml]\n{alerting}\n")).unwrap();
@@ -480,16 +480,20 @@ async fn an_alert_resolves_if_its_rule_was_removed_while_the_node_was_stopped() 
     rules(&["Gone", "Stays"]);
     let node = setup.start().await;
     until("both alerts to be sent", Duration::from_secs(30), || async {
-        (receiver.received().len() == 2).then_some(())
+        (alertmanager.received().len() == 2).then_some(())
     })
     .await;
     node.stop().await;
     rules(&["Stays"]);
     let node = setup.start().await;
     until("the alert to be resolved", Duration::from_secs(30), || async {
-        receiver.received()["Gone"].iter().any(|(_, is_resolved)| *is_resolved).then_some(())
+        alertmanager.received()["Gone"].iter().any(|(_, is_resolved)| *is_resolved).then_some(())
     })
     .await;
-    assert!(receiver.received()["Stays"].iter().all(|(_, is_resolved)| !is_resolved), "{:?}", receiver.received());
+    assert!(
+        alertmanager.received()["Stays"].iter().all(|(_, is_resolved)| !is_resolved),
+        "{:?}",
+        alertmanager.received()
+    );
     node.stop().await;
 }

@@ -1,5 +1,5 @@
-//! Tables are open: DuckDB, deltalake and Polars read the same samples as PromQL, from a directory and from S3, but
-//! cannot write.
+//! DuckDB, deltalake and Polars read the same samples from a table as PromQL does, in a directory or on S3, but cannot
+//! write to it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -18,11 +18,11 @@ const HOUR: i64 = 3_600_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes three hours of samples, every 15 s with jitter, for three rooms: decimals, full doubles and integers.
-async fn write_history(api: &Api, first_hour: i64) {
+async fn write_three_hours(api: &Api, first_hour: i64) {
     let hours = 3;
-    for chunk in 0..hours * 4 {
+    for quarter_hour in 0..hours * 4 {
         let times: Vec<i64> =
-            (0..60).map(|i| first_hour + 1 + chunk * 900_000 + i * 15_000 + (i * 7919) % 97).collect();
+            (0..60).map(|i| first_hour + 1 + quarter_hour * 900_000 + i * 15_000 + (i * 7919) % 97).collect();
         let room = |room: &str, value: &dyn Fn(i64) -> f64| {
             let labels = vec![("__name__", METRIC.to_owned()), ("job", "rooms".to_owned()), ("room", room.to_owned())];
             (labels, times.iter().map(|t| (*t, value(*t))).collect::<Vec<_>>())
@@ -60,7 +60,7 @@ async fn assert_readers_agree(setup: Setup, table: &str, env: &[(&str, &str)]) {
     let Some(python) = python::find() else { return };
     let first_hour = (now_ms() / HOUR - 4) * HOUR;
     let node = setup.start().await;
-    write_history(&node.api, first_hour).await;
+    write_three_hours(&node.api, first_hour).await;
     let before = hourly_averages(&node.api, first_hour).await;
     assert_eq!(before.len(), 3, "{before:?}");
     node.api.flush().await;
@@ -132,7 +132,7 @@ async fn other_tools_can_read_a_table_but_not_write_it() {
     let dir = tempfile::tempdir().unwrap();
     let node = Setup::new(dir.path()).flag("limits-out-of-order-time-window", "6h").start().await;
     let first_hour = (now_ms() / HOUR - 4) * HOUR;
-    write_history(&node.api, first_hour).await;
+    write_three_hours(&node.api, first_hour).await;
     let before = hourly_averages(&node.api, first_hour).await;
     node.api.flush().await;
     let table = dir.path().join("data/bucket/tables/anonymous");
@@ -205,8 +205,8 @@ async fn foreign_commits_to_a_table_are_reported_and_reverted() {
     let setup = Setup::new(dir.path());
     let log = setup.start_expecting_failure().await;
     let url = format!("file://{}", bucket.display());
-    for fragment in ["table of tenant anonymous", "delta-rs", "metrolith table repair", &url] {
-        assert!(log.contains(fragment), "{fragment} is not in\n{log}");
+    for expected in ["table of tenant anonymous", "delta-rs", "metrolith table repair", &url] {
+        assert!(log.contains(expected), "{expected} is not in\n{log}");
     }
     let repair = |args: &[&str]| {
         let program = env!("CARGO_BIN_EXE_metrolith");

@@ -113,7 +113,7 @@ async fn a_certificate_from_another_ca_is_rejected_on_both_sides() {
     let theirs = open(&settings, 2025).await;
     let error = call(Some(&ours), &listen(Some(&theirs)).await).await.unwrap_err();
     assert_eq!(error, "the certificate is not signed by a CA in ca_file");
-    // Trusting both CAs does not make a node's own certificate trusted.
+    // A node that trusts both CAs is still rejected by a peer that does not trust the node's CA.
     let both = dir.path().join("both.pem");
     let authorities =
         ["ours/ca.pem", "theirs/ca.pem"].map(|name| std::fs::read_to_string(dir.path().join(name)).unwrap());
@@ -173,7 +173,7 @@ async fn clients_need_a_certificate_with_the_server_name() {
         let tcp = TcpStream::connect(&address).await.unwrap();
         let name = ServerName::try_from(SERVER_NAME).unwrap();
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap();
-        // The server sends first if it accepts the client.
+        // If the server accepts the client, it sends its HTTP/2 settings without waiting for a request.
         assert!(!matches!(stream.read(&mut [0]).await, Ok(1..)), "{caller} was accepted");
     }
 }

@@ -19,7 +19,7 @@ pub(crate) enum QueryMode {
     Range,
 }
 
-/// The prefix that 2.42 omits when it rejects a range query.
+/// The error prefix that Metrolith writes and Prometheus 2.42 omits when they reject a range query.
 const ERROR_PREFIX: &str = "invalid parameter \"query\": ";
 
 /// Describes how a pair of responses violates its mark, if it does.

@@ -1,7 +1,7 @@
 //! Synthetic data: cases that scrapes of an idle machine do not contain.
 //!
 //! *Invariants:* every value derives from the series and scrape number, so runs are reproducible. Samples lie [`PHASE`]
-//! after interval boundaries, never on the edge of a query window; only `aligned` lies on the edges.
+//! after interval boundaries, so that none is on the edge of a selector's range, except in the metric `aligned`.
 
 use crate::support::writer::{Point, Row};
 
@@ -16,7 +16,7 @@ pub(crate) const STEP: i64 = 60_000;
 
 const INTERVAL: i64 = 15_000;
 const PHASE: i64 = 7_250;
-/// Scrapes before and after [`NOW`].
+/// The scrape times, as multiples of [`INTERVAL`] from [`NOW`].
 const SCRAPES: std::ops::Range<i64> = -160..9;
 /// A stale marker.
 const STALE: u64 = 0x7ff0_0000_0000_0002;
@@ -97,7 +97,7 @@ impl SeriesBuilder {
             let labels = [("job", job), ("instance", instance), ("version", version), ("code", "")];
             self.constant("build_info", &labels[..3], 1.0);
         }
-        // These samples lie exactly on window edges.
+        // These samples lie exactly on the edges of the selectors' ranges.
         let edges = (-40..1).map(|at| (NOW + at * INTERVAL, at as f64)).collect();
         self.add_points("aligned", &[], edges);
     }

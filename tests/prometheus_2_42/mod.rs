@@ -1,7 +1,7 @@
 //! Data, queries and comparison for the differential tests against Debian's Prometheus 2.42.
 //!
 //! *Invariants:* each query in `scrapes.txt` and `synthetic.txt` has a mark that states how closely the results must
-//! match. A mark that names a difference in `docs/prometheus.md` requires them to differ.
+//! match. If the mark names a difference documented in `docs/prometheus.md`, the results must differ.
 
 pub(crate) mod compare;
 pub(crate) mod data;

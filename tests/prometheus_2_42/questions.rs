@@ -14,13 +14,13 @@ pub(crate) enum Mark {
     Exact,
     /// `ordered`: like `exact`, and instant results have the same order.
     Ordered,
-    /// `near`: equal within 1e-9, for sums that only later Prometheus versions compensate.
+    /// `near`: equal within a relative 1e-9, for sums where only later Prometheus versions use Kahan summation.
     Near,
     /// `error`: both servers reject the query with the same message.
     Error,
     /// `other-words`: both reject it with the same status and type, but different messages.
     DifferentMessage,
-    /// The named difference must occur in these query modes; in the other, results are equal within 1e-9.
+    /// The named difference must occur in these query modes. In any other mode, results must match as for `near`.
     Differs(String, QueryModes),
 }
 
@@ -45,17 +45,17 @@ pub(crate) fn read(file: &str) -> Vec<MarkedQuery> {
     let lines = text.lines().map(str::trim).enumerate().filter(|(_, l)| !l.is_empty() && !l.starts_with('#'));
     let queries: Vec<_> = lines
         .map(|(at, line)| {
-            question(line).unwrap_or_else(|| panic!("{file}:{}: expected a mark and a query, got {line:?}", at + 1))
+            marked_query(line).unwrap_or_else(|| panic!("{file}:{}: expected a mark and a query, got {line:?}", at + 1))
         })
         .collect();
     let mut seen = BTreeSet::new();
-    for question in &queries {
-        assert!(seen.insert(&question.query), "{file} repeats a query: {}", question.query);
+    for marked_query in &queries {
+        assert!(seen.insert(&marked_query.query), "{file} repeats a query: {}", marked_query.query);
     }
     queries
 }
 
-fn question(line: &str) -> Option<MarkedQuery> {
+fn marked_query(line: &str) -> Option<MarkedQuery> {
     let (mark, query) = line.split_once(char::is_whitespace)?;
     let mark = match mark {
         "exact" => Mark::Exact,

@@ -46,7 +46,7 @@ fn same_value(want: &QueryValue, got: &QueryValue, ordered: bool) -> bool {
         (QueryValue::Scalar(t, a), QueryValue::Scalar(u, b)) => t == u && same_float(*a, *b),
         (QueryValue::String(t, a), QueryValue::String(u, b)) => t == u && a == b,
         (QueryValue::Vector(a), QueryValue::Vector(b)) => {
-            // The order among equal values is unspecified.
+            // Check the order by values only, because the order of series with equal values is unspecified.
             let in_order = a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_sample(&a.sample, &b.sample));
             let (mut a, mut b) = (a.clone(), b.clone());
             a.sort_by(|x, y| x.labels.cmp(&y.labels));

@@ -12,7 +12,7 @@ use proptest::sample::select;
 
 /// The scrape interval in milliseconds.
 pub(crate) const SCRAPE: i64 = 15_000;
-/// The maximum number of samples per series: ten minutes.
+/// A series has fewer samples than this: ten minutes of scrapes.
 const SAMPLES: usize = 40;
 
 /// Bounds of custom buckets.
@@ -143,24 +143,24 @@ fn gauge() -> impl Strategy<Value = Vec<Cell>> {
 }
 
 fn counter() -> impl Strategy<Value = Vec<Cell>> {
-    let step = prop_oneof![
+    let increment = prop_oneof![
         8 => (0..30u32).prop_map(|v| Some(f64::from(v))),
         2 => (0..300u32).prop_map(|v| Some(f64::from(v) / 7.0)),
         1 => Just(Some(-1.0)),
         2 => Just(None),
     ];
-    vec((step, prop_oneof![30 => Just(false), 1 => Just(true)]), 1..SAMPLES).prop_map(|steps| {
+    vec((increment, prop_oneof![30 => Just(false), 1 => Just(true)]), 1..SAMPLES).prop_map(|increments| {
         let mut total = 0.0;
-        let cell = |(step, stale): (Option<f64>, bool)| match step {
+        let cell = |(increment, stale): (Option<f64>, bool)| match increment {
             _ if stale => Cell::Stale,
             None => Cell::Missing,
-            Some(step) => {
+            Some(increment) => {
                 // A negative step is a reset.
-                total = if step < 0.0 { 0.0 } else { total + step };
+                total = if increment < 0.0 { 0.0 } else { total + increment };
                 Cell::Float(total)
             }
         };
-        steps.into_iter().map(cell).collect()
+        increments.into_iter().map(cell).collect()
     })
 }
 
@@ -189,13 +189,13 @@ fn histograms(name: &'static str) -> impl Strategy<Value = RandomSeries> {
         1 => Just(Cell::Stale),
         1 => (0..9i32).prop_map(|v| Cell::Float(f64::from(v))),
     ];
-    let rising = vec(0..2u8, 1..SAMPLES).prop_map(|steps| {
+    let rising = vec(0..2u8, 1..SAMPLES).prop_map(|increments| {
         let mut n = 0u8;
-        let cell = |step: u8| {
-            n = n.saturating_add(step);
+        let cell = |increment: u8| {
+            n = n.saturating_add(increment);
             Cell::Histogram(n)
         };
-        steps.into_iter().map(cell).collect::<Vec<_>>()
+        increments.into_iter().map(cell).collect::<Vec<_>>()
     });
     let cells = prop_oneof![2 => rising, 1 => vec(cell, 1..SAMPLES)];
     (labels(name), cells, scrape_offset(), starts(), histogram()).prop_map(

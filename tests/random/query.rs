@@ -1,7 +1,7 @@
 //! Random queries, as text, that are well typed most of the time.
 //!
 //! *Invariants:* alternatives are ordered from simple to complex, because failing cases shrink towards the first. Some
-//! generated queries do not parse; these are not counted.
+//! generated queries do not parse; `promql_equivalence` skips them.
 
 use proptest::collection::vec;
 use proptest::option::weighted;
@@ -96,6 +96,7 @@ fn duration() -> Text {
     .boxed()
 }
 
+/// Generates a range vector: a range selector or a subquery.
 fn range(depth: u32) -> Text {
     let stored = (plain_selector(), duration(), time_modifiers())
         .prop_map(|(s, d, time_modifiers)| format!("{s}[{d}]{time_modifiers}"));
@@ -185,13 +186,13 @@ fn aggregation(inner: Text, depth: u32) -> Text {
     ];
     let plain =
         select(&["sum", "avg", "min", "max", "count", "group", "stddev", "stdvar"][..]).prop_map(|op| (op, None));
-    let ranked = (
+    let with_parameter = (
         select(&["topk", "bottomk", "limitk", "quantile", "limit_ratio"][..]),
         prop_oneof![4 => select(&["1", "2", "0.5", "3"][..]).prop_map(str::to_owned), 1 => scalar(depth - 1)],
     )
         .prop_map(|(op, param)| (op, Some(param)));
     let count_values = Just(("count_values", Some("\"v\"".to_owned())));
-    (prop_oneof![6 => plain, 3 => ranked, 1 => count_values], grouping, inner)
+    (prop_oneof![6 => plain, 3 => with_parameter, 1 => count_values], grouping, inner)
         .prop_map(|((op, param), grouping, v)| match param {
             None => format!("{op}{grouping}({v})"),
             Some(param) => format!("{op}{grouping}({param}, {v})"),

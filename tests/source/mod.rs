@@ -14,7 +14,7 @@ pub(crate) struct Source {
     /// Path below the repository, with `/`.
     pub path: String,
     pub text: String,
-    /// The text with comments and the insides of literals blanked; as many lines as `text`.
+    /// The text with comments and string and character literals blanked; as many lines as `text`.
     pub code: String,
 }
 
@@ -74,7 +74,7 @@ pub(crate) fn walk(dir: &Path, ext: &str, out: &mut Vec<PathBuf>) {
     }
 }
 
-/// Blanks comments and the insides of string and character literals, keeping every newline.
+/// Blanks comments and string and character literals, including their quotes, keeping every newline.
 pub(crate) fn code_of(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     let mut out = String::with_capacity(text.len());

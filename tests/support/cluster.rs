@@ -140,6 +140,7 @@ impl Cluster {
     }
 }
 
+/// Like `until`, but returns `None` after `timeout` instead of panicking.
 async fn try_until<F: Future<Output = Option<()>>>(
     description: &str,
     timeout: Duration,
@@ -151,6 +152,7 @@ async fn try_until<F: Future<Output = Option<()>>>(
 /// Returns a group that has not converged, if any.
 fn unconverged_group(status: &Value, running: usize) -> Option<String> {
     let min_replicas = status["replication"].as_u64().unwrap().min(running as u64);
+    // Round down to an odd number.
     let min_replicas = if min_replicas.is_multiple_of(2) { min_replicas - 1 } else { min_replicas };
     let groups = status["groups"].as_array().unwrap();
     let nodes = |list: &Value| -> Vec<u64> {

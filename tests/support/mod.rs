@@ -50,7 +50,7 @@ pub(crate) fn missing(name: &str) {
     println!("skipped, {message}");
 }
 
-/// Ports for started programs. They lie below the ephemeral range, where an outgoing connection could take a port
+/// Ports for started programs. They lie below the ephemeral range, so that no outgoing connection can take a port
 /// before its program binds it.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 

@@ -52,7 +52,7 @@ pub(crate) async fn start(dir: &Path, targets: &[String], remote_write: Option<&
         }
     }
     if let Some(RemoteWrite { url, version }) = remote_write {
-        // A single shard delivers samples in WAL order.
+        // With `max_shards: 1`, Prometheus sends samples in the order of its WAL.
         config.push_str(&format!(
             "remote_write:\n- url: {url}\n  queue_config:\n    max_shards: 1\n    batch_send_deadline: 200ms\n"
         ));

@@ -46,7 +46,7 @@ pub(crate) async fn send_as(api: &Api, tenant: &str, body: Vec<u8>) -> Result<(u
     api.post("/api/v1/write", &headers, body).await
 }
 
-/// The value of `series` at `t`: a whole number that no other pair is likely to have.
+/// The value of `series` at `t`: a whole number that no other sample is likely to have.
 pub(crate) fn value_of(series: usize, t: i64) -> f64 {
     let mixed = (t as u64 ^ ((series as u64) << 44)).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     (mixed >> 20) as f64

@@ -18,13 +18,13 @@ type RecordedSamples = BTreeMap<i64, Sample>;
 /// Tracks the series of a rule across consecutive time ranges.
 pub(super) struct Recorder<'a> {
     rule: &'a CompiledRule,
-    /// Series that have a sample at the last step.
-    open: BTreeSet<Labels>,
+    /// Series that have a sample at the last step of the previous time range.
+    live_series: BTreeSet<Labels>,
 }
 
 impl<'a> Recorder<'a> {
     pub(super) fn new(rule: &'a CompiledRule) -> Self {
-        Self { rule, open: BTreeSet::new() }
+        Self { rule, live_series: BTreeSet::new() }
     }
 
     /// Returns the samples of one time range. `steps` must directly follow those of the previous call.
@@ -35,20 +35,20 @@ impl<'a> Recorder<'a> {
     ) -> Result<BTreeMap<Labels, RecordedSamples>, String> {
         let mut series = self.apply_rule_labels(result)?;
         self.check_limit(&series)?;
-        for labels in &self.open {
+        for labels in &self.live_series {
             series.entry(labels.clone()).or_default();
         }
         for (labels, samples) in &mut series {
-            let mut is_open = self.open.contains(labels);
+            let mut is_live = self.live_series.contains(labels);
             for t in steps.iter() {
-                let was_open = std::mem::replace(&mut is_open, samples.contains_key(&t));
-                if was_open && !is_open {
+                let was_live = std::mem::replace(&mut is_live, samples.contains_key(&t));
+                if was_live && !is_live {
                     samples.insert(t, Sample::Float(stale_nan()));
                 }
             }
-            match is_open {
-                true => self.open.insert(labels.clone()),
-                false => self.open.remove(labels),
+            match is_live {
+                true => self.live_series.insert(labels.clone()),
+                false => self.live_series.remove(labels),
             };
         }
         Ok(series)

@@ -1,6 +1,7 @@
 //! Records notification attempts in the event logs of rule groups.
 //!
-//! *Invariants:* only changes cost a log entry. Resends and repeated failures of the same alert are not recorded.
+//! *Invariants:* an attempt is proposed only if an alert changed or newly failed to send. Successful resends and
+//! repeated failures of the same alert are not recorded.
 //!
 //! *Not here:* the log (`alerting::log`).
 
@@ -16,7 +17,7 @@ use crate::alerting::GroupKey;
 use crate::alerting::command::RecordDelivery;
 use crate::alerting::log::Delivery;
 
-/// Timeout of a proposal, which delays the next batch of alerts.
+/// Timeout of a proposal. It is short because the next batch of alerts waits for the proposal.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Errors are truncated to this length, because every node stores them.
 const MAX_ERROR_CHARS: usize = 300;

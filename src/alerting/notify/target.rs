@@ -27,7 +27,7 @@ use crate::env::work::SpawnBoxed;
 const MAX_BATCH_SIZE: usize = 256;
 /// Initial and maximum delay after a failure.
 const RETRY_BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
-/// How often to check whether this node may send again.
+/// How often to check for a recently committed pulse. Without one, this node sends no alerts.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Discovery interval if no DNS configuration sets one.
 const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -208,7 +208,7 @@ impl AlertmanagerTarget {
             self.reports.record(&notifier, &self.url, &transitions, &outcome).await;
             backoff = match outcome {
                 Ok(()) => RETRY_BACKOFF[0],
-                // No retry: Alertmanager has stored the valid alerts and would reject the others again.
+                // No retry: the request would be refused again. After a 400, Alertmanager has stored the valid alerts.
                 Err(DeliveryError::Refused(reason)) => {
                     tracing::warn!(alertmanager = self.url, alerts = count, error = reason, "alerts were rejected");
                     RETRY_BACKOFF[0]

@@ -59,7 +59,7 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
         },
         // Boxed to keep the future of every other request small.
         Some(RequestPayload::Append(request)) => append(roles, request).boxed().await,
-        // An empty group list is a probe of whether this node can take over leadership.
+        // Refuse a probe while this node cannot take over leadership.
         Some(RequestPayload::Statuses(StatusRequest { groups })) if groups.is_empty() && !host.accepts_leadership() => {
             ResponsePayload::Refusal("this node is starting or stopping".into())
         }

@@ -1,7 +1,7 @@
 //! RPCs for this node's Raft groups.
 //!
-//! *Invariants:* a group that is missing or not led by this node is reported in the response's `failure`. Only an
-//! unreadable request fails the call itself.
+//! *Invariants:* `propose` and `read_index` report errors in the response's `failure`. Only `install_snapshot` fails
+//! the call itself.
 //!
 //! *Not here:* processing the messages (`raft`).
 
@@ -26,7 +26,7 @@ pub(super) async fn install_snapshot(
     mut requests: Streaming<InstallSnapshotRequest>,
 ) -> Result<RaftMessage, Status> {
     let first = requests.message().await?;
-    let Some(head) = first.and_then(|request| request.head) else {
+    let Some(header) = first.and_then(|request| request.head) else {
         return Err(Status::invalid_argument("the first message of a snapshot must carry its header"));
     };
     let chunks = futures::stream::try_unfold(requests, async |mut requests| match requests.message().await {
@@ -34,7 +34,7 @@ pub(super) async fn install_snapshot(
         Ok(None) => Err(io::Error::other("the stream ended early")),
         Err(status) => Err(io::Error::other(status.message().to_owned())),
     });
-    host.install(head, chunks.boxed()).await.map_err(|e| status(&e))
+    host.install(header, chunks.boxed()).await.map_err(|e| status(&e))
 }
 
 /// Proposes an entry to a group led by this node. An entry that this release cannot apply must not enter the log.

@@ -1,7 +1,7 @@
 //! Admits a node to the cluster, or records a member's new address.
 //!
-//! *Invariants:* a node receives its id only after meta has committed it, and retries with the same id get the same
-//! response. A node that still responds is never replaced, and an unreachable node is never admitted.
+//! *Invariants:* a node receives its id only after meta has committed it, and a retry with the same `meta_replica` gets
+//! the same id. A node that still responds is never replaced, and an unreachable node is never admitted.
 //!
 //! *Not here:* admission rules (`meta::admission`, `meta::state`), the client side (`node::joining`).
 
@@ -12,7 +12,7 @@ use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{Address, Failure, JoinReply, JoinRequest};
 use crate::raft::ReplicaId;
 
-/// Proposes the node to meta.
+/// Checks a join request and proposes it to meta.
 pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply {
     let cluster = match request.cluster.as_str() {
         "" => None,
@@ -21,7 +21,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
             Err(_) => return refuse(FailureKind::Invalid, format!("cluster id {id:?} is not a valid UUID")),
         },
     };
-    record_address(meta, &request);
+    adopt_address(meta, &request);
     let refuse = |kind, message| with_cluster_id(&meta.views.current(), refuse(kind, message));
     if request.node == 0
         && let Err(e) = check_new_node(meta, &request.grpc_address, ReplicaId(request.meta_replica)).await
@@ -64,7 +64,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
 
 /// Adopts the address a member reports without waiting for meta: if all nodes have moved, no leader can be elected to
 /// commit the new addresses. This also covers a node that moves back to its recorded address.
-fn record_address(meta: &meta::Client, request: &JoinRequest) {
+fn adopt_address(meta: &meta::Client, request: &JoinRequest) {
     let state = meta.views.current();
     let Some(node) = state.nodes.get(&NodeId(request.node)) else { return };
     let is_same_node = state.cluster.is_some_and(|id| id.to_string() == request.cluster)

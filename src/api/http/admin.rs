@@ -15,7 +15,7 @@ use super::reply::{ApiError, ErrorType};
 use crate::compact::plan::Eligibility;
 use crate::env::work::spawn;
 
-/// `POST /api/v1/admin/flush`: closes every window now and waits until the table holds them.
+/// `POST /api/v1/admin/flush`: closes all windows of the shards this node leads and waits until they are flushed.
 pub(super) async fn flush(State(app): State<App>) -> Response {
     // Run in a separate task, so that a client disconnect cannot interrupt the flush between steps.
     match spawn(async move { app.ingest.flush_now().await }).await {
@@ -26,7 +26,7 @@ pub(super) async fn flush(State(app): State<App>) -> Response {
 }
 
 /// `POST /api/v1/admin/compact`: compacts every day's blocks now, even if the day is not over, and waits. Reports how
-/// many were merged, and how many tables were skipped because another node is compacting them.
+/// many blocks were merged, and how many tables were skipped because another node is compacting them.
 pub(super) async fn compact(State(app): State<App>) -> Response {
     match spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {
         Ok(summary) => Json(serde_json::json!({ "status": "success", "data": summary })).into_response(),

@@ -46,7 +46,8 @@ pub(super) async fn alert_log(
     Ok(success(&json!({ "events": events })))
 }
 
-/// Returns a group's events, newest first, optionally filtered by alert name.
+/// Returns a group's events, newest first. `alert` selects the state changes of that alert, and all notifications of a
+/// group that defines it.
 fn events_of(key: &GroupKey, group: &RuleGroup, alert: Option<&str>) -> Vec<(i64, Value)> {
     let has_alert = |name: &str| group.definition.group.rules.iter().any(|rule| rule.name() == name);
     if alert.is_some_and(|name| !has_alert(name)) {

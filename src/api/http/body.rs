@@ -53,7 +53,8 @@ where
     Body::from_stream(stream.fuse())
 }
 
-/// Builds a streamed body, or one with a known length if it fits in one chunk. `query` is held until it is sent.
+/// Builds a streamed body, or one with a known length if it fits in one chunk. `query` stays active while the body is
+/// streamed.
 pub(super) fn body_of(mut chunks: impl ChunkedBody, query: impl Into<Option<Arc<ActiveQuery>>>) -> Body {
     let mut first = Vec::with_capacity(1024);
     if !chunks.fill(&mut first) {

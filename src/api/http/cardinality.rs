@@ -1,6 +1,6 @@
 //! Mimir's cardinality and user limits endpoints.
 //!
-//! *Invariants:* responses have no envelope, as Mimir's clients expect.
+//! *Invariants:* successful responses have no `status`/`data` envelope, as Mimir's clients expect.
 //!
 //! *Not here:* counting (`query::statistics`), Prometheus' TSDB statistics (`api::http::status`).
 

@@ -24,7 +24,7 @@ use crate::meta::{self, NodeStatus, Placement, placement, protocol, shard_of_gro
 use crate::model::NodeId;
 use crate::raft::{Group, GroupId, Members, ReplicaId};
 
-/// The parameter that allows a change to leave shards with fewer copies.
+/// The parameter that allows a change to leave shards with fewer replicas.
 const FEWER_COPIES: &str = "fewer_copies";
 
 /// `GET /api/v1/cluster`. With `members=all`, the membership of groups without a local replica is fetched from other
@@ -58,11 +58,11 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         "protocolLevel": state.protocol_level(),
         "epochs": state.epochs.iter().map(|map| json!({"epoch": map.epoch.0, "shards": map.shards})).collect::<Vec<_>>(),
         // Shards that can serve neither reads nor writes, with the reason.
-        "unavailable": state.describe_quorum_loss(&state.without_majority(&reachable), &reachable),
+        "unavailable": state.describe_quorum_loss(&state.shards_without_majority(&reachable), &reachable),
         "nodes": nodes,
         "groups": state.groups.iter().map(group).collect::<Vec<_>>(),
         // Whether all groups match their placement and no move is planned; only reported with `members=all`.
-        "settled": include_remote.then(|| is_settled(&state, &members, &reachable)),
+        "settled": include_remote.then(|| is_placement_stable(&state, &members, &reachable)),
     })))
 }
 
@@ -85,8 +85,12 @@ async fn all_members(app: &App, state: &meta::State, reachable: &BTreeSet<NodeId
 }
 
 /// Whether no replica move is in progress or planned. Only meta's leader knows whether an unreachable node already
-/// counts as dead, so an empty plan under either assumption is enough.
-fn is_settled(state: &meta::State, members: &BTreeMap<GroupId, Members>, reachable: &BTreeSet<NodeId>) -> bool {
+/// counts as dead, so it is enough that the plan is empty with such nodes taken as live, or with them taken as dead.
+fn is_placement_stable(
+    state: &meta::State,
+    members: &BTreeMap<GroupId, Members>,
+    reachable: &BTreeSet<NodeId>,
+) -> bool {
     let matches_placement = |(id, target): (&GroupId, &Placement)| {
         let members = members.get(id);
         members.is_some_and(|current| !current.is_joint() && current.voters == attainable(target, current).replicas)
@@ -118,7 +122,10 @@ fn clock_offset(app: &App, node: NodeId) -> Option<f64> {
 
 fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable: bool) -> Value {
     let voters = || {
-        state.groups.iter().flat_map(|(group, placement)| placement.replicas.values().map(move |host| (group, host)))
+        state
+            .groups
+            .iter()
+            .flat_map(|(group, placement)| placement.replicas.values().map(move |node_id| (group, node_id)))
     };
     let preferred = state.groups.values().filter_map(|placement| placement.replicas.get(&placement.preferred?));
     json!({
@@ -135,9 +142,9 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
         "clockOffsetSeconds": clock_offset(app, node.id),
         "version": protocol::release_of(&node.version),
         "protocolLevel": protocol::level_of(&node.version),
-        "votesInMeta": voters().any(|(group, host)| *group == meta::META && *host == node.id),
-        "replicas": voters().filter(|(group, host)| group.shard().is_some() && **host == node.id).count(),
-        "preferredIn": preferred.filter(|host| **host == node.id).count(),
+        "votesInMeta": voters().any(|(group, node_id)| *group == meta::META && *node_id == node.id),
+        "replicas": voters().filter(|(group, node_id)| group.shard().is_some() && **node_id == node.id).count(),
+        "preferredIn": preferred.filter(|node_id| **node_id == node.id).count(),
     })
 }
 

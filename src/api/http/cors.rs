@@ -3,7 +3,7 @@
 //! Browsers send forms and plain text to any host without a preflight request, and name the page in `Origin`. A
 //! mutating request is therefore rejected unless its origin matches the request's host or `external_url`.
 //! `X-Forwarded-Host` counts as `Host`: proxies that rewrite `Host` put the original there. A page cannot forge it,
-//! because that header requires a preflight (`OPTIONS`), which does not allow it.
+//! because that header requires a preflight (`OPTIONS`), and [`ALLOWED_HEADERS`] does not list it.
 //!
 //! *Invariants:* CORS headers are sent only if the request has an `Origin`. The response to `OPTIONS` has no body.
 //!

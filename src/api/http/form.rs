@@ -7,7 +7,7 @@
 
 use crate::model::labels::Quoted;
 
-/// Maximum parameters per URL or form: two bytes of input use far more memory once decoded.
+/// Maximum parameters per URL or form: a parameter as short as `a&` takes far more memory once decoded.
 pub(super) const MAX_PAIRS: usize = 10_000;
 
 /// Decoded name-value pairs, in order.
@@ -174,9 +174,9 @@ fn parts(body: &[u8], boundary: &str) -> Option<Vec<(String, String)>> {
             return None;
         }
         let (part, next) = split_around(part, line.as_bytes())?;
-        let (head, value) = split_around(part, b"\r\n\r\n")?;
-        let head = String::from_utf8_lossy(head);
-        let disposition = head.lines().find_map(|line| {
+        let (headers, value) = split_around(part, b"\r\n\r\n")?;
+        let headers = String::from_utf8_lossy(headers);
+        let disposition = headers.lines().find_map(|line| {
             let (name, value) = line.split_once(':')?;
             name.trim().eq_ignore_ascii_case("content-disposition").then(|| MediaType::parse(value))
         });

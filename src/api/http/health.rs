@@ -93,7 +93,7 @@ fn clock_warning(clock: &dyn Clock) -> String {
     format!("The clock of this machine is {} s {direction} those of the other nodes: set it.\n", offset_ms.abs() / 1000)
 }
 
-/// Returns the clock warning for a single-node cluster, where sample timestamps are the only reference.
+/// Returns the clock warning for a single-node cluster, which can compare its clock only with sample timestamps.
 fn sender_clock_warning(skew: SenderClockSkew) -> String {
     let (senders, seconds) = (skew.senders, skew.ahead_ms.abs() / 1000);
     let direction = if skew.ahead_ms > 0 { "ahead of" } else { "behind" };

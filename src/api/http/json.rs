@@ -1,6 +1,6 @@
 //! Incremental JSON encoding of query results.
 //!
-//! *Invariants:* the output matches Prometheus byte for byte: timestamps in seconds with up to three decimals, values
+//! *Invariants:* the output follows Prometheus' format: timestamps in seconds with up to three decimals, values
 //! as strings in Go's shortest form, histograms with their non-empty buckets ascending. Each series is dropped once
 //! written.
 //!
@@ -17,7 +17,7 @@ use crate::promql::exec::result::{InstantSample, QueryValue, RangeSeries};
 
 /// Encodes `{"resultType":…,"result":…}`, with optional `"stats":…`.
 pub(super) struct QueryData {
-    head: Option<&'static str>,
+    result_type: Option<&'static str>,
     result: ResultEncoder,
     /// JSON that follows the result.
     tail: String,
@@ -32,7 +32,7 @@ enum ResultEncoder {
 impl QueryData {
     /// `stats` is already encoded as JSON.
     pub(super) fn new(value: QueryValue, stats: Option<String>) -> Self {
-        let (head, result) = match value {
+        let (result_type, result) = match value {
             QueryValue::Scalar(t, v) => {
                 // Scalars never use an exponent, unlike samples.
                 ("scalar", ResultEncoder::Scalar(encode_timestamped(t, |out| drop(write!(out, "\"{}\"", format_f(v))))))
@@ -47,13 +47,13 @@ impl QueryData {
             QueryValue::Matrix(series) => ("matrix", ResultEncoder::Matrix(Matrix::new(series))),
         };
         let tail = stats.map_or_else(|| "}".to_owned(), |stats| format!(",\"stats\":{stats}}}"));
-        Self { head: Some(head), result, tail }
+        Self { result_type: Some(result_type), result, tail }
     }
 }
 
 impl ChunkedBody for QueryData {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
-        if let Some(kind) = self.head.take() {
+        if let Some(kind) = self.result_type.take() {
             let _ = write!(out, "{{\"resultType\":\"{kind}\",\"result\":");
         }
         let has_more = match &mut self.result {
@@ -226,7 +226,7 @@ pub(super) fn push_time(out: &mut Vec<u8>, ms: i64) {
     }
 }
 
-/// Appends a label set as an object. Unlike other strings, labels are not HTML-escaped.
+/// Appends a label set as an object. Unlike `reply::html_safe`, this does not escape HTML characters.
 pub(super) fn push_labels(out: &mut Vec<u8>, labels: &Labels) {
     out.push(b'{');
     for (i, (name, value)) in labels.iter().enumerate() {

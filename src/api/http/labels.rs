@@ -1,6 +1,6 @@
 //! Series, label names, label values and metadata.
 //!
-//! *Invariants:* lists are sorted and have no duplicates; truncation by `limit` adds a warning.
+//! *Invariants:* lists are sorted and have no duplicates; truncation by `limit` adds a warning, except for metadata.
 //!
 //! *Not here:* the look-ups (`query::lookup`).
 
@@ -139,7 +139,7 @@ pub(super) async fn metadata(
     Ok(enveloped(MetadataEncoder { rows: rows.into_iter(), last: None }, &[], &[], active))
 }
 
-/// Encodes metadata as an object of lists, row by row: the strings may be long, and are shared between requests.
+/// Encodes metadata as an object of lists, row by row, so that a request never copies all help texts at once.
 struct MetadataEncoder {
     /// Sorted by metric.
     rows: std::vec::IntoIter<MetadataRow>,

@@ -96,17 +96,17 @@ pub(super) async fn range(
 
 /// `GET|POST /api/v1/format_query`.
 pub(super) async fn format(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
-    let ast = parse_parameter(&app, &params)?;
+    let ast = parse_query_parameter(&app, &params)?;
     Ok(success(&ast.pretty()))
 }
 
 /// `GET|POST /api/v1/parse_query`.
 pub(super) async fn parse(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
-    let ast = parse_parameter(&app, &params)?;
+    let ast = parse_query_parameter(&app, &params)?;
     Ok(enveloped(ast.to_json(), &[], &[], None))
 }
 
-fn parse_parameter(app: &App, params: &Params) -> Result<Ast, ApiError> {
+fn parse_query_parameter(app: &App, params: &Params) -> Result<Ast, ApiError> {
     parse_ast(app, params).map_err(|e| ApiError::parameter("query", e))
 }
 
@@ -145,7 +145,7 @@ async fn run(
     let has_zero_timeout = request.timeout == Some(Duration::ZERO);
     match app.queries.run(request).await {
         Ok(output) => Ok(respond(output, limit, stats_level, stats::warning(params))),
-        // Prometheus checks the deadline before it starts evaluating.
+        // Prometheus detects a zero timeout before it starts evaluating, and reports it with a different message.
         Err(QueryError::Eval(EvalError::TimedOut)) if has_zero_timeout => {
             Err(ApiError::new(ErrorType::Timeout, "query timed out in query execution"))
         }

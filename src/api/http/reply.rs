@@ -1,6 +1,7 @@
 //! Responses of the Prometheus HTTP API: the envelope, and error types with their status codes.
 //!
-//! *Invariants:* an error body always has `status`, `errorType` and `error`. [`Kind`] is mapped to a status only here.
+//! *Invariants:* a JSON error body always has `status`, `errorType` and `error`. The default mapping from [`Kind`] to a
+//! status is here; queries and `/-/reload` have their own.
 //!
 //! *Not here:* the shapes inside `data` (`api::http::json`).
 
@@ -15,7 +16,7 @@ use super::body::{ChunkedBody, body_of};
 use crate::error::{Error, HasKind, Kind};
 use crate::query::ActiveQuery;
 
-/// Default `Retry-After` for 429 and 503 responses.
+/// `Retry-After` for 429 and 503 responses.
 const RETRY_AFTER_SECONDS: &str = "5";
 
 /// `errorType` of the Prometheus API.

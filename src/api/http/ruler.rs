@@ -131,7 +131,8 @@ pub(super) async fn set(
     let definition = Definition::new(group, app.rules.files.defaults, context.parse).map_err(invalid)?;
     let supports_adoption = context.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
     context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
-    // `AdoptGroup` lets a rule inherit alerts. Sending it again would overwrite those that are not evaluated yet.
+    // With `AdoptGroup`, new rules inherit the alerts of identical rules in other groups. Repeating it before the first
+    // evaluation would overwrite the inherited alerts.
     let has_unevaluated_alerts = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
     let has_adopted =
         context.client.state.group(&key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));

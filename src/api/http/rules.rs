@@ -227,7 +227,7 @@ async fn describe_rules(
     Ok(rules)
 }
 
-/// The highest state of the alerts of a rule.
+/// The state of a rule: the highest among its alerts (firing, pending, inactive), or unknown before any evaluation.
 fn state_of(rule: &RuleState) -> &'static str {
     match rule.alerts.values().map(|alert| alert.times.state()).max() {
         _ if rule.evaluated_at.is_none() => "unknown",

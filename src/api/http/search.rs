@@ -49,6 +49,7 @@ struct SearchRequest {
     limit: usize,
     batch_size: usize,
     include_scores: bool,
+    /// Whether results include each metric's type, help and unit.
     metadata: bool,
 }
 

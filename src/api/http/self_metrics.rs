@@ -28,6 +28,7 @@ pub(super) async fn self_metrics(
     const PATTERN: &str = "metric_name_pattern";
     let matcher = params.get(PATTERN).map(|pattern| Matcher::new("__name__", MatchOp::Regex, pattern));
     let matcher = matcher.transpose().map_err(|e| ApiError::parameter(PATTERN, e))?;
+    // Refresh the gauges of the heads before they are read.
     app.ingest.observe();
     let families = match app.ingest.config.self_monitoring.is_operator(&tenant) {
         true => app.telemetry.families(),

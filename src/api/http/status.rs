@@ -56,7 +56,7 @@ pub(super) async fn config(State(app): State<App>) -> Response {
     success(&json!({ "yaml": app.ingest.config.to_yaml() }))
 }
 
-/// `GET /api/v1/status/ha_tracker`: the elected replica of each HA pair.
+/// `GET /api/v1/status/ha_tracker`: the elected Prometheus server of each HA pair.
 pub(super) async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     let client = &app.rules.context.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
@@ -153,7 +153,7 @@ pub(super) async fn features(State(app): State<App>) -> Response {
             "!=", "%", "*", "+", "-", "/", "<", "<=", "==", ">", ">=", "@", "^", "and", "atan2", "or", "unless",
         ]),
     });
-    // Names of operators are not escaped for HTML here.
+    // Avoid `success`, which would HTML-escape the operators `<` and `>`.
     enveloped(data.to_string(), &[], &[], None)
 }
 

@@ -3,7 +3,7 @@
 //! *Invariants:* the accepted inputs and their meaning match Prometheus, except where Prometheus overflows: non-finite
 //! numbers are rejected, and distant times do not wrap around.
 //!
-//! *Not here:* durations of queries and settings (`promql::literal`, `model::time`).
+//! *Not here:* durations written in PromQL or in settings (`promql::literal`, `model::time`).
 
 use jiff::civil::{Date, DateTime, Time};
 

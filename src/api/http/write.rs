@@ -44,7 +44,7 @@ pub(super) async fn remote_write(
 ) -> Response {
     let response = respond(&app, tenant, client, &headers, body).await;
     if !response.status().is_success() {
-        app.ingest.metrics.refused(response.status().as_u16());
+        app.ingest.metrics.record_refused(response.status().as_u16());
     }
     response
 }
@@ -121,7 +121,7 @@ async fn read_and_write(
     if length.is_some_and(|n| n > limit) {
         return Err(too_long());
     }
-    let mut pass = app.ingest.gate.enter(length.unwrap_or(0))?;
+    let mut write_permit = app.ingest.gate.enter(length.unwrap_or(0))?;
     let read_body = async {
         let read_error = |e: axum::Error| WriteFailure::from((Kind::Invalid, format!("read body: {e}")));
         if length.is_some() {
@@ -134,7 +134,7 @@ async fn read_and_write(
             if buffer.len() + chunk.len() > limit {
                 return Err(too_long());
             }
-            pass.grow(chunk.len())?;
+            write_permit.grow(chunk.len())?;
             buffer.extend_from_slice(&chunk);
         }
         Ok(buffer.freeze())
@@ -142,7 +142,7 @@ async fn read_and_write(
     let timed_out =
         |_| WriteFailure::from((Kind::Unavailable, format!("read body: timed out after {} s", BODY_TIMEOUT.as_secs())));
     let body = tokio::time::timeout(BODY_TIMEOUT, read_body).await.map_err(timed_out)??;
-    match app.ingest.write(pass, sender, tenant, protocol, &body).await {
+    match app.ingest.write(write_permit, sender, tenant, protocol, &body).await {
         Err(e @ IngestError::AppendTimeout { .. }) => {
             // The request has already waited for `write.timeout`, so a short delay to diagnose the cause is acceptable.
             let quorum_loss =

@@ -1,7 +1,7 @@
 //! Reports the progress of a cluster change and waits for it to complete.
 //!
-//! *Invariants:* a terminal shows one line, updated in place; a log gets at most one line per [`POLLS_PER_LOG_LINE`]
-//! polls. The change does not depend on this command and continues if it is interrupted.
+//! *Invariants:* a terminal shows one line, updated in place; redirected output gets at most one line per
+//! [`POLLS_PER_LOG_LINE`] polls. The change continues in the cluster if this command is interrupted.
 
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub(super) enum ChangeGoal {
     /// A node holds no replicas.
     Empty(String),
     /// All replicas are where they should be.
-    Settled,
+    InPlace,
     /// No shards of earlier epochs remain.
     Retired,
 }
@@ -37,7 +37,7 @@ impl ChangeGoal {
                 (replicas > 0)
                     .then(|| format!("{name} still has replicas of {}, which {outlook}", format_shard_count(replicas)))
             }
-            Self::Settled => match view.shard_groups().filter(|group| group.is_moving()).count() {
+            Self::InPlace => match view.shard_groups().filter(|group| group.is_moving()).count() {
                 0 if view.settled == Some(false) => Some("more replicas are about to move".to_owned()),
                 0 => None,
                 moving => Some(format!("replicas of {} are moving", format_shard_count(moving))),
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn waits_for_running_and_planned_replica_moves() {
-        let remaining = |settled, members: &[u64]| ChangeGoal::Settled.remaining(&view(settled, members, &[1, 2]));
+        let remaining = |settled, members: &[u64]| ChangeGoal::InPlace.remaining(&view(settled, members, &[1, 2]));
         assert_eq!(remaining(json!(true), &[1]), None);
         assert_eq!(remaining(Value::Null, &[1]), None, "an earlier release does not report planned moves");
         assert_eq!(remaining(json!(false), &[1]).as_deref(), Some("more replicas are about to move"));

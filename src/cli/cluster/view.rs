@@ -82,7 +82,7 @@ impl ReportedNode {
         protocol::release_of(&self.version)
     }
 
-    /// The node's protocol level. A server that predates levels leaves it in the version string.
+    /// The node's protocol level. A server that predates `protocolLevel` reports it only in the version string.
     pub(super) fn level(&self) -> u32 {
         self.protocol_level.unwrap_or_else(|| protocol::level_of(&self.version))
     }
@@ -181,7 +181,7 @@ impl ClusterStatus {
         out
     }
 
-    /// Returns the shards that would lose copies without these nodes. Servers of earlier releases do not check this.
+    /// Returns the shards that would lose copies if these nodes left. Servers of earlier releases do not check this.
     pub(super) fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
         let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
         let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();

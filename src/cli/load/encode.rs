@@ -31,7 +31,7 @@ pub(super) struct RequestEncoder {
     /// Remote write 2.0: the encoded symbols common to all requests.
     symbols: Vec<u8>,
     symbol_count: u32,
-    /// Remote write 2.0: the label references of each series of one machine and its pods.
+    /// Remote write 2.0: the label references of each series of one simulated machine. All machines share them.
     references: Vec<Vec<(u32, ValueRef)>>,
 }
 

@@ -1,7 +1,7 @@
 //! Sends the batches of a run. Each worker sends its own series in time order and retries failed requests.
 //!
 //! *Invariants:* a worker sends the next batch only when the last one was acknowledged or abandoned, so a series'
-//! samples arrive in order. An acknowledgement is in the ack log before the next request goes out.
+//! samples arrive in order. A fully stored request is in the ack log before its worker sends the next one.
 //!
 //! *Not here:* request contents (`workload`, `encode`), counters (`stats`).
 
@@ -72,7 +72,7 @@ impl LoadRun {
     pub(super) async fn work(self: Arc<Self>, worker: u64) -> anyhow::Result<()> {
         let mut encoder = RequestEncoder::new(self.protocol, &self.workload);
         let batches = self.series.div_ceil(self.batch);
-        // Spread over the interval, as scrapes of real targets are.
+        // Stagger the workers over the interval, as Prometheus staggers its scrapes.
         let offset = if self.paced { self.interval * worker as i64 / self.workers as i64 } else { 0 };
         let start_time = self.clock.monotonic();
         for scrape in 0..self.scrapes {
@@ -97,7 +97,7 @@ impl LoadRun {
     async fn wait_until_due(&self, start_time: Duration, due_ms: i64) {
         let elapsed = (self.clock.monotonic() - start_time).as_millis() as i64;
         if elapsed > due_ms + self.interval {
-            self.stats.late();
+            self.stats.record_late();
         }
         // Sleep in short steps to notice `stop` promptly.
         let mut remaining_ms = due_ms - elapsed;
@@ -115,25 +115,26 @@ impl LoadRun {
             let url_index = self.url_index.load(Ordering::Relaxed);
             let (reason, retry_after) = match self.attempt(url_index, samples, body.clone()).await {
                 SendOutcome::Acked(rejected) => {
-                    self.stats.acked(samples, rejected, size, self.clock.monotonic() - start_time);
+                    self.stats.record_acked(samples, rejected, size, self.clock.monotonic() - start_time);
                     if let Some(acks) = self.acks.as_ref().filter(|_| rejected == 0) {
                         acks.lock().write(&Ack { series, t }).context("writing the ack log")?;
                     }
                     return Ok(());
                 }
                 SendOutcome::Refused(reason) => {
-                    self.stats.rejected(samples, &reason);
+                    self.stats.record_rejected(samples, &reason);
                     return Ok(());
                 }
                 SendOutcome::Retry(reason, retry_after) => (reason, retry_after),
             };
             let expired = self.clock.monotonic() - start_time > self.retry_for;
             if expired || self.stop.load(Ordering::Relaxed) {
-                self.stats.lost(samples, &reason);
+                self.stats.record_lost(samples, &reason);
                 return Ok(());
             }
             self.stats.record_retry(&reason);
-            // Try the next server. Workers that fail together advance once, or they could return to the same one.
+            // Try the next server. Workers that fail together advance the index only once; otherwise it could wrap
+            // around to the failed server.
             self.url_index.fetch_max(url_index + 1, Ordering::Relaxed);
             tokio::time::sleep(retry_after.unwrap_or(backoff).min(self.retry_for)).await;
             backoff = (backoff * 2).min(Duration::from_secs(5));
@@ -170,7 +171,7 @@ impl LoadRun {
             (status, _) if status.is_server_error() => SendOutcome::Retry(reason, retry_after),
             // A partial write: the server reports how many samples it stored.
             (StatusCode::BAD_REQUEST, Some(written)) if written > 0 => {
-                self.stats.record_rejection(&reason);
+                self.stats.record_partial_rejection(&reason);
                 SendOutcome::Acked(samples - written.min(samples))
             }
             _ => SendOutcome::Refused(reason),

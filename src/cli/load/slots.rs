@@ -57,8 +57,8 @@ pub(super) enum ValuePattern {
 pub(super) struct SeriesSlot {
     pub(super) labels: Vec<(&'static str, ValueTemplate)>,
     pub(super) pattern: ValuePattern,
-    /// Shared by the series of one histogram, so that its buckets, sum and count are consistent.
-    pub(super) group: u32,
+    /// Selects the random numbers. The series of one histogram share it, so that buckets, sum and count agree.
+    pub(super) noise_id: u32,
     /// The metric type, as numbered in remote write.
     pub(super) kind: i32,
 }
@@ -84,29 +84,29 @@ const MACHINE_LABELS: &[(&str, TargetField)] = &[
 ];
 
 struct SlotListBuilder {
-    target: &'static [(&'static str, TargetField)],
+    target_labels: &'static [(&'static str, TargetField)],
     slots: Vec<SeriesSlot>,
-    group: u32,
+    noise_id: u32,
 }
 
 impl SlotListBuilder {
     fn add(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], pattern: ValuePattern) {
         let fixed = |(name, value): &(&'static str, &str)| (*name, ValueTemplate::Fixed((*value).to_owned()));
         let mut labels: Vec<_> = extra.iter().map(fixed).collect();
-        labels.extend(self.target.iter().map(|(name, field)| (*name, ValueTemplate::Field(*field))));
+        labels.extend(self.target_labels.iter().map(|(name, field)| (*name, ValueTemplate::Field(*field))));
         labels.push((METRIC_NAME, ValueTemplate::Fixed(metric.to_owned())));
         labels.sort_unstable_by_key(|(name, _)| *name);
-        self.slots.push(SeriesSlot { labels, pattern, group: self.group, kind });
+        self.slots.push(SeriesSlot { labels, pattern, noise_id: self.noise_id, kind });
     }
 
     /// Adds a series that is not part of a histogram.
     fn add_single(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], pattern: ValuePattern) {
-        self.group += 1;
+        self.noise_id += 1;
         self.add(kind, metric, extra, pattern);
     }
 
     fn add_histogram(&mut self, metric: &str, extra: &[(&'static str, &str)], rate: f64, mean: f64) {
-        self.group += 1;
+        self.noise_id += 1;
         for le in ["0.005", "0.01", "0.025", "0.05", "0.1", "0.25", "0.5", "1", "2.5", "5", "10", "+Inf"] {
             // Exponentially distributed observations; `+Inf` parses as infinity, whose share is one.
             let bound: f64 = le.parse().unwrap_or(f64::INFINITY);
@@ -122,7 +122,7 @@ impl SlotListBuilder {
 
 /// The series of a machine.
 pub(super) fn machine() -> Vec<SeriesSlot> {
-    let mut list = SlotListBuilder { target: MACHINE_LABELS, slots: Vec::new(), group: 0 };
+    let mut list = SlotListBuilder { target_labels: MACHINE_LABELS, slots: Vec::new(), noise_id: 0 };
     let job = ("job", "node-exporter");
     for cpu in ["0", "1", "2", "3", "4", "5", "6", "7"] {
         for (mode, rate) in [
@@ -174,7 +174,7 @@ pub(super) fn machine() -> Vec<SeriesSlot> {
 
 /// The series of one pod of an HTTP service.
 pub(super) fn service() -> Vec<SeriesSlot> {
-    let mut list = SlotListBuilder { target: SERVICE_LABELS, slots: Vec::new(), group: 0 };
+    let mut list = SlotListBuilder { target_labels: SERVICE_LABELS, slots: Vec::new(), noise_id: 0 };
     for handler in ["/api/v1/orders", "/api/v1/orders/{id}", "/api/v1/users/{id}", "/healthz"] {
         for method in ["GET", "POST"] {
             list.add_histogram(

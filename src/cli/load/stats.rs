@@ -75,7 +75,7 @@ pub(super) struct LoadStats {
 
 impl LoadStats {
     /// Records an acknowledged request of `samples`, of which `rejected` were permanently rejected.
-    pub(super) fn acked(&self, samples: u64, rejected: u64, bytes: u64, latency: Duration) {
+    pub(super) fn record_acked(&self, samples: u64, rejected: u64, bytes: u64, latency: Duration) {
         self.acked.fetch_add(samples - rejected, Ordering::Relaxed);
         self.rejected.fetch_add(rejected, Ordering::Relaxed);
         self.requests.fetch_add(1, Ordering::Relaxed);
@@ -84,49 +84,49 @@ impl LoadStats {
     }
 
     /// Records an abandoned request of `samples`.
-    pub(super) fn lost(&self, samples: u64, reason: &str) {
+    pub(super) fn record_lost(&self, samples: u64, reason: &str) {
         self.lost.fetch_add(samples, Ordering::Relaxed);
-        self.error(reason);
+        self.record_first_error(reason);
     }
 
     /// Counts a request that the server rejected as a whole.
-    pub(super) fn rejected(&self, samples: u64, reason: &str) {
+    pub(super) fn record_rejected(&self, samples: u64, reason: &str) {
         self.rejected.fetch_add(samples, Ordering::Relaxed);
-        self.error(reason);
+        self.record_first_error(reason);
     }
 
     /// Records a failed request that will be retried.
     pub(super) fn record_retry(&self, reason: &str) {
         self.retries.fetch_add(1, Ordering::Relaxed);
-        self.error(reason);
+        self.record_first_error(reason);
     }
 
     /// Records a scrape that began after the next one was due.
-    pub(super) fn late(&self) {
+    pub(super) fn record_late(&self) {
         self.late.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn error(&self, reason: &str) {
+    fn record_first_error(&self, reason: &str) {
         self.first_error.lock().get_or_insert_with(|| reason.to_owned());
     }
 
     /// Records the error message of a partial rejection.
-    pub(super) fn record_rejection(&self, reason: &str) {
-        self.error(reason);
+    pub(super) fn record_partial_rejection(&self, reason: &str) {
+        self.record_first_error(reason);
     }
 
     /// Returns the progress line and the acknowledged sample count. `previous_acked` is the count at the previous
     /// call, and `elapsed` the time since that call.
-    pub(super) fn line(&self, series: u64, previous_acked: u64, elapsed: Duration) -> (String, u64) {
+    pub(super) fn progress_line(&self, series: u64, previous_acked: u64, elapsed: Duration) -> (String, u64) {
         let acked = self.acked.load(Ordering::Relaxed);
         let rate = (acked - previous_acked) as f64 / elapsed.as_secs_f64().max(1e-3);
         let p99 = self.latencies.lock().quantile_ms(0.99);
         let [retries, rejected, lost] =
             [&self.retries, &self.rejected, &self.lost].map(|counter| counter.load(Ordering::Relaxed));
-        let line = format!(
+        let progress_line = format!(
             "{series} series · {acked} samples acked · {rate:.0}/s · p99 {p99:.1} ms · {retries} retries · {rejected} rejected · {lost} lost"
         );
-        (line, acked)
+        (progress_line, acked)
     }
 
     pub(super) fn report(&self, series: u64, elapsed: Duration) -> LoadReport {
@@ -180,7 +180,7 @@ pub(crate) struct LoadReport {
     pub samples_per_second: f64,
     /// Number of acknowledged requests.
     pub requests: u64,
-    /// Requests that had to be sent again.
+    /// Number of retries; one request may count several times.
     pub retries: u64,
     /// Scrapes that began after the next one was due, because throughput was below the requested load.
     pub late_scrapes: u64,
@@ -212,7 +212,7 @@ impl fmt::Display for LoadReport {
         )?;
         write!(f, "bytes sent         {} ({per_sample:.1} per sample)", self.bytes_sent)?;
         match &self.first_error {
-            Some(error) => write!(f, "\nfirst error        {}", printable(error)),
+            Some(message) => write!(f, "\nfirst error        {}", printable(message)),
             None => Ok(()),
         }
     }
@@ -239,9 +239,9 @@ mod tests {
     #[test]
     fn every_sample_is_counted_once() {
         let stats = LoadStats::default();
-        stats.acked(10, 3, 100, Duration::from_millis(1));
-        stats.lost(5, "gone");
-        stats.lost(1, "later");
+        stats.record_acked(10, 3, 100, Duration::from_millis(1));
+        stats.record_lost(5, "gone");
+        stats.record_lost(1, "later");
         let report = stats.report(16, Duration::from_secs(2));
         assert_eq!((report.samples_acked, report.samples_rejected, report.samples_lost), (7, 3, 6));
         assert_eq!(report.first_error.as_deref(), Some("gone"));

@@ -1,7 +1,7 @@
 //! Queries a server for every sample acknowledged during a load run.
 //!
-//! *Invariants:* every sample is compared bit for bit. That includes unacknowledged samples, which can only come from
-//! requests in flight when the run ended. Equal data give an equal digest on every node.
+//! *Invariants:* every returned sample of an acknowledged series is compared bit for bit, even if that sample is not in
+//! the ack log. Equal data give an equal digest on every node.
 //!
 //! *Not here:* the record of acknowledgements (`ack_log`), expected values (`workload`).
 
@@ -31,28 +31,28 @@ pub(super) struct VerifyReport {
     pub samples: u64,
     /// Samples that were acknowledged but not returned.
     pub missing: u64,
-    /// Samples that are duplicated, have the wrong value, or were never sent.
+    /// Samples that are duplicated, or whose value differs from the workload's value at that time.
     pub wrong: u64,
     /// Description of the first missing or wrong sample.
-    first: Option<String>,
+    first_problem: Option<String>,
     digest: Xxh3,
 }
 
 impl fmt::Display for VerifyReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { series, samples, missing, wrong, first, digest } = self;
+        let Self { series, samples, missing, wrong, first_problem, digest } = self;
         write!(
             f,
             "{series} series, {samples} samples, {missing} missing, {wrong} wrong, digest {:016x}",
             digest.digest()
         )?;
-        first.iter().try_for_each(|first| write!(f, "; {}", printable(first)))
+        first_problem.iter().try_for_each(|first_problem| write!(f, "; {}", printable(first_problem)))
     }
 }
 
 impl VerifyReport {
     fn record_problem(&mut self, describe: impl FnOnce() -> String) {
-        self.first.get_or_insert_with(describe);
+        self.first_problem.get_or_insert_with(describe);
     }
 
     /// Compares the samples of a series with the acknowledged ones. Timestamps are in milliseconds.
@@ -100,7 +100,8 @@ pub(super) async fn verify(
     log: &Path,
 ) -> anyhow::Result<VerifyReport> {
     let (seed, acks) = ack_log::read(log)?;
-    let (Some(first), Some(last)) = (acks.iter().map(|ack| ack.t).min(), acks.iter().map(|ack| ack.t).max()) else {
+    let (Some(first_ms), Some(last_ms)) = (acks.iter().map(|ack| ack.t).min(), acks.iter().map(|ack| ack.t).max())
+    else {
         bail!("nothing was acknowledged according to {}", log.display());
     };
     let (workload, acked) = (Workload::new(seed), group_by_range(acks));
@@ -119,8 +120,8 @@ pub(super) async fn verify(
     }
     let mut report = VerifyReport::default();
     let requests = targets.iter().map(|(instance, series)| async move {
-        let query = format!("{{instance={instance:?}}}[{}ms]", last - first + 1);
-        Ok::<_, anyhow::Error>((series, fetch_samples(client, server, tenant, &query, last).await?))
+        let query = format!("{{instance={instance:?}}}[{}ms]", last_ms - first_ms + 1);
+        Ok::<_, anyhow::Error>((series, fetch_samples(client, server, tenant, &query, last_ms).await?))
     });
     let mut responses = std::pin::pin!(stream::iter(requests).buffered(QUERY_CONCURRENCY));
     while let Some((series, mut found)) = responses.try_next().await? {

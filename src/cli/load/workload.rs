@@ -28,11 +28,12 @@ pub(crate) struct Workload {
 /// The label values of one target.
 #[derive(Default)]
 pub(super) struct TargetLabels {
-    number: Option<u64>,
+    id: Option<u64>,
     fields: [String; FIELD_COUNT],
 }
 
 impl TargetLabels {
+    /// Returns the label value that a template has for this target.
     pub(super) fn text<'a>(&'a self, text: &'a ValueTemplate) -> &'a str {
         match text {
             ValueTemplate::Fixed(text) => text,
@@ -66,8 +67,8 @@ impl Workload {
     pub(crate) fn value(&self, i: u64, t: i64) -> f64 {
         let (slot, target_id) = self.slot(i);
         // The series of one histogram share their random numbers, so that its buckets are cumulative.
-        let series_hash = self.seeded_hash(target_id, slot.group.into(), 0);
-        let noise = to_unit_interval(self.seeded_hash(target_id, slot.group.into(), t as u64));
+        let series_hash = self.seeded_hash(target_id, slot.noise_id.into(), 0);
+        let noise = to_unit_interval(self.seeded_hash(target_id, slot.noise_id.into(), t as u64));
         let age =
             (t.div_euclid(1000) + (series_hash % LIFETIME_SECONDS as u64) as i64).rem_euclid(LIFETIME_SECONDS) as f64;
         // Events so far: a constant per-series rate, with up to one second of jitter.
@@ -97,20 +98,21 @@ impl Workload {
         }
     }
 
-    /// The series of one machine and its pods, for precomputed tables.
+    /// The series of one machine and its pods. Every machine repeats this list.
     pub(super) fn machine_slots(&self) -> impl Iterator<Item = &SeriesSlot> {
         self.machine_slots.iter().map(|(_, slot)| slot)
     }
 
+    /// Returns the template of series `i` and the id of its target.
     fn slot(&self, i: u64) -> (&SeriesSlot, u64) {
         let (machine_index, at) = (i / self.machine_slots.len() as u64, (i % self.machine_slots.len() as u64) as usize);
         let (index, slot) = &self.machine_slots[at];
         (slot, machine_index * (PODS_PER_MACHINE as u64 + 1) + u64::from(*index))
     }
 
-    fn seeded_hash(&self, target: u64, group: u64, t: u64) -> u64 {
+    fn seeded_hash(&self, target: u64, noise_id: u64, t: u64) -> u64 {
         let mut bytes = [0; 24];
-        for (chunk, n) in bytes.chunks_exact_mut(8).zip([target, group, t]) {
+        for (chunk, n) in bytes.chunks_exact_mut(8).zip([target, noise_id, t]) {
             chunk.copy_from_slice(&n.to_le_bytes());
         }
         xxh3_64_with_seed(&bytes, self.seed)
@@ -118,7 +120,7 @@ impl Workload {
 
     /// Fills in the label values of target `target_id`, unless `target` already holds them.
     fn fill_target_labels(&self, target_id: u64, target: &mut TargetLabels) {
-        if target.number.replace(target_id) == Some(target_id) {
+        if target.id.replace(target_id) == Some(target_id) {
             return;
         }
         const SERVICES: [&str; 8] =

@@ -9,7 +9,7 @@ use super::time;
 use crate::cli::columns::{aligned, printable};
 
 /// Formats an aligned table. An instant result has a row per series and a column per label. A range result has a row
-/// per step and a column per series, split into blocks that fit `width`.
+/// per step and a column per series, split into several tables that each fit `width`.
 pub(super) fn table(result: &ParsedResult, width: usize) -> String {
     if result.series.is_empty() {
         return "no series\n".to_owned();
@@ -36,7 +36,7 @@ fn ranged(result: &ParsedResult, width: usize) -> String {
     for (at, series) in result.series.iter().enumerate() {
         out.push_str(&format!("{:>4}  {}\n", format!("#{}", at + 1), series.name()));
     }
-    // Keyed by milliseconds, because seconds are floats.
+    // Keyed by integer milliseconds, because a float cannot be a map key.
     let mut steps: BTreeMap<i64, Vec<&str>> = BTreeMap::new();
     for (at, series) in result.series.iter().enumerate() {
         for point in &series.points {

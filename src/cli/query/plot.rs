@@ -38,7 +38,7 @@ pub(super) fn draw(result: &ParsedResult, screen: Screen) -> anyhow::Result<Stri
     let canvas = scene.paint(columns, screen.colour || scene.lines.len() == 1);
     let mut out = String::new();
     for (row, cells) in canvas.cells.chunks(columns).enumerate() {
-        // A label at every fourth row, and one at the last.
+        // Label the y axis at every fourth row and at the last.
         let at = if row + 1 == ROWS { Some(4) } else { (row % 4 == 0).then_some(row / 4) };
         let (label, tick) = at.map_or(("", '│'), |at| (labels[at].as_str(), '┤'));
         out.push_str(&format!("{label:>margin$} {tick}"));
@@ -79,7 +79,7 @@ impl Scene {
             all.fold(None, |span: Option<(f64, f64)>, v| Some(span.map_or((v, v), |(lo, hi)| (lo.min(v), hi.max(v)))))
         };
         let (x, y) = (span(|p| p.0)?, span(|p| p.1)?);
-        // Centre a flat line. Padding by half its magnitude keeps the span finite for huge values.
+        // Centre a flat line. Pad by half its magnitude, at least 0.5: a fixed padding would vanish for huge values.
         let y = if y.0 == y.1 { (y.0 - y.0.abs().max(1.0) / 2.0, y.1 + y.1.abs().max(1.0) / 2.0) } else { y };
         Some(Self { lines, x, y })
     }

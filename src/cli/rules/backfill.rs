@@ -13,7 +13,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::BackfillArgs;
-use super::server::{exit_code, run};
+use super::server::{exit_code, run_async};
 use crate::cli::columns::printable;
 use crate::cli::query::time;
 use crate::cli::server::client;
@@ -23,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts the job and waits for it to finish.
 pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
-    exit_code(run(async {
+    exit_code(run_async(async {
         let now_ms = SystemClock::new().now_ms();
         let parse_time = |flag: &str, text: &String| {
             time::parse_ms(text, now_ms).map(time::seconds).with_context(|| format!("--{flag}"))

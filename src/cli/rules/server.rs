@@ -22,11 +22,12 @@ use crate::rules::serialize::SerializedGroup;
 /// Groups by namespace and name.
 type GroupsByName = BTreeMap<(String, String), GroupSpec>;
 
-fn options() -> FileOptions {
+fn file_options() -> FileOptions {
     // Accept experimental syntax here; the cluster checks whether it is enabled.
     FileOptions { allows_mimir_fields: true, parse: ParseOptions::all(), ..FileOptions::default() }
 }
 
+/// Prints the error, if there is one, and returns the exit code.
 pub(super) fn exit_code(outcome: anyhow::Result<ExitCode>) -> ExitCode {
     outcome.unwrap_or_else(|e| {
         eprintln!("metrolith: {}", without_passwords(&format!("{e:#}")));
@@ -36,7 +37,7 @@ pub(super) fn exit_code(outcome: anyhow::Result<ExitCode>) -> ExitCode {
 
 /// Shows the groups of a cluster.
 pub(super) fn list(args: &ServerArgs) -> ExitCode {
-    exit_code(run(async {
+    exit_code(run_async(async {
         for ((namespace, name), group) in RulesClient::new(args)?.groups().await? {
             println!("{}/{}: {} rules", printable(&namespace), printable(&name), group.rules.len());
         }
@@ -46,7 +47,7 @@ pub(super) fn list(args: &ServerArgs) -> ExitCode {
 
 /// Syncs the cluster's rule groups with the files, or only prints the changes.
 pub(super) fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
-    exit_code(run(async {
+    exit_code(run_async(async {
         let (server, (namespaces, desired)) = (RulesClient::new(&args.server)?, read_files(args)?);
         let mut existing = server.groups().await?;
         existing.retain(|(namespace, _), _| args.all_namespaces || namespaces.contains(namespace));
@@ -70,7 +71,7 @@ pub(super) fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
         }
         let obsolete: Vec<_> = existing.keys().filter(|key| !desired.contains_key(key)).collect();
         if rejected > 0 {
-            // A rejected group may be one of these under a new name.
+            // Delete nothing: a rejected group may be an obsolete group that was renamed.
             bail!("{rejected} groups were rejected, so {} groups that are in no file were not deleted", obsolete.len());
         }
         for key in obsolete {
@@ -84,7 +85,7 @@ pub(super) fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
     }))
 }
 
-pub(super) fn run(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
+pub(super) fn run_async(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     runtime.block_on(work)
 }
@@ -105,7 +106,7 @@ fn read_files(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, GroupsByName
     let (mut namespaces, mut groups) = (BTreeSet::new(), GroupsByName::new());
     for path in &args.files {
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        let file = read(&text, options()).map_err(|reason| anyhow::anyhow!("{}: {reason}", path.display()))?;
+        let file = read(&text, file_options()).map_err(|reason| anyhow::anyhow!("{}: {reason}", path.display()))?;
         let file_stem = || path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
         let namespace = file.namespace.unwrap_or_else(file_stem);
         namespaces.insert(namespace.clone());
@@ -138,7 +139,7 @@ impl<'a> RulesClient<'a> {
         Ok(Self { args, client: client(&args.url)?.build()? })
     }
 
-    /// Sends a request and returns the response body, or `None` if there is nothing to read or delete.
+    /// Sends a request and returns the response body, or `None` if a GET or DELETE gets a 404.
     async fn request(&self, method: Method, path: &[&str], body: Option<String>) -> anyhow::Result<Option<String>> {
         let mut url = format!("{}/prometheus/config/v1/rules", self.args.url.trim_end_matches('/'));
         for part in path {
@@ -180,7 +181,7 @@ impl<'a> RulesClient<'a> {
         for (namespace, namespace_groups) in all {
             for group in namespace_groups {
                 // JSON is valid YAML.
-                let group = read_group(&group.to_string(), options()).map_err(anyhow::Error::msg)?;
+                let group = read_group(&group.to_string(), file_options()).map_err(anyhow::Error::msg)?;
                 groups.insert((namespace.clone(), group.name.clone()), group);
             }
         }

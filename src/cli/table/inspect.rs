@@ -151,10 +151,10 @@ impl BlockReport {
     fn table(&self) -> String {
         let mut rows = vec![vec!["BLOCK".to_owned(), self.block.clone()]];
         let mut add_row = |name: &str, value: String| rows.push(vec![name.to_owned(), value]);
-        let number = |n: Option<u64>| n.map_or_else(|| "several".to_owned(), |n| n.to_string());
+        let or_several = |n: Option<u64>| n.map_or_else(|| "several".to_owned(), |n| n.to_string());
         add_row("tenant", self.tenant.clone());
         add_row("window", format!("{}, generation {}", units::time(self.window_start_ms), self.generation));
-        add_row("shard", format!("{} of epoch {}", number(self.shard.map(u64::from)), number(self.epoch)));
+        add_row("shard", format!("{} of epoch {}", or_several(self.shard.map(u64::from)), or_several(self.epoch)));
         add_row("times", format!("{} to {}", units::time(self.first_ms), units::time(self.last_ms)));
         add_row("series", format!("{} of {} metrics", self.series, self.metrics.len()));
         add_row("samples", self.samples.to_string());
@@ -162,7 +162,7 @@ impl BlockReport {
             "size",
             format!("{}, {} bytes/sample", units::bytes(self.bytes), units::bytes_per(self.bytes, self.samples)),
         );
-        // This column mixes numbers and text, so it is left-aligned.
+        // The values mix numbers and text, so left-align them here instead of calling `aligned`.
         let mut out = String::new();
         for row in &rows {
             let _ = writeln!(out, "{:<8} {}", row[0], printable(&row[1]));

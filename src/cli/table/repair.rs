@@ -1,7 +1,7 @@
 //! `metrolith table repair`: finds and reverts commits that other tools made to tables.
 //!
-//! *Invariants:* nothing changes without `--yes`. A table whose replaced files are gone is never changed, because it
-//! would lose the copies too.
+//! *Invariants:* nothing changes without `--yes`. A table is never reverted if files that the other tool replaced are
+//! gone from the bucket, because that tool's files are then the only copy of their samples.
 
 use anyhow::bail;
 use serde::Serialize;
@@ -20,6 +20,7 @@ struct RepairReport {
     added_files: Vec<String>,
     /// Metrolith files that these commits removed and that are no longer in the bucket.
     lost_files: Vec<String>,
+    /// Whether the commits were reverted.
     taken_back: bool,
 }
 
@@ -43,7 +44,7 @@ pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
             found.push(repair(&bucket_tables, &dir, foreign, args.yes).await?);
             continue;
         }
-        // Do not report a table as sound if its log is damaged in another way.
+        // Load the table, so that other damage to its catalog is reported as an error.
         bucket_tables.tables.latest(&dir).await?;
     }
     if args.place.format == TableFormat::Json {

@@ -30,7 +30,7 @@ struct SimDiskState {
     changes: Vec<DirChange>,
     /// Incremented by each crash or restart. File handles with an earlier value are invalid.
     boot: u64,
-    /// Mutating operations since the last crash, and the operation at which power is lost.
+    /// Mutating operations since the last crash or restart, and the operation at which power is lost.
     operations: u64,
     crash_at: Option<u64>,
     down: bool,
@@ -111,7 +111,7 @@ impl SimDisk {
         self.state.lock().down
     }
 
-    /// Mutating operations (create, write, sync, rename, remove, sync of a directory) since the last crash.
+    /// Mutating operations (create, write, sync, rename, remove, sync of a directory) since the last crash or restart.
     pub fn operations(&self) -> u64 {
         self.state.lock().operations
     }
@@ -136,7 +136,7 @@ impl SimDisk {
         state.failing_syncs = false;
     }
 
-    /// Simulates a process restart without power loss: unsynced data stays readable and unsynced.
+    /// Simulates a process restart without power loss: unsynced data stays readable, but a later crash can lose it.
     pub fn restart(&self) {
         let mut state = self.state.lock();
         state.boot += 1;

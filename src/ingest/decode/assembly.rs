@@ -100,7 +100,7 @@ impl BatchAssembler<'_> {
         Ok(())
     }
 
-    /// Ends a series. `created` is the default start timestamp for its samples.
+    /// Ends a series. `created` is the default start timestamp for its samples; 0 means none.
     #[inline]
     pub(super) fn end(&mut self, r: &ProtoReader<'_>, offsets: &SeriesOffsets, created: i64) -> WireResult<()> {
         let samples = self.batch.samples.len() - offsets.samples + self.batch.histograms.len() - offsets.histograms;

@@ -66,7 +66,7 @@ impl Default for DecodeLimits {
 pub struct Decoder {
     /// The contents of the last request.
     pub batch: Batch,
-    /// Rows of the last request that were rejected.
+    /// Counts and examples of the last request's rejected rows.
     pub rejected: Rejections,
     buffer: Vec<u8>,
     labels: LabelWriter,
@@ -123,7 +123,7 @@ impl Decoder {
         })
     }
 
-    /// Bytes of the last request's rows and label sets.
+    /// Bytes of the last request's label sets and of its series, sample and histogram rows.
     pub fn batch_bytes(&self) -> usize {
         let b = &self.batch;
         b.labels.len() + size_of_val(&*b.series) + size_of_val(&*b.samples) + size_of_val(&*b.histograms)

@@ -1,7 +1,7 @@
 //! Decodes native histograms. The message is the same in remote write 1.0 and 2.0, except for the start timestamp.
 //!
 //! *Invariants:* a returned histogram has passed [`Histogram::validate`], and its integer counts are at most 2⁵³, so
-//! they are exact as `f64`. Finer schemas are reduced to the finest stored schema. Its vectors have no spare capacity.
+//! they are exact as `f64`. A schema above [`MAX_STORED_SCHEMA`] is reduced to it.
 //!
 //! *Not here:* handling a histogram that is valid protobuf but inconsistent (the caller counts it).
 

@@ -19,8 +19,8 @@ use crate::model::labels::long_length;
 const MAX_SET_BYTES: usize = 2 << 20;
 /// Lengths from this value up use the long encoding.
 const MIN_LONG_LEN: usize = 127;
-/// Short strings are copied in fixed-size moves of this many bytes, or half as many. Such a move costs a tenth of a
-/// `memcpy` call.
+/// Strings up to this length are copied with one or two fixed-size moves of half this length. Such a move costs a tenth
+/// of a `memcpy` call.
 const COPY_BLOCK: usize = 64;
 
 /// A label set being written.
@@ -70,6 +70,7 @@ impl LabelWriter {
         if self.count > limit || self.len + name_len + value_len > MAX_SET_BYTES {
             return self.invalidate(Reason::LabelSetTooLong);
         }
+        // Each of the two length prefixes takes up to six bytes.
         let needed = self.len + name_len + value_len + 12 + COPY_BLOCK;
         if self.out.len() < needed {
             self.out.resize(needed.next_power_of_two(), 0);
@@ -88,14 +89,23 @@ impl LabelWriter {
         const LOOKAHEAD: usize = 2 * (2 + MIN_LONG_LEN) + 2 + COPY_BLOCK + COPY_BLOCK;
         const TAG_1: u8 = 0x0a;
         const TAG_2: u8 = 0x12;
-        while let Some(w) = data[pos..].first_chunk::<LOOKAHEAD>() {
-            let name_len = w[3] as usize;
-            if w[0] != TAG_1 || w[2] != TAG_1 || name_len == 0 || name_len >= MIN_LONG_LEN || w[4 + name_len] != TAG_2 {
+        while let Some(ahead) = data[pos..].first_chunk::<LOOKAHEAD>() {
+            let name_len = ahead[3] as usize;
+            if ahead[0] != TAG_1
+                || ahead[2] != TAG_1
+                || name_len == 0
+                || name_len >= MIN_LONG_LEN
+                || ahead[4 + name_len] != TAG_2
+            {
                 break;
             }
-            let value_len = w[5 + name_len] as usize;
+            let value_len = ahead[5 + name_len] as usize;
             let next = pos + 6 + name_len + value_len;
-            if value_len == 0 || value_len >= MIN_LONG_LEN || w[1] as usize != 4 + name_len + value_len || next > end {
+            if value_len == 0
+                || value_len >= MIN_LONG_LEN
+                || ahead[1] as usize != 4 + name_len + value_len
+                || next > end
+            {
                 break;
             }
             if self.count >= limit {
@@ -105,9 +115,9 @@ impl LabelWriter {
                 self.out.resize((self.len + LOOKAHEAD).next_power_of_two(), 0);
             }
             let at = self.len;
-            copy(&mut self.out, at, w, 3, 1 + name_len);
-            copy(&mut self.out, at + 1 + name_len, w, 5 + name_len, 1 + value_len);
-            self.check_order(prefix(w, 4, name_len), at + 1..at + 1 + name_len);
+            copy(&mut self.out, at, ahead, 3, 1 + name_len);
+            copy(&mut self.out, at + 1 + name_len, ahead, 5 + name_len, 1 + value_len);
+            self.check_order(prefix(ahead, 4, name_len), at + 1..at + 1 + name_len);
             self.len = at + 2 + name_len + value_len;
             self.count += 1;
             pos = next;

@@ -20,7 +20,7 @@ const TIMESERIES: u32 = tag(5, LEN);
 /// The series and metadata fields of 1.0, which uses none of the field numbers above.
 const OTHER_VERSION: [u32; 2] = [tag(1, LEN), tag(3, LEN)];
 
-/// Tables of one request, reused for the next.
+/// The symbol table and scratch buffers of one request, reused for the next.
 #[derive(Default)]
 pub(super) struct Symbols {
     /// Byte range of each symbol in the request.
@@ -144,8 +144,8 @@ fn series(mut r: ProtoReader<'_>, symbols: &mut Symbols, assembler: &mut BatchAs
     }
 }
 
-/// Writes the labels of the current series, unless its number of references still equals `resolved_count`. It also runs
-/// before each histogram and exemplar, because their rejection messages include the labels.
+/// Writes the labels of the current series if references were added since the last call, which left their number in
+/// `resolved_count`. It also runs before each histogram and exemplar, whose rejection messages include the labels.
 #[inline]
 fn resolve_series_labels(
     data: &[u8],

@@ -249,8 +249,8 @@ impl<'a> ProtoReader<'a> {
         std::str::from_utf8(self.bytes()?).or_else(|_| field_start.fail(WireErrorKind::Utf8))
     }
 
-    /// Skips a field whose tag was just read. `known` lists the schema's field numbers. The caller handles their
-    /// correct wire types, so a known field here is an error.
+    /// Skips an unknown field whose tag was just read. Fails if its number is in `known`, because the caller passes a
+    /// known field here only if it has the wrong wire type.
     pub(super) fn skip(&mut self, tag: u32, known: &[u32]) -> WireResult<()> {
         let wire_type = tag & 7;
         if known.contains(&(tag >> 3)) {
@@ -261,7 +261,7 @@ impl<'a> ProtoReader<'a> {
             LEN => self.span().map(drop),
             FIXED64 => self.advance(8),
             FIXED32 => self.advance(4),
-            // Groups were deprecated in 2008; no remote write sender uses them.
+            // Protobuf groups (wire types 3 and 4) were deprecated in 2008; no remote write sender uses them.
             other => self.fail(WireErrorKind::WireType(other)),
         }
     }

@@ -83,12 +83,12 @@ fn encode_block(part: TenantWindow, name: &BlockName) -> Result<block::EncodedBl
     series.sort_by(|a, b| a.0.cmp(&b.0));
     let mut writer = BlockWriter::new(WriterOptions::flush(name.clone()).for_tenant(&part.tenant))?;
     let mut samples = Columns::default();
-    for (_, entry) in &series {
-        entry.decode(&mut samples)?;
-        let exemplars = exemplars.remove(&entry.labels).unwrap_or_default();
+    for (_, window_series) in &series {
+        window_series.decode(&mut samples)?;
+        let exemplars = exemplars.remove(&window_series.labels).unwrap_or_default();
         writer.push(SeriesInput {
-            labels: &entry.labels,
-            hash: entry.hash,
+            labels: &window_series.labels,
+            hash: window_series.hash,
             samples: &samples,
             exemplars: &exemplars,
         })?;

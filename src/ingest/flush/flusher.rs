@@ -50,9 +50,9 @@ use crate::store::layout::flush_app_id;
 /// Minimum time between two closes caused by memory pressure.
 const PRESSURE_CLOSE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Timeout for committing one flush step, so that a shard without a majority does not block the others. The step is
-/// retried later.
-const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for committing a `Seal`, `Close` or `Flushed` entry, so that a shard without a majority does not block the
+/// others. A later pass proposes the entry again.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Above this many windows in a head, every pass closes late windows, to stay clear of the head's window limit.
 const MANY_WINDOWS: usize = 256;
@@ -73,8 +73,8 @@ pub struct FlushOptions {
 }
 
 impl FlushOptions {
-    /// Whether the window that begins at `start_ms` is due by its age. A window that is overdue by more than
-    /// `late_interval` was reopened by late samples, and is due only if `closes_late` is set.
+    /// Whether the window that begins at `start_ms` is due by its age. A window that is overdue by `late_interval` or
+    /// more counts as a late window, and is due only if `closes_late` is set.
     fn is_due(&self, start_ms: i64, now_ms: i64, closes_late: bool) -> bool {
         let overdue_ms = now_ms - start_ms - WINDOW_MS - self.out_of_order_ms;
         overdue_ms >= 0 && (closes_late || overdue_ms < self.late_interval.as_millis() as i64)
@@ -130,12 +130,12 @@ impl Flusher {
         let has_elapsed =
             |last: Option<Duration>, interval| last.is_none_or(|last| monotonic.saturating_sub(last) >= interval);
         // Memory is freed only after the flush, so closing again immediately would just produce small blocks.
-        let under_pressure = if has_elapsed(last.under_pressure, PRESSURE_CLOSE_INTERVAL) {
+        let pressure_windows = if has_elapsed(last.under_pressure, PRESSURE_CLOSE_INTERVAL) {
             self.under_pressure()
         } else {
             BTreeSet::new()
         };
-        if !under_pressure.is_empty() {
+        if !pressure_windows.is_empty() {
             last.under_pressure = Some(monotonic);
         }
         let has_many_windows = |shard: &Arc<Shard>| shard.state.read().head.windows().len() > MANY_WINDOWS;
@@ -148,13 +148,13 @@ impl Flusher {
             let epoch_ended = self.has_epoch_ended(shard);
             let close_windows = async {
                 if epoch_ended && !shard.state.read().ledger.sealed {
-                    self.propose_step(shard, seal_entry()).await?;
+                    self.propose_entry(shard, seal_entry()).await?;
                 }
                 let group = shard.group.id();
                 let is_due = |start| {
                     epoch_ended
                         || self.options.is_due(start, now, closes_late)
-                        || under_pressure.contains(&(group, start))
+                        || pressure_windows.contains(&(group, start))
                 };
                 self.close(shard, &shard.windows_to_close(is_due)).await
             };
@@ -225,14 +225,14 @@ impl Flusher {
 
     async fn close(&self, shard: &Shard, starts: &[i64]) -> Result<(), IngestError> {
         for start in starts {
-            self.propose_step(shard, close_entry(*start)).await?;
+            self.propose_entry(shard, close_entry(*start)).await?;
             crash::point("flush-closed");
         }
         Ok(())
     }
 
-    async fn propose_step(&self, shard: &Shard, step: Bytes) -> Result<(), IngestError> {
-        let result = tokio::time::timeout(STEP_TIMEOUT, shard.group.propose(step)).await;
+    async fn propose_entry(&self, shard: &Shard, entry: Bytes) -> Result<(), IngestError> {
+        let result = tokio::time::timeout(PROPOSAL_TIMEOUT, shard.group.propose(entry)).await;
         result.map_err(|_| shard.group.unavailable("timed out committing a flush step"))??;
         Ok(())
     }
@@ -266,20 +266,20 @@ impl Flusher {
         let started_at = self.clock.monotonic();
         // The window's entries must be synced to this node's own log before its block is uploaded.
         let applied_index = shard.group.applied_index();
-        while shard.group.flushed_index() < applied_index {
+        while shard.group.durable_index() < applied_index {
             tokio::time::sleep(SYNC_POLL_INTERVAL).await;
         }
-        let uploaded_ms = self.clock.now_ms();
+        let upload_start_ms = self.clock.now_ms();
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
-        let snapshot = shard.state.read().head.window_series(window.start, window.generation);
+        let snapshot = shard.state.read().head.window_snapshot(window.start, window.generation);
         let (shard_id, epoch) = (shard.id, shard.epoch);
-        let work = async move { build(snapshot, name, shard_id, epoch, window, uploaded_ms) };
+        let work = async move { build(snapshot, name, shard_id, epoch, window, upload_start_ms) };
         let blocks = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
         // Upload and commit must use the same schema, because it determines where the files are located.
         let schema = schema_for(&self.views.current(), &self.schema);
         self.upload(&blocks, &schema).await?;
         crash::point("flush-uploaded");
-        let versions = self.commit(shard, window, uploaded_ms, &blocks, schema).await?;
+        let versions = self.commit(shard, window, upload_start_ms, &blocks, schema).await?;
         crash::point("flush-committed");
         self.propose_flushed(shard, window, &versions).await?;
         let samples: u64 = blocks.iter().map(|b| b.samples).sum();
@@ -315,7 +315,7 @@ impl Flusher {
         versions: &BTreeMap<TenantId, u64>,
     ) -> Result<(), IngestError> {
         let tables: Vec<(String, u64)> = versions.iter().map(|(t, v)| (t.as_str().to_owned(), *v)).collect();
-        self.propose_step(shard, flushed_entry(window.sequence, &tables)).await?;
+        self.propose_entry(shard, flushed_entry(window.sequence, &tables)).await?;
         crash::point("flush-noted");
         Ok(())
     }
@@ -339,7 +339,7 @@ impl Flusher {
         &self,
         shard: &Shard,
         window: ClosedWindow,
-        uploaded_ms: i64,
+        upload_start_ms: i64,
         blocks: &[FlushBlock],
         schema: TableSchema,
     ) -> Result<BTreeMap<TenantId, u64>, IngestError> {
@@ -347,7 +347,7 @@ impl Flusher {
             return Ok(BTreeMap::new());
         }
         let app_id = flush_app_id(shard.epoch, shard.id);
-        let mut commit = Commit::new(app_id, window.sequence, self.clock.now_ms(), uploaded_ms, schema);
+        let mut commit = Commit::new(app_id, window.sequence, self.clock.now_ms(), upload_start_ms, schema);
         for block in blocks {
             let adds: Vec<_> = block.files.iter().map(|(add, _)| add.clone()).collect();
             commit.table(block.tenant.clone(), &adds, &[]);

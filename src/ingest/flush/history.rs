@@ -42,8 +42,8 @@ const DAY_MS: i64 = 86_400_000;
 const PERIODS_MS: [i64; 4] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS, DAY_MS / 3];
 /// Maximum number of queued requests. Further requests fail with a retryable error.
 const QUEUE_CAPACITY: usize = 256;
-/// Commits per hour that need no pause. Each further one adds `PAUSE_STEP` to the pause, up to `MAX_PAUSE`. A commit
-/// costs every node work, and requests that arrive during a pause are batched.
+/// Beyond this many commits in the last hour, the writer pauses before each commit: `PAUSE_STEP` per excess commit, up
+/// to `MAX_PAUSE`. A commit costs every node work, and requests that arrive during a pause are batched.
 const UNTHROTTLED_COMMITS: usize = 300;
 const PAUSE_STEP: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -57,7 +57,7 @@ const NOTIFY_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Samples waiting to be written to a block.
 struct PendingHistory {
     tenant: TenantId,
-    /// Owned by the request, so that the memory is freed when it stops waiting.
+    /// Weak, so that the samples are freed when the request that owns them stops waiting.
     samples: Weak<Batch>,
     /// How much time a block may span.
     period_ms: i64,
@@ -218,7 +218,7 @@ struct HistoryBlockSpec {
     node: NodeId,
     epoch: Epoch,
     sequence: u64,
-    /// Time of writing, which decides conflicts: the earlier history block wins, and any flush wins over both.
+    /// Time of writing. Of two history blocks that conflict, the earlier wins; a flushed block wins over both.
     written_ms: i64,
     /// How much time a block spans.
     period_ms: i64,

@@ -1,7 +1,7 @@
 //! Estimates how much memory closing windows early would free on a node under memory pressure.
 //!
 //! *Invariants:* series that are being written do not count as freeable, because their next sample recreates them. At
-//! least one of any two consecutive early flushes frees the estimated amount.
+//! least one of any two consecutive early flushes frees three quarters of the estimate or more.
 //!
 //! *Not here:* closing and flushing, and how often that happens (`flush::flusher`).
 
@@ -26,7 +26,7 @@ impl HeadMemory {
         open.retain(|window| window.state == WindowState::Open);
         let (stats, samples) = (head.stats(), open.iter().map(|window| window.bytes).sum::<u64>());
         let (used, series) = (stats.bytes as u64, stats.series as u64);
-        // Tables shrink in steps, so count only three quarters of a series' memory.
+        // Hash tables shrink in steps, so count only three quarters of a series' memory.
         let bytes_per_series = used.saturating_sub(samples) / series.max(1) / 4 * 3;
         self.used += used;
         self.samples += samples;
@@ -34,8 +34,8 @@ impl HeadMemory {
         open
     }
 
-    /// Bytes to free to bring the heads well below `threshold`, which is three quarters of their limit. Returns `None`
-    /// if less than an eighth of the limit can be freed.
+    /// Bytes to free to bring the heads down to five eighths of their limit, or as near as possible. `threshold` is
+    /// three quarters of the limit. Returns `None` if less than an eighth of the limit can be freed.
     pub(crate) fn bytes_to_free(&self, threshold: u64) -> Option<u64> {
         let eighth_of_limit = threshold / 6;
         let target_bytes = self.used.saturating_sub(eighth_of_limit * 5);
@@ -129,7 +129,7 @@ mod tests {
                     assert!(head.mark_flushed(start, generation));
                 }
                 let freed = memory.used.saturating_sub(head.bytes() as u64);
-                // Tables this small have a fixed overhead that belongs to no series.
+                // Hash tables this small have a fixed overhead that belongs to no series.
                 consecutive_misses = if freed < estimate / 4 * 3 { consecutive_misses + 1 } else { 0 };
                 flushes += 1;
                 assert!(

@@ -1,7 +1,7 @@
 //! Builds the first message for a shard's leader on a node that has a replica of the shard.
 //!
 //! Series that the replica knows are sent by id, so the leader does not parse their labels. New series and metadata are
-//! attached as forwarded rows, so the whole part takes one round trip.
+//! attached as forwarded rows, so the whole *part* (a request's rows for one shard) takes one round trip.
 //!
 //! *Invariants:* every row is either counted in the outcome or returned for resending with its labels. This also covers
 //! a leader of an earlier release, which ignores the attachment.
@@ -30,7 +30,7 @@ impl PartById {
         Some(Self { known, unknown: ShardRows { rows, metadata: part.metadata.clone() } })
     }
 
-    /// Encodes the message. Rows that do not fit are left out, and are returned by [`Self::read_reply`].
+    /// Encodes the message. If the attachment does not fit, it is left out, and [`Self::read_reply`] returns its rows.
     pub(super) fn message(&self, request: IngestRequest<'_>, local: &Shard, shards: u32) -> AppendRequest {
         let (group, section) = (local.group.id(), self.known.section.clone());
         let ShardRows { rows, metadata } = &self.unknown;

@@ -11,7 +11,7 @@
 //! - Every row goes to exactly one shard: the owner of its hash in the first epoch in which that owner is not sealed. A
 //!   reader of an unsealed shard therefore misses no sample of its series, even if it has not seen a later epoch.
 //! - A request is acknowledged only after all its shards have acknowledged it.
-//! - A part is resent in full until an attempt returns an outcome. Only that attempt is counted, and rows stored by
+//! - Rows are resent until an attempt returns an outcome for them. Only that attempt is counted, and rows stored by
 //!   earlier attempts are not duplicated.
 //!
 //! *Not here:* decoding and limits (`ingest::decode`, `ingest::limits::admit`), appending to a shard
@@ -271,7 +271,7 @@ impl Distributor {
             state.groups.get(&group).map(|placement| placement.replicas.values().copied().collect::<Vec<_>>());
         let mut placement_nodes = placement_nodes.unwrap_or_default();
         if let [only] = placement_nodes[..] {
-            // The only replica may still be moving to that node.
+            // The only replica may still be moving to that node, so any other node may be the leader.
             placement_nodes.extend(state.nodes.keys().filter(|node| **node != only));
         }
         LeaderCandidates { me, is_local_leader, followed_leader, hint: self.hints.get(group), placement_nodes }

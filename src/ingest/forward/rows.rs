@@ -212,12 +212,12 @@ fn validate_histogram(item: DecodedRow<HistogramRow>) -> DecodedRow<HistogramRow
     Ok((series, row))
 }
 
-/// Appends items to `table` and records their ranges in `series`. The items must be in series order.
+/// Appends items to `values` and records their ranges in `series`. The items must be in series order.
 fn assign_to_series<T>(
     series: &mut [SeriesRow],
     range_of: fn(&mut SeriesRow) -> &mut Range<u32>,
     items: impl Iterator<Item = DecodedRow<T>>,
-    table: &mut Vec<T>,
+    values: &mut Vec<T>,
 ) -> Result<(), Malformed> {
     let error = Malformed { what: "series of a row", at: 0 };
     let mut last = None;
@@ -227,13 +227,13 @@ fn assign_to_series<T>(
             return Err(error);
         }
         let range = range_of(series.get_mut(n as usize).ok_or(error)?);
-        let at = table.len() as u32;
+        let at = values.len() as u32;
         if last != Some(n) {
             range.start = at;
         }
         range.end = at + 1;
         last = Some(n);
-        table.push(value);
+        values.push(value);
     }
     Ok(())
 }

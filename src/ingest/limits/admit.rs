@@ -17,8 +17,8 @@ use crate::model::{Batch, Labels, METRIC_NAME, SeriesRow};
 const EARLIEST_MS: i64 = -62_135_596_800_000;
 
 /// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
-/// `rejected`. Removed samples stay in the batch's tables, outside every series' range. Returns the oldest timestamp that
-/// remains, or `i64::MAX` if there is none.
+/// `rejected`. Removed samples stay in the batch's vectors, outside every series' range. Returns the oldest timestamp
+/// that remains, or `i64::MAX` if there is none.
 pub(crate) fn admit(
     batch: &mut Batch,
     limits: &Limits,

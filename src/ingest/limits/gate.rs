@@ -54,8 +54,8 @@ impl Gate {
         Self { options, inflight: zero(), head: zero(), backlog: zero(), closed, over_limit, metrics }
     }
 
-    /// Whether heads may create series. Between their memory limit and a quarter above it, they accept only existing
-    /// series, so that one tenant's cardinality explosion does not block the others.
+    /// Whether heads may create series. Between 100% and 125% of their memory limit, they accept only existing series,
+    /// so that one tenant's cardinality explosion does not block the others.
     pub fn accepts_new_series(&self) -> bool {
         self.head.load(Ordering::Relaxed) <= self.options.head_bytes
     }
@@ -99,14 +99,14 @@ impl Gate {
         Ok(permit)
     }
 
-    /// Adds `bytes` to the in-flight count. The permit must already include them in its `total`, so that they are
+    /// Adds `bytes` to the in-flight count. The permit must already include them in its `permit_bytes`, so that they are
     /// released even if this fails.
-    fn reserve(&self, bytes: u64, total: u64) -> Result<(), IngestError> {
+    fn reserve(&self, bytes: u64, permit_bytes: u64) -> Result<(), IngestError> {
         let inflight_total = self.inflight.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.metrics.inflight_bytes.set(inflight_total as i64);
         let limit = self.options.inflight_bytes;
         // A request is always admitted if no other is in flight: its size was limited when it was read.
-        if inflight_total > limit && inflight_total > total {
+        if inflight_total > limit && inflight_total > permit_bytes {
             return self.reject_overloaded(format!(
                 "in-flight requests would hold {inflight_total} bytes, write.max_inflight_bytes is {limit}"
             ));

@@ -28,7 +28,7 @@ const DEMAND_WINDOW: Duration = Duration::from_secs(10);
 /// How often nodes poll each other's demand.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
-/// A tenant's state is dropped after this long without a request.
+/// A tenant's state is dropped after this long without a request or an overdraft to repay.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default burst, in seconds of the rate. Senders send an entire scrape at once.

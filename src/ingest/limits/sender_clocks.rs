@@ -32,7 +32,7 @@ struct SenderObservation {
     at: Duration,
     /// How far the newest sample of its last request was ahead of the local clock, milliseconds.
     ahead_ms: i64,
-    /// Its newest recent timestamp, milliseconds.
+    /// The newest timestamp it has sent since its observation last expired, milliseconds.
     newest: i64,
 }
 
@@ -83,7 +83,7 @@ impl SenderClocks {
             .max()
     }
 
-    /// Returns the skew if there are at least two recent senders and all are off by about the same amount.
+    /// Returns the skew if there are at least two recent senders and all are off by about the same, large amount.
     pub fn skew(&self, now: Duration) -> Option<SenderClockSkew> {
         let senders = self.0.lock();
         let fresh = senders.values().filter(|observation| now.saturating_sub(observation.at) < OBSERVATION_TTL);

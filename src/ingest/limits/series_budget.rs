@@ -42,7 +42,7 @@ struct BudgetCounts {
 const MAX_COUNT_ATTEMPTS: usize = 16;
 
 impl SeriesBudget {
-    /// Number of held and reserved series.
+    /// Number of held and reserved series. Unlike *active* in `series_quota`, this includes idle series.
     pub fn active(&self) -> u64 {
         let counts = self.counts.lock();
         counts.held + counts.reserved.len() as u64

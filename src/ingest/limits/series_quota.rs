@@ -6,7 +6,7 @@
 //!
 //! *Invariants:*
 //! - While the coordinator stays the same, active plus granted series never exceed the limit.
-//! - No series is rejected while quota remains: the coordinator polls all nodes before it denies a request.
+//! - The coordinator denies a request only on counts that it polled from all nodes within [`REFRESH_INTERVAL`].
 //! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
 //!   limit therefore never blocks the cluster.
 //! - Existing series need no quota.
@@ -31,7 +31,7 @@ use crate::model::{NodeId, TenantId};
 use crate::peers::{PeerProbes, Peers};
 use crate::proto::v1::{QuotaReply, QuotaRequest};
 
-/// Timeouts for a request to the coordinator, and for the coordinator's polls of other nodes.
+/// Timeouts: `[0]` for a request to the coordinator, `[1]` for the coordinator's poll of another node.
 const RPC_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(500)];
 /// Minimum interval between polls of all nodes' series counts, while leaders are stable.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,7 +88,8 @@ pub struct QuotaCoordinator {
     nodes: BTreeMap<NodeId, NodeSeriesCount>,
     /// When all nodes were last polled. Cleared when a shard's leader changes, because its series could count twice.
     refreshed_at: Option<Duration>,
-    /// When a shard's leader last changed. Rows in flight to the old leader request quota again.
+    /// When a shard's leader last changed. For [`GRANT_TTL`] after that, every denial needs a new poll, because rows in
+    /// flight to the old leader request quota again and could count twice.
     leader_changed_at: Option<Duration>,
 }
 

@@ -43,7 +43,7 @@ impl SeriesRef {
 
 /// Collects the rows of one request for one shard; becomes one section of an append.
 ///
-/// Rows keep their insertion order. Verdicts refer to them by position: floats first, then histograms.
+/// Rows keep their insertion order. The reply refers to them by position: floats first, then histograms.
 #[derive(Debug, Default)]
 pub struct SectionBuilder {
     new_series: Vec<u8>,
@@ -64,7 +64,7 @@ pub struct SectionBuilder {
 }
 
 impl SectionBuilder {
-    /// Preallocates the typical size of `floats` float samples of known series.
+    /// Creates a builder with capacity for `floats` typical float samples of known series.
     pub fn for_floats(floats: usize) -> Self {
         let buffer = |bytes_each| Vec::with_capacity(floats * bytes_each);
         Self { refs: buffer(3), times: buffer(1), values: buffer(8), ..Self::default() }
@@ -154,7 +154,7 @@ impl SectionBuilder {
 }
 
 fn put_start(buf: &mut Vec<u8>, t: i64, start: i64) {
-    // 0 is "none"; the distance is shifted by one so that a start equal to the timestamp stays distinct from it.
+    // Writes 0 if there is no start timestamp, otherwise the zigzag-encoded distance from `t` plus one.
     if start == 0 {
         buf.push(0);
     } else {
@@ -230,9 +230,9 @@ pub enum Command<'a> {
         /// Start of the window, milliseconds.
         window_start: i64,
     },
-    /// A closed window is in the table.
+    /// All windows closed up to `sequence` are in the tables.
     Flushed {
-        /// The flush sequence assigned when the window was closed.
+        /// The flush sequence of the last of these windows.
         sequence: u64,
         /// Catalog version by tenant.
         tables: Vec<(String, u64)>,
@@ -279,11 +279,11 @@ pub fn validate_forwarded(section: &[u8]) -> Result<(), Malformed> {
     section.metadata().try_for_each(|row| row.map(drop))
 }
 
-/// Replaces a section's out-of-order limit with the result of `lateness(tenant, current limit)`.
-pub fn with_lateness(section: Vec<u8>, lateness: impl FnOnce(&str, i64) -> i64) -> Result<Vec<u8>, Malformed> {
+/// Replaces a section's out-of-order limit with the result of `adjust(tenant, current limit)`.
+pub fn with_out_of_order_limit(section: Vec<u8>, adjust: impl FnOnce(&str, i64) -> i64) -> Result<Vec<u8>, Malformed> {
     let mut r = ByteReader::new(&section);
     let (tenant, limit) = (r.str("tenant")?, r.varint("out-of-order limit")? as i64);
-    let new_limit = lateness(tenant, limit);
+    let new_limit = adjust(tenant, limit);
     if new_limit == limit {
         return Ok(section);
     }

@@ -1,8 +1,8 @@
-//! Appends to one shard: resolves label sets against the head, proposes a section and interprets the verdicts.
+//! Appends to one shard: resolves label sets against the head, proposes a section and interprets the reply.
 //!
 //! *Invariants:* nothing is acknowledged before its entry is applied, and an entry is applied only after a majority has
 //! synced it. A tenant's series limit is checked before the append and never exceeded: series are reserved first, and
-//! counted as held when they are applied.
+//! the reservations become part of the series count when the entry is applied.
 //!
 //! *Not here:* which rows belong to which shard (`ingest::forward::distributor`), what `apply` decides
 //! (`ingest::shard::machine`).
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::entry::{SectionBuilder, SeriesRef, with_lateness};
+use super::entry::{SectionBuilder, SeriesRef, with_out_of_order_limit};
 use super::machine::SharedShard;
 use super::queue::AppendQueue;
 use super::reply::{RowRejection, SectionReply};
@@ -44,7 +44,7 @@ pub struct Shard {
 pub struct IngestRequest<'a> {
     pub tenant: &'a TenantId,
     pub batch: &'a Batch,
-    /// How late samples may be, milliseconds.
+    /// How far behind the tenant's newest sample a sample may be, milliseconds.
     pub out_of_order_ms: i64,
     /// The tenant's series count on this node.
     pub budget: &'a Arc<SeriesBudget>,
@@ -54,7 +54,7 @@ pub struct IngestRequest<'a> {
     pub quotas: Option<&'a SeriesQuotas>,
     /// Whether there is memory for new series.
     pub accepts_new_series: bool,
-    /// A stricter lateness limit for samples that are out of order within their series, milliseconds.
+    /// A stricter `out_of_order_ms` for samples whose own series already has a newer sample, milliseconds.
     pub series_out_of_order_ms: Option<i64>,
 }
 
@@ -90,7 +90,7 @@ impl Shard {
             }
             return Ok(outcome);
         }
-        let out_of_order_ms = self.adjusted_lateness(request.tenant, request.out_of_order_ms);
+        let out_of_order_ms = self.adjusted_out_of_order_ms(request.tenant, request.out_of_order_ms);
         let request = IngestRequest { out_of_order_ms, ..request };
         let mut outcome = WriteOutcome::default();
         let mut pending: Vec<u32> = rows.to_vec();
@@ -120,9 +120,10 @@ impl Shard {
 
     /// Appends a section that another node built with [`Shard::known_rows`].
     pub async fn append_section(&self, section: Vec<u8>) -> Result<SectionReply, IngestError> {
-        let adjusted_lateness =
-            |tenant: &str, limit| TenantId::new(tenant).map_or(limit, |tenant| self.adjusted_lateness(&tenant, limit));
-        let section = with_lateness(section, adjusted_lateness).map_err(IngestError::Reply)?;
+        let adjusted_out_of_order_ms = |tenant: &str, limit| {
+            TenantId::new(tenant).map_or(limit, |tenant| self.adjusted_out_of_order_ms(&tenant, limit))
+        };
+        let section = with_out_of_order_limit(section, adjusted_out_of_order_ms).map_err(IngestError::Reply)?;
         self.queue.append(section).await
     }
 
@@ -133,14 +134,14 @@ impl Shard {
         let state = self.state.read();
         let tenant = state.head.tenant(request.tenant)?;
         let newest = state.head.tenant_stats(request.tenant)?.newest_t.min(self.group.now_ms());
-        let oldest = newest.saturating_sub(limit);
+        let oldest_allowed = newest.saturating_sub(limit);
         let keys = rows.iter().map(|row| &batch.series[*row as usize]).map(|row| (row.hash, batch.labels_of(row)));
         let mut rejected_times: HashMap<u64, HashSet<i64>> = HashMap::new();
         for (index, id) in rows.iter().zip(state.head.lookup_all(tenant, keys)) {
             let (row, Some(id)) = (&batch.series[*index as usize], id) else { continue };
             let floats = batch.samples_of(row).iter().map(|sample| sample.t);
             let times = floats.chain(batch.histograms_of(row).iter().map(|sample| sample.t));
-            let out_of_order_times = state.head.out_of_order(id, times.filter(|t| *t < oldest));
+            let out_of_order_times = state.head.out_of_order(id, times.filter(|t| *t < oldest_allowed));
             if !out_of_order_times.is_empty() {
                 rejected_times.insert(row.hash, out_of_order_times);
             }
@@ -169,9 +170,9 @@ impl Shard {
         Some((remaining, outcome))
     }
 
-    /// The lateness limit to put in the entry, milliseconds. Lateness is measured from the tenant's newest sample. If
-    /// that is in the future, the limit is extended so that it does not make other samples late.
-    fn adjusted_lateness(&self, tenant: &TenantId, limit_ms: i64) -> i64 {
+    /// The out-of-order limit to put in the entry, milliseconds. The limit is measured from the tenant's newest sample.
+    /// If that sample is in the future, the limit grows by its distance from now, so that current samples are accepted.
+    fn adjusted_out_of_order_ms(&self, tenant: &TenantId, limit_ms: i64) -> i64 {
         let newest = self.state.read().head.tenant_stats(tenant).map_or(i64::MIN, |stats| stats.newest_t);
         let ahead = newest.saturating_sub(self.group.now_ms());
         limit_ms.saturating_add(ahead.max(0))
@@ -218,14 +219,14 @@ impl Shard {
             return unknown;
         }
         let newest = self.state.read().head.tenant_stats(request.tenant).map_or(i64::MIN, |stats| stats.newest_t);
-        let (oldest, mut with_samples) = (newest.saturating_sub(request.out_of_order_ms), HashSet::new());
+        let (oldest_allowed, mut with_samples) = (newest.saturating_sub(request.out_of_order_ms), HashSet::new());
         unknown.retain(|index| {
             let row = &request.batch.series[*index as usize];
             let floats = request.batch.samples_of(row).iter().map(|sample| sample.t);
             let mut times = floats.chain(request.batch.histograms_of(row).iter().map(|sample| sample.t));
             let samples = (row.samples.len() + row.histograms.len()) as u64;
             let first = times.clone().next().unwrap_or_default();
-            let is_late = samples > 0 && times.all(|t| t < oldest);
+            let is_late = samples > 0 && times.all(|t| t < oldest_allowed);
             if is_late {
                 outcome.rejected.add(Reason::SampleTooOld, samples, || describe_too_old(request, row, first));
             }
@@ -245,7 +246,8 @@ impl Shard {
         hashes.filter(|hash| state.head.is_recently_retired(request.tenant, *hash)).collect()
     }
 
-    /// Looks up series ids in the head. Returns the resolved rows and the unknown rows.
+    /// Looks up series ids in the head. Returns the resolved rows and the unknown rows. With `by_labels`, it skips the
+    /// lookup and returns all rows as unknown.
     fn resolve(&self, request: IngestRequest<'_>, rows: &[u32], by_labels: bool) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
         let (mut resolved, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
         let state = self.state.read();
@@ -274,7 +276,7 @@ pub struct KnownRows {
 }
 
 impl KnownRows {
-    /// Adds the leader's reply to `outcome`. Returns the rows of retired series, which need their labels.
+    /// Adds the leader's reply to `outcome`. Returns the rows of retired series, which must be resent with labels.
     pub fn tally_reply(self, request: IngestRequest<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
         tally_reply(request, &self.resolved, reply, outcome)
     }

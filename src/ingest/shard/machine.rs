@@ -70,7 +70,7 @@ pub type SharedShard = Arc<RwLock<ShardState>>;
 /// Applies a shard's entries.
 pub struct ShardMachine {
     state: SharedShard,
-    /// The node's series counts. They include this replica's series from apply until the replica is dropped.
+    /// The node's series counts. This replica's series count until they retire, or until it is sealed or dropped.
     budgets: SeriesBudgets,
 }
 
@@ -145,7 +145,7 @@ impl ShardState {
                 Ok(Bytes::new())
             }
             Command::Flushed { sequence, tables } => {
-                self.flushed(*sequence, tables, budgets);
+                self.apply_flushed(*sequence, tables, budgets);
                 Ok(Bytes::new())
             }
             Command::Seal => {
@@ -251,7 +251,7 @@ impl ShardState {
         }
     }
 
-    fn flushed(&mut self, sequence: u64, tables: &[(String, u64)], budgets: &SeriesBudgets) {
+    fn apply_flushed(&mut self, sequence: u64, tables: &[(String, u64)], budgets: &SeriesBudgets) {
         let before = self.counted_series();
         while let Some(window) = self.ledger.closed.first().copied().filter(|w| w.sequence <= sequence) {
             self.ledger.closed.remove(0);

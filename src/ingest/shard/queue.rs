@@ -2,8 +2,8 @@
 //!
 //! *Invariants:*
 //! - Sections keep their queue order. Each gets exactly one result, even when the node stops.
-//! - Few entries of a shard are in flight at once, and those of a replicated shard start [`BATCH_INTERVAL`] apart.
-//!   Entries therefore grow under load, while an idle shard proposes immediately.
+//! - Few entries of a shard are in flight at once, and those of a replicated shard start [`BATCH_INTERVAL`] apart
+//!   unless they are full. Entries therefore grow under load, while an idle shard proposes immediately.
 //!
 //! *Not here:* building sections (`ingest::shard::ingester`), replication (`raft`).
 

@@ -1,4 +1,4 @@
-//! Predicts whether a cluster change would leave shards with fewer copies.
+//! Predicts whether a cluster change would leave shards with fewer copies, that is, voting replicas.
 //!
 //! *Invariants:* the prediction is pure and uses the placement rules themselves, so the two cannot disagree.
 //!
@@ -74,19 +74,19 @@ impl fmt::Display for ShardRanges<'_> {
     }
 }
 
-/// Finds the shards whose copy count after `changes` is below all of: the current count, the count without the changes,
-/// and the desired count. Changes that meta would reject have no effect. `live` reports node liveness.
+/// Finds the shards that `changes` would leave with fewer copies than they have now, than they would converge to
+/// anyway, and than desired. Changes that meta would reject have no effect. `live` reports node liveness.
 pub(crate) fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId) -> bool) -> Option<Shortage> {
-    let mut after = state.clone();
+    let mut state_after = state.clone();
     for change in changes {
-        after.apply(change.clone());
+        state_after.apply(change.clone());
     }
-    let (before, counts_after) = (copies(state, live), copies(&after, live));
+    let (baseline_counts, counts_after) = (copies(state, live), copies(&state_after, live));
     let desired = desired(state.replication);
     let mut found = Shortage { shards: BTreeSet::new(), count_before: 0, count_after: desired, missing_nodes: 0 };
     for (group, count_after) in counts_after {
         let count_before = state.groups.get(&group).map_or(0, |placement| placement.replicas.len());
-        let baseline = before.get(&group).copied().unwrap_or_default();
+        let baseline = baseline_counts.get(&group).copied().unwrap_or_default();
         if count_after < count_before.min(baseline).min(desired)
             && let Some(shard) = shard_of_group(group)
         {
@@ -96,7 +96,7 @@ pub(crate) fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId)
         }
     }
     let is_usable = |node: &&Node| node.status == NodeStatus::Active && !node.is_lost() && live(node.id);
-    found.missing_nodes = desired.saturating_sub(after.nodes.values().filter(is_usable).count());
+    found.missing_nodes = desired.saturating_sub(state_after.nodes.values().filter(is_usable).count());
     (!found.shards.is_empty()).then_some(found)
 }
 

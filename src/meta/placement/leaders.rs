@@ -18,7 +18,7 @@ impl PlacementPlan<'_> {
         let groups: Vec<GroupId> = self.groups();
         for group in groups {
             let needs_leader = self.preferred_node(group).is_none();
-            if needs_leader && let Some((replica, node)) = self.least_loaded(group, &leader_counts) {
+            if needs_leader && let Some((replica, node)) = self.best_leader(group, &leader_counts) {
                 if !self.prefer(group, replica, max_changes) {
                     return;
                 }
@@ -35,7 +35,7 @@ impl PlacementPlan<'_> {
         }
     }
 
-    /// The groups whose leader can be chosen.
+    /// The groups that have a live majority, and so can change their leader.
     fn groups(&self) -> Vec<GroupId> {
         let unchanged = self.state.groups.keys().filter(|group| !self.changes.contains_key(group));
         // Groups that already change come first, since they do not count against the limit again.
@@ -58,8 +58,8 @@ impl PlacementPlan<'_> {
         leader_counts
     }
 
-    /// The group's replica on the usable node that leads the fewest groups.
-    fn least_loaded(&self, group: GroupId, leader_counts: &BTreeMap<NodeId, usize>) -> Option<(ReplicaId, NodeId)> {
+    /// The group's voter on the usable node that is the preferred leader of the fewest groups.
+    fn best_leader(&self, group: GroupId, leader_counts: &BTreeMap<NodeId, usize>) -> Option<(ReplicaId, NodeId)> {
         let candidates = self.placement(group).replicas.iter().filter(|(_, node)| self.usable.contains_key(node));
         let candidates = candidates.map(|(replica, node)| (*replica, *node));
         candidates.min_by(|(_, a), (_, b)| {
@@ -77,7 +77,7 @@ impl PlacementPlan<'_> {
         let count_on = |node: NodeId| leader_counts.get(&node).copied().unwrap_or_default();
         let moves = self.groups().into_iter().filter_map(|group| {
             let from = self.preferred_node(group)?;
-            let (replica, to) = self.least_loaded(group, leader_counts)?;
+            let (replica, to) = self.best_leader(group, leader_counts)?;
             (count_on(to) + 1 < count_on(from)).then_some((group, replica, from, to))
         });
         moves.max_by_key(|(_, _, from, to)| count_on(*from) - count_on(*to))

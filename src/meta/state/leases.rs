@@ -1,7 +1,8 @@
 //! Leases, which give one node at a time the right to do a job.
 //!
-//! A node keeps its leases as long as it renews them. A contender judges expiry on its own clock and names the last
-//! renewal it saw, so a holder that has renewed since keeps its leases.
+//! A node keeps its leases as long as it renews them. Another node that wants a lease judges expiry on its own clock,
+//! and sends the log index of the last renewal it saw (`expired_renewal`). Meta refuses if the holder has renewed
+//! since.
 
 use super::State;
 use crate::meta::reply::{MetaReply, Refusal};

@@ -252,10 +252,10 @@ impl State {
         Ok(MetaReply::Done)
     }
 
-    /// Marks a shard as empty, and retires its epoch once all shards are.
+    /// Marks a shard as empty, and retires its epoch once all shards are. For the alerting group, drops its placement.
     pub(super) fn mark_emptied(&mut self, group: GroupId) -> Result<MetaReply, Refusal> {
         if group == GroupId::ALERTING {
-            // The group lost its last copies and is abandoned; it will be bootstrapped again.
+            // The group lost its replicas and is abandoned; it will be bootstrapped again.
             self.groups.remove(&group);
             self.changed_at.remove(&group);
             self.initial_members.remove(&group);
@@ -271,8 +271,8 @@ impl State {
             return Ok(MetaReply::Done); // already retired
         }
         self.emptied.insert(group);
-        let shards = self.epochs.iter().find(|map| map.epoch == epoch).copied().unwrap_or_default();
-        if shards.ids().all(|shard| self.emptied.contains(&shard_group(epoch, shard))) {
+        let shard_map = self.epochs.iter().find(|map| map.epoch == epoch).copied().unwrap_or_default();
+        if shard_map.ids().all(|shard| self.emptied.contains(&shard_group(epoch, shard))) {
             self.retire(epoch);
         }
         Ok(MetaReply::Done)

@@ -1,4 +1,6 @@
-//! Tests of the sweep: orphans, checkpoints and log entries.
+//! Tests of the sweep: orphans, checkpoints and catalog versions.
+//!
+//! *Terms:* the *log* here is a table's Delta log, and the *hint* is its `_last_checkpoint` file.
 
 use bytes::Bytes;
 use object_store::path::Path;
@@ -229,7 +231,7 @@ async fn current_and_previous_checkpoints_are_kept() {
     assert_eq!(s.sweep(s.now + DAY / 2).await.removed, 0);
     assert_eq!(s.sweep(s.now + 2 * DAY).await.removed, 1);
     assert_eq!(s.log().await, (Vec::from_iter(0..10), vec![5, 8]));
-    assert_eq!(checkpoint::last_version(&s.bucket, &dir()).await.unwrap(), Some(8));
+    assert_eq!(checkpoint::hinted_version(&s.bucket, &dir()).await.unwrap(), Some(8));
 }
 
 #[tokio::test]
@@ -272,7 +274,7 @@ async fn sweep_replaces_damaged_checkpoints_and_hints() {
             sweep.run(|_| LogRetention::SinceCheckpoint).await;
         }
         assert_eq!((s.log().await.1, metrics.checkpoints_repaired.get()), (expected, 1), "{damaged:?}");
-        assert_eq!(checkpoint::last_version(&s.bucket, &dir()).await.unwrap(), Some(9));
+        assert_eq!(checkpoint::hinted_version(&s.bucket, &dir()).await.unwrap(), Some(9));
         assert_eq!(s.tables().latest(&dir()).await.unwrap().blocks().len(), 10);
     }
 }
@@ -314,7 +316,7 @@ async fn a_file_committed_between_listing_and_snapshot_is_live() {
     let table = state.tables[&tenant()].clone();
     let tables = Tables::new(s.bucket.clone(), Metrics::default());
     let snapshot = tables.at(&dir(), table.version, |v| table.pending_at(v)).await.unwrap();
-    let decided = DecidedFlushes { applications: &state.applications, first_epoch: Epoch(2) };
+    let decided = DecidedCommits { applications: &state.applications, first_epoch: Epoch(2) };
     let stats =
         gc::sweep(&s.bucket, &Metrics::default(), candidates, &snapshot, decided, LogRetention::All).await.unwrap();
     assert_eq!((stats.removed, s.exists(&late.key(&dir())).await), (0, true));

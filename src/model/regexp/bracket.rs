@@ -55,7 +55,7 @@ pub(super) fn bracket(input: &str, fold: bool) -> Result<(ClassUnicode, &str), S
     Ok((class, &text[1..]))
 }
 
-/// Parses one character, which may be escaped.
+/// Parses one character of `text`, which may be escaped. `input` starts at the `[` and is quoted in errors.
 fn parse_char<'t>(text: &'t str, input: &str) -> Result<(Rune, &'t str), SyntaxError> {
     if text.starts_with('\\') {
         return escape(text);

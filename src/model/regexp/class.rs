@@ -66,7 +66,7 @@ pub(super) fn named(name: &str) -> Option<ClassUnicode> {
         // Surrogates cannot occur in UTF-8.
         "cs" | "surrogate" => return Some(ClassUnicode::empty()),
         "any" | "assigned" | "ascii" => return lookup(&normalised),
-        // `regex-syntax` would strip this prefix and accept the name.
+        // Go rejects names such as `IsGreek`, but `regex-syntax` would strip the prefix and accept them.
         normalised if normalised.starts_with("is") => return None,
         _ => {}
     }

@@ -43,7 +43,7 @@ const CACHE_BYTES: usize = 128 << 10;
 pub const MAX_PATTERN_BYTES: usize = 256 << 10;
 /// Maximum length of a pattern from a client, if it is a list of plain values.
 pub const MAX_LIST_BYTES: usize = 1 << 20;
-/// Worst-case parser memory per byte of pattern: a class, and its entries in two vectors.
+/// Worst-case parser memory per byte of pattern: one byte (`.`) can become a character class node, held in two vectors.
 const TREE_BYTES_PER_PATTERN_BYTE: usize = 320;
 /// Memory overhead per value in a list of plain values.
 const LIST_VALUE_OVERHEAD_BYTES: usize = 48;

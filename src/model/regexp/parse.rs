@@ -85,6 +85,7 @@ struct RegexParser<'p> {
     flags: Flags,
     captures: bool,
     names: Vec<Option<Box<str>>>,
+    /// The open groups that enclose `group`, outermost first.
     outer: Vec<OpenGroup>,
     group: OpenGroup,
 }
@@ -106,14 +107,14 @@ impl<'p> RegexParser<'p> {
         let mut rest = self.pattern;
         let mut last_repeat = None;
         while let Some(c) = rest.chars().next() {
-            let (before, after) = (rest, &rest[c.len_utf8()..]);
+            let (from_token, after) = (rest, &rest[c.len_utf8()..]);
             let mut repeat = None;
             let (anchor_start, anchor_end) = match self.flags.multi_line {
                 true => (Look::StartLF, Look::EndLF),
                 false => (Look::Start, Look::End),
             };
             rest = match c {
-                '(' if after.starts_with('?') => self.special_group(before)?,
+                '(' if after.starts_with('?') => self.special_group(from_token)?,
                 '(' => {
                     self.open(true, None);
                     after
@@ -133,17 +134,17 @@ impl<'p> RegexParser<'p> {
                 '.' if self.flags.dot_matches_newline => self.push(Hir::dot(Dot::AnyChar), after),
                 '.' => self.push(Hir::dot(Dot::AnyCharExceptLF), after),
                 '[' => {
-                    let (class, after) = bracket(before, self.flags.fold_case)?;
+                    let (class, after) = bracket(from_token, self.flags.fold_case)?;
                     self.push(Hir::class(Class::Unicode(class)), after)
                 }
                 '*' | '+' | '?' => {
-                    repeat = Some(before);
+                    repeat = Some(from_token);
                     let count = match c {
                         '*' => (0, None),
                         '+' => (1, None),
                         _ => (0, Some(1)),
                     };
-                    self.repeat(count, false, before, after, last_repeat)?
+                    self.repeat(count, false, from_token, after, last_repeat)?
                 }
                 '{' => match counts(after) {
                     None => {
@@ -154,13 +155,13 @@ impl<'p> RegexParser<'p> {
                         let upper = max.unwrap_or(0);
                         let counts = [min, upper];
                         if !counts.iter().all(|n| (0..=MAX_REPEAT).contains(n)) || max.is_some_and(|max| min > max) {
-                            return Err(SyntaxError::new("invalid repeat count", consumed(before, after)));
+                            return Err(SyntaxError::new("invalid repeat count", consumed(from_token, after)));
                         }
-                        repeat = Some(before);
-                        self.repeat((min, max), true, before, after, last_repeat)?
+                        repeat = Some(from_token);
+                        self.repeat((min, max), true, from_token, after, last_repeat)?
                     }
                 },
-                '\\' => self.backslash(before)?,
+                '\\' => self.backslash(from_token)?,
                 c => {
                     self.literal(c);
                     after
@@ -188,9 +189,9 @@ impl<'p> RegexParser<'p> {
         }
     }
 
-    fn open(&mut self, captures: bool, name: Option<&str>) {
+    fn open(&mut self, is_capturing: bool, name: Option<&str>) {
         let mut capture = None;
-        if captures {
+        if is_capturing {
             capture = Some(self.names.len() as u32);
             self.names.push(name.map(Box::from));
         }
@@ -287,11 +288,13 @@ impl<'p> RegexParser<'p> {
         Err(SyntaxError::new("invalid or unsupported Perl syntax", &text[..end]))
     }
 
+    /// Applies a repetition operator to the last operand. `is_counted` is true for `{n,m}`. `last_repeat` is the
+    /// pattern from the previous token on, if that token was a repetition operator too.
     fn repeat<'r>(
         &mut self,
         (min, max): (i64, Option<i64>),
         is_counted: bool,
-        before: &'r str,
+        from_token: &'r str,
         mut after: &'r str,
         last_repeat: Option<&str>,
     ) -> Result<&'r str, SyntaxError> {
@@ -303,7 +306,7 @@ impl<'p> RegexParser<'p> {
             return Err(SyntaxError::new("invalid nested repetition operator", consumed(last, after)));
         }
         let Some(item) = self.group.pop() else {
-            return Err(SyntaxError::new("missing argument to repetition operator", consumed(before, after)));
+            return Err(SyntaxError::new("missing argument to repetition operator", consumed(from_token, after)));
         };
         let copies = match max.unwrap_or(min) {
             _ if !is_counted => item.copies,
@@ -312,7 +315,7 @@ impl<'p> RegexParser<'p> {
             times => times.saturating_mul(item.copies),
         };
         if copies > MAX_REPEAT {
-            return Err(SyntaxError::new("invalid repeat count", consumed(before, after)));
+            return Err(SyntaxError::new("invalid repeat count", consumed(from_token, after)));
         }
         let repetition = Repetition { min: min as u32, max: max.map(|m| m as u32), greedy, sub: Box::new(item.hir) };
         let item = RegexSubtree { hir: Hir::repetition(repetition), height: item.height + 1, copies };

@@ -112,6 +112,7 @@ fn accepts_go_syntax() {
         // Named groups, including duplicate names.
         ("(?P<n>a)(?<n>b)(?<1>c)", "abc"),
     ] {
+        // The empty value marks the one invalid pattern: `\é` is not an escape, unlike the ones before it.
         if value.is_empty() {
             assert_eq!(error(pattern), r"invalid escape sequence: `\é`");
             continue;

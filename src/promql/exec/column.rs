@@ -64,7 +64,7 @@ impl Column {
         self.histograms.is_empty() && self.values.iter().all(|v| is_absent(*v))
     }
 
-    /// Sets the sample at `step`. Histograms must be added in step order.
+    /// Adds a sample at `step`, which must have none yet. Histograms must be added in step order.
     pub fn put(&mut self, step: usize, sample: Sample) {
         match sample {
             Sample::Float(v) => self.values[step] = v,
@@ -78,8 +78,8 @@ impl Column {
         if (0..other.values.len()).any(|step| other.has(step) && self.has(step)) {
             return false;
         }
-        for (slot, v) in self.values.iter_mut().zip(&other.values).filter(|(_, v)| !is_absent(**v)) {
-            *slot = *v;
+        for (value, v) in self.values.iter_mut().zip(&other.values).filter(|(_, v)| !is_absent(**v)) {
+            *value = *v;
         }
         if !other.histograms.is_empty() {
             self.histograms.extend_from_slice(&other.histograms);

@@ -53,7 +53,7 @@ pub trait Meter: Send + Sync {
     /// Releases reserved bytes.
     fn give_back(&self, bytes: usize);
 
-    /// Reserves at least `bytes`, rounded up to a large increment if that fits. Returns the amount reserved.
+    /// Reserves at least `bytes`, rounded up to a multiple of 256 KiB if that fits. Returns the amount reserved.
     fn take_at_least(&self, bytes: usize) -> Result<usize, error::Error> {
         let rounded = bytes.next_multiple_of(RESERVATION_BYTES);
         // Near the limit, the exact amount may fit although a full increment does not.
@@ -89,7 +89,7 @@ pub struct Budget {
     pub counts: Option<Box<SampleCounts>>,
     cancel: CancelToken,
     meter: Option<Arc<dyn Meter>>,
-    /// Bytes reserved from the meter; at least `bytes`.
+    /// Bytes reserved from the meter: at least `bytes`, or 0 without a meter.
     reserved_bytes: usize,
 }
 

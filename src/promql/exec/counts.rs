@@ -25,9 +25,9 @@ const FLOAT_BYTES: usize = 16;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StepMapping {
     /// One to one.
-    Steps,
+    OneToOne,
     /// The node's single step is repeated for all query steps.
-    Once,
+    Repeated,
     /// The node is inside a subquery and uses its steps.
     Subquery,
 }
@@ -59,8 +59,8 @@ impl SampleCounts {
             }
         }
         for (step, h) in &column.histograms {
-            let floats = sample_weight(h);
-            self.add(node, grid, *step as usize, floats, floats);
+            let weight = sample_weight(h);
+            self.add(node, grid, *step as usize, weight, weight);
         }
     }
 
@@ -85,15 +85,16 @@ impl SampleCounts {
 
     fn add(&mut self, node: NodeId, grid: StepGrid, step: usize, queryable: u64, newly_read: u64) {
         match self.mappings[node.0 as usize] {
-            StepMapping::Steps => {
+            StepMapping::OneToOne => {
                 self.queryable[step] += queryable;
                 self.read[step] += newly_read;
             }
-            StepMapping::Once => {
+            StepMapping::Repeated => {
                 self.queryable.iter_mut().for_each(|n| *n += queryable);
                 self.read[0] += newly_read;
             }
             StepMapping::Subquery => {
+                // Count the samples at the first query step that is not before this subquery step.
                 let elapsed = grid.at(step).saturating_sub(self.grid.start).max(0);
                 let first = (elapsed as u64).div_ceil(self.grid.step.max(1) as u64) as usize;
                 self.read[first.min(self.grid.len() - 1)] += newly_read;
@@ -111,12 +112,12 @@ fn sample_weight(h: &Histogram) -> u64 {
 
 /// Derives each node's mapping from the root down. Inputs precede their consumers, so this iterates in reverse.
 fn mappings(plan: &Plan) -> Vec<StepMapping> {
-    let mut mappings = vec![StepMapping::Steps; plan.nodes.len()];
+    let mut mappings = vec![StepMapping::OneToOne; plan.nodes.len()];
     for at in (0..plan.nodes.len()).rev() {
         let mapping = mappings[at];
         let op = &plan.nodes[at].op;
         let input_mapping = match (op, mapping) {
-            (Op::Repeat(_), StepMapping::Steps) => StepMapping::Once,
+            (Op::Repeat(_), StepMapping::OneToOne) => StepMapping::Repeated,
             _ => mapping,
         };
         op.inputs(|input, subquery| {

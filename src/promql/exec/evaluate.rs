@@ -92,7 +92,7 @@ impl<'a> Evaluation<'a> {
         for id in (0..self.plan.nodes.len() as u32).map(NodeId) {
             self.shared_notes.begin(self.plan, id, &mut self.notes);
             if !self.plan.node(id).streamed {
-                self.step(id)?;
+                self.eval_and_store(id)?;
                 self.shared_notes.end(id, &mut self.notes);
             }
         }
@@ -100,7 +100,7 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Evaluates one node and stores its value.
-    pub(super) fn step(&mut self, id: NodeId) -> Result<(), Error> {
+    pub(super) fn eval_and_store(&mut self, id: NodeId) -> Result<(), Error> {
         self.cancel.check()?;
         let value = self.eval(id)?;
         let (samples, bytes) = value.size();
@@ -230,7 +230,7 @@ impl<'a> Evaluation<'a> {
         call.eval(&mut self.notes, &mut self.budget)
     }
 
-    /// Builds the pipeline that ends at node `id`.
+    /// Builds the pipeline that ends at node `id`, consuming its input series and scalar arguments.
     pub(super) fn pipeline(&mut self, id: NodeId) -> Result<Pipeline, Error> {
         let plan = self.plan;
         let (mut at, mut stages) = (id, Vec::new());
@@ -345,7 +345,8 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// Whether name removal may give two series the same labels. Also updates `entangled`.
+    /// Whether name removal may give two series the same labels. Sets `entangled` if that could happen in any time
+    /// range, even if not in this one.
     pub(super) fn may_collide(&mut self, pipeline: &Pipeline) -> bool {
         let drops_mixed_names = pipeline.drops_names() && pipeline.mixes_names();
         self.entangled |= drops_mixed_names;
@@ -373,6 +374,7 @@ impl<'a> Evaluation<'a> {
         Context { notes, budget, cancel, helpers, max_bytes: options.limits.max_bytes }
     }
 
+    /// Evaluates a range selector or subquery to its raw samples.
     fn matrix(&mut self, id: NodeId, range: &RangeVector) -> Result<Value, Error> {
         let mut samples = RangeSamples::default();
         let mut out: Vec<RangeSeries> = Vec::new();
@@ -423,7 +425,7 @@ impl<'a> Evaluation<'a> {
                     let v = s.column.values.first().copied().unwrap_or(ABSENT);
                     s.column.values = vec![v; steps];
                     if let Some((_, h)) = s.column.histograms.pop() {
-                        s.column.histograms = (0..steps as u32).map(|step| (step, h.clone())).collect();
+                        s.column.histograms = (0..steps as u32).map(|index| (index, h.clone())).collect();
                     }
                     self.budget.hold(0, s.bytes())?;
                 }

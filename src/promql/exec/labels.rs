@@ -19,7 +19,7 @@ pub const TYPE_LABEL: &str = "__type__";
 /// Name of the label with a metric's unit.
 pub const UNIT_LABEL: &str = "__unit__";
 
-/// Labels that describe the metric and are lost when its meaning changes.
+/// Whether the label is the metric's name, type or unit, which name removal drops.
 pub fn is_reserved(name: &str) -> bool {
     matches!(name, METRIC_NAME | TYPE_LABEL | UNIT_LABEL)
 }

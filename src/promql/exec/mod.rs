@@ -5,7 +5,9 @@
 //! - *pipeline*: a *leaf* (a selector or range function) and per-sample *stages*, run one series at a time;
 //! - *rank*: the position of a series in label order;
 //! - *cells*: the per-step accumulators of an aggregation group;
-//! - *budget*: the samples and bytes charged to a query;
+//! - *window*: the time range that a selector reads for one step (not a head's 2 h window);
+//! - *batch*: stored series that are decoded together (not a write request);
+//! - *budget*: the samples and bytes charged to a query; `Budget::check` checks for cancellation, not for limits;
 //! - *notes*: annotations (warnings and infos).
 //!
 //! *Flow:*

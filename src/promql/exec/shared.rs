@@ -198,7 +198,7 @@ mod tests {
             assert_eq!(requests, expected_requests, "{query}");
             let subexpression_stats = run_query(subexpression, false).0.stats;
             assert_eq!(result.stats.series_read, subexpression_stats.series_read * expected_requests as u64, "{query}");
-            // The offset selector reads slightly fewer samples, because its range starts before the data.
+            // The offset selector reads slightly fewer samples, because its range ends before the data does.
             let actual_reads = (result.stats.samples_read as f64 / subexpression_stats.samples_read as f64).round();
             assert_eq!(actual_reads, f64::from(expected_reads), "{query}");
         }

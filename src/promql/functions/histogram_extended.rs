@@ -1,7 +1,7 @@
 //! `rate`, `increase`, `delta` and interpolation of native histograms for `anchored` and `smoothed` selectors.
 //!
 //! *Invariants:* edge values are chosen as for floats (`rate::ExtendedRate`): samples around the window, or interpolated
-//! points. Interpolation across a reset starts from zero, so that reset is not corrected for a second time.
+//! points. Interpolation across a reset starts from zero, so a reset at the left edge needs no further correction.
 //!
 //! *Not here:* windows without such modifiers (`histogram_range`).
 

@@ -1,7 +1,7 @@
 //! Range function kernels for native histograms: rates, sums, means, resets and changes.
 //!
-//! *Invariants:* resets and changes between adjacent samples are detected once per series, not per window. A window's
-//! result depends only on its samples and bounds.
+//! *Invariants:* except for `irate`, resets and changes between adjacent samples are detected once per series, not per
+//! window. A window's result depends only on its samples and bounds.
 //!
 //! *Not here:* floats (`rate`, `over_time`), annotation texts (`exec::range_histogram`), arithmetic
 //! (`promql::histogram`).
@@ -223,7 +223,7 @@ impl Rate {
         if last.is_custom() != base.is_custom() {
             return Err(MixedSchemas::AtEdges);
         }
-        // Reduce first, so that zero buckets are reconciled at the result's resolution.
+        // Lower the resolution before subtracting, so that zero buckets are reconciled at the result's resolution.
         out.reduce_to(base.schema);
         if self.counter && counter.has_gauge_or_schema_change {
             for h in &points.hs[lo + 1..hi - 1] {
@@ -246,8 +246,9 @@ impl Rate {
         Ok(out)
     }
 
-    /// The extrapolation factor for the difference, from the part of the window that the series is assumed to cover.
-    /// `counts` are the observation counts of the first sample and of the difference.
+    /// The factor that extrapolates the difference towards the window's edges and divides it by `per`. `start` is the
+    /// counter's start timestamp, if it lies in the window. `counts` are the observation counts of the first sample and
+    /// of the difference.
     fn factor(self, interval: SampledInterval, start: Option<i64>, window: Window, counts: (f64, f64)) -> f64 {
         let seconds = |ms: i64| ms as f64 / 1000.0;
         let mut to_start = seconds(interval.first_t - window.start);
@@ -410,6 +411,7 @@ impl MixedTransitions {
     }
 }
 
+/// Whether sample `i` is a counter reset if `resets`, otherwise whether it differs from the previous sample.
 fn float_differs(resets: bool, points: Points<'_>, i: usize) -> bool {
     let (a, b) = (points.vs[i - 1], points.vs[i]);
     if !resets {

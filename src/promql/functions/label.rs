@@ -100,7 +100,7 @@ pub fn compare_by(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
 }
 
 /// Natural order: digit runs compare numerically, other runs bytewise, and a prefix sorts first. Matches
-/// `facette/natsort` except where that is inconsistent: it puts `01` and `1` each before the other; here bytes decide.
+/// `facette/natsort`, except that ties such as `01` and `1`, which it orders inconsistently, are broken bytewise.
 fn natural_order(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
     while let (Some((x, after_x)), Some((y, after_y))) = (split_run(left), split_run(right)) {

@@ -71,7 +71,7 @@ fn acosh(v: f64) -> f64 {
     if v > LOG_THRESHOLD { v.ln() + LN_2 } else { v.acosh() }
 }
 
-/// `round(v, to)`: ties go up; the inverse of `to` is used because it rounds better.
+/// `round(v, to)`: ties round up. Like Prometheus, it uses the inverse of `to` to reduce floating-point error.
 #[inline(always)]
 pub fn round(v: f64, to: f64) -> f64 {
     let inverse = 1.0 / to;

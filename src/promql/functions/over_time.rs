@@ -1,6 +1,6 @@
 //! `*_over_time` over floats.
 //!
-//! *Invariants:* sums are compensated and computed in time order. Minimum and maximum prefer any other value to NaN.
+//! *Invariants:* sums are compensated and computed in time order. Minimum and maximum are NaN only if all samples are.
 //! Minimum, maximum, count, first and last cost amortised O(1) per step, regardless of window length.
 //!
 //! *Not here:* windows with native histograms (`functions::histogram_range`).

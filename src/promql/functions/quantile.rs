@@ -117,12 +117,13 @@ pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>)
             _ => buckets[i - 1].upper,
         };
         let bucket_count = b.count - rank;
-        for (edge, slot) in [(lower, &mut lower_rank), (upper, &mut upper_rank)] {
-            if slot.is_none() && from >= edge {
-                *slot = Some(rank);
-            } else if slot.is_none() && b.upper > edge {
-                // An infinite bucket cannot be interpolated: the lowest counts in full, the highest not at all.
-                *slot = Some(if from.is_infinite() {
+        for (edge, edge_rank) in [(lower, &mut lower_rank), (upper, &mut upper_rank)] {
+            if edge_rank.is_none() && from >= edge {
+                *edge_rank = Some(rank);
+            } else if edge_rank.is_none() && b.upper > edge {
+                // An unbounded bucket cannot be interpolated. The observations of the lowest bucket count as below
+                // the edge, those of the highest as above it.
+                *edge_rank = Some(if from.is_infinite() {
                     b.count
                 } else if b.upper.is_infinite() {
                     rank

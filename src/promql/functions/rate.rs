@@ -87,7 +87,7 @@ impl Resets {
 #[derive(Clone)]
 pub struct ExtrapolatedRate {
     counter: bool,
-    /// Seconds to divide by; 0 for none.
+    /// The range in seconds for `rate`, which divides by it; 0 for `increase` and `delta`.
     per: f64,
     resets: Resets,
     timing: SampleTiming,
@@ -155,7 +155,7 @@ impl Kernel for ExtrapolatedRate {
             first_to_last,
             covered: last_t - first_t,
             to_end: window.end - last_t,
-            gaps: n - 1,
+            intervals: n - 1,
         };
         if timing != self.timing {
             (self.timing, self.extrapolation) = (timing, Extrapolation::of(timing, self.per));
@@ -174,7 +174,7 @@ struct SampleTiming {
     /// Like `first_to_last`, but measured from the counter's start timestamp if that lies in the window.
     covered: i64,
     to_end: i64,
-    gaps: usize,
+    intervals: usize,
 }
 
 /// The factor that extrapolates the difference between the last and first sample to the part of the window that the
@@ -193,9 +193,9 @@ impl Extrapolation {
         let mut to_end = timing.to_end as f64 / 1000.0;
         let sampled = timing.covered as f64 / 1000.0;
         // A start timestamp is not a scrape, so it is excluded from the average. A single sample is not extrapolated.
-        let average = timing.first_to_last as f64 / 1000.0 / timing.gaps.max(1) as f64;
-        // Extrapolate to an edge within the threshold. Otherwise assume the series starts or ends half an interval
-        // away.
+        let average = timing.first_to_last as f64 / 1000.0 / timing.intervals.max(1) as f64;
+        // Extrapolate to a window edge that is less than 1.1 average intervals away. Otherwise assume that the series
+        // starts or ends half an interval beyond its samples.
         let threshold = average * 1.1;
         if to_start >= threshold {
             to_start = average / 2.0;
@@ -233,7 +233,7 @@ fn factor(sampled: f64, to_start: f64, to_end: f64, per: f64) -> f64 {
 pub struct ExtendedRate {
     /// Counter (correct for resets) rather than gauge.
     pub counter: bool,
-    /// Seconds to divide by; 0 for none.
+    /// The range in seconds for `rate`, which divides by it; 0 for `increase` and `delta`.
     pub per: f64,
     /// `smoothed` rather than `anchored`.
     pub smoothed: bool,
@@ -245,7 +245,7 @@ pub fn interpolate(left: (i64, f64), right: (i64, f64), t: i64, counter: bool) -
     from + (right.1 - from) * (t - left.0) as f64 / (right.0 - left.0) as f64
 }
 
-/// Index of the last sample at or before the window's start, or 0 if there is none.
+/// Index of the last sample at or before `start`, not counting the final sample of `ts`; 0 if there is none.
 pub(super) fn anchor(ts: &[i64], start: i64) -> usize {
     ts[..ts.len() - 1].partition_point(|t| *t <= start).saturating_sub(1)
 }

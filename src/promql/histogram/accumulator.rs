@@ -54,7 +54,7 @@ impl<C: Cell> Accumulator<C> {
         }
     }
 
-    /// Adds a histogram, or subtracts it (`sign` is −1).
+    /// Adds `h` if `sign` is 1, and subtracts it if `sign` is −1.
     pub fn add(&mut self, h: &Histogram, sign: f64) -> Result<AdditionFlags, IncompatibleSchemas> {
         let custom = self.schema == CUSTOM_BUCKETS_SCHEMA;
         if custom != h.is_custom() {

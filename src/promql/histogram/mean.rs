@@ -14,7 +14,7 @@ pub struct HistogramMean {
     total: Accumulator<Compensated>,
     count: f64,
     incremental: bool,
-    /// Upper bound on the absolute values in `total`.
+    /// Sum of each histogram's largest absolute value. While it is finite, additions skip the overflow check.
     magnitude: f64,
 }
 
@@ -33,10 +33,10 @@ impl HistogramMean {
             }
             // The sum may overflow, so try it on a copy.
             let mut sum = self.total.clone();
-            let added = sum.add(h, 1.0)?;
+            let flags = sum.add(h, 1.0)?;
             if !sum.overflows() {
                 self.total = sum;
-                return Ok(added);
+                return Ok(flags);
             }
             self.incremental = true;
             let previous_count = self.count - 1.0;

@@ -68,18 +68,18 @@ fn clamp_zero_bucket(h: &Histogram, b: &mut Bucket) {
 /// Advances to the bucket where the cumulative count reaches `rank`, or to the last one. Returns that bucket's index
 /// and count, and the cumulative count.
 fn locate(buckets: &mut impl Iterator<Item = (BucketIndex, f64)>, rank: f64) -> (Option<(BucketIndex, f64)>, f64) {
-    let (mut last, mut count) = (None, 0.0);
+    let (mut last, mut cumulative) = (None, 0.0);
     for (index, in_bucket) in buckets {
         last = Some((index, in_bucket));
         if in_bucket == 0.0 {
             continue;
         }
-        count += in_bucket;
-        if count >= rank {
+        cumulative += in_bucket;
+        if cumulative >= rank {
             break;
         }
     }
-    (last, count)
+    (last, cumulative)
 }
 
 /// The `q`-quantile, and the effect of any NaN observations on it.
@@ -170,14 +170,14 @@ pub fn fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, bool) {
         if around_zero {
             clamp_zero_bucket(h, &mut b);
         }
-        for (edge, slot) in [(lower, &mut lower_rank), (upper, &mut upper_rank)] {
-            if slot.is_some() {
+        for (edge, edge_rank) in [(lower, &mut lower_rank), (upper, &mut upper_rank)] {
+            if edge_rank.is_some() {
                 continue;
             }
             if b.lower >= edge {
-                *slot = Some(rank);
+                *edge_rank = Some(rank);
             } else if b.upper > edge {
-                *slot = Some(if !h.is_custom() && !around_zero {
+                *edge_rank = Some(if !h.is_custom() && !around_zero {
                     rank + b.count * fraction_below(&b, edge)
                 } else if b.lower == f64::NEG_INFINITY {
                     // An infinite bucket cannot be interpolated, so the lowest bucket counts in full.

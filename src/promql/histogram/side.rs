@@ -120,18 +120,18 @@ impl<C: Cell> Side<C> {
     }
 }
 
-/// How many times the resolution halves from one schema to another.
+/// How many times the resolution halves from schema `from` to schema `to`; 0 if `to` is not coarser.
 pub fn steps(from: i32, to: i32) -> u32 {
     from.saturating_sub(to).clamp(0, 31) as u32
 }
 
-/// The index of a bucket in a schema `by` steps coarser.
+/// The index of bucket `at` after the resolution is halved `by` times.
 #[inline(always)]
 pub fn coarser(at: i32, by: u32) -> i32 {
     (at.saturating_sub(1) >> by) + 1
 }
 
-/// An iterator that reduces buckets to a schema `by` steps coarser, summing those that merge.
+/// An iterator that halves the resolution of buckets `by` times, summing those that merge.
 pub struct SchemaReduction<I: Iterator> {
     inner: Peekable<I>,
     by: u32,

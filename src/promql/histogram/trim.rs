@@ -28,12 +28,12 @@ struct RetainedTotals {
 }
 
 impl RetainedTotals {
-    /// Records a bucket's retained count and the midpoint of those observations.
-    fn record(&mut self, slot: &mut f64, (kept, midpoint): (f64, f64)) {
+    /// Overwrites `bucket_count` with `kept`, and adds `kept` observations of value `midpoint` to the totals.
+    fn record(&mut self, bucket_count: &mut f64, (kept, midpoint): (f64, f64)) {
         self.count += kept;
         self.sum += midpoint * kept;
-        self.changed |= *slot != kept;
-        *slot = kept;
+        self.changed |= *bucket_count != kept;
+        *bucket_count = kept;
     }
 }
 
@@ -49,21 +49,22 @@ pub fn trimmed(h: &Histogram, at: f64, keep: TrimSide) -> Histogram {
             (false, false) => None,
         }
     };
+    // A sign of 0 selects linear interpolation and arithmetic midpoints, which custom buckets need.
     let sign = if h.is_custom() { 0.0 } else { 1.0 };
-    for ((i, count), slot) in
+    for ((i, count), bucket_count) in
         indexed(&h.positive_spans, &h.positive).zip(&mut out.positive).filter(|((_, c), _)| *c != 0.0)
     {
         match kept(&positive(h, i, count), sign) {
-            Some(kept) => retained.record(slot, kept),
-            None => retained.record(slot, (0.0, 0.0)),
+            Some(kept) => retained.record(bucket_count, kept),
+            None => retained.record(bucket_count, (0.0, 0.0)),
         }
     }
-    for ((i, count), slot) in
+    for ((i, count), bucket_count) in
         indexed(&h.negative_spans, &h.negative).zip(&mut out.negative).filter(|((_, c), _)| *c != 0.0)
     {
         match kept(&negative(h, i, count), -sign) {
-            Some(kept) => retained.record(slot, kept),
-            None => retained.record(slot, (0.0, 0.0)),
+            Some(kept) => retained.record(bucket_count, kept),
+            None => retained.record(bucket_count, (0.0, 0.0)),
         }
     }
     if h.zero_count > 0.0 {
@@ -129,7 +130,7 @@ fn zero_bucket(h: &Histogram, at: f64, keep: TrimSide) -> (f64, f64) {
     let width = b.upper - b.lower;
     match keep {
         TrimSide::Below if at <= b.lower => (0.0, 0.0),
-        // Must precede the next arm, so that a zero-width bucket counts as above its own value.
+        // Must precede the next arm, so that `>/ 0` keeps a zero bucket of width 0.
         TrimSide::Above if at <= b.lower => (b.count, (b.lower + b.upper) / 2.0),
         TrimSide::Above if at >= b.upper => (0.0, 0.0),
         TrimSide::Below if at >= b.upper => (b.count, (b.lower + b.upper) / 2.0),

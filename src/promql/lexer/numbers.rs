@@ -24,7 +24,8 @@ impl Lexer<'_> {
         Err(self.error(format!("bad number or duration syntax: {}", Quoted(text))))
     }
 
-    /// Scans a decimal or hexadecimal number, with optional fraction, exponent and underscores; `false` if malformed.
+    /// Scans a decimal or hexadecimal number, with optional fraction, exponent and underscores. Returns `false` if it
+    /// is malformed or a letter follows, as in a duration.
     fn scan_number(&mut self) -> bool {
         let mut digits = "0123456789";
         if self.accept('0') && self.accept_any("xX") {

@@ -37,7 +37,8 @@ impl Parser<'_> {
         self.duration_operation(1, context)
     }
 
-    /// Parses the duration after `offset`. Arithmetic is only parsed if it starts with an unsigned parenthesis.
+    /// Parses the duration after `offset`. Operators that follow belong to it only if it starts with `(`: the offset
+    /// of `a offset (5m) * 2` is 10m, but `a offset 5m * 2` and `a offset -(5m) * 2` multiply the vector.
     pub(super) fn duration_of_offset(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         self.duration_budget = DURATION_LIMIT;
         let sign = self.sign()?;
@@ -59,7 +60,7 @@ impl Parser<'_> {
     fn duration_operation(&mut self, min_precedence: u8, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let mut lhs = match self.sign()? {
             Some((negative, span)) => {
-                self.count_duration_part(span)?;
+                self.spend_duration_budget(span)?;
                 let operand = self.duration_operation(SIGN_PRECEDENCE + 1, context)?;
                 self.signed_duration(negative, span, operand)?
             }
@@ -87,7 +88,7 @@ impl Parser<'_> {
 
     fn duration_primary(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         let token = self.peek()?;
-        self.count_duration_part(token.span)?;
+        self.spend_duration_budget(token.span)?;
         if let Some((value, duration, span)) = self.literal()? {
             let id = self.push(Expr::Number { value, duration }, span);
             return self.check_duration_range(id, span);
@@ -161,7 +162,7 @@ impl Parser<'_> {
         self.push(Expr::Duration(DurationExpr { op, lhs, rhs, wrapped: false }), span)
     }
 
-    fn count_duration_part(&mut self, span: Span) -> Result<(), RawParseError> {
+    fn spend_duration_budget(&mut self, span: Span) -> Result<(), RawParseError> {
         match self.duration_budget.checked_sub(1) {
             Some(remaining) => self.duration_budget = remaining,
             None => {

@@ -137,14 +137,15 @@ impl Parser<'_> {
         Ok(Some(Grouping { without, labels: self.label_list()? }))
     }
 
+    /// Parses the token after operand `value`: a postfix modifier, a binary operator or the end of an expression.
     fn operator(&mut self, value: ExprId) -> Result<ParseState, RawParseError> {
         let token = self.peek()?;
         match token.kind {
             TokenKind::LeftBracket => self.range(value).map(ParseState::Operator),
             TokenKind::At => self.at(value).map(ParseState::Operator),
             TokenKind::Word(Keyword::Offset) => self.offset(value).map(ParseState::Operator),
-            TokenKind::Word(Keyword::Anchored) => self.extend_range(value, true).map(ParseState::Operator),
-            TokenKind::Word(Keyword::Smoothed) => self.extend_range(value, false).map(ParseState::Operator),
+            TokenKind::Word(Keyword::Anchored) => self.anchored_or_smoothed(value, true).map(ParseState::Operator),
+            TokenKind::Word(Keyword::Smoothed) => self.anchored_or_smoothed(value, false).map(ParseState::Operator),
             TokenKind::Op(op) => {
                 let lhs = self.reduce(value, Some(op))?;
                 self.take()?;
@@ -196,7 +197,8 @@ impl Parser<'_> {
         }
     }
 
-    /// Reduces pending operators that bind more tightly than `op`; if `None`, all up to the enclosing parenthesis.
+    /// Applies the pending operators that bind to `value` before `op` does. If `op` is `None`, applies all of them up
+    /// to the enclosing parenthesis.
     fn reduce(&mut self, mut value: ExprId, op: Option<BinaryOp>) -> Result<ExprId, RawParseError> {
         loop {
             let pending = match self.stack.last() {

@@ -55,7 +55,7 @@ pub struct ParseOptions {
 }
 
 impl ParseOptions {
-    /// Enables all language features, but keeps the regex length limit for clients.
+    /// Enables all language features. `long_patterns` stays off.
     pub fn all() -> Self {
         Self { experimental_functions: true, extended_range_selectors: true, fill_modifiers: true, ..Self::default() }
     }
@@ -66,8 +66,8 @@ pub fn parse(text: &str, options: ParseOptions) -> Result<Ast, ParseError> {
     parse_within(text, options, usize::MAX, &|_| true)
 }
 
-/// Like [`parse`], but rejects a query that needs more than `max_bytes` during parsing. Memory is requested from
-/// `admit` before use, and parsing fails if it returns `false`.
+/// Like [`parse`], but rejects a query whose AST and parser stack exceed `max_bytes`. Memory for these and for regular
+/// expressions is requested from `admit`, and parsing fails if it returns `false`.
 pub fn parse_within(
     text: &str,
     options: ParseOptions,
@@ -110,7 +110,7 @@ struct Parser<'a> {
     text: &'a str,
     lexer: Lexer<'a>,
     peeked: Option<Token>,
-    /// End of the last token that can end an expression.
+    /// End offset of the most recently consumed `)`, `]`, `}`, number or duration.
     last_closing: u32,
     options: ParseOptions,
     ast: Ast,
@@ -230,7 +230,7 @@ impl<'a> Parser<'a> {
         self.ast.push(expr, span)
     }
 
-    /// Reserves the AST's current size plus `extra_bytes` bytes through `admit`.
+    /// Raises the reservation with `admit` to at least [`Self::held_bytes`] plus `extra_bytes`.
     fn reserve(&mut self, extra_bytes: usize, span: Span) -> Result<(), RawParseError> {
         let missing = (self.held_bytes() + extra_bytes).saturating_sub(self.admitted);
         if missing == 0 {
@@ -244,7 +244,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// Size of the AST and the parser stack. Vectors count three times, because growing briefly needs both buffers.
+    /// Size of the AST and the parser stack. A `Vec` counts three times: while it doubles, it holds both buffers.
     fn held_bytes(&self) -> usize {
         let lists = size_of::<Node>() * self.ast.nodes.len() + size_of::<expression::ParseFrame>() * self.stack.len();
         self.node_bytes + 3 * lists

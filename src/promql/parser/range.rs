@@ -68,6 +68,7 @@ impl Parser<'_> {
         Ok(operand)
     }
 
+    /// Parses an `@` modifier after `operand`.
     pub(super) fn at(&mut self, operand: ExprId) -> Result<ExprId, RawParseError> {
         self.take()?;
         let token = self.peek()?;
@@ -110,7 +111,7 @@ impl Parser<'_> {
         Ok(At::Time((seconds * 1000.).round() as i64))
     }
 
-    pub(super) fn extend_range(&mut self, operand: ExprId, anchored: bool) -> Result<ExprId, RawParseError> {
+    pub(super) fn anchored_or_smoothed(&mut self, operand: ExprId, anchored: bool) -> Result<ExprId, RawParseError> {
         self.take()?;
         let word = if anchored { "anchored" } else { "smoothed" };
         let span = self.ast.span(operand);

@@ -116,7 +116,7 @@ impl Parser<'_> {
         Ok(matcher)
     }
 
-    /// Parses a metric name and label set; also returns the end offset.
+    /// Parses `name{a="b"}`, where both parts are optional; returns the labels and the byte offset after them.
     pub(super) fn metric(&mut self) -> Result<(Labels, usize), RawParseError> {
         let mut labels = LabelsBuilder::new();
         let token = self.peek()?;

@@ -43,7 +43,7 @@ pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
     while let Some(task) = builder.tasks.pop() {
         match task {
             PlanTask::Visit(id, grid) => builder.visit(id, grid),
-            PlanTask::Build(id, grid) => builder.assemble(id, grid),
+            PlanTask::Assemble(id, grid) => builder.assemble(id, grid),
             PlanTask::Repeat(grid) => {
                 let input = builder.pop();
                 let span = builder.nodes[input.0 as usize].span;
@@ -63,7 +63,7 @@ pub fn build(ast: &Ast, grid: StepGrid, options: PlanOptions) -> Plan {
     };
     mark_streamed(&mut plan);
     totals::mark(&mut plan);
-    // Common subexpressions that read no series are cheaper to evaluate than to detect.
+    // Without a repeated request, common subexpressions read no series and are cheaper to evaluate than to detect.
     if options.share && has_repeated_request {
         share::share(&mut plan);
     }
@@ -77,7 +77,7 @@ enum PlanTask {
     /// Plan an expression and its children.
     Visit(ExprId, StepGrid),
     /// Create the node; its inputs are already planned.
-    Build(ExprId, StepGrid),
+    Assemble(ExprId, StepGrid),
     /// Wrap the most recent node in `Op::Repeat`.
     Repeat(StepGrid),
 }
@@ -137,21 +137,21 @@ impl PlanBuilder<'_> {
                 self.select(vs, grid, span, pick);
             }
             Expr::Unary { expr, .. } => {
-                self.tasks.push(PlanTask::Build(id, grid));
+                self.tasks.push(PlanTask::Assemble(id, grid));
                 self.tasks.push(PlanTask::Visit(*expr, grid));
             }
             Expr::Binary(b) => self.visit_binary(id, b, grid),
             Expr::Aggregate(a) => {
-                self.tasks.push(PlanTask::Build(id, grid));
+                self.tasks.push(PlanTask::Assemble(id, grid));
                 self.tasks.push(PlanTask::Visit(self.ast.unwrap_parens(a.expr), grid));
                 if let Some(param) = a.param {
                     self.tasks.push(PlanTask::Visit(self.ast.unwrap_parens(param), grid));
                 }
             }
             Expr::Call(_) => self.visit_call(id, grid),
-            Expr::Matrix(_) => self.tasks.push(PlanTask::Build(id, grid)),
+            Expr::Matrix(_) => self.tasks.push(PlanTask::Assemble(id, grid)),
             Expr::Subquery(sub) => {
-                self.tasks.push(PlanTask::Build(id, grid));
+                self.tasks.push(PlanTask::Assemble(id, grid));
                 self.visit_subquery(sub, grid);
             }
         }
@@ -159,7 +159,7 @@ impl PlanBuilder<'_> {
 
     fn visit_binary(&mut self, id: ExprId, b: &Binary, grid: StepGrid) {
         let parent_is_invariant = self.invariance_of(id).invariant;
-        self.tasks.push(PlanTask::Build(id, grid));
+        self.tasks.push(PlanTask::Assemble(id, grid));
         for side in [b.rhs, b.lhs] {
             self.visit_maybe_once(side, grid, !parent_is_invariant && self.invariance_of(side).hoist);
         }
@@ -192,7 +192,7 @@ impl PlanBuilder<'_> {
             return self.select(vs, grid, span, pick);
         }
         let parent_is_invariant = self.invariance_of(id).invariant;
-        self.tasks.push(PlanTask::Build(id, grid));
+        self.tasks.push(PlanTask::Assemble(id, grid));
         // The second argument of `info` is not evaluated; it only selects the info series.
         let args = if call.function.id == FunctionName::Info { &call.args[..1] } else { &call.args[..] };
         for arg in args.iter().rev() {
@@ -248,7 +248,7 @@ impl PlanBuilder<'_> {
         let length = windows.before.saturating_add(windows.range).saturating_add(windows.after);
         let read_windows =
             ReadWindows { end: first.saturating_add(windows.after), every: windows.grid.step, length, newest };
-        // Adjacent or overlapping windows leave no samples to skip.
+        // Adjacent or overlapping windows leave no samples to skip, unless only the newest of each is needed.
         let read_windows = (newest || length < windows.grid.step).then_some(read_windows);
         let matcher_keys = matchers.iter().map(|m| (Arc::clone(&m.name), m.op, Arc::clone(&m.value))).collect();
         let requests = &mut self.requests;
@@ -265,6 +265,7 @@ impl PlanBuilder<'_> {
                 *slot.insert(requests.len() - 1)
             }
         };
+        // Selectors that share a request but read different windows need all samples of its range.
         if requests[index].sight.windows != read_windows {
             requests[index].sight.windows = None;
         }
@@ -392,7 +393,7 @@ impl PlanBuilder<'_> {
     }
 }
 
-/// The effective shift of the first selector under a node: its own combined with those of enclosing subqueries.
+/// The `@` and `offset` of the first selector under `id`, combined with those of the subqueries around it.
 fn first_shift(ast: &Ast, id: ExprId) -> Shift {
     let combine = |outer: Shift, inner: &Shift| match inner.at {
         Some(_) => *inner,

@@ -41,10 +41,10 @@ impl Plan {
             }
         }
         // A request that is also read outside fragments must be fetched in full anyway.
-        let mut uses = vec![0; self.requests.len()];
-        self.nodes.iter().filter_map(|node| node.op.request()).for_each(|request| uses[request] += 1);
-        found.iter().for_each(|fragment| uses[fragment.request] -= 1);
-        found.retain(|fragment| uses[fragment.request] == 0);
+        let mut uses_outside_fragments = vec![0; self.requests.len()];
+        self.nodes.iter().filter_map(|node| node.op.request()).for_each(|request| uses_outside_fragments[request] += 1);
+        found.iter().for_each(|fragment| uses_outside_fragments[fragment.request] -= 1);
+        found.retain(|fragment| uses_outside_fragments[fragment.request] == 0);
         found
     }
 

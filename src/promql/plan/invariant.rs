@@ -13,8 +13,8 @@ use crate::promql::signature::FunctionName;
 pub(super) struct Invariance {
     /// The same value on every step.
     pub invariant: bool,
-    /// Worth evaluating once and repeating. False for literals, and for range selectors, which their function
-    /// evaluates.
+    /// Worth evaluating once and repeating. False for literals, and for range selectors, which are hoisted only
+    /// together with the function that reads them.
     pub hoist: bool,
 }
 

@@ -38,7 +38,7 @@ struct Deduplicator {
     /// The subtree start and equivalence class of each node.
     subtrees: Vec<PlanSubtree>,
     classes: HashMap<Box<[u8]>, u32>,
-    /// The first materialised node of each class.
+    /// By class: the first node that later equal nodes can reuse.
     first: Vec<Option<NodeId>>,
     key: Vec<u8>,
 }
@@ -97,10 +97,10 @@ impl Deduplicator {
                 *uses.entry(of).or_default() += 1;
             }
         }
-        let of = |(root, again): (NodeId, u32)| SharedNode {
+        let of = |(root, reuse_count): (NodeId, u32)| SharedNode {
             begin: NodeId(self.subtrees[root.0 as usize].begin),
             root,
-            again,
+            again: reuse_count,
         };
         let mut shared: Vec<SharedNode> = uses.into_iter().map(of).collect();
         shared.sort_by_key(|s| (s.begin, std::cmp::Reverse(s.root)));
@@ -140,7 +140,7 @@ impl PlanNodeKey {
                 self.tag(5).number(*function as i64).number(params.len() as i64).range(range)
             }
             Op::Repeat(_) => self.tag(6),
-            // As an input, `Op::Same` has the class of the node it refers to, not one of its own.
+            // Needed only for exhaustiveness: `push` classifies a node before it replaces it with `Op::Same`.
             Op::Same(original) => self.tag(7).number(i64::from(original.0)),
             Op::Negate(_) => self.tag(8),
             Op::ScalarBinary { op, lhs: _, rhs: _ } => self.tag(9).number(*op as i64),

@@ -49,7 +49,7 @@ impl QueryEvaluator<'_> {
     /// or fails.
     pub(crate) fn evaluate_distributed(&mut self, plan: &Plan, times: Times) -> Option<QueryResult> {
         let call = self.source.querier.evaluate.clone()?;
-        // Remote nodes evaluate a shard completely or not at all.
+        // Fragments support neither sample counts, partial responses nor several source tenants.
         let is_local_only =
             self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated();
         let fragments = if is_local_only { Vec::new() } else { plan.fragments() };
@@ -90,12 +90,12 @@ impl QueryEvaluator<'_> {
         });
         match result {
             Ok(result) => {
-                self.metrics.distributed(Distribution::Merged);
+                self.metrics.record_distribution(Distribution::Merged);
                 Some(result)
             }
             Err(e) => {
                 tracing::debug!(error = %e, "distributed evaluation failed, evaluating locally");
-                self.metrics.distributed(Distribution::Whole);
+                self.metrics.record_distribution(Distribution::Whole);
                 budget.set_held(held_before);
                 None
             }
@@ -158,7 +158,7 @@ impl Querier {
         (!missing_shards.is_empty()).then_some((map, missing_shards))
     }
 
-    /// Fetches partial results for the `missing_shards` shards, retrying on other nodes after a failure.
+    /// Fetches partial results for `missing_shards`, retrying on other nodes after a failure.
     async fn fetch_partials(
         &self,
         client: &FragmentClient<'_>,
@@ -190,8 +190,8 @@ impl Querier {
     }
 }
 
-/// Assigns shards to few nodes, greedily. Ties go to the node tried first for head reads. An avoided node gets only the
-/// shards that no other node has.
+/// Assigns shards to few nodes, greedily. Ties go to the node tried first for head reads. Nodes in `failed` get none.
+/// Nodes in `avoided`, which failed recently, get only the shards that no other node has.
 fn assign_shards(
     state: &meta::State,
     map: meta::ShardMap,
@@ -204,9 +204,9 @@ fn assign_shards(
     while let Some(first) = unassigned.first().copied() {
         let nodes_of = |shard: ShardId| {
             let nodes = nodes_of(state, meta::shard_group(map.epoch, shard), false).into_iter();
-            let (others, preferred): (Vec<NodeId>, Vec<NodeId>) =
+            let (avoided_nodes, preferred): (Vec<NodeId>, Vec<NodeId>) =
                 nodes.filter(|node| !failed.contains(node)).partition(|node| avoided.contains(node));
-            if preferred.is_empty() { others } else { preferred }
+            if preferred.is_empty() { avoided_nodes } else { preferred }
         };
         let shards_on = |node: NodeId| unassigned.iter().copied().filter(move |shard| nodes_of(*shard).contains(&node));
         // Reversed because `max_by_key` returns the last of equal elements.
@@ -245,7 +245,7 @@ impl FragmentClient<'_> {
         Ok(partials)
     }
 
-    /// Checks that all rows belong to requested shards.
+    /// Checks that all rows belong to requested shards, or to partition 0 if the aggregation does not depend on order.
     fn check(&self, partials: &[Partial], shards: &[ShardId]) -> Result<(), String> {
         for (partial, shape) in partials.iter().zip(&self.shapes) {
             let is_requested = |partition: u32| match shape.op.depends_on_order() {

@@ -37,7 +37,7 @@ use crate::query::source::RestrictedSource;
 /// Interval between empty messages while a fragment is being evaluated.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Encoded partial results, which stay charged until they are sent.
+/// Encoded partial results, which count against the query's memory budget until they are sent.
 type EncodedPartials = JobOutput<Vec<Vec<u8>>>;
 
 enum FragmentStreamState {
@@ -87,7 +87,7 @@ async fn serve(state: FragmentStreamState) -> Option<(EvaluateReply, FragmentStr
     Some((EvaluateReply { data, raw_bytes, failure: None }, FragmentStreamState::Sending(frames, active)))
 }
 
-/// A validated `EvaluateRequest`.
+/// A validated `EvaluateRequest`. Its `nodes` identify the fragments in the query plan; they are not cluster nodes.
 struct FragmentRequest {
     tenant: TenantId,
     text: String,

@@ -1,10 +1,10 @@
-//! Fetches parts of heads from the nodes that hold them.
+//! Fetches *parts* of heads from the nodes that hold them. A part is the subset of one head that a query needs.
 //!
 //! *Invariants:*
 //! - A part is returned complete or not at all.
 //! - Received data is charged to the query before it is decompressed, and released with the part.
 //! - When the query ends the stream is dropped, which cancels the remote work.
-//! - An unreachable node only delays the query if another node has a replica, and is then tried last for a while.
+//! - If a node is unreachable, the query reads another replica, and that node is tried last for a while.
 //! - Reads do not wait for a shard that has lost its majority.
 //!
 //! *Not here:* extracting parts (`query::remote::heads_server`), connections (`peers`), reading parts (`query::heads`).
@@ -32,12 +32,12 @@ use crate::raft::GroupId;
 
 /// Back-off between rounds of trying every replica: about five seconds in total.
 const BACKOFF_MS: [u64; 7] = [50, 100, 200, 400, 800, 1600, 1600];
-/// No further round starts after this long, but the second always runs. A reachable node may be slow to fail.
+/// Ends the retries when rounds are slow: a reachable node may take long to fail. The first two rounds always run.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting query checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Polls without a message before moving on to another node: in the first round, and in later rounds. A dead node is
-/// detected sooner, because its connection closes.
+/// How many [`POLL_INTERVAL`]s to wait for a message before trying another node: `[0]` in the first round, `[1]` in
+/// later rounds. A dead node is detected sooner, because its connection closes.
 pub(crate) const MAX_IDLE_POLLS: [u32; 2] = [20, 300];
 /// How long a failed node is tried last. It exceeds the half minute that a request takes to fail on a node whose
 /// bucket is unavailable.
@@ -277,7 +277,7 @@ fn classify_failure(node: NodeId, group: GroupId, failure: &crate::proto::v1::Fa
         Wire::Unavailable | Wire::NotLeader | Wire::Unknown | Wire::Internal => {
             RemoteReadError::Retryable(error(Kind::Unavailable))
         }
-        // A limit error concerns this query or that node, not a replica.
+        // The query exceeded its own limit or that node's budget, so it is not retried on another replica.
         Wire::Limited => RemoteReadError::Fatal(Error::new(Kind::Limited, failure.message.clone())),
         // This node built the request, so a rejection is an internal error.
         Wire::Invalid | Wire::StaleEpoch => {

@@ -2,8 +2,8 @@
 //!
 //! *Invariants:*
 //! - The replica waits for a read index first, so a part includes every write acknowledged before the request.
-//! - Flush floor and table version are read after extraction, so a window flushed meanwhile may be in both part and
-//!   table.
+//! - The flush floor (the sequence number of the shard's last flush) and the table version are read after extraction,
+//!   so a window flushed meanwhile may be in both part and table.
 //! - Extraction yields the lock to writers at short intervals, and is cancelled if the caller disconnects.
 //! - A part is charged to the node's query budget until it is sent.
 //!
@@ -59,7 +59,7 @@ impl Drop for ExtractionGuard {
 }
 
 impl HeadServer {
-    /// Serves up to `concurrency` requests at a time. The queue is limited only by the requesting nodes.
+    /// Serves up to `concurrency` requests at a time. The queue is unbounded: the callers limit their own concurrency.
     pub fn new(shards: Shards, node: Arc<NodeBudget>, concurrency: usize) -> Self {
         Self { shards, node, permits: FairSemaphore::new(concurrency, usize::MAX) }
     }

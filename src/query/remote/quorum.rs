@@ -1,6 +1,6 @@
 //! Fails reads early when a majority of a shard's replicas is unreachable.
 //!
-//! *Invariants:* a shard counts as lost only after every probe round for [`QUORUM_LOSS_TIMEOUT`] found it without a
+//! *Invariants:* a shard counts as lost only after all probes during [`QUORUM_LOSS_TIMEOUT`] found it without a
 //! majority. Nodes respond to probes during an election, so an election fails no query. Fast reads trigger no probes,
 //! and concurrent queries share probe results.
 //!
@@ -77,7 +77,7 @@ impl QuorumWatcher {
         }
     }
 
-    /// Probes continuously, so that an outage is timed even before the read waits for a specific shard.
+    /// Probes continuously, so that the start of an outage is recorded even before the read waits for a specific shard.
     pub(crate) async fn watch(&self) -> Infallible {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
@@ -94,7 +94,7 @@ impl QuorumWatcher {
         }
         let reachable = self.meta.reachable_nodes().await;
         let state = self.meta.views.current();
-        let without_quorum = state.without_majority(&reachable);
+        let without_quorum = state.shards_without_majority(&reachable);
         let reasons = without_quorum.iter().map(|group| {
             let reason = state.describe_quorum_loss(&[*group].into(), &reachable).unwrap_or_default();
             (*group, reason)

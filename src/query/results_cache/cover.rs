@@ -7,7 +7,7 @@
 
 use super::extent::StepRange;
 
-/// Maximum runs evaluated separately: each selects its series and reads its windows again.
+/// Maximum gaps per query. Each is a separate evaluation, which selects the series and reads their samples again.
 const MAX_GAPS: usize = 3;
 
 /// Consecutive steps with the same origin.
@@ -28,7 +28,8 @@ pub(crate) struct UsableSteps {
     pub indivisible: bool,
 }
 
-/// Divides `requested`, which has at least two steps, into runs.
+/// Divides `requested`, which has at least two steps, into runs. If that leaves more than [`MAX_GAPS`] gaps, only the
+/// longest cached run is used.
 pub(crate) fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
     let mut runs = cover_greedily(requested, usable);
     widen_gaps(&mut runs, usable);

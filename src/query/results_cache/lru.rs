@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::Arc;
 
-/// Overhead per entry: slots in two half-empty maps.
+/// Overhead per entry: its space in both maps, assuming that they are half full.
 pub(crate) const ENTRY_BYTES: usize = 256;
 
 #[derive(Debug)]

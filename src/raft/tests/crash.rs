@@ -298,7 +298,7 @@ async fn out_of_range_counters_are_corruption() {
     }
 }
 
-/// The last entry may have a later term than a commit record with a higher index.
+/// Log ids compare by term first, so a committed id can be less than the last id although its index is beyond the log.
 #[tokio::test]
 async fn commit_index_beyond_the_log_falls_back_to_the_purged_id() {
     let disk = SimDisk::new(1);

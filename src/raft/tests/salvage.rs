@@ -67,7 +67,7 @@ async fn only_damaged_entries_are_lost_and_the_new_log_works() {
             let mut salvage = read(&disk);
             let (journal, summary) = replay(&mut salvage);
             let entries = journal.entries();
-            // At most one frame is lost, or the remainder of a torn commit.
+            // The 16 damaged bytes touch at most two frames, or the end of the last group commit.
             assert!(entries.len() + 2 >= ENTRIES, "{scenario}: {} entries are left", entries.len());
             let mut expected = (0..ENTRIES).map(payload);
             assert!(entries.iter().all(|entry| expected.any(|other| other == *entry)), "{scenario}: out of order");

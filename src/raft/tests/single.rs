@@ -16,7 +16,7 @@ async fn proposal_returns_once_applied_and_survives_a_restart() {
         let applied = group.propose(payload(n)).await.unwrap();
         assert_eq!(applied.reply, (n + 1).to_string());
         assert!(
-            applied.index > last && group.applied_index() >= applied.index && group.flushed_index() >= applied.index
+            applied.index > last && group.applied_index() >= applied.index && group.durable_index() >= applied.index
         );
         last = applied.index;
     }

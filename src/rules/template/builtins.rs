@@ -1,6 +1,6 @@
 //! The built-in functions of Go templates.
 //!
-//! *Invariants:* numbers of different types are never compared: `gt $value 0` is an error, as in Prometheus.
+//! *Invariants:* a float is never compared with an integer: `gt $value 0` is an error, as in Prometheus.
 //!
 //! *Not here:* functions of Prometheus (`functions`), verbs of `printf` (`format`).
 
@@ -68,7 +68,7 @@ fn length(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult
 }
 
 /// Converts a value to an index below `length`.
-fn position(at: &TemplateValue, length: usize) -> Result<usize, FunctionError> {
+fn checked_index(at: &TemplateValue, length: usize) -> Result<usize, FunctionError> {
     let at = match at {
         TemplateValue::Int(n) => *n,
         TemplateValue::Uint(n) => i64::try_from(*n).unwrap_or(i64::MAX),
@@ -93,9 +93,11 @@ fn index(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult 
             TemplateValue::Missing | TemplateValue::Nil => return fail("index of untyped nil"),
             TemplateValue::Strings(map) => TemplateValue::text(map.get(&name()?).map_or("", String::as_str)),
             TemplateValue::Arguments(map) => map.get(&name()?).cloned().unwrap_or(TemplateValue::Missing),
-            TemplateValue::List(list) => list[position(key, list.len())?].clone(),
-            TemplateValue::Samples(list) => TemplateValue::Sample(list[position(key, list.len())?].clone()),
-            TemplateValue::Text(text) => TemplateValue::Uint(u64::from(text.as_bytes()[position(key, text.len())?])),
+            TemplateValue::List(list) => list[checked_index(key, list.len())?].clone(),
+            TemplateValue::Samples(list) => TemplateValue::Sample(list[checked_index(key, list.len())?].clone()),
+            TemplateValue::Text(text) => {
+                TemplateValue::Uint(u64::from(text.as_bytes()[checked_index(key, text.len())?]))
+            }
             other => return fail(format!("can't index item of type {}", other.type_name())),
         };
     }
@@ -115,7 +117,7 @@ fn slice(arguments: &[TemplateValue], _: &FunctionContext<'_>) -> BuiltinResult 
         return fail(format!("too many slice indexes: {}", arguments.len() - 1));
     }
     for (bound, at) in bounds.iter_mut().zip(&arguments[1..]) {
-        *bound = position(at, length + 1)?;
+        *bound = checked_index(at, length + 1)?;
     }
     let [from, to] = bounds;
     if from > to {

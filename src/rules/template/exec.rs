@@ -55,7 +55,7 @@ struct TemplateExecutor<'a> {
     text: &'a str,
     trees: &'a ParsedTemplate,
     context: &'a FunctionContext<'a>,
-    /// The name of the template being executed.
+    /// The name of the template being executed: `name`, or that of the defined template that it has called.
     template: &'a str,
     site: Option<ErrorSite<'a>>,
     variables: Vec<(&'a str, TemplateValue)>,
@@ -111,7 +111,7 @@ impl<'a> TemplateExecutor<'a> {
         Err(ExecInterrupt::Failed(message))
     }
 
-    fn charge(&mut self, bytes: usize) -> ExecResult<()> {
+    fn add_work(&mut self, bytes: usize) -> ExecResult<()> {
         self.work_bytes = self.work_bytes.saturating_add(bytes);
         if self.work_bytes > MAX_WORK_BYTES {
             return self.fail("values are too large or nested too deeply");
@@ -174,7 +174,7 @@ impl<'a> TemplateExecutor<'a> {
             print(&mut printed, &collection);
             return self.fail(format!("range can't iterate over {printed}"));
         };
-        self.charge(size_of_val(&*items))?;
+        self.add_work(size_of_val(&*items))?;
         if items.is_empty() {
             self.variables.truncate(scope_start);
             return self.walk(&branch.otherwise, dot);
@@ -367,7 +367,7 @@ impl<'a> TemplateExecutor<'a> {
         }
     }
 
-    /// Evaluates an argument for a parameter of this kind.
+    /// Evaluates an argument for a parameter of type `kind`.
     fn argument(&mut self, dot: &TemplateValue, expr: &'a TemplateExpr, kind: ParamType) -> ExecResult<TemplateValue> {
         self.site = Some(ErrorSite::Expr(expr));
         let value = match &expr.kind {
@@ -447,15 +447,16 @@ impl<'a> TemplateExecutor<'a> {
         if let Some(piped) = piped {
             values.push(self.check_type(piped, kind(argument_count - 1))?);
         }
-        // These look at one element at most, and are common in loops over large results.
+        // The arguments of `len`, `index` and `first` do not count towards `MAX_WORK_BYTES`: these functions read one
+        // element at most, and are common in loops over large results.
         if !matches!(name, "len" | "index" | "first") {
-            values.iter().try_for_each(|value| self.charge(value.size(0).unwrap_or(usize::MAX)))?;
+            values.iter().try_for_each(|value| self.add_work(value.size(0).unwrap_or(usize::MAX)))?;
         }
         match (function.run)(&values, self.context) {
             Ok(TemplateValue::Text(text)) if text.len() > MAX_TEXT_BYTES => {
                 self.fail(format!("result of {name} is too large"))
             }
-            Ok(TemplateValue::Text(text)) => self.charge(text.len()).map(|()| TemplateValue::Text(text)),
+            Ok(TemplateValue::Text(text)) => self.add_work(text.len()).map(|()| TemplateValue::Text(text)),
             Ok(value) => Ok(value),
             Err(functions::FunctionError::NeedsQuery(query)) => Err(ExecInterrupt::NeedsQuery(query)),
             Err(functions::FunctionError::Failed(reason)) => {

@@ -117,7 +117,7 @@ struct FormatFlags {
 
 /// Go's `Sprintf`. Stops formatting beyond [`MAX_TEXT_BYTES`]; the executor rejects such a result.
 pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
-    let (mut out, mut next, mut is_reordered) = (String::new(), 0, false);
+    let (mut out, mut next, mut has_argument_index) = (String::new(), 0, false);
     let mut rest = format;
     while let Some(percent) = rest.find('%').filter(|_| out.len() <= MAX_TEXT_BYTES) {
         out.push_str(&rest[..percent]);
@@ -133,8 +133,8 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
             }
             rest = &rest[1..];
         }
-        let mut number = |rest: &mut &str, next: &mut usize| {
-            is_reordered |= parse_argument_index(rest, next, values.len());
+        let mut width_or_precision = |rest: &mut &str, next: &mut usize| {
+            has_argument_index |= parse_argument_index(rest, next, values.len());
             match rest.strip_prefix('*') {
                 Some(after) => {
                     *rest = after;
@@ -147,12 +147,12 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
                 None => digits(rest),
             }
         };
-        flags.width = number(&mut rest, &mut next);
+        flags.width = width_or_precision(&mut rest, &mut next);
         if let Some(after) = rest.strip_prefix('.') {
             rest = after;
-            flags.precision = Some(number(&mut rest, &mut next).unwrap_or(0));
+            flags.precision = Some(width_or_precision(&mut rest, &mut next).unwrap_or(0));
         }
-        is_reordered |= parse_argument_index(&mut rest, &mut next, values.len());
+        has_argument_index |= parse_argument_index(&mut rest, &mut next, values.len());
         let Some(verb) = rest.chars().next() else {
             out.push_str("%!(NOVERB)");
             break;
@@ -169,7 +169,7 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
         next += 1;
     }
     out.push_str(rest);
-    if !is_reordered && next < values.len() {
+    if !has_argument_index && next < values.len() {
         let extra = values[next..].iter().map(|value| match value {
             TemplateValue::Nil | TemplateValue::Missing => "<nil>".to_owned(),
             value => format!("{}={}", value.type_name(), sprint(std::slice::from_ref(value))),
@@ -179,7 +179,7 @@ pub(super) fn sprintf(format: &str, values: &[TemplateValue]) -> String {
     out
 }
 
-/// Parses an explicit argument index, `[n]`, and returns whether there was one.
+/// Consumes an explicit argument index, `[n]`, and points `next` at that value. Returns whether there was a valid one.
 fn parse_argument_index(rest: &mut &str, next: &mut usize, value_count: usize) -> bool {
     let Some((index, after)) = rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) else { return false };
     let Some(index) = index.parse::<usize>().ok().filter(|index| (1..=value_count).contains(index)) else {

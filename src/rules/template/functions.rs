@@ -267,7 +267,7 @@ fn humanize_duration(v: f64) -> String {
         return format!("{}{prefix}s", four_digits(v));
     }
     let (sign, v) = if v < 0.0 { ("-", -v) } else { ("", v) };
-    // Matches Go's conversion on overflow.
+    // On overflow, Go on amd64 converts a float to `i64::MIN`, whereas Rust saturates.
     let whole = if v >= 9_223_372_036_854_775_808.0 { i64::MIN } else { v as i64 };
     let (seconds, minutes, hours, days) = (whole % 60, whole / 60 % 60, whole / 3600 % 24, whole / 86_400);
     match (days, hours, minutes) {
@@ -278,7 +278,7 @@ fn humanize_duration(v: f64) -> String {
     }
 }
 
-/// Converts seconds to nanoseconds.
+/// Converts seconds to nanoseconds. `quantity` names the value in the overflow error.
 fn nanoseconds(seconds: f64, quantity: &str) -> Result<i64, FunctionError> {
     const LIMIT: f64 = 9_223_372_036_854_775_808.0;
     let ns = seconds * 1e9;

@@ -172,27 +172,27 @@ impl<'a> TemplateLexer<'a> {
             self.emit(TemplateTokenKind::Text, text_len);
         }
         self.skip(open - text_len);
-        let marker = if trims { 2 } else { 0 };
-        if self.rest()[OPEN.len() + marker..].starts_with(COMMENT.0) {
-            self.skip(OPEN.len() + marker);
+        let trim_marker_len = if trims { 2 } else { 0 };
+        if self.rest()[OPEN.len() + trim_marker_len..].starts_with(COMMENT.0) {
+            self.skip(OPEN.len() + trim_marker_len);
             return self.comment();
         }
         self.emit(TemplateTokenKind::Open, OPEN.len());
-        self.skip(marker);
+        self.skip(trim_marker_len);
         (self.in_action, self.paren_depth) = (true, 0);
     }
 
     fn comment(&mut self) {
         let Some(end) = self.rest().find(COMMENT.1) else { return self.fail("unclosed comment") };
         self.skip(end + COMMENT.1.len());
-        match self.close_len() {
+        match self.closing_delimiter() {
             Some((len, trims)) => self.close_action(len, trims),
             None => self.fail("comment ends before closing delimiter"),
         }
     }
 
     /// The length of the closing delimiter at the current offset, if any, and whether it trims the following text.
-    fn close_len(&self) -> Option<(usize, bool)> {
+    fn closing_delimiter(&self) -> Option<(usize, bool)> {
         let rest = self.rest();
         let trimmed = rest.strip_prefix(is_space).and_then(|rest| rest.strip_prefix('-'));
         if trimmed.is_some_and(|rest| rest.starts_with(CLOSE)) {
@@ -211,7 +211,7 @@ impl<'a> TemplateLexer<'a> {
     }
 
     fn action(&mut self) {
-        if let Some((len, trims)) = self.close_len() {
+        if let Some((len, trims)) = self.closing_delimiter() {
             if self.paren_depth > 0 {
                 return self.fail("unclosed left paren");
             }
@@ -259,7 +259,7 @@ impl<'a> TemplateLexer<'a> {
         }
     }
 
-    /// Scans spaces, except a final one that belongs to a trimming close delimiter.
+    /// Scans spaces, except the one that begins the delimiter ` -}}`.
     fn space(&mut self) {
         let rest = self.rest();
         let mut len = rest.len() - rest.trim_start_matches(is_space).len();
@@ -350,7 +350,7 @@ impl<'a> TemplateLexer<'a> {
     }
 }
 
-/// Whether an action starts with the marker that trims the preceding text.
+/// Whether the text after `{{` starts with `-` and a space, which trims the whitespace before the action.
 fn trims_left(action: &str) -> bool {
     action.strip_prefix('-').is_some_and(|rest| rest.starts_with(is_space))
 }

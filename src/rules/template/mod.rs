@@ -42,7 +42,7 @@ pub(crate) type TemplateQueryResult = Result<Arc<Vec<Arc<TemplateSample>>>, Stri
 /// Template query results, keyed by query text.
 pub(crate) type TemplateQueryResults = BTreeMap<String, TemplateQueryResult>;
 
-/// A template needs the result of this query first.
+/// Expansion stopped at this query. The caller must run it and expand the template again with its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NeedsQuery(pub String);
 

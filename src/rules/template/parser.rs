@@ -114,7 +114,7 @@ impl TemplateParser<'_> {
         }
     }
 
-    fn close(&mut self, context: &str) -> TemplateParseResult<()> {
+    fn expect_close(&mut self, context: &str) -> TemplateParseResult<()> {
         let token = self.next_non_space();
         if token.kind == TemplateTokenKind::Close { Ok(()) } else { self.unexpected(&token, context) }
     }
@@ -173,27 +173,27 @@ impl TemplateParser<'_> {
             "with" => ListElement::Node(TemplateNode::With(self.branch("with")?)),
             "range" => ListElement::Node(TemplateNode::Range(self.branch("range")?)),
             "end" => {
-                self.close("end")?;
+                self.expect_close("end")?;
                 ListElement::End(BlockEnd::End)
             }
             "else" => {
                 // `else if` is parsed as an `if` nested in the `else`.
                 let next = self.peek_non_space();
                 if !(next.kind == TemplateTokenKind::Keyword && matches!(next.text.as_str(), "if" | "with")) {
-                    self.close("else")?;
+                    self.expect_close("else")?;
                 }
                 ListElement::End(BlockEnd::Else)
             }
             "define" => self.definition()?,
             "block" => self.block()?,
-            "template" => self.call()?,
+            "template" => self.template_call()?,
             word => ListElement::Node(self.loop_control(word)?),
         })
     }
 
     fn loop_control(&mut self, word: &str) -> TemplateParseResult<TemplateNode> {
         let action_text = format!("{{{{{word}}}}}");
-        self.close(&action_text)?;
+        self.expect_close(&action_text)?;
         if self.range_depth == 0 {
             return self.fail(format!("{action_text} outside {{{{range}}}}"));
         }
@@ -239,7 +239,7 @@ impl TemplateParser<'_> {
 
     fn definition(&mut self) -> TemplateParseResult<ListElement> {
         let (_, name) = self.quoted_name("define clause")?;
-        self.close("define clause")?;
+        self.expect_close("define clause")?;
         let body = self.definition_body("define clause")?;
         self.trees.defined.insert(name, Arc::new(body));
         Ok(ListElement::Definition)
@@ -261,7 +261,7 @@ impl TemplateParser<'_> {
         Ok(ListElement::Node(TemplateNode::Template(at, name, Some(data))))
     }
 
-    fn call(&mut self) -> TemplateParseResult<ListElement> {
+    fn template_call(&mut self) -> TemplateParseResult<ListElement> {
         const CONTEXT: &str = "template clause";
         let (at, name) = self.quoted_name(CONTEXT)?;
         let next = self.next_non_space();

@@ -12,7 +12,7 @@ pub(super) fn unquote(quoted: &str) -> Option<String> {
         out.extend_from_slice(&rest.as_bytes()[..at]);
         let escape = &rest[at + 1..];
         let first = escape.chars().next()?;
-        let plain = match first {
+        let escaped_byte = match first {
             'a' => 0x07,
             'b' => 0x08,
             'f' => 0x0c,
@@ -24,8 +24,8 @@ pub(super) fn unquote(quoted: &str) -> Option<String> {
             c if c == quote => c as u8,
             _ => 0,
         };
-        if plain != 0 {
-            out.push(plain);
+        if escaped_byte != 0 {
+            out.push(escaped_byte);
             rest = &escape[1..];
             continue;
         }

@@ -95,10 +95,10 @@ pub(super) fn format_time(ns: i64, layout: &str) -> String {
             rest = &rest[len..];
             continue;
         }
-        match LAYOUT_ELEMENTS.into_iter().find(|part| starts_with_element(rest, part)) {
-            Some(part) => {
-                out.push_str(&format_element(&time, part));
-                rest = &rest[part.len()..];
+        match LAYOUT_ELEMENTS.into_iter().find(|element| starts_with_element(rest, element)) {
+            Some(element) => {
+                out.push_str(&format_element(&time, element));
+                rest = &rest[element.len()..];
             }
             None => {
                 out.push(first);
@@ -110,9 +110,9 @@ pub(super) fn format_time(ns: i64, layout: &str) -> String {
 }
 
 /// Whether `rest` starts with this layout element. `Jan` and `Mon` do not count at the start of a longer word.
-fn starts_with_element(rest: &str, part: &str) -> bool {
-    let Some(after) = rest.strip_prefix(part) else { return false };
-    !(matches!(part, "Jan" | "Mon") && after.starts_with(|c: char| c.is_ascii_lowercase()))
+fn starts_with_element(rest: &str, element: &str) -> bool {
+    let Some(after) = rest.strip_prefix(element) else { return false };
+    !(matches!(element, "Jan" | "Mon") && after.starts_with(|c: char| c.is_ascii_lowercase()))
 }
 
 /// The length of a leading fractional-seconds element, such as `.000` or `.999`.
@@ -130,13 +130,13 @@ fn format_fraction(ns: i32, layout: &str) -> String {
     if kept.is_empty() { String::new() } else { format!("{}{kept}", &layout[..1]) }
 }
 
-fn format_element(time: &DateTime, part: &str) -> String {
+fn format_element(time: &DateTime, element: &str) -> String {
     let hour12 = match time.hour() % 12 {
         0 => 12,
         hour => hour,
     };
     let month = MONTHS[usize::from(time.month().unsigned_abs()) - 1];
-    match part {
+    match element {
         "January" => month.into(),
         "Jan" => month[..3].into(),
         "Monday" => weekday(time).into(),
@@ -169,8 +169,8 @@ fn format_element(time: &DateTime, part: &str) -> String {
 pub(super) fn format_duration(ns: i64) -> String {
     let (sign, magnitude) = (if ns < 0 { "-" } else { "" }, ns.unsigned_abs());
     let in_unit = |unit: u64, name: &str| {
-        let (whole, part) = (magnitude / unit, magnitude % unit);
-        let digits = format!("{part:0width$}", width = unit.ilog10() as usize);
+        let (whole, fraction) = (magnitude / unit, magnitude % unit);
+        let digits = format!("{fraction:0width$}", width = unit.ilog10() as usize);
         let digits = digits.trim_end_matches('0');
         if digits.is_empty() || unit == 1 {
             format!("{sign}{whole}{name}")

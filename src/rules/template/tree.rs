@@ -29,7 +29,7 @@ pub(super) enum TemplateExprKind {
     Text(Box<str>, Box<str>),
     /// `.a.b`
     Field(Vec<Box<str>>),
-    /// `$x.a.b`: the variable with its `$`, and fields.
+    /// `$x.a.b`: the variable's name, including the `$`, and the field names.
     Variable(Box<str>, Vec<Box<str>>),
     /// Field accesses on another expression.
     Chain(Box<TemplateExpr>, Vec<Box<str>>),

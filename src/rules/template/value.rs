@@ -10,7 +10,7 @@ pub(crate) type Strings = Arc<BTreeMap<String, String>>;
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum TemplateValue {
-    /// An absent list or map element, printed as `<no value>`.
+    /// An absent value, such as a missing key of an `args` map; printed as `<no value>`.
     Missing,
     Nil,
     Bool(bool),
@@ -109,7 +109,8 @@ pub(super) const MAX_TEXT_BYTES: usize = 16 << 20;
 const MAX_NESTING: usize = 100;
 
 impl TemplateValue {
-    /// Approximate size in bytes, with shared values counted at every use; `None` if it is nested too deeply.
+    /// Approximate size in bytes, with shared values counted at every use; `None` if the value is nested too deeply.
+    /// `depth` is the number of values that enclose this one.
     pub(super) fn size(&self, depth: usize) -> Option<usize> {
         let strings_size = |map: &Strings| map.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
         let nested_size = |value: &Self| value.size(depth + 1);

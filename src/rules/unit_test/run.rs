@@ -1,7 +1,7 @@
 //! Runs the tests in a file, each on its own input series.
 //!
-//! *Invariants:* every group is evaluated at the file's interval, ignoring its own, over the samples loaded so far.
-//! Query cases run after the last evaluation.
+//! *Invariants:* every group is evaluated at the test file's `evaluation_interval`, not at its own interval. An
+//! evaluation sees only the input samples up to its time. Query cases run after the last evaluation.
 //!
 //! *Not here:* formatting failures (`report`).
 
@@ -37,7 +37,7 @@ pub(crate) struct RunOptions {
 /// A rule and its state during a test.
 struct RuleUnderTest {
     compiled: CompiledRule,
-    offset_ms: i64,
+    query_offset_ms: i64,
     alerts: Alerts,
     annotations: BTreeMap<Labels, BTreeMap<String, String>>,
     /// The series written by the last evaluation.
@@ -76,10 +76,10 @@ fn prepare<'a>(
     ordered.sort_by_key(rank);
     let mut rules = Vec::new();
     for group in ordered {
-        let offset_ms = group.query_offset_ms.unwrap_or(0);
+        let query_offset_ms = group.query_offset_ms.unwrap_or(0);
         rules.extend(CompiledRule::compile_group(group, options.parse)?.into_iter().map(|compiled| RuleUnderTest {
             compiled,
-            offset_ms,
+            query_offset_ms,
             alerts: Alerts::new(),
             annotations: BTreeMap::new(),
             written: BTreeSet::new(),
@@ -140,7 +140,7 @@ impl TestRun<'_> {
     }
 
     fn evaluate(&mut self, rule: &mut RuleUnderTest, now: i64) -> Result<(), String> {
-        let (t, cancel) = (now - rule.offset_ms, CancelToken::default());
+        let (t, cancel) = (now - rule.query_offset_ms, CancelToken::default());
         let execution = self.engine.query(&self.source, &rule.compiled.query, Times::Instant(t), &cancel);
         let results = rule_samples(block_on(execution).map_err(|e| e.to_string())?.value)?;
         let series = match &rule.compiled.alert {

@@ -1,6 +1,7 @@
 //! Decodes typed fields from YAML nodes and collects errors.
 //!
-//! *Invariants:* decoding continues after an error, so one pass reports all errors in a file.
+//! *Invariants:* decoding continues after an error, so one pass reports all errors in a file. Only an invalid duration
+//! or excessive aliasing is reported alone.
 //!
 //! *Not here:* scanning the text (`document`).
 
@@ -14,10 +15,10 @@ use crate::model::time::parse_duration_ms;
 /// Longer values are truncated in error messages.
 const MAX_QUOTED_BYTES: usize = 10;
 
-/// Maximum number of nodes decoded per document. Every [`TEXT_BYTES`] of a string count as another node. Only nested
-/// aliases reach this limit.
+/// Maximum number of nodes decoded per document, which limits the expansion of nested aliases. A string counts as
+/// one more node for every [`TEXT_BYTES_PER_NODE`] bytes.
 const MAX_NODES: usize = 1_000_000;
-const TEXT_BYTES: usize = 100;
+const TEXT_BYTES_PER_NODE: usize = 100;
 
 #[derive(Debug, Default)]
 pub(crate) struct YamlDecoder {
@@ -63,7 +64,7 @@ impl YamlDecoder {
         }
     }
 
-    /// Counts nodes about to be decoded, and returns whether the limit is exceeded.
+    /// Adds one node and `nodes` more to the count. If that exceeds the limit, records a fatal error and returns true.
     fn exceeds_node_limit(&mut self, nodes: usize) -> bool {
         self.nodes_read = self.nodes_read.saturating_add(nodes + 1);
         if self.nodes_read > MAX_NODES {
@@ -84,11 +85,11 @@ impl YamlDecoder {
         self.errors.push(format!("line {line}: cannot unmarshal {tag}{value} into {expected}"));
     }
 
-    /// Decodes a mapping with the `known` fields. `kind` is the Go type name for error messages.
-    pub(crate) fn fields<'a>(&mut self, node: &'a YamlNode, kind: &str, known: &[&str]) -> Fields<'a> {
+    /// Decodes a mapping with the `known` fields. `type_name` is the Go type name for error messages.
+    pub(crate) fn fields<'a>(&mut self, node: &'a YamlNode, type_name: &str, known: &[&str]) -> Fields<'a> {
         let YamlKind::Map(entries) = &node.kind else {
             if !node.is_null() {
-                self.report_mismatch(node, kind);
+                self.report_mismatch(node, type_name);
             }
             return Fields::default();
         };
@@ -105,7 +106,9 @@ impl YamlDecoder {
                 "<<" => merged.push(value),
                 name if known.contains(&name) => drop(fields.0.insert(name, value)),
                 _ if self.ignores_unknown => {}
-                name => self.errors.push(format!("line {}: field {name} not found in type {kind}", key.position.line)),
+                name => {
+                    self.errors.push(format!("line {}: field {name} not found in type {type_name}", key.position.line))
+                }
             }
         }
         for node in merged.into_iter().flat_map(|node| match &node.kind {
@@ -113,7 +116,7 @@ impl YamlDecoder {
             _ => vec![node],
         }) {
             // The mapping's own keys override merged keys.
-            for (name, value) in self.fields(node, kind, known).0 {
+            for (name, value) in self.fields(node, type_name, known).0 {
                 fields.0.entry(name).or_insert(value);
             }
         }
@@ -133,13 +136,13 @@ impl YamlDecoder {
     }
 
     /// The items of a list.
-    pub(crate) fn list<'a>(&mut self, node: Option<&'a Arc<YamlNode>>, kind: &str) -> &'a [Arc<YamlNode>] {
+    pub(crate) fn list<'a>(&mut self, node: Option<&'a Arc<YamlNode>>, type_name: &str) -> &'a [Arc<YamlNode>] {
         match node.map(|node| (node, &node.kind)) {
             None => &[],
             Some((_, YamlKind::List(items))) if self.exceeds_node_limit(items.len()) => &[],
             Some((_, YamlKind::List(items))) => items,
             Some((node, _)) => {
-                self.report_mismatch(node, kind);
+                self.report_mismatch(node, type_name);
                 &[]
             }
         }
@@ -150,7 +153,9 @@ impl YamlDecoder {
         match node.map(|node| (node, &node.kind)) {
             None => String::new(),
             Some((node, YamlKind::Scalar(..))) if node.is_null() => String::new(),
-            Some((_, YamlKind::Scalar(text, _))) if self.exceeds_node_limit(text.len() / TEXT_BYTES) => String::new(),
+            Some((_, YamlKind::Scalar(text, _))) if self.exceeds_node_limit(text.len() / TEXT_BYTES_PER_NODE) => {
+                String::new()
+            }
             Some((_, YamlKind::Scalar(text, _))) => text.to_string(),
             Some((node, _)) => {
                 self.report_mismatch(node, "string");

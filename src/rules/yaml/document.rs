@@ -1,6 +1,6 @@
 //! A YAML document as a tree of nodes with their positions.
 //!
-//! *Invariants:* everything is resolved here except merge keys (`<<`), which the decoder handles. The tree is at
+//! *Invariants:* aliases are resolved here, but merge keys (`<<`) are left to the decoder. The tree is at
 //! most [`MAX_DEPTH`] deep, so it can be decoded and dropped recursively.
 
 use std::collections::HashMap;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use granit_parser::{Event, Parser, ScalarStyle, Span};
 
-/// Maximum depth of the tree. Aliases count with the depth of their anchor, so a flat document can exceed it.
+/// Maximum depth of the tree. An alias is as deep as its target, so a chain of aliases can exceed it without nesting.
 const MAX_DEPTH: usize = 256;
 
 /// A line and column, both starting at 1. Both are zero if the position is unknown.

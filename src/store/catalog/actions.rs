@@ -48,8 +48,8 @@ pub struct TableRules {
 }
 
 impl TableRules {
-    /// Makes the table read-only for other tools. Also stops them from expiring log entries, because the log must stay
-    /// complete without checkpoints.
+    /// Makes the table read-only for other tools. Also stops them from expiring log entries: only the sweep may trim
+    /// the log.
     pub fn read_only() -> Self {
         let mut line = BytesMut::new();
         push(&mut line, &ActionLine { protocol: Some(Protocol::restricted()), ..ActionLine::default() });

@@ -19,16 +19,16 @@ pub(super) struct ReplayBase {
 
 impl ReplayBase {
     /// Loads the hinted checkpoint, or the empty table if there is no hint. Returns `None` if the hint or its
-    /// checkpoint is unusable, or if its version does not satisfy `is_committed`.
+    /// checkpoint is unusable, or if its version does not satisfy `is_eligible`.
     pub(super) async fn from_hint(
         bucket: &Bucket,
         dir: &TableDir,
-        is_committed: impl Fn(u64) -> bool + Send + Sync,
+        is_eligible: impl Fn(u64) -> bool + Send + Sync,
     ) -> Result<Option<TableSnapshot>, Error> {
         let mut base = Self::empty(dir);
-        let is_usable = match checkpoint::last_version(bucket, dir).await {
+        let is_usable = match checkpoint::hinted_version(bucket, dir).await {
             Ok(None) => true,
-            Ok(Some(version)) => is_committed(version) && base.try_checkpoint(bucket, dir, version).await?,
+            Ok(Some(version)) => is_eligible(version) && base.try_checkpoint(bucket, dir, version).await?,
             Err(e @ Error::Corrupt { .. }) => {
                 tracing::warn!(table = %dir, error = %e, "corrupt checkpoint hint, listing checkpoints instead");
                 false
@@ -38,16 +38,16 @@ impl ReplayBase {
         Ok(is_usable.then_some(base.snapshot))
     }
 
-    /// Lists the log for the newest usable checkpoint whose version satisfies `is_committed`. Defaults to the empty
+    /// Lists the log for the newest usable checkpoint whose version satisfies `is_eligible`. Defaults to the empty
     /// table.
     pub(super) async fn from_listing(
         bucket: &Bucket,
         dir: &TableDir,
-        is_committed: impl Fn(u64) -> bool + Send + Sync,
+        is_eligible: impl Fn(u64) -> bool + Send + Sync,
     ) -> Result<Self, Error> {
         let mut base = Self::empty(dir);
         let checkpoints = foreign::versions(bucket, dir).await?.checkpoints;
-        for version in checkpoints.into_iter().rev().filter(|version| is_committed(*version)) {
+        for version in checkpoints.into_iter().rev().filter(|version| is_eligible(*version)) {
             if base.try_checkpoint(bucket, dir, version).await? {
                 break;
             }

@@ -93,11 +93,11 @@ pub(crate) async fn remove_from(
     Ok(())
 }
 
-/// Checks the hint, its checkpoint and the newest two of `listed`. If any is missing or damaged, writes a checkpoint of
-/// `snapshot` in their place and returns `true`. All versions of `snapshot` must be in the bucket.
+/// Checks the hint, its checkpoint and the newest two `listed` checkpoints. If any is missing or damaged, writes a
+/// checkpoint of `snapshot` in their place and returns `true`. The version of `snapshot` must not be pending.
 pub(crate) async fn repair(bucket: &Bucket, snapshot: &TableSnapshot, listed: &BTreeSet<u64>) -> Result<bool, Error> {
     let dir = snapshot.dir();
-    let hinted = match last_version(bucket, dir).await {
+    let hinted = match hinted_version(bucket, dir).await {
         Err(Error::Corrupt { .. }) => None,
         Ok(None) if listed.is_empty() => return Ok(false),
         hinted => hinted?,
@@ -125,7 +125,7 @@ pub(crate) async fn repair(bucket: &Bucket, snapshot: &TableSnapshot, listed: &B
 }
 
 /// Returns the checkpoint version that `_last_checkpoint` points to.
-pub(crate) async fn last_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
+pub(crate) async fn hinted_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
     let key = layout::last_checkpoint(dir);
     let Some(bytes) = bucket.get_if_exists(&key).await? else { return Ok(None) };
     let hint: CheckpointHint = serde_json::from_slice(&bytes).map_err(|e| Error::corrupt(&key, e))?;
@@ -138,7 +138,7 @@ pub(crate) async fn read(bucket: &Bucket, dir: &TableDir, version: u64) -> Resul
     let Some(bytes) = bucket.get_if_exists(&key).await? else {
         return Err(Error::corrupt(&key, "the checkpoint is missing or uses the unsupported multi-part format"));
     };
-    // The Parquet reader checks lengths, but a corrupt page can be slow to decode, so keep this off the reactor.
+    // A corrupt page can be slow to decode, so decode outside the async runtime's threads.
     let dir = dir.clone();
     let decoded = work::offload(async move { decode(&dir, version, bytes) }).await;
     match decoded {
@@ -360,8 +360,8 @@ fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, Stri
     if snapshot.protocol.is_none() || snapshot.meta_data.is_none() {
         return Err("lacks protocol or metaData".into());
     }
-    snapshot.set_version(version);
-    snapshot.index();
+    snapshot.finish_checkpoint_load(version);
+    snapshot.rebuild_blocks();
     Ok(Checkpoint { snapshot, is_ours, is_verified, size })
 }
 

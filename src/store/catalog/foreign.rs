@@ -121,8 +121,8 @@ pub(crate) async fn find(bucket: &Bucket, dir: &TableDir) -> Result<ForeignChang
 /// numbers itself. Earlier ones are replaced by empty commits, so that the log has no gap.
 pub(crate) async fn undo(bucket: &Bucket, dir: &TableDir, found: &ForeignChanges) -> Result<(), Error> {
     let Some(first) = found.commits.first().map(|commit| commit.version) else { return Ok(()) };
-    // Delete checkpoints first, or they would preserve the undone changes.
     let LogListing { entries, checkpoints } = versions(bucket, dir).await?;
+    // The table before `first` must be readable without gaps, from version 0 or from an earlier checkpoint.
     let contiguous_from = (0..first).rev().take_while(|version| entries.contains(version)).last().unwrap_or(first);
     let is_replayable =
         first > 0 && (contiguous_from == 0 || checkpoints.range(contiguous_from - 1..first).next().is_some());
@@ -130,6 +130,7 @@ pub(crate) async fn undo(bucket: &Bucket, dir: &TableDir, found: &ForeignChanges
         let reason = "undoing it would destroy the table: earlier log entries are missing or not from Metrolith";
         return Err(Error::corrupt(layout::log_entry(dir, first), reason));
     }
+    // Delete checkpoints first, or they would preserve the undone changes.
     checkpoint::remove_from(bucket, dir, checkpoints, first).await?;
     // Go from newest to oldest, so that concurrent readers never see a gap.
     for commit in found.commits.iter().rev() {

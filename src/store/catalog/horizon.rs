@@ -2,7 +2,7 @@
 //! samples do not depend on the bucket.
 //!
 //! *Invariants:* a [`Horizon`] is never earlier than the last sample in any block of its version. It is derived from a
-//! snapshot, or from the previous horizon and the next log entry, so no version is skipped.
+//! snapshot, or from the previous version's horizon and the next log entry, so it covers every earlier commit.
 //!
 //! *Not here:* persistence on the local disk (`horizon_file`), the task that updates horizons (`meta::horizons`).
 
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::actions::{ActionLine, BlockTags};
-use super::snapshot::{TableSnapshot, is_flush};
+use super::snapshot::{TableSnapshot, is_flush_or_compaction};
 use crate::model::TenantId;
 
 /// An upper bound on the sample timestamps in one version of a table.
@@ -35,7 +35,8 @@ impl Horizon {
     /// Computes the horizon of `version` from its `lines` and the `previous` version's horizon.
     pub(super) fn next(previous: Option<Self>, version: u64, lines: &[ActionLine]) -> Self {
         let newest_ms = previous.map_or(i64::MIN, |previous| previous.newest_ms);
-        let history = if is_flush(lines) { previous.and_then(|previous| previous.history) } else { Some(version) };
+        let history =
+            if is_flush_or_compaction(lines) { previous.and_then(|previous| previous.history) } else { Some(version) };
         let added = lines.iter().filter_map(|line| line.add.as_ref()).map(|add| {
             match add.tags.as_ref().and_then(BlockTags::from_map) {
                 Some(tags) => tags.range.end,

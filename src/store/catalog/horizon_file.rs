@@ -23,7 +23,7 @@ use crate::model::TenantId;
 const HEADER: &str = "metrolith horizons 1";
 /// Maximum file size to read; enough for a million tenants.
 const MAX_BYTES: u64 = 1 << 30;
-/// Number of outdated lines that never triggers a rewrite, however few tables there are.
+/// The file is rewritten once it would exceed two lines per table by more than this many lines.
 const OUTDATED_ALLOWANCE: usize = 10_000;
 
 pub struct HorizonFile {

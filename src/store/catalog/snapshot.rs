@@ -17,8 +17,8 @@ use crate::block::{self, FileKind, FileRef};
 use crate::model::{BlockName, TenantId, TimeRange};
 use crate::store::layout::{self, DataFile, TableDir};
 
-/// How long the tombstone of a removed file is kept, in milliseconds. It protects the file for readers of older
-/// versions.
+/// How long the tombstone of a removed file is kept, in milliseconds. The sweep reads the removal time from it, so
+/// this must be at least the maximum of `store.gc_age`.
 pub const TOMBSTONE_RETENTION_MS: i64 = 48 * 3600 * 1000;
 
 /// One Parquet file of a block.
@@ -183,20 +183,20 @@ impl TableSnapshot {
         if self.foreign.is_none() {
             self.foreign = ForeignCommit::of(version, &lines).filter(|commit| commit.file.is_some()).map(Arc::new);
         }
-        if !is_flush(&lines) {
+        if !is_flush_or_compaction(&lines) {
             self.history = Some(version);
         }
-        let mut latest_ms = i64::MIN;
+        let mut commit_ms = i64::MIN;
         for line in lines {
-            latest_ms = latest_ms.max(line.remove.as_ref().and_then(|r| r.deletion_timestamp).unwrap_or(i64::MIN));
-            latest_ms = latest_ms.max(line.txn.as_ref().and_then(|t| t.last_updated).unwrap_or(i64::MIN));
+            commit_ms = commit_ms.max(line.remove.as_ref().and_then(|r| r.deletion_timestamp).unwrap_or(i64::MIN));
+            commit_ms = commit_ms.max(line.txn.as_ref().and_then(|t| t.last_updated).unwrap_or(i64::MIN));
             self.apply_line(line)?;
         }
         if self.protocol.is_none() || self.meta_data.is_none() {
             return Err("the first version lacks protocol or metaData".into());
         }
         self.removed
-            .retain(|_, r| r.deletion_timestamp.unwrap_or(i64::MAX) > latest_ms.saturating_sub(TOMBSTONE_RETENTION_MS));
+            .retain(|_, r| r.deletion_timestamp.unwrap_or(i64::MAX) > commit_ms.saturating_sub(TOMBSTONE_RETENTION_MS));
         self.version = Some(version);
         Ok(())
     }
@@ -229,7 +229,7 @@ impl TableSnapshot {
 
     /// Completes a snapshot that was read from the checkpoint of `version`. A checkpoint has no commit information, so
     /// foreign files are recognised by their missing tags.
-    pub(crate) fn set_version(&mut self, version: u64) {
+    pub(crate) fn finish_checkpoint_load(&mut self, version: u64) {
         (self.version, self.history) = (Some(version), Some(version));
         let untagged = self.files.values().find(|add| add.tags.as_ref().and_then(BlockTags::from_map).is_none());
         self.foreign = untagged.map(|add| {
@@ -239,7 +239,7 @@ impl TableSnapshot {
     }
 
     /// Groups the files into blocks. Call once after the last change.
-    pub(crate) fn index(&mut self) {
+    pub(crate) fn rebuild_blocks(&mut self) {
         let mut blocks: BTreeMap<(String, BlockName), Block> = BTreeMap::new();
         for add in self.files.values() {
             // A file without a Metrolith name and tags was added by another tool; see `foreign`.
@@ -268,7 +268,7 @@ impl TableSnapshot {
 
 /// Whether a commit deletes no samples and adds only samples flushed by the committing shard. Actions with
 /// `dataChange: false` (compactions) neither add nor delete samples.
-pub(super) fn is_flush(lines: &[ActionLine]) -> bool {
+pub(super) fn is_flush_or_compaction(lines: &[ActionLine]) -> bool {
     let is_flushed = |add: &Add| {
         let origin = add.tags.as_ref().and_then(BlockTags::from_map).and_then(|tags| tags.epoch.zip(tags.shard));
         let app = origin.map(|(epoch, shard)| layout::flush_app_id(epoch, shard));

@@ -181,7 +181,7 @@ impl Tables {
             snapshot.apply(version, lines).map_err(|e| Error::corrupt(layout::log_entry(&dir, version), e))?;
         }
         drop(versions);
-        snapshot.index();
+        snapshot.rebuild_blocks();
         Ok(snapshot)
     }
 
@@ -195,9 +195,9 @@ impl Tables {
     }
 }
 
-/// The newest version whose entry is in the bucket, `None` if there is no table.
+/// The newest version whose entry or checkpoint is in the bucket, `None` if there is no table.
 pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
-    let hint = match checkpoint::last_version(bucket, dir).await {
+    let hint = match checkpoint::hinted_version(bucket, dir).await {
         Err(Error::Corrupt { .. }) => None, // the entire log is listed instead
         hint => hint?,
     };
@@ -206,7 +206,7 @@ pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Op
     if from_hint.is_some() || hint.is_none() { Ok(from_hint) } else { newest_after(bucket, dir, None).await }
 }
 
-/// The newest version with an entry or a checkpoint that is listed after the entry of `offset`.
+/// The newest version after `offset` that has an entry or a checkpoint. An `offset` of `None` lists the entire log.
 async fn newest_after(bucket: &Bucket, dir: &TableDir, offset: Option<u64>) -> Result<Option<u64>, Error> {
     let (offset, mut newest) = (offset.map(|version| layout::log_entry(dir, version)), None);
     let mut listing = bucket.list(&layout::log(dir), offset.as_ref());

@@ -314,7 +314,7 @@ proptest! {
         damaged.splice(at.min(damaged.len()).., bytes);
         if let Ok(lines) = actions::parse_lines(&damaged) {
             let _ = snapshot.apply(0, lines);
-            snapshot.index();
+            snapshot.rebuild_blocks();
         }
     }
 }

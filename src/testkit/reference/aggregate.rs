@@ -1,7 +1,7 @@
 //! Aggregations that reduce each group to one series.
 //!
-//! *Invariants:* groups are ordered by their first series, and members are added in series order. A group's name is
-//! marked for removal if any member's is.
+//! *Invariants:* groups are ordered by their first series, and members are added in series order (label order for `sum`
+//! and `avg`). A group's metric name is marked for removal if any member's is.
 //!
 //! *Not here:* aggregations that select series (`ranking`).
 
@@ -114,7 +114,7 @@ impl Evaluator<'_> {
             AggregateOp::Count => return Some(Sample::Float(count as f64)),
             AggregateOp::Group => return Some(Sample::Float(1.0)),
             AggregateOp::Sum | AggregateOp::Avg if !histograms.is_empty() => {
-                // Series order matters: histograms after a float are not added, and incompatible buckets end the sum.
+                // A mixed group has no result. Unless a float comes first, it is still summed for the annotations.
                 let context = if samples.is_mixed() { SumContext::MixedGroup } else { SumContext::Group };
                 let follows_floats = samples.floats_before[0] > 0;
                 let sum = (!follows_floats)

@@ -40,6 +40,7 @@ impl Evaluator<'_> {
             false => None,
         };
         let mut quantiles = Vec::new();
+        // Arguments are evaluated left to right, and only `histogram_quantiles` takes the vector first.
         let mut input = None;
         if is_multi_quantile {
             input = Some(self.vector(vector, grid)?);
@@ -184,7 +185,7 @@ fn nearly_equal(a: f64, b: f64) -> bool {
     difference / sum.min(f64::MAX) < 1e-12
 }
 
-/// The lowest and highest corrected bound, and the largest correction.
+/// The upper bounds of the lowest and highest corrected bucket, and the largest correction of a count.
 type MonotonicityFix = ((f64, f64), f64);
 
 /// Raises each count to at least its predecessor. Rounding differences are not reported.
@@ -232,7 +233,7 @@ fn classic_quantile(q: f64, buckets: Vec<CumulativeBucket>) -> (f64, Option<Mono
         Some(previous) => {
             previous.upper + (end - previous.upper) * ((rank - previous.count) / (finite[at].count - previous.count))
         }
-        // The lowest bucket starts at zero if its upper bound is positive.
+        // In the lowest bucket, return the upper bound if it is not positive; otherwise interpolate from zero.
         None if end <= 0.0 => end,
         None => 0.0 + (end - 0.0) * (rank / finite[at].count),
     };

@@ -1,7 +1,7 @@
 //! Evaluates the syntax tree of a query node by node.
 //!
 //! *Invariants:* operands are evaluated left to right on their parent's steps; only a subquery uses steps of its own.
-//! An operation defined on the vector at one step receives exactly that vector.
+//! A per-step operation, such as vector matching, sees only the series that have a sample at that step.
 //!
 //! *Not here:* the arithmetic of operators and functions (the sibling modules).
 
@@ -33,9 +33,9 @@ pub(super) struct Evaluator<'a> {
     pub annotations: Annotations,
 }
 
-/// Collects the selectors below `id` that need only histogram counts and sums. These lie below `histogram_count`,
-/// `_sum` or `_avg`, and below no subquery and no operator or function that reads buckets. Prometheus decodes them
-/// differently, which affects their reset hints.
+/// Collects the selectors below `id` that need only histogram counts and sums: one ancestor is `histogram_count`,
+/// `_sum` or `_avg`, and none is a subquery or reads buckets. Prometheus decodes their histograms differently, which
+/// affects the reset hints. `needs_buckets` is `None` until an ancestor decides it.
 pub(super) fn without_buckets(ast: &Ast, id: ExprId, needs_buckets: Option<bool>, out: &mut HashSet<Span>) {
     use FunctionName as F;
     let node_needs_buckets = match ast.expr(id) {
@@ -65,7 +65,7 @@ pub(super) struct RangeSource {
     pub points: Vec<TimedSample>,
 }
 
-/// Whether an expression is step-invariant because `@` pins all its selectors.
+/// Whether an expression is step-invariant: `@` pins all its selectors, and no function reads the step's time.
 fn is_pinned(ast: &Ast, id: ExprId) -> bool {
     use FunctionName as F;
     let depends_on_step =

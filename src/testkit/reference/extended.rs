@@ -23,7 +23,7 @@ fn interpolate(a: &FloatPoint, b: &FloatPoint, t: i64, is_counter: bool) -> f64 
     from + (b.v - from) * (t - a.t) as f64 / (b.t - a.t) as f64
 }
 
-/// Scales all counts and the sum by `fraction`. Empty buckets remain, because nothing is merged.
+/// Scales all counts and the sum by `fraction`. Unlike `UnpackedHistogram`, it keeps empty buckets.
 fn scale_by(h: &Histogram, fraction: f64) -> Histogram {
     let part = |counts: &[f64]| counts.iter().map(|v| v * fraction).collect();
     Histogram {
@@ -213,6 +213,7 @@ impl Evaluator<'_> {
         if is_counter && is_reset(&b.h, &a.h) {
             return Some(scale_by(&b.h, fraction));
         }
+        // Compute `(b - a) * fraction + a`.
         let mut out = UnpackedHistogram::of(&b.h);
         for (sign, operation) in [(-1.0, HistogramOperation::Subtraction), (1.0, HistogramOperation::Addition)] {
             match out.add(&a.h, sign) {

@@ -29,7 +29,7 @@ pub(super) fn function(name: FunctionName) -> Option<fn(f64) -> f64> {
         F::Asin => f64::asin,
         F::Acos => f64::acos,
         F::Atan => f64::atan,
-        // Go halves the exponential, so it overflows earlier than the exact result would.
+        // Above 21, Go computes `exp(|v|) / 2`, which overflows earlier than the exact result would.
         F::Sinh => |v| if v.abs() > 21.0 { (v.abs().exp() * 0.5).copysign(v) } else { v.sinh() },
         F::Cosh => |v| if v.abs() > 21.0 { v.abs().exp() * 0.5 } else { v.cosh() },
         F::Tanh => f64::tanh,
@@ -67,7 +67,7 @@ pub(super) fn round(v: f64, to: f64) -> f64 {
     (v * inverse + 0.5).floor() / inverse
 }
 
-/// Go's `math.Max`: an infinity wins over NaN, +0 over −0.
+/// Go's `math.Max`: `+Inf` wins over NaN, NaN over any other value, and +0 over −0.
 pub(super) fn max(a: f64, b: f64) -> f64 {
     if a == f64::INFINITY || b == f64::INFINITY {
         f64::INFINITY

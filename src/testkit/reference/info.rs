@@ -32,14 +32,15 @@ impl Evaluator<'_> {
         let base = self.vector(call.args[0], grid)?;
         let selector = call.args.get(1).and_then(|id| ast.selector(ast.unwrap_parens(*id)));
         let matchers = selector.map(|vs| vs.matchers.clone()).unwrap_or_default();
-        let (mut names, data_labels): (Vec<Matcher>, Vec<Matcher>) =
+        let (mut name_matchers, data_matchers): (Vec<Matcher>, Vec<Matcher>) =
             matchers.into_iter().partition(|m| *m.name == *METRIC_NAME);
         if call.args.len() < 2 {
-            names = vec![Matcher::equal(METRIC_NAME, TARGET_INFO)];
+            name_matchers = vec![Matcher::equal(METRIC_NAME, TARGET_INFO)];
         }
         let shift = first_selector_shift(ast, call.args[0]);
-        let info_matchers = info_matchers(&names, &data_labels)?;
-        let targets: Vec<Labels> = base.iter().map(|s| &s.labels).filter(|l| !is_info(&names, l)).map(target).collect();
+        let info_matchers = info_matchers(&name_matchers, &data_matchers)?;
+        let targets: Vec<Labels> =
+            base.iter().map(|s| &s.labels).filter(|l| !is_info(&name_matchers, l)).map(target).collect();
         let targets: Vec<Labels> = targets.into_iter().filter(|l| !l.is_empty()).collect();
         let mut steps = Vec::new();
         for t in grid.iter() {
@@ -50,11 +51,11 @@ impl Evaluator<'_> {
                 false => self.info_samples(&info_matchers, &targets, self.selector_time(&shift, t))?,
             };
             for element in elements {
-                if is_info(&names, &element.labels) {
+                if is_info(&name_matchers, &element.labels) {
                     out.push(element);
                     continue;
                 }
-                if let Some(labels) = add_info_labels(&element.labels, &infos, &data_labels)? {
+                if let Some(labels) = add_info_labels(&element.labels, &infos, &data_matchers)? {
                     out.push(Element { labels, ..element });
                 }
             }
@@ -96,33 +97,34 @@ impl Evaluator<'_> {
     }
 }
 
-/// Builds the matchers for info series. If all name matchers are negative, all other `*_info` metrics match.
-fn info_matchers(names: &[Matcher], data_labels: &[Matcher]) -> Result<Vec<Matcher>, Error> {
-    let mut out: Vec<Matcher> = names.iter().chain(data_labels).cloned().collect();
-    if names.is_empty() {
+/// Builds the matchers for info series. If all name matchers are negative, adds `__name__=~".+_info"`.
+fn info_matchers(name_matchers: &[Matcher], data_matchers: &[Matcher]) -> Result<Vec<Matcher>, Error> {
+    let mut out: Vec<Matcher> = name_matchers.iter().chain(data_matchers).cloned().collect();
+    if name_matchers.is_empty() {
         out.push(Matcher::equal(METRIC_NAME, TARGET_INFO));
-    } else if names.iter().all(|m| m.op.is_negative()) {
+    } else if name_matchers.iter().all(|m| m.op.is_negative()) {
         out.push(Matcher::new(METRIC_NAME, MatchOp::Regex, ".+_info").map_err(Error::query)?);
     }
     Ok(out)
 }
 
-/// Whether a series is itself a selected info metric, which passes through unchanged. Needs a positive name matcher.
-fn is_info(names: &[Matcher], labels: &Labels) -> bool {
-    let has_positive = names.iter().any(|m| !m.op.is_negative());
-    has_positive && names.iter().all(|m| m.matches(labels.metric()))
+/// Whether a series is itself a selected info series, which passes through unchanged. Always false without a positive
+/// name matcher.
+fn is_info(name_matchers: &[Matcher], labels: &Labels) -> bool {
+    let has_positive = name_matchers.iter().any(|m| !m.op.is_negative());
+    has_positive && name_matchers.iter().all(|m| m.matches(labels.metric()))
 }
 
-/// Adds the labels of the target's info series. Returns `None` if the selector requires one and none exists.
-fn add_info_labels(base: &Labels, infos: &[InfoSample], data_labels: &[Matcher]) -> Result<Option<Labels>, Error> {
+/// Adds the labels of the target's info series. Returns `None` if it has none and the selector requires a label.
+fn add_info_labels(base: &Labels, infos: &[InfoSample], data_matchers: &[Matcher]) -> Result<Option<Labels>, Error> {
     let base_target = target(base);
     let found: Vec<&InfoSample> =
         infos.iter().filter(|i| !base_target.is_empty() && target(&i.labels) == base_target).collect();
     if found.is_empty() {
-        let all_optional = data_labels.iter().all(Matcher::matches_empty);
+        let all_optional = data_matchers.iter().all(Matcher::matches_empty);
         return Ok(all_optional.then(|| base.clone()));
     }
-    let is_wanted = |name: &str| data_labels.is_empty() || data_labels.iter().any(|m| *m.name == *name);
+    let is_wanted = |name: &str| data_matchers.is_empty() || data_matchers.iter().any(|m| *m.name == *name);
     let mut added = Labels::empty();
     for info in found {
         for (name, value) in info.labels.iter().filter(|(n, _)| *n != METRIC_NAME && is_wanted(n)) {

@@ -7,7 +7,7 @@
 //! - `matching` and `elements`: binary operators; `aggregate` and `ranking`: aggregations;
 //! - `range_call`: functions of range vectors (`over_time`, `rate`, `extended`, `trend`);
 //! - `call`: functions of instant vectors (`float_math`, `relabel`, `classic`, `native`, `info`);
-//! - `running`: compensated sums.
+//! - `running`: sums, means, variances and quantiles of floats.
 //!
 //! *Invariants:* it uses no evaluation code from `promql::exec`, `promql::plan` or `promql::functions`. Only the syntax
 //! tree, the result types and basic native histogram arithmetic are shared, so a bug shows up as a difference.
@@ -61,7 +61,7 @@ impl Reference {
         Self { options }
     }
 
-    /// Evaluates a checked query over everything stored in `data`.
+    /// Evaluates a parsed and type-checked query over everything stored in `data`.
     pub fn query(&self, data: &MemorySource, ast: &Ast, times: Times) -> Result<QueryResult, Error> {
         let grid = times.grid();
         let mut ast = ast.clone();
@@ -110,9 +110,10 @@ fn range_result(value: ReferenceValue) -> Result<Vec<RangeSeries>, Error> {
         ReferenceValue::Vector(series) | ReferenceValue::Matrix(series) => series,
         ReferenceValue::Text(_) => return Err(Error::query("BUG: a range query cannot return a string")),
     };
-    let named = series.into_iter().map(final_labels);
-    let merged =
-        value::merge(named.map(|(labels, samples)| StepSeries { labels, is_name_dropped: false, samples }).collect())?;
+    let with_final_labels = series.into_iter().map(final_labels);
+    let merged = value::merge(
+        with_final_labels.map(|(labels, samples)| StepSeries { labels, is_name_dropped: false, samples }).collect(),
+    )?;
     let mut out: Vec<RangeSeries> = merged.into_iter().map(range_series).collect();
     out.retain(|s| !s.floats.is_empty() || !s.histograms.is_empty());
     out.sort_by(|a, b| a.labels.cmp(&b.labels));

@@ -13,8 +13,7 @@ use super::value::Sample;
 use crate::model::buckets::{Bucket, buckets};
 use crate::model::{Histogram, ResetHint, Span};
 
-/// Whether two histograms are bit-identical apart from reset hints. Empty buckets are significant; results of
-/// operations have none.
+/// Whether two histograms are bit-identical apart from reset hints. An empty bucket differs from a missing one.
 pub(super) fn equal(a: &Histogram, b: &Histogram) -> bool {
     let same = |a: f64, b: f64| a.to_bits() == b.to_bits();
     let all = |a: &[f64], b: &[f64]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(*a, *b));
@@ -67,7 +66,7 @@ fn all_buckets(h: &Histogram) -> Vec<Bucket> {
     all
 }
 
-/// Returns the buckets; for a one-sided histogram, the bucket spanning zero is clipped at zero.
+/// Like `all_buckets`. If there are only positive or only negative buckets, also clips the bucket around zero at zero.
 fn clipped_buckets(h: &Histogram) -> Vec<Bucket> {
     let mut all = all_buckets(h);
     let spans_zero = |b: &Bucket| match h.is_custom() {
@@ -187,7 +186,7 @@ fn rank_of(v: f64, all: &[Bucket], is_custom: bool) -> Option<f64> {
     None
 }
 
-/// The variance, with every observation taken to be in the middle of its bucket.
+/// The variance, with every observation taken to be in the middle of its bucket (the geometric mean if exponential).
 pub(super) fn variance(h: &Histogram) -> f64 {
     let mean = h.sum / h.count;
     let mut sum = CompensatedSum::default();

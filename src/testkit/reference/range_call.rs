@@ -25,7 +25,7 @@ pub(super) struct WindowCall<'a> {
     pub range: i64,
     /// The time of the step.
     pub t: i64,
-    /// Name of the series, for annotations.
+    /// The metric name, for annotations.
     pub metric: &'a str,
     /// The position of the first argument in the query text.
     pub span: Span,
@@ -38,6 +38,7 @@ struct RangeArgument {
     sources: Vec<RangeSource>,
     shift: Shift,
     range: i64,
+    /// How far before and after each window samples are read, in milliseconds.
     margins: (i64, i64),
     anchored: bool,
     smoothed: bool,

@@ -259,8 +259,8 @@ pub(super) fn best_first(a: f64, b: f64, descending: bool) -> std::cmp::Ordering
     })
 }
 
-/// Whether `limit_ratio` keeps a series: its label hash lies in the first (for a negative ratio, last) part of the
-/// range.
+/// Whether `limit_ratio` keeps a series: its label hash, scaled to [0, 1], is below `ratio`, or at least `1 + ratio` if
+/// the ratio is negative.
 fn is_in_ratio(ratio: f64, labels: &Labels) -> bool {
     let mut bytes = Vec::new();
     for part in labels.iter().flat_map(|(name, value)| [name, value]) {

@@ -15,19 +15,19 @@ use super::value::Sample;
 use crate::model::{Histogram, ResetHint};
 use crate::promql::signature::FunctionName;
 
-/// Whether start timestamps indicate a reset between two samples. A start equal to the previous sample's time counts
-/// only if that sample's start is known, which means the samples are deltas; otherwise it denotes an unknown start.
-fn start_indicates_reset((start_before, t_before): (i64, i64), (start, t): (i64, i64)) -> bool {
-    if start == 0 || start >= t || start < t_before {
+/// Whether start timestamps indicate a reset between two samples. A start equal to the previous sample's time is a
+/// reset only if that sample has a known start too (delta temporality). Otherwise it means that the start is unknown.
+fn start_indicates_reset((previous_start, previous_t): (i64, i64), (start, t): (i64, i64)) -> bool {
+    if start == 0 || start >= t || start < previous_t {
         return false;
     }
-    let is_previous_start_known = start_before != 0 && start_before < t_before;
-    start > t_before || is_previous_start_known
+    let is_previous_start_known = previous_start != 0 && previous_start < previous_t;
+    start > previous_t || is_previous_start_known
 }
 
 /// Whether `start` precedes the previous sample's time and differs from that sample's start.
-fn start_overlaps((start_before, t_before): (i64, i64), start: i64) -> bool {
-    start != 0 && start < t_before && start != start_before
+fn start_overlaps((previous_start, previous_t): (i64, i64), start: i64) -> bool {
+    start != 0 && start < previous_t && start != previous_start
 }
 
 fn is_float_reset(a: &FloatPoint, b: &FloatPoint) -> bool {
@@ -234,7 +234,7 @@ impl Evaluator<'_> {
     pub(super) fn transitions(&mut self, call: &WindowCall<'_>) -> Option<Sample> {
         let mut points = call.window.points();
         if call.anchored {
-            // The last sample at or before the window counts as its first.
+            // The last sample at or before the window's start counts as its first sample.
             points.last().filter(|p| p.t > call.window.start)?;
             let before = points.iter().filter(|p| p.t <= call.window.start).count();
             points.drain(..before.saturating_sub(1));
@@ -296,6 +296,7 @@ fn factor_from_start(call: &WindowCall<'_>, times: &SampleTimes, start: i64) -> 
     per_second(call, if sampled_seconds == 0.0 { 1.0 } else { (sampled_seconds + 0.0 + to_end) / sampled_seconds })
 }
 
+/// For `rate`, divides `factor` by the range in seconds. For `increase` and `delta`, returns it unchanged.
 fn per_second(call: &WindowCall<'_>, factor: f64) -> f64 {
     if call.function == FunctionName::Rate { factor / (call.range as f64 / 1000.0) } else { factor }
 }

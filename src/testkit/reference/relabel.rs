@@ -17,7 +17,7 @@ use crate::promql::position::Span;
 use crate::promql::signature::FunctionName;
 
 impl Evaluator<'_> {
-    /// Evaluates a string argument. A label name must not be empty.
+    /// Evaluates a string argument. If `is_name`, it must not be empty. `context` is the prefix of the error message.
     fn label_text(&mut self, id: ExprId, context: &str, is_name: bool) -> Result<String, Error> {
         let bytes = self.text(id, StepGrid::instant(0))?;
         match std::str::from_utf8(&bytes) {

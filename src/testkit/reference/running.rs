@@ -1,4 +1,4 @@
-//! Compensated (Neumaier) sums and means of floats.
+//! Compensated (Neumaier) sums, means and variances of floats, and their quantiles.
 //!
 //! *Invariants:* the order of operations is that of Prometheus' `kahansum`, so that results agree to the last bit.
 //!

@@ -33,14 +33,14 @@ impl Evaluator<'_> {
                 let (slope, intercept) = least_squares(floats, call.t);
                 slope * call.params[0] + intercept
             }
-            _ => smoothed(floats, call.params[0], call.params[1]),
+            _ => holt_smoothing(floats, call.params[0], call.params[1]),
         })))
     }
 }
 
 fn check_factor(name: &str, abbreviation: &str, v: f64) -> Result<(), Error> {
     if v <= 0.0 || v >= 1.0 {
-        // Go's `%f`.
+        // Format the value as Go's `%f` does.
         let v = if v.is_infinite() { format!("{}Inf", if v > 0.0 { "+" } else { "-" }) } else { format!("{v:.6}") };
         return Err(Error::query(format!("invalid {name} factor. Expected: 0 < {abbreviation} < 1, got: {v}")));
     }
@@ -66,7 +66,7 @@ fn least_squares(points: &[FloatPoint], origin: i64) -> (f64, f64) {
 }
 
 /// Holt's linear smoothing: each sample moves the level and the trend by their respective factors.
-fn smoothed(points: &[FloatPoint], smoothing: f64, trend_factor: f64) -> f64 {
+fn holt_smoothing(points: &[FloatPoint], smoothing: f64, trend_factor: f64) -> f64 {
     let mut previous = 0.0;
     let mut value = points[0].v;
     let mut trend = points[1].v - points[0].v;

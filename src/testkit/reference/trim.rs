@@ -14,7 +14,9 @@ use crate::model::buckets::{Bucket, buckets};
 enum Scale {
     /// For the zero bucket and custom buckets.
     Linear,
+    /// Logarithmic, for positive exponential buckets.
     Positive,
+    /// Logarithmic, for negative exponential buckets.
     Negative,
 }
 
@@ -51,7 +53,7 @@ pub(super) fn trimmed(h: &Histogram, at: f64, trims_above: bool) -> Histogram {
     UnpackedHistogram::of(&out).to_histogram()
 }
 
-/// Returns the zero bucket; for a one-sided histogram, only the half on that side.
+/// Returns the zero bucket; if only positive or only negative buckets are populated, only the half on their side.
 fn zero_bucket(h: &Histogram) -> Bucket {
     let any = |counts: &[f64]| counts.iter().any(|c| *c != 0.0);
     let (positive, negative) = (any(&h.positive), any(&h.negative));
@@ -122,7 +124,7 @@ fn cut_unbounded_above(b: &Bucket, at: f64) -> (f64, f64) {
     if b.upper == f64::INFINITY || at == f64::NEG_INFINITY {
         return (0.0, 0.0);
     }
-    // The lowest bucket starts at zero if its bound is positive; otherwise all of it may lie below `at`.
+    // The lowest bucket starts at zero if its bound is positive; otherwise it may lie below `at`, so keep it all.
     match (b.upper > 0.0, at >= 0.0) {
         (true, true) => (b.count * at / b.upper, at / 2.0),
         (true, false) => (0.0, 0.0),
@@ -136,7 +138,7 @@ fn cut_unbounded_below(b: &Bucket, at: f64) -> (f64, f64) {
         return (b.count, if b.lower == f64::NEG_INFINITY { b.upper } else { b.lower });
     }
     if b.lower != f64::NEG_INFINITY {
-        // All of the highest bucket may lie above `at`.
+        // All observations of the highest bucket may lie above `at`, so keep them.
         return if at == f64::INFINITY { (0.0, 0.0) } else { (b.count, at.max(b.lower)) };
     }
     if at >= 0.0 && b.upper > at && b.upper != f64::INFINITY {

@@ -1,6 +1,6 @@
 //! A native histogram unpacked into bucket maps, for addition and subtraction.
 //!
-//! *Invariants:* every count is a [`CompensatedSum`], so long sums lose no low bits and short ones equal plain addition.
+//! *Invariants:* every count is a [`CompensatedSum`], which keeps the low bits when many histograms are added.
 //! Exponential histograms are combined at the coarser schema and the wider zero bucket, custom ones at their common
 //! bounds.
 //!
@@ -236,7 +236,7 @@ fn has_decreased(current: &BucketCounts, previous: &BucketCounts) -> bool {
         .any(|(i, bucket)| current.get(i).map_or(bucket.total() != 0.0, |current| current.total() < bucket.total()))
 }
 
-/// Returns the total, preserving the sign of a zero that was never added to.
+/// Like [`CompensatedSum::total`], but keeps `-0.0`, which adding a zero compensation would turn into `0.0`.
 fn total(sum: &CompensatedSum) -> f64 {
     if sum.compensation == 0.0 { sum.value } else { sum.total() }
 }

@@ -54,8 +54,8 @@ pub(super) fn at(series: &[StepSeries], t: i64) -> Vec<Element> {
     series.iter().enumerate().filter_map(element).collect()
 }
 
-/// Assembles per-step vectors into series by label set. Duplicate label sets at one step are an error. A single step
-/// keeps its element order, and its duplicates unless `reject_duplicates` is set.
+/// Assembles per-step vectors into series by label set. Duplicate label sets at one step are an error. If there is only
+/// one step, the elements keep their order, and duplicates are an error only if `reject_duplicates` is set.
 pub(super) fn collect(steps: Vec<(i64, Vec<Element>)>, reject_duplicates: bool) -> Result<Vec<StepSeries>, Error> {
     let is_single_step = steps.len() == 1;
     let mut out: Vec<(usize, StepSeries)> = Vec::new();

@@ -16,6 +16,7 @@ use crate::promql::memory::Point;
 struct ClassicSamples {
     /// Upper bound and cumulative count, ascending, without +Inf.
     buckets: Vec<(f64, f64)>,
+    /// The count of the +Inf bucket.
     infinite: Option<f64>,
     count: Option<f64>,
     sum: f64,

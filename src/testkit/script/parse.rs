@@ -51,6 +51,7 @@ pub(crate) struct LoadSeries {
 /// A pattern for an annotation or error message.
 #[derive(Debug, Clone)]
 pub enum Pattern {
+    /// Matches any text of one line.
     Any,
     /// Matches exactly this text.
     Text(String),
@@ -169,7 +170,8 @@ fn parse_load(lines: &[&str]) -> Result<Load, String> {
     Ok(load)
 }
 
-/// Parses the metric before a line's values. Stops at `{{`, which begins a histogram rather than a label list.
+/// Parses the metric before a line's values, and returns it with the offset of its end. Stops at `{{` after a space,
+/// which begins a histogram rather than a label list.
 fn metric(line: &str) -> Result<(Labels, usize), String> {
     let follows_space = |at: &usize| line[..*at].ends_with(char::is_whitespace);
     let end = line.match_indices("{{").map(|(at, _)| at).find(follows_space).unwrap_or(line.len());
@@ -180,6 +182,7 @@ fn regex(pattern: &str) -> Result<Regex, String> {
     Regex::new(pattern).map_err(|e| e.to_string())
 }
 
+/// Parses an eval command, and returns it with the number of lines that it takes up.
 fn parse_eval(lines: &[&str]) -> Result<(Eval, usize), String> {
     let instant = regex(r"^eval(?:_(fail|warn|ordered|info))?\s+instant\s+(?:at\s+(.+?))?\s+(.+)$")?;
     let range = regex(r"^eval(?:_(fail|warn|info))?\s+range\s+from\s+(.+)\s+to\s+(.+)\s+step\s+(.+?)\s+(.+)$")?;

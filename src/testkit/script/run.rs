@@ -1,7 +1,7 @@
 //! Runs test scripts against the engine, or another evaluator.
 //!
-//! *Invariants:* except in [`run_script_on`], every instant query is also evaluated at other times with its own time
-//! pinned by `@`, and as a range query around each of those times; all must agree.
+//! *Invariants:* except in [`run_script_on`], an instant query is also pinned to its time by `@` and evaluated at other
+//! times, and as a range query around each time; all must agree. Variants that would change its meaning are skipped.
 //!
 //! *Not here:* reading scripts (`parse`), comparing (`compare`).
 
@@ -178,9 +178,9 @@ impl<S> Runner<'_, S> {
 
     /// Runs the query as a range query around `t` and checks the middle step.
     fn check_as_range(&self, eval: &Eval, source: &S, ast: &Ast, t: i64) -> Result<(), String> {
-        let query_context = ["start()", "end()", "range()", "step()"];
+        let time_range_functions = ["start()", "end()", "range()", "step()"];
         let excluded = eval.matrix.is_some() || eval.string.is_some() || !eval.fail.is_empty();
-        if excluded || query_context.iter().any(|f| eval.query.contains(f)) {
+        if excluded || time_range_functions.iter().any(|f| eval.query.contains(f)) {
             return Ok(());
         }
         let grid = StepGrid { start: t - 60_000, end: t + 60_000, step: 60_000 };
@@ -220,7 +220,8 @@ fn check_failure(eval: &Eval, result: Result<QueryResult, String>) -> Result<Opt
     }
 }
 
-/// Pins every selector to `t`. Returns `None` if the query calls a function that depends on the evaluation time.
+/// Pins the outermost selectors and subqueries to `t`, unless they already have `@` with a timestamp. Returns `None` if
+/// the query calls a function that depends on the evaluation time.
 fn pin(ast: &Ast, t: i64) -> Option<Ast> {
     let is_time_dependent = |e: &Expr| matches!(e, Expr::Call(c) if depends_on_time(c.function.id));
     if ast.post_order(ast.root).iter().any(|id| is_time_dependent(ast.expr(*id))) {

@@ -31,7 +31,7 @@ impl SimClock {
     }
 
     /// Sets the wall clock's offset from the true time.
-    pub(super) fn skew(&self, ms: i64) {
+    pub(super) fn set_skew(&self, ms: i64) {
         self.skew_ms.store(ms, Ordering::Relaxed);
     }
 }

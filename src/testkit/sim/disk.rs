@@ -17,8 +17,9 @@ use tokio::time::Instant;
 use super::Planted;
 use crate::env::{Disk, DiskFile, Rng, SeededRng, SimDisk};
 
-/// The size of a log frame without payload, and the offset of its kind byte.
+/// The size of a log frame without payload.
 const EMPTY_FRAME_BYTES: usize = 56;
+/// The offset of the kind byte in a log frame.
 const KIND_OFFSET: usize = 8;
 const VOTE_FRAME_KIND: u8 = 4;
 
@@ -28,7 +29,7 @@ pub(super) struct NodeDisk {
     pub(super) disk: SimDisk,
     pub(super) alive: Arc<AtomicBool>,
     pub(super) rng: Arc<SeededRng>,
-    /// The scale of an operation's latency, in microseconds.
+    /// An operation takes between 0.25 and 1.25 times this many microseconds.
     pub(super) latency_us: Arc<AtomicU64>,
     /// The process is paused until this time.
     pub(super) paused_until: Arc<Mutex<Instant>>,
@@ -48,7 +49,7 @@ struct NodeFile {
 #[derive(Clone, Copy)]
 enum WriteKind {
     Vote,
-    OtherFrames,
+    LogFrames,
     Other,
 }
 
@@ -117,7 +118,7 @@ impl DiskFile for NodeFile {
         self.node_disk.run_deferred_sync()?;
         *self.last_write.lock() = match bytes.get(KIND_OFFSET) {
             Some(&VOTE_FRAME_KIND) if bytes.len() == EMPTY_FRAME_BYTES => WriteKind::Vote,
-            Some(_) if offset > 0 && self.is_log => WriteKind::OtherFrames,
+            Some(_) if offset > 0 && self.is_log => WriteKind::LogFrames,
             _ => WriteKind::Other,
         };
         self.file.write_at(offset, bytes)
@@ -134,7 +135,7 @@ impl DiskFile for NodeFile {
     fn sync(&self) -> io::Result<()> {
         let skips_sync = match *self.last_write.lock() {
             WriteKind::Vote => matches!(self.node_disk.planted, Some(Planted::AckBeforeSync | Planted::VoteNotSynced)),
-            WriteKind::OtherFrames => self.node_disk.planted == Some(Planted::AckBeforeSync),
+            WriteKind::LogFrames => self.node_disk.planted == Some(Planted::AckBeforeSync),
             WriteKind::Other => false,
         };
         if skips_sync {

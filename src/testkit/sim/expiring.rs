@@ -50,7 +50,7 @@ pub(super) async fn run(world: Arc<World>) {
     let mut acked = BTreeSet::new();
     while !world.is_stopped() {
         tokio::time::sleep(REQUEST_INTERVAL).await;
-        world.idle_period().await;
+        world.wait_while_idle().await;
         let (t, node) = (world.now_ms(), 1 + rng.below(NODES));
         let Some(process) = world.process(node) else { continue };
         if rng.below(3) > 0 {

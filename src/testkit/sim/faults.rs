@@ -24,9 +24,9 @@ const HOUR_MS: i64 = 3_600_000;
 /// Injects faults until `duration` has elapsed.
 pub(super) async fn run(world: &Arc<World>, duration: Duration) {
     let end = Instant::now() + duration;
-    let pause = Duration::from_millis([300, 1500, 4000][world.rng.below(3) as usize]);
+    let max_interval = Duration::from_millis([300, 1500, 4000][world.rng.below(3) as usize]);
     while Instant::now() < end {
-        tokio::time::sleep(world.random_duration(pause).min(end - Instant::now())).await;
+        tokio::time::sleep(world.random_duration(max_interval).min(end - Instant::now())).await;
         inject_one(world);
         invariants::observe(world).await;
     }
@@ -65,7 +65,7 @@ fn inject_one(world: &Arc<World>) {
             let leader = world.group_leader(group(world)).map(|(id, _)| id);
             leader.into_iter().for_each(|id| crash(world, id, true, downtime, "leader lost power"));
         }
-        // Only a cluster-wide power loss exposes an early acknowledgement, so never skip it when that is planted.
+        // Usually heal instead, unless `AckBeforeSync` is planted: only a cluster-wide power loss exposes it.
         5 if world.rng.below(3) > 0 && !world.planted(Planted::AckBeforeSync) => heal(world),
         5 => (1..=NODES).for_each(|id| crash(world, id, true, world.random_duration(downtime), "all lost power")),
         6 => {
@@ -86,9 +86,9 @@ fn inject_one(world: &Arc<World>) {
             let (max, nodes) = if world.compares_clocks { (8 * HOUR_MS, 2) } else { (HOUR_MS, NODES) };
             // Cover small skews too.
             let max = if world.rng.below(2) == 0 { max } else { max.min(9_000) };
-            let skew = world.rng.below(2 * max as u64) as i64 - max;
+            let skew_ms = world.rng.below(2 * max as u64) as i64 - max;
             world.count("clock jumped");
-            world.nodes[&(1 + world.rng.below(nodes))].clock.skew(skew);
+            world.nodes[&(1 + world.rng.below(nodes))].clock.set_skew(skew_ms);
         }
         14 => trigger_snapshot(world),
         15 | 16 => bucket(world),
@@ -103,7 +103,7 @@ fn crash(world: &Arc<World>, node: u64, loses_power: bool, downtime: Duration, r
     }
 }
 
-/// May crash a node at a critical moment. Rarer moments pass a higher `weight`.
+/// May crash a node at a critical moment. `weight` multiplies the probability, and is higher for rarer moments.
 pub(super) fn maybe_crash(world: &Arc<World>, node: u64, weight: u64, reason: &'static str) {
     if !world.is_healed() && world.rng.below(1000) < weight * world.crash_rate {
         let downtime = world.random_duration(Duration::from_millis(500));
@@ -111,7 +111,7 @@ pub(super) fn maybe_crash(world: &Arc<World>, node: u64, weight: u64, reason: &'
     }
 }
 
-/// May pause a process just before it sends a message, in seeds that evaluate rules.
+/// May pause a process just before it sends a message, in seeds that compare clocks (only those evaluate rules).
 pub(super) fn maybe_pause(world: &World, node: u64) {
     if world.compares_clocks && !world.is_healed() && world.pause_rng.below(100_000) < world.crash_rate {
         world.pause(node, Duration::from_millis(100 + world.pause_rng.below(6_000)));
@@ -137,6 +137,7 @@ fn heal(world: &World) {
     world.bucket.heal();
 }
 
+/// Gives the bucket a random failure rate and latency.
 fn bucket(world: &World) {
     let failures_per_mille = [0, 100, 500, 1000][world.rng.below(4) as usize];
     let latency = [NORMAL_LATENCY_US, 100_000, 1_000_000][world.rng.below(3) as usize];

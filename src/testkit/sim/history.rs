@@ -43,6 +43,7 @@ impl History {
         self.newest - t
     }
 
+    /// Records that a client's write at `t` was acknowledged.
     pub(super) fn acked(&mut self, client: u64, t: i64) {
         let client = self.clients.entry(client).or_default();
         client.required.insert(t);
@@ -60,6 +61,7 @@ impl History {
         required.into_iter().flatten().copied().collect()
     }
 
+    /// Returns the number of acknowledged writes.
     pub(super) fn count(&self) -> usize {
         self.clients.values().map(|c| c.acked).sum()
     }

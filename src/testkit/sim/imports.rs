@@ -37,7 +37,7 @@ struct Import {
 pub(super) async fn run(world: Arc<World>) {
     for number in 0.. {
         tokio::time::sleep(world.random_duration(MAX_PAUSE)).await;
-        world.idle_period().await;
+        world.wait_while_idle().await;
         if world.is_stopped() {
             return;
         }
@@ -147,7 +147,7 @@ impl Import {
         }
         let newest = self.times.last().copied()?;
         let late = newest - OUT_OF_ORDER.as_millis() as i64 - (3 + world.rng.below(MAX_AGE_HOURS)) as i64 * HOUR_MS;
-        // Choose a timestamp that no other sample has.
+        // Choose a timestamp that is unlikely to be stored already.
         self.times = BTreeSet::from([late / 1000 * 1000 + 1 - newest.rem_euclid(2)]);
         self.series = 8;
         let outcome = self.store(world).await?;

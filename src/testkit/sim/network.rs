@@ -88,6 +88,7 @@ impl Network {
         self.state.lock().isolated = group;
     }
 
+    /// Restores all cut links. Link quality and an isolated group stay as they are.
     pub(super) fn heal(&self) {
         self.state.lock().cut.clear();
     }
@@ -235,8 +236,8 @@ fn raft_message_of(request: &http::Request<Bytes>) -> Option<RaftMessage> {
     }
 }
 
-/// Fakes the response to a read index request, so that the replica reads whatever it has applied. Returns `None` for
-/// all other requests.
+/// Fakes the response to a read index request, so that the replica reads whatever it has applied. Fails requests for
+/// replica statuses, which also give read indexes. Returns `None` for requests that must be delivered.
 fn skip_read_index(request: &http::Request<Bytes>) -> Option<Result<http::Response<Body>, Status>> {
     if let Some(RequestPayload::Statuses(statuses)) = request_payload(request) {
         // A request without groups is a probe.

@@ -40,7 +40,7 @@ use crate::raft::{Bootstrap, Host, HostOptions, Router};
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a process with nothing to write may keep running after a power loss.
 const POWER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The catalog copier's minimum and maximum back-off after a failure.
+/// The minimum and maximum back-off after a failure to copy a catalog version to the bucket.
 const COPIER_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
 
 /// The state that survives a process.
@@ -196,7 +196,7 @@ impl World {
         self.network.add_listener(id, Listener { server: service.clone().server(), alive: alive.clone() });
         let identity =
             NodeIdentity::new(bootstrap::CLUSTER.to_string(), NodeId(id), bootstrap::meta_replica(id), String::new());
-        let (bucket, quiesced) = (bucket::for_process(self, alive.clone()), metrics.raft.quiet_groups.clone());
+        let (bucket, quiesced) = (bucket::for_process(self, alive.clone()), metrics.raft.quiesced_groups.clone());
         let mut tasks = JoinSet::new();
         let mut components =
             Components::new(self.config.clone(), identity, service, bucket.clone(), metrics, &mut tasks);
@@ -244,8 +244,8 @@ impl World {
     }
 }
 
-/// Crashes a process whose log has failed, as `node` does; only a disk failure is a valid cause. Also polls the disk,
-/// because the log does not detect a power loss during a write to another file.
+/// Crashes a process whose log has failed, as a real node would exit; any cause but a power loss is a violation. Also
+/// polls the disk, because the log does not detect a power loss during a write to another file.
 async fn crash_on_disk_failure(world: Arc<World>, id: u64, process: SimProcess) {
     let (host, alive) = (process.host.clone(), process.alive.clone());
     drop(process);

@@ -45,10 +45,10 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
     for window in closed {
         let (now, sequence) = (flusher.clock.now_ms(), SEQUENCE_OFFSET + window.sequence);
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, sequence);
-        let snapshot = shard.state.read().head.window_series(window.start, window.generation);
+        let series = shard.state.read().head.window_snapshot(window.start, window.generation);
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
         let mut commit = Commit::new(flush_app_id(shard.epoch, shard.id) + "-again", sequence, now, now, schema);
-        for block in build(snapshot, name, shard.id, shard.epoch, window, now).ok()? {
+        for block in build(series, name, shard.id, shard.epoch, window, now).ok()? {
             let dir = directory_for(&flusher.meta, &commit.schema, &block.tenant).await.ok()?;
             for (add, bytes) in &block.files {
                 flusher.bucket.put(&add.file.key(&dir), bytes.clone()).await.ok()?;
@@ -61,7 +61,7 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
     Some(())
 }
 
-/// Evaluates a group like `alerting::group_task`, but without rewriting the last decision.
+/// Evaluates a group like `alerting::group_task`, but without writing the last decision's results again.
 pub(super) fn run_group_without_rewrite(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
         while let Some((group, rules)) = context.load_group(&key).await {
@@ -103,7 +103,7 @@ pub(super) async fn mark_live_series_stale(context: Arc<RulerContext>) {
             let live_series = results.iter().flat_map(|rule| &rule.series).map(|(labels, _)| labels.clone()).next();
             results[0].ended.extend(live_series);
             let base = DecisionBase { key, version: group.version, position: group.position };
-            // The invariants see an accepted proposal in the state.
+            // Ignore the reply: if the proposal is accepted, the invariant checks find it in the replicas' state.
             drop(context.client.propose(&Decide::new(base, &group, at, &results)).await);
         }
     }

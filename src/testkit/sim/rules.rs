@@ -105,7 +105,7 @@ impl SimAlertmanagers {
         self.down_until.lock().clear();
     }
 
-    /// Returns the alerts that each Alertmanager considers firing.
+    /// Returns the Alertmanager's name and the alert's labels for each alert that an Alertmanager considers firing.
     pub(super) fn firing(&self, world: &World) -> BTreeSet<(String, String)> {
         let (received, now) = (self.received.lock(), format_timestamp(world.now_ms()));
         let firing_of = |name: &String, alerts: &BTreeMap<String, ReceivedAlert>| {
@@ -155,7 +155,7 @@ fn alert_transport(port: &Port) -> PostAlerts {
     })
 }
 
-/// Evaluates queries like `query`, but on the calling task, because a simulation has only one thread.
+/// Evaluates queries like a real node, but on the calling task, because a simulation has only one thread.
 struct InlineEvaluator(Arc<Queries>);
 
 impl InlineEvaluator {

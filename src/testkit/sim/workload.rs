@@ -1,5 +1,5 @@
-//! Clients: writers retry a sample until it is acknowledged or they give up, and readers query a few hours or
-//! everything. Both use random nodes.
+//! Clients: writers retry a sample until it is acknowledged or they give up, and readers query random time ranges of up
+//! to a year. Both use random nodes.
 //!
 //! *Invariants:* a response counts only if the node was still alive when it responded.
 //!
@@ -27,7 +27,7 @@ use crate::promql::source::{SelectRequest, Source};
 use crate::query::{QueryJob, QueryKind};
 use crate::store::layout::{DirEncoding, TableDir};
 
-/// The out-of-order window: a write that is retried for longer is rejected.
+/// The out-of-order window: a sample may be rejected if it is more than this behind the newest one.
 pub(super) const OUT_OF_ORDER: Duration = Duration::from_secs(6 * 3600);
 const HOUR_MS: u64 = 3_600_000;
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
@@ -58,7 +58,7 @@ pub(super) fn start(world: &Arc<World>) -> Vec<JoinHandle<()>> {
 async fn write(world: Arc<World>, client: u64) {
     let max_pause = Duration::from_millis([30, 100, 300][world.rng.below(3) as usize]);
     while !world.is_stopped() {
-        world.idle_period().await;
+        world.wait_while_idle().await;
         // Some samples target a window that is already closed.
         let lateness = if world.rng.below(8) == 0 { world.rng.below(4 * HOUR_MS) as i64 } else { 0 };
         let t = world.history.lock().next(client, world.now_ms() - lateness);
@@ -116,7 +116,7 @@ async fn attempt(world: &Arc<World>, client: u64, node: u64, t: i64) -> Attempt 
 async fn read(world: Arc<World>) {
     while !world.is_stopped() {
         tokio::time::sleep(world.random_duration(Duration::from_millis(300))).await;
-        world.idle_period().await;
+        world.wait_while_idle().await;
         let (client, node) = (world.rng.below(CLIENTS), 1 + world.rng.below(NODES));
         let (now, hours) = (world.now_ms(), [1, 6, 24, 24 * 365][world.rng.below(4) as usize]);
         let range = TimeRange::new(now - (world.rng.below(hours * HOUR_MS) as i64), now + HOUR_MS as i64);

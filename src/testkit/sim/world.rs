@@ -65,6 +65,7 @@ pub(super) struct World {
     pub(super) has_expiring_client: bool,
     /// The reference clock, without skew.
     clock: SimClock,
+    /// The record of the clients' writes and reads (not history in the sense of old samples).
     pub(super) history: Mutex<History>,
     pub(super) leaders: Mutex<Leaders>,
     pub(super) promises: Mutex<Promises>,
@@ -73,13 +74,14 @@ pub(super) struct World {
     pub(super) settled: Mutex<settled_reads_repeat::SettledReads>,
     pub(super) decisions: Mutex<Decisions>,
     pub(super) alertmanagers: SimAlertmanagers,
-    /// Targeted crashes per thousand critical moments.
+    /// The chance per thousand that `faults::maybe_crash` crashes a node, before weighting. Also scales process pauses.
     pub(super) crash_rate: u64,
     pub(super) healed: AtomicBool,
     stopped: AtomicBool,
     reads: AtomicU64,
     /// The time of the last acknowledgement, by client and node.
     pub(super) last_acked: Mutex<BTreeMap<(u64, u64), Instant>>,
+    /// How often each fault or other counted event happened.
     faults: Mutex<BTreeMap<&'static str, u64>>,
     violations: Mutex<Vec<(&'static str, String)>>,
     /// Clients are idle until this time.
@@ -140,11 +142,11 @@ impl World {
             (1..=NODES).map(|id| (id, SimNode::new(rng.next_u64(), disk_latency_us, clock()))).collect();
         if compares_clocks {
             let skews = SeededRng::new(options.seed ^ 0x5CE3);
-            let skew = |node: &SimNode| node.clock.skew(skews.below(2 * SKEW_MS) as i64 - SKEW_MS as i64);
-            nodes.values().take(SKEWED_CLOCKS).for_each(skew);
+            let apply_skew = |node: &SimNode| node.clock.set_skew(skews.below(2 * SKEW_MS) as i64 - SKEW_MS as i64);
+            nodes.values().take(SKEWED_CLOCKS).for_each(apply_skew);
         }
         if expires_early {
-            nodes.values().for_each(|node| node.clock.skew(expiring::PLANTED_SKEW_MS));
+            nodes.values().for_each(|node| node.clock.set_skew(expiring::PLANTED_SKEW_MS));
         }
         let crash_rate = [0, 2, 20][rng.below(3) as usize].max(if breaks_rules { 20 } else { 0 });
         let bucket = SimBucket::new();
@@ -220,13 +222,14 @@ impl World {
         self.options.planted == Some(mistake)
     }
 
-    /// Whether rules run: not with accelerated clocks, nor when nodes imitate a release without rules.
+    /// Whether rules run: not with accelerated clocks, nor with `JudgedByShards`, which makes nodes imitate an old
+    /// release without rules.
     pub(super) fn has_rules(&self) -> bool {
         self.compares_clocks && !self.planted(Planted::JudgedByShards)
     }
 
     /// Waits for the clients' idle period to end.
-    pub(super) async fn idle_period(&self) {
+    pub(super) async fn wait_while_idle(&self) {
         let until = *self.idle_period.lock();
         if !self.is_healed() {
             tokio::time::sleep_until(until).await;

@@ -37,7 +37,7 @@ const EXTRA_MEMBERS: [&str; 14] = [
     "status/buildinfo: unknown=1",
 ];
 
-/// Prometheus bugs, each with the affected requests and Metrolith's responses.
+/// Prometheus bugs, each with the affected requests and a text that Metrolith's response to each must contain.
 const PROMETHEUS_BUGS: [(&str, &[(&str, &str)]); 5] = [
     (
         "Prometheus uses 64-bit nanoseconds, which overflow before 1677 and after 2262",

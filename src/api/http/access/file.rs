@@ -103,7 +103,7 @@ struct Access {
 /// The validated configuration.
 #[derive(Default)]
 pub(super) struct WebFile {
-    pub(super) keys: Option<ServerTls>,
+    pub(super) server_tls: Option<ServerTls>,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
     pub(super) basic_auth_users: BTreeMap<String, String>,
     /// Token names, keyed by the SHA-256 of the token.
@@ -146,9 +146,9 @@ pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
     let mut file = WebFile { digest: Sha256::digest(&text).into(), ..WebFile::default() };
     if let Some(tls) = raw.tls_server_config {
         let dir = path.parent().unwrap_or(Path::new(""));
-        let keys = ServerTls::read(&tls, dir, raw.http_server_config.http2).map_err(invalid)?;
-        file.digest = Sha256::digest([&file.digest[..], &keys.digest].concat()).into();
-        file.keys = Some(keys);
+        let server_tls = ServerTls::read(&tls, dir, raw.http_server_config.http2).map_err(invalid)?;
+        file.digest = Sha256::digest([&file.digest[..], &server_tls.digest].concat()).into();
+        file.server_tls = Some(server_tls);
     }
     for (name, value) in &raw.http_server_config.headers {
         let header = name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok());
@@ -171,7 +171,7 @@ pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
         if !file.basic_auth_users.contains_key(&name) && !raw.bearer_tokens.contains_key(&name) {
             return Err(invalid(format!("access.{name}: there is no user and no token of this name")));
         }
-        // Removing a caller's last tenant must not give it all of them: it leaves the caller without any role.
+        // An empty `Caller::tenants` means all tenants, so a caller with `tenants: []` in the file gets no roles.
         let roles = if tenants.as_ref().is_some_and(Vec::is_empty) { Some(Vec::new()) } else { roles };
         let tenants = tenants.iter().flatten().map(|tenant| TenantId::new(tenant)).collect::<Result<Vec<_>, _>>();
         let tenants = tenants.map_err(|reason| invalid(format!("access.{name}.tenants: {reason}")))?;

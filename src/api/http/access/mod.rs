@@ -32,7 +32,7 @@ pub use file::WebError;
 use file::{WebFile, read};
 use passwords::Passwords;
 
-/// How often the files are checked for changes.
+/// How often the web configuration file and its certificates are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Paths served without authentication, because health probes have no credentials.
@@ -58,9 +58,9 @@ struct WebConfigState {
     passwords: Passwords,
 }
 
-/// Prometheus rejects such a file. Earlier releases accepted it, so it must keep working here.
+/// Warns if `client_ca_file` has no effect. Prometheus rejects such a file, but earlier Metrolith releases accepted it.
 fn warn_of_ignored_client_ca(file: &WebFile) {
-    if file.keys.as_ref().is_some_and(|keys| keys.ignores_client_ca) {
+    if file.server_tls.as_ref().is_some_and(|server_tls| server_tls.ignores_client_ca) {
         tracing::warn!(
             "tls_server_config.client_ca_file has no effect, and clients without a certificate are accepted: \
              set client_auth_type to RequireAndVerifyClientCert"
@@ -105,9 +105,9 @@ impl WebConfig {
         }
     }
 
-    /// Rejects an empty file in place of one with settings: a half-written file must not disable authentication or TLS.
+    /// Rejects an empty file while authentication or TLS is on: a half-written file must not disable them.
     fn reject_if_emptied(&self, reloaded: WebFile) -> Result<WebFile, String> {
-        let is_unprotected = |file: &WebFile| !file.requires_authentication() && file.keys.is_none();
+        let is_unprotected = |file: &WebFile| !file.requires_authentication() && file.server_tls.is_none();
         if is_unprotected(&reloaded) && reloaded.headers.is_empty() && !is_unprotected(&self.0.current.load()) {
             return Err("the file is empty: restart the node to turn off authentication and TLS".to_owned());
         }
@@ -121,7 +121,7 @@ impl WebConfig {
 
     /// The TLS acceptor for new connections, if TLS is enabled.
     pub fn tls(&self) -> Option<TlsAcceptor> {
-        self.0.current.load().keys.as_ref().map(|keys| keys.acceptor.clone())
+        self.0.current.load().server_tls.as_ref().map(|server_tls| server_tls.acceptor.clone())
     }
 
     /// Authenticates a request by its `Authorization` header.

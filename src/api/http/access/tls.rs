@@ -68,22 +68,22 @@ impl ServerTls {
     }
 }
 
-fn certificates(key: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(setting: &str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match all {
         Ok(all) if !all.is_empty() => Ok(all),
-        Ok(_) => Err(format!("tls_server_config.{key}: the file contains no certificate")),
-        Err(e) => Err(format!("tls_server_config.{key}: {e}")),
+        Ok(_) => Err(format!("tls_server_config.{setting}: the file contains no certificate")),
+        Err(e) => Err(format!("tls_server_config.{setting}: {e}")),
     }
 }
 
-/// The TLS versions from `min_version` to `max_version`. Versions before 1.2 are broken, and no client needs them.
+/// The TLS versions from `min_version` to `max_version`. Versions before 1.2 are insecure and are treated as 1.2.
 fn versions(tls: &TlsServer) -> Result<Vec<&'static SupportedProtocolVersion>, String> {
-    let minor_version = |key: &str, text: &str, default: u8| match text {
+    let minor_version = |setting: &str, text: &str, default: u8| match text {
         "" => Ok(default),
         "TLS10" | "TLS11" | "TLS12" => Ok(2),
         "TLS13" => Ok(3),
-        _ => Err(format!("tls_server_config.{key}: expected TLS12 or TLS13, got {text:?}")),
+        _ => Err(format!("tls_server_config.{setting}: expected TLS12 or TLS13, got {text:?}")),
     };
     let (min, max) =
         (minor_version("min_version", &tls.min_version, 2)?, minor_version("max_version", &tls.max_version, 3)?);

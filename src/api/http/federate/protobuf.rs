@@ -31,7 +31,7 @@ impl FederateProtobuf {
     }
 
     /// Collects the next run of metrics with the same name and type.
-    fn family(&mut self) -> Option<MetricFamily> {
+    fn next_family(&mut self) -> Option<MetricFamily> {
         while self.rest.next_if(|nameless| nameless.labels.metric().is_empty()).is_some() {}
         let first = self.rest.next()?;
         let (name, kind) = (first.labels.metric(), type_of(&first.sample));
@@ -66,8 +66,8 @@ impl FederateProtobuf {
 impl ChunkedBody for FederateProtobuf {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         while out.len() < BODY_CHUNK_BYTES {
-            let Some(family) = self.family() else { return false };
-            out.extend_from_slice(&family.encode_length_delimited_to_vec());
+            let Some(next_family) = self.next_family() else { return false };
+            out.extend_from_slice(&next_family.encode_length_delimited_to_vec());
         }
         true
     }

@@ -3,7 +3,7 @@
 //! *Invariants:* a slow handler never closes a connection, because queries have their own timeout. Idle connections are
 //! closed sooner while many are open, to leave capacity for new clients.
 //!
-//! *Not here:* clients that read a response too slowly (`api::http::body_wait_since`).
+//! *Not here:* clients that read a response too slowly (`api::http::body`).
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -39,6 +39,7 @@ pub(super) struct ConnectionActivity {
 
 impl ConnectionActivity {
     pub(super) fn new() -> Self {
+        // The wait for the first request head starts now; 1 is the earliest time, because 0 means unset.
         let [last_active, head_wait_since, body_wait_since, blocked_since] = [0, 1, 0, 0].map(AtomicU64::new);
         Self {
             opened_at: Instant::now(),

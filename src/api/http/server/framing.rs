@@ -15,7 +15,7 @@ use std::mem::take;
 
 /// Maximum request target passed to hyper.
 const MAX_TARGET_BYTES: usize = 60_000;
-/// Maximum request head, including a long query string. A POST form may be larger.
+/// Maximum size of a request head, including its query string. Larger parameters must be sent as a POST form.
 const MAX_HEAD_BYTES: usize = (1 << 20) + MAX_TARGET_BYTES;
 /// hyper's limit on the number of headers.
 const MAX_HEADERS: usize = 100;
@@ -110,7 +110,7 @@ impl Framing {
         }
     }
 
-    /// Processes `input` and returns the bytes to forward, borrowed if unchanged.
+    /// Returns the bytes of `input` to forward, borrowed if unchanged. Appends extracted query strings to `cut`.
     pub(super) fn process<'a>(&mut self, input: &'a [u8], cut: &mut Vec<CutQuery>) -> Cow<'a, [u8]> {
         let mut rewritten: Option<Vec<u8>> = None;
         let mut rest = input;
@@ -125,7 +125,7 @@ impl Framing {
                     rewritten.get_or_insert_with(|| input[..from].to_vec()).extend_from_slice(&head);
                 }
             } else {
-                let consumed = self.body(rest);
+                let consumed = self.consume_body(rest);
                 if let Some(out) = &mut rewritten {
                     out.extend_from_slice(&rest[..consumed]);
                 }
@@ -175,7 +175,7 @@ impl Framing {
     }
 
     /// Continues through a body and returns the number of bytes consumed.
-    fn body(&mut self, rest: &[u8]) -> usize {
+    fn consume_body(&mut self, rest: &[u8]) -> usize {
         match &mut self.state {
             FramingState::RequestHead(_) => 0,
             FramingState::Other => rest.len(),

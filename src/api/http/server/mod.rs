@@ -9,8 +9,9 @@
 //! 2. Complete the TLS handshake, if configured.
 //! 3. Serve requests with hyper, and check the connection's timeouts periodically.
 //!
-//! *Invariants:* a quarter of the process's file descriptors, and at least [`RESERVED_DESCRIPTORS`], are left for the
-//! log, the cache and other nodes. Running out of descriptors is logged, and the server keeps accepting.
+//! *Invariants:* a quarter of the process's file descriptors or [`RESERVED_DESCRIPTORS`], whichever is more, but at
+//! most half, are left for the log, the cache and other nodes. If descriptors run out, the server logs it and keeps
+//! accepting.
 //!
 //! *Not here:* routes (`api::http::router`), how long a query may take (`query`).
 
@@ -53,7 +54,7 @@ use stream::{CutQueries, HttpStream};
 
 /// File descriptors reserved for other uses, capped at half the limit. The disk cache alone has 256 files.
 const RESERVED_DESCRIPTORS: u64 = 512;
-/// Fraction of the connection limit at which the short idle timeout applies.
+/// Fraction of the connection limit at which the short idle timeout applies, as numerator and denominator.
 const CROWDED_SHARE: (usize, usize) = (1, 2);
 /// How often a connection's timeouts are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -70,7 +71,7 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-
 const PLAIN_HTTP_RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A query string that `framing` cut out of the request line.
+/// A query string that `framing` cut out of the request line, because it is too long or has unescaped characters.
 #[derive(Debug, Clone)]
 pub(super) struct LongQuery(pub Bytes);
 
@@ -247,6 +248,7 @@ struct RequestDispatcher {
     client: ClientAddress,
     activity: Arc<ConnectionActivity>,
     queries: CutQueries,
+    /// Number of the next request on this connection; compared with `CutQuery::request`.
     number: AtomicU64,
 }
 

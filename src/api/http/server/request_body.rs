@@ -21,7 +21,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct RequestBody {
     /// `None` only during drop.
     body: Option<Incoming>,
-    /// The client sent `Expect`, and transmits the body only on request.
+    /// The client sent `Expect` and may be waiting for `100 Continue`, so its body is not drained.
     expects_continue: bool,
 }
 

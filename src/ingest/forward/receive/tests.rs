@@ -178,7 +178,7 @@ async fn append(distributor: &Distributor, batch: &Batch) -> Result<WriteOutcome
 }
 
 /// Sends four series of shard 0 in one message, after `alter` has modified it. The leader knows the first two series.
-/// Returns the number of samples stored, of rows to resend and of series in the shard.
+/// Returns (samples stored, rows to resend, series in the shard), or `None` if the entire part must be resent.
 async fn send_known_and_new_series(alter: fn(&mut AppendRequest)) -> Option<(u64, usize, u64)> {
     let leader = leader(1 << 20).await;
     let (tenant, budget, batch) = (TenantId::anonymous(), Arc::default(), batch(0..32, 1.0));

@@ -3,8 +3,8 @@
 //! *Invariants:*
 //! - No sample is attributed to the wrong series. Ids are assigned in log order, so an id assigned after the first gap
 //!   may now belong to another series. Samples that use such an id are dropped and counted.
-//! - Windows are not closed after a gap, because their sequences would be wrong. They are flushed again under unused
-//!   sequences.
+//! - `Close` and `Flushed` entries after a gap are skipped, because the windows would get wrong flush sequences. These
+//!   windows stay open and are flushed again under unused sequences.
 //!
 //! *Not here:* reading the log (`raft::salvage`), the cluster's record of flushes (`meta`).
 
@@ -48,7 +48,7 @@ impl SalvagedShard {
 
     /// Records that entries are missing at this point.
     pub fn mark_gap(&mut self) {
-        let next = self.state.read().head.next_series();
+        let next = self.state.read().head.next_series_id();
         self.ambiguous_from.get_or_insert(next);
     }
 

@@ -58,6 +58,7 @@ pub struct SeriesPosition {
 
 struct AggregationGroup {
     labels: Labels,
+    /// A series of the group is marked for delayed name removal.
     dropped: bool,
     /// Lowest rank among the group's series.
     first: u32,
@@ -257,8 +258,8 @@ impl AggregationGroup {
         match (cells, op) {
             (Cells::Count(count), _) => {
                 for (step, _) in &column.histograms {
-                    let slot = &mut count[*step as usize];
-                    *slot = if is_absent(*slot) { 1.0 } else { *slot + 1.0 };
+                    let accumulator = &mut count[*step as usize];
+                    *accumulator = if is_absent(*accumulator) { 1.0 } else { *accumulator + 1.0 };
                 }
             }
             (Cells::Group(group), _) => column.histograms.iter().for_each(|(step, _)| group[*step as usize] = 1.0),
@@ -271,10 +272,10 @@ impl AggregationGroup {
                     let has_floats = self.parts.iter().any(|(_, cells)| cells.has(*step as usize));
                     match &mut self.histograms[*step as usize] {
                         Some(cell) => cell.push(h, has_floats, (span, metric), notes),
-                        slot if has_floats => *slot = Some(Box::new(HistogramCell::behind_floats())),
-                        slot => {
-                            *slot = Some(Box::new(HistogramCell::new(op == AggregateOp::Avg, h)));
-                            // Indexes plus compensated counts need 2.5 times the memory of plain counts.
+                        accumulator if has_floats => *accumulator = Some(Box::new(HistogramCell::behind_floats())),
+                        accumulator => {
+                            *accumulator = Some(Box::new(HistogramCell::new(op == AggregateOp::Avg, h)));
+                            // Bucket indexes and compensated counts need 2.5 times the memory of `h`; round up to 3.
                             added_bytes += 3 * h.heap_bytes();
                         }
                     }

@@ -108,7 +108,7 @@ impl Cells {
         }
     }
 
-    /// Merges in the cells of later series. Both must have the same operator and number of steps.
+    /// Merges in the cells of later series. Both must have the same operator and number of steps. Panics for variances.
     pub fn merge(&mut self, other: &Self) {
         match (self, other) {
             (Self::Sum { sum, c }, Self::Sum { sum: other_sums, c: other_c }) => {

@@ -2,11 +2,11 @@
 //!
 //! *Invariants:* the result and annotations do not depend on which cluster node computed which partition. Where that
 //! cannot be guaranteed, evaluation fails with `NotMergeable`:
-//! - metric names are dropped that could have distinguished series;
+//! - series of different metrics lose their names, and so could collide;
 //! - the same annotation would have two positions;
 //! - native histograms are aggregated.
 //!
-//! *Not here:* the accumulators (`aggregation::aggregate`), which aggregations can be distributed (`plan::fragment`).
+//! *Not here:* the accumulators (`aggregation::cells`), which aggregations can be distributed (`plan::fragment`).
 
 use super::aggregate::{Aggregation, SeriesPosition, key_labels};
 use super::partial::{End, Partial};
@@ -70,8 +70,8 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Feeds a node's series to an aggregation. If the aggregation is mergeable and names are dropped, all series must
-    /// have the same metric name, which is returned.
+    /// Feeds the series of `input` to an aggregation. If the aggregation is mergeable and names are removed at once,
+    /// all series must have the same metric name, which is returned.
     fn feed(&mut self, input: NodeId, aggregation: &mut Aggregation) -> Result<Option<Box<str>>, Error> {
         let mut pipeline = self.pipeline(input)?;
         let removes_at_once = self.removal == NameRemoval::AtOnce;
@@ -137,10 +137,10 @@ impl Evaluation<'_> {
         };
         for id in (fragment.begin.0..fragment.node.0).map(NodeId) {
             if !plan.node(id).streamed {
-                self.step(id)?;
+                self.eval_and_store(id)?;
             }
         }
-        // Discard annotations of scalar operands: the requesting node evaluates those too.
+        // Discard annotations of scalar operands: the requesting cluster node evaluates those too.
         self.notes = Annotations::default();
         let read_before = self.budget.samples_read;
         let (steps, keys) = (plan.node(fragment.node).grid.len(), key_labels(grouping, *without));

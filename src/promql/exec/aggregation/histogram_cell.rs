@@ -1,7 +1,7 @@
 //! The sum or mean of native histograms on one step of a group.
 //!
 //! *Invariants:* exponential and custom buckets cannot be combined, nor can floats and histograms. Such a step yields a
-//! warning and no result. Histograms that follow floats are not inspected, and vice versa.
+//! warning and no result. If a step's first sample is a float, its histograms are not inspected.
 
 use crate::model::Histogram;
 use crate::promql::annotations::Annotations;
@@ -41,7 +41,8 @@ impl HistogramCell {
         Self { total: Total::AfterFloats, hints: HintsSeen::default() }
     }
 
-    /// Adds a histogram of `metric`. `span` locates the aggregated expression; `has_floats` applies to this step.
+    /// Adds a histogram of `metric`. `span` locates the aggregated expression; `has_floats` tells whether the
+    /// group already has a float at this step.
     pub fn push(&mut self, h: &Histogram, has_floats: bool, (span, metric): (Span, &str), notes: &mut Annotations) {
         let added = match &mut self.total {
             Total::Sum(sum) => sum.add(h, 1.0),

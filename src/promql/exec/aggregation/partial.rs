@@ -156,7 +156,7 @@ impl Reader {
         Self { shapes, partials, complete }
     }
 
-    /// Decodes one chunk, calling `admit` with each record's size before allocating it.
+    /// Decodes one chunk, calling `admit` with an estimate of each record's memory before allocating it.
     pub fn read(&mut self, mut data: &[u8], admit: &mut dyn FnMut(usize) -> Result<(), Error>) -> Result<(), Error> {
         while let Some((kind, rest)) = data.split_first() {
             data = rest;
@@ -206,6 +206,7 @@ fn max_labels_len(data: &mut &[u8]) -> Option<usize> {
     Some(take_text(data)?.len().max(labels))
 }
 
+/// Decodes the body of a row record and advances `data`.
 fn row(shape: Shape, data: &mut &[u8]) -> Option<Row> {
     let partition = u32::try_from(take_varint(data)?).ok()?;
     let dropped = take_flag(data)?;
@@ -215,6 +216,7 @@ fn row(shape: Shape, data: &mut &[u8]) -> Option<Row> {
     Some(Row { labels, first, dropped, partition, cells })
 }
 
+/// Decodes the body of an end record and advances `data`.
 fn end(data: &mut &[u8]) -> Option<End> {
     let has_metric = take_flag(data)?;
     let metric = take_text(data)?;

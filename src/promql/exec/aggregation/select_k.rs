@@ -34,7 +34,7 @@ pub struct SelectK<'a> {
     /// Span of the entire aggregation.
     pub span: Span,
     pub steps: usize,
-    /// The grid is a single instant, so the output order is preserved.
+    /// The grid is a single instant, so series are returned group by group in selection order, not in input order.
     pub instant: bool,
 }
 
@@ -224,6 +224,7 @@ impl SelectK<'_> {
 /// A group's best series so far, in a heap with the worst at the root.
 #[derive(Default)]
 struct TopKHeap {
+    /// Value (negated for `bottomk`) and input index of each series. A plain list for `limitk` and `limit_ratio`.
     heap: Vec<(f64, usize)>,
     /// At some step, a series was excluded while another with the same value was kept.
     has_tie: bool,

@@ -185,12 +185,12 @@ impl EvaluatedCall {
         VectorHistograms::of(vector.series, self.spans[i], show_metric_names, notes, budget)
     }
 
-    /// The metric name as annotations show it.
+    /// The metric name for annotations; empty unless name removal is delayed.
     fn metric<'a>(&self, labels: &'a Labels) -> &'a str {
         if self.removal == NameRemoval::Delayed { labels.metric() } else { "" }
     }
 
-    fn check_quantiles(&self, q: &ScalarColumn, i: usize, notes: &mut Annotations) {
+    fn warn_of_invalid_quantiles(&self, q: &ScalarColumn, i: usize, notes: &mut Annotations) {
         for step in 0..self.grid.len() {
             let q = q.at(step);
             if !(0.0..=1.0).contains(&q) {
@@ -202,7 +202,7 @@ impl EvaluatedCall {
 
     fn histogram_quantile(mut self, notes: &mut Annotations, budget: &mut Budget) -> Result<Value, Error> {
         let q = self.scalar(0)?;
-        self.check_quantiles(&q, 0, notes);
+        self.warn_of_invalid_quantiles(&q, 0, notes);
         let histograms = self.histograms(1, notes, budget)?;
         let series = self.quantiles(&histograms, &q, self.spans[1], notes, budget)?;
         self.finish(series, budget)
@@ -248,7 +248,7 @@ impl EvaluatedCall {
         let mut qs = Vec::new();
         for i in 2..self.args.len() {
             let q = self.scalar(i)?;
-            self.check_quantiles(&q, i, notes);
+            self.warn_of_invalid_quantiles(&q, i, notes);
             qs.push(q);
         }
         let histograms = self.histograms(0, notes, budget)?;
@@ -331,8 +331,8 @@ fn one_series(values: Vec<f64>) -> Value {
 fn scalar(vector: &Vector, steps: usize) -> ScalarColumn {
     let mut out = vec![ABSENT; steps];
     for s in &vector.series {
-        for (slot, v) in out.iter_mut().zip(&s.column.values).filter(|(_, v)| !is_absent(**v)) {
-            *slot = if is_absent(*slot) { *v } else { f64::NAN };
+        for (value, v) in out.iter_mut().zip(&s.column.values).filter(|(_, v)| !is_absent(**v)) {
+            *value = if is_absent(*value) { *v } else { f64::NAN };
         }
     }
     out.iter_mut().filter(|v| is_absent(**v)).for_each(|v| *v = f64::NAN);

@@ -32,6 +32,7 @@ pub struct ClassicHistogram {
 
 /// The native histograms of a series.
 pub struct NativeHistograms {
+    /// Index of the series in the vector.
     series: usize,
     /// Index of the classic histogram with the same labels.
     counterpart: Option<usize>,

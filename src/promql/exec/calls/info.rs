@@ -61,8 +61,8 @@ pub fn info(
     Ok(out.series)
 }
 
-/// Checks that each info metric and target has a unique newest sample at every step where `base` has samples. Ignores
-/// info series whose identifying label values do not occur in `base`.
+/// Checks that the info series of one metric and target never tie for the newest sample, at steps where `base` has
+/// samples. Ignores info series whose identifying label values do not occur in `base`.
 fn check_newest_is_unique(
     base: &[Series],
     is_info: &impl Fn(&Labels) -> bool,

@@ -75,6 +75,7 @@ pub struct RangeFunction {
     bad_quantiles: Vec<(usize, f64)>,
     /// Steps with an invalid smoothing or trend factor, with the error to return if the window has samples.
     bad_factors: Vec<(usize, String)>,
+    /// The selector is `anchored` or `smoothed`.
     extended: bool,
     /// Only the count and sum of histograms are needed.
     pub totals: bool,
@@ -127,11 +128,11 @@ impl RangeFunction {
             F::PredictLinear => Box::new(PredictLinear { ahead: param() }),
             F::DoubleExponentialSmoothing => {
                 let (smoothing, trend) = (param(), param());
-                bad_factors = check_factors("smoothing", "sf", &smoothing);
-                bad_factors.extend(check_factors("trend", "tf", &trend));
+                bad_factors = invalid_factors("smoothing", "sf", &smoothing);
+                bad_factors.extend(invalid_factors("trend", "tf", &trend));
                 Box::new(Smoothing { smoothing, trend })
             }
-            // Also covers `absent_over_time`, which only needs presence.
+            // `present_over_time`, and `absent_over_time`, which also needs only presence.
             _ => Box::new(Edge::Present),
         };
         let histograms = HistogramFunction::new(function, range);
@@ -280,8 +281,8 @@ fn check_modifiers(function: FunctionName, range: &RangeVector) -> Result<(), Er
     Ok(())
 }
 
-/// The steps on which a factor is not between 0 and 1.
-fn check_factors(name: &str, symbol: &str, values: &[f64]) -> Vec<(usize, String)> {
+/// The steps on which a factor is not strictly between 0 and 1, each with its error message.
+fn invalid_factors(name: &str, symbol: &str, values: &[f64]) -> Vec<(usize, String)> {
     let bad = values.iter().enumerate().filter(|(_, v)| **v <= 0.0 || **v >= 1.0);
     bad.map(|(step, v)| (step, format!("invalid {name} factor. Expected: 0 < {symbol} < 1, got: {v:.6}"))).collect()
 }

@@ -1,6 +1,7 @@
 //! Range vector functions over windows that contain native histograms, possibly mixed with floats.
 //!
-//! *Invariants:* annotations match those of Prometheus. A finding is reported once per series, not once per window.
+//! *Invariants:* annotations match those of Prometheus. A finding (a reason for an annotation) is reported once per
+//! series, not once per window.
 //!
 //! *Not here:* the histogram kernels (`functions::histogram_range`), float-only windows (`calls::range`).
 
@@ -36,6 +37,7 @@ pub struct HistogramFunction {
     rate: Rate,
     /// Set for `anchored` and `smoothed` selectors.
     extended: Option<ExtendedHistogramRate>,
+    /// The counter resets of the current series.
     counter: Counter,
     transitions: MixedTransitions,
     /// Findings for the current series.
@@ -157,7 +159,7 @@ impl HistogramFunction {
     /// `irate` and `idelta` of the last two samples.
     fn instant(&mut self, contents: WindowContents<'_>, float: Option<f64>) -> Option<Sample> {
         let WindowContents { samples, floats, histograms } = contents;
-        // Timestamps of the two newest samples of each type.
+        // Timestamps of the two newest samples of each type. `None` compares as older than any timestamp.
         let nth_newest = |ts: &[i64], e: Edges, n: usize| (e.hi - e.lo >= n).then(|| ts[e.hi - n]);
         let (f1, f2) = (nth_newest(&samples.ts, floats, 1), nth_newest(&samples.ts, floats, 2));
         let (h1, h2) =

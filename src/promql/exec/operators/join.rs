@@ -32,7 +32,7 @@ pub struct Join<'a> {
     pub steps: usize,
 }
 
-/// Number of pairs between cancellation checks.
+/// Number of pairs between cancellation checks in the search for duplicate matches.
 const PAIRS_PER_CANCEL_CHECK: usize = 1024;
 
 /// A matching error and the step at which it occurs.
@@ -107,7 +107,7 @@ impl Join<'_> {
             return Err(error);
         }
         out.retain(|s| !s.column.is_empty());
-        // With a single step, duplicate labels are only detected by delayed name removal or by the next operator.
+        // With one step and delayed name removal, the next operator or the end of the query detects duplicate labels.
         if self.steps == 1 && self.removal == NameRemoval::Delayed { Ok(out) } else { merge_steps(out, budget) }
     }
 
@@ -211,17 +211,17 @@ impl Join<'_> {
         }
         let active_steps = self.active_steps(sides, budget)?;
         for one_indexes in sides.one_indexes.iter().filter(|one_indexes| one_indexes.len() > 1) {
-            let mut owners = vec![NONE; self.steps];
+            let mut series_by_step = vec![NONE; self.steps];
             for &o in one_indexes {
                 budget.check()?;
-                for (step, owner) in owners.iter_mut().enumerate() {
+                for (step, previous) in series_by_step.iter_mut().enumerate() {
                     if !sides.one[o as usize].column.has(step) {
                         continue;
                     }
-                    if *owner != NONE && first.is_none_or(|f| step < f.0) && active_steps[step] {
-                        first = Some((step, *owner, o));
+                    if *previous != NONE && first.is_none_or(|f| step < f.0) && active_steps[step] {
+                        first = Some((step, *previous, o));
                     }
-                    *owner = o;
+                    *previous = o;
                 }
             }
         }
@@ -294,7 +294,8 @@ impl Join<'_> {
         out
     }
 
-    /// Combines a series with the fill value at the steps where it has no counterpart.
+    /// Combines `column` with the fill value at the steps where none of its `counterparts` (indexes into `others`) has
+    /// a sample. `is_many` is true if `column` belongs to the "many" side.
     fn combine_fill(
         &self,
         column: &Column,
@@ -320,6 +321,7 @@ impl Join<'_> {
         out
     }
 
+    /// Builds the output series of a pair from its combined `column`.
     fn series(&self, many: &Series, one: &Labels, column: Column) -> Series {
         let return_bool = self.elements.return_bool;
         let mut labels = self.result_labels(&many.labels, one);

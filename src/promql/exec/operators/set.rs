@@ -62,7 +62,7 @@ pub fn signature_ids(
     series.iter().map(number).collect()
 }
 
-/// Returns, for each signature, a mask of the steps that have a sample. The mask is empty if there are no series.
+/// Returns, for each signature, a mask of the steps that have a sample. It is empty for a signature without series.
 fn presence(
     series: &[Series],
     ids: &[usize],

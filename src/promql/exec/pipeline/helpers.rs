@@ -1,7 +1,7 @@
 //! The limit on helper threads, shared by all queries in the process.
 //!
-//! *Invariants:* the total number of helpers never exceeds the limit. A query borrows free helpers, possibly none, when
-//! it starts reading series, and returns them when it has finished. It never waits for one.
+//! *Invariants:* the total number of helpers never exceeds the limit. A pipeline with enough work left borrows the
+//! helpers that are free, and returns them when it has finished. It never waits for one.
 //!
 //! *Not here:* the work that helpers do (`pipeline::parallel`).
 
@@ -29,7 +29,7 @@ impl Default for WorkSplit {
     }
 }
 
-/// A pool of permits for helper threads.
+/// Counts the helper threads that queries may still start.
 #[derive(Debug, Default)]
 pub struct Helpers {
     free: AtomicUsize,

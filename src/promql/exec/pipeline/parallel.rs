@@ -69,7 +69,7 @@ impl Seen {
         if series < split.fewest || work < split.least_work {
             return None;
         }
-        // Each thread holds its own decoded batch. Together they may use a quarter of the query's memory limit.
+        // Each helper holds its own decoded batch. Together they may use a quarter of the query's memory limit.
         let batch = remaining[0].1.batch();
         let batch_len =
             remaining.iter().take(split.longest_run).take_while(|(_, i)| batch != 0 && i.batch() == batch).count();
@@ -252,7 +252,7 @@ impl RunQueue {
     }
 
     /// Marks a run as consumed and keeps it for reuse; returns the number of runs allocated.
-    fn consumed(&self, run: Run) -> usize {
+    fn record_consumed(&self, run: Run) -> usize {
         let mut state = self.state.lock();
         state.consumed += 1;
         state.spare.push(run);
@@ -289,7 +289,7 @@ impl RunQueue {
                 }
             };
             run.reset();
-            let held_bytes = self.consumed(run) * max_run_bytes + decoded_bytes;
+            let held_bytes = self.record_consumed(run) * max_run_bytes + decoded_bytes;
             if held_bytes > charged_bytes {
                 context.budget.hold(0, held_bytes - charged_bytes)?;
                 charged_bytes = held_bytes;
@@ -359,6 +359,7 @@ impl Run {
         }
     }
 
+    /// Passes the computed series to `take` in order, then returns the error that ended the run early, if any.
     fn take(&mut self, context: &mut Context<'_>, take: &mut Take<'_>) -> Result<(), Error> {
         context.cancel.check()?;
         context.notes.merge(std::mem::take(&mut self.notes));

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* buffers are reused from series to series. [`RangeSamples`] holds no stale markers.
 //!
-//! *Not here:* packed samples (`chunk`, behind the source's cursors).
+//! *Not here:* encoded samples (`chunk`, behind the source's cursors).
 
 use std::sync::Arc;
 
@@ -71,8 +71,8 @@ impl RangeSamples {
     /// Takes the samples of a stored series, leaving `columns` unspecified; `with_starts` keeps start timestamps.
     pub fn take(&mut self, columns: &mut Columns, with_starts: bool) {
         self.clear();
-        // Scanning a chunk without a branch per sample is four times as fast.
-        let has_stale = |run: &[f64]| run.iter().fold(false, |found, v| found | is_stale(*v));
+        // Scanning 256 values at a time, without a branch per value, is four times as fast.
+        let has_stale = |values: &[f64]| values.iter().fold(false, |found, v| found | is_stale(*v));
         let only_floats = columns.histograms.is_empty() && !columns.values.chunks(256).any(has_stale);
         if only_floats {
             std::mem::swap(&mut self.ts, &mut columns.timestamps);

@@ -81,7 +81,8 @@ fn smoothed(samples: &Columns, windows: &Windows, out: &mut Column, found: &mut 
     }
 }
 
-/// Like [`smoothed`], for one step of a series with histograms; `lookback` holds the lookback bounds on both sides.
+/// Like [`smoothed`], for one step of a series with histograms. `lookback` is the range `(start, end]` around `t`;
+/// there is no result if it has both floats and histograms.
 fn smoothed_histogram(
     samples: &Columns,
     (left, right): (Option<usize>, Option<usize>),

@@ -37,7 +37,7 @@ pub enum Stage {
     },
     /// `timestamp(v)`: the step's time in seconds.
     StepTime(StepGrid),
-    /// `start_timestamp(v)`: computed samples have none.
+    /// `start_timestamp(v)` of a computed vector: drops all samples, because they have no start timestamps.
     Nothing,
     /// A function of one histogram.
     Histogram(fn(&Histogram) -> f64),

@@ -25,7 +25,7 @@ use crate::promql::exec::labels::{TYPE_LABEL, UNIT_LABEL, has_equal, merge_equal
 use crate::promql::plan::NodeId;
 use crate::promql::source::SelectedSeries;
 
-/// A series and its position when series are ordered by labels.
+/// A series and its rank: its position in label order if it is stored, or in the input vector if it is computed.
 pub type RankedSeries = (u32, InputSeries);
 
 /// Ranks stored series and sorts them into read order.
@@ -188,13 +188,13 @@ impl Pipeline {
         context: &mut Context<'_>,
         mut take: impl FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let sampled_series = context.helpers.cut.first;
+        let initial_series = context.helpers.cut.first;
         let (mut out, mut stats) = (Series::default(), Seen::default());
         loop {
             // Counting samples requires a single thread. Otherwise try periodically to borrow helpers.
             if context.budget.counts.is_none()
-                && stats.series >= sampled_series
-                && (stats.series - sampled_series).is_multiple_of(HELPER_RETRY_SERIES)
+                && stats.series >= initial_series
+                && (stats.series - initial_series).is_multiple_of(HELPER_RETRY_SERIES)
                 && let Some(steps) = self.worker.leaf.steps()
                 && let Some(share) = stats.share(steps, self.series.as_slice(), context)
             {
@@ -207,8 +207,8 @@ impl Pipeline {
         }
     }
 
-    /// Collects all non-empty series and charges them to the budget. Names are removed after each operation, and
-    /// colliding series are merged or rejected according to that operation's rules.
+    /// Collects all non-empty series under [`NameRemoval::AtOnce`] and charges them to the budget. Applies each stage
+    /// to all series before the next, so that series that collide after a name removal are merged or rejected there.
     pub fn collect_at_once(&mut self, context: &mut Context<'_>) -> Result<Vec<Series>, Error> {
         let stages = std::mem::replace(&mut self.worker.stages, Arc::new([]));
         let (mut all, mut ranks) = (Vec::new(), Vec::new());
@@ -268,7 +268,7 @@ fn has_metadata(labels: &Labels) -> bool {
     labels.has(TYPE_LABEL) || labels.has(UNIT_LABEL)
 }
 
-/// The scalar arguments of a function, one value per step each.
+/// Expands each scalar argument of a function to one value per step.
 pub fn per_step(params: Vec<ScalarColumn>, steps: usize) -> Vec<Vec<f64>> {
     params.into_iter().map(|p| p.to_vec(steps)).collect()
 }

@@ -27,8 +27,8 @@ fn increase(hs: &[Arc<Histogram>], range: i64) -> (Option<f64>, Findings) {
 
 #[test]
 fn increase_corrects_for_resets() {
-    // 10 → 12, reset to 1, → 4 gives 4 − 10 + 12, extrapolated from 3 to 4 minutes. The open edge excludes the first
-    // sample.
+    // The window is open on the left, so it holds 10, 12, 1 and 4. With the reset after 12, the increase is
+    // 4 − 10 + 12, extrapolated from 3 to 4 minutes.
     assert_eq!(increase(&counts(&[0.0, 10.0, 12.0, 1.0, 4.0]), 240_000).0, Some(6.0 * (3.0 + 1.0) / 3.0));
     assert_eq!(increase(&counts(&[1.0]), 60_000).0, None);
 }

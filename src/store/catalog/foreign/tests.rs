@@ -148,7 +148,7 @@ async fn foreign_checkpoint_is_used_only_if_log_entries_are_missing() {
     // A Metrolith checkpoint is preferred even if it is older.
     write_flushes(&bucket, 4..5).await;
     checkpoint::write(&bucket, &intact).await.unwrap();
-    foreign_table.set_version(4);
+    foreign_table.finish_checkpoint_load(4);
     write_foreign_checkpoint(&bucket, &foreign_table).await;
     assert_eq!(latest(&bucket).await.blocks().len(), 5);
 }
@@ -160,7 +160,7 @@ async fn checkpoint_of_a_pending_version_is_ignored() {
     let mut foreign_table = (*latest(&bucket).await).clone();
     write_foreign_commit(&bucket, 3, 0).await;
     foreign_table.files.clear();
-    foreign_table.set_version(3);
+    foreign_table.finish_checkpoint_load(3);
     checkpoint::write(&bucket, &foreign_table).await.unwrap();
     let pending = |version| (version == 3).then(|| commit_lines("shard-1-3", 3, 1000, &files_of_flush(3), &[]));
     let tables = Tables::new(bucket, Metrics::default());

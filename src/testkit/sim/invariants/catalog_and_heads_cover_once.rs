@@ -1,8 +1,8 @@
 //! Every acknowledged sample is either in a live file of the table or unflushed in a head, never in both (one logical
 //! copy). A file is completely uploaded before the catalog lists it.
 //!
-//! A write retried after its window closed is also stored in the window's next generation, and readers use the first.
-//! So the unit that must exist exactly once is a window generation.
+//! A write retried after its window closed is stored again in the window's next generation; readers use the earlier
+//! copy. So the checks require each window generation, not each sample, to exist exactly once.
 //!
 //! A compaction adds no more samples than it removes: external readers of the table would count both copies.
 //!
@@ -17,7 +17,7 @@ use object_store::ObjectStoreExt;
 
 use super::super::workload::dir;
 use super::super::world::{CLIENTS, World};
-use super::head_of;
+use super::head_samples_of;
 use crate::block::BlockReader;
 use crate::head::WindowState;
 use crate::ingest::shard::ingester::Shard;
@@ -148,7 +148,7 @@ fn check_head(world: &World, node: u64, shard: &Shard) -> ClientSamples {
             );
         }
     }
-    let samples_of = |client| head_of(shard, client).into_iter().map(move |(t, _)| (client, t));
+    let samples_of = |client| head_samples_of(shard, client).into_iter().map(move |(t, _)| (client, t));
     (0..CLIENTS).flat_map(samples_of).collect()
 }
 

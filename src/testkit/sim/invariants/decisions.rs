@@ -79,7 +79,7 @@ impl Decisions {
             self.last.insert(key.clone(), results(group, at));
             if let Some(owner) = Owners::of(state).owner_of(key) {
                 let world = Arc::clone(world);
-                // The owner has not received the reply yet, so it has written nothing.
+                // Sometimes crash the owner before it receives the reply and writes the results.
                 tokio::spawn(async move { maybe_crash(&world, owner.0, 10, "after a decision") });
             }
         }
@@ -90,13 +90,14 @@ impl Decisions {
         self.written.clone()
     }
 
-    /// Whether a sample was decided.
+    /// Whether a sample was decided with the value `bits`.
     pub(in super::super) fn has(&self, sample: &(Labels, i64), bits: u64) -> bool {
         let all = self.last.values().chain([&self.written]);
         all.into_iter().any(|results| results.get(sample) == Some(&bits))
     }
 }
 
+/// Checks the position, stale markers and alerts of step `at`, given the group's state before and after it.
 fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup, at: StepPosition) {
     let next = previous.next(key);
     if next != Some(at) {
@@ -142,10 +143,10 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
     }
 }
 
-/// Returns a rule's alert times before an evaluation. While senders catch up, time during which a pending alert is
-/// absent from the result does not count towards its `for` duration.
+/// Returns a rule's alert times before an evaluation. While remote write clients catch up after a long outage, the time
+/// during which a pending alert is absent from the result does not count towards its `for` duration.
 fn times_before(before: &RuleGroup, rule: usize, slot: i64, current: &RuleState) -> Alerts {
-    let last_slot = before.rules[rule].evaluated_at.max(before.gap.map(|jump| jump.to));
+    let last_slot = before.rules[rule].evaluated_at.max(before.gap.map(|gap| gap.to));
     let unobserved_ms = last_slot.filter(|_| before.may_miss_samples(slot)).map(|last_slot| slot - last_slot);
     let times_of = |(labels, alert): (&Labels, &Alert)| {
         let mut times = alert.times;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::super::world::{CLIENTS, NODES, World};
-use super::head_of;
+use super::head_samples_of;
 use crate::ingest::shard::ingester::Shard;
 use crate::raft::GroupId;
 
@@ -34,7 +34,7 @@ fn digest(shard: &Shard) -> u64 {
     let mut hash = Xxh3::new();
     for client in 0..CLIENTS {
         hash.update(&client.to_le_bytes());
-        for (t, v) in head_of(shard, client) {
+        for (t, v) in head_samples_of(shard, client) {
             hash.update(&t.to_le_bytes());
             hash.update(&v.to_bits().to_le_bytes());
         }

@@ -3,8 +3,8 @@
 use super::super::clock::START_MS;
 use super::super::world::{NODES, World};
 
-/// The age at which samples become history (a day), plus the leaders' extra margin, plus the maximum skew before clocks
-/// are compared, in milliseconds.
+/// How long before the start of the run a window may begin, in milliseconds: the age at which samples become history
+/// (24 h), the margin that shard leaders add to it (4 h), and the maximum skew before clocks are compared (8 h).
 const MAX_WINDOW_AGE_MS: i64 = (24 + 4 + 8) * 3_600_000;
 
 /// Checks the oldest window of every head.

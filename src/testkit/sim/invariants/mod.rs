@@ -28,7 +28,7 @@ use crate::ingest::shard::ingester::Shard;
 use crate::model::{Columns, Matcher, TimeRange};
 
 /// Returns a client's samples in a replica's head.
-pub(super) fn head_of(shard: &Shard, client: u64) -> Vec<(i64, f64)> {
+pub(super) fn head_samples_of(shard: &Shard, client: u64) -> Vec<(i64, f64)> {
     let matchers = [Matcher::equal("client", &client.to_string())];
     let found = shard.state.read().head.select(&tenant(), &matchers, TimeRange::all());
     let mut samples = Vec::new();

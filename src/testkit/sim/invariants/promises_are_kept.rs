@@ -1,5 +1,5 @@
-//! A replica's vote never regresses, even across crashes. Checked on network messages and in the log of a restarted
-//! node.
+//! A replica's vote is a promise: it never regresses, even across crashes. Checked on network messages and in the log
+//! of a restarted node.
 
 use std::collections::BTreeMap;
 

@@ -19,6 +19,7 @@ pub(in super::super) type SettledReads = BTreeMap<(u64, u64), SettledRead>;
 
 /// A client's settled timestamps, as reported by one process.
 pub(in super::super) struct SettledRead {
+    /// The process's `alive` flag, used only to identify the process by pointer.
     process: Arc<AtomicBool>,
     settled: Settled,
     times: Vec<i64>,
