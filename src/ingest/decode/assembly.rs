@@ -42,6 +42,8 @@ pub(super) struct BatchAssembler<'a> {
     pub(super) series: usize,
     /// Remaining budget for label and metadata bytes. A request can reference a symbol any number of times.
     pub(super) text_left: usize,
+    /// Remaining budget for resolving symbols, in bytes. Unlike `text_left`, it also covers text that is then dropped.
+    pub(super) resolve_left: usize,
 }
 
 impl BatchAssembler<'_> {
@@ -98,6 +100,12 @@ impl BatchAssembler<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Charges the work of resolving `bytes` of symbols.
+    #[inline]
+    pub(super) fn charge_resolved(&mut self, r: &ProtoReader<'_>, bytes: usize) -> WireResult<()> {
+        charge_text_budget(&mut self.resolve_left, self.limits, r, bytes)
     }
 
     /// Ends a series. `created` is the default start timestamp for its samples; 0 means none.

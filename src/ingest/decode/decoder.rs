@@ -112,6 +112,8 @@ impl Decoder {
             seed: tenant_seed(tenant.as_str()),
             series: 0,
             text_left: limits.text_bytes,
+            // Leaves room for exemplars, and for series that carry only metadata or are rejected.
+            resolve_left: limits.text_bytes.saturating_mul(4),
         };
         let result: Result<(), (Option<usize>, WireError)> = match protocol {
             WriteProtocol::V1 => v1::decode(ProtoReader::new(message), &mut assembler),

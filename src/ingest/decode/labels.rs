@@ -186,6 +186,11 @@ impl LabelWriter {
         Ok(())
     }
 
+    /// Size of the set so far, valid or not.
+    pub(super) fn written_bytes(&self) -> usize {
+        self.len
+    }
+
     /// Approximate heap usage in bytes.
     pub(super) fn heap_bytes(&self) -> usize {
         self.out.capacity()

@@ -435,6 +435,21 @@ fn repeated_symbol_references_count_towards_the_text_limit() {
 }
 
 #[test]
+fn symbols_that_are_resolved_and_then_dropped_are_limited_too() {
+    let large = v2::TimeSeries { labels_refs: vec![1, 2], ..Default::default() };
+    let invalid = v2::TimeSeries { labels_refs: vec![1, 2, 1, 1], samples: vec![Default::default()], ..large.clone() };
+    let exemplars = vec![v2::Exemplar { labels_refs: vec![1, 2], ..Default::default() }];
+    let large_exemplar = v2::TimeSeries { labels_refs: vec![1, 1], exemplars, ..Default::default() };
+    for time_series in [large, invalid, large_exemplar] {
+        let symbols = vec![String::new(), "a".into(), "x".repeat(1 << 20)];
+        let message = v2::Request { symbols, timeseries: vec![time_series; 100] }.encode_to_vec();
+        let limits = DecodeLimits { text_bytes: 8 << 20, ..DecodeLimits::default() };
+        let error = decode_with_limits(WriteProtocol::V2, &message, &limits).err().unwrap().to_string();
+        assert!(error.contains("bytes of labels and metadata"), "{error}");
+    }
+}
+
+#[test]
 fn repeated_symbol_references_count_towards_the_label_set_limit() {
     let time_series =
         v2::TimeSeries { labels_refs: [1, 2].repeat(1000), samples: vec![Default::default()], ..Default::default() };

@@ -122,11 +122,11 @@ fn series(mut r: ProtoReader<'_>, symbols: &mut Symbols, assembler: &mut BatchAs
                 assembler.sample(&r, row)?;
             }
             HISTOGRAMS => {
-                resolve_series_labels(r.data(), symbols, assembler, &mut resolved_count);
+                resolve_series_labels(&r, symbols, assembler, &mut resolved_count)?;
                 assembler.histogram(r.message()?, true)?;
             }
             EXEMPLARS => {
-                resolve_series_labels(r.data(), symbols, assembler, &mut resolved_count);
+                resolve_series_labels(&r, symbols, assembler, &mut resolved_count)?;
                 exemplar(r.message()?, symbols, assembler).map_err(|e| e.inside("Exemplar"))?;
             }
             METADATA => {
@@ -136,7 +136,7 @@ fn series(mut r: ProtoReader<'_>, symbols: &mut Symbols, assembler: &mut BatchAs
             other => r.skip(other, &[1, 2, 3, 4, 5, 6])?,
         }
     }
-    resolve_series_labels(r.data(), symbols, assembler, &mut resolved_count);
+    resolve_series_labels(&r, symbols, assembler, &mut resolved_count)?;
     assembler.end(&r, &offsets, created)?;
     match metadata {
         Some(m) => add_metadata(&r, symbols, &m, assembler),
@@ -148,15 +148,17 @@ fn series(mut r: ProtoReader<'_>, symbols: &mut Symbols, assembler: &mut BatchAs
 /// `resolved_count`. It also runs before each histogram and exemplar, whose rejection messages include the labels.
 #[inline]
 fn resolve_series_labels(
-    data: &[u8],
+    r: &ProtoReader<'_>,
     symbols: &Symbols,
     assembler: &mut BatchAssembler<'_>,
     resolved_count: &mut usize,
-) {
-    if std::mem::replace(resolved_count, symbols.refs.len()) != symbols.refs.len() {
-        assembler.labels.start();
-        resolve(data, symbols, &symbols.refs, assembler.labels, assembler.limits.labels_per_series);
+) -> WireResult<()> {
+    if std::mem::replace(resolved_count, symbols.refs.len()) == symbols.refs.len() {
+        return Ok(());
     }
+    assembler.labels.start();
+    resolve(r.data(), symbols, &symbols.refs, assembler.labels, assembler.limits.labels_per_series);
+    assembler.charge_resolved(r, assembler.labels.written_bytes())
 }
 
 const PACKED_LABEL_REFS: u32 = tag(1, LEN);
@@ -235,6 +237,7 @@ fn exemplar(mut r: ProtoReader<'_>, symbols: &mut Symbols, assembler: &mut Batch
     }
     assembler.exemplar_labels.start();
     resolve(r.data(), symbols, &symbols.exemplar_refs, assembler.exemplar_labels, assembler.limits.labels_per_series);
+    assembler.charge_resolved(&r, assembler.exemplar_labels.written_bytes())?;
     assembler.exemplar(&r, t, v)
 }
 
@@ -271,6 +274,8 @@ fn add_metadata(
     if !symbols.seen.insert((name_ref, m.help, m.unit, m.kind)) {
         return Ok(());
     }
+    let lengths = [name_ref, m.help, m.unit].map(|index| symbols.range(index).map_or(0, |(from, to)| to - from));
+    assembler.charge_resolved(r, lengths.iter().sum())?;
     let (Some(metric), Some(help), Some(unit)) =
         (symbols.text(data, name_ref), symbols.text(data, m.help), symbols.text(data, m.unit))
     else {
