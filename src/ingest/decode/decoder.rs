@@ -144,6 +144,7 @@ impl Decoder {
             + self.symbols.heap_bytes()
             + self.labels.heap_bytes()
             + self.exemplar_labels.heap_bytes()
+            + self.histogram.heap_bytes()
             + b.labels.capacity()
             + bytes_of(&b.series)
             + bytes_of(&b.samples)

@@ -90,6 +90,12 @@ impl BucketBudget {
 }
 
 impl HistogramReader {
+    /// Approximate heap usage in bytes.
+    pub(super) fn heap_bytes(&self) -> usize {
+        let elements = |side: &WireBuckets| side.spans.capacity() + side.deltas.capacity() + side.counts.capacity();
+        8 * (elements(&self.negative) + elements(&self.positive) + self.custom_values.capacity())
+    }
+
     fn clear(&mut self) {
         let (mut negative, mut positive) = (std::mem::take(&mut self.negative), std::mem::take(&mut self.positive));
         let mut custom_values = std::mem::take(&mut self.custom_values);
