@@ -89,9 +89,9 @@ impl SenderClocks {
         let fresh = senders.values().filter(|observation| now.saturating_sub(observation.at) < OBSERVATION_TTL);
         let ahead: Vec<i64> = fresh.map(|observation| observation.ahead_ms).collect();
         let (min, max) = (ahead.iter().min().copied()?, ahead.iter().max().copied()?);
-        let agree = ahead.len() > 1 && max - min <= 2 * CLOCK_TOLERANCE_MS;
+        let agree = ahead.len() > 1 && max.saturating_sub(min) <= 2 * CLOCK_TOLERANCE_MS;
         (agree && (min > MIN_AHEAD_MS || max < -MIN_BEHIND_MS))
-            .then_some(SenderClockSkew { senders: ahead.len(), ahead_ms: (min + max) / 2 })
+            .then_some(SenderClockSkew { senders: ahead.len(), ahead_ms: min.midpoint(max) })
     }
 }
 

@@ -69,7 +69,7 @@ pub fn read_append_reply(bytes: &[u8], sections: usize) -> Result<Vec<SectionRep
             let n = r.count("refused rows")?;
             let mut last = 0u64;
             let mut row = || {
-                last += r.varint("row")?;
+                last = last.saturating_add(r.varint("row")?);
                 let rejection = RowRejection::from_u8(r.byte("reason")?).ok_or(r.malformed("reason"))?;
                 Ok((u32::try_from(last).map_err(|_| r.malformed("row"))?, rejection))
             };
