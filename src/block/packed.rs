@@ -72,7 +72,7 @@ struct DecodedSeriesBatch {
 
 impl PackedSelection {
     pub(crate) fn new(files: Vec<PackedFile>, series_count: usize, range: TimeRange) -> Self {
-        let batch_starts = batch_starts(&files);
+        let batch_starts = split_large_batches(&batch_starts(&files), series_count);
         let mut packed = Self {
             files,
             range,
@@ -210,6 +210,12 @@ fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
     starts
 }
 
+/// Splits batches of more than [`MAX_BATCH_SERIES`]. They arise from series that have no hit in a plan's first column.
+fn split_large_batches(starts: &[usize], series_count: usize) -> Vec<usize> {
+    let ends = starts.iter().skip(1).copied().chain([series_count.max(1)]);
+    starts.iter().zip(ends).flat_map(|(start, end)| (*start..end).step_by(MAX_BATCH_SERIES)).collect()
+}
+
 /// A series whose samples are still packed; its clones yield the same samples.
 #[derive(Clone)]
 pub struct PackedSeries {
@@ -287,4 +293,17 @@ fn merge(floats: Columns, histograms: Columns) -> Columns {
         }
     }
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_batch_exceeds_the_maximum() {
+        const MAX: usize = MAX_BATCH_SERIES;
+        assert_eq!(split_large_batches(&[0], 0), [0]);
+        assert_eq!(split_large_batches(&[0, 9], 9 + MAX), [0, 9]);
+        assert_eq!(split_large_batches(&[0, MAX + 1], 2 * MAX + 2), [0, MAX, MAX + 1, 2 * MAX + 1]);
+    }
 }
