@@ -101,6 +101,8 @@ impl Copier {
             if self.views.changed().await.is_none() {
                 return;
             }
+            // Nothing was pending during the wait.
+            caught_up_at = self.clock.monotonic();
         }
     }
 
