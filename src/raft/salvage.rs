@@ -248,8 +248,11 @@ impl Replay {
                 }
             }
         }
-        if let (Some(from), Some(_)) = (bad_from, end) {
-            on_damage(from, stop);
+        match (bad_from, end) {
+            (Some(from), Some(_)) => on_damage(from, stop),
+            // The file was cut between two frames.
+            (None, Some(end)) if at < end => on_damage(at, end),
+            _ => {}
         }
         0
     }
