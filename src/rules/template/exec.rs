@@ -176,8 +176,9 @@ impl<'a> TemplateExecutor<'a> {
         };
         self.add_work(size_of_val(&*items))?;
         if items.is_empty() {
+            let result = self.walk(&branch.otherwise, dot);
             self.variables.truncate(scope_start);
-            return self.walk(&branch.otherwise, dot);
+            return result;
         }
         let (body_scope_start, names) = (self.variables.len(), &branch.pipeline.variables);
         for (key, item) in items {

@@ -192,6 +192,8 @@ fn value_formatting_matches_go() {
     );
     assert_eq!(expand("{{ query \"x\" | first }}"), "{map[i:a] 1}");
     assert_eq!(expand("{{ (86400 | toTime).UTC.Format \"2006-01-02\" }}"), "1970-01-02");
+    assert_eq!(expand("{{ (86400 | toTime).UTC.Format \"Jan_2006\" }}"), "Jan_1970");
+    assert_eq!(expand("{{ $x := 1 }}{{ range $externalLabels }}{{ else }}{{ $x := 2 }}{{ end }}{{ $x }}"), "1");
 }
 
 #[test]

@@ -109,10 +109,15 @@ pub(super) fn format_time(ns: i64, layout: &str) -> String {
     out
 }
 
-/// Whether `rest` starts with this layout element. `Jan` and `Mon` do not count at the start of a longer word.
+/// Whether `rest` starts with this layout element. `Jan` and `Mon` do not count at the start of a longer word,
+/// and `_2006` is an underscore and a year.
 fn starts_with_element(rest: &str, element: &str) -> bool {
     let Some(after) = rest.strip_prefix(element) else { return false };
-    !(matches!(element, "Jan" | "Mon") && after.starts_with(|c: char| c.is_ascii_lowercase()))
+    match element {
+        "Jan" | "Mon" => !after.starts_with(|c: char| c.is_ascii_lowercase()),
+        "_2" => !after.starts_with("006"),
+        _ => true,
+    }
 }
 
 /// The length of a leading fractional-seconds element, such as `.000` or `.999`.
