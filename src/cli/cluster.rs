@@ -233,7 +233,7 @@ impl ClusterClient {
             return Ok(Value::Null);
         }
         match serde_json::from_slice::<Value>(&body) {
-            Ok(mut response) if status.is_success() => Ok(response["data"].take()),
+            Ok(mut response) if status.is_success() && response.is_object() => Ok(response["data"].take()),
             Ok(response) if response["error"].is_string() => {
                 bail!("{}", response["error"].as_str().unwrap_or_default())
             }
