@@ -151,10 +151,11 @@ fn the_comparison_notices_differences() {
     let passes = |mark: Mark, ours: ApiResult, theirs: ApiResult| {
         check_responses(&mark, QueryMode::Instant, &ours, &theirs).is_none()
     };
-    let one = |value: &str| vector(&[row(value)]);
+    let one = |value: &str| vector(&[serde_json::json!({"metric": {}, "value": [1.5, value]})]);
     assert!(passes(Mark::Exact, one("1"), one("1")) && !passes(Mark::Exact, one("1"), one("2")));
     assert!(passes(Mark::Near, one("NaN"), one("NaN")) && !passes(Mark::Near, one("NaN"), one("1")));
     assert!(!passes(Mark::Exact, one("0.30000000000000004"), one("0.3")));
+    assert!(passes(Mark::Near, one("0.30000000000000004"), one("0.3")));
     assert!(!passes(Mark::Near, one("0.31"), one("0.3")));
     assert!(!passes(Mark::Exact, vector(&[]), one("1")) && !passes(Mark::Exact, one("1"), vector(&[])));
     assert!(!passes(Mark::Exact, scalar("1"), one("1")) && !passes(Mark::Exact, scalar("1"), scalar("2")));

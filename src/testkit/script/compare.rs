@@ -159,7 +159,9 @@ pub fn check_value(eval: &Eval, got: &QueryValue) -> Result<(), String> {
     if let Some(want) = eval.scalar {
         return match got {
             QueryValue::Scalar(_, v) if floats_equal(want, *v) => Ok(()),
-            QueryValue::Matrix(m) if m.iter().all(|s| s.floats.iter().all(|f| floats_equal(want, f.1))) => Ok(()),
+            QueryValue::Matrix(m) if matches!(&m[..], [s] if !s.floats.is_empty() && s.floats.iter().all(|f| floats_equal(want, f.1))) => {
+                Ok(())
+            }
             other => Err(format!("expected scalar {want}, got {other:?}")),
         };
     }
