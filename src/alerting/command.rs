@@ -1,8 +1,8 @@
 //! The commands in the alerting group's log, each with its reply type.
 //!
 //! *Invariants:* a command number never changes its meaning. Every replica rejects a malformed entry in the same way.
-//! An entry from a later release terminates the process (`machine`), so the leader checks [`is_known`] before
-//! proposing.
+//! Applying an entry from a later release terminates the process (`machine`), so the leader checks [`is_known`] before
+//! it proposes an entry that another node forwarded.
 //!
 //! *Not here:* the effects of commands (`state`).
 

@@ -1,4 +1,4 @@
-//! Network APIs: HTTP for clients and gRPC for other nodes. The only module that deals with status codes.
+//! Network APIs: HTTP for clients and gRPC for other nodes. Maps errors to status codes.
 //!
 //! *Terms:*
 //! - *caller*: an authenticated HTTP user or token.
@@ -10,7 +10,8 @@
 //! 2. Decode the request and call the module that implements it.
 //! 3. Encode the result, or map the error kind to a status code.
 //!
-//! *Invariants:* no lower module names a status code or a header. Lower modules accept or reject samples.
+//! *Invariants:* no lower module chooses the status code or the headers of an HTTP response. Whether a sample is
+//! accepted is decided in lower modules, never here.
 //!
 //! *Not here:* evaluation (`query`), ingestion (`ingest`).
 

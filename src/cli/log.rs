@@ -16,7 +16,7 @@ use crate::node::repair::{GroupRecovery, StoppedLog};
 const EXAMPLES: &str = "\
 Examples:
   metrolith log check --data-dir /var/lib/metrolith
-  # single-node clusters only; elsewhere other nodes have copies
+  # single-node clusters only; in larger clusters, recover from the other nodes
   metrolith log repair --data-dir /var/lib/metrolith
 
 Stop the node first.";
@@ -48,7 +48,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let recoveries = log.check()?;
     if log.torn_bytes() > 0 {
         print(&format!(
-            "the last write is incomplete: {} bytes at the end. Either the node was killed before it was \
+            "the last write is incomplete: {} bytes at the end. Either the node was killed before the write was \
              acknowledged, or these bytes are damaged\n",
             log.torn_bytes()
         ))?;

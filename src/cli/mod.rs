@@ -1,7 +1,7 @@
 //! The subcommands of the `metrolith` program.
 //!
 //! *Invariants:* results go to standard output, diagnostics to standard error. Exit codes: 0 success, 1 failure, 2
-//! invalid usage or configuration; `rules` uses promtool's codes.
+//! invalid usage or configuration, or a failure that a restart would not fix; `rules` uses promtool's codes.
 //!
 //! *Terms:*
 //! - *client command*: calls a running node over HTTP (`query`, `load`, `cluster`, some of `rules`).

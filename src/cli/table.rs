@@ -68,7 +68,7 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct RepairArgs {
     #[command(flatten)]
-    place: BucketArgs,
+    bucket_args: BucketArgs,
     /// Check only this tenant's table
     #[arg(long)]
     tenant: Option<String>,
@@ -80,7 +80,7 @@ struct RepairArgs {
 #[derive(Debug, clap::Args)]
 struct LsArgs {
     #[command(flatten)]
-    place: BucketArgs,
+    bucket_args: BucketArgs,
     /// List the blocks of this tenant's table
     #[arg(long)]
     tenant: Option<String>,
@@ -89,7 +89,7 @@ struct LsArgs {
 #[derive(Debug, clap::Args)]
 struct InspectArgs {
     #[command(flatten)]
-    place: BucketArgs,
+    bucket_args: BucketArgs,
     /// Tenant that owns the block [default: search all tenants]
     #[arg(long)]
     tenant: Option<String>,

@@ -1,9 +1,9 @@
 //! Tracks which series receive samples. They are counted once a minute, for series limits and to estimate how much
 //! memory a flush would free.
 //!
-//! *Invariants:* this state is not replicated, and no verdict depends on it. A series that a flush retires while it is
-//! still being written is remembered for some minutes, so it keeps its share of the tenant's limit until its next
-//! sample.
+//! *Invariants:* this state is not replicated, and it never affects whether the head accepts a sample. A series that a
+//! flush *retires* (removes from the head) while it is still being written is remembered for some minutes, so it keeps
+//! its share of the tenant's limit until its next sample.
 //!
 //! *Not here:* limits (`ingest::limits::series_quota`), early flushes (`ingest::flush::flusher`).
 

@@ -3,7 +3,8 @@
 //! *Invariants:* a request whose samples are all newer than the tenant's table is not checked. If storage is
 //! unavailable, only the heads decide.
 //!
-//! *Not here:* samples that heads still hold (`head::late`), samples that are late (`backfill`).
+//! *Not here:* duplicates of samples that heads still hold (`head::late`), samples that are too old for the heads
+//! (`backfill`).
 
 use std::time::Duration;
 

@@ -20,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const CHECKS_PER_LOG_LINE: u32 = 60;
 
 /// The node stops waiting for a group after this many consecutive checks without a response, because the group's nodes
-/// may be down for a long time. A group whose placement still includes a lost disk misses no checks.
+/// may be down for a long time. The limit does not apply while a group's placement still has a replica on a lost disk.
 const MAX_MISSED_CHECKS: u32 = 2 * CHECKS_PER_LOG_LINE;
 
 /// Determines when a replacement node is ready.
@@ -95,7 +95,7 @@ impl ReplacementNode {
         let Some(placement) = state.groups.get(&group).filter(|placement| !has_lost_majority(state, placement)) else {
             return Some(false);
         };
-        // This local check is cheap, and sufficient until most groups have moved.
+        // Check the local state first: it needs no request to the group's leader.
         let awaits_this_node = placement.voting_nodes().contains(&self.me) && !self.is_voter_in(group);
         if awaits_this_node || lost_replicas(state, placement) > 0 {
             return Some(true);

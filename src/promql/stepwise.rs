@@ -102,7 +102,8 @@ pub fn reach(ast: &Ast, step: i64, options: PlanOptions) -> Result<i64, StepDepe
     reach.ok_or(StepDependency::Constant)
 }
 
-/// Returns each expression's context (`None` if it is not an operand), and the reach if the query has a selector.
+/// Returns each expression's context (`None` if it is neither the root nor an operand), and the reach if the query has
+/// a selector.
 fn contexts(
     ast: &Ast,
     step: i64,
@@ -312,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn entangled_queries_report_the_reason() {
+    fn queries_with_dependent_steps_report_the_reason() {
         use StepDependency as E;
         for (query, reason) in [
             ("m @ 5", E::Range),

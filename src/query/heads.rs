@@ -266,7 +266,7 @@ impl Querier {
         Ok(match self.table(tenant, heads, |_| true).await? {
             TableLookup::None => None,
             TableLookup::HorizonOnly(horizon) => horizon.history,
-            TableLookup::Read(table) => table.history(),
+            TableLookup::Read(table) => table.history_version(),
         })
     }
 

@@ -1,7 +1,7 @@
 //! Hosts all groups of a node: opens the log, starts groups on it and limits its size.
 //!
-//! *Terms:* a group *pins* the segments that hold its unpurged entries; *carrying over* rewrites these at the log's
-//! end.
+//! *Terms:* a group *pins* the segments that hold its unpurged entries; *carrying over* rewrites those entries at the
+//! log's end.
 //!
 //! *Flow:* after each new segment, groups that pin segments beyond the size limit are snapshotted and purged. Entries
 //! that cannot be purged are carried over.
@@ -154,7 +154,7 @@ impl Host {
             let cleanup_result = snapshot::remove_leftovers(&*log_disk, &dir.join("snapshots"));
             cleanup_result.map_err(RaftError::disk(format!("remove unfinished snapshots in {}", dir.display())))?;
             let log = Log::open(Arc::clone(&log_disk), dir.join("log"), writer, context)?;
-            // A log without groups may have been lost, so the snapshots are kept in that case.
+            // An empty log may mean that its files were lost, so keep the snapshots in that case.
             if !log.groups().is_empty() {
                 let remove_result = snapshot::remove_for_deleted_groups(&*log_disk, &dir.join("snapshots"), |id| {
                     log.group(id).is_some()

@@ -56,8 +56,8 @@ pub(super) async fn guard(State(app): State<App>, request: Request, next: Next) 
         return next.run(request).await;
     };
     let message = format!(
-        "a web page of another origin ({origin:?}) may not change anything here. If it belongs to this server, behind a proxy \
-         for example, set external_url (--external-url) to the URL that browsers reach it under"
+        "a web page of another origin ({origin:?}) may not change anything here. If this server serves that \
+         page through a proxy, set external_url (--external-url) to the URL at which browsers reach the server"
     );
     ApiError::new(ErrorType::Forbidden, message).into_response()
 }

@@ -68,12 +68,12 @@ struct ColumnReport {
 }
 
 pub(super) async fn run(args: &InspectArgs) -> anyhow::Result<String> {
-    let bucket_tables = BucketTables::new(&args.place)?;
+    let bucket_tables = BucketTables::new(&args.bucket_args)?;
     let (tenant, block) = find(&bucket_tables, args).await?;
     let report = BlockReport::of(&bucket_tables, &tenant, &block)
         .await
         .with_context(|| format!("reading block {}", block.name))?;
-    match args.place.format {
+    match args.bucket_args.format {
         TableFormat::Json => Ok(serde_json::to_string_pretty(&report)? + "\n"),
         TableFormat::Table => Ok(report.table()),
     }
@@ -156,7 +156,7 @@ impl BlockReport {
         add_row("window", format!("{}, generation {}", units::time(self.window_start_ms), self.generation));
         add_row("shard", format!("{} of epoch {}", or_several(self.shard.map(u64::from)), or_several(self.epoch)));
         add_row("times", format!("{} to {}", units::time(self.first_ms), units::time(self.last_ms)));
-        add_row("series", format!("{} of {} metrics", self.series, self.metrics.len()));
+        add_row("series", format!("{} in {} metrics", self.series, self.metrics.len()));
         add_row("samples", self.samples.to_string());
         add_row(
             "size",
@@ -177,9 +177,10 @@ impl BlockReport {
         out
     }
 
-    /// Returns a row per file, each followed by a row per column, largest first.
+    /// Returns a row per file, each followed by its columns and footer in descending order of size.
     fn file_rows(&self) -> Vec<Vec<String>> {
-        let mut rows = vec![["FILE", "ROWS", "GROUPS", "SIZE", "OF BLOCK", "BYTES/SAMPLE"].map(str::to_owned).to_vec()];
+        let mut rows =
+            vec![["FILE", "ROWS", "ROW GROUPS", "SIZE", "OF BLOCK", "BYTES/SAMPLE"].map(str::to_owned).to_vec()];
         for file in &self.files {
             let size_cells =
                 |bytes| [units::bytes(bytes), units::percent(bytes, self.bytes), units::bytes_per(bytes, self.samples)];

@@ -49,13 +49,13 @@ struct BlockLine {
 }
 
 pub(super) async fn run(args: &LsArgs) -> anyhow::Result<String> {
-    let bucket_tables = BucketTables::new(&args.place)?;
+    let bucket_tables = BucketTables::new(&args.bucket_args)?;
     match &args.tenant {
-        None => tables(&bucket_tables, args.place.format).await,
+        None => tables(&bucket_tables, args.bucket_args.format).await,
         Some(name) => {
             let snapshot = bucket_tables.tables.latest(&bucket_tables.table_of(name).await?).await?;
             let lines: Vec<BlockLine> = snapshot.blocks().iter().map(|block| BlockLine::of(block)).collect();
-            render(args.place.format, &lines, BlockLine::HEADING, BlockLine::cells)
+            render(args.bucket_args.format, &lines, BlockLine::HEADING, BlockLine::cells)
         }
     }
 }

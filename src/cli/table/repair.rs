@@ -32,7 +32,7 @@ struct CommitReport {
 }
 
 pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
-    let bucket_tables = BucketTables::new(&args.place)?;
+    let bucket_tables = BucketTables::new(&args.bucket_args)?;
     let tables = match &args.tenant {
         Some(name) => vec![bucket_tables.table_of(name).await?],
         None => bucket_tables.all().await?,
@@ -47,7 +47,7 @@ pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
         // Load the table, so that other damage to its catalog is reported as an error.
         bucket_tables.tables.latest(&dir).await?;
     }
-    if args.place.format == TableFormat::Json {
+    if args.bucket_args.format == TableFormat::Json {
         return Ok(serde_json::to_string_pretty(&found)? + "\n");
     }
     if found.is_empty() {

@@ -155,7 +155,7 @@ async fn inspect_accounts_for_every_byte() {
         assert!(sum(&file["columns"]) > 0 && file["rows"].as_u64().unwrap() > 0, "{file}");
     }
     let text = table(&["inspect", "--bucket", &url, "--tenant", "team-a", BLOCK]).await.unwrap();
-    for part in [BLOCK, "series   5 of 2 metrics", "shard    3 of epoch 1", "\n  value_i ", "labels.key", "\nmany "] {
+    for part in [BLOCK, "series   5 in 2 metrics", "shard    3 of epoch 1", "\n  value_i ", "labels.key", "\nmany "] {
         assert!(text.contains(part), "{part} in\n{text}");
     }
 }

@@ -15,7 +15,8 @@ use crate::model::labels::tenant_seed;
 use crate::model::{Batch, TenantId};
 
 /// Limits on the contents of one request. They protect memory against messages made of empty elements; tenant limits
-/// are in `admit`. The counts derive from the body size and exceed what real data can reach in a body of that size.
+/// are in `admit`. The counts derive from the maximum body size. A smaller body can reach them if it is densely
+/// encoded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DecodeLimits {
     /// Bytes after decompression (default 32 MiB, as in Prometheus).

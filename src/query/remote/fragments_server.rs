@@ -185,7 +185,7 @@ impl FragmentRequest {
             .zip(shapes(&plan, &fragments))
             .flat_map(|(p, shape)| p.rows.iter().map(move |r| r.bytes(shape)));
         active.budget.charge(2 * bytes.sum::<usize>() as u64)?;
-        partial::pieces(&partials).ok_or_else(|| Error::new(Kind::Internal, "an annotation cannot be merged"))
+        partial::encode_chunks(&partials).ok_or_else(|| Error::new(Kind::Internal, "an annotation cannot be merged"))
     }
 
     /// Plans the query and finds the requested fragments.

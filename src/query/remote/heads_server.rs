@@ -1,4 +1,4 @@
-//! Serves parts of this node's heads to other nodes.
+//! Serves this node's heads to other nodes. A *part* is a copy of the data in one head that matches a request.
 //!
 //! *Invariants:*
 //! - The replica waits for a read index first, so a part includes every write acknowledged before the request.

@@ -29,7 +29,7 @@ impl Horizon {
     /// Computes the horizon of a snapshot; `None` before the table's first version.
     pub fn of(table: &TableSnapshot) -> Option<Self> {
         let newest_ms = table.blocks().iter().map(|block| block.tags.range.end).max().unwrap_or(i64::MIN);
-        Some(Self { version: table.version()?, history: table.history(), newest_ms })
+        Some(Self { version: table.version()?, history: table.history_version(), newest_ms })
     }
 
     /// Computes the horizon of `version` from its `lines` and the `previous` version's horizon.

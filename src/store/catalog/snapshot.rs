@@ -1,8 +1,8 @@
 //! A table at one version: its files, by block and time.
 //!
-//! *Invariants:* a snapshot is immutable, and is built from an older snapshot and the next log entry. A snapshot has
-//! all files of a block or none, because one commit adds them. Blocks are sorted by first timestamp, then by resolution
-//! and name.
+//! *Invariants:* a snapshot is immutable once shared. It is loaded from a checkpoint, or built from an older snapshot
+//! and the next commit. A snapshot has all files of a block or none, because one commit adds them. Blocks are sorted by
+//! first timestamp, then by resolution and name.
 //!
 //! *Not here:* fetching (`tables`), reading the files (`block`).
 
@@ -121,7 +121,7 @@ impl TableSnapshot {
     /// The last version that added or deleted samples, or the version of the checkpoint that this snapshot started
     /// from. Flushes and compactions do not count: they only move samples that were already visible in heads or other
     /// blocks.
-    pub fn history(&self) -> Option<u64> {
+    pub fn history_version(&self) -> Option<u64> {
         self.history
     }
 

@@ -144,7 +144,7 @@ async fn history_version_ignores_flushes_and_compactions() {
     let tables = Tables::new(bucket.clone(), Metrics::default());
     let history = |version| {
         let (tables, table_dir) = (&tables, dir());
-        async move { tables.at(&table_dir, Some(version), |_| None).await.unwrap().history() }
+        async move { tables.at(&table_dir, Some(version), |_| None).await.unwrap().history_version() }
     };
     assert_eq!(history(2).await, None);
     let removed: Vec<_> = files_of_flush(0)
@@ -170,7 +170,7 @@ async fn history_version_ignores_flushes_and_compactions() {
     assert_eq!(history(7).await, Some(7));
     checkpoint::write(&bucket, &tables.latest(&dir()).await.unwrap()).await.unwrap();
     let from_checkpoint = Tables::new(bucket, Metrics::default()).latest(&dir()).await.unwrap();
-    assert_eq!(from_checkpoint.history(), Some(7));
+    assert_eq!(from_checkpoint.history_version(), Some(7));
 }
 
 #[tokio::test]

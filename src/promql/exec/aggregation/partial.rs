@@ -5,6 +5,10 @@
 //!
 //! *Not here:* computing and merging (`aggregation::aggregate`, `aggregation::grouping`), transport (`query`).
 
+// Former names, for users of the library.
+#[doc(hidden)]
+pub use self::encode_chunks as pieces;
+
 #[cfg(test)]
 mod tests;
 
@@ -106,7 +110,7 @@ impl Row {
 }
 
 /// Encodes partial results into chunks, numbering the aggregations by index; `None` if an annotation cannot be encoded.
-pub fn pieces(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
+pub fn encode_chunks(partials: &[Partial]) -> Option<Vec<Vec<u8>>> {
     let (mut chunks, mut out) = (Vec::new(), Vec::new());
     for (number, partial) in (0u64..).zip(partials) {
         for row in &partial.rows {

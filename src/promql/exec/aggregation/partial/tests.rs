@@ -100,7 +100,7 @@ fn run_distributed(
         let fetched = block_on(engine.fetch(&source, &plan, &cancel)).unwrap();
         let partials = engine.partials(&plan, &fragments, fetched, &cancel, None)?;
         let mut reader = Reader::new(shapes.clone());
-        for chunk in pieces(&partials).unwrap() {
+        for chunk in encode_chunks(&partials).unwrap() {
             reader.read(&chunk, &mut |_| Ok(())).unwrap();
         }
         for (fragment, partial) in fragments.iter().zip(reader.finish().unwrap()) {
@@ -175,7 +175,7 @@ proptest! {
         let rows = vec![Row { first: labels.clone(), labels, dropped: true, partition: 300, cells }];
         let mut end = End { metric: Some("m".into()), samples_read: 7, ..End::default() };
         end.notes.info(Span::new(1, 2), "something");
-        let encoded = pieces(&[Partial { rows, end: end.clone() }]).unwrap().concat();
+        let encoded = encode_chunks(&[Partial { rows, end: end.clone() }]).unwrap().concat();
         prop_assert_eq!(&decode(&encoded).unwrap()[0].end, &end);
         for len in 0..encoded.len() {
             prop_assert!(decode(&encoded[..len]).is_err());
@@ -236,10 +236,10 @@ fn partial_results_of_the_previous_release_are_decoded() {
         end.notes.info(Span::new(4, 11), "metric might not be a counter");
         Partial { rows, end }
     };
-    let encoded = pieces(&shapes.iter().map(partial).collect::<Vec<_>>()).unwrap().concat();
+    let encoded = encode_chunks(&shapes.iter().map(partial).collect::<Vec<_>>()).unwrap().concat();
     let mut reader = Reader::new(shapes.to_vec());
     reader.read(&golden("partials_1.bin", &encoded), &mut |_| Ok(())).unwrap();
     let decoded = reader.finish().unwrap();
-    assert_eq!(pieces(&decoded).unwrap().concat(), encoded);
+    assert_eq!(encode_chunks(&decoded).unwrap().concat(), encoded);
     assert!(decoded.iter().all(|p| p.rows[0].partition == 300 && p.end.series_read == 2));
 }
