@@ -20,6 +20,8 @@ const SINGLE_SAMPLE_WRITTEN_MINUTES: u16 = 1;
 pub(super) struct ActiveSeriesCounts {
     /// Series that were active at the last count, plus those created since.
     active: u64,
+    /// The idle timeout of the last count, in minutes. `None` before the first count.
+    idle_timeout: Option<u16>,
     /// Series that were being written at the last count, plus those created since.
     written: u64,
     /// Series that were retired while they were being written.
@@ -37,7 +39,10 @@ impl ActiveSeriesCounts {
     /// Records that a series is retired `idle_minutes` after its last sample. Call [`Self::finish_retiring`] after the
     /// last series.
     pub(super) fn retire(&mut self, hash: u64, last_sample_minute: u16, idle_minutes: u16) {
-        self.active = self.active.saturating_sub(1);
+        // The last count has already left out series that were idle for longer.
+        if self.idle_timeout.is_none_or(|timeout| idle_minutes <= timeout) {
+            self.active = self.active.saturating_sub(1);
+        }
         if idle_minutes <= WRITTEN_MINUTES {
             self.written = self.written.saturating_sub(1);
             self.retired.add(hash, last_sample_minute);
@@ -61,8 +66,9 @@ impl Head {
         self.minute = self.minute.wrapping_add(1);
         let minute = self.minute;
         let idle_timeouts: Vec<u16> = self.tenants.iter().map(|tenant| idle_minutes(&tenant.id)).collect();
-        for tenant in &mut self.tenants {
+        for (tenant, idle_timeout) in self.tenants.iter_mut().zip(&idle_timeouts) {
             let activity = &mut tenant.activity;
+            activity.idle_timeout = Some(*idle_timeout);
             activity.retired.retain(|last_sample_minute| minute.wrapping_sub(last_sample_minute) <= WRITTEN_MINUTES);
             (activity.active, activity.written) = (0, 0);
         }
@@ -91,5 +97,19 @@ impl Head {
     /// recreates them.
     pub fn written_series(&self) -> u64 {
         self.tenants.iter().map(|tenant| tenant.activity.written).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retiring_an_inactive_series_does_not_lower_the_count() {
+        let mut counts = ActiveSeriesCounts { active: 2, idle_timeout: Some(20), ..ActiveSeriesCounts::default() };
+        counts.retire(1, 0, 21);
+        assert_eq!(counts.active, 2);
+        counts.retire(2, 0, 20);
+        assert_eq!(counts.active, 1);
     }
 }
