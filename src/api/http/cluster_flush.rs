@@ -83,8 +83,10 @@ async fn wait_for_catalogs(app: &App) -> Result<(), ApiError> {
         committed_versions.iter().filter(is_behind).count()
     };
     let wait = async { while lagging_tables(&views.current()) > 0 && views.changed().await.is_some() {} };
-    if tokio::time::timeout(CATALOG_TIMEOUT, wait).await.is_err() {
-        let lagging_tables = lagging_tables(&app.cluster.views.current());
+    // The wait also ends when the node shuts down, so the state decides and not the timeout.
+    let _ = tokio::time::timeout(CATALOG_TIMEOUT, wait).await;
+    let lagging_tables = lagging_tables(&app.cluster.views.current());
+    if lagging_tables > 0 {
         let message =
             format!("the samples are flushed, but the catalogs of {lagging_tables} tables have not reached the bucket");
         return Err(ApiError::new(ErrorType::Unavailable, message));
