@@ -32,7 +32,7 @@ fn labels(n: usize) -> Labels {
     ])
 }
 
-/// Returns realistic values: constants, counters with uneven steps and two-digit decimals.
+/// Returns realistic values: constants, counters, slow gauges, values with two decimal places, and full doubles.
 fn value(series: usize, i: i64) -> f64 {
     let noise =
         (series as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(i as u64).wrapping_mul(0xd134_2543_de82_ef95);

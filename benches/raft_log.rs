@@ -1,4 +1,4 @@
-//! The Raft log with single-replica groups: `raft_log/<operation>/<payload or groups>`.
+//! Benchmarks the Raft log with single-replica groups. Names are `raft_log/<operation>/<payload or groups>`.
 //!
 //! `append` proposes entries of 64 KiB from 1 or 16 writers and waits for the fsync and the apply; `read_index` is a
 //! linearizable read barrier; `start` replays a log. CPU per entry and idle CPU are printed beside the times.

@@ -136,8 +136,8 @@ impl SettingOrigin {
     }
 }
 
-/// Resolves a path or pattern relative to the configuration file, as Prometheus does. Falls back to the working
-/// directory if only that has a matching file.
+/// Resolves a path or pattern relative to the configuration file, as Prometheus does. If no file matches there but one
+/// matches in the working directory, returns the pattern unchanged.
 fn resolve_path(config: &Path, pattern: &str) -> String {
     let exists = |pattern: &str| glob::glob(pattern).is_ok_and(|mut found| found.next().is_some());
     let path = config.parent().unwrap_or(Path::new("")).join(pattern).display().to_string();

@@ -33,7 +33,7 @@ pub trait HasKind {
     fn kind(&self) -> Kind;
 }
 
-/// The first line of an error's innermost source. The outer errors of a library usually only wrap it.
+/// The first line of an error's innermost source. A library's outer errors usually add no information.
 pub fn root_cause(e: &(dyn std::error::Error + 'static)) -> String {
     let last = std::iter::successors(Some(e), |e| e.source()).last().unwrap_or(e).to_string();
     last.lines().next().unwrap_or_default().trim_end_matches([':', ' ']).to_owned()

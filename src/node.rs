@@ -9,8 +9,8 @@
 //! - Stop: reject new requests, transfer leadership, snapshot the groups so that the next start replays nothing, close
 //!   the log.
 //!
-//! *Invariants:* the node is ready only after its shards have applied their logs (see `replacement` for replacement
-//! nodes). A log failure terminates the process, and nothing is acknowledged after it.
+//! *Invariants:* the node is ready only after its groups have caught up, except those that stay without a leader. A
+//! replacement node waits longer (`replacement`). A log failure ends the process, and nothing is acknowledged after it.
 //!
 //! *Not here:* the roles themselves (their modules), flags (`cli`).
 

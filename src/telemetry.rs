@@ -2,7 +2,7 @@
 //!
 //! *Invariants:*
 //! - Metrolith's metrics start with `metrolith_`. Modules register plain names and the root registry adds the prefix.
-//! - Process metrics keep their standard `process_*` names.
+//! - Process metrics (`process_*`) and metrics that copy other programs' names have no such prefix.
 //! - No metric is global: a module registers its metrics in the registry it is given and keeps the handles.
 //!
 //! *Terms:*
@@ -56,8 +56,8 @@ impl HasKind for Error {
 }
 
 /// Default levels for libraries that are verbose at `info`; a directive for the same target in `log.level` overrides
-/// them. Two openraft modules are off because they log an error whenever a group stops. Their real errors are also
-/// returned to the caller, which logs them.
+/// them. Two openraft modules are off because they log an error whenever a group stops. Actual failures in those
+/// modules are also returned to the caller, which logs them.
 const LIBRARY_LOG_LEVELS: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off,\
                      object_store=warn,foyer=warn,foyer_storage=warn,foyer_memory=warn";
 

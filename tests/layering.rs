@@ -67,7 +67,8 @@ fn imports(code: &str) -> Vec<Import> {
     found
 }
 
-/// Returns the first path segment of each member of `a::b, c::{d, e}, f}`.
+/// Returns the first path segment of each member of a `use` list. `group` starts after the opening brace:
+/// `a::b, c::{d, e}, f}` gives `a`, `c` and `f`.
 fn first_segments(group: &str) -> Vec<String> {
     let (mut segments, mut depth, mut expects_segment) = (Vec::new(), 0, true);
     for (at, c) in group.char_indices() {

@@ -66,8 +66,8 @@ fn every_eval_passes() {
     assert_eq!(evals, EVALS);
 }
 
-/// The corpus assumes delayed name removal. With immediate removal it still passes, except where it tests that
-/// difference.
+/// The scripts assume that `__name__` is removed at the end of a query. They also pass if each operation removes it
+/// immediately, except for the two files and the annotations excluded below.
 #[test]
 fn evals_pass_with_immediate_name_removal() {
     let Some(dir) = shared() else { return };

@@ -37,7 +37,7 @@ const BATCH: u32 = 500;
 /// The test stops after this many differences.
 const MAX_DIFFERENCES: usize = 12;
 
-/// Classifies a result, to report how much the run covered.
+/// Classifies a result, so that the test can report how many had values, errors or annotations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct ResultKind {
     is_error: bool,

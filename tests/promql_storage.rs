@@ -61,7 +61,7 @@ fn fill(storage: &mut impl Storage, loads: i64) {
     }
 }
 
-/// A source that also returns the samples no step reads, as heads do and blocks do not.
+/// A source that returns every sample in the time range, as a head does. A block omits samples that no step reads.
 struct UnfilteredSource<'a>(&'a MemorySource);
 
 impl Source for UnfilteredSource<'_> {

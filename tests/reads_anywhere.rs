@@ -1,7 +1,9 @@
 //! Compares reads on a node that lacks some shards with reads on a node that has them all.
 //!
-//! *Invariants:* both nodes use the same shards, so any difference comes from transferring a head. The network is
-//! replaced by in-process functions that map a request to a stream of replies.
+//! A *head part* is the extract of a head that another node needs for one read.
+//!
+//! *Invariants:* both nodes read the same in-memory heads, so any difference comes from transferring head parts or
+//! fragments. In-process functions replace the network; each maps a request to a stream of replies.
 //!
 //! *Not here:* the encoding of parts (`head::part`), the connection itself (`peers`).
 
@@ -231,7 +233,7 @@ fn job(kind: QueryKind) -> QueryJob {
     QueryJob { tenant: TenantId::anonymous(), kind, text: "test".into(), times: None }
 }
 
-/// Runs every kind of look-up and returns the results as text.
+/// Runs every kind of read other than PromQL (series, labels, exemplars and so on) and returns the results as text.
 async fn look_up(queries: &Arc<Queries>, matchers: &[Matcher], range: TimeRange) -> String {
     let (matchers, selectors) = (matchers.to_vec(), vec![matchers.to_vec()]);
     let owned_selectors = selectors.clone();
@@ -576,7 +578,7 @@ async fn distributed_aggregations_match_local_evaluation() {
             "topk(2, sum by (g) (rate(x_total[2m])))",
             "sum(sum by (g) (x_total))",
             "max_over_time(sum by (g) (rate(x_total[2m]))[5m:30s])",
-            // Every fragment of these produces the same annotation.
+            // In the next two queries, each shard produces the same annotation.
             "sum by (g) (rate(y[2m]))",
             "sum(quantile_over_time(3, x_total[2m]))",
             "sum({__name__=~\"x_total|y\"})",
@@ -589,7 +591,7 @@ async fn distributed_aggregations_match_local_evaluation() {
                 fragments.take();
                 assert_eq!(run_query(&sparse, query, times).await, want, "{query} {times:?} {shard_mask:b}");
                 assert_eq!(fragments.take().0, 1, "{query} is evaluated elsewhere");
-                // Heads were asked only for the end of the tenant's settled range, which takes few bytes.
+                // No samples came from remote heads: they only reported where the tenant's settled range ends.
                 let head_traffic = heads.take();
                 assert!(head_traffic.1 < 1000, "{query}: {head_traffic:?}");
             }

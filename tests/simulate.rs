@@ -82,7 +82,7 @@ fn run_in_subprocess(seed: u64, seconds: u64, planted: &str) -> Verdict {
     let number = |prefix| lines(prefix).concat().parse().unwrap_or(0);
     let mut violations: Vec<String> = lines("violated ");
     let stderr = String::from_utf8_lossy(&out.stderr);
-    // Count panics as violations, because other nodes would mask a failed task.
+    // Count panics as violations: other nodes take over a panicked task's work, so the invariants may still hold.
     violations.extend(stderr.lines().filter(|line| line.contains("panicked at")).map(str::to_owned));
     if trace.is_empty() {
         violations.push(format!("crashed: {}", stderr.lines().take(6).collect::<Vec<_>>().join(" | ")));
@@ -182,8 +182,8 @@ fn retention_bounds_the_size_of_the_bucket() {
     }
     let (outcome, peaks) = simulate(peak_table_sizes(10));
     assert!(outcome.violations.is_empty(), "{outcome:?}");
-    // The table grows for four days, until tombstones, `gc_age` and two checkpoints allow deletion. Its catalog is then
-    // trimmed every second day, so compare the peaks of two-day periods.
+    // The table grows for four days, because deletion waits for tombstones to expire, for `gc_age` and for two Delta
+    // checkpoints. Its catalog is then trimmed every second day, so compare the peaks of two-day periods.
     let (earlier, later) = (peaks[4].max(peaks[5]), peaks[8].max(peaks[9]));
     assert!(earlier > 0 && later < earlier + earlier / 4, "peak size of the table by day: {peaks:?}");
 }

@@ -82,7 +82,7 @@ pub struct Api {
 impl Api {
     /// Creates a client with its own connection pool.
     pub fn new() -> Result<Self> {
-        // Responses are compared byte for byte; compression would only cost the nodes CPU time.
+        // Ask for uncompressed responses, which saves the nodes CPU time.
         let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
         let client = reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(1));
         let client = client.default_headers(headers).build()?;

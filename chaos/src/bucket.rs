@@ -1,8 +1,8 @@
 //! The shared bucket: a real S3 server (`s3s-fs`) with fault injection.
 //!
 //! *Invariants:*
-//! - Exactly one of several conditional creates of a key succeeds. `s3s-fs` checks and then writes, so changes to a key
-//!   are serialised here.
+//! - Exactly one of several conditional creates of a key succeeds. `s3s-fs` does not check and write atomically, so
+//!   this module serialises the changes to each key.
 //! - A request that returns an error may still have taken effect.
 //! - The server runs on its own thread, so it does not slow down the rest of the run.
 //!

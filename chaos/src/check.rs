@@ -63,7 +63,7 @@ impl fmt::Display for Violation {
 pub struct ReadContext<'a> {
     pub shape: WorkloadShape,
     pub batch: usize,
-    /// First step; the last follows from the number of outcomes.
+    /// The first step that was read. `before` and `after` hold one outcome per step, starting at this one.
     pub from: usize,
     /// Outcomes when the read began.
     pub before: &'a [WriteOutcome],

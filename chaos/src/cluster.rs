@@ -1,6 +1,6 @@
 //! The nodes of a run, and their reported status.
 //!
-//! *Invariants:* `targets` lists all cluster nodes, reachable or not; clients send to them.
+//! *Invariants:* clients send to `targets`, which lists the nodes as of the last `publish_targets`, reachable or not.
 //!
 //! *Not here:* a single process (`node`), fault injection (`faults`).
 
@@ -74,8 +74,8 @@ impl Cluster {
         Ok((self.setup.binary.clone(), older))
     }
 
-    /// Returns each node's protocol level. Levels are announced after startup, so this waits until all nodes agree and
-    /// nodes with the same binary have the same level.
+    /// Returns each node's protocol level. Nodes announce their levels after startup, so this waits until all nodes
+    /// report the same list of levels, and nodes with the same binary have the same level.
     pub async fn protocol_levels(&self) -> Result<BTreeMap<String, u64>> {
         let deadline = Instant::now() + STABILISE_TIMEOUT;
         loop {

@@ -1,8 +1,8 @@
 //! Injects the scheduled faults into a cluster and heals them.
 //!
 //! *Invariants:*
-//! - When a fault's function returns, the fault is healed and every node is ready.
-//! - A fault only counts if it returns evidence that it took effect.
+//! - When `inject` succeeds, the fault is healed, and every node that it restarted or resumed has become ready.
+//! - A fault without evidence does not count towards a valid run.
 //! - Only a minority of nodes ever loses its disk, and only while the cluster is stable.
 //!
 //! *Terms:*
@@ -38,7 +38,7 @@ const LOSS_PERCENT: u32 = 30;
 const SKEW_DETECTION_TIME: Duration = Duration::from_secs(5);
 /// Disk capacity of the node used for the disk-full fault.
 pub const DISK_MIB: u64 = 2048;
-/// How long a node may take to exit once its fsync fails.
+/// How long a node may take to exit after a disk fault. A removed node gets three times as long.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Lets a removal leave shards with fewer replicas; these small clusters have no spare node.
@@ -51,7 +51,7 @@ pub struct FaultOutcome {
     pub victims: String,
     /// Number of groups that the affected nodes led.
     pub groups_led: usize,
-    /// Evidence that the fault took effect; `None` if it did not.
+    /// Evidence that the fault took effect; `None` if none was observed.
     pub evidence: Option<String>,
 }
 

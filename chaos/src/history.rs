@@ -1,14 +1,14 @@
 //! The write outcome of every sample.
 //!
 //! *Invariants:* a sample's value is derived from the seed, series and timestamp, so it can be verified without being
-//! stored. All series of a batch are sent together and share one outcome, which takes one byte per batch and step.
+//! stored. The series of a batch are sent together, so one outcome per batch and step covers all of them.
 //!
 //! *Not here:* sending (`load`), checking reads (`check`).
 
 /// The outcome of writing one step of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteOutcome {
-    /// Nothing was sent at this time.
+    /// No write was attempted for this step.
     Never,
     /// Failed before any byte was sent: the samples must be absent.
     Fail,
@@ -87,7 +87,7 @@ impl History {
         (from..=to).map(|step| self.outcomes[batch].get(step).copied().unwrap_or(WriteOutcome::Never)).collect()
     }
 
-    /// Number of steps of the longest batch.
+    /// The number of steps up to and including the last one that was attempted in any batch.
     pub fn steps(&self) -> usize {
         self.outcomes.iter().map(Vec::len).max().unwrap_or(0)
     }

@@ -1,7 +1,7 @@
 //! The nodes' network: one namespace per node behind a bridge, or loopback.
 //!
-//! *Invariants:* the bridge has its own namespace, so the host's network is untouched. Names contain this process's id.
-//! The creating process removes only its own namespaces, and does so even if the run inside them failed.
+//! *Invariants:* the bridge has its own namespace, so the host's network is untouched. A namespace's name contains the
+//! id of the process that created it. That process removes only its own namespaces, even after a failed run.
 //!
 //! *Not here:* the processes (`node`), when links are cut (`faults`).
 

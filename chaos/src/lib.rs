@@ -5,6 +5,7 @@
 //! *Terms:*
 //! - *profile*: the cluster size, faults and availability targets of a run.
 //! - *violation*: a broken guarantee, which makes a run invalid.
+//! - *verdict*: the result of a run: valid, invalid, or unknown if the run is inconclusive.
 //! - *address slot*: the index that determines a node's address and directory.
 //! - *batch*: a set of series that are written in one request.
 //! - *step*: one of the evenly spaced timestamps at which every batch is written.
@@ -167,7 +168,7 @@ async fn run_on_loopback(options: Options) -> Result<ExitCode> {
     execute(options, Hosts::Loopback(port)).await
 }
 
-/// Re-executes this program in the bridge's namespace. Its mounts disappear when it exits.
+/// Re-executes this program in the bridge's namespace. The child's mounts disappear when the child exits.
 async fn inside(hosts: &Hosts, shutdown_signals: &mut ShutdownSignals) -> Result<ExitCode> {
     let Hosts::Namespaces(prefix) = hosts else { bail!("BUG: there is no namespace to enter") };
     let mut child = Command::new("ip")

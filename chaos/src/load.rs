@@ -1,7 +1,7 @@
 //! The clients: writers record every outcome, and readers check acknowledged samples during faults.
 //!
-//! *Invariants:* a write is recorded before it is sent. Requests start on a fixed schedule, so a hanging node cannot
-//! hide that others respond. The number of requests in flight is limited.
+//! *Invariants:* a write is recorded before it is sent. Requests start on a schedule, without waiting for earlier ones.
+//! A hanging node therefore blocks no requests to other nodes until `MAX_IN_FLIGHT` is reached.
 //!
 //! *Not here:* correctness rules (`check`), the summary (`report`).
 
@@ -50,7 +50,7 @@ pub struct ClientStats {
     pub unsent: u64,
     /// Steps skipped because [`MAX_IN_FLIGHT`] writes of their batch were in flight.
     pub skipped: u64,
-    /// Steps that no node acknowledged.
+    /// Steps that a writer abandoned without an acknowledgement.
     pub given_up: u64,
     /// Failed reads, excluding connection failures.
     pub failed_reads: u64,
@@ -270,7 +270,7 @@ impl Clients {
         }
     }
 
-    /// Counts samples with a distributed aggregation, which must neither miss nor double-count any.
+    /// Counts samples with a distributed aggregation, and checks the count against the recorded write outcomes.
     async fn count_and_check(&self, target: &str, range: (usize, usize, usize), before: &[WriteOutcome]) -> Result<()> {
         let (shape, started_ms) = (self.history().shape, self.now());
         let count = self.api.count(target, &shape, range, REQUEST_TIMEOUT).await?;

@@ -1,7 +1,7 @@
 //! One `metrolith serve` process.
 //!
-//! *Invariants:* only unreaped child processes are signalled, so their ids cannot have been reused. Children exit with
-//! this process; if it is killed, they do so only where `setpriv` is installed.
+//! *Invariants:* only unreaped child processes are signalled, so their ids cannot have been reused. The runner kills
+//! its children when it exits. If the runner itself is killed, they die only if `setpriv` is installed.
 //!
 //! *Not here:* the set of nodes (`cluster`).
 

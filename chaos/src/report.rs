@@ -1,7 +1,9 @@
 //! The output of a run: an event log, a verdict and a readable report.
 //!
-//! *Invariants:* a run is valid only if every supported kind of fault took effect, some fault affected a leader, and no
-//! guarantee was violated. An inconclusive run is unknown, never valid.
+//! *Terms:* the *verdict* is the result of a run: valid, invalid, or unknown if the run is inconclusive.
+//!
+//! *Invariants:* a run is valid only if every fault kind of its profile took effect or is unsupported on this machine,
+//! some fault affected a leader, and no guarantee was violated.
 //!
 //! *Not here:* the guarantees (`check`).
 
@@ -44,7 +46,7 @@ pub struct Fault {
     pub outcome: FaultOutcome,
     /// Time of injection, in milliseconds since the start of the run.
     pub begin: u64,
-    /// When the fault was healed and every node was ready.
+    /// When the fault was healed, in milliseconds since the start of the run.
     pub end: u64,
 }
 
@@ -104,8 +106,8 @@ pub fn verdict(findings: &Findings<'_>) -> (Verdict, Vec<String>, Vec<String>) {
     (if reasons.is_empty() { Verdict::Valid } else { Verdict::Unknown }, reasons, missed_targets)
 }
 
-/// The longest gap in acknowledgements for each fault, up to the start of the next. It is measured from the fault's
-/// start if a majority survived, otherwise from its end.
+/// Returns each fault's longest gap between acknowledgements. The period searched begins at the fault's start if a
+/// majority survived, otherwise at the fault's end. It ends when the next fault starts.
 fn write_gaps(findings: &Findings<'_>) -> Vec<(FaultKind, u64)> {
     let next = |at: usize| findings.faults.get(at + 1).map_or(findings.fault_phase.1, |next| next.begin);
     let gap = |(at, fault): (usize, &Fault)| {

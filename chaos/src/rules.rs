@@ -1,7 +1,7 @@
 //! Rule evaluation under faults: the rule files, two mock Alertmanagers, and the checks.
 //!
-//! *Invariants:* a recorded value is the time of its slot, so every evaluation yields a different value. Each series
-//! must have one sample per slot, and each alert must fire once and keep firing.
+//! *Invariants:* a rule records its slot, the evaluation timestamp, so each evaluation of it yields a different value.
+//! Each series must have one sample per slot, and each alert must fire once and keep firing.
 //!
 //! *Not here:* requests to nodes (`api`), faults (`faults`).
 

@@ -1,7 +1,7 @@
 //! One run: a cluster, clients, faults and the final check.
 //!
-//! *Invariants:* the final check runs after all faults are healed and the cluster is stable. It covers blocks, because
-//! all nodes have flushed at least twice by then.
+//! *Invariants:* the final check runs after all faults are healed and the cluster is stable. All nodes flush just
+//! before the check, so its queries read blocks.
 //!
 //! *Terms:*
 //! - *round*: one pass over the profile's faults.
@@ -75,7 +75,7 @@ struct Run {
     is_fully_checked: bool,
 }
 
-/// Runs a plan to its verdict.
+/// Runs a plan. Returns the verdict (valid, invalid or unknown) and whether all availability targets were met.
 pub async fn run(plan: Plan, interrupted: impl Future<Output = ()>) -> Result<(Verdict, bool)> {
     let dir = plan.setup.dir.clone();
     let api = Api::new()?;
@@ -277,7 +277,7 @@ impl Run {
         self.record("rules are evaluated", json!(rules.groups))
     }
 
-    /// Checks the recorded series, rotating through the nodes by group, and the alert notifications.
+    /// Checks the recorded series and the alert notifications. The nodes take turns: each query reads one rule group.
     async fn check_rules(&mut self) -> Result<()> {
         let Some(rules) = self.plan.setup.rules.clone() else { return Ok(()) };
         let begin = self.clients.history().shape.base;

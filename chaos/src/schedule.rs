@@ -107,7 +107,7 @@ impl FaultKind {
         }
     }
 
-    /// Whether a majority survives the fault. If so, write gaps are measured from its start, otherwise from its end.
+    /// Whether a majority of the nodes survives the fault. If not, the report ignores write gaps during the fault.
     pub fn majority_survives(self) -> bool {
         !matches!(self, Self::KillMajority | Self::KillAll)
     }

@@ -10,7 +10,8 @@ const SECTION_HEADER: usize = 9;
 /// Checks that restoring never panics, and that a restored head can be queried and survives a snapshot round trip.
 /// Returns whether the head was restored.
 ///
-/// The input is a flag byte (1: recompute the checksums, to reach the decoders behind them), then the snapshot.
+/// The input is a flag byte, then the snapshot. If bit 0 is set, the checksums are recomputed first, so that mutated
+/// bytes reach the decoders.
 pub fn head_snapshot(data: &[u8]) -> bool {
     let Some((flags, bytes)) = data.split_first() else { return false };
     let mut bytes = bytes.to_vec();

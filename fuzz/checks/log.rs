@@ -17,8 +17,8 @@ static CLOCK: LazyLock<Arc<SystemClock>> = LazyLock::new(|| Arc::new(SystemClock
 
 /// Checks that opening never panics, and that reopening gives the same state. Returns whether the log opened.
 ///
-/// The input is a flag byte (the segment count, and whether to recompute checksums to reach the decoders behind them),
-/// the lengths of all but the last segment (2 bytes each), then the segments.
+/// The input is a flag byte, the lengths of all but the last segment (2 bytes each), then the segments. Bits 0 and 1 of
+/// the flag byte hold the segment count minus one. Bit 2 recomputes the checksums, so that mutations reach decoders.
 pub fn log_reader(data: &[u8]) -> bool {
     let Some((flags, mut rest)) = data.split_first() else { return false };
     let count = u64::from(flags & 3) + 1;

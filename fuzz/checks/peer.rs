@@ -18,7 +18,7 @@ const MAX_PARTIAL_BYTES: usize = 1 << 20;
 /// The size limit for uncompressed rows, in bytes; a real node enforces one in admission control.
 const MAX_ROW_BYTES: usize = 16 << 20;
 
-/// Checks that decoding never panics or exceeds its memory limit, and returns whether it succeeded.
+/// Checks that decoding never panics, and returns whether it succeeded.
 ///
 /// The first byte selects the message: rows (0), compressed rows (1), an append reply (2), partial results (3), meta
 /// commands, each with a 2-byte length prefix (4), a meta reply (5), a meta snapshot (6), a compressed request (7).

@@ -3,8 +3,8 @@
 
 libfuzzer_sys::fuzz_target!(
     init: {
-        // libFuzzer's hook aborts on any panic, but the reader catches those of the `parquet` crate, so they are not
-        // findings. An uncaught panic still ends the run.
+        // Replace libFuzzer's hook, which aborts on any panic: the reader catches the panics of the `parquet` crate,
+        // so they are not findings. An uncaught panic still ends the run.
         std::panic::set_hook(Box::new(|panic| {
             let place = panic.location().map_or("", |l| l.file());
             if !["/parquet-", "/arrow-"].iter().any(|of| place.contains(of)) {

@@ -32,7 +32,8 @@ use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
 use recorder::Recorder;
 
-/// Initial and maximum number of slots per query. It halves when a query of several slots fails; otherwise it doubles.
+/// Initial and maximum slots per query. A job halves its count after a failed query of several slots, and doubles it
+/// after any other query.
 const SLOTS_PER_QUERY: [i64; 2] = [250, 11_000];
 /// Samples are stored once their [`Batch::weight`] reaches this.
 const BATCH_WEIGHT: usize = 500_000;

@@ -1,7 +1,7 @@
 //! Client of the alerting group for any node with a replica: proposes to the leader and reads the local state.
 //!
-//! *Invariants:* a command that gets a reply has been applied; [`Client::barrier`] waits for the local state to catch
-//! up.
+//! *Invariants:* a reply means that the leader has applied the command. The local state may lag behind;
+//! [`Client::barrier`] waits for it to catch up.
 //!
 //! *Not here:* the effects of commands (`state`), leader election (`raft`).
 

@@ -259,7 +259,7 @@ pub(crate) struct RecordPulse {
     pub node: NodeId,
     /// The node's wall clock, in milliseconds.
     pub wall_ms: i64,
-    /// The node's estimate of cluster time.
+    /// The node's estimate of cluster time, the time that the nodes agree on.
     pub now_ms: i64,
     /// The time since which all shards have been available to the node.
     pub available_since_ms: i64,
@@ -287,7 +287,7 @@ impl RecordPulse {
     }
 }
 
-/// Removes a node from the possible owners, unless it has sent another pulse since `last_pulse`.
+/// Evicts a node, so that it owns no rule groups. Has no effect if the node has sent a pulse since `last_pulse`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EvictNode {
     pub node: NodeId,

@@ -1,8 +1,8 @@
 //! Replicated definitions of rule groups.
 //!
-//! *Invariants:* a definition contains everything that evaluation depends on. The proposing node fills in configuration
-//! defaults, so nodes with different settings evaluate it identically. It also fixes the step boundaries, which a later
-//! release might compute differently.
+//! *Invariants:* the proposing node fills in the default interval and query offset, so nodes with different settings
+//! use the same slots and timestamps. That node also computes the step boundaries and stores them in the definition,
+//! because a later release might compute them differently.
 //!
 //! *Not here:* the state of groups (`state`), reading files (`rule_files`).
 
@@ -58,7 +58,7 @@ pub struct GroupDefaults {
 }
 
 impl GroupKey {
-    /// The group's slots. An unaligned group from a rule file is evaluated at the same times as in Prometheus.
+    /// The group's slots. Unless `is_aligned` is set, a group from a rule file has the same slots as in Prometheus.
     pub fn grid(&self, definition: &Definition) -> SlotGrid {
         match (definition.group.is_aligned, self.origin) {
             (true, _) => SlotGrid::aligned(definition.interval_ms),

@@ -2,8 +2,8 @@
 //!
 //! *Terms:* a *replica* is here one Prometheus server of an HA pair, and a *cluster* is the pair.
 //!
-//! *Invariants:* a replica stays elected while it sends samples. Another replica takes over after [`FAILOVER_MS`]
-//! without any. While the group has no leader, the last election stands.
+//! *Invariants:* another replica takes over once no samples of the elected one have been recorded for [`FAILOVER_MS`].
+//! While the alerting group has no leader, the elected replica does not change.
 //!
 //! *Not here:* dropping the samples of other replicas (`ingest::limits::ha`).
 
@@ -50,7 +50,7 @@ pub struct ElectedReplica {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ObserveReplica {
     pub replica: HaReplica,
-    /// When the samples arrived, in Metrolith's cluster time.
+    /// When the samples arrived, by the time that the Metrolith nodes agree on.
     pub seen_ms: i64,
     /// The tenant's limit on HA clusters.
     pub max_clusters: u64,
@@ -111,8 +111,8 @@ impl State {
     }
 }
 
-/// Whether two times differ by at least `ms` in either direction. A timestamp from a wrong clock must not keep an idle
-/// replica elected.
+/// Whether two times differ by at least `ms`. Both directions count, because otherwise a last-seen time from a clock
+/// that was ahead would keep an idle replica elected.
 fn differ_by_at_least(a: i64, b: i64, ms: i64) -> bool {
     a.abs_diff(b) >= ms.unsigned_abs()
 }

@@ -33,7 +33,7 @@ use crate::rules::template::{NeedsQuery, TemplateQueryResult, TemplateQueryResul
 
 /// Maximum number of a step's query batches that run concurrently.
 const MAX_CONCURRENT_BATCHES: usize = 4;
-/// A query joins a batch only if the previous durations of all its queries add up to less than this.
+/// A rule joins a batch only if its last duration plus those of the batch's rules is less than this.
 const BATCH_BUDGET_US: u64 = 20_000;
 /// Replaces [`BATCH_BUDGET_US`] for a query whose selectors the batch already reads, because it adds little work.
 const SHARED_BUDGET_US: u64 = 1_000_000;
@@ -76,8 +76,8 @@ struct RuleEvaluation<'a> {
 }
 
 impl RuleEvaluation<'_> {
-    /// Treats all active alerts as present. A pending alert that the query did not return makes no progress towards
-    /// `for`, because its condition is unconfirmed.
+    /// Treats all pending and firing alerts as present. A pending alert that the query did not return makes no progress
+    /// towards `for`, because its condition is unconfirmed.
     fn keep_absent_alerts_active(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
         let last = self.group.rules[self.rule_index].evaluated_at.max(self.group.gap.map(|gap| gap.to));
         for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
@@ -258,7 +258,7 @@ impl RuleEvaluator {
         Ok(template_result)
     }
 
-    /// Expands an alert's labels and annotations at the last slot, up to `slot`, at which it was present.
+    /// Expands an alert's label and annotation templates. They run at the slot that `last_present` returns.
     pub async fn describe(
         &self,
         tenant: &TenantId,
@@ -314,7 +314,7 @@ fn resolve_all(alerts: &mut BTreeMap<Labels, Alert>, slot: i64) {
     alerts.retain(|labels, alert| times.get(labels).map(|times| alert.times = *times).is_some());
 }
 
-/// The last slot up to `slot` at which an alert was present.
+/// Returns the last slot at which the rule's query returned the alert. The result is not later than `slot`.
 fn last_present(times: &AlertTimes, timing: AlertTiming, slot: i64, interval_ms: i64) -> i64 {
     let keep_firing_span_ms = (timing.keep_firing_ms + interval_ms - 1) / interval_ms * interval_ms;
     match (times.keep_firing_since, times.resolved_at) {

@@ -1,6 +1,7 @@
 //! The owner's evaluation loop for one rule group.
 //!
-//! *Terms:* an *outage* is a period in which no node had all shards available.
+//! *Terms:* an *outage* is a period in which no node had all shards available. A *part* is a piece of a step's results
+//! that is proposed as an entry of its own (`parts`). *Cluster time* is the time that the nodes agree on.
 //!
 //! *Flow:*
 //! 1. Wait for the next slot. Skip slots that are too old or fall in an outage.
@@ -46,8 +47,8 @@ const START_ALIGNMENT: (i64, i64) = (30, 1000);
 const PULSE_POLL_INTERVAL_MS: i64 = 100;
 /// A group that is further behind than this skips to its newest slot instead of catching up.
 const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
-/// Slots at least this long before the end of an outage are skipped. Remote-write senders deliver those samples
-/// later, so queries would find nothing.
+/// Slots at least this long before the end of an outage are skipped. Remote-write senders deliver the samples from an
+/// outage late, so queries at these slots would find nothing.
 const OUTAGE_TOLERANCE_MS: i64 = 10_000;
 /// Time allowed after an outage for senders to deliver their backlog.
 const SENDER_GRACE_MS: i64 = 10_000;
@@ -55,7 +56,7 @@ const SENDER_GRACE_MS: i64 = 10_000;
 /// An evaluation that is this late logs a warning.
 const LAG_WARNING_MS: i64 = 60_000;
 
-/// Size limits for the results of a step: while some node does not support parts, and once all nodes do.
+/// Size limits for the results of a step. The first applies until all nodes support parts, the second afterwards.
 const MAX_RESULT_BYTES: [usize; 2] = [32 << 20, 512 << 20];
 
 /// Larger results are split into parts of this size.
@@ -268,8 +269,8 @@ fn with_write_errors(
     results
 }
 
-/// Warns each time a group falls another [`LAG_WARNING_MS`] behind. A group catches up after an outage, but never if
-/// its evaluation takes longer than its interval.
+/// Warns each time a group falls another [`LAG_WARNING_MS`] behind. The lag shrinks after an outage, but it keeps
+/// growing if the group's evaluation takes longer than its interval.
 fn warn_if_late(key: &GroupKey, now: i64, at: StepPosition, warned_lag_ms: &mut Option<i64>) {
     let lag_ms = now - at.slot;
     if lag_ms < LAG_WARNING_MS {

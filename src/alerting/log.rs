@@ -37,7 +37,7 @@ pub struct Delivery {
     pub at: i64,
     /// The Alertmanager's URL.
     pub alertmanager: String,
-    /// Number of alerts in the request that had changed.
+    /// Number of the group's alerts in the request that had changed state, or that newly failed to send.
     pub alerts: u64,
     /// `None` if the attempt succeeded.
     pub error: Option<String>,

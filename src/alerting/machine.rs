@@ -26,7 +26,7 @@ use crate::model::{NodeId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
 const VERSION: u8 = 1;
-/// The snapshot format that adds pending decision parts at the end. Used only if there are any.
+/// The snapshot format that appends the received parts of large decisions (`parts`). Used only if there are any.
 const VERSION_WITH_PARTS: u8 = 2;
 /// Adds elected HA replicas after the decision parts. Written only if any replica is elected.
 const VERSION_WITH_ELECTIONS: u8 = 3;

@@ -1,7 +1,7 @@
 //! Ruler metrics: Metrolith's own, and those that Prometheus dashboards and mixins expect.
 //!
-//! *Invariants:* a group's metrics come from the node that evaluates it. Metrics named `prometheus_*` have the same
-//! meaning as in Prometheus.
+//! *Invariants:* a group's metrics come from the node that evaluates it. Metrics named `prometheus_*` follow those of
+//! Prometheus, but `prometheus_rule_group_iterations_total` does not count skipped evaluations.
 //!
 //! *Not here:* exposing metrics (`telemetry`).
 

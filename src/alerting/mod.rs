@@ -3,8 +3,8 @@
 //! *Terms:*
 //! - *slot*: a time at which a rule group is evaluated.
 //! - *step*: consecutive rules of a group that do not read each other's results.
-//! - *decision*: the alerting group's log entry that commits the results of one step. Large results are sent ahead of
-//!   it (`parts`).
+//! - *decision*: the alerting group's log entry that commits the results of one step. Large results are split into
+//!   several entries that precede the decision (`parts`).
 //! - *owner*: the node that currently evaluates a rule group.
 //!
 //! *Flow:*

@@ -10,8 +10,8 @@
 //! - Each Alertmanager has its own queue, so an unavailable one delays no other.
 //! - Queues hold only alert keys. The content is read at send time, so it is current even after an outage.
 //! - Withdrawn alerts are sent as resolved.
-//! - An alert is sent only after its state is decided, and only while this node's pulses commit. A partitioned node
-//!   therefore cannot contradict the new owner.
+//! - An alert is sent only after its state is decided. A request starts only while this node's pulses commit, so a
+//!   partitioned node stops sending.
 //!
 //! *Not here:* alert state (`state`), addresses and requests (`notify::target`).
 
@@ -76,7 +76,7 @@ struct TrackedGroup {
     rules: Arc<Vec<CompiledRule>>,
     /// The slot at which each alert was last queued.
     last_queued: HashMap<(usize, Labels), i64>,
-    /// The last slot, or the time of the last overdue resend.
+    /// When the group's alerts were last queued: the last slot, or the time at which `send_overdue` resent them.
     at: i64,
 }
 
@@ -91,7 +91,7 @@ impl TrackedGroup {
     }
 }
 
-/// A withdrawn alert's group, as it was before the rule was removed at time `at`.
+/// The rule group of a withdrawn alert, as it was before the rule's removal. `at` is the time of the withdrawal.
 struct WithdrawnAlert {
     group: Arc<RuleGroup>,
     rules: Arc<Vec<CompiledRule>>,
@@ -254,8 +254,8 @@ impl Notifier {
         self.tracked_groups.lock().clear();
     }
 
-    /// Withdraws the alerts of rules that were replaced at start-up. They were sent before the restart, so
-    /// `tracked_groups` does not contain them.
+    /// Withdraws the alerts of rules that were replaced at start-up. These alerts were sent before the restart, so
+    /// their old groups are in `before` but not in `tracked_groups`.
     pub async fn withdraw_replaced(&self, before: &BTreeMap<GroupKey, Arc<RuleGroup>>, parse: ParseOptions) {
         let has_firing_alerts = |group: &RuleGroup| {
             let mut alerts = group.rules.iter().flat_map(|rule| rule.alerts.values());

@@ -1,7 +1,7 @@
 //! Assigns rule groups to nodes by rendezvous hashing over the nodes that send pulses.
 //!
-//! *Invariants:* equal states yield equal owners. A node with a wrong clock owns nothing. This check needs three nodes;
-//! with fewer, the wrong clock cannot be identified.
+//! *Invariants:* the owners depend only on the replicated state. With three or more nodes, a node whose clock is far
+//! from the median owns nothing. With fewer nodes, a wrong clock cannot be identified.
 //!
 //! *Not here:* evicting unreachable nodes (`ruler`).
 

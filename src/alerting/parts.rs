@@ -1,8 +1,10 @@
 //! Splits decisions that are too large for one entry. A hundred thousand new alerts in one entry would stall the log,
 //! and a few hundred thousand would not fit.
 //!
-//! *Invariants:* parts are accepted in order and from one attempt, identified by a token. The first part of another
-//! attempt discards them. A decision applies all parts atomically. Pending parts are discarded when the group advances.
+//! *Terms:* a *part* is a piece of a step's encoded results. An *attempt* proposes all parts under one random token.
+//!
+//! *Invariants:* parts are accepted in order and from one attempt at a time. A decision applies all parts atomically.
+//! Pending parts are discarded when another attempt begins, or when the rule group advances or is redefined.
 //!
 //! *Not here:* the effect of a decision (`state`), the size threshold (`group_task`).
 

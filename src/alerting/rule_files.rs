@@ -1,8 +1,8 @@
 //! Reads this node's rule files and proposes their groups to the cluster.
 //!
 //! *Invariants:* loading is all or nothing: one invalid file leaves the current rules unchanged. At start-up a node
-//! proposes its files only if they differ from its own last proposal, because other nodes may have loaded newer files
-//! since.
+//! proposes its files only if they differ from its own last proposal. Otherwise a restart could overwrite newer files
+//! that another node has loaded.
 //!
 //! *Not here:* validating a file (`rules::file`).
 

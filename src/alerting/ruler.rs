@@ -1,6 +1,7 @@
 //! Runs the rule groups that this node owns, and sends its pulses.
 //!
-//! *Terms:* a *pulse* is the entry that each node proposes once a second to show that it is alive.
+//! *Terms:* a *pulse* is the entry that each node proposes once a second to show that it is alive. An *evicted* node
+//! owns no rule groups until its next pulse. *Cluster time* is the time that the nodes agree on.
 //!
 //! *Flow:* on every tick the ruler
 //! 1. proposes a pulse if one is due;
@@ -84,8 +85,8 @@ impl Ruler {
     fn tick(&self, ruler_state: &mut RulerState) {
         let context = &self.context;
         let now = context.clock.monotonic();
-        // Leader information can be stale on a leader that lost its majority, or after a process pause. In both cases
-        // no recent pulse has committed.
+        // `has_leaders` can be stale on a leader that lost its majority, or after a process pause. In both cases no
+        // recent pulse has committed, so availability also requires one.
         let has_recent_pulse =
             context.notifier.last_pulse().is_some_and(|at| now.saturating_sub(at) < OUTAGE_THRESHOLD);
         let has_leaders = self.shards.all().iter().all(|shard| shard.group.leader().is_some());

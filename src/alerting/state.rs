@@ -8,7 +8,7 @@
 //! - The state is deterministic: the same commands in the same order give the same state.
 //! - A step is decided once. A decision names the version and position it was computed from, and is rejected if either
 //!   has changed.
-//! - A group's slots are consecutive on its grid, except where a [`SlotGap`] is recorded.
+//! - A group advances one slot at a time unless `skip_slots` moves it. Only its latest [`SlotGap`] is kept.
 //! - No clock is read. Time comes from the nodes' pulses.
 //!
 //! *Not here:* encoding commands (`command`) and rule state (`delta`), evaluating (`evaluation`).
@@ -45,7 +45,7 @@ pub struct State {
     /// The digest of the rule files that each node last proposed.
     pub files: BTreeMap<NodeId, u128>,
     pub groups: BTreeMap<GroupKey, Arc<RuleGroup>>,
-    /// Parts of decisions that are not complete yet.
+    /// The pieces received so far of results that are too large for one entry (`parts`).
     pub parts: BTreeMap<GroupKey, PendingParts>,
     /// The elected replica of each HA cluster.
     pub elected: BTreeMap<HaClusterKey, ElectedReplica>,
@@ -58,7 +58,7 @@ pub struct Pulse {
     pub entry: u64,
     /// The node's wall clock, in milliseconds.
     pub wall_ms: i64,
-    /// The node's estimate of cluster time.
+    /// The node's estimate of cluster time, the time that the nodes agree on.
     pub now_ms: i64,
     /// The cluster time since which all shards have been available to the node.
     pub available_since_ms: i64,
@@ -235,8 +235,8 @@ impl State {
         clocks.get(clocks.len().checked_sub(1)? / 2).copied()
     }
 
-    /// The earliest time since which a live node has had all shards available. Earlier slots have no samples. Returns
-    /// `None` if no pulse is fresh: pulses from before a restart do not cover the time since.
+    /// The earliest time since which a live node has had all shards available. Earlier slots may lack samples. Returns
+    /// `None` if no pulse is fresh, because an old pulse does not show whether the shards stayed available.
     pub fn available_since_ms(&self, now: i64) -> Option<i64> {
         let live = self.nodes.values().filter(|pulse| pulse.now_ms >= now - PULSE_VALIDITY_MS);
         live.map(|pulse| pulse.available_since_ms).min()
@@ -256,8 +256,8 @@ impl State {
             .map_or(now, |since| since.min(now))
     }
 
-    /// Whether every node has a fresh pulse. A node without one may have an earlier start of availability than nodes
-    /// that have just started. It will either pulse again or be evicted.
+    /// Whether every node has a fresh pulse. Until then, `available_since_ms` may be too late, because it ignores nodes
+    /// without one. Such a node either sends another pulse or is evicted.
     pub fn all_pulses_fresh(&self, now: i64) -> bool {
         self.nodes.values().all(|pulse| pulse.now_ms >= now - PULSE_VALIDITY_MS)
     }

@@ -1,7 +1,7 @@
 //! Caches the results of template queries, so that notifications and the API show the values that the evaluation saw.
 //!
-//! *Invariants:* a result belongs to one timestamp and one query text, and never changes. Evicted results are queried
-//! again.
+//! *Invariants:* a result is keyed by timestamp, source tenants and query text. A result that was evicted or is too
+//! large to cache is queried again, and may then differ.
 //!
 //! *Not here:* running the queries (`evaluation`).
 
@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::model::TenantId;
 use crate::rules::template::TemplateQueryResult;
 
-/// Maximum weight of the whole cache and of one entry. Templates normally show only a few samples.
+/// Maximum weight of the whole cache and of one entry. An entry weighs 1 plus its number of samples.
 const MAX_WEIGHTS: (usize, usize) = (50_000, 100);
 
 /// The evaluation time, the source tenants and the query text.

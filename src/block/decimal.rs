@@ -4,10 +4,10 @@
 //!
 //! *Not here:* stale markers, which are stored as nulls (`samples`).
 
-/// Highest power of ten used. It must be exact as a double, which holds up to 10²².
+/// Highest exponent of ten. The power must be exact as a double; powers up to 10²² are.
 const MAX_SCALE: usize = 18;
 
-/// Largest scaled integer a double holds exactly.
+/// Largest scaled integer accepted: 2⁵³, up to which a double holds every integer exactly.
 const MAX_SCALED: f64 = 9_007_199_254_740_992.0;
 
 /// Largest unscaled integer accepted, so that multiplying by the common divisor never overflows.
@@ -66,7 +66,7 @@ fn try_integers(values: &[f64], out: &mut Vec<i64>) -> bool {
     true
 }
 
-/// Finds the smallest scale that fits all values, then scales all of them with it.
+/// Finds the smallest scale that makes every value an integer, and writes the integers to `out[from..]`.
 fn try_scaled(values: &[f64], out: &mut Vec<i64>, from: usize) -> Option<usize> {
     let mut scale = 1;
     for &v in values {

@@ -193,7 +193,7 @@ fn unpack_narrow<const W: usize>(packed: &[u8], out: &mut [i64]) {
     for (g, out) in fast.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         *out = unpack_eight::<W>(&packed[g * W..g * W + W + 8]);
     }
-    // At the end of a page those extra bytes may be missing, so copy to a padded buffer.
+    // The last group may be incomplete or too near the end of the page for such loads, so copy to a padded buffer.
     for (g, out) in rest.chunks_mut(8).enumerate() {
         let left = &packed[((groups + g) * W).min(packed.len())..];
         let mut bytes = [0; 40];

@@ -1,4 +1,4 @@
-//! The row directory of a samples or histograms row group: its scalar columns, decoded and cached.
+//! The directory of a row group of samples or histograms: the scalar columns that map series to rows, decoded.
 //!
 //! *Invariants:* `series` ascends strictly; all columns have one entry per row.
 //!

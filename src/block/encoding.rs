@@ -125,7 +125,7 @@ fn path(dotted: &str) -> ColumnPath {
     ColumnPath::new(dotted.split('.').map(str::to_owned).collect())
 }
 
-/// Writes the next column of a row group as one page. `present` holds the definition levels of a nullable column.
+/// Writes the next column of a row group as one page. In a nullable column, `present` is 1 per value and 0 per null.
 pub(crate) fn write_scalar<T: DataType>(
     group: &mut RowGroup<'_>,
     values: &[T::T],
@@ -165,7 +165,7 @@ impl Levels {
         self.def.push(0);
     }
 
-    /// Appends a list of `len ≥ 1` elements with definition level `value`; returns the index of its first level.
+    /// Appends a list of `len ≥ 1` elements with definition level `value`; returns the first element's index in `def`.
     pub(crate) fn push_list(&mut self, len: usize, value: i16) -> usize {
         let at = self.rep.len();
         self.rep.resize(at + len, 1);

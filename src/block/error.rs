@@ -30,7 +30,7 @@ pub enum Error {
         #[source]
         source: parquet::errors::ParquetError,
     },
-    /// The caller's admission callback rejected an allocation.
+    /// The caller's `AllocationCheck` rejected an allocation.
     #[error("{0}")]
     Refused(#[source] crate::error::Error),
 }

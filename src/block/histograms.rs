@@ -32,7 +32,7 @@ pub(crate) struct HistogramRows {
 }
 
 impl HistogramRows {
-    /// Adds one row; its scalars are pushed to `rows` by the caller. `starts` is empty or as long as `histograms`.
+    /// Adds one row; the caller adds its scalar columns to `rows`. `starts` is empty or as long as `histograms`.
     pub(crate) fn push(&mut self, histograms: impl Iterator<Item = Arc<Histogram>>, starts: &[i64]) {
         self.histograms.extend(histograms);
         let has_start = starts.iter().any(|s| *s != 0);

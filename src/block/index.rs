@@ -69,12 +69,12 @@ pub(crate) struct SeriesIndex {
     ends: Vec<u32>,
     hashes: Vec<u64>,
     times: Vec<(i64, i64)>,
-    /// The first row and the metric name of each run; `None` for series without a name.
+    /// For each run of rows with one metric name: the first row, and the name's symbol (`None` for unnamed series).
     runs: Vec<(u32, Option<u32>)>,
 }
 
 impl SeriesIndex {
-    /// Validates and appends the rows of a batch. Hashes that are not stored are computed from `tenant`.
+    /// Validates and appends the rows of a record batch. A missing series hash is computed from `tenant` and labels.
     pub(crate) fn extend(&mut self, batch: &SeriesBatch<'_>, rows: usize, tenant: Option<&str>) -> Result<(), String> {
         for i in 0..rows {
             let (hash, min_ts, max_ts) = batch.scalars(i);

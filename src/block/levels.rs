@@ -9,8 +9,8 @@
 
 use std::ops::Range;
 
-/// The meaning of each definition level. An empty list, which is never written, would be one below the lowest element
-/// level.
+/// The definition levels of a null list, a null element and a value. The level of an empty list is omitted, because
+/// empty lists are never written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ListShape {
     /// Bit width of a level.

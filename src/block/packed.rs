@@ -3,8 +3,9 @@
 //! *Terms:*
 //! - *batch*: adjacent series that are decoded together (unrelated to the batch of a write request).
 //!
-//! *Invariants:* a batch is decoded when its first series is consumed, and dropped after its last. Each pass in block
-//! order therefore holds one batch at a time. Batches start at page boundaries where possible.
+//! *Invariants:* a batch is decoded when one of its series is consumed, and dropped once all its non-empty series are.
+//! A reader that consumes every series in block order therefore holds the samples of one batch at a time. Batches start
+//! at page boundaries where possible.
 //!
 //! *Not here:* fetching (`select`), Parquet (`fetch`).
 
@@ -25,7 +26,7 @@ use crate::model::{Columns, Labels, TimeRange};
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
 const MIN_BATCH_SERIES: usize = 16;
 
-/// Number of series after which a batch ends even within a page. A batch can be larger: see [`batch_starts`].
+/// Maximum number of series per batch; a batch of this size ends even within a page.
 const MAX_BATCH_SERIES: usize = 64;
 
 /// The pages and timelines that a selection needs from one file.
@@ -91,7 +92,7 @@ impl PackedSelection {
         self.batch_starts.partition_point(|start| *start <= at) - 1
     }
 
-    /// Bytes of timestamps and values of each batch (histograms count as their timestamps).
+    /// Decoded size of each batch, at 16 bytes per sample. The buckets of histograms are not counted.
     fn batch_bytes(&self) -> Vec<usize> {
         let mut bytes = vec![0; self.batch_starts.len()];
         for file in &self.files {
@@ -190,14 +191,14 @@ impl PackedSelection {
 }
 
 /// Returns the index of the first series of each batch. A batch ends after [`MAX_BATCH_SERIES`] series, or at a page
-/// boundary after [`MIN_BATCH_SERIES`]. Only a series with a row in a plan's first column can start a batch.
+/// boundary after [`MIN_BATCH_SERIES`]. Only the series that `RowGroupPlan::pages` returns can start a batch.
 fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
     let mut starts = vec![0];
     let (mut start, mut last_page) = (0, None);
     for (plan_index, (file, plan)) in files.iter().flat_map(|f| f.plans.iter().map(move |p| (f, p))).enumerate() {
         for (hit, page) in plan.pages(&file.rows.file) {
             let new_page = last_page.replace((plan_index, page)) != Some((plan_index, page));
-            // Later row groups hold other slices of the same series.
+            // A later row group can hold another slice of an earlier series, so `series_index` can be below `start`.
             if hit.series_index > start
                 && (new_page && hit.series_index - start >= MIN_BATCH_SERIES
                     || hit.series_index - start >= MAX_BATCH_SERIES)
@@ -210,7 +211,7 @@ fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
     starts
 }
 
-/// Splits batches of more than [`MAX_BATCH_SERIES`]. They arise from series that have no hit in a plan's first column.
+/// Splits batches of more than [`MAX_BATCH_SERIES`] series, which `batch_starts` leaves because it skips some series.
 fn split_large_batches(starts: &[usize], series_count: usize) -> Vec<usize> {
     let ends = starts.iter().skip(1).copied().chain([series_count.max(1)]);
     starts.iter().zip(ends).flat_map(|(start, end)| (*start..end).step_by(MAX_BATCH_SERIES)).collect()
@@ -248,7 +249,7 @@ impl PackedSeries {
         Ok(out)
     }
 
-    /// Like [`PackedSeries::samples`], but appends to `out`, whose samples must be earlier.
+    /// Like [`PackedSeries::samples`], but appends to `out`. The samples in `out` must be older than the appended ones.
     pub fn append_to(self, out: &mut Columns) -> Result<()> {
         self.packed.take(self.at, out)
     }

@@ -1,6 +1,6 @@
 //! Decodes pages of numeric lists directly into the caller's buffers.
 //!
-//! *Invariants:* only pages in our writer's format are accepted (version 1 data page, zstd, RLE levels). Memory use is
+//! *Invariants:* only version 1 data pages with RLE levels are accepted, either uncompressed or in zstd. Memory use is
 //! one uncompressed page, regardless of the counts that the page declares.
 //!
 //! *Not here:* row selection (`select`); all other columns, which the `parquet` crate decodes (`fetch`).

@@ -85,8 +85,8 @@ impl BlockReader {
         self.read_series(&self.index.matching(matchers, range), range).await
     }
 
-    /// Like [`BlockReader::select`], but decodes samples lazily. Yields the samples that `selection` selects, and possibly
-    /// others in its range. A series may turn out to be empty.
+    /// Like [`BlockReader::select`], but decodes samples lazily. Yields at least the samples in `selection`, and none
+    /// outside `selection.range`. A series may turn out to be empty.
     pub async fn select_packed(
         &self,
         matchers: &[Matcher],
@@ -95,7 +95,7 @@ impl BlockReader {
         self.select_within(matchers, selection, &|_| Ok(())).await
     }
 
-    /// Like [`BlockReader::select_packed`], but `admit` can reject each large allocation beforehand.
+    /// Like [`BlockReader::select_packed`], but `admit` can reject the memory for labels and for value pages.
     pub async fn select_within(
         &self,
         matchers: &[Matcher],
@@ -202,7 +202,7 @@ impl BlockReader {
     }
 
     /// Fetches the samples that `selection` selects from the given series (ascending row numbers). Calls `admit` before
-    /// allocating memory.
+    /// allocating labels or fetching value pages.
     pub(crate) async fn fetch_series(
         &self,
         wanted: &[u32],

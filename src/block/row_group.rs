@@ -27,7 +27,7 @@ use crate::model::{Columns, Histogram, STALE_NAN_BITS};
 /// The decoded samples of a series. Floats refer to shared timelines, so that their timestamps are copied only once.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DecodedSamples {
-    /// The samples. Their timestamps are in `timelines` instead if that is not empty.
+    /// The samples. If `timelines` is not empty, it holds their timestamps and `columns.timestamps` is empty.
     pub(crate) columns: Columns,
     /// The timestamps of each row, in time order.
     pub(crate) timelines: SmallVec<[Arc<Vec<i64>>; 1]>,
@@ -114,7 +114,7 @@ impl RowGroupPlan {
         &self.hits
     }
 
-    /// Returns each hit of the first column with the number of the page that holds it.
+    /// Returns the hits that have data in the plan's first column, each with the number of its page in that column.
     pub(crate) fn pages<'a>(&'a self, file: &'a OpenFile) -> impl Iterator<Item = (&'a RowHit, usize)> {
         let first = self.columns.first();
         let pages = first.map(|(name, _)| file.page_starts(self.group, name)).unwrap_or_default();

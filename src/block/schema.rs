@@ -96,8 +96,8 @@ pub fn promoted_column(name: &str) -> String {
     format!("l_{name}")
 }
 
-/// Checks that promoted labels match `[a-zA-Z_][a-zA-Z0-9_]*`, do not start with `__`, and are unique ignoring case,
-/// as Delta requires.
+/// Checks that promoted labels match `[a-zA-Z_][a-zA-Z0-9_]*`, do not start with `__`, and are unique ignoring case.
+/// Delta's column names are case-insensitive.
 pub fn check_promoted(names: &[Arc<str>]) -> Result<(), String> {
     for (i, name) in names.iter().enumerate() {
         if !is_legacy_label_name(name) || name.starts_with("__") {

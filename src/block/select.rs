@@ -1,7 +1,7 @@
 //! Locates and fetches the samples of selected series, without decoding them.
 //!
 //! *Flow:*
-//! 1. Prune row groups by their statistics, and find the rows of the series in the directories of the rest.
+//! 1. Prune row groups by their statistics. Look up the series' rows in the directory of each remaining row group.
 //! 2. Fetch the timelines of those rows.
 //! 3. Fetch the value pages of all those rows at once; encoded values take only a few bits per sample.
 //!

@@ -1,7 +1,7 @@
 //! Validates the sizes that a Parquet file declares, before the decoder allocates for them.
 //!
-//! *Invariants:* input that passes these checks makes the `parquet` crate allocate a bounded multiple of its size,
-//! except for runs of equal values, which [`MAX_VALUES`] and [`MAX_PAGE_BYTES`] limit.
+//! *Invariants:* after these checks, the `parquet` crate allocates a bounded multiple of the input's size, except for
+//! compressed pages and runs of equal values, which [`MAX_PAGE_BYTES`] and [`MAX_VALUES`] limit.
 //!
 //! *Not here:* checking that the declared sizes are correct, which happens during decoding (`fetch`).
 
@@ -88,7 +88,7 @@ pub(super) fn check_pages(
     Ok(())
 }
 
-/// Maximum size of a page header; the writer's headers are about a tenth of this.
+/// Maximum size of a page header, well above the size of the writer's headers.
 const MAX_HEADER_BYTES: usize = 4096;
 
 /// The number of values that the remaining pages of a column may hold.

@@ -56,7 +56,7 @@ impl SliceRows {
         self.series_id.len()
     }
 
-    /// Whether a page ends before row `i`: it is full, or at least a quarter full and the metric changes.
+    /// Whether row `i` starts a new page: the current page is full, or at least a quarter full and the metric changes.
     pub(crate) fn ends_page(&self, i: usize, rows_in_page: usize, page_rows: usize) -> bool {
         rows_in_page >= page_rows || (rows_in_page >= page_rows.div_ceil(4) && self.metric[i] != self.metric[i - 1])
     }

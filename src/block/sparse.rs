@@ -13,7 +13,7 @@ use parquet::errors::ParquetError;
 use parquet::file::reader::{ChunkReader, Length};
 
 /// Fetches are split at multiples of this size, so that a cache can store the parts and return them without copying.
-/// Even a full scan then needs no memory beyond what the cache already holds.
+/// The fetched bytes then share the cache's memory, even in a full scan.
 pub const PART_BYTES: u64 = 64 << 10;
 
 /// Splits ranges at multiples of [`PART_BYTES`].

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* interpreting fields, except those of a page header.
 //!
-//! The crate allocates the declared size of an offset index list or of page statistics before reading them. A few
+//! The `parquet` crate allocates the declared size of an offset index or of page statistics before reading them. A few
 //! forged bytes can request many GiB, and a failed allocation aborts the process.
 
 /// Deepest nesting of structs and lists.
@@ -39,7 +39,7 @@ pub(crate) struct PageHeader {
     pub(crate) compressed: u64,
     /// Number of values, including nulls.
     pub(crate) values: u64,
-    /// Whether this is a dictionary page, whose values do not count as row values.
+    /// Whether this is a dictionary page, in which case `values` counts dictionary entries.
     pub(crate) is_dictionary: bool,
     /// For a version 1 data page, the encodings of its values, definition levels and repetition levels.
     pub(crate) encodings: Option<[u64; 3]>,
@@ -87,8 +87,8 @@ pub(crate) fn check_footer(bytes: &[u8]) -> bool {
     ThriftWalker { rest: bytes, on_integer }.fields(0, MAX_DEPTH).is_some() && groups <= MAX_SCHEMA_GROUPS
 }
 
-/// Traverses a struct and calls `on_integer(parent, field, value)` for each integer field. `parent` is the id of the
-/// enclosing top-level struct or list field, 0 for a field of the outermost struct, and `i16::MIN` at deeper levels.
+/// Traverses a struct and calls `on_integer(parent, field, value)` for each integer field. `parent` is 0 in the
+/// outermost struct, the id of the enclosing field one level down, and `i16::MIN` at deeper levels.
 struct ThriftWalker<'a, F> {
     rest: &'a [u8],
     on_integer: F,

@@ -1,6 +1,6 @@
 //! Reads timelines and reduces them to the timestamps that a query needs.
 //!
-//! *Invariants:* each timeline is read once, however many series share it.
+//! *Invariants:* a call reads each timeline once, however many series share it.
 //!
 //! *Not here:* writing timelines (`timelines`), reading the corresponding values (`row_group`).
 
@@ -47,7 +47,8 @@ impl TimelineView {
     }
 }
 
-/// Reads the timelines `ids` from `file`. The ids come from rows of `referrer`, which is corrupt if one is missing.
+/// Reads the timelines `ids` from `file`. A missing timeline is reported as corruption of `referrer`, the samples or
+/// histograms file that the ids come from.
 pub(super) async fn read_timelines(
     file: Option<&OpenFile>,
     referrer: &OpenFile,
@@ -73,8 +74,8 @@ pub(super) async fn read_timelines(
                 return Err("timestamps of a timeline are not strictly ascending".into());
             }
             let view = TimelineView::new(timestamps, selection);
-            // Evenly spaced timestamps take almost no space in a file, so limit their number. Unselected ones have
-            // already been dropped.
+            // Evenly spaced timestamps take almost no space in a file, so the file's size does not bound memory. Limit
+            // the number of timestamps that the views keep.
             left = left.checked_sub(view.timestamps.len()).ok_or("too many timestamps for one read")?;
             out.insert(ids[i], view);
             Ok(())

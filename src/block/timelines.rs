@@ -1,7 +1,7 @@
 //! Timelines: lists of timestamps, each stored once and shared by all series of a scrape.
 //!
-//! *Invariants:* equal lists get equal ids, ids count up from 0 in order of first use and are the row numbers of the
-//! file.
+//! *Invariants:* equal lists get equal ids. Ids count up from 0 in order of first use, and are the row numbers of the
+//! timelines file.
 //!
 //! *Not here:* the mapping from series to timelines (`samples`, `histograms`).
 

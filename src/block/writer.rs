@@ -44,8 +44,8 @@ const MAX_GROUP_VALUES: usize = 1 << 25;
 pub struct WriterOptions {
     /// Name of the block, a constant column of every file.
     pub block: BlockName,
-    /// If set, hashes are verified against this tenant and not stored. They take eight incompressible bytes per series,
-    /// and a reader can recompute them.
+    /// If set, the writer checks each series hash but stores only the tenant's name, from which a reader recomputes
+    /// the hashes. This saves eight incompressible bytes per series.
     pub tenant: Option<TenantId>,
     /// Length of a slice in milliseconds, aligned to the Unix epoch: 2 h in a flush.
     pub slice_ms: i64,
@@ -79,8 +79,8 @@ impl WriterOptions {
     }
 
     /// Adapts the options to a block that spans `length_ms`: longer slices and fewer rows per page
-    /// (`docs/decisions/0002-block-layout.md`). Blocks of weeks mostly serve queries over weeks, for which one-day
-    /// slices give a third as many row groups with as many values per page.
+    /// (`docs/decisions/0002-block-layout.md`). Slices are 8 h in a block of up to a day. Longer blocks mostly serve
+    /// long queries, so their slices are a day: a third as many row groups, with about as many values per page.
     pub fn spanning(self, length_ms: i64) -> Self {
         if length_ms <= WINDOW_MS {
             return self;

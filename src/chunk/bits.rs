@@ -115,7 +115,7 @@ impl<'a> BitReader<'a> {
     }
 }
 
-/// Bit width of each class of [`push_signed`].
+/// The bit widths that [`push_signed`] chooses from. A number's *class* is the index of its width.
 const CLASSES: [u32; 5] = [0, 6, 12, 24, 64];
 
 /// Appends a signed number: a unary class (`0`, `10`, `110`, `1110`, `1111`), then 0, 6, 12, 24 or 64 bits.

@@ -6,7 +6,7 @@ use crate::error::{HasKind, Kind};
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The data is shorter than the header, or than the header implies.
+    /// The data ends within the header, or before the content that the header declares.
     #[error("read chunk: data is truncated in {part} ({len} bytes available)")]
     Truncated {
         /// The number of bytes available.

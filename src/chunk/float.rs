@@ -25,7 +25,7 @@ use crate::model::Columns;
 
 /// The scales available for decimal steps.
 const SCALES: [f64; 8] = [1.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6, 1e9];
-/// Bit width of a decimal step in each class.
+/// The possible bit widths of a decimal step. A step's *class* is its index in this array.
 const STEP_BITS: [u32; 4] = [5, 10, 18, 34];
 /// 2⁵², above which a double has no fractional bits. This limit keeps scaled values exact.
 const DECIMAL_MAX: f64 = 4_503_599_627_370_496.0;
@@ -76,7 +76,7 @@ impl FloatEncoder {
         self.t
     }
 
-    /// Sets the newest timestamp. The encoder must be empty.
+    /// Sets the timestamp that `last_t` returns. The encoder must be empty.
     pub fn set_last_t(&mut self, t: i64) {
         debug_assert!(self.is_empty(), "BUG: set_last_t called on a non-empty encoder");
         self.t = t;

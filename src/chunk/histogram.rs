@@ -192,8 +192,8 @@ impl HistogramEncoder {
     }
 }
 
-/// Heap size of a decoded histogram. This decides where chunks are cut, so it uses lengths: capacities differ between
-/// replicas.
+/// Heap size of a decoded histogram, from its vectors' lengths. Their capacities differ between replicas, and all
+/// replicas must cut chunks at the same samples.
 fn decoded_size(h: &Histogram) -> usize {
     let spans = h.positive_spans.len() + h.negative_spans.len();
     size_of::<Histogram>() + 8 * (spans + h.positive.len() + h.negative.len() + h.custom_values.len())

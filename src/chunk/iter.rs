@@ -19,7 +19,7 @@ pub struct ChunkCursor {
 }
 
 impl ChunkCursor {
-    /// Creates a cursor. `chunks` must be in commit order.
+    /// Creates a cursor. `chunks` must be in the order of their writes, because the first wins a duplicate timestamp.
     pub fn new(chunks: impl IntoIterator<Item = Chunk>, range: TimeRange) -> Self {
         let mut remaining: Vec<_> =
             chunks.into_iter().enumerate().filter(|(_, c)| c.range().overlaps(&range)).collect();

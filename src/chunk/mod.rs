@@ -11,8 +11,8 @@
 //! 3. [`ChunkCursor`] decodes the chunks of a series and merges overlaps.
 //!
 //! *Invariants:* a chunk is a self-describing byte string (`format.md`) with strictly increasing timestamps. Decoding
-//! arbitrary bytes returns samples or an [`Error`]. Its memory is proportional to the input for floats, and has a fixed
-//! limit for histograms.
+//! arbitrary bytes returns samples or an [`Error`]. Decoded floats take memory proportional to the input; decoded
+//! histograms have a fixed size limit.
 //!
 //! *Not here:* assigning samples to chunks, windows, duplicates (`head`); long-term storage (`block`).
 #![doc = ""]

@@ -1,7 +1,7 @@
 //! A finished chunk: a reference-counted, self-describing byte string.
 //!
-//! *Invariants:* the header is validated on construction, so its fields can be trusted. The payload is validated during
-//! decoding.
+//! *Invariants:* construction checks that the header has a known kind, at least one sample and a valid time range.
+//! Decoding validates the payload against the header.
 //!
 //! *Not here:* writing payloads (`float`, `histogram`), reading several chunks in order (`iter`).
 
@@ -137,7 +137,7 @@ impl Chunk {
         Ok(())
     }
 
-    /// Appends at least the samples up to `until` to `out`. Skips the start timestamps of a float chunk.
+    /// Appends to `out` the samples up to `until`, and possibly later ones. Omits a float chunk's start timestamps.
     pub fn decode_until(&self, until: i64, out: &mut Columns) -> Result<(), Error> {
         if self.kind() != ChunkKind::Float {
             return self.decode(out);

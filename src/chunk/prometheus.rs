@@ -2,7 +2,7 @@
 //!
 //! *Invariants:*
 //! - A chunk holds at most [`MAX_SAMPLES`] samples of one kind.
-//! - Readers assume that no counter reset occurs within a histogram chunk, so a chunk is cut wherever one is possible.
+//! - Readers assume no counter reset within a histogram chunk, so every possible reset starts a new chunk.
 //! - All histograms are encoded with float counts, which also represent integer counts.
 //!
 //! *Not here:* Metrolith's own encodings (`float`, `histogram`), remote read messages (`query::read`).
@@ -60,7 +60,7 @@ enum ValueState {
     Histograms(Box<HistogramState>),
 }
 
-/// The layout shared by all histograms of a chunk, and the XOR state of count, zero count, sum and each bucket.
+/// A chunk's first histogram, whose spans all others share, and the XOR state of count, zero count, sum and buckets.
 #[derive(Debug)]
 struct HistogramState {
     first: Histogram,

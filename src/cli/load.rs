@@ -1,7 +1,7 @@
 //! `metrolith load`: a remote-write load generator.
 //!
 //! *Invariants:* the same `--seed` sends the same series and values. The exit code reports whether every sample was
-//! acknowledged.
+//! stored.
 //!
 //! *Not here:* measuring the server's memory or CPU; the target can be any remote-write receiver.
 

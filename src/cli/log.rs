@@ -1,6 +1,6 @@
 //! `metrolith log`: checks and repairs the write-ahead log of a stopped node.
 //!
-//! *Invariants:* `check` changes nothing. `repair` keeps the damaged log.
+//! *Invariants:* `check` changes nothing. `repair` keeps the damaged log in a backup directory.
 //!
 //! *Not here:* how a log is repaired (`node::repair`).
 

@@ -1,7 +1,8 @@
 //! The subcommands of the `metrolith` program.
 //!
-//! *Invariants:* results go to standard output, diagnostics to standard error. Exit codes: 0 success, 1 failure, 2
-//! invalid usage or configuration, or a failure that a restart would not fix; `rules` uses promtool's codes.
+//! *Invariants:* results go to standard output, diagnostics to standard error. The exit code is 0 for success, 2 for
+//! invalid usage, invalid configuration or a failure that a restart would not fix, and 1 for any other failure.
+//! `rules` uses promtool's codes instead.
 //!
 //! *Terms:*
 //! - *client command*: calls a running node over HTTP (`query`, `load`, `cluster`, some of `rules`).
@@ -100,7 +101,7 @@ pub fn run() -> ExitCode {
             if let Some(hint) = server::hint(&chain(&error)).filter(|_| is_client) {
                 eprintln!("hint: {hint}");
             }
-            // These errors would recur, so exit with the code that service managers do not restart on.
+            // These errors would recur after a restart. Exit code 2 lets a service manager recognise them and give up.
             let is_permanent = error.is::<crate::config::Error>()
                 || error.is::<crate::peers::tls::TlsError>()
                 || error.is::<crate::node::PermanentFailure>();

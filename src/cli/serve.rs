@@ -117,8 +117,8 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     run_and_leak_runtime(runtime, node::run(config, telemetry::RootRegistry::new()))
 }
 
-/// Restricts new files to 0640 and directories to 0750, or less if the inherited umask is stricter. The log, snapshots,
-/// cache and a local bucket hold customer data. Libraries create some of these files, hence a process-wide umask.
+/// Restricts new files to 0640 and directories to 0750, or less if the inherited umask is stricter, because the log,
+/// snapshots, cache and a local bucket hold customer data. A umask also covers the files that libraries create.
 pub(super) fn restrict_umask() {
     // The umask can only be read by replacing it. That is safe here because no other thread exists yet.
     let inherited = umask(Mode::all());

@@ -1,7 +1,7 @@
 //! `metrolith table`: inspects the tables in a bucket, without a node.
 //!
 //! *Invariants:* only `repair --yes` writes; a missing bucket directory is not created. Nodes may write concurrently;
-//! the output shows the newest version found when the command started.
+//! the output shows each table at the version that was newest when the command read it.
 //!
 //! *Not here:* values of samples (`metrolith query`).
 
@@ -141,7 +141,7 @@ struct BucketTables {
 impl BucketTables {
     fn new(args: &BucketArgs) -> anyhow::Result<Self> {
         let url = &config::bucket_url(&args.bucket).context("--bucket")?;
-        // Opening would create the directory. For a reader, a missing directory means that the URL is wrong.
+        // `Bucket::open` would create a missing directory, but here a missing directory means that the URL is wrong.
         if let Some(dir) = url.strip_prefix("file://") {
             let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;
             if !dir.is_empty() && !Path::new(&*dir).is_dir() {

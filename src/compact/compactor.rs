@@ -13,8 +13,8 @@
 //! - All nodes compact, but only the lease holder works on a given table.
 //! - If two nodes do compact the same table, only one commits: the sequence number is read before planning, and meta
 //!   accepts each number once.
-//! - Files are committed only after all are uploaded. Their names depend on their content, so nodes cannot overwrite
-//!   each other's data.
+//! - Files are committed only after all are uploaded. Their names depend on their content, so a node cannot overwrite
+//!   another node's file with different data.
 //!
 //! *Not here:* choosing periods (`plan`), merging series (`merge`).
 
@@ -43,7 +43,7 @@ use crate::store::catalog::{AddFile, RemoveFile, TableSnapshot, Tables};
 use crate::store::layout::{self, DataFile, TableDir};
 use crate::store::{Bucket, catalog};
 
-/// Retry interval for recording the cluster's time in meta for the first time.
+/// How often the compactor tries to record the time in meta, until meta holds one.
 const RECORD_TIME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of blocks opened concurrently.
 const OPEN_CONCURRENCY: usize = 8;
@@ -106,7 +106,7 @@ impl Compactor {
     pub async fn run(self: Arc<Self>) {
         loop {
             let mut remaining = self.options.interval;
-            // A new cluster records the time early, before it has data that a wrong clock could expire.
+            // Record the time in meta before the first flush: retention pauses if data predates the first record.
             while self.views.current().time.is_none() && remaining > RECORD_TIME_RETRY_INTERVAL {
                 tokio::time::sleep(RECORD_TIME_RETRY_INTERVAL).await;
                 remaining -= RECORD_TIME_RETRY_INTERVAL;
@@ -117,7 +117,7 @@ impl Compactor {
             tokio::time::sleep(remaining).await;
             let (now, quiet) = (self.clock.now_ms(), self.options.quiet.as_millis() as i64);
             let eligibility = Eligibility {
-                // Allow for the out-of-order window, the flush after it, and the quiet time of the new block.
+                // A period still receives samples during the out-of-order window. Wait for that, and then for `quiet`.
                 ended_by_ms: now - self.options.out_of_order_ms - quiet,
                 quiet_since_ms: now - quiet,
             };
@@ -147,8 +147,8 @@ impl Compactor {
         summary
     }
 
-    /// Removes a tenant's blocks that have expired at `now`, unless it is `None`, and compacts every eligible period.
-    /// Skips the table if another node holds its lease.
+    /// Removes a tenant's blocks that have expired at `now`, and compacts every eligible period. No block expires if
+    /// `now` is `None`. Skips the table if another node holds its lease.
     async fn compact_tenant(
         &self,
         tenant: &TenantId,

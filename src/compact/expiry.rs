@@ -1,8 +1,8 @@
 //! Retention: removes blocks whose newest sample is older than their tenant's retention.
 //!
 //! *Invariants:*
-//! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, which
-//!   must not have jumped recently (`meta::RecordedTime`).
+//! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, and
+//!   pauses if that time has jumped recently (`meta::RecordedTime`).
 //! - A single wrong configuration file cannot expire data. Every reachable node must have the same retention.
 //! - Blocks are removed whole and never rewritten, so a block keeps all its samples until its newest has expired.
 //!
@@ -106,7 +106,7 @@ impl Compactor {
         let others: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(|node| *node != self.me).collect();
         let requests = others.into_iter().map(|node| async move {
             let retention = self.meta.peers.retention_of(node, tenant, PEER_TIMEOUT).await;
-            // Ignore unreachable nodes, which do not remove blocks either.
+            // A node that does not answer does not count as a mismatch.
             retention.ok().filter(|retention| *retention != mine).map(|retention| (node, retention))
         });
         let mismatch = join_all(requests).await.into_iter().flatten().next();

@@ -3,7 +3,7 @@
 //! *Invariants:*
 //! - Each series is returned once, sorted as in a block (`block::order`), with its samples in time order.
 //! - For duplicate timestamps the sample committed first wins, as in queries.
-//! - Memory holds each block's index and all its exemplars, but the samples of only a few thousand of its series.
+//! - For each block, the merge holds the index and all exemplars in memory, but samples of only a few thousand series.
 //!
 //! *Not here:* writing (`compactor`).
 
@@ -69,7 +69,7 @@ impl SeriesMerger {
         Ok(merger)
     }
 
-    /// The next series that has samples.
+    /// The next series that has samples. A series' exemplars come only from the blocks that hold samples of it.
     pub(crate) async fn next(&mut self) -> Result<Option<MergedSeries>, CompactError> {
         while let Some(Reverse(first)) = self.next.pop() {
             let (labels, hash) = (first.series.labels.clone(), first.series.hash);

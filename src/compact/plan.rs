@@ -1,4 +1,4 @@
-//! Compaction planning: groups the blocks of each finished 8 h period, day, week and four weeks into jobs.
+//! Compaction planning: groups the blocks of each finished period into a job.
 //!
 //! *Terms:*
 //! - *ingested block*: written by a flush or as history, not by a compaction.
@@ -11,8 +11,8 @@
 //! *Invariants:*
 //! - Planning is pure: the same snapshot, time and options give the same jobs.
 //! - A block is in at most one job.
-//! - A period longer than a day is merged only if it fits in one block and enough of it is new. A sample is therefore
-//!   rewritten once per period length, and a few late samples do not cause a month to be rewritten.
+//! - A period longer than a day is merged only if it fits in one block and its largest block lacks enough of its
+//!   samples (`MIN_NEW_SAMPLES_DIVISOR`). A few late samples therefore do not cause four weeks to be rewritten.
 //!
 //! *Not here:* running jobs (`compactor`).
 
@@ -27,7 +27,7 @@ use crate::store::catalog::snapshot::Block;
 
 pub(crate) const DAY_MS: i64 = 86_400_000;
 
-/// The only resolution that is compacted.
+/// The resolution of blocks that are not downsampled. Only these blocks are compacted.
 pub(crate) const RAW: &str = "raw";
 
 /// Recent data is queried most, so it is compacted every 8 h instead of staying in a hundred blocks until midnight.
@@ -40,8 +40,8 @@ const PERIOD_LENGTHS_MS: [i64; 5] = [WINDOW_MS, EIGHT_HOURS_MS, DAY_MS, 7 * DAY_
 /// An output block ends once it has this many samples, which take about 200 MB.
 pub(crate) const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
 
-/// Sample limit for a block that spans more than a day. If no series share a timeline, a full scan holds this many
-/// timestamps in memory. A reader accepts at most twice this number.
+/// Sample limit for a block that spans more than a day. If no series share a timeline, a full scan holds one timestamp
+/// per sample in memory, and the block reader refuses to hold more than 2²⁷.
 pub(crate) const MAX_LONG_SAMPLES: u64 = 1 << 26;
 
 /// Limit on the input bytes for a block that spans more than a day. Native histogram samples are large, and a file
@@ -49,8 +49,8 @@ pub(crate) const MAX_LONG_SAMPLES: u64 = 1 << 26;
 const MAX_LONG_BYTES: u64 = 512 << 20;
 
 /// Limit on the blocks merged at once, because each stays open with its index and a few thousand series. Above the
-/// limit, a period takes several jobs. These merge the ingested blocks in commit order, so that the sample committed
-/// first still wins. Compacted blocks wait for the last job, so that they are rewritten only once.
+/// limit, a period takes several jobs. The jobs merge the ingested blocks in commit order, so that the sample committed
+/// first still wins a duplicate timestamp. Only the last job includes compacted blocks, so each is rewritten once.
 const MAX_INPUTS: usize = 256;
 
 /// A period longer than a day is rewritten once 1/16 of its samples are outside its largest block.
@@ -82,8 +82,8 @@ pub(crate) struct CompactionJob {
     pub blocks: Vec<Arc<Block>>,
 }
 
-/// Plans the jobs of a table, oldest first, for periods of up to `longest_ms` or 2 h, whichever is longer. Blocks in
-/// `excluded` are skipped.
+/// Plans the jobs of a table, oldest first. Periods are at most `longest_ms` long, except that 2 h is always allowed.
+/// Blocks in `excluded` are skipped.
 pub(crate) fn jobs(
     table: &TableSnapshot,
     eligibility: Eligibility,
@@ -127,7 +127,7 @@ fn jobs_of_length(
         let ingested = || blocks.iter().filter(|block| is_ingested(block));
         let last_written_ms = ingested().filter_map(|b| table.written_ms(b)).max().unwrap_or(i64::MIN);
         start.saturating_add(length) <= eligibility.ended_by_ms
-            // Some senders are always days late, so their periods never stop receiving blocks.
+            // A sender that is always days late keeps adding blocks, so stop waiting once there are `MAX_INPUTS`.
             && (last_written_ms <= eligibility.quiet_since_ms || ingested().count() >= MAX_INPUTS)
             && !is_fully_compacted(blocks)
             && (length <= DAY_MS || is_worth_merging(blocks))

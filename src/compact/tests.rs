@@ -228,8 +228,8 @@ fn blocks_above_the_input_limit_are_merged_in_commit_order() {
         job.blocks.iter().map(|block| block.tags.sequence).collect::<Vec<_>>()
     };
     assert_eq!(job(&adds), (1..=256).collect::<Vec<_>>());
-    // Further rounds start immediately, although the first round's output is newer than `quiet_since_ms`. That block is
-    // skipped until all remaining blocks fit into one job.
+    // The next job is eligible at once, although the first job's output is newer than `quiet_since_ms`. That output is
+    // left out until all remaining blocks fit into one job.
     adds.retain(|add| add.tags.sequence > 256);
     let mut compacted = flushed_file(0, 1, 99);
     compacted.file.block = BlockName::of_compaction(0, 1, 0);

@@ -84,8 +84,8 @@ impl Clock for SystemClock {
     }
 }
 
-/// The time that the cluster's nodes agree on: this machine's monotonic clock plus an offset derived from their wall
-/// clocks. Returns machine time until the offset is set.
+/// The time that the cluster's nodes agree on: this machine's monotonic clock plus offsets derived from the nodes' wall
+/// clocks. Returns machine time until the offsets are set.
 pub struct ClusterClock {
     machine: Arc<dyn Clock>,
     /// Offsets from monotonic time to the earliest and the latest plausible time, in milliseconds.

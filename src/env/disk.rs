@@ -106,7 +106,7 @@ pub struct SystemDisk;
 
 struct SystemFile(fs::File);
 
-/// Maps an exhausted disk quota or file descriptor limit to `StorageFull`, on which callers wait and retry.
+/// Maps an exhausted disk quota or file descriptor limit to `StorageFull`, so that callers wait and retry.
 ///
 /// Other errors are unchanged and stop the node. Freeing space does not help a file that is too large (EFBIG), and a
 /// file system that became read-only (EROFS) is damaged.

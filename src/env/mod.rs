@@ -1,7 +1,7 @@
 //! Replaceable interfaces to the outside world: clocks, crash points, disk and randomness.
 //!
-//! *Invariants:* modules built on this one access time, disk and randomness only through it, so that a whole cluster
-//! can be simulated from a seed.
+//! *Invariants:* code that runs in a simulation accesses time, disk and randomness only through this module, so that a
+//! whole cluster can be simulated from a seed.
 //!
 //! *Terms:*
 //! - *simulation*: a deterministic run on one thread.

@@ -1,5 +1,6 @@
-//! Tracks which series receive samples. They are counted once a minute, for series limits and to estimate how much
-//! memory a flush would free.
+//! Counts the series that receive samples, once a minute. *Active* series (sampled within the tenant's idle timeout)
+//! count towards series limits. Series *being written* (sampled within `WRITTEN_MINUTES`) are left out when estimating
+//! how much memory a flush would free.
 //!
 //! *Invariants:* this state is not replicated, and it never affects whether the head accepts a sample. A series that a
 //! flush *retires* (removes from the head) while it is still being written is remembered for some minutes, so it keeps
@@ -29,7 +30,7 @@ pub(super) struct ActiveSeriesCounts {
 }
 
 impl ActiveSeriesCounts {
-    /// Counts a new series, which may be a recently retired one.
+    /// Counts a new series. If it was recently retired, it no longer counts as retired.
     pub(super) fn add(&mut self, hash: u64) {
         self.retired.remove(hash);
         self.active += 1;

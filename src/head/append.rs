@@ -1,4 +1,4 @@
-//! Appends one sample and returns its verdict.
+//! Appends one sample and returns its verdict: whether the sample was stored, and if not, why.
 //!
 //! *Terms:* a sample is *in order* if it is newer than all others of its series, and *late* otherwise, whether or not
 //! its window is closed. An *entry* is the log entry being applied.
@@ -38,11 +38,11 @@ pub enum Verdict {
     Duplicate = 1,
     /// A different value is stored at this timestamp.
     Conflict = 2,
-    /// Older than the tenant's newest sample by more than the limit, or outside the range of representable windows.
+    /// Older than the tenant's newest sample by more than `ooo_limit_ms`, or outside the range of supported timestamps.
     TooOld = 3,
-    /// The series id is unknown or retired: resolve the labels again.
+    /// The series id is unknown, or a flush has removed the series: resolve the labels again.
     UnknownSeries = 4,
-    /// The head is at its window limit: retry after a flush.
+    /// The head holds its maximum number of windows: retry after a flush.
     TooManyWindows = 5,
 }
 
@@ -182,7 +182,7 @@ impl Head {
     }
 }
 
-/// Seals the open chunk and assigns the next chunk to `window`, which it opens if necessary.
+/// Seals the open chunk, opens `window` if necessary, and assigns the series' next chunk to that window.
 #[cold]
 fn start_chunk(series: &mut MemSeries, windows: &mut HeadWindows, bytes: &mut usize, window: i32) {
     let before = series.heap_bytes();

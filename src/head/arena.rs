@@ -1,7 +1,7 @@
 //! Paged storage for series, the id → slot map and label lists, which avoids an allocation per series.
 //!
-//! *Invariants:* a slab page is filled before the next is allocated, so only the last page is partly filled. A slot is
-//! reused only after its series was removed.
+//! *Invariants:* a *slot* (a position in the slab) is reused only after its series was removed. The slab allocates a
+//! page only when no slot is free.
 //!
 //! *Not here:* the contents of a series (`series`).
 

@@ -49,7 +49,7 @@ impl SeriesLookup {
         self.table.find(hash, |e| e.fingerprint == fingerprint).map(|e| e.id)
     }
 
-    /// Id of the series with this hash whose slot satisfies `is_match`.
+    /// Id of the series with this hash whose slot (its position in the slab) satisfies `is_match`.
     pub(super) fn find_exact(&self, hash: u64, is_match: impl Fn(u32) -> bool) -> Option<u32> {
         self.table.find(hash, |e| is_match(e.slot)).map(|e| e.id)
     }

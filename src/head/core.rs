@@ -56,7 +56,7 @@ pub(super) struct HeadTenant {
     pub(super) exemplars: ExemplarRing,
     pub(super) metadata: MetadataStore,
     pub(super) activity: ActiveSeriesCounts,
-    /// Number of chunks omitted from a head part; 0 in a complete head.
+    /// In an extract sent to another node (`HeadPart`), the number of chunks left out; 0 in a complete head.
     pub(super) omitted_chunks: u64,
 }
 
@@ -90,14 +90,14 @@ pub struct Head {
     pub(super) labels: LabelArena,
     pub(super) windows: HeadWindows,
     pub(super) next_id: u32,
-    /// Replaced whenever series are retired, which may change the ids and list positions of label pairs. Readers
-    /// compare it by pointer.
+    /// Replaced whenever a flush removes series, because that may change the ids and list positions of label pairs.
+    /// Readers compare the token by pointer to detect such a change.
     pub(super) layout_token: Arc<()>,
     pub(super) series: usize,
     /// Heap bytes of all series, excluding their slots.
     pub(super) series_bytes: usize,
     pub(super) scratch: Vec<u32>,
-    /// Minute counter, advanced by `count_active`. No verdict depends on it, and it may differ between replicas.
+    /// Minute counter, advanced by `count_active`. It may differ between replicas, so no append result depends on it.
     pub(super) minute: u16,
 }
 
@@ -220,7 +220,7 @@ impl Head {
         slot
     }
 
-    /// Whether the head holds this series; `false` if the id is unknown or retired.
+    /// Whether the head holds this series; `false` if the id is unknown or a flush has removed the series.
     pub fn series_exists(&self, id: SeriesId) -> bool {
         self.ids.get(id.0).is_some()
     }

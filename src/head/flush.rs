@@ -1,7 +1,9 @@
 //! The head's side of a flush: closing a window, exporting its samples and dropping them.
 //!
-//! *Invariants:* a closed generation never changes, and dropping it does not affect chunks that readers hold. A series
-//! is retired once it has no samples left.
+//! *Terms:* a *generation* is the samples that a window receives between opening and closing.
+//!
+//! *Invariants:* the samples of a closed generation never change, and dropping them does not affect chunks that readers
+//! hold. A flush *retires* (removes from the head) every series that has no samples left.
 //!
 //! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
 

@@ -1,4 +1,7 @@
-//! Late samples of an entry: duplicates and out-of-order samples.
+//! Applies the late samples of a log entry: duplicates and out-of-order samples.
+//!
+//! *Terms:* a sample is *late* if its series has a sample that is at least as new. Its *verdict* is the result of
+//! appending it.
 //!
 //! *Invariants:* verdicts and stored samples are the same as if the entry's samples had been appended one by one. A
 //! chunk that overlaps late samples is decoded once for all of them, so the cost of an entry grows with its sample
@@ -56,8 +59,8 @@ impl LateSamples {
 }
 
 impl Head {
-    /// Defers a sample to the end of the entry. Near the window limit the verdict depends on sample order, so the
-    /// earlier samples are applied first, then this one.
+    /// Defers a sample to the end of the entry. Near the head's maximum number of windows, verdicts depend on sample
+    /// order; this then applies the deferred samples immediately, followed by `sample`.
     pub(super) fn defer_late(&mut self, late: &mut LateSamples, window: i32, sample: LateSample) {
         if late.windows_to_open.last() != Some(&window)
             && !self.windows.is_open(window)

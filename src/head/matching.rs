@@ -14,10 +14,10 @@ use super::postings::Postings;
 use super::reader::{HeadReader, SLICE_WORK, VALUE_WORK};
 use crate::model::{METRIC_NAME, MatchOp, Matcher};
 
-/// Below this many candidates per label value, scanning the candidates is faster than scanning the values.
+/// With fewer candidate series than this per label value, scanning the series is faster than scanning the values.
 const SCAN_VALUES_FACTOR: u64 = 2;
 
-/// Maximum number of literal values looked up in one slice of a read.
+/// Maximum number of literal values that a read looks up before it yields to writers.
 const LITERALS_PER_SLICE: usize = 256;
 
 /// A matcher and the complete list of values it matches.

@@ -14,8 +14,8 @@
 //! 4. `snapshot` and `restore` save and load the head.
 //!
 //! *Invariants:*
-//! - The state and every verdict depend only on the sequence of calls (no clock, no randomness), so replicas that apply
-//!   the same log hold the same head.
+//! - Series, samples and verdicts depend only on the sequence of calls (no clock, no randomness), so they are the same
+//!   on replicas that apply the same log. Only activity counts and the memory layout may differ.
 //! - Series ids ascend and are never reused.
 //! - A chunk belongs to one generation of one window. No open chunk belongs to a closed generation.
 //!

@@ -1,8 +1,8 @@
 //! Buffers the out-of-order samples of one series, for one generation of one window.
 //!
-//! *Invariants:* samples are sorted and their timestamps unique. The buffer is *packed* (encoded into chunks) once it
-//! holds [`MIN_PACK_SAMPLES`] and a quarter as many samples as the sealed chunks it overlaps, or once it holds about
-//! [`MAX_BUFFERED_SAMPLES`]. Each sample is therefore re-encoded only a few times, however many arrive.
+//! *Invariants:* samples are sorted and their timestamps unique. The buffer is checked every [`MIN_PACK_SAMPLES`]
+//! samples. It is *packed* (encoded into chunks) if it holds at least a quarter as many samples as the sealed chunks it
+//! overlaps, or at least [`MAX_BUFFERED_SAMPLES`]. Packing re-encodes those chunks, so the ratio limits that work.
 //!
 //! *Not here:* verdicts (`late`), merging on read (`chunk::iter`).
 
@@ -81,7 +81,7 @@ impl OooBuffer {
     }
 
     /// Whether to pack the buffer now that it has grown from `before` samples. `overlapping` counts the samples in
-    /// overlapping sealed chunks, which is slow.
+    /// overlapping sealed chunks; it is slow, so it is called only if needed.
     pub(super) fn should_pack(&self, before: usize, overlapping: impl FnOnce() -> usize) -> bool {
         let len_now = self.samples.len();
         len_now / MIN_PACK_SAMPLES > before / MIN_PACK_SAMPLES

@@ -1,8 +1,8 @@
 //! A head part: the extract of a head that another node needs for one read.
 //!
-//! *Invariants:* a part decodes into a head. The read it was extracted for, with the same matchers or none, returns the
-//! same series, order and chunks as on the original head. Extracting copies only labels and open chunks; sealed chunks
-//! are shared.
+//! *Invariants:* a part decodes into a head. Repeating the read on that head, with the same matchers or none, returns
+//! the same series and chunks, in the same order, as the original read. Extracting shares sealed (immutable) chunks and
+//! copies everything else.
 //!
 //! *Not here:* sending a part, and reporting the shard's flush progress (`query`).
 
@@ -24,7 +24,7 @@ use crate::chunk::Chunk;
 use crate::chunk::bits::push_varint;
 use crate::model::{Matcher, MetadataRow, TimeRange};
 
-/// Size at which a [`SnapshotSection`], or a frame of them, is full.
+/// Size at which a [`SnapshotSection`] or a frame is full. A frame is a run of sections that is sent as one message.
 const FRAME_BYTES: usize = 128 << 10;
 
 /// The read that a part is extracted for.

@@ -5,12 +5,10 @@
 //! *Flow:* do one slice of work, pause for any waiting writer, look up the tenant again, and continue.
 //!
 //! *Invariants:*
-//! - A slice takes about a millisecond at most, however slow a regular expression is and however many series are
-//!   selected.
+//! - A slice does a limited amount of work (`SLICE_WORK`, under 2 ms), however many series are selected.
 //! - A read finds everything that was in the head when it began, unless a flush removed it meanwhile. That data is then
 //!   in a block, which the caller finds by checking the shard's flush progress after the read.
-//! - A scan by list position restarts when positions change, so it never mistakes a newer item for the one that was
-//!   there.
+//! - A scan of the index's lists restarts if a flush has reordered them, so it does not skip an item.
 //!
 //! *Not here:* the lock (behind [`SharedHead`]), the reads themselves (`matching`, `select`, `part`).
 
@@ -80,7 +78,8 @@ impl<'a> HeadReader<'a> {
         self.shared.pause();
     }
 
-    /// Calls `visit` for the series with these ids, skipping retired ones. `visit` returns the amount of work it did.
+    /// Calls `visit` for the series with these ids, skipping any that a flush has removed. `visit` returns the work it
+    /// did, in the unit of `SLICE_WORK`.
     pub(super) fn for_each_series<E>(
         &mut self,
         ids: &RoaringBitmap,

@@ -1,7 +1,9 @@
 //! Builds a head from a snapshot.
 //!
-//! *Invariants:* the restored head produces the same ids and verdicts as the original. Any input yields a head or a
-//! [`RestoreError`]; memory use is bounded by the input length.
+//! *Terms:* a *section* is a tagged, checksummed record of a snapshot; it is unrelated to the sections of a log entry.
+//!
+//! *Invariants:* the restored head assigns the same series ids and accepts the same samples as the original. Any input
+//! yields a head or a [`RestoreError`]; memory use is bounded by the input length and the highest series id.
 //!
 //! *Not here:* writing (`snapshot`).
 
@@ -158,7 +160,8 @@ pub(super) struct Restorer {
     pub(super) head: Head,
     /// Exemplars with the index of their tenant, buffered until all series are restored.
     exemplars: Vec<(usize, ExemplarEntry)>,
-    /// Whether the input is a head part: one tenant, series numbered from 1 without gaps, some samples omitted.
+    /// Whether the input is an extract for a query (`HeadPart`): one tenant, series numbered from 1 without gaps, some
+    /// samples omitted.
     is_part: bool,
 }
 

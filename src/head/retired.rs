@@ -1,4 +1,5 @@
-//! Series that a flush retired although they still received samples, by hash and by the minute of their last sample.
+//! Remembers series that a flush *retired* (removed from the head) while they were still receiving samples. Stores
+//! their hashes, grouped by the minute of their last sample.
 //!
 //! *Terms:* a retired series *returns* when a new sample recreates it in the head.
 //!
@@ -6,7 +7,7 @@
 //! after a rollout there are as many retired series as live ones. With a million series, about one lookup in a million
 //! is a false positive.
 //!
-//! *Not here:* how long they are kept (`activity`).
+//! *Not here:* how long a retired series is remembered (`activity`).
 
 #[derive(Debug, Default)]
 pub(super) struct RetiredSeries {
@@ -36,7 +37,7 @@ fn key(hash: u64) -> HashPrefix {
 impl RetiredMinute {
     /// Index of a series that has not returned.
     fn find(&self, hash: u64) -> Option<usize> {
-        // Flagged keys sort last, so for a series that was retired twice this finds the unflagged key.
+        // Only a key without the `RETURNED` flag matches. A series retired twice may also have a flagged key.
         self.hashes.binary_search(&key(hash)).ok()
     }
 }

@@ -93,7 +93,7 @@ impl MemSeries {
         {
             return SmallVec::from_iter([newest]);
         }
-        // A chunk that begins in the range has a sample there.
+        // The newest sample in the range is not older than the last chunk start in the range, so skip earlier chunks.
         let chunk_starts = self.sealed_in(range).map(Chunk::first_t).chain(self.floats.first_t());
         let from = chunk_starts.filter(|t| range.contains(*t)).max().unwrap_or(range.start);
         let chunks = self.chunks_in(TimeRange::new(from, range.end));
@@ -275,7 +275,7 @@ impl HeadReader<'_> {
     }
 }
 
-/// Reads that never yield the lock, for callers that do not share the head with a writer.
+/// Helpers, and reads that never pause for writers. The reads are for callers that do not share the head with a writer.
 impl Head {
     pub(super) fn series_by_id(&self, id: u32) -> Option<&MemSeries> {
         self.slab.get(self.ids.get(id)?)

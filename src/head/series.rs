@@ -1,9 +1,9 @@
 //! One series: its open chunk, its sealed chunks and its optional state.
 //!
-//! *Invariants:* at most one of the two in-order encoders holds samples, and the float encoder tracks the newest
-//! in-order timestamp for both. The start timestamps belong to the open in-order chunk.
+//! *Invariants:* the open chunk is in either the float encoder or the histogram encoder, never in both. The float
+//! encoder tracks the newest in-order timestamp for both. `SeriesExtra::starts` covers only the open chunk.
 //!
-//! *Not here:* labels as text (`index`), which verdict a sample gets (`append`).
+//! *Not here:* labels as text (`index`), deciding whether to accept a sample (`append`).
 
 use smallvec::SmallVec;
 

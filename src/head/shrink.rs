@@ -1,6 +1,6 @@
-//! Releases memory after many series have been retired.
+//! Releases memory after a flush has *retired* many series (removed them from the head).
 //!
-//! *Invariants:* shrinking happens only when series are retired. It may change slots, label lists and label pair ids,
+//! *Invariants:* shrinking happens only during a flush. It may change slab positions, label lists and label pair ids,
 //! but not the contents of a snapshot.
 //!
 //! *Not here:* retiring series (`flush`).

@@ -32,7 +32,7 @@ pub(super) enum SectionTag {
     Exemplars = 4,
     Metadata = 5,
     End = 6,
-    /// Occurs only in head parts.
+    /// Occurs only in an extract for a query (`HeadPart`).
     OmittedChunks = 7,
 }
 

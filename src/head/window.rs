@@ -1,5 +1,7 @@
 //! Tracks the head's windows and their state: open → closed → flushed (removed).
 //!
+//! *Terms:* a *generation* is the samples that a window receives between opening and closing.
+//!
 //! *Invariants:* only the newest generation of a window can be open. Generations are numbered from 0, and a number is
 //! never reused, even after its generation is flushed.
 //!
@@ -9,8 +11,8 @@ use std::collections::BTreeMap;
 
 use crate::model::time::WINDOW_MS;
 
-/// Maximum number of windows in a head (85 days). A request may contain any timestamps and each window costs a block,
-/// so without a limit a shard could spend all its time flushing. Due windows are flushed soon, which frees capacity.
+/// Maximum number of window generations in a head. A request may contain any timestamps and each window costs a block,
+/// so without a limit a shard could spend all its time flushing. Old windows are flushed soon, which frees capacity.
 /// The limit is doubled for a window newer than all others, so that a backfill cannot block live samples.
 const MAX_WINDOWS: usize = 1024;
 

@@ -1,5 +1,8 @@
 //! Backfill: a request with samples older than [`live_from`] is checked as a unit and stored oldest first.
 //!
+//! *Terms:* a sample's *lateness* is how far it is behind its tenant's newest sample. It is *late* if that exceeds
+//! `max_lateness_ms`, and *live* if it is at or after `live_from`.
+//!
 //! *Invariants:*
 //! - Lateness is measured against the tenant's newest stored sample, regardless of the shard a series hashes to.
 //! - A sample that is already stored with the same value is not late, so a request whose response was lost can be
@@ -17,7 +20,7 @@ use crate::config::Limits;
 use crate::model::time::{WINDOW_MS, format_duration_ms, window_start};
 use crate::model::{Batch, Labels, TenantId};
 
-/// The minimum allowed lateness, regardless of the tenant's out-of-order window, because senders lag and restart.
+/// This much lateness is always allowed, even with a shorter out-of-order window, because senders lag and restart.
 const MIN_LATENESS_MS: i64 = 3_600_000;
 /// Samples older than this bypass the heads and go directly into the tenant's table.
 const HISTORY_AGE_MS: i64 = 12 * WINDOW_MS;
@@ -129,9 +132,9 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// Whether all the tenant's samples after `time` come from self-monitoring in a one-node cluster. They carry the
-    /// local clock, which no other node can verify, so they must not make other samples late. Samples that would be
-    /// late go into the table instead, like history.
+    /// Whether all the tenant's samples after `time` come from self-monitoring in a one-node cluster. Their timestamps
+    /// come from the local clock, which no other node can verify, so they must not make other samples late. The caller
+    /// writes samples that would be late to the table instead, like history.
     fn is_newest_from_self_monitoring(&self, tenant: &TenantId, time: i64) -> bool {
         let self_monitoring = &self.config.self_monitoring;
         let is_self_monitoring_tenant =
@@ -173,8 +176,8 @@ impl Ingest {
         Ok(())
     }
 
-    /// Corrects the outcome if shards rejected samples as late although all are stored. This happens when a retry of
-    /// the same request is further ahead on another node.
+    /// Corrects the outcome if shards rejected samples as late although all are stored. This happens when another node
+    /// handles a retry of the same request and has already stored its newer samples.
     async fn correct_for_retry(
         &self,
         tenant: &TenantId,

@@ -1,7 +1,7 @@
 //! Detects duplicates of, and conflicts with, samples that were already flushed from the heads.
 //!
-//! *Invariants:* a request whose samples are all newer than the tenant's table is not checked. If storage is
-//! unavailable, only the heads decide.
+//! *Invariants:* a request whose samples are all after the horizon of the tenant's table is not checked. If the lookup
+//! fails, times out or is too large, only the heads detect duplicates.
 //!
 //! *Not here:* duplicates of samples that heads still hold (`head::late`), samples that are too old for the heads
 //! (`backfill`).

@@ -38,7 +38,7 @@ pub enum IngestError {
     /// The shard's Raft group failed to append the entry.
     #[error("append to the log: {0}")]
     Raft(#[from] RaftError),
-    /// On every attempt, a flush retired series after their ids were looked up and before the entry was applied.
+    /// On every attempt, a flush removed series after their ids were looked up and before the entry was applied.
     #[error("append to shard {shard}: {series} series were repeatedly retired by flushes, retry the request")]
     SeriesRetired { shard: ShardId, series: usize },
     /// A shard's reply could not be decoded.
@@ -78,7 +78,7 @@ pub enum IngestError {
     /// Meta refused the commit of a flush.
     #[error("commit a flush of shard {shard}: {reason}")]
     Commit { shard: ShardId, reason: String },
-    /// The tenant's stored samples, which determine lateness, could not be read.
+    /// The tenant's stored samples, which determine whether a sample is too old, could not be read.
     #[error("read the tenant's stored samples: {0}")]
     ReadStored(Error),
     /// The HA tracker could not determine the elected replica.

@@ -2,7 +2,7 @@
 //!
 //! *Terms:*
 //! - *section*: one request's rows in a log entry.
-//! - *reply* (`SectionReply`): the state machine's verdicts on the rows of one section.
+//! - *reply* (`SectionReply`): the state machine's report of which rows of one section it stored or rejected.
 //! - *attempt result* (`AttemptResult`): whether one attempt to reach a shard's leader succeeded or can be retried.
 //! - *outcome* (`WriteOutcome`): the counts of stored and rejected samples that are reported to the client.
 //! - *sealed*: a shard of an old epoch that accepts no writes.
@@ -15,10 +15,10 @@
 //! 5. `flush::flusher` moves closed windows to the tenants' tables.
 //!
 //! *Invariants:* a request is acknowledged only when each of its samples is durable on a majority of its shard's
-//! replicas or reported as rejected.
+//! replicas, stored in the bucket as history, dropped by HA deduplication, or reported as rejected.
 //!
-//! *Not here:* consensus (`raft`), in-memory storage (`head`), files (`block`). They are independent of each other, and
-//! this module connects them.
+//! *Not here:* consensus (`raft`), in-memory storage (`head`), files (`block`). This module connects those three, which
+//! are independent of each other.
 
 pub(crate) mod backfill;
 pub(crate) mod codec;

@@ -37,13 +37,13 @@ pub enum Reason {
     ExemplarInvalid,
     /// A timestamp beyond the grace period.
     TooFarInFuture,
-    /// A timestamp before the out-of-order window.
+    /// A timestamp before the out-of-order window, the retention period or the year 1.
     SampleTooOld,
     /// A different value is stored at this timestamp.
     NewValueForTimestamp,
     /// A new series while the tenant is at its series limit.
     MaxSeriesPerUser,
-    /// The shard is at its window limit and must flush first.
+    /// The shard's head holds its maximum number of windows and must be flushed first.
     TooManyWindows,
     /// Out of order within its series and outside the out-of-order window. Applies only if
     /// `limits.out_of_order_time_window` is under an hour.

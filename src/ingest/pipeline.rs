@@ -1,6 +1,7 @@
 //! The write path of a node, from a request's body to its durable samples.
 //!
-//! *Terms:* samples are *live* if they are recent enough to go to the heads without a lateness check.
+//! *Terms:* a sample's *lateness* is how far it is behind its tenant's newest sample. Samples are *live* if they are
+//! recent enough to go to the heads without a lateness check on this node.
 //!
 //! *Flow:*
 //! 1. Check the request rate and reserve memory.
@@ -52,7 +53,7 @@ pub struct Ingest {
     pub history: HistoryWriter,
     /// Reads stored samples. Set once the node can serve queries.
     pub stored: OnceLock<Arc<dyn StoredSamples>>,
-    /// The HA tracker. The alerting group holds its elections, so it is set once rule evaluation has started.
+    /// Elects HA replicas. Set once rule evaluation has started, because the alerting group stores the elections.
     pub elections: OnceLock<Arc<dyn HaElections>>,
     pub gate: Gate,
     /// Per-tenant rate limits.
@@ -118,8 +119,8 @@ impl Ingest {
         self.distributor.context.views.current().nodes.len() == 1
     }
 
-    /// In a single-node cluster, compares the local clock with the sender's. If the senders agree that the local clock
-    /// is wrong, fails with a retryable error instead of rejecting their samples.
+    /// In a single-node cluster, compares the local clock with the sender's. If the samples are too far in the future
+    /// and all recent senders are ahead by about as much, fails with a retryable error instead of rejecting them.
     fn compare_clock(&self, sender: Option<IpAddr>, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {
         let newest = sender.filter(|_| self.is_single_node()).and_then(|sender| Some((sender, batch.times().max()?)));
         let Some((sender, newest)) = newest else { return Ok(()) };
@@ -176,8 +177,8 @@ impl Ingest {
         retention.map_or(i64::MIN, |retention_ms| now.saturating_sub(retention_ms))
     }
 
-    /// Whether the receiving node checks lateness. Until all nodes support that, they all leave it to the shards. The
-    /// same protocol level also enables series quotas.
+    /// Whether the node that receives a request checks its lateness. Until all nodes support that, only the shards
+    /// check it. The same protocol level also enables series quotas.
     pub(super) fn checks_lateness(&self) -> bool {
         self.distributor.context.views.current().protocol_level() >= protocol::LATENESS
     }

@@ -1,5 +1,8 @@
 //! Operators' changes to the cluster: drain, activate, remove and reshard, with their safety checks.
 //!
+//! *Terms:* to *abandon* a shard is to give up its unflushed samples. A node is marked as *lost* once a node with an
+//! empty disk has taken over its name.
+//!
 //! *Invariants:* a change returns once meta has committed it. No change reduces a shard's replicas or loses data unless
 //! the operator allows it, and a shard that responds is never abandoned.
 //!
@@ -163,7 +166,7 @@ impl ClusterAdmin<'_> {
         self.check_reachable(&is_other_node, reason).await?;
         let state = self.meta.views.current();
         let newest = state.shard_map;
-        // A shard that is moving entirely onto the removed nodes is lost too.
+        // A shard that responds also needs a new epoch if all its voters are placed on the removed nodes.
         let is_lost_shard = |(group, placement): (&GroupId, &Placement)| {
             unresponsive.contains(group) || placement.voting_nodes().is_subset(removed_nodes)
         };

@@ -40,7 +40,7 @@ fn check_addresses(state: &State, address: &str) -> Result<(), Error> {
         return Err(Error::new(Kind::Unavailable, text));
     }
     let is_local = |address: &str| host(address).is_some_and(|host| host.is_loopback());
-    // A node that is itself still joining has an empty member list.
+    // `state.nodes` is empty if the node that runs this check is itself still joining.
     if is_local(address) && !state.nodes.is_empty() && !state.nodes.values().any(|node| is_local(&node.grpc)) {
         let text = format!("the other nodes cannot reach {address}: set grpc_advertise to a reachable address");
         return Err(Error::new(Kind::Invalid, text));
@@ -53,8 +53,8 @@ fn host(address: &str) -> Option<IpAddr> {
     address.parse().ok().map(|address: SocketAddr| address.ip())
 }
 
-/// Returns the member registered at the new node's address if it still responds, which shows that it has not lost its
-/// disk.
+/// Returns the member registered at the new node's address, if that member still responds. A response shows that the
+/// member has not lost its disk.
 async fn live_node_at_address(meta: &Client, address: &str, meta_replica: ReplicaId) -> Option<NodeId> {
     let state = meta.views.current();
     let existing = state.nodes.values().find(|node| node.grpc == address && node.meta_replica != Some(meta_replica))?;

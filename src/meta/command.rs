@@ -62,8 +62,8 @@ pub enum Command {
         /// The placement of each shard, in shard order.
         shards: Vec<Placement>,
     },
-    /// Records that a shard of an old epoch is sealed and empty, or abandoned. The epoch is retired once this holds for
-    /// all its shards. For the alerting group, drops its placement so that it is created again.
+    /// Records that a shard of an old epoch is sealed and empty, or that an operator gave up its data. Meta drops the
+    /// epoch once all its shards are emptied. For the alerting group, drops the placement so that it is created again.
     Emptied(GroupId),
     /// Grants a lease unless another node holds it.
     Lease {
@@ -82,7 +82,7 @@ pub enum Command {
     },
     /// Renews all leases of a node.
     RenewLeases(NodeId),
-    /// Records that all initial members of these groups have started, so meta can stop tracking them.
+    /// Records that these groups have bootstrapped, so meta drops their initial members and may move their replicas.
     Bootstrapped(Vec<GroupId>),
     /// Creates the alerting group. Proposed only once every node supports it.
     CreateAlerting(Placement),
@@ -146,10 +146,10 @@ pub struct RestoredTable {
     pub transactions: Vec<(String, u64)>,
 }
 
-/// One flush or compaction, committed atomically for any number of tenants.
+/// One flush, compaction, history write or schema upgrade, committed atomically for any number of tenants.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Commit {
-    /// The committing application: `shard-<epoch>-<n>`, see [`crate::store::layout::flush_app_id`].
+    /// The writer's Delta application id. A shard uses `shard-<epoch>-<n>`, see [`crate::store::layout::flush_app_id`].
     pub app: String,
     /// Sequence number within `app`. Numbers ascend and may have gaps; a number that is not above the last one marks a
     /// retry.

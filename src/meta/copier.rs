@@ -1,5 +1,7 @@
 //! Copies committed table versions to the bucket, retrying until it succeeds.
 //!
+//! *Terms:* a version is *pending* from its commit until meta records the copy; the *backlog* is all pending versions.
+//!
 //! *Invariants:*
 //! - Every step may be repeated or interrupted: copies are idempotent, and meta drops a version's content only once it
 //!   is confirmed to be in the bucket.

@@ -1,7 +1,8 @@
 //! Updates table horizons as versions are committed, and saves them to the local disk for the next start.
 //!
-//! *Invariants:* this task blocks nothing and never reads the bucket. If meta has already dropped a version's content,
-//! the horizon is updated only when a query reads the table. A disk failure loses only the saved copy.
+//! *Invariants:* this task blocks nothing and never reads the bucket. It reads each version from meta, which keeps it
+//! only until it is copied. If the task misses a version, the horizon is updated only when a query reads the table. A
+//! disk failure loses only the saved horizons.
 //!
 //! *Not here:* the definition of a horizon (`store::catalog::horizon`), its use (`query::heads`).
 

@@ -1,8 +1,8 @@
 //! The client side of leases: acquires them, renews them, and releases them on drop.
 //!
-//! *Invariants:* two nodes never both consider a lease theirs. A holder gives up after [`LEASE_VALIDITY`] without a
-//! committed renewal, while other nodes wait for [`TAKEOVER_DELAY`] after seeing the last renewal. Only durations are
-//! measured, each on one clock, so clocks may differ.
+//! *Invariants:* two members of the cluster never both consider a lease theirs, although a removed node may. A holder
+//! gives up after [`LEASE_VALIDITY`] without a committed renewal, while other nodes wait for [`TAKEOVER_DELAY`] after
+//! seeing the last renewal. Only durations are measured, each on one clock, so clocks may differ.
 //!
 //! *Not here:* the replicated lease table (`state`), the work done under a lease (`compact`).
 
@@ -120,7 +120,7 @@ impl Leases {
 impl LeaseTracker {
     /// Records a committed renewal and returns the updated `lapses`.
     fn record_renewal(&mut self, started_at: Duration, committed_at: Duration) -> u64 {
-        // Meta also accepts a renewal that commits after a takeover, so only one that committed in time counts.
+        // Meta accepts a renewal even after another node has taken the leases, so a late renewal counts as a lapse.
         self.lapses += u64::from(committed_at.saturating_sub(self.renewed) >= LEASE_VALIDITY);
         self.renewed = self.renewed.max(started_at);
         self.lapses

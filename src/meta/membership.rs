@@ -1,8 +1,10 @@
 //! Computes the next step from a group's current membership towards its placement.
 //!
-//! *Invariants:* the computation is pure, and only the group's leader executes steps. No step promotes a replica that
-//! has not caught up, or removes a voter before its replacement votes, so a caught-up majority is preserved. Steps may
-//! be repeated or lost, because each is derived from the current membership.
+//! *Terms:* a *step* here is one membership change or leadership transfer.
+//!
+//! *Invariants:* the computation is pure, and only the group's leader executes steps. A step changes the voters only
+//! if all resulting voters have caught up. Steps may be repeated or lost, because each is derived from the current
+//! membership.
 //!
 //! *Not here:* computing placements (`placement`), executing changes (`raft`).
 

@@ -1,6 +1,6 @@
 //! Metrics on how far the catalogs in the bucket lag behind meta.
 //!
-//! *Invariants:* gauges are set by the copier alone, after each round.
+//! *Invariants:* only the copier sets the gauges.
 //!
 //! *Not here:* bucket request metrics (`store::metrics`).
 

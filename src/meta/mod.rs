@@ -12,7 +12,7 @@
 //! 3. [`Copier`] writes new table versions to the bucket; group leaders converge on new placements.
 //!
 //! *Invariants:* meta stores no samples and no block lists. Per table it keeps only the version, the last transaction
-//! per application, and the backlog. The data path reads a published view, so it works while meta is down.
+//! per application, and the backlog. Appends and queries use the last view, so they work while meta is down.
 //!
 //! *Not here:* consensus (`raft`), the bucket (`store`).
 

@@ -12,7 +12,7 @@
 //! - Planning is pure and stable. Replicas move only if their node is draining, down or above its share, or if their
 //!   number or zone spread is wrong.
 //! - Zone spread takes priority over even load.
-//! - The number of voters is odd.
+//! - A plan that changes a group's voters leaves an odd number of them.
 //! - A group that has no live majority, or is still bootstrapping, is not moved.
 //!
 //! *Not here:* reconciling membership with the placement (`membership`), liveness (supplied by the caller).

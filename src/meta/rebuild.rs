@@ -1,8 +1,8 @@
 //! Rebuilds a cluster's table state from the bucket alone.
 //!
-//! *Invariants:* the new epoch exceeds every epoch that ever flushed to the bucket, so new transaction ids cannot be
-//! mistaken for retries. Rebuilding fails if another Delta tool has changed a table, because the data in the files
-//! that the tool replaced would be missing.
+//! *Invariants:* the new epoch exceeds every epoch that ever flushed to the bucket, so meta cannot mistake a new
+//! shard's flush for a retry of an old one. Rebuilding fails if another Delta tool has changed a table, because the
+//! data in the files that the tool replaced would be missing.
 //!
 //! *Not here:* samples that were only in the lost cluster's logs.
 

@@ -38,8 +38,8 @@ pub enum MetaReply {
 /// The table versions that contain a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// One version per tenant, in the commit's order. For a retry of an older sequence number, this version contains
-    /// the commit but may not be the first that did.
+    /// One version per tenant, in the commit's order. A retry of an older sequence number may get a later version than
+    /// the one that the commit created.
     pub versions: Vec<(TenantId, u64)>,
     /// Whether the commit had already been applied.
     pub repeat: bool,

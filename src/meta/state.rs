@@ -2,7 +2,10 @@
 //!
 //! *Terms:*
 //! - pending: a table version that is committed but not yet confirmed to be in the bucket.
+//! - application: a writer of commits, such as a shard, with its own sequence numbers.
 //! - repeat: a retried commit, whose sequence number is not above its application's last.
+//! - table rules: the Delta protocol and properties that keep other tools from writing a table. Commits carry them
+//!   once no node of the first release is left.
 //!
 //! *Flow:* `Commit` adds a pending version to each of its tables; the copier writes it; `Copied` drops its content.
 //!
@@ -75,7 +78,7 @@ pub struct State {
     /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster of the first release until
     /// its node registers its replicas.
     pub groups: BTreeMap<GroupId, Placement>,
-    /// The initial members of each new group, kept until all have started. Later replicas are added by its leader.
+    /// The initial members of each new group, kept until its leader reports that the group has bootstrapped.
     pub initial_members: BTreeMap<GroupId, BTreeMap<ReplicaId, NodeId>>,
     /// Shards of old epochs that no longer hold samples.
     pub emptied: BTreeSet<GroupId>,
@@ -253,8 +256,8 @@ impl State {
         Ok(())
     }
 
-    /// Rejects a commit without table rules if it names a table that is not in its percent-encoded directory, because
-    /// the proposer of such a commit uploaded its files there.
+    /// The proposer of a commit without table rules uploads to percent-encoded directories. Rejects such a commit if
+    /// one of its tables lives in a different directory.
     fn check_directories(&self, commit: &Commit) -> Result<(), Refusal> {
         let has_new_directory = |tenant: &TenantId| {
             let table = self.tables.get(tenant).filter(|table| table.version.is_some());

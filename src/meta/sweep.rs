@@ -3,8 +3,8 @@
 //! *Invariants:*
 //! - For each table the order is: list the files, read its version from meta, load its catalog at that version or a
 //!   later one; see [`gc`].
-//! - A table with pending versions is skipped, because the catalog in the bucket may still list files that they remove.
-//! - A table changed by another tool is skipped, because the files that the tool removed still hold its data.
+//! - A table is skipped until all its versions are in the bucket, whose catalog may otherwise still list removed files.
+//! - A table changed by another tool is skipped, because the files that the tool removed still hold the table's data.
 //!
 //! *Not here:* the deletion rule (`store::gc`), scheduling (`node`).
 
@@ -68,7 +68,7 @@ impl Sweep<'_> {
             // The repair has outdated the listing, so deletion waits for the next pass.
             return Ok(SweepStats::default());
         }
-        // Shards of epochs before `first_epoch` never flush again: they were retired, or lost with their cluster.
+        // Shards of epochs before `first_epoch` never flush again: they were emptied, or belong to an earlier cluster.
         let first_epoch = state.epochs.first().map_or(state.shard_map.epoch, |map| map.epoch);
         let decided = DecidedCommits { applications: &state.applications, first_epoch };
         gc::sweep(self.bucket, self.metrics, candidates, &snapshot, decided, log_retention).await

@@ -53,8 +53,8 @@ fn empty_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Commit {
 
 /// Returns the directory for files of `tenant` that will be committed with `schema`.
 ///
-/// If the directory has two possible encodings, the table is created before the first upload. All nodes then agree on
-/// the directory, whichever of them creates the table.
+/// A tenant name with `*` has two possible directory names (`DirEncoding`), so its table is created before the first
+/// upload. All nodes then agree on the directory, whichever of them creates the table.
 pub(crate) async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantId) -> Result<TableDir, Error> {
     while needs_encoding(tenant) && schema.rules.is_some() {
         let state = meta.views.current();

@@ -89,7 +89,7 @@ impl Matcher {
     }
 
     /// Returns a cancellable copy, since matching a pattern against millions of values can be slow. Once the check
-    /// returns true, patterns match nothing, so the caller must call `is_cancelled` before it uses any results.
+    /// returns true, `=~` matches nothing and `!~` everything, so call `is_cancelled` before using any results.
     pub fn until(&self, is_cancelled: &CancelCheck) -> Self {
         Self { is_cancelled: Some(Arc::clone(is_cancelled)), ..self.clone() }
     }

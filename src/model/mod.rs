@@ -1,7 +1,7 @@
 //! The core data types: labels, samples, histograms, matchers, time, ids and decoded batches.
 //!
-//! *Invariants:* every type is a plain value, without clock, I/O or interior mutability. Timestamps are milliseconds
-//! since the Unix epoch (`i64`). Durations are milliseconds unless their name gives another unit.
+//! *Invariants:* no type reads a clock or does I/O. Timestamps are milliseconds since the Unix epoch (`i64`).
+//! Durations are milliseconds unless their name gives another unit.
 //!
 //! *Terms:*
 //! - canonical form: the unique string encoding of a label set ([`labels`]).

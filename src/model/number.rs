@@ -68,8 +68,9 @@ fn scientific(v: f64) -> String {
 /// 29.8023223876953125 becomes `29.802322387695312`. `exact` formats `v` with as many decimals as `shortest` has, and
 /// rounds to even.
 fn round_tie_to_even(v: f64, shortest: String, exact: impl Fn(f64) -> String) -> String {
-    // A tied float is exactly the shortest decimal plus half a unit in the last place. It has at most 18 digits, and so
-    // at most 25 fractional bits. Decimals of 15 digits cannot tie: they are further apart than floats.
+    // A tied float lies midway between two decimals of at most 17 digits, so its exact value has at most 18 digits.
+    // It therefore has at most 25 fractional bits, because 2^-26 already has 19 significant digits. Decimals of up to
+    // 15 digits cannot tie: they are further apart than floats.
     const TIE_SCALE: f64 = (1u64 << 25) as f64;
     if shortest.len() < 17 || (v * TIE_SCALE).fract() != 0.0 || v.fract() == 0.0 {
         return shortest;

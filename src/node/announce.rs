@@ -25,8 +25,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a rejected announcement, which an operator has to resolve.
 const REJECTION_BACKOFF: Duration = Duration::from_secs(60);
 
-/// How long to wait for meta before contacting other nodes directly. This node's new address may have cost meta its
-/// majority.
+/// How long to wait for meta before contacting other nodes directly. Meta may have no majority until the other nodes
+/// learn this node's new address.
 const META_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Advice for the operator of a node that is not a member of the cluster.
@@ -138,7 +138,7 @@ impl Announcer {
         matches!(self.meta.propose(Command::Join(join)).await, Ok(MetaReply::Joined { .. }))
     }
 
-    /// Announces through other nodes. This node cannot find a meta leader that knows only its old address.
+    /// Announces through other nodes. While meta's leader sends to this node's old address, this node knows no leader.
     async fn announce_via_peers(&self, state: &State) -> Result<bool, String> {
         let addresses = state.nodes.values().filter(|node| node.id != self.me.node() && !node.grpc.is_empty());
         let addresses = addresses.map(|node| node.grpc.clone()).chain(self.others());

@@ -117,7 +117,7 @@ pub(super) async fn watch_removal(me: NodeId, mut views: meta::Views, ready: Arc
     }
 }
 
-/// Maximum delay before the first sweep for orphans. Some nodes restart before a full interval has passed.
+/// Maximum delay before the first sweep, so that a node that restarts more often than `store.gc_interval` still sweeps.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
 
 /// Removes the files that tables no longer need from the bucket.
@@ -190,9 +190,9 @@ impl Sweeper {
         }
     }
 
-    /// Checks that this cluster owns the bucket, because another cluster's files would look like orphans. A bucket that
-    /// was unavailable at start-up is first checked here. If it `was_owned` and now has no owner, it was swapped or is
-    /// not mounted.
+    /// Checks that this cluster owns the bucket, because another cluster's files would look like orphans. May claim a
+    /// bucket without an owner marker, since the bucket may have been unavailable at start-up. Never claims it after an
+    /// earlier check has passed (`was_owned`): the bucket was then swapped or is not mounted.
     async fn check_ownership(&self, was_owned: bool) -> Result<(), String> {
         let cluster = self.meta.views.current().cluster.ok_or("this node has no cluster yet")?.to_string();
         let owner = match self.bucket.owner().await {

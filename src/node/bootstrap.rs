@@ -1,8 +1,8 @@
 //! Bootstraps a cluster from nodes that share one `join` list. The first node in the list creates it, exactly once.
 //!
 //! *Invariants:* the first node bootstraps only after every other listed node has sent a join request with the same
-//! list, which proves that it has no cluster. Requests from members do not count, so a first node that lost its disk
-//! joins like any other node. Unreachable nodes are waited for.
+//! list, which proves that the sender has no cluster. Requests from members of a cluster do not count, so a first node
+//! that lost its disk joins like any other node. The first node waits for unreachable nodes.
 //!
 //! *Not here:* sending join requests (`node::joining`), a node without a `join` list (`node::startup`).
 

@@ -1,8 +1,11 @@
 //! Opens the bucket and verifies that it belongs to this node's cluster.
 //!
+//! *Terms:* the *owner* here is the cluster named in the bucket's *owner marker* file. To *claim* a bucket is to write
+//! that file.
+//!
 //! *Invariants:*
-//! - A node writes only to a directory known to belong to its cluster. Flushed data is dropped from the log, so with an
-//!   unmounted disk the only copy would end up hidden under the mount point.
+//! - A member does not start if its bucket is an empty directory, which may be an unmounted disk. Flushed data is
+//!   dropped from the log, so mounting the disk later would hide the only copy.
 //! - A cluster is never bootstrapped on another cluster's bucket, because that cluster would delete the new files.
 //!
 //! *Not here:* the owner marker (`store::owner`).

@@ -84,7 +84,7 @@ impl ClockSynchroniser {
     }
 }
 
-/// Clamps the previous estimate to the possible range.
+/// Clamps the previous estimate, an earliest and a latest offset, to the range that the median can lie in.
 fn clamp_estimate(previous: Option<[i64; 2]>, [earliest, latest]: [i64; 2]) -> [i64; 2] {
     previous.unwrap_or([earliest, latest]).map(|offset| offset.clamp(earliest, latest))
 }

@@ -63,7 +63,7 @@ use crate::store::cache::{CacheConfig, CachedStore};
 use crate::store::catalog::{TableRules, TableSchema};
 use crate::store::{self, Bucket, Tables};
 
-/// Version of the tables' columns and rules.
+/// Version of the tables' columns, Delta protocol and properties.
 const SCHEMA_VERSION: u32 = 2;
 /// The cache of block readers gets `store.cache_memory_bytes` divided by this. The block cache gets the rest.
 const READER_CACHE_DIVISOR: u64 = 2;
@@ -302,7 +302,8 @@ impl Components {
         }
     }
 
-    /// How long windows wait for late samples. Later samples form a late generation, and their day is compacted again.
+    /// How long windows wait for late samples. Samples that arrive after that form a late generation, and their day
+    /// is compacted again.
     /// The cap stops one tenant with a long `out_of_order_time_window` from delaying all flushes.
     pub(super) fn out_of_order_ms(&self) -> i64 {
         let window_ms = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
@@ -399,7 +400,7 @@ impl Components {
         CachedStore::open(store, cache, self.metrics.store.clone()).await.context("open the block cache")
     }
 
-    /// Builds the server through which other nodes read the local heads. It uses this node's query memory budget.
+    /// Builds the server through which other nodes read the local heads, and this node's query memory budget with it.
     pub(crate) fn heads(&self, shards: Shards) -> HeadServer {
         let config = &self.config.query;
         HeadServer::new(shards, NodeBudget::new(config.max_total_bytes.0), config.max_concurrency)

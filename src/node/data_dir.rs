@@ -1,7 +1,7 @@
 //! Creates the data directory and locks it for one process.
 //!
-//! *Invariants:* while a [`DataDirLock`] lives, no other process holds one for the same directory; the kernel frees it
-//! however the process ends.
+//! *Invariants:* while a [`DataDirLock`] lives, no other process holds one for the same directory. The kernel releases
+//! the lock even if the process crashes.
 //!
 //! *Not here:* the directory's contents (`raft`, `store::cache`).
 

@@ -4,7 +4,7 @@
 //! - Safety depends only on Raft. This module only triggers elections early.
 //! - A node is dead if its port refuses connections, and hung if it misses several probes in a row. A cooldown limits
 //!   the disruption to a node that is merely slow.
-//! - The remaining replicas campaign one after another, each only if the previous one failed.
+//! - The remaining voters campaign at staggered times, each only if it still follows the failed leader.
 //!
 //! *Not here:* elections (`raft`), leadership transfer at shutdown (`node::reconciler`).
 

@@ -45,7 +45,7 @@ impl NodeIdentity {
         id.map(ReplicaId).with_context(|| format!("{FILE}: replica {:?} is not a number", self.meta_replica))
     }
 
-    /// Reads the identity from a data directory. Returns `None` if the node has no cluster yet.
+    /// Reads the identity from a data directory. Returns `None` if there is no identity file.
     pub(crate) fn read(dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = dir.join(FILE);
         let text = match fs::read(&path) {

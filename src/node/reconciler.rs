@@ -209,8 +209,8 @@ impl LastContacts {
     }
 }
 
-/// When this node last transferred the leadership of each group. If it is re-elected at once, it leads for a while.
-/// Otherwise it would transfer again and again to a node that is too slow to stay leader.
+/// When this node last transferred the leadership of each group. Without a cooldown, this node would be re-elected and
+/// transfer again and again to a node that is too slow to stay leader.
 #[derive(Default)]
 struct TransferCooldowns(Mutex<BTreeMap<GroupId, Duration>>);
 

@@ -100,7 +100,7 @@ impl ReplacementNode {
         if awaits_this_node || lost_replicas(state, placement) > 0 {
             return Some(true);
         }
-        // A lost node may have been removed from the list by force.
+        // A voter whose node is missing from meta counts as lost: an operator removed the node by force.
         let is_lost = |node: &NodeId| state.nodes.get(node).is_none_or(Node::is_lost);
         let members = self.meta.members_of(group, self.host.group(group), placement.voting_nodes()).await?;
         Some(members.voters.values().any(is_lost))

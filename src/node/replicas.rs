@@ -1,10 +1,10 @@
 //! Starts and removes this node's replicas to match the placements. The meta replica is managed separately.
 //!
 //! *Invariants:*
-//! - A replica that is not in the log starts only after a fresh read of meta confirms its placement. A stale view could
-//!   bootstrap a group twice, or revive a removed replica without its votes and acknowledged entries.
-//! - A replica in the log keeps voting until the leader reports that it is no longer a member, so no group loses a vote
-//!   that it relies on.
+//! - A replica with no state in the local log starts only after a fresh read of meta confirms its placement. A stale
+//!   view could bootstrap a group twice, or revive a removed replica without its votes and acknowledged entries.
+//! - A replica with state in the local log keeps voting until the leader reports that the replica has left the group,
+//!   so no group loses a vote that it relies on.
 //!
 //! *Not here:* choosing placements (`meta::placement`), group membership (`node::reconciler`).
 

@@ -34,7 +34,7 @@ use crate::query::{Queries, parse_options};
 use crate::rules::compiled::TemplateEnv;
 use crate::rules::template::string_map;
 
-/// How long to wait before rule files are proposed again.
+/// Delay before loading the rule files again after a transient failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Components {

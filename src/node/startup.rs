@@ -9,7 +9,7 @@
 //! 4. `wait_until_member` waits for the node to appear in meta's state.
 //!
 //! *Invariants:* a joining node's id is on disk before any of its replicas exists. A restarting member needs no other
-//! node to start, because its state is in its log.
+//! node for these steps, because its state is in its log.
 //!
 //! *Not here:* replicas of shards (`node::replicas`).
 
@@ -271,8 +271,8 @@ pub(super) async fn wait_until_member(
 }
 
 /// Copies address changes from meta to the peer table. A removed node keeps its address, because it must still learn of
-/// the removal and transfer leadership. An address announced directly is kept until meta's record of it changes: if all
-/// nodes have moved, meta's addresses are outdated.
+/// the removal and transfer leadership. Only changes are copied, so an outdated address in meta does not overwrite one
+/// that a node announced directly. Meta's addresses are outdated when all nodes have moved at once.
 pub(super) async fn sync_addresses(peers: Peers, mut views: Views) {
     let mut known = BTreeMap::new();
     loop {

@@ -27,7 +27,7 @@ thread_local! {
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 
-/// Keeps a compressed payload if it saves an eighth. A failed compression only costs bandwidth.
+/// Returns the compressed payload if it saves an eighth. On `None`, even after an error, callers send the original.
 fn if_smaller<E>(original: &[u8], compressed: Result<Vec<u8>, E>) -> Option<Vec<u8>> {
     compressed.ok().filter(|compressed| compressed.len() < original.len() / 8 * 7)
 }
@@ -37,7 +37,7 @@ pub fn compress_zstd(data: &[u8]) -> Option<Vec<u8>> {
     COMPRESSOR.with_borrow_mut(|zstd| if_smaller(data, zstd.as_mut().ok()?.compress(data)))
 }
 
-/// Decompresses at most `max_bytes`, which the caller has checked against its limit.
+/// Decompresses `data`; fails if the output exceeds `max_bytes`. The caller must limit `max_bytes`, which is allocated.
 pub fn decompress_zstd(data: &[u8], max_bytes: usize) -> io::Result<Vec<u8>> {
     DECOMPRESSOR.with_borrow_mut(|zstd| zstd.decompress(data, max_bytes))
 }

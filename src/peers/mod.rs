@@ -9,8 +9,8 @@
 //! 2. The first request to a node opens the connection and, if needed, the exchange.
 //! 3. The recipient validates the request's metadata with [`Peers::check`].
 //!
-//! *Invariants:* there is one shared connection per node and address. Every request names its cluster and recipient, so
-//! a new node at an old address rejects it. Frequent requests share one stream on that connection.
+//! *Invariants:* there is one shared connection per node and address. Except when joining, every request names its
+//! cluster and recipient, so a new node at an old address rejects the request.
 //!
 //! *Not here:* the content of requests (`raft`, `ingest`, `query`, `node`), the server side (`api::grpc`).
 

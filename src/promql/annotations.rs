@@ -92,7 +92,7 @@ impl Annotations {
         self.entries.len()
     }
 
-    /// Whether annotations present in both sets have the same spans. If not, positions depend on the merge order.
+    /// Whether each annotation that is in both sets has the same span in both. If not, merge order decides its span.
     pub fn agrees(&self, other: &Annotations) -> bool {
         let span_of = |origin: &AnnotationOrigin| match origin {
             AnnotationOrigin::Storage => None,

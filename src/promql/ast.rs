@@ -268,7 +268,7 @@ fn matcher_bytes(m: &Matcher) -> usize {
     size_of_val(m) + 4 * size_of::<usize>() + m.name.len() + m.value.len() + m.pattern_bytes()
 }
 
-/// The children of a node, in order of evaluation.
+/// The children of a node, in source order.
 pub type Children = SmallVec<[ExprId; 3]>;
 
 impl Ast {

@@ -117,7 +117,7 @@ impl Ast {
             Expr::Paren(inner) => {
                 object.node("expr", Some(*inner)).field("type", "parenExpr");
             }
-            // Reached only through the fields of selectors and subqueries.
+            // Not reached: `duration_json` serialises duration expressions.
             Expr::Duration(_) => {
                 object.field("type", "durationExpr");
             }

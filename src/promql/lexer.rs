@@ -109,7 +109,7 @@ impl<'a> Lexer<'a> {
         self.error(message)
     }
 
-    /// Scans a token outside braces. In brackets, it takes over after the first number.
+    /// Scans a token outside braces. In brackets, `duration_expression` scans the tokens up to the first number.
     fn general_token(&mut self) -> LexResult {
         let Some(c) = self.bump() else { return self.end_of_input() };
         Ok(match c {

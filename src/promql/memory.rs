@@ -120,7 +120,7 @@ fn hint_for(columns: &Columns, t: i64, h: &Histogram) -> ResetHint {
     if starts_chunk { ResetHint::Unknown } else { ResetHint::NotReset }
 }
 
-/// Yields all requested samples as a single chunk.
+/// Yields all requested samples in one call to `next`.
 #[derive(Clone)]
 struct MemoryCursor {
     samples: Arc<Columns>,

@@ -168,7 +168,7 @@ impl AggregateOp {
         )
     }
 
-    /// Whether it needs [`experimental functions`](super::signature::Function::experimental) to be enabled.
+    /// Whether the operator needs [`experimental functions`](super::signature::Function::experimental) enabled.
     pub fn is_experimental(self) -> bool {
         matches!(self, Self::Limitk | Self::LimitRatio)
     }

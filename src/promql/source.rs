@@ -3,7 +3,7 @@
 //! *Invariants:* the series of a [`SeriesSet`] are distinct and sorted by labels. The samples of a series have strictly
 //! increasing timestamps within the requested range.
 //!
-//! *Not here:* any storage. Implementations: `query::querier` (heads and blocks), `promql::memory`.
+//! *Not here:* any storage. Implementations: `query::source` (heads and blocks), `promql::memory`.
 
 use futures::future::BoxFuture;
 
@@ -40,7 +40,7 @@ pub trait SampleCursor: Send {
 pub struct SelectedSeries {
     pub labels: Labels,
     /// Position in storage; reading in ascending order is cheapest. The relative order of two series must depend only
-    /// on their labels. 0 for all series if label order is just as cheap.
+    /// on their labels. A source that reads just as cheaply in label order sets 0 for all series.
     pub place: u32,
     /// The storage partition, which must depend only on the labels; 0 if there is only one. Partitions are aggregated
     /// separately, so each yields the same partial result on any cluster node.

@@ -21,7 +21,7 @@ use crate::model::{METRIC_NAME, MatchOp};
 /// The reason why a query's steps cannot be cached independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StepDependency {
-    /// The query depends on its time range: `@`, `start()`, `end()`, `range()`, `step()`.
+    /// The query uses `@`, `start()`, `end()`, `range()` or `step()`, or sorts inside a subquery.
     Range,
     /// Names are dropped from series of several metrics, and collisions are checked across the entire range.
     Names,
@@ -31,7 +31,7 @@ pub enum StepDependency {
     Parameter,
     /// A subquery's range is shorter than the outer step, so some inner steps are evaluated but used by no outer step.
     Gaps,
-    /// The result depends on histogram reset hints. The first histogram read has none, so the range's start matters.
+    /// The result depends on histogram reset hints. The first histogram in the range has no hint, so the start matters.
     Hints,
     /// The query reads no series, so it is cheaper to evaluate than to cache.
     Constant,
@@ -78,7 +78,7 @@ impl VectorProperties {
 struct StepContext {
     /// Interval between the expression's steps, in milliseconds.
     step: i64,
-    /// How far its evaluation time can lie after the query's step, in milliseconds.
+    /// How far the expression's evaluation time can lie after the timestamp of the query's step, in milliseconds.
     ahead: i64,
     in_subquery: bool,
 }
@@ -247,7 +247,7 @@ impl PropertyInference<'_> {
             F::Rate | F::Increase | F::Delta | F::Irate | F::Idelta => {
                 VectorProperties { hints: false, ..input }.nameless()
             }
-            // In a subquery, these warn unless there is only one inner step, which depends on the range.
+            // In a subquery, sorting warns if there are several inner steps, and their number depends on the range.
             F::Sort | F::SortDesc | F::SortByLabel | F::SortByLabelDesc if context.in_subquery => {
                 Err(StepDependency::Range)
             }

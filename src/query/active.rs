@@ -1,7 +1,7 @@
 //! Registry of this node's active queries: tenant, text, start time and cancellation.
 //!
-//! *Invariants:* a query is listed from its arrival until its response is sent and its thread has ended. Ids start with
-//! the process start time and are never reused, even after a restart, so a late cancellation cannot hit another query.
+//! *Invariants:* a query is listed from its arrival until its response is sent and its thread has ended. The high bits
+//! of an id hold the process start time, so a late cancellation cannot hit another query, even after a restart.
 //!
 //! *Not here:* running queries (`query::job`), access to the list (`api`).
 

@@ -1,9 +1,9 @@
 //! Batches of instant queries, evaluated in sequence under one permit. They share a thread and one read index per
 //! shard, and identical selections are read once.
 //!
-//! *Invariants:* each result, including an error caused by the query itself, equals that of running the query alone. A
-//! query that fails for any other reason has no result and must be retried alone, because the others may have used up
-//! its time or memory. All memory stays charged until the last query finishes.
+//! *Invariants:* a query yields the same value or PromQL error as it would alone. After any other failure, such as a
+//! timeout, the query has no result and must be retried alone: the rest of the batch may have used up its time or
+//! memory. All memory stays charged until the last query finishes.
 //!
 //! *Not here:* which queries are batched (`alerting::evaluation`).
 

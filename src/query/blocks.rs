@@ -56,7 +56,7 @@ impl BlockReaders {
         self.opening(key, files).await
     }
 
-    /// Joins the open in flight or starts one. It is cancelled when its last waiter is dropped.
+    /// Starts opening the block, or joins an open in progress. The open is cancelled when its last waiter is dropped.
     fn opening(&self, key: &Path, files: Vec<FileRef>) -> Shared<OpenFuture> {
         let mut in_flight = self.opening.lock();
         if let Some(opening) = in_flight.get(key).and_then(WeakShared::upgrade) {

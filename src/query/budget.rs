@@ -1,8 +1,8 @@
 //! Memory budgets per query and per node, and the tenant limits on what a query may read.
 //!
 //! *Invariants:* bytes are charged when read from storage and released when the query ends; the engine's intermediate
-//! columns, charged through [`Meter`], are released as soon as they are dropped. A charge that would exceed either
-//! limit fails, reports usage and limit, and changes nothing. [`QueryBudget::charge`] also fails after a cancellation.
+//! columns, charged through [`Meter`], are released as soon as they are dropped. A charge that would exceed the query's
+//! or the node's budget fails and changes nothing. [`QueryBudget::charge`] also fails after a cancellation.
 //!
 //! *Not here:* tracking columns (`promql::exec::control`).
 
@@ -121,8 +121,8 @@ impl QueryBudget {
         self.node_budget.held.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Runs `work`, which passes each allocation size to a callback that charges it and returns whether it fits.
-    /// Releases all these charges when `work` returns. Fails if one was rejected.
+    /// Runs `work` with a callback that charges a number of bytes and returns whether they fit the budget.
+    /// Releases the charges when `work` returns. Fails if any charge was rejected.
     pub fn with_temporary_charge<T>(&self, work: impl FnOnce(&dyn Fn(usize) -> bool) -> T) -> Result<T, Error> {
         let (charged_bytes, rejection) = (Cell::new(0), Cell::new(None));
         let outcome = work(&|bytes| match self.charge(bytes as u64) {

@@ -6,13 +6,13 @@
 //!
 //! *Flow:*
 //! 1. Clip the steps to the scope, and parse the query if it is small.
-//! 2. Wait for a permit and move to a blocking thread.
+//! 2. Wait for a permit and move to a blocking thread; a large query is parsed there.
 //! 3. Take settled steps from the results cache; plan, fetch and evaluate the rest.
 //! 4. Shrink the memory charge to the size of the result.
 //!
 //! *Invariants:* invalid PromQL is rejected without waiting for a permit, unless parsing it is itself expensive.
-//! Evaluation runs on a blocking thread, so a heavy query never delays writes. The AST and plan are charged to the
-//! budget.
+//! Evaluation runs on a blocking thread, so it never occupies the async workers that serve writes. The AST and plan are
+//! charged to the budget.
 //!
 //! *Not here:* permits, timeouts and accounting (`query::job`), HTTP (`api::http::query`), reading samples
 //! (`query::source`).
@@ -70,7 +70,7 @@ pub struct QueryOptions {
     pub concurrency: usize,
     /// Maximum number of queued queries.
     pub queue: usize,
-    /// Threads for evaluation. All but the first are helpers shared by the busiest queries.
+    /// Maximum threads that evaluate one query: its own, plus helpers from a pool that all queries share.
     pub threads: usize,
     /// Per-query sample and memory limits.
     pub limits: Limits,
@@ -269,8 +269,8 @@ impl Queries {
         self.job(job, timeout, work).await.map(|JobOutput { value: result, active }| QueryOutput { result, active })
     }
 
-    /// Drops the steps older than `max_query_lookback` and checks the length of the rest. If all are that old, returns
-    /// them unchanged with `true`: the caller must bypass the results cache, which may still hold them.
+    /// Drops the steps older than `max_query_lookback` and checks the rest against `max_total_query_length`. If no step
+    /// would remain, returns `(times, true)`: the caller must bypass the results cache, which may still hold the steps.
     fn visible_times(&self, tenant: &TenantId, times: Times) -> Result<(Times, bool), QueryError> {
         let Times::Range(grid) = times else { return Ok((times, false)) };
         let limits = self.querier.config.limits_of(tenant);

@@ -1,6 +1,7 @@
 //! Groups the head and block data of one selection by series.
 //!
-//! *Invariants:* each label set appears once, with all its sample runs. Series are returned sorted by labels.
+//! *Invariants:* each label set appears once, with all its *runs*: its samples in one head or block each. Series are
+//! returned sorted by labels.
 //!
 //! *Not here:* which heads and blocks are read (`query::source`), resolving duplicate timestamps (`query::merge`).
 
@@ -76,7 +77,7 @@ impl SeriesCollector {
         for packed in series {
             let series = self.entry_for(&packed.labels);
             if series.batch == 0 {
-                // Only identity matters. Batches of different blocks get different numbers until the counter wraps.
+                // Batch numbers are only compared for equality. They differ between blocks until the high bits wrap.
                 series.batch = (blocks << BLOCK_SHIFT).wrapping_add(packed.batch() as u32).max(1);
             }
             let run = SampleRun { rank, range: packed.span, cursor: Box::new(BlockSampleCursor(Some(packed))) };

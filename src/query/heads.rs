@@ -10,7 +10,7 @@
 //! 3. The table is read at a version that includes everything those heads have flushed.
 //!
 //! *Invariants:*
-//! - For its request a part behaves like the full head, so shard placement cannot change a result.
+//! - A request gets the same answer from its part as from the full head, so shard placement cannot change a result.
 //! - Heads are visited in group order, regardless of arrival order.
 //! - Every head includes all writes acknowledged before the query began: local replicas wait for a read index at the
 //!   barrier, remote ones before extracting a part.
@@ -50,7 +50,7 @@ const RAW: &str = "raw";
 enum TableLookup {
     /// The tenant has no table.
     None,
-    /// The horizon was sufficient, so the catalog was not read.
+    /// The caller needed only the table's horizon, so the catalog was not read.
     HorizonOnly(Horizon),
     /// The full catalog snapshot.
     Read(Arc<TableSnapshot>),
@@ -162,7 +162,7 @@ impl Querier {
         let is_meta_current =
             OptionFuture::from(meta_barrier.map(|meta_barrier| meta_barrier.catch_up(&statuses))).await;
         let state = self.meta.current();
-        // Skip retired shards: their other replicas may be gone, and the read index would stall.
+        // Skip shards that meta dropped after a reshard: their other replicas may be gone, so a read index would stall.
         shards.retain(|shard| !has_retired(&state, shard));
         let statuses = &statuses;
         let (mut ready, lagging): (Vec<_>, Vec<_>) =
@@ -317,7 +317,7 @@ impl Querier {
         Box::pin(self.tables.at(&dir, Some(version), pending)).await.map(TableLookup::Read).map_err(storage_error)
     }
 
-    /// Waits until meta's state includes `version`, whose content may not be in the bucket yet.
+    /// Waits until the local meta replica has table version `version`. The bucket may not have that commit yet.
     async fn wait_for_table_version(&self, tenant: &TenantId, version: u64) -> Result<Arc<meta::State>, Error> {
         let mut views = self.meta.clone();
         let result = tokio::time::timeout(META_CATCH_UP_TIMEOUT, views.wait_for_table(tenant, version)).await;
@@ -328,7 +328,7 @@ impl Querier {
     }
 }
 
-/// Whether a shard's epoch has retired, so that all its samples are in the tables of `state`.
+/// Whether meta has dropped the shard after a reshard. If so, all its samples are in the tables of `state`.
 fn has_retired(state: &meta::State, shard: &Shard) -> bool {
     // An epoch newer than the local shard map is not retired, only not applied here yet.
     shard.epoch < state.shard_map.epoch && !state.has_group(shard.group.id())

@@ -1,8 +1,8 @@
 //! Runs every read as a job: registered, under a permit, on a blocking thread and with a timeout.
 //!
 //! *Invariants:*
-//! - At most `max_concurrency` jobs run, plus as many fragments of other nodes' queries. The separate pools prevent
-//!   deadlock between nodes.
+//! - At most `max_concurrency` jobs run, plus as many fragments of other nodes' queries. Fragments have their own
+//!   permits, so two nodes whose queries wait for each other's fragments cannot deadlock.
 //! - Tenants are served round-robin; the timeout includes time in the queue.
 //! - A job that is abandoned, times out or is cancelled returns at once, but keeps its permit until its thread ends.
 //! - Every job is counted once, and logged if slow, however it ends.

@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 use crate::promql::source::SampleCursor;
 
-/// Epoch and flush sequence. Sequences restart with each epoch.
+/// The epoch and the sequence number of the flush, which restarts with each epoch.
 pub(crate) type CommitOrder = (u64, u64);
 
 /// Sequence number for head data, which was committed after all of the shard's data in blocks.

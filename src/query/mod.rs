@@ -5,7 +5,7 @@
 //! - *querier*: presents heads and blocks to the engine as one source.
 //! - *part*: the subset of a remote head that one selector needs.
 //! - *fragment*: an aggregation that another node evaluates over its shards.
-//! - *settled* steps read only final samples, and are cached in *extents*.
+//! - *settled* steps read only time ranges that ordinary writes can no longer change; they are cached in *extents*.
 //!
 //! *Flow:*
 //! 1. `frontend` parses the query, and `job` queues it for a permit.

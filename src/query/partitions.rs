@@ -1,4 +1,4 @@
-//! Partitions of the series space: the shards of the only live epoch.
+//! Assigns series to partitions, one per shard. An epoch is *live* while its shards' heads may hold samples.
 //!
 //! *Invariants:* within a tenant, labels alone determine a series' partition. There are no partitions while two epochs
 //! are live, because some series are in shards of both.

@@ -62,7 +62,7 @@ impl FairSemaphore {
         Arc::new(Self { queue, state: Mutex::new(state) })
     }
 
-    /// Waits for a permit, or fails if the queue is full. Dropping the future leaves the queue.
+    /// Waits for a permit, or fails if the queue is full. Dropping the future removes the request from the queue.
     pub(super) async fn acquire(self: &Arc<Self>, tenant: &TenantId) -> Result<FairPermit, Error> {
         let Some(mut waiter) = self.acquire_or_enqueue(tenant)? else { return Ok(FairPermit(Arc::clone(self))) };
         match (&mut waiter.granted).await {

@@ -1,8 +1,8 @@
 //! Remote read: raw samples of series, as messages for other Prometheus servers.
 //!
 //! *Invariants:* each query's series are sorted by labels. Samples ascend, lie within the range and include stale
-//! markers. A chunked response is produced frame by frame as the client reads it; a samples response is charged to the
-//! query's budget as it grows.
+//! markers. A chunked response is produced frame by frame as the client reads it. A `SAMPLES` response is built in
+//! memory and charged to the query's budget as it grows.
 //!
 //! *Not here:* compression, negotiation (`api::http::read`), packing of chunks (`chunk::prometheus`).
 //!
@@ -26,7 +26,7 @@ use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};
 use crate::promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
 use crate::proto::prometheus as wire;
 
-/// Maximum samples per query in a non-streamed response.
+/// Maximum samples per query in a `SAMPLES` (not chunked) response.
 const MAX_SAMPLES: u64 = 50_000_000;
 /// A frame is sent once its chunks reach this size.
 const FRAME_BYTES: usize = 1 << 20;

@@ -4,10 +4,10 @@
 //! range is evaluated. The cache uses at most `query.results_cache_bytes`, and one query at most a quarter of that.
 //!
 //! *Why cached steps stay valid:* [`Settled`] is read before evaluation, and only steps that read nothing after its
-//! `until` are cached. Heads that already hold the tenant accept only later samples. Anything else that changes the
-//! past also changes the [`HistoryVersion`]: the tenant's first write to a shard, or blocks added or removed other than
-//! by a flush, which only moves samples. Steps are used only under the version they were cached under, which never
-//! recurs.
+//! `until` are cached. Heads that already hold the tenant accept only samples after `until`. Any other change to older
+//! samples changes the [`HistoryVersion`]: the tenant's first write to a shard, or a table commit that adds or deletes
+//! samples. Flushes and compactions only move samples. Cached steps are used only while the version is unchanged, and a
+//! version never recurs.
 //!
 //! *Why a step does not depend on the range:* see `promql::stepwise`. An *entangled* result, whose steps do depend on
 //! each other, is never cached.
@@ -109,7 +109,7 @@ impl ResultsCache {
         Self { cached: Mutex::new(Lru::new(capacity)), metrics }
     }
 
-    /// Runs a query: evaluates the missing steps and caches the settled ones. `settled` must have been read beforehand.
+    /// Runs a query: evaluates the missing steps and caches the settled ones. Obtain `settled` before reading samples.
     pub(crate) fn get_or_evaluate(
         &self,
         request: &CacheRequest,
@@ -243,7 +243,7 @@ fn assemble(
 /// Adds `new`, of at most `limit` bytes, to a key's extents and joins it with those it touches.
 fn add_extent(request: &CacheRequest, existing: &[Arc<Extent>], new: Arc<Extent>, limit: usize) -> Vec<Arc<Extent>> {
     let (joined, mut others): (Arc<Extent>, Vec<Arc<Extent>>) = match &new.annotated {
-        // Annotations cover the exact extent, so it is not joined. Equal steps can only come from a concurrent query.
+        // Annotations belong to the whole extent, so it is not joined. It replaces any extent with the same steps.
         Some(_) => (Arc::clone(&new), existing.iter().filter(|e| e.steps != new.steps).cloned().collect()),
         None => {
             let touches = |e: &&Arc<Extent>| e.annotated.is_none() && e.steps.touches(new.steps);

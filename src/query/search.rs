@@ -104,8 +104,9 @@ impl Search {
     }
 }
 
-/// Scores 0 unless the term's characters occur in order. Matches greedily from each possible start and sums the squared
-/// run lengths, minus the fraction of the text skipped before and between runs, and half the fraction after them.
+/// Scores 0 unless the term's characters occur in order. Matches greedily from each possible start and keeps the best.
+/// Each run of consecutive matches adds its squared length. Each skipped character subtracts `1 / text.len()`, or half
+/// of that after the last run. The sum is divided by the squared length of the term.
 fn subsequence(term: &[char], text: &[char]) -> f64 {
     let (Some(first), Some(last_start)) = (term.first(), text.len().checked_sub(term.len())) else { return 0.0 };
     let char_weight = 1.0 / text.len() as f64;

@@ -1,7 +1,7 @@
 //! Determines the time up to which a tenant's samples are final.
 //!
 //! *Invariants:* a read that starts after [`Querier::settled`] sees the final set of samples at or before `until`, as
-//! long as `history` is unchanged. A history version never recurs, and within one version `until` only grows.
+//! long as `history` and the tenant's limits are unchanged. A history version never recurs.
 //!
 //! *Not here:* caching (`query::results_cache`), rejecting late samples (`head::append`).
 
@@ -39,7 +39,7 @@ pub struct Settled {
 impl Querier {
     /// Returns how far a tenant's samples are settled at `now`, in milliseconds.
     pub async fn settled(&self, tenant: &TenantId, budget: &QueryBudget, now: i64) -> Result<Settled, Error> {
-        // A shard whose first sample of the tenant was acknowledged before the query must not be overlooked.
+        // Pass the barrier, so that `shards_without_tenant` reflects every write acknowledged before the query.
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
         let newest =
             |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);
@@ -47,11 +47,11 @@ impl Querier {
         let table = self.history_version(tenant, &heads).await?;
         let newest_per_head = || heads.iter().filter_map(|head| head.found);
         let max_lateness_ms = leader_max_lateness_ms(&self.config.limits_of(tenant));
-        // A head accepts samples up to the lateness limit behind its newest one. A newest sample in the future does not
-        // move that limit past the present (`Shard::lateness`).
+        // A head accepts samples at most `max_lateness_ms` older than the tenant's newest sample there, or than `now`
+        // if that sample lies in the future (`Shard::lateness`).
         let newest = newest_per_head().map(|newest| newest.min(now)).min();
         let until = newest.map_or(i64::MIN, |newest| newest.saturating_sub(max_lateness_ms).saturating_sub(1));
-        // Older samples can only be written directly to the table, which changes the history version.
+        // Samples before `oldest_in_heads` are written directly to the table, which changes the history version.
         let enforces_lateness = self.meta.current().protocol_level() >= protocol::LATENESS;
         let until = if enforces_lateness { until.max(oldest_in_heads(now) - 1) } else { until };
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();

@@ -5,14 +5,14 @@
 //! - *partition*: the series of one shard.
 //!
 //! *Flow:*
-//! 1. Pass the read barrier, once per query.
+//! 1. Pass the read barrier, once per query: wait until local replicas have applied all acknowledged writes.
 //! 2. For each selector, read all heads, then the blocks up to each shard's flush floor.
 //! 3. Group the samples by series and return one cursor per series.
 //!
 //! *Invariants:*
 //! - A read starts with one read index per shard, so it sees every write acknowledged before it.
-//! - A shard's flush floor is read after its head, and the table view includes everything any shard has flushed. Blocks
-//!   above the floor are skipped, because the head still held their samples.
+//! - A shard's flush floor is read after its head, and the table is read at a version that includes all those flushes.
+//!   Blocks of later flushes are skipped, because the head still held their samples.
 //! - Samples flushed during a head read may appear in both head and block; `query::merge` keeps one copy.
 //!
 //! *Not here:* local and remote heads (`query::heads`), look-ups without samples (`query::lookup`), assembling series
@@ -210,7 +210,7 @@ impl TenantSource {
     }
 
     /// Returns the local replicas that have passed the read barrier. The barrier runs once per query, so all selectors
-    /// see at least the writes acknowledged when the first began.
+    /// see at least the writes acknowledged before the first selector began.
     pub(super) async fn local(&self) -> &LocalShards {
         match self.barrier.get() {
             Some(local) => local,

@@ -1,7 +1,7 @@
 //! Cardinality statistics of a tenant's series in the heads.
 //!
-//! *Invariants:* a series is in only one shard, so series counts add up. A label value is counted once, however many
-//! shards hold it.
+//! *Invariants:* series counts are summed over the heads, so during a reshard a series may count once per epoch. A
+//! label value is counted once, however many shards hold it.
 //!
 //! *Not here:* series that exist only in blocks, which use no memory.
 
@@ -55,7 +55,7 @@ pub struct LabelCounts {
 }
 
 impl LabelCounts {
-    /// Adds the counts of one head, whose series are in no other head.
+    /// Adds the counts of one head. A series that another head also holds is counted again.
     fn add(&mut self, head: &mut HeadReader<'_>, matchers: &[Matcher], budget: &QueryBudget) -> Result<(), Error> {
         let mut charge_guard = ChargeGuard::new(budget);
         let pairs = head.label_pairs(&cancellable(matchers, budget), |bytes| charge_guard.charge(bytes as u64))?;

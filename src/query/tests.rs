@@ -234,7 +234,7 @@ async fn querier_with_three_epochs() -> (Querier, Host) {
 async fn the_barrier_skips_retired_shards() {
     let (querier, _host) = querier_with_three_epochs().await;
     let local = querier.barrier().await;
-    // The third epoch is newer than meta's, so it is not retired.
+    // Meta has dropped the first epoch. The third is also missing from meta, but it is newer and so still read.
     assert_eq!([1, 2, 3].map(|epoch| local.has(shard_group(Epoch(epoch), ShardId(0)))), [false, true, true]);
 }
 

@@ -1,8 +1,8 @@
 //! Detects idle groups, and switches a replica's Raft timers on and off.
 //!
 //! *Invariants:* two equal [`ReplicaActivity`] values mean that this replica saw no proposal, apply, vote, membership
-//! change or vote request in between. Vote requests count because a candidate may have lost entries that a quiesced
-//! replica still has, and the election cannot succeed until that replica wakes.
+//! change or vote request in between. A vote request must wake a quiesced replica: if the candidate lacks entries that
+//! this replica has, no leader is elected until this replica campaigns.
 //!
 //! *Not here:* when a group may quiesce (`node::quiesce`).
 

@@ -52,7 +52,7 @@ impl ByteCursor<'_> {
         Some(u64::from_le_bytes(*first))
     }
 
-    /// Reads the count of items of at least `item_bytes` bytes each; `None` if the remaining input cannot hold them.
+    /// Reads an item count; `None` if the remaining input is too short for that many items of `item_bytes` bytes.
     pub(crate) fn count(&mut self, item_bytes: usize) -> Option<usize> {
         let n = self.u32()? as usize;
         (n.checked_mul(item_bytes)? <= self.0.len()).then_some(n)

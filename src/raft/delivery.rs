@@ -1,7 +1,7 @@
 //! Delivers Raft requests from other nodes to local replicas.
 //!
-//! *Invariants:* a message for a replica that is not on this node is always rejected, since replica ids are never
-//! reused. An incoming snapshot reaches the replica only when complete: the sender sends the last chunk only after
+//! *Invariants:* a message reaches only the replica whose id it names, never a later replica of the same group on this
+//! node. An incoming snapshot reaches the replica only when complete: the sender sends the last chunk only after
 //! verifying the checksum (`snapshot`).
 //!
 //! *Not here:* message encoding (`wire`), the server (`api::grpc`).

@@ -1,7 +1,7 @@
 //! Errors of the replicated log.
 //!
-//! *Invariants:* [`RaftError::Unknown`] is the only error after which a proposal may or may not take effect;
-//! [`RaftError::Fatal`] means that this node must stop.
+//! *Invariants:* a failed proposal may still take effect only after [`RaftError::Unknown`], or if its replica stopped
+//! or failed while it was in flight. [`RaftError::Fatal`] means that this node must stop.
 
 use std::io;
 
@@ -18,7 +18,7 @@ pub enum RaftError {
         /// The last known leader.
         leader: Option<(ReplicaId, Peer)>,
     },
-    /// The group cannot serve requests now; nothing was appended.
+    /// The group cannot serve requests now. Nothing was appended, unless the replica stopped during the proposal.
     #[error("{} is unavailable: {reason}", .group.name())]
     Unavailable { group: GroupId, reason: String },
     /// The leader changed while the proposal was in flight; it may or may not be applied.

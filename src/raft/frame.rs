@@ -1,6 +1,6 @@
 //! Frames: the records in a log segment, as specified in `format.md`.
 //!
-//! *Terms:* a *group commit* is one write and sync of frames from any number of Raft groups. Names call it a *batch*.
+//! *Terms:* a *group commit* (`batch` in identifiers) is one write and sync of frames from any number of Raft groups.
 //!
 //! *Invariants:* a frame verifies only in the segment it was written for (its CRC is seeded with the segment's number),
 //! so stale bytes in a recycled file are never replayed. Frames are 8-byte aligned. Decoding never panics.

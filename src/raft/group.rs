@@ -9,7 +9,7 @@
 //! - A read barrier obtains a read index from the leader, then waits until it is applied locally.
 //!
 //! *Invariants:* a proposal returns `Ok` only once its entry is durable on a majority and applied locally. Any later
-//! read barrier covers that entry. Rejections due to an expired leader lease are retried internally.
+//! read barrier covers that entry. If openraft's leader lease has expired, the proposal is retried internally.
 //!
 //! *Not here:* batching small writes into entries (the caller), when to snapshot (`host`).
 
@@ -118,8 +118,8 @@ impl Group {
         self.inner.applied.index().unwrap_or(0)
     }
 
-    /// The last index durable on this node. A follower may apply entries before they are durable, so data that leaves
-    /// the node (a block) must not include entries above this index.
+    /// The last index durable on this node. A follower may apply committed entries before its own disk has them. A
+    /// block that this node flushes must not include entries above this index.
     pub fn durable_index(&self) -> u64 {
         self.inner.log.flushed().unwrap_or(0)
     }
@@ -295,8 +295,8 @@ impl Group {
     pub(crate) async fn release_log(&self) -> Result<u64, RaftError> {
         let index = self.snapshot().await?;
         if !self.purge(index).await? {
-            // Stop at `purge_limit`: entries retained for a snapshot recipient must still be served, because openraft
-            // sends no snapshot in their place.
+            // A slow follower blocks the purge. Stop serving it entries, but only up to `purge_limit`: later entries
+            // stay in the log, so openraft would send no snapshot in their place.
             self.inner.log.record_blocked_purge(self.purge_limit(index));
             self.purge(index).await?;
         }

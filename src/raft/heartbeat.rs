@@ -1,5 +1,5 @@
 //! Raft ticks and heartbeats. All groups led by a node send heartbeats at the same moment, so that those for one peer
-//! share a write.
+//! share a network write.
 //!
 //! *Invariants:* a group whose queue is full skips that heartbeat and never delays other groups. A single-replica group
 //! needs no timers.

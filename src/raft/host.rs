@@ -3,8 +3,8 @@
 //! *Terms:* a group *pins* the segments that hold its unpurged entries; *carrying over* rewrites those entries at the
 //! log's end.
 //!
-//! *Flow:* after each new segment, groups that pin segments beyond the size limit are snapshotted and purged. Entries
-//! that cannot be purged are carried over.
+//! *Flow:* after each new segment, if the log exceeds its size limit, the groups that pin the oldest segments are
+//! snapshotted and purged. Entries that cannot be purged are carried over.
 //!
 //! *Invariants:* the log never grows much beyond [`HostOptions::snapshot_log_bytes`], or twice the size of the entries
 //! that cannot be purged. A log failure is fatal for the node: [`Host::fatal`] resolves.
@@ -417,7 +417,7 @@ impl Host {
         RaftError::fatal(self.inner.shared.failed().await)
     }
 
-    /// Whether leadership may be transferred to this node: true from when it accepts writes until it stops.
+    /// Whether leadership may be transferred to this node: true once the node accepts writes, until it stops.
     pub fn accepts_leadership(&self) -> bool {
         self.inner.accepts_leadership.load(Ordering::Relaxed)
     }

@@ -1,8 +1,8 @@
 //! The in-memory index of one group's log: the location of each entry, and a cache of the newest entries.
 //!
-//! *Invariants:* entries are contiguous from `first`. Every entry is cached, stored in a segment, or both. Slots
-//! removed by a truncation or purge are passed to the writer, which drops them once that operation is durable; until
-//! then they pin their segments.
+//! *Invariants:* entries are contiguous from `first`. Every entry is cached, stored in a segment, or both. A truncation
+//! or purge passes the removed `EntrySlot`s to the writer, which drops them once that operation is durable; until then
+//! they keep their segments from being deleted.
 //!
 //! *Not here:* the on-disk format (`segment`, `frame`), writing (`writer`).
 
@@ -114,8 +114,8 @@ impl GroupLog {
         index >= self.evictable_below.load(Ordering::Relaxed)
     }
 
-    /// Records that a reading follower blocks the purge up to `index`. Followers still behind the previous blocked
-    /// purge now receive a snapshot instead of entries; the others have until the next call.
+    /// Records that a slow follower blocks the purge up to `index`. Followers behind the `index` of the previous call
+    /// now receive a snapshot instead of entries. The others must reach this `index` before the next call.
     pub(crate) fn record_blocked_purge(&self, index: u64) {
         self.snapshot_below.store(self.blocked_purge.swap(index, Ordering::Relaxed), Ordering::Relaxed);
     }

@@ -153,8 +153,8 @@ impl Log {
     }
 
     /// Resets the log to start after a snapshot whose last entry it lacks. Installing a received snapshot does this
-    /// too, but power may fail after the snapshot is durable and before the log is reset. openraft compares terms
-    /// first, so it would prefer a log that ends before the snapshot but in a higher term.
+    /// too, but power may fail after the snapshot is durable and before the log is reset. openraft would not repair
+    /// that: it compares log ids by term first, so a shorter log with a higher term would look newer than the snapshot.
     pub(crate) fn align_with_snapshot(&self, group: &Arc<GroupLog>, snapshot: LogId) -> io::Result<()> {
         let state = group.state.lock();
         let (has_entry, purged) = (state.id_at(snapshot.index()) == Some(snapshot), state.purged);
@@ -178,7 +178,7 @@ impl Log {
         let stored = group.stored_up_to(segment, MAX_CARRY_OVER_BYTES.min(budget as usize));
         let read = stored.iter().map(|(id, location)| self.read_stored(group.id, id, location));
         let mut entries = read.collect::<io::Result<Vec<Entry>>>()?;
-        // Unpin the segment, so that the commit that makes the copies durable can delete it.
+        // Drop these references to the old segments, so that the writer can delete them once the copies are durable.
         drop(stored);
         let (sender, receiver) = oneshot::channel();
         let bytes = {

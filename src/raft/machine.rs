@@ -166,7 +166,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     }
 }
 
-/// Replaces the current snapshot unless it is newer: one may have been received while a local one was being built.
+/// Makes `snapshot` current, unless the current one is newer: the leader may have sent one during a local build.
 fn replace_if_newer(current_snapshot: &Mutex<Option<SnapshotFile>>, snapshot: SnapshotFile) {
     let mut current_snapshot = current_snapshot.lock();
     if current_snapshot

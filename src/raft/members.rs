@@ -1,7 +1,7 @@
 //! Reads and changes the membership of a group.
 //!
-//! *Invariants:* every step is idempotent and runs only on the leader. Voters change in one joint-consensus step at a
-//! time, which ends with exactly the requested voters. A removed voter leaves the group entirely.
+//! *Invariants:* every membership change is idempotent and runs only on the leader. Voters change by joint consensus,
+//! one change at a time. A removed voter leaves the group and does not become a learner.
 //!
 //! *Not here:* the desired membership (`meta::placement`), the order of the steps (`meta::membership`).
 
@@ -70,7 +70,7 @@ impl Group {
     }
 
     /// The committed membership; `None` while a change is uncommitted. A replica must not delete itself before its
-    /// removal commits: if the removal were lost with the leader, it would remain a member without vote or entries.
+    /// removal commits: a new leader could discard the removal, leaving a member that has lost its vote and entries.
     pub fn committed_members(&self) -> Option<Members> {
         let metrics = self.inner.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -172,8 +172,8 @@ impl Group {
     }
 
     /// Starts a leadership transfer to the voter `to` and notifies the others, without waiting for the result. Until it
-    /// completes, this replica accepts no proposals and sends no heartbeats. Quiesced replicas start no election when
-    /// heartbeats stop, so the request is retried in case it is lost.
+    /// completes, this replica accepts no proposals and sends no heartbeats. The request is retried: if it were lost,
+    /// quiesced followers would start no election, and the group would stay unavailable.
     pub async fn transfer_leader(&self, to: ReplicaId) -> ChangeResult {
         if to == self.replica() {
             // A transfer to itself would never complete.

@@ -37,8 +37,8 @@ pub(crate) struct RecoveredLog {
 pub(crate) struct Replay {
     pub(crate) groups: HashMap<GroupId, RecoveredGroup>,
     pub(crate) last_batch: u64,
-    /// Groups with a checkpoint or creation frame in the current segment. A segment needs one for each of its groups,
-    /// because it may become the oldest.
+    /// Groups with a checkpoint or creation frame in the current segment. Each segment must have such a frame for each
+    /// of its groups, because all earlier segments may be deleted.
     pub(crate) checkpointed: HashSet<GroupId>,
 }
 
@@ -150,8 +150,8 @@ impl Replay {
         FrameLocation { segment: Arc::clone(segment), offset: at as u64, len }
     }
 
-    /// Returns `at` as the end of the log, or an error if a later group commit follows the bad frame there. That frame
-    /// may continue the current group commit or start the next, and may even parse if only its padding is torn.
+    /// Returns `at` as the end of the log, or an error if a later group commit follows the bad frame at `at`. The bad
+    /// frame may continue the current group commit or start the next, and may even parse if only its padding is torn.
     pub(crate) fn check_torn_tail(&self, bytes: &[u8], at: usize, segment: u64) -> Result<usize, String> {
         // Payloads may resemble long frames that are costly to checksum, so only plausible commit numbers are checked.
         let plausible_batches = self.last_batch + 1..=self.last_batch + 1 + (bytes.len() / frame::HEADER) as u64;

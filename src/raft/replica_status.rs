@@ -90,7 +90,8 @@ impl Group {
     /// of every group, and waking them all would dominate its cost.
     fn replica_status(&self) -> Option<ReplicaStatus> {
         let (group, replica) = (self.id(), self.replica().0);
-        // Check leadership before reading the vote: a restarted leader leads again only under a new vote.
+        // Check leadership first. A restarted leader still has its old vote and a possibly stale commit index, and
+        // replaces that vote before it leads again.
         let is_leader = self.is_leader();
         let (vote, committed) = {
             let state = self.inner.log.state.lock();

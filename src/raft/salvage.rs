@@ -1,7 +1,7 @@
 //! Reads the intact parts of a damaged log and builds a new log from them.
 //!
 //! *Invariants:* the damaged log is never modified. Only intact frames are used; the ranges between them are reported
-//! as [`Damage`]. Entries are replayed in order, and gaps are reported.
+//! as [`Damage`]. Entries are replayed in index order, and missing indexes are reported as a *gap*.
 //!
 //! *Not here:* how state machines handle a gap (`node::repair`); a torn final commit, which is not damage (`recover`).
 
@@ -30,7 +30,7 @@ use crate::model::ids::NodeId;
 
 /// Granularity, in bytes, at which unreadable data is skipped.
 const SECTOR: usize = 4096;
-/// How many group commits may be missing between two frames.
+/// Bytes whose group commit number is this far ahead of the last intact frame's are not tried as a frame.
 const MAX_MISSING_COMMITS: u64 = 1 << 32;
 
 /// An unusable byte range of a file.
@@ -257,8 +257,8 @@ impl Replay {
         0
     }
 
-    /// Prepares for a frame that depends on a lost one: creates its group, or removes the state it replaces. A group
-    /// created here takes the frame's leader as its replica id, which is correct in a single-node cluster.
+    /// Lets a frame apply although earlier frames were lost: creates its group, or removes the group or entry that the
+    /// frame replaces. A group created here takes the frame's leader as its replica id, correct in a one-node cluster.
     fn prepare_for(&mut self, head: &FrameHeader) {
         match head.kind {
             FrameKind::Checkpoint | FrameKind::GroupDeleted => {}

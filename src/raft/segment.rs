@@ -4,7 +4,7 @@
 //! torn write. The header records where the previous segment ends, so truncation is detected. A recycled file is
 //! durably renamed before any of it is overwritten.
 //!
-//! *Not here:* the frames (`frame`), which segments are needed (`log`).
+//! *Not here:* the frames (`frame`), which segments are needed (`writer`).
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -131,7 +131,7 @@ impl Segments {
         self.disk.open(&path).map_err(RaftError::disk(format!("open log segment {}", path.display())))
     }
 
-    /// Durably creates a segment with `header` and `frames`. With `recycle`, reuses the spare file if it exists.
+    /// Durably creates a segment with `header` and `frames`. With `recycle`, reuses the spare: a file kept by `remove`.
     pub(crate) fn create(&self, header: SegmentHeader, frames: &[u8], recycle: bool) -> io::Result<Segment> {
         let path = self.path(header.number);
         let spare = self.dir.join(SPARE);

@@ -208,7 +208,7 @@ impl Snapshots {
     }
 }
 
-/// Removes unfinished snapshots after a crash, since the log may need the space to start. Also syncs the directory: a
+/// Removes unfinished snapshots after a crash, since opening the log may need their space. Also syncs the directory: a
 /// snapshot renamed just before the crash must be durable before the log is purged up to it.
 pub(crate) fn remove_leftovers(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     for name in disk.list(dir)?.iter().filter(|name| name.ends_with(TEMP)) {

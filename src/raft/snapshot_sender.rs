@@ -52,8 +52,8 @@ impl SnapshotSender<'_> {
         }
     }
 
-    /// Reads the file into the channel, stopping early if the receiver is dropped. An empty chunk marks the end; a
-    /// stream without it is truncated.
+    /// Reads the file into the channel, stopping early if the channel closes. An empty chunk marks the end; the other
+    /// node rejects a stream without it as incomplete.
     async fn read_into(self, requests: mpsc::Sender<InstallSnapshotRequest>) -> io::Result<()> {
         let Self { snapshots, throttle, head, mut body } = self;
         let (mut request, mut is_last) = (InstallSnapshotRequest { head: Some(head), data: Bytes::new() }, false);

@@ -1,7 +1,7 @@
 //! Adapts one group's log to openraft's storage traits.
 //!
-//! *Invariants:* votes are durable before `save_vote` returns; reads are bounded in bytes; the commit index never
-//! exceeds the last index of the log.
+//! *Invariants:* votes are durable before `save_vote` returns. Replication and apply read about `READ_BYTES` at a time.
+//! After a restart, the commit index never exceeds the last index of the log.
 
 use std::fmt::Debug;
 use std::io;

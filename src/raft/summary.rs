@@ -1,7 +1,7 @@
 //! Verifies and summarises a node's log without starting Raft.
 //!
-//! *Invariants:* every entry is read and verified before a summary is returned. As always, opening the log truncates a
-//! torn tail and starts a new segment.
+//! *Invariants:* every entry is read and verified before a summary is returned. The check is not read-only: opening the
+//! log truncates a torn tail and starts a new segment.
 //!
 //! *Not here:* the meaning of entries (state machines).
 

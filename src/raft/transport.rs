@@ -1,6 +1,6 @@
 //! The transport between replicas: direct calls within a process, gRPC otherwise.
 //!
-//! *Invariants:* a message to a partitioned, stopped or unknown replica always fails with `Unreachable`.
+//! *Invariants:* a message fails with `Unreachable` if its link is cut or its replica is stopped or unknown.
 //!
 //! *Not here:* message encoding (`wire`), connections (`peers`), handling incoming requests (`delivery`).
 

@@ -1,6 +1,6 @@
 //! Group and replica ids, and aliases for openraft's types, which are not used outside `raft`.
 //!
-//! *Invariants:* none of these types is ever written to disk or wire by a derived encoding (`codec` does that).
+//! *Invariants:* these types reach disk and wire only through the handwritten encodings in `codec`, `frame` and `wire`.
 
 use std::fmt;
 

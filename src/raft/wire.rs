@@ -1,6 +1,6 @@
 //! Binary encoding of messages between replicas, as specified in `format.md`.
 //!
-//! *Invariants:* decoding never panics and allocates no more than the message's size; entry payloads share its buffer.
+//! *Invariants:* decoding never panics and allocates in proportion to the message's size; payloads share its buffer.
 //! Every message begins with a version, so that nodes of adjacent releases detect messages they cannot decode.
 //!
 //! *Not here:* sending (`transport`), message handling (openraft).

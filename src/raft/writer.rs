@@ -3,8 +3,8 @@
 //! *Invariants:*
 //! - Operations reach the log in queue order. Each completes only after everything up to it is synced.
 //! - The first failed write or sync is fatal: all later operations fail too.
-//! - Every segment begins with a checkpoint of all groups, so only entries pin older segments. A segment is deleted
-//!   once nothing refers to it.
+//! - Every segment begins with a checkpoint of each group's vote, purged id and committed id, so older segments are
+//!   needed only for their entries. Segments are deleted oldest first, once they hold no needed entry.
 //!
 //! *Not here:* reading (`log`), recovery (`recover`), frame encoding (`frame`).
 
@@ -220,7 +220,7 @@ impl LogWriter {
         Ok(locations)
     }
 
-    /// Appends an operation's frames to the batch and returns the number of entries.
+    /// Appends an operation's frames to the group commit and returns the number of entries.
     fn encode(&mut self, op: &mut LogOp, locations: &mut VecDeque<(u64, u32)>) -> u64 {
         let id = op.group.id;
         if matches!(op.kind, LogOpKind::Created) {
@@ -270,7 +270,7 @@ impl LogWriter {
         0
     }
 
-    /// Adds the newest commit index to the batch, provided that its entry is in the log.
+    /// Adds the group's commit index to the buffer, if it has changed and its entry is in the log.
     fn encode_committed(&mut self, group: &GroupLog) {
         let tail = self.tails.get_mut(&group.id).filter(|tail| std::ptr::eq(&*tail.group, group));
         let Some(tail) = tail else { return };
@@ -297,7 +297,7 @@ impl LogWriter {
         if self.buf.bytes.is_empty() { Ok(()) } else { self.active.file.write_at(self.end, &self.buf.bytes) }
     }
 
-    /// Syncs the batch, if it has any bytes.
+    /// Syncs the written group commit, unless it is empty.
     fn sync(&mut self) -> io::Result<()> {
         if self.buf.bytes.is_empty() {
             return Ok(());

@@ -1,6 +1,7 @@
 //! Rules prepared for evaluation: parsed once and merged with the labels of their group.
 //!
-//! *Invariants:* series and alerts depend only on the query results, so every node computes the same ones.
+//! *Invariants:* nothing here reads a clock or storage. Equal query results, evaluation time and `TemplateEnv` give
+//! equal series and alerts on every node.
 //!
 //! *Not here:* running the query (`promql`), alert state (`alert`).
 
@@ -50,7 +51,7 @@ pub struct TemplateEnv {
     pub external_url_variable: Arc<str>,
 }
 
-/// A present alert with its templates expanded.
+/// An alert that the rule's query currently returns, with its templates expanded.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PresentAlert {
     /// The labels that identify the alert.

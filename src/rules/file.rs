@@ -3,7 +3,8 @@
 //! *Flow:* parse the YAML (`yaml`), decode the fields, then validate names, expressions and templates.
 //!
 //! *Invariants:* every accepted rule can be evaluated, because its expression and templates have been parsed. Errors
-//! have Prometheus's wording and positions. All validation errors are reported together, unless decoding fails.
+//! have Prometheus's wording and positions, except for YAML syntax errors and invalid durations. All validation errors
+//! are reported together, unless decoding fails.
 //!
 //! *Not here:* finding the files and assigning their tenant (`alerting`).
 
@@ -149,7 +150,7 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
     if errors.is_empty() { Ok(RuleFile { namespace, groups, has_more_documents }) } else { Err(errors.join("\n")) }
 }
 
-/// Parses a single group in the format of the configuration API.
+/// Parses a single group without the enclosing `groups` list, as Mimir's ruler configuration API sends it.
 pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<GroupSpec, String> {
     let (root, _) = yaml::parse(text)?;
     let mut decoder = YamlDecoder::new(options.ignores_unknown);

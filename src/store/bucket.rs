@@ -3,7 +3,7 @@
 //! *Invariants:*
 //! - An acknowledged write is durable. On `file://` the file and its directories are fsynced, because purging the
 //!   write-ahead log relies on this.
-//! - Every request error names the key and the operation.
+//! - Request errors name the key and the operation, except that `create` returns the store's own error.
 //!
 //! *Terms:*
 //! - *conditional put*: a write that succeeds only if the key does not exist.
@@ -43,13 +43,13 @@ use super::mounted::MountedStore;
 
 /// Larger objects use multipart uploads, so that a lost connection costs only one part.
 const MULTIPART_BYTES: usize = 16 << 20;
-/// Maximum concurrent parts per upload. Parts share bandwidth, so on a slow link more of them would all exceed the
-/// request timeout.
+/// Maximum concurrent parts per upload. Parts share bandwidth, so with a higher limit every part could time out on a
+/// slow link.
 const PARTS_IN_FLIGHT: usize = 2;
 /// Default timeout per request, including the body. `AWS_TIMEOUT`, `GOOGLE_TIMEOUT` or `AZURE_TIMEOUT` overrides it.
 const REQUEST_TIMEOUT: &str = "60 seconds";
 
-/// The bucket's support for "create only if absent", as detected by the probe.
+/// The bucket's support for conditional puts, as detected by the start-up probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionalPut {
     /// A second create is refused.
@@ -205,12 +205,12 @@ impl Bucket {
         found.map_err(bucket_error)?.bytes().await.map_err(bucket_error)
     }
 
-    /// Lists the key to distinguish a denied read from a missing object. S3 returns 403 for a missing object to callers
-    /// without list permission, and some stores return it to all callers.
+    /// Looks for the key in a listing, to distinguish a denied read from a missing object. For a missing object, S3
+    /// returns 403 to callers without list permission, and some stores return 403 to all callers.
     async fn denied_or_missing(&self, key: &Path, denied: object_store::Error) -> object_store::Error {
         let path = key.to_string();
-        // List from just before the key: the key without its last character. `parse` does not encode it a second time;
-        // if it fails, the entire folder is listed.
+        // Start the listing just before the key, by dropping its last character. The key is already percent-encoded,
+        // so use `parse`, which does not encode. If parsing fails, the entire folder is listed.
         let offset = Path::parse(&path[..path.floor_char_boundary(path.len().saturating_sub(1))]).unwrap_or_default();
         let folder = Path::from_iter(key.parts().take(key.parts().count().saturating_sub(1)));
         let mut found = self.store.list_with_offset(Some(&folder), &offset);

@@ -7,7 +7,7 @@
 //! *Invariants:*
 //! - Data files are immutable, so entries are never invalidated. The namespace separates a recreated bucket from the
 //!   old one.
-//! - Concurrent misses of the same part cause only one fetch.
+//! - A reader that misses a part joins the fetch in flight for that part, if there is one.
 //! - The cache size is limited in bytes. Disk failures cause misses, not errors.
 //! - Only range reads are cached. Reads of entire objects, listings and writes pass through.
 //!

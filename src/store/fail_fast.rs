@@ -2,7 +2,8 @@
 //!
 //! *Invariants:*
 //! - The timeout applies to idle time only, so a read continues as long as data arrives.
-//! - After a timeout, new reads fail immediately for a short time, so that queries do not each wait in turn.
+//! - If a read times out and no other read received data meanwhile, new reads fail immediately for a short time, so
+//!   that queries do not each wait in turn.
 //! - Writes and listings pass through unchanged.
 //!
 //! *Not here:* retries (`bucket`), background work, which has longer timeouts.

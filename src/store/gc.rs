@@ -7,13 +7,15 @@
 //! - Its commit is decided, so it will not be uploaded again or committed later.
 //! - A table snapshot at least as new as that decision does not list it.
 //!
-//! Checkpoints and log entries are deleted only if two later checkpoints are verified, so the table survives the loss
-//! of either. The older one has existed for the grace period, so no running reader or backup needs anything before it.
+//! Checkpoints and log entries are deleted only if two later checkpoints have valid checksums, so the table survives
+//! the loss of either. The older of the two must have existed for the grace period (`store.gc_age`), so that running
+//! readers and backups no longer need the deleted files.
 //!
 //! *Terms:*
 //! - *orphan*: a data file that the table does not list. Orphans come from flushes that crashed between upload and
 //!   commit, from retries that split a block differently, and from compactions.
-//! - *decided*: meta has committed the file's sequence number, or a later one, under the same transaction id.
+//! - *decided*: meta has committed the file's sequence number, or a later one, under the same transaction id; or the
+//!   file belongs to an epoch whose shards will never flush again.
 //!
 //! *Flow:*
 //! 1. [`candidates`] lists the old files.
@@ -123,8 +125,8 @@ pub(crate) struct DecidedCommits<'a> {
     pub first_epoch: Epoch,
 }
 
-/// Deletes the candidates that `snapshot` does not list. `decided` must come from a view of meta taken after they were
-/// listed, and `snapshot` must be at least as new as that view.
+/// Deletes the decided candidates that `snapshot` does not contain, then trims the log. `decided` must come from a view
+/// of meta taken after `candidates` were listed, and `snapshot` must be at least as new as that view.
 pub(crate) async fn sweep(
     bucket: &Bucket,
     metrics: &Metrics,

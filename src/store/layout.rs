@@ -302,7 +302,7 @@ pub fn parse_flush_app_id(app: &str) -> Option<(Epoch, ShardId)> {
     Some((Epoch(epoch.parse().ok()?), ShardId(shard.parse().ok()?)))
 }
 
-/// Formats a timestamp as a UTC date, `YYYY-MM-DD`. Later dates than 9999-12-31 are clamped to it.
+/// Formats a timestamp as a UTC date, `YYYY-MM-DD`. Dates are clamped to the years -9999 to 9999.
 pub fn date_of(ms: i64) -> String {
     let date = match jiff::Timestamp::from_millisecond(ms) {
         Ok(time) => time.to_zoned(TimeZone::UTC).date(),

@@ -9,7 +9,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
-    /// Range requests to the bucket made by the cache or by uncached readers.
+    /// Range requests that the cache sent to the bucket.
     pub fetch_requests: Counter,
     /// Bytes returned by range requests.
     pub fetch_bytes: Counter,

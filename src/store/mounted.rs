@@ -1,8 +1,8 @@
 //! A directory used as a bucket, guarded against being unmounted while nodes run.
 //!
-//! *Invariants:* once the owner file has been seen, writes fail while it is absent. They would otherwise go to the
-//! directory beneath the mount point, and be hidden by the next mount. While it is absent, missing files are reported
-//! as unavailable instead of not found.
+//! *Invariants:* if the owner file (`_metrolith/cluster`) has been seen and then disappears, the directory counts as
+//! unmounted. Writes then fail, because the next mount would hide their files. Reads report a missing file as
+//! unavailable instead of not found.
 //!
 //! *Not here:* bucket ownership (`owner`), other object stores (`bucket`).
 

@@ -1,7 +1,7 @@
 //! Bucket ownership: `_metrolith/cluster` holds, as text, the id of the only cluster that writes to the bucket.
 //!
-//! *Invariants:* the id is written if absent, and never replaced. Another cluster can claim the bucket only after an
-//! operator deletes the object.
+//! *Invariants:* the id is written only if absent. Another cluster can claim the bucket only after an operator deletes
+//! the object. On a store without conditional puts, two simultaneous claims may overwrite each other.
 //!
 //! *Not here:* handling a bucket owned by another cluster (`node::bucket`).
 

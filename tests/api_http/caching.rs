@@ -17,8 +17,8 @@ use super::{TestNode, now_ms, seconds};
 const SCRAPE: i64 = 15_000;
 /// The maximum lateness of accepted samples, in milliseconds.
 const MAX_LATENESS_MS: i64 = 120_000;
-/// How far [`cutoff_samples`] lie ahead of the scrapes. Samples within an hour of a tenant's newest one never count as
-/// late, so only this lead lets samples of about [`MAX_LATENESS_MS`] ago be rejected.
+/// How far [`cutoff_samples`] lie ahead of the scrapes. A sample is too old only if it is over an hour behind the
+/// tenant's newest one. This lead moves that cut-off to about [`MAX_LATENESS_MS`] before the last scrape.
 const LEAD_MS: i64 = 3_605_000 - MAX_LATENESS_MS;
 
 /// Cacheable and uncacheable queries, with and without annotations, and sums whose rounding depends on series order.

@@ -68,7 +68,7 @@ async fn query_limits_are_enforced() {
         node.flush().await;
     }
     assert_eq!(range("a", now - 121 * minute).await.status, 200, "only the range within the lookback counts");
-    // The steps are within the lookback limit, but their windows are not.
+    // The steps are within `max_query_lookback`, but their 25-minute ranges reach beyond it.
     let bypasses = async || {
         let metrics = node.get("/metrics").await.body;
         metrics.lines().find(|line| line.contains("reason=\"Hidden\"")).map(str::to_owned)

@@ -14,8 +14,8 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Writes four series: `up{job="a|b"}` at t and t+10 s, `odd` with a UTF-8 label name, and `big`, whose value needs
-    /// an exponent.
+    /// Writes four series: `up{job="a"}` and `up{job="b"}` at t and t+10 s, `odd` with a dot in a label name, and
+    /// `big`, whose value needs an exponent.
     async fn new() -> Self {
         Self::with_settings(&[]).await
     }

@@ -1,4 +1,4 @@
-//! Tenant isolation in self-monitoring: only the operators' tenant sees other tenants.
+//! Tenant isolation in self-monitoring: only a tenant set as `self_monitoring.tenant` sees metrics about other tenants.
 
 use std::path::Path;
 use std::time::Duration;

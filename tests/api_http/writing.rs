@@ -186,7 +186,7 @@ async fn acknowledged_writes_are_readable_immediately_and_after_flush_and_restar
     node.stop().await;
     let node = TestNode::start(dir.path()).await;
     check_everything(&node, t).await;
-    // This window is already flushed, so these fall into a late generation; the sample committed first wins.
+    // Resend a flushed sample, first with the same value and then with another. The flushed value must remain.
     for value in [1.0, 9.0] {
         let repeated = series(&[("__name__", "one"), ("job", "a")], &[(t, value)]);
         node.write(vec![repeated]).await;

@@ -169,7 +169,7 @@ async fn a_shared_join_list_bootstraps_one_cluster_even_if_the_first_node_loses_
     nodes.start(0);
     nodes.wait_for_log(0, "cannot join yet").await;
     assert!(!nodes.node_dir(0).join("data/raft").exists(), "it bootstrapped a second cluster");
-    // The others are already members and restart without joining. They admit it as a replacement for its old identity.
+    // Nodes 1 and 2 are still members and restart without joining. They admit node 0 in place of its old identity.
     nodes.start(1);
     nodes.start(2);
     for n in 0..3 {

@@ -290,7 +290,7 @@ async fn a_browser_fetches_a_large_response() {
     node.stop().await;
 }
 
-/// Replays the requests of Grafana's Prometheus data source: on saving, on opening Explore, and for a panel.
+/// Replays the requests that Grafana sends to test a Prometheus data source, to open Explore and to draw a panel.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grafanas_requests_succeed() {
     let dir = tempfile::tempdir().unwrap();

@@ -64,7 +64,7 @@ impl Load {
         Self { end, longest_gap, next, writers }
     }
 
-    /// Stops the writers. Returns their ledger and the end of the written time range.
+    /// Stops the writers. Returns the record of their writes and the end of the written time range.
     async fn end(self) -> (Ledger, i64) {
         self.end.store(true, Ordering::SeqCst);
         let mut all = Ledger::default();
@@ -104,13 +104,13 @@ async fn writes_acknowledged_by_one_node_are_readable_on_all() {
         let (writer, reader) = (&apis[round as usize % 3], &apis[(round as usize + 1) % 3]);
         assert!(ledger.write(writer, METRIC, 0..100, t).await);
         assert_eq!(ledger.acknowledged(), 100);
-        // A read that begins after the acknowledgement sees it, on another node too.
+        // A read that begins after the acknowledgement sees the write, even on another node.
         ledger.check(reader, METRIC, t, t).await.unwrap();
     }
     cluster.stop_all().await;
 }
 
-/// Returns how many distributed queries a node has merged.
+/// Returns the number of queries for which a node has merged fragments from other nodes.
 async fn merged_query_count(api: &Api) -> u64 {
     let (_, text) = api.get("/metrics").await.unwrap();
     let line = text.lines().find_map(|l| l.strip_prefix("metrolith_query_distributed_total{outcome=\"Merged\"} "));

@@ -96,7 +96,7 @@ impl Hostile {
         let max_growth = self.budget + self.budget / ROUNDING_DIVISOR + OVERHEAD_BYTES;
         assert!(growth <= max_growth, "{name}: used {growth} bytes, the limit is {max_growth}");
         let limit_messages = ["max_bytes", "its budget of", "too many samples", "too large"];
-        // With more series than the default, a query may time out: 800,000 operations on each of 100,000 series do.
+        // With more series than the default, a query may time out, such as 800,000 negations of 100,000 series.
         let timed_out = self.series > SERIES && status == 503 && body.contains("query timed out");
         let hit_limit =
             timed_out || (matches!(status, 400 | 422) && limit_messages.iter().any(|part| body.contains(part)));

@@ -1,4 +1,4 @@
-//! Late samples, series limits and clocks in a cluster: all nodes accept and reject the same samples.
+//! Late samples, future samples and series limits in a cluster: all nodes accept and reject the same samples.
 
 use std::time::Duration;
 

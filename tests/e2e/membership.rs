@@ -61,7 +61,7 @@ async fn a_removed_or_foreign_node_exits_with_the_reason() {
     cluster.restart(2).await;
     cluster.wait_until_converged().await;
 
-    // A running node that is removed transfers its leaderships.
+    // A node that is removed while running hands over the groups that it leads.
     let (status, message) = api.post("/api/v1/admin/cluster/remove?node=n2&force=true", &[], Vec::new()).await.unwrap();
     let warning = "shards 0-3 of epoch 1 would be left with 1 copy instead of 3, because 1 node is missing";
     assert!(status == 400 && message.contains(warning) && message.contains("fewer_copies=true"), "{status} {message}");

@@ -214,7 +214,7 @@ async fn a_node_survives_more_connections_than_its_file_limit_allows() {
     for _ in 0..700 {
         connections.push(tokio::net::TcpStream::connect(&address).await.unwrap());
     }
-    // The last connections get a 503 at once. If this one had been accepted, the read would time out.
+    // Excess connections get a 503 at once. If the node served the last connection instead, the read would time out.
     let mut message = String::new();
     let last = connections.last_mut().unwrap();
     tokio::time::timeout(Duration::from_secs(20), last.read_to_string(&mut message)).await.unwrap().unwrap();

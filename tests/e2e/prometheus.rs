@@ -1,8 +1,9 @@
 //! Prometheus and Metrolith return the same results for the same samples.
 //!
-//! In one scenario Debian's Prometheus scrapes itself and the node exporter every second and remote-writes everything;
-//! it is then restarted without targets, so that both servers keep identical samples. In the other, both receive
-//! synthetic samples. Both servers evaluate the queries in `prometheus_2_42/*.txt` at the same times.
+//! There are two scenarios. In the first, Debian's Prometheus scrapes itself and the node exporter every second and
+//! remote-writes everything to Metrolith. Prometheus then restarts without targets, so that both servers keep identical
+//! samples. In the second, both servers receive synthetic samples. They then evaluate the queries in
+//! `prometheus_2_42/*.txt` at the same times.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -61,7 +61,7 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
     let (status, message) = write(api, "month", &[now - 31 * DAY]).await;
     assert!(status == 400 && message.contains("is older than 30d (limits.retention)"), "{status} {message}");
 
-    // New blocks are now short enough to be deleted as their samples expire.
+    // With a 30-day retention, history is written as one block per day, so that each day can expire separately.
     assert_eq!(write(api, "new", &days[days.len() - 29..]).await.0, 204);
     assert!(node.program.log().contains("tenant=new samples=27 blocks=27"), "{}", node.program.log());
 

@@ -75,7 +75,7 @@ async fn assert_readers_agree(setup: Setup, table: &str, env: &[(&str, &str)]) {
     assert_equal("deltalake, compacted,", &results["deltalake"], &before);
     assert_eq!(hourly_averages(&node.api, first_hour).await, before, "PromQL over compacted blocks");
     assert_eq!(node.api.compact().await, 0, "nothing is left to compact");
-    // A restarted process reads the same result from the bucket alone.
+    // All samples are flushed, so the restarted node reads the same result from blocks alone.
     node.stop().await;
     let node = setup.start().await;
     assert_eq!(hourly_averages(&node.api, first_hour).await, before, "PromQL after a restart");
@@ -251,7 +251,7 @@ async fn the_s3_test_server_lets_exactly_one_conditional_put_succeed() {
     assert_eq!(store.get(&path).await.unwrap().bytes().await.unwrap().len(), 1);
 }
 
-/// Runs a look-up over the time around `at`; returns the status and body.
+/// Requests labels or series for the seconds around `at`; returns the status and body. `path` must end in `?` or `&`.
 async fn look_up(api: &Api, path: &str, at: i64) -> (u16, String) {
     api.get(&format!("{path}start={}&end={}", (at - 1000) / 1000, at / 1000 + 1)).await.unwrap()
 }

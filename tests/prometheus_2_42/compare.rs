@@ -1,7 +1,8 @@
-//! Compares the two servers' responses to one query.
+//! Compares Metrolith's response to a query (`ours`) with Prometheus' (`theirs`). The query's mark states how closely
+//! they must match.
 //!
-//! *Invariants:* unless a difference is declared, results match in type, series, times and values, and errors in
-//! status, type and message. A declared difference that does not occur is also reported.
+//! *Invariants:* unless the mark declares a difference, results must match in type, series, times and values, and
+//! errors in status, type and message. A declared difference must occur.
 
 use std::collections::BTreeMap;
 

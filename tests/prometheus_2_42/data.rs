@@ -1,7 +1,7 @@
 //! Synthetic data: cases that scrapes of an idle machine do not contain.
 //!
-//! *Invariants:* every value derives from the series and scrape number, so runs are reproducible. Samples lie [`PHASE`]
-//! after interval boundaries, so that none is on the edge of a selector's range, except in the metric `aligned`.
+//! *Invariants:* every value derives from the series and scrape number, so runs are reproducible. Regular scrapes lie
+//! [`PHASE`] after interval boundaries. Only the metric `aligned` has samples on the edges of selectors' ranges.
 
 use crate::support::writer::{Point, Row};
 

@@ -1,7 +1,7 @@
 //! Parses the query files.
 //!
-//! *Invariants:* a line is empty, a comment (`#`), or a mark, whitespace and a query. A mark is a keyword of [`Mark`]
-//! or the name of a difference, optionally restricted by `/instant` or `/range`.
+//! *Invariants:* each line is empty, is a comment (`#`), or has the form `<mark> <query>`. A mark is a keyword of
+//! [`Mark`] or the name of a difference. Such a name may end in `/instant` or `/range` to apply to that mode only.
 
 use std::collections::BTreeSet;
 

@@ -155,7 +155,7 @@ fn counter() -> impl Strategy<Value = Vec<Cell>> {
             _ if stale => Cell::Stale,
             None => Cell::Missing,
             Some(increment) => {
-                // A negative step is a reset.
+                // A negative increment stands for a counter reset.
                 total = if increment < 0.0 { 0.0 } else { total + increment };
                 Cell::Float(total)
             }

@@ -107,7 +107,7 @@ impl Api {
         Ok((status, response.text().await.map_err(|e| e.to_string())?))
     }
 
-    /// Compacts all days and returns the number of merged blocks.
+    /// Runs a compaction and returns the number of blocks that it merged.
     pub(crate) async fn compact(&self) -> u64 {
         let (status, text) = self.post("/api/v1/admin/compact", &[], Vec::new()).await.unwrap();
         let response: Value = serde_json::from_str(&text).unwrap_or_else(|e| panic!("compact: {status} {text}: {e}"));

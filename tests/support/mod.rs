@@ -50,8 +50,8 @@ pub(crate) fn missing(name: &str) {
     println!("skipped, {message}");
 }
 
-/// Ports for started programs. They lie below the ephemeral range, so that no outgoing connection can take a port
-/// before its program binds it.
+/// Ports for the programs that tests start. The range lies below the ephemeral ports, so that no outgoing connection
+/// can take a port before the program binds it.
 const PORTS: std::ops::Range<u16> = 12_000..32_000;
 
 /// Returns a free port that no other test in this process gets. Each process starts at a different offset.

@@ -130,7 +130,7 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Stops the node gracefully. It must exit successfully within 30 s, without logging errors.
+    /// Stops the node gracefully. It must exit successfully within 30 s and log no errors during shutdown.
     pub(crate) async fn stop(mut self) {
         let status = self.program.terminate(Duration::from_secs(30)).await;
         assert!(status.success(), "metrolith ended with {status} after SIGTERM:\n{}", self.program.tail());

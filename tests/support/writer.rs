@@ -114,7 +114,7 @@ impl Ledger {
         self.sent.values().filter(|o| **o == AckStatus::Acknowledged).count()
     }
 
-    /// Compares the ledger with a server's samples between `from` and `to`, which must enclose all timestamps.
+    /// Compares the recorded writes with a server's samples. The range `from..=to` must include every recorded write.
     pub(crate) async fn check(&self, api: &Api, metric: &str, from: i64, to: i64) -> Result<(), String> {
         let range = (to - from + 1).max(1);
         self.compare(&api.instant(&format!("{metric}[{range}ms]"), to).await?)

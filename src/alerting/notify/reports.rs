@@ -1,7 +1,7 @@
 //! Records notification attempts in the event logs of rule groups.
 //!
-//! *Invariants:* an attempt is proposed only if an alert changed or newly failed to send. Successful resends and
-//! repeated failures of the same alert are not recorded.
+//! *Invariants:* an attempt is recorded only if it delivered a changed alert, or if an alert newly failed to send.
+//! This node does not record an unchanged alert's further deliveries or repeated failures.
 //!
 //! *Not here:* the log (`alerting::log`).
 
@@ -32,7 +32,7 @@ pub(super) struct DeliveryRecorder(Mutex<RecordedDeliveries>);
 #[derive(Default)]
 struct RecordedDeliveries {
     delivered: HashMap<AlertKey, AlertTransitions>,
-    /// Changes that could not be delivered.
+    /// Alerts whose last attempt failed.
     failed: HashMap<AlertKey, AlertTransitions>,
 }
 

@@ -1,7 +1,7 @@
 //! Serves the exchange stream, which multiplexes a peer's frequent requests.
 //!
-//! *Invariants:* responses are sent as they become ready, in any order, batched into one write when ready together. At
-//! most [`MAX_IN_FLIGHT`] requests per peer are in progress, each for no longer than its sender's timeout.
+//! *Invariants:* responses are sent as they become ready, in any order. At most [`MAX_IN_FLIGHT`] requests per stream
+//! are in progress. A request is refused when its sender's timeout expires, but a flush continues in the background.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::proto::v1::{
 };
 use crate::raft::{GroupId, Host};
 
-/// Maximum concurrent requests per peer. At the limit, the stream is not read.
+/// Maximum concurrent requests per stream. At the limit, the stream is not read.
 const MAX_IN_FLIGHT: usize = 4096;
 
 /// Streams the responses until `requests` ends.

@@ -9,7 +9,7 @@ use tonic::Status;
 use crate::proto::v1::{EvaluateReply, EvaluateRequest, ReadHeadReply, ReadHeadRequest};
 use crate::query::{HeadServer, Queries};
 
-/// Streams a part of a head. A failure is reported in the last message.
+/// Streams the requested data from a head. A failure is reported in the last message.
 pub(super) fn read(heads: &HeadServer, request: ReadHeadRequest) -> BoxStream<'static, Result<ReadHeadReply, Status>> {
     heads.serve(request).map(Ok).boxed()
 }

@@ -8,8 +8,8 @@
 //! 2. [`PeerService`] then serves Raft traffic and joins.
 //! 3. Once [`Roles`] is set, it also serves writes, head reads and fragments.
 //!
-//! *Invariants:* a request addressed to another node or cluster is rejected before it is processed. A request that a
-//! starting node cannot serve yet is rejected as unavailable.
+//! *Invariants:* except for joins, a request addressed to another node or cluster is rejected before it is processed.
+//! A request that a starting node cannot serve yet is rejected as unavailable.
 //!
 //! *Not here:* the clients (`raft`, `ingest`, `query`), connections (`peers`).
 

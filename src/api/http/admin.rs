@@ -25,7 +25,7 @@ pub(super) async fn flush(State(app): State<App>) -> Response {
     }
 }
 
-/// `POST /api/v1/admin/compact`: compacts every day's blocks now, even if the day is not over, and waits. Reports how
+/// `POST /api/v1/admin/compact`: compacts the blocks of each day, even of the current one. The response reports how
 /// many blocks were merged, and how many tables were skipped because another node is compacting them.
 pub(super) async fn compact(State(app): State<App>) -> Response {
     match spawn(async move { app.compactor.compact(Eligibility::ALWAYS).await }).await {

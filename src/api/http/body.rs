@@ -1,8 +1,8 @@
 //! Response bodies written in chunks, so that a large response is never buffered in full.
 //!
-//! *Invariants:* a chunk has about [`BODY_CHUNK_BYTES`], and the next is produced once the client has read the previous
-//! one. A response stays charged to its query's budget until it is sent, the client disconnects or is too slow, or the
-//! query is cancelled.
+//! *Invariants:* a chunk has about [`BODY_CHUNK_BYTES`], except that a `String` is written whole. At most two chunks
+//! wait for the connection. A response stays charged to its query's budget until it is sent or aborted. It is aborted
+//! if the client disconnects or is too slow, or if the query is cancelled.
 //!
 //! *Not here:* the content (`api::http::json`), clients that read nothing at all (`api::http::server`).
 

@@ -85,7 +85,7 @@ async fn all_members(app: &App, state: &meta::State, reachable: &BTreeSet<NodeId
 }
 
 /// Whether no replica move is in progress or planned. Only meta's leader knows whether an unreachable node already
-/// counts as dead, so it is enough that the plan is empty with such nodes taken as live, or with them taken as dead.
+/// counts as dead. This function therefore plans twice, with such nodes live and dead, and accepts either empty plan.
 fn is_placement_stable(
     state: &meta::State,
     members: &BTreeMap<GroupId, Members>,
@@ -110,7 +110,7 @@ fn replica(app: &App, group: GroupId) -> Option<Group> {
     }
 }
 
-/// Offset of a node's clock from cluster time in seconds, if known.
+/// Offset in seconds of a node's clock from the time that the nodes agree on, if known.
 fn clock_offset(app: &App, node: NodeId) -> Option<f64> {
     let (clock, me) = (&app.cluster.clock, app.cluster.peers.me().map(|me| me.node));
     let offset_ms = match me == Some(node) {

@@ -1,7 +1,7 @@
 //! Flushes the whole cluster to the bucket.
 //!
-//! *Invariants:* success means that each shard was flushed by a node that led it throughout, and that every catalog
-//! in the bucket has all versions committed by meta up to then.
+//! *Invariants:* success means that each shard was flushed by a node that remained its leader during that flush. Every
+//! catalog in the bucket then has all versions that meta had committed when the last flush ended.
 //!
 //! *Not here:* flushing one node (`ingest::flush::flusher`).
 
@@ -83,7 +83,7 @@ async fn wait_for_catalogs(app: &App) -> Result<(), ApiError> {
         committed_versions.iter().filter(is_behind).count()
     };
     let wait = async { while lagging_tables(&views.current()) > 0 && views.changed().await.is_some() {} };
-    // The wait also ends when the node shuts down, so the state decides and not the timeout.
+    // The wait also ends when the node shuts down, so ignore its result and check the tables again.
     let _ = tokio::time::timeout(CATALOG_TIMEOUT, wait).await;
     let lagging_tables = lagging_tables(&app.cluster.views.current());
     if lagging_tables > 0 {

@@ -1,9 +1,9 @@
 //! Cross-origin requests: reads are allowed, as in Prometheus, and changes are rejected.
 //!
 //! Browsers send forms and plain text to any host without a preflight request, and name the page in `Origin`. A
-//! mutating request is therefore rejected unless its origin matches the request's host or `external_url`.
-//! `X-Forwarded-Host` counts as `Host`: proxies that rewrite `Host` put the original there. A page cannot forge it,
-//! because that header requires a preflight (`OPTIONS`), and [`ALLOWED_HEADERS`] does not list it.
+//! mutating request is therefore rejected if its `Origin` matches neither the request's host nor `external_url`.
+//! `X-Forwarded-Host` counts as `Host`: proxies that rewrite `Host` put the original there. A page cannot forge
+//! `X-Forwarded-Host`: it requires a preflight (`OPTIONS`), and [`ALLOWED_HEADERS`] does not list it.
 //!
 //! *Invariants:* CORS headers are sent only if the request has an `Origin`. The response to `OPTIONS` has no body.
 //!

@@ -1,7 +1,7 @@
 //! Federation: the newest samples as text or protobuf, for a Prometheus server to scrape.
 //!
 //! *Invariants:* metrics are sorted by name, and each family is contiguous. Native histograms with exponential buckets
-//! have no text form and are omitted from it; those with custom buckets are written as classic histograms.
+//! are omitted from the text format. Those with custom buckets are written as classic histograms in both formats.
 //!
 //! *Not here:* finding the samples (`query::newest`), the node's own metrics (`api::http::health`).
 //!

@@ -1,6 +1,7 @@
 //! Health, readiness, metrics and the index page.
 //!
-//! *Invariants:* a ready node can serve a write and a query now.
+//! *Invariants:* a ready node has started, is not stopping and is not cut off from all other nodes. Some shards may
+//! still be unavailable.
 //!
 //! *Not here:* metric definitions (each module's `Metrics`).
 
@@ -83,7 +84,7 @@ pub(super) async fn ready(State(app): State<App>) -> Response {
     response
 }
 
-/// Returns a warning line if this machine's clock is off. The node stays ready, because it uses cluster time.
+/// Returns a warning line if this machine's clock is off. The node stays ready: it uses the time the nodes agree on.
 fn clock_warning(clock: &dyn Clock) -> String {
     let offset_ms = clock.deviation_ms(clock.machine_ms());
     if offset_ms.abs() <= CLOCK_TOLERANCE_MS {

@@ -1,8 +1,8 @@
 //! Incremental JSON encoding of query results.
 //!
 //! *Invariants:* the output follows Prometheus' format: timestamps in seconds with up to three decimals, values
-//! as strings in Go's shortest form, histograms with their non-empty buckets ascending. Each series is dropped once
-//! written.
+//! as strings in Go's shortest form, histograms with their non-empty buckets ascending. The memory of each series is
+//! freed once the series is written.
 //!
 //! *Not here:* the envelope (`api::http::reply`), statistics (`api::http::stats`).
 

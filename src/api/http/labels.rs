@@ -175,7 +175,7 @@ fn integer_parameter(params: &Params, name: &str) -> Result<Option<i64>, ApiErro
     params.get(name).map(|text| text.parse().map_err(invalid)).transpose()
 }
 
-/// Parses `match[]` for the label endpoints, whose errors in Prometheus omit the parameter name, unlike `series`.
+/// Parses `match[]` for the label endpoints. As in Prometheus, an error omits the parameter name; `series` includes it.
 fn selectors(params: &Params) -> Result<Vec<Vec<Matcher>>, ApiError> {
     params.selectors().map_err(|e| ApiError::new(ErrorType::BadData, e))
 }

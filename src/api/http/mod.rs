@@ -13,7 +13,7 @@
 //! *Invariants:* every route is listed in [`router`]. The read API is served under `/api/v1`, `/prometheus/api/v1`
 //! (Mimir) and `/api/prom/api/v1` (Cortex).
 //!
-//! *Not here:* logic beyond decoding requests and encoding responses (`ingest`, `query`).
+//! *Not here:* storing samples (`ingest`), evaluating queries (`query`).
 
 mod access;
 mod active;

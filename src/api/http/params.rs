@@ -1,6 +1,7 @@
 //! Request parameters from the URL and, for a POST form, the body.
 //!
-//! *Invariants:* a value is validated when it is read, and the error names the parameter.
+//! *Invariants:* a value is validated only when a handler reads it. Errors for times, durations and `limit` name the
+//! parameter.
 //!
 //! *Not here:* encodings (`api::http::form`), times (`api::http::times`), the meaning of values (`api::http::query` and
 //! the other handlers).

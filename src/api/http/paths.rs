@@ -1,7 +1,7 @@
 //! Path normalisation and method handling, compatible with Prometheus' web server.
 //!
-//! *Invariants:* a non-canonical path is redirected to its canonical form, keeping the query string. A redirect never
-//! leads to another host: its path begins with exactly one `/`.
+//! *Invariants:* a path with empty, `.` or `..` segments is non-canonical. Its redirect leads to the cleaned path and
+//! keeps the query string. A redirect never leads to another host: its path begins with exactly one `/`.
 //!
 //! *Not here:* which routes exist (`api::http::router`).
 

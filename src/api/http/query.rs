@@ -30,7 +30,7 @@ use crate::query::{QueryError, QueryOutput, QueryRequest};
 const MAX_STEPS: i128 = 11_000;
 const NS_PER_MS: i128 = 1_000_000;
 
-/// Maximum length of a query that is parsed in the handler and not evaluated: the AST is far larger than the text.
+/// Maximum query length for endpoints that parse a query without evaluating it. The AST is far larger than the text.
 const MAX_PARSE_BYTES: usize = 128 << 10;
 
 /// Warning added when `limit` truncates a result.

@@ -1,6 +1,6 @@
 //! Remote read: negotiation and framing of the request.
 //!
-//! *Invariants:* the declared size of a body is checked before memory is allocated for it. Errors are plain text, as
+//! *Invariants:* a body's uncompressed size is checked before the body is decompressed. Errors are plain text, as
 //! remote read clients expect.
 //!
 //! *Not here:* reading and encoding (`query::read`).

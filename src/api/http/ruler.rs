@@ -1,7 +1,7 @@
 //! The rule configuration API at Mimir's and Cortex's paths, and reloading of rule files.
 //!
-//! *Invariants:* a change is in effect when its response is sent. Groups from rule files are neither listed nor
-//! changed.
+//! *Invariants:* a success response means that the change is committed. The configuration API neither lists nor
+//! changes groups from rule files.
 //!
 //! *Not here:* the state of rules (`api::http::rules`).
 
@@ -131,8 +131,8 @@ pub(super) async fn set(
     let definition = Definition::new(group, app.rules.files.defaults, context.parse).map_err(invalid)?;
     let supports_adoption = context.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
     context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
-    // With `AdoptGroup`, new rules inherit the alerts of identical rules in other groups. Repeating it before the first
-    // evaluation would overwrite the inherited alerts.
+    // With `AdoptGroup`, new rules inherit the alerts of identical rules in other groups. A second `AdoptGroup` before
+    // the first evaluation would overwrite the inherited alerts, so `SetGroup` is proposed in that case.
     let has_unevaluated_alerts = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
     let has_adopted =
         context.client.state.group(&key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));

@@ -1,6 +1,7 @@
 //! The state of rules and alerts, as Prometheus shows it.
 //!
-//! *Invariants:* a node returns the committed state of its own replica. Annotation templates are expanded per request.
+//! *Invariants:* a node answers from its own replica of the alerting group, which may lag behind the leader.
+//! Annotation templates are expanded per request.
 //!
 //! *Not here:* changing rules (`api::http::ruler`).
 

@@ -34,7 +34,7 @@ impl StatsLevel {
     }
 }
 
-/// Returns a deprecation warning for values other than `true` and `all`, which still enable statistics.
+/// Returns a deprecation warning if `stats` is neither `true` nor `all`. Such a value still enables statistics.
 pub(super) fn warning(params: &Params) -> Option<String> {
     let value = params.get("stats").filter(|value| !matches!(*value, "true" | "all"))?;
     let deprecated = "is deprecated and will be rejected in the next major release";

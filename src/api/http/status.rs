@@ -27,8 +27,8 @@ use crate::store::catalog::snapshot::Block;
 const DEFAULT_LIMIT: usize = 10;
 const MAX_LIMIT: usize = 10_000;
 
-/// The Prometheus version whose API is implemented. Clients choose their requests by it: Grafana, for example, sends
-/// selectors with label value requests only from 2.24 on.
+/// The Prometheus version whose API is implemented. Clients adapt their requests to the version: Grafana, for example,
+/// adds `match[]` to requests for label values only from 2.24 on.
 const PROMETHEUS_VERSION: &str = "3.14.0";
 
 /// `GET /api/v1/status/buildinfo`.
@@ -167,7 +167,7 @@ pub(super) async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params:
     let JobOutput { value: found, .. } = found.await.map_err(|e| ApiError::of(&e))?;
     let to_json =
         |list: &[NamedCount]| list.iter().map(|(name, n)| json!({"name": name, "value": n})).collect::<Vec<Value>>();
-    // Prometheus' bounds of a head without samples.
+    // Without samples, report the bounds that Prometheus reports for an empty head.
     let (min, max) = found.range.map_or((i64::MAX, i64::MIN), |r| (r.start, r.end));
     Ok(success(&json!({
         "headStats": {

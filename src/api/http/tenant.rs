@@ -1,9 +1,9 @@
 //! Extracts the tenant of a request from `X-Scope-OrgID`.
 //!
-//! If a proxy adds its header to the client's, or joins the two with a comma, it is unclear which value to trust.
+//! A request has several values if a proxy adds its header to the client's, or joins the two with a comma.
 //!
 //! *Invariants:* a header that is present must be valid; only its absence means `anonymous`. Multiple values must be
-//! equal, or the request is rejected.
+//! equal, or the request is rejected, because the server cannot tell which value to trust.
 //!
 //! A caller restricted to some tenants must use one of them, see `access`.
 //!

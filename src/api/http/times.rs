@@ -67,7 +67,7 @@ fn parse_rfc3339(text: &[u8]) -> Option<i64> {
     };
     let date = Date::new(year as i16, month as i8, day as i8).ok()?;
     let time = Time::new(hour as i8, minute as i8, second as i8, 0).ok()?;
-    // Avoid `jiff::Timestamp`, whose range ends a day before the end of the year 9999.
+    // Avoid `jiff::Timestamp`, which cannot represent the last day of the year 9999.
     let epoch = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
     let seconds = date.to_datetime(time).duration_since(epoch).as_secs() - offset * 60;
     // Fractions of a millisecond are truncated towards 1970.

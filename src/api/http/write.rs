@@ -1,7 +1,7 @@
 //! Remote write, 1.0 and 2.0.
 //!
 //! *Invariants:* 2xx means that every sample not reported as rejected is durable. The sender must not retry after 400,
-//! and should retry after 429 or 503. The headers carry the stored counts whenever they are known.
+//! and should retry after 429 or 503. Response headers count the stored samples, histograms and exemplars, if known.
 //!
 //! *Not here:* decoding, limits, durability (`ingest`).
 
@@ -63,7 +63,7 @@ async fn respond(
             Err(e) => return (StatusCode::UNSUPPORTED_MEDIA_TYPE, e.to_string()).into_response(),
         };
     let length = header_value(header::CONTENT_LENGTH).and_then(|v| v.parse::<usize>().ok());
-    // Run in a separate task, so that a client disconnect cannot leave the request half accounted for.
+    // Run in a separate task, so that a client disconnect cannot cancel the write before its accounting is complete.
     let sender = client.map(|Extension(ClientAddress(address))| address);
     let app = Arc::clone(app);
     let work = spawn(async move { read_and_write(&app, (sender, &tenant), protocol, length, body).await });

@@ -16,9 +16,9 @@ const MAX_FAILED_POLLS: u32 = 120;
 /// The state in which a change is complete.
 #[derive(Debug, Clone)]
 pub(super) enum ChangeGoal {
-    /// A node holds no replicas.
+    /// The node with this name or id holds no replica of any shard.
     Empty(String),
-    /// All replicas are where they should be.
+    /// The members of every shard match its placement, and no further moves are planned.
     InPlace,
     /// No shards of earlier epochs remain.
     Retired,

@@ -117,7 +117,7 @@ impl ReportedGroup {
         self.replicas.iter().map(|replica| replica.node).collect()
     }
 
-    /// The nodes that have a copy.
+    /// The nodes of the group's current members; those of its placement if the membership is unknown.
     pub(super) fn member_nodes(&self) -> BTreeSet<u64> {
         let members = self.members.as_ref().map(|members| members.iter().map(|member| member.node).collect());
         members.unwrap_or_else(|| self.placement_nodes())
@@ -143,7 +143,7 @@ impl ClusterStatus {
         self.nodes.iter().filter(|node| node.accepts_replicas())
     }
 
-    /// Describes shards that are unavailable or have too few copies on reachable nodes; empty if there are none.
+    /// Describes shards that are unavailable or have too few replicas on reachable nodes; empty if all are healthy.
     pub(super) fn format_shortages(&self) -> String {
         let desired_copies = copies::desired(self.replication);
         let unreachable: BTreeMap<u64, &str> =
@@ -181,7 +181,7 @@ impl ClusterStatus {
         out
     }
 
-    /// Returns the shards that would lose copies if these nodes left. Servers of earlier releases do not check this.
+    /// Returns the shards that would lose replicas without the `leaving` nodes. Earlier releases lack this check.
     pub(super) fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
         let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
         let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();

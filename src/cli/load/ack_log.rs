@@ -1,7 +1,7 @@
 //! A log of acknowledged requests, used to verify their samples afterwards.
 //!
 //! *Invariants:* a line reaches the operating system after the acknowledgement and before the next request for the same
-//! series. Every logged request was acknowledged; an unlogged one may have been.
+//! series. Every logged request was acknowledged in full; a request that is not logged may still have been stored.
 //!
 //! *Not here:* sample values (`Workload::value` derives them from the seed in the first line).
 //!

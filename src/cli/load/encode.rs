@@ -1,4 +1,4 @@
-//! Encodes write requests by hand into reused buffers, so that the generator costs less than the server it measures.
+//! Encodes write requests by hand into reused buffers, so that the generator uses less CPU than the server it measures.
 //!
 //! *Invariants:* the output decodes to the workload's labels and values (tested through `ingest::decode`).
 //!
@@ -35,7 +35,7 @@ pub(super) struct RequestEncoder {
     references: Vec<Vec<(u32, ValueRef)>>,
 }
 
-/// A label value: a common symbol or a field of the target.
+/// A label value: a symbol common to all requests, or a value that depends on the scrape target.
 #[derive(Clone, Copy)]
 enum ValueRef {
     Symbol(u32),

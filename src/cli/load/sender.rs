@@ -1,7 +1,7 @@
 //! Sends the batches of a run. Each worker sends its own series in time order and retries failed requests.
 //!
-//! *Invariants:* a worker sends the next batch only when the last one was acknowledged or abandoned, so a series'
-//! samples arrive in order. A fully stored request is in the ack log before its worker sends the next one.
+//! *Invariants:* a worker sends a batch only after the previous one was acknowledged, refused or abandoned, so a
+//! series' samples are sent in order. A fully stored request is in the ack log before its worker sends the next one.
 //!
 //! *Not here:* request contents (`workload`, `encode`), counters (`stats`).
 

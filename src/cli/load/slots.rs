@@ -1,6 +1,6 @@
 //! The series of a scrape target, modelled on node_exporter and an HTTP service in Kubernetes.
 //!
-//! *Invariants:* the labels of a [`SeriesSlot`] are sorted by name and distinct; the list is the same in every run.
+//! *Invariants:* the labels of a [`SeriesSlot`] are sorted by name and distinct. Every run has the same series.
 //!
 //! *Not here:* values (`workload`), the wire format (`encode`).
 
@@ -40,7 +40,7 @@ pub(super) enum ValuePattern {
     /// A ratio or load average with three decimals and this maximum.
     Level(f64),
     Constant(f64),
-    /// A histogram bucket that counts `share` of at most `rate` observations per second.
+    /// A bucket that counts the fraction `share` of a histogram's observations, which arrive at up to `rate` a second.
     Bucket {
         rate: f64,
         share: f64,
@@ -52,12 +52,12 @@ pub(super) enum ValuePattern {
     },
 }
 
-/// One series of a target.
+/// The template of one series, repeated for each target (unrelated to the slot of a rule group).
 #[derive(Debug, Clone)]
 pub(super) struct SeriesSlot {
     pub(super) labels: Vec<(&'static str, ValueTemplate)>,
     pub(super) pattern: ValuePattern,
-    /// Selects the random numbers. The series of one histogram share it, so that buckets, sum and count agree.
+    /// Seeds the series' random values. The series of one histogram share the id, so that buckets, sum and count agree.
     pub(super) noise_id: u32,
     /// The metric type, as numbered in remote write.
     pub(super) kind: i32,

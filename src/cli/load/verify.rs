@@ -1,7 +1,7 @@
 //! Queries a server for every sample acknowledged during a load run.
 //!
 //! *Invariants:* every returned sample of an acknowledged series is compared bit for bit, even if that sample is not in
-//! the ack log. Equal data give an equal digest on every node.
+//! the ack log. The report includes a hash of these samples, so that the answers of different nodes can be compared.
 //!
 //! *Not here:* the record of acknowledgements (`ack_log`), expected values (`workload`).
 
@@ -55,7 +55,7 @@ impl VerifyReport {
         self.first_problem.get_or_insert_with(describe);
     }
 
-    /// Compares the samples of a series with the acknowledged ones. Timestamps are in milliseconds.
+    /// Checks that the samples `found` for series `i` have the workload's values and include all `acked` timestamps.
     fn compare(&mut self, workload: &Workload, i: u64, found: &[(i64, f64)], acked: &[&BTreeSet<i64>]) {
         let labels = || workload.labels(i);
         let mut present = BTreeSet::new();

@@ -1,7 +1,7 @@
-//! The series of a load run and their values: pure functions of (seed, series, time), so that a reader can verify them.
+//! The labels and values of a load run: pure functions of (seed, series, time), so that `--verify` can recompute them.
 //!
 //! *Invariants:* series `i` has the same labels and values in every run with the same seed, whatever the number of
-//! series. Counters never decrease between whole seconds, except for a simulated restart every seven days.
+//! series. A counter never decreases between samples at least a second apart, except for a simulated weekly restart.
 //!
 //! *Not here:* sending (`sender`).
 

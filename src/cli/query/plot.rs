@@ -1,6 +1,6 @@
 //! Plots a query result in the terminal with braille dots, axes and a legend.
 //!
-//! *Invariants:* a plot is never wider than the screen. Without colour, letters distinguish the series.
+//! *Invariants:* a plot is never wider than the screen. Without colour, several series are drawn as letters, not dots.
 //!
 //! *Not here:* tables (`grid`).
 
@@ -9,7 +9,7 @@ use anyhow::bail;
 use super::response::ParsedResult;
 use super::{Screen, time};
 
-/// Height of the plot in rows of four dots each.
+/// Height of the plot in lines of text. A line is four braille dots high.
 const ROWS: usize = 16;
 /// Maximum number of series drawn; the rest are only counted.
 const MAX_SERIES: usize = 10;

@@ -4,7 +4,7 @@ use anyhow::{Context, anyhow};
 
 use crate::model::time::parse_duration_ms;
 
-/// Maximum number of steps in a range query without `--step`.
+/// Approximate maximum number of steps in a range query without `--step`.
 const MAX_DEFAULT_STEPS: i64 = 120;
 
 /// Parses `now`, `-1h`, `now-1h`, `now+5m`, RFC 3339 or Unix seconds into Unix milliseconds.

@@ -71,7 +71,7 @@ pub(super) fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
         }
         let obsolete: Vec<_> = existing.keys().filter(|key| !desired.contains_key(key)).collect();
         if rejected > 0 {
-            // Delete nothing: a rejected group may be an obsolete group that was renamed.
+            // Delete nothing: a rejected group may be the renamed replacement of a group in `obsolete`.
             bail!("{rejected} groups were rejected, so {} groups that are in no file were not deleted", obsolete.len());
         }
         for key in obsolete {

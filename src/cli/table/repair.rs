@@ -16,7 +16,7 @@ use crate::store::layout::TableDir;
 struct RepairReport {
     tenant: String,
     commits: Vec<CommitReport>,
-    /// Files added by these commits: copies of history that are unused once the commits are reverted.
+    /// Files that `commits` added: the other tool's copies of the samples, unused once the commits are reverted.
     added_files: Vec<String>,
     /// Metrolith files that these commits removed and that are no longer in the bucket.
     lost_files: Vec<String>,

@@ -30,7 +30,7 @@ struct SimDiskState {
     changes: Vec<DirChange>,
     /// Incremented by each crash or restart. File handles with an earlier value are invalid.
     boot: u64,
-    /// Mutating operations since the last crash or restart, and the operation at which power is lost.
+    /// Number of mutating operations since the last crash or restart. Power is lost when it reaches `crash_at`.
     operations: u64,
     crash_at: Option<u64>,
     down: bool,
@@ -100,7 +100,7 @@ impl SimDisk {
     }
 
     /// Schedules a power loss at the `n`-th mutating operation from now (1 is the next). That operation fails but may
-    /// still take effect. All later ones fail until [`SimDisk::crash`].
+    /// still take effect. All later ones fail until [`SimDisk::crash`] or `restart`.
     pub fn crash_at(&self, n: u64) {
         let mut state = self.state.lock();
         state.crash_at = Some(state.operations + n);

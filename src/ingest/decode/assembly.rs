@@ -40,7 +40,7 @@ pub(super) struct BatchAssembler<'a> {
     pub(super) seed: u64,
     /// Series begun so far.
     pub(super) series: usize,
-    /// Remaining budget for label and metadata bytes. A request can reference a symbol any number of times.
+    /// Remaining budget for label and metadata bytes. The body size is no bound, because a symbol can be reused.
     pub(super) text_left: usize,
     /// Remaining budget for resolving symbols, in bytes. Unlike `text_left`, it also covers text that is then dropped.
     pub(super) resolve_left: usize,

@@ -15,8 +15,7 @@ use crate::model::labels::tenant_seed;
 use crate::model::{Batch, TenantId};
 
 /// Limits on the contents of one request. They protect memory against messages made of empty elements; tenant limits
-/// are in `admit`. The counts derive from the maximum body size. A smaller body can reach them if it is densely
-/// encoded.
+/// are in `admit`. The limits derive from the maximum body size, but a smaller body with tiny elements can exceed them.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DecodeLimits {
     /// Bytes after decompression (default 32 MiB, as in Prometheus).
@@ -77,7 +76,7 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Decompresses and decodes one request of `tenant` into `self.batch` and `self.rejected`, replacing the last.
+    /// Decompresses and decodes one request of `tenant`, replacing the contents of `self.batch` and `self.rejected`.
     pub fn decode(
         &mut self,
         protocol: WriteProtocol,

@@ -82,8 +82,8 @@ impl LabelWriter {
     }
 
     /// Fast path for remote write 1.0. Adds labels while they have the usual encoding: field 1 of the series,
-    /// containing name then value, each of 1 to 126 bytes. This is the canonical form plus framing bytes. Returns the
-    /// offset in `data` at which the general parser must continue.
+    /// containing name then value, each of 1 to 126 bytes. Without its protobuf framing, such a label is already in
+    /// canonical form. Returns the offset in `data` at which the general parser must continue.
     #[inline]
     pub(super) fn push_fast_path(&mut self, data: &[u8], mut pos: usize, end: usize, limit: usize) -> usize {
         const LOOKAHEAD: usize = 2 * (2 + MIN_LONG_LEN) + 2 + COPY_BLOCK + COPY_BLOCK;

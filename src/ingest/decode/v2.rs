@@ -144,8 +144,8 @@ fn series(mut r: ProtoReader<'_>, symbols: &mut Symbols, assembler: &mut BatchAs
     }
 }
 
-/// Writes the labels of the current series if references were added since the last call, which left their number in
-/// `resolved_count`. It also runs before each histogram and exemplar, whose rejection messages include the labels.
+/// Writes the labels of the current series, unless the number of label references still equals `resolved_count`.
+/// Also called before each histogram and exemplar, because their rejection messages include the labels.
 #[inline]
 fn resolve_series_labels(
     r: &ProtoReader<'_>,

@@ -2,7 +2,9 @@
 //!
 //! *Terms:*
 //! - *sequence*: the number a shard assigns to a window generation when it closes it.
-//! - *late window*: a window that was already due when it received its samples.
+//! - *due*: a window is due by age once `FlushOptions::out_of_order_ms` has passed since its end.
+//! - *late window*: an open window that has been due for `FlushOptions::late_interval` or longer, usually because it
+//!   received its samples late.
 //! - *pass*: one run of the flow below over all shards that this node leads.
 //!
 //! *Flow:*
@@ -73,8 +75,8 @@ pub struct FlushOptions {
 }
 
 impl FlushOptions {
-    /// Whether the window that begins at `start_ms` is due by its age. A window that is overdue by `late_interval` or
-    /// more counts as a late window, and is due only if `closes_late` is set.
+    /// Whether to close the window that begins at `start_ms` because of its age. A late window is closed only if
+    /// `closes_late` is set.
     fn is_due(&self, start_ms: i64, now_ms: i64, closes_late: bool) -> bool {
         let overdue_ms = now_ms - start_ms - WINDOW_MS - self.out_of_order_ms;
         overdue_ms >= 0 && (closes_late || overdue_ms < self.late_interval.as_millis() as i64)
@@ -164,7 +166,7 @@ impl Flusher {
             }
         }
         let flush_result = self.flush_closed().await;
-        // A shard that fails to flush must not keep other epochs from retiring.
+        // Report empty shards even if a flush failed, so that meta can still remove ended epochs.
         self.report_empty_shards().await?;
         flush_result
     }
@@ -191,7 +193,7 @@ impl Flusher {
         shard_of_group(shard.group.id()).is_some_and(|(epoch, _)| epoch < newest)
     }
 
-    /// Reports the empty shards of ended epochs to meta, which retires an epoch once all its shards are empty.
+    /// Reports the empty shards of ended epochs to meta, which removes an epoch once all its shards are empty.
     async fn report_empty_shards(&self) -> Result<(), IngestError> {
         for shard in self.shards.all().iter().filter(|s| s.group.is_leader() && self.has_epoch_ended(s)) {
             let group = shard.group.id();

@@ -2,8 +2,8 @@
 //!
 //! *Invariants:*
 //! - Samples are acknowledged once their blocks are in the bucket and meta has committed them.
-//! - Every shard has recorded the new version by then, so a reader that cannot reach meta waits for the version instead
-//!   of missing it.
+//! - Before that acknowledgement, every shard records the new table version. A reader that cannot reach meta therefore
+//!   waits for that version instead of missing the samples.
 //! - If a history block and a flush have different values for a timestamp, the flush wins: it came first.
 //!
 //! *Not here:* deciding which samples are history (`backfill`), merging their blocks (`compact`).
@@ -38,12 +38,12 @@ use crate::store::catalog::actions::BlockTags;
 use crate::store::layout::history_app_id;
 
 const DAY_MS: i64 = 86_400_000;
-/// Possible block periods: the final period of compaction, or a shorter one if the tenant's retention requires it.
+/// Time spans that a block may cover. The longest that the tenant's retention allows is used.
 const PERIODS_MS: [i64; 4] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS, DAY_MS / 3];
 /// Maximum number of queued requests. Further requests fail with a retryable error.
 const QUEUE_CAPACITY: usize = 256;
 /// Beyond this many commits in the last hour, the writer pauses before each commit: `PAUSE_STEP` per excess commit, up
-/// to `MAX_PAUSE`. A commit costs every node work, and requests that arrive during a pause are batched.
+/// to `MAX_PAUSE`. Every node must apply each commit, and requests that arrive during a pause can share one.
 const UNTHROTTLED_COMMITS: usize = 300;
 const PAUSE_STEP: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// How long a shard may take to record a version, including retries.
 const NOTIFY_TIMEOUT: Duration = Duration::from_secs(5);
 const NOTIFY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Timeout of one attempt, after which another node may be the leader.
+/// Timeout of one attempt. After it, the next node is tried, because the leader may have changed.
 const NOTIFY_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Samples waiting to be written to a block.

@@ -1,7 +1,7 @@
 //! Estimates how much memory closing windows early would free on a node under memory pressure.
 //!
-//! *Invariants:* series that are being written do not count as freeable, because their next sample recreates them. At
-//! least one of any two consecutive early flushes frees three quarters of the estimate or more.
+//! *Invariants:* series that still receive samples do not count as freeable, because their next sample recreates them.
+//! The estimate is approximate: a test checks that no two flushes in a row free less than three quarters of it.
 //!
 //! *Not here:* closing and flushing, and how often that happens (`flush::flusher`).
 
@@ -42,7 +42,7 @@ impl HeadMemory {
         (self.freeable >= eighth_of_limit).then(|| target_bytes.min(self.freeable))
     }
 
-    /// Bytes of samples to flush in order to free `freed` bytes in total, since series are freed with their samples.
+    /// Bytes of samples to flush in order to free `freed` bytes. This can be less, because a flush also frees series.
     pub(crate) fn sample_bytes_for(&self, freed: u64) -> u64 {
         freed / (self.freeable / self.samples.max(1)).max(1)
     }

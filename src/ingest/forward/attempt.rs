@@ -1,7 +1,7 @@
 //! The result of one attempt to deliver rows to a shard, and its RPC encoding.
 //!
-//! *Invariants:* an outcome is the same on both sides of the wire. Retryable failures are distinguished from permanent
-//! ones.
+//! *Invariants:* the encoding preserves the stored and rejected counts of a `WriteOutcome`, and its first rejection.
+//! Retryable failures are distinguished from permanent ones.
 //!
 //! *Not here:* choosing a node (`ingest::forward::route`), sending (`ingest::forward::distributor`), the row encoding
 //! (`ingest::forward::rows`).

@@ -1,10 +1,10 @@
-//! Builds the first message for a shard's leader on a node that has a replica of the shard.
+//! Builds the first message that this node sends to a shard's remote leader, if this node has a replica of the shard.
 //!
 //! Series that the replica knows are sent by id, so the leader does not parse their labels. New series and metadata are
 //! attached as forwarded rows, so the whole *part* (a request's rows for one shard) takes one round trip.
 //!
-//! *Invariants:* every row is either counted in the outcome or returned for resending with its labels. This also covers
-//! a leader of an earlier release, which ignores the attachment.
+//! *Invariants:* every row is either counted in the outcome or returned for resending with its labels, even if the
+//! leader runs an earlier release and ignores the attached rows.
 
 use super::attempt::decode_outcome;
 use super::rows::{MAX_PAYLOAD_BYTES, ShardRows, pack};

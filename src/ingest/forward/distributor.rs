@@ -1,6 +1,7 @@
 //! Distributes a request to its shards and merges their outcomes.
 //!
-//! *Terms:* a *part* is a request's rows for one shard ([`ShardRows`]).
+//! *Terms:* a *part* is a request's rows for one shard ([`ShardRows`]). An epoch is *live* until all its shards are
+//! empty; meta then *retires* (removes) it.
 //!
 //! *Flow:*
 //! 1. Split the batch by series hash, using the oldest live epoch.
@@ -8,8 +9,8 @@
 //! 3. Split the parts of sealed shards again, using the next epoch.
 //!
 //! *Invariants:*
-//! - Every row goes to exactly one shard: the owner of its hash in the first epoch in which that owner is not sealed. A
-//!   reader of an unsealed shard therefore misses no sample of its series, even if it has not seen a later epoch.
+//! - A row goes to the oldest unsealed shard whose range contains its hash. A reader of an unsealed shard therefore
+//!   misses no sample of that shard's series, even if the reader does not know of a later epoch.
 //! - A request is acknowledged only after all its shards have acknowledged it.
 //! - Rows are resent until an attempt returns an outcome for them. Only that attempt is counted, and rows stored by
 //!   earlier attempts are not duplicated.
@@ -252,8 +253,8 @@ impl Distributor {
         sealed.insert(group);
     }
 
-    /// Collects the nodes that may lead a shard. A local leader skips the lookups unless an attempt has failed: a
-    /// leader whose log is not writable cannot record that it was replaced, so it may still report itself as leader.
+    /// Collects the nodes that may lead a shard. If the local replica leads, it is the only candidate until an attempt
+    /// fails. The others are then added, because a replaced leader with an unwritable log may still claim to lead.
     pub(crate) fn leader_candidates(
         &self,
         group: GroupId,

@@ -1,7 +1,8 @@
 //! Receives rows that another node forwards to a shard led here.
 //!
-//! *Invariants:* forwarded rows pass the same gate as client requests, before they are decompressed. They are never
-//! forwarded again: if the shard is not led here, the failure names its leader. Rows of another shard are rejected.
+//! *Invariants:* forwarded rows pass the same admission control (`Gate`) as client requests, before they are
+//! decompressed. They are never forwarded again: if the shard is not led here, the failure names its leader, if known.
+//! Rows of another shard are rejected.
 //!
 //! *Not here:* the sending side (`ingest::forward::distributor`), the encoding (`ingest::forward::rows`).
 
@@ -31,8 +32,8 @@ impl Ingest {
         };
         let AppendRequest { group, shards, .. } = request;
         let attached = AppendRequest { group, shards, rows, uncompressed_bytes, ..AppendRequest::default() };
-        // Both are queued before either is awaited, so they usually share a log entry. Boxed to keep the future of
-        // every other request small.
+        // The section and the attached rows are appended concurrently, so they usually share a log entry. Boxed to keep
+        // the future of every other request small.
         let (reply, attached) = Box::pin(join(self.receive(request), self.receive(attached))).await;
         AppendReply { attached: Some(Box::new(attached)), ..reply }
     }
@@ -95,8 +96,8 @@ impl Ingest {
         shard.append(request, &all_rows, &metadata).await.map_err(|e| failure(&e))
     }
 
-    /// Returns the request's shard and its shard map, if this node leads it. The shard itself reports whether it is
-    /// sealed.
+    /// Returns the request's shard and its shard map, if this node leads the shard. A sealed shard is returned too;
+    /// appending to it then fails.
     fn find_led_shard(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
         let group = GroupId(request.group);
         let no_replica = || Failure::new(FailureKind::NotFound, format!("no replica of {} here", group.name()));

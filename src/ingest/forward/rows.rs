@@ -105,7 +105,7 @@ pub fn uncompressed_len(uncompressed: u64) -> Result<usize, Malformed> {
     usize::try_from(uncompressed).ok().filter(|n| *n <= MAX_BYTES).ok_or(BAD_COMPRESSION)
 }
 
-/// Decompresses the rows of a message. The caller must have reserved the declared length.
+/// Decompresses the rows of a message. The caller must have reserved `uncompressed` bytes at the `Gate`.
 pub fn unpack(bytes: Bytes, uncompressed: u64) -> Result<Bytes, Malformed> {
     let (length, malformed) = (uncompressed_len(uncompressed)?, BAD_COMPRESSION);
     if length == 0 {
@@ -153,7 +153,7 @@ impl<'a> ForwardedRows<'a> {
         self.label_bytes + self.count * size_of::<SeriesRow>() + floats
     }
 
-    /// Clears `batch` and decodes all rows into it. The caller must have reserved [`Self::batch_bytes`].
+    /// Clears `batch` and decodes all rows into it. The caller must have reserved [`Self::batch_bytes`] at the `Gate`.
     pub fn decode(mut self, batch: &mut Batch) -> Result<(), Malformed> {
         batch.clear();
         self.read_labels(batch)?;

@@ -3,7 +3,7 @@
 //! *Invariants:* after [`admit`], the batch satisfies every limit that can be checked from the request alone.
 //! Each removed row is counted with its reason. A valid request causes no allocation.
 //!
-//! *Not here:* order, duplicates and lateness (the shard's head decides them identically on all replicas), series
+//! *Not here:* order, duplicates and the out-of-order window (`backfill`, `duplicates`, the shard's head), series
 //! limits (`limits::series_budget`), memory limits during decoding (`decode`).
 
 use std::ops::{Range, RangeInclusive};

@@ -1,7 +1,7 @@
 //! Admission control for writes, by in-flight request bytes, head memory and flush backlog.
 //!
-//! *Invariants:* a request is admitted or rejected in full, before it is decoded. Head statistics are only as fresh as
-//! the last [`Gate::observe`], so the limits need headroom.
+//! *Invariants:* a request is admitted or rejected in full, before any of it is stored. Head statistics are only as
+//! fresh as the last [`Gate::observe`], so the limits need headroom.
 //!
 //! *Not here:* limits of tenants (`ingest::limits::admit`).
 
@@ -99,8 +99,8 @@ impl Gate {
         Ok(permit)
     }
 
-    /// Adds `bytes` to the in-flight count. The permit must already include them in its `permit_bytes`, so that they are
-    /// released even if this fails.
+    /// Adds `bytes` to the in-flight count, even if it fails. `permit_bytes` is the total of the request's
+    /// `WritePermit`, which must already include `bytes` so that dropping it releases them.
     fn reserve(&self, bytes: u64, permit_bytes: u64) -> Result<(), IngestError> {
         let inflight_total = self.inflight.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.metrics.inflight_bytes.set(inflight_total as i64);

@@ -22,7 +22,8 @@ use crate::ingest::{Ingest, IngestError};
 use crate::model::labels::{LabelIter, push_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, TenantId};
 
-/// A request with more rejected replicas than this fails as a whole, because each rejection costs a Raft proposal.
+/// A request fails as a whole if more replicas than this are rejected, for example by `limits.ha_max_clusters`,
+/// because each rejection costs a Raft proposal. Replicas that are merely not elected do not count.
 const MAX_REJECTED_REPLICAS: usize = 100;
 
 /// One sender of an HA pair.

@@ -3,8 +3,8 @@
 //! *Terms:* a tenant's *demand* on a node is the rate it sends there, admitted or not, averaged over ten seconds.
 //!
 //! *Invariants:* a node admits the part of the rate that the other nodes' demand leaves unused, and at least an equal
-//! share. A request is admitted or rejected in full. It may overdraw the tokens, in which case later requests wait
-//! longer.
+//! share. A request is admitted or rejected in full. It is admitted if the token bucket has any tokens, so it may
+//! overdraw the bucket; later requests are then rejected until the bucket has tokens again.
 //!
 //! *Not here:* the node's own capacity (`limits::gate`), series limits (`limits::series_quota`).
 

@@ -32,7 +32,7 @@ struct SenderObservation {
     at: Duration,
     /// How far the newest sample of its last request was ahead of the local clock, milliseconds.
     ahead_ms: i64,
-    /// The newest timestamp it has sent since its observation last expired, milliseconds.
+    /// The newest timestamp that the sender has sent since it was last silent for `OBSERVATION_TTL`, milliseconds.
     newest: i64,
 }
 

@@ -2,9 +2,9 @@
 //!
 //! *Invariants:*
 //! - The held count covers the series that this node's replicas have applied, regardless of the leader that proposed
-//!   them. Retiring a series or removing a replica decreases it.
+//!   them. It decreases when a flush removes series from a head, or when a replica is removed.
 //! - A reserved series counts once, however many requests contain it, and changes from reserved to held atomically.
-//! - While this node leads, held plus reserved therefore never exceeds the limit passed with the last granted series.
+//! - A further series is reserved only while held plus reserved is below the limit that the caller passes.
 //!
 //! *Not here:* identifying new series (the shard's head), the value of the limit (`config`).
 
@@ -184,7 +184,7 @@ impl SeriesReservation {
         self
     }
 
-    /// Marks the series as applied on this node, which has already counted them as held.
+    /// Consumes the reservation without releasing its series: `SeriesBudget::record_applied` has counted them as held.
     pub fn record_applied(mut self) {
         self.hashes.clear();
     }

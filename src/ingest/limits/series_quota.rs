@@ -5,10 +5,11 @@
 //! - A tenant's *quota coordinator* is the node that grants quota for new series to the shard leaders.
 //!
 //! *Invariants:*
-//! - While the coordinator stays the same, active plus granted series never exceed the limit.
+//! - The coordinator grants quota only while the active and granted series that it knows of are below the limit. A
+//!   node that does not answer its poll counts as having no series.
 //! - The coordinator denies a request only on counts that it polled from all nodes within [`REFRESH_INTERVAL`].
 //! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
-//!   limit therefore never blocks the cluster.
+//!   loss of a coordinator therefore never blocks new series.
 //! - Existing series need no quota.
 //!
 //! *Not here:* identifying new series (`shard::ingester`), counting series that are granted but not applied yet
@@ -189,8 +190,8 @@ impl SeriesQuotas {
         self.local_usage(&tenant)
     }
 
-    /// The tenant's candidate coordinators in rank order: this node and all reachable ones. Every node computes the
-    /// same ranking and uses the first candidate that responds.
+    /// The tenant's candidate coordinators: this node and all reachable ones, ranked by a hash of tenant and node id.
+    /// Every node computes the same ranking and uses the first candidate that responds.
     fn coordinators_of(&self, tenant: &TenantId) -> Vec<NodeId> {
         let (state, now) = (self.views.current(), self.clock.monotonic());
         let rank = |node: &NodeId| xxh3_64_with_seed(tenant.as_str().as_bytes(), node.0);

@@ -1,8 +1,10 @@
 //! A shard's log entries, proposed by its leader and applied by every replica.
 //!
+//! *Terms:* a shard numbers its windows in the order in which they close; that number is the *flush sequence*.
+//!
 //! *Invariants:* an entry contains everything `apply` needs, including the tenant's out-of-order limit, so applying
-//! depends only on the entry and the state. Existing series are referenced by id; labels appear only for series the
-//! leader has not applied yet.
+//! depends only on the entry and the state. A series is referenced by id. It carries its labels instead if the
+//! leader's head does not have it, or if an earlier attempt by id failed.
 //!
 //! *Not here:* resolving labels to ids (`ingest::shard::ingester`), applying (`ingest::shard::machine`).
 

@@ -1,5 +1,8 @@
 //! Appends to one shard: resolves label sets against the head, proposes a section and interprets the reply.
 //!
+//! *Terms:* a flush *retires* a series that has no samples left: it removes the series and its id from the head. A
+//! *row* of a batch is an index into `batch.series`; a row of a section is one sample.
+//!
 //! *Invariants:* nothing is acknowledged before its entry is applied, and an entry is applied only after a majority has
 //! synced it. A tenant's series limit is checked before the append and never exceeded: series are reserved first, and
 //! the reservations become part of the series count when the entry is applied.
@@ -207,8 +210,8 @@ impl Shard {
         Ok(tally_reply(request, &resolved, &reply, outcome))
     }
 
-    /// Rejects new series whose samples are all too late, because empty series would only use up quota. Also drops new
-    /// series with only exemplars, which Prometheus sends separately from samples.
+    /// Rejects new series whose samples are all too old, because empty series would only use up quota. Also drops an
+    /// exemplar-only row unless another row has samples of its series: Prometheus sends exemplars in separate rows.
     fn filter_new_series(
         &self,
         request: IngestRequest<'_>,
@@ -331,8 +334,8 @@ async fn reserve_new_series(
         return declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome);
     };
     let _quota_lock = request.budget.quota_lock().await;
-    // Concurrent requests may name the same series. Reservations are checked before the head, so a series that is
-    // applied meanwhile is found in one of them.
+    // Concurrent requests may name the same series. Applying an entry moves its series from the reservations to the
+    // head, so checking in that order misses none.
     let hash = |index: &u32| request.batch.series[*index as usize].hash;
     let shared = request.budget.share_reserved(unknown.iter().map(hash));
     already_counted.extend(shared.hashes());

@@ -1,6 +1,7 @@
 //! A shard's replicated state machine: applies committed entries to the head and the ledger.
 //!
-//! *Terms:* the *ledger* records which windows are closed or flushed, and whether the shard is sealed.
+//! *Terms:* the *ledger* records which windows are closed or flushed, and whether the shard is sealed. A flush
+//! *retires* a series that has no samples left: it removes the series from the head.
 //!
 //! *Flow:* `Append` stores samples, `Close` freezes a window, `Flushed` drops it, and `Seal` stops further appends.
 //!
@@ -70,7 +71,7 @@ pub type SharedShard = Arc<RwLock<ShardState>>;
 /// Applies a shard's entries.
 pub struct ShardMachine {
     state: SharedShard,
-    /// The node's series counts. This replica's series count until they retire, or until it is sealed or dropped.
+    /// The node's series counts. They include this replica's series until the shard is sealed or the machine dropped.
     budgets: SeriesBudgets,
 }
 

@@ -1,5 +1,7 @@
 //! A shard's proposal queue, which batches the sections of concurrent requests into one entry.
 //!
+//! *Terms:* a *batch* here is the sections collected for one entry, not a decoded request.
+//!
 //! *Invariants:*
 //! - Sections keep their queue order. Each gets exactly one result, even when the node stops.
 //! - Few entries of a shard are in flight at once, and those of a replicated shard start [`BATCH_INTERVAL`] apart
@@ -21,9 +23,9 @@ use crate::env::work::spawn;
 use crate::ingest::IngestError;
 use crate::raft::Group;
 
-/// Maximum entries in flight for an unreplicated and a replicated shard. The former syncs one entry while it fills the
-/// next. The latter keeps filling until the previous entry completes, because an entry's messages to other nodes cost
-/// more than a few hundred samples.
+/// Maximum entries in flight: `[unreplicated, replicated]`. An unreplicated shard proposes an entry while the previous
+/// one syncs. A replicated shard collects sections until the previous entry is applied, because the messages for one
+/// entry cost more than appending a few hundred samples.
 const MAX_IN_FLIGHT: [usize; 2] = [2, 1];
 
 /// Minimum and maximum interval between entries of a replicated shard. Within these limits, it is twice the latency of

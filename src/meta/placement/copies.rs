@@ -74,8 +74,9 @@ impl fmt::Display for ShardRanges<'_> {
     }
 }
 
-/// Finds the shards that `changes` would leave with fewer copies than they have now, than they would converge to
-/// anyway, and than desired. Changes that meta would reject have no effect. `live` reports node liveness.
+/// Finds the shards that would lose copies through `changes`. A shard is listed if its final count is below all of: its
+/// current count, its final count without `changes`, and the desired count. Changes that meta would reject have no
+/// effect. `live` reports node liveness.
 pub(crate) fn shortage(state: &State, changes: &[Command], live: &dyn Fn(NodeId) -> bool) -> Option<Shortage> {
     let mut state_after = state.clone();
     for change in changes {

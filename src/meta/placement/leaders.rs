@@ -1,6 +1,7 @@
 //! Spreads preferred leaders evenly over the usable nodes.
 //!
-//! *Invariants:* only a voter can be preferred; a well-placed leader stays.
+//! *Invariants:* only a voter can be preferred. A preferred leader on a usable node changes only if another voter's
+//! node leads at least two groups fewer.
 //!
 //! *Not here:* leadership transfer (`membership`).
 

@@ -1,10 +1,13 @@
 //! The effects of commands on nodes, placements and epochs.
 //!
+//! *Terms:* an epoch is *live* until all its shards are emptied. Meta then *retires* it: it drops the epoch and its
+//! placements.
+//!
 //! *Invariants:*
 //! - Every placement belongs to meta, alerting or a shard of a live epoch, and names only nodes of the cluster.
 //! - No command leaves a group without a replica.
-//! - Initial members are not replaced until all have started. Otherwise too few might remain to bootstrap the group, or
-//!   it might wait for a member that never starts.
+//! - `Place` cannot change a group's voters until the group has bootstrapped. Otherwise too few initial members might
+//!   remain to bootstrap it, or it might wait for a member that never starts.
 //!
 //! *Not here:* computing placements (`placement`).
 

@@ -43,7 +43,7 @@ const CACHE_BYTES: usize = 128 << 10;
 pub const MAX_PATTERN_BYTES: usize = 256 << 10;
 /// Maximum length of a pattern from a client, if it is a list of plain values.
 pub const MAX_LIST_BYTES: usize = 1 << 20;
-/// Worst-case parser memory per byte of pattern: one byte (`.`) can become a character class node, held in two vectors.
+/// Estimated parser memory per byte of pattern: one byte (`.`) can become a character class node, held in two vectors.
 const TREE_BYTES_PER_PATTERN_BYTE: usize = 320;
 /// Memory overhead per value in a list of plain values.
 const LIST_VALUE_OVERHEAD_BYTES: usize = 48;
@@ -60,7 +60,8 @@ pub fn check_length(pattern: &str) -> Result<(), String> {
     ))
 }
 
-/// An upper bound on the temporary memory needed to parse a pattern, excluding the compiled result.
+/// Estimates the temporary memory needed to parse a pattern, excluding the compiled result. Large Unicode classes such
+/// as `\pL` need more.
 pub fn working_bytes(pattern: &str) -> usize {
     if list::is_list(pattern) {
         let values = 1 + pattern.bytes().filter(|b| *b == b'|').count();

@@ -1,7 +1,7 @@
 //! Parses a pattern into a syntax tree.
 //!
 //! *Invariants:* the parser accepts the same syntax as Go's `regexp/syntax` with its `Perl` flags, and returns the same
-//! error messages. It does not recurse: open groups are on an explicit stack.
+//! error messages, but its nesting limit is lower. It does not recurse: open groups are on an explicit stack.
 //!
 //! *Not here:* brackets (`bracket`), escapes (`escape`), named classes (`class`).
 
@@ -288,8 +288,8 @@ impl<'p> RegexParser<'p> {
         Err(SyntaxError::new("invalid or unsupported Perl syntax", &text[..end]))
     }
 
-    /// Applies a repetition operator to the last operand. `is_counted` is true for `{n,m}`. `last_repeat` is the
-    /// pattern from the previous token on, if that token was a repetition operator too.
+    /// Applies a repetition operator to the last operand. `is_counted` is true for `{n,m}`. If the previous token was
+    /// also a repetition operator, `last_repeat` is the rest of the pattern, starting at that token.
     fn repeat<'r>(
         &mut self,
         (min, max): (i64, Option<i64>),

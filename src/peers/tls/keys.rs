@@ -164,7 +164,7 @@ pub(super) fn verify_name(certificate: &CertificateDer<'_>, name: &ServerName<'_
     verify_server_name(&ParsedCertificate::try_from(certificate)?, name)
 }
 
-/// Describes an error for operators. The same cause always gives the same text.
+/// Describes an error for operators. The text omits the current time, so a repeated failure compares equal.
 pub(super) fn describe_error(e: &rustls::Error) -> String {
     match e {
         rustls::Error::InvalidCertificate(invalid) => match invalid {

@@ -45,7 +45,7 @@ impl CancelToken {
     }
 }
 
-/// Memory accounting that an evaluation shares with its fetched data and with other queries.
+/// Reserves memory against limits that also cover the query's fetched data and other queries.
 pub trait Meter: Send + Sync {
     /// Reserves all of `bytes`, or fails and reserves nothing.
     fn take(&self, bytes: usize) -> Result<(), error::Error>;

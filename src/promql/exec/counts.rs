@@ -1,7 +1,8 @@
 //! Per-step sample statistics, counted as in Prometheus (`stats=all`).
 //!
 //! *Invariants:*
-//! - A selected sample counts as `queryable` at every step that uses it, and as `read` only at the first.
+//! - A sample counts as `queryable` at every step that uses it. It counts as `read` at each of these steps for an
+//!   instant selector, but only at the first for a range selector.
 //! - A histogram counts as the number of float samples that would occupy the same memory in Prometheus.
 //! - Selectors inside a subquery count only towards `read`; the function over the subquery counts towards `queryable`.
 //! - Every occurrence of a selector counts, so subexpression sharing is disabled for these queries.
@@ -39,7 +40,7 @@ pub struct SampleCounts {
     pub grid: StepGrid,
     /// Samples used on each step.
     pub queryable: Vec<u64>,
-    /// Samples at each step that no earlier step used.
+    /// Samples read on each step. Range selectors count only those that no earlier step used.
     pub read: Vec<u64>,
     /// Indexed by plan node.
     mappings: Vec<StepMapping>,

@@ -345,8 +345,8 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// Whether name removal may give two series the same labels. Sets `entangled` if that could happen in any time
-    /// range, even if not in this one.
+    /// Whether name removal may give two series the same labels. Sets `entangled` if the pipeline drops the names of
+    /// different metrics, even if none collide, because series in another time range might.
     pub(super) fn may_collide(&mut self, pipeline: &Pipeline) -> bool {
         let drops_mixed_names = pipeline.drops_names() && pipeline.mixes_names();
         self.entangled |= drops_mixed_names;

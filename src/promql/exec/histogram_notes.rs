@@ -19,7 +19,7 @@ pub fn reconciled_bounds(operation: &str) -> String {
     format!("mismatched custom buckets were reconciled during {operation}")
 }
 
-/// Some operands follow a counter reset and others do not.
+/// One operand has the hint `Reset` and another `NotReset`.
 pub fn conflicting_resets(operation: &str) -> String {
     format!("conflicting counter resets during histogram {operation}")
 }

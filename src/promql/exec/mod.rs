@@ -18,7 +18,7 @@
 //! *Invariants:*
 //! - Samples are fetched before evaluation starts; evaluation does no I/O.
 //! - Nodes are evaluated in plan order, without recursion, so no query can overflow the stack.
-//! - Metric names are removed either by each operator or at the end of the query, consistently throughout.
+//! - A query removes metric names either in each operator or, with delayed name removal, only from its result.
 //! - Results do not depend on the number of threads.
 //!
 //! *Not here:* parsing, planning, tenants and timeouts (`query`).
@@ -157,7 +157,7 @@ impl Engine {
         Ok(plan)
     }
 
-    /// Returns how far after a step its newest input sample can lie, in milliseconds. Fails with the reason if the
+    /// Returns how many milliseconds past its own timestamp a step can read samples. Fails with the reason if the
     /// steps of the range query cannot be evaluated independently.
     pub fn reach(&self, ast: &Ast, grid: StepGrid) -> Result<i64, StepDependency> {
         if self.options.delayed_name_removal {

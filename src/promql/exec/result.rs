@@ -69,8 +69,8 @@ pub struct QueryStats {
     pub series_read: u64,
     /// Per-step sample counts, if requested.
     pub counts: Option<Box<SampleCounts>>,
-    /// A step's value may depend on other steps: duplicate labels were checked across the entire range, or series order
-    /// broke a tie.
+    /// A step's result may depend on which series exist at other steps: series of different metrics lost their names
+    /// and could collide, or series order broke a tie in `topk` or `bottomk`.
     pub entangled: bool,
 }
 

@@ -1,8 +1,7 @@
 //! Reuse of node values, fetched series and annotations within one evaluation.
 //!
-//! *Invariants:* the last consumer receives the original and earlier ones a copy, so nothing is kept longer than
-//! needed. The annotations of a shared subexpression are replayed for each occurrence, in the order of unshared
-//! evaluation.
+//! *Invariants:* the last consumer of a value or of fetched series takes the original; earlier consumers get a copy.
+//! The annotations of a shared subexpression are replayed at each occurrence, as if it had been evaluated there.
 //!
 //! Statistics reflect the work done: a series fetched once but decoded twice counts as read twice, and a subexpression
 //! evaluated once counts once. A value stays charged until its last use.

@@ -184,7 +184,7 @@ impl Rate {
         let mut difference = match outcome {
             Ok(difference) => difference,
             Err(mixed) => {
-                // Other findings are reported only if the mismatch is at the edges.
+                // Keep the other findings only if the first and last samples mix exponential and custom buckets.
                 if mixed == MixedSchemas::AtEdges {
                     found.merge(window_findings);
                 }
@@ -213,7 +213,7 @@ impl Rate {
         let (first, last) = (&points.hs[lo], &points.hs[hi - 1]);
         let gauges = [first, last].map(|h| h.reset_hint == ResetHint::Gauge);
         found.add_if(self.counter && gauges.contains(&true), Finding::NotCounter);
-        // If the second sample is a reset, the first is treated as zero and its layout is ignored.
+        // If a reset lies between the first two samples, replace the first with zero in the second's bucket layout.
         let second = &points.hs[lo + 1];
         let second_is_reset = self.counter && counter.within(lo, lo + 2).next().is_some();
         let empty =
@@ -246,7 +246,7 @@ impl Rate {
         Ok(out)
     }
 
-    /// The factor that extrapolates the difference towards the window's edges and divides it by `per`. `start` is the
+    /// The factor that extrapolates the difference towards the window's edges, divided by `per` if set. `start` is the
     /// counter's start timestamp, if it lies in the window. `counts` are the observation counts of the first sample and
     /// of the difference.
     fn factor(self, interval: SampledInterval, start: Option<i64>, window: Window, counts: (f64, f64)) -> f64 {

@@ -1,6 +1,6 @@
 //! Compensated summation (Neumaier), in Prometheus' order of operations.
 //!
-//! *Invariants:* results are bit-equal to `util/kahansum` for equal inputs in equal order.
+//! *Invariants:* sums are bit-equal to those of Prometheus' `util/kahansum` for equal inputs in equal order.
 //!
 //! *Not here:* sums of histograms.
 

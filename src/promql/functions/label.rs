@@ -99,8 +99,8 @@ pub fn compare_by(a: &Labels, b: &Labels, names: &[String]) -> Ordering {
     names.iter().map(by_value).find(|order| order.is_ne()).unwrap_or_else(|| a.cmp(b))
 }
 
-/// Natural order: digit runs compare numerically, other runs bytewise, and a prefix sorts first. Matches
-/// `facette/natsort`, except that ties such as `01` and `1`, which it orders inconsistently, are broken bytewise.
+/// Natural order: digit runs compare numerically, other runs bytewise, and a prefix sorts first. Ties such as `01` and
+/// `1` are broken bytewise. Prometheus' `facette/natsort` is the same, except that it orders such ties inconsistently.
 fn natural_order(a: &str, b: &str) -> Ordering {
     let (mut left, mut right) = (a.as_bytes(), b.as_bytes());
     while let (Some((x, after_x)), Some((y, after_y))) = (split_run(left), split_run(right)) {

@@ -1,6 +1,6 @@
 //! Functions of one float, and the arithmetic of binary operators.
 //!
-//! *Invariants:* all functions are pure, and propagate NaN unless documented otherwise.
+//! *Invariants:* all functions are pure, and treat NaN as Go does.
 //!
 //! *Not here:* calendars (`functions::time`), histograms (`promql::histogram`).
 

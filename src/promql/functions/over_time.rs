@@ -72,7 +72,7 @@ impl Kernel for Edge {
     }
 }
 
-/// `min_over_time`, `max_over_time` and the times of their (latest) occurrence.
+/// `min_over_time`, `max_over_time`, `ts_of_min_over_time` and `ts_of_max_over_time`.
 ///
 /// A monotonic queue holds the candidates for later windows; its front is the current window's extreme.
 #[derive(Clone)]

@@ -121,8 +121,8 @@ pub fn bucket_fraction(lower: f64, upper: f64, buckets: &mut Vec<ClassicBucket>)
             if edge_rank.is_none() && from >= edge {
                 *edge_rank = Some(rank);
             } else if edge_rank.is_none() && b.upper > edge {
-                // An unbounded bucket cannot be interpolated. The observations of the lowest bucket count as below
-                // the edge, those of the highest as above it.
+                // An unbounded bucket cannot be interpolated. Its observations count as below `edge` if it starts at
+                // -Inf, and otherwise as above `edge`.
                 *edge_rank = Some(if from.is_infinite() {
                     b.count
                 } else if b.upper.is_infinite() {

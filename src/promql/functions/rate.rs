@@ -1,7 +1,7 @@
 //! `rate`, `increase`, `delta`, `irate`, `idelta`, `resets`, `changes` over floats.
 //!
 //! *Invariants:* the order of floating-point operations is that of Prometheus' `extrapolatedRate`, so results are
-//! bit-equal; a window costs O(1) plus the resets inside it, however many samples it holds.
+//! bit-equal. A window costs O(1) plus its resets, except that `anchored` and `smoothed` counters scan all its samples.
 //!
 //! *Not here:* native histograms (`functions::histogram_range`).
 
@@ -9,9 +9,9 @@ use super::window::{ABSENT, Kernel, Points, Window, Windows};
 
 /// Whether start timestamps indicate a counter reset between two samples.
 ///
-/// A start equal to the previous timestamp is a reset only if the previous start is earlier still, which marks a delta
-/// series. If the previous start is unset or equals its own timestamp, the series is cumulative with an unknown start.
-/// A previous start after its own timestamp is invalid and implies no reset.
+/// A `start` strictly between `previous_t` and `t` is a reset. A `start` equal to `previous_t` is a reset only in a
+/// delta series, where `previous_start` is set and precedes `previous_t`. Any other `previous_start` is invalid or
+/// marks a cumulative series with an unknown start.
 pub fn is_start_reset(previous_start: i64, previous_t: i64, start: i64, t: i64) -> bool {
     if start == 0 || start >= t || start < previous_t {
         return false;
@@ -177,8 +177,8 @@ struct SampleTiming {
     intervals: usize,
 }
 
-/// The factor that extrapolates the difference between the last and first sample to the part of the window that the
-/// series is assumed to cover. Cached across steps, because it costs six divisions.
+/// The factor that extrapolates the difference of the last and first sample towards the window's edges. Cached across
+/// steps, because it costs six divisions.
 #[derive(Debug, Clone, Copy, Default)]
 struct Extrapolation {
     sampled: f64,
@@ -206,8 +206,8 @@ impl Extrapolation {
         Self { sampled, to_start, to_end, factor: factor(sampled, to_start, to_end, per) }
     }
 
-    /// The factor, limited so that a counter is not extrapolated below zero. `first` is its first value, NaN for
-    /// gauges.
+    /// The factor, limited so that a counter is not extrapolated below zero. `first` is the counter's first value in
+    /// the window; NaN disables the limit.
     #[inline(always)]
     fn factor(&self, result: f64, first: f64, per: f64) -> f64 {
         // Avoid the division if the zero crossing is clearly beyond the edge.

@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(calendar_fields(1_230_768_000.0), [2009., 1., 1., 4., 1., 0., 0., 31.]);
     }
 
-    /// Go on amd64 converts all these values to `i64::MIN` (`CVTTSD2SQ`), which its calendar wraps to second 2^63:
+    /// Go on amd64 converts each `t` below to `i64::MIN` (`CVTTSD2SQ`), which Go's calendar wraps to second 2^63:
     /// Sunday, December 4 of the year 292277026596, 15:30:08.
     #[test]
     fn out_of_range_times_yield_the_same_date_as_go() {

@@ -124,8 +124,8 @@ pub fn run<K: Kernel>(kernel: &mut K, points: Points<'_>, windows: &Windows, out
     run_until(kernel, points, windows, out, &|| false);
 }
 
-/// Like [`run`], but skips the remaining windows once `stopped` returns true. A single series can reach the query's
-/// limits on both steps and samples, so checking between series is not enough.
+/// Like [`run`], but skips the remaining windows once `stopped` returns true. One series can cost steps times samples
+/// operations, so checking for cancellation between series is not enough.
 pub fn run_until<K: Kernel>(
     kernel: &mut K,
     points: Points<'_>,

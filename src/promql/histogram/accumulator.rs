@@ -1,7 +1,7 @@
 //! A running sum of native histograms.
 //!
 //! *Invariants:* a sum has the lower resolution, the wider zero bucket and the intersection of the custom bounds of its
-//! operands. Exponential and custom buckets cannot be combined. Adding to existing buckets does not allocate.
+//! operands. Exponential and custom buckets cannot be combined. Only new buckets and differing custom bounds allocate.
 //!
 //! *Not here:* means (`mean`), plain and compensated addition (`cell`).
 
@@ -203,8 +203,8 @@ pub(super) struct WidenedZeroBucket<C> {
     negative: usize,
 }
 
-/// The zero bucket of `h` widened to `threshold`, which must be at least its current one. If `threshold` falls inside a
-/// populated bucket, it extends to the end of that bucket.
+/// The zero bucket of `h` widened to `threshold`, which must be at least `h.zero_threshold`. If `threshold` falls
+/// inside a populated bucket, the zero bucket extends to the end of that bucket.
 pub(super) fn widened_zero_bucket<C: Cell>(h: &Histogram, threshold: f64) -> WidenedZeroBucket<C> {
     let cells = |spans, counts| indexed(spans, counts).map(|(at, c)| (at, C::of(c)));
     let positive = || cells(&h.positive_spans, &h.positive);
@@ -232,7 +232,7 @@ fn widen<C: Cell, P: Iterator<Item = (i32, C)>, N: Iterator<Item = (i32, C)>>(
 }
 
 /// Merges buckets that start below `new_threshold` into the zero bucket and returns their number. A populated bucket
-/// that straddles `new_threshold` raises it.
+/// that straddles `new_threshold` raises the threshold to the bucket's upper bound.
 fn merge_into_zero<C: Cell>(
     side: impl Iterator<Item = (i32, C)>,
     schema: i32,

@@ -24,7 +24,7 @@ pub fn add(a: &Histogram, b: &Histogram) -> Result<CombinedHistogram, Incompatib
     combine(a, b, 1.0)
 }
 
-/// `a - b`; the caller must set the result's reset hint.
+/// `a - b`. The result has the reset hint of `a + b`; the caller must replace that hint.
 pub fn sub(a: &Histogram, b: &Histogram) -> Result<CombinedHistogram, IncompatibleSchemas> {
     combine(a, b, -1.0)
 }

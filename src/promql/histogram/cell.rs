@@ -1,7 +1,7 @@
 //! Plain and compensated scalar accumulators.
 //!
 //! *Invariants:* plain cells use ordinary `f64` arithmetic. Compensated cells use Neumaier summation, in the same order
-//! of operations as `util/kahansum`.
+//! of operations as Prometheus' `util/kahansum`.
 
 use crate::promql::functions::kahan;
 

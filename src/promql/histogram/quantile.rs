@@ -1,8 +1,7 @@
 //! Quantiles, fractions and variance of native histograms.
 //!
-//! *Invariants:* interpolation is logarithmic within exponential buckets, consistent with a higher-resolution
-//! histogram, and linear within the zero bucket and custom buckets. The order of operations follows Prometheus'
-//! `quantile.go`.
+//! *Invariants:* interpolation is logarithmic within exponential buckets, and linear within the zero bucket and custom
+//! buckets. The order of operations follows Prometheus' `quantile.go`.
 //!
 //! *Not here:* quantiles of classic buckets (`functions::quantile`).
 
@@ -10,7 +9,7 @@ use crate::model::Histogram;
 use crate::model::buckets::{Bucket, indexed, negative, positive, reversed, zero};
 use crate::promql::functions::kahan;
 
-/// The effect of NaN observations on a quantile. They are included in the count but in no bucket.
+/// The effect on a quantile of NaN observations, which are included in a histogram's count but in no bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NanObservations {
     /// The quantile falls among the NaN observations.

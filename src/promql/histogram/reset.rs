@@ -7,8 +7,8 @@ use super::side::{SchemaReduction, steps};
 use crate::model::buckets::{exponential_bound, indexed};
 use crate::model::{Histogram, ResetHint, Span};
 
-/// Whether a counter reset occurred between `before` and `h`. A definite hint decides; otherwise any decreased count is
-/// a reset. Gauges are treated as counters.
+/// Whether a counter reset occurred between `before` and `h`. A `Reset` or `NotReset` hint on `h` decides; otherwise
+/// any decreased count is a reset. Gauges are treated as counters.
 pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
     match h.reset_hint {
         ResetHint::Reset => return true,

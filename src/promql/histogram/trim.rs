@@ -1,6 +1,6 @@
 //! `histogram </ v` and `histogram >/ v`: the observations on one side of a value.
 //!
-//! *Invariants:* a bucket entirely on one side is kept or dropped in full. The bucket that contains the value is
+//! *Invariants:* a bucket entirely on one side is kept or dropped in full. A finite bucket that contains the value is
 //! interpolated as in `histogram_fraction`. If anything was removed, count and sum are re-estimated from the buckets.
 //!
 //! *Not here:* applying the operators to vectors (`exec::operators::binary`).

@@ -1,7 +1,7 @@
 //! Duration expressions: arithmetic over numbers, durations, `step()`, `range()`, `min_of` and `max_of`.
 //!
-//! *Invariants:* a lone literal stays a literal. [`super::DURATION_LIMIT`] limits nesting and length, which bounds
-//! recursion here and in `promql::duration` and `promql::printer`.
+//! *Invariants:* a single literal, signed or not, is parsed as `Expr::Number`. [`super::DURATION_LIMIT`] limits nesting
+//! and length, which bounds recursion here and in `promql::duration` and `promql::printer`.
 //!
 //! *Not here:* values (`promql::duration`).
 
@@ -37,7 +37,7 @@ impl Parser<'_> {
         self.duration_operation(1, context)
     }
 
-    /// Parses the duration after `offset`. Operators that follow belong to it only if it starts with `(`: the offset
+    /// Parses the duration after `offset`. Only a duration that starts with `(` takes in later operators: the offset
     /// of `a offset (5m) * 2` is 10m, but `a offset 5m * 2` and `a offset -(5m) * 2` multiply the vector.
     pub(super) fn duration_of_offset(&mut self, context: SyntaxContext) -> Result<ExprId, RawParseError> {
         self.duration_budget = DURATION_LIMIT;

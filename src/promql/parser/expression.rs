@@ -1,8 +1,8 @@
 //! Operator-precedence parsing of expressions.
 //!
-//! *Invariants:* the stack holds the constructs awaiting an operand, outermost first. An operator first reduces those
-//! that bind more tightly. Precedence, lowest first: `or`; `and unless`; comparisons; `+ -`; `* / % atan2` and signs;
-//! `^`.
+//! *Invariants:* the stack holds the constructs awaiting an operand, outermost first. Before an operator is pushed,
+//! pending operators that bind first are applied. Precedence, lowest first: `or`; `and unless`; comparisons and
+//! `</ >/`; `+ -`; `* / % atan2` and signs; `^`.
 //!
 //! *Not here:* selectors (`selector`), ranges (`range`), operator modifiers (`modifiers`).
 

@@ -9,7 +9,7 @@
 //! 2. It delegates to `selector`, `range`, `duration` and `modifiers`.
 //! 3. `check` validates the finished AST.
 //!
-//! *Invariants:* the first error in the text is reported, with Prometheus' message and position. Expressions are parsed
+//! *Invariants:* the first error found is reported, with Prometheus' message and position. Expressions are parsed
 //! with an explicit stack, so nesting cannot overflow the call stack. Duration expressions recurse, but at most
 //! [`DURATION_LIMIT`] deep.
 //!
@@ -66,8 +66,8 @@ pub fn parse(text: &str, options: ParseOptions) -> Result<Ast, ParseError> {
     parse_within(text, options, usize::MAX, &|_| true)
 }
 
-/// Like [`parse`], but rejects a query whose AST and parser stack exceed `max_bytes`. Memory for these and for regular
-/// expressions is requested from `admit`, and parsing fails if it returns `false`.
+/// Like [`parse`], but rejects a query whose AST and parser stack exceed `max_bytes`. The parser also requests memory
+/// from `admit` for the AST, the stack and regular expressions, and fails if `admit` returns `false`.
 pub fn parse_within(
     text: &str,
     options: ParseOptions,
@@ -115,7 +115,7 @@ struct Parser<'a> {
     options: ParseOptions,
     ast: Ast,
     stack: Vec<expression::ParseFrame>,
-    /// Number of parts that the current duration expression may still have.
+    /// Number of operands, signs and parentheses that the current duration expression may still have.
     duration_budget: usize,
     /// Bytes of compiled regular expressions.
     pattern_bytes: usize,

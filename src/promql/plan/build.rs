@@ -425,7 +425,7 @@ fn binary_op(ast: &Ast, b: &Binary, lhs: NodeId, rhs: NodeId) -> Op {
     }
 }
 
-/// The labels that a selector pins to one value. As in Prometheus, a label with a further matcher is omitted.
+/// The labels of a selector's `=` matchers, except the name. As in Prometheus, a later matcher removes its label.
 fn pinned_labels(matchers: &[Matcher]) -> Labels {
     let mut builder = LabelsBuilder::new();
     let mut seen: Vec<&str> = Vec::new();

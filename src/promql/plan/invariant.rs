@@ -1,7 +1,7 @@
 //! Finds step-invariant subexpressions, which have the same value at every step.
 //!
-//! *Invariants:* the rules follow Prometheus' `PreprocessExpr`: expressions it wraps become `Op::Repeat` here.
-//! Aggregations are the exception: Prometheus overlooks that the parameter can vary by step when the vector does not.
+//! *Invariants:* the rules follow Prometheus' `PreprocessExpr`; its `StepInvariantExpr` is `Op::Repeat` here. Unlike in
+//! Prometheus, an aggregation is step-invariant only if its parameter is too.
 //!
 //! *Not here:* hoisting these subexpressions (`build`).
 

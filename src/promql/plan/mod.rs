@@ -15,7 +15,7 @@
 //! *Invariants:*
 //! - Nodes are in post-order: each subtree is contiguous and ends with its root, so evaluation needs no recursion.
 //! - A node has at most one consumer other than [`Op::Same`].
-//! - Requests are deduplicated, and only the first of several equal subexpressions is evaluated.
+//! - Requests are deduplicated. If `share` ran, `Op::Same` reuses the value of an earlier, equal subexpression.
 //! - `start()`, `end()`, `range()`, `step()`, `@` and offsets are resolved, so windows yield absolute times.
 //! - Step-invariant subexpressions are evaluated at one step and repeated by [`Op::Repeat`].
 //! - A plan contains no label sets of stored series.
@@ -247,7 +247,7 @@ impl Plan {
 }
 
 impl Op {
-    /// Returns the input vector if this operation only transforms each of its series independently.
+    /// Returns the node of the input vector if this operation transforms each input sample independently.
     pub fn streams(&self) -> Option<NodeId> {
         match self {
             Self::Negate(input) | Self::VectorScalar { vector: input, .. } => Some(*input),

@@ -3,7 +3,7 @@
 //! *Invariants:*
 //! - Two nodes are equal if they have the same operation, steps, inputs and relative spans throughout their subtrees.
 //!   Their values are then bit-identical, and their annotations differ only in position.
-//! - Only nodes that are materialised anyway are shared; streamed series are never retained just for reuse.
+//! - A streamed node, which passes its series to its consumer one by one, is never shared: reuse would retain them all.
 //! - The pass is linear in the size of the plan.
 //!
 //! *Not here:* deduplication of storage requests (`build`), reuse of values and annotations (`exec::shared`).
@@ -18,7 +18,7 @@ use crate::promql::ast::Matching;
 use crate::promql::functions::window::Windows;
 use crate::promql::position::Span;
 
-/// Replaces every subtree that equals an earlier one with [`Op::Same`].
+/// Replaces each subtree that equals an earlier one with [`Op::Same`], except literals, `time()` and streamed nodes.
 pub(super) fn share(plan: &mut Plan) {
     let mut sharing = Deduplicator { nodes: Vec::with_capacity(plan.nodes.len()), ..Deduplicator::default() };
     // Maps old node ids to new ones.
@@ -108,7 +108,7 @@ impl Deduplicator {
     }
 }
 
-/// Serialises a node for equality checks. Patterns name every field, so adding one causes a compile error here.
+/// Serialises a node for equality checks. The methods destructure without `..`, so a new field causes a compile error.
 struct PlanNodeKey {
     bytes: Vec<u8>,
     /// Start of the node's span; all spans are encoded relative to it.

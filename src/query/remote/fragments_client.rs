@@ -2,7 +2,7 @@
 //!
 //! *Invariants:*
 //! - The result, annotations included, is bit-identical to local evaluation. If that cannot be guaranteed, or anything
-//!   fails, the query falls back to local evaluation, which determines any error.
+//!   fails, the query falls back to local evaluation. The client sees only the errors of that evaluation.
 //! - Each shard is evaluated by one node.
 //! - Remote evaluation is cancelled when the query stops waiting.
 //! - Received data is charged to the query before it is decompressed.
@@ -190,7 +190,7 @@ impl Querier {
     }
 }
 
-/// Assigns shards to few nodes, greedily. Ties go to the node tried first for head reads. Nodes in `failed` get none.
+/// Assigns shards greedily, so as to use few nodes. Ties follow the order of `nodes_of`. Nodes in `failed` get none.
 /// Nodes in `avoided`, which failed recently, get only the shards that no other node has.
 fn assign_shards(
     state: &meta::State,

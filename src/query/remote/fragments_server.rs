@@ -3,7 +3,7 @@
 //! *Invariants:*
 //! - Fragments use the same engine, heads, blocks and node budget as local queries.
 //! - Replicas wait for a read index, so every write acknowledged before the request is visible.
-//! - A fragment reads no data from other nodes, so two nodes never wait for each other.
+//! - A fragment reads no remote heads and sends no fragments, so two nodes never wait for each other's permits.
 //! - The caller receives a message at least every [`KEEPALIVE_INTERVAL`]; dropping the stream cancels the evaluation.
 //!
 //! *Not here:* the client side (`query::remote::fragments_client`), the connection (`api::grpc`).

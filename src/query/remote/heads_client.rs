@@ -5,7 +5,7 @@
 //! - Received data is charged to the query before it is decompressed, and released with the part.
 //! - When the query ends the stream is dropped, which cancels the remote work.
 //! - If a node is unreachable, the query reads another replica, and that node is tried last for a while.
-//! - Reads do not wait for a shard that has lost its majority.
+//! - A read fails once its shard has lacked a majority for a few seconds (`quorum`), instead of waiting for a timeout.
 //!
 //! *Not here:* extracting parts (`query::remote::heads_server`), connections (`peers`), reading parts (`query::heads`).
 
@@ -39,8 +39,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many [`POLL_INTERVAL`]s to wait for a message before trying another node: `[0]` in the first round, `[1]` in
 /// later rounds. A dead node is detected sooner, because its connection closes.
 pub(crate) const MAX_IDLE_POLLS: [u32; 2] = [20, 300];
-/// How long a failed node is tried last. It exceeds the half minute that a request takes to fail on a node whose
-/// bucket is unavailable.
+/// For this long after a failure, a node is tried only after the other replicas. The duration exceeds the half minute
+/// that a request takes to fail on a node whose bucket is unavailable.
 const AVOID_DURATION: Duration = Duration::from_secs(60);
 
 /// Sends a `ReadHead` request to a node.
@@ -72,7 +72,7 @@ pub(crate) struct RemotePart<'b> {
 pub(crate) enum RemoteReadError {
     /// Another node may succeed.
     Retryable(Error),
-    /// Every node would fail the same way.
+    /// The read ends without trying another node: the query was cancelled, hit a limit or got an unusable reply.
     Fatal(Error),
 }
 

@@ -2,8 +2,8 @@
 //!
 //! *Invariants:*
 //! - The replica waits for a read index first, so a part includes every write acknowledged before the request.
-//! - The flush floor (the sequence number of the shard's last flush) and the table version are read after extraction,
-//!   so a window flushed meanwhile may be in both part and table.
+//! - The flush floor (the sequence number of the shard's last flush) and the table version are read after the part is
+//!   copied. A window flushed meanwhile is therefore never missed, but may be in both the part and the table.
 //! - Extraction yields the lock to writers at short intervals, and is cancelled if the caller disconnects.
 //! - A part is charged to the node's query budget until it is sent.
 //!

@@ -21,7 +21,7 @@ use crate::raft::GroupId;
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a read may take before probing starts, and the interval between probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// How long probe results stay valid. A majority may have existed between two rounds that are further apart.
+/// How long probe results stay valid. After a longer pause the outage is timed afresh: it may have ended in between.
 const PROBE_TTL: Duration = Duration::from_secs(1);
 
 /// Tracks how long each shard has lacked a majority.

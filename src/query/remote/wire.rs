@@ -135,7 +135,7 @@ fn matcher_from_wire(m: &LabelMatcher) -> Result<Matcher, String> {
     Matcher::accepted(&m.name, op, &m.value)
 }
 
-/// Wraps `data` in a reply, compressed if that saves an eighth.
+/// Wraps `data` in a reply, compressed if that shrinks it by at least an eighth.
 pub(crate) fn pack(data: Vec<u8>) -> ReadHeadReply {
     let (data, raw_bytes) = compress(data);
     ReadHeadReply { data, raw_bytes, ..ReadHeadReply::default() }

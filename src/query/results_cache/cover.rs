@@ -10,7 +10,7 @@ use super::extent::StepRange;
 /// Maximum gaps per query. Each is a separate evaluation, which selects the series and reads their samples again.
 const MAX_GAPS: usize = 3;
 
-/// Consecutive steps with the same origin.
+/// Consecutive steps that all come from one extent, or that must all be evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StepRun {
     pub steps: StepRange,

@@ -298,7 +298,7 @@ async fn out_of_range_counters_are_corruption() {
     }
 }
 
-/// Log ids compare by term first, so a committed id can be less than the last id although its index is beyond the log.
+/// Log ids compare by term first, so a committed id with an index beyond the log can still sort before the last id.
 #[tokio::test]
 async fn commit_index_beyond_the_log_falls_back_to_the_purged_id() {
     let disk = SimDisk::new(1);

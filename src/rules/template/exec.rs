@@ -55,7 +55,7 @@ struct TemplateExecutor<'a> {
     text: &'a str,
     trees: &'a ParsedTemplate,
     context: &'a FunctionContext<'a>,
-    /// The name of the template being executed: `name`, or that of the defined template that it has called.
+    /// The name of the template being executed. It equals `name`, except during a `template` call.
     template: &'a str,
     site: Option<ErrorSite<'a>>,
     variables: Vec<(&'a str, TemplateValue)>,

@@ -1,6 +1,6 @@
 //! Splits a template into text and action tokens.
 //!
-//! *Invariants:* tokens are returned in source order. Nothing follows an error or the end of input.
+//! *Invariants:* tokens are returned in source order. Only `Eof` follows an error or the end of input.
 //!
 //! *Not here:* the grammar (`parser`).
 

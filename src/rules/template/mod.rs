@@ -1,7 +1,7 @@
 //! Templates of labels and annotations: Go's `text/template` with the functions of Prometheus.
 //!
-//! *Invariants:* output and error messages match Prometheus. Depth, work and output are limited, so no template can
-//! bring down a node.
+//! *Invariants:* output and error messages match Prometheus, except that a template fails if it exceeds a limit on
+//! depth, work or output.
 //!
 //! *Not here:* the state of an alert whose template fails (`rules::alert`).
 
@@ -71,7 +71,7 @@ impl Template {
                 let name = &self.name;
                 Ok(format!("<error expanding template: error executing template {name}: {reason}>"))
             }
-            // Unreachable: the parser rejects these outside a `range`.
+            // Unreachable: the parser rejects `break` and `continue` outside a `range`.
             Err(exec::ExecInterrupt::Break | exec::ExecInterrupt::Continue) => Ok(String::new()),
         }
     }

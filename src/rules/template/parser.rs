@@ -61,7 +61,7 @@ impl BlockEnd {
     }
 }
 
-/// A node or a list terminator.
+/// One element of a node list: a node, a definition, or the action that terminates the list.
 enum ListElement {
     Node(TemplateNode),
     /// A `define` action, which adds no node.

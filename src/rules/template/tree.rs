@@ -1,6 +1,7 @@
 //! The syntax tree of a template.
 //!
-//! *Invariants:* nodes record their byte offset and print as source text, because error messages quote them.
+//! *Invariants:* operands, commands and pipelines record their byte offset and print as source text, because error
+//! messages quote them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 
 use crate::model::labels::Quoted;
 
-/// A part of an action that has a value.
+/// An operand of a command, such as a constant, a field or a function name.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct TemplateExpr {
     /// Byte offset in the source.
@@ -38,7 +39,7 @@ pub(super) enum TemplateExprKind {
     Pipeline(Box<TemplatePipeline>),
 }
 
-/// An operand with arguments.
+/// One stage of a pipeline. The first operand is a function, method or value; the others are its arguments.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct TemplateCommand {
     pub offset: usize,

@@ -48,11 +48,11 @@ pub struct TemplateSample {
 /// The data passed to an alert's templates.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Data {
-    /// Labels of the result.
+    /// The labels of the sample that caused the alert.
     pub labels: Strings,
     pub external_labels: Strings,
     pub external_url: Arc<str>,
-    /// The value of the result.
+    /// The value of the sample that caused the alert.
     pub value: TemplateValue,
 }
 

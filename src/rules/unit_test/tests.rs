@@ -1,4 +1,4 @@
-//! Compares test verdicts with promtool's, using the shared test data.
+//! Checks that rule tests pass or fail as they do in promtool, using the shared test data.
 
 use serde_json::Value as Json;
 

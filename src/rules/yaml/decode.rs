@@ -64,7 +64,7 @@ impl YamlDecoder {
         }
     }
 
-    /// Adds one node and `nodes` more to the count. If that exceeds the limit, records a fatal error and returns true.
+    /// Adds `nodes + 1` to `nodes_read`. If the total exceeds `MAX_NODES`, records a fatal error and returns true.
     fn exceeds_node_limit(&mut self, nodes: usize) -> bool {
         self.nodes_read = self.nodes_read.saturating_add(nodes + 1);
         if self.nodes_read > MAX_NODES {

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use granit_parser::{Event, Parser, ScalarStyle, Span};
 
-/// Maximum depth of the tree. An alias is as deep as its target, so a chain of aliases can exceed it without nesting.
+/// Maximum depth of the tree. An alias is as deep as its target, so a chain of aliases can exceed this limit even if
+/// the text is not deeply nested.
 const MAX_DEPTH: usize = 256;
 
 /// A line and column, both starting at 1. Both are zero if the position is unknown.

@@ -33,12 +33,12 @@ pub struct TableSchema {
     pub version: u32,
     /// Delta's schema string: a JSON struct type that includes the partition columns.
     pub json: Arc<str>,
-    /// `None` for schema 1, which lets any Delta tool write the table.
+    /// `None` in schema version 1, which lets any Delta tool write the table.
     pub rules: Option<TableRules>,
 }
 
-/// The protocol and properties that restrict other Delta tools. The node that proposes a commit renders them, so that
-/// replicas running different releases produce the same bytes.
+/// The protocol and properties that restrict other Delta tools. The proposing node sends them in its meta command, so
+/// that replicas running different releases produce the same bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableRules {
     /// The log line with the `protocol` action, without the newline.
@@ -97,7 +97,7 @@ pub struct BlockTags {
     pub epoch: Option<Epoch>,
     /// Start of the window, in milliseconds.
     pub window_start: i64,
-    /// 0 for the first flush of a window, incremented for each late flush.
+    /// 0 for the first flush of a window, incremented for each late generation.
     pub generation: u32,
     /// Sequence number of the flush or compaction. For history, the time of the write in milliseconds.
     pub sequence: u64,

@@ -1,7 +1,7 @@
 //! The starting point for replaying a table's log: a checkpoint, or the empty table.
 //!
 //! *Invariants:* a checkpoint that another tool wrote, or that lists another tool's files, is used only if log entries
-//! are missing. It reflects that tool's changes, not the versions that meta committed.
+//! are missing, because such a checkpoint reflects that tool's changes, not the versions that meta committed.
 
 use super::checkpoint::{self, Checkpoint};
 use super::foreign;
@@ -38,8 +38,8 @@ impl ReplayBase {
         Ok(is_usable.then_some(base.snapshot))
     }
 
-    /// Lists the log for the newest usable checkpoint whose version satisfies `is_eligible`. Defaults to the empty
-    /// table.
+    /// Lists the log directory and loads the newest usable checkpoint whose version satisfies `is_eligible`. Defaults
+    /// to the empty table.
     pub(super) async fn from_listing(
         bucket: &Bucket,
         dir: &TableDir,

@@ -71,8 +71,8 @@ async fn write_hint(bucket: &Bucket, dir: &TableDir, version: u64, size: u64) ->
     bucket.put(&key, hint.into()).await
 }
 
-/// Deletes the checkpoints in `versions` from `first` onwards. First points the hint at the newest remaining
-/// checkpoint, or deletes the hint if that checkpoint is missing or unreadable.
+/// Points the hint at the newest checkpoint before `first`, or deletes the hint if that checkpoint is missing or
+/// unreadable. Then deletes the checkpoints in `versions` from `first` onwards.
 pub(crate) async fn remove_from(
     bucket: &Bucket,
     dir: &TableDir,

@@ -1,7 +1,7 @@
 //! The checksum of a checkpoint file, stored in the key-value metadata of its Parquet footer.
 //!
 //! *Invariants:* the checksum covers every byte of the file, with its own digits read as zeros. It is seeded with
-//! the table version, so a checkpoint under another version's name fails.
+//! the table version, so a checkpoint stored under another version's name fails verification.
 //!
 //! *Not here:* the content of a checkpoint (`checkpoint`).
 
@@ -10,7 +10,7 @@ use parquet::file::metadata::{FileMetaData, KeyValue};
 use xxhash_rust::xxh3::Xxh3;
 
 const KEY: &str = "metrolith.checksum";
-/// The value while the file is written, and while it is hashed.
+/// Stands in for the checksum while the file is written or hashed.
 const PLACEHOLDER: &str = "xxh3:0000000000000000";
 
 /// The footer entry that [`fill`] completes.

@@ -19,7 +19,7 @@ use crate::model::TenantId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Horizon {
     pub version: u64,
-    /// The last version that added or deleted samples other than by a flush; see [`TableSnapshot::history`].
+    /// The last version that added or deleted samples other than by a flush; see `TableSnapshot::history_version`.
     pub history: Option<u64>,
     /// No block holds a sample after this time, in milliseconds.
     pub newest_ms: i64,
@@ -66,8 +66,8 @@ struct HorizonMap {
 
 struct HorizonEntry {
     horizon: Horizon,
-    /// Whether the entry was restored from disk. Any horizon that this process computes replaces it, even one of an
-    /// older version.
+    /// Whether the horizon was restored from disk. If so, a horizon that this process computes replaces it, even if the
+    /// computed one has an older version.
     is_restored: bool,
 }
 

@@ -23,7 +23,7 @@ use crate::model::TenantId;
 const HEADER: &str = "metrolith horizons 1";
 /// Maximum file size to read; enough for a million tenants.
 const MAX_BYTES: u64 = 1 << 30;
-/// The file is rewritten once it would exceed two lines per table by more than this many lines.
+/// The file is rewritten when it would have more than `2 * tables + OUTDATED_ALLOWANCE` lines.
 const OUTDATED_ALLOWANCE: usize = 10_000;
 
 pub struct HorizonFile {

@@ -1,6 +1,6 @@
 //! Log entries in the bucket: idempotent writes and validated reads of single table versions.
 //!
-//! *Invariants:* a version's key only ever holds the bytes that meta committed. After a failed write, reading the key
+//! *Invariants:* this module writes only the bytes that meta committed. After a failed write, reading the version's key
 //! back determines the outcome: the response may be lost after the object was stored, and a conflict may be reported
 //! although nothing was stored.
 //!

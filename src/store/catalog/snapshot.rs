@@ -17,8 +17,8 @@ use crate::block::{self, FileKind, FileRef};
 use crate::model::{BlockName, TenantId, TimeRange};
 use crate::store::layout::{self, DataFile, TableDir};
 
-/// How long the tombstone of a removed file is kept, in milliseconds. The sweep reads the removal time from it, so
-/// this must be at least the maximum of `store.gc_age`.
+/// How long the tombstone (`remove` action) of a file is kept, in milliseconds. The sweep reads the removal time from
+/// the tombstone, so this must be at least the largest allowed `store.gc_age`.
 pub const TOMBSTONE_RETENTION_MS: i64 = 48 * 3600 * 1000;
 
 /// One Parquet file of a block.

@@ -1,7 +1,7 @@
 //! A cache of the newest known snapshot of every table, refreshed incrementally.
 //!
 //! *Invariants:* [`Tables::at`] never returns an older version than requested. A refresh reads each version once: from
-//! the caller's pending commits if it is there, otherwise from the bucket. Concurrent callers share one refresh. Every
+//! the caller if the version is pending, otherwise from the bucket. Concurrent callers share one refresh. Every
 //! refresh updates the [`Horizons`].
 //!
 //! *Not here:* tracking the newest version (`meta::state`; a reader without a cluster lists the bucket).
@@ -201,7 +201,7 @@ pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Op
         Err(Error::Corrupt { .. }) => None, // the entire log is listed instead
         hint => hint?,
     };
-    // A copy of a live table may have a hint that is ahead of its entries.
+    // If the table was copied while it was being written, the hint may be newer than the last copied entry.
     let from_hint = newest_after(bucket, dir, hint.and_then(|version| version.checked_sub(1))).await?;
     if from_hint.is_some() || hint.is_none() { Ok(from_hint) } else { newest_after(bucket, dir, None).await }
 }

@@ -1,4 +1,4 @@
-//! Aggregations that reduce each group to one series.
+//! Aggregations that reduce each group to one series. Here a *group* is the series with equal grouping labels.
 //!
 //! *Invariants:* groups are ordered by their first series, and members are added in series order (label order for `sum`
 //! and `avg`). A group's metric name is marked for removal if any member's is.
@@ -60,7 +60,7 @@ pub(super) enum SumContext {
     Group,
     /// A group that also contains floats, and so yields no result.
     MixedGroup,
-    /// The window of an `*_over_time` function.
+    /// The samples in the range of an `*_over_time` function.
     Window,
 }
 
@@ -114,7 +114,7 @@ impl Evaluator<'_> {
             AggregateOp::Count => return Some(Sample::Float(count as f64)),
             AggregateOp::Group => return Some(Sample::Float(1.0)),
             AggregateOp::Sum | AggregateOp::Avg if !histograms.is_empty() => {
-                // A mixed group has no result. Unless a float comes first, it is still summed for the annotations.
+                // A mixed group has no result. Unless a float comes first, sum the histograms to get their annotations.
                 let context = if samples.is_mixed() { SumContext::MixedGroup } else { SumContext::Group };
                 let follows_floats = samples.floats_before[0] > 0;
                 let sum = (!follows_floats)

@@ -6,7 +6,7 @@
 
 use crate::model::labels::Quoted;
 
-/// Appends the metric name to `text`, unless it is empty.
+/// Appends the metric name to `text`, unless the name is empty.
 fn with_metric_name(text: &str, metric: &str) -> String {
     if metric.is_empty() { text.to_owned() } else { format!("{text} for metric name {}", Quoted(metric)) }
 }

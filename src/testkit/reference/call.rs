@@ -199,7 +199,7 @@ impl Evaluator<'_> {
 }
 
 fn clamped(v: f64, min: f64, max: f64) -> Option<f64> {
-    // This form of the comparison keeps the sample if a bound is NaN.
+    // `max < min` is false if a bound is NaN, so the sample is then kept.
     if max < min { None } else { Some(float_math::max(min, float_math::min(max, v))) }
 }
 

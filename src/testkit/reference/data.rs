@@ -43,7 +43,7 @@ pub(super) struct HistogramPoint {
     pub h: Arc<Histogram>,
 }
 
-/// The samples that a range selector selects from one series at one step.
+/// The samples of one series in a *window*: here, the time range that a range selector covers at one step.
 #[derive(Debug, Clone, Default)]
 pub(super) struct WindowSamples {
     /// The left edge, exclusive.

@@ -1,6 +1,6 @@
 //! Duration expressions, such as `[step() * 2]` and `offset min_of(1m, range())`.
 //!
-//! *Invariants:* after folding, every selector and subquery has its durations in milliseconds.
+//! *Invariants:* after `fold`, every selector and subquery has its durations as constants in milliseconds.
 //!
 //! *Not here:* parsing.
 

@@ -33,9 +33,10 @@ pub(super) struct Evaluator<'a> {
     pub annotations: Annotations,
 }
 
-/// Collects the selectors below `id` that need only histogram counts and sums: one ancestor is `histogram_count`,
-/// `_sum` or `_avg`, and none is a subquery or reads buckets. Prometheus decodes their histograms differently, which
-/// affects the reset hints. `needs_buckets` is `None` until an ancestor decides it.
+/// Collects the selectors below `id` that need only histogram counts and sums. Such a selector is inside a call of
+/// `histogram_count`, `_sum` or `_avg`, and not inside a subquery or an operation that reads buckets. Prometheus skips
+/// the buckets when it decodes these histograms, which affects the reset hints. `needs_buckets` is `None` if no
+/// ancestor of `id` is such a call, subquery or operation.
 pub(super) fn without_buckets(ast: &Ast, id: ExprId, needs_buckets: Option<bool>, out: &mut HashSet<Span>) {
     use FunctionName as F;
     let node_needs_buckets = match ast.expr(id) {
@@ -235,7 +236,8 @@ impl Evaluator<'_> {
         Ok(out)
     }
 
-    /// Returns a subquery's steps: the absolute multiples of its step across the windows of all outer steps.
+    /// Returns a subquery's evaluation times: the multiples of its resolution, counted from the Unix epoch, from the
+    /// start of the first outer step's range to the end of the last one's.
     pub(super) fn subquery_grid(&self, sub: &Subquery, grid: StepGrid) -> StepGrid {
         let step = if sub.step_ms > 0 { sub.step_ms } else { self.options.subquery_step };
         let last = grid.iter().last().unwrap_or(grid.end);

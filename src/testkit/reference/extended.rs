@@ -23,7 +23,7 @@ fn interpolate(a: &FloatPoint, b: &FloatPoint, t: i64, is_counter: bool) -> f64 
     from + (b.v - from) * (t - a.t) as f64 / (b.t - a.t) as f64
 }
 
-/// Scales all counts and the sum by `fraction`. Unlike `UnpackedHistogram`, it keeps empty buckets.
+/// Scales all counts and the sum by `fraction`. Keeps empty buckets, which `UnpackedHistogram` would drop.
 fn scale_by(h: &Histogram, fraction: f64) -> Histogram {
     let part = |counts: &[f64]| counts.iter().map(|v| v * fraction).collect();
     Histogram {

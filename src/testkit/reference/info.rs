@@ -115,7 +115,8 @@ fn is_info(name_matchers: &[Matcher], labels: &Labels) -> bool {
     has_positive && name_matchers.iter().all(|m| m.matches(labels.metric()))
 }
 
-/// Adds the labels of the target's info series. Returns `None` if it has none and the selector requires a label.
+/// Adds the labels of the target's info series to `base`. Returns `None` if the target has no info series and a data
+/// matcher does not match the empty string.
 fn add_info_labels(base: &Labels, infos: &[InfoSample], data_matchers: &[Matcher]) -> Result<Option<Labels>, Error> {
     let base_target = target(base);
     let found: Vec<&InfoSample> =

@@ -145,7 +145,7 @@ impl Evaluator<'_> {
     }
 }
 
-/// Keeps the elements whose signature occurs in `others` or, if `keep_matched` is false, does not.
+/// Keeps the elements whose signature occurs in `others`. If `keep_matched` is false, keeps the remaining ones instead.
 fn filter_by_counterpart(
     matching: &Matching,
     elements: Vec<Element>,

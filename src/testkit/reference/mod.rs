@@ -1,7 +1,8 @@
 //! PromQL written for clarity: the oracle the fast engine is compared with.
 //!
 //! It walks the syntax tree and evaluates every expression one step and one series at a time, from plain sample lists.
-//! Nothing is cached, shared between windows or stored by column, so each function reads like the rule it implements.
+//! Nothing is cached, shared between steps or stored by column, so each function reads like its PromQL definition.
+//! In these modules a *window* is the time range of a range vector at one step, not a head's 2 h window.
 //!
 //! - `value`: expression values; `data`: sample selection; `evaluator`: the tree walk;
 //! - `matching` and `elements`: binary operators; `aggregate` and `ranking`: aggregations;

@@ -66,7 +66,8 @@ fn all_buckets(h: &Histogram) -> Vec<Bucket> {
     all
 }
 
-/// Like `all_buckets`. If there are only positive or only negative buckets, also clips the bucket around zero at zero.
+/// Like `all_buckets`. If there are only positive buckets, the bucket that contains zero starts at zero; if there are
+/// only negative ones, that bucket ends at zero.
 fn clipped_buckets(h: &Histogram) -> Vec<Bucket> {
     let mut all = all_buckets(h);
     let spans_zero = |b: &Bucket| match h.is_custom() {

@@ -1,7 +1,7 @@
 //! Functions of range vectors: one series, one window at a time.
 //!
-//! *Invariants:* an empty window yields nothing. All functions except `first_over_time` and `last_over_time` drop the
-//! metric name.
+//! *Invariants:* an empty window yields nothing, except in `absent_over_time`. All functions except `first_over_time`
+//! and `last_over_time` drop the metric name.
 //!
 //! *Not here:* the individual functions (`over_time`, `rate`, `extended`, `trend`).
 
@@ -190,7 +190,7 @@ pub(super) fn absent(series: &[StepSeries], labels: Labels, grid: StepGrid) -> V
     if samples.is_empty() { Vec::new() } else { vec![StepSeries { labels, is_name_dropped: false, samples }] }
 }
 
-/// Returns the labels fixed by equality matchers. A further matcher on the same label removes it.
+/// Returns the labels fixed by equality matchers, except the metric name. A later matcher on a label drops that label.
 pub(super) fn absent_labels(matchers: &[Matcher]) -> Labels {
     let mut builder = Labels::empty().to_builder();
     let mut seen: Vec<&str> = Vec::new();

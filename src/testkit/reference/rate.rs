@@ -16,7 +16,7 @@ use crate::model::{Histogram, ResetHint};
 use crate::promql::signature::FunctionName;
 
 /// Whether start timestamps indicate a reset between two samples. A start equal to the previous sample's time is a
-/// reset only if that sample has a known start too (delta temporality). Otherwise it means that the start is unknown.
+/// reset only if that sample has a known start too (delta temporality). Otherwise such a start counts as unknown.
 fn start_indicates_reset((previous_start, previous_t): (i64, i64), (start, t): (i64, i64)) -> bool {
     if start == 0 || start >= t || start < previous_t {
         return false;
@@ -263,9 +263,9 @@ fn starts_inside(window: &WindowSamples, start: i64, first: i64) -> bool {
     start != 0 && start > window.start && start < first
 }
 
-/// Returns the extrapolation factor for the increase between the first and last sample. Extrapolation reaches a window
-/// edge if it is within 1.1 average sample intervals, and half an interval otherwise. It never passes the counter's
-/// zero point, which lies `zero_ratio` times the sampled duration before the first sample.
+/// Returns the extrapolation factor for the increase between the first and last sample. Extrapolation extends to a
+/// window edge that is less than 1.1 average sample intervals away, and otherwise by half an interval. It stops at the
+/// counter's zero point, which lies `zero_ratio` times the sampled duration before the first sample.
 fn factor(call: &WindowCall<'_>, times: &SampleTimes, zero_ratio: Option<f64>) -> Option<f64> {
     if times.count < 2 {
         return None;

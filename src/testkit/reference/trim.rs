@@ -53,7 +53,8 @@ pub(super) fn trimmed(h: &Histogram, at: f64, trims_above: bool) -> Histogram {
     UnpackedHistogram::of(&out).to_histogram()
 }
 
-/// Returns the zero bucket; if only positive or only negative buckets are populated, only the half on their side.
+/// Returns the zero bucket. It starts at zero if only positive buckets are populated, and ends at zero if only negative
+/// ones are.
 fn zero_bucket(h: &Histogram) -> Bucket {
     let any = |counts: &[f64]| counts.iter().any(|c| *c != 0.0);
     let (positive, negative) = (any(&h.positive), any(&h.negative));
@@ -124,7 +125,8 @@ fn cut_unbounded_above(b: &Bucket, at: f64) -> (f64, f64) {
     if b.upper == f64::INFINITY || at == f64::NEG_INFINITY {
         return (0.0, 0.0);
     }
-    // The lowest bucket starts at zero if its bound is positive; otherwise it may lie below `at`, so keep it all.
+    // The lowest bucket starts at zero if its upper bound is positive. Otherwise all its observations may lie below
+    // `at`, so keep them.
     match (b.upper > 0.0, at >= 0.0) {
         (true, true) => (b.count * at / b.upper, at / 2.0),
         (true, false) => (0.0, 0.0),

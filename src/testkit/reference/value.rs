@@ -1,6 +1,7 @@
 //! Expression values: series of samples by step.
 //!
-//! *Invariants:* a series has samples only at steps of the grid it was evaluated on (a range vector at its own times).
+//! *Invariants:* a series of an instant vector has samples only at steps of the grid it was evaluated on. A series of a
+//! range vector keeps the timestamps of its samples.
 //!
 //! *Not here:* stored samples (`data`).
 

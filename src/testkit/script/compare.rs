@@ -148,7 +148,8 @@ fn check_severity(want: &ExpectedAnnotations, severity: &str, got: &[String]) ->
     }
 }
 
-/// Compares the result of the eval as written, not of its range-query variant.
+/// Compares a result with the expected value of `eval`. The result must have the type that the script expects, so this
+/// does not apply to an instant query that was rerun as a range query.
 pub fn check_value(eval: &Eval, got: &QueryValue) -> Result<(), String> {
     if let Some(want) = &eval.string {
         return match got {

@@ -1,7 +1,8 @@
 //! Runs test scripts against the engine, or another evaluator.
 //!
-//! *Invariants:* except in [`run_script_on`], an instant query is also pinned to its time by `@` and evaluated at other
-//! times, and as a range query around each time; all must agree. Variants that would change its meaning are skipped.
+//! *Invariants:* except in [`run_script_on`], each instant query also runs in variants that must give the same result.
+//! It runs at other times with `@` pinning it to its original time, and as a range query around each of these times and
+//! the original one. Variants that would change the query's meaning are skipped.
 //!
 //! *Not here:* reading scripts (`parse`), comparing (`compare`).
 

@@ -1,6 +1,6 @@
-//! A node's wall and monotonic clocks. Both follow simulated time, and the wall clock may jump. In most seeds it runs
-//! at one hour per second, so that windows close during the run. In the others it runs at normal speed and nodes
-//! compare their clocks.
+//! A node's wall and monotonic clocks. Both follow simulated time, and the wall clock may jump. For most seeds the wall
+//! clock advances one hour per simulated second, so that windows close during the run. For the other seeds it runs at
+//! normal speed, and nodes compare their clocks.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! A client with two hours of retention. It checks that no sample expires early, whatever the nodes' clocks show.
 //!
-//! *Invariants:* it runs only in some seeds and has its own random generator, so it does not affect the other seeds.
+//! *Invariants:* this client runs for about one seed in four. A separate random generator makes that choice, so the
+//! simulations of the other seeds are unaffected.
 //!
 //! *Not here:* checking that expired blocks are deleted (`compact::expiry`).
 

@@ -65,7 +65,8 @@ fn inject_one(world: &Arc<World>) {
             let leader = world.group_leader(group(world)).map(|(id, _)| id);
             leader.into_iter().for_each(|id| crash(world, id, true, downtime, "leader lost power"));
         }
-        // Usually heal instead, unless `AckBeforeSync` is planted: only a cluster-wide power loss exposes it.
+        // Fault 5 is a cluster-wide power loss. Two times in three, heal instead, unless the `AckBeforeSync` bug is
+        // planted: no other fault exposes that bug.
         5 if world.rng.below(3) > 0 && !world.planted(Planted::AckBeforeSync) => heal(world),
         5 => (1..=NODES).for_each(|id| crash(world, id, true, world.random_duration(downtime), "all lost power")),
         6 => {
@@ -111,7 +112,8 @@ pub(super) fn maybe_crash(world: &Arc<World>, node: u64, weight: u64, reason: &'
     }
 }
 
-/// May pause a process just before it sends a message, in seeds that compare clocks (only those evaluate rules).
+/// May pause a process just before it sends a message. Applies only to simulations in which nodes compare clocks,
+/// because only those evaluate rules.
 pub(super) fn maybe_pause(world: &World, node: u64) {
     if world.compares_clocks && !world.is_healed() && world.pause_rng.below(100_000) < world.crash_rate {
         world.pause(node, Duration::from_millis(100 + world.pause_rng.below(6_000)));

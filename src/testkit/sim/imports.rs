@@ -1,7 +1,7 @@
 //! A client that imports history into new tenants, several series and weeks per request, retrying until it succeeds.
 //!
-//! *Invariants:* it is the only writer of its tenants. So a request is stored completely however many retries it takes,
-//! repeating it changes nothing, and later samples that are too old are all rejected, whichever shard they hash to.
+//! *Invariants:* no other client writes to its tenants. So a request is stored completely, even if it needs retries,
+//! and a repeated request changes nothing. Too-old samples sent afterwards are rejected, whichever shard they hash to.
 //!
 //! *Not here:* live samples (`workload`).
 

@@ -121,7 +121,7 @@ pub struct SimOutcome {
     pub trace: u64,
     /// The number of acknowledged samples.
     pub acked: usize,
-    /// The number of blocks that the catalog ever listed.
+    /// The number of distinct blocks seen in the catalog.
     pub blocks: usize,
     /// The number of checked reads.
     pub reads: u64,

@@ -186,7 +186,8 @@ impl Port {
         }
     }
 
-    /// Records an outgoing Raft message in the trace and checks its leader. Fails if its group is isolated.
+    /// Records an outgoing Raft message in the trace. If a leader sent it, checks that no other process has led under
+    /// the same term and candidate. Fails if the message's group is isolated.
     fn observe_request(&self, to: u64, message: &RaftMessage) -> Result<(), Status> {
         let world = &self.world;
         if world.network.state.lock().isolated == Some(GroupId(message.group)) {

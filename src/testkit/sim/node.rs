@@ -64,7 +64,7 @@ pub(super) struct SimProcess {
     pub(super) shards: Shards,
     pub(super) ingest: Arc<Ingest>,
     pub(super) queries: Arc<Queries>,
-    /// The rule evaluation components, in seeds that have rules.
+    /// The rule evaluation components; `None` unless nodes compare clocks.
     pub(super) rules: Option<Arc<RulerContext>>,
     /// The number of quiesced groups.
     pub(super) quiesced: Gauge,
@@ -176,7 +176,7 @@ impl World {
         result
     }
 
-    /// Starts meta and the roles. Unlike `node::Node`, it needs no sockets, files or HTTP server.
+    /// Starts meta and the roles as a real node does, but without sockets, files or an HTTP server.
     async fn build(
         self: &Arc<Self>,
         id: u64,

@@ -72,7 +72,7 @@ const PHASE_MS: i64 = 5_000;
 /// The maximum lateness of input samples, in milliseconds.
 const MAX_LATENESS_MS: u64 = 2_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Some seeds split decisions into parts of this size, which is small enough to split most decisions.
+/// In some seeds, rule results are split into parts of this size, so that most decisions have several parts.
 const PART_BYTES: usize = 64;
 /// The time limit for some node to accept the rules, faults included.
 const DEFINE_TIMEOUT: Duration = Duration::from_secs(600);

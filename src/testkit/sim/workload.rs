@@ -1,5 +1,5 @@
-//! Clients: writers retry a sample until it is acknowledged or they give up, and readers query random time ranges of up
-//! to a year. Both use random nodes.
+//! The simulated clients. Writers retry a sample until it is acknowledged or they give up. Readers query random time
+//! ranges of up to a year. Each request goes to a random node.
 //!
 //! *Invariants:* a response counts only if the node was still alive when it responded.
 //!

@@ -1,4 +1,4 @@
-//! The state of a simulation: nodes, network, client history and violations.
+//! The state of a simulation: nodes, network, the record of client operations, and violations.
 //!
 //! *Invariants:* all randomness derives from the seed and is drawn in event order.
 //!
@@ -74,7 +74,8 @@ pub(super) struct World {
     pub(super) settled: Mutex<settled_reads_repeat::SettledReads>,
     pub(super) decisions: Mutex<Decisions>,
     pub(super) alertmanagers: SimAlertmanagers,
-    /// The chance per thousand that `faults::maybe_crash` crashes a node, before weighting. Also scales process pauses.
+    /// The chance per thousand that `faults::maybe_crash` crashes a node, multiplied by the weight that the caller
+    /// passes. The chance of a process pause also depends on it.
     pub(super) crash_rate: u64,
     pub(super) healed: AtomicBool,
     stopped: AtomicBool,
@@ -278,7 +279,7 @@ impl World {
         states.max_by_key(|state| state.applied).unwrap_or_default()
     }
 
-    /// Returns the groups of all current shards.
+    /// Returns the groups of all shards that meta lists, including those of old epochs.
     pub(super) fn groups(&self) -> Vec<GroupId> {
         self.meta_state().groups.keys().copied().filter(|group| group.shard().is_some()).collect()
     }

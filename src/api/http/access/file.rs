@@ -128,7 +128,7 @@ impl WebFile {
         self.tokens.get(&<[u8; 32]>::from(Sha256::digest(token))).map(String::as_str)
     }
 
-    /// Looks up an authenticated caller. Without an `access` entry, it has all roles and tenants.
+    /// Looks up an authenticated caller. A caller without an `access` entry has all roles and tenants.
     pub(super) fn caller(&self, name: String) -> Caller {
         let unrestricted = || Caller { name: name.clone(), roles: Role::ALL.to_vec(), tenants: Vec::new() };
         self.callers.get(&name).cloned().unwrap_or_else(unrestricted)

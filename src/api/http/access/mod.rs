@@ -4,7 +4,8 @@
 //! restricted to some tenants.
 //!
 //! *Invariants:* without users or tokens, every request is allowed. With them, only the health and readiness paths are
-//! open. A caller restricted to tenants gets no data about other tenants or the node as a whole.
+//! open. A caller restricted to tenants gets no data of other tenants, and no access to `/metrics`, the configuration
+//! or the cluster status.
 //!
 //! *Not here:* the file and TLS (`file`, `tls`), other nodes (`peers::tls`).
 
@@ -105,7 +106,8 @@ impl WebConfig {
         }
     }
 
-    /// Rejects an empty file while authentication or TLS is on: a half-written file must not disable them.
+    /// Rejects a file without users, tokens, TLS or headers while authentication or TLS is on. A file that is being
+    /// rewritten can be empty for a moment.
     fn reject_if_emptied(&self, reloaded: WebFile) -> Result<WebFile, String> {
         let is_unprotected = |file: &WebFile| !file.requires_authentication() && file.server_tls.is_none();
         if is_unprotected(&reloaded) && reloaded.headers.is_empty() && !is_unprotected(&self.0.current.load()) {

@@ -1,7 +1,7 @@
 //! Verifies user passwords against bcrypt hashes.
 //!
-//! *Invariants:* a check costs about 100 ms of CPU time, so checks run one at a time and correct passwords are cached
-//! as digests. An unknown user takes as long to reject as a wrong password.
+//! *Invariants:* a check costs about 100 ms of CPU time, so requests take turns and correct passwords are cached as
+//! digests. An unknown user takes as long to reject as a wrong password for a hash of bcrypt cost 10.
 
 use std::collections::HashSet;
 

@@ -1,6 +1,6 @@
 //! Federation as delimited `io.prometheus.client.MetricFamily` messages, the only format with native histograms.
 //!
-//! *Invariants:* a family is one message, so it is encoded whole, one at a time. A histogram keeps its count type,
+//! *Invariants:* a family is one message, so it is never split across body chunks. A histogram keeps its count type,
 //! integer or float. An empty native histogram gets an empty span, or clients would read it as a classic one.
 //!
 //! *Not here:* the text format (`api::http::federate`), exemplars and start times (only the newest sample is exposed).

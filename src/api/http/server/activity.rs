@@ -21,7 +21,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for the client to read the next byte of a response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// I/O progress of one connection. Times are milliseconds since it was opened; 0 means unset.
+/// I/O progress of one connection. Times are milliseconds since `opened_at`; 0 means unset.
 #[derive(Debug)]
 pub(super) struct ConnectionActivity {
     opened_at: Instant,
@@ -55,7 +55,7 @@ impl ConnectionActivity {
         (self.opened_at.elapsed().as_millis() as u64).max(1)
     }
 
-    /// Records a read; `awaits_head` is true if it ended inside a request head.
+    /// Records a read; `awaits_head` is true if the bytes read end inside a request's line or headers.
     pub(super) fn read(&self, awaits_head: bool) {
         self.last_active.store(self.now(), Ordering::Relaxed);
         self.body_wait_since.store(0, Ordering::Relaxed);

@@ -1,9 +1,9 @@
 //! Tracks HTTP/1.1 request boundaries, to extract query strings that hyper would reject.
 //!
 //! hyper rejects request targets of 64 KiB or more. Grafana puts a variable's values into the query string of a GET
-//! request, and 3,000 pods exceed that. hyper also rejects unescaped quotes and angle brackets, which Prometheus
-//! accepts and users type. Such a query string is cut out of the request line before hyper reads it, and passed to the
-//! handler separately.
+//! request, and the names of 3,000 pods exceed that limit. hyper also rejects unescaped quotes and angle brackets,
+//! which Prometheus accepts and users type. Such a query string is cut out of the request line before hyper reads the
+//! line, and is passed to the handler separately.
 //!
 //! *Invariants:* apart from extracted query strings, bytes pass through unchanged and in order. Bodies are counted,
 //! never buffered. After anything that is not an HTTP/1.1 request, the rest of the connection is left to hyper.
@@ -13,7 +13,7 @@
 use std::borrow::Cow;
 use std::mem::take;
 
-/// Maximum request target passed to hyper.
+/// Length of a request target above which its query string is cut out.
 const MAX_TARGET_BYTES: usize = 60_000;
 /// Maximum size of a request head, including its query string. Larger parameters must be sent as a POST form.
 const MAX_HEAD_BYTES: usize = (1 << 20) + MAX_TARGET_BYTES;

@@ -9,9 +9,9 @@
 //! 2. Complete the TLS handshake, if configured.
 //! 3. Serve requests with hyper, and check the connection's timeouts periodically.
 //!
-//! *Invariants:* a quarter of the process's file descriptors or [`RESERVED_DESCRIPTORS`], whichever is more, but at
-//! most half, are left for the log, the cache and other nodes. If descriptors run out, the server logs it and keeps
-//! accepting.
+//! *Invariants:* the connection limit leaves file descriptors for the log, the cache and other nodes: a quarter of the
+//! process's limit or [`RESERVED_DESCRIPTORS`], whichever is more, but at most half. If descriptors run out, the server
+//! logs a warning and keeps accepting.
 //!
 //! *Not here:* routes (`api::http::router`), how long a query may take (`query`).
 
@@ -52,7 +52,7 @@ use activity::ConnectionActivity;
 use request_body::RequestBody;
 use stream::{CutQueries, HttpStream};
 
-/// File descriptors reserved for other uses, capped at half the limit. The disk cache alone has 256 files.
+/// File descriptors that HTTP connections leave free, unless the limit is low. The disk cache alone has 256 files.
 const RESERVED_DESCRIPTORS: u64 = 512;
 /// Fraction of the connection limit at which the short idle timeout applies, as numerator and denominator.
 const CROWDED_SHARE: (usize, usize) = (1, 2);

@@ -1,7 +1,8 @@
 //! A request body that is drained even if the handler responds without reading it.
 //!
-//! *Invariants:* a client that sends its whole body before reading still receives the response. Closing a connection
-//! with unread data would discard the response, and the sender would retry a request that can never succeed.
+//! *Invariants:* within the drain limits, a client that sends its whole body before reading still receives the
+//! response. Closing a connection with unread data would discard the response, and the client would retry a request
+//! that can never succeed.
 //!
 //! *Not here:* body size limits (`api::http::write`, and the routes' own limits).
 

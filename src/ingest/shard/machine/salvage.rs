@@ -84,7 +84,7 @@ impl SalvagedShard {
         if self.ambiguous_from.is_some() {
             let ledger = &mut self.state.write().ledger;
             ledger.last_sequence = ledger.last_sequence.max(flushed);
-            // Queries skip blocks after `flushed`, assuming that the head still has their samples.
+            // Queries skip blocks with a sequence above `ledger.flushed`, and expect their samples in the head.
             ledger.flushed = ledger.flushed.max(flushed);
         }
         self.machine.snapshot()

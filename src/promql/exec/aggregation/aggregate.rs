@@ -6,8 +6,8 @@
 //!   input order.
 //! - Sums are compensated, as in Prometheus.
 //! - A group stores a few numbers per step, and no series.
-//! - Each storage partition has its own cells, merged in partition order at the end, so a sum is the same whichever
-//!   cluster node computes which partition.
+//! - For `sum avg min max`, each partition has its own cells (per-step accumulators). They are merged in partition
+//!   order at the end, so the result does not depend on which cluster node computes a partition.
 //!
 //! *Not here:* the accumulators (`aggregation::cells`), remote partial results (`aggregation::partial`), aggregations
 //! that need all series of a group at once (`aggregation::select_k`).
@@ -62,7 +62,7 @@ struct AggregationGroup {
     dropped: bool,
     /// Lowest rank among the group's series.
     first: u32,
-    /// Cells in ascending partition order. Order-independent operators use only partition 0.
+    /// Cells in ascending partition order. Operators other than `sum avg min max` use only partition 0.
     parts: Vec<(u32, Cells)>,
     /// Index of the most recently used entry of `parts`.
     last_part: usize,
@@ -136,8 +136,8 @@ impl Aggregation {
         Ok(())
     }
 
-    /// Whether series order affects at most the last bit of the result. Variances can differ by several digits, so they
-    /// consume series in input order, as in Prometheus.
+    /// Whether the input series may be reordered. False for `stddev` and `stdvar`, whose result can change by several
+    /// digits with the order.
     pub fn is_compensated(&self) -> bool {
         !matches!(self.op, AggregateOp::Stddev | AggregateOp::Stdvar)
     }

@@ -70,8 +70,8 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Feeds the series of `input` to an aggregation. If the aggregation is mergeable and names are removed at once,
-    /// all series must have the same metric name, which is returned.
+    /// Feeds the series of `input` to an aggregation. If the aggregation is mergeable and `input` drops metric names
+    /// without delay, all series must have the same name, which is returned.
     fn feed(&mut self, input: NodeId, aggregation: &mut Aggregation) -> Result<Option<Box<str>>, Error> {
         let mut pipeline = self.pipeline(input)?;
         let removes_at_once = self.removal == NameRemoval::AtOnce;

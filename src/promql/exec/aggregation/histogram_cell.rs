@@ -60,7 +60,7 @@ impl HistogramCell {
         }
     }
 
-    /// Returns the sum or mean; `None`, with a warning, if the step mixes sample types or bucket layouts.
+    /// Returns the sum or mean; `None` if the step mixes floats and histograms, or exponential and custom buckets.
     pub fn finish(self, has_floats: bool, span: Span, notes: &mut Annotations) -> Option<Histogram> {
         if has_floats && !matches!(self.total, Total::Incompatible { with_floats: false }) {
             notes.warning(span, "encountered a mix of histograms and floats for aggregation");

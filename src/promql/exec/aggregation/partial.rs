@@ -1,7 +1,7 @@
 #![doc = include_str!("partial.md")]
 //!
-//! *Invariants:* encoding round-trips bit for bit. Decoding arbitrary bytes yields rows or an error. Its memory is
-//! limited to the input size plus an overhead per row and label set, and is requested from `admit` before allocation.
+//! *Invariants:* encoding round-trips bit for bit. Decoding arbitrary bytes yields rows or an error. The decoder uses
+//! memory proportional to its input, and requests an estimate from the caller before it allocates a record.
 //!
 //! *Not here:* computing and merging (`aggregation::aggregate`, `aggregation::grouping`), transport (`query`).
 
@@ -63,7 +63,7 @@ pub struct End {
     pub metric: Option<Box<str>>,
     /// Samples read from storage.
     pub samples_read: u64,
-    /// Series read from storage.
+    /// Series read from storage for all fragments of the request; 0 in all but the first partial result.
     pub series_read: u64,
     /// Annotations raised while computing the result.
     pub notes: Annotations,

@@ -34,7 +34,7 @@ pub struct SelectK<'a> {
     /// Span of the entire aggregation.
     pub span: Span,
     pub steps: usize,
-    /// The grid is a single instant, so series are returned group by group in selection order, not in input order.
+    /// The grid has one step, so series are returned group by group (best first for `topk`), not in input order.
     pub instant: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Functions that need an entire instant vector.
+//! Functions that are not evaluated series by series: those of an entire instant vector, or of no vector.
 //!
 //! *Invariants:* arguments are in call order and already type-checked. Output is charged to the budget, and
 //! cancellation is checked for every series.

@@ -45,7 +45,7 @@ pub struct VectorHistograms {
     pub classic: Vec<ClassicHistogram>,
     /// Native histograms in order of their series.
     pub native: Vec<NativeHistograms>,
-    /// Whether annotations include the metric name, which is only available with delayed name removal.
+    /// Whether annotations include the metric name; set only with delayed name removal.
     show_metric_names: bool,
 }
 
@@ -111,7 +111,7 @@ impl VectorHistograms {
         let mut out = Column::absent(column.values.len());
         for (step, h) in &column.histograms {
             let step = *step as usize;
-            // The conflict is annotated when the classic histogram is evaluated.
+            // Skip steps that also have a classic histogram with these labels; `buckets` adds the warning.
             if !native.counterpart.is_some_and(|counterpart| self.is_present(&self.classic[counterpart], step)) {
                 out.values[step] = f(step, h);
             }

@@ -217,7 +217,7 @@ impl<'a> InfoIndex<'a> {
         Ok(found.and_then(|series| members.iter().copied().find(|i| std::ptr::eq(&self.info[*i], series))))
     }
 
-    /// Combines the base labels with those of the chosen info series; `None` if the series is filtered out.
+    /// Adds the chosen info series' labels to `base`; `None` if none was chosen and a matcher requires a label.
     fn merge_labels(&self, base: &Labels, info_indexes: &[usize]) -> Result<Option<Labels>, Error> {
         if info_indexes.is_empty() {
             let all_optional = self.data_matchers.iter().all(|m| m.matches_empty());

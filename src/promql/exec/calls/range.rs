@@ -219,7 +219,7 @@ impl RangeFunction {
     }
 }
 
-/// Returns the samples of the first window, for a query whose result is a range vector.
+/// Returns the samples in the only window of an instant query whose result is a range vector.
 pub fn matrix(samples: &RangeSamples, range: &RangeVector) -> crate::promql::exec::result::RangeSeries {
     let windows = &range.windows;
     let window = windows.window(0);

@@ -91,7 +91,7 @@ impl HistogramFunction {
         if matches!(self.function, FunctionName::Resets | FunctionName::Changes) {
             return self.transitions.count_anchored(lookback_start, window.start, window.end).map(Sample::Float);
         }
-        // Any float within the lookback makes the window mixed, even if it could not be an edge sample.
+        // Any float in the window or its lookback makes the window mixed, even if the rate would not use that float.
         if floats.lo < floats.hi {
             self.found.add(Finding::MixedFloats);
             return None;

@@ -137,8 +137,8 @@ impl ElementwiseOp {
         }
     }
 
-    /// Applies the operator to a column and a scalar in place. A filter keeps the column's value, whichever side it is
-    /// on.
+    /// Applies the operator to a column and a scalar in place. A comparison without `bool` keeps the column's value,
+    /// even if the scalar is the left operand.
     pub fn with_scalar(&self, column: &mut Column, scalar: &ScalarColumn, scalar_left: bool, notes: &mut Annotations) {
         let is_trim = matches!(self.op, BinaryOp::TrimUpper | BinaryOp::TrimLower);
         if !column.histograms.is_empty() || is_trim {

@@ -1,8 +1,8 @@
 //! Arithmetic and comparisons between two vectors.
 //!
-//! *Invariants:* label sets and signatures are computed once per query, not per step. If a signature has one series on
-//! each side, entire columns are combined. If there are several errors, the one at the earliest step is reported. Each
-//! pair of series is charged to the budget as soon as it is combined, and cancellation is checked for each pair.
+//! *Invariants:* output labels and signatures (the labels that series are matched on) are computed once, not per step.
+//! Matched series are combined as entire columns. Of several matching errors, the one at the earliest step is reported.
+//! Each pair of series is charged to the budget as soon as it is combined, and cancellation is checked for each pair.
 //!
 //! *Not here:* set operators (`operators::set`), the operators themselves (`operators::binary`).
 

@@ -12,7 +12,7 @@ use crate::promql::exec::labels::{KeyIndex, KeyLabels, merge_steps};
 use crate::promql::functions::window::ABSENT;
 use crate::promql::operator::BinaryOp;
 
-/// The labels that form the signature of a vector matching.
+/// The labels that series are matched on. A series' values for these labels are its signature.
 pub fn signature_labels(matching: &Matching) -> KeyLabels {
     if matching.on { KeyLabels::only(&matching.labels) } else { KeyLabels::all_but(&matching.labels) }
 }
@@ -62,7 +62,7 @@ pub fn signature_ids(
     series.iter().map(number).collect()
 }
 
-/// Returns, for each signature, a mask of the steps that have a sample. It is empty for a signature without series.
+/// Returns, for each signature, a mask of the steps that have a sample. A signature without series has an empty mask.
 fn presence(
     series: &[Series],
     ids: &[usize],

@@ -19,7 +19,7 @@ pub struct WorkSplit {
     pub least_work: usize,
     /// Minimum series per run, unless their columns are too large.
     pub shortest_run: usize,
-    /// Maximum series per run; equals the number that a block decodes at a time.
+    /// Maximum series per run; by default, the number of series that are decoded from a block at a time.
     pub longest_run: usize,
 }
 

@@ -69,7 +69,7 @@ impl Seen {
         if series < split.fewest || work < split.least_work {
             return None;
         }
-        // Each helper holds its own decoded batch. Together they may use a quarter of the query's memory limit.
+        // Each helper holds one decoded batch. These batches may total a quarter of the query's memory limit.
         let batch = remaining[0].1.batch();
         let batch_len =
             remaining.iter().take(split.longest_run).take_while(|(_, i)| batch != 0 && i.batch() == batch).count();

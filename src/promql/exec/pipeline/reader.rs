@@ -127,7 +127,7 @@ impl RangeSamples {
     }
 }
 
-/// Subquery steps can skip or repeat samples, which invalidates a hint relative to the previous sample.
+/// Clears a `Reset` or `NotReset` hint. It refers to the previous sample, and subquery steps skip or repeat samples.
 fn without_reset_hint(h: Arc<Histogram>) -> Arc<Histogram> {
     if matches!(h.reset_hint, ResetHint::Unknown | ResetHint::Gauge) {
         return h;

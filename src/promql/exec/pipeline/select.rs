@@ -81,8 +81,8 @@ fn smoothed(samples: &Columns, windows: &Windows, out: &mut Column, found: &mut 
     }
 }
 
-/// Like [`smoothed`], for one step of a series with histograms. `lookback` is the range `(start, end]` around `t`;
-/// there is no result if it has both floats and histograms.
+/// Like [`smoothed`], for one step of a series with histograms. `lookback` is the range `(start, end]` around `t`.
+/// Returns `None` if that range has both floats and histograms.
 fn smoothed_histogram(
     samples: &Columns,
     (left, right): (Option<usize>, Option<usize>),

@@ -141,8 +141,8 @@ impl Pipeline {
         self.worker.stages.iter().any(Stage::drops_name) || self.worker.leaf.drops_names()
     }
 
-    /// Whether the input series may differ in reserved labels. If so, name removal may make them collide, in this time
-    /// range or another.
+    /// Whether the input series have different metric names, or any has a type or unit label. Only then can name
+    /// removal give two of them the same labels.
     pub fn mixes_names(&self) -> bool {
         let mut labels = self.series.as_slice().iter().map(|(_, input)| input.labels());
         let Some(first) = labels.next() else { return false };
@@ -168,8 +168,8 @@ impl Pipeline {
         Partitions::Different(by_rank)
     }
 
-    /// Whether two input series may collide after name removal. Conservative: equal hashes count as a collision, as
-    /// does any series with a type or unit label, because some functions remove only the name.
+    /// Whether two input series may collide after name removal. Equal hashes count as a collision. So does any type or
+    /// unit label, because some functions remove these labels with the name and others keep them.
     pub fn may_collide(&self) -> bool {
         let mut seen = HashSet::with_capacity_and_hasher(self.series.as_slice().len(), FixedState::default());
         let hash = |labels: &Labels| {
@@ -208,7 +208,7 @@ impl Pipeline {
     }
 
     /// Collects all non-empty series under [`NameRemoval::AtOnce`] and charges them to the budget. Applies each stage
-    /// to all series before the next, so that series that collide after a name removal are merged or rejected there.
+    /// to all series before the next, to merge or reject colliding series after every stage that removes names.
     pub fn collect_at_once(&mut self, context: &mut Context<'_>) -> Result<Vec<Series>, Error> {
         let stages = std::mem::replace(&mut self.worker.stages, Arc::new([]));
         let (mut all, mut ranks) = (Vec::new(), Vec::new());

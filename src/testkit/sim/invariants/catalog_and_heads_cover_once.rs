@@ -1,5 +1,5 @@
-//! Every acknowledged sample is either in a live file of the table or unflushed in a head, never in both (one logical
-//! copy). A file is completely uploaded before the catalog lists it.
+//! Every acknowledged sample is in a live file of the table or in a head. No window generation is flushed twice, or is
+//! still open after its flush. A file is completely uploaded before the catalog lists it.
 //!
 //! A write retried after its window closed is stored again in the window's next generation; readers use the earlier
 //! copy. So the checks require each window generation, not each sample, to exist exactly once.
@@ -33,7 +33,7 @@ type WindowGeneration = (GroupId, i64, u32);
 /// Pairs of client and timestamp.
 type ClientSamples = BTreeSet<(u64, i64)>;
 
-/// All blocks that the catalog has ever listed.
+/// All blocks that the checks have seen in the catalog.
 #[derive(Default)]
 pub(in super::super) struct FlushedBlocks {
     seen: BTreeSet<BlockName>,

@@ -1,8 +1,8 @@
 //! Checks each rule decision when a replica of the alerting group applies it: replicas have equal states at equal
-//! indexes, a group's slots are consecutive, series go stale exactly once, and alert states follow from the results. A
-//! decision is one entry, so its results always come from one evaluation and that needs no check.
+//! indexes, a rule group skips no slot without recording a gap, series go stale exactly once, and alert states follow
+//! from the results. A decision is one entry, so it cannot mix results of two evaluations; this is not checked.
 //!
-//! *Invariants:* the checks read only states, and recompute what the owner computed.
+//! *Invariants:* the checks read only replica state, and derive stale markers and alert states from it again.
 //!
 //! *Not here:* whether groups make progress (`rules_make_progress`).
 
@@ -143,8 +143,9 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
     }
 }
 
-/// Returns a rule's alert times before an evaluation. While remote write clients catch up after a long outage, the time
-/// during which a pending alert is absent from the result does not count towards its `for` duration.
+/// Returns a rule's alert times before an evaluation. After a long outage, queries may miss samples until senders catch
+/// up. If the owner therefore moved a pending alert's `active_at` forward by the time since the previous slot, this
+/// function moves it too.
 fn times_before(before: &RuleGroup, rule: usize, slot: i64, current: &RuleState) -> Alerts {
     let last_slot = before.rules[rule].evaluated_at.max(before.gap.map(|gap| gap.to));
     let unobserved_ms = last_slot.filter(|_| before.may_miss_samples(slot)).map(|last_slot| slot - last_slot);

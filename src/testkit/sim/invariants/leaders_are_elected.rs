@@ -1,5 +1,5 @@
-//! At most one process leads per candidacy. openraft allows several candidates in a term, but each candidacy belongs to
-//! one process, and a restarted process never resumes leadership under it. Checked on network messages.
+//! At most one process leads per candidacy: a Raft term together with one of its candidates (openraft allows several).
+//! So a restarted node must win a new election before it leads again. Checked on network messages.
 
 use std::collections::BTreeMap;
 

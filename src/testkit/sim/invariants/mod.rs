@@ -1,4 +1,4 @@
-//! The simulator's invariants, one per file. One-line checks live where they can fail (docs/decisions/0008).
+//! The simulator's invariants, one per file. Simple ones are checked inline instead (docs/decisions/0008).
 
 pub(super) mod catalog_and_heads_cover_once;
 mod decisions;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::super::world::World;
 use crate::raft::{Candidacy, GroupId, ReplicaId};
 
-/// The highest candidacy that each replica has voted for.
+/// The highest candidacy (term and candidate) that each replica has voted for, by group and replica.
 #[derive(Default)]
 pub(in super::super) struct Promises(BTreeMap<(u64, u64), Candidacy>);
 
