@@ -152,11 +152,7 @@ impl HistoryTask {
         let adds: Vec<AddFile> =
             history_blocks.iter().flat_map(|block| &block.files).map(|(add, _)| add.clone()).collect();
         commit.table(tenant.clone(), &adds, &[]);
-        let versions = match flusher.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)? {
-            MetaReply::Committed(committed) => committed.versions,
-            MetaReply::Refused(refusal) => return Err(IngestError::History(refusal.to_string())),
-            _ => return Err(IngestError::History("meta returned no table versions".into())),
-        };
+        let versions = new_versions(flusher.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)?)?;
         self.commits.push_back(self.flusher.clock.monotonic());
         let versions: Vec<(String, u64)> = versions.into_iter().map(|(t, v)| (t.as_str().to_owned(), v)).collect();
         let samples: u64 = history_blocks.iter().map(|block| block.samples).sum();
@@ -209,6 +205,19 @@ impl HistoryTask {
             }
         }
         false
+    }
+}
+
+/// Returns the table versions that a commit created.
+///
+/// A repeat is an error. An earlier commit that timed out may have taken the sequence number since it was read; meta
+/// then reports that commit's versions, which do not list these blocks. The sender retries; duplicates are harmless.
+fn new_versions(reply: MetaReply) -> Result<Vec<(TenantId, u64)>, IngestError> {
+    match reply {
+        MetaReply::Committed(committed) if !committed.repeat => Ok(committed.versions),
+        MetaReply::Committed(_) => Err(IngestError::History("another commit of history came first, retry".into())),
+        MetaReply::Refused(refusal) => Err(IngestError::History(refusal.to_string())),
+        _ => Err(IngestError::History("meta returned no table versions".into())),
     }
 }
 
@@ -332,4 +341,19 @@ fn write(
     };
     let samples = block.samples;
     Ok(FlushBlock { tenant: tenant.clone(), files: files_of(block, &tags, spec.written_ms), samples })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::error::{HasKind, Kind};
+    use crate::meta::Committed;
+
+    #[test]
+    fn a_commit_that_meta_takes_for_a_repeat_is_not_acknowledged() {
+        let versions = vec![(TenantId::anonymous(), 7)];
+        let reply = |repeat| MetaReply::Committed(Committed { versions: versions.clone(), repeat });
+        assert_eq!(new_versions(reply(false)).unwrap(), versions);
+        assert_eq!(new_versions(reply(true)).unwrap_err().kind(), Kind::Unavailable);
+    }
 }
