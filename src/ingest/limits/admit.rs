@@ -11,7 +11,7 @@ use std::ops::{Range, RangeInclusive};
 use crate::config::Limits;
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::labels::LabelIter;
-use crate::model::{Batch, Labels, METRIC_NAME, SeriesRow};
+use crate::model::{Batch, Labels, METRIC_NAME, MetadataRow, SeriesRow};
 
 /// The start of the year 1. Readers of the tables cannot represent earlier times.
 const EARLIEST_MS: i64 = -62_135_596_800_000;
@@ -27,7 +27,8 @@ pub(crate) fn admit(
 ) -> i64 {
     let grace = i64::try_from(limits.creation_grace_period.as_millis()).unwrap_or(i64::MAX);
     let latest = now_ms.saturating_add(grace);
-    let Batch { labels, series, samples, histograms, exemplars, .. } = batch;
+    let Batch { labels, series, samples, histograms, exemplars, metadata } = batch;
+    admit_metadata(metadata, limits, rejected);
     series.retain_mut(|row| {
         let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
         if let Err(reason) = check_labels(canonical, limits) {
@@ -70,6 +71,21 @@ pub(crate) fn admit(
         has_data(row)
     });
     batch.times().fold(i64::MAX, i64::min)
+}
+
+/// Removes metadata whose metric name no series could have. Heads keep metadata across flushes, so it must be small.
+fn admit_metadata(metadata: &mut Vec<MetadataRow>, limits: &Limits, rejected: &mut Rejections) {
+    let limit = limits.max_label_value_length;
+    metadata.retain(|row| {
+        let length = row.metric.len();
+        if length > limit {
+            rejected.add(Reason::LabelValueTooLong, 1, || {
+                let setting = "limits.max_label_value_length";
+                format!("metadata has a metric name of {length} bytes, the limit is {limit} ({setting})")
+            });
+        }
+        length <= limit
+    });
 }
 
 fn has_data(row: &SeriesRow) -> bool {
@@ -207,6 +223,15 @@ mod tests {
         let mut rejected = Rejections::default();
         admit(b, &limits(), (NOW, i64::MIN), &mut rejected);
         rejected
+    }
+
+    #[test]
+    fn rejects_metadata_with_a_metric_name_that_is_too_long() {
+        let kind = crate::model::MetricType::Gauge;
+        let row = |metric: &str| MetadataRow { metric: metric.into(), kind, help: "".into(), unit: "".into() };
+        let mut b = Batch { metadata: vec![row("1234567"), row("123456")], ..Batch::default() };
+        assert_eq!(run_admit(&mut b).count(Reason::LabelValueTooLong), 1);
+        assert_eq!(b.metadata.iter().map(|row| &*row.metric).collect::<Vec<_>>(), ["123456"]);
     }
 
     #[test]
