@@ -45,6 +45,8 @@ pub const MAX_PATTERN_BYTES: usize = 256 << 10;
 pub const MAX_LIST_BYTES: usize = 1 << 20;
 /// Estimated parser memory per byte of pattern: one byte (`.`) can become a character class node, held in two vectors.
 const TREE_BYTES_PER_PATTERN_BYTE: usize = 320;
+/// Parser memory for a large Unicode class, such as `\pL`.
+const UNICODE_CLASS_BYTES: usize = 8 << 10;
 /// Memory overhead per value in a list of plain values.
 const LIST_VALUE_OVERHEAD_BYTES: usize = 48;
 
@@ -67,7 +69,8 @@ pub fn working_bytes(pattern: &str) -> usize {
         let values = 1 + pattern.bytes().filter(|b| *b == b'|').count();
         return pattern.len() + LIST_VALUE_OVERHEAD_BYTES * values;
     }
-    pattern.len() * TREE_BYTES_PER_PATTERN_BYTE
+    let unicode_classes = pattern.matches(r"\p").count() + pattern.matches(r"\P").count();
+    pattern.len() * TREE_BYTES_PER_PATTERN_BYTE + unicode_classes * UNICODE_CLASS_BYTES
 }
 
 /// The reason a pattern was rejected, in Go's wording.

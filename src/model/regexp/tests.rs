@@ -292,3 +292,11 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_long_prefix_is_not_copied_into_thousands_of_alternatives() {
+    let endings: Vec<String> = (0..3000).map(|n| format!("{}{n}", ['a', 'b', 'c'][n % 3])).collect();
+    let pattern = |prefix_len| Pattern::new(&format!("{}({})", "x".repeat(prefix_len), endings.join("|"))).unwrap();
+    assert_eq!(pattern(100).literals().map(<[_]>::len), Some(3000));
+    assert!(pattern(30_000).literals().is_none());
+}
