@@ -73,8 +73,9 @@ pub struct RangeFunction {
     histograms: HistogramFunction,
     /// Steps whose quantile argument is invalid, with its value.
     bad_quantiles: Vec<(usize, f64)>,
-    /// Steps with an invalid smoothing or trend factor, with the error to return if the window has samples.
-    bad_factors: Vec<(usize, String)>,
+    /// Steps with an invalid smoothing factor, and those with an invalid trend factor, each with the value. They are an
+    /// error only if the step's window has samples.
+    bad_factors: [Vec<(usize, f64)>; 2],
     /// The selector is `anchored` or `smoothed`.
     extended: bool,
     /// Only the count and sum of histograms are needed.
@@ -94,7 +95,7 @@ impl RangeFunction {
         check_modifiers(function, range)?;
         let extended = range.anchored || range.smoothed;
         let mut param = || if params.is_empty() { Vec::new() } else { params.remove(0) };
-        let (mut bad_quantiles, mut bad_factors) = (Vec::new(), Vec::new());
+        let (mut bad_quantiles, mut bad_factors) = (Vec::new(), [Vec::new(), Vec::new()]);
         use FunctionName as F;
         let floats: Box<dyn FloatFunction> = match function {
             F::Rate | F::Increase | F::Delta if extended => Box::new(ExtendedRate {
@@ -128,8 +129,7 @@ impl RangeFunction {
             F::PredictLinear => Box::new(PredictLinear { ahead: param() }),
             F::DoubleExponentialSmoothing => {
                 let (smoothing, trend) = (param(), param());
-                bad_factors = invalid_factors("smoothing", "sf", &smoothing);
-                bad_factors.extend(invalid_factors("trend", "tf", &trend));
+                bad_factors = [invalid_factors(&smoothing), invalid_factors(&trend)];
                 Box::new(Smoothing { smoothing, trend })
             }
             // `present_over_time`, and `absent_over_time`, which also needs only presence.
@@ -158,11 +158,13 @@ impl RangeFunction {
         out: &mut Column,
         notes: &mut Annotations,
     ) -> Result<(), Error> {
-        for (step, text) in &self.bad_factors {
+        let named_factors = self.bad_factors.iter().zip([("smoothing", "sf"), ("trend", "tf")]);
+        for ((step, v), (name, symbol)) in named_factors.flat_map(|(bad, name)| bad.iter().map(move |bad| (bad, name)))
+        {
             let window = self.windows.window(*step);
             let any_in_window = |ts: &[i64]| ts.iter().any(|t| *t > window.start && *t <= window.end);
             if any_in_window(&samples.ts) || any_in_window(&samples.histogram_ts) {
-                return Err(Error::query(text.clone()));
+                return Err(Error::query(format!("invalid {name} factor. Expected: 0 < {symbol} < 1, got: {v:.6}")));
             }
         }
         out.reset(self.windows.grid.len());
@@ -281,8 +283,7 @@ fn check_modifiers(function: FunctionName, range: &RangeVector) -> Result<(), Er
     Ok(())
 }
 
-/// The steps on which a factor is not strictly between 0 and 1, each with its error message.
-fn invalid_factors(name: &str, symbol: &str, values: &[f64]) -> Vec<(usize, String)> {
-    let bad = values.iter().enumerate().filter(|(_, v)| **v <= 0.0 || **v >= 1.0);
-    bad.map(|(step, v)| (step, format!("invalid {name} factor. Expected: 0 < {symbol} < 1, got: {v:.6}"))).collect()
+/// The steps on which a factor is not strictly between 0 and 1, each with the factor.
+fn invalid_factors(values: &[f64]) -> Vec<(usize, f64)> {
+    values.iter().copied().enumerate().filter(|(_, v)| *v <= 0.0 || *v >= 1.0).collect()
 }
