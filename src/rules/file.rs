@@ -165,6 +165,14 @@ pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<GroupSpec, 
     if errors.is_empty() { Ok(group) } else { Err(errors.join("\n")) }
 }
 
+/// Every error repeats the names of its group and rule, so both their number and the names are limited.
+const MAX_ERRORS_PER_GROUP: usize = 1000;
+const MAX_QUOTED_NAME_BYTES: usize = 256;
+
+fn shortened(name: &str) -> &str {
+    &name[..name.floor_char_boundary(MAX_QUOTED_NAME_BYTES)]
+}
+
 fn position_prefix(position: YamlPosition) -> String {
     format!("{}:{}: ", position.line, position.column)
 }
@@ -190,10 +198,11 @@ fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidat
     validator.labels(&group.labels, &mut errors);
     for (number, node) in (1..).zip(nodes) {
         let (rule, rule_errors) = rule(decoder, node, validator);
-        let name = Quoted(rule.name());
-        errors.extend(rule_errors.into_iter().map(|RuleError { positions, detail }| {
+        let (group_name, name) = (shortened(&group.name), Quoted(shortened(rule.name())));
+        let room = MAX_ERRORS_PER_GROUP.saturating_sub(errors.len());
+        errors.extend(rule_errors.into_iter().take(room).map(|RuleError { positions, detail }| {
             let positions: String = positions.into_iter().map(position_prefix).collect();
-            format!("{positions}group \"{}\", rule {number}, {name}: {detail}", group.name)
+            format!("{positions}group \"{group_name}\", rule {number}, {name}: {detail}")
         }));
         group.rules.push(rule);
     }

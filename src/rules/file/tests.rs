@@ -88,6 +88,17 @@ fn labels_can_be_merged_from_several_maps() {
 }
 
 #[test]
+fn error_messages_do_not_multiply_long_names() {
+    let (name, rules) = ("n".repeat(100_000), |rule: &str| vec![rule; 2000].join(", "));
+    let long_name = format!("name: {name}\nrules: [{}]\n", rules("{}"));
+    let long_key = format!("name: g\nrules: [&r {{? {name} : 1}}, {}]\n", rules("*r"));
+    for text in [long_name, long_key] {
+        let message = read_group(&text, FileOptions::default()).unwrap_err();
+        assert!(message.len() < 1 << 20, "{} bytes", message.len());
+    }
+}
+
+#[test]
 fn long_alias_chains_are_rejected() {
     let chain: String = (1..30_000).map(|n| format!("x{n}: &x{n} {{<<: *x{}}}\n", n - 1)).collect();
     let text = format!("x0: &x0 {{alert: A, expr: up}}\n{chain}groups: [{{name: g, rules: [*x29999]}}]\n");

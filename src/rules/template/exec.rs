@@ -332,8 +332,14 @@ impl<'a> TemplateExecutor<'a> {
         self.field(&value, method, has_arguments)
     }
 
-    fn method(&self, receiver: &TemplateValue, name: &str, arguments: &[TemplateValue]) -> ExecResult<TemplateValue> {
+    fn method(
+        &mut self,
+        receiver: &TemplateValue,
+        name: &str,
+        arguments: &[TemplateValue],
+    ) -> ExecResult<TemplateValue> {
         match call_method(receiver, name, arguments) {
+            Ok(Some(TemplateValue::Text(text))) => self.add_work(text.len()).map(|()| TemplateValue::Text(text)),
             Ok(Some(value)) => Ok(value),
             Ok(None) => self.fail(format!("can't evaluate field {name} in type {}", receiver.type_name())),
             Err(reason) => self.fail(reason),

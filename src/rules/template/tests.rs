@@ -255,4 +255,7 @@ fn templates_cannot_exhaust_memory() {
         let text = expand(&format!(r#"{{{{ $x := "abc" }}}}{{{{ range 9999 }}}}{{{{ $x = {growth} }}}}{{{{ end }}}}"#));
         assert!(text.contains("too large"), "{growth}: {text:.200}");
     }
+    // In November, the layout `1` gives `11`.
+    let text = expand(r#"{{ $x := "1" }}{{ range 20 }}{{ $x = (1700000000 | toTime).Format $x }}{{ end }}"#);
+    assert!(text.contains("too large"), "{text:.200}");
 }

@@ -25,6 +25,8 @@ const MONTHS: [&str; 12] = [
     "November",
     "December",
 ];
+/// A result can be longer than its layout, so `.Format` in a loop could otherwise grow a text without bound.
+const MAX_LAYOUT_BYTES: usize = 16 << 10;
 /// The elements of a Go time layout. Each is listed before any element that is a prefix of it.
 const LAYOUT_ELEMENTS: [&str; 33] = [
     "January",
@@ -218,6 +220,9 @@ pub(super) fn call_method(
     if let (TemplateValue::Time(ns), "Format") = (value, name) {
         check_arity(1)?;
         let TemplateValue::Text(layout) = &arguments[0] else { return Err(wrong_type_error("string", &arguments[0])) };
+        if layout.len() > MAX_LAYOUT_BYTES {
+            return Err(format!("layout of {} bytes is too large, the limit is {MAX_LAYOUT_BYTES}", layout.len()));
+        }
         return Ok(Some(TemplateValue::text(format_time(*ns, layout))));
     }
     if let (TemplateValue::Time(ns), "Add") = (value, name) {

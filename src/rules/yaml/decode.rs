@@ -127,6 +127,10 @@ impl YamlDecoder {
         let (mut seen, before) = (HashMap::new(), self.errors.len());
         for (key, _) in entries {
             let YamlKind::Scalar(name, _) = &key.kind else { continue };
+            // Error messages quote keys, once for every use of an alias.
+            if name.len() >= TEXT_BYTES_PER_NODE && self.exceeds_node_limit(name.len() / TEXT_BYTES_PER_NODE) {
+                return false;
+            }
             if let Some(first) = seen.insert(&**name, key.position.line) {
                 let (line, name) = (key.position.line, Quoted(name));
                 self.errors.push(format!("line {line}: mapping key {name} already defined at line {first}"));
