@@ -50,7 +50,8 @@ pub(super) async fn label_values(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let names: Vec<&str> = params.all("label_names[]").filter(|name| !name.is_empty()).collect();
+    let mut seen = std::collections::HashSet::new();
+    let names: Vec<&str> = params.all("label_names[]").filter(|name| !name.is_empty() && seen.insert(*name)).collect();
     if names.is_empty() {
         return Err(ApiError::new(ErrorType::BadData, "'label_names[]' param is required"));
     }

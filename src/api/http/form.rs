@@ -90,6 +90,9 @@ pub(super) fn hex_pair(text: &[u8]) -> Option<u8> {
     Some((digit(0)? * 16 + digit(1)?) as u8)
 }
 
+/// Limits the search for duplicate parameters, which is quadratic.
+const MAX_MEDIA_PARAMETERS: usize = 64;
+
 /// The value of a `Content-Type` (or `Content-Disposition`) header.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct MediaType {
@@ -106,7 +109,8 @@ impl MediaType {
         let (name, mut rest) = text.split_at(text.find(';').unwrap_or(text.len()));
         let mut media_type = Self { name: name.trim().to_ascii_lowercase(), ..Self::default() };
         while !rest.trim().is_empty() && rest.trim() != ";" {
-            let Some((name, value, tail)) = parameter(rest) else {
+            let next = parameter(rest).filter(|_| media_type.parameters.len() < MAX_MEDIA_PARAMETERS);
+            let Some((name, value, tail)) = next else {
                 return Self { parameters: Vec::new(), problem: Some("mime: invalid media parameter"), ..media_type };
             };
             if media_type.parameter(&name).is_some() {

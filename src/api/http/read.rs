@@ -82,6 +82,26 @@ async fn chunks(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Res
     Ok(response)
 }
 
+/// A `ReadRequest` whose queries are skipped, so that they take no memory.
+#[derive(Message)]
+struct QueryCount {
+    #[prost(message, repeated, tag = "1")]
+    queries: Vec<()>,
+}
+
+/// A `ReadRequest` whose matchers are skipped.
+#[derive(Message)]
+struct MatcherCounts {
+    #[prost(message, repeated, tag = "1")]
+    queries: Vec<MatcherCount>,
+}
+
+#[derive(Message)]
+struct MatcherCount {
+    #[prost(message, repeated, tag = "3")]
+    matchers: Vec<()>,
+}
+
 /// Decodes a request into its queries and the negotiated response type.
 fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
     let declared_bytes = snap::raw::decompress_len(body).map_err(|e| format!("decompress request: {e}"))?;
@@ -89,11 +109,17 @@ fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
         return Err(format!("request declares {declared_bytes} bytes, the limit is {MAX_REQUEST_BYTES}"));
     }
     let raw = snap::raw::Decoder::new().decompress_vec(body).map_err(|e| format!("decompress request: {e}"))?;
-    let request = ReadRequest::decode(&raw[..]).map_err(|e| format!("decode request: {e}"))?;
-    let matchers: usize = request.queries.iter().map(|q| q.matchers.len().max(1)).sum();
+    // Count first: a decoded query or matcher is up to 64 times as large as its encoding.
+    let decode_error = |e| format!("decode request: {e}");
+    let mut matchers = QueryCount::decode(&raw[..]).map_err(decode_error)?.queries.len();
+    if matchers <= MAX_MATCHERS {
+        let queries = MatcherCounts::decode(&raw[..]).map_err(decode_error)?.queries;
+        matchers = queries.iter().map(|q| q.matchers.len().max(1)).sum();
+    }
     if matchers > MAX_MATCHERS {
         return Err(format!("request has {matchers} matchers, the limit is {MAX_MATCHERS}"));
     }
+    let request = ReadRequest::decode(&raw[..]).map_err(decode_error)?;
     let accepted: Vec<_> = request.accepted_response_types.iter().map(|t| ResponseType::try_from(*t).ok()).collect();
     let response_type = match accepted.iter().flatten().next() {
         Some(response_type) => *response_type,

@@ -4,6 +4,7 @@
 //! digests. An unknown user takes as long to reject as a wrong password for a hash of bcrypt cost 10.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -21,12 +22,12 @@ const DUMMY_HASH: &str = "$2b$10$7EqJtq98hPqEX7fNZaFWoO5rJfTjCjzYFCZ6pQhZpVOJ8VX
 /// Cache of verified passwords.
 pub(super) struct Passwords {
     verified: Mutex<HashSet<[u8; 32]>>,
-    check_permits: Semaphore,
+    check_permits: Arc<Semaphore>,
 }
 
 impl Default for Passwords {
     fn default() -> Self {
-        Self { verified: Mutex::default(), check_permits: Semaphore::new(1) }
+        Self { verified: Mutex::default(), check_permits: Arc::new(Semaphore::new(1)) }
     }
 }
 
@@ -39,8 +40,13 @@ impl Passwords {
         if self.verified.lock().contains(&digest) {
             return true;
         }
-        let Ok(_permit) = self.check_permits.acquire().await else { return false };
-        let result = run_blocking(move || bcrypt::verify(password, &hash)).await;
+        let Ok(permit) = Arc::clone(&self.check_permits).acquire_owned().await else { return false };
+        // The thread holds the permit, because it keeps running if the client disconnects.
+        let check = move || {
+            let _permit = permit;
+            bcrypt::verify(password, &hash)
+        };
+        let result = run_blocking(check).await;
         if !user_exists || !matches!(result, Ok(Ok(true))) {
             return false;
         }
