@@ -21,7 +21,9 @@ impl DataDirLock {
         std::fs::create_dir_all(dir).with_context(|| format!("create data directory {}", dir.display()))?;
         sync(dir);
         let path = dir.join("lock");
-        let file = File::create(&path).with_context(|| format!("open {}", path.display()))?;
+        // A repair may run as root, and must not truncate the target of a link that the service's user has placed.
+        let file = File::options().write(true).create(true).truncate(false).open(&path);
+        let file = file.with_context(|| format!("open {}", path.display()))?;
         match file.try_lock() {
             Ok(()) => Ok(Self(file)),
             Err(TryLockError::WouldBlock) => {

@@ -236,9 +236,9 @@ fn copy_ownership(data_dir: &Path, new: &Path, old: &Path) -> anyhow::Result<()>
     let owner = fs::metadata(old).with_context(|| format!("stat {}", old.display()))?;
     let mut paths = vec![data_dir.join("lock"), new.to_owned()];
     while let Some(path) = paths.pop() {
-        let result = std::os::unix::fs::chown(&path, Some(owner.uid()), Some(owner.gid()));
+        let result = std::os::unix::fs::lchown(&path, Some(owner.uid()), Some(owner.gid()));
         result.with_context(|| format!("chown {} to the owner of {}", path.display(), old.display()))?;
-        if path.is_dir() {
+        if path.is_dir() && !path.is_symlink() {
             let children =
                 fs::read_dir(&path).and_then(|all| all.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>, _>>());
             paths.extend(children.with_context(|| format!("list {}", path.display()))?);
