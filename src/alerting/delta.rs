@@ -47,10 +47,11 @@ impl<'a> LabelDictionary<'a> {
     }
 
     fn read(&mut self, r: &mut ByteReader<'_>) -> Result<Labels, Malformed> {
-        let Some(code) = r.varint("place")?.checked_sub(1) else { return read_labels(r) };
+        let Some(code) = r.varint("label set index")?.checked_sub(1) else { return read_labels(r) };
         let distance = (code >> 1) as i64 ^ -((code & 1) as i64);
-        let at = usize::try_from((self.next as i64).wrapping_add(distance)).map_err(|_| r.malformed("place"))?;
-        let labels = *self.label_sets.get(at).ok_or_else(|| r.malformed("place"))?;
+        let at =
+            usize::try_from((self.next as i64).wrapping_add(distance)).map_err(|_| r.malformed("label set index"))?;
+        let labels = *self.label_sets.get(at).ok_or_else(|| r.malformed("label set index"))?;
         self.next = at + 1;
         Ok(labels.clone())
     }

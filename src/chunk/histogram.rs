@@ -101,7 +101,7 @@ impl HistogramEncoder {
     }
 
     /// Appends a sample that passed [`HistogramEncoder::accepts`]. The caller must keep `t` increasing and the chunk's
-    /// span below 2³² ms.
+    /// time range below 2³² ms.
     pub fn push(&mut self, t: i64, h: Arc<Histogram>) {
         let empty = Histogram::default();
         let is_stale = h.is_stale();

@@ -1,4 +1,4 @@
-//! Garbage collection of orphaned data files, superseded checkpoints and old log entries.
+//! Garbage collection of a table's orphaned data files, and of old checkpoints and entries in its Delta Lake log.
 //!
 //! *Invariants:* a data file is deleted only if all of these hold:
 //! - Its name follows Metrolith's layout.
@@ -14,7 +14,7 @@
 //! *Terms:*
 //! - *orphan*: a data file that the table does not list. Orphans come from flushes that crashed between upload and
 //!   commit, from retries that split a block differently, and from compactions.
-//! - *decided*: meta has committed the file's sequence number, or a later one, under the same transaction id; or the
+//! - *decided*: meta has committed the file's sequence number, or a later one, under the same application id; or the
 //!   file belongs to an epoch whose shards will never flush again.
 //!
 //! *Flow:*
@@ -55,7 +55,7 @@ pub(crate) enum LogRetention {
 /// File counts from sweeping one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct SweepStats {
-    /// Files that were removed.
+    /// Orphans and checkpoints that were deleted; log entries are not counted.
     pub removed: u64,
     /// Orphans that cannot be deleted yet.
     pub waiting: u64,
@@ -119,7 +119,7 @@ pub(crate) async fn candidates(
 
 /// The commits that meta has accepted, which determine whether an unlisted file can still be committed.
 pub(crate) struct DecidedCommits<'a> {
-    /// Last committed sequence number per transaction id.
+    /// Last committed sequence number per application id (Delta Lake's `txn.appId`).
     pub applications: &'a BTreeMap<String, u64>,
     /// Shards of epochs below this one will never flush again.
     pub first_epoch: Epoch,
@@ -161,7 +161,8 @@ pub(crate) async fn sweep(
     Ok(stats)
 }
 
-/// Keeps the hinted checkpoint and the last of `checkpoints` before it. Deletes all older `checkpoints` and `entries`.
+/// Keeps the checkpoint that `_last_checkpoint` points to, and the last of `checkpoints` before it. Deletes all older
+/// `checkpoints` and `entries`.
 async fn trim_log(
     deleter: &mut ObjectDeleter<'_>,
     dir: &TableDir,

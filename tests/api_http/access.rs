@@ -89,7 +89,7 @@ async fn roles_and_tenants_restrict_access() {
         );
         assert_eq!(reply.header("www-authenticate"), if status == 401 { "Basic" } else { "" }, "{path}");
     }
-    // Every documented page with data needs the read role, so that a new route cannot be left open.
+    // A write-only user gets 403 on all documented GET routes but the public ones, so no new route is left open.
     let api: serde_json::Value = serde_saphyr::from_str(include_str!("../../src/api/http/openapi.yaml")).unwrap();
     let pages = api["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods.get("get").is_some());
     let mut open_paths = Vec::new();
