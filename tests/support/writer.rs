@@ -100,7 +100,12 @@ impl Ledger {
             Ok((status, text)) if *status < 500 && *status != 429 => panic!("refused: {status}: {text}"),
             _ => AckStatus::Unknown,
         };
-        series.for_each(|s| self.record(s, t, outcome));
+        for s in series {
+            // A failed retry does not undo an acknowledgement.
+            if self.sent.get(&(s, t)) != Some(&AckStatus::Acknowledged) {
+                self.record(s, t, outcome);
+            }
+        }
         response.is_ok()
     }
 
@@ -120,12 +125,9 @@ impl Ledger {
         self.compare(&api.instant(&format!("{metric}[{range}ms]"), to).await?)
     }
 
-    /// Records the outcome for the sample of `series` at `t`. A failed retry does not undo an acknowledgement.
+    /// Records the outcome for the sample of `series` at `t`.
     pub(crate) fn record(&mut self, series: usize, t: i64, outcome: AckStatus) {
-        let status = self.sent.entry((series, t)).or_insert(outcome);
-        if outcome == AckStatus::Acknowledged {
-            *status = outcome;
-        }
+        self.sent.insert((series, t), outcome);
     }
 
     /// Checks that a matrix has every acknowledged sample, and none that is duplicated, wrong in value or never sent.
