@@ -207,8 +207,9 @@ fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: 
     let seeds: Vec<_> = (first_seed..first_seed + 40).map(|seed| (seed, seconds)).collect();
     for batch in seeds.chunks(2) {
         let verdicts = run_seeds(batch, planted);
-        let violations = verdicts.iter().flat_map(|v| &v.violations);
-        if violations.clone().any(|details| invariants.iter().any(|i| details.starts_with(i))) {
+        let detects = |v: &&Verdict| v.violations.iter().any(|text| invariants.iter().any(|i| text.starts_with(i)));
+        if let Some(verdict) = verdicts.iter().find(detects) {
+            println!("{planted} was detected by seed {}", verdict.seed);
             return;
         }
     }
