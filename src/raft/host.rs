@@ -156,9 +156,8 @@ impl Host {
             let log = Log::open(Arc::clone(&log_disk), dir.join("log"), writer, context)?;
             // An empty log may mean that its files were lost, so keep the snapshots in that case.
             if !log.groups().is_empty() {
-                let remove_result = snapshot::remove_for_deleted_groups(&*log_disk, &dir.join("snapshots"), |id| {
-                    log.group(id).is_some()
-                });
+                let exists = |id| log.group(id).is_some();
+                let remove_result = snapshot::remove_for_deleted_groups(&*log_disk, &dir.join("snapshots"), exists);
                 remove_result.map_err(RaftError::disk(format!("remove old snapshots in {}", dir.display())))?;
             }
             Ok(log)
@@ -494,10 +493,8 @@ async fn activate(group: &Group, members: Option<BTreeMap<u64, Peer>>) -> Result
         raft.runtime_config().tick(true);
         return Ok(());
     }
-    raft.wait(Some(SELF_ELECTION_TIMEOUT))
-        .state(ServerState::Leader, "become leader")
-        .await
-        .map_err(|e| start_error(&e))?;
+    let wait = raft.wait(Some(SELF_ELECTION_TIMEOUT));
+    wait.state(ServerState::Leader, "become leader").await.map_err(|e| start_error(&e))?;
     group.read_index().await?;
     Ok(())
 }

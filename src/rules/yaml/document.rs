@@ -2,6 +2,8 @@
 //!
 //! *Invariants:* aliases are resolved here, but merge keys (`<<`) are left to the decoder. The tree is at
 //! most [`MAX_DEPTH`] deep, so it can be decoded and dropped recursively.
+//!
+//! *Not here:* decoding typed fields (`decode`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
