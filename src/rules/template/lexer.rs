@@ -183,6 +183,8 @@ impl<'a> TemplateLexer<'a> {
     }
 
     fn comment(&mut self) {
+        // The two markers must not share their `*`.
+        self.skip(COMMENT.0.len());
         let Some(end) = self.rest().find(COMMENT.1) else { return self.fail("unclosed comment") };
         self.skip(end + COMMENT.1.len());
         match self.closing_delimiter() {

@@ -190,6 +190,7 @@ fn value_formatting_matches_go() {
         expand("{{ printf \"%.0x|%.2x|%.15x\" 1.96875 1.999 1.5 }}"),
         "0x1p+01|0x1.00p+01|0x1.800000000000000p+00"
     );
+    assert_eq!(expand("a{{/*/ x */}}b"), "ab");
     assert_eq!(expand("{{ query \"x\" | first }}"), "{map[i:a] 1}");
     assert_eq!(expand("{{ (86400 | toTime).UTC.Format \"2006-01-02\" }}"), "1970-01-02");
     assert_eq!(expand("{{ (86400 | toTime).UTC.Format \"Jan_2006\" }}"), "Jan_1970");
