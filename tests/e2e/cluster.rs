@@ -48,7 +48,7 @@ impl Load {
                     let t = next.fetch_add(STEP_MS, Ordering::SeqCst);
                     let before = ledger.acknowledged();
                     turn += 1;
-                    ledger.write_once(&apis[turn % apis.len()], METRIC, series.clone(), t).await;
+                    ledger.send(&apis[turn % apis.len()], METRIC, series.clone(), t).await;
                     if ledger.acknowledged() > before {
                         let now = last_ack.0.monotonic().as_millis() as u64;
                         let previous = last_ack.1.swap(now, Ordering::SeqCst);
@@ -344,13 +344,13 @@ async fn quiesced_groups_accept_writes_even_after_their_leader_dies() {
     let base = now_ms() - 60_000;
     let mut ledger = Ledger::default();
     wait_until_quiesced(&cluster, QUIESCED_GROUPS).await;
-    ledger.write_once(&apis[1], METRIC, 0..100, base).await;
+    ledger.send(&apis[1], METRIC, 0..100, base).await;
     assert_eq!(ledger.acknowledged(), 100, "quiesced groups accept a write immediately");
     ledger.check(&apis[2], METRIC, base, base).await.unwrap();
     wait_until_quiesced(&cluster, QUIESCED_GROUPS).await;
     // Leadership is spread, so n2 leads a group. Its quiesced followers must notice its death without heartbeats.
     cluster.kill9(2);
-    ledger.write_once(&apis[0], METRIC, 0..100, base + STEP_MS).await;
+    ledger.send(&apis[0], METRIC, 0..100, base + STEP_MS).await;
     assert_eq!(ledger.acknowledged(), 200, "the others have found another leader");
     // Draining n1 is rejected: its groups have only two live replicas, and no node could take one over.
     let (status, message) = apis[0].post("/api/v1/admin/cluster/drain?node=n1", &[], Vec::new()).await.unwrap();

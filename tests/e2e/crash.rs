@@ -42,11 +42,11 @@ impl Load {
                     let series = writer * SERIES..(writer + 1) * SERIES;
                     while !should_stop.load(Ordering::SeqCst) {
                         let t = next_timestamps[writer].fetch_add(STEP_MS, Ordering::SeqCst);
-                        if !ledger.write_once(&api, METRIC, series.clone(), t).await {
+                        if !ledger.send(&api, METRIC, series.clone(), t).await {
                             break;
                         }
                         // A client that lost the response retries; the samples must not be stored twice.
-                        if (t / STEP_MS) % 7 == 0 && !ledger.write_once(&api, METRIC, series.clone(), t).await {
+                        if (t / STEP_MS) % 7 == 0 && !ledger.send(&api, METRIC, series.clone(), t).await {
                             break;
                         }
                     }

@@ -60,8 +60,6 @@ pub(crate) enum AckStatus {
     Unknown,
 }
 
-const WRITE_ATTEMPTS: usize = 20;
-
 /// The outcome of every write to one metric, by series and timestamp.
 #[derive(Default)]
 pub(crate) struct Ledger {
@@ -69,24 +67,14 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// Like [`Self::write_once`], but retries after 429 and 5xx, as senders do. Returns whether the write was
-    /// acknowledged.
-    pub(crate) async fn write(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
-        for _ in 0..WRITE_ATTEMPTS {
-            if !self.write_once(api, metric, series.clone(), t).await {
-                return false;
-            }
-            if series.clone().all(|s| self.sent[&(s, t)] == AckStatus::Acknowledged) {
-                return true;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-        }
-        false
+    /// Like [`Self::send`], but returns whether the write was acknowledged.
+    pub(crate) async fn write(&mut self, api: &Api, metric: &str, mut series: std::ops::Range<usize>, t: i64) -> bool {
+        self.send(api, metric, series.clone(), t).await && series.all(|s| self.sent[&(s, t)] == AckStatus::Acknowledged)
     }
 
     /// Sends one sample at `t` for each of `series` and records the outcome. Returns whether the server responded,
     /// which includes 429 and 5xx responses.
-    pub(crate) async fn write_once(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
+    pub(crate) async fn send(&mut self, api: &Api, metric: &str, series: std::ops::Range<usize>, t: i64) -> bool {
         let rows: Vec<_> = series
             .clone()
             .map(|s| {
