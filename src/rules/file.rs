@@ -194,17 +194,21 @@ fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidat
         source_tenants: tenants.iter().map(|tenant| decoder.text(Some(tenant))).collect(),
         is_aligned: decoder.boolean(fields.get("align_evaluation_time_on_interval")),
     };
-    let mut errors: Vec<String> = Vec::new();
+    let (mut errors, mut omitted_errors) = (Vec::new(), 0);
     validator.labels(&group.labels, &mut errors);
     for (number, node) in (1..).zip(nodes) {
         let (rule, rule_errors) = rule(decoder, node, validator);
         let (group_name, name) = (shortened(&group.name), Quoted(shortened(rule.name())));
-        let room = MAX_ERRORS_PER_GROUP.saturating_sub(errors.len());
-        errors.extend(rule_errors.into_iter().take(room).map(|RuleError { positions, detail }| {
+        let remaining = MAX_ERRORS_PER_GROUP.saturating_sub(errors.len());
+        omitted_errors += rule_errors.len().saturating_sub(remaining);
+        errors.extend(rule_errors.into_iter().take(remaining).map(|RuleError { positions, detail }| {
             let positions: String = positions.into_iter().map(position_prefix).collect();
             format!("{positions}group \"{group_name}\", rule {number}, {name}: {detail}")
         }));
         group.rules.push(rule);
+    }
+    if omitted_errors > 0 {
+        errors.push(format!("group \"{}\" has {omitted_errors} more errors", shortened(&group.name)));
     }
     validator.errors.push(errors);
     group

@@ -99,6 +99,13 @@ fn error_messages_do_not_multiply_long_names() {
 }
 
 #[test]
+fn omitted_errors_are_counted() {
+    let text = format!("name: g\nrules: [{}]\n", vec!["{record: r}"; MAX_ERRORS_PER_GROUP + 7].join(", "));
+    let message = read_group(&text, FileOptions::default()).unwrap_err();
+    assert_eq!(message.lines().last(), Some("group \"g\" has 7 more errors"));
+}
+
+#[test]
 fn long_alias_chains_are_rejected() {
     let chain: String = (1..30_000).map(|n| format!("x{n}: &x{n} {{<<: *x{}}}\n", n - 1)).collect();
     let text = format!("x0: &x0 {{alert: A, expr: up}}\n{chain}groups: [{{name: g, rules: [*x29999]}}]\n");
