@@ -192,22 +192,24 @@ fn list(text: &str) -> Result<Vec<f64>, String> {
 pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
     let mut out = Vec::new();
     for item in text.split_whitespace() {
-        if out.len() > VALUES_LIMIT {
-            return Err("too many values".into());
-        }
         let (base, count) = match item.rsplit_once('x') {
             Some((base, count)) => (base, Some(repeat_count(count)?)),
             None => (item, None),
         };
+        // `_xN` is N gaps; a value is followed by N more.
+        let length = if base == "_" { count.unwrap_or(1) } else { count.unwrap_or(0) + 1 };
+        if out.len() + length > VALUES_LIMIT {
+            return Err("too many values".into());
+        }
         if base == "_" {
-            out.extend(std::iter::repeat_n(None, count.unwrap_or(1)));
+            out.extend(std::iter::repeat_n(None, length));
             continue;
         }
         let (mut v, increment) = match increment_offset(base) {
             Some(at) => (duration(&base[..at])?, duration(&base[at..])?),
             None => (duration(base)?, 0),
         };
-        for _ in 0..=count.unwrap_or(0) {
+        for _ in 0..length {
             out.push(Some(v));
             v = v.saturating_add(increment);
         }
@@ -254,5 +256,6 @@ mod tests {
     #[test]
     fn reads_start_timestamps() {
         assert_eq!(parse_starts("-30s-1mx1 _ 0").unwrap(), [Some(-30_000), Some(-90_000), None, Some(0)]);
+        assert_eq!(parse_starts("_x600000 0x600000").map(|starts| starts.len()), Err("too many values".into()));
     }
 }
