@@ -6,9 +6,11 @@
 //! *Not here:* the directory's contents (`raft`, `store::cache`).
 
 use std::fs::{File, TryLockError};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
+use rustix::fs::OFlags;
 
 use crate::env::{Disk, SystemDisk};
 
@@ -21,8 +23,9 @@ impl DataDirLock {
         std::fs::create_dir_all(dir).with_context(|| format!("create data directory {}", dir.display()))?;
         sync(dir);
         let path = dir.join("lock");
-        // A repair may run as root, and must not truncate the target of a link that the service's user has placed.
-        let file = File::options().write(true).create(true).truncate(false).open(&path);
+        // A repair may run as root, and must not follow a link that the service's user has placed.
+        let no_follow = OFlags::NOFOLLOW.bits().cast_signed();
+        let file = File::options().write(true).create(true).truncate(false).custom_flags(no_follow).open(&path);
         let file = file.with_context(|| format!("open {}", path.display()))?;
         match file.try_lock() {
             Ok(()) => Ok(Self(file)),
@@ -49,6 +52,15 @@ fn sync(dir: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lock_that_is_a_symbolic_link_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = dir.path().join("target");
+        std::os::unix::fs::symlink(&target, dir.path().join("lock")).unwrap();
+        assert!(DataDirLock::acquire(dir.path()).is_err());
+        assert!(!target.exists());
+    }
 
     #[test]
     fn a_second_process_is_refused() {
