@@ -424,25 +424,16 @@ fn requests_with_too_many_elements_are_rejected() {
 }
 
 #[test]
-fn repeated_symbol_references_count_towards_the_text_limit() {
-    let time_series =
-        v2::TimeSeries { labels_refs: vec![1, 2], samples: vec![Default::default()], ..Default::default() };
-    let symbols = vec![String::new(), "a".into(), "x".repeat(1 << 20)];
-    let message = v2::Request { symbols, timeseries: vec![time_series; 100] }.encode_to_vec();
-    let limits = DecodeLimits { text_bytes: 8 << 20, ..DecodeLimits::default() };
-    let error = decode_with_limits(WriteProtocol::V2, &message, &limits).err().unwrap().to_string();
-    assert!(error.contains("bytes of labels and metadata"), "{error}");
-}
-
-#[test]
-fn symbols_that_are_resolved_and_then_dropped_are_limited_too() {
+fn repeated_symbol_references_count_towards_the_text_limit_even_if_dropped() {
     let large = v2::TimeSeries { labels_refs: vec![1, 2], ..Default::default() };
+    let stored = v2::TimeSeries { samples: vec![Default::default()], ..large.clone() };
     let invalid = v2::TimeSeries { labels_refs: vec![1, 2, 1, 1], samples: vec![Default::default()], ..large.clone() };
     let exemplars = vec![v2::Exemplar { labels_refs: vec![1, 2], ..Default::default() }];
     let large_exemplar = v2::TimeSeries { labels_refs: vec![1, 1], exemplars, ..Default::default() };
-    for time_series in [large, invalid, large_exemplar] {
+    // Twenty series exceed only the limit on text that is kept.
+    for (time_series, count) in [(stored, 20), (large, 100), (invalid, 100), (large_exemplar, 100)] {
         let symbols = vec![String::new(), "a".into(), "x".repeat(1 << 20)];
-        let message = v2::Request { symbols, timeseries: vec![time_series; 100] }.encode_to_vec();
+        let message = v2::Request { symbols, timeseries: vec![time_series; count] }.encode_to_vec();
         let limits = DecodeLimits { text_bytes: 8 << 20, ..DecodeLimits::default() };
         let error = decode_with_limits(WriteProtocol::V2, &message, &limits).err().unwrap().to_string();
         assert!(error.contains("bytes of labels and metadata"), "{error}");
