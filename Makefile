@@ -5,8 +5,8 @@ help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 verify: fmt ## all checks that must pass before a change lands
-	$(MAKE) --no-print-directory test BESIDE=lint
-	$(MAKE) --no-print-directory deny chaos-short
+	$(MAKE) --no-print-directory test BESIDE=lint AFTER=chaos-short
+	$(MAKE) --no-print-directory deny
 
 fmt:
 	cargo fmt --all --check
@@ -14,7 +14,7 @@ fmt:
 lint: # uses the CPU while the end-to-end tests wait
 	@# cargo locks the target directory: let the tests, which are already built, start first.
 	@sleep 15
-	nice -n 19 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python
+	nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python
 
 venv := target/tools/venv/bin
 lint-python:
@@ -35,12 +35,13 @@ test: ## unit, end-to-end and documentation tests, 40 seeds of the simulated clu
 
 .PHONY: test-simulated test-others
 test-simulated:
-	@# Simulated time is immune to a low priority, unlike the real nodes that run beside it.
-	METROLITH_SEEDS=40 nice -n 10 cargo test --locked --test simulate
+	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
+	METROLITH_SEEDS=40 nice -n 19 cargo test --locked --test simulate
 
 tests := $(basename $(notdir $(wildcard tests/*.rs))) $(notdir $(patsubst %/main.rs,%,$(wildcard tests/*/main.rs)))
 test-others:
 	cargo test --locked --lib --bins $(addprefix --test=,$(filter-out simulate,$(tests)))
+	$(if $(AFTER),$(MAKE) --no-print-directory $(AFTER))
 
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features metrolith/testkit --no-deps --document-private-items --quiet

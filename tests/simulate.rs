@@ -205,7 +205,8 @@ fn assert_detected(planted: &str, first_seed: u64, invariants: &[&str]) {
 /// Like `assert_detected`, with a fault phase of `seconds`.
 fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: &[&str]) {
     let seeds: Vec<_> = (first_seed..first_seed + 40).map(|seed| (seed, seconds)).collect();
-    for batch in seeds.chunks(2) {
+    // The first seed usually suffices, so it runs alone.
+    for batch in std::iter::once(&seeds[..1]).chain(seeds[1..].chunks(2)) {
         let verdicts = run_seeds(batch, planted);
         let detects = |v: &&Verdict| v.violations.iter().any(|text| invariants.iter().any(|i| text.starts_with(i)));
         if let Some(verdict) = verdicts.iter().find(detects) {

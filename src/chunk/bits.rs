@@ -14,7 +14,8 @@ pub(crate) struct FreeBits(pub u8);
 /// Appends the low `n` bits of `value` (the others must be zero), highest first; `n` is 1..=64.
 #[inline]
 pub(crate) fn push_bits(buf: &mut Vec<u8>, free: &mut FreeBits, value: u64, n: u32) {
-    debug_assert!((1..=64).contains(&n) && (n == 64 || value >> n == 0), "BUG: {n} bits cannot hold {value:#x}");
+    #[cfg(feature = "testkit")]
+    assert!((1..=64).contains(&n) && (n == 64 || value >> n == 0), "BUG: {n} bits cannot hold {value:#x}");
     let mut remaining = n;
     let available = u32::from(free.0);
     if available > 0 {

@@ -78,7 +78,8 @@ impl FloatEncoder {
 
     /// Sets the timestamp that `last_t` returns. The encoder must be empty.
     pub fn set_last_t(&mut self, t: i64) {
-        debug_assert!(self.is_empty(), "BUG: set_last_t called on a non-empty encoder");
+        #[cfg(feature = "testkit")]
+        assert!(self.is_empty(), "BUG: set_last_t called on a non-empty encoder");
         self.t = t;
     }
 

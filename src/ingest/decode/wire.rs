@@ -135,7 +135,8 @@ impl<'a> ProtoReader<'a> {
 
     /// Moves to `pos`, which must lie between the current offset and the end.
     pub(super) fn seek(&mut self, pos: usize) {
-        debug_assert!(self.pos <= pos && pos <= self.end);
+        #[cfg(feature = "testkit")]
+        assert!(self.pos <= pos && pos <= self.end);
         self.pos = pos.min(self.end);
     }
 
