@@ -77,14 +77,13 @@ impl ExemplarRing {
         self.bytes -= entry_bytes(&entry);
     }
 
-    /// Keeps only the exemplars of series for which `keep` returns true.
-    pub(super) fn retain(&mut self, keep: impl Fn(u32) -> bool) {
-        if self.ring.iter().all(|e| keep(e.series)) {
+    pub(super) fn retain(&mut self, keep: impl Fn(&ExemplarEntry) -> bool) {
+        if self.ring.iter().all(&keep) {
             return;
         }
         let ring = std::mem::take(&mut self.ring);
         *self = Self::default();
-        for entry in ring.into_iter().filter(|e| keep(e.series)) {
+        for entry in ring.into_iter().filter(keep) {
             self.push(entry, usize::MAX);
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! *Terms:* a *generation* is the samples that a window receives between opening and closing.
 //!
-//! *Invariants:* the samples of a closed generation never change, and dropping them does not affect chunks that readers
+//! *Invariants:* only a delete changes the samples of a closed generation, and dropping them does not affect chunks that readers
 //! hold. A flush *retires* (removes from the head) every series that has no samples left.
 //!
 //! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
@@ -196,7 +196,7 @@ impl Head {
         true
     }
 
-    fn retire(&mut self, slots: &[u32]) {
+    pub(super) fn retire(&mut self, slots: &[u32]) {
         if !slots.is_empty() {
             self.layout_token = Arc::default();
         }
@@ -216,7 +216,7 @@ impl Head {
         }
         for (tenant, (ids, pairs)) in self.tenants.iter_mut().zip(&per_tenant).filter(|(_, (ids, _))| !ids.is_empty()) {
             tenant.index.remove_series(ids, pairs);
-            tenant.exemplars.retain(|series| !ids.contains(series));
+            tenant.exemplars.retain(|entry| !ids.contains(entry.series));
             tenant.activity.finish_retiring();
         }
         self.shrink();

@@ -10,7 +10,7 @@
 //! *Flow:*
 //! 1. `append` and `late` store the samples of committed entries.
 //! 2. `matching`, `select` and `part` serve queries.
-//! 3. `flush` closes a window, exports it and drops it.
+//! 3. `flush` closes a window, exports it and drops it. `delete` removes samples on request.
 //! 4. `snapshot` and `restore` save and load the head.
 //!
 //! *Invariants:*
@@ -31,6 +31,7 @@ mod arena;
 mod by_labels;
 mod cardinality;
 mod core;
+mod delete;
 mod exemplars;
 mod flush;
 mod index;

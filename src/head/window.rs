@@ -164,6 +164,20 @@ impl HeadWindows {
         window.max_t = window.max_t.max(t);
     }
 
+    /// Records that a generation has lost `samples`, and removes it if it has none left.
+    pub(super) fn subtract(&mut self, number: i32, generation: u32, samples: u64) {
+        let key = (start_of(number), generation);
+        let Ok(at) = self.list.binary_search_by_key(&key, |w| (w.start, w.generation)) else { return };
+        let window = &mut self.list[at];
+        // The size only steers early flushes, so an average per sample suffices.
+        window.bytes -= window.bytes / window.samples * samples;
+        window.samples -= samples;
+        if window.samples == 0 {
+            self.list.remove(at);
+            self.last_used = 0;
+        }
+    }
+
     /// Closes the open generation of window `number` and returns that generation.
     pub(super) fn close(&mut self, number: i32) -> Option<u32> {
         let open = |w: &&mut WindowInfo| w.start == start_of(number) && w.state == WindowState::Open;

@@ -112,6 +112,11 @@ impl BlockName {
         Self(format!("compact-{start}-{sequence:08}-{part}").into())
     }
 
+    /// Names the file of the delete that is `version` of its table.
+    pub fn of_delete(version: u64) -> Self {
+        Self(format!("delete-{version:08}").into())
+    }
+
     /// Returns the name in the bucket, which ends in the content hash. A delayed upload, or another leader that lays
     /// out the block differently, therefore cannot overwrite the block with different content.
     pub fn stored(&self, content_hash: u64) -> Self {

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::{Histogram, Labels};
+use super::{Histogram, Labels, ResetHint};
 
 /// The NaN bit pattern that marks the end of a series (Prometheus `value.StaleNaN`).
 pub const STALE_NAN_BITS: u64 = 0x7ff0_0000_0000_0002;
@@ -79,6 +79,27 @@ impl Columns {
             self.starts.resize(base, 0);
             self.starts.extend_from_slice(&other.starts);
             self.starts.resize(self.values.len(), 0);
+        }
+    }
+
+    /// Like [`Columns::append`], but only the samples whose timestamp passes `keep`. A `NotReset` hint refers to the
+    /// preceding sample, so it becomes `Unknown` if that sample is left out.
+    pub fn append_where(&mut self, other: &Columns, keep: impl Fn(i64) -> bool) {
+        let mut follows_gap = false;
+        for (i, t) in other.timestamps.iter().copied().enumerate() {
+            if !keep(t) {
+                follows_gap = true;
+                continue;
+            }
+            match other.histogram(i) {
+                Some(h) if follows_gap && h.reset_hint == ResetHint::NotReset => {
+                    self.push_histogram(t, Arc::new(Histogram { reset_hint: ResetHint::Unknown, ..(**h).clone() }));
+                }
+                Some(h) => self.push_histogram(t, Arc::clone(h)),
+                None => self.push_float(t, other.values[i]),
+            }
+            self.set_last_start(other.start(i));
+            follows_gap = false;
         }
     }
 

@@ -6,8 +6,11 @@
 
 use std::fmt::Write;
 
+pub const HOUR_MS: i64 = 3_600_000;
+pub const DAY_MS: i64 = 24 * HOUR_MS;
+
 /// Milliseconds in a flush window (2 h).
-pub const WINDOW_MS: i64 = 2 * 3600 * 1000;
+pub const WINDOW_MS: i64 = 2 * HOUR_MS;
 
 /// Start of the window that holds `t`.
 pub fn window_start(t: i64) -> i64 {
@@ -43,6 +46,11 @@ impl TimeRange {
 
     pub fn is_empty(&self) -> bool {
         self.start > self.end
+    }
+
+    /// The timestamps that are in both ranges, if any.
+    pub fn intersection(&self, other: TimeRange) -> Option<TimeRange> {
+        Some(Self::new(self.start.max(other.start), self.end.min(other.end))).filter(|both| !both.is_empty())
     }
 }
 
