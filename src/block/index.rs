@@ -140,46 +140,46 @@ impl SeriesIndex {
     pub(crate) fn matching(&self, matchers: &[Matcher], range: TimeRange) -> Vec<u32> {
         let mut out = Vec::new();
         self.for_each_match(matchers, |row| {
-            let (min_ts, max_ts) = self.times[row as usize];
-            if range.overlaps(&TimeRange::new(min_ts, max_ts)) {
+            if range.overlaps(&self.span(row)) {
                 out.push(row);
             }
         });
         out
     }
 
-    /// Returns the label names of the series that match all matchers and may have a sample in `range`.
-    pub(crate) fn label_names<'a>(
-        &'a self,
-        matchers: &[Matcher],
-        range: TimeRange,
-    ) -> impl Iterator<Item = &'a str> + use<'a> {
+    /// From the first to the last timestamp of a series.
+    pub(crate) fn span(&self, row: u32) -> TimeRange {
+        let (min_ts, max_ts) = self.times[row as usize];
+        TimeRange::new(min_ts, max_ts)
+    }
+
+    /// Returns the label names of the series in `rows`.
+    pub(crate) fn label_names<'a>(&'a self, rows: &[u32]) -> impl Iterator<Item = &'a str> + use<'a> {
         let mut seen = vec![false; self.symbols.ends.len()];
-        for row in self.matching(matchers, range) {
-            for (name, _) in self.row(row) {
+        for row in rows {
+            for (name, _) in self.row(*row) {
                 seen[*name as usize] = true;
             }
         }
         self.resolve_symbols(seen)
     }
 
-    /// Returns the values of label `name` in the series that match all matchers and may have a sample in `range`.
+    /// Returns the values of label `name` in the series that `rows` returns. It is called only if the label exists.
     pub(crate) fn label_values<'a>(
         &'a self,
         name: &str,
-        matchers: &[Matcher],
-        range: TimeRange,
-    ) -> impl Iterator<Item = &'a str> + use<'a> {
+        rows: impl FnOnce() -> Vec<u32>,
+    ) -> std::vec::IntoIter<&'a str> {
         let mut seen = Vec::new();
         if let Some(name) = self.symbols.find(name) {
             seen.resize(self.symbols.ends.len(), false);
-            for row in self.matching(matchers, range) {
+            for row in rows() {
                 if let Some(value) = self.value(row, Some(name)) {
                     seen[value as usize] = true;
                 }
             }
         }
-        self.resolve_symbols(seen)
+        self.resolve_symbols(seen).collect::<Vec<_>>().into_iter()
     }
 
     /// Resolves the symbols marked in `seen`, in unspecified order.

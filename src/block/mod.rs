@@ -17,6 +17,7 @@
 //! *Not here:* names and paths of files, the catalog, caching, retries (`store`); merging blocks (`compact`).
 
 pub(crate) mod decimal;
+pub(crate) mod deletes;
 pub mod order;
 pub mod schema;
 
@@ -43,6 +44,7 @@ mod sparse;
 mod thrift;
 mod timeline_view;
 mod timelines;
+mod tombstones;
 mod writer;
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use super::row_group::{DecodeTarget, DecodedSamples, RowGroupPlan};
 use super::rows_file::RowsFile;
 use super::sparse::SparseFile;
 use super::timeline_view::{TimelineView, TimelineViews};
-use crate::model::{Columns, Labels, TimeRange};
+use crate::model::{Columns, Labels, TimeRange, TimeRanges};
 
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
 const MIN_BATCH_SERIES: usize = 16;
@@ -225,19 +225,25 @@ pub struct PackedSeries {
     pub hash: u64,
     /// A time range that contains all of the series' samples.
     pub span: TimeRange,
+    /// Deleted time ranges.
+    hidden: Option<Arc<TimeRanges>>,
     packed: Arc<PackedSelection>,
     at: usize,
 }
 
 impl PackedSeries {
-    /// Returns the selected series that may have samples; `identity` maps a series index to its labels and hash.
-    pub(crate) fn all(packed: PackedSelection, identity: impl Fn(usize) -> (Labels, u64)) -> Vec<Self> {
+    /// Returns the selected series that may have samples; `describe` maps a series index to its labels, its hash
+    /// and its hidden ranges.
+    pub(crate) fn all(
+        packed: PackedSelection,
+        describe: impl Fn(usize) -> (Labels, u64, Option<Arc<TimeRanges>>),
+    ) -> Vec<Self> {
         let spans = packed.spans();
         let packed = Arc::new(packed);
         let series = spans.into_iter().enumerate().filter_map(|(at, span)| {
             let span = span?;
-            let (labels, hash) = identity(at);
-            Some(Self { labels, hash, span, packed: Arc::clone(&packed), at })
+            let (labels, hash, hidden) = describe(at);
+            Some(Self { labels, hash, span, hidden, packed: Arc::clone(&packed), at })
         });
         series.collect()
     }
@@ -251,7 +257,11 @@ impl PackedSeries {
 
     /// Like [`PackedSeries::samples`], but appends to `out`. The samples in `out` must be older than the appended ones.
     pub fn append_to(self, out: &mut Columns) -> Result<()> {
-        self.packed.take(self.at, out)
+        let Some(hidden) = &self.hidden else { return self.packed.take(self.at, out) };
+        let mut all = Columns::default();
+        self.packed.take(self.at, &mut all)?;
+        out.append_where(&all, |t| !hidden.contains(t));
+        Ok(())
     }
 
     /// Returns the index of this series' batch; the series of a batch are decoded together.

@@ -27,6 +27,7 @@ use super::rows_file::RowsFile;
 use super::schema::{FileKind, TENANT_KEY};
 use super::select::{AllocationCheck, fetch_rows};
 use super::series::{SeriesBatch, read_map};
+use super::tombstones::Tombstones;
 use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, SampleSelection, TimeRange};
 
 /// A series with its samples.
@@ -39,13 +40,15 @@ pub struct BlockSeries {
     pub samples: Columns,
 }
 
-/// A block, open for reading. Cheap to share behind an `Arc`; all methods take `&self`.
+/// A block, open for reading. Clones share the index and the open files.
+#[derive(Clone)]
 pub struct BlockReader {
-    pub(crate) index: SeriesIndex,
-    pub(crate) timelines: Option<OpenFile>,
+    pub(crate) index: Arc<SeriesIndex>,
+    pub(crate) timelines: Option<Arc<OpenFile>>,
     pub(crate) samples: Option<Arc<RowsFile>>,
     pub(crate) histograms: Option<Arc<RowsFile>>,
-    exemplars: Option<OpenFile>,
+    exemplars: Option<Arc<OpenFile>>,
+    pub(super) tombstones: Arc<Tombstones>,
 }
 
 impl BlockReader {
@@ -53,7 +56,7 @@ impl BlockReader {
     pub async fn open(store: Arc<dyn ObjectStore>, files: Vec<FileRef>) -> Result<Self> {
         let file_of_kind = |kind| files.iter().find(|f| f.kind == kind).cloned();
         let open_file = async |kind| match file_of_kind(kind) {
-            Some(file) => OpenFile::open(Arc::clone(&store), file).await.map(Some),
+            Some(file) => OpenFile::open(Arc::clone(&store), file).await.map(|f| Some(Arc::new(f))),
             None => Ok(None),
         };
         let open_rows_file = async |kind| match file_of_kind(kind) {
@@ -73,7 +76,29 @@ impl BlockReader {
             open_rows_file(FileKind::Histograms),
             open_file(FileKind::Exemplars)
         )?;
-        Ok(Self { index, timelines, samples, histograms, exemplars })
+        Ok(Self { index: Arc::new(index), timelines, samples, histograms, exemplars, tombstones: Arc::default() })
+    }
+
+    /// Returns a reader that hides, for each pair, the time range in the series that match.
+    pub fn hiding<'a>(&self, deletes: impl Iterator<Item = (&'a [Matcher], TimeRange)>) -> Self {
+        let rows = deletes.flat_map(|(matchers, range)| {
+            self.index.matching(matchers, range).into_iter().map(move |row| (row, range))
+        });
+        Self { tombstones: Arc::new(self.tombstones.with(rows)), ..self.clone() }
+    }
+
+    /// Whether this reader hides any part of the block.
+    pub fn hides_anything(&self) -> bool {
+        !self.tombstones.is_empty()
+    }
+
+    /// The rows of the series that match all matchers and may have a visible sample in `range`, ascending.
+    pub(super) fn matching(&self, matchers: &[Matcher], range: TimeRange) -> Vec<u32> {
+        let mut rows = self.index.matching(matchers, range);
+        if self.hides_anything() {
+            rows.retain(|row| !self.tombstones.covers(&self.index, *row, range));
+        }
+        rows
     }
 
     pub fn series_count(&self) -> usize {
@@ -82,7 +107,7 @@ impl BlockReader {
 
     /// Returns the series that match all matchers and have a sample in `range`, in block order.
     pub async fn select(&self, matchers: &[Matcher], range: TimeRange) -> Result<Vec<BlockSeries>> {
-        self.read_series(&self.index.matching(matchers, range), range).await
+        self.read_series(&self.matching(matchers, range), range).await
     }
 
     /// Like [`BlockReader::select`], but decodes samples lazily. Yields at least the samples in `selection`, and none
@@ -113,7 +138,7 @@ impl BlockReader {
         wanted: impl Fn(u64) -> bool,
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
-        let mut rows = self.index.matching(matchers, selection.range);
+        let mut rows = self.matching(matchers, selection.range);
         rows.retain(|row| wanted(self.index.hash(*row)));
         self.fetch_series(&rows, selection, admit).await
     }
@@ -124,7 +149,7 @@ impl BlockReader {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> impl Iterator<Item = (Labels, u64)> + use<'a> {
-        let rows = self.index.matching(matchers, range);
+        let rows = self.matching(matchers, range);
         rows.into_iter().map(|row| (self.index.labels(row), self.index.hash(row)))
     }
 
@@ -134,7 +159,7 @@ impl BlockReader {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.index.label_names(matchers, range)
+        self.index.label_names(&self.matching(matchers, range))
     }
 
     /// Returns the values of label `name` in the matching series that may have a sample in `range`.
@@ -144,7 +169,7 @@ impl BlockReader {
         matchers: &[Matcher],
         range: TimeRange,
     ) -> impl Iterator<Item = &'a str> + use<'a> {
-        self.index.label_values(name, matchers, range)
+        self.index.label_values(name, || self.matching(matchers, range))
     }
 
     /// Reads all series in block order, `batch` at a time: `while let Some(series) = scan.next().await? { … }`.
@@ -155,7 +180,7 @@ impl BlockReader {
     /// Returns the exemplars in `range` of the matching series, in time order per series.
     pub async fn exemplars(&self, matchers: &[Matcher], range: TimeRange) -> Result<Vec<(Labels, Vec<Exemplar>)>> {
         let Some(file) = &self.exemplars else { return Ok(Vec::new()) };
-        let wanted = self.index.matching(matchers, range);
+        let wanted = self.matching(matchers, range);
         let columns = ["series_id", "exemplar_ts", "exemplar_value", "labels"];
         let mut byte_ranges = Vec::new();
         for group in 0..file.footer().num_row_groups() {
@@ -173,7 +198,8 @@ impl BlockReader {
                 let labels = column("labels")?.as_map_opt().ok_or("labels")?;
                 for i in 0..ids.len() {
                     let Ok(at) = wanted.binary_search(&(ids.value(i) as u32)) else { continue };
-                    if range.contains(times.value(i)) {
+                    let hidden = self.tombstones.of(wanted[at]);
+                    if range.contains(times.value(i)) && !hidden.is_some_and(|hidden| hidden.contains(times.value(i))) {
                         let mut builder = LabelsBuilder::new();
                         read_map(labels, i, |name, value| {
                             builder.set(name, value);
@@ -206,25 +232,31 @@ impl BlockReader {
     pub(crate) async fn fetch_series(
         &self,
         wanted: &[u32],
-        selection: SampleSelection,
+        mut selection: SampleSelection,
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
+        if let Some(windows) = selection.windows.as_mut().filter(|_| self.hides_anything()) {
+            // The newest sample of a window may be hidden.
+            windows.newest = false;
+        }
         admit(wanted.iter().map(|row| size_of::<PackedSeries>() + self.index.label_bytes(*row)).sum())?;
         let pack = async |file: &Option<Arc<RowsFile>>, kind| match file {
-            Some(file) => fetch_rows(file, self.timelines.as_ref(), kind, wanted, selection, admit).await.map(Some),
+            Some(file) => fetch_rows(file, self.timelines.as_deref(), kind, wanted, selection, admit).await.map(Some),
             None => Ok(None),
         };
         let files =
             [pack(&self.samples, FileKind::Samples).await?, pack(&self.histograms, FileKind::Histograms).await?];
         let packed = PackedSelection::new(files.into_iter().flatten().collect(), wanted.len(), selection.range);
-        Ok(PackedSeries::all(packed, |at| (self.index.labels(wanted[at]), self.index.hash(wanted[at]))))
+        let describe = |row| (self.index.labels(row), self.index.hash(row), self.tombstones.of(row).cloned());
+        Ok(PackedSeries::all(packed, |at| describe(wanted[at])))
     }
 
     /// Heap bytes of the series index, the footers and the directories loaded so far.
     pub fn heap_bytes(&self) -> usize {
         let files = [&self.timelines, &self.exemplars];
         self.index.heap_bytes()
-            + files.into_iter().flatten().map(OpenFile::heap_bytes).sum::<usize>()
+            + self.tombstones.heap_bytes()
+            + files.into_iter().flatten().map(|file| file.heap_bytes()).sum::<usize>()
             + [&self.samples, &self.histograms].into_iter().flatten().map(|f| f.heap_bytes()).sum::<usize>()
     }
 }

@@ -201,11 +201,22 @@ pub fn file_schema(kind: FileKind, promoted: &[Arc<str>]) -> Schema {
     Schema::new(fields)
 }
 
+/// Columns of the file of a delete, which belongs to no block.
+pub(crate) fn deletes_schema() -> Schema {
+    Schema::new(vec![
+        Field::new("block", DataType::Utf8, false),
+        Field::new("delete_version", DataType::Int64, false),
+        Field::new("selector", DataType::Utf8, false),
+        Field::new("min_ts", timestamp(), false),
+        Field::new("max_ts", timestamp(), false),
+    ])
+}
+
 /// The union of the columns of all kinds, without the partition columns.
 pub fn union_schema(promoted: &[Arc<str>]) -> Schema {
     let mut fields: Vec<Field> = Vec::new();
-    for kind in FileKind::ALL {
-        for field in file_schema(kind, promoted).fields() {
+    for schema in FileKind::ALL.into_iter().map(|kind| file_schema(kind, promoted)).chain([deletes_schema()]) {
+        for field in schema.fields() {
             if !fields.iter().any(|f| f.name() == field.name()) {
                 fields.push(field.as_ref().clone().with_nullable(true));
             }
