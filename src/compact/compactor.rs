@@ -6,15 +6,15 @@
 //!
 //! *Flow:* for each table with pending work:
 //! 1. Acquire the table's lease and remove expired blocks.
-//! 2. Read the next sequence number and plan the oldest job.
-//! 3. Merge, upload and commit. Repeat from step 2 until no job remains.
+//! 2. Read the next sequence number and plan the oldest job. Merge, upload and commit. Repeat until no job remains.
+//! 3. Remove deleted samples from the other blocks (`cleanup`).
 //!
 //! *Invariants:*
 //! - All nodes compact, but only the lease holder works on a given table.
 //! - If two nodes do compact the same table, only one commits: the sequence number is read before planning, and meta
 //!   accepts each number once.
-//! - Files are committed only after all are uploaded. Their names depend on their content, so a node cannot overwrite
-//!   another node's file with different data.
+//! - Files are committed only after all are uploaded.
+//! - A new block is tagged with the newest delete that its plan saw. A delete that comes later still hides in it.
 //!
 //! *Not here:* choosing periods (`plan`), merging series (`merge`).
 
@@ -24,24 +24,21 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use object_store::ObjectStore;
 use parking_lot::Mutex;
 
-use super::merge::{MergeInput, SeriesMerger};
-use super::plan::{CompactionJob, Eligibility, MAX_BLOCK_SAMPLES, RAW, jobs, rank};
+use super::merge::MergeInput;
+use super::output::{Output, OutputSpec, removes};
+use super::plan::{CompactionJob, Eligibility, jobs};
 use super::{CompactError, Metrics};
-use crate::block::{BlockReader, BlockWriter, SeriesInput, WriterOptions};
 use crate::config::LiveConfig;
 use crate::env::{Clock, crash, work};
 use crate::error::{HasKind, Kind};
+use crate::ingest::delete::Deleter;
 use crate::meta::upgrade::schema_for;
-use crate::meta::{self, Command, Commit, LeaseGuard, Leases, MetaReply, Views};
+use crate::meta::{self, Command, Commit, LeaseGuard, Leases, MetaReply, TableEditor, Views};
 use crate::model::{BlockName, NodeId, TenantId, TimeRange};
-use crate::store::catalog::actions::{BlockTags, TableSchema};
-use crate::store::catalog::snapshot::Block;
-use crate::store::catalog::{AddFile, RemoveFile, TableSnapshot, Tables};
-use crate::store::layout::{self, DataFile, TableDir};
-use crate::store::{Bucket, catalog};
+use crate::store::catalog::{Block, BlockTags, TableChange, TableSnapshot};
+use crate::store::layout;
 
 /// How often the compactor tries to record the time in meta, until meta holds one.
 const RECORD_TIME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,6 +70,21 @@ pub struct CompactionSummary {
     pub elsewhere: u64,
 }
 
+/// A table as the lease holder sees it before it plans a commit.
+pub(super) struct PlanningView {
+    pub table: Arc<TableSnapshot>,
+    /// The sequence number of that commit.
+    pub sequence: u64,
+}
+
+impl PlanningView {
+    /// The tags of a block that is built from this version of the table.
+    pub(super) fn tags(&self, window_start: i64) -> BlockTags {
+        let deletes_applied = self.table.deletes().last().map_or(0, |delete| delete.version);
+        BlockTags { deletes_applied, ..BlockTags::new(TimeRange::all(), window_start, self.sequence) }
+    }
+}
+
 /// Merges the blocks of finished periods.
 pub struct Compactor {
     pub me: NodeId,
@@ -84,10 +96,9 @@ pub struct Compactor {
     pub views: Views,
     /// Grants exclusive access to a table.
     pub leases: Arc<Leases>,
-    pub tables: Arc<Tables>,
-    pub bucket: Bucket,
-    /// Columns of the tables.
-    pub schema: TableSchema,
+    pub editor: TableEditor,
+    /// Completes deletes that some shard has not applied.
+    pub deleter: Arc<Deleter>,
     pub clock: Arc<dyn Clock>,
     pub options: CompactOptions,
     pub metrics: Metrics,
@@ -156,217 +167,152 @@ impl Compactor {
         now: Option<i64>,
         summary: &mut CompactionSummary,
     ) -> Result<(), CompactError> {
-        self.meta.barrier().await?;
-        if self.next_job(tenant, eligibility).await?.is_none() && !self.has_expired_blocks(tenant, now).await? {
+        let Some(view) = self.view(tenant).await? else { return Ok(()) };
+        let has_work = self.next_job(&view.table, eligibility).is_some()
+            || !self.expired_blocks(&view.table, now).is_empty()
+            || !view.table.deletes().is_empty();
+        if !has_work {
             return Ok(());
         }
-        let lease = self.leases.acquire(&layout::compaction_app_id(tenant)).await.map_err(CompactError::Lease)?;
-        let Some(lease) = lease else {
+        let Some(lease) = self.lease(tenant).await? else {
             summary.elsewhere += 1;
             return Ok(());
         };
         summary.expired += self.expire(tenant, now, &lease).await?;
         loop {
-            match self.compact_period(tenant, eligibility, &lease).await {
-                Ok(Some(blocks)) => {
-                    summary.periods += 1;
-                    summary.blocks += blocks as u64;
-                }
-                Ok(None) => return Ok(()),
-                Err(CompactError::Block { block, source })
-                    if matches!(source.kind(), Kind::Corrupt | Kind::NotFound) =>
-                {
-                    let message = "block cannot be read and is excluded from compaction: compare it with a backup";
-                    tracing::error!(%tenant, %block, error = %source, "{message}");
-                    let mut quarantined = self.quarantined.lock();
-                    quarantined.insert(block, source.kind());
-                    self.metrics.quarantined.set(quarantined.len() as i64);
-                }
-                Err(e) => return Err(e),
+            let result = self.compact_period(tenant, eligibility, &lease).await;
+            match self.unless_unreadable(tenant, result)? {
+                Some(0) => break,
+                Some(blocks) => (summary.periods, summary.blocks) = (summary.periods + 1, summary.blocks + blocks),
+                None => {}
             }
+        }
+        self.clean_up(tenant, eligibility == Eligibility::ALWAYS, &lease).await
+    }
+
+    /// Acquires a table's lease; `None` if another node holds it.
+    pub(super) async fn lease(&self, tenant: &TenantId) -> Result<Option<LeaseGuard>, CompactError> {
+        self.leases.acquire(&layout::compaction_app_id(tenant)).await.map_err(CompactError::Meta)
+    }
+
+    /// Quarantines the block that made a step fail, and returns `None` so that the caller plans without it.
+    pub(super) fn unless_unreadable<T>(
+        &self,
+        tenant: &TenantId,
+        result: Result<T, CompactError>,
+    ) -> Result<Option<T>, CompactError> {
+        match result {
+            Err(CompactError::Block { block, source }) if matches!(source.kind(), Kind::Corrupt | Kind::NotFound) => {
+                let message = "block cannot be read and is excluded from compaction: compare it with a backup";
+                tracing::error!(%tenant, %block, error = %source, "{message}");
+                let mut quarantined = self.quarantined.lock();
+                quarantined.insert(block, source.kind());
+                self.metrics.quarantined.set(quarantined.len() as i64);
+                Ok(None)
+            }
+            result => result.map(Some),
         }
     }
 
-    /// Returns a tenant's table according to the local view of meta, and the next compaction sequence number.
-    pub(super) async fn table(&self, tenant: &TenantId) -> Result<Option<(Arc<TableSnapshot>, u64)>, CompactError> {
-        let state = self.views.current();
-        let Some(table) = state.tables.get(tenant) else { return Ok(None) };
-        let sequence = state.applications.get(&layout::compaction_app_id(tenant)).map_or(1, |last| last + 1);
-        let snapshot = self.tables.at(&table.dir(tenant), table.version, |version| table.pending_at(version)).await?;
-        Ok(Some((snapshot, sequence)))
+    pub(crate) fn is_quarantined(&self, block: &Block) -> bool {
+        self.quarantined.lock().contains_key(&block.name)
     }
 
-    /// Returns a tenant's oldest job according to the local view of meta, with its table and sequence number.
-    async fn next_job(
-        &self,
-        tenant: &TenantId,
-        eligibility: Eligibility,
-    ) -> Result<Option<(CompactionJob, Arc<TableSnapshot>, u64)>, CompactError> {
-        let Some((snapshot, sequence)) = self.table(tenant).await? else { return Ok(None) };
+    /// Returns a tenant's current table, if it has one. The sequence number is at most as new as the table, so a commit
+    /// that was planned on an outdated table is refused.
+    pub(super) async fn view(&self, tenant: &TenantId) -> Result<Option<PlanningView>, CompactError> {
+        let view = self.editor.read(tenant).await.map_err(CompactError::Meta)?;
+        Ok(view.map(|view| PlanningView { sequence: next_sequence(&view.state, tenant), table: view.table }))
+    }
+
+    fn next_job(&self, table: &TableSnapshot, eligibility: Eligibility) -> Option<CompactionJob> {
         let quarantined = self.quarantined.lock().keys().cloned().collect();
-        let longest_ms = self.config.limits_of(tenant).longest_block_ms();
-        let job = jobs(&snapshot, eligibility, &quarantined, longest_ms).into_iter().next();
-        Ok(job.map(|job| (job, snapshot, sequence)))
+        let longest_ms = self.config.limits_of(table.tenant()).longest_block_ms();
+        jobs(table, eligibility, &quarantined, longest_ms).into_iter().next()
     }
 
-    /// Compacts a tenant's oldest eligible period, if any. Returns the number of input blocks.
+    /// Compacts a tenant's oldest eligible period. Returns the number of input blocks, or 0 if no period is eligible.
     async fn compact_period(
         &self,
         tenant: &TenantId,
         eligibility: Eligibility,
         lease: &LeaseGuard,
-    ) -> Result<Option<usize>, CompactError> {
-        self.meta.barrier().await?;
-        let Some((job, snapshot, sequence)) = self.next_job(tenant, eligibility).await? else { return Ok(None) };
+    ) -> Result<u64, CompactError> {
+        let Some(view) = self.view(tenant).await? else { return Ok(0) };
+        let Some(job) = self.next_job(&view.table, eligibility) else { return Ok(0) };
         let started = self.clock.monotonic();
-        let upload_start_ms = self.clock.now_ms();
-        let inputs = self.open(&job).await?;
-        let (dir, naming) = (snapshot.dir().clone(), OutputNaming { start: job.start, length: job.length, sequence });
-        let rewriter = BlockRewriter { dir, naming, bucket: self.bucket.clone(), modified_ms: upload_start_ms };
-        let rewrite = async move { rewriter.run(inputs).await };
-        let adds = work::offload(rewrite).await.map_err(|_| CompactError::Stopping)??;
-        let bytes_out: u64 = adds.iter().map(|add| add.size).sum();
-        crash::point("compact-uploaded");
-        if !lease.is_valid() {
-            return Err(CompactError::Superseded);
-        }
-        let app = layout::compaction_app_id(tenant);
-        self.commit(tenant, app, sequence, upload_start_ms, &adds, &removes(&snapshot, &job.blocks, false)).await?;
-        crash::point("compact-committed");
+        let (output, inputs) = (self.output(&view), self.open(&job.blocks).await?);
+        let output = write_raw(output, inputs, OutputSpec { tags: view.tags(job.start), length: job.length }).await?;
+        let bytes_out: u64 = output.adds.iter().map(|add| add.size).sum();
+        let deletes_samples = job.blocks.iter().any(|block| block.has_pending_deletes());
+        let removes = removes(&view.table, &job.blocks, deletes_samples);
+        let change = TableChange { adds: output.adds, removes, ..TableChange::default() };
+        self.commit(&view, lease, output.started_ms, &change).await?;
         let elapsed = self.clock.monotonic().saturating_sub(started);
         let samples = job.blocks.iter().map(|b| b.tags.samples).sum();
         let bytes_in = job.blocks.iter().map(|b| b.bytes()).sum();
         self.metrics.record_compaction(job.blocks.len(), samples, bytes_in, bytes_out, elapsed);
         let (start, hours, blocks) = (job.start, job.length / 3_600_000, job.blocks.len());
         tracing::info!(%tenant, start, hours, blocks, samples, bytes_in, bytes_out, "compacted");
-        Ok(Some(blocks))
+        Ok(blocks as u64)
     }
 
-    async fn open(&self, job: &CompactionJob) -> Result<Vec<MergeInput>, CompactError> {
-        let inputs = job.blocks.clone().into_iter().map(|block| async move {
-            let block_error = |source| CompactError::Block { block: block.name.clone(), source };
-            let store: Arc<dyn ObjectStore> = Arc::clone(self.bucket.store());
-            let reader =
-                BlockReader::open(store, block.file_refs().map_err(block_error)?).await.map_err(block_error)?;
-            Ok::<_, CompactError>(MergeInput { name: block.name.clone(), rank: rank(&block), reader })
+    pub(super) fn output(&self, view: &PlanningView) -> Output {
+        Output::new(view.table.dir().clone(), self.editor.bucket.clone(), view.sequence, self.clock.now_ms())
+    }
+
+    /// Opens blocks with their pending deletes applied.
+    pub(super) async fn open(&self, blocks: &[Arc<Block>]) -> Result<Vec<MergeInput>, CompactError> {
+        let inputs = blocks.to_vec().into_iter().map(|block| async move {
+            let reader = block.open(Arc::clone(self.editor.bucket.store())).await;
+            let reader = reader.map_err(|source| CompactError::Block { block: block.name.clone(), source })?;
+            Ok::<_, CompactError>(MergeInput { name: block.name.clone(), rank: block.rank(), reader })
         });
         stream::iter(inputs).buffered(OPEN_CONCURRENCY).try_collect().await
     }
 
+    /// Commits a change that was planned on `view`, and whose first upload began at `uploaded_ms`.
     pub(super) async fn commit(
         &self,
-        tenant: &TenantId,
-        app: String,
-        sequence: u64,
+        view: &PlanningView,
+        lease: &LeaseGuard,
         uploaded_ms: i64,
-        adds: &[AddFile],
-        removes: &[RemoveFile],
+        change: &TableChange,
     ) -> Result<(), CompactError> {
-        let schema = schema_for(&self.views.current(), &self.schema);
-        let mut commit = Commit::new(app, sequence, self.clock.now_ms(), uploaded_ms, schema);
-        commit.table(tenant.clone(), adds, removes);
-        let reply = self.meta.propose_entry(Command::Commit(commit).encode()).await?;
+        crash::point("compact-uploaded");
+        if !lease.is_valid() {
+            return Err(CompactError::Superseded);
+        }
+        let (tenant, schema) = (view.table.tenant(), schema_for(&self.views.current(), &self.editor.schema));
+        let commit =
+            Commit::new(layout::compaction_app_id(tenant), view.sequence, self.clock.now_ms(), uploaded_ms, schema);
+        let reply =
+            self.meta.propose_entry(Command::Commit(commit.with_change(tenant.clone(), change)).encode()).await?;
         match MetaReply::decode(&reply) {
-            Ok(MetaReply::Committed(committed)) if committed.repeat => Err(CompactError::Superseded),
-            Ok(MetaReply::Committed(_)) => Ok(()),
-            Ok(MetaReply::Refused(refusal)) => Err(refusal.into()),
+            Ok(MetaReply::Committed(committed)) if committed.repeat => return Err(CompactError::Superseded),
+            Ok(MetaReply::Committed(_)) => {}
+            Ok(MetaReply::Refused(refusal)) => return Err(refusal.into()),
             Ok(MetaReply::Done | MetaReply::Joined { .. } | MetaReply::Leased(_)) => {
-                Err(CompactError::Refused("meta's reply contains no table versions".into()))
+                return Err(CompactError::Refused("meta's reply contains no table versions".into()));
             }
-            Err(e) => Err(CompactError::Refused(e.to_string())),
+            Err(e) => return Err(CompactError::Refused(e.to_string())),
         }
-    }
-}
-
-/// The period and sequence number that identify the output blocks.
-#[derive(Debug, Clone, Copy)]
-struct OutputNaming {
-    start: i64,
-    length: i64,
-    sequence: u64,
-}
-
-/// Merges the input blocks and uploads the output.
-struct BlockRewriter {
-    dir: TableDir,
-    naming: OutputNaming,
-    bucket: Bucket,
-    modified_ms: i64,
-}
-
-impl BlockRewriter {
-    /// Writes the merged series as one block, or several if large. Each is uploaded and freed before the next starts.
-    async fn run(&self, inputs: Vec<MergeInput>) -> Result<Vec<AddFile>, CompactError> {
-        let mut merger = SeriesMerger::new(inputs).await?;
-        let (mut adds, mut open_writer, mut samples, mut part) = (Vec::new(), None, 0, 0);
-        while let Some(series) = merger.next().await? {
-            let writer = match &mut open_writer {
-                Some(writer) => writer,
-                none => none.insert(BlockWriter::new(self.options(part)).map_err(CompactError::Write)?),
-            };
-            let input = SeriesInput {
-                labels: &series.labels,
-                hash: series.hash,
-                samples: &series.samples,
-                exemplars: &series.exemplars,
-            };
-            writer.push(input).map_err(CompactError::Write)?;
-            samples += series.samples.len() as u64;
-            if samples >= MAX_BLOCK_SAMPLES {
-                self.finish(&mut open_writer, &mut adds).await?;
-                (samples, part) = (0, part + 1);
-            }
-        }
-        self.finish(&mut open_writer, &mut adds).await?;
-        Ok(adds)
-    }
-
-    fn options(&self, part: usize) -> WriterOptions {
-        let OutputNaming { start, length, sequence } = self.naming;
-        let name = BlockName::of_compaction(start, sequence, part);
-        WriterOptions::flush(name).spanning(length).for_tenant(self.dir.tenant())
-    }
-
-    /// Uploads the block being written, if there is one.
-    async fn finish(&self, open_writer: &mut Option<BlockWriter>, adds: &mut Vec<AddFile>) -> Result<(), CompactError> {
-        let Some(writer) = open_writer.take() else { return Ok(()) };
-        let block = writer.finish().map_err(CompactError::Write)?;
-        let stored_name = block.stored_name();
-        let tags = BlockTags {
-            range: TimeRange::new(block.min_ts, block.max_ts),
-            shard: None,
-            epoch: None,
-            window_start: self.naming.start,
-            generation: 0,
-            sequence: self.naming.sequence,
-            samples: block.samples,
-        };
-        for file in block.files {
-            let add = AddFile {
-                file: DataFile::new(RAW, file.kind.as_str(), self.naming.start, stored_name.clone()),
-                size: file.bytes.len() as u64,
-                modified_ms: self.modified_ms,
-                stats: catalog::FileStats::of(&file),
-                tags: tags.clone(),
-            };
-            self.bucket.put(&add.file.key(&self.dir), file.bytes).await?;
-            adds.push(add);
-        }
+        crash::point("compact-committed");
         Ok(())
     }
 }
 
-/// Builds the remove actions for all files of `blocks`. `data_change` is true if their samples are deleted rather than
-/// rewritten.
-pub(super) fn removes(snapshot: &TableSnapshot, blocks: &[Arc<Block>], data_change: bool) -> Vec<RemoveFile> {
-    let files = blocks.iter().flat_map(|block| {
-        block.files.iter().map(|file| RemoveFile {
-            file: DataFile::new(&block.resolution, &file.kind, block.tags.window_start, block.name.clone()),
-            size: file.size,
-            data_change,
-        })
-    });
-    let removes: Vec<RemoveFile> = files.collect();
-    assert!(removes.iter().all(|r| snapshot.has_file(&r.file.relative())), "BUG: file to remove is not listed");
-    removes
+/// The sequence number of the next commit that the compactor makes to a tenant's table.
+pub(super) fn next_sequence(state: &meta::State, tenant: &TenantId) -> u64 {
+    state.applications.get(&layout::compaction_app_id(tenant)).map_or(1, |last| last + 1)
+}
+
+/// Runs [`Output::write_raw`] on a thread that may block.
+pub(super) async fn write_raw(
+    mut output: Output,
+    inputs: Vec<MergeInput>,
+    spec: OutputSpec,
+) -> Result<Output, CompactError> {
+    let write = async move { output.write_raw(inputs, &spec).await.map(|()| output) };
+    work::offload(write).await.map_err(|_| CompactError::Stopping)?
 }

@@ -26,9 +26,9 @@ pub(crate) enum CompactError {
     /// Meta refused the commit.
     #[error("meta refused the compaction commit: {0}")]
     Refused(String),
-    /// The request for the table's lease failed.
+    /// Reading the table, or the request for its lease, failed.
     #[error("{0}")]
-    Lease(crate::error::Error),
+    Meta(crate::error::Error),
     /// Another compaction of the table committed first, or this node lost the lease.
     #[error("another node is compacting the table")]
     Superseded,
@@ -48,7 +48,7 @@ impl HasKind for CompactError {
             Self::Block { source, .. } | Self::Write(source) => source.kind(),
             Self::Store(e) => e.kind(),
             Self::Raft(e) => e.kind(),
-            Self::Lease(e) => e.kind(),
+            Self::Meta(e) => e.kind(),
             Self::Refused(_) | Self::Superseded | Self::Stopping => Kind::Unavailable,
         }
     }

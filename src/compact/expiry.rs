@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
+use super::output::removes;
 use super::{CompactError, Compactor};
 use crate::config::Limits;
 use crate::meta::{Command, LeaseGuard, protocol};
 use crate::model::{NodeId, TenantId};
 use crate::store::TableSnapshot;
-use crate::store::catalog::snapshot::Block;
-use crate::store::layout;
+use crate::store::catalog::{Block, TableChange};
 
 /// Timeout for requesting a tenant's retention from a peer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,7 +45,7 @@ impl Compactor {
         if !is_due(self.clock.now_ms()) && !self.config.has_retention() {
             return Ok(None);
         }
-        let now = self.bucket.conservative_now_ms(&*self.clock).await?;
+        let now = self.editor.bucket.conservative_now_ms(&*self.clock).await?;
         if is_due(now) {
             self.record_time(now).await;
         }
@@ -64,15 +64,11 @@ impl Compactor {
         }
     }
 
-    /// The oldest timestamp that a tenant retains at `now`. `None` means that all samples are kept.
-    pub(super) fn retention_cutoff(&self, tenant: &TenantId, now: Option<i64>) -> Option<i64> {
-        Some(now?.saturating_sub(self.config.limits_of(tenant).retention_ms()?))
-    }
-
-    /// Whether a tenant has expired blocks.
-    pub(super) async fn has_expired_blocks(&self, tenant: &TenantId, now: Option<i64>) -> Result<bool, CompactError> {
-        let Some(retention_cutoff) = self.retention_cutoff(tenant, now) else { return Ok(false) };
-        Ok(self.table(tenant).await?.is_some_and(|(table, _)| !expired(&table, retention_cutoff).is_empty()))
+    /// The blocks whose newest sample has expired at `now`.
+    pub(super) fn expired_blocks(&self, table: &TableSnapshot, now: Option<i64>) -> Vec<Arc<Block>> {
+        let retention_ms = self.config.limits_of(table.tenant()).retention_ms();
+        now.zip(retention_ms)
+            .map_or_else(Vec::new, |(now, retention_ms)| expired(table, now.saturating_sub(retention_ms)))
     }
 
     /// Removes expired blocks from a tenant's table, under its lease. Returns the number removed.
@@ -82,21 +78,16 @@ impl Compactor {
         now: Option<i64>,
         lease: &LeaseGuard,
     ) -> Result<u64, CompactError> {
-        let Some(retention_cutoff) = self.retention_cutoff(tenant, now) else { return Ok(0) };
-        self.meta.barrier().await?;
-        let Some((table, sequence)) = self.table(tenant).await? else { return Ok(0) };
-        let blocks = expired(&table, retention_cutoff);
+        let Some(view) = self.view(tenant).await? else { return Ok(0) };
+        let blocks = self.expired_blocks(&view.table, now);
         if blocks.is_empty() || !self.peers_agree_on_retention(tenant).await {
             return Ok(0);
         }
-        if !lease.is_valid() {
-            return Err(CompactError::Superseded);
-        }
-        let (app, removes) = (layout::compaction_app_id(tenant), super::compactor::removes(&table, &blocks, true));
-        self.commit(tenant, app, sequence, self.clock.now_ms(), &[], &removes).await?;
+        let change = TableChange { removes: removes(&view.table, &blocks, true), ..TableChange::default() };
+        self.commit(&view, lease, self.clock.now_ms(), &change).await?;
         let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
         self.metrics.expired.inc_by(blocks.len() as u64);
-        tracing::info!(%tenant, blocks = blocks.len(), bytes, before_ms = retention_cutoff, "removed expired blocks");
+        tracing::info!(%tenant, blocks = blocks.len(), bytes, "removed expired blocks");
         Ok(blocks.len() as u64)
     }
 

@@ -21,6 +21,8 @@ pub struct Metrics {
     seconds: Histogram,
     /// Blocks that were older than their tenant's retention.
     pub(super) expired: Counter,
+    /// Blocks that were rewritten to remove samples.
+    pub(super) rewritten: Counter,
     /// Failed compactions, which the next pass retries.
     pub failures: Counter,
     /// Blocks excluded from compaction because they cannot be read.
@@ -38,6 +40,7 @@ impl Metrics {
             bytes_out: Counter::default(),
             seconds: Histogram::new(exponential_buckets(0.1, 2.0, 14)),
             expired: Counter::default(),
+            rewritten: Counter::default(),
             failures: Counter::default(),
             quarantined: Gauge::default(),
         };
@@ -53,6 +56,7 @@ impl Metrics {
             "Blocks removed because their samples are older than the retention",
             m.expired.clone(),
         );
+        r.register("rewritten_blocks", "Blocks rewritten to remove deleted or expired series", m.rewritten.clone());
         r.register("failures", "Compactions that failed and will be retried", m.failures.clone());
         r.register("quarantined_blocks", "Unreadable blocks excluded from compaction", m.quarantined.clone());
         m

@@ -8,7 +8,8 @@
 //! *Flow:*
 //! 1. `compactor` acquires a table's lease, and `expiry` removes its expired blocks.
 //! 2. `plan` selects a job, and `merge` streams its series.
-//! 3. `compactor` uploads the new blocks and commits them through meta.
+//! 3. `output` uploads the new blocks, and `compactor` commits them through meta.
+//! 4. `cleanup` rewrites the blocks that still hold deleted samples.
 //!
 //! *Invariants:*
 //! - One commit replaces the inputs with the outputs, so a reader always sees every sample exactly once.
@@ -17,11 +18,13 @@
 //!
 //! *Not here:* the catalog (`store`), deciding commits (`meta`), deleting replaced files (`store::gc`).
 
+mod cleanup;
 pub(crate) mod compactor;
 pub(crate) mod error;
 pub(crate) mod expiry;
 pub(crate) mod merge;
 pub(crate) mod metrics;
+mod output;
 pub(crate) mod plan;
 #[cfg(test)]
 mod tests;

@@ -20,15 +20,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::model::BlockName;
-use crate::model::time::WINDOW_MS;
+use crate::model::time::{DAY_MS, WINDOW_MS};
 use crate::store::catalog::BlockTags;
 use crate::store::catalog::TableSnapshot;
 use crate::store::catalog::snapshot::Block;
-
-pub(crate) const DAY_MS: i64 = 86_400_000;
-
-/// The resolution of blocks that are not downsampled. Only these blocks are compacted.
-pub(crate) const RAW: &str = "raw";
+use crate::store::layout::RAW;
 
 /// Recent data is queried most, so it is compacted every 8 h instead of staying in a hundred blocks until midnight.
 pub(crate) const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
@@ -136,7 +132,7 @@ fn jobs_of_length(
         let ingested_count = blocks.iter().filter(|block| is_ingested(block)).count();
         if blocks.len() > MAX_INPUTS && ingested_count > 1 {
             blocks.retain(is_ingested);
-            blocks.sort_by_key(|block| rank(block));
+            blocks.sort_by_key(|block| block.rank());
             blocks.truncate(MAX_INPUTS);
         }
         CompactionJob { start, length, blocks }
@@ -149,13 +145,8 @@ fn is_ingested(block: &Arc<Block>) -> bool {
     block.tags.epoch.is_some()
 }
 
-/// Epoch (0 for a compacted block) and sequence number of a block's commit. The lowest wins for duplicate timestamps.
-pub(crate) fn rank(block: &Block) -> (u64, u64) {
-    (block.tags.epoch.map_or(0, |epoch| epoch.0), block.tags.sequence)
-}
-
 /// Length of the shortest period that holds all samples of a block.
-fn period_length(block: &Block) -> i64 {
+pub(super) fn period_length(block: &Block) -> i64 {
     let BlockTags { window_start, range, .. } = &block.tags;
     let holds_block = |length: &i64| range.end < period_start(*window_start, *length).saturating_add(*length);
     PERIOD_LENGTHS_MS.into_iter().find(holds_block).unwrap_or(PERIOD_LENGTHS_MS[PERIOD_LENGTHS_MS.len() - 1])

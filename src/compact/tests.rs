@@ -9,9 +9,10 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 
 use super::merge::{MergeInput, MergedSeries, SeriesMerger, merge_samples};
-use super::plan::{DAY_MS, Eligibility, MAX_LONG_SAMPLES, jobs};
+use super::plan::{Eligibility, MAX_LONG_SAMPLES, jobs};
 use crate::block::{BlockReader, BlockWriter, FileRef, SeriesInput, WriterOptions, order};
 use crate::model::labels::series_hash;
+use crate::model::time::DAY_MS;
 use crate::model::{
     BlockName, Columns, Epoch, Exemplar, Histogram, Labels, NodeId, ResetHint, ShardId, TenantId, TimeRange,
 };
@@ -143,6 +144,7 @@ fn flushed_file(window_start: i64, sequence: u64, modified_ms: i64) -> AddFile {
             generation: 0,
             sequence,
             samples: 1,
+            ..BlockTags::new(TimeRange::all(), 0, 0)
         },
     }
 }
@@ -153,7 +155,7 @@ fn table(adds: &[AddFile]) -> TableSnapshot {
     for line in parse_lines(&commit_lines("shard-1-0", 1, 0, adds, &[])).unwrap() {
         table.apply_line(line).unwrap();
     }
-    table.rebuild_blocks();
+    table.rebuild_blocks().unwrap();
     table
 }
 

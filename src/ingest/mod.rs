@@ -23,6 +23,7 @@
 pub(crate) mod backfill;
 pub(crate) mod codec;
 pub mod decode;
+pub mod delete;
 mod duplicates;
 pub mod error;
 pub(crate) mod flush;

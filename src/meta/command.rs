@@ -5,7 +5,7 @@
 //! kinds    1 init of the first release (read only), 2 register tenant, 3 commit, 4 copied, 5 init, 6 join,
 //!          7 set node status, 8 remove node, 9 place, 10 reshard, 11 emptied, 12 lease, 13 release, 14 renew leases,
 //!          15 bootstrapped, 16 commit with rules for other Delta tools (level 1), 17 create alerting group (level 3),
-//!          18 record time (level 6), 19 move bucket (level 6)
+//!          18 record time (level 6), 19 move bucket (level 6), 20 conditional commit (level 7)
 //! ```
 //!
 //! A new kind needs a [protocol level](super::protocol) and may be proposed only once all nodes have that level,
@@ -23,7 +23,7 @@ use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
 use super::state::ClusterId;
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
-use crate::store::catalog::actions::{self, AddFile, RemoveFile, TableRules, TableSchema};
+use crate::store::catalog::actions::{self, AddFile, RemoveFile, TableChange, TableRules, TableSchema};
 
 /// Format version of entries and replies.
 pub(super) const VERSION: u64 = 1;
@@ -37,6 +37,14 @@ pub enum Command {
     RegisterTenant(TenantId),
     /// Commits the next version of one or more tables.
     Commit(Commit),
+    /// Like `Commit`, but refused with a conflict unless the state is still as the proposer saw it.
+    CommitIf {
+        commit: Commit,
+        /// The newest version of every table in the commit.
+        version: Option<u64>,
+        /// The newest epoch.
+        epoch: Epoch,
+    },
     /// Records that these tables were copied to the bucket up to these versions.
     Copied(Vec<(TenantId, u64)>),
     /// Adds a node, or updates the details of an existing one.
@@ -185,6 +193,12 @@ impl Commit {
         self.tables.push(TableCommit { tenant, lines });
         self
     }
+
+    /// Like [`Commit::table`], for any change.
+    pub fn with_change(mut self, tenant: TenantId, change: &TableChange) -> Self {
+        self.tables.push(TableCommit { tenant, lines: change.lines(&self.app, self.sequence, self.timestamp_ms) });
+        self
+    }
 }
 
 impl Command {
@@ -197,6 +211,9 @@ impl Command {
                 w.number(2).text(tenant.as_str());
             }
             Self::Commit(commit) => encode_commit(&mut w, commit),
+            Self::CommitIf { commit, version, epoch } => {
+                encode_commit(w.number(20).optional(*version).number(epoch.0), commit);
+            }
             Self::Copied(tables) => {
                 w.number(4).number(tables.len() as u64);
                 for (tenant, version) in tables {
@@ -288,6 +305,10 @@ impl Command {
             17 => Self::CreateAlerting(r.placement()?),
             18 => Self::RecordTime(r.signed()?),
             19 => Self::MoveBucket(r.text()?),
+            20 => {
+                let (version, epoch, has_rules) = (r.optional()?, Epoch(r.number()?), r.number()? == 16);
+                Self::CommitIf { commit: decode_commit(&mut r, has_rules)?, version, epoch }
+            }
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end()?;

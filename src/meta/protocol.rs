@@ -11,7 +11,7 @@
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice.
 
 /// The level of this build.
-pub(crate) const CURRENT: u32 = 6;
+pub(crate) const CURRENT: u32 = 7;
 
 /// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
@@ -39,6 +39,9 @@ pub(crate) const ELECTIONS: u32 = 6;
 
 /// The bucket may be moved.
 pub(crate) const MOVED_BUCKET: u32 = 6;
+
+/// Tables may hold deletes, shards apply them, and commits may be conditional.
+pub(crate) const DELETES: u32 = 7;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

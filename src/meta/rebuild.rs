@@ -1,7 +1,8 @@
 //! Rebuilds a cluster's table state from the bucket alone.
 //!
 //! *Invariants:* the new epoch exceeds every epoch that ever flushed to the bucket, so meta cannot mistake a new
-//! shard's flush for a retry of an old one. Rebuilding fails if another Delta tool has changed a table, because the
+//! shard's flush for a retry of an old one. It also exceeds the epoch of every live delete, which therefore
+//! hides no sample that the new cluster receives. Rebuilding fails if another Delta tool has changed a table, because the
 //! data in the files that the tool replaced would be missing.
 //!
 //! *Not here:* samples that were only in the lost cluster's logs.
@@ -51,7 +52,9 @@ pub(crate) async fn restore(tables: &Tables) -> Result<RestoredBucket, Error> {
     }
     let tables: Vec<RestoredTable> = snapshots.iter().filter_map(|snapshot| restored_table(snapshot)).collect();
     let apps = tables.iter().flat_map(|table| &table.transactions);
-    let newest = apps.filter_map(|(app, _)| layout::parse_flush_app_id(app)).map(|(epoch, _)| epoch.0).max();
+    let flushed = apps.filter_map(|(app, _)| layout::parse_flush_app_id(app)).map(|(epoch, _)| epoch.0);
+    let deleted = snapshots.iter().flat_map(|snapshot| snapshot.deletes()).map(|delete| delete.epoch.0);
+    let newest = flushed.chain(deleted).max();
     Ok(RestoredBucket { epoch: Epoch(newest.map_or(1, |epoch| epoch + 1)), tables })
 }
 

@@ -35,7 +35,7 @@ use super::command::{Command, Commit, Init, TableCommit};
 use super::recorded_time::RecordedTime;
 use super::reply::{Committed, MetaReply, Refusal};
 use super::shard_map::ShardMap;
-use crate::model::{NodeId, TenantId};
+use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir};
@@ -160,6 +160,10 @@ impl State {
                 Ok(MetaReply::Done)
             }
             Command::Commit(commit) => self.commit(commit).map(MetaReply::Committed),
+            Command::CommitIf { commit, version, epoch } => self
+                .check_unchanged(&commit, version, epoch)
+                .and_then(|()| self.commit(commit))
+                .map(MetaReply::Committed),
             Command::Copied(tables) => self.copied(&tables),
             Command::Join(join) => self.join(join),
             Command::SetNodeStatus(node, status) => self.set_status(node, status),
@@ -234,6 +238,14 @@ impl State {
         let versions = commit.tables.iter().map(|t| (t.tenant.clone(), self.append_version(&commit, t))).collect();
         self.applications.insert(commit.app, commit.sequence);
         Ok(Committed { versions, repeat: false })
+    }
+
+    fn check_unchanged(&self, commit: &Commit, version: Option<u64>, epoch: Epoch) -> Result<(), Refusal> {
+        let is_unchanged = |change: &TableCommit| self.tables.get(&change.tenant).and_then(|t| t.version) == version;
+        match epoch == self.shard_map.epoch && commit.tables.iter().all(is_unchanged) {
+            true => Ok(()),
+            false => Err(Refusal::Conflict("the table or the shards were changed concurrently".into())),
+        }
     }
 
     /// Rejects a commit that would exceed a backlog limit. An empty backlog accepts a commit of any size.

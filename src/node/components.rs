@@ -64,7 +64,7 @@ use crate::store::catalog::{TableRules, TableSchema};
 use crate::store::{self, Bucket, Tables};
 
 /// Version of the tables' columns, Delta protocol and properties.
-const SCHEMA_VERSION: u32 = 2;
+const SCHEMA_VERSION: u32 = 3;
 /// The cache of block readers gets `store.cache_memory_bytes` divided by this. The block cache gets the rest.
 const READER_CACHE_DIVISOR: u64 = 2;
 /// How long a starting node waits for all its groups to catch up.

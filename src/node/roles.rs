@@ -13,8 +13,9 @@ use crate::api::grpc;
 use crate::compact::{CompactOptions, Compactor};
 use crate::env::work::SpawnBoxed;
 use crate::error::{Error, HasKind};
+use crate::ingest::delete::Deleter;
 use crate::ingest::{Ingest, Shards};
-use crate::meta::Copier;
+use crate::meta::{Copier, TableEditor};
 use crate::query::Queries;
 
 /// The roles that serve requests.
@@ -39,11 +40,17 @@ impl Components {
         let heads = self.heads(shards.clone());
         let queries = Arc::new(self.queries(shards.clone(), heads.clone(), store));
         let is_first_call = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
-        let roles = grpc::Roles { ingest: Arc::clone(&ingest), heads, queries: Arc::clone(&queries) };
+        let deleter = Arc::new(Deleter { me: self.me.node(), shards: shards.clone(), editor: self.editor() });
+        let roles = grpc::Roles {
+            ingest: Arc::clone(&ingest),
+            deleter: Arc::clone(&deleter),
+            heads,
+            queries: Arc::clone(&queries),
+        };
         ensure!(is_first_call && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
         self.host.set_accepts_leadership(true);
         tasks.spawn_boxed(self.sweeper().run());
-        let compactor = Arc::new(self.compactor());
+        let compactor = Arc::new(self.compactor(deleter));
         if self.config.compaction.enabled {
             tasks.spawn_boxed(Arc::clone(&compactor).run());
         }
@@ -92,7 +99,12 @@ impl Components {
         }
     }
 
-    fn compactor(&self) -> Compactor {
+    fn editor(&self) -> TableEditor {
+        let (meta, tables, bucket) = (self.meta.clone(), Arc::clone(&self.tables), self.bucket.clone());
+        TableEditor { meta, tables, bucket, schema: Self::schema() }
+    }
+
+    fn compactor(&self, deleter: Arc<Deleter>) -> Compactor {
         let config = &self.config.compaction;
         Compactor {
             me: self.me.node(),
@@ -100,9 +112,8 @@ impl Components {
             meta: self.meta.clone(),
             views: self.meta.views.clone(),
             leases: Arc::clone(&self.leases),
-            tables: Arc::clone(&self.tables),
-            bucket: self.bucket.clone(),
-            schema: Self::schema(),
+            editor: self.editor(),
+            deleter,
             clock: Arc::clone(&self.clock),
             options: CompactOptions {
                 interval: config.check_interval,

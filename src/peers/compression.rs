@@ -80,6 +80,7 @@ fn compressible_payload(payload: &mut RequestPayload) -> Option<(&mut Bytes, &mu
         | RequestPayload::Statuses(_)
         | RequestPayload::Quota(_)
         | RequestPayload::Retention(_)
+        | RequestPayload::ApplyDeletes(_)
         | RequestPayload::Rates(_)
         | RequestPayload::Flush(_) => None,
     }

@@ -40,9 +40,9 @@ use crate::error::{HasKind, Kind, root_cause};
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::peer_client::PeerClient;
 use crate::proto::v1::{
-    AppendReply, AppendRequest, ExchangeResponse, FlushReply, FlushRequest, QuotaReply, QuotaRequest, RaftMessage,
-    RatesReply, RatesRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, StatusRequest,
-    TenantRate,
+    AppendReply, AppendRequest, ApplyDeletesReply, ApplyDeletesRequest, ExchangeResponse, FlushReply, FlushRequest,
+    QuotaReply, QuotaRequest, RaftMessage, RatesReply, RatesRequest, RequestPayload, ResponsePayload, RetentionReply,
+    RetentionRequest, StatusRequest, TenantRate,
 };
 pub use channel::{PeerChannel, SimulatedHandler};
 pub use compression::{compress_zstd, decompress_request, decompress_zstd};
@@ -275,6 +275,19 @@ impl Peers {
     pub async fn flush(&self, node: NodeId, timeout: Duration) -> Result<Vec<u64>, PeerError> {
         match self.call(node, RequestPayload::Flush(FlushRequest {}), timeout).await?.payload {
             Some(ResponsePayload::Flush(FlushReply { groups })) => Ok(groups),
+            _ => Err(unexpected_response(node)),
+        }
+    }
+
+    /// Applies deletes to a shard that `node` leads.
+    pub async fn apply_deletes(
+        &self,
+        node: NodeId,
+        request: ApplyDeletesRequest,
+        timeout: Duration,
+    ) -> Result<ApplyDeletesReply, PeerError> {
+        match self.call(node, RequestPayload::ApplyDeletes(request), timeout).await?.payload {
+            Some(ResponsePayload::ApplyDeletes(reply)) => Ok(reply),
             _ => Err(unexpected_response(node)),
         }
     }

@@ -1,7 +1,7 @@
 //! Cache of open block readers, which hold their series and footers in memory.
 //!
-//! *Invariants:* cached readers stay within the configured size, as measured on insertion. Blocks are immutable, so a
-//! reader is never stale. Concurrent callers share one open of a block, and the number of concurrent opens is limited.
+//! *Invariants:* cached readers stay within the configured size, as measured on insertion. Blocks are immutable and
+//! the key names the deletes that a reader hides, so a reader is never stale. Concurrent callers share one open of a block, and the number of concurrent opens is limited.
 //!
 //! *Not here:* cached file ranges (`store::cache`).
 
@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::error::storage_error;
-use crate::block::{BlockReader, FileRef};
+use crate::block::BlockReader;
 use crate::error::{self, Error};
 use crate::store::catalog::snapshot::Block;
 
@@ -26,12 +26,15 @@ const MAX_CONCURRENT_OPENS: usize = 16;
 
 type OpenFuture = BoxFuture<'static, Result<Arc<BlockReader>, Error>>;
 
-/// Caches readers by the key of the block's first file, because block names repeat across tenants.
+/// The key of the block's first file, because block names repeat across tenants, and the versions of its pending
+/// deletes.
+type ReaderKey = (Path, Vec<u64>);
+
 pub struct BlockReaders {
     store: Arc<dyn ObjectStore>,
-    open: Cache<Path, Arc<BlockReader>>,
+    open: Cache<ReaderKey, Arc<BlockReader>>,
     /// Opens that are in flight.
-    opening: Mutex<HashMap<Path, WeakShared<OpenFuture>>>,
+    opening: Mutex<HashMap<ReaderKey, WeakShared<OpenFuture>>>,
     permits: Arc<Semaphore>,
 }
 
@@ -40,7 +43,9 @@ impl BlockReaders {
     pub fn new(store: Arc<dyn ObjectStore>, capacity_bytes: usize) -> Self {
         let open = CacheBuilder::new(capacity_bytes)
             .with_name("open_blocks")
-            .with_weighter(|path: &Path, reader: &Arc<BlockReader>| path.as_ref().len() + reader.heap_bytes())
+            .with_weighter(|key: &ReaderKey, reader: &Arc<BlockReader>| {
+                key.0.as_ref().len() + 8 * key.1.len() + reader.heap_bytes()
+            })
             .build();
         Self { store, open, opening: Mutex::default(), permits: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)) }
     }
@@ -48,28 +53,28 @@ impl BlockReaders {
     /// Returns a block's reader, opening the block if it is not cached.
     pub async fn open(&self, block: &Block) -> Result<Arc<BlockReader>, Error> {
         let corrupt = |reason: String| Error::new(error::Kind::Corrupt, format!("open block {}: {reason}", block.name));
-        let key = &block.files.first().ok_or_else(|| corrupt("it has no files".into()))?.key;
+        let path = &block.files.first().ok_or_else(|| corrupt("it has no files".into()))?.key;
+        let key = &(path.clone(), block.pending_deletes().map(|delete| delete.version).collect());
         if let Some(entry) = self.open.get(key) {
             return Ok(Arc::clone(entry.value()));
         }
-        let files = block.file_refs().map_err(storage_error)?;
-        self.opening(key, files).await
+        self.opening(key, block).await
     }
 
     /// Starts opening the block, or joins an open in progress. The open is cancelled when its last waiter is dropped.
-    fn opening(&self, key: &Path, files: Vec<FileRef>) -> Shared<OpenFuture> {
+    fn opening(&self, key: &ReaderKey, block: &Block) -> Shared<OpenFuture> {
         let mut in_flight = self.opening.lock();
         if let Some(opening) = in_flight.get(key).and_then(WeakShared::upgrade) {
             return opening;
         }
-        let opening = self.open_and_cache(key.clone(), files).shared();
+        let opening = self.open_and_cache(key.clone(), block.clone()).shared();
         // Remove finished opens.
         in_flight.retain(|_, opening| opening.upgrade().is_some());
         in_flight.extend(opening.downgrade().map(|weak| (key.clone(), weak)));
         opening
     }
 
-    fn open_and_cache(&self, key: Path, files: Vec<FileRef>) -> OpenFuture {
+    fn open_and_cache(&self, key: ReaderKey, block: Block) -> OpenFuture {
         let (store, open, permits) = (Arc::clone(&self.store), self.open.clone(), Arc::clone(&self.permits));
         async move {
             let shutdown_error = |_| Error::new(error::Kind::Unavailable, "node is stopping");
@@ -78,7 +83,7 @@ impl BlockReaders {
             if let Some(entry) = open.get(&key) {
                 return Ok(Arc::clone(entry.value()));
             }
-            let reader = Arc::new(BlockReader::open(store, files).await.map_err(storage_error)?);
+            let reader = Arc::new(block.open(store).await.map_err(storage_error)?);
             open.insert(key, Arc::clone(&reader));
             Ok(reader)
         }
@@ -117,6 +122,7 @@ mod tests {
             generation: 0,
             sequence: 1,
             samples: 1,
+            ..BlockTags::new(TimeRange::all(), 0, 0)
         };
         let block = Block {
             name: BlockName::of_flush(Epoch(1), ShardId(0), 0, 1),

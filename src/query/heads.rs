@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join_all};
-use parking_lot::{Mutex, RwLockReadGuard};
+use parking_lot::Mutex;
 
 use super::budget::QueryBudget;
 use super::error::storage_error;
@@ -31,20 +31,18 @@ use super::querier::Querier;
 use super::remote::heads_client::RemotePart;
 use super::remote::wire::HeadQuery;
 use crate::error::{Error, Kind};
-use crate::head::{Head, HeadReader, SharedHead};
+use crate::head::HeadReader;
 use crate::ingest::shard::ingester::Shard;
-use crate::ingest::shard::machine::ShardState;
+use crate::ingest::shard::machine::LockedShard;
 use crate::meta::{self, shard_group, shard_of_group};
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::raft::{Group, GroupId, ReplicaStatuses};
 use crate::store::catalog::horizon::Horizon;
 use crate::store::catalog::snapshot::{Block, TableSnapshot};
+use crate::store::layout::RAW;
 
 /// How long to wait for the local meta replica to reach a table version reported by a shard.
 const META_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// Resolution that queries read.
-const RAW: &str = "raw";
 
 /// A query's view of a tenant's table.
 enum TableLookup {
@@ -63,6 +61,8 @@ pub(super) struct HeadRead<T> {
     pub(super) flushed: u64,
     /// The version of the tenant's table that includes everything the shard has flushed.
     pub(super) table_version: Option<u64>,
+    /// The tenant's last delete that the head reflects; 0 if there is none.
+    pub(super) last_delete: u64,
     /// Whether the shard has stopped accepting writes.
     sealed: bool,
     pub(super) found: T,
@@ -71,19 +71,6 @@ pub(super) struct HeadRead<T> {
 impl<T> HeadRead<T> {
     pub(super) fn epoch(&self) -> u64 {
         shard_of_group(self.group).map_or(0, |(epoch, _)| epoch.0)
-    }
-}
-
-/// Read lock on the state of a local shard.
-pub(super) struct LockedShard<'a>(pub(super) RwLockReadGuard<'a, ShardState>);
-
-impl SharedHead for LockedShard<'_> {
-    fn head(&self) -> &Head {
-        &self.0.head
-    }
-
-    fn pause(&mut self) {
-        RwLockReadGuard::bump(&mut self.0);
     }
 }
 
@@ -209,6 +196,7 @@ impl Querier {
                 group: part.group,
                 flushed: part.flushed,
                 table_version: part.table_version,
+                last_delete: part.last_delete,
                 sealed: part.sealed,
                 found: from_head(&mut HeadReader::new(&mut &part.head, query.tenant), &[]),
             };
@@ -226,6 +214,7 @@ impl Querier {
                 group,
                 flushed: ledger.flushed,
                 table_version: ledger.tables.get(query.tenant.as_str()).copied(),
+                last_delete: ledger.last_delete(query.tenant).version,
                 sealed: ledger.sealed,
                 found: value,
             });

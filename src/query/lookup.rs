@@ -72,6 +72,17 @@ impl Querier {
         budget: &QueryBudget,
     ) -> Result<BTreeSet<Labels>, Error> {
         let Some(range) = budget.visible(range) else { return Ok(BTreeSet::new()) };
+        self.series_ignoring_lookback(tenant, selectors, range, budget).await
+    }
+
+    /// Like [`Querier::series`], but also finds series that are older than `max_query_lookback`.
+    pub async fn series_ignoring_lookback(
+        &self,
+        tenant: &TenantId,
+        selectors: &[Vec<Matcher>],
+        range: TimeRange,
+        budget: &QueryBudget,
+    ) -> Result<BTreeSet<Labels>, Error> {
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut LookupResults<'_, Labels>| {
             head.series_labels(matchers, range, |labels| found.extend([labels]))
         };

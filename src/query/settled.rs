@@ -25,6 +25,8 @@ pub struct HistoryVersion {
     pub shards_without_tenant: usize,
     /// The last table version that changed the tenant's past samples.
     pub table: Option<u64>,
+    /// The sum of the last deletes of all heads. Heads apply a delete some time after the table has it.
+    pub head_deletes: u64,
 }
 
 /// The time up to which a tenant's samples are final.
@@ -55,9 +57,8 @@ impl Querier {
         let enforces_lateness = self.meta.current().protocol_level() >= protocol::LATENESS;
         let until = if enforces_lateness { until.max(oldest_in_heads(now) - 1) } else { until };
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();
-        Ok(Settled {
-            until,
-            history: HistoryVersion { epoch, shards_without_tenant: heads.len() - newest_per_head().count(), table },
-        })
+        let shards_without_tenant = heads.len() - newest_per_head().count();
+        let head_deletes = heads.iter().map(|head| head.last_delete).sum();
+        Ok(Settled { until, history: HistoryVersion { epoch, shards_without_tenant, table, head_deletes } })
     }
 }

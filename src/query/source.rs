@@ -134,7 +134,7 @@ impl Querier {
         });
         let read: Vec<_> = stream::iter(reads).buffered(BLOCKS_IN_FLIGHT).try_collect().await?;
         for (block, found) in read.into_iter().flatten() {
-            collector.add_block((block.tags.epoch.map_or(0, |e| e.0), block.tags.sequence), found);
+            collector.add_block(block.rank(), found);
         }
         Ok(())
     }

@@ -15,6 +15,9 @@ use object_store::path::{Path, PathPart};
 
 use crate::model::{BlockName, Epoch, NodeId, ShardId, TenantId};
 
+/// The resolution of blocks that hold every sample.
+pub const RAW: &str = "raw";
+
 /// Directory of all tables.
 pub const TABLES: &str = "tables";
 /// Directory of a table's log.
@@ -253,6 +256,11 @@ pub fn compaction_app_id(tenant: &TenantId) -> String {
     format!("compact-{tenant}")
 }
 
+/// The transaction id under which deletes of a tenant are committed. The sequence number is the delete's version.
+pub fn delete_app_id(tenant: &TenantId) -> String {
+    format!("delete-{tenant}")
+}
+
 /// The commit that adds a block to the table, parsed from the block's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockOrigin {
@@ -265,8 +273,7 @@ pub struct BlockOrigin {
 }
 
 impl BlockOrigin {
-    /// Parses the stored name of a [`BlockName::of_flush`], [`BlockName::of_compaction`] or [`BlockName::of_history`];
-    /// `None` for other blocks.
+    /// Parses a stored name; `None` if no constructor of [`BlockName`] made it.
     pub fn parse(tenant: &TenantId, block: &BlockName) -> Option<Self> {
         let name = without_hash(block)?;
         if let Some(compaction) = name.strip_prefix("compact-") {
@@ -275,6 +282,9 @@ impl BlockOrigin {
             let (part, sequence) = (parts.next()?, parts.next()?);
             part.parse::<u32>().ok()?;
             return Some(Self { app: compaction_app_id(tenant), sequence: sequence.parse().ok()?, epoch: None });
+        }
+        if let Some(version) = name.strip_prefix("delete-") {
+            return Some(Self { app: delete_app_id(tenant), sequence: version.parse().ok()?, epoch: None });
         }
         if let Some(history) = name.strip_prefix("history-") {
             let (node, (_, sequence)) = (history.split('-').next()?, history.rsplit_once('-')?);

@@ -95,7 +95,8 @@ impl StoredSource {
             let sequence = self.blocks.len() as u64 + 1;
             let name = BlockName::of_flush(EPOCH, SHARD, start, sequence);
             let closed = ClosedWindow { sequence, start, generation };
-            let new_blocks = blocks::build(series, name, SHARD, EPOCH, closed, 0).map_err(|e| e.to_string())?;
+            let new_blocks = blocks::build((series, Default::default()), name, SHARD, EPOCH, closed, 0)
+                .map_err(|e| e.to_string())?;
             for block in new_blocks {
                 let reader = block_on(open(block)).map_err(|e| e.to_string())?;
                 self.blocks.push((sequence, reader));

@@ -7,6 +7,7 @@ mod answers;
 mod caching;
 mod cluster;
 mod connections;
+mod deleting;
 mod discovery;
 mod federation;
 mod lateness;
@@ -102,6 +103,13 @@ impl TestNode {
         let reply = self.api_get_as(tenant, "query", &[("query", query), ("time", &seconds(t))]).await;
         assert_eq!(reply.status, 200, "{query}: {}", reply.body);
         reply.json()["data"]["result"].to_string()
+    }
+
+    /// Runs a compaction pass and returns its summary.
+    async fn compact(&self) -> Value {
+        let summary = self.post_form("admin/compact", &[]).await.json()["data"].clone();
+        assert_eq!(summary["failed"], 0, "{summary}");
+        summary
     }
 
     async fn flush(&self) {

@@ -79,6 +79,13 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
             (_, Err(reason)) => ResponsePayload::Refusal(reason),
         },
         Some(RequestPayload::Flush(FlushRequest {})) => flush(roles).boxed().await,
+        Some(RequestPayload::ApplyDeletes(request)) => match roles.get() {
+            Some(roles) => match roles.deleter.apply(request).boxed().await {
+                Ok(reply) => ResponsePayload::ApplyDeletes(reply),
+                Err(e) => ResponsePayload::Refusal(e.to_string()),
+            },
+            None => ResponsePayload::Refusal("this node is still starting".into()),
+        },
         Some(RequestPayload::Rates(RatesRequest {})) => match roles.get() {
             Some(roles) => ResponsePayload::Rates(RatesReply { rates: roles.ingest.rates.demands() }),
             None => ResponsePayload::Refusal("this node is still starting".into()),

@@ -25,6 +25,7 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::ingest::Ingest;
+use crate::ingest::delete::Deleter;
 use crate::meta;
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
@@ -39,6 +40,7 @@ pub use pre_join::PreJoinService;
 /// Components that become available later in start-up.
 pub struct Roles {
     pub ingest: Arc<Ingest>,
+    pub deleter: Arc<Deleter>,
     pub heads: HeadServer,
     pub queries: Arc<Queries>,
 }

@@ -25,6 +25,7 @@ mod cardinality;
 mod cluster;
 mod cluster_flush;
 mod cors;
+mod deletes;
 mod exemplars;
 mod federate;
 mod form;
@@ -131,8 +132,10 @@ pub fn router(app: App) -> Router {
         .nest(READ_API_PREFIXES[2], read_routes)
         .layer(from_fn(access::require_read))
         .layer(from_fn(paths::check));
+    let if_enabled = |routes| if app.admin { routes } else { Router::new().fallback(any(admin::disabled)) };
     let routes = Router::new()
-        .nest("/api/v1/admin", if app.admin { admin_routes() } else { Router::new().fallback(any(admin::disabled)) })
+        .nest("/api/v1/admin", if_enabled(admin_routes()))
+        .nest("/compactor", if_enabled(tenant_deletion_routes()))
         .route("/-/reload", post(ruler::reload).put(ruler::reload).layer(from_fn(access::require_admin)))
         .merge(write_routes)
         .merge(rule_config_routes())
@@ -219,11 +222,22 @@ fn read_routes(app: &App) -> Router<App> {
         .layer(from_fn_with_state(Arc::clone(app), cors::cors))
 }
 
+/// Mimir's tenant deletion, which counts as part of the admin API.
+fn tenant_deletion_routes() -> Router<App> {
+    Router::new()
+        .route("/delete_tenant", post(deletes::delete_tenant))
+        .route("/delete_tenant_status", get(deletes::delete_tenant_status))
+        .layer(from_fn(access::require_admin))
+}
+
 /// Routes of the admin API.
 fn admin_routes() -> Router<App> {
     Router::new()
         .route("/flush", post(admin::flush))
         .route("/compact", post(admin::compact))
+        .route("/tsdb/delete_series", post(deletes::delete_series).put(deletes::delete_series))
+        .route("/tsdb/clean_tombstones", post(deletes::clean_tombstones).put(deletes::clean_tombstones))
+        .route("/tsdb/deletes", get(deletes::status))
         .route("/cluster/drain", post(cluster::drain))
         .route("/cluster/activate", post(cluster::activate))
         .route("/cluster/remove", post(cluster::remove))

@@ -74,6 +74,15 @@ impl Params {
         }
     }
 
+    /// Fails if there is a parameter other than `known`.
+    pub(super) fn check_known(&self, known: &[&str]) -> Result<(), ApiError> {
+        let Some((name, _)) = self.form.pairs.iter().find(|(name, _)| !known.contains(&name.as_str())) else {
+            return Ok(());
+        };
+        let expected = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+        Err(ApiError::new(ErrorType::BadData, format!("unknown parameter {}; expected {expected}", Quoted(name))))
+    }
+
     /// Whether `name` is present outside a multipart body.
     pub(super) fn has_outside_multipart(&self, name: &str) -> bool {
         self.form.pairs[..self.non_multipart_len].iter().any(|(n, _)| n == name)

@@ -38,6 +38,8 @@ pub(super) enum ErrorType {
     NotFound,
     /// The caller lacks permission.
     Forbidden,
+    /// A limit is reached; the client may retry later.
+    TooManyRequests,
 }
 
 impl ErrorType {
@@ -53,6 +55,7 @@ impl ErrorType {
             // Prometheus returns 500 for a disabled API: retrying does not help.
             Self::Disabled => ("unavailable", StatusCode::INTERNAL_SERVER_ERROR),
             Self::NotFound => ("not_found", StatusCode::NOT_FOUND),
+            Self::TooManyRequests => ("too_many_requests", StatusCode::TOO_MANY_REQUESTS),
             Self::Forbidden => ("forbidden", StatusCode::FORBIDDEN),
         }
     }

@@ -55,6 +55,7 @@ async fn write_table(bucket: &Bucket, tenant: &TenantId) {
             generation: 0,
             sequence: 1,
             samples: block.samples,
+            ..BlockTags::new(TimeRange::all(), 0, 0)
         };
         adds.push(AddFile { file, size: part.bytes.len() as u64, modified_ms: START, stats, tags });
     }

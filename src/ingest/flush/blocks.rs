@@ -5,21 +5,18 @@
 //!
 //! *Not here:* uploading and committing (`ingest::flush::flusher`).
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
 
 use crate::block::{self, BlockWriter, EncodedFile, SeriesInput, WriterOptions};
 use crate::head::{TenantWindow, WindowSnapshot};
 use crate::ingest::IngestError;
-use crate::ingest::shard::machine::ClosedWindow;
+use crate::ingest::shard::machine::{AppliedDelete, ClosedWindow};
 use crate::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
 use crate::store::AddFile;
 use crate::store::catalog::actions::{BlockTags, FileStats};
-use crate::store::layout::DataFile;
-
-/// Flushed blocks hold samples at their original resolution.
-const RAW: &str = "raw";
+use crate::store::layout::{DataFile, RAW};
 
 /// A tenant's block, ready to be uploaded.
 pub(crate) struct FlushBlock {
@@ -29,9 +26,10 @@ pub(crate) struct FlushBlock {
     pub samples: u64,
 }
 
-/// Builds the blocks of a window. CPU-intensive: run it on a blocking thread.
+/// Builds the blocks of a window, given with the deletes that the shard had applied when it was read.
+/// CPU-intensive: run it on a blocking thread.
 pub(crate) fn build(
-    snapshot: WindowSnapshot,
+    (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
     name: BlockName,
     shard: ShardId,
     epoch: Epoch,
@@ -53,6 +51,7 @@ pub(crate) fn build(
             generation: window.generation,
             sequence: window.sequence,
             samples: block.samples,
+            deletes_applied: deletes.get(tenant.as_str()).map_or(0, |applied| applied.version),
         };
         let samples = block.samples;
         blocks.push(FlushBlock { tenant, files: files_of(block, &tags, modified_ms), samples });

@@ -273,7 +273,10 @@ impl Flusher {
         }
         let upload_start_ms = self.clock.now_ms();
         let name = BlockName::of_flush(shard.epoch, shard.id, window.start, window.sequence);
-        let snapshot = shard.state.read().head.window_snapshot(window.start, window.generation);
+        let snapshot = {
+            let state = shard.state.read();
+            (state.head.window_snapshot(window.start, window.generation), state.ledger.deletes.clone())
+        };
         let (shard_id, epoch) = (shard.id, shard.epoch);
         let work = async move { build(snapshot, name, shard_id, epoch, window, upload_start_ms) };
         let blocks = work::offload(work).await.map_err(|_| IngestError::Stopping)??;
@@ -345,9 +348,8 @@ impl Flusher {
         blocks: &[FlushBlock],
         schema: TableSchema,
     ) -> Result<BTreeMap<TenantId, u64>, IngestError> {
-        if blocks.is_empty() {
-            return Ok(BTreeMap::new());
-        }
+        // A window that deletes have emptied is committed too. That uses up its sequence number, so a former leader
+        // cannot commit the deleted samples later.
         let app_id = flush_app_id(shard.epoch, shard.id);
         let mut commit = Commit::new(app_id, window.sequence, self.clock.now_ms(), upload_start_ms, schema);
         for block in blocks {

@@ -26,7 +26,7 @@ use crate::ingest::IngestError;
 use crate::ingest::shard::entry::flushed_entry;
 use crate::meta::upgrade::schema_for;
 use crate::meta::{Command, Commit, MetaReply, shard_group};
-use crate::model::time::{WINDOW_MS, window_start};
+use crate::model::time::{DAY_MS, WINDOW_MS, window_start};
 use crate::model::{
     Batch, BlockName, Columns, Epoch, Exemplar, ExemplarRow, Histogram, HistogramRow, Labels, NodeId, SampleRow,
     TenantId, TimeRange,
@@ -35,9 +35,8 @@ use crate::proto::v1::ProposeRequest;
 use crate::raft::{GroupId, RaftError};
 use crate::store::AddFile;
 use crate::store::catalog::actions::BlockTags;
-use crate::store::layout::history_app_id;
+use crate::store::layout::{delete_app_id, history_app_id};
 
-const DAY_MS: i64 = 86_400_000;
 /// Time spans that a block may cover. The longest that the tenant's retention allows is used.
 const PERIODS_MS: [i64; 4] = [28 * DAY_MS, 7 * DAY_MS, DAY_MS, DAY_MS / 3];
 /// Maximum number of queued requests. Further requests fail with a retryable error.
@@ -142,7 +141,9 @@ impl HistoryTask {
         let app_id = history_app_id(self.node);
         let sequence = state.applications.get(&app_id).map_or(1, |last| last + 1);
         let (epoch, written_ms) = (state.shard_map.epoch, flusher.clock.now_ms());
-        let spec = HistoryBlockSpec { node: self.node, epoch, sequence, written_ms, period_ms };
+        let last_delete = state.tables.get(&tenant).and_then(|table| table.transactions.get(&delete_app_id(&tenant)));
+        let deletes_applied = last_delete.map_or(0, |transaction| transaction.sequence);
+        let spec = HistoryBlockSpec { node: self.node, epoch, sequence, written_ms, period_ms, deletes_applied };
         let history_blocks = work::offload(build(tenant, batches, spec)).await.map_err(|_| IngestError::Stopping)??;
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
         let bucket_error = |e: IngestError| IngestError::History(format!("upload history to the bucket: {e}"));
@@ -231,6 +232,8 @@ struct HistoryBlockSpec {
     written_ms: i64,
     /// How much time a block spans.
     period_ms: i64,
+    /// The tenant's newest delete. The samples are stored after it, so it does not cover them.
+    deletes_applied: u64,
 }
 
 /// Samples of one series in one period, in arrival order.
@@ -338,6 +341,7 @@ fn write(
         generation: 0,
         sequence: spec.written_ms.max(0).unsigned_abs(),
         samples: block.samples,
+        deletes_applied: spec.deletes_applied,
     };
     let samples = block.samples;
     Ok(FlushBlock { tenant: tenant.clone(), files: files_of(block, &tags, spec.written_ms), samples })

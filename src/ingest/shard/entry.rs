@@ -10,6 +10,7 @@
 
 use bytes::Bytes;
 
+use super::drop::DropSamples;
 use super::histogram_codec::{put_histogram, read_histogram};
 use crate::ingest::codec::{ByteReader, Malformed, put_f64, put_str, put_varint, put_zigzag};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
@@ -19,6 +20,7 @@ const APPEND: u8 = 1;
 const CLOSE: u8 = 2;
 const FLUSHED: u8 = 3;
 const SEAL: u8 = 4;
+const DROP: u8 = 5;
 
 /// A reference to a series within a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -222,6 +224,13 @@ pub fn seal_entry() -> Bytes {
     Bytes::from_static(&[VERSION, SEAL])
 }
 
+/// The entry that applies deletes.
+pub fn drop_entry(drop: &DropSamples) -> Bytes {
+    let mut out = vec![VERSION, DROP];
+    drop.encode(&mut out);
+    out.into()
+}
+
 /// A decoded entry.
 #[derive(Debug)]
 pub enum Command<'a> {
@@ -241,6 +250,7 @@ pub enum Command<'a> {
     },
     /// Stop accepting samples.
     Seal,
+    Drop(DropSamples),
 }
 
 impl<'a> Command<'a> {
@@ -264,6 +274,7 @@ impl<'a> Command<'a> {
                 Ok(Self::Flushed { sequence, tables: (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()? })
             }
             SEAL => Ok(Self::Seal),
+            DROP => DropSamples::decode(&mut r).map(Self::Drop),
             _ => Err(r.malformed("entry kind")),
         }
     }

@@ -4,6 +4,7 @@
 //! *retires* a series that has no samples left: it removes the series from the head.
 //!
 //! *Flow:* `Append` stores samples, `Close` freezes a window, `Flushed` drops it, and `Seal` stops further appends.
+//! `Drop` removes deleted samples.
 //!
 //! *Invariants:*
 //! - `apply` reads no clock and no configuration.
@@ -20,11 +21,12 @@ use std::io::{self, Read};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::RwLock;
+use parking_lot::{RwLock, RwLockReadGuard};
 
+use super::drop::DropSamples;
 use super::entry::{Command, Section, SeriesRef};
 use super::reply::{RowRejection, SectionReply, append_reply};
-use crate::head::{Head, LateSamples, Verdict};
+use crate::head::{Head, LateSamples, SharedHead, Verdict};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::ingest::limits::series_budget::SeriesBudgets;
 use crate::model::{SeriesId, TenantId};
@@ -58,6 +60,17 @@ pub struct Ledger {
     pub tables: BTreeMap<String, u64>,
     /// Whether the shard has stopped accepting samples because its epoch has ended.
     pub sealed: bool,
+    /// The last delete applied, by tenant.
+    pub deletes: BTreeMap<String, AppliedDelete>,
+}
+
+/// The last delete of a tenant that a shard has applied.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AppliedDelete {
+    /// The table version of the delete; 0 before the first.
+    pub version: u64,
+    /// The last flush sequence assigned before. Flushes up to it may have read the head before the delete.
+    pub last_sequence: u64,
 }
 
 pub struct ShardState {
@@ -67,6 +80,19 @@ pub struct ShardState {
 
 /// A shard's state, shared by the one writer (apply) and many readers.
 pub type SharedShard = Arc<RwLock<ShardState>>;
+
+/// Read lock on the state of a shard.
+pub(crate) struct LockedShard<'a>(pub(crate) RwLockReadGuard<'a, ShardState>);
+
+impl SharedHead for LockedShard<'_> {
+    fn head(&self) -> &Head {
+        &self.0.head
+    }
+
+    fn pause(&mut self) {
+        RwLockReadGuard::bump(&mut self.0);
+    }
+}
 
 /// Applies a shard's entries.
 pub struct ShardMachine {
@@ -154,7 +180,26 @@ impl ShardState {
                 self.ledger.sealed = true;
                 Ok(Bytes::new())
             }
+            Command::Drop(drop) => {
+                if self.ledger.last_delete(&drop.tenant).version == drop.from {
+                    self.apply_drop(drop, budgets);
+                }
+                Ok(Bytes::new())
+            }
         }
+    }
+
+    fn apply_drop(&mut self, DropSamples { tenant, to, cuts, .. }: &DropSamples, budgets: &SeriesBudgets) {
+        let before = self.series_of(tenant);
+        cuts.iter().for_each(|(range, ids)| self.head.delete(tenant, ids, *range));
+        if !self.ledger.sealed {
+            budgets.of(tenant).record_retired(before - self.series_of(tenant));
+        }
+        let applied = AppliedDelete { version: *to, last_sequence: self.ledger.last_sequence };
+        self.ledger.deletes.insert(tenant.as_str().to_owned(), applied);
+        // Readers of this shard now need a table that has the delete.
+        let table_version = self.ledger.tables.entry(tenant.as_str().to_owned()).or_default();
+        *table_version = (*table_version).max(*to);
     }
 
     fn append(&mut self, section: &Section<'_>, budgets: &SeriesBudgets) -> Result<SectionReply, Malformed> {
@@ -285,9 +330,13 @@ impl ShardState {
 }
 
 impl Ledger {
+    pub fn last_delete(&self, tenant: &TenantId) -> AppliedDelete {
+        self.deletes.get(tenant.as_str()).copied().unwrap_or_default()
+    }
+
     fn encode(&self) -> Vec<u8> {
-        // The first byte is the format version.
-        let mut out = vec![2];
+        // The first byte is the format version. Earlier releases read version 2, and never meet a delete.
+        let mut out = vec![if self.deletes.is_empty() { 2 } else { 3 }];
         put_varint(&mut out, self.last_sequence);
         put_varint(&mut out, self.flushed);
         put_varint(&mut out, self.closed.len() as u64);
@@ -302,13 +351,21 @@ impl Ledger {
             put_varint(&mut out, *version);
         }
         out.push(u8::from(self.sealed));
+        if !self.deletes.is_empty() {
+            put_varint(&mut out, self.deletes.len() as u64);
+        }
+        for (tenant, applied) in &self.deletes {
+            put_str(&mut out, tenant);
+            put_varint(&mut out, applied.version);
+            put_varint(&mut out, applied.last_sequence);
+        }
         out
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut r = ByteReader::new(bytes);
         let version = r.byte("ledger version")?;
-        if !(1..=2).contains(&version) {
+        if !(1..=3).contains(&version) {
             return Err(r.malformed("ledger version"));
         }
         let (last_sequence, flushed) = (r.varint("sequence")?, r.varint("sequence")?);
@@ -324,7 +381,13 @@ impl Ledger {
         let tables = (0..n).map(|_| table(&mut r)).collect::<Result<_, _>>()?;
         // Version 1 has no sealed flag.
         let sealed = version > 1 && r.byte("sealed")? != 0;
-        Ok(Self { last_sequence, flushed, closed, tables, sealed })
+        let n = if version > 2 { r.count("deletes")? } else { 0 };
+        let delete = |r: &mut ByteReader<'_>| {
+            let tenant = r.str("tenant")?.to_owned();
+            Ok((tenant, AppliedDelete { version: r.varint("delete")?, last_sequence: r.varint("sequence")? }))
+        };
+        let deletes = (0..n).map(|_| delete(&mut r)).collect::<Result<_, _>>()?;
+        Ok(Self { last_sequence, flushed, closed, tables, sealed, deletes })
     }
 }
 

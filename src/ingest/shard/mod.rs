@@ -1,5 +1,6 @@
 //! One shard: the leader builds entries (`ingester`, `queue`), and every replica applies them (`machine`).
 
+pub mod drop;
 pub mod entry;
 pub(crate) mod histogram_codec;
 pub mod ingester;

@@ -34,7 +34,16 @@ fn file(epoch: u64, sequence: u64, kind: &str) -> DataFile {
 
 fn add(file: DataFile, sequence: u64) -> AddFile {
     let range = TimeRange::new(0, 1);
-    let tags = BlockTags { range, shard: None, epoch: None, window_start: 0, generation: 0, sequence, samples: 1 };
+    let tags = BlockTags {
+        range,
+        shard: None,
+        epoch: None,
+        window_start: 0,
+        generation: 0,
+        sequence,
+        samples: 1,
+        ..BlockTags::new(TimeRange::all(), 0, 0)
+    };
     AddFile { file, size: 1, modified_ms: 1, stats: FileStats::default(), tags }
 }
 

@@ -63,6 +63,8 @@ pub(crate) struct RemotePart<'b> {
     pub(crate) group: GroupId,
     pub(crate) flushed: u64,
     pub(crate) table_version: Option<u64>,
+    /// The tenant's last delete that the shard has applied.
+    pub(crate) last_delete: u64,
     pub(crate) sealed: bool,
     pub(crate) head: Head,
     _charge_guard: ChargeGuard<'b>,
@@ -220,8 +222,8 @@ impl RemoteHeads {
         }
         let truncated = || retryable(Kind::Unavailable, "the stream ended in the middle of the response");
         let (head, floors) = reader.finish().zip(floors).ok_or_else(truncated)?;
-        let HeadFloors { flushed, table_version, sealed } = floors;
-        Ok(RemotePart { group, flushed, table_version, sealed, head, _charge_guard: charge_guard })
+        let HeadFloors { flushed, table_version, last_delete, sealed } = floors;
+        Ok(RemotePart { group, flushed, table_version, last_delete, sealed, head, _charge_guard: charge_guard })
     }
 }
 

@@ -22,11 +22,11 @@ use crate::error::{Error, HasKind, Kind};
 use crate::head::{HeadPart, HeadReader};
 use crate::ingest::Shards;
 use crate::ingest::shard::ingester::Shard;
+use crate::ingest::shard::machine::LockedShard;
 use crate::peers::{Peers, failed};
 use crate::promql::exec::control::CancelToken;
 use crate::proto::v1::{Failure, HeadFloors, ReadHeadReply, ReadHeadRequest};
 use crate::query::budget::{NodeBudget, QueryBudget, cancellable};
-use crate::query::heads::LockedShard;
 use crate::query::permits::FairSemaphore;
 use crate::raft::GroupId;
 
@@ -111,7 +111,8 @@ fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Resu
         let part = head.part(query.kind(), &matchers, query.range, admit)?;
         let ledger = &locked.0.ledger;
         let table_version = ledger.tables.get(query.tenant.as_str()).copied();
-        (part, HeadFloors { flushed: ledger.flushed, table_version, sealed: ledger.sealed })
+        let last_delete = ledger.last_delete(&query.tenant).version;
+        (part, HeadFloors { flushed: ledger.flushed, table_version, last_delete, sealed: ledger.sealed })
     };
     // A cancelled regex matcher returns unreliable matches.
     budget.check()?;

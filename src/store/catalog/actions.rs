@@ -103,6 +103,8 @@ pub struct BlockTags {
     pub sequence: u64,
     /// Samples in the block (floats and histograms).
     pub samples: u64,
+    /// The block holds no sample that a delete up to this table version covers; 0 if the writer knew of no delete.
+    pub deletes_applied: u64,
 }
 
 /// A data file to add to the table.
@@ -257,7 +259,7 @@ pub(crate) fn parse_row_count(stats: &str) -> Option<u64> {
     serde_json::from_str::<StatsJson>(stats).ok().map(|s| s.num_records)
 }
 
-fn partition_values(file: &DataFile) -> BTreeMap<String, Option<String>> {
+pub(super) fn partition_values(file: &DataFile) -> BTreeMap<String, Option<String>> {
     let values = [&file.resolution, &file.kind, &file.date];
     PARTITION_COLUMNS.iter().zip(values).map(|(column, value)| (column.to_string(), Some(value.clone()))).collect()
 }
@@ -296,7 +298,12 @@ impl RemoveFile {
 }
 
 impl BlockTags {
-    fn to_map(&self, block: &BlockName) -> BTreeMap<String, Option<String>> {
+    /// The tags of a block that no shard flushed, without a sample count.
+    pub fn new(range: TimeRange, window_start: i64, sequence: u64) -> Self {
+        Self { range, shard: None, epoch: None, window_start, generation: 0, sequence, samples: 0, deletes_applied: 0 }
+    }
+
+    pub(super) fn to_map(&self, block: &BlockName) -> BTreeMap<String, Option<String>> {
         let mut map = BTreeMap::from([
             ("block", block.to_string()),
             ("minTs", self.range.start.to_string()),
@@ -308,6 +315,7 @@ impl BlockTags {
         ]);
         map.extend(self.shard.map(|shard| ("shard", shard.to_string())));
         map.extend(self.epoch.map(|epoch| ("epoch", epoch.to_string())));
+        map.extend((self.deletes_applied > 0).then(|| ("deletesApplied", self.deletes_applied.to_string())));
         map.into_iter().map(|(name, value)| (format!("metrolith.{name}"), Some(value))).collect()
     }
 
@@ -323,6 +331,7 @@ impl BlockTags {
             generation: text("generation")?.parse().ok()?,
             sequence: text("sequence")?.parse().ok()?,
             samples: text("samples")?.parse().ok()?,
+            deletes_applied: text("deletesApplied").map_or(Some(0), |n| n.parse().ok())?,
         })
     }
 }
@@ -354,27 +363,48 @@ pub fn table_lines(table_id: &str, schema: &TableSchema, created_ms: i64, is_new
     out.freeze()
 }
 
-/// Renders the actions of one commit: commit info, transaction id, removed files and added files.
+/// The changes that one commit makes to one table.
+#[derive(Debug, Default)]
+pub struct TableChange {
+    pub adds: Vec<AddFile>,
+    pub removes: Vec<RemoveFile>,
+    /// Further `add` actions: that of a delete, and those of live files that get new tags.
+    pub(crate) actions: Vec<Add>,
+    /// Further transaction ids with their versions, which the table stores but meta does not track.
+    pub(crate) transactions: Vec<(&'static str, u64)>,
+}
+
+impl TableChange {
+    /// Renders the actions of the commit: commit info, transaction ids, removed files and added files.
+    pub fn lines(&self, app: &str, sequence: u64, timestamp_ms: i64) -> Bytes {
+        let mut out = BytesMut::new();
+        let info = serde_json::json!({
+            "timestamp": timestamp_ms,
+            "operation": if self.removes.is_empty() { "WRITE" } else { "OPTIMIZE" },
+            "operationParameters": { "appId": app, "sequence": sequence.to_string() },
+            "engineInfo": concat!("metrolith/", env!("CARGO_PKG_VERSION")),
+        });
+        push(&mut out, &ActionLine { commit_info: Some(info), ..ActionLine::default() });
+        for (app, version) in [(app, sequence)].iter().chain(&self.transactions) {
+            let txn = Txn { app_id: (*app).to_owned(), version: *version as i64, last_updated: Some(timestamp_ms) };
+            push(&mut out, &ActionLine { txn: Some(txn), ..ActionLine::default() });
+        }
+        for file in &self.removes {
+            push(&mut out, &ActionLine { remove: Some(file.action(timestamp_ms)), ..ActionLine::default() });
+        }
+        // A compaction only rewrites existing data, so readers that tail the table must see no change.
+        let data_change = self.removes.is_empty() || self.removes.iter().any(|file| file.data_change);
+        for add in self.adds.iter().map(|file| file.action(data_change)).chain(self.actions.iter().cloned()) {
+            push(&mut out, &ActionLine { add: Some(add), ..ActionLine::default() });
+        }
+        out.freeze()
+    }
+}
+
+/// Renders the actions of a commit that adds and removes files.
 pub fn commit_lines(app: &str, sequence: u64, timestamp_ms: i64, adds: &[AddFile], removes: &[RemoveFile]) -> Bytes {
-    let mut out = BytesMut::new();
-    let info = serde_json::json!({
-        "timestamp": timestamp_ms,
-        "operation": if removes.is_empty() { "WRITE" } else { "OPTIMIZE" },
-        "operationParameters": { "appId": app, "sequence": sequence.to_string() },
-        "engineInfo": concat!("metrolith/", env!("CARGO_PKG_VERSION")),
-    });
-    push(&mut out, &ActionLine { commit_info: Some(info), ..ActionLine::default() });
-    let txn = Txn { app_id: app.to_owned(), version: sequence as i64, last_updated: Some(timestamp_ms) };
-    push(&mut out, &ActionLine { txn: Some(txn), ..ActionLine::default() });
-    for file in removes {
-        push(&mut out, &ActionLine { remove: Some(file.action(timestamp_ms)), ..ActionLine::default() });
-    }
-    // A compaction only rewrites existing data, so readers that tail the table must see no change.
-    let data_change = removes.is_empty() || removes.iter().any(|file| file.data_change);
-    for file in adds {
-        push(&mut out, &ActionLine { add: Some(file.action(data_change)), ..ActionLine::default() });
-    }
-    out.freeze()
+    let change = TableChange { adds: adds.to_vec(), removes: removes.to_vec(), ..TableChange::default() };
+    change.lines(app, sequence, timestamp_ms)
 }
 
 /// Parses a log entry, skipping blank lines.

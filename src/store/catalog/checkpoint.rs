@@ -361,7 +361,7 @@ fn decode(dir: &TableDir, version: u64, bytes: Bytes) -> Result<Checkpoint, Stri
         return Err("lacks protocol or metaData".into());
     }
     snapshot.finish_checkpoint_load(version);
-    snapshot.rebuild_blocks();
+    snapshot.rebuild_blocks()?;
     Ok(Checkpoint { snapshot, is_ours, is_verified, size })
 }
 

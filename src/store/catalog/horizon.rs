@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::actions::{ActionLine, BlockTags};
+use super::delete::Delete;
 use super::snapshot::{TableSnapshot, is_flush_or_compaction};
 use crate::model::TenantId;
 
@@ -40,8 +41,8 @@ impl Horizon {
         let added = lines.iter().filter_map(|line| line.add.as_ref()).map(|add| {
             match add.tags.as_ref().and_then(BlockTags::from_map) {
                 Some(tags) => tags.range.end,
-                // The file only rewrites samples that were already in the table.
-                None if !add.data_change => i64::MIN,
+                // The file holds no samples that were not in the table already.
+                None if !add.data_change || Delete::is_added_by(add) => i64::MIN,
                 // Another tool added the file. Its effect is unknown until the table is loaded.
                 None => i64::MAX,
             }

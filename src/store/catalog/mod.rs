@@ -23,6 +23,7 @@ pub mod actions;
 mod base;
 pub(crate) mod checkpoint;
 mod checksum;
+pub mod delete;
 pub(crate) mod foreign;
 pub(crate) mod horizon;
 pub(crate) mod horizon_file;
@@ -30,7 +31,8 @@ pub(crate) mod log;
 pub mod snapshot;
 pub(crate) mod tables;
 
-pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableRules, TableSchema};
+pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableChange, TableRules, TableSchema};
+pub use delete::Delete;
 pub use foreign::ForeignCommit;
 pub use horizon::{Horizon, Horizons};
 pub use horizon_file::HorizonFile;

@@ -9,11 +9,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use object_store::ObjectStore;
 use object_store::path::Path;
 
 use super::actions::{ActionLine, Add, BlockTags, MetaData, Protocol, Remove, parse_row_count};
+use super::delete::Delete;
 use super::foreign::ForeignCommit;
-use crate::block::{self, FileKind, FileRef};
+use crate::block::{self, BlockReader, FileKind, FileRef};
 use crate::model::{BlockName, TenantId, TimeRange};
 use crate::store::layout::{self, DataFile, TableDir};
 
@@ -34,7 +36,7 @@ pub struct BlockFile {
 }
 
 /// A block's catalog metadata, used for planning.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Block {
     pub name: BlockName,
     /// `raw`, `5m` or `1h`.
@@ -43,9 +45,33 @@ pub struct Block {
     pub tags: BlockTags,
     /// One file per kind.
     pub files: Vec<BlockFile>,
+    /// All live deletes of the table, oldest first; see [`Block::pending_deletes`].
+    pub deletes: Arc<[Arc<Delete>]>,
 }
 
 impl Block {
+    /// The deletes that a reader of this block must apply, oldest first.
+    pub fn pending_deletes(&self) -> impl Iterator<Item = &Delete> {
+        self.deletes.iter().map(|delete| &**delete).filter(|delete| delete.hides_in(&self.tags))
+    }
+
+    pub fn has_pending_deletes(&self) -> bool {
+        self.pending_deletes().next().is_some()
+    }
+
+    /// Opens the block with its pending deletes applied.
+    pub async fn open(&self, store: Arc<dyn ObjectStore>) -> Result<BlockReader, block::Error> {
+        let reader = BlockReader::open(store, self.file_refs()?).await?;
+        let deletes = self.pending_deletes();
+        Ok(reader.hiding(deletes.flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))))
+    }
+
+    /// Epoch (0 for a compacted block) and sequence number of the block's commit. For duplicate timestamps, the sample
+    /// of the lowest rank wins.
+    pub fn rank(&self) -> (u64, u64) {
+        (self.tags.epoch.map_or(0, |epoch| epoch.0), self.tags.sequence)
+    }
+
     /// The file of `kind`, if the block has one.
     pub fn file(&self, kind: &str) -> Option<&BlockFile> {
         self.files.iter().find(|file| file.kind == kind)
@@ -86,6 +112,7 @@ pub struct TableSnapshot {
     pub(crate) removed: BTreeMap<String, Arc<Remove>>,
     pub(crate) txns: BTreeMap<String, u64>,
     blocks: Vec<Arc<Block>>,
+    deletes: Arc<[Arc<Delete>]>,
 }
 
 impl TableSnapshot {
@@ -102,6 +129,7 @@ impl TableSnapshot {
             removed: BTreeMap::new(),
             txns: BTreeMap::new(),
             blocks: Vec::new(),
+            deletes: Arc::default(),
         }
     }
 
@@ -134,6 +162,18 @@ impl TableSnapshot {
     /// All blocks, sorted by first timestamp.
     pub fn blocks(&self) -> &[Arc<Block>] {
         &self.blocks
+    }
+
+    /// The live deletes, oldest first.
+    pub fn deletes(&self) -> &[Arc<Delete>] {
+        &self.deletes
+    }
+
+    /// Builds the actions that give a block of this version new tags. Its files stay as they are.
+    pub(crate) fn retag(&self, block: &Block, tags: &BlockTags) -> Vec<Add> {
+        let adds =
+            block.files.iter().filter_map(|file| self.files.get(&layout::relative_to_table(&self.dir, &file.key)?));
+        adds.map(|add| Add { tags: Some(tags.to_map(&block.name)), data_change: false, ..(**add).clone() }).collect()
     }
 
     /// The blocks of `resolution` that may hold a sample in `range`.
@@ -231,18 +271,34 @@ impl TableSnapshot {
     /// foreign files are recognised by their missing tags.
     pub(crate) fn finish_checkpoint_load(&mut self, version: u64) {
         (self.version, self.history) = (Some(version), Some(version));
-        let untagged = self.files.values().find(|add| add.tags.as_ref().and_then(BlockTags::from_map).is_none());
+        let is_block = |add: &Add| add.tags.as_ref().and_then(BlockTags::from_map).is_some();
+        let untagged = self.files.values().find(|add| !is_block(add) && !Delete::is_added_by(add));
         self.foreign = untagged.map(|add| {
             let (writer, file) = ("another tool (in this or an earlier version)".to_owned(), Some(add.path.clone()));
             Arc::new(ForeignCommit { version, writer, file })
         });
     }
 
-    /// Groups the files into blocks. Call once after the last change.
-    pub(crate) fn rebuild_blocks(&mut self) {
+    fn rebuild_deletes(&mut self) -> Result<(), String> {
+        // Reuse parsed deletes, because compiling their regular expressions is slow.
+        let known: BTreeMap<String, &Arc<Delete>> = self.deletes.iter().map(|d| (d.file.relative(), d)).collect();
+        let load = |add: &Arc<Add>| match known.get(&add.path) {
+            Some(delete) => Ok(Arc::clone(delete)),
+            None => Delete::from_action(add).map(Arc::new),
+        };
+        let adds = self.files.values().filter(|add| Delete::is_added_by(add));
+        let mut deletes = adds.map(load).collect::<Result<Vec<_>, _>>()?;
+        deletes.sort_by_key(|delete| delete.version);
+        self.deletes = deletes.into();
+        Ok(())
+    }
+
+    /// Groups the files into blocks and deletes. Call once after the last change.
+    pub(crate) fn rebuild_blocks(&mut self) -> Result<(), String> {
+        self.rebuild_deletes()?;
         let mut blocks: BTreeMap<(String, BlockName), Block> = BTreeMap::new();
         for add in self.files.values() {
-            // A file without a Metrolith name and tags was added by another tool; see `foreign`.
+            // A file without a Metrolith name and tags is a delete, or was added by another tool.
             let Some((file, tags)) = DataFile::parse(&add.path).zip(add.tags.as_ref().and_then(BlockTags::from_map))
             else {
                 continue;
@@ -258,11 +314,13 @@ impl TableSnapshot {
                 resolution: file.resolution,
                 tags,
                 files: Vec::new(),
+                deletes: Arc::clone(&self.deletes),
             });
             block.files.push(block_file);
         }
         self.blocks = blocks.into_values().map(Arc::new).collect();
         self.blocks.sort_by_key(|block| block.tags.range.start);
+        Ok(())
     }
 }
 

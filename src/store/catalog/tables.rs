@@ -181,7 +181,7 @@ impl Tables {
             snapshot.apply(version, lines).map_err(|e| Error::corrupt(layout::log_entry(&dir, version), e))?;
         }
         drop(versions);
-        snapshot.rebuild_blocks();
+        snapshot.rebuild_blocks().map_err(|e| Error::corrupt(layout::log_entry(&dir, to), e))?;
         Ok(snapshot)
     }
 

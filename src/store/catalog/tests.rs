@@ -58,6 +58,7 @@ pub(crate) fn files_of_flush(n: u64) -> Vec<AddFile> {
             generation: 0,
             sequence: n,
             samples: 480 * n,
+            ..BlockTags::new(TimeRange::all(), 0, 0)
         },
     };
     vec![file("samples"), file("series")]
@@ -314,7 +315,7 @@ proptest! {
         damaged.splice(at.min(damaged.len()).., bytes);
         if let Ok(lines) = actions::parse_lines(&damaged) {
             let _ = snapshot.apply(0, lines);
-            snapshot.rebuild_blocks();
+            snapshot.rebuild_blocks().unwrap();
         }
     }
 }

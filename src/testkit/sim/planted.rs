@@ -48,7 +48,7 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
         let series = shard.state.read().head.window_snapshot(window.start, window.generation);
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
         let mut commit = Commit::new(flush_app_id(shard.epoch, shard.id) + "-again", sequence, now, now, schema);
-        for block in build(series, name, shard.id, shard.epoch, window, now).ok()? {
+        for block in build((series, Default::default()), name, shard.id, shard.epoch, window, now).ok()? {
             let dir = directory_for(&flusher.meta, &commit.schema, &block.tenant).await.ok()?;
             for (add, bytes) in &block.files {
                 flusher.bucket.put(&add.file.key(&dir), bytes.clone()).await.ok()?;

@@ -62,6 +62,14 @@ impl SalvagedShard {
                 self.lost_samples += sections.iter().map(|section| self.append(section, ambiguous_from)).sum::<u64>();
             }
             Ok(Command::Seal) => drop(self.machine.apply(index, entry)),
+            // Applied even if the preceding `Drop` was lost: deleted samples must not return.
+            Ok(Command::Drop(mut entry)) => {
+                entry.cuts.iter_mut().for_each(|(_, ids)| _ = ids.remove_range(ambiguous_from.0..));
+                let mut state = self.state.write();
+                if state.ledger.last_delete(&entry.tenant).version <= entry.from {
+                    state.apply_drop(&entry, &self.budgets);
+                }
+            }
             Ok(Command::Close { .. } | Command::Flushed { .. }) | Err(_) => {}
         }
     }

@@ -1,0 +1,169 @@
+//! Deleting series: Prometheus' TSDB admin API and Mimir's tenant deletion.
+//!
+//! *Invariants:* success means that no later query on any node returns the samples. A malformed request deletes
+//! nothing: an unknown parameter is an error, because a misspelt `start` or `dry_run` would delete too much.
+//!
+//! *Not here:* the protocol (`ingest::delete`), removing the bytes (`compact::cleanup`).
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+
+use super::App;
+use super::params::Params;
+use super::reply::{ApiError, ErrorType, no_data, success};
+use super::tenant::Tenant;
+use crate::env::work::spawn;
+use crate::error::Kind;
+use crate::ingest::delete::DeleteRequest;
+use crate::ingest::limits::admit::format_time;
+use crate::model::{Matcher, TenantId, TimeRange};
+use crate::query::{QueryJob, QueryKind};
+use crate::store::catalog::{Block, Delete, TableSnapshot, delete};
+use crate::store::layout::{BlockOrigin, DataFile};
+
+const PARAMETERS: [&str; 4] = ["match[]", "start", "end", "dry_run"];
+/// The number of series that a dry run lists.
+const EXAMPLE_SERIES: usize = 20;
+/// The selector of a tenant deletion, which `delete_series` does not accept.
+const EVERYTHING: &str = "{}";
+
+/// `POST|PUT /api/v1/admin/tsdb/delete_series`.
+pub(super) async fn delete_series(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    params.check_well_formed()?;
+    params.check_known(&PARAMETERS)?;
+    let matchers = params.selectors().map_err(|e| ApiError::parameter("match[]", e))?;
+    if matchers.is_empty() {
+        return Err(ApiError::new(ErrorType::BadData, "no match[] parameter provided"));
+    }
+    let range = TimeRange::new(params.time("start")?.unwrap_or(i64::MIN), params.time("end")?.unwrap_or(i64::MAX));
+    if range.is_empty() {
+        return Err(ApiError::parameter("end", "end timestamp must not be before start time"));
+    }
+    let request = DeleteRequest { selectors: params.all("match[]").map(str::to_owned).collect(), range };
+    let is_dry_run = match params.all("dry_run").next() {
+        None | Some("false" | "0") => false,
+        Some("" | "true" | "1") => true,
+        Some(other) => return Err(ApiError::parameter("dry_run", format!("expected true or false, got {other:?}"))),
+    };
+    match is_dry_run {
+        true => preview(&app, tenant, matchers, &request).await,
+        false => Ok(run(&app, tenant, request).await.err().unwrap_or_else(no_data)),
+    }
+}
+
+async fn run(app: &App, tenant: TenantId, request: DeleteRequest) -> Result<(), Response> {
+    // Run in a separate task, so that a client disconnect cannot interrupt the delete between steps.
+    let deleter = Arc::clone(&app.compactor.deleter);
+    match spawn(async move { deleter.delete(&tenant, &request).await }).await {
+        Ok(Ok(())) => Ok(()),
+        Ok(Err(e)) if e.kind == Kind::Limited => {
+            Err(ApiError::new(ErrorType::TooManyRequests, e.message).into_response())
+        }
+        Ok(Err(e)) => Err(ApiError::of(&e).into_response()),
+        Err(e) => Err(ApiError::new(ErrorType::Internal, format!("delete failed: {e}")).into_response()),
+    }
+}
+
+/// Reports what a delete would affect.
+async fn preview(
+    app: &App,
+    tenant: TenantId,
+    matchers: Vec<Vec<Matcher>>,
+    request: &DeleteRequest,
+) -> Result<Response, ApiError> {
+    let range = app.compactor.deleter.effective_range(request.range);
+    let table = table_of(app, &tenant).await?;
+    let job = QueryJob { tenant, kind: QueryKind::Series, text: request.selectors.join(" "), times: None };
+    let found = app.queries.look_up(job, move |querier, active| {
+        Box::pin(
+            async move { querier.series_ignoring_lookback(&active.job.tenant, &matchers, range, &active.budget).await },
+        )
+    });
+    let series = found.await.map_err(|e| ApiError::of(&e))?.value;
+    let blocks = table.iter().flat_map(|table| table.blocks()).filter(|block| block.tags.range.overlaps(&range));
+    let (blocks, bytes) = count(blocks);
+    let examples: Vec<String> = series.iter().take(EXAMPLE_SERIES).map(ToString::to_string).collect();
+    let (start, end) = (time(range.start), time(range.end));
+    Ok(success(&json!({
+        "start": start, "end": end, "series": series.len(), "examples": examples, "blocks": blocks, "bytes": bytes,
+    })))
+}
+
+/// `POST|PUT /api/v1/admin/tsdb/clean_tombstones`.
+pub(super) async fn clean_tombstones(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+    match spawn(async move { app.compactor.clean_tombstones(&tenant).await }).await {
+        Ok(result) => result.map(|()| no_data()).map_err(|e| ApiError::of(&e)),
+        Err(e) => Err(ApiError::new(ErrorType::Internal, format!("cleaning tombstones failed: {e}"))),
+    }
+}
+
+/// `GET /api/v1/admin/tsdb/deletes`: the deletes of the last two days that are finished, then the live ones.
+pub(super) async fn status(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+    let Some(table) = table_of(&app, &tenant).await? else { return Ok(success(&json!([]))) };
+    let store = &app.compactor.config.store;
+    let finished = table.removed.iter().filter_map(|(path, remove)| {
+        let file = DataFile::parse(path).filter(|file| file.kind == delete::KIND)?;
+        let (version, finished_ms) = (BlockOrigin::parse(&tenant, &file.block)?.sequence, remove.deletion_timestamp?);
+        let erased_ms = finished_ms.saturating_add((store.gc_age + store.gc_interval).as_millis() as i64);
+        Some(json!({ "version": version, "state": "finished", "finished": time(finished_ms), "filesDeletedBy": time(erased_ms) }))
+    });
+    let live = table.deletes().iter().map(|delete| describe(&app, &table, delete));
+    Ok(success(&finished.chain(live).collect::<Vec<Value>>()))
+}
+
+fn describe(app: &App, table: &TableSnapshot, delete: &Delete) -> Value {
+    let pending = || table.blocks().iter().filter(|block| delete.hides_in(&block.tags));
+    let (blocks, bytes) = count(pending());
+    let unreadable = pending().filter(|block| app.compactor.is_quarantined(block)).map(|block| block.name.to_string());
+    json!({
+        "version": delete.version,
+        "state": "hidden",
+        "selectors": delete.selectors,
+        "start": time(delete.range.start),
+        "end": time(delete.range.end),
+        "requested": time(delete.created_ms),
+        "blocksLeft": blocks,
+        "bytesLeft": bytes,
+        "unreadableBlocks": unreadable.collect::<Vec<_>>(),
+    })
+}
+
+/// `POST /compactor/delete_tenant`: deletes all samples that the tenant has now.
+pub(super) async fn delete_tenant(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    params.check_known(&[])?;
+    let request = DeleteRequest { selectors: vec![EVERYTHING.to_owned()], range: TimeRange::all() };
+    Ok(run(&app, tenant, request).await.err().unwrap_or_else(|| StatusCode::OK.into_response()))
+}
+
+/// `GET /compactor/delete_tenant_status`.
+pub(super) async fn delete_tenant_status(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+    let is_empty = table_of(&app, &tenant).await?.is_none_or(|table| table.blocks().is_empty());
+    Ok(Json(json!({ "tenant_id": tenant.as_str(), "blocks_deleted": is_empty })).into_response())
+}
+
+async fn table_of(app: &App, tenant: &TenantId) -> Result<Option<Arc<TableSnapshot>>, ApiError> {
+    Ok(app.compactor.editor.read(tenant).await.map_err(|e| ApiError::of(&e))?.map(|view| view.table))
+}
+
+/// The number of blocks and their total size.
+fn count<'a>(blocks: impl Iterator<Item = &'a Arc<Block>>) -> (u64, u64) {
+    blocks.fold((0, 0), |(n, bytes), block| (n + 1, bytes + block.bytes()))
+}
+
+/// Formats a time; an open start is `null`.
+fn time(ms: i64) -> Option<String> {
+    (ms != i64::MIN).then(|| format_time(ms))
+}

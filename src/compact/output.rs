@@ -1,0 +1,116 @@
+//! Writes and uploads the blocks of one commit.
+//!
+//! *Invariants:* a block is uploaded and freed before the next one starts. The blocks of a commit have different names,
+//! and a name depends on the content, so a node cannot overwrite another node's file with different data.
+//!
+//! *Not here:* reading the inputs (`merge`), committing (`compactor`).
+
+use std::sync::Arc;
+
+use super::CompactError;
+use super::merge::{MergeInput, SeriesMerger};
+use super::plan::MAX_BLOCK_SAMPLES;
+use crate::block::{BlockWriter, SeriesInput, WriterOptions};
+use crate::model::{BlockName, TimeRange};
+use crate::store::Bucket;
+use crate::store::catalog::{AddFile, Block, BlockTags, FileStats, RemoveFile, TableSnapshot};
+use crate::store::layout::{DataFile, RAW, TableDir};
+
+/// The blocks that one commit adds.
+pub(super) struct Output {
+    dir: TableDir,
+    bucket: Bucket,
+    /// Sequence number of the commit.
+    sequence: u64,
+    /// When the first upload began, in milliseconds.
+    pub started_ms: i64,
+    /// The files uploaded so far.
+    pub adds: Vec<AddFile>,
+    blocks: usize,
+}
+
+/// The properties of the blocks that replace a set of inputs.
+pub(super) struct OutputSpec {
+    /// The tags, except for the range and the number of samples.
+    pub tags: BlockTags,
+    /// Length of the period, in milliseconds.
+    pub length: i64,
+}
+
+impl Output {
+    pub(super) fn new(dir: TableDir, bucket: Bucket, sequence: u64, started_ms: i64) -> Self {
+        Self { dir, bucket, sequence, started_ms, adds: Vec::new(), blocks: 0 }
+    }
+
+    /// Writes the merged series of `inputs` as one block, or several if large.
+    pub(super) async fn write_raw(&mut self, inputs: Vec<MergeInput>, spec: &OutputSpec) -> Result<(), CompactError> {
+        let mut merger = SeriesMerger::new(inputs).await?;
+        let (mut open_writer, mut samples) = (None, 0);
+        while let Some(series) = merger.next().await? {
+            let writer = match &mut open_writer {
+                Some(writer) => writer,
+                none => none.insert(BlockWriter::new(self.options(spec)).map_err(CompactError::Write)?),
+            };
+            let input = SeriesInput {
+                labels: &series.labels,
+                hash: series.hash,
+                samples: &series.samples,
+                exemplars: &series.exemplars,
+            };
+            writer.push(input).map_err(CompactError::Write)?;
+            samples += series.samples.len() as u64;
+            if samples >= MAX_BLOCK_SAMPLES {
+                self.upload(open_writer.take(), RAW, spec).await?;
+                samples = 0;
+            }
+        }
+        self.upload(open_writer, RAW, spec).await
+    }
+
+    /// The options of the next block.
+    pub(super) fn options(&self, spec: &OutputSpec) -> WriterOptions {
+        let name = BlockName::of_compaction(spec.tags.window_start, self.sequence, self.blocks);
+        WriterOptions::flush(name).spanning(spec.length).for_tenant(self.dir.tenant())
+    }
+
+    /// Finishes and uploads the block being written, if there is one.
+    pub(super) async fn upload(
+        &mut self,
+        writer: Option<BlockWriter>,
+        resolution: &str,
+        spec: &OutputSpec,
+    ) -> Result<(), CompactError> {
+        let Some(writer) = writer else { return Ok(()) };
+        let block = writer.finish().map_err(CompactError::Write)?;
+        let (stored_name, range) = (block.stored_name(), TimeRange::new(block.min_ts, block.max_ts));
+        let tags = BlockTags { range, samples: block.samples, ..spec.tags.clone() };
+        for file in block.files {
+            let add = AddFile {
+                file: DataFile::new(resolution, file.kind.as_str(), tags.window_start, stored_name.clone()),
+                size: file.bytes.len() as u64,
+                modified_ms: self.started_ms,
+                stats: FileStats::of(&file),
+                tags: tags.clone(),
+            };
+            self.bucket.put(&add.file.key(&self.dir), file.bytes).await?;
+            self.adds.push(add);
+        }
+        self.blocks += 1;
+        Ok(())
+    }
+}
+
+/// Builds the remove actions for all files of `blocks`. `data_change` is true if their samples are deleted rather than
+/// rewritten.
+pub(super) fn removes(snapshot: &TableSnapshot, blocks: &[Arc<Block>], data_change: bool) -> Vec<RemoveFile> {
+    let files = blocks.iter().flat_map(|block| {
+        block.files.iter().map(|file| RemoveFile {
+            file: DataFile::new(&block.resolution, &file.kind, block.tags.window_start, block.name.clone()),
+            size: file.size,
+            data_change,
+        })
+    });
+    let removes: Vec<RemoveFile> = files.collect();
+    assert!(removes.iter().all(|r| snapshot.has_file(&r.file.relative())), "BUG: file to remove is not listed");
+    removes
+}

@@ -1,0 +1,50 @@
+//! The log entry with which a shard applies deletes to its head.
+//!
+//! ```text
+//! drop   tenant | from | to | n × (start | end | ids as a portable Roaring bitmap)
+//! ```
+//!
+//! *Invariants:* the entry names series by id, because a regular expression could match differently on a replica of
+//! another release.
+
+use roaring::RoaringBitmap;
+
+use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
+use crate::model::{TenantId, TimeRange};
+
+/// Applies a tenant's deletes after `from`, up to and including `to`.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DropSamples {
+    pub tenant: TenantId,
+    /// The last delete that the shard had applied when the ids were resolved. If it has applied another since, the
+    /// entry does nothing, so a repeated entry cannot remove samples that were written in between.
+    pub from: u64,
+    pub to: u64,
+    /// The range of each delete, with the series that it matches.
+    pub cuts: Vec<(TimeRange, RoaringBitmap)>,
+}
+
+impl DropSamples {
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_str(out, self.tenant.as_str());
+        [self.from, self.to, self.cuts.len() as u64].into_iter().for_each(|n| put_varint(out, n));
+        for (range, ids) in &self.cuts {
+            put_zigzag(out, range.start);
+            put_zigzag(out, range.end);
+            put_varint(out, ids.serialized_size() as u64);
+            let result = ids.serialize_into(&mut *out);
+            assert!(result.is_ok(), "BUG: writing to a vector failed");
+        }
+    }
+
+    pub(super) fn decode(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
+        let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
+        let (from, to, n) = (r.varint("delete")?, r.varint("delete")?, r.count("cut count")?);
+        let cut = |r: &mut ByteReader<'_>| {
+            let range = TimeRange::new(r.zigzag("start")?, r.zigzag("end")?);
+            let ids = RoaringBitmap::deserialize_from(r.part("series ids")?.rest());
+            Ok((range, ids.map_err(|_| r.malformed("series ids"))?))
+        };
+        Ok(Self { tenant, from, to, cuts: (0..n).map(|_| cut(r)).collect::<Result<_, _>>()? })
+    }
+}

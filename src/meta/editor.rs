@@ -1,0 +1,126 @@
+//! Read-modify-write access to a tenant's table, for commits that are valid only for the version they were based on.
+//!
+//! *Invariants:* [`TableEditor::commit_if_unchanged`] takes effect only if no other commit to the table, and no new
+//! epoch, came after the view that it is given.
+//!
+//! *Not here:* flushes and history, which are valid for any version (`ingest::flush`).
+
+use std::sync::Arc;
+
+use super::client::Client;
+use super::command::{Command, Commit};
+use super::protocol;
+use super::reply::{MetaReply, Refusal};
+use super::state::State;
+use super::upgrade::schema_for;
+use crate::error::{Error, HasKind, Kind};
+use crate::model::TenantId;
+use crate::store::Bucket;
+use crate::store::catalog::{TableChange, TableSchema, TableSnapshot, Tables};
+
+/// How often a caller retries a commit that other commits keep overtaking.
+pub(crate) const MAX_ATTEMPTS: usize = 50;
+
+#[derive(Clone)]
+pub struct TableEditor {
+    pub meta: Client,
+    pub tables: Arc<Tables>,
+    pub bucket: Bucket,
+    /// Columns of the tables.
+    pub schema: TableSchema,
+}
+
+/// A table and the state of meta that it belongs to.
+pub struct TableView {
+    pub state: Arc<State>,
+    /// At least as new as `state`.
+    pub table: Arc<TableSnapshot>,
+}
+
+impl TableView {
+    pub fn version(&self) -> u64 {
+        self.table.version().unwrap_or(0)
+    }
+}
+
+/// Converts any error with a kind.
+pub(crate) fn to_error(e: impl HasKind + std::fmt::Display) -> Error {
+    Error::new(e.kind(), e.to_string())
+}
+
+impl TableEditor {
+    /// Returns the table with every commit acknowledged before the call; `None` if the tenant has no table.
+    pub async fn read(&self, tenant: &TenantId) -> Result<Option<TableView>, Error> {
+        self.meta.barrier().await.map_err(to_error)?;
+        let state = self.meta.views.current();
+        let Some(entry) = state.tables.get(tenant).filter(|entry| entry.version.is_some()) else { return Ok(None) };
+        let table = self.tables.at(&entry.dir(tenant), entry.version, |version| entry.pending_at(version)).await;
+        Ok(Some(TableView { table: table.map_err(to_error)?, state }))
+    }
+
+    /// Like [`Self::read`], but creates a missing table. Fails while a node does not support conditional commits.
+    pub async fn read_or_create(&self, tenant: &TenantId) -> Result<TableView, Error> {
+        for _ in 0..MAX_ATTEMPTS {
+            let view = self.read(tenant).await?;
+            let state = self.meta.views.current();
+            check_level(&state)?;
+            if let Some(view) = view {
+                return Ok(view);
+            }
+            // The sequence number is never seen twice: the commit applies only while the table does not exist.
+            let commit = self.render(&state, format!("create-{tenant}"), 1, tenant, &TableChange::default());
+            self.propose(Command::CommitIf { commit, version: None, epoch: state.shard_map.epoch }).await?;
+        }
+        Err(overtaken(tenant))
+    }
+
+    /// Commits `change` as the version after `view`. Returns `false` if the caller must read the table again; the
+    /// commit that came first may then be this one, if its reply was lost.
+    pub async fn commit_if_unchanged(
+        &self,
+        view: &TableView,
+        (app, sequence): (String, u64),
+        change: &TableChange,
+    ) -> Result<bool, Error> {
+        let commit = self.render(&view.state, app, sequence, view.table.tenant(), change);
+        self.propose(Command::CommitIf { commit, version: view.table.version(), epoch: view.state.shard_map.epoch })
+            .await
+    }
+
+    fn render(&self, state: &State, app: String, sequence: u64, tenant: &TenantId, change: &TableChange) -> Commit {
+        let now_ms = self.meta.clock.now_ms();
+        Commit::new(app, sequence, now_ms, now_ms, schema_for(state, &self.schema)).with_change(tenant.clone(), change)
+    }
+
+    async fn propose(&self, command: Command) -> Result<bool, Error> {
+        match self.meta.propose(command).await? {
+            MetaReply::Committed(committed) => Ok(!committed.repeat),
+            MetaReply::Refused(Refusal::Conflict(_)) => Ok(false),
+            MetaReply::Refused(refusal) => Err(to_error(refusal)),
+            reply => Err(Error::new(Kind::Internal, format!("meta answered a commit with {reply:?}"))),
+        }
+    }
+
+    /// Waits until the catalog in the bucket has `version`, so that it outlives the cluster.
+    pub async fn wait_until_copied(&self, tenant: &TenantId, version: u64) -> Result<(), Error> {
+        let mut views = self.meta.views.clone();
+        while views.current().tables.get(tenant).is_none_or(|table| table.copied < Some(version)) {
+            views.changed().await.ok_or_else(|| Error::new(Kind::Unavailable, "the node is stopping"))?;
+        }
+        Ok(())
+    }
+}
+
+/// The error after [`MAX_ATTEMPTS`] commits were overtaken.
+pub(crate) fn overtaken(tenant: &TenantId) -> Error {
+    Error::new(Kind::Unavailable, format!("other commits to the table of tenant {tenant} keep coming first: retry"))
+}
+
+fn check_level(state: &State) -> Result<(), Error> {
+    if state.protocol_level() >= protocol::DELETES {
+        return Ok(());
+    }
+    let outdated = state.nodes.values().filter(|node| protocol::level_of(&node.version) < protocol::DELETES);
+    let names: Vec<&str> = outdated.map(|node| node.name.as_str()).collect();
+    Err(Error::new(Kind::Unavailable, format!("not all nodes support this request: upgrade {}", names.join(", "))))
+}

@@ -1,0 +1,163 @@
+//! Deleting series from heads and blocks.
+
+use std::path::Path;
+
+use metrolith::block::BlockReader;
+use metrolith::model::TimeRange;
+use metrolith::store::{Bucket, Metrics, Tables};
+use serde_json::json;
+
+use super::requests::metric;
+use super::{Reply, TestNode, now_ms, seconds};
+
+const MINUTE: i64 = 60_000;
+const DAY: i64 = 1440 * MINUTE;
+
+impl TestNode {
+    async fn delete(&self, form: &[(&str, &str)]) -> Reply {
+        self.post_form("admin/tsdb/delete_series", form).await
+    }
+
+    /// The values of a metric in the last ten days, oldest first.
+    async fn values(&self, name: &str) -> Vec<f64> {
+        let result: serde_json::Value =
+            serde_json::from_str(&self.instant(&format!("{name}[10d]"), now_ms()).await).unwrap();
+        let samples = result[0]["values"].as_array().cloned().unwrap_or_default();
+        samples.iter().map(|sample| sample[1].as_str().unwrap().parse().unwrap()).collect()
+    }
+
+    async fn metric_names(&self) -> serde_json::Value {
+        self.api_get("label/__name__/values", &[]).await.json()["data"].clone()
+    }
+
+    async fn deletes(&self) -> serde_json::Value {
+        self.api_get("admin/tsdb/deletes", &[]).await.json()["data"].clone()
+    }
+}
+
+/// The metric name and value of every raw sample in the table's files, as a reader that knows no deletes finds them.
+async fn stored_samples(dir: &Path) -> Vec<(String, f64)> {
+    let bucket = Bucket::open_dir(&dir.join("data/bucket")).unwrap();
+    let tables = Tables::new(bucket.clone(), Metrics::register(&mut Default::default()));
+    let table = tables.latest(&tables.all().await.unwrap()[0]).await.unwrap();
+    let mut found = Vec::new();
+    for block in table.blocks_in("raw", TimeRange::all()) {
+        let reader = BlockReader::open(bucket.store().clone(), block.file_refs().unwrap()).await.unwrap();
+        for series in reader.select(&[], TimeRange::all()).await.unwrap() {
+            found.extend(series.samples.values.iter().map(|v| (series.labels.metric().to_owned(), *v)));
+        }
+    }
+    found.sort_by(|a, b| a.partial_cmp(b).unwrap());
+    found
+}
+
+/// Starts a node on which `a` and `b` have the values 1 and 2 as history, 3 and 4 in a flush, and 5 and 6 in the heads.
+/// Also returns the timestamps of the values.
+async fn node_with_samples(dir: &Path) -> (TestNode, [i64; 6]) {
+    let (node, now) = (TestNode::start(dir).await, now_ms() / 1000 * 1000);
+    let times = [4 * DAY, 3 * DAY, 40 * MINUTE, 30 * MINUTE, 20 * MINUTE, 10 * MINUTE].map(|age| now - age);
+    for first in [0, 2, 4] {
+        node.flush().await;
+        let samples = [first, first + 1].map(|i| (times[i], i as f64 + 1.0));
+        assert_eq!(node.write_as("anonymous", vec![metric("a", &samples), metric("b", &samples)]).await.status, 204);
+    }
+    (node, times)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_range_is_gone_and_can_be_written_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, times) = node_with_samples(dir.path()).await;
+    let range = [("match[]", "a"), ("start", &seconds(times[1])), ("end", &seconds(times[4]))];
+    let preview = node.delete(&[&range[..], &[("dry_run", "true")]].concat()).await.json();
+    assert_eq!((&preview["data"]["series"], &preview["data"]["examples"]), (&json!(1), &json!(["a"])));
+    assert_eq!(node.values("a").await.len(), 6);
+
+    assert_eq!(node.delete(&range).await.status, 204);
+    assert_eq!(node.values("a").await, [1.0, 6.0]);
+    assert_eq!(node.values("b").await, [1.0, 2.0, 3.0, 4.0, 5.0, 6.0]);
+    let replacements = metric("a", &[(times[2], 30.0), (times[4], 50.0)]);
+    assert_eq!(node.write_as("anonymous", vec![replacements]).await.status, 204);
+    assert_eq!(node.values("a").await, [1.0, 30.0, 50.0, 6.0]);
+    assert_eq!(node.deletes().await[0]["state"], "hidden");
+
+    node.stop().await;
+    let node = TestNode::start(dir.path()).await;
+    assert_eq!(node.values("a").await, [1.0, 30.0, 50.0, 6.0]);
+    node.flush().await;
+    assert_eq!(node.post_form("admin/tsdb/clean_tombstones", &[]).await.status, 204);
+    assert_eq!(node.values("a").await, [1.0, 30.0, 50.0, 6.0]);
+    assert_eq!(node.deletes().await[0]["state"], "finished");
+    assert_eq!(node.post_form("admin/cluster/flush", &[]).await.status, 204);
+    let of_a = stored_samples(dir.path()).await.into_iter().filter(|(name, _)| name == "a").map(|(_, v)| v);
+    assert_eq!(of_a.collect::<Vec<_>>(), [1.0, 6.0, 30.0, 50.0]);
+    assert_eq!(node.values("b").await.len(), 6);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_series_leaves_look_ups_and_cached_results() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, times) = node_with_samples(dir.path()).await;
+    let range = [("query", "a"), ("start", &seconds(times[0])), ("end", &seconds(times[1])), ("step", "1h")];
+    let series = async || node.api_get("query_range", &range).await.json()["data"]["result"].as_array().unwrap().len();
+    assert_eq!(series().await, 1);
+    assert_eq!(node.delete(&[("match[]", "{__name__=~\"a|c\"}")]).await.status, 204);
+    assert_eq!((series().await, node.metric_names().await), (0, json!(["b"])));
+    node.compact().await;
+    assert_eq!((series().await, node.metric_names().await), (0, json!(["b"])));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_outlives_the_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, times) = node_with_samples(dir.path()).await;
+    assert_eq!(node.delete(&[("match[]", "a")]).await.status, 204);
+    node.stop().await;
+    let (other, bucket) = (tempfile::tempdir().unwrap(), dir.path().join("data/bucket"));
+    std::fs::remove_file(bucket.join("_metrolith/cluster")).unwrap();
+    let node = TestNode::start_with(other.path(), &[("bucket", bucket.to_str().unwrap())], &[]).await;
+    assert_eq!((node.values("a").await, node.values("b").await.len()), (vec![], 4));
+    assert_eq!(node.write_as("anonymous", vec![metric("a", &[(times[3], 40.0)])]).await.status, 204);
+    node.flush().await;
+    assert_eq!(node.values("a").await, [40.0]);
+    node.compact().await;
+    assert_eq!(node.values("a").await, [40.0]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_doubtful_request_deletes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, _) = node_with_samples(dir.path()).await;
+    for (form, message) in [
+        (&[][..], "no match[] parameter provided"),
+        (&[("match[]", "{job=~\".*\"}")], "at least one non-empty matcher"),
+        (&[("match[]", "a"), ("dryrun", "true")], "unknown parameter \"dryrun\""),
+        (&[("match[]", "a"), ("dry_run", "yes")], "expected true or false"),
+        (&[("match[]", "a"), ("start", "yesterday")], "invalid time value"),
+        (&[("match[]", "a"), ("start", "20"), ("end", "10")], "must not be before start"),
+    ] {
+        let reply = node.delete(form).await;
+        assert_eq!(reply.status, 400, "{form:?}");
+        assert!(reply.json()["error"].as_str().unwrap().contains(message), "{form:?}: {}", reply.body);
+    }
+    assert_eq!(node.values("a").await.len(), 6);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_a_tenant_spares_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, times) = node_with_samples(dir.path()).await;
+    assert_eq!(node.write_as("other", vec![metric("a", &[(times[5], 7.0)])]).await.status, 204);
+    let response = node.client.post(format!("{}/compactor/delete_tenant", node.url)).send().await.unwrap();
+    assert_eq!((response.status().as_u16(), node.metric_names().await), (200, json!([])));
+    let status = async || node.get("/compactor/delete_tenant_status").await.json();
+    assert_eq!(status().await, json!({"tenant_id": "anonymous", "blocks_deleted": false}));
+    node.compact().await;
+    assert_eq!(status().await["blocks_deleted"], true);
+    assert!(node.instant_as(Some("other"), "a", times[5]).await.contains("\"7\""));
+    node.stop().await;
+}
