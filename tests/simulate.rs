@@ -271,3 +271,8 @@ fn expiry_by_a_single_nodes_clock_is_detected() {
 fn a_live_series_marked_stale_is_detected() {
     assert_detected("living-series-ended", 2, &["stale_once"]);
 }
+
+#[test]
+fn a_delete_that_skips_the_heads_is_detected() {
+    assert_detected("delete-skips-heads", 1, &["deleted_samples_stay_gone"]);
+}

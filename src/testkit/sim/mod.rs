@@ -22,6 +22,7 @@
 mod bootstrap;
 mod bucket;
 mod clock;
+mod deleting;
 mod disk;
 mod expiring;
 mod faults;
@@ -76,11 +77,13 @@ pub enum Planted {
     LivingSeriesEnded,
     /// A node expires samples by its own clock alone, without checking the bucket's clock.
     ExpiredByOneClock,
+    /// A delete is acknowledged before the shards have applied it.
+    DeleteSkipsHeads,
 }
 
 impl Planted {
     /// Every planted mistake with its name.
-    pub const ALL: [(&str, Self); 11] = [
+    pub const ALL: [(&str, Self); 12] = [
         ("ack-before-sync", Self::AckBeforeSync),
         ("skipped-read-index", Self::SkippedReadIndex),
         ("vote-not-synced", Self::VoteNotSynced),
@@ -92,6 +95,7 @@ impl Planted {
         ("slots-by-own-clock", Self::SlotsByOwnClock),
         ("living-series-ended", Self::LivingSeriesEnded),
         ("expired-by-one-clock", Self::ExpiredByOneClock),
+        ("delete-skips-heads", Self::DeleteSkipsHeads),
     ];
 
     /// Whether detecting this mistake requires rules.
@@ -233,6 +237,11 @@ pub async fn run(options: Options) -> SimOutcome {
     tasks.extend(rules::clients(&world));
     if world.has_expiring_client {
         tasks.push(tokio::spawn(expiring::run(world.clone())));
+    }
+    // With `JudgedByShards`, nodes imitate a release that has no deletes.
+    let has_deletes = deleting::is_enabled(options.seed) && !world.planted(Planted::JudgedByShards);
+    if has_deletes || world.planted(Planted::DeleteSkipsHeads) {
+        tasks.push(tokio::spawn(deleting::run(world.clone())));
     }
     faults::run(&world, Duration::from_secs(options.seconds)).await;
     world.heal();

@@ -26,6 +26,7 @@ use super::{Planted, bucket, rules};
 use crate::alerting::group_task::RulerContext;
 use crate::api::grpc;
 use crate::env::{Clock, ClusterClock, Rng, SeededRng, SimDisk};
+use crate::ingest::delete::Deleter;
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{self, META};
 use crate::model::NodeId;
@@ -63,6 +64,7 @@ pub(super) struct SimProcess {
     pub(super) meta: meta::Client,
     pub(super) shards: Shards,
     pub(super) ingest: Arc<Ingest>,
+    pub(super) deleter: Arc<Deleter>,
     pub(super) queries: Arc<Queries>,
     /// The rule evaluation components; `None` unless nodes compare clocks.
     pub(super) rules: Option<Arc<RulerContext>>,
@@ -205,7 +207,7 @@ impl World {
             components.start_clock_sync(clock, &mut tasks);
         }
         let shards = components.start_shards(&mut tasks).await?;
-        let RunningRoles { ingest, queries, .. } =
+        let RunningRoles { ingest, queries, compactor } =
             components.start_roles(&shards, bucket.store().clone(), &mut tasks)?;
         let roles = (&ingest, &queries, shards.clone());
         let rules = self.compares_clocks.then(|| rules::start(&port, &components, roles, &mut tasks)).transpose()?;
@@ -213,7 +215,8 @@ impl World {
             tasks.spawn(flush_duplicates(ingest.flusher.clone()));
         }
         let tasks = Arc::new(Mutex::new(tasks));
-        Ok(SimProcess { alive, host, meta, shards, ingest, queries, rules, quiesced, tasks })
+        let deleter = Arc::clone(&compactor.deleter);
+        Ok(SimProcess { alive, host, meta, shards, ingest, deleter, queries, rules, quiesced, tasks })
     }
 
     /// Kills a node's process, with a power loss if `loses_power` is set, and restarts it after `downtime`.
