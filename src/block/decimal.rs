@@ -40,6 +40,12 @@ impl Decimal {
     pub(crate) fn value(self, integer: i64) -> f64 {
         integer.wrapping_mul(self.mul) as f64 / POW10[usize::from(self.scale)]
     }
+
+    /// The integer whose value is `v`, if there is one.
+    pub(crate) fn integer(self, v: f64) -> Option<i64> {
+        let scaled = to_scaled_integer(v, usize::from(self.scale))?;
+        (scaled % self.mul == 0).then_some(scaled / self.mul)
+    }
 }
 
 /// Appends the integer form of `values` to `out`. Returns `None`, with `out` unchanged, if any value has no exact form.

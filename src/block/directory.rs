@@ -17,6 +17,10 @@ pub(crate) const SAMPLE_COLUMNS: [&str; 6] = ["series_id", "min_ts", "max_ts", "
 /// The columns of a histograms file that form its directory.
 pub(crate) const HISTOGRAM_COLUMNS: [&str; 4] = ["series_id", "min_ts", "max_ts", "timeline_id"];
 
+/// The columns of an hours file that form its directory.
+pub(crate) const HOUR_DIRECTORY_COLUMNS: [&str; 7] =
+    ["series_id", "min_ts", "max_ts", "timeline_id", "scale", "mul", "forms"];
+
 /// The scalar columns of a row group.
 #[derive(Debug, Default)]
 pub(crate) struct RowDirectory {
@@ -26,6 +30,8 @@ pub(crate) struct RowDirectory {
     max_ts: Vec<i64>,
     /// Decimal parameters of each row; `None` if the row holds doubles. Empty for histograms.
     decimal: Vec<Option<Decimal>>,
+    /// Which lists each row has; empty except for hours.
+    forms: Vec<u32>,
 }
 
 /// A row that matches a selection.
@@ -36,6 +42,8 @@ pub(crate) struct RowHit {
     /// Index of the row's series among the selected series.
     pub(crate) series_index: usize,
     pub(crate) timeline: u32,
+    /// Which lists a row of hours has.
+    pub(crate) forms: u32,
     /// First and last timestamp of the row.
     pub(crate) span: TimeRange,
     pub(crate) decimal: Option<Decimal>,
@@ -58,6 +66,9 @@ impl RowDirectory {
         };
         self.series.extend(ids("series_id")?);
         self.timeline.extend(ids("timeline_id")?);
+        if batch.column_by_name("forms").is_some() {
+            self.forms.extend(ids("forms")?);
+        }
         self.min_ts.extend(times("min_ts")?);
         self.max_ts.extend(times("max_ts")?);
         if !self.series[from.saturating_sub(1)..].is_sorted_by(|a, b| a < b) {
@@ -90,14 +101,15 @@ impl RowDirectory {
             let span = TimeRange::new(self.min_ts[row], self.max_ts[row]);
             if self.series[row] == *id && range.overlaps(&span) {
                 let decimal = self.decimal.get(row).copied().flatten();
-                hits.push(RowHit { row: row as u32, series_index: at, timeline: self.timeline[row], span, decimal });
+                let (timeline, forms) = (self.timeline[row], self.forms.get(row).copied().unwrap_or(0));
+                hits.push(RowHit { row: row as u32, series_index: at, timeline, forms, span, decimal });
             }
         }
         hits
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        4 * (self.series.capacity() + self.timeline.capacity())
+        4 * (self.series.capacity() + self.timeline.capacity() + self.forms.capacity())
             + 8 * (self.min_ts.capacity() + self.max_ts.capacity())
             + size_of::<Option<Decimal>>() * self.decimal.capacity()
     }

@@ -23,7 +23,7 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::file::writer::{SerializedFileWriter, SerializedRowGroupWriter};
 use parquet::schema::types::ColumnPath;
 
-use super::schema::{FileKind, VERSION, VERSION_KEY};
+use super::schema::{FileKind, HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS, VERSION, VERSION_KEY};
 
 /// Large enough that the crate never splits a batch or ends a page because of its size.
 const UNLIMITED: usize = 1 << 30;
@@ -76,6 +76,13 @@ pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties>
             .set_write_batch_size(64)
             .set_data_page_row_count_limit(4),
         FileKind::Exemplars => delta(base, "series_id").set_compression(zstd).set_data_page_row_count_limit(1024),
+        FileKind::Hours => HOUR_COLUMNS.iter().fold(slice_properties(base, zstd), |p, [decimals, doubles]| {
+            let p = with_list_column(p, &format!("{decimals}.list.element"), zstd, Encoding::DELTA_BINARY_PACKED);
+            with_list_column(p, &format!("{doubles}.list.element"), zstd, Encoding::PLAIN)
+        }),
+        FileKind::HourTimelines => HOUR_TIMELINE_COLUMNS.iter().fold(delta(base, "timeline_id"), |p, name| {
+            with_list_column(p, &format!("{name}.list.element"), zstd, Encoding::DELTA_BINARY_PACKED)
+        }),
     };
     Ok(builder.build())
 }

@@ -4,6 +4,7 @@
 //! - *timeline*: a list of timestamps, stored once and shared by the series of a scrape target.
 //! - *slice*: an aligned span of time; a row holds one series' samples in one slice.
 //! - *block order*: the sort order of series, defined in [`order`].
+//! - *rollup*: a block with hourly summaries, whose samples are only the last five minutes of each hour.
 //! - *promoted label*: a label stored in its own column.
 //!
 //! *Flow:*
@@ -27,9 +28,12 @@ mod encoding;
 mod error;
 mod fetch;
 mod histograms;
+mod hours;
 mod index;
 mod levels;
+mod options;
 mod packed;
+mod packed_hours;
 mod pages;
 mod reader;
 mod row_group;
@@ -55,10 +59,12 @@ pub mod format {}
 
 pub use error::{Error, Result};
 pub use fetch::FileRef;
+pub use options::WriterOptions;
 pub use packed::PackedSeries;
+pub use packed_hours::{HourSelection, PackedHours, RollupSeries};
 pub use reader::{BlockReader, BlockSeries};
 pub use schema::FileKind;
 pub use select::AllocationCheck;
 pub use sizes::{ColumnSize, FileSizes};
 pub use sparse::PART_BYTES;
-pub use writer::{BlockWriter, EncodedBlock, EncodedFile, FileBounds, SeriesInput, WriterOptions};
+pub use writer::{BlockWriter, EncodedBlock, EncodedFile, FileBounds, SeriesInput};

@@ -19,6 +19,7 @@ use smallvec::SmallVec;
 use super::Result;
 use super::row_group::{DecodeTarget, DecodedSamples, RowGroupPlan};
 use super::rows_file::RowsFile;
+use super::schema::FileKind;
 use super::sparse::SparseFile;
 use super::timeline_view::{TimelineView, TimelineViews};
 use crate::model::{Columns, Labels, TimeRange, TimeRanges};
@@ -31,6 +32,7 @@ const MAX_BATCH_SERIES: usize = 64;
 
 /// The pages and timelines that a selection needs from one file.
 pub(crate) struct PackedFile {
+    pub(crate) kind: FileKind,
     pub(crate) rows: Arc<RowsFile>,
     pub(crate) plans: Vec<RowGroupPlan>,
     pub(crate) bytes: SparseFile,
@@ -262,6 +264,11 @@ impl PackedSeries {
         self.packed.take(self.at, &mut all)?;
         out.append_where(&all, |t| !hidden.contains(t));
         Ok(())
+    }
+
+    /// Whether the block has native histograms of any selected series in the range.
+    pub fn selection_has_histograms(&self) -> bool {
+        self.packed.files.iter().any(|file| file.kind == FileKind::Histograms && !file.plans.is_empty())
     }
 
     /// Returns the index of this series' batch; the series of a batch are decoded together.

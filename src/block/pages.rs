@@ -117,6 +117,31 @@ impl RowValues<'_, '_> {
         }
     }
 
+    /// Consumes the row, which has no nulls, and appends the values at `positions` (ascending) to `out`.
+    pub(super) fn gather(
+        &mut self,
+        positions: &[u32],
+        out: &mut Vec<f64>,
+        convert: impl Fn(i64) -> f64,
+    ) -> Result<(), String> {
+        let (len, mut positions, mut end) = (std::mem::take(&mut self.left), positions, 0);
+        match self.values {
+            // Unpacking everything is faster than skipping between positions that are a few values apart.
+            PageValues::Integers(reader) => reader.take(len, |integers| {
+                let start = end;
+                end += integers.len();
+                let (here, later) = positions.split_at(positions.iter().take_while(|at| (**at as usize) < end).count());
+                out.extend(here.iter().map(|at| convert(integers[*at as usize - start])));
+                positions = later;
+            }),
+            PageValues::Doubles(bytes) => {
+                let doubles = take_double_bytes(bytes, len)?.as_chunks::<8>().0;
+                out.extend(positions.iter().filter_map(|at| doubles.get(*at as usize)).map(|b| f64::from_le_bytes(*b)));
+                Ok(())
+            }
+        }
+    }
+
     /// Returns the remaining values, which must be non-null integers.
     pub(super) fn integers(&mut self) -> Result<Vec<i64>, String> {
         let PageValues::Integers(reader) = &mut self.values else { return Err("BUG: not an integer column".into()) };
@@ -141,6 +166,7 @@ fn take_double_bytes<'p>(bytes: &mut &'p [u8], n: usize) -> Result<&'p [u8], Str
 
 /// A list column of one row group.
 pub(super) struct ListColumn {
+    name: &'static str,
     kind: ListKind,
     pages: Vec<PageLocation>,
     rows: u32,
@@ -149,7 +175,12 @@ pub(super) struct ListColumn {
 
 impl ListColumn {
     pub(super) fn new(file: &OpenFile, group: usize, kind: ListKind) -> Result<Self, String> {
-        let (footer, name) = (file.footer(), kind.name());
+        Self::named(file, group, kind.name(), kind)
+    }
+
+    /// Opens a column that has another name, but the type and encoding of `kind`.
+    pub(super) fn named(file: &OpenFile, group: usize, name: &'static str, kind: ListKind) -> Result<Self, String> {
+        let footer = file.footer();
         let row_group = footer.row_group(group);
         let found = row_group.columns().iter().position(|c| c.column_path().parts().first().is_some_and(|p| p == name));
         let at = found.ok_or_else(|| format!("no column {name}"))?;
@@ -163,7 +194,7 @@ impl ListColumn {
             other => return Err(format!("column {name} is compressed with {other}")),
         };
         let rows = u32::try_from(file.rows(group)).unwrap_or(u32::MAX);
-        Ok(Self { kind, pages, rows, compressed })
+        Ok(Self { name, kind, pages, rows, compressed })
     }
 
     /// Calls `each` for every row in `wanted` (ascending), with the row's index in `wanted`.
@@ -177,15 +208,15 @@ impl ListColumn {
             let mut at = 0;
             while at < wanted.len() {
                 let page = self.pages.partition_point(|p| p.first_row_index <= i64::from(wanted[at])).checked_sub(1);
-                let page = page.ok_or_else(|| format!("row {} of {} is in no page", wanted[at], self.kind.name()))?;
+                let page = page.ok_or_else(|| format!("row {} of {} is in no page", wanted[at], self.name))?;
                 let end = self.pages.get(page + 1).map_or(i64::from(self.rows), |next| next.first_row_index);
                 let rows_in_page = wanted[at..].partition_point(|row| i64::from(*row) < end);
                 if rows_in_page == 0 {
-                    return Err(format!("row {} of {} is in no page", wanted[at], self.kind.name()));
+                    return Err(format!("row {} of {} is in no page", wanted[at], self.name));
                 }
                 let location = &self.pages[page];
                 let page_error =
-                    |reason: String| format!("column {}, page at {}: {reason}", self.kind.name(), location.offset);
+                    |reason: String| format!("column {}, page at {}: {reason}", self.name, location.offset);
                 let header = scratch.load(bytes, location, self.compressed).map_err(page_error)?;
                 let first = u32::try_from(location.first_row_index).map_err(|e| page_error(e.to_string()))?;
                 let rows = wanted[at..at + rows_in_page].iter().map(|row| row - first);

@@ -28,7 +28,7 @@ use super::schema::{FileKind, TENANT_KEY};
 use super::select::{AllocationCheck, fetch_rows};
 use super::series::{SeriesBatch, read_map};
 use super::tombstones::Tombstones;
-use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, SampleSelection, TimeRange};
+use crate::model::{Columns, Exemplar, Labels, LabelsBuilder, Matcher, SampleSelection, TimeRange, TimeRanges};
 
 /// A series with its samples.
 #[derive(Debug, Clone, PartialEq)]
@@ -48,6 +48,8 @@ pub struct BlockReader {
     pub(crate) samples: Option<Arc<RowsFile>>,
     pub(crate) histograms: Option<Arc<RowsFile>>,
     exemplars: Option<Arc<OpenFile>>,
+    pub(super) hours: Option<Arc<RowsFile>>,
+    pub(super) hour_timelines: Option<Arc<OpenFile>>,
     pub(super) tombstones: Arc<Tombstones>,
 }
 
@@ -69,14 +71,25 @@ impl BlockReader {
                 None => Ok(SeriesIndex::default()),
             }
         };
-        let (index, timelines, samples, histograms, exemplars) = futures::try_join!(
+        let (index, timelines, samples, histograms, exemplars, hours, hour_timelines) = futures::try_join!(
             index,
             open_file(FileKind::Timelines),
             open_rows_file(FileKind::Samples),
             open_rows_file(FileKind::Histograms),
-            open_file(FileKind::Exemplars)
+            open_file(FileKind::Exemplars),
+            open_rows_file(FileKind::Hours),
+            open_file(FileKind::HourTimelines)
         )?;
-        Ok(Self { index: Arc::new(index), timelines, samples, histograms, exemplars, tombstones: Arc::default() })
+        Ok(Self {
+            index: Arc::new(index),
+            timelines,
+            samples,
+            histograms,
+            exemplars,
+            hours,
+            hour_timelines,
+            tombstones: Arc::default(),
+        })
     }
 
     /// Returns a reader that hides, for each pair, the time range in the series that match.
@@ -87,9 +100,22 @@ impl BlockReader {
         Self { tombstones: Arc::new(self.tombstones.with(rows)), ..self.clone() }
     }
 
+    /// Returns a reader that also hides the series whose labels pass `is_hidden`.
+    pub fn hiding_series(&self, is_hidden: impl Fn(&Labels) -> bool) -> Self {
+        let rows = (0..self.index.len() as u32).filter(|row| is_hidden(&self.index.labels(*row)));
+        Self { tombstones: Arc::new(self.tombstones.with(rows.map(|row| (row, TimeRange::all())))), ..self.clone() }
+    }
+
     /// Whether this reader hides any part of the block.
     pub fn hides_anything(&self) -> bool {
         !self.tombstones.is_empty()
+    }
+
+    /// The times in `range` at which this reader hides any of the matching series.
+    pub fn hidden_times(&self, matchers: &[Matcher], range: TimeRange) -> TimeRanges {
+        let rows = if self.hides_anything() { self.index.matching(matchers, range) } else { Vec::new() };
+        let hidden = |row| Some(self.tombstones.of(row)?.within(self.index.span(row).intersection(range)?));
+        rows.into_iter().filter_map(hidden).flatten().collect()
     }
 
     /// The rows of the series that match all matchers and may have a visible sample in `range`, ascending.
@@ -253,11 +279,15 @@ impl BlockReader {
 
     /// Heap bytes of the series index, the footers and the directories loaded so far.
     pub fn heap_bytes(&self) -> usize {
-        let files = [&self.timelines, &self.exemplars];
+        let files = [&self.timelines, &self.exemplars, &self.hour_timelines];
         self.index.heap_bytes()
             + self.tombstones.heap_bytes()
             + files.into_iter().flatten().map(|file| file.heap_bytes()).sum::<usize>()
-            + [&self.samples, &self.histograms].into_iter().flatten().map(|f| f.heap_bytes()).sum::<usize>()
+            + [&self.samples, &self.histograms, &self.hours]
+                .into_iter()
+                .flatten()
+                .map(|f| f.heap_bytes())
+                .sum::<usize>()
     }
 }
 

@@ -1,15 +1,17 @@
-//! An open samples or histograms file, with the directories of the row groups that queries have touched.
+//! An open samples, histograms or hours file, with the directories of the row groups that queries have touched.
 
 use std::sync::{Arc, OnceLock};
 
 use object_store::ObjectStore;
+use parquet::file::statistics::Statistics;
 
 use super::Result;
-use super::directory::{HISTOGRAM_COLUMNS, RowDirectory, SAMPLE_COLUMNS};
+use super::directory::{HISTOGRAM_COLUMNS, HOUR_DIRECTORY_COLUMNS, RowDirectory, SAMPLE_COLUMNS};
 use super::fetch::{FileRef, OpenFile, RowSet};
 use super::schema::FileKind;
+use crate::model::TimeRange;
 
-/// A samples or histograms file, which has one row per series and slice.
+/// A file that has one row per series and slice.
 pub(crate) struct RowsFile {
     pub(crate) file: OpenFile,
     directories: Vec<OnceLock<RowDirectory>>,
@@ -18,7 +20,11 @@ pub(crate) struct RowsFile {
 
 impl RowsFile {
     pub(crate) async fn open(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<Self> {
-        let columns = if file.kind == FileKind::Samples { &SAMPLE_COLUMNS[..] } else { &HISTOGRAM_COLUMNS[..] };
+        let columns = match file.kind {
+            FileKind::Samples => &SAMPLE_COLUMNS[..],
+            FileKind::Hours => &HOUR_DIRECTORY_COLUMNS[..],
+            _ => &HISTOGRAM_COLUMNS[..],
+        };
         let file = OpenFile::open(store, file).await?;
         let directories = (0..file.footer().num_row_groups()).map(|_| OnceLock::new()).collect();
         Ok(Self { file, directories, columns })
@@ -32,6 +38,16 @@ impl RowsFile {
     /// The directory of a row group, if it was loaded.
     pub(crate) fn directory(&self, group: usize) -> Option<&RowDirectory> {
         self.directories[group].get()
+    }
+
+    /// Returns the row groups that may hold one of the `wanted` series (ascending) in `range`, with their directories
+    /// loaded.
+    pub(crate) async fn load_overlapping(&self, wanted: &[u32], range: TimeRange) -> Result<Vec<usize>> {
+        let Some((first, last)) = wanted.first().zip(wanted.last()) else { return Ok(Vec::new()) };
+        let groups: Vec<usize> =
+            (0..self.groups()).filter(|group| group_overlaps(&self.file, *group, (*first, *last), range)).collect();
+        self.load(&groups).await?;
+        Ok(groups)
     }
 
     /// Loads the directories of row groups that are not loaded yet.
@@ -55,4 +71,21 @@ impl RowsFile {
         self.file.heap_bytes()
             + self.directories.iter().filter_map(OnceLock::get).map(RowDirectory::heap_bytes).sum::<usize>()
     }
+}
+
+/// Whether a row group's statistics overlap the series id range and time range. Missing statistics count as
+/// overlapping.
+fn group_overlaps(file: &OpenFile, group: usize, (first, last): (u32, u32), range: TimeRange) -> bool {
+    let bounds = |column: &str| {
+        let metadata = file.footer().row_group(group);
+        let found = metadata.columns().iter().find(|c| c.column_path().parts().first().is_some_and(|p| p == column))?;
+        match found.statistics()? {
+            Statistics::Int32(s) => Some((i64::from(*s.min_opt()?), i64::from(*s.max_opt()?))),
+            Statistics::Int64(s) => Some((*s.min_opt()?, *s.max_opt()?)),
+            _ => None,
+        }
+    };
+    let overlaps_series = bounds("series_id").is_none_or(|(lo, hi)| lo <= i64::from(last) && i64::from(first) <= hi);
+    let starts_by_range_end = bounds("min_ts").is_none_or(|(lo, _)| lo <= range.end);
+    overlaps_series && starts_by_range_end && bounds("max_ts").is_none_or(|(_, hi)| range.start <= hi)
 }

@@ -15,7 +15,7 @@ use crate::model::is_stale;
 
 /// Definition level of a null element and of a value in an optional list of optional elements.
 const NULL_ELEMENT: i16 = 2;
-const VALUE: i16 = 3;
+pub(super) const VALUE: i16 = 3;
 
 /// Buffered rows of one row group.
 #[derive(Default)]
@@ -75,11 +75,7 @@ impl SampleRows {
     pub(crate) fn write(&self, file: &mut File, block: &ByteArray, page_rows: usize) -> Result<()> {
         let mut group = file.next_row_group()?;
         self.rows.write(&mut group, block)?;
-        let present: Vec<i16> = self.decimal.iter().map(|d| i16::from(d.is_some())).collect();
-        let scale: Vec<i32> = self.decimal.iter().flatten().map(|d| i32::from(d.scale)).collect();
-        encoding::write_scalar::<Int32Type>(&mut group, &scale, Some(&present))?;
-        let mul: Vec<i64> = self.decimal.iter().flatten().map(|d| d.mul).collect();
-        encoding::write_scalar::<Int64Type>(&mut group, &mul, Some(&present))?;
+        write_decimals(&mut group, &self.decimal)?;
         self.write_values::<Int64Type>(&mut group, &self.integers, true, page_rows)?;
         self.write_values::<DoubleType>(&mut group, &self.doubles, false, page_rows)?;
         write_created(&mut group, &self.rows, &self.has_created, &self.created, page_rows)?;
@@ -121,6 +117,15 @@ impl SampleRows {
         column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
         column.close()
     }
+}
+
+/// Writes the columns `scale` and `mul`.
+pub(super) fn write_decimals(group: &mut RowGroup<'_>, decimals: &[Option<Decimal>]) -> Result<()> {
+    let present: Vec<i16> = decimals.iter().map(|d| i16::from(d.is_some())).collect();
+    let scale: Vec<i32> = decimals.iter().flatten().map(|d| i32::from(d.scale)).collect();
+    encoding::write_scalar::<Int32Type>(group, &scale, Some(&present))?;
+    let mul: Vec<i64> = decimals.iter().flatten().map(|d| d.mul).collect();
+    encoding::write_scalar::<Int64Type>(group, &mul, Some(&present))
 }
 
 /// Writes the start timestamps: a null list for a row without any, a null element for a sample without one.

@@ -62,11 +62,36 @@ pub enum FileKind {
     Histograms,
     /// A row per exemplar.
     Exemplars,
+    /// A row per series of a rollup: its hourly summaries.
+    Hours,
+    /// A row per distinct list of hours: their first and last timestamps and their sample counts.
+    HourTimelines,
 }
+
+/// The list columns of an hours file: for each value of a summary, one of decimals and one of doubles.
+pub(crate) const HOUR_COLUMNS: [[&str; 2]; 6] = [
+    ["first_i", "first_f"],
+    ["last_i", "last_f"],
+    ["min_i", "min_f"],
+    ["max_i", "max_f"],
+    ["sum_i", "sum_f"],
+    ["lost_i", "lost_f"],
+];
+
+/// The list columns of an hour timelines file.
+pub(crate) const HOUR_TIMELINE_COLUMNS: [&str; 3] = ["first_ts", "last_ts", "count"];
 
 impl FileKind {
     /// All kinds, in the order in which a block lists its files.
-    pub const ALL: [Self; 5] = [Self::Series, Self::Timelines, Self::Samples, Self::Histograms, Self::Exemplars];
+    pub const ALL: [Self; 7] = [
+        Self::Series,
+        Self::Timelines,
+        Self::Samples,
+        Self::Histograms,
+        Self::Exemplars,
+        Self::Hours,
+        Self::HourTimelines,
+    ];
 
     /// The name used in paths and in the partition column.
     pub fn as_str(self) -> &'static str {
@@ -76,6 +101,8 @@ impl FileKind {
             Self::Samples => "samples",
             Self::Histograms => "histograms",
             Self::Exemplars => "exemplars",
+            Self::Hours => "hours",
+            Self::HourTimelines => "hour_timelines",
         }
     }
 
@@ -196,6 +223,20 @@ pub fn file_schema(kind: FileKind, promoted: &[Arc<str>]) -> Schema {
             fields.push(required("exemplar_ts", timestamp()));
             fields.push(required("exemplar_value", DataType::Float64));
             fields.push(required("labels", label_map()));
+        }
+        FileKind::Hours => {
+            fields.extend(slice());
+            fields.extend([optional("scale", DataType::Int8), optional("mul", DataType::Int64)]);
+            fields.push(required("forms", DataType::Int32));
+            for [decimals, doubles] in HOUR_COLUMNS {
+                fields.push(optional(decimals, list(DataType::Int64, true)));
+                fields.push(optional(doubles, list(DataType::Float64, true)));
+            }
+        }
+        FileKind::HourTimelines => {
+            fields.push(required("timeline_id", DataType::Int32));
+            let types = [timestamp(), timestamp(), DataType::Int64];
+            fields.extend(HOUR_TIMELINE_COLUMNS.into_iter().zip(types).map(|(name, t)| required(name, list(t, false))));
         }
     }
     Schema::new(fields)

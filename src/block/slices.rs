@@ -10,6 +10,7 @@ use parquet::data_type::{ByteArray, ByteArrayType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
 use super::encoding::{self, RowGroup};
+use crate::model::TimeRange;
 
 /// Start of the slice that holds `t`.
 pub(crate) fn slice_start(t: i64, slice_ms: i64) -> i64 {
@@ -44,12 +45,24 @@ pub(crate) struct SliceRows {
 impl SliceRows {
     /// Appends a row; `timestamps` must not be empty.
     pub(crate) fn push(&mut self, series_id: u32, timestamps: &[i64], timeline_id: u32, metric: &ByteArray) {
+        let span = TimeRange::new(timestamps[0], timestamps[timestamps.len() - 1]);
+        self.push_span(series_id, (span, timestamps.len()), timeline_id, metric);
+    }
+
+    /// Appends a row whose lists have `len` elements.
+    pub(crate) fn push_span(
+        &mut self,
+        series_id: u32,
+        (span, len): (TimeRange, usize),
+        timeline_id: u32,
+        metric: &ByteArray,
+    ) {
         self.series_id.push(series_id as i32);
-        self.min_ts.push(timestamps[0]);
-        self.max_ts.push(timestamps[timestamps.len() - 1]);
+        self.min_ts.push(span.start);
+        self.max_ts.push(span.end);
         self.timeline_id.push(timeline_id as i32);
         self.metric.push(metric.clone());
-        self.len.push(timestamps.len() as u32);
+        self.len.push(len as u32);
     }
 
     pub(crate) fn len(&self) -> usize {

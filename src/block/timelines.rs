@@ -60,26 +60,29 @@ impl Timelines {
         start..self.ends[i]
     }
 
-    /// Encodes the timelines file.
-    pub(crate) fn encode(&self, block: &ByteArray, level: i32) -> Result<Vec<u8>> {
-        let schema = file_schema(FileKind::Timelines, &[]);
-        let mut file = encoding::new_file(&schema, encoding::properties(FileKind::Timelines, level)?)?;
+    /// Encodes a timelines file of `kind`, which has `columns` list columns. Each timeline holds their lists back to
+    /// back.
+    pub(crate) fn encode(&self, (kind, columns): (FileKind, usize), block: &ByteArray, level: i32) -> Result<Vec<u8>> {
+        let mut file = encoding::new_file(&file_schema(kind, &[]), encoding::properties(kind, level)?)?;
         let mut group = file.next_row_group()?;
         encoding::write_scalar::<ByteArrayType>(&mut group, &vec![block.clone(); self.len()], None)?;
         let ids: Vec<i32> = (0..self.len() as i32).collect();
         encoding::write_scalar::<Int32Type>(&mut group, &ids, None)?;
-        let mut column = encoding::next_column(&mut group)?;
-        let mut levels = Levels::default();
-        for from in (0..self.len()).step_by(PAGE_ROWS) {
-            let to = self.len().min(from + PAGE_ROWS);
-            levels.clear();
-            for i in from..to {
-                levels.push_list(self.range(i).len(), 1);
+        let (mut levels, mut values) = (Levels::default(), Vec::new());
+        for list in 0..columns {
+            let mut column = encoding::next_column(&mut group)?;
+            for page in ids.chunks(PAGE_ROWS) {
+                levels.clear();
+                values.clear();
+                for timeline in page.iter().map(|id| self.get(*id as u32)) {
+                    let len = timeline.len() / columns;
+                    levels.push_list(len, 1);
+                    values.extend_from_slice(&timeline[list * len..][..len]);
+                }
+                column.typed::<Int64Type>().write_batch(&values, Some(&levels.def), Some(&levels.rep))?;
             }
-            let values = &self.timestamps[self.range(from).start..self.range(to - 1).end];
-            column.typed::<Int64Type>().write_batch(values, Some(&levels.def), Some(&levels.rep))?;
+            column.close()?;
         }
-        column.close()?;
         group.close()?;
         file.into_inner()
     }

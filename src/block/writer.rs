@@ -25,82 +25,22 @@ use parquet::errors::ParquetError;
 
 use super::encoding::{self, File};
 use super::histograms::HistogramRows;
+use super::hours::{self, HourRows};
+use super::options::WriterOptions;
 use super::order::Key;
 use super::samples::SampleRows;
-use super::schema::{DEFAULT_PROMOTED, FileKind, check_promoted, file_schema};
+use super::schema::{FileKind, HOUR_TIMELINE_COLUMNS, file_schema};
 use super::series::{self, SeriesFileRow};
 use super::slices;
 use super::timelines::Timelines;
 use super::{Error, Result};
+use crate::model::hours::Summary;
 use crate::model::labels::series_hash;
-use crate::model::time::WINDOW_MS;
-use crate::model::{BlockName, Columns, Exemplar, Labels, TenantId};
+use crate::model::{BlockName, Columns, Exemplar, Labels};
 
 /// A row group ends early once it holds this many values (samples plus histogram buckets), because readers decode an
 /// entire column of it at once.
 const MAX_GROUP_VALUES: usize = 1 << 25;
-
-#[derive(Debug, Clone)]
-pub struct WriterOptions {
-    /// Name of the block, a constant column of every file.
-    pub block: BlockName,
-    /// If set, the writer checks each series hash but stores only the tenant's name, from which a reader recomputes
-    /// the hashes. This saves eight incompressible bytes per series.
-    pub tenant: Option<TenantId>,
-    /// Length of a slice in milliseconds, aligned to the Unix epoch: 2 h in a flush.
-    pub slice_ms: i64,
-    /// Labels with a column of their own.
-    pub promoted: Vec<Arc<str>>,
-    /// Series per row group.
-    pub row_group_rows: usize,
-    /// Rows per page of values.
-    pub page_rows: usize,
-    /// zstd level of all files except the series file.
-    pub level: i32,
-    /// zstd level of the series file, which is small and always read in full.
-    pub series_level: i32,
-}
-
-const DAY_MS: i64 = 86_400_000;
-
-impl WriterOptions {
-    /// The options of a flush (`docs/decisions/0002-block-layout.md` has the measurements).
-    pub fn flush(block: BlockName) -> Self {
-        Self {
-            block,
-            tenant: None,
-            slice_ms: WINDOW_MS,
-            promoted: DEFAULT_PROMOTED.map(Arc::from).to_vec(),
-            row_group_rows: 4096,
-            page_rows: 32,
-            level: 3,
-            series_level: 9,
-        }
-    }
-
-    /// Adapts the options to a block that spans `length_ms`: longer slices and fewer rows per page
-    /// (`docs/decisions/0002-block-layout.md`). Slices are 8 h in a block of up to a day. Longer blocks mostly serve
-    /// long queries, so their slices are a day: a third as many row groups, with about as many values per page.
-    pub fn spanning(self, length_ms: i64) -> Self {
-        if length_ms <= WINDOW_MS {
-            return self;
-        }
-        let (slice_ms, page_rows) = if length_ms <= DAY_MS { (DAY_MS / 3, 8) } else { (DAY_MS, 3) };
-        Self { slice_ms, page_rows, ..self }
-    }
-
-    /// Derives hashes from the tenant's name instead of storing them.
-    pub fn for_tenant(self, tenant: &TenantId) -> Self {
-        Self { tenant: Some(tenant.clone()), ..self }
-    }
-
-    fn check(&self) -> std::result::Result<(), String> {
-        if self.slice_ms < 1 || self.row_group_rows == 0 || self.page_rows == 0 {
-            return Err("slice length, rows per row group and rows per page must be at least 1".into());
-        }
-        check_promoted(&self.promoted)
-    }
-}
 
 /// One series to be written.
 #[derive(Debug, Clone, Copy)]
@@ -150,7 +90,7 @@ pub struct EncodedBlock {
     /// Last timestamp, in milliseconds.
     pub max_ts: i64,
     pub series: u64,
-    /// Number of samples, floats and histograms.
+    /// Number of samples, floats and histograms. Each hour of a rollup counts as one.
     pub samples: u64,
 }
 
@@ -194,6 +134,21 @@ impl<F> FileInProgress<F> {
     }
 }
 
+/// Returns a file that is written column by column, creating it on first use.
+fn started(
+    file: &mut Option<FileInProgress<File>>,
+    kind: FileKind,
+    level: i32,
+) -> std::result::Result<&mut FileInProgress<File>, ParquetError> {
+    Ok(match file {
+        Some(file) => file,
+        none => none.insert(FileInProgress::new(encoding::new_file(
+            &file_schema(kind, &[]),
+            encoding::properties(kind, level)?,
+        )?)),
+    })
+}
+
 /// Writes one block.
 pub struct BlockWriter {
     options: WriterOptions,
@@ -208,6 +163,9 @@ pub struct BlockWriter {
     samples: Option<FileInProgress<File>>,
     histograms: Option<FileInProgress<ArrowWriter<Vec<u8>>>>,
     exemplars: Vec<(u32, Exemplar)>,
+    hour_timelines: Timelines,
+    hour_rows: HourRows,
+    hours: Option<FileInProgress<File>>,
     /// Metric name of the last series, shared by the rows of that metric.
     metric: ByteArray,
     /// Scratch buffer for the floats of a series that also has histograms.
@@ -229,6 +187,9 @@ impl BlockWriter {
             samples: None,
             histograms: None,
             exemplars: Vec::new(),
+            hour_timelines: Timelines::default(),
+            hour_rows: HourRows::default(),
+            hours: None,
             metric: ByteArray::from(""),
             floats: Columns::default(),
         })
@@ -236,7 +197,12 @@ impl BlockWriter {
 
     /// Adds the next series in block order. A series without samples and exemplars is left out.
     pub fn push(&mut self, input: SeriesInput<'_>) -> Result<()> {
-        if input.samples.is_empty() && input.exemplars.is_empty() {
+        self.push_with_hours(input, &[])
+    }
+
+    /// Adds the next series of a rollup, with its hours in time order.
+    pub fn push_with_hours(&mut self, input: SeriesInput<'_>, hours: &[Summary]) -> Result<()> {
+        if input.samples.is_empty() && input.exemplars.is_empty() && hours.is_empty() {
             return Ok(());
         }
         self.check(&input)?;
@@ -245,6 +211,7 @@ impl BlockWriter {
             self.metric = ByteArray::from(input.labels.metric());
         }
         let times = input.samples.timestamps.iter().copied().chain(input.exemplars.iter().map(|e| e.t));
+        let times = times.chain(hours.iter().flat_map(|hour| [hour.first_t, hour.last_t]));
         let (min_ts, max_ts) = times.fold((i64::MAX, i64::MIN), |(lo, hi), t| (lo.min(t), hi.max(t)));
         self.series.push(SeriesFileRow { labels: input.labels.clone(), hash: input.hash, min_ts, max_ts });
         self.exemplars.extend(input.exemplars.iter().map(|e| (id, e.clone())));
@@ -253,8 +220,11 @@ impl BlockWriter {
         } else {
             self.push_mixed(id, input.samples);
         }
+        if !hours.is_empty() {
+            self.hour_rows.push(id, hours, self.hour_timelines.intern(&hours::timeline_of(hours)), &self.metric);
+        }
         let buckets = input.samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len());
-        self.group_values += input.samples.len() + buckets.sum::<usize>();
+        self.group_values += input.samples.len() + hours.len() + buckets.sum::<usize>();
         if self.series.len() - self.group_start >= self.options.row_group_rows || self.group_values >= MAX_GROUP_VALUES
         {
             self.flush_row_groups()?;
@@ -333,16 +303,7 @@ impl BlockWriter {
 
     fn try_flush_row_groups(&mut self) -> std::result::Result<(), ParquetError> {
         for rows in std::mem::take(&mut self.sample_rows).into_values() {
-            let output = match &mut self.samples {
-                Some(output) => output,
-                none => {
-                    let properties = encoding::properties(FileKind::Samples, self.options.level)?;
-                    none.insert(FileInProgress::new(encoding::new_file(
-                        &file_schema(FileKind::Samples, &[]),
-                        properties,
-                    )?))
-                }
-            };
+            let output = started(&mut self.samples, FileKind::Samples, self.options.level)?;
             rows.write(&mut output.file, &self.name, self.options.page_rows)?;
             output.record_rows(&rows.rows)?;
         }
@@ -358,6 +319,12 @@ impl BlockWriter {
                 }
             };
             rows.write(&mut output.file, &self.options.block.0)?;
+            output.record_rows(&rows.rows)?;
+        }
+        let rows = std::mem::take(&mut self.hour_rows);
+        if rows.rows.len() > 0 {
+            let output = started(&mut self.hours, FileKind::Hours, self.options.level)?;
+            rows.write(&mut output.file, &self.name)?;
             output.record_rows(&rows.rows)?;
         }
         Ok(())
@@ -382,7 +349,7 @@ impl BlockWriter {
             files.push(self.series_file(min_ts, max_ts)?);
         }
         if self.timelines.len() > 0 {
-            let bytes = self.timelines.encode(&self.name, self.options.level)?.into();
+            let bytes = self.timelines.encode((FileKind::Timelines, 1), &self.name, self.options.level)?.into();
             let (lo, hi) = self.timelines.bounds();
             let stats = FileBounds { min_ts: lo, max_ts: hi, ..FileBounds::default() };
             files.push(EncodedFile { kind: FileKind::Timelines, bytes, rows: self.timelines.len() as u64, stats });
@@ -398,6 +365,19 @@ impl BlockWriter {
         }
         if !self.exemplars.is_empty() {
             files.push(self.exemplar_file()?);
+        }
+        if let Some(FileInProgress { file, rows, stats }) = self.hours.take() {
+            samples += stats.samples;
+            files.push(EncodedFile { kind: FileKind::Hours, bytes: file.into_inner()?.into(), rows, stats });
+            let (kind, rows) = (FileKind::HourTimelines, self.hour_timelines.len() as u64);
+            let bytes =
+                self.hour_timelines.encode((kind, HOUR_TIMELINE_COLUMNS.len()), &self.name, self.options.level)?;
+            files.push(EncodedFile {
+                kind,
+                bytes: bytes.into(),
+                rows,
+                stats: FileBounds { min_ts, max_ts, ..FileBounds::default() },
+            });
         }
         Ok(EncodedBlock { name: self.options.block, files, min_ts, max_ts, series: self.series.len() as u64, samples })
     }

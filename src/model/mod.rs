@@ -19,6 +19,7 @@
 pub mod batch;
 pub mod buckets;
 pub mod histogram;
+pub mod hours;
 pub mod ids;
 pub mod labels;
 pub mod matcher;

@@ -90,6 +90,11 @@ impl StepGrid {
         let grid = *self;
         (0..grid.len()).map(move |i| grid.at(i))
     }
+
+    /// Milliseconds from the first to the last step.
+    pub fn span_ms(&self) -> i64 {
+        self.len().checked_sub(1).map_or(0, |last| self.at(last).saturating_sub(self.start))
+    }
 }
 
 const UNITS: [(&str, i64); 7] = [

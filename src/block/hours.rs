@@ -1,0 +1,163 @@
+//! The hours file: one row per series, with a list for each value of its hourly summaries.
+//!
+//! *Invariants:* the lists of a row are as long as its hour timeline. A list that follows from `first`, `last` and the
+//! sample count in every hour is null. `forms` says which lists a row has, so that a reader fetches no others.
+//!
+//! *Not here:* reading (`packed_hours`), computing summaries (`model::hours`).
+
+use parquet::data_type::{ByteArray, DataType, DoubleType, Int32Type, Int64Type};
+use parquet::errors::Result;
+
+use super::decimal::{self, Decimal};
+use super::encoding::{self, File, Levels, RowGroup};
+use super::samples::{VALUE, write_decimals};
+use super::slices::SliceRows;
+use crate::model::TimeRange;
+use crate::model::hours::{Summary, higher, lower};
+
+/// Rows per page, which are decoded together.
+pub(super) const PAGE_ROWS: usize = 32;
+
+/// A value of a summary, in the order of `schema::HOUR_COLUMNS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Field {
+    First,
+    Last,
+    Min,
+    Max,
+    Sum,
+    Lost,
+}
+
+/// How a row stores a field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Form {
+    /// See [`Field::implied`].
+    Implied = 0,
+    Decimals = 1,
+    Doubles = 2,
+}
+
+impl Field {
+    pub(super) const ALL: [Self; 6] = [Self::First, Self::Last, Self::Min, Self::Max, Self::Sum, Self::Lost];
+
+    #[inline(always)]
+    pub(super) fn of(self, hour: &mut Summary) -> &mut f64 {
+        match self {
+            Self::First => &mut hour.first,
+            Self::Last => &mut hour.last,
+            Self::Min => &mut hour.min,
+            Self::Max => &mut hour.max,
+            Self::Sum => &mut hour.sum,
+            Self::Lost => &mut hour.lost,
+        }
+    }
+
+    /// The value that a null list stands for. It is right for most counters, and for constant series.
+    #[inline(always)]
+    pub(super) fn implied(self, hour: &Summary) -> f64 {
+        match self {
+            Self::First | Self::Lost => 0.0,
+            Self::Last => hour.first,
+            Self::Min => lower(hour.first, hour.last),
+            Self::Max => higher(hour.first, hour.last),
+            Self::Sum => hour.first * f64::from(hour.count),
+        }
+    }
+
+    /// The form of this field in a row with these `forms`, which have two bits for each field.
+    pub(super) fn form_in(self, forms: u32) -> Form {
+        match forms >> (2 * self as u32) & 3 {
+            0 => Form::Implied,
+            1 => Form::Decimals,
+            _ => Form::Doubles,
+        }
+    }
+}
+
+/// Buffered rows of one row group.
+#[derive(Default)]
+pub(super) struct HourRows {
+    pub(super) rows: SliceRows,
+    decimals: Vec<Option<Decimal>>,
+    forms: Vec<i32>,
+    /// For each field, the lists of all rows that store it as decimals, back to back.
+    integers: [Vec<i64>; 6],
+    /// Likewise for doubles.
+    doubles: [Vec<f64>; 6],
+}
+
+impl HourRows {
+    /// Adds a series; `hours` must not be empty.
+    pub(super) fn push(&mut self, series_id: u32, hours: &[Summary], timeline_id: u32, metric: &ByteArray) {
+        let span = TimeRange::new(hours[0].first_t, hours[hours.len() - 1].last_t);
+        self.rows.push_span(series_id, (span, hours.len()), timeline_id, metric);
+        let lists = Field::ALL.map(|field| {
+            let values: Vec<f64> = hours.iter().copied().map(|mut hour| *field.of(&mut hour)).collect();
+            let is_implied = values.iter().zip(hours).all(|(v, hour)| v.to_bits() == field.implied(hour).to_bits());
+            (field == Field::First || !is_implied).then_some(values)
+        });
+        // Sums may need more digits than the samples, and must not inflate their lists.
+        let sample_values: Vec<f64> = lists[..=Field::Max as usize].iter().flatten().flatten().copied().collect();
+        let decimal = decimal::split(&sample_values, &mut Vec::new());
+        let mut forms = 0;
+        for (at, values) in lists.iter().enumerate() {
+            let Some(values) = values else { continue };
+            let integers =
+                decimal.and_then(|decimal| values.iter().map(|v| decimal.integer(*v)).collect::<Option<Vec<_>>>());
+            match &integers {
+                Some(integers) => self.integers[at].extend(integers),
+                None => self.doubles[at].extend(values),
+            }
+            forms |= (if integers.is_some() { Form::Decimals } else { Form::Doubles } as i32) << (2 * at);
+        }
+        self.decimals.push(decimal);
+        self.forms.push(forms);
+    }
+
+    /// Writes the rows as one row group.
+    pub(super) fn write(&self, file: &mut File, block: &ByteArray) -> Result<()> {
+        let mut group = file.next_row_group()?;
+        self.rows.write(&mut group, block)?;
+        write_decimals(&mut group, &self.decimals)?;
+        encoding::write_scalar::<Int32Type>(&mut group, &self.forms, None)?;
+        for field in Field::ALL {
+            self.write_lists::<Int64Type>(&mut group, (field, Form::Decimals), &self.integers[field as usize])?;
+            self.write_lists::<DoubleType>(&mut group, (field, Form::Doubles), &self.doubles[field as usize])?;
+        }
+        group.close()?;
+        Ok(())
+    }
+
+    /// Writes one list column. A page ends after every [`PAGE_ROWS`] rows, unless it holds only nulls.
+    fn write_lists<T: DataType>(
+        &self,
+        group: &mut RowGroup<'_>,
+        (field, form): (Field, Form),
+        values: &[T::T],
+    ) -> Result<()> {
+        let mut column = encoding::next_column(group)?;
+        let (mut levels, mut from, mut to) = (Levels::default(), 0, 0);
+        for (row, (forms, len)) in self.forms.iter().zip(&self.rows.len).enumerate() {
+            if row % PAGE_ROWS == 0 && to > from {
+                column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
+                levels.clear();
+                from = to;
+            }
+            if field.form_in(*forms as u32) == form {
+                levels.push_list(*len as usize, VALUE);
+                to += *len as usize;
+            } else {
+                levels.push_null();
+            }
+        }
+        column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
+        column.close()
+    }
+}
+
+/// The lists of an hour timeline, back to back.
+pub(super) fn timeline_of(hours: &[Summary]) -> Vec<i64> {
+    let (first, last) = (hours.iter().map(|hour| hour.first_t), hours.iter().map(|hour| hour.last_t));
+    first.chain(last).chain(hours.iter().map(|hour| i64::from(hour.count))).collect()
+}

@@ -1,0 +1,298 @@
+//! Reads hourly summaries, which stay encoded until they are consumed.
+//!
+//! *Terms:* a *batch* is the selected rows of one page, which are decoded together.
+//!
+//! *Invariants:* only the pages of the requested aggregates are fetched. A reader that consumes the series in block
+//! order holds one decoded batch at a time. An hour that a tombstone touches is left out as a whole.
+//!
+//! *Not here:* the layout (`hours`), samples (`packed`).
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use hashbrown::HashMap;
+use parking_lot::Mutex;
+
+use super::Result;
+use super::directory::RowHit;
+use super::fetch::{OpenFile, RowSet};
+use super::hours::{Field, Form, PAGE_ROWS};
+use super::pages::{ListColumn, ListKind, RowValues};
+use super::reader::BlockReader;
+use super::rows_file::RowsFile;
+use super::schema::{HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS};
+use super::select::AllocationCheck;
+use super::size_checks::MAX_VALUES;
+use super::sparse::SparseFile;
+use crate::model::hours::{Aggregates, Summary};
+use crate::model::{Columns, Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
+
+/// The hours to read: those whose last sample is in `samples`.
+#[derive(Debug, Clone, Copy)]
+pub struct HourSelection {
+    pub samples: SampleSelection,
+    pub aggregates: Aggregates,
+}
+
+/// The selected part of an hour timeline.
+struct HourTimeline {
+    /// The number of hours in the full timeline.
+    len: usize,
+    /// The positions of the selected hours, ascending.
+    positions: Vec<u32>,
+    /// First and last timestamp and sample count of each selected hour.
+    hours: Vec<(i64, i64, u32)>,
+    has_histograms: bool,
+}
+
+struct Batch {
+    group: usize,
+    /// A range of `FetchedHours::hits`.
+    hits: Range<usize>,
+    /// The decoded rows that are not yet consumed.
+    decoded: Mutex<Vec<Option<Vec<Summary>>>>,
+}
+
+/// The encoded hours of the series selected from one block.
+struct FetchedHours {
+    rows: Arc<RowsFile>,
+    bytes: SparseFile,
+    /// The fields to decode. `First` and `Last` come first, because others may be implied by them.
+    fields: Vec<Field>,
+    timelines: HashMap<u32, HourTimeline>,
+    hits: Vec<RowHit>,
+    batches: Vec<Batch>,
+}
+
+/// A series whose hours are still packed; its clones yield the same hours.
+#[derive(Clone)]
+pub struct PackedHours {
+    pub labels: Labels,
+    /// Whether any selected hour has native histograms.
+    pub has_histograms: bool,
+    /// The number of selected hours.
+    pub len: usize,
+    /// Series with the same number are decoded together.
+    pub batch: usize,
+    hidden: Option<Arc<TimeRanges>>,
+    fetched: Arc<FetchedHours>,
+    /// Index into `FetchedHours::hits`.
+    at: usize,
+}
+
+/// A series of a rollup, fully decoded.
+#[derive(Debug, Clone)]
+pub struct RollupSeries {
+    pub labels: Labels,
+    pub tails: Columns,
+    pub hours: Vec<Summary>,
+}
+
+impl BlockReader {
+    /// Fetches the hours of the matching series whose hash passes `wanted`, in block order.
+    pub async fn select_hours(
+        &self,
+        matchers: &[Matcher],
+        selection: HourSelection,
+        wanted: impl Fn(u64) -> bool,
+        admit: &AllocationCheck<'_>,
+    ) -> Result<Vec<PackedHours>> {
+        let mut rows = self.matching(matchers, selection.samples.range);
+        rows.retain(|row| wanted(self.index.hash(*row)));
+        self.fetch_hours(&rows, selection, admit).await
+    }
+
+    /// Decodes the series in `rows` of a rollup, in block order.
+    pub async fn read_rollup(&self, rows: Range<u32>) -> Result<Vec<RollupSeries>> {
+        let (rows, samples): (Vec<u32>, SampleSelection) = (rows.collect(), TimeRange::all().into());
+        let selection = HourSelection { samples, aggregates: Aggregates::ALL };
+        let mut hours = self.fetch_hours(&rows, selection, &|_| Ok(())).await?.into_iter().peekable();
+        let mut tails = self.fetch_series(&rows, samples, &|_| Ok(())).await?.into_iter().peekable();
+        let mut found = Vec::with_capacity(rows.len());
+        for labels in rows.into_iter().map(|row| self.index.labels(row)) {
+            let mut series = RollupSeries { labels, tails: Columns::default(), hours: Vec::new() };
+            if let Some(packed) = tails.next_if(|packed| packed.labels == series.labels) {
+                packed.append_to(&mut series.tails)?;
+            }
+            if let Some(packed) = hours.next_if(|packed| packed.labels == series.labels) {
+                packed.append_to(&mut series.hours)?;
+            }
+            found.push(series);
+        }
+        Ok(found)
+    }
+
+    async fn fetch_hours(
+        &self,
+        wanted: &[u32],
+        selection: HourSelection,
+        admit: &AllocationCheck<'_>,
+    ) -> Result<Vec<PackedHours>> {
+        let Some(rows) = self.hours.as_ref().filter(|_| !wanted.is_empty()) else { return Ok(Vec::new()) };
+        admit(wanted.iter().map(|row| size_of::<(PackedHours, RowHit)>() + self.index.label_bytes(*row)).sum())?;
+        let groups = rows.load_overlapping(wanted, selection.samples.range).await?;
+        let Aggregates { min, max, sum, lost } = selection.aggregates;
+        let fields = Field::ALL.into_iter().zip([true, true, min, max, sum, lost]);
+        let fields: Vec<Field> = fields.filter_map(|(field, is_wanted)| is_wanted.then_some(field)).collect();
+        let (mut hits, mut batches, mut byte_ranges) = (Vec::new(), Vec::new(), Vec::new());
+        for group in groups {
+            let in_group = rows.directory(group).map(|d| d.hits(wanted, selection.samples.range)).unwrap_or_default();
+            for (field, form) in lists(&fields) {
+                let with_list: Vec<u32> =
+                    in_group.iter().filter(|hit| field.form_in(hit.forms) == form).map(|hit| hit.row).collect();
+                if !with_list.is_empty() {
+                    rows.file.ranges(group, &[column_name(field, form)], &RowSet::Some(with_list), &mut byte_ranges)?;
+                }
+            }
+            for page in in_group.chunk_by(|a, b| a.row as usize / PAGE_ROWS == b.row as usize / PAGE_ROWS) {
+                batches.push(Batch { group, hits: hits.len()..hits.len() + page.len(), decoded: Mutex::default() });
+                hits.extend_from_slice(page);
+            }
+        }
+        admit(byte_ranges.iter().map(|range| range.end.saturating_sub(range.start) as usize).sum())?;
+        let timelines = self.read_hour_timelines(&rows.file, &hits, &selection.samples);
+        let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
+        let longest = timelines.values().map(|timeline| timeline.hours.len()).max().unwrap_or(0);
+        admit(
+            timelines.values().map(|timeline| 28 * timeline.hours.len()).sum::<usize>()
+                + PAGE_ROWS * longest * size_of::<Summary>(),
+        )?;
+        let fetched = Arc::new(FetchedHours { rows: Arc::clone(rows), bytes, fields, timelines, hits, batches });
+        let positions =
+            fetched.batches.iter().enumerate().flat_map(|(batch, b)| b.hits.clone().map(move |at| (batch, at)));
+        let series = positions.filter_map(|(batch, at)| {
+            let (row, timeline) =
+                (wanted[fetched.hits[at].series_index], fetched.timelines.get(&fetched.hits[at].timeline)?);
+            let (labels, hidden) = (self.index.labels(row), self.tombstones.of(row).cloned());
+            let (has_histograms, len) = (timeline.has_histograms, timeline.hours.len());
+            Some(PackedHours { labels, has_histograms, len, batch, hidden, fetched: Arc::clone(&fetched), at })
+        });
+        Ok(series.collect())
+    }
+
+    /// Reads the timelines of `hits`, which are rows of `referrer`.
+    async fn read_hour_timelines(
+        &self,
+        referrer: &OpenFile,
+        hits: &[RowHit],
+        selection: &SampleSelection,
+    ) -> Result<HashMap<u32, HourTimeline>> {
+        let mut ids: Vec<u32> = hits.iter().map(|hit| hit.timeline).collect();
+        ids.sort_unstable();
+        ids.dedup();
+        let Some(last) = ids.last().copied() else { return Ok(HashMap::new()) };
+        let has_all = |file: &&Arc<OpenFile>| file.footer().num_row_groups() > 0 && (last as usize) < file.rows(0);
+        let missing = || referrer.corrupt(format!("a row refers to missing hour timeline {last}"));
+        let file = self.hour_timelines.as_ref().filter(has_all).ok_or_else(missing)?;
+        let mut byte_ranges = Vec::new();
+        file.ranges(0, &HOUR_TIMELINE_COLUMNS, &RowSet::Some(ids.clone()), &mut byte_ranges)?;
+        let (bytes, mut left) = (file.fetch(byte_ranges).await?, MAX_VALUES as usize);
+        let mut lists: Vec<[Vec<i64>; 3]> = vec![Default::default(); ids.len()];
+        for (at, name) in HOUR_TIMELINE_COLUMNS.into_iter().enumerate() {
+            let read = |column: ListColumn| {
+                column.read(&bytes, &ids, |i, mut row| {
+                    left = left.checked_sub(row.len).ok_or("too many hours for one read")?;
+                    lists[i][at] = row.integers()?;
+                    Ok(())
+                })
+            };
+            ListColumn::named(file, 0, name, ListKind::Timestamps)
+                .and_then(read)
+                .map_err(|reason| file.corrupt(reason))?;
+        }
+        let timelines = ids.into_iter().zip(lists).map(|(id, lists)| Some((id, HourTimeline::new(lists, selection)?)));
+        timelines.collect::<Option<_>>().ok_or_else(|| file.corrupt("the hours of a timeline are inconsistent"))
+    }
+}
+
+impl HourTimeline {
+    fn new([first, last, counts]: [Vec<i64>; 3], selection: &SampleSelection) -> Option<Self> {
+        let len = last.len();
+        let is_ordered = || (0..len).all(|i| first[i] <= last[i] && (i == 0 || last[i - 1] < first[i]));
+        if first.len() != len || counts.len() != len || !is_ordered() {
+            return None;
+        }
+        let positions: Vec<u32> = selection.runs(&last).into_iter().flatten().map(|at| at as u32).collect();
+        let hour = |at: usize| Some((first[at], last[at], u32::try_from(counts[at]).ok()?));
+        let hours: Vec<(i64, i64, u32)> = positions.iter().map(|at| hour(*at as usize)).collect::<Option<_>>()?;
+        Some(Self { len, positions, has_histograms: hours.iter().any(|(.., count)| *count == 0), hours })
+    }
+}
+
+/// The list columns that may hold `fields`.
+fn lists(fields: &[Field]) -> impl Iterator<Item = (Field, Form)> + '_ {
+    fields.iter().flat_map(|field| [(*field, Form::Decimals), (*field, Form::Doubles)])
+}
+
+fn column_name(field: Field, form: Form) -> &'static str {
+    HOUR_COLUMNS[field as usize][usize::from(form == Form::Doubles)]
+}
+
+impl FetchedHours {
+    fn decode(&self, batch: &Batch) -> std::result::Result<Vec<Vec<Summary>>, String> {
+        let hits = &self.hits[batch.hits.clone()];
+        let timelines: Option<Vec<&HourTimeline>> = hits.iter().map(|hit| self.timelines.get(&hit.timeline)).collect();
+        let timelines = timelines.ok_or("rows refer to missing timelines")?;
+        let empty =
+            |&(first_t, last_t, count): &(i64, i64, u32)| Summary { first_t, last_t, count, ..Summary::default() };
+        let mut rows: Vec<Vec<Summary>> =
+            timelines.iter().map(|timeline| timeline.hours.iter().map(empty).collect()).collect();
+        let mut values = Vec::new();
+        for field in self.fields.iter().copied() {
+            let with_form = |form| (0..hits.len()).filter(move |i| field.form_in(hits[*i].forms) == form);
+            for (form, kind) in [(Form::Decimals, ListKind::Decimals), (Form::Doubles, ListKind::Doubles)] {
+                let (indexes, numbers): (Vec<usize>, Vec<u32>) = with_form(form).map(|i| (i, hits[i].row)).unzip();
+                if indexes.is_empty() {
+                    continue;
+                }
+                let column = ListColumn::named(&self.rows.file, batch.group, column_name(field, form), kind)?;
+                column.read(&self.bytes, &numbers, |n, row| {
+                    let i = indexes[n];
+                    gather(row, &hits[i], timelines[i], &mut values)?;
+                    rows[i].iter_mut().zip(&values).for_each(|(hour, v)| *field.of(hour) = *v);
+                    Ok(())
+                })?;
+            }
+            // `lost` is implied by the zero that it starts with.
+            for i in with_form(Form::Implied).filter(|_| field != Field::Lost) {
+                rows[i].iter_mut().for_each(|hour| *field.of(hour) = field.implied(hour));
+            }
+        }
+        Ok(rows)
+    }
+}
+
+/// Replaces `out` with the selected values of a row.
+fn gather(
+    mut row: RowValues<'_, '_>,
+    hit: &RowHit,
+    timeline: &HourTimeline,
+    out: &mut Vec<f64>,
+) -> std::result::Result<(), String> {
+    if row.len != timeline.len || !row.nulls.is_empty() {
+        return Err(format!("a row has {} values for {} hours", row.len, timeline.len));
+    }
+    out.clear();
+    match hit.decimal.filter(|decimal| (decimal.scale, decimal.mul) != (0, 1)) {
+        Some(decimal) => row.gather(&timeline.positions, out, |n| decimal.value(n)),
+        None => row.gather(&timeline.positions, out, |n| n as f64),
+    }
+}
+
+impl PackedHours {
+    /// Appends the hours to `out`. The rest of the batch is decoded too, and cached until it is consumed.
+    pub fn append_to(&self, out: &mut Vec<Summary>) -> Result<()> {
+        let batch = &self.fetched.batches[self.batch];
+        let (mut decoded, at) = (batch.decoded.lock(), self.at - batch.hits.start);
+        if decoded.get(at).is_none_or(Option::is_none) {
+            let rows = self.fetched.decode(batch).map_err(|reason| self.fetched.rows.file.corrupt(reason))?;
+            *decoded = rows.into_iter().map(Some).collect();
+        }
+        let hours = decoded[at].take().unwrap_or_default();
+        match &self.hidden {
+            Some(hidden) => out.extend(hours.iter().filter(|hour| !hidden.overlaps(hour.span()))),
+            None => out.extend_from_slice(&hours),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,208 @@
+//! Hourly summaries of a series, from which range functions can be computed exactly.
+//!
+//! *Terms:*
+//! - *hour*: open on the left, like a PromQL window: the sample of 14:00:00.000 belongs to the hour that ends there.
+//!   Blocks end just before midnight, so a sample at midnight is an hour of its own.
+//! - *tail*: the last five minutes of an hour, whose samples a rollup keeps.
+//!
+//! *Invariants:* a summary depends only on the samples of its hour, so it has the same bits whether the compactor or a
+//! query computes it. Stale markers are ignored.
+//!
+//! *Not here:* storing summaries (`block::hours`), combining them (`promql::functions::hours`).
+
+use super::time::{DAY_MS, HOUR_MS};
+use super::{Columns, TimeRange, is_stale};
+
+/// Length of a tail, in milliseconds.
+pub const TAIL_MS: i64 = 300_000;
+
+/// The last full hour at or before `t`.
+pub fn floor_hour(t: i64) -> i64 {
+    t.saturating_sub(t.rem_euclid(HOUR_MS))
+}
+
+/// The first full hour at or after `t`.
+pub fn ceil_hour(t: i64) -> i64 {
+    t.saturating_add((HOUR_MS - t.rem_euclid(HOUR_MS)) % HOUR_MS)
+}
+
+pub fn is_in_tail(t: i64) -> bool {
+    ceil_hour(t) - t < TAIL_MS
+}
+
+/// The hours that `range` touches.
+pub fn whole_hours(range: TimeRange) -> TimeRange {
+    TimeRange::new(hour_of(range.start).start, hour_of(range.end).end)
+}
+
+/// The timestamps that are summarised together with `t`.
+fn hour_of(t: i64) -> TimeRange {
+    let end = ceil_hour(t);
+    match end.rem_euclid(DAY_MS) == 0 {
+        true if t == end => TimeRange::new(t, t),
+        is_midnight => TimeRange::new(end.saturating_sub(HOUR_MS - 1), end - i64::from(is_midnight)),
+    }
+}
+
+/// Adds `inc` to the running `sum` with compensation `c`; returns the new sum and compensation.
+#[inline(always)]
+pub fn compensated_add(inc: f64, sum: f64, c: f64) -> (f64, f64) {
+    let t = sum + inc;
+    if t.is_infinite() {
+        return (t, 0.0);
+    }
+    // Recover the low bits lost from the smaller operand.
+    let lost = if sum.abs() >= inc.abs() { (sum - t) + inc } else { (inc - t) + sum };
+    (t, c + lost)
+}
+
+/// The values of a [`Summary`] that a reader needs besides `first` and `last`. The others are left unspecified.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Aggregates {
+    pub min: bool,
+    pub max: bool,
+    pub sum: bool,
+    pub lost: bool,
+}
+
+impl Aggregates {
+    pub const ALL: Self = Self { min: true, max: true, sum: true, lost: true };
+
+    pub fn union(self, other: Self) -> Self {
+        Self {
+            min: self.min | other.min,
+            max: self.max | other.max,
+            sum: self.sum | other.sum,
+            lost: self.lost | other.lost,
+        }
+    }
+}
+
+/// A summary of consecutive samples.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Summary {
+    pub first_t: i64,
+    pub last_t: i64,
+    /// The number of samples. 0 marks an hour with native histograms, which must be read from raw samples.
+    pub count: u32,
+    pub first: f64,
+    pub last: f64,
+    /// NaN only if all samples are; likewise `max`.
+    pub min: f64,
+    pub max: f64,
+    /// The compensated sum, in time order.
+    pub sum: f64,
+    /// The sum of the values that precede a fall. A counter's increase is `last - first + lost`.
+    pub lost: f64,
+}
+
+impl Summary {
+    /// Summarises floats in time order; `None` if there are none.
+    pub fn of(mut samples: impl Iterator<Item = (i64, f64)>) -> Option<Self> {
+        let (t, v) = samples.next()?;
+        let (sum, mut compensation) = compensated_add(v, 0.0, 0.0);
+        let mut s = Self { first_t: t, last_t: t, count: 1, first: v, last: v, min: v, max: v, sum, lost: 0.0 };
+        for (t, v) in samples {
+            if v < s.last {
+                s.lost += s.last;
+            }
+            (s.min, s.max) = (lower(s.min, v), higher(s.max, v));
+            (s.sum, compensation) = compensated_add(v, s.sum, compensation);
+            (s.last_t, s.last, s.count) = (t, v, s.count + 1);
+        }
+        if !s.sum.is_infinite() {
+            s.sum += compensation;
+        }
+        Some(s)
+    }
+
+    pub fn has_histograms(&self) -> bool {
+        self.count == 0
+    }
+
+    pub fn span(&self) -> TimeRange {
+        TimeRange::new(self.first_t, self.last_t)
+    }
+}
+
+/// The minimum as `min_over_time` defines it: NaN loses, and the earlier value wins a tie.
+pub fn lower(earlier: f64, later: f64) -> f64 {
+    if later < earlier || earlier.is_nan() { later } else { earlier }
+}
+
+/// Like [`lower`], for the maximum.
+pub fn higher(earlier: f64, later: f64) -> f64 {
+    if later > earlier || earlier.is_nan() { later } else { earlier }
+}
+
+/// Appends a summary for each hour in which `samples` has one.
+pub fn summarise(samples: &Columns, out: &mut Vec<Summary>) {
+    let (ts, mut histograms, mut from) = (&samples.timestamps, samples.histograms.as_slice(), 0);
+    while let Some(end) = ts.get(from).map(|t| hour_of(*t).end) {
+        let to = from + ts[from..].partition_point(|t| *t <= end).max(1);
+        let (in_hour, later) = histograms.split_at(histograms.partition_point(|(at, _)| (*at as usize) < to));
+        let points = ts[from..to].iter().copied().zip(samples.values[from..to].iter().copied());
+        if let Some(summary) = Summary::of(points.filter(|(_, v)| !is_stale(*v))) {
+            let opaque = Summary { first_t: summary.first_t, last_t: summary.last_t, ..Summary::default() };
+            out.push(if in_hour.iter().any(|(_, h)| !h.is_stale()) { opaque } else { summary });
+        }
+        (histograms, from) = (later, to);
+    }
+}
+
+/// Merges stored summaries with those just computed from samples, and appends the result to `out`.
+///
+/// If both have an hour, the computed one normally includes the other's samples, and wins. It loses if it has fewer
+/// samples: then raw samples have expired, or only a tail was read.
+pub fn merge(stored: &[Summary], computed: &[Summary], out: &mut Vec<Summary>) {
+    let weight = |summary: &Summary| if summary.has_histograms() { u32::MAX } else { summary.count };
+    let mut stored = stored.iter().peekable();
+    for new in computed {
+        let hour = hour_of(new.last_t);
+        out.extend(std::iter::from_fn(|| stored.next_if(|old| old.last_t < hour.start)));
+        let same_hour = stored.next_if(|old| old.last_t <= hour.end);
+        out.push(*same_hour.filter(|old| weight(old) > weight(new)).unwrap_or(new));
+    }
+    out.extend(stored);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::stale_nan;
+
+    fn hours(samples: &[(i64, f64)]) -> Vec<Summary> {
+        let (mut columns, mut out) = (Columns::default(), Vec::new());
+        samples.iter().for_each(|(t, v)| columns.push_float(*t, *v));
+        summarise(&columns, &mut out);
+        out
+    }
+
+    #[test]
+    fn hours_are_open_on_the_left_and_midnight_stands_alone() {
+        let times = [DAY_MS - HOUR_MS, DAY_MS - HOUR_MS + 1, DAY_MS - 1, DAY_MS, DAY_MS + 1, DAY_MS + HOUR_MS];
+        let counts: Vec<u32> = hours(&times.map(|t| (t, 1.0))).iter().map(|hour| hour.count).collect();
+        assert_eq!(counts, [1, 2, 1, 2]);
+        assert!(is_in_tail(-HOUR_MS) && is_in_tail(HOUR_MS - TAIL_MS + 1) && !is_in_tail(HOUR_MS - TAIL_MS));
+    }
+
+    #[test]
+    fn a_summary_has_the_values_before_each_fall() {
+        let found = hours(&[(1, 5.0), (2, 7.0), (3, stale_nan()), (4, 1.0), (5, 3.0), (6, 2.0)]);
+        let (first_t, last_t) = (1, 6);
+        let expected =
+            Summary { first_t, last_t, count: 5, first: 5.0, last: 2.0, min: 1.0, max: 7.0, sum: 18.0, lost: 10.0 };
+        assert_eq!(found, [expected]);
+    }
+
+    #[test]
+    fn the_more_complete_summary_of_an_hour_wins() {
+        let stored = hours(&[(1, 1.0), (2, 1.0), (HOUR_MS + 1, 1.0), (3 * HOUR_MS, 1.0)]);
+        let (computed, mut out) = (hours(&[(2, 2.0), (HOUR_MS + 1, 2.0), (2 * HOUR_MS + 1, 2.0)]), Vec::new());
+        merge(&stored[..2], &computed, &mut out);
+        assert_eq!(out.iter().map(|hour| hour.last).collect::<Vec<_>>(), [1.0, 2.0, 2.0]);
+        out.clear();
+        merge(&stored, &computed[..1], &mut out);
+        assert_eq!(out, stored);
+    }
+}
