@@ -7,7 +7,9 @@
 
 use futures::future::BoxFuture;
 
+use super::plan::HoursRequest;
 use crate::error::Error;
+use crate::model::hours::Summary;
 use crate::model::{Columns, Labels, Matcher, SampleSelection};
 
 /// A selector's request to storage.
@@ -31,6 +33,14 @@ pub trait SampleCursor: Send {
             out.append(scratch);
         }
         Ok(())
+    }
+
+    /// Appends the series' stored hourly summaries to `out`. Returns `false` if the cursor yields all samples instead.
+    ///
+    /// Otherwise it yields floats only: those outside the full hours of any window, and all of each hour whose summary
+    /// is missing or outdated.
+    fn read_hours(&mut self, _out: &mut Vec<Summary>) -> Result<bool, Error> {
+        Ok(false)
     }
 
     /// Creates a second cursor over the same samples, sharing the encoded data. Only called before the first read.
@@ -72,4 +82,13 @@ pub struct SeriesSet {
 pub trait Source: Send + Sync {
     /// Returns all matching series with their samples in the range. Series without such samples may be omitted.
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>>;
+
+    /// Like [`Source::select`], but may return cursors that have hourly summaries; see [`SampleCursor::read_hours`].
+    fn select_hours<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        _hours: HoursRequest,
+    ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        self.select(request)
+    }
 }

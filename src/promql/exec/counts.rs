@@ -13,9 +13,12 @@
 
 use super::column::Column;
 use super::pipeline::reader::RangeSamples;
+use crate::model::hours::Summary;
 use crate::model::{Histogram, StepGrid};
+use crate::promql::functions::hours::HourKernel;
 use crate::promql::functions::window::{Edges, Windows, is_absent};
 use crate::promql::plan::{NodeId, Op, Plan};
+use crate::promql::signature::FunctionName;
 
 /// Size of Prometheus' `FloatHistogram`, excluding slice contents, plus a timestamp.
 const HISTOGRAM_BYTES: usize = 168 + 8;
@@ -81,6 +84,19 @@ impl SampleCounts {
             let new_histograms = sum(histograms.lo.max(histograms_before), histograms.hi);
             let newly_read = if stored { new_floats + new_histograms } else { 0 };
             self.add(node, windows.grid, step, queryable, newly_read);
+        }
+    }
+
+    /// Like [`SampleCounts::windowed`], for a series that was read as hours. Their samples are queryable, but not read.
+    pub fn summarised(&mut self, node: NodeId, windows: &Windows, samples: &RangeSamples, hours: &[Summary]) {
+        self.windowed(node, windows, samples, true);
+        let Some(mut kernel) = HourKernel::new(FunctionName::CountOverTime, windows.range) else { return };
+        let (mut totals, mut counted) = (vec![0.0; windows.grid.len()], Edges::default());
+        kernel.run(hours, samples.points(), windows, &mut totals);
+        for (step, total) in totals.into_iter().enumerate().filter(|(_, total)| !is_absent(*total)) {
+            let window = windows.window(step);
+            counted.advance(&samples.ts, window.start, window.end);
+            self.add(node, windows.grid, step, (total as u64).saturating_sub((counted.hi - counted.lo) as u64), 0);
         }
     }
 

@@ -52,7 +52,7 @@ use futures::{StreamExt, TryStreamExt};
 use super::annotations::Annotations;
 use super::ast::Ast;
 use super::duration::folded;
-use super::plan::{self, Fragment, Op, Plan, PlanOptions};
+use super::plan::{self, Fragment, HoursRequest, Op, Plan, PlanOptions};
 use super::source::{SeriesSet, Source};
 use super::stepwise::{self, StepDependency};
 use crate::model::StepGrid;
@@ -83,6 +83,9 @@ pub struct EngineOptions {
     pub type_and_unit_labels: bool,
     /// Samples are counted per step, which costs a second pass over the windows.
     pub count_samples: bool,
+    /// Lets the source answer from hourly summaries. Holds the milliseconds from the first to the last step of the
+    /// query, which may be evaluated in parts.
+    pub hours_span: Option<i64>,
 }
 
 impl Default for EngineOptions {
@@ -95,6 +98,7 @@ impl Default for EngineOptions {
             use_start_timestamps: false,
             type_and_unit_labels: false,
             count_samples: false,
+            hours_span: None,
         }
     }
 }
@@ -176,6 +180,13 @@ impl Engine {
         }
     }
 
+    /// For each request of the plan, how hours can answer it; empty if the options do not allow hours.
+    pub fn hours_requests(&self, plan: &Plan) -> Vec<Option<HoursRequest>> {
+        self.options
+            .hours_span
+            .map_or_else(Vec::new, |span| plan.hours_requests(span, self.options.use_start_timestamps))
+    }
+
     /// Fetches the plan's series, one set per request.
     pub async fn fetch(&self, source: &dyn Source, plan: &Plan, cancel: &CancelToken) -> Result<Vec<SeriesSet>, Error> {
         self.fetch_some(source, plan, |_| true, cancel).await
@@ -189,13 +200,17 @@ impl Engine {
         wanted: impl Fn(usize) -> bool,
         cancel: &CancelToken,
     ) -> Result<Vec<SeriesSet>, Error> {
-        let wanted = &wanted;
+        let (wanted, hours) = (&wanted, &self.hours_requests(plan));
         let selects = plan.requests.iter().enumerate().map(|(number, request)| async move {
             cancel.check()?;
             if request.sight.range.is_empty() || !wanted(number) {
                 return Ok(SeriesSet::default());
             }
-            source.select(request).await.map_err(Error::Storage)
+            let selected = match hours.get(number).copied().flatten() {
+                Some(hours) => source.select_hours(request, hours),
+                None => source.select(request),
+            };
+            selected.await.map_err(Error::Storage)
         });
         // Limit concurrency: a query can have 100,000 requests.
         futures::stream::iter(selects).buffered(REQUESTS_IN_FLIGHT).try_collect().await

@@ -4,17 +4,7 @@
 //!
 //! *Not here:* sums of histograms.
 
-/// Adds `inc` to the running `sum` with compensation `c`; returns the new sum and compensation.
-#[inline(always)]
-pub fn add(inc: f64, sum: f64, c: f64) -> (f64, f64) {
-    let t = sum + inc;
-    if t.is_infinite() {
-        return (t, 0.0);
-    }
-    // Recover the low bits lost from the smaller operand.
-    let lost = if sum.abs() >= inc.abs() { (sum - t) + inc } else { (inc - t) + sum };
-    (t, c + lost)
-}
+pub use crate::model::hours::compensated_add as add;
 
 /// A compensated running mean that survives sums beyond the range of `f64`.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -6,6 +6,7 @@
 
 pub mod histogram_extended;
 pub mod histogram_range;
+pub mod hours;
 pub mod kahan;
 pub mod label;
 pub mod math;

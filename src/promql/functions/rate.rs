@@ -117,6 +117,19 @@ impl ExtrapolatedRate {
     pub fn delta() -> Self {
         Self::new(false, 0.0)
     }
+
+    pub(super) fn is_counter(&self) -> bool {
+        self.counter
+    }
+
+    /// Extrapolates the change between a window's first and last sample to the window's edges.
+    #[inline(always)]
+    pub(super) fn extrapolate(&mut self, change: f64, first: f64, timing: SampleTiming) -> f64 {
+        if timing != self.timing {
+            (self.timing, self.extrapolation) = (timing, Extrapolation::of(timing, self.per));
+        }
+        change * self.extrapolation.factor(change, if self.counter { first } else { f64::NAN }, self.per)
+    }
 }
 
 impl Kernel for ExtrapolatedRate {
@@ -157,24 +170,20 @@ impl Kernel for ExtrapolatedRate {
             to_end: window.end - last_t,
             intervals: n - 1,
         };
-        if timing != self.timing {
-            (self.timing, self.extrapolation) = (timing, Extrapolation::of(timing, self.per));
-        }
-        let counter_first = if self.counter && !from_start { first } else { f64::NAN };
-        result * self.extrapolation.factor(result, counter_first, self.per)
+        self.extrapolate(result, if from_start { f64::NAN } else { first }, timing)
     }
 }
 
 /// Sample timing within a window, in milliseconds. With regular scrapes it is the same at every step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct SampleTiming {
-    to_start: i64,
+pub(super) struct SampleTiming {
+    pub(super) to_start: i64,
     /// From the first sample to the last.
-    first_to_last: i64,
+    pub(super) first_to_last: i64,
     /// Like `first_to_last`, but measured from the counter's start timestamp if that lies in the window.
-    covered: i64,
-    to_end: i64,
-    intervals: usize,
+    pub(super) covered: i64,
+    pub(super) to_end: i64,
+    pub(super) intervals: usize,
 }
 
 /// The factor that extrapolates the difference of the last and first sample towards the window's edges. Cached across

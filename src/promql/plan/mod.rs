@@ -24,6 +24,7 @@
 
 mod build;
 mod fragment;
+mod hours;
 mod inputs;
 mod invariant;
 mod share;
@@ -42,6 +43,7 @@ use crate::model::{Labels, Matcher, StepGrid};
 
 pub use build::build;
 pub use fragment::Fragment;
+pub use hours::HoursRequest;
 
 /// Index of a node in a [`Plan`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]

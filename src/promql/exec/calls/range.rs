@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use super::range_histogram::{HistogramFunction, WindowContents};
+use crate::model::hours::Summary;
 use crate::model::{Histogram, Labels};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::Column;
@@ -15,6 +16,7 @@ use crate::promql::exec::control::CancelToken;
 use crate::promql::exec::error::Error;
 use crate::promql::exec::histogram_notes::start_overlap;
 use crate::promql::exec::reader::RangeSamples;
+use crate::promql::functions::hours::HourKernel;
 use crate::promql::functions::over_time::{Avg, Edge, Extreme, MedianDeviation, Quantile, Sum, Variance};
 use crate::promql::functions::rate::{ExtendedRate, ExtrapolatedRate, InstantRate, Transitions, starts_overlap};
 use crate::promql::functions::regression::{Deriv, PredictLinear, Smoothing};
@@ -71,6 +73,8 @@ pub struct RangeFunction {
     pub span: Span,
     floats: Box<dyn FloatFunction>,
     histograms: HistogramFunction,
+    /// Set if hourly summaries can answer the function.
+    hours: Option<HourKernel>,
     /// Steps whose quantile argument is invalid, with its value.
     bad_quantiles: Vec<(usize, f64)>,
     /// Steps with an invalid smoothing factor, and those with an invalid trend factor, each with the value. They are an
@@ -142,6 +146,7 @@ impl RangeFunction {
             span,
             floats,
             histograms,
+            hours: HourKernel::new(function, range.windows.range),
             bad_quantiles,
             bad_factors,
             extended,
@@ -186,6 +191,15 @@ impl RangeFunction {
                 notes.warning(self.span, format!("quantile value should be between 0 and 1, got {got}"));
             }
         }
+        Ok(())
+    }
+
+    /// Like [`RangeFunction::eval`], from the hours of a series and its samples outside the windows' full hours.
+    pub fn eval_hours(&mut self, hours: &[Summary], samples: &RangeSamples, out: &mut Column) -> Result<(), Error> {
+        let kernel =
+            self.hours.as_mut().ok_or_else(|| Error::query("BUG: this function cannot be computed from hours"))?;
+        out.reset(self.windows.grid.len());
+        kernel.run(hours, samples.points(), &self.windows, &mut out.values);
         Ok(())
     }
 

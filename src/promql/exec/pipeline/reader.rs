@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use crate::model::hours::{self, Summary};
 use crate::model::{Columns, Histogram, ResetHint, StepGrid, is_stale};
 use crate::promql::exec::column::{Column, Sample};
 use crate::promql::exec::error::Error;
@@ -18,6 +19,33 @@ use crate::promql::source::SampleCursor;
 pub fn read_all(cursor: &mut dyn SampleCursor, out: &mut Columns, scratch: &mut Columns) -> Result<(), Error> {
     out.clear();
     cursor.read_into(out, scratch).map_err(Error::Storage)
+}
+
+/// The hourly summaries of one series.
+#[derive(Debug, Default)]
+pub struct SeriesHours {
+    /// Whether the series was read as hours.
+    pub is_used: bool,
+    /// All hours, in time order.
+    pub all: Vec<Summary>,
+    stored: Vec<Summary>,
+    computed: Vec<Summary>,
+}
+
+impl SeriesHours {
+    /// Reads the stored hours of a cursor, if it has any, and brings them up to date with its `samples`.
+    pub fn read(&mut self, cursor: &mut dyn SampleCursor, samples: &Columns) -> Result<(), Error> {
+        self.all.clear();
+        self.is_used = cursor.read_hours(&mut self.all).map_err(Error::Storage)?;
+        if self.is_used && !samples.is_empty() {
+            std::mem::swap(&mut self.all, &mut self.stored);
+            self.all.clear();
+            self.computed.clear();
+            hours::summarise(samples, &mut self.computed);
+            hours::merge(&self.stored, &self.computed, &mut self.all);
+        }
+        Ok(())
+    }
 }
 
 /// Reduces each histogram to its count, sum and reset hint. Unknown hints are resolved here, because reset detection

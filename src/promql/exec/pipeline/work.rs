@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::reader::{RangeSamples, read_all, totals_only};
+use super::reader::{RangeSamples, SeriesHours, read_all, totals_only};
 use super::select::select;
 use super::stage::Stage;
 use crate::model::labels::Quoted;
@@ -153,6 +153,7 @@ pub struct Worker {
     columns: Columns,
     scratch: Columns,
     samples: RangeSamples,
+    hours: SeriesHours,
     /// The metric last annotated as not being a counter, to avoid formatting the same text for every series.
     last_metric: String,
 }
@@ -168,6 +169,7 @@ impl Worker {
             columns: Columns::default(),
             scratch: Columns::default(),
             samples: RangeSamples::default(),
+            hours: SeriesHours::default(),
             last_metric: String::new(),
         }
     }
@@ -182,6 +184,7 @@ impl Worker {
             columns: Columns::default(),
             scratch: Columns::default(),
             samples: RangeSamples::default(),
+            hours: SeriesHours::default(),
             last_metric: String::new(),
         }
     }
@@ -208,7 +211,9 @@ impl Worker {
         match input {
             InputSeries::Stored(mut series) => {
                 read_all(series.cursor.as_mut(), &mut self.columns, &mut self.scratch)?;
-                *read = ReadAmount { samples: self.columns.len(), bytes: self.columns.heap_bytes() };
+                self.hours.read(series.cursor.as_mut(), &self.columns)?;
+                let bytes = self.columns.heap_bytes() + size_of_val(&*self.hours.all);
+                *read = ReadAmount { samples: self.columns.len() + self.hours.all.len(), bytes };
                 (out.labels, out.dropped) = (series.labels, false);
             }
             InputSeries::Made(series) => {
@@ -235,7 +240,10 @@ impl Worker {
                     totals_only(&mut self.columns);
                 }
                 self.samples.take(&mut self.columns, self.rules.with_starts);
-                function.eval(&out.labels, &self.samples, &mut out.column, notes)?;
+                match self.hours.is_used {
+                    true => function.eval_hours(&self.hours.all, &self.samples, &mut out.column)?,
+                    false => function.eval(&out.labels, &self.samples, &mut out.column, notes)?,
+                }
                 annotate_non_counter(function, out, &mut self.last_metric, self.rules.type_labels, notes);
             }
             Leaf::Subquery { function, .. } => {
@@ -254,6 +262,9 @@ impl Worker {
         match &self.leaf {
             Leaf::Ready => {}
             Leaf::Select { windows, .. } => counts.selected(self.node, windows.grid, &series.column),
+            Leaf::Range(function) if self.hours.is_used => {
+                counts.summarised(self.node, &function.windows, &self.samples, &self.hours.all)
+            }
             Leaf::Range(function) => counts.windowed(self.node, &function.windows, &self.samples, true),
             Leaf::Subquery { function, .. } => counts.windowed(self.node, &function.windows, &self.samples, false),
         }

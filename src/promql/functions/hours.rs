@@ -1,0 +1,213 @@
+//! Range functions over hourly summaries.
+//!
+//! *Terms:* a window has up to three *pieces*: the samples before its first full hour, its full hours, and the samples
+//! after them.
+//!
+//! *Invariants:* results equal those over raw samples. Sums, and rates over an hour with several resets, may differ in
+//! their last digits, because the additions are grouped by hour. A window costs O(1) plus its resets and its samples
+//! outside full hours; only sums visit each of its hours.
+//!
+//! *Not here:* which queries use hours (`plan::hours`), computing them (`model::hours`).
+
+use super::kahan;
+use super::over_time::{Edge, Extreme};
+use super::rate::{ExtrapolatedRate, SampleTiming};
+use super::window::{ABSENT, Edges, Kernel, Points, Window, Windows};
+use crate::model::hours::{Aggregates, Summary, ceil_hour, floor_hour, higher, lower};
+use crate::promql::signature::FunctionName;
+
+#[derive(Clone)]
+enum HourFunction {
+    Rate(ExtrapolatedRate),
+    Sum,
+    Avg,
+    Min(Extreme),
+    Max(Extreme),
+    Edge(Edge),
+}
+
+/// Evaluates one function, reusing its buffers from series to series.
+#[derive(Clone)]
+pub struct HourKernel {
+    function: HourFunction,
+    /// The last timestamp of each hour.
+    ends: Vec<i64>,
+    /// The number of samples before each hour, and in all of them.
+    counts: Vec<u64>,
+    /// The minimum or maximum of each hour.
+    extremes: Vec<f64>,
+    /// What counter resets took away, at position `2 * i` just before hour `i` and at `2 * i + 1` inside it.
+    resets: Vec<(usize, f64)>,
+    /// Index of the first reset after the current window's first hour begins.
+    next_reset: usize,
+}
+
+/// The pieces of one window.
+struct Pieces<'a> {
+    before: Option<Summary>,
+    hours: &'a [Summary],
+    /// The position of `hours` in the series.
+    edges: Edges,
+    after: Option<Summary>,
+}
+
+impl HourKernel {
+    /// Returns the kernel of a function over windows of `range` milliseconds, if hours can answer it.
+    pub fn new(function: FunctionName, range: i64) -> Option<Self> {
+        use FunctionName as F;
+        let function = match function {
+            F::Rate => HourFunction::Rate(ExtrapolatedRate::rate(range)),
+            F::Increase => HourFunction::Rate(ExtrapolatedRate::increase()),
+            F::Delta => HourFunction::Rate(ExtrapolatedRate::delta()),
+            F::SumOverTime => HourFunction::Sum,
+            F::AvgOverTime => HourFunction::Avg,
+            F::MinOverTime => HourFunction::Min(Extreme::new(false, false)),
+            F::MaxOverTime => HourFunction::Max(Extreme::new(true, false)),
+            F::CountOverTime => HourFunction::Edge(Edge::Count),
+            F::PresentOverTime | F::AbsentOverTime => HourFunction::Edge(Edge::Present),
+            F::FirstOverTime => HourFunction::Edge(Edge::First),
+            F::LastOverTime => HourFunction::Edge(Edge::Last),
+            F::TsOfFirstOverTime => HourFunction::Edge(Edge::FirstTime),
+            F::TsOfLastOverTime => HourFunction::Edge(Edge::LastTime),
+            _ => return None,
+        };
+        let (ends, counts, extremes, resets) = Default::default();
+        Some(Self { function, ends, counts, extremes, resets, next_reset: 0 })
+    }
+
+    /// The values that the function needs of each hour.
+    pub fn aggregates(&self) -> Aggregates {
+        Aggregates {
+            min: matches!(self.function, HourFunction::Min(_)),
+            max: matches!(self.function, HourFunction::Max(_)),
+            sum: matches!(self.function, HourFunction::Sum | HourFunction::Avg),
+            lost: matches!(&self.function, HourFunction::Rate(rate) if rate.is_counter()),
+        }
+    }
+
+    /// Evaluates all windows of one series, which must be an hour or longer and contain a full hour. `points` must
+    /// include every sample of a window that is outside its full hours.
+    pub fn run(&mut self, hours: &[Summary], points: Points<'_>, windows: &Windows, out: &mut [f64]) {
+        self.begin(hours);
+        let (mut full, mut leading, mut trailing) = (Edges::default(), Edges::default(), Edges::default());
+        let summarise = |edges: &mut Edges, start, end| {
+            if start == end {
+                return None;
+            }
+            edges.advance(points.ts, start, end);
+            Summary::of((edges.lo..edges.hi).map(|i| (points.ts[i], points.vs[i])))
+        };
+        for (step, slot) in out.iter_mut().enumerate() {
+            let window = windows.window(step);
+            let (from, to) = (ceil_hour(window.start), floor_hour(window.end));
+            full.advance(&self.ends, from, to);
+            let (before, after) =
+                (summarise(&mut leading, window.start, from), summarise(&mut trailing, to, window.end));
+            let pieces = Pieces { before, hours: &hours[full.lo..full.hi], edges: full, after };
+            *slot = self.eval(&pieces, window).unwrap_or(ABSENT);
+        }
+    }
+
+    fn begin(&mut self, hours: &[Summary]) {
+        self.ends.clear();
+        self.ends.extend(hours.iter().map(|hour| hour.last_t));
+        let mut total = 0;
+        self.counts.clear();
+        self.counts.push(0);
+        self.counts.extend(hours.iter().map(|hour| {
+            total += u64::from(hour.count);
+            total
+        }));
+        self.extremes.clear();
+        self.resets.clear();
+        self.next_reset = 0;
+        let no_points = Points { ts: &[], vs: &[], starts: &[] };
+        match &mut self.function {
+            HourFunction::Min(extreme) => {
+                extreme.begin(no_points);
+                self.extremes.extend(hours.iter().map(|hour| hour.min));
+            }
+            HourFunction::Max(extreme) => {
+                extreme.begin(no_points);
+                self.extremes.extend(hours.iter().map(|hour| hour.max));
+            }
+            HourFunction::Rate(rate) if rate.is_counter() => {
+                let mut previous = f64::NAN;
+                for (i, hour) in hours.iter().enumerate() {
+                    if hour.first < previous {
+                        self.resets.push((2 * i, previous));
+                    }
+                    if hour.lost != 0.0 {
+                        self.resets.push((2 * i + 1, hour.lost));
+                    }
+                    previous = hour.last;
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// The value of one window; `None` if it has none.
+    #[inline(always)]
+    fn eval(&mut self, pieces: &Pieces<'_>, window: Window) -> Option<f64> {
+        let (before, after, Edges { lo, hi }) = (pieces.before.as_ref(), pieces.after.as_ref(), pieces.edges);
+        let first = before.or(pieces.hours.first()).or(after)?;
+        let last = after.or(pieces.hours.last()).or(before)?;
+        let outside = |piece: Option<&Summary>| piece.map_or(0, |piece| u64::from(piece.count));
+        let count = outside(before) + self.counts[hi] - self.counts[lo] + outside(after);
+        let points = Points { ts: &self.ends, vs: &self.extremes, starts: &[] };
+        let inside = |extreme: &mut Extreme| (lo < hi).then(|| extreme.eval(points, lo, hi, window));
+        match &mut self.function {
+            HourFunction::Edge(Edge::Count) => Some(count as f64),
+            HourFunction::Edge(Edge::Present) => Some(1.0),
+            HourFunction::Edge(Edge::First) => Some(first.first),
+            HourFunction::Edge(Edge::Last) => Some(last.last),
+            HourFunction::Edge(Edge::FirstTime) => Some(first.first_t as f64 / 1000.0),
+            HourFunction::Edge(Edge::LastTime) => Some(last.last_t as f64 / 1000.0),
+            HourFunction::Sum => Some(sum(pieces)),
+            HourFunction::Avg => Some(sum(pieces) / count as f64),
+            HourFunction::Min(extreme) => {
+                [before.map(|p| p.min), inside(extreme), after.map(|p| p.min)].into_iter().flatten().reduce(lower)
+            }
+            HourFunction::Max(extreme) => {
+                [before.map(|p| p.max), inside(extreme), after.map(|p| p.max)].into_iter().flatten().reduce(higher)
+            }
+            HourFunction::Rate(_) if count < 2 => None,
+            HourFunction::Rate(rate) => {
+                let mut change = last.last - first.first;
+                if rate.is_counter() {
+                    self.next_reset +=
+                        self.resets[self.next_reset..].iter().take_while(|(at, _)| *at <= 2 * lo).count();
+                    let inside = self.resets[self.next_reset..].iter().take_while(|(at, _)| *at < 2 * hi);
+                    change = with_resets(change, pieces, inside.map(|(_, lost)| *lost));
+                }
+                let (to_start, to_end) = (first.first_t - window.start, window.end - last.last_t);
+                let (covered, intervals) = (last.last_t - first.first_t, count as usize - 1);
+                let timing = SampleTiming { to_start, first_to_last: covered, covered, to_end, intervals };
+                Some(rate.extrapolate(change, first.first, timing))
+            }
+        }
+    }
+}
+
+fn sum(pieces: &Pieces<'_>) -> f64 {
+    let all = pieces.before.iter().chain(pieces.hours).chain(&pieces.after);
+    let (sum, compensation) = all.fold((0.0, 0.0), |(sum, c), piece| kahan::add(piece.sum, sum, c));
+    if sum.is_infinite() { sum } else { sum + compensation }
+}
+
+/// Adds what counter resets took away, in time order. `inside` are the resets within and between the full hours.
+#[inline(always)]
+fn with_resets(mut change: f64, pieces: &Pieces<'_>, inside: impl Iterator<Item = f64>) -> f64 {
+    let between = |earlier: &Summary, later: &Summary| if later.first < earlier.last { earlier.last } else { 0.0 };
+    if let Some(before) = &pieces.before {
+        change += before.lost;
+        change += pieces.hours.first().map_or(0.0, |hour| between(before, hour));
+    }
+    inside.for_each(|lost| change += lost);
+    if let Some(after) = &pieces.after {
+        change += pieces.hours.last().or(pieces.before.as_ref()).map_or(0.0, |earlier| between(earlier, after));
+        change += after.lost;
+    }
+    change
+}
