@@ -26,7 +26,8 @@ pub mod docs;
 pub(crate) mod environment;
 pub(crate) mod features;
 pub(crate) mod live;
-pub(crate) mod section;
+pub(crate) mod retention;
+mod section;
 pub(crate) mod settings;
 pub(crate) mod value;
 mod yaml;
@@ -37,7 +38,6 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
-use crate::model::time::WINDOW_MS;
 pub use alerting::Alerting;
 use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
@@ -279,17 +279,15 @@ impl Config {
         Ok(())
     }
 
-    /// Rejects a retention shorter than a head window, because samples stay in memory for that long anyway.
     fn check_retention(&self) -> Result<(), Error> {
         let tenants = self.overrides.iter().map(|(tenant, limits)| (format!("overrides.{tenant}."), limits));
-        let mut all_limits = std::iter::once(("limits.".to_owned(), &self.limits)).chain(tenants);
-        match all_limits.find(|(_, limits)| limits.retention_ms().is_some_and(|ms| ms < WINDOW_MS)) {
-            Some((prefix, _)) => {
-                let message = "must be 0s, which keeps samples for ever, or at least 2h".to_owned();
-                Err(Error::InvalidSetting { key: format!("{prefix}retention"), message })
-            }
-            None => Ok(()),
-        }
+        std::iter::once(("limits.".to_owned(), &self.limits)).chain(tenants).try_for_each(|(prefix, limits)| {
+            let invalid = |(name, reason): (_, &str)| Error::InvalidSetting {
+                key: format!("{prefix}{name}"),
+                message: reason.into(),
+            };
+            limits.check_retention().map_err(invalid)
+        })
     }
 
     /// Fills in the defaults that depend on other settings or on the host.

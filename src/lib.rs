@@ -3,10 +3,12 @@
 //! This file is the table of contents, in the order of dependencies: a module imports only from modules above its own
 //! (`tests/layering.rs` checks it). `docs/architecture.md` walks one sample and one query through them.
 
-// Basic types, configuration and the environment.
+// Basic types, the query language, configuration and the environment.
 pub mod error;
 
 pub mod model;
+
+pub mod promql;
 
 pub mod config;
 
@@ -20,8 +22,6 @@ pub mod proto;
 pub mod peers;
 
 pub mod chunk;
-
-pub mod promql;
 
 pub(crate) mod rules;
 

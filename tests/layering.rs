@@ -12,13 +12,13 @@ use source::Source;
 const ORDER: [&str; 23] = [
     "error",
     "model",
+    "promql",
     "config",
     "telemetry",
     "env",
     "proto",
     "peers",
     "chunk",
-    "promql",
     "rules",
     "raft",
     "head",
@@ -36,8 +36,11 @@ const ORDER: [&str; 23] = [
 ];
 
 /// Modules restricted to a subset of their predecessors.
-const RESTRICTED: [(&str, &[&str]); 3] =
-    [("config", &["error", "model"]), ("promql", &["error", "model"]), ("rules", &["error", "model", "promql"])];
+const RESTRICTED: [(&str, &[&str]); 3] = [
+    ("config", &["error", "model", "promql"]),
+    ("promql", &["error", "model"]),
+    ("rules", &["error", "model", "promql"]),
+];
 
 /// Modules that must not import each other; `ingest` connects them.
 const INDEPENDENT: [&str; 3] = ["raft", "head", "block"];

@@ -274,5 +274,5 @@ fn a_live_series_marked_stale_is_detected() {
 
 #[test]
 fn a_delete_that_skips_the_heads_is_detected() {
-    assert_detected("delete-skips-heads", 1, &["deleted_samples_stay_gone"]);
+    assert_detected("delete-skips-heads", 2, &["deleted_samples_stay_gone"]);
 }

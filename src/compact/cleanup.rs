@@ -1,4 +1,4 @@
-//! Removes deleted samples from blocks, and finishes deletes.
+//! Rewrites blocks without their deleted samples and expired series, and finishes deletes.
 //!
 //! *Terms:* a delete is *finished* when it is removed from the table, because nothing is left for it to hide.
 //!
@@ -17,9 +17,13 @@
 use std::sync::Arc;
 
 use super::compactor::{PlanningView, next_sequence, write_raw};
+use super::expiry::{age_ms, may_expire};
+use super::merge::MergeInput;
 use super::output::{OutputSpec, removes};
 use super::plan::period_length;
+use super::rollup_plan::RollupUnit;
 use super::{CompactError, Compactor};
+use crate::config::Limits;
 use crate::meta::LeaseGuard;
 use crate::meta::editor::MAX_ATTEMPTS;
 use crate::model::TenantId;
@@ -35,6 +39,35 @@ const MAX_WAITING_DELETES: usize = 100;
 /// A commit takes no further block once it has this many blocks, or has rewritten this many samples.
 const MAX_BLOCKS_PER_COMMIT: usize = 256;
 const MAX_SAMPLES_PER_COMMIT: u64 = 1 << 27;
+
+/// The reason for rewriting blocks. Every rewrite also applies the pending deletes.
+enum Removal {
+    /// The deletes up to this version.
+    Deletes { newest: u64 },
+    /// The series that retention rules have made expire at `now`.
+    Expired { limits: Arc<Limits>, now: i64 },
+}
+
+impl Removal {
+    /// Whether a block needs the removal. It no longer does once it is rewritten or retagged.
+    fn is_due(&self, table: &TableSnapshot, block: &Block) -> bool {
+        match self {
+            Self::Deletes { newest } => block.pending_deletes().any(|delete| delete.version <= *newest),
+            Self::Expired { limits, .. } => {
+                self.expiry_mark(block) != block.tags.expiry_mark && may_expire(table, block, limits)
+            }
+        }
+    }
+
+    /// The expiry mark of a block after the removal.
+    fn expiry_mark(&self, block: &Block) -> Option<u64> {
+        let mark = match self {
+            Self::Deletes { .. } => None,
+            Self::Expired { limits, now } => limits.expiry_mark(block.is_rollup(), age_ms(block, *now)),
+        };
+        mark.or(block.tags.expiry_mark)
+    }
+}
 
 impl Compactor {
     /// Removes a tenant's deleted samples from its blocks without waiting for the next pass.
@@ -64,25 +97,55 @@ impl Compactor {
             return is_flushed.map(drop);
         }
         // Later deletes wait for the next pass, or a steady stream of them would never let this one end.
-        let needs_rewrite = |block: &Block| block.pending_deletes().any(|delete| delete.version <= newest.version);
-        self.rewrite_all(tenant, &needs_rewrite, lease).await?;
+        self.rewrite_all(tenant, &Removal::Deletes { newest: newest.version }, lease).await?;
         if is_flushed? { self.finish(tenant, newest.version).await } else { Ok(()) }
     }
 
-    /// Rewrites the readable blocks for which `is_needed` holds. A rewrite must end that condition.
-    async fn rewrite_all(
+    /// Whether retention rules have made series expire in any block at `now`.
+    pub(super) fn has_expired_series(&self, table: &TableSnapshot, now: Option<i64>) -> bool {
+        let removal = now.map(|now| Removal::Expired { limits: self.config.limits_of(table.tenant()), now });
+        removal.is_some_and(|removal| !self.blocks_to_rewrite(table, &removal).is_empty())
+    }
+
+    /// Removes the series that retention rules have made expire at `now`.
+    pub(super) async fn expire_series(
         &self,
         tenant: &TenantId,
-        is_needed: &(dyn Fn(&Block) -> bool + Sync),
+        now: Option<i64>,
         lease: &LeaseGuard,
     ) -> Result<(), CompactError> {
+        let (Some(now), Some(view)) = (now, self.view(tenant).await?) else { return Ok(()) };
+        let limits = self.config.limits_of(tenant);
+        let removal = Removal::Expired { limits: Arc::clone(&limits), now };
+        if self.blocks_to_rewrite(&view.table, &removal).is_empty()
+            || !self.peers_agree_on_retention(tenant, &limits).await
+        {
+            return Ok(());
+        }
+        self.rewrite_all(tenant, &removal, lease).await
+    }
+
+    /// The blocks for the next commit.
+    fn blocks_to_rewrite(&self, table: &TableSnapshot, removal: &Removal) -> Vec<Arc<Block>> {
+        // A rollup is rebuilt together with the other blocks of its period.
+        let is_readable = |block: &Block| match block.is_rollup() {
+            true => {
+                let period = RollupUnit::at(table, block.tags.range.start).range();
+                !table.blocks().iter().any(|other| other.tags.range.overlaps(&period) && self.is_quarantined(other))
+            }
+            false => !self.is_quarantined(block),
+        };
+        let blocks = table.blocks().iter().filter(|block| removal.is_due(table, block) && is_readable(block));
+        blocks.take(MAX_BLOCKS_PER_COMMIT).cloned().collect()
+    }
+
+    async fn rewrite_all(&self, tenant: &TenantId, removal: &Removal, lease: &LeaseGuard) -> Result<(), CompactError> {
         while let Some(view) = self.view(tenant).await? {
-            let blocks = view.table.blocks().iter().filter(|block| is_needed(block) && !self.is_quarantined(block));
-            let blocks: Vec<Arc<Block>> = blocks.take(MAX_BLOCKS_PER_COMMIT).cloned().collect();
+            let blocks = self.blocks_to_rewrite(&view.table, removal);
             if blocks.is_empty() {
                 break;
             }
-            self.unless_unreadable(tenant, self.rewrite(&view, &blocks, lease).await)?;
+            self.unless_unreadable(tenant, self.rewrite(&view, blocks, removal, lease).await)?;
         }
         Ok(())
     }
@@ -91,35 +154,66 @@ impl Compactor {
     async fn rewrite(
         &self,
         view: &PlanningView,
-        blocks: &[Arc<Block>],
+        blocks: Vec<Arc<Block>>,
+        removal: &Removal,
         lease: &LeaseGuard,
     ) -> Result<(), CompactError> {
-        let (mut output, mut change, mut replaced, mut samples) =
-            (self.output(view), TableChange::default(), Vec::new(), 0);
+        let (mut output, mut replaced, mut retagged) = (self.output(view), Vec::<Arc<Block>>::new(), Vec::new());
+        let is_among = |blocks: &[Arc<Block>], block: &Arc<Block>| blocks.iter().any(|other| Arc::ptr_eq(other, block));
         for block in blocks {
-            let inputs = self.open(std::slice::from_ref(block)).await?;
-            let deletes_applied = view.tags(0).deletes_applied.max(block.tags.deletes_applied);
-            let tags = BlockTags { deletes_applied, ..block.tags.clone() };
-            if !inputs.iter().any(|input| input.reader.hides_anything()) {
-                change.actions.extend(view.table.retag(block, &tags));
+            if is_among(&replaced, &block) {
                 continue;
             }
-            // Without a shard the block is no longer a flush, whose samples a head may still hold.
-            let spec = OutputSpec { tags: BlockTags { shard: None, ..tags }, length: period_length(block) };
-            output = write_raw(output, inputs, spec).await?;
-            replaced.push(Arc::clone(block));
-            samples += block.tags.samples;
-            if samples >= MAX_SAMPLES_PER_COMMIT {
+            let inputs = self.open_without(view, std::slice::from_ref(&block), removal).await?;
+            let deletes_applied = view.tags(0).deletes_applied.max(block.tags.deletes_applied);
+            let tags = BlockTags { deletes_applied, expiry_mark: removal.expiry_mark(&block), ..block.tags.clone() };
+            if !inputs.iter().any(|input| input.reader.hides_anything()) {
+                retagged.push((block, tags));
+            } else if block.is_rollup() {
+                let unit = RollupUnit::at(&view.table, block.tags.range.start);
+                let stored = self.open_without(view, &unit.stored, removal).await?;
+                output = self.write_rollup(view, output, &unit, stored).await?;
+                replaced.extend(unit.stored);
+            } else {
+                // Without a shard the block is no longer a flush, whose samples a head may still hold.
+                let spec = OutputSpec { tags: BlockTags { shard: None, ..tags }, length: period_length(&block) };
+                output = write_raw(output, inputs, spec).await?;
+                replaced.push(block);
+            }
+            if replaced.iter().map(|block| block.tags.samples).sum::<u64>() >= MAX_SAMPLES_PER_COMMIT {
                 break;
             }
         }
-        (change.adds, change.removes) = (output.adds, removes(&view.table, &replaced, true));
+        retagged.retain(|(block, _)| !is_among(&replaced, block));
+        let actions = retagged.iter().flat_map(|(block, tags)| view.table.retag(block, tags)).collect();
+        let removes = removes(&view.table, &replaced, true);
+        let change = TableChange { adds: output.adds, removes, actions, transactions: Vec::new() };
         self.commit(view, lease, output.started_ms, &change).await?;
         self.metrics.rewritten.inc_by(replaced.len() as u64);
         if !replaced.is_empty() {
             tracing::info!(tenant = %view.table.tenant(), blocks = replaced.len(), "rewrote blocks without removed samples");
         }
         Ok(())
+    }
+
+    /// Opens blocks with their pending deletes and their expired series hidden.
+    async fn open_without(
+        &self,
+        view: &PlanningView,
+        blocks: &[Arc<Block>],
+        removal: &Removal,
+    ) -> Result<Vec<MergeInput>, CompactError> {
+        let mut inputs = self.open(blocks).await?;
+        if let Removal::Expired { limits, now } = removal {
+            for (input, block) in
+                inputs.iter_mut().zip(blocks).filter(|(_, block)| may_expire(&view.table, block, limits))
+            {
+                input.reader = input
+                    .reader
+                    .hiding_series(|labels| limits.is_expired(labels, block.is_rollup(), age_ms(block, *now)));
+            }
+        }
+        Ok(inputs)
     }
 
     /// Finishes those deletes up to `newest` that no block needs. All shards must have applied and flushed them.

@@ -7,7 +7,8 @@
 //! *Flow:* for each table with pending work:
 //! 1. Acquire the table's lease and remove expired blocks.
 //! 2. Read the next sequence number and plan the oldest job. Merge, upload and commit. Repeat until no job remains.
-//! 3. Remove deleted samples from the other blocks (`cleanup`).
+//! 3. Likewise, write and merge rollups (`rollup`).
+//! 4. Remove deleted and expired series from the other blocks (`cleanup`).
 //!
 //! *Invariants:*
 //! - All nodes compact, but only the lease holder works on a given table.
@@ -64,6 +65,8 @@ pub struct CompactionSummary {
     pub blocks: u64,
     /// Blocks that were removed because they were older than the retention.
     pub expired: u64,
+    /// Periods whose rollups were written or merged.
+    pub rollups: u64,
     /// Compactions that failed; the log has the reasons.
     pub failed: u64,
     /// Tables skipped because another node holds their lease.
@@ -170,6 +173,8 @@ impl Compactor {
         let Some(view) = self.view(tenant).await? else { return Ok(()) };
         let has_work = self.next_job(&view.table, eligibility).is_some()
             || !self.expired_blocks(&view.table, now).is_empty()
+            || self.next_rollup_job(&view.table, eligibility).is_some()
+            || self.has_expired_series(&view.table, now)
             || !view.table.deletes().is_empty();
         if !has_work {
             return Ok(());
@@ -187,6 +192,13 @@ impl Compactor {
                 None => {}
             }
         }
+        loop {
+            match self.unless_unreadable(tenant, self.roll_up(tenant, eligibility, &lease).await)? {
+                Some(0) => break,
+                periods => summary.rollups += periods.unwrap_or(0),
+            }
+        }
+        self.expire_series(tenant, now, &lease).await?;
         self.clean_up(tenant, eligibility == Eligibility::ALWAYS, &lease).await
     }
 
@@ -227,8 +239,12 @@ impl Compactor {
 
     fn next_job(&self, table: &TableSnapshot, eligibility: Eligibility) -> Option<CompactionJob> {
         let quarantined = self.quarantined.lock().keys().cloned().collect();
-        let longest_ms = self.config.limits_of(table.tenant()).longest_block_ms();
-        jobs(table, eligibility, &quarantined, longest_ms).into_iter().next()
+        let (limits, now) = (self.config.limits_of(table.tenant()), self.clock.now_ms());
+        limits.block_lengths(false).into_iter().find_map(|(min_age_ms, longest_ms)| {
+            let ended_by_ms = if min_age_ms == 0 { i64::MAX } else { now.saturating_sub(min_age_ms) };
+            let eligibility = Eligibility { ended_by_ms: ended_by_ms.min(eligibility.ended_by_ms), ..eligibility };
+            jobs(table, eligibility, &quarantined, longest_ms).into_iter().next()
+        })
     }
 
     /// Compacts a tenant's oldest eligible period. Returns the number of input blocks, or 0 if no period is eligible.
@@ -242,7 +258,8 @@ impl Compactor {
         let Some(job) = self.next_job(&view.table, eligibility) else { return Ok(0) };
         let started = self.clock.monotonic();
         let (output, inputs) = (self.output(&view), self.open(&job.blocks).await?);
-        let output = write_raw(output, inputs, OutputSpec { tags: view.tags(job.start), length: job.length }).await?;
+        let tags = BlockTags { is_rolled_up: job.blocks.iter().all(|b| b.tags.is_rolled_up), ..view.tags(job.start) };
+        let output = write_raw(output, inputs, OutputSpec { tags, length: job.length }).await?;
         let bytes_out: u64 = output.adds.iter().map(|add| add.size).sum();
         let deletes_samples = job.blocks.iter().any(|block| block.has_pending_deletes());
         let removes = removes(&view.table, &job.blocks, deletes_samples);

@@ -4,9 +4,10 @@
 //! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, and
 //!   pauses if that time has jumped recently (`meta::RecordedTime`).
 //! - A single wrong configuration file cannot expire data. Every reachable node must have the same retention.
-//! - Blocks are removed whole and never rewritten, so a block keeps all its samples until its newest has expired.
+//! - A series expires in a block as a whole, once the block's newest sample is older than the series' retention.
 //!
-//! *Not here:* block lengths (`plan`), deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
+//! *Not here:* removing series that a rule expires early (`cleanup`), block lengths (`plan`),
+//! deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,15 +22,30 @@ use crate::meta::{Command, LeaseGuard, protocol};
 use crate::model::{NodeId, TenantId};
 use crate::store::TableSnapshot;
 use crate::store::catalog::{Block, TableChange};
+use crate::store::layout::RAW;
 
 /// Timeout for requesting a tenant's retention from a peer.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a retention mismatch may last before it is logged. Nodes reload their configuration one at a time.
 const MISMATCH_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
-/// The blocks whose newest sample is older than `before_ms`.
-pub(crate) fn expired(table: &TableSnapshot, before_ms: i64) -> Vec<Arc<Block>> {
-    table.blocks().iter().filter(|block| block.tags.range.end < before_ms).cloned().collect()
+/// The time since a block's newest sample.
+pub(super) fn age_ms(block: &Block, now: i64) -> i64 {
+    now.saturating_sub(block.tags.range.end)
+}
+
+/// Whether samples of a block may expire. Raw samples whose rollups outlive them wait until those are complete.
+pub(super) fn may_expire(table: &TableSnapshot, block: &Block, limits: &Limits) -> bool {
+    block.is_rollup()
+        || !limits.rollups_outlive_raw()
+        || table.blocks_in(RAW, block.tags.range).all(|b| b.tags.is_rolled_up)
+}
+
+/// The blocks whose series have all expired at `now`.
+pub(crate) fn expired(table: &TableSnapshot, limits: &Limits, now: i64) -> Vec<Arc<Block>> {
+    let is_over =
+        |block: &Block| limits.longest_keep_ms(block.is_rollup()).is_some_and(|keep| age_ms(block, now) > keep);
+    table.blocks().iter().filter(|block| is_over(block) && may_expire(table, block, limits)).cloned().collect()
 }
 
 impl Compactor {
@@ -66,9 +82,7 @@ impl Compactor {
 
     /// The blocks whose newest sample has expired at `now`.
     pub(super) fn expired_blocks(&self, table: &TableSnapshot, now: Option<i64>) -> Vec<Arc<Block>> {
-        let retention_ms = self.config.limits_of(table.tenant()).retention_ms();
-        now.zip(retention_ms)
-            .map_or_else(Vec::new, |(now, retention_ms)| expired(table, now.saturating_sub(retention_ms)))
+        now.map_or_else(Vec::new, |now| expired(table, &self.config.limits_of(table.tenant()), now))
     }
 
     /// Removes expired blocks from a tenant's table, under its lease. Returns the number removed.
@@ -79,8 +93,9 @@ impl Compactor {
         lease: &LeaseGuard,
     ) -> Result<u64, CompactError> {
         let Some(view) = self.view(tenant).await? else { return Ok(0) };
-        let blocks = self.expired_blocks(&view.table, now);
-        if blocks.is_empty() || !self.peers_agree_on_retention(tenant).await {
+        let limits = self.config.limits_of(tenant);
+        let blocks = now.map_or_else(Vec::new, |now| expired(&view.table, &limits, now));
+        if blocks.is_empty() || !self.peers_agree_on_retention(tenant, &limits).await {
             return Ok(0);
         }
         let change = TableChange { removes: removes(&view.table, &blocks, true), ..TableChange::default() };
@@ -92,8 +107,8 @@ impl Compactor {
     }
 
     /// Whether all reachable nodes have the same retention for a tenant as this node.
-    async fn peers_agree_on_retention(&self, tenant: &TenantId) -> bool {
-        let mine = self.config.limits_of(tenant).retention_ms();
+    pub(super) async fn peers_agree_on_retention(&self, tenant: &TenantId, limits: &Limits) -> bool {
+        let mine = (limits.retention_ms(), limits.retention_fingerprint());
         let others: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(|node| *node != self.me).collect();
         let requests = others.into_iter().map(|node| async move {
             let retention = self.meta.peers.retention_of(node, tenant, PEER_TIMEOUT).await;
@@ -109,8 +124,8 @@ impl Compactor {
         let since = mismatches.entry(tenant.clone()).or_insert(now);
         if now.saturating_sub(*since) >= MISMATCH_GRACE_PERIOD {
             *since = now;
-            let (mine, theirs) = (Limits::format_retention(mine), Limits::format_retention(theirs));
-            let hint = "the tenant's blocks do not expire: set the same limits.retention on all nodes and reload them";
+            let (mine, theirs) = (Limits::format_retention(mine.0), Limits::format_retention(theirs.0));
+            let hint = "the tenant's blocks do not expire: set the same retention, retention_1h and retention_rules on all nodes";
             tracing::warn!(%tenant, node = node.0, mine, theirs, hint, "retention differs between nodes");
         }
         false

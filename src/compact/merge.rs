@@ -40,6 +40,7 @@ pub(crate) struct MergedSeries {
 /// A k-way merge over the series of several blocks.
 pub(crate) struct SeriesMerger {
     inputs: Vec<InputCursor>,
+    range: TimeRange,
     /// The next series of each input that has one.
     next: BinaryHeap<Reverse<HeapEntry>>,
 }
@@ -59,9 +60,14 @@ struct HeapEntry {
 
 impl SeriesMerger {
     pub(crate) async fn new(inputs: Vec<MergeInput>) -> Result<Self, CompactError> {
-        let mut merger = Self { inputs: Vec::with_capacity(inputs.len()), next: BinaryHeap::new() };
+        Self::within(inputs, TimeRange::all()).await
+    }
+
+    /// Merges only the samples and exemplars in `range`.
+    pub(crate) async fn within(inputs: Vec<MergeInput>, range: TimeRange) -> Result<Self, CompactError> {
+        let mut merger = Self { inputs: Vec::with_capacity(inputs.len()), range, next: BinaryHeap::new() };
         for (i, input) in inputs.into_iter().enumerate() {
-            let exemplars = input.reader.exemplars(&[] as &[Matcher], TimeRange::all()).await;
+            let exemplars = input.reader.exemplars(&[] as &[Matcher], range).await;
             let exemplars = exemplars.map_err(|e| input.block_error(e))?.into_iter().collect();
             merger.inputs.push(InputCursor { input, fetched_series: Vec::new().into_iter(), next_row: 0, exemplars });
             merger.advance(i).await?;
@@ -106,7 +112,7 @@ impl SeriesMerger {
         while cursor.fetched_series.as_slice().is_empty() && cursor.next_row < series_count {
             let end = series_count.min(cursor.next_row + SERIES_BATCH_SIZE);
             let rows: Vec<u32> = (cursor.next_row as u32..end as u32).collect();
-            let packed = cursor.input.reader.fetch_series(&rows, TimeRange::all().into(), &|_| Ok(())).await;
+            let packed = cursor.input.reader.fetch_series(&rows, self.range.into(), &|_| Ok(())).await;
             cursor.fetched_series = packed.map_err(|e| cursor.input.block_error(e))?.into_iter();
             cursor.next_row = end;
         }
@@ -118,7 +124,7 @@ impl SeriesMerger {
 }
 
 impl MergeInput {
-    fn block_error(&self, source: crate::block::Error) -> CompactError {
+    pub(super) fn block_error(&self, source: crate::block::Error) -> CompactError {
         CompactError::Block { block: self.name.clone(), source }
     }
 }

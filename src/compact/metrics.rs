@@ -23,6 +23,7 @@ pub struct Metrics {
     pub(super) expired: Counter,
     /// Blocks that were rewritten to remove samples.
     pub(super) rewritten: Counter,
+    pub(super) rollups: Counter,
     /// Failed compactions, which the next pass retries.
     pub failures: Counter,
     /// Blocks excluded from compaction because they cannot be read.
@@ -41,6 +42,7 @@ impl Metrics {
             seconds: Histogram::new(exponential_buckets(0.1, 2.0, 14)),
             expired: Counter::default(),
             rewritten: Counter::default(),
+            rollups: Counter::default(),
             failures: Counter::default(),
             quarantined: Gauge::default(),
         };
@@ -57,6 +59,7 @@ impl Metrics {
             m.expired.clone(),
         );
         r.register("rewritten_blocks", "Blocks rewritten to remove deleted or expired series", m.rewritten.clone());
+        r.register("rollups", "Periods of a tenant whose rollups were written or merged", m.rollups.clone());
         r.register("failures", "Compactions that failed and will be retried", m.failures.clone());
         r.register("quarantined_blocks", "Unreadable blocks excluded from compaction", m.quarantined.clone());
         m

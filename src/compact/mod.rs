@@ -9,7 +9,8 @@
 //! 1. `compactor` acquires a table's lease, and `expiry` removes its expired blocks.
 //! 2. `plan` selects a job, and `merge` streams its series.
 //! 3. `output` uploads the new blocks, and `compactor` commits them through meta.
-//! 4. `cleanup` rewrites the blocks that still hold deleted samples.
+//! 4. `rollup_plan` and `rollup` summarise finished days.
+//! 5. `cleanup` rewrites the blocks that still hold deleted or expired series.
 //!
 //! *Invariants:*
 //! - One commit replaces the inputs with the outputs, so a reader always sees every sample exactly once.
@@ -26,6 +27,8 @@ pub(crate) mod merge;
 pub(crate) mod metrics;
 mod output;
 pub(crate) mod plan;
+mod rollup;
+mod rollup_plan;
 #[cfg(test)]
 mod tests;
 

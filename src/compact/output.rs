@@ -14,11 +14,11 @@ use crate::block::{BlockWriter, SeriesInput, WriterOptions};
 use crate::model::{BlockName, TimeRange};
 use crate::store::Bucket;
 use crate::store::catalog::{AddFile, Block, BlockTags, FileStats, RemoveFile, TableSnapshot};
-use crate::store::layout::{DataFile, RAW, TableDir};
+use crate::store::layout::{DataFile, RAW, TableDir, kind_name};
 
 /// The blocks that one commit adds.
 pub(super) struct Output {
-    dir: TableDir,
+    pub dir: TableDir,
     bucket: Bucket,
     /// Sequence number of the commit.
     sequence: u64,
@@ -86,7 +86,12 @@ impl Output {
         let tags = BlockTags { range, samples: block.samples, ..spec.tags.clone() };
         for file in block.files {
             let add = AddFile {
-                file: DataFile::new(resolution, file.kind.as_str(), tags.window_start, stored_name.clone()),
+                file: DataFile::new(
+                    resolution,
+                    &kind_name(resolution, file.kind),
+                    tags.window_start,
+                    stored_name.clone(),
+                ),
                 size: file.bytes.len() as u64,
                 modified_ms: self.started_ms,
                 stats: FileStats::of(&file),

@@ -160,13 +160,13 @@ fn is_fully_compacted(blocks: &[Arc<Block>]) -> bool {
 }
 
 /// Whether the blocks fit into one, and the largest does not already hold nearly all samples.
-fn is_worth_merging(blocks: &[Arc<Block>]) -> bool {
+pub(super) fn is_worth_merging(blocks: &[Arc<Block>]) -> bool {
     let sizes = || blocks.iter().map(|b| b.tags.samples);
     let (total, largest) = (sizes().sum::<u64>(), sizes().max().unwrap_or(0));
     let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
     total <= MAX_LONG_SAMPLES && bytes <= MAX_LONG_BYTES && total - largest >= total / MIN_NEW_SAMPLES_DIVISOR
 }
 
-fn period_start(t: i64, length: i64) -> i64 {
+pub(super) fn period_start(t: i64, length: i64) -> i64 {
     t.div_euclid(length) * length
 }

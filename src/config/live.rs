@@ -67,7 +67,7 @@ impl LiveConfig {
     /// Whether samples of any tenant expire.
     pub fn has_retention(&self) -> bool {
         let current = self.0.current.load();
-        std::iter::once(&current.limits).chain(current.overrides.values()).any(|limits| limits.retention_ms().is_some())
+        std::iter::once(&current.limits).chain(current.overrides.values()).any(|limits| limits.has_retention())
     }
 
     /// The duration above which a query is logged; zero disables the log.

@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use super::alerting::Alerting;
 use super::features::Features;
+use super::retention::RetentionRules;
 use super::section::section;
 use super::value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 use crate::model::TenantId;
-use crate::model::time::format_duration_ms;
 
 const fn secs(n: u64) -> Duration {
     Duration::from_secs(n)
@@ -305,23 +305,14 @@ section! {
         /// so samples may be kept up to an eighth longer. Writes of expired samples are rejected. Also called
         /// `compactor_blocks_retention_period`.
         retention: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
-    }
-}
-
-impl Limits {
-    /// The retention in milliseconds, or `None` if samples are kept for ever.
-    pub fn retention_ms(&self) -> Option<i64> {
-        Some(self.retention.as_millis() as i64).filter(|ms| *ms > 0)
-    }
-
-    /// The maximum time span of a block, limited because a block is only removed once its newest sample expires.
-    pub fn longest_block_ms(&self) -> i64 {
-        self.retention_ms().map_or(i64::MAX, |retention_ms| retention_ms / 8)
-    }
-
-    /// Formats a retention as in the configuration file.
-    pub fn format_retention(ms: Option<i64>) -> String {
-        format_duration_ms(ms.unwrap_or(0))
+        /// Other retentions for some series, as in `[{match: '{env="dev"}', keep: 30d}]`. The first rule that matches
+        /// decides. `keep` corresponds to `retention`, and the optional `keep_1h` to `retention_1h`.
+        retention_rules: RetentionRules = RetentionRules::default();
+        /// How long hourly rollups are kept, if longer than `retention`; 0s keeps them as long as the raw samples.
+        retention_1h: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
+        /// Whether finished days get hourly rollups, which make queries over months faster and add about a fifth to the
+        /// size of the bucket.
+        rollups: bool = true;
     }
 }
 

@@ -58,10 +58,17 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         let known_keys = keys_of(limits);
         if !known_keys.contains(&key) {
             let message = unknown_key_message(&key, &known_keys);
+            // Ignoring these could delete samples that they were meant to keep, whatever `retention` says.
+            if [RULES_KEY, "retention_1h"].iter().any(|name| strsim::damerau_levenshtein(&key, name) <= 2) {
+                return Err(format!("line {line}: overrides of {tenant}: {message}"));
+            }
             let mut warning = format!("line {line}: overrides of {tenant}: {message} (ignored)");
             // The default retention must not delete samples that a misspelt override was meant to keep.
             if resembles_retention(&key) && !lines.contains_key(&format!("overrides.{tenant}.retention")) {
-                limits.retention = Duration::ZERO;
+                (limits.retention, limits.retention_1h) = (Duration::ZERO, Duration::ZERO);
+                if !lines.contains_key(&format!("overrides.{tenant}.{RULES_KEY}")) {
+                    limits.retention_rules = Default::default();
+                }
                 warning += "; the tenant's samples do not expire unless it sets retention";
             }
             warnings.push(warning);
@@ -200,6 +207,7 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
                     let key = canonical_name(&key).to_owned();
                     // Skip the value of an unknown limit: in a Mimir file it may be a list or a map.
                     let text = match self.known_keys.contains(&format!("limits.{key}")) {
+                        true if key == RULES_KEY => map.next_value::<Option<serde_json::Value>>()?.map(as_text),
                         true => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?,
                         false => map.next_value::<IgnoredAny>().map(|_| Some(String::new()))?,
                     };
@@ -220,6 +228,14 @@ fn canonical_name(key: &str) -> &str {
 
 /// Settings whose value may be a YAML list.
 const LIST_SETTINGS: [&str; 3] = ["join", "rule_files", "query.features"];
+
+/// The limit whose value is a list of maps.
+const RULES_KEY: &str = "retention_rules";
+
+/// Converts a structured value to the text that a flag would have.
+fn as_text(value: serde_json::Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
 
 /// A string or a list of strings, joined for `SettingValue::set`.
 #[derive(Default)]
@@ -278,6 +294,9 @@ impl ConfigVisitor<'_> {
         // A missing value is the empty string.
         let text = match LIST_SETTINGS.contains(&key.as_str()) {
             true => map.next_value::<Option<OneOrMany>>()?.unwrap_or_default().0,
+            false if key.ends_with(RULES_KEY) => {
+                map.next_value::<Option<serde_json::Value>>()?.map(as_text).unwrap_or_default()
+            }
             false => map.next_value::<Option<String>>().map_err(|e| with_key(&key, &e))?.unwrap_or_default(),
         };
         self.check_not_duplicate(None, &key, line)?;

@@ -49,6 +49,10 @@ impl HeadSeries {
         ranges.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))).unwrap_or(TimeRange::new(0, -1))
     }
 
+    pub fn has_histograms(&self) -> bool {
+        self.chunks.iter().any(|chunk| chunk.kind() != ChunkKind::Float)
+    }
+
     /// Upper bound on the number of samples in the range.
     pub fn samples(&self) -> usize {
         self.chunks.iter().map(Chunk::len).sum()

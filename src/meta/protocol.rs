@@ -43,6 +43,9 @@ pub(crate) const MOVED_BUCKET: u32 = 6;
 /// Tables may hold deletes, shards apply them, and commits may be conditional.
 pub(crate) const DELETES: u32 = 7;
 
+/// Tables may hold rollups. Older nodes would not keep them in step with the raw blocks.
+pub(crate) const ROLLUPS: u32 = 7;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 

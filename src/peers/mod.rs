@@ -249,16 +249,18 @@ impl Peers {
         }
     }
 
-    /// Fetches a node's retention for a tenant, in milliseconds; `None` means unlimited.
+    /// Fetches a node's longest retention for a tenant (`None` means unlimited), and the hash of its other settings.
     pub async fn retention_of(
         &self,
         node: NodeId,
         tenant: &TenantId,
         timeout: Duration,
-    ) -> Result<Option<i64>, PeerError> {
+    ) -> Result<(Option<i64>, u64), PeerError> {
         let request = RetentionRequest { tenant: tenant.as_str().to_owned() };
         match self.call(node, RequestPayload::Retention(request), timeout).await?.payload {
-            Some(ResponsePayload::Retention(RetentionReply { ms })) => Ok(Some(ms).filter(|ms| *ms > 0)),
+            Some(ResponsePayload::Retention(RetentionReply { ms, fingerprint })) => {
+                Ok((Some(ms).filter(|ms| *ms > 0), fingerprint))
+            }
             _ => Err(unexpected_response(node)),
         }
     }

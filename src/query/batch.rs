@@ -51,12 +51,15 @@ impl Queries {
         let QueryBatch { tenant, sources, at, queries } = batch;
         let (count, times) = (queries.len(), Times::Instant(at));
         let text = queries.iter().map(|query| &*query.text).collect::<Vec<_>>().join("\n");
-        let (engine, parser_options, metrics) = (self.engine(None, false), self.parse_options(), self.metrics.clone());
+        let (engine, parser_options, metrics) =
+            (self.engine(None, false, Some(0)), self.parse_options(), self.metrics.clone());
         let clock = Arc::clone(&self.clock);
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let Some(first) = queries.first().cloned() else { return Ok::<_, QueryError>(Vec::new()) };
-            let (source, timer) =
-                (querier.source(active).with_source_tenants(&sources).with_selection_cache(), StageTimer::new(&clock));
+            let (source, timer) = (
+                querier.source(active).with_source_tenants(&sources).with_selection_cache().with_rollups(true),
+                StageTimer::new(&clock),
+            );
             let mut evaluator =
                 QueryEvaluator { engine, parser_options, ast: first, source, active, runtime, metrics, timer };
             let outcome = |query: &Arc<Ast>| {

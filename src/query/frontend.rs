@@ -28,6 +28,7 @@ use super::error::QueryError;
 use super::metrics::{BypassReason, Metrics};
 use super::permits::FairSemaphore;
 use super::querier::Querier;
+use super::resolution::Resolution;
 use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
 use super::slow::SlowLog;
@@ -97,13 +98,25 @@ pub struct QueryRequest {
     pub no_cache: bool,
     /// Skip unavailable data with a warning instead of failing.
     pub partial: bool,
+    pub resolution: Resolution,
 }
 
 impl QueryRequest {
     /// Builds the request for a rule: no partial response and no results cache.
     pub fn of_rule(tenant: TenantId, sources: Vec<TenantId>, text: String, times: Times) -> Self {
         let (timeout, lookback_ms, count_samples) = (None, None, false);
-        Self { tenant, sources, text, times, timeout, lookback_ms, count_samples, no_cache: true, partial: false }
+        Self {
+            tenant,
+            sources,
+            text,
+            times,
+            timeout,
+            lookback_ms,
+            count_samples,
+            no_cache: true,
+            partial: false,
+            resolution: Resolution::Auto,
+        }
     }
 }
 
@@ -214,8 +227,8 @@ impl Queries {
 
     /// Runs an instant or range query.
     pub async fn run(&self, request: QueryRequest) -> Result<QueryOutput, QueryError> {
-        let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, no_cache, partial } =
-            request;
+        let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, partial, .. } = request;
+        let (no_cache, resolution) = (request.no_cache, request.resolution);
         let kind = if matches!(times, Times::Instant(_)) { QueryKind::Instant } else { QueryKind::Range };
         let (times, all_steps_hidden) =
             self.visible_times(&tenant, times).inspect_err(|_| self.metrics.record_rejected(kind))?;
@@ -227,7 +240,7 @@ impl Queries {
         });
         let mut ast = ast.transpose()?;
         let lookback = lookback_ms.unwrap_or(self.options.lookback_ms);
-        let engine = self.engine(lookback_ms, count_samples);
+        let engine = self.engine(lookback_ms, count_samples, resolution.hours_span(times));
         let caching = CachingOptions { lookback, count_samples, no_cache: no_cache || partial || all_steps_hidden };
         // A query too large to parse eagerly is unlikely to repeat, so it skips the cache.
         let cache_request = ast.as_ref().and_then(|ast| self.cache_request(&tenant, ast, &engine, times, caching));
@@ -249,7 +262,8 @@ impl Queries {
                 }
             };
             charge(budget, ast.heap_bytes())?;
-            let (ast, source) = (Arc::new(ast), querier.source(active).with_source_tenants(&sources).partial(partial));
+            let source = querier.source(active).with_source_tenants(&sources).partial(partial);
+            let (ast, source) = (Arc::new(ast), source.with_rollups(resolution == Resolution::Auto));
             let mut evaluator =
                 QueryEvaluator { engine, parser_options: options, ast, source, active, runtime, metrics, timer };
             let result = match cache_lookup {
@@ -284,8 +298,8 @@ impl Queries {
         Ok((Times::Range(StepGrid { start, ..grid }), false))
     }
 
-    /// Builds an engine with a request's lookback and sample counting.
-    pub(super) fn engine(&self, lookback_ms: Option<i64>, count_samples: bool) -> Engine {
+    /// Builds an engine with a request's options.
+    pub(super) fn engine(&self, lookback_ms: Option<i64>, count_samples: bool, hours_span: Option<i64>) -> Engine {
         let is_enabled = |feature| self.options.features.has(feature);
         Engine::new(EngineOptions {
             lookback: lookback_ms.unwrap_or(self.options.lookback_ms),
@@ -294,6 +308,7 @@ impl Queries {
             use_start_timestamps: is_enabled(Feature::UseStartTimestamps),
             type_and_unit_labels: is_enabled(Feature::TypeAndUnitLabels),
             count_samples,
+            hours_span,
             ..EngineOptions::default()
         })
         .with_helpers(Arc::clone(&self.helpers))
@@ -324,7 +339,11 @@ impl Queries {
         let reach = reach.and_then(|reach| if is_within_scope() { Ok(reach) } else { Err(BypassReason::Hidden) });
         let reach = reach.inspect_err(|reason| self.metrics.record_cache_bypass(*reason)).ok()?;
         let (tenant, query) = (tenant.clone(), ast.to_string().into());
+        let preferring_hours =
+            |plan: Plan| engine.hours_requests(&plan).iter().flatten().filter(|r| r.is_preferred).count();
+        let hours = engine.options().hours_span.map(|_| engine.plan(ast, times).map_or(0, preferring_hours));
         let key = ResultsKey {
+            hours,
             tenant,
             query,
             alignment: StepAlignment::of(grid),

@@ -9,10 +9,11 @@ use std::collections::HashMap;
 
 use super::error::storage_error;
 use super::merge::{CommitOrder, IN_HEAD, SampleRun, merge};
-use crate::block::{PackedSeries, order};
+use crate::block::{PackedHours, PackedSeries, order};
 use crate::chunk::ChunkCursor;
 use crate::error::{Error, HasKind};
 use crate::head::HeadSeries;
+use crate::model::hours::Summary;
 use crate::model::{Columns, Labels};
 use crate::promql::source::{SampleCursor, SelectedSeries};
 
@@ -33,6 +34,10 @@ pub struct SeriesCollector {
     index: Option<HashMap<Labels, usize>>,
     /// Number of blocks added.
     blocks: u32,
+    /// Whether any added block may have native histograms of a selected series.
+    pub has_histograms: bool,
+    /// Set if the series are read as hours: the stored hours by position in `series`, in time order.
+    hours: Option<Vec<Vec<PackedHours>>>,
 }
 
 struct CollectedSeries {
@@ -60,19 +65,24 @@ impl SeriesCollector {
 
     /// Returns the entry for `labels`, creating it if needed.
     fn entry_for(&mut self, labels: &Labels) -> &mut CollectedSeries {
+        let position = self.position_of(labels);
+        &mut self.series[position]
+    }
+
+    fn position_of(&mut self, labels: &Labels) -> usize {
         let series = &mut self.series;
         let index = self.index.get_or_insert_with(|| {
             series.iter().enumerate().map(|(i, collected)| (collected.labels.clone(), i)).collect()
         });
-        let position = *index.entry(labels.clone()).or_insert_with(|| {
+        *index.entry(labels.clone()).or_insert_with(|| {
             series.push(CollectedSeries { labels: labels.clone(), runs: Vec::new(), batch: 0 });
             series.len() - 1
-        });
-        &mut series[position]
+        })
     }
 
     pub fn add_block(&mut self, rank: CommitOrder, series: Vec<PackedSeries>) {
         self.blocks += 1;
+        self.has_histograms |= series.first().is_some_and(PackedSeries::selection_has_histograms);
         let blocks = self.blocks;
         for packed in series {
             let series = self.entry_for(&packed.labels);
@@ -85,14 +95,38 @@ impl SeriesCollector {
         }
     }
 
+    /// Adds the hours of rollups, oldest first, and makes every series' cursor one of hours.
+    pub fn add_hours(&mut self, rollups: Vec<Vec<PackedHours>>) {
+        let mut by_position: Vec<Vec<PackedHours>> = Vec::new();
+        for rollup in rollups {
+            self.blocks += 1;
+            for packed in rollup {
+                self.has_histograms |= packed.has_histograms;
+                let position = self.position_of(&packed.labels);
+                by_position.resize_with(by_position.len().max(position + 1), Vec::new);
+                if self.series[position].batch == 0 {
+                    self.series[position].batch = (self.blocks << BLOCK_SHIFT).wrapping_add(packed.batch as u32).max(1);
+                }
+                by_position[position].push(packed);
+            }
+        }
+        self.hours = Some(by_position);
+    }
+
     /// Returns all series, each with one cursor over its runs and the partition assigned by `partition`.
     pub fn into_series(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
+        let mut hours = self.hours.map(Vec::into_iter);
         let to_selected = |collected: CollectedSeries| SelectedSeries {
             partition: partition(&collected.labels),
             labels: collected.labels,
             place: 0,
             batch: collected.batch,
-            cursor: merge(collected.runs),
+            cursor: match &mut hours {
+                Some(hours) => {
+                    Box::new(HoursCursor { samples: merge(collected.runs), hours: hours.next().unwrap_or_default() })
+                }
+                None => merge(collected.runs),
+            },
         };
         let mut series: Vec<SelectedSeries> = self.series.into_iter().map(to_selected).collect();
         series.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
@@ -123,6 +157,31 @@ impl SampleCursor for HeadSampleCursor {
 
     fn fork(&self) -> Box<dyn SampleCursor> {
         Box::new(Self(self.0.clone()))
+    }
+}
+
+/// A series' stored hours, and the samples that complete them.
+struct HoursCursor {
+    samples: Box<dyn SampleCursor>,
+    hours: Vec<PackedHours>,
+}
+
+impl SampleCursor for HoursCursor {
+    fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
+        self.samples.next(out)
+    }
+
+    fn read_into(&mut self, out: &mut Columns, scratch: &mut Columns) -> Result<(), Error> {
+        self.samples.read_into(out, scratch)
+    }
+
+    fn read_hours(&mut self, out: &mut Vec<Summary>) -> Result<bool, Error> {
+        self.hours.drain(..).try_for_each(|packed| packed.append_to(out)).map_err(storage_error)?;
+        Ok(true)
+    }
+
+    fn fork(&self) -> Box<dyn SampleCursor> {
+        Box::new(Self { samples: self.samples.fork(), hours: self.hours.clone() })
     }
 }
 

@@ -38,8 +38,7 @@ use crate::meta::{self, shard_group, shard_of_group};
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::raft::{Group, GroupId, ReplicaStatuses};
 use crate::store::catalog::horizon::Horizon;
-use crate::store::catalog::snapshot::{Block, TableSnapshot};
-use crate::store::layout::RAW;
+use crate::store::catalog::snapshot::TableSnapshot;
 
 /// How long to wait for the local meta replica to reach a table version reported by a shard.
 const META_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -232,17 +231,17 @@ impl Querier {
         Ok(found)
     }
 
-    /// Returns the tenant's blocks that may hold samples in `range`, from a table version that includes everything
-    /// `heads` have flushed. If the range starts after the horizon, neither table nor bucket is read.
-    pub(super) async fn blocks_in<T>(
+    /// Returns a version of the tenant's table that includes everything `heads` have flushed; `None` if it has no
+    /// samples in `range`. If the range starts after the horizon, neither table nor bucket is read.
+    pub(super) async fn table_for<T>(
         &self,
         tenant: &TenantId,
         heads: &[HeadRead<T>],
         range: TimeRange,
-    ) -> Result<Vec<Arc<Block>>, Error> {
+    ) -> Result<Option<Arc<TableSnapshot>>, Error> {
         match self.table(tenant, heads, |horizon| horizon.newest_ms < range.start).await? {
-            TableLookup::Read(table) => Ok(table.blocks_in(RAW, range).cloned().collect()),
-            TableLookup::None | TableLookup::HorizonOnly(_) => Ok(Vec::new()),
+            TableLookup::Read(table) => Ok(Some(table)),
+            TableLookup::None | TableLookup::HorizonOnly(_) => Ok(None),
         }
     }
 

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::Hash;
+use std::sync::Arc;
 
 use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::error::storage_error;
@@ -16,6 +17,7 @@ use crate::block::BlockReader;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange};
+use crate::store::catalog::Block;
 
 /// Approximate overhead per entry of a sorted set or map.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
@@ -149,7 +151,11 @@ impl Querier {
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
-            for block in blocks {
+            // A rollup lists the same series as its raw blocks, but less precisely in time.
+            let outlives_raw =
+                |block: &&Arc<Block>| blocks.expired.is_some_and(|expired| expired.overlaps(&block.tags.range));
+            let rollups: Vec<Arc<Block>> = blocks.rollups.iter().filter(outlives_raw).cloned().collect();
+            for block in blocks.raw.into_iter().chain(rollups) {
                 from_block(&*self.blocks.open(&block).await?, matchers, &mut found)?;
             }
         }
@@ -208,7 +214,7 @@ impl Querier {
             for series in heads.into_iter().flat_map(|head| head.found) {
                 add_exemplars(&mut all, series.labels, series.exemplars, budget)?;
             }
-            for block in blocks {
+            for block in blocks.raw {
                 let reader = self.blocks.open(&block).await?;
                 for (labels, exemplars) in reader.exemplars(matchers, range).await.map_err(storage_error)? {
                     add_exemplars(&mut all, labels, exemplars, budget)?;

@@ -54,6 +54,8 @@ pub(crate) struct ResultsKey {
     pub lookback: i64,
     /// The tenant's series limit: under a different limit the query might fail.
     pub max_series: u64,
+    /// The number of selectors that read hours, whose sums may differ in the last digits. `None` for raw samples only.
+    pub hours: Option<usize>,
 }
 
 impl ResultsKey {

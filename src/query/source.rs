@@ -20,35 +20,30 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::BoxFuture;
-use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
 use super::active::ActiveQuery;
 use super::budget::{BatchedCharge, QueryBudget, cancellable};
-use super::error::storage_error;
-use super::gather::{SERIES_BYTES, SeriesCollector};
+use super::gather::SERIES_BYTES;
 use super::heads::{HeadRead, LocalShards, MissingData};
 use super::partitions::{Partitioner, ShardSubset, sole_shard_map};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
+use super::rollups::{BlockSelector, ReadMode, TableBlocks};
 use super::selections::Selections;
-use crate::block::{self, PackedSeries};
 use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader};
 use crate::meta::shard_group;
 use crate::model::{Matcher, SampleSelection, TenantId};
+use crate::promql::plan::HoursRequest;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::raft::GroupId;
 use crate::store::FetchStats;
 use crate::store::catalog::snapshot::Block;
 use crate::store::fetch_stats::with_fetch_stats;
-
-/// Blocks read concurrently by one select.
-const BLOCKS_IN_FLIGHT: usize = 8;
 
 impl Querier {
     /// Creates the source for one query. Fetches and memory are accounted to `active`.
@@ -63,15 +58,16 @@ impl Querier {
             missing_data: None,
             source_tenants: Vec::new(),
             selections: None,
+            mode: ReadMode::Raw,
         }
     }
 
-    /// Selects the matching series with their samples.
+    /// Selects the matching series with their samples or hours.
     pub(super) async fn select(
         &self,
         local: &LocalShards,
         tenant: &TenantId,
-        request: &SelectRequest,
+        (request, mode): (&SelectRequest, ReadMode),
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
         let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
@@ -85,14 +81,20 @@ impl Querier {
         };
         let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
         let (heads, blocks) = self.read(local, query, budget, from_head).await?;
-        let mut collector = SeriesCollector::default();
-        for head in heads {
-            collector.add_head(head.epoch(), head.found?);
-        }
-        if !blocks.is_empty() {
-            // Boxed, like other rare paths, to keep the future of every select small.
-            Box::pin(self.add_blocks(&mut collector, blocks, (&matchers, selection, local), budget)).await?;
-        }
+        let heads = heads.into_iter().map(|head| Ok((head.epoch(), head.found?))).collect::<Result<Vec<_>, Error>>()?;
+        let is_wanted = |hash| local.subset.as_ref().is_none_or(|subset| subset.has_hash(hash));
+        let selector = BlockSelector {
+            readers: &self.blocks,
+            budget,
+            matchers: &matchers,
+            selection,
+            blocks: &blocks,
+            is_wanted: &is_wanted,
+            may_skip: &|e| local.skip_unavailable(e),
+        };
+        // `max_query_lookback` may have cut an hour.
+        let mode = if range == request.sight.range { mode } else { mode.without_hours() };
+        let collector = selector.collect(heads, mode).await?;
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
         let map = local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current()));
@@ -102,43 +104,6 @@ impl Querier {
         Ok(SeriesSet { series, warnings: local.warnings() })
     }
 
-    async fn add_blocks(
-        &self,
-        collector: &mut SeriesCollector,
-        blocks: Vec<Arc<Block>>,
-        (matchers, selection, local): (&[Matcher], SampleSelection, &LocalShards),
-        budget: &QueryBudget,
-    ) -> Result<(), Error> {
-        let subset = &local.subset;
-        let read = |block: Arc<Block>| async move {
-            let reader = self.blocks.open(&block).await?;
-            let charged_bytes = AtomicU64::new(0);
-            let admit = |bytes: usize| {
-                charged_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-                budget.charge(bytes as u64).map_err(block::Error::Refused)
-            };
-            let is_wanted = |hash| subset.as_ref().is_none_or(|subset| subset.has_hash(hash));
-            let found = reader.select_hashes(matchers, selection, is_wanted, &admit).await.map_err(storage_error)?;
-            // The memory needed for decoding is known only now.
-            let shared_bytes = found.first().map_or(0, PackedSeries::shared_bytes);
-            let series_bytes = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
-            let bytes = (shared_bytes + found.iter().map(series_bytes).sum::<usize>()) as u64;
-            budget.charge(bytes.saturating_sub(charged_bytes.into_inner()))?;
-            Ok::<_, Error>((block, found))
-        };
-        let reads = blocks.into_iter().map(|block| async move {
-            match read(block).await {
-                Err(e) if local.skip_unavailable(&e) => Ok(None),
-                read => read.map(Some),
-            }
-        });
-        let read: Vec<_> = stream::iter(reads).buffered(BLOCKS_IN_FLIGHT).try_collect().await?;
-        for (block, found) in read.into_iter().flatten() {
-            collector.add_block(block.rank(), found);
-        }
-        Ok(())
-    }
-
     /// Reads all heads, and lists the blocks that hold the rest of the range.
     pub(super) async fn read<T>(
         &self,
@@ -146,12 +111,15 @@ impl Querier {
         query: HeadQuery<'_>,
         budget: &QueryBudget,
         from_head: impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
-    ) -> Result<(Vec<HeadRead<T>>, Vec<Arc<Block>>), Error> {
+    ) -> Result<(Vec<HeadRead<T>>, TableBlocks), Error> {
         let heads = self.read_heads(local, query, budget, from_head).await?;
-        let blocks = match self.blocks_in(query.tenant, &heads, query.range).await {
-            Err(e) if local.skip_unavailable(&e) => Vec::new(),
-            blocks => blocks?,
+        let table = match self.table_for(query.tenant, &heads, query.range).await {
+            Err(e) if local.skip_unavailable(&e) => None,
+            table => table?,
         };
+        let Some(table) = table else { return Ok((heads, TableBlocks::default())) };
+        let mut blocks =
+            TableBlocks::of(&table, query.range, self.config.limits_of(query.tenant).rollups_outlive_raw());
         let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
         let is_needed = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
             // Skip shards outside the requested partitions; their flush floors were not read.
@@ -163,7 +131,8 @@ impl Querier {
             }
             None => true,
         };
-        Ok((heads, blocks.into_iter().filter(is_needed).collect()))
+        blocks.raw.retain(is_needed);
+        Ok((heads, blocks))
     }
 }
 
@@ -181,6 +150,8 @@ pub struct TenantSource {
     source_tenants: Vec<TenantId>,
     /// Set if a batch of queries shares this source.
     selections: Option<Selections>,
+    /// How selectors read unless they ask for hours.
+    mode: ReadMode,
 }
 
 impl TenantSource {
@@ -192,6 +163,27 @@ impl TenantSource {
     /// Caches selections, so that a batch of queries reads identical ones once.
     pub(super) fn with_selection_cache(self) -> Self {
         Self { selections: Some(Selections::default()), ..self }
+    }
+
+    /// If `allowed`, reads rollups where they give the same result, and fails where only they are left but do not.
+    pub(super) fn with_rollups(self, allowed: bool) -> Self {
+        Self { mode: if allowed { ReadMode::Samples } else { ReadMode::Raw }, ..self }
+    }
+
+    /// How to read a selector that hours can answer.
+    fn hours_mode(&self, hours: HoursRequest) -> Option<ReadMode> {
+        let limits = self.querier.config.limits_of(&self.tenant);
+        let is_useful = limits.rollups && (hours.is_preferred || limits.rollups_outlive_raw());
+        (is_useful && !self.is_federated()).then_some(ReadMode::Hours(hours))
+    }
+
+    fn select_in<'a>(
+        &'a self,
+        local: impl Future<Output = &'a LocalShards> + Send + 'a,
+        request: (&'a SelectRequest, ReadMode),
+    ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        let future = async move { self.querier.select(local.await, &self.tenant, request, &self.budget).await };
+        Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(future)))
     }
 
     /// Whether the source reads other tenants and labels each series with its tenant.
@@ -250,7 +242,7 @@ impl Source for TenantSource {
                 true => {
                     Box::pin(self.querier.select_federated(local, &self.source_tenants, request, &self.budget)).await?
                 }
-                false => self.querier.select(local, &self.tenant, request, &self.budget).await?,
+                false => self.querier.select(local, &self.tenant, (request, self.mode), &self.budget).await?,
             };
             Ok(match &self.selections {
                 Some(selections) => selections.insert(request, found),
@@ -258,6 +250,17 @@ impl Source for TenantSource {
             })
         };
         Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(future)))
+    }
+
+    fn select_hours<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        hours: HoursRequest,
+    ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        match self.hours_mode(hours) {
+            Some(mode) => self.select_in(self.local(), (request, mode)),
+            None => self.select(request),
+        }
     }
 }
 
@@ -270,16 +273,32 @@ pub(super) struct RestrictedSource<'a> {
     pub(super) requests: Vec<&'a SelectRequest>,
 }
 
+impl RestrictedSource<'_> {
+    /// Selects a restricted request; `None` for any other.
+    fn restricted<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        mode: ReadMode,
+    ) -> Option<BoxFuture<'a, Result<SeriesSet, Error>>> {
+        self.requests.iter().find(|r| std::ptr::eq(**r, request))?;
+        if self.local.subset.as_ref().is_some_and(ShardSubset::is_empty) {
+            return Some(Box::pin(async { Ok(SeriesSet::default()) }));
+        }
+        Some(self.source.select_in(std::future::ready(&self.local), (request, mode)))
+    }
+}
+
 impl Source for RestrictedSource<'_> {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let TenantSource { querier, tenant, stats, budget, .. } = self.source;
-        if !self.requests.iter().any(|r| std::ptr::eq(*r, request)) {
-            return self.source.select(request);
-        }
-        if self.local.subset.as_ref().is_some_and(ShardSubset::is_empty) {
-            return Box::pin(async { Ok(SeriesSet::default()) });
-        }
-        let future = querier.select(&self.local, tenant, request, budget);
-        Box::pin(with_fetch_stats(Arc::clone(stats), self.source.unless_cancelled(future)))
+        self.restricted(request, self.source.mode).unwrap_or_else(|| self.source.select(request))
+    }
+
+    fn select_hours<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+        hours: HoursRequest,
+    ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        let mode = self.source.hours_mode(hours).unwrap_or(self.source.mode);
+        self.restricted(request, mode).unwrap_or_else(|| self.source.select_hours(request, hours))
     }
 }

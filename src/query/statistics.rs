@@ -118,7 +118,7 @@ impl Querier {
     /// The blocks of a tenant's table, by first timestamp.
     pub async fn blocks_of(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<Vec<Arc<Block>>, Error> {
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
-        Ok(self.read(&local, query, budget, |_, _| ()).await?.1)
+        Ok(self.read(&local, query, budget, |_, _| ()).await?.1.raw)
     }
 }
 

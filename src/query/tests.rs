@@ -73,7 +73,18 @@ fn instant_request(text: &str) -> QueryRequest {
     let (tenant, text) = (TenantId::anonymous(), text.to_owned());
     let times = Times::Instant(0);
     let (timeout, lookback_ms, count_samples, no_cache, partial) = Default::default();
-    QueryRequest { tenant, sources: Vec::new(), text, times, timeout, lookback_ms, count_samples, no_cache, partial }
+    QueryRequest {
+        resolution: Default::default(),
+        tenant,
+        sources: Vec::new(),
+        text,
+        times,
+        timeout,
+        lookback_ms,
+        count_samples,
+        no_cache,
+        partial,
+    }
 }
 
 /// A running job that blocks until it is released.

@@ -19,6 +19,10 @@ pub struct FetchStats {
     pub cache_hits: AtomicU64,
     /// File parts that had to be fetched.
     pub cache_misses: AtomicU64,
+    /// Hourly summaries selected from rollups.
+    pub hours: AtomicU64,
+    /// Rollups that were read, counted once per selector and kind of row.
+    pub rollups: AtomicU64,
 }
 
 /// A point-in-time copy of [`FetchStats`].

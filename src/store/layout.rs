@@ -13,10 +13,28 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use object_store::path::{Path, PathPart};
 
+use crate::block::FileKind;
 use crate::model::{BlockName, Epoch, NodeId, ShardId, TenantId};
 
 /// The resolution of blocks that hold every sample.
 pub const RAW: &str = "raw";
+/// The resolution of rollups.
+pub const HOURLY: &str = "1h";
+
+/// Distinguishes the kinds of file that a rollup shares with raw blocks. SQL that selects `kind = 'samples'` then
+/// counts each sample once, whether or not it names a resolution.
+const ROLLUP_PREFIX: &str = "rollup_";
+
+/// The value of the partition column `kind` for a file of a block.
+pub fn kind_name(resolution: &str, kind: FileKind) -> String {
+    let has_prefix = resolution == HOURLY && !matches!(kind, FileKind::Hours | FileKind::HourTimelines);
+    format!("{}{kind}", if has_prefix { ROLLUP_PREFIX } else { "" })
+}
+
+/// The inverse of [`kind_name`].
+pub fn parse_kind(name: &str) -> Option<FileKind> {
+    FileKind::parse(name.strip_prefix(ROLLUP_PREFIX).unwrap_or(name))
+}
 
 /// Directory of all tables.
 pub const TABLES: &str = "tables";
@@ -163,9 +181,9 @@ pub fn parse_log_name(name: &str) -> Option<LogFile> {
 /// A data file's location relative to its table: the `path` of a Delta `add` action.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DataFile {
-    /// `raw`, `5m` or `1h`.
+    /// [`RAW`] or [`HOURLY`].
     pub resolution: String,
-    /// `series`, `timelines`, `samples`, `histograms` or `exemplars`.
+    /// See [`kind_name`].
     pub kind: String,
     /// UTC date of the block's window, `YYYY-MM-DD`.
     pub date: String,

@@ -16,6 +16,8 @@ mod operating;
 mod origins;
 mod reading;
 mod requests;
+mod retention;
+mod rollups;
 mod tenants;
 mod writing;
 

@@ -72,8 +72,9 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
         },
         Some(RequestPayload::Retention(RetentionRequest { tenant })) => match (roles.get(), TenantId::new(&tenant)) {
             (Some(roles), Ok(tenant)) => {
-                let ms = roles.ingest.config.limits_of(&tenant).retention_ms().unwrap_or(0);
-                ResponsePayload::Retention(RetentionReply { ms })
+                let limits = roles.ingest.config.limits_of(&tenant);
+                let (ms, fingerprint) = (limits.retention_ms().unwrap_or(0), limits.retention_fingerprint());
+                ResponsePayload::Retention(RetentionReply { ms, fingerprint })
             }
             (None, _) => ResponsePayload::Refusal("this node is still starting".into()),
             (_, Err(reason)) => ResponsePayload::Refusal(reason),

@@ -31,6 +31,7 @@ pub(super) async fn graph(State(app): State<App>, Tenant(tenant): Tenant, params
         escape_html(&text)
     );
     let request = QueryRequest {
+        resolution: Default::default(),
         sources: Vec::new(),
         tenant,
         text: text.clone(),

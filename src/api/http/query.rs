@@ -24,7 +24,8 @@ use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
-use crate::query::{QueryError, QueryOutput, QueryRequest};
+use crate::query::resolution::align_to_hours;
+use crate::query::{QueryError, QueryOutput, QueryRequest, Resolution};
 
 /// Maximum steps of a range query.
 const MAX_STEPS: i128 = 11_000;
@@ -54,6 +55,7 @@ pub(super) async fn instant(
         count_samples: stats_level != StatsLevel::None,
         no_cache: is_set(&params, "nocache"),
         partial: is_set(&params, "partial_response"),
+        resolution: Resolution::Auto,
     };
     run(&app, request, &params, limit, stats_level).await
 }
@@ -90,6 +92,7 @@ pub(super) async fn range(
         count_samples: stats_level != StatsLevel::None,
         no_cache: is_set(&params, "nocache"),
         partial: is_set(&params, "partial_response"),
+        resolution: Resolution::Auto,
     };
     run(&app, request, &params, limit, stats_level).await
 }
@@ -130,6 +133,23 @@ fn lookback(params: &Params) -> Result<Option<i64>, ApiError> {
     parse_duration(text).map(|ns| (ns > 0).then_some(ns / NS_PER_MS as i64)).map_err(invalid)
 }
 
+/// Applies the parameter `resolution`. Returns a note for the client if that changed the query.
+fn apply_resolution(app: &App, params: &Params, request: &mut QueryRequest) -> Result<Option<String>, ApiError> {
+    match params.get("resolution") {
+        None | Some("auto") => {}
+        Some("raw") => request.resolution = Resolution::Raw,
+        Some("1h") => {
+            let aligned = align_to_hours(parse_query_parameter(app, params)?, request.times);
+            (request.text, request.times) = aligned.map_err(|e| ApiError::parameter("query", e))?;
+            return Ok(Some(format!("resolution=1h moved steps and windows onto whole hours: {}", request.text)));
+        }
+        Some(other) => {
+            return Err(ApiError::parameter("resolution", format!("expected auto, raw or 1h, got {other:?}")));
+        }
+    }
+    Ok(None)
+}
+
 /// Whether a boolean parameter is true.
 fn is_set(params: &Params, name: &str) -> bool {
     matches!(params.get(name), Some("1" | "true"))
@@ -137,14 +157,15 @@ fn is_set(params: &Params, name: &str) -> bool {
 
 async fn run(
     app: &App,
-    request: QueryRequest,
+    mut request: QueryRequest,
     params: &Params,
     limit: usize,
     stats_level: StatsLevel,
 ) -> Result<Response, ApiError> {
+    let info = apply_resolution(app, params, &mut request)?;
     let has_zero_timeout = request.timeout == Some(Duration::ZERO);
     match app.queries.run(request).await {
-        Ok(output) => Ok(respond(output, limit, stats_level, stats::warning(params))),
+        Ok(output) => Ok(respond(output, limit, stats_level, (stats::warning(params), info))),
         // Prometheus detects a zero timeout before it starts evaluating, and reports it with a different message.
         Err(QueryError::Eval(EvalError::TimedOut)) if has_zero_timeout => {
             Err(ApiError::new(ErrorType::Timeout, "query timed out in query execution"))
@@ -153,7 +174,12 @@ async fn run(
     }
 }
 
-fn respond(output: QueryOutput, limit: usize, stats_level: StatsLevel, warning: Option<String>) -> Response {
+fn respond(
+    output: QueryOutput,
+    limit: usize,
+    stats_level: StatsLevel,
+    (warning, info): (Option<String>, Option<String>),
+) -> Response {
     let QueryOutput { mut result, active } = output;
     let truncated = match &mut result.value {
         QueryValue::Vector(samples) => truncate(samples, limit),
@@ -165,7 +191,8 @@ fn respond(output: QueryOutput, limit: usize, stats_level: StatsLevel, warning: 
     api_warnings.for_each(|warning| result.annotations.storage_warning(warning));
     let text = &active.job.text;
     let warnings = result.annotations.render(Severity::Warning, text, API_LIMIT);
-    let infos = result.annotations.render(Severity::Info, text, API_LIMIT);
+    let mut infos = result.annotations.render(Severity::Info, text, API_LIMIT);
+    infos.extend(info);
     let stats = (stats_level != StatsLevel::None).then(|| stats::to_json(&active, &result.stats, stats_level));
     enveloped(QueryData::new(result.value, stats), &warnings, &infos, active)
 }

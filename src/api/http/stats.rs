@@ -5,6 +5,8 @@
 //!
 //! *Not here:* counting (`promql::exec::counts`, `query::job`).
 
+use std::sync::atomic::Ordering;
+
 use serde_json::{Value, json};
 
 use super::params::Params;
@@ -69,6 +71,8 @@ pub(super) fn to_json(active: &ActiveQuery, stats: &QueryStats, level: StatsLeve
         "storage": {
             "seriesRead": cost.series,
             "samplesRead": cost.samples,
+            "hoursRead": active.fetched.hours.load(Ordering::Relaxed),
+            "rollupsRead": active.fetched.rollups.load(Ordering::Relaxed),
             "cachedSteps": cost.cached_steps,
             "bucketBytes": fetched.bytes,
             "bucketRequests": fetched.requests,

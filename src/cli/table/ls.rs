@@ -13,7 +13,7 @@ use crate::block::FileKind;
 use crate::cli::columns::aligned;
 use crate::store::TableSnapshot;
 use crate::store::catalog::Block;
-use crate::store::layout::TableDir;
+use crate::store::layout::{HOURLY, TableDir, kind_name};
 
 /// Number of tables read concurrently.
 const TABLES_IN_FLIGHT: usize = 8;
@@ -84,7 +84,7 @@ fn render<T: Serialize, const N: usize>(
 
 /// Number of series of a block: rows of its series file.
 fn series_count(block: &Block) -> u64 {
-    block.file(FileKind::Series.as_str()).map_or(0, |file| file.rows)
+    block.file(&kind_name(&block.resolution, FileKind::Series)).map_or(0, |file| file.rows)
 }
 
 impl TableLine {
@@ -98,8 +98,8 @@ impl TableLine {
             version: snapshot.version(),
             blocks: blocks.len(),
             files: blocks.iter().map(|b| b.files.len()).sum(),
-            block_series: blocks.iter().map(|b| series_count(b)).sum(),
-            samples: blocks.iter().map(|b| b.tags.samples).sum(),
+            block_series: blocks.iter().filter(|b| !b.is_rollup()).map(|b| series_count(b)).sum(),
+            samples: blocks.iter().filter(|b| !b.is_rollup()).map(|b| b.tags.samples).sum(),
             bytes: blocks.iter().map(|b| b.bytes()).sum(),
             first_ms: blocks.iter().map(|b| b.tags.range.start).min(),
             last_ms: blocks.iter().map(|b| b.tags.range.end).max(),
@@ -150,7 +150,8 @@ impl BlockLine {
             units::time(self.window_start_ms),
             units::time(self.first_ms),
             units::time(self.last_ms),
-            self.shard.map_or_else(|| "–".to_owned(), |shard| shard.to_string()),
+            self.shard
+                .map_or_else(|| if self.resolution == HOURLY { "rollup" } else { "–" }.to_owned(), |n| n.to_string()),
             self.generation.to_string(),
             self.series.to_string(),
             self.samples.to_string(),

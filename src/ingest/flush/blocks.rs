@@ -52,6 +52,8 @@ pub(crate) fn build(
             sequence: window.sequence,
             samples: block.samples,
             deletes_applied: deletes.get(tenant.as_str()).map_or(0, |applied| applied.version),
+            is_rolled_up: false,
+            expiry_mark: None,
         };
         let samples = block.samples;
         blocks.push(FlushBlock { tenant, files: files_of(block, &tags, modified_ms), samples });

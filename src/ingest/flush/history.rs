@@ -342,6 +342,8 @@ fn write(
         sequence: spec.written_ms.max(0).unsigned_abs(),
         samples: block.samples,
         deletes_applied: spec.deletes_applied,
+        is_rolled_up: false,
+        expiry_mark: None,
     };
     let samples = block.samples;
     Ok(FlushBlock { tenant: tenant.clone(), files: files_of(block, &tags, spec.written_ms), samples })

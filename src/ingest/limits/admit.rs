@@ -44,7 +44,7 @@ pub(crate) fn admit(
             }
             if t < retention_start_ms {
                 let text = || {
-                    let retention = Limits::format_retention(limits.retention_ms());
+                    let retention = Limits::format_retention(limits.longest_keep_ms(false));
                     format!(
                         "{} at {} is older than {retention} (limits.retention)",
                         describe(canonical),

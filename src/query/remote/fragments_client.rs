@@ -112,6 +112,7 @@ impl QueryEvaluator<'_> {
             end: plan.grid.end,
             step: plan.grid.step,
             lookback: options.lookback,
+            hours_span: options.hours_span,
             experimental_functions: parser_options.experimental_functions,
             extended_range_selectors: parser_options.extended_range_selectors,
             fill_modifiers: parser_options.fill_modifiers,

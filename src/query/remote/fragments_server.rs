@@ -135,6 +135,7 @@ impl FragmentRequest {
             delayed_name_removal: request.delayed_name_removal,
             use_start_timestamps: request.use_start_timestamps,
             type_and_unit_labels: request.type_and_unit_labels,
+            hours_span: request.hours_span,
             ..EngineOptions::default()
         };
         let (grid, text) = (StepGrid { start, end, step }, request.query);
@@ -161,7 +162,7 @@ impl FragmentRequest {
     ) -> Result<Vec<Vec<u8>>, Error> {
         let to_error = |e: crate::promql::exec::error::Error| Error::new(e.kind(), e.to_string());
         let (plan, fragments) = self.plan(engine, active)?;
-        let source = querier.source(active);
+        let source = querier.source(active).with_rollups(self.options.hours_span.is_some());
         let local = runtime.block_on(source.local());
         let subset = ShardSubset::of(self.map, |shard| self.shard_ids.contains(&shard.0));
         let is_map_current = sole_shard_map(&querier.meta.current()) == Some(self.map)

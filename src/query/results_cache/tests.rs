@@ -11,7 +11,7 @@ use crate::promql::position::Span;
 use crate::query::active::{ActiveQueries, QueryJob, QueryKind};
 use crate::query::budget::{NodeBudget, QueryBudget};
 
-const HISTORY: HistoryVersion = HistoryVersion { epoch: 1, shards_without_tenant: 2, table: Some(7) };
+const HISTORY: HistoryVersion = HistoryVersion { head_deletes: 0, epoch: 1, shards_without_tenant: 2, table: Some(7) };
 
 fn settled(until: i64) -> Settled {
     Settled { until, history: HISTORY }
@@ -20,6 +20,7 @@ fn settled(until: i64) -> Settled {
 fn request(start: i64, end: i64) -> CacheRequest {
     let grid = StepGrid { start, end, step: 10 };
     let key = ResultsKey {
+        hours: None,
         tenant: TenantId::anonymous(),
         query: "m".into(),
         alignment: StepAlignment::of(grid),

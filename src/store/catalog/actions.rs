@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::block;
 use crate::model::{BlockName, Epoch, ShardId, TimeRange};
-use crate::store::layout::DataFile;
+use crate::store::layout::{DataFile, HOURLY};
 
 /// The table's partition columns, in directory order.
 pub const PARTITION_COLUMNS: [&str; 3] = ["resolution", "kind", "date"];
@@ -105,6 +105,10 @@ pub struct BlockTags {
     pub samples: u64,
     /// The block holds no sample that a delete up to this table version covers; 0 if the writer knew of no delete.
     pub deletes_applied: u64,
+    /// Whether the table's rollups include the samples of this raw block.
+    pub is_rolled_up: bool,
+    /// Identifies the retention rules whose expired series have been removed from the block.
+    pub expiry_mark: Option<u64>,
 }
 
 /// A data file to add to the table.
@@ -300,7 +304,18 @@ impl RemoveFile {
 impl BlockTags {
     /// The tags of a block that no shard flushed, without a sample count.
     pub fn new(range: TimeRange, window_start: i64, sequence: u64) -> Self {
-        Self { range, shard: None, epoch: None, window_start, generation: 0, sequence, samples: 0, deletes_applied: 0 }
+        Self {
+            range,
+            shard: None,
+            epoch: None,
+            window_start,
+            generation: 0,
+            sequence,
+            samples: 0,
+            deletes_applied: 0,
+            is_rolled_up: false,
+            expiry_mark: None,
+        }
     }
 
     pub(super) fn to_map(&self, block: &BlockName) -> BTreeMap<String, Option<String>> {
@@ -316,6 +331,8 @@ impl BlockTags {
         map.extend(self.shard.map(|shard| ("shard", shard.to_string())));
         map.extend(self.epoch.map(|epoch| ("epoch", epoch.to_string())));
         map.extend((self.deletes_applied > 0).then(|| ("deletesApplied", self.deletes_applied.to_string())));
+        map.extend(self.is_rolled_up.then(|| ("rolledUp", "true".to_owned())));
+        map.extend(self.expiry_mark.map(|mark| ("expired", mark.to_string())));
         map.into_iter().map(|(name, value)| (format!("metrolith.{name}"), Some(value))).collect()
     }
 
@@ -332,6 +349,8 @@ impl BlockTags {
             sequence: text("sequence")?.parse().ok()?,
             samples: text("samples")?.parse().ok()?,
             deletes_applied: text("deletesApplied").map_or(Some(0), |n| n.parse().ok())?,
+            is_rolled_up: text("rolledUp") == Some("true"),
+            expiry_mark: text("expired").and_then(|n| n.parse().ok()),
         })
     }
 }
@@ -393,8 +412,14 @@ impl TableChange {
             push(&mut out, &ActionLine { remove: Some(file.action(timestamp_ms)), ..ActionLine::default() });
         }
         // A compaction only rewrites existing data, so readers that tail the table must see no change.
+        // Neither does a rollup, which is derived from raw blocks.
         let data_change = self.removes.is_empty() || self.removes.iter().any(|file| file.data_change);
-        for add in self.adds.iter().map(|file| file.action(data_change)).chain(self.actions.iter().cloned()) {
+        for add in self
+            .adds
+            .iter()
+            .map(|add| add.action(data_change && add.file.resolution != HOURLY))
+            .chain(self.actions.iter().cloned())
+        {
             push(&mut out, &ActionLine { add: Some(add), ..ActionLine::default() });
         }
         out.freeze()

@@ -15,7 +15,7 @@ use object_store::path::Path;
 use super::actions::{ActionLine, Add, BlockTags, MetaData, Protocol, Remove, parse_row_count};
 use super::delete::Delete;
 use super::foreign::ForeignCommit;
-use crate::block::{self, BlockReader, FileKind, FileRef};
+use crate::block::{self, BlockReader, FileRef};
 use crate::model::{BlockName, TenantId, TimeRange};
 use crate::store::layout::{self, DataFile, TableDir};
 
@@ -26,7 +26,7 @@ pub const TOMBSTONE_RETENTION_MS: i64 = 48 * 3600 * 1000;
 /// One Parquet file of a block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockFile {
-    /// `series`, `timelines`, `samples`, `histograms` or `exemplars`.
+    /// See [`layout::kind_name`].
     pub kind: String,
     /// Object key in the bucket.
     pub key: Path,
@@ -39,7 +39,7 @@ pub struct BlockFile {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Block {
     pub name: BlockName,
-    /// `raw`, `5m` or `1h`.
+    /// [`layout::RAW`] or [`layout::HOURLY`].
     pub resolution: String,
     /// Time range, origin and sample count, as recorded by the writer.
     pub tags: BlockTags,
@@ -55,6 +55,10 @@ impl Block {
         self.deletes.iter().map(|delete| &**delete).filter(|delete| delete.hides_in(&self.tags))
     }
 
+    pub fn is_rollup(&self) -> bool {
+        self.resolution == layout::HOURLY
+    }
+
     pub fn has_pending_deletes(&self) -> bool {
         self.pending_deletes().next().is_some()
     }
@@ -67,8 +71,11 @@ impl Block {
     }
 
     /// Epoch (0 for a compacted block) and sequence number of the block's commit. For duplicate timestamps, the sample
-    /// of the lowest rank wins.
+    /// of the lowest rank wins. A rollup holds copies, so it ranks last.
     pub fn rank(&self) -> (u64, u64) {
+        if self.is_rollup() {
+            return (u64::MAX, u64::MAX);
+        }
         (self.tags.epoch.map_or(0, |epoch| epoch.0), self.tags.sequence)
     }
 
@@ -84,7 +91,7 @@ impl Block {
             reason: format!("unknown kind of file {:?}", file.kind),
         };
         let file_ref = |file: &BlockFile| {
-            let kind = FileKind::parse(&file.kind).ok_or_else(|| unknown(file))?;
+            let kind = layout::parse_kind(&file.kind).ok_or_else(|| unknown(file))?;
             Ok(FileRef { kind, path: file.key.clone(), size: file.size })
         };
         self.files.iter().map(file_ref).collect()

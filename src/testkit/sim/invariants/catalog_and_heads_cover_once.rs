@@ -26,6 +26,7 @@ use crate::model::{BlockName, TimeRange};
 use crate::raft::GroupId;
 use crate::store::TableSnapshot;
 use crate::store::catalog::snapshot::Block;
+use crate::store::layout::RAW;
 
 /// Group, window start and generation.
 type WindowGeneration = (GroupId, i64, u32);
@@ -61,7 +62,7 @@ fn generation_of(block: &Block) -> Option<WindowGeneration> {
 /// Checks the blocks added to the catalog since the last call.
 pub(in super::super) async fn observe(world: &World) {
     let Some(table) = world.table().await else { return };
-    for block in table.blocks() {
+    for block in table.blocks_in(RAW, TimeRange::all()) {
         if !world.flushed.lock().seen.insert(block.name.clone()) {
             continue;
         }
@@ -121,11 +122,11 @@ async fn check_compactions(world: &World, newest: Option<u64>) {
             Err(e) => return world.record_violation("catalog_and_heads_cover_once", format!("version {version}: {e}")),
         };
         let live: BTreeMap<BlockName, u64> =
-            table.blocks().iter().map(|block| (block.name.clone(), block.tags.samples)).collect();
+            table.blocks_in(RAW, TimeRange::all()).map(|block| (block.name.clone(), block.tags.samples)).collect();
         // Count only compactions: history written after a clock jump also adds blocks, but replaces none.
         let is_merged =
             |block: &&Arc<Block>| block.name.0.starts_with("compact-") && !previous_blocks.contains_key(&block.name);
-        let merged = table.blocks().iter().filter(is_merged);
+        let merged = table.blocks_in(RAW, TimeRange::all()).filter(is_merged);
         let added: u64 = merged.map(|block| block.tags.samples).sum();
         let removed: u64 =
             previous_blocks.iter().filter(|(name, _)| !live.contains_key(*name)).map(|(_, samples)| samples).sum();
@@ -155,7 +156,7 @@ fn check_head(world: &World, node: u64, shard: &Shard) -> ClientSamples {
 /// Returns the samples in the live files.
 async fn stored_samples(world: &World, table: &TableSnapshot) -> ClientSamples {
     let mut samples = BTreeSet::new();
-    for block in table.blocks() {
+    for block in table.blocks_in(RAW, TimeRange::all()) {
         let read = async {
             let reader = BlockReader::open(world.bucket.store.clone(), block.file_refs()?).await?;
             reader.select(&[], TimeRange::all()).await

@@ -10,6 +10,7 @@ pub(super) mod liveness;
 mod promises_are_kept;
 pub(super) mod reads_see_acks;
 pub(super) mod results_are_decided;
+pub(super) mod rollups_match_raw;
 mod rules_make_progress;
 pub(super) mod settled_reads_repeat;
 
@@ -55,6 +56,7 @@ pub(super) async fn run_final_checks(world: &Arc<World>) {
         observe(world).await;
         catalog_and_heads_cover_once::check(world, &replicas).await;
         liveness::read_from_every_node(world).await;
+        rollups_match_raw::check(world).await;
         limits_are_exact::check(world).await;
         rules_make_progress::check(world).await;
     }

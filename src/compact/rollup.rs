@@ -1,0 +1,208 @@
+//! Writes rollups: hourly summaries of raw samples, and the last five minutes of each hour.
+//!
+//! *Flow:*
+//! 1. Stream the series of a unit's stored rollups, and those of its raw blocks in the stale hours.
+//! 2. Summarise the raw samples, and let them replace the stored hours.
+//! 3. Commit the new rollups, remove the old ones and mark the raw blocks as rolled up, all at once.
+//!
+//! *Invariants:* a stored hour without raw samples is kept, so rollups survive the expiry of raw blocks. Merging
+//! rollups only concatenates their hours.
+//!
+//! *Not here:* choosing the work (`rollup_plan`), reading rollups (`query::rollups`).
+
+use std::sync::Arc;
+
+use super::compactor::PlanningView;
+use super::merge::{MergeInput, MergedSeries, SeriesMerger, merge_samples};
+use super::output::{Output, OutputSpec, removes};
+use super::plan::{Eligibility, MAX_LONG_SAMPLES};
+use super::rollup_plan::{RollupJob, RollupUnit, merge_job, summary_job};
+use super::{CompactError, Compactor};
+use crate::block::{BlockWriter, RollupSeries, SeriesInput, order};
+use crate::env::work;
+use crate::meta::{LeaseGuard, protocol};
+use crate::model::hours::{self, Summary, is_in_tail};
+use crate::model::labels::series_hash;
+use crate::model::{Columns, Labels, TenantId, TimeRange, TimeRanges};
+use crate::store::catalog::{Block, BlockTags, TableChange, TableSnapshot};
+use crate::store::layout::{HOURLY, RAW};
+
+/// The number of series decoded from a rollup at a time.
+const SERIES_BATCH_SIZE: u32 = 256;
+
+impl Compactor {
+    pub(super) fn next_rollup_job(&self, table: &TableSnapshot, eligibility: Eligibility) -> Option<RollupJob> {
+        let limits = self.config.limits_of(table.tenant());
+        if !limits.writes_rollups() || self.views.current().protocol_level() < protocol::ROLLUPS {
+            return None;
+        }
+        // Even a forced pass leaves today alone: its rollups would be outdated at once.
+        let now = self.clock.now_ms();
+        let eligibility = Eligibility { ended_by_ms: eligibility.ended_by_ms.min(now), ..eligibility };
+        let is_readable = |block: &Block| !self.is_quarantined(block);
+        summary_job(table, eligibility, &is_readable).or_else(|| {
+            limits.block_lengths(true).into_iter().find_map(|(min_age_ms, longest_ms)| {
+                merge_job(
+                    table,
+                    (eligibility.ended_by_ms.min(now.saturating_sub(min_age_ms)), longest_ms),
+                    &is_readable,
+                )
+            })
+        })
+    }
+
+    /// Runs a tenant's next rollup job. Returns the number of periods written, or 0 if there is no job.
+    pub(super) async fn roll_up(
+        &self,
+        tenant: &TenantId,
+        eligibility: Eligibility,
+        lease: &LeaseGuard,
+    ) -> Result<u64, CompactError> {
+        let Some(view) = self.view(tenant).await? else { return Ok(0) };
+        let Some(job) = self.next_rollup_job(&view.table, eligibility) else { return Ok(0) };
+        let (mut output, mut change) = (self.output(&view), TableChange::default());
+        for unit in &job.units {
+            let stored = self.open(&unit.stored).await?;
+            output = self.write_rollup(&view, output, unit, stored).await?;
+            change.removes.extend(removes(&view.table, &unit.stored, false));
+        }
+        for block in &job.covered {
+            change.actions.extend(view.table.retag(block, &BlockTags { is_rolled_up: true, ..block.tags.clone() }));
+        }
+        let bytes: u64 = output.adds.iter().map(|add| add.size).sum();
+        change.adds = output.adds;
+        self.commit(&view, lease, output.started_ms, &change).await?;
+        self.metrics.rollups.inc_by(job.units.len() as u64);
+        let start = job.units.first().map_or(0, |unit| unit.start);
+        tracing::info!(%tenant, start, periods = job.units.len(), raw_blocks = job.covered.len(), bytes, "rolled up");
+        Ok(job.units.len() as u64)
+    }
+
+    /// Writes the rollups of a unit from its opened `stored` rollups. The hours that deletes touch count as stale.
+    pub(super) async fn write_rollup(
+        &self,
+        view: &PlanningView,
+        mut output: Output,
+        unit: &RollupUnit,
+        stored: Vec<MergeInput>,
+    ) -> Result<Output, CompactError> {
+        let deleted = unit
+            .stored
+            .iter()
+            .flat_map(|block| block.pending_deletes().filter_map(|delete| delete.range.intersection(block.tags.range)));
+        let hides_anything = stored.iter().any(|input| input.reader.hides_anything());
+        let stale = unit.clone().with_stale(unit.stale.iter().chain(deleted.filter(|_| hides_anything))).stale;
+        let raw = view.table.blocks_in(RAW, unit.range()).filter(|block| stale.overlaps(block.tags.range));
+        let raw = self.open(&raw.cloned().collect::<Vec<Arc<Block>>>()).await?;
+        let spec = OutputSpec { tags: view.tags(unit.start), length: unit.length };
+        let write = async move {
+            output.write_rollup(RollupMerger::new(stored, raw, stale).await?, &spec).await.map(|()| output)
+        };
+        work::offload(write).await.map_err(|_| CompactError::Stopping)?
+    }
+}
+
+impl Output {
+    async fn write_rollup(&mut self, mut merger: RollupMerger, spec: &OutputSpec) -> Result<(), CompactError> {
+        let (mut open_writer, mut values) = (None, 0);
+        while let Some(RollupSeries { labels, tails, hours }) = merger.next().await? {
+            let writer = match &mut open_writer {
+                Some(writer) => writer,
+                none => none
+                    .insert(BlockWriter::new(self.options(spec).for_rollup(spec.length)).map_err(CompactError::Write)?),
+            };
+            let hash = series_hash(self.dir.tenant().as_str(), labels.canonical());
+            let input = SeriesInput { labels: &labels, hash, samples: &tails, exemplars: &[] };
+            writer.push_with_hours(input, &hours).map_err(CompactError::Write)?;
+            values += (tails.len() + hours.len()) as u64;
+            if values > MAX_LONG_SAMPLES {
+                self.upload(open_writer.take(), HOURLY, spec).await?;
+                values = 0;
+            }
+        }
+        self.upload(open_writer, HOURLY, spec).await
+    }
+}
+
+/// Reads a stored rollup series by series.
+struct RollupCursor {
+    input: MergeInput,
+    /// The decoded series that are not yet consumed, last first.
+    decoded: Vec<RollupSeries>,
+    next_row: u32,
+}
+
+impl RollupCursor {
+    /// Decodes the next batch if necessary.
+    async fn fill(&mut self) -> Result<(), CompactError> {
+        let end = (self.next_row + SERIES_BATCH_SIZE).min(self.input.reader.series_count() as u32);
+        if self.decoded.is_empty() && self.next_row < end {
+            let batch = self.input.reader.read_rollup(self.next_row..end).await;
+            self.decoded = batch.map_err(|e| self.input.block_error(e))?;
+            self.decoded.reverse();
+            self.next_row = end;
+        }
+        Ok(())
+    }
+}
+
+/// Merges stored rollups with summaries of raw samples, in block order.
+struct RollupMerger {
+    stored: Vec<RollupCursor>,
+    raw: SeriesMerger,
+    next_raw: Option<MergedSeries>,
+    stale: TimeRanges,
+}
+
+impl RollupMerger {
+    async fn new(stored: Vec<MergeInput>, raw: Vec<MergeInput>, stale: TimeRanges) -> Result<Self, CompactError> {
+        let span =
+            stale.iter().reduce(|first, last| TimeRange::new(first.start, last.end)).unwrap_or(TimeRange::new(0, -1));
+        let mut raw = SeriesMerger::within(raw, span).await?;
+        let stored = stored.into_iter().map(|input| RollupCursor { input, decoded: Vec::new(), next_row: 0 }).collect();
+        Ok(Self { stored, next_raw: raw.next().await?, raw, stale })
+    }
+
+    /// The next series that has hours or samples.
+    async fn next(&mut self) -> Result<Option<RollupSeries>, CompactError> {
+        loop {
+            for cursor in &mut self.stored {
+                cursor.fill().await?;
+            }
+            let stored = self.stored.iter().filter_map(|cursor| Some(&cursor.decoded.last()?.labels));
+            let candidates = stored.chain(self.next_raw.iter().map(|series| &series.labels));
+            let first = candidates.reduce(|a, b| if a == b || order::compare(a, b).is_lt() { a } else { b });
+            let Some(labels) = first.cloned() else { return Ok(None) };
+            let raw = self.next_raw.take_if(|series| series.labels == labels);
+            if raw.is_some() {
+                self.next_raw = self.raw.next().await?;
+            }
+            let series = self.combine(labels, raw.map(|series| series.samples).unwrap_or_default());
+            if !series.hours.is_empty() || !series.tails.is_empty() {
+                return Ok(Some(series));
+            }
+        }
+    }
+
+    /// Consumes the stored parts of a series and combines them with its `raw` samples.
+    fn combine(&mut self, labels: Labels, mut raw: Columns) -> RollupSeries {
+        let (mut stored, mut tails): (Vec<Summary>, _) = (Vec::new(), Vec::new());
+        for part in self.stored.iter_mut().filter_map(|cursor| cursor.decoded.pop_if(|series| series.labels == labels))
+        {
+            stored.extend(part.hours);
+            tails.push(((1, 0), part.tails));
+        }
+        stored.sort_by_key(|hour| hour.first_t);
+        if self.stale.iter().count() > 1 {
+            let all = std::mem::take(&mut raw);
+            raw.append_where(&all, |t| self.stale.contains(t));
+        }
+        let (mut computed, mut hours, mut raw_tails) = (Vec::new(), Vec::new(), Columns::default());
+        hours::summarise(&raw, &mut computed);
+        hours::merge(&stored, &computed, &mut hours);
+        raw_tails.append_where(&raw, is_in_tail);
+        tails.push(((0, 0), raw_tails));
+        tails.retain(|(_, samples)| !samples.is_empty());
+        RollupSeries { labels, tails: merge_samples(tails), hours }
+    }
+}

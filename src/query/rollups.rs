@@ -1,0 +1,269 @@
+//! Chooses between rollups and raw blocks for one selector, and reads them.
+//!
+//! *Terms:*
+//! - *short* windows end on the hour and lie in its tail, which rollups keep as samples.
+//! - *stale* times are the hours whose rollups may be missing or outdated: those that a head, a raw block that is not
+//!   rolled up, or a pending delete touches.
+//!
+//! *Invariants:* stale times are also read from raw blocks, and raw samples take precedence. A query therefore has the
+//! same result whichever rollups exist.
+//!
+//! *Not here:* which windows hours can answer (`promql::plan`), heads (`query::source`).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::{StreamExt, TryStreamExt, stream};
+
+use super::blocks::BlockReaders;
+use super::budget::QueryBudget;
+use super::error::storage_error;
+use super::gather::{SERIES_BYTES, SeriesCollector};
+use crate::block::{self, HourSelection, PackedSeries};
+use crate::error::{Error, Kind};
+use crate::head::HeadSeries;
+use crate::ingest::limits::admit::format_time;
+use crate::model::hours::{TAIL_MS, ceil_hour, is_in_tail, whole_hours};
+use crate::model::time::{DAY_MS, HOUR_MS};
+use crate::model::{Matcher, SampleSelection, TimeRange, TimeRanges};
+use crate::promql::plan::HoursRequest;
+use crate::store::catalog::{Block, TableSnapshot};
+use crate::store::fetch_stats;
+use crate::store::layout::{HOURLY, RAW};
+
+/// Blocks read concurrently by one select.
+const BLOCKS_IN_FLIGHT: usize = 8;
+
+/// Short windows read tails from this span on. A row of tails covers up to four weeks and is decoded whole, so shorter
+/// queries are faster on raw blocks.
+const MIN_TAIL_SPAN_MS: i64 = 7 * DAY_MS;
+
+/// What a selector may read.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ReadMode {
+    /// Raw blocks only, as far as they reach.
+    Raw,
+    /// Samples, from rollups if the windows are short.
+    Samples,
+    /// Hours, unless a series has native histograms.
+    Hours(HoursRequest),
+}
+
+impl ReadMode {
+    pub(crate) fn without_hours(self) -> Self {
+        if let Self::Hours(_) = self { Self::Samples } else { self }
+    }
+}
+
+/// The blocks of a table that overlap a range.
+#[derive(Default)]
+pub(crate) struct TableBlocks {
+    pub raw: Vec<Arc<Block>>,
+    pub rollups: Vec<Arc<Block>>,
+    /// The times that only rollups cover, because their raw samples have expired.
+    pub expired: Option<TimeRange>,
+}
+
+impl TableBlocks {
+    /// `outlive_raw` says whether the tenant keeps rollups longer than raw samples. If not, a rollup that is waiting to
+    /// expire is no reason to refuse a query.
+    pub(crate) fn of(table: &TableSnapshot, range: TimeRange, outlive_raw: bool) -> Self {
+        let start_of =
+            |is_rollup| table.blocks().iter().find(|b| b.is_rollup() == is_rollup).map(|b| b.tags.range.start);
+        let rollups: Vec<Arc<Block>> = table.blocks_in(HOURLY, range).cloned().collect();
+        let expired = rollups.iter().map(|block| block.tags.range.end).max().filter(|_| outlive_raw).and_then(|end| {
+            let end = start_of(false).map_or(end, |raw_start| end.min(raw_start - 1));
+            TimeRange::new(start_of(true)?, end).intersection(range)
+        });
+        Self { raw: table.blocks_in(RAW, range).cloned().collect(), rollups, expired }
+    }
+
+    /// Fails if raw samples of `needed` have expired.
+    fn check_raw(&self, needed: &TimeRanges) -> Result<(), Error> {
+        let Some(expired) = self.expired.filter(|expired| needed.overlaps(*expired)) else { return Ok(()) };
+        let message = format!(
+            "this query needs raw samples, which have expired up to {}: start later, or put start and step on whole hours \
+             and use ranges of whole hours or at most 5m (resolution=1h does that), or set resolution=raw for what is left",
+            format_time(expired.end)
+        );
+        Err(Error::new(Kind::Limited, message))
+    }
+
+    /// The reads of `times` from raw blocks.
+    fn raw_reads(&self, times: &TimeRanges, selection: SampleSelection) -> Vec<BlockRead> {
+        let reads = self.raw.iter().flat_map(|block| {
+            let ranges =
+                block.tags.range.intersection(selection.range).into_iter().flat_map(|range| times.within(range));
+            ranges.map(|range| (Arc::clone(block), SampleSelection { range, ..selection }))
+        });
+        reads.collect()
+    }
+
+    fn tail_reads(&self, selection: SampleSelection) -> impl Iterator<Item = BlockRead> + '_ {
+        self.rollups.iter().map(move |block| (Arc::clone(block), selection))
+    }
+
+    /// The stale times, given the times that heads and deletes touch.
+    fn stale(&self, touched: impl Iterator<Item = TimeRange>) -> TimeRanges {
+        let not_rolled_up = self.raw.iter().filter(|block| !block.tags.is_rolled_up).map(|block| block.tags.range);
+        not_rolled_up.chain(touched).map(whole_hours).collect()
+    }
+}
+
+/// A block and the samples to read from it.
+type BlockRead = (Arc<Block>, SampleSelection);
+
+/// Whether all samples of a selection lie in tails.
+fn is_short(selection: &SampleSelection) -> bool {
+    let SampleSelection { range, windows } = selection;
+    windows.is_some_and(|w| w.end % HOUR_MS == 0 && w.every % HOUR_MS == 0 && w.length <= TAIL_MS)
+        || (is_in_tail(range.start) && range.end <= ceil_hour(range.start))
+}
+
+/// From the first to the last sample of the series selected from heads.
+fn span_of(heads: &[(u64, Vec<HeadSeries>)]) -> Option<TimeRange> {
+    let bounds = heads.iter().flat_map(|(_, series)| series).map(HeadSeries::bounds);
+    bounds.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end)))
+}
+
+/// Reads the blocks of one selector.
+pub(crate) struct BlockSelector<'a> {
+    pub readers: &'a BlockReaders,
+    pub budget: &'a QueryBudget,
+    pub matchers: &'a [Matcher],
+    pub selection: SampleSelection,
+    pub blocks: &'a TableBlocks,
+    /// Filters series by their hash.
+    pub is_wanted: &'a (dyn Fn(u64) -> bool + Sync),
+    /// Whether a block that fails with this error may be left out.
+    pub may_skip: &'a (dyn Fn(&Error) -> bool + Sync),
+}
+
+impl BlockSelector<'_> {
+    /// Combines the series selected from each head, given with its epoch, with those of the blocks.
+    pub(crate) async fn collect(
+        &self,
+        heads: Vec<(u64, Vec<HeadSeries>)>,
+        mode: ReadMode,
+    ) -> Result<SeriesCollector, Error> {
+        let with_heads = |heads: Vec<(u64, Vec<HeadSeries>)>| {
+            let mut collector = SeriesCollector::default();
+            heads.into_iter().for_each(|(epoch, series)| collector.add_head(epoch, series));
+            collector
+        };
+        // Only rollups can be stale, and recent queries must not pay for the search.
+        let in_heads = if self.blocks.rollups.is_empty() { None } else { span_of(&heads) };
+        // The futures are boxed, like other rare paths, to keep the future of every select small.
+        if let ReadMode::Hours(request) = mode
+            && !heads.iter().any(|(_, series)| series.iter().any(HeadSeries::has_histograms))
+        {
+            let mut collector = with_heads(heads.clone());
+            Box::pin(self.add_hours(&mut collector, request, in_heads)).await?;
+            if !collector.has_histograms {
+                return Ok(collector);
+            }
+        }
+        let mut collector = with_heads(heads);
+        match mode {
+            _ if self.blocks.raw.is_empty() && self.blocks.rollups.is_empty() => {}
+            ReadMode::Raw => Box::pin(self.add_raw(&mut collector)).await?,
+            ReadMode::Samples | ReadMode::Hours(_) => Box::pin(self.add_samples(&mut collector, in_heads)).await?,
+        }
+        Ok(collector)
+    }
+
+    async fn add_raw(&self, collector: &mut SeriesCollector) -> Result<(), Error> {
+        self.add(collector, self.blocks.raw.iter().map(|block| (Arc::clone(block), self.selection)).collect()).await
+    }
+
+    /// Adds the selected samples, from rollups if they have them all.
+    async fn add_samples(&self, collector: &mut SeriesCollector, in_heads: Option<TimeRange>) -> Result<(), Error> {
+        let (blocks, range) = (self.blocks, self.selection.range);
+        let is_worthwhile = blocks.expired.is_some() || range.end.saturating_sub(range.start) >= MIN_TAIL_SPAN_MS;
+        if blocks.rollups.is_empty() || !is_worthwhile || !is_short(&self.selection) {
+            blocks.check_raw(&[range].into_iter().collect())?;
+            return self.add_raw(collector).await;
+        }
+        let mut reads = blocks.raw_reads(&blocks.stale(in_heads.into_iter()), self.selection);
+        reads.extend(blocks.tail_reads(self.selection));
+        self.add(collector, reads).await
+    }
+
+    /// Adds the stored hours, and the samples that complete them. The collector is of no use if it then has histograms.
+    async fn add_hours(
+        &self,
+        collector: &mut SeriesCollector,
+        request: HoursRequest,
+        in_heads: Option<TimeRange>,
+    ) -> Result<(), Error> {
+        let (blocks, cut_hours) = (self.blocks, request.cut_hours());
+        blocks.check_raw(&cut_hours)?;
+        let selection = HourSelection { samples: self.selection, aggregates: request.aggregates };
+        let read = |block: Arc<Block>| async move {
+            let reader = self.readers.open(&block).await?;
+            let admit = |bytes: usize| self.budget.charge(bytes as u64).map_err(block::Error::Refused);
+            let hours =
+                reader.select_hours(self.matchers, selection, self.is_wanted, &admit).await.map_err(storage_error)?;
+            Ok((hours, reader.hidden_times(self.matchers, whole_hours(self.selection.range))))
+        };
+        let (hours, hidden): (Vec<_>, Vec<TimeRanges>) =
+            self.read_all(blocks.rollups.clone(), read).await?.into_iter().unzip();
+        if let Some(stats) = fetch_stats::current() {
+            stats.hours.fetch_add(hours.iter().flatten().map(|series| series.len as u64).sum(), Ordering::Relaxed);
+            stats.rollups.fetch_add(hours.len() as u64, Ordering::Relaxed);
+        }
+        self.budget.charge(hours.iter().map(Vec::len).max().unwrap_or(0) as u64 * SERIES_BYTES as u64)?;
+        collector.add_hours(hours);
+        if collector.has_histograms {
+            return Ok(());
+        }
+        let stale = blocks.stale(hidden.iter().flat_map(TimeRanges::iter).chain(in_heads));
+        let mut reads = blocks.raw_reads(&stale.iter().chain(cut_hours.iter()).collect(), self.selection);
+        if let Some(tails) = request.tails() {
+            reads.extend(blocks.tail_reads(SampleSelection { windows: Some(tails), ..self.selection }));
+        }
+        self.add(collector, reads).await
+    }
+
+    async fn add(&self, collector: &mut SeriesCollector, reads: Vec<BlockRead>) -> Result<(), Error> {
+        if let Some(stats) = fetch_stats::current() {
+            stats
+                .rollups
+                .fetch_add(reads.iter().filter(|(block, _)| block.is_rollup()).count() as u64, Ordering::Relaxed);
+        }
+        let read = |(block, selection): BlockRead| async move {
+            let reader = self.readers.open(&block).await?;
+            let charged_bytes = AtomicU64::new(0);
+            let admit = |bytes: usize| {
+                charged_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+                self.budget.charge(bytes as u64).map_err(block::Error::Refused)
+            };
+            let found =
+                reader.select_hashes(self.matchers, selection, self.is_wanted, &admit).await.map_err(storage_error)?;
+            // The memory needed for decoding is known only now.
+            let shared_bytes = found.first().map_or(0, PackedSeries::shared_bytes);
+            let series_bytes = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
+            let bytes = (shared_bytes + found.iter().map(series_bytes).sum::<usize>()) as u64;
+            self.budget.charge(bytes.saturating_sub(charged_bytes.into_inner()))?;
+            Ok((block.rank(), found))
+        };
+        self.read_all(reads, read).await?.into_iter().for_each(|(rank, found)| collector.add_block(rank, found));
+        Ok(())
+    }
+
+    /// Reads several blocks at once, and returns the results in order.
+    async fn read_all<I, T, F>(&self, inputs: Vec<I>, read: impl Fn(I) -> F) -> Result<Vec<T>, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let unless_skipped = |read: F| async move {
+            match read.await {
+                Err(e) if (self.may_skip)(&e) => Ok(None),
+                read => read.map(Some),
+            }
+        };
+        let reads: Vec<_> = inputs.into_iter().map(read).map(unless_skipped).collect();
+        let found: Vec<Option<T>> = stream::iter(reads).buffered(BLOCKS_IN_FLIGHT).try_collect().await?;
+        Ok(found.into_iter().flatten().collect())
+    }
+}

@@ -1,0 +1,36 @@
+//! Retention rules: series expire one by one, as the configuration file says.
+
+use serde_json::json;
+
+use super::requests::series;
+use super::{TestNode, now_ms};
+
+const DAY: i64 = 86_400_000;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_series_is_kept_as_long_as_its_first_rule_says() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let rules = "[{match: audit, keep: 0s}, {match: '{env=\"dev\"}', keep: 16d}]";
+    let settings = [("write.timeout", "2m"), ("limits.retention", "64d"), ("limits.retention_rules", rules)];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    // Records the time before there is data, without which retention would pause.
+    node.compact().await;
+    let samples = [100, 30, 5].map(|days| (now - days * DAY, days as f64));
+    let labels = [("audit", "dev"), ("up", "dev"), ("up", "prod")];
+    let all = labels.map(|(name, env)| series(&[("__name__", name), ("env", env)], &samples));
+    assert_eq!(node.write_as("anonymous", all.to_vec()).await.status, 204);
+    node.compact().await;
+    // `changes` makes the first query read raw samples. The second reads rollups.
+    for query in ["max_over_time({}[1y]) + 0 * changes({}[1y])", "max_over_time({}[1y])"] {
+        for ((name, env), oldest) in labels.into_iter().zip(["100", "5", "30"]) {
+            let query = query.replace("{}", &format!("{name}{{env='{env}'}}"));
+            let result: serde_json::Value = serde_json::from_str(&node.instant(&query, now).await).unwrap();
+            assert_eq!(result[0]["value"][1], json!(oldest), "{query}");
+        }
+    }
+    let blocks = async || node.api_get("status/tsdb/blocks", &[]).await.body;
+    let before = blocks().await;
+    assert_eq!(node.compact().await["periods"], 0);
+    assert_eq!(blocks().await, before, "a second pass rewrites nothing");
+    node.stop().await;
+}
