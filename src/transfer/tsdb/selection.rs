@@ -1,0 +1,167 @@
+//! Decides which TSDB blocks to import, and which times of each.
+//!
+//! *Invariants:*
+//! - Every candidate is either selected or skipped, and the order of the candidates does not change which.
+//! - A block counts as superseded only if all its series live on in other blocks. In doubt it is imported, because
+//!   duplicate samples collapse, whereas missing ones go unnoticed.
+//! - Two replicas never supply the same time: alternating between their counters would look like resets.
+//!
+//! *Not here:* finding blocks and deletion marks (the caller).
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::BlockMeta;
+use super::ranges::RangeSet;
+use crate::model::time::format_duration_ms;
+use crate::model::{Labels, TimeRange};
+
+/// A block directory found under the source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Candidate {
+    pub meta: BlockMeta,
+    pub is_marked_for_deletion: bool,
+}
+
+/// A block to import.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Selected {
+    /// The position among the candidates.
+    pub index: usize,
+    /// The labels to add to every series: the external labels without the replica labels.
+    pub labels: Labels,
+    /// The only times to import from the block; ascending, disjoint and never empty.
+    pub ranges: Vec<TimeRange>,
+}
+
+/// A block that is left out.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Skipped {
+    /// The position among the candidates.
+    pub index: usize,
+    pub reason: String,
+}
+
+/// Leaves out marked, deletable, downsampled and superseded blocks. Of blocks that differ only in `replica_labels`,
+/// takes those of the replica whose name sorts first, and fills its gaps from the next. Both lists are oldest first.
+pub fn select(candidates: &[Candidate], replica_labels: &[String]) -> (Vec<Selected>, Vec<Skipped>) {
+    let (mut raw, mut downsampled, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
+    for (index, Candidate { meta, is_marked_for_deletion }) in candidates.iter().enumerate() {
+        let mut skip = |reason: &str| skipped.push(Skipped { index, reason: reason.into() });
+        if *is_marked_for_deletion {
+            skip("marked for deletion");
+        } else if meta.is_deletable {
+            skip("marked as deletable in its meta.json");
+        } else if meta.range.is_empty() {
+            skip("its time range is empty");
+        } else if meta.resolution_ms != 0 {
+            downsampled.push(index);
+        } else {
+            raw.push(index);
+        }
+    }
+    let metas: Vec<&BlockMeta> = raw.iter().map(|index| &candidates[*index].meta).collect();
+    // By name rather than by coverage, so that a later import from a bucket that has grown prefers the same replica.
+    let mut replicas: BTreeMap<(Labels, Labels), Vec<usize>> = BTreeMap::new();
+    for (&index, successor) in raw.iter().zip(find_superseded(&metas)) {
+        match successor {
+            Some(ulid) => skipped.push(Skipped { index, reason: format!("superseded by block {ulid}") }),
+            None => replicas.entry(split_labels(&candidates[index].meta, replica_labels)).or_default().push(index),
+        }
+    }
+    let (mut selected, mut coverage) = (Vec::new(), HashMap::<Labels, RangeSet>::new());
+    for ((labels, _), blocks) in replicas {
+        let covered = coverage.entry(labels.clone()).or_default();
+        for &index in &blocks {
+            let ranges = covered.gaps(candidates[index].meta.range);
+            if ranges.is_empty() {
+                skipped.push(Skipped { index, reason: "another replica covers its time".into() });
+            } else {
+                selected.push(Selected { index, labels: labels.clone(), ranges });
+            }
+        }
+        // Only now, because the overlapping blocks of one replica hold different samples and are all needed.
+        covered.add(blocks.iter().map(|index| candidates[*index].meta.range));
+    }
+    for index in downsampled {
+        let meta = &candidates[index].meta;
+        let covered = coverage.get(&split_labels(meta, replica_labels).0).unwrap_or(RangeSet::EMPTY);
+        skipped.push(Skipped { index, reason: downsampled_reason(meta, covered) });
+    }
+    let age = |index: usize| (candidates[index].meta.range.start, &candidates[index].meta.ulid);
+    selected.sort_by_key(|block| (block.ranges.first().map(|range| range.start), age(block.index)));
+    skipped.sort_by_key(|block| age(block.index));
+    (selected, skipped)
+}
+
+/// Splits the external labels into those that the series get and those that name the replica.
+fn split_labels(meta: &BlockMeta, replica_labels: &[String]) -> (Labels, Labels) {
+    let (replica, others): (Vec<_>, Vec<_>) =
+        meta.external_labels.iter().partition(|(name, _)| replica_labels.iter().any(|label| label == name));
+    (Labels::from_pairs(others), Labels::from_pairs(replica))
+}
+
+fn downsampled_reason(meta: &BlockMeta, raw: &RangeSet) -> String {
+    let consequence = if raw.covers(meta.range) {
+        "raw blocks cover its time"
+    } else if raw.overlaps(meta.range) {
+        "no raw block covers part of its time, so that part of the history will be missing"
+    } else {
+        "no raw block covers its time, so this history will be missing"
+    };
+    format!("downsampled to {}, which cannot be imported; {consequence}", format_duration_ms(meta.resolution_ms))
+}
+
+/// Returns, for each block that is superseded, the ULID of a block that replaces it.
+fn find_superseded<'a>(blocks: &[&'a BlockMeta]) -> Vec<Option<&'a str>> {
+    let successors = find_successors(blocks);
+    let replacement = |at: usize, is_usable: &dyn Fn(usize) -> bool| {
+        let usable = successors[at].iter().filter(|other| is_usable(**other)).map(|other| blocks[*other]);
+        find_replacement(blocks[at], usable)
+    };
+    // Starting from the blocks that nothing replaces keeps blocks that name each other from all being left out.
+    let mut is_imported: Vec<bool> = (0..blocks.len()).map(|at| replacement(at, &|_| true).is_none()).collect();
+    let mut superseded = vec![None; blocks.len()];
+    loop {
+        let found: Vec<(usize, &str)> = (0..blocks.len())
+            .filter(|at| !is_imported[*at])
+            .filter_map(|at| Some((at, replacement(at, &|other| is_imported[other])?)))
+            .collect();
+        if found.is_empty() {
+            return superseded;
+        }
+        for (at, ulid) in found {
+            (is_imported[at], superseded[at]) = (true, Some(ulid));
+        }
+    }
+}
+
+/// Returns, for each block, those that name it as a parent or have its external labels, its sources and more sources.
+fn find_successors(blocks: &[&BlockMeta]) -> Vec<Vec<usize>> {
+    let sources: Vec<BTreeSet<&String>> = blocks.iter().map(|block| block.sources.iter().collect()).collect();
+    let (mut by_parent, mut by_source) = (HashMap::<_, Vec<usize>>::new(), HashMap::<_, Vec<usize>>::new());
+    for (at, block) in blocks.iter().enumerate() {
+        block.parents.iter().for_each(|parent| by_parent.entry(parent).or_default().push(at));
+        sources[at].iter().for_each(|source| by_source.entry(*source).or_default().push(at));
+    }
+    let successors = |(at, block): (usize, &&BlockMeta)| {
+        let relatives = sources[at].first().and_then(|source| by_source.get(source)).into_iter().flatten();
+        let supersets = relatives.filter(|&&other| {
+            sources[at].len() < sources[other].len()
+                && block.external_labels == blocks[other].external_labels
+                && sources[at].is_subset(&sources[other])
+        });
+        by_parent.get(&block.ulid).into_iter().flatten().chain(supersets).copied().collect()
+    };
+    blocks.iter().enumerate().map(successors).collect()
+}
+
+/// Returns the ULID of one of `successors` if together they hold all series of `block`. The shards of one time range
+/// are compacted independently, so a successor in another shard says nothing about this one.
+fn find_replacement<'a>(block: &BlockMeta, successors: impl Iterator<Item = &'a BlockMeta> + Clone) -> Option<&'a str> {
+    let shards: BTreeSet<(u64, u64)> = successors.clone().filter_map(|other| other.shard).collect();
+    let is_complete = |count: u64| (0..count).all(|index| shards.contains(&(index, count)));
+    successors
+        .filter(|other| other.shard == block.shard || other.shard.is_none_or(|(_, count)| is_complete(count)))
+        .map(|other| other.ulid.as_str())
+        .max()
+}
