@@ -1,0 +1,111 @@
+//! Splits text into lines of bounded length, undoing what editors add, and parses the numbers in them.
+
+use std::fmt::Display;
+use std::io::{BufRead, Read};
+
+use super::sink::Sink;
+use super::{Error, Options};
+use crate::model::labels::quote_bytes;
+
+pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+
+/// Prometheus' `value.NormalNaN`, so that an imported NaN has the same bits as a scraped one.
+pub(super) const NORMAL_NAN: f64 = f64::from_bits(0x7ff8_0000_0000_0001);
+
+/// The longest line, and what to do about a longer one.
+#[derive(Clone, Copy)]
+pub(super) struct Limit {
+    pub(super) bytes: usize,
+    advice: &'static str,
+}
+
+pub(super) const TEXT_LIMIT: Limit = Limit { bytes: 1 << 20, advice: "check that the file has the format given" };
+pub(super) const JSON_LIMIT: Limit = Limit { bytes: 64 << 20, advice: "export again with max_rows_per_line=100000" };
+
+pub(super) struct Lines<'a> {
+    name: &'a str,
+    input: &'a mut dyn BufRead,
+    limit: Limit,
+    line: Vec<u8>,
+    number: u64,
+}
+
+impl<'a> Lines<'a> {
+    pub(super) fn new(name: &'a str, input: &'a mut dyn BufRead, limit: Limit) -> Self {
+        Self { name, input, limit, line: Vec::new(), number: 0 }
+    }
+
+    /// The next line that is not blank, without trailing white space. `None` at the end, or once `sink` has stopped.
+    pub(super) fn next(&mut self, sink: &mut Sink) -> Result<Option<&[u8]>, Error> {
+        while !sink.is_stopped() && self.read()? {
+            sink.count_line();
+            if !trim(&self.line).is_empty() {
+                return Ok(Some(trim(&self.line)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// An error at the line that was read last.
+    pub(super) fn error(&self, reason: impl Display) -> Error {
+        Error::invalid(format_args!("{}, line {}", self.name, self.number.max(1)), reason)
+    }
+
+    fn read(&mut self) -> Result<bool, Error> {
+        self.line.clear();
+        let read = Read::take(&mut *self.input, self.limit.bytes as u64 + 1).read_until(b'\n', &mut self.line);
+        if read.map_err(|error| Error::io(format_args!("read {}, line {}", self.name, self.number + 1), error))? == 0 {
+            return Ok(false);
+        }
+        self.number += 1;
+        let is_terminated = self.line.ends_with(b"\n");
+        if self.number == 1 && is_utf16(&self.line) {
+            return Err(self.error("the text is UTF-16; save it as UTF-8, or run `iconv -f UTF-16 -t UTF-8`"));
+        }
+        // Such a file would pass for a single comment, or a single row with surplus columns.
+        if self.number == 1 && !is_terminated && self.line.trim_ascii().contains(&b'\r') {
+            return Err(self.error("lines end with CR alone; save the file with LF or CRLF line endings"));
+        }
+        if !is_terminated && self.line.len() > self.limit.bytes {
+            let Limit { bytes, advice } = self.limit;
+            return Err(self.error(format_args!("the line is longer than {} MiB; {advice}", bytes >> 20)));
+        }
+        Ok(true)
+    }
+}
+
+/// Any line may have a byte order mark, because people concatenate files.
+fn trim(line: &[u8]) -> &[u8] {
+    line.strip_prefix(UTF8_BOM).unwrap_or(line).trim_ascii_end()
+}
+
+/// Whether text starts with a UTF-16 byte order mark, or with two ASCII characters in UTF-16.
+pub(super) fn is_utf16(start: &[u8]) -> bool {
+    matches!(start, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..128, 0, 1..128, 0, ..] | [0, 1..128, 0, 1..128, ..])
+}
+
+/// Quotes the start of `text` for a message.
+pub(super) fn excerpt(text: &[u8]) -> String {
+    const MAX_BYTES: usize = 60;
+    if text.len() > MAX_BYTES { quote_bytes(&text[..MAX_BYTES]) + "…" } else { quote_bytes(text) }
+}
+
+/// Parses a decimal float, `Inf` or `NaN` as Prometheus does. Rust alone would accept `-NaN` and `1e400`.
+pub(super) fn parse_value(text: &[u8]) -> Result<f64, String> {
+    match str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok()) {
+        Some(v) if v.is_finite() => Ok(v),
+        Some(v) if v.is_infinite() && !text.iter().any(u8::is_ascii_digit) => Ok(v),
+        Some(_) if text.eq_ignore_ascii_case(b"nan") => Ok(NORMAL_NAN),
+        _ => Err(format!("expected a value such as 1.5, 2e3, +Inf or NaN, found {}", excerpt(text))),
+    }
+}
+
+/// Parses a timestamp that is a whole number of `unit`.
+pub(super) fn parse_whole_time(text: &[u8], unit: &str) -> Result<i64, String> {
+    let time = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+    time.ok_or_else(|| format!("expected a timestamp in whole {unit}, found {}", excerpt(text)))
+}
+
+pub(super) fn time_or_default(time_ms: Option<i64>, options: &Options) -> Result<i64, String> {
+    time_ms.or(options.default_time_ms).ok_or_else(|| "the sample has no timestamp; add one or set a default".into())
+}
