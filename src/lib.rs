@@ -32,6 +32,9 @@ pub mod head;
 
 pub mod block;
 
+// The formats of other systems.
+pub mod transfer;
+
 // State shared by the cluster.
 pub mod store;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use source::Source;
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 23] = [
+const ORDER: [&str; 24] = [
     "error",
     "model",
     "promql",
@@ -23,6 +23,7 @@ const ORDER: [&str; 23] = [
     "raft",
     "head",
     "block",
+    "transfer",
     "store",
     "meta",
     "ingest",
