@@ -191,6 +191,7 @@ impl RunningNode {
         startup_router.open(http::router(Arc::new(AppState {
             ingest: Arc::clone(&ingest),
             compactor,
+            import_permits: Arc::new(tokio::sync::Semaphore::new(http::MAX_CONCURRENT_IMPORTS)),
             queries: Arc::clone(&queries),
             shards,
             cluster: components.meta.clone(),

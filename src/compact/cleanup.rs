@@ -24,9 +24,11 @@ use super::plan::period_length;
 use super::rollup_plan::RollupUnit;
 use super::{CompactError, Compactor};
 use crate::config::Limits;
+use crate::ingest::import::oldest_open_import;
 use crate::meta::LeaseGuard;
 use crate::meta::editor::MAX_ATTEMPTS;
 use crate::model::TenantId;
+use crate::model::time::DAY_MS;
 use crate::store::catalog::delete::FINISHED_APP_ID;
 use crate::store::catalog::{Block, BlockTags, Delete, RemoveFile, TableChange, TableSnapshot};
 use crate::store::layout;
@@ -35,6 +37,9 @@ use crate::store::layout;
 /// rewrites each block once.
 const REWRITE_DELAY_MS: i64 = 15 * 60_000;
 const MAX_WAITING_DELETES: usize = 100;
+
+/// How long a delete stays live for an import that began before it. After that the import counts as abandoned.
+const IMPORT_WAIT_MS: i64 = 7 * DAY_MS;
 
 /// A commit takes no further block once it has this many blocks, or has rewritten this many samples.
 const MAX_BLOCKS_PER_COMMIT: usize = 256;
@@ -220,7 +225,7 @@ impl Compactor {
     async fn finish(&self, tenant: &TenantId, newest: u64) -> Result<(), CompactError> {
         for _ in 0..MAX_ATTEMPTS {
             let Some(view) = self.editor.read(tenant).await.map_err(CompactError::Meta)? else { break };
-            let finished = finishable(&view.table, newest);
+            let finished = finishable(&view.table, newest, self.clock.now_ms());
             let Some(last) = finished.last() else { break };
             let remove =
                 |delete: &&Delete| RemoveFile { file: delete.file.clone(), size: delete.size, data_change: false };
@@ -238,8 +243,17 @@ impl Compactor {
 }
 
 /// The oldest deletes, up to `newest`, that hide nothing. Deletes finish in order, so one version marks them all.
-fn finishable(table: &TableSnapshot, newest: u64) -> Vec<&Delete> {
+fn finishable(table: &TableSnapshot, newest: u64, now: i64) -> Vec<&Delete> {
     let oldest_needed = table.blocks().iter().filter_map(|block| Some(block.pending_deletes().next()?.version)).min();
+    let oldest_import = oldest_open_import(table);
+    let awaits_import =
+        |delete: &Delete| oldest_import.is_some_and(|v| v < delete.version) && now - delete.created_ms < IMPORT_WAIT_MS;
     let is_finishable = |delete: &&Delete| delete.version <= newest && oldest_needed.is_none_or(|v| delete.version < v);
-    table.deletes().iter().map(|delete| &**delete).take_while(is_finishable).collect()
+    table
+        .deletes()
+        .iter()
+        .map(|delete| &**delete)
+        .take_while(is_finishable)
+        .take_while(|delete| !awaits_import(delete))
+        .collect()
 }

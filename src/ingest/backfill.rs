@@ -13,7 +13,7 @@
 //! *Not here:* requests with only live samples (`pipeline`), history blocks (`flush::history`), order within a series
 //! (`head`).
 
-use super::limits::admit::format_time;
+use super::limits::admit::{admit, format_time};
 use super::outcome::{Reason, Rejections, WriteOutcome};
 use super::{Ingest, IngestError};
 use crate::config::Limits;
@@ -126,6 +126,31 @@ impl Ingest {
             true => WriteOutcome::default(),
             false => self.write_history(tenant, history).await?,
         };
+        if !live.series.is_empty() {
+            outcome.merge(&self.store(tenant, &mut live, Rejections::default()).await?);
+        }
+        Ok(outcome)
+    }
+
+    /// Stores samples from a dump. The tenant's limits apply, except that no sample is rejected as late.
+    pub async fn store_imported(&self, tenant: &TenantId, batch: &mut Batch) -> Result<WriteOutcome, IngestError> {
+        let (limits, now) = (self.config.limits_of(tenant), self.clock.now_ms());
+        self.rates.admit_samples(tenant, &limits, batch.samples.len())?;
+        let cutoff = live_from(now, &limits) + COMPUTED_MARGIN_MS;
+        let (mut history, mut live) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
+        let mut outcome = WriteOutcome::default();
+        admit(
+            &mut history,
+            &limits,
+            (self.clock.latest_ms(), self.retention_start_ms(&limits, now)),
+            &mut outcome.rejected,
+        );
+        // Rejected samples are still in the batch's vectors.
+        let history = history.part(|_| true);
+        if !history.series.is_empty() {
+            outcome.merge(&self.store_history(tenant, history).await?);
+        }
+        self.outcomes.record(tenant, &outcome, || self.budgets.of(tenant).holds_series());
         if !live.series.is_empty() {
             outcome.merge(&self.store(tenant, &mut live, Rejections::default()).await?);
         }

@@ -28,6 +28,7 @@ mod duplicates;
 pub mod error;
 pub(crate) mod flush;
 pub mod forward;
+pub mod import;
 pub mod limits;
 pub(crate) mod metrics;
 pub(crate) mod outcome;

@@ -171,7 +171,7 @@ impl Ingest {
 
     /// The oldest timestamp within retention at `now`. While the clock is not trusted enough to expire data, retention
     /// rejects no samples either.
-    fn retention_start_ms(&self, limits: &Limits, now: i64) -> i64 {
+    pub(super) fn retention_start_ms(&self, limits: &Limits, now: i64) -> i64 {
         let time = || self.distributor.context.views.current().time.filter(|_| self.clock.is_synchronised());
         let retention = limits.longest_keep_ms(false).filter(|_| time().is_some_and(|time| time.is_trusted(now)));
         retention.map_or(i64::MIN, |retention_ms| now.saturating_sub(retention_ms))

@@ -112,6 +112,11 @@ impl BlockName {
         Self(format!("compact-{start}-{sequence:08}-{part}").into())
     }
 
+    /// Names a block of an import. `sequence` is that of the commit that will add it.
+    pub fn of_import(id: &str, sequence: u64, part: usize) -> Self {
+        Self(format!("import-{id}-{sequence}-{part}").into())
+    }
+
     /// Names the file of the delete that is `version` of its table.
     pub fn of_delete(version: u64) -> Self {
         Self(format!("delete-{version:08}").into())

@@ -125,6 +125,7 @@ mod tests {
             ..BlockTags::new(TimeRange::all(), 0, 0)
         };
         let block = Block {
+            deletes: Arc::default(),
             name: BlockName::of_flush(Epoch(1), ShardId(0), 0, 1),
             resolution: "raw".into(),
             tags,

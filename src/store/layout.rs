@@ -279,6 +279,14 @@ pub fn delete_app_id(tenant: &TenantId) -> String {
     format!("delete-{tenant}")
 }
 
+/// Prefix of the transaction ids of imports.
+pub const IMPORT_APP_PREFIX: &str = "import-";
+
+/// The transaction id under which a source is imported into a tenant's table.
+pub fn import_app_id(tenant: &TenantId, id: &str) -> String {
+    format!("{IMPORT_APP_PREFIX}{id}-{tenant}")
+}
+
 /// The commit that adds a block to the table, parsed from the block's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockOrigin {
@@ -303,6 +311,11 @@ impl BlockOrigin {
         }
         if let Some(version) = name.strip_prefix("delete-") {
             return Some(Self { app: delete_app_id(tenant), sequence: version.parse().ok()?, epoch: None });
+        }
+        if let Some(import) = name.strip_prefix("import-") {
+            let mut parts = import.split('-');
+            let (id, sequence) = (parts.next()?, parts.next()?);
+            return Some(Self { app: import_app_id(tenant, id), sequence: sequence.parse().ok()?, epoch: None });
         }
         if let Some(history) = name.strip_prefix("history-") {
             let (node, (_, sequence)) = (history.split('-').next()?, history.rsplit_once('-')?);

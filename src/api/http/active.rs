@@ -73,6 +73,7 @@ fn describe(app: &App, active: &ActiveQuery) -> Value {
         "heldBytes": active.budget.held(),
         "peakBytes": active.peak_bytes(),
         "bucketBytes": fetched.bytes,
+        "bucketRequests": fetched.requests,
         "cacheHits": fetched.cache_hits,
     })
 }

@@ -29,6 +29,18 @@ enum ResultEncoder {
     Matrix(Matrix),
 }
 
+/// Encodes the `data` of a query response at once.
+pub(crate) fn query_data(value: QueryValue) -> Vec<u8> {
+    let (mut data, mut all, mut chunk) = (QueryData::new(value, None), Vec::new(), Vec::new());
+    loop {
+        let has_more = data.fill(&mut chunk);
+        all.append(&mut chunk);
+        if !has_more {
+            return all;
+        }
+    }
+}
+
 impl QueryData {
     /// `stats` is already encoded as JSON.
     pub(super) fn new(value: QueryValue, stats: Option<String>) -> Self {

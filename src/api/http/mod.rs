@@ -26,11 +26,13 @@ mod cluster;
 mod cluster_flush;
 mod cors;
 mod deletes;
+mod dumps;
 mod exemplars;
 mod federate;
 mod form;
 mod graph;
 mod health;
+mod imports;
 mod json;
 mod labels;
 mod openapi;
@@ -57,7 +59,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::{from_fn, from_fn_with_state};
-use axum::routing::{any, delete, get, post};
+use axum::routing::{any, delete, get, post, put};
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
@@ -87,6 +89,8 @@ pub struct AppState {
     pub process_info: ProcessInfo,
     /// Whether the admin API is enabled.
     pub admin: bool,
+    /// Limits the concurrent requests to the import paths to [`MAX_CONCURRENT_IMPORTS`].
+    pub import_permits: Arc<tokio::sync::Semaphore>,
 }
 
 /// Process details for `status/runtimeinfo`.
@@ -102,7 +106,9 @@ pub struct ProcessInfo {
 pub type App = Arc<AppState>;
 
 pub use access::{WebConfig, WebError};
+pub use dumps::MAX_CONCURRENT_IMPORTS;
 pub use health::Readiness;
+pub(crate) use json::query_data;
 pub use ruler::RulerHandles;
 pub use server::serve;
 pub use startup::StartupRouter;
@@ -115,6 +121,10 @@ pub fn router(app: App) -> Router {
         .route("/api/v1/receive", post(write::remote_write))
         .route("/api/prom/push", post(write::remote_write))
         .route("/prometheus/api/v1/write", post(write::remote_write))
+        .route("/api/v1/import", post(dumps::json_lines))
+        .route("/api/v1/import/{format}", post(dumps::import))
+        .route("/prometheus/api/v1/import", post(dumps::json_lines))
+        .route("/prometheus/api/v1/import/{format}", post(dumps::import))
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn(access::require_write));
     let scrape_routes = Router::new()
@@ -232,12 +242,16 @@ fn tenant_deletion_routes() -> Router<App> {
 
 /// Routes of the admin API.
 fn admin_routes() -> Router<App> {
+    let large_body = DefaultBodyLimit::max(imports::MAX_BODY_BYTES);
     Router::new()
         .route("/flush", post(admin::flush))
         .route("/compact", post(admin::compact))
         .route("/tsdb/delete_series", post(deletes::delete_series).put(deletes::delete_series))
         .route("/tsdb/clean_tombstones", post(deletes::clean_tombstones).put(deletes::clean_tombstones))
         .route("/tsdb/deletes", get(deletes::status))
+        .route("/imports/{id}", get(imports::status).post(imports::register))
+        .route("/imports/{id}/files/{block}/{kind}/{min_ts}", put(imports::upload).layer(large_body))
+        .route("/imports/{id}/commit", post(imports::commit).layer(large_body))
         .route("/cluster/drain", post(cluster::drain))
         .route("/cluster/activate", post(cluster::activate))
         .route("/cluster/remove", post(cluster::remove))

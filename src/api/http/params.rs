@@ -10,7 +10,7 @@ use std::num::IntErrorKind;
 
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Request};
-use axum::http::{Method, header};
+use axum::http::{Method, Uri, header};
 
 use super::form::{Form, MAX_PAIRS, MediaType, TooManyPairs};
 use super::reply::{ApiError, ErrorType};
@@ -66,6 +66,15 @@ impl<S: Send + Sync> FromRequest<S> for Params {
 }
 
 impl Params {
+    /// The parameters of the URL alone, for routes whose body is data whatever its `Content-Type` says.
+    pub(super) fn of_url(uri: &Uri) -> Self {
+        let mut form = Form::default();
+        if form.read(uri.query().unwrap_or_default().as_bytes()).is_err() {
+            form.problem = Some(format!("more than {MAX_PAIRS} parameters"));
+        }
+        Self { non_multipart_len: form.pairs.len(), form }
+    }
+
     /// Fails if any parameter was malformed. Most routes skip this check, as in Prometheus.
     pub(super) fn check_well_formed(&self) -> Result<(), ApiError> {
         match &self.form.problem {

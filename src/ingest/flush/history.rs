@@ -67,14 +67,21 @@ struct PendingHistory {
 pub struct HistoryWriter {
     config: LiveConfig,
     queue: mpsc::Sender<PendingHistory>,
+    notifier: ShardNotifier,
 }
 
 impl HistoryWriter {
     /// Starts the writer task, which uses the bucket and meta client of `flusher` and ends when this value is dropped.
     pub fn start(flusher: Arc<Flusher>, node: NodeId, config: LiveConfig) -> Self {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
-        spawn(HistoryTask { flusher, node, commits: VecDeque::new() }.run(receiver));
-        Self { config, queue }
+        let notifier = ShardNotifier { flusher: Arc::clone(&flusher), node };
+        spawn(HistoryTask { flusher, node, notifier: notifier.clone(), commits: VecDeque::new() }.run(receiver));
+        Self { config, queue, notifier }
+    }
+
+    /// Makes the readers of all shards use at least this version of a tenant's table.
+    pub async fn announce(&self, tenant: &TenantId, version: u64) -> Result<(), IngestError> {
+        self.notifier.notify_shards(&[(tenant.as_str().to_owned(), version)]).await
     }
 
     /// Stores samples of one tenant. Returns when they are durable, or fails after `write.timeout`.
@@ -97,6 +104,7 @@ impl HistoryWriter {
 struct HistoryTask {
     flusher: Arc<Flusher>,
     node: NodeId,
+    notifier: ShardNotifier,
     /// Times of the commits in the last hour.
     commits: VecDeque<Duration>,
 }
@@ -158,9 +166,18 @@ impl HistoryTask {
         let versions: Vec<(String, u64)> = versions.into_iter().map(|(t, v)| (t.as_str().to_owned(), v)).collect();
         let samples: u64 = history_blocks.iter().map(|block| block.samples).sum();
         tracing::info!(%tenant, samples, blocks = history_blocks.len(), "history stored");
-        self.notify_shards(&versions).await
+        self.notifier.notify_shards(&versions).await
     }
+}
 
+/// Tells all shards of a table version that no flush created.
+#[derive(Clone)]
+struct ShardNotifier {
+    flusher: Arc<Flusher>,
+    node: NodeId,
+}
+
+impl ShardNotifier {
     /// Records the new table version in every shard, as the minimum version that its readers must use. The `Flushed`
     /// entry has sequence 0, so it drops no window.
     async fn notify_shards(&self, versions: &[(String, u64)]) -> Result<(), IngestError> {

@@ -14,7 +14,7 @@ use crate::model::labels::LabelIter;
 use crate::model::{Batch, Labels, METRIC_NAME, MetadataRow, SeriesRow};
 
 /// The start of the year 1. Readers of the tables cannot represent earlier times.
-const EARLIEST_MS: i64 = -62_135_596_800_000;
+pub(crate) const EARLIEST_MS: i64 = -62_135_596_800_000;
 
 /// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
 /// `rejected`. Removed samples stay in the batch's vectors, outside every series' range. Returns the oldest timestamp

@@ -59,7 +59,7 @@ impl TableRules {
 }
 
 /// Statistics of a data file, which external readers use to skip files.
-#[derive(Debug, Clone, PartialEq, Default)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct FileStats {
     pub rows: u64,
     /// Lowest value per column, in the JSON form Delta gives the column's type.

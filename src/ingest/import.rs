@@ -1,0 +1,242 @@
+//! Imports of finished blocks, which a client builds from another system's data.
+//!
+//! *Terms:* a *source* is one TSDB block or one file. Its *id* is a hash that the client derives from it.
+//!
+//! *Flow:*
+//! 1. [`Importer::register`] commits an empty version under the source's transaction id.
+//! 2. The client uploads the files of its blocks.
+//! 3. [`Importer::commit`] adds all blocks in one version.
+//!
+//! *Invariants:*
+//! - The transaction's sequence number is the whole state of an import: twice the version of its registration while it
+//!   is open, and one more once it is done. The state therefore survives a rebuild from the bucket.
+//! - An import dates from its registration. A delete that comes later hides its samples, even before they are uploaded.
+//! - The sweep leaves the files of an open import alone, because their commit is not decided.
+//!
+//! *Not here:* reading sources (`transfer`), building blocks (`cli::import`).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use serde::{Deserialize, Serialize};
+
+use super::Ingest;
+use crate::block::{BlockReader, FileKind, FileRef};
+use crate::error::{Error, Kind};
+use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
+use crate::meta::{TableEditor, TableView};
+use crate::model::time::window_start;
+use crate::model::{BlockName, TenantId, TimeRange};
+use crate::store::catalog::delete::FINISHED_APP_ID;
+use crate::store::catalog::{AddFile, BlockTags, FileStats, TableChange, TableSnapshot};
+use crate::store::layout::{BlockOrigin, DataFile, IMPORT_APP_PREFIX, RAW, import_app_id};
+
+/// The length of an id in hexadecimal digits.
+const ID_DIGITS: usize = 32;
+/// The number of uploaded blocks that are checked concurrently.
+const CHECK_CONCURRENCY: usize = 8;
+
+/// The state of an import, and the rules for its blocks.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Registration {
+    pub tenant: String,
+    pub is_done: bool,
+    /// The sequence number in the names of the import's blocks; 0 if it is not registered.
+    pub sequence: u64,
+    /// The longest time span of a block, in milliseconds.
+    pub longest_block_ms: i64,
+    /// The oldest and newest timestamp that the tenant accepts now.
+    pub oldest_ms: i64,
+    pub newest_ms: i64,
+}
+
+/// A block whose files are uploaded.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ImportedBlock {
+    /// The stored name, which ends in the content hash.
+    pub name: String,
+    pub min_ts: i64,
+    pub max_ts: i64,
+    pub samples: u64,
+    pub files: Vec<ImportedFile>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ImportedFile {
+    pub kind: String,
+    pub size: u64,
+    pub stats: FileStats,
+}
+
+/// The registration version of the oldest open import into a table.
+pub(crate) fn oldest_open_import(table: &TableSnapshot) -> Option<u64> {
+    let imports = table.transactions().iter().filter(|(app, _)| app.starts_with(IMPORT_APP_PREFIX));
+    imports.filter(|(_, sequence)| sequence.is_multiple_of(2)).map(|(_, sequence)| sequence / 2).min()
+}
+
+/// One import into a tenant's table.
+pub struct Importer<'a> {
+    pub ingest: &'a Ingest,
+    pub editor: &'a TableEditor,
+    pub tenant: &'a TenantId,
+    pub id: &'a str,
+}
+
+impl Importer<'_> {
+    fn app(&self) -> Result<String, Error> {
+        let is_valid = self.id.len() == ID_DIGITS && self.id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+        let message = || format!("an import's id has {ID_DIGITS} lower-case hexadecimal digits, got {:?}", self.id);
+        is_valid.then(|| import_app_id(self.tenant, self.id)).ok_or_else(|| invalid(message()))
+    }
+
+    fn sequence(&self, view: &TableView) -> Result<Option<u64>, Error> {
+        Ok(view.table.transactions().get(&self.app()?).copied())
+    }
+
+    fn registration(&self, sequence: Option<u64>) -> Registration {
+        let (limits, now) = (self.ingest.config.limits_of(self.tenant), self.ingest.clock.now_ms());
+        Registration {
+            tenant: self.tenant.as_str().to_owned(),
+            is_done: sequence.is_some_and(|sequence| sequence % 2 == 1),
+            sequence: sequence.map_or(0, |sequence| sequence | 1),
+            longest_block_ms: limits.longest_block_ms(),
+            // Raw samples are needed to compute the rollups that outlive them.
+            oldest_ms: limits.retention_ms().map_or(i64::MIN, |retention_ms| now.saturating_sub(retention_ms)),
+            newest_ms: now.saturating_add(limits.creation_grace_period.as_millis() as i64),
+        }
+    }
+
+    /// Returns the state of the import without changing it.
+    pub async fn status(&self) -> Result<Registration, Error> {
+        let view = self.editor.read(self.tenant).await?;
+        Ok(self.registration(view.map(|view| self.sequence(&view)).transpose()?.flatten()))
+    }
+
+    /// Registers the import, unless it is open or done. With `again`, it registers anew in any case.
+    pub async fn register(&self, again: bool) -> Result<Registration, Error> {
+        for _ in 0..MAX_ATTEMPTS {
+            let view = self.editor.read_or_create(self.tenant).await?;
+            if let Some(sequence) = self.sequence(&view)?.filter(|_| !again) {
+                check_deletes(&view.table, sequence)?;
+                return Ok(self.registration(Some(sequence)));
+            }
+            let sequence = 2 * (view.version() + 1);
+            if self.editor.commit_if_unchanged(&view, (self.app()?, sequence), &TableChange::default()).await? {
+                return Ok(self.registration(Some(sequence)));
+            }
+        }
+        Err(overtaken(self.tenant))
+    }
+
+    /// Locates a file, provided that its block belongs to the open import with this `sequence`.
+    fn locate(
+        &self,
+        sequence: Option<u64>,
+        block: &str,
+        kind: &str,
+        min_ts: i64,
+    ) -> Result<(DataFile, FileKind), Error> {
+        let name = BlockName(block.into());
+        let open = sequence.filter(|sequence| sequence.is_multiple_of(2));
+        let expected = open
+            .map(|sequence| Ok::<_, Error>(BlockOrigin { app: self.app()?, sequence: sequence + 1, epoch: None }))
+            .transpose()?;
+        let is_plain = block.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
+        if expected.is_none() || !is_plain || BlockOrigin::parse(self.tenant, &name) != expected {
+            let hint = "is the same source being imported elsewhere?";
+            return Err(invalid(format!("block {block:?} does not belong to the open import {}: {hint}", self.id)));
+        }
+        let raw_kind = FileKind::parse(kind).filter(|kind| !matches!(kind, FileKind::Hours | FileKind::HourTimelines));
+        let raw_kind = raw_kind.ok_or_else(|| invalid(format!("unknown kind of file {kind:?}")))?;
+        Ok((DataFile::new(RAW, kind, window_start(min_ts), name), raw_kind))
+    }
+
+    /// Stores one file of a block whose first timestamp is `min_ts`.
+    pub async fn upload(&self, (block, kind, min_ts): (&str, &str, i64), bytes: Bytes) -> Result<(), Error> {
+        let view = self.editor.read_or_create(self.tenant).await?;
+        let (file, _) = self.locate(self.sequence(&view)?, block, kind, min_ts)?;
+        self.editor.bucket.put(&file.key(view.table.dir()), bytes).await.map_err(to_error)
+    }
+
+    /// Adds the blocks to the table and marks the import as done. Succeeds without a change if it is done already.
+    pub async fn commit(&self, blocks: &[ImportedBlock]) -> Result<(), Error> {
+        for attempt in 0..MAX_ATTEMPTS {
+            let view = self.editor.read_or_create(self.tenant).await?;
+            let sequence =
+                self.sequence(&view)?.ok_or_else(|| invalid(format!("import {} is not registered", self.id)))?;
+            if sequence % 2 == 1 {
+                return self.publish(view.version()).await;
+            }
+            check_deletes(&view.table, sequence)?;
+            let files =
+                blocks.iter().map(|block| self.files_of(&view, sequence, block)).collect::<Result<Vec<_>, _>>()?;
+            let (adds, refs): (Vec<Vec<AddFile>>, Vec<Vec<FileRef>>) = files.into_iter().unzip();
+            if attempt == 0 {
+                self.check_uploaded(refs).await?;
+            }
+            let change = TableChange { adds: adds.concat(), ..TableChange::default() };
+            if self.editor.commit_if_unchanged(&view, (self.app()?, sequence + 1), &change).await? {
+                let samples: u64 = blocks.iter().map(|block| block.samples).sum();
+                tracing::info!(tenant = %self.tenant, id = self.id, blocks = blocks.len(), samples, "imported");
+                return self.publish(view.version() + 1).await;
+            }
+        }
+        Err(overtaken(self.tenant))
+    }
+
+    /// Builds the catalog entries of a block. It ranks like history, so stored samples win a duplicate timestamp.
+    fn files_of(
+        &self,
+        view: &TableView,
+        sequence: u64,
+        block: &ImportedBlock,
+    ) -> Result<(Vec<AddFile>, Vec<FileRef>), Error> {
+        let (now, range) = (self.ingest.clock.now_ms(), TimeRange::new(block.min_ts, block.max_ts));
+        let tags = BlockTags {
+            epoch: Some(view.state.shard_map.epoch),
+            samples: block.samples,
+            deletes_applied: sequence / 2,
+            ..BlockTags::new(range, window_start(block.min_ts), now.max(0).unsigned_abs())
+        };
+        let entries = block.files.iter().map(|ImportedFile { kind, size, stats }| {
+            let (file, kind) = self.locate(Some(sequence), &block.name, kind, block.min_ts)?;
+            let file_ref = FileRef { kind, path: file.key(view.table.dir()), size: *size };
+            Ok((AddFile { file, size: *size, modified_ms: now, stats: stats.clone(), tags: tags.clone() }, file_ref))
+        });
+        entries.collect()
+    }
+
+    /// Opens each block, so that a missing or truncated file never enters the table.
+    async fn check_uploaded(&self, blocks: Vec<Vec<FileRef>>) -> Result<(), Error> {
+        let open =
+            |files| async move { BlockReader::open(Arc::clone(self.editor.bucket.store()), files).await.map(drop) };
+        let result = stream::iter(blocks).map(open).buffer_unordered(CHECK_CONCURRENCY).try_collect().await;
+        result.map_err(to_error).map_err(|e| match e.kind {
+            Kind::Corrupt | Kind::NotFound => invalid(format!("an uploaded block cannot be read: {e}")),
+            _ => e,
+        })
+    }
+
+    /// Makes readers that cannot reach meta wait for `version`.
+    async fn publish(&self, version: u64) -> Result<(), Error> {
+        self.ingest.history.announce(self.tenant, version).await.map_err(to_error)
+    }
+}
+
+/// Fails if an open import is older than a finished delete, which can no longer hide its samples.
+fn check_deletes(table: &TableSnapshot, sequence: u64) -> Result<(), Error> {
+    match table.transactions().get(FINISHED_APP_ID) {
+        Some(finished) if sequence.is_multiple_of(2) && *finished > sequence / 2 => Err(invalid(format!(
+            "this import began more than a week ago, and samples were deleted since (table version {finished}): \
+             --again imports the source anew, including any deleted samples that it has"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn invalid(message: String) -> Error {
+    Error::new(Kind::Invalid, message)
+}
