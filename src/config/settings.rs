@@ -62,6 +62,8 @@ section! {
         /// Long-term storage: a directory, `s3://bucket/prefix`, `gs://…` or `az://…`. Credentials come from the usual
         /// environment variables. For a new node, empty means `file://<data_dir>/bucket`, or the cluster's bucket if `join` is set.
         bucket: String = String::new();
+        /// The id of a cluster that is gone for good. A new cluster takes over its bucket, with all the data in it.
+        take_over_bucket: String = String::new();
         /// Name of this node in logs and in the member list. Empty means the hostname.
         node_name: String = String::new();
         /// Failure zone of this node.

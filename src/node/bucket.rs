@@ -128,12 +128,15 @@ pub(super) async fn probe(bucket: &Bucket, config: &Config, cluster_exists: bool
     }
     let owner = bucket.owner().await.with_context(|| format!("read the owner of bucket {url}"))?;
     match owner.filter(|_| !cluster_exists) {
+        Some(owner) if owner == config.take_over_bucket => {
+            tracing::warn!(bucket = url, former_cluster = owner, "taking over the bucket");
+            bucket.delete(&layout::OWNER.into()).await.with_context(|| format!("take over bucket {url}"))
+        }
         Some(owner) => bail!(
             "bucket {url} belongs to cluster {owner}, and two clusters on one bucket destroy each other's data. \
              To add this node to that cluster, set join. \
-             If that cluster is gone for good, or this is a copy of its bucket, remove {} from the bucket: \
-             the new cluster then takes over the data",
-            layout::OWNER
+             If that cluster is gone for good, or this is a copy of its bucket, start with --take-over-bucket {owner}: \
+             the new cluster then takes over the data"
         ),
         None => Ok(()),
     }

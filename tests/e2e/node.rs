@@ -167,7 +167,7 @@ async fn a_second_cluster_can_use_a_bucket_only_after_its_marker_is_removed() {
         let output = metrolith(&[&["serve", "--data-dir", data.to_str().unwrap()][..], &flags].concat());
         assert_eq!(output.status.code(), Some(1));
         let message = text(&output.stderr);
-        assert!(message.contains("belongs to cluster") && message.contains("remove _metrolith/cluster"), "{message}");
+        assert!(message.contains("belongs to cluster") && message.contains("--take-over-bucket"), "{message}");
     }
     // The rejected node can still join the first cluster.
     let joined = second.flag("join", &first.grpc()).start().await;
