@@ -18,7 +18,7 @@ const START: i64 = 1_780_272_000_000;
 
 static BLOCK: LazyLock<EncodedBlock> = LazyLock::new(block);
 
-/// Builds a small block with decimals, doubles, histograms, stale markers, start timestamps and exemplars.
+/// Builds a small block with decimals, doubles, histograms, stale markers, start timestamps, exemplars and hours.
 pub fn block() -> EncodedBlock {
     let tenant = TenantId::anonymous();
     let options = WriterOptions {
@@ -45,7 +45,10 @@ pub fn block() -> EncodedBlock {
         let exemplar_labels = Labels::from_pairs([("trace_id", "abc")]);
         let exemplars = [Exemplar { labels: exemplar_labels, value: 0.5, t: START + 1 }];
         let hash = series_hash(tenant.as_str(), labels.canonical());
-        writer.push(SeriesInput { labels: &labels, hash, samples: &samples, exemplars: &exemplars }).expect("in order");
+        let mut hours = Vec::new();
+        metrolith::model::hours::summarise(&samples, &mut hours);
+        let input = SeriesInput { labels: &labels, hash, samples: &samples, exemplars: &exemplars };
+        writer.push_with_hours(input, &hours).expect("in order");
     }
     writer.finish().expect("a block")
 }
@@ -98,6 +101,8 @@ async fn read(store: Arc<dyn ObjectStore>, files: Vec<FileRef>) -> Result<(), Er
     // Run every read path before returning an error: one may reject data that another never reads.
     let selected = reader.select(&job, partial_range).await;
     let exemplars = reader.exemplars(&[], full_range).await;
+    let rollup = reader.read_rollup(0..reader.series_count() as u32).await;
+    let usage = reader.usage().await;
     let mut scan = reader.read_all(3);
     while let Some(series) = scan.next().await? {
         for item in series {
@@ -107,6 +112,14 @@ async fn read(store: Arc<dyn ObjectStore>, files: Vec<FileRef>) -> Result<(), Er
             histograms.for_each(|(_, h)| h.validate().expect("a valid histogram"));
         }
     }
+    for series in rollup? {
+        assert!(
+            series.hours.iter().all(|hour| hour.first_t <= hour.last_t),
+            "an hour of {} is inverted",
+            series.labels
+        );
+    }
+    usage?;
     selected?;
     exemplars.map(drop)
 }

@@ -49,6 +49,7 @@ mod thrift;
 mod timeline_view;
 mod timelines;
 mod tombstones;
+mod usage;
 mod writer;
 
 #[cfg(test)]
@@ -67,4 +68,5 @@ pub use schema::FileKind;
 pub use select::AllocationCheck;
 pub use sizes::{ColumnSize, FileSizes};
 pub use sparse::PART_BYTES;
+pub use usage::SeriesUsage;
 pub use writer::{BlockWriter, EncodedBlock, EncodedFile, FileBounds, SeriesInput};

@@ -5,7 +5,8 @@
 //! `rules` uses promtool's codes instead.
 //!
 //! *Terms:*
-//! - *client command*: calls a running node over HTTP (`query`, `load`, `cluster`, some of `rules`).
+//! - *client command*: calls a running node over HTTP (`query`, `import`, `export`, `load`, `cluster`, some of
+//!   `rules`).
 //! - *offline command*: reads files or the bucket directly (`table`, `log`, `config`, the rest of `rules`).
 //!
 //! *Flow:*
@@ -15,16 +16,21 @@
 //! *Not here:* the server side of the commands (`node`, `api`).
 
 mod about;
+mod bucket;
 mod cluster;
 mod columns;
 mod config;
+mod export;
+mod import;
 pub(crate) mod load;
 mod log;
+mod progress;
 mod query;
 mod rules;
 mod serve;
 mod server;
 mod table;
+mod units;
 
 use std::process::ExitCode;
 
@@ -55,8 +61,12 @@ pub struct Cli {
 enum Command {
     /// Run a node
     Serve(serve::Args),
-    /// Run a PromQL query against a node
+    /// Run a PromQL query against a node, or against a bucket alone
     Query(query::Args),
+    /// Import history from Prometheus, Thanos, Mimir, Cortex, VictoriaMetrics or OpenMetrics files
+    Import(import::Args),
+    /// Export series to Parquet, CSV, OpenMetrics or Prometheus' TSDB blocks
+    Export(export::Args),
     /// Write generated series to a node and report throughput and latency
     Load(load::Args),
     /// Show cluster status, drain or remove nodes
@@ -80,10 +90,15 @@ enum Command {
 /// Parses the command line and runs the subcommand.
 pub fn run() -> ExitCode {
     let command = Cli::parse().command;
-    let is_client = matches!(command, Command::Query(_) | Command::Load(_) | Command::Cluster(_));
+    let is_client = matches!(
+        command,
+        Command::Query(_) | Command::Load(_) | Command::Cluster(_) | Command::Import(_) | Command::Export(_)
+    );
     let outcome = match command {
         Command::Serve(args) => serve::run(args),
         Command::Query(args) => query::run(args),
+        Command::Import(args) => import::run(&args),
+        Command::Export(args) => export::run(&args),
         Command::Load(args) => load::run(args),
         Command::Cluster(args) => cluster::run(args),
         Command::Table(args) => table::run(args),

@@ -6,19 +6,26 @@
 //! *Not here:* evaluation; any Prometheus-compatible server works.
 
 mod grid;
+mod offline;
 mod plot;
 mod response;
 pub(super) mod time;
 
+use std::convert::Infallible;
 use std::io::{IsTerminal, Write};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::ValueEnum;
+use serde_json::Value;
 
 use super::columns::printable;
-use super::server;
+use super::progress::Progress;
+use super::{server, units};
 use crate::env::{Clock, SystemClock};
+use crate::model::StepGrid;
+use crate::model::time::DAY_MS;
+use crate::promql::exec::Times;
 use response::ParsedResult;
 
 const EXAMPLES: &str = "\
@@ -26,9 +33,16 @@ Examples:
   metrolith query 'up'
   metrolith query --start -6h --step 5m --format csv 'sum by (job) (rate(http_requests_total[5m]))'
   metrolith query --start -1h --format plot 'process_resident_memory_bytes'
+  metrolith query --bucket s3://metrics/prod --start -1y --step 6h --stats 'sum(rate(http_requests_total[1h]))'
   metrolith query --url http://prometheus:9090 --time 2026-06-01T00:00:00Z 'count(up)'
 
-Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds.";
+Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds. Start and end of a range of a week or more are
+rounded down to the step, as Grafana does, because only steps on the hour can use rollups.";
+
+/// Ranges from this length on are aligned to their step.
+const MIN_ALIGNED_RANGE_MS: i64 = 7 * DAY_MS;
+/// How often a running query's progress is shown.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum QueryFormat {
@@ -72,14 +86,33 @@ pub(super) struct Args {
     /// Give up after this long
     #[arg(long, default_value = "2m")]
     timeout: String,
+    /// Answer from this bucket alone, without a node. It lacks the last three hours unless they were flushed
+    #[arg(long, value_name = "URL")]
+    bucket: Option<String>,
+    /// auto uses rollups where they give the same result, raw never, and 1h moves the query onto whole hours
+    #[arg(long, value_parser = ["auto", "raw", "1h"])]
+    resolution: Option<String>,
+    /// Keep start and end of a long range as they are
+    #[arg(long)]
+    no_align: bool,
+    /// Report the time taken and the data read on standard error
+    #[arg(long)]
+    stats: bool,
 }
 
 pub(super) fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let timeout = time::duration_ms(&args.timeout).context("--timeout")?;
     let request = QueryForm::new(&args, SystemClock::new().now_ms())?;
-    let body = runtime.block_on(send_query(&args, &request, Duration::from_millis(timeout.unsigned_abs())))?;
-    let reply = response::parse(&body)?;
+    let (clock, timeout) = (SystemClock::new(), Duration::from_millis(timeout.unsigned_abs()));
+    let started = clock.monotonic();
+    let mut reply = match &args.bucket {
+        Some(url) => runtime.block_on(offline::run(&args, url, request.times))?,
+        None => response::parse(&runtime.block_on(send_query(&args, &request, timeout))?)?,
+    };
+    if let Some(stats) = reply.data.as_object_mut().and_then(|data| data.shift_remove("stats")).filter(|_| args.stats) {
+        eprintln!("{}", describe_cost(&stats["storage"], clock.monotonic().saturating_sub(started)));
+    }
     for (severity, texts) in [("warning", &reply.warnings), ("info", &reply.infos)] {
         for text in texts {
             eprintln!("{severity}: {}", printable(text));
@@ -98,6 +131,44 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
         outcome => outcome.context("writing to standard output"),
     }
+}
+
+/// Summarises the `storage` statistics of a response, or an entry of the active queries.
+fn describe_cost(storage: &Value, elapsed: Duration) -> String {
+    let mut parts = vec![format!("{:.2} s", elapsed.as_secs_f64())];
+    parts.extend(storage["cpuTime"].as_f64().map(|seconds| format!("{seconds:.2} CPU-seconds on the first thread")));
+    for (name, text) in
+        [("seriesRead", "series"), ("samplesRead", "samples and hours"), ("hoursRead", "hours from rollups")]
+    {
+        parts.extend(storage[name].as_u64().map(|n| format!("{n} {text}")));
+    }
+    let fetched = storage["bucketBytes"].as_u64().zip(storage["bucketRequests"].as_u64());
+    parts.extend(
+        fetched.map(|(bytes, requests)| format!("{} from the bucket in {requests} requests", units::bytes(bytes))),
+    );
+    parts.extend(storage["peakBytes"].as_u64().map(|bytes| format!("{} of memory", units::bytes(bytes))));
+    parts.join(", ")
+}
+
+/// Shows on a terminal what the query has read so far. Never returns.
+async fn show_progress(args: &Args, client: &reqwest::Client) -> Infallible {
+    let mut progress = Progress::new();
+    while std::io::stderr().is_terminal() {
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
+        let request = with_tenant(client.get(format!("{}/api/v1/status/active_queries", args.url)), args);
+        // Other servers lack the endpoint.
+        let Ok(active) = async { request.send().await?.json::<Value>().await }.await else { break };
+        if let Some(query) = active["data"].as_array().into_iter().flatten().rfind(|query| query["query"] == *args.expr)
+        {
+            let age = Duration::try_from_secs_f64(query["age"].as_f64().unwrap_or(0.0)).unwrap_or_default();
+            progress.update(None, || describe_cost(query, age));
+        }
+    }
+    std::future::pending().await
+}
+
+fn with_tenant(request: reqwest::RequestBuilder, args: &Args) -> reqwest::RequestBuilder {
+    args.tenant.iter().fold(request, |request, tenant| request.header("X-Scope-OrgID", tenant))
 }
 
 /// Width and colour support of the output.
@@ -121,6 +192,7 @@ impl Screen {
 struct QueryForm {
     path: &'static str,
     form: Vec<(&'static str, String)>,
+    times: Times,
 }
 
 impl QueryForm {
@@ -130,10 +202,13 @@ impl QueryForm {
             None => Ok(fallback),
         };
         let mut form = vec![("query", args.expr.clone()), ("timeout", args.timeout.clone())];
+        form.extend(args.resolution.clone().map(|resolution| ("resolution", resolution)));
+        form.extend(args.stats.then(|| ("stats", "true".to_owned())));
         let is_range = args.start.is_some() || args.end.is_some() || args.step.is_some();
         if !is_range && (args.format != QueryFormat::Plot || args.time.is_some()) {
-            form.push(("time", time::seconds(time_or_default(&args.time, "time", now_ms)?)));
-            return Ok(Self { path: "query", form });
+            let t = time_or_default(&args.time, "time", now_ms)?;
+            form.push(("time", time::seconds(t)));
+            return Ok(Self { path: "query", form, times: Times::Instant(t) });
         }
         let end = time_or_default(&args.end, "end", now_ms)?;
         let start = time_or_default(&args.start, "start", end - 3_600_000)?;
@@ -147,10 +222,12 @@ impl QueryForm {
         if step <= 0 {
             bail!("--step must be greater than zero");
         }
+        let is_aligned = !args.no_align && end - start >= MIN_ALIGNED_RANGE_MS;
+        let [start, end] = [start, end].map(|t| if is_aligned { t - t.rem_euclid(step) } else { t });
         form.push(("start", time::seconds(start)));
         form.push(("end", time::seconds(end)));
         form.push(("step", time::seconds(step)));
-        Ok(Self { path: "query_range", form })
+        Ok(Self { path: "query_range", form, times: Times::Range(StepGrid { start, end, step }) })
     }
 }
 
@@ -158,11 +235,11 @@ async fn send_query(args: &Args, request: &QueryForm, timeout: Duration) -> anyh
     let url = format!("{}/api/v1/{}", args.url.trim_end_matches('/'), request.path);
     // The server has the same timeout and a better error message, so let it time out first.
     let client = server::client(&args.url)?.timeout(timeout + Duration::from_secs(5)).build()?;
-    let mut http_request = client.post(&url).form(&request.form);
-    if let Some(tenant) = &args.tenant {
-        http_request = http_request.header("X-Scope-OrgID", tenant);
-    }
-    let response = http_request.send().await.with_context(|| format!("querying {url}"))?;
+    let response = tokio::select! {
+        response = with_tenant(client.post(&url).form(&request.form), args).send() => response,
+        never = show_progress(args, &client) => match never {},
+    };
+    let response = response.with_context(|| format!("querying {url}"))?;
     let status = response.status();
     let body = response.bytes().await.with_context(|| format!("reading the response from {url}"))?;
     if !status.is_success() && serde_json::from_slice::<serde_json::Value>(&body).is_err() {

@@ -1,11 +1,27 @@
 //! Server URLs and the HTTP client shared by the commands.
 //!
 //! *Invariants:* if all servers are on loopback, requests bypass any proxy set in the environment.
+//!
+//! *Not here:* the requests of each command.
+
+use std::cell::Cell;
+use std::time::Duration;
 
 use anyhow::Context;
-use reqwest::ClientBuilder;
+use bytes::Bytes;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
+use reqwest::{ClientBuilder, Method, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::runtime::Runtime;
 use url::{Host, Url};
+
+use super::columns::printable;
+
+/// Timeout of one request of an import or export, which may carry hundreds of megabytes.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(900);
+/// Seconds to wait before each retry: enough in total for a node to restart.
+const RETRY_PAUSES_S: [u64; 7] = [1, 2, 4, 8, 15, 30, 60];
 
 /// Normalises the comma-separated addresses of `--url`: `localhost:9009` becomes `http://localhost:9009`.
 pub(super) fn addresses(text: &str) -> Result<String, String> {
@@ -70,6 +86,84 @@ pub(super) fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
     Ok(if urls.split(',').all(is_loopback) { builder.no_proxy() } else { builder })
 }
 
+/// The node and tenant that a command talks to.
+#[derive(Debug, clap::Args)]
+pub(super) struct ServerArgs {
+    /// URL of any node. To authenticate, use https://user:password@host or set METROLITH_AUTHORIZATION='Bearer TOKEN'
+    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = addresses)]
+    pub url: String,
+    /// Tenant (header X-Scope-OrgID) [default: anonymous, or the only tenant of the credentials]
+    #[arg(long, env = "METROLITH_TENANT")]
+    pub tenant: Option<String>,
+}
+
+/// A response that reports a failure.
+#[derive(Debug, thiserror::Error)]
+#[error("the server answered {status}: {message}")]
+pub(super) struct Refusal {
+    pub status: StatusCode,
+    pub message: String,
+}
+
+/// A blocking client for requests that are safe to repeat.
+pub(super) struct RetryingClient<'a> {
+    args: &'a ServerArgs,
+    client: reqwest::Client,
+    runtime: &'a Runtime,
+    /// Whether the server has answered before. Until then, a failure to connect means a wrong address.
+    has_answered: Cell<bool>,
+}
+
+impl<'a> RetryingClient<'a> {
+    pub(super) fn new(args: &'a ServerArgs, runtime: &'a Runtime) -> anyhow::Result<Self> {
+        let client = client(&args.url)?.timeout(REQUEST_TIMEOUT).build()?;
+        Ok(Self { args, client, runtime, has_answered: Cell::new(false) })
+    }
+
+    /// Sends a request to `/api/v1/<path>` and returns the body of the response. Retries while the node is unavailable.
+    pub(super) fn send(&self, method: Method, path: &str, body: Bytes) -> anyhow::Result<Bytes> {
+        let url = format!("{}/api/v1/{path}", self.args.url);
+        let mut pauses = RETRY_PAUSES_S.into_iter();
+        loop {
+            let error = match self.runtime.block_on(self.attempt(method.clone(), &url, body.clone())) {
+                Ok(body) => return Ok(body),
+                Err(e) => e,
+            };
+            let is_temporary = match error.downcast_ref::<Refusal>() {
+                Some(refusal) => matches!(refusal.status.as_u16(), 429 | 502..=504),
+                None => self.has_answered.get(),
+            };
+            let Some(pause) = pauses.next().filter(|_| is_temporary) else { return Err(error) };
+            eprintln!("warning: {}; retrying in {pause} s", printable(&without_passwords(&super::chain(&error))));
+            std::thread::sleep(Duration::from_secs(pause));
+        }
+    }
+
+    /// Like [`Self::send`], and decodes the `data` of the response.
+    pub(super) fn data<T: DeserializeOwned>(&self, method: Method, path: &str) -> anyhow::Result<T> {
+        let not_ours = || format!("{} does not answer as Metrolith does", self.args.url);
+        let envelope: Value = serde_json::from_slice(&self.send(method, path, Bytes::new())?).with_context(not_ours)?;
+        T::deserialize(&envelope["data"]).with_context(not_ours)
+    }
+
+    async fn attempt(&self, method: Method, url: &str, body: Bytes) -> anyhow::Result<Bytes> {
+        let mut request = self.client.request(method, url).body(body);
+        if let Some(tenant) = &self.args.tenant {
+            request = request.header("X-Scope-OrgID", tenant);
+        }
+        let response = request.send().await.with_context(|| format!("calling {}", self.args.url))?;
+        self.has_answered.set(true);
+        let (status, body) = (response.status(), response.bytes().await.context("reading the response")?);
+        if status.is_success() {
+            return Ok(body);
+        }
+        let error =
+            serde_json::from_slice::<Value>(&body).ok().and_then(|json| Some(json["error"].as_str()?.to_owned()));
+        let message = error.unwrap_or_else(|| String::from_utf8_lossy(&body).trim().chars().take(300).collect());
+        Err(Refusal { status, message }.into())
+    }
+}
+
 /// Advice for common failures of a request. The HTTP client exposes most of their causes only as text.
 pub(super) fn hint(error: &str) -> Option<&'static str> {
     let hints = [
@@ -77,6 +171,7 @@ pub(super) fn hint(error: &str) -> Option<&'static str> {
         ("invalid HTTP version", "--url needs the node's HTTP port (9009), not its gRPC port"),
         ("CaUsedAsEndEntity", "create the server's certificate with basicConstraints=CA:FALSE"),
         ("UnknownIssuer", "set SSL_CERT_FILE to the certificate of the server's CA"),
+        ("admin APIs disabled", "start the node with --enable-admin-api true"),
         ("401 Unauthorized", "put user:password@ into --url, or set METROLITH_AUTHORIZATION='Bearer TOKEN'"),
     ];
     hints.into_iter().find(|(cause, _)| error.contains(cause)).map(|(_, hint)| hint)

@@ -8,18 +8,15 @@
 mod inspect;
 mod ls;
 mod repair;
-mod units;
+mod stats;
+mod verify;
 
 use std::io::Write;
-use std::path::Path;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use clap::{Subcommand, ValueEnum};
-use prometheus_client::registry::Registry;
 
-use crate::config;
-use crate::store::layout::TableDir;
-use crate::store::{self, Bucket, Tables};
+use super::bucket::BucketTables;
 
 const LS_EXAMPLES: &str = "\
 Examples:
@@ -35,6 +32,17 @@ Examples:
   metrolith table inspect --bucket s3://metrics/prod --tenant team-1 1-004-1780272000000-00000002
 
 To list block names: metrolith table ls --tenant TENANT.";
+
+const STATS_EXAMPLES: &str = "\
+Examples:
+  # samples and bytes by tenant
+  metrolith table stats --bucket s3://metrics/prod
+  # the largest metrics and jobs of one tenant
+  metrolith table stats --tenant team-1 --by metric
+  metrolith table stats --tenant team-1 --by job
+
+Sample counts and total sizes are exact. A page of values is divided among its series by their samples, and all other
+bytes of a block, rollups included, are divided evenly. Deleted samples count until their blocks are rewritten.";
 
 const REPAIR_EXAMPLES: &str = "\
 Examples:
@@ -60,6 +68,11 @@ enum Command {
     /// Show a block's files, columns and series
     #[command(after_help = INSPECT_EXAMPLES)]
     Inspect(InspectArgs),
+    /// Show samples and bytes by tenant, metric or label
+    #[command(after_help = STATS_EXAMPLES)]
+    Stats(StatsArgs),
+    /// Read every block and compare it with its content hash and the catalog; exits with 1 if any differs
+    Verify(VerifyArgs),
     /// Revert changes that another Delta tool made to tables
     #[command(after_help = REPAIR_EXAMPLES)]
     Repair(RepairArgs),
@@ -75,6 +88,30 @@ struct RepairArgs {
     /// Apply the repair; without this flag nothing is changed
     #[arg(long)]
     yes: bool,
+}
+
+#[derive(Debug, clap::Args)]
+struct StatsArgs {
+    #[command(flatten)]
+    bucket_args: BucketArgs,
+    /// Count only this tenant's table
+    #[arg(long)]
+    tenant: Option<String>,
+    /// Also group by the values of this label; `metric` stands for `__name__`
+    #[arg(long, value_name = "LABEL")]
+    by: Option<String>,
+    /// Show only the largest groups; 0 shows all
+    #[arg(long, value_name = "N", default_value = "50")]
+    top: usize,
+}
+
+#[derive(Debug, clap::Args)]
+struct VerifyArgs {
+    #[command(flatten)]
+    bucket_args: BucketArgs,
+    /// Check only this tenant's table
+    #[arg(long)]
+    tenant: Option<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -122,69 +159,20 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
         match args.command {
             Command::Ls(args) => ls::run(&args).await,
             Command::Inspect(args) => inspect::run(&args).await,
+            Command::Stats(args) => stats::run(&args).await,
+            Command::Verify(args) => verify::run(&args).await,
             Command::Repair(args) => repair::run(&args).await,
         }
     })?;
+    print(&text)
+}
+
+fn print(text: &str) -> anyhow::Result<()> {
     match std::io::stdout().lock().write_all(text.as_bytes()) {
         // The reader closed the pipe (`| head`).
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
         outcome => outcome.context("writing to standard output"),
     }
-}
-
-/// An existing bucket and its tables.
-struct BucketTables {
-    bucket: Bucket,
-    tables: Tables,
-}
-
-impl BucketTables {
-    fn new(args: &BucketArgs) -> anyhow::Result<Self> {
-        let url = &config::bucket_url(&args.bucket).context("--bucket")?;
-        // `Bucket::open` would create a missing directory, but here a missing directory means that the URL is wrong.
-        if let Some(dir) = url.strip_prefix("file://") {
-            let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;
-            if !dir.is_empty() && !Path::new(&*dir).is_dir() {
-                bail!("no bucket at {url}: there is no such directory; set the location with --bucket");
-            }
-        }
-        let bucket = Bucket::open(url).context("--bucket")?;
-        let tables = Tables::new(bucket.clone(), store::Metrics::register(&mut Registry::default()));
-        Ok(Self { bucket, tables })
-    }
-
-    /// Lists all tables; fails if there are none.
-    async fn all(&self) -> anyhow::Result<Vec<TableDir>> {
-        let tables = self.tables.all().await.with_context(|| format!("listing tables in {}", self.bucket.url()))?;
-        if tables.is_empty() {
-            bail!("no tables in bucket {}: nothing was flushed yet, or the URL is wrong", self.bucket.url());
-        }
-        Ok(tables)
-    }
-
-    /// Finds a tenant's table by tenant name.
-    async fn table_of(&self, name: &str) -> anyhow::Result<TableDir> {
-        let tables = self.all().await?;
-        if let Some(table) = tables.iter().find(|table| table.tenant().as_str() == name) {
-            return Ok(table.clone());
-        }
-        let names: Vec<&str> = tables.iter().map(|table| table.tenant().as_str()).collect();
-        bail!(
-            "no table of tenant {name:?} in bucket {}; tenants: {}",
-            self.bucket.url(),
-            similar_names(name, &names, 10)
-        );
-    }
-}
-
-/// Lists up to `limit` of `names`, most similar to `name` first.
-fn similar_names(name: &str, names: &[&str], limit: usize) -> String {
-    let mut scored: Vec<(f64, &str)> =
-        names.iter().map(|n| (strsim::normalized_damerau_levenshtein(name, n), *n)).collect();
-    scored.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(b.1)));
-    let closest: Vec<&str> = scored.iter().take(limit).map(|(_, n)| *n).collect();
-    let rest = names.len() - closest.len();
-    closest.join(", ") + &if rest > 0 { format!(" and {rest} more") } else { String::new() }
 }
 
 #[cfg(test)]

@@ -32,6 +32,7 @@ pub(crate) mod lookup;
 pub(crate) mod merge;
 pub(crate) mod metrics;
 pub(crate) mod newest;
+pub(crate) mod offline;
 mod partitions;
 mod permits;
 pub(crate) mod querier;

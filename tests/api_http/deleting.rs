@@ -116,8 +116,13 @@ async fn a_delete_outlives_the_cluster() {
     assert_eq!(node.delete(&[("match[]", "a")]).await.status, 204);
     node.stop().await;
     let (other, bucket) = (tempfile::tempdir().unwrap(), dir.path().join("data/bucket"));
-    std::fs::remove_file(bucket.join("_metrolith/cluster")).unwrap();
-    let node = TestNode::start_with(other.path(), &[("bucket", bucket.to_str().unwrap())], &[]).await;
+    let owner = std::fs::read_to_string(bucket.join("_metrolith/cluster")).unwrap();
+    let node = TestNode::start_with(
+        other.path(),
+        &[("bucket", bucket.to_str().unwrap()), ("take_over_bucket", owner.trim())],
+        &[],
+    )
+    .await;
     assert_eq!((node.values("a").await, node.values("b").await.len()), (vec![], 4));
     assert_eq!(node.write_as("anonymous", vec![metric("a", &[(times[3], 40.0)])]).await.status, 204);
     node.flush().await;

@@ -31,7 +31,7 @@ pub(crate) fn parse_ms(text: &str, now_ms: i64) -> anyhow::Result<i64> {
 }
 
 /// Parses a duration such as `30s`, or a number of seconds, into milliseconds.
-pub(super) fn duration_ms(text: &str) -> anyhow::Result<i64> {
+pub(crate) fn duration_ms(text: &str) -> anyhow::Result<i64> {
     match text.parse::<f64>() {
         Ok(seconds) if seconds.is_finite() && seconds.abs() < 9e12 => Ok((seconds * 1000.0).round() as i64),
         _ => parse_duration_ms(text).map_err(anyhow::Error::msg).context("expected a duration such as 30s"),

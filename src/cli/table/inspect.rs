@@ -12,9 +12,11 @@ use anyhow::{Context, bail};
 use futures::future::try_join_all;
 use serde::Serialize;
 
-use super::{BucketTables, InspectArgs, TableFormat, similar_names, units};
+use super::{BucketTables, InspectArgs, TableFormat};
 use crate::block::{BlockReader, FileKind, FileRef, FileSizes};
+use crate::cli::bucket::similar_names;
 use crate::cli::columns::{aligned, printable};
+use crate::cli::units;
 use crate::model::{TenantId, TimeRange};
 use crate::store::catalog::Block;
 
@@ -68,7 +70,7 @@ struct ColumnReport {
 }
 
 pub(super) async fn run(args: &InspectArgs) -> anyhow::Result<String> {
-    let bucket_tables = BucketTables::new(&args.bucket_args)?;
+    let bucket_tables = BucketTables::new(&args.bucket_args.bucket)?;
     let (tenant, block) = find(&bucket_tables, args).await?;
     let report = BlockReport::of(&bucket_tables, &tenant, &block)
         .await

@@ -7,10 +7,10 @@
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
-use super::units;
 use super::{BucketTables, LsArgs, TableFormat};
 use crate::block::FileKind;
 use crate::cli::columns::aligned;
+use crate::cli::units;
 use crate::store::TableSnapshot;
 use crate::store::catalog::Block;
 use crate::store::layout::{HOURLY, TableDir, kind_name};
@@ -49,7 +49,7 @@ struct BlockLine {
 }
 
 pub(super) async fn run(args: &LsArgs) -> anyhow::Result<String> {
-    let bucket_tables = BucketTables::new(&args.bucket_args)?;
+    let bucket_tables = BucketTables::new(&args.bucket_args.bucket)?;
     match &args.tenant {
         None => tables(&bucket_tables, args.bucket_args.format).await,
         Some(name) => {
@@ -68,7 +68,7 @@ async fn tables(bucket_tables: &BucketTables, format: TableFormat) -> anyhow::Re
     render(format, &lines, TableLine::HEADING, TableLine::cells)
 }
 
-fn render<T: Serialize, const N: usize>(
+pub(super) fn render<T: Serialize, const N: usize>(
     format: TableFormat,
     lines: &[T],
     heading: [&str; N],

@@ -32,7 +32,7 @@ struct CommitReport {
 }
 
 pub(super) async fn run(args: &RepairArgs) -> anyhow::Result<String> {
-    let bucket_tables = BucketTables::new(&args.bucket_args)?;
+    let bucket_tables = BucketTables::new(&args.bucket_args.bucket)?;
     let tables = match &args.tenant {
         Some(name) => vec![bucket_tables.table_of(name).await?],
         None => bucket_tables.all().await?,

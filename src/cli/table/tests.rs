@@ -11,7 +11,9 @@ use crate::model::labels::series_hash;
 use crate::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
 use crate::store::catalog::actions::{TableSchema, commit_lines, table_lines};
 use crate::store::catalog::{AddFile, BlockTags, FileStats, write_version};
+use crate::store::layout::TableDir;
 use crate::store::layout::{DataFile, DirEncoding};
+use crate::store::{self, Bucket};
 
 const START: i64 = 1_780_272_000_000;
 const BLOCK: &str = "1-003-1780272000000-00000001";
@@ -76,6 +78,8 @@ async fn table(line: &[&str]) -> anyhow::Result<String> {
     match Line::try_parse_from(std::iter::once(&"table").chain(line)).unwrap().args.command {
         Command::Ls(args) => ls::run(&args).await,
         Command::Inspect(args) => inspect::run(&args).await,
+        Command::Stats(args) => stats::run(&args).await,
+        Command::Verify(args) => verify::run(&args).await,
         Command::Repair(args) => repair::run(&args).await,
     }
 }

@@ -1,0 +1,72 @@
+//! Attributes the samples and bytes of a block to its series, without reading their values.
+
+use super::Result;
+use super::reader::BlockReader;
+use super::rows_file::RowsFile;
+use super::timeline_view::read_timelines;
+use crate::model::TimeRange;
+
+/// The share of one series in a block.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct SeriesUsage {
+    pub samples: u64,
+    /// Its part of the pages of values that it shares with its neighbours, in proportion to their samples.
+    pub value_bytes: f64,
+}
+
+impl BlockReader {
+    /// Returns the usage of every series, in block order.
+    pub async fn usage(&self) -> Result<Vec<SeriesUsage>> {
+        let mut usage = vec![SeriesUsage::default(); self.series_count()];
+        if let Some(samples) = &self.samples {
+            self.add_usage(samples, &[("value_i", true), ("value_f", false)], &mut usage).await?;
+        }
+        if let Some(histograms) = &self.histograms {
+            self.add_usage(histograms, &[("histogram", false)], &mut usage).await?;
+        }
+        Ok(usage)
+    }
+
+    /// `columns` are the value columns of the file, each with whether it holds the rows of decimals.
+    async fn add_usage(&self, rows: &RowsFile, columns: &[(&str, bool)], usage: &mut [SeriesUsage]) -> Result<()> {
+        let all: Vec<u32> = (0..usage.len() as u32).collect();
+        for group in rows.load_overlapping(&all, TimeRange::all()).await? {
+            let hits =
+                rows.directory(group).map(|directory| directory.hits(&all, TimeRange::all())).unwrap_or_default();
+            // Only the lengths of the timelines are needed.
+            let (ids, nothing) = (hits.iter().map(|hit| hit.timeline).collect(), TimeRange::new(0, -1).into());
+            let timelines = read_timelines(self.timelines.as_deref(), &rows.file, ids, &nothing).await?;
+            let samples_of = |timeline| timelines.get(&timeline).map_or(0, |timeline| timeline.len as u64);
+            hits.iter().for_each(|hit| usage[hit.series_index].samples += samples_of(hit.timeline));
+            for (rows_of_page, bytes, has_decimals) in pages(rows, group, columns) {
+                let [from, to] = rows_of_page.map(|edge| hits.partition_point(|hit| i64::from(hit.row) < edge));
+                let in_page = || hits[from..to.max(from)].iter().filter(|hit| hit.decimal.is_some() == has_decimals);
+                let per_sample =
+                    bytes as f64 / in_page().map(|hit| samples_of(hit.timeline)).sum::<u64>().max(1) as f64;
+                in_page().for_each(|hit| {
+                    usage[hit.series_index].value_bytes += per_sample * samples_of(hit.timeline) as f64
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// For each page of `columns`: its first row and the next page's, its size, and the flag of its column.
+fn pages(rows: &RowsFile, group: usize, columns: &[(&str, bool)]) -> Vec<([i64; 2], i32, bool)> {
+    let (footer, mut found) = (rows.file.footer(), Vec::new());
+    let index = footer.page_index_for_row_group(group);
+    for (at, chunk) in footer.row_group(group).columns().iter().enumerate() {
+        let root = chunk.column_path().parts().first().map_or("", String::as_str);
+        let Some(((_, flag), pages)) = columns.iter().find(|(name, _)| *name == root).zip(index.offset_index(at))
+        else {
+            continue;
+        };
+        let pages = pages.page_locations();
+        let ends = pages.iter().skip(1).map(|page| page.first_row_index).chain([i64::MAX]);
+        found.extend(
+            pages.iter().zip(ends).map(|(page, end)| ([page.first_row_index, end], page.compressed_page_size, *flag)),
+        );
+    }
+    found
+}

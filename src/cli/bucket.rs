@@ -1,0 +1,89 @@
+//! Access to a bucket for the commands that run without a node.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use prometheus_client::registry::Registry;
+
+use crate::config;
+use crate::model::TenantId;
+use crate::query::Resolution;
+use crate::query::offline::TableSource;
+use crate::store::layout::TableDir;
+use crate::store::{self, Bucket, CacheConfig, CachedStore, Tables};
+
+/// Memory for ranges of files that are read twice, such as footers.
+const CACHE_BYTES: usize = 64 << 20;
+
+/// An existing bucket and its tables.
+pub(super) struct BucketTables {
+    pub bucket: Bucket,
+    pub tables: Tables,
+}
+
+impl BucketTables {
+    pub(super) fn new(location: &str) -> anyhow::Result<Self> {
+        let url = &config::bucket_url(location).context("--bucket")?;
+        // `Bucket::open` would create a missing directory, but here a missing directory means that the URL is wrong.
+        if let Some(dir) = url.strip_prefix("file://") {
+            let dir = percent_encoding::percent_decode_str(dir).decode_utf8().context("--bucket")?;
+            if !dir.is_empty() && !Path::new(&*dir).is_dir() {
+                bail!("no bucket at {url}: there is no such directory; set the location with --bucket");
+            }
+        }
+        let bucket = Bucket::open(url).context("--bucket")?;
+        let tables = Tables::new(bucket.clone(), store::Metrics::register(&mut Registry::default()));
+        Ok(Self { bucket, tables })
+    }
+
+    /// Lists all tables; fails if there are none.
+    pub(super) async fn all(&self) -> anyhow::Result<Vec<TableDir>> {
+        let tables = self.tables.all().await.with_context(|| format!("listing tables in {}", self.bucket.url()))?;
+        if tables.is_empty() {
+            bail!("no tables in bucket {}: nothing was flushed yet, or the URL is wrong", self.bucket.url());
+        }
+        Ok(tables)
+    }
+
+    /// The table of `tenant`, or all tables.
+    pub(super) async fn selected(&self, tenant: Option<&str>) -> anyhow::Result<Vec<TableDir>> {
+        match tenant {
+            Some(name) => Ok(vec![self.table_of(name).await?]),
+            None => self.all().await,
+        }
+    }
+
+    /// Opens the newest version of a tenant's table for queries.
+    pub(super) async fn source(&self, tenant: Option<&str>, resolution: Resolution) -> anyhow::Result<TableSource> {
+        let table = self.tables.latest(&self.table_of(tenant.unwrap_or(TenantId::anonymous().as_str())).await?).await?;
+        let cache = CacheConfig { memory_bytes: CACHE_BYTES, disk: None, namespace: String::new() };
+        let metrics = store::Metrics::register(&mut Registry::default());
+        let store = CachedStore::open(Arc::clone(self.bucket.store()), cache, metrics).await?;
+        Ok(TableSource::new(Arc::new(store), table, resolution))
+    }
+
+    /// Finds a tenant's table by tenant name.
+    pub(super) async fn table_of(&self, name: &str) -> anyhow::Result<TableDir> {
+        let tables = self.all().await?;
+        if let Some(table) = tables.iter().find(|table| table.tenant().as_str() == name) {
+            return Ok(table.clone());
+        }
+        let names: Vec<&str> = tables.iter().map(|table| table.tenant().as_str()).collect();
+        bail!(
+            "no table of tenant {name:?} in bucket {}; tenants: {}",
+            self.bucket.url(),
+            similar_names(name, &names, 10)
+        );
+    }
+}
+
+/// Lists up to `limit` of `names`, most similar to `name` first.
+pub(super) fn similar_names(name: &str, names: &[&str], limit: usize) -> String {
+    let mut scored: Vec<(f64, &str)> =
+        names.iter().map(|n| (strsim::normalized_damerau_levenshtein(name, n), *n)).collect();
+    scored.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(b.1)));
+    let closest: Vec<&str> = scored.iter().take(limit).map(|(_, n)| *n).collect();
+    let rest = names.len() - closest.len();
+    closest.join(", ") + &if rest > 0 { format!(" and {rest} more") } else { String::new() }
+}

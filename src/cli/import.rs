@@ -1,0 +1,235 @@
+//! `metrolith import`: converts other systems' data to blocks and adds them to a tenant's table.
+//!
+//! *Terms:* a *source* is one TSDB block or one file. Each is imported in one commit.
+//!
+//! *Flow:*
+//! 1. Find the sources, and ask the node which of them are done.
+//! 2. For each other source: register it, encode and upload its blocks, and commit.
+//!
+//! *Invariants:* a source is imported whole or not at all, and at most once. A run that is interrupted can therefore be
+//! repeated, and goes on with the first source that is not done.
+//!
+//! *Not here:* the formats (`transfer`), the node's side (`ingest::import`).
+
+mod blocks;
+mod dumps;
+mod generated;
+mod source;
+mod tsdb;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail};
+use clap::ValueEnum;
+use reqwest::Method;
+use tokio::runtime::Runtime;
+
+use super::columns::{aligned, printable};
+use super::progress::Progress;
+use super::query::time;
+use super::server::{RetryingClient, ServerArgs};
+use super::units;
+use crate::ingest::import::Registration;
+use crate::model::{Labels, LabelsBuilder, TimeRange};
+use blocks::{BlockUploader, ImportCounts};
+use source::{ImportSource, SourceSummary};
+
+const EXAMPLES: &str = "\
+Examples:
+  # show the plan, then import a snapshot of Prometheus
+  metrolith import --dry-run /prometheus/snapshots/20260601T120000Z-6f1c
+  metrolith import --label cluster=eu /prometheus/snapshots/20260601T120000Z-6f1c
+  # a Thanos bucket with two replicas of each Prometheus; one tenant of Mimir or Cortex
+  metrolith import --replica-label prometheus_replica s3://thanos
+  metrolith import --tenant team-1 s3://mimir-blocks/team-1
+  # files, plain or compressed with gzip or zstd
+  metrolith import backfill.om export.jsonl.gz export.bin
+  metrolith import --csv-format 1:time:rfc3339,2:label:room,3:metric:temperature rooms.csv
+
+The node needs --enable-admin-api true. Run the same command again after an interruption: finished sources are
+skipped. Where the tenant has a sample at the same time, the stored one stays. See docs/migration.md.";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum FileFormat {
+    /// OpenMetrics text with times in seconds, as promtool reads it
+    Openmetrics,
+    /// Prometheus text with times in milliseconds
+    Prometheus,
+    /// VictoriaMetrics' /api/v1/export
+    Json,
+    /// VictoriaMetrics' /api/v1/export/native
+    Native,
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub(super) struct Args {
+    /// TSDB blocks, directories or buckets (s3://…, gs://…, az://…) that hold them, or files
+    #[arg(value_name = "SOURCE", required_unless_present = "generate")]
+    sources: Vec<String>,
+    #[command(flatten)]
+    server: ServerArgs,
+    /// Show the plan and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Import sources again that are done, for example after their samples were deleted
+    #[arg(long)]
+    again: bool,
+    /// Set a label on every series; repeatable
+    #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
+    labels: Vec<(String, String)>,
+    /// External label that tells Thanos' replicas apart. It is dropped, and one replica is taken for each time; repeatable
+    #[arg(long = "replica-label", value_name = "NAME")]
+    replica_labels: Vec<String>,
+    /// Format of the files [default: detected]
+    #[arg(long, value_enum)]
+    format: Option<FileFormat>,
+    /// Read the files as CSV with these columns, in VictoriaMetrics' syntax
+    #[arg(long, value_name = "COLUMNS", conflicts_with = "format")]
+    csv_format: Option<String>,
+    /// Directory for the download of one block from a bucket [default: the system's temporary directory]
+    #[arg(long, value_name = "DIR")]
+    work_dir: Option<PathBuf>,
+    /// Instead of reading sources, generate this many series of counters and gauges, to try out long queries
+    #[arg(long, value_name = "SERIES", conflicts_with = "sources", help_heading = "Generated data")]
+    generate: Option<u32>,
+    /// Days to generate, up to last midnight (UTC)
+    #[arg(long, default_value = "30", requires = "generate", help_heading = "Generated data")]
+    days: u16,
+    /// Time between generated samples
+    #[arg(long, default_value = "60s", requires = "generate", help_heading = "Generated data")]
+    interval: String,
+}
+
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    let pair = text.split_once('=').filter(|(name, value)| !name.is_empty() && !value.is_empty());
+    pair.map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or_else(|| "expected NAME=VALUE".to_owned())
+}
+
+impl Args {
+    /// `labels` with those of `--label` set on them.
+    fn with_labels(&self, labels: &Labels) -> Labels {
+        let mut builder: LabelsBuilder = labels.to_builder();
+        self.labels.iter().for_each(|(name, value)| _ = builder.set(name, value));
+        builder.build()
+    }
+}
+
+pub(super) fn run(args: &Args) -> anyhow::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
+    let client = RetryingClient::new(&args.server, &runtime)?;
+    let (mut pending, mut done) = (Vec::new(), 0);
+    for source in find_sources(args, &runtime)? {
+        let state: Registration = client.data(Method::GET, &format!("admin/imports/{}", source.id()))?;
+        if state.is_done && !args.again {
+            done += 1;
+        } else {
+            pending.push((source, state));
+        }
+    }
+    let skipped = if done > 0 { format!("; {done} more were imported before") } else { String::new() };
+    let Some((_, state)) = pending.first() else {
+        println!("nothing to do: all {done} sources were imported before; --again imports them anew");
+        return Ok(());
+    };
+    let verb = if args.dry_run { "would import" } else { "importing" };
+    println!("{verb} {} sources into tenant {}{skipped}", pending.len(), state.tenant);
+    if args.dry_run {
+        return print_plan(&client, &pending);
+    }
+    let (mut progress, mut total) = (Progress::new(), ImportCounts::default());
+    let weight: u64 = pending.iter().map(|(source, _)| source.weight()).sum();
+    let mut weight_done = 0;
+    for (source, _) in &pending {
+        let mut report = |part: f64| {
+            let done = (weight_done as f64 + part * source.weight() as f64) / weight.max(1) as f64;
+            progress.update(Some(done), || source.name());
+        };
+        let counts = import(&client, &**source, args.again, &mut report)
+            .with_context(|| format!("importing {}", source.name()))?;
+        progress.clear();
+        println!("{}: {counts}", printable(&source.name()));
+        counts.problems.iter().for_each(|problem| eprintln!("warning: {}", printable(problem)));
+        total.add(&counts);
+        weight_done += source.weight();
+    }
+    println!("total: {total}");
+    Ok(())
+}
+
+fn find_sources<'a>(args: &Args, runtime: &'a Runtime) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {
+    if let Some(series) = args.generate {
+        return generated::sources(args, series);
+    }
+    let mut sources: Vec<Box<dyn ImportSource + 'a>> = Vec::new();
+    for location in &args.sources {
+        match location.contains("://") || Path::new(location).is_dir() {
+            true => sources.extend(tsdb::sources(args, location, runtime).with_context(|| location.clone())?),
+            false => sources
+                .push(Box::new(dumps::DumpFile::open(args, Path::new(location)).with_context(|| location.clone())?)),
+        }
+    }
+    let mut ids = BTreeSet::new();
+    sources.retain(|source| ids.insert(source.id()));
+    if sources.is_empty() {
+        bail!("no block is left to import");
+    }
+    Ok(sources)
+}
+
+fn import(
+    client: &RetryingClient<'_>,
+    source: &dyn ImportSource,
+    again: bool,
+    report: &mut dyn FnMut(f64),
+) -> anyhow::Result<ImportCounts> {
+    let id = source.id();
+    let registration = client.data(Method::POST, &format!("admin/imports/{id}?again={again}"))?;
+    let mut uploader = BlockUploader::new(client, id, registration)?;
+    source.read(&mut uploader, report)?;
+    uploader.commit()
+}
+
+/// Prints each source with the data that the tenant already has in its time range.
+fn print_plan(
+    client: &RetryingClient<'_>,
+    sources: &[(Box<dyn ImportSource + '_>, Registration)],
+) -> anyhow::Result<()> {
+    let mut rows = vec![["SOURCE", "FROM", "TO", "SERIES", "SAMPLES", "SIZE", "CLASHES"].map(str::to_owned).to_vec()];
+    let mut notes = BTreeSet::new();
+    for (source, state) in sources {
+        let SourceSummary { range, series, samples, bytes, metrics, problems } =
+            source.summary().with_context(|| source.name())?;
+        notes.extend(problems);
+        if !range.is_empty() && range.start < state.oldest_ms {
+            notes.insert(format!(
+                "samples before {} are older than the retention, and are left out",
+                units::time(state.oldest_ms)
+            ));
+        }
+        let [from, to] =
+            [range.start, range.end].map(|t| if range.is_empty() { "–".to_owned() } else { units::time(t) });
+        let clashes = clashes(client, range, metrics.as_ref())?;
+        rows.push(vec![source.name(), from, to, series.to_string(), samples.to_string(), units::bytes(bytes), clashes]);
+    }
+    print!("{}", aligned(&rows));
+    notes.iter().for_each(|note| eprintln!("warning: {}", printable(note)));
+    Ok(())
+}
+
+/// Describes which of `metrics`, or of all metrics if they are unknown, the tenant already has in `range`.
+fn clashes(
+    client: &RetryingClient<'_>,
+    range: TimeRange,
+    metrics: Option<&BTreeSet<String>>,
+) -> anyhow::Result<String> {
+    let path =
+        || format!("label/__name__/values?start={}&end={}", time::seconds(range.start), time::seconds(range.end));
+    let mut stored: Vec<String> = if range.is_empty() { Vec::new() } else { client.data(Method::GET, &path())? };
+    stored.retain(|name| metrics.is_none_or(|metrics| metrics.contains(name)));
+    let kind = if metrics.is_some() { "of its metrics" } else { "metrics" };
+    Ok(stored
+        .first()
+        .map_or("none".to_owned(), |first| format!("{} {kind} have data in this range, such as {first}", stored.len())))
+}

@@ -1,0 +1,156 @@
+//! Encodes the series of one source as blocks, uploads them and commits the import.
+//!
+//! *Invariants:* a block lies within one period, and at most one is in memory. Samples that the tenant would not accept
+//! are left out and counted.
+//!
+//! *Not here:* reading sources (`tsdb`, `dumps`).
+
+use std::fmt;
+
+use anyhow::{anyhow, ensure};
+use reqwest::Method;
+
+use crate::block::{BlockWriter, SeriesInput, WriterOptions};
+use crate::cli::server::RetryingClient;
+use crate::cli::units;
+use crate::ingest::import::{ImportedBlock, ImportedFile, Registration};
+use crate::ingest::limits::admit::EARLIEST_MS;
+use crate::model::labels::series_hash;
+use crate::model::time::{DAY_MS, WINDOW_MS};
+use crate::model::{BlockName, Columns, Labels, TenantId, TimeRange};
+use crate::store::catalog::FileStats;
+
+/// A block ends at this many samples and histogram buckets, so that none of its files exceeds what the node accepts.
+const MAX_BLOCK_VALUES: usize = 1 << 25;
+
+/// The outcome of an import.
+#[derive(Debug, Default)]
+pub(super) struct ImportCounts {
+    samples: u64,
+    bytes: u64,
+    too_old: u64,
+    too_new: u64,
+    /// Parts of the source that could not be read.
+    pub problems: Vec<String>,
+}
+
+impl ImportCounts {
+    pub(super) fn add(&mut self, other: &Self) {
+        (self.samples, self.bytes) = (self.samples + other.samples, self.bytes + other.bytes);
+        (self.too_old, self.too_new) = (self.too_old + other.too_old, self.too_new + other.too_new);
+        self.problems.extend_from_slice(&other.problems);
+    }
+}
+
+impl fmt::Display for ImportCounts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} samples stored in {}", self.samples, units::bytes(self.bytes))?;
+        for (n, reason) in [(self.too_old, "older than the retention"), (self.too_new, "in the future")] {
+            if n > 0 {
+                write!(f, "; {n} left out because they are {reason}")?;
+            }
+        }
+        if self.problems.is_empty() {
+            Ok(())
+        } else {
+            f.write_str("; parts of the input were unreadable, see the warnings")
+        }
+    }
+}
+
+pub(super) struct BlockUploader<'a> {
+    client: &'a RetryingClient<'a>,
+    id: String,
+    tenant: TenantId,
+    sequence: u64,
+    accepted: TimeRange,
+    /// The length of the aligned periods in which series are pushed, in milliseconds.
+    pub period_ms: i64,
+    /// The block being written, and the number of its values.
+    open: Option<(BlockWriter, usize)>,
+    uploaded: Vec<ImportedBlock>,
+    pub counts: ImportCounts,
+}
+
+impl<'a> BlockUploader<'a> {
+    pub(super) fn new(client: &'a RetryingClient<'a>, id: String, state: Registration) -> anyhow::Result<Self> {
+        ensure!(!state.is_done, "another client has imported it meanwhile");
+        Ok(Self {
+            client,
+            id,
+            tenant: TenantId::new(&state.tenant).map_err(|reason| anyhow!(reason))?,
+            sequence: state.sequence,
+            accepted: TimeRange::new(state.oldest_ms.max(EARLIEST_MS), state.newest_ms),
+            period_ms: [DAY_MS, DAY_MS / 3].into_iter().find(|ms| *ms <= state.longest_block_ms).unwrap_or(WINDOW_MS),
+            open: None,
+            uploaded: Vec::new(),
+            counts: ImportCounts::default(),
+        })
+    }
+
+    /// The period that holds `t`.
+    pub(super) fn period_of(&self, t: i64) -> TimeRange {
+        let start = t.saturating_sub(t.rem_euclid(self.period_ms));
+        TimeRange::new(start, t.saturating_add(self.period_ms - 1 - t.rem_euclid(self.period_ms)))
+    }
+
+    /// Adds the next series of the current period, in block order.
+    pub(super) fn push(&mut self, labels: &Labels, mut samples: Columns) -> anyhow::Result<()> {
+        let too_old = samples.timestamps.partition_point(|t| *t < self.accepted.start);
+        let too_new = samples.len() - samples.timestamps.partition_point(|t| *t <= self.accepted.end);
+        if too_old + too_new > 0 {
+            (self.counts.too_old, self.counts.too_new) =
+                (self.counts.too_old + too_old as u64, self.counts.too_new + too_new as u64);
+            let all = std::mem::take(&mut samples);
+            samples.append_where(&all, |t| self.accepted.contains(t));
+        }
+        if samples.is_empty() {
+            return Ok(());
+        }
+        let (writer, values) = match &mut self.open {
+            Some(open) => open,
+            none => {
+                let options = WriterOptions::flush(BlockName::of_import(&self.id, self.sequence, self.uploaded.len()));
+                none.insert((BlockWriter::new(options.spanning(self.period_ms).for_tenant(&self.tenant))?, 0))
+            }
+        };
+        let hash = series_hash(self.tenant.as_str(), labels.canonical());
+        writer.push(SeriesInput { labels, hash, samples: &samples, exemplars: &[] })?;
+        *values +=
+            samples.len() + samples.histograms.iter().map(|(_, h)| h.positive.len() + h.negative.len()).sum::<usize>();
+        if *values >= MAX_BLOCK_VALUES { self.end_block() } else { Ok(()) }
+    }
+
+    /// Uploads the block being written. Call it at the end of each period.
+    pub(super) fn end_block(&mut self) -> anyhow::Result<()> {
+        let Some((writer, _)) = self.open.take() else { return Ok(()) };
+        let block = writer.finish()?;
+        let (name, mut files) = (block.stored_name().to_string(), Vec::new());
+        for file in block.files {
+            let path = format!("admin/imports/{}/files/{name}/{}/{}", self.id, file.kind, block.min_ts);
+            files.push(ImportedFile {
+                kind: file.kind.to_string(),
+                size: file.bytes.len() as u64,
+                stats: FileStats::of(&file),
+            });
+            self.counts.bytes += file.bytes.len() as u64;
+            self.client.send(Method::PUT, &path, file.bytes)?;
+        }
+        self.counts.samples += block.samples;
+        self.uploaded.push(ImportedBlock {
+            name,
+            min_ts: block.min_ts,
+            max_ts: block.max_ts,
+            samples: block.samples,
+            files,
+        });
+        Ok(())
+    }
+
+    pub(super) fn commit(mut self) -> anyhow::Result<ImportCounts> {
+        self.end_block()?;
+        let path = format!("admin/imports/{}/commit", self.id);
+        self.client.send(Method::POST, &path, serde_json::to_vec(&self.uploaded)?.into())?;
+        Ok(self.counts)
+    }
+}

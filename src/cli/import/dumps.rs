@@ -1,0 +1,200 @@
+//! Files of samples as sources of an import.
+//!
+//! *Invariants:* samples may come in any order. They are buffered up to a limit and then written as blocks, so memory
+//! use does not grow with the file. For a repeated timestamp, the first sample in the buffer wins.
+//!
+//! *Not here:* the formats (`transfer::dump`).
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::fs::File;
+use std::io::{self, BufRead, Read};
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use xxhash_rust::xxh3::Xxh3;
+
+use super::blocks::BlockUploader;
+use super::source::{ImportSource, SourceSummary, id_of};
+use super::{Args, FileFormat};
+use crate::block::order;
+use crate::model::{Columns, Labels, TimeRange};
+use crate::transfer::decompressed;
+use crate::transfer::dump::{self, CsvFormat, Format, Options};
+
+/// The buffer is written once it takes about this much memory.
+const MAX_BUFFER_BYTES: usize = 512 << 20;
+/// The bytes at the start and at the end of a file that tell its format.
+const START_BYTES: usize = 64 << 10;
+const END_BYTES: usize = 256;
+
+pub(super) struct DumpFile {
+    path: PathBuf,
+    size: u64,
+    format: Format,
+    labels: Labels,
+    id: String,
+}
+
+/// Counts the bytes read from a file.
+struct CountedFile<'a>(File, &'a Cell<u64>);
+
+impl Read for CountedFile<'_> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        self.0.read(out).inspect(|n| self.1.set(self.1.get() + *n as u64))
+    }
+}
+
+/// Reads a file once. Returns a hash of its decompressed content, and its first and last bytes.
+fn scan(path: &Path) -> io::Result<(u128, Vec<u8>, Vec<u8>)> {
+    let (mut input, mut hash, mut start, mut end) =
+        (decompressed(File::open(path)?)?, Xxh3::new(), Vec::new(), Vec::new());
+    loop {
+        let chunk = input.fill_buf()?;
+        let len = chunk.len();
+        if len == 0 {
+            return Ok((hash.digest128(), start, end));
+        }
+        hash.update(chunk);
+        start.extend_from_slice(&chunk[..len.min(START_BYTES - start.len())]);
+        end.extend_from_slice(&chunk[len.saturating_sub(END_BYTES)..]);
+        end.drain(..end.len().saturating_sub(END_BYTES));
+        input.consume(len);
+    }
+}
+
+impl DumpFile {
+    pub(super) fn open(args: &Args, path: &Path) -> anyhow::Result<Self> {
+        let metadata = std::fs::metadata(path).context("open the source")?;
+        ensure!(metadata.is_file(), "a source is read twice, so it must be a file; pipe to /api/v1/import instead");
+        let (hash, start, end) = scan(path).context("read the file")?;
+        ensure!(!start.is_empty(), "the file is empty");
+        let name = path.to_string_lossy();
+        let format = match (&args.csv_format, args.format) {
+            (Some(columns), _) => Format::Csv(CsvFormat::parse(columns).context("--csv-format")?),
+            (None, Some(FileFormat::Openmetrics)) => Format::OpenMetrics,
+            (None, Some(FileFormat::Prometheus)) => Format::PrometheusText,
+            (None, Some(FileFormat::Json)) => Format::JsonLines,
+            (None, Some(FileFormat::Native)) => Format::Native,
+            (None, None) => {
+                let name = name.trim_end_matches(".gz").trim_end_matches(".zst");
+                let detected = Format::detect(name, &start, end.trim_ascii_end().ends_with(b"# EOF"));
+                detected
+                    .context("cannot tell the file's format or the unit of its times: set --format, or --csv-format")?
+            }
+        };
+        let kind = match &format {
+            Format::OpenMetrics => "openmetrics",
+            Format::PrometheusText => "prometheus",
+            Format::JsonLines => "json",
+            Format::Native => "native",
+            Format::Csv(_) => args.csv_format.as_deref().unwrap_or_default(),
+        };
+        let labels = args.with_labels(&Labels::empty());
+        let id = id_of(&["file", &format!("{hash:032x}"), kind, labels.canonical()]);
+        Ok(Self { path: path.to_owned(), size: metadata.len(), format, labels, id })
+    }
+
+    /// Decodes the file. `each` also gets the share that has been read. Returns a description of the invalid lines.
+    fn decode(
+        &self,
+        mut each: impl FnMut(&Labels, &[(i64, f64)], f64) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Vec<String>> {
+        let (read, mut failure) = (Cell::new(0), None);
+        let mut input = decompressed(CountedFile(File::open(&self.path)?, &read))?;
+        let options = Options { extra_labels: self.labels.clone(), default_time_ms: None };
+        let report = dump::decode(&self.format, &self.name(), &mut input, &options, &mut |labels, samples| {
+            failure = each(labels, samples, read.get() as f64 / self.size as f64).err();
+            if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        failure.map_or(Ok(()), Err)?;
+        let invalid =
+            format!("{} of {} lines are invalid: {}", report.skipped_lines, report.lines, report.examples.join("; "));
+        match (report.skipped_lines, report.samples) {
+            (0, _) => Ok(Vec::new()),
+            (_, 0) => bail!("the file has no valid sample; {invalid}"),
+            _ => Ok(vec![format!("{}: {invalid}", self.name())]),
+        }
+    }
+}
+
+impl ImportSource for DumpFile {
+    fn name(&self) -> String {
+        self.path.display().to_string()
+    }
+
+    fn id(&self) -> String {
+        self.id.clone()
+    }
+
+    fn weight(&self) -> u64 {
+        self.size / 16
+    }
+
+    fn summary(&self) -> anyhow::Result<SourceSummary> {
+        let (mut series, mut samples, mut range) = (HashSet::new(), 0, TimeRange::new(i64::MAX, i64::MIN));
+        let problems = self.decode(|labels, points, _| {
+            series.insert(labels.clone());
+            samples += points.len() as u64;
+            range = points.iter().fold(range, |range, (t, _)| TimeRange::new(range.start.min(*t), range.end.max(*t)));
+            Ok(())
+        })?;
+        let metrics: BTreeSet<String> = series.iter().map(|labels| labels.metric().to_owned()).collect();
+        Ok(SourceSummary {
+            range,
+            series: series.len() as u64,
+            samples,
+            bytes: self.size,
+            metrics: Some(metrics),
+            problems,
+        })
+    }
+
+    fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()> {
+        let (mut buffer, mut bytes) = (HashMap::<Labels, Vec<(i64, f64)>>::new(), 0);
+        let problems = self.decode(|labels, points, done| {
+            match buffer.get_mut(labels) {
+                Some(samples) => samples.extend_from_slice(points),
+                None => {
+                    buffer.insert(labels.clone(), points.to_vec());
+                    bytes += labels.heap_bytes() + size_of::<(Labels, Vec<()>)>();
+                }
+            }
+            // A vector may have twice the capacity that it needs.
+            bytes += 2 * size_of_val(points);
+            if bytes >= MAX_BUFFER_BYTES {
+                write(std::mem::take(&mut buffer), uploader)?;
+                bytes = 0;
+            }
+            report(done);
+            Ok(())
+        })?;
+        uploader.counts.problems.extend(problems);
+        write(buffer, uploader)
+    }
+}
+
+/// Writes buffered samples as one block for each period.
+fn write(buffer: HashMap<Labels, Vec<(i64, f64)>>, uploader: &mut BlockUploader<'_>) -> anyhow::Result<()> {
+    let mut series: Vec<(Labels, Vec<(i64, f64)>)> = buffer.into_iter().collect();
+    series.sort_by(|a, b| order::compare(&a.0, &b.0));
+    for (_, samples) in &mut series {
+        samples.sort_by_key(|(t, _)| *t);
+        samples.dedup_by_key(|(t, _)| *t);
+    }
+    let mut periods = BTreeMap::<i64, Vec<_>>::new();
+    for (labels, samples) in &series {
+        for part in samples.chunk_by(|a, b| a.0.div_euclid(uploader.period_ms) == b.0.div_euclid(uploader.period_ms)) {
+            periods.entry(part[0].0.div_euclid(uploader.period_ms)).or_default().push((labels, part));
+        }
+    }
+    for parts in periods.into_values() {
+        for (labels, part) in parts {
+            let (timestamps, values) = part.iter().copied().unzip();
+            uploader.push(labels, Columns { timestamps, values, ..Columns::default() })?;
+        }
+        uploader.end_block()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,42 @@
+//! The interface of everything that can be imported.
+
+use std::collections::BTreeSet;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::blocks::BlockUploader;
+use crate::model::TimeRange;
+
+/// Data that is imported in one commit.
+pub(super) trait ImportSource {
+    /// Identifies the source to the user.
+    fn name(&self) -> String;
+
+    /// Identifies the source to the cluster; see [`id_of`].
+    fn id(&self) -> String;
+
+    /// About the number of samples, for the progress bar.
+    fn weight(&self) -> u64;
+
+    /// Describes the source for a dry run.
+    fn summary(&self) -> anyhow::Result<SourceSummary>;
+
+    /// Passes all series to `uploader`. Calls `report` with the share that is done.
+    fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()>;
+}
+
+pub(super) struct SourceSummary {
+    pub range: TimeRange,
+    pub series: u64,
+    pub samples: u64,
+    /// The size of the source's files.
+    pub bytes: u64,
+    /// The metric names, unless finding them takes a download.
+    pub metrics: Option<BTreeSet<String>>,
+    pub problems: Vec<String>,
+}
+
+/// Hashes everything that determines a source's samples. Clusters remember these ids, so they must never change.
+pub(super) fn id_of(parts: &[&str]) -> String {
+    format!("{:032x}", xxh3_128(parts.join("\0").as_bytes()))
+}

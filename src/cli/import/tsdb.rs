@@ -1,0 +1,275 @@
+//! TSDB blocks in a directory or a bucket as sources of an import.
+//!
+//! *Invariants:* the source is only read. A block in a bucket is downloaded when its turn comes, and removed from the
+//! local disk afterwards.
+//!
+//! *Not here:* the block format, and which blocks supersede others (`transfer::tsdb`).
+
+use std::io::Write;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+
+use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use object_store::path::Path as Key;
+use object_store::{ObjectMeta, ObjectStoreExt};
+use tokio::runtime::Runtime;
+
+use super::Args;
+use super::blocks::BlockUploader;
+use super::source::{ImportSource, SourceSummary, id_of};
+use crate::cli::columns::printable;
+use crate::model::{Labels, TimeRange};
+use crate::store::Bucket;
+use crate::transfer::tsdb::{BlockMeta, Candidate, TsdbBlock, is_block_name, select};
+
+const META: &str = "meta.json";
+const DELETION_MARK: &str = "deletion-mark.json";
+const REQUESTS_IN_FLIGHT: usize = 16;
+
+/// A directory of blocks.
+enum Location {
+    Local(PathBuf),
+    Remote { bucket: Bucket, work_dir: PathBuf },
+}
+
+impl Location {
+    async fn directories(&self) -> anyhow::Result<Vec<String>> {
+        let mut names: Vec<String> = match self {
+            Self::Local(dir) => {
+                let entries = std::fs::read_dir(dir)?.collect::<Result<Vec<_>, _>>()?;
+                entries
+                    .iter()
+                    .filter(|e| e.path().is_dir())
+                    .map(|e| e.file_name().to_string_lossy().into_owned())
+                    .collect()
+            }
+            Self::Remote { bucket, .. } => {
+                let directories = bucket.list_directories(&Key::default()).await?;
+                directories.iter().filter_map(|key| key.filename().map(str::to_owned)).collect()
+            }
+        };
+        names.sort();
+        Ok(names)
+    }
+
+    /// Reads a small file of a block; `None` if it does not exist. An empty `block` is the location itself.
+    async fn read(&self, block: &str, name: &str) -> anyhow::Result<Option<Bytes>> {
+        match self {
+            Self::Local(dir) => match std::fs::read(dir.join(block).join(name)) {
+                Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
+                result => Ok(Some(result.with_context(|| format!("read {name} of {block}"))?.into())),
+            },
+            Self::Remote { bucket, .. } => Ok(bucket.get_if_exists(&Key::from(format!("{block}/{name}"))).await?),
+        }
+    }
+
+    /// `None` if the block is incomplete.
+    async fn candidate(&self, block: &str) -> anyhow::Result<Option<Candidate>> {
+        let Some(json) = self.read(block, META).await? else { return Ok(None) };
+        let meta = BlockMeta::parse(&Path::new(block).join(META).display().to_string(), &json)?;
+        Ok(Some(Candidate { meta, is_marked_for_deletion: self.read(block, DELETION_MARK).await?.is_some() }))
+    }
+}
+
+/// Finds the blocks to import at `location`, oldest first, and reports the others.
+pub(super) fn sources<'a>(
+    args: &Args,
+    location: &str,
+    runtime: &'a Runtime,
+) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {
+    let location = Rc::new(match location.strip_prefix("file://") {
+        None if location.contains("://") => Location::Remote {
+            bucket: Bucket::open(location)?,
+            work_dir: args.work_dir.clone().unwrap_or_else(std::env::temp_dir),
+        },
+        path => Location::Local(path.unwrap_or(location).into()),
+    });
+    let (names, candidates): (Vec<String>, Vec<Candidate>) =
+        runtime.block_on(find_candidates(&location))?.into_iter().unzip();
+    let (selected, skipped) = select(&candidates, &args.replica_labels);
+    for block in skipped {
+        eprintln!("skipping block {}: {}", printable(&candidates[block.index].meta.ulid), printable(&block.reason));
+    }
+    let sources = selected.into_iter().map(|block| {
+        let (directory, meta) = (names[block.index].clone(), candidates[block.index].meta.clone());
+        let (location, labels) = (Rc::clone(&location), args.with_labels(&block.labels));
+        Box::new(BlockSource { location, directory, meta, labels, ranges: block.ranges, runtime })
+            as Box<dyn ImportSource>
+    });
+    Ok(sources.collect())
+}
+
+async fn find_candidates(location: &Location) -> anyhow::Result<Vec<(String, Candidate)>> {
+    if let Some(candidate) = location.candidate("").await? {
+        return Ok(vec![(String::new(), candidate)]);
+    }
+    let (blocks, others): (Vec<String>, Vec<String>) =
+        location.directories().await?.into_iter().partition(|name| is_block_name(name));
+    let snapshot = "Prometheus keeps its last two to three hours outside of blocks; to include them, import a snapshot \
+                    (POST /api/v1/admin/tsdb/snapshot)";
+    match (blocks.is_empty(), others.iter().any(|name| name == "wal")) {
+        (true, true) => bail!("there are no blocks yet. {snapshot}"),
+        (true, false) if others.is_empty() => bail!("there are no TSDB blocks here"),
+        (true, false) => {
+            let examples = others[..others.len().min(5)].join(", ");
+            bail!(
+                "there are no TSDB blocks here. For Mimir, Cortex or snapshots, name one of the directories: {examples}"
+            )
+        }
+        (false, true) => eprintln!("warning: {snapshot}"),
+        (false, false) => {}
+    }
+    let read = |name: String| async move { anyhow::Ok((location.candidate(&name).await?, name)) };
+    let found: Vec<_> = stream::iter(blocks).map(read).buffered(REQUESTS_IN_FLIGHT).try_collect().await?;
+    let complete = found.into_iter().filter_map(|(candidate, name)| {
+        if candidate.is_none() {
+            eprintln!("skipping block {name}: it has no {META}, so it is incomplete");
+        }
+        Some((name, candidate?))
+    });
+    Ok(complete.collect())
+}
+
+struct BlockSource<'a> {
+    location: Rc<Location>,
+    directory: String,
+    meta: BlockMeta,
+    /// Set on every series.
+    labels: Labels,
+    /// The times to import, ascending.
+    ranges: Vec<TimeRange>,
+    runtime: &'a Runtime,
+}
+
+/// A directory that is removed when this is dropped.
+struct Download(PathBuf);
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        if let Err(e) = std::fs::remove_dir_all(&self.0) {
+            eprintln!("warning: cannot remove {}: {e}", self.0.display());
+        }
+    }
+}
+
+impl BlockSource<'_> {
+    async fn list(&self, bucket: &Bucket) -> anyhow::Result<Vec<ObjectMeta>> {
+        Ok(bucket.list(&Key::from(self.directory.as_str()), None).try_collect().await?)
+    }
+
+    async fn download(
+        &self,
+        bucket: &Bucket,
+        work_dir: &Path,
+        report: &mut dyn FnMut(f64),
+    ) -> anyhow::Result<Download> {
+        let dir = work_dir.join(format!("metrolith-import-{}", uuid::Uuid::new_v4()));
+        std::fs::create_dir_all(dir.join("chunks"))
+            .with_context(|| format!("create {} (--work-dir)", dir.display()))?;
+        let (download, prefix) = (Download(dir), Key::from(self.directory.as_str()));
+        for object in self.list(bucket).await? {
+            let parts: Vec<String> =
+                object.location.prefix_match(&prefix).into_iter().flatten().map(|p| p.as_ref().to_owned()).collect();
+            // Names in the bucket are untrusted, so only those of the format become paths.
+            let path = match &parts[..] {
+                [name] if ["index", "tombstones", META].contains(&name.as_str()) => download.0.join(name),
+                [dir, name] if dir == "chunks" && name.bytes().all(|b| b.is_ascii_digit()) => {
+                    download.0.join(dir).join(name)
+                }
+                _ => continue,
+            };
+            let write_error = || format!("write {} (--work-dir)", path.display());
+            let mut file = std::fs::File::create(&path).with_context(write_error)?;
+            let mut chunks = bucket.store().get(&object.location).await?.into_stream();
+            while let Some(chunk) = chunks.try_next().await? {
+                file.write_all(&chunk).with_context(write_error)?;
+                report(0.0);
+            }
+        }
+        Ok(download)
+    }
+
+    fn read_from(
+        &self,
+        dir: &Path,
+        uploader: &mut BlockUploader<'_>,
+        report: &mut dyn FnMut(f64),
+    ) -> anyhow::Result<()> {
+        let block = TsdbBlock::open(dir, &self.labels)?;
+        let periods =
+            self.ranges.iter().map(|range| range.end.saturating_sub(range.start) / uploader.period_ms + 1).sum::<i64>();
+        ensure!(periods < 1 << 20, "{META} claims that the block spans {periods} days or windows");
+        let (work, mut done) = (periods as f64 * block.series_count() as f64, 0.0);
+        for range in &self.ranges {
+            let mut next = uploader.period_of(range.start).intersection(*range);
+            while let Some(period) = next {
+                let mut failure = None;
+                let damage = block.read(period, &mut |series| {
+                    done += 1.0;
+                    report((done / work).min(1.0));
+                    failure = uploader.push(&series.labels, series.samples).err();
+                    if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                })?;
+                failure.map_or_else(|| uploader.end_block(), Err)?;
+                if damage.chunks > 0 {
+                    let (ulid, examples) = (&self.meta.ulid, damage.examples.join("; "));
+                    uploader
+                        .counts
+                        .problems
+                        .push(format!("{ulid}: {} damaged chunks are left out: {examples}", damage.chunks));
+                }
+                next =
+                    (period.end < range.end).then(|| uploader.period_of(period.end + 1).intersection(*range)).flatten();
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ImportSource for BlockSource<'_> {
+    fn name(&self) -> String {
+        self.meta.ulid.clone()
+    }
+
+    fn id(&self) -> String {
+        let ranges: Vec<String> = self.ranges.iter().map(|range| format!("{}..{}", range.start, range.end)).collect();
+        id_of(&["tsdb", &self.meta.ulid, self.labels.canonical(), &ranges.join(",")])
+    }
+
+    fn weight(&self) -> u64 {
+        self.meta.samples.max(1)
+    }
+
+    fn summary(&self) -> anyhow::Result<SourceSummary> {
+        let (bytes, metrics) = match &*self.location {
+            Location::Local(dir) => {
+                let dir = dir.join(&self.directory);
+                let metrics = TsdbBlock::open(&dir, &self.labels)?.metric_names();
+                let chunks = std::fs::read_dir(dir.join("chunks"))?.map(|entry| entry?.metadata());
+                let sizes =
+                    chunks.chain([std::fs::metadata(dir.join("index"))]).map(|file| file.map(|file| file.len()));
+                (sizes.sum::<std::io::Result<u64>>()?, Some(metrics))
+            }
+            Location::Remote { bucket, .. } => {
+                (self.runtime.block_on(self.list(bucket))?.iter().map(|file| file.size).sum(), None)
+            }
+        };
+        let range = self.ranges.iter().copied().reduce(|first, last| TimeRange::new(first.start, last.end));
+        let (range, series, samples) = (range.unwrap_or(self.meta.range), self.meta.series, self.meta.samples);
+        Ok(SourceSummary { range, series, samples, bytes, metrics, problems: Vec::new() })
+    }
+
+    fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()> {
+        match &*self.location {
+            Location::Local(dir) => self.read_from(&dir.join(&self.directory), uploader, report),
+            Location::Remote { bucket, work_dir } => {
+                let download =
+                    self.runtime.block_on(self.download(bucket, work_dir, report)).context("download the block")?;
+                self.read_from(&download.0, uploader, report)
+            }
+        }
+    }
+}

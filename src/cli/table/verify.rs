@@ -1,0 +1,119 @@
+//! `metrolith table verify`: reads every block and compares it with its name and its catalog entry.
+
+use std::sync::Arc;
+
+use anyhow::{bail, ensure};
+use object_store::memory::InMemory;
+use object_store::{ObjectStore, ObjectStoreExt};
+use serde_json::json;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{BucketTables, TableFormat, VerifyArgs};
+use crate::block::BlockReader;
+use crate::cli::columns::printable;
+use crate::cli::progress::Progress;
+use crate::cli::units;
+use crate::model::TimeRange;
+use crate::store::Bucket;
+use crate::store::catalog::Block;
+
+/// The number of series decoded at a time.
+const SERIES_BATCH_SIZE: u32 = 256;
+
+pub(super) async fn run(args: &VerifyArgs) -> anyhow::Result<String> {
+    let tables = BucketTables::new(&args.bucket_args.bucket)?;
+    let (mut progress, mut problems, mut blocks, mut bytes) = (Progress::new(), Vec::new(), 0, 0);
+    for dir in tables.selected(args.tenant.as_deref()).await? {
+        let mut report =
+            |block: Option<String>, problem: String| problems.push((dir.tenant().to_string(), block, problem));
+        let table = match tables.tables.latest(&dir).await {
+            Ok(table) => table,
+            Err(e) => {
+                report(None, e.to_string());
+                continue;
+            }
+        };
+        if let Some(commit) = table.foreign() {
+            report(None, format!("{commit}; see metrolith table repair"));
+        }
+        for (done, block) in table.blocks().iter().enumerate() {
+            progress.update(Some(done as f64 / table.blocks().len() as f64), || {
+                format!("verifying tenant {}", dir.tenant())
+            });
+            if let Err(e) = verify(&tables.bucket, block).await {
+                report(Some(block.name.to_string()), crate::cli::chain(&e));
+            }
+            (blocks, bytes) = (blocks + 1, bytes + block.bytes());
+        }
+    }
+    progress.clear();
+    let output = match args.bucket_args.format {
+        TableFormat::Json => {
+            let list = problems
+                .iter()
+                .map(|(tenant, block, problem)| json!({ "tenant": tenant, "block": block, "problem": problem }));
+            format!("{:#}\n", json!({ "blocks": blocks, "bytes": bytes, "problems": list.collect::<Vec<_>>() }))
+        }
+        TableFormat::Table if problems.is_empty() => format!("{blocks} blocks ({}) are intact\n", units::bytes(bytes)),
+        TableFormat::Table => {
+            let line = |(tenant, block, problem): &(String, Option<String>, String)| {
+                format!("{tenant} {}: {}\n", block.as_deref().unwrap_or("catalog"), printable(problem))
+            };
+            problems.iter().map(line).collect()
+        }
+    };
+    if problems.is_empty() {
+        return Ok(output);
+    }
+    super::print(&output)?;
+    bail!("{} problems in {blocks} blocks: restore the damaged files from a backup (docs/backup.md)", problems.len())
+}
+
+async fn verify(bucket: &Bucket, block: &Block) -> anyhow::Result<()> {
+    let (mut files, mut hash) = (block.file_refs()?, Xxh3::new());
+    files.sort_by_key(|file| file.kind);
+    let copy: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
+    for file in &files {
+        let bytes = bucket.get(&file.path).await?;
+        ensure!(
+            bytes.len() as u64 == file.size,
+            "{} has {} bytes, the catalog says {}",
+            file.path,
+            bytes.len(),
+            file.size
+        );
+        hash.update(&bytes);
+        copy.put(&file.path, bytes.into()).await?;
+    }
+    let hash = format!("{:016x}", hash.digest());
+    ensure!(
+        block.name.0.ends_with(&hash),
+        "its files have changed: their hash is {hash}, not that in the block's name"
+    );
+    let (samples, span) = read_everything(&BlockReader::open(copy, files).await?).await?;
+    ensure!(samples == block.tags.samples, "it has {samples} samples, the catalog says {}", block.tags.samples);
+    let is_inside = span.is_empty() || block.tags.range.intersection(span) == Some(span);
+    ensure!(
+        is_inside,
+        "it has samples from {} to {}, outside the catalog's range",
+        units::time(span.start),
+        units::time(span.end)
+    );
+    Ok(())
+}
+
+/// Decodes a block. Returns the number of its samples and hours, and the times of its samples.
+async fn read_everything(reader: &BlockReader) -> anyhow::Result<(u64, TimeRange)> {
+    let (mut values, mut span, count) = (0, TimeRange::new(i64::MAX, i64::MIN), reader.series_count() as u32);
+    for first in (0..count).step_by(SERIES_BATCH_SIZE as usize) {
+        // A raw block reads as a rollup without hours.
+        for series in reader.read_rollup(first..count.min(first + SERIES_BATCH_SIZE)).await? {
+            values += (series.tails.len() + series.hours.len()) as u64;
+            if let Some((first, last)) = series.tails.timestamps.first().zip(series.tails.timestamps.last()) {
+                span = TimeRange::new(span.start.min(*first), span.end.max(*last));
+            }
+        }
+    }
+    reader.exemplars(&[], TimeRange::all()).await?;
+    Ok((values, span))
+}
