@@ -70,6 +70,9 @@ section! {
         zone: String = "default".to_owned();
         /// Number of shards, each its own Raft group. Only read when a cluster is bootstrapped.
         shards: u32 = 12, within 1, 4096;
+        /// In a cluster with dozens of tenants, each tenant with fewer series than this is kept in one shard, which
+        /// saves files. It is spread over all shards again at five times this size. 0 spreads all tenants.
+        small_tenant_series: u64 = 10_000;
         /// Has no effect, and logs a warning if set: every node runs all roles.
         roles: Roles = Roles::All;
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and

@@ -34,6 +34,7 @@ pub(crate) mod metrics;
 pub(crate) mod outcome;
 pub(crate) mod pipeline;
 pub mod shard;
+pub(crate) mod spread;
 pub(crate) mod stored;
 
 pub use error::IngestError;

@@ -18,9 +18,10 @@ use super::cluster::{Node, NodeStatus, Placement, shard_of_group};
 use super::command::Command;
 use super::placement::{self, copies};
 use super::reply::{MetaReply, Refusal};
+use super::state::State;
 use crate::env::Rng;
 use crate::error::{Error, HasKind, Kind};
-use crate::model::{Epoch, NodeId};
+use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{Group, GroupId, Members, ReplicaId};
 
 /// How long groups may take to elect a leader after losing a node, and how often they are polled.
@@ -95,7 +96,14 @@ impl ClusterAdmin<'_> {
     pub(crate) async fn reshard(&self, shards: u32) -> Result<(), Error> {
         self.sync_meta().await?;
         self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
-        self.begin_epoch(shards, &|_| true).await
+        let state = self.meta.views.current();
+        self.begin_epoch(&state, (shards, spread_of(&state)), &|_| true).await
+    }
+
+    /// Starts an epoch with other spread tenants, unless one has started since `state`.
+    pub(crate) async fn set_spread(&self, state: &State, spread: Option<BTreeSet<TenantId>>) -> Result<(), Error> {
+        self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
+        self.begin_epoch(state, (state.shard_map.shards, spread), &|_| true).await
     }
 
     /// Fails if groups depend on the nodes. A forced removal retries while groups that lost their leader elect another.
@@ -174,8 +182,11 @@ impl ClusterAdmin<'_> {
             |group: &GroupId| shard_of_group(*group).is_some_and(|(epoch, _)| epoch == newest.epoch);
         if state.groups.iter().filter(|(group, _)| is_in_newest_epoch(group)).any(is_lost_shard) {
             let available = self.meta.reachable_nodes().await;
-            self.begin_epoch(newest.shards, &|node| available.contains(&node) && !removed_nodes.contains(&node))
-                .await?;
+            let state = self.meta.views.current();
+            self.begin_epoch(&state, (newest.shards, spread_of(&state)), &|node| {
+                available.contains(&node) && !removed_nodes.contains(&node)
+            })
+            .await?;
         }
         for group in &unresponsive {
             tracing::warn!(group = group.0, "abandoning an unreachable shard, its unflushed samples are lost");
@@ -204,17 +215,21 @@ impl ClusterAdmin<'_> {
         self.meta.leaderless(shards, &self.meta.reachable_nodes().await).await
     }
 
-    /// Starts an epoch with `shards` shards on the `available` nodes.
-    async fn begin_epoch(&self, shards: u32, available: &(dyn Fn(NodeId) -> bool + Sync)) -> Result<(), Error> {
-        let state = self.meta.views.current();
+    /// Starts the epoch after that of `state`, with `shards` shards on the `available` nodes.
+    async fn begin_epoch(
+        &self,
+        state: &State,
+        (shards, spread): (u32, Option<BTreeSet<TenantId>>),
+        available: &(dyn Fn(NodeId) -> bool + Sync),
+    ) -> Result<(), Error> {
         let epoch = Epoch(state.shard_map.epoch.0 + 1);
         let mut new_replica_id = || ReplicaId(self.rng.next_u64());
         let available = |node| available(node) && !state.nodes.get(&node).is_some_and(Node::is_lost);
-        let shards = placement::place_epoch(&state, epoch, shards, &available, &mut new_replica_id);
+        let shards = placement::place_epoch(state, epoch, shards, &available, &mut new_replica_id);
         if shards.is_empty() {
             return Err(conflict("all nodes are draining: run `cluster activate` on one first".to_owned()));
         }
-        self.propose(Command::Reshard { epoch, shards }).await
+        self.propose(Command::Reshard { epoch, shards, spread }).await
     }
 
     /// Fails unless all `is_needed` nodes respond, except those marked as lost. A new shard, for example, never accepts
@@ -313,6 +328,10 @@ impl NodeDependence {
 fn format_nodes(nodes: &BTreeSet<NodeId>) -> String {
     let ids: Vec<String> = nodes.iter().map(|node| format!("node {node}")).collect();
     ids.join(" and ")
+}
+
+fn spread_of(state: &State) -> Option<BTreeSet<TenantId>> {
+    state.spread.get(&state.shard_map.epoch).map(|tenants| BTreeSet::clone(tenants))
 }
 
 fn conflict(text: String) -> Error {

@@ -4,6 +4,8 @@
 //!
 //! *Not here:* the meaning of the fields (`command`, `state`).
 
+use std::collections::BTreeSet;
+
 use bytes::{Buf, Bytes};
 
 use crate::model::TenantId;
@@ -34,6 +36,11 @@ pub enum MetaDecodeError {
 pub(crate) struct FieldWriter(pub Vec<u8>);
 
 impl FieldWriter {
+    pub(super) fn tenants(&mut self, tenants: &BTreeSet<TenantId>) -> &mut Self {
+        self.number(tenants.len() as u64);
+        tenants.iter().fold(self, |w, tenant| w.text(tenant.as_str()))
+    }
+
     /// Writes an unsigned number as LEB128.
     pub(crate) fn number(&mut self, mut n: u64) -> &mut Self {
         while n >= 0x80 {
@@ -72,6 +79,10 @@ impl FieldWriter {
 pub(crate) struct FieldReader(pub Bytes);
 
 impl FieldReader {
+    pub(super) fn tenants(&mut self) -> Result<BTreeSet<TenantId>, MetaDecodeError> {
+        (0..self.count()?).map(|_| self.tenant()).collect()
+    }
+
     /// See [`FieldWriter::number`].
     pub(crate) fn number(&mut self) -> Result<u64, MetaDecodeError> {
         let mut n = 0u64;

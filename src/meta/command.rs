@@ -5,7 +5,8 @@
 //! kinds    1 init of the first release (read only), 2 register tenant, 3 commit, 4 copied, 5 init, 6 join,
 //!          7 set node status, 8 remove node, 9 place, 10 reshard, 11 emptied, 12 lease, 13 release, 14 renew leases,
 //!          15 bootstrapped, 16 commit with rules for other Delta tools (level 1), 17 create alerting group (level 3),
-//!          18 record time (level 6), 19 move bucket (level 6), 20 conditional commit (level 7)
+//!          18 record time (level 6), 19 move bucket (level 6), 20 conditional commit (level 7),
+//!          21 reshard with spread tenants (level 7)
 //! ```
 //!
 //! A new kind needs a [protocol level](super::protocol) and may be proposed only once all nodes have that level,
@@ -15,6 +16,8 @@
 //! replicas of different releases produce the same bytes.
 //!
 //! *Not here:* the effects of commands (`state`), replies (`reply`).
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -69,6 +72,8 @@ pub enum Command {
         epoch: Epoch,
         /// The placement of each shard, in shard order.
         shards: Vec<Placement>,
+        /// The spread tenants; `None` spreads all.
+        spread: Option<BTreeSet<TenantId>>,
     },
     /// Records that a shard of an old epoch is sealed and empty, or that an operator gave up its data. Meta drops the
     /// epoch once all its shards are emptied. For the alerting group, drops the placement so that it is created again.
@@ -233,12 +238,7 @@ impl Command {
                     w.number(group.0).placement(placement);
                 }
             }
-            Self::Reshard { epoch, shards } => {
-                w.number(10).number(epoch.0).number(shards.len() as u64);
-                for placement in shards {
-                    w.placement(placement);
-                }
-            }
+            Self::Reshard { epoch, shards, spread } => encode_reshard(&mut w, *epoch, shards, spread.as_ref()),
             Self::Emptied(group) => {
                 w.number(11).number(group.0);
             }
@@ -292,9 +292,10 @@ impl Command {
                 let change = |r: &mut FieldReader| Ok((GroupId(r.number()?), r.placement()?));
                 Self::Place { changes: (0..r.count()?).map(|_| change(&mut r)).collect::<Result<_, _>>()?, based_on }
             }
-            10 => {
-                let epoch = Epoch(r.number()?);
-                Self::Reshard { epoch, shards: (0..r.count()?).map(|_| r.placement()).collect::<Result<_, _>>()? }
+            kind @ (10 | 21) => {
+                let (epoch, shards) =
+                    (Epoch(r.number()?), (0..r.count()?).map(|_| r.placement()).collect::<Result<_, _>>()?);
+                Self::Reshard { epoch, shards, spread: (kind == 21).then(|| r.tenants()).transpose()? }
             }
             11 => Self::Emptied(GroupId(r.number()?)),
             12 => Self::Lease { name: r.text()?, node: NodeId(r.number()?), expired_renewal: r.optional()? },
@@ -360,6 +361,16 @@ fn decode_init(r: &mut FieldReader, first_release: bool) -> Result<Init, MetaDec
         tables.push(RestoredTable { tenant, table_id, version, schema_version, transactions });
     }
     Ok(Init { cluster, node, bucket, replication, shards, shard_replicas, epoch, tables })
+}
+
+fn encode_reshard(w: &mut FieldWriter, epoch: Epoch, shards: &[Placement], spread: Option<&BTreeSet<TenantId>>) {
+    w.number(if spread.is_some() { 21 } else { 10 }).number(epoch.0).number(shards.len() as u64);
+    for placement in shards {
+        w.placement(placement);
+    }
+    if let Some(spread) = spread {
+        w.tenants(spread);
+    }
 }
 
 fn encode_join(w: &mut FieldWriter, join: &JoinDetails) {

@@ -54,5 +54,5 @@ pub use machine::{MetaMachine, Views};
 pub use metrics::Metrics;
 pub use recorded_time::RecordedTime;
 pub use reply::{Committed, MetaReply, Refusal};
-pub use shard_map::ShardMap;
+pub use shard_map::{ShardMap, TenantMap};
 pub use state::{ClusterId, Lease, State, Table};

@@ -46,6 +46,9 @@ pub(crate) const DELETES: u32 = 7;
 /// Tables may hold rollups. Older nodes would not keep them in step with the raw blocks.
 pub(crate) const ROLLUPS: u32 = 7;
 
+/// A tenant may have all its series in one shard.
+pub(crate) const HOME_SHARDS: u32 = 7;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 

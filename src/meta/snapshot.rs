@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! snapshot      "MTLM" | version | applied | cluster? | topology | applications | tables | crc32 (4, LE)
+//! v5 topology   as v3 | recorded time as in v4? | spread tenants by epoch
 //! v4 topology   as v3 | last recorded time | time after the last clock jump?
 //! v3 topology   as v2 | leases | lease renewals
 //! v2 topology   bucket | replication | next node | nodes | epochs, newest last | groups | emptied shards
@@ -9,8 +10,8 @@
 //! v1 topology   nodes (id, name, zone) | shard map
 //! ```
 //!
-//! *Invariants:* every version stays readable. Version 3 is written until a time is recorded, which happens only once
-//! every node can read version 4. A corrupt snapshot is rejected entirely.
+//! *Invariants:* every version stays readable. The oldest version that holds the state is written: a time is
+//! recorded, and spread tenants are listed, only once every node can read them. A corrupt snapshot is rejected entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 
@@ -32,10 +33,16 @@ const MAGIC: &[u8; 4] = b"MTLM";
 /// The version without a recorded time, which older nodes can read.
 const VERSION_WITHOUT_TIME: u64 = 3;
 const VERSION_WITH_TIME: u64 = 4;
+const VERSION_WITH_SPREAD: u64 = 5;
 
 pub(super) fn encode(state: &State) -> Vec<u8> {
     let mut w = FieldWriter(MAGIC.to_vec());
-    w.number(if state.time.is_some() { VERSION_WITH_TIME } else { VERSION_WITHOUT_TIME }).number(state.applied);
+    let version = match (state.spread.is_empty(), state.time) {
+        (false, _) => VERSION_WITH_SPREAD,
+        (true, Some(_)) => VERSION_WITH_TIME,
+        (true, None) => VERSION_WITHOUT_TIME,
+    };
+    w.number(version).number(state.applied);
     w.bytes(state.cluster.as_ref().map_or(&[][..], |id| id.0.as_bytes()));
     w.text(&state.bucket).number(u64::from(state.replication)).number(state.next_node);
     w.number(state.nodes.len() as u64);
@@ -63,9 +70,7 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     for (node, renewal) in &state.renewals {
         w.number(node.0).number(*renewal);
     }
-    if let Some(RecordedTime { last_ms, jumped_ms }) = state.time {
-        w.signed(last_ms).number(u64::from(jumped_ms.is_some())).signed(jumped_ms.unwrap_or_default());
-    }
+    encode_time_and_spread(&mut w, state, version);
     w.number(state.applications.len() as u64);
     for (app, sequence) in &state.applications {
         w.text(app).number(*sequence);
@@ -87,6 +92,21 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
     w.0
 }
 
+fn encode_time_and_spread(w: &mut FieldWriter, state: &State, version: u64) {
+    if version == VERSION_WITH_SPREAD {
+        w.number(u64::from(state.time.is_some()));
+    }
+    if let Some(RecordedTime { last_ms, jumped_ms }) = state.time {
+        w.signed(last_ms).number(u64::from(jumped_ms.is_some())).signed(jumped_ms.unwrap_or_default());
+    }
+    if version == VERSION_WITH_SPREAD {
+        w.number(state.spread.len() as u64);
+        for (epoch, tenants) in &state.spread {
+            w.number(epoch.0).tenants(tenants);
+        }
+    }
+}
+
 pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     let body_len = bytes.len().checked_sub(4).ok_or(MetaDecodeError::Truncated)?;
     let crc = bytes.split_off(body_len);
@@ -102,13 +122,10 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     match version {
         1 => decode_topology_v1(&mut r, &mut state)?,
         2 => decode_topology(&mut r, &mut state)?,
-        VERSION_WITHOUT_TIME | VERSION_WITH_TIME => {
+        VERSION_WITHOUT_TIME..=VERSION_WITH_SPREAD => {
             decode_topology(&mut r, &mut state)?;
             decode_leases(&mut r, &mut state)?;
-            if version == VERSION_WITH_TIME {
-                let (last_ms, has_jumped, jumped_ms) = (r.signed()?, r.number()? != 0, r.signed()?);
-                state.time = Some(RecordedTime { last_ms, jumped_ms: has_jumped.then_some(jumped_ms) });
-            }
+            decode_time_and_spread(&mut r, &mut state, version)?;
         }
         version => return Err(MetaDecodeError::Unknown(version)),
     }
@@ -154,6 +171,19 @@ fn decode_leases(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecod
     }
     for _ in 0..r.count()? {
         state.renewals.insert(NodeId(r.number()?), r.number()?);
+    }
+    Ok(())
+}
+
+fn decode_time_and_spread(r: &mut FieldReader, state: &mut State, version: u64) -> Result<(), MetaDecodeError> {
+    if version == VERSION_WITH_TIME || (version == VERSION_WITH_SPREAD && r.number()? != 0) {
+        let (last_ms, has_jumped, jumped_ms) = (r.signed()?, r.number()? != 0, r.signed()?);
+        state.time = Some(RecordedTime { last_ms, jumped_ms: has_jumped.then_some(jumped_ms) });
+    }
+    if version == VERSION_WITH_SPREAD {
+        for _ in 0..r.count()? {
+            state.spread.insert(Epoch(r.number()?), Arc::new(r.tenants()?));
+        }
     }
     Ok(())
 }

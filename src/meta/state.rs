@@ -34,7 +34,7 @@ use super::cluster::{Node, Placement};
 use super::command::{Command, Commit, Init, TableCommit};
 use super::recorded_time::RecordedTime;
 use super::reply::{Committed, MetaReply, Refusal};
-use super::shard_map::ShardMap;
+use super::shard_map::{ShardMap, TenantMap};
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
@@ -75,6 +75,8 @@ pub struct State {
     pub shard_map: ShardMap,
     /// The live epochs, newest last. Older ones still hold unflushed samples.
     pub epochs: Vec<ShardMap>,
+    /// The spread tenants of each live epoch that lists them. In any other epoch all tenants are spread.
+    pub spread: BTreeMap<Epoch, Arc<BTreeSet<TenantId>>>,
     /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster of the first release until
     /// its node registers its replicas.
     pub groups: BTreeMap<GroupId, Placement>,
@@ -151,6 +153,11 @@ impl State {
         contents.fold((0, 0), |(n, bytes), content| (n + 1, bytes + content.len() as u64))
     }
 
+    /// Applies the map of a live epoch to a tenant.
+    pub fn tenant_map(&self, map: ShardMap, tenant: &TenantId) -> TenantMap {
+        map.for_tenant(tenant, self.spread.get(&map.epoch).map(|spread| &**spread))
+    }
+
     pub fn apply(&mut self, command: Command) -> MetaReply {
         let reply = match command {
             Command::Init(init) => self.init(init),
@@ -169,7 +176,7 @@ impl State {
             Command::SetNodeStatus(node, status) => self.set_status(node, status),
             Command::RemoveNode { node, force } => self.remove_node(node, force),
             Command::Place { changes, based_on } => self.place(changes, based_on),
-            Command::Reshard { epoch, shards } => self.reshard(epoch, shards),
+            Command::Reshard { epoch, shards, spread } => self.reshard(epoch, shards, spread),
             Command::Emptied(group) => self.mark_emptied(group),
             Command::Lease { name, node, expired_renewal } => self.lease(name, node, expired_renewal),
             Command::Release { name, fence } => Ok(self.release(&name, fence)),

@@ -11,9 +11,11 @@ use super::background;
 use super::components::Components;
 use crate::api::grpc;
 use crate::compact::{CompactOptions, Compactor};
+use crate::env::SystemRng;
 use crate::env::work::SpawnBoxed;
 use crate::error::{Error, HasKind};
 use crate::ingest::delete::Deleter;
+use crate::ingest::spread::SpreadPlanner;
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{Copier, TableEditor};
 use crate::query::Queries;
@@ -57,12 +59,14 @@ impl Components {
         Ok(RunningRoles { ingest, queries, compactor })
     }
 
-    /// Starts tracking head memory, write rates and active series. Simulated nodes run without this.
+    /// Starts tracking head memory, write rates and the series of tenants. Simulated nodes run without this.
     pub(crate) fn monitor_ingest(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         tasks.spawn_boxed(background::monitor_heads(Arc::clone(ingest)));
         tasks.spawn_boxed(Arc::clone(&ingest.rates).poll_peers(me, views, peers));
         tasks.spawn_boxed(background::count_active(Arc::clone(ingest)));
+        let (meta, shards) = (self.meta.clone(), ingest.flusher.shards.clone());
+        tasks.spawn_boxed(SpreadPlanner { meta, shards, config: self.config.clone() }.run(SystemRng));
     }
 
     fn copier(&self) -> Copier {

@@ -98,7 +98,7 @@ impl LocalShards {
     /// Restricts reads to some partitions; `None` unless all of them are local.
     pub(super) fn restricted(&self, subset: ShardSubset) -> Option<Self> {
         let is_all_local = subset.shards().all(|shard| self.has(subset.group(shard)));
-        let is_wanted = |(epoch, shard)| epoch == subset.map.epoch && subset.has(shard);
+        let is_wanted = |(epoch, shard)| epoch == subset.epoch() && subset.has(shard);
         let is_wanted_replica = |shard: &&Arc<Shard>| shard_of_group(shard.group.id()).is_some_and(is_wanted);
         let shards = self.shards.iter().filter(is_wanted_replica).cloned().collect();
         is_all_local.then_some(Self {
@@ -165,7 +165,7 @@ impl Querier {
         LocalShards { shards: ready, is_meta_current: is_meta_current == Some(true), subset: None, missing_data: None }
     }
 
-    /// Calls `from_head` on every head with the matchers still to apply (none for remote parts, which are already
+    /// Calls `from_head` on every head that may hold the tenant, with the matchers still to apply (none for remote parts, which are already
     /// filtered).
     pub(super) async fn read_heads<T>(
         &self,
@@ -179,9 +179,10 @@ impl Querier {
             // Every cluster has shards, so an empty result would be wrong.
             return Err(Error::new(Kind::Unavailable, "this node has not received the shard map yet"));
         }
+        let is_used = |group| may_hold(&state, group, query.tenant);
         let remote_groups = match local.subset {
             Some(_) => Vec::new(),
-            None => live_groups(&state).filter(|group| !local.has(*group)).collect(),
+            None => live_groups(&state).filter(|group| !local.has(*group) && is_used(*group)).collect(),
         };
         let may_skip = |e: &Error| local.skip_unavailable(e);
         let parts = match remote_groups.is_empty() {
@@ -200,7 +201,7 @@ impl Querier {
                 found: from_head(&mut HeadReader::new(&mut &part.head, query.tenant), &[]),
             };
         let mut found = Vec::with_capacity(local.shards.len() + parts.len());
-        for shard in &local.shards {
+        for shard in local.shards.iter().filter(|shard| is_used(shard.group.id())) {
             let group = shard.group.id();
             while let Some(part) = parts.next_if(|part| part.group < group) {
                 found.push(read_part(part, &mut from_head));
@@ -320,6 +321,12 @@ impl Querier {
 fn has_retired(state: &meta::State, shard: &Shard) -> bool {
     // An epoch newer than the local shard map is not retired, only not applied here yet.
     shard.epoch < state.shard_map.epoch && !state.has_group(shard.group.id())
+}
+
+/// Whether a shard may hold series of a tenant. True for a shard of an epoch that `state` does not know.
+fn may_hold(state: &meta::State, group: GroupId, tenant: &TenantId) -> bool {
+    let Some((epoch, shard)) = shard_of_group(group) else { return true };
+    state.epochs.iter().find(|map| map.epoch == epoch).is_none_or(|map| state.tenant_map(*map, tenant).uses(shard))
 }
 
 /// The shards that may hold samples, ascending.

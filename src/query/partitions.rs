@@ -3,33 +3,37 @@
 //! *Invariants:* within a tenant, labels alone determine a series' partition. There are no partitions while two epochs
 //! are live, because some series are in shards of both.
 
-use crate::meta::{self, ShardMap, shard_group};
+use crate::meta::{self, TenantMap, shard_group};
 use crate::model::labels::{series_hash_seeded, tenant_seed};
-use crate::model::{Labels, ShardId, TenantId};
+use crate::model::{Epoch, Labels, ShardId, TenantId};
 use crate::raft::GroupId;
 
-/// A subset of an epoch's shards.
+/// A subset of an epoch's shards, for reading one tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ShardSubset {
-    pub(super) map: ShardMap,
+    pub(super) map: TenantMap,
     /// Indexed by shard id.
     is_selected: Box<[bool]>,
 }
 
 impl ShardSubset {
     /// Selects the shards of `map` for which `is_selected` returns true.
-    pub(super) fn of(map: ShardMap, is_selected: impl Fn(ShardId) -> bool) -> Self {
-        Self { map, is_selected: map.ids().map(is_selected).collect() }
+    pub(super) fn of(map: TenantMap, is_selected: impl Fn(ShardId) -> bool) -> Self {
+        Self { map, is_selected: map.map.ids().map(is_selected).collect() }
+    }
+
+    pub(super) fn epoch(&self) -> Epoch {
+        self.map.map.epoch
     }
 
     /// The selected shards, ascending.
     pub(super) fn shards(&self) -> impl Iterator<Item = ShardId> {
-        self.map.ids().zip(&self.is_selected).filter(|(_, is_selected)| **is_selected).map(|(shard, _)| shard)
+        self.map.map.ids().zip(&self.is_selected).filter(|(_, is_selected)| **is_selected).map(|(shard, _)| shard)
     }
 
     /// The group of one of the map's shards.
     pub(super) fn group(&self, shard: ShardId) -> GroupId {
-        shard_group(self.map.epoch, shard)
+        shard_group(self.epoch(), shard)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -46,20 +50,20 @@ impl ShardSubset {
     }
 }
 
-/// Returns the shard map if exactly one epoch is live.
-pub(super) fn sole_shard_map(state: &meta::State) -> Option<ShardMap> {
+/// Returns a tenant's shard map if exactly one epoch is live.
+pub(super) fn sole_shard_map(state: &meta::State, tenant: &TenantId) -> Option<TenantMap> {
     let [map] = state.epochs[..] else { return None };
-    Some(map)
+    Some(state.tenant_map(map, tenant))
 }
 
 /// Maps a tenant's series to partitions. Without a shard map, all are in partition 0.
 pub(super) struct Partitioner {
-    map: Option<ShardMap>,
+    map: Option<TenantMap>,
     seed: u64,
 }
 
 impl Partitioner {
-    pub(super) fn new(map: Option<ShardMap>, tenant: &TenantId) -> Self {
+    pub(super) fn new(map: Option<TenantMap>, tenant: &TenantId) -> Self {
         Self { map, seed: tenant_seed(tenant.as_str()) }
     }
 

@@ -97,7 +97,8 @@ impl Querier {
         let collector = selector.collect(heads, mode).await?;
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
-        let map = local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current()));
+        let map =
+            local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));
         let partitioner = Partitioner::new(map, tenant);
         let series = collector.into_series(|labels| partitioner.of(labels));
         budget.check_series(series.len() as u64)?;
@@ -123,9 +124,7 @@ impl Querier {
         let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
         let is_needed = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
             // Skip shards outside the requested partitions; their flush floors were not read.
-            Some((epoch, shard)) if local.subset.as_ref().is_some_and(|o| o.map.epoch == epoch && !o.has(shard)) => {
-                false
-            }
+            Some((epoch, shard)) if local.subset.as_ref().is_some_and(|o| o.epoch() == epoch && !o.has(shard)) => false,
             Some((epoch, shard)) => {
                 floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
             }

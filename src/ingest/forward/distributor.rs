@@ -4,12 +4,12 @@
 //! empty; meta then *retires* (removes) it.
 //!
 //! *Flow:*
-//! 1. Split the batch by series hash, using the oldest live epoch.
+//! 1. Split the batch by the tenant's map in the oldest live epoch.
 //! 2. Deliver the parts to their leaders in parallel, retrying until the deadline.
 //! 3. Split the parts of sealed shards again, using the next epoch.
 //!
 //! *Invariants:*
-//! - A row goes to the oldest unsealed shard whose range contains its hash. A reader of an unsealed shard therefore
+//! - A row goes to the oldest unsealed shard that a map assigns it to. A reader of an unsealed shard therefore
 //!   misses no sample of that shard's series, even if the reader does not know of a later epoch.
 //! - A request is acknowledged only after all its shards have acknowledged it.
 //! - Rows are resent until an attempt returns an outcome for them. Only that attempt is counted, and rows stored by
@@ -35,9 +35,9 @@ use crate::ingest::metrics::{Metrics, RetryReason};
 use crate::ingest::outcome::WriteOutcome;
 use crate::ingest::shard::ingester::{IngestRequest, Shard};
 use crate::ingest::shard::registry::Shards;
-use crate::meta::{ShardMap, Views, shard_group};
+use crate::meta::{ShardMap, TenantMap, Views, shard_group};
 use crate::model::labels::series_hash;
-use crate::model::{NodeId, ShardId};
+use crate::model::{Epoch, NodeId, ShardId, TenantId};
 use crate::peers::{PeerError, PeerProbes, Peers};
 use crate::proto::v1::{AppendReply, AppendRequest};
 use crate::raft::GroupId;
@@ -132,11 +132,11 @@ impl Distributor {
     pub async fn append(&self, request: IngestRequest<'_>) -> Result<WriteOutcome, IngestError> {
         let deadline = self.context.clock.monotonic() + self.context.timeout;
         let mut outcome = WriteOutcome::default();
-        let mut map = self.context.views.current().epochs.first().copied().ok_or(IngestError::NoShards)?;
+        let mut map = self.map_after(None, request.tenant).ok_or(IngestError::NoShards)?;
         let mut parts = self.split(request, map)?;
         loop {
             let non_empty_parts = parts.iter().enumerate().filter(|(_, part)| !part.is_empty());
-            let deliver = |(n, part)| self.deliver(request, map, ShardId(n as u32), part, deadline);
+            let deliver = |(n, part)| self.deliver(request, map.map, ShardId(n as u32), part, deadline);
             let delivered = join_all(non_empty_parts.clone().map(deliver)).await;
             let (mut moved, mut failure) = (ShardRows::default(), None);
             for ((_, part), delivered) in non_empty_parts.zip(delivered) {
@@ -156,14 +156,19 @@ impl Distributor {
             if moved.is_empty() {
                 return Ok(outcome);
             }
-            let next = self.context.views.current().epochs.iter().find(|next| next.epoch > map.epoch).copied();
-            match next {
+            match self.map_after(Some(map.map.epoch), request.tenant) {
                 Some(next) => map = next,
                 // This node has not seen the next epoch yet. The deadline limits the wait.
                 None => tokio::time::sleep(SHARD_MAP_POLL_INTERVAL).await,
             }
             parts = self.split_part(request, map, &moved);
         }
+    }
+
+    /// A tenant's map in the oldest live epoch after `epoch`.
+    fn map_after(&self, epoch: Option<Epoch>, tenant: &TenantId) -> Option<TenantMap> {
+        let state = self.context.views.current();
+        state.epochs.iter().find(|map| Some(map.epoch) > epoch).map(|map| state.tenant_map(*map, tenant))
     }
 
     /// Delivers a part to the shard's current leader, following leader changes.
@@ -383,11 +388,11 @@ impl Distributor {
         parts
     }
 
-    fn split(&self, request: IngestRequest<'_>, map: ShardMap) -> Result<Vec<ShardRows>, IngestError> {
-        if map.shards == 0 {
+    fn split(&self, request: IngestRequest<'_>, map: TenantMap) -> Result<Vec<ShardRows>, IngestError> {
+        if map.map.shards == 0 {
             return Err(IngestError::NoShards);
         }
-        let mut parts = self.parts(map);
+        let mut parts = self.parts(map.map);
         for (i, row) in request.batch.series.iter().enumerate() {
             parts[map.shard_of(row.hash).0 as usize].rows.push(i as u32);
         }
@@ -399,8 +404,8 @@ impl Distributor {
     }
 
     /// Like [`Self::split`], for a subset of the rows.
-    fn split_part(&self, request: IngestRequest<'_>, map: ShardMap, subset: &ShardRows) -> Vec<ShardRows> {
-        let mut parts = self.parts(map);
+    fn split_part(&self, request: IngestRequest<'_>, map: TenantMap, subset: &ShardRows) -> Vec<ShardRows> {
+        let mut parts = self.parts(map.map);
         for i in &subset.rows {
             parts[map.shard_of(request.batch.series[*i as usize].hash).0 as usize].rows.push(*i);
         }

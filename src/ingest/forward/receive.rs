@@ -18,7 +18,7 @@ use crate::ingest::shard::entry::validate_forwarded;
 use crate::ingest::shard::ingester::{IngestRequest, Shard};
 use crate::ingest::shard::reply::append_reply;
 use crate::ingest::{Ingest, IngestError};
-use crate::meta::{ShardMap, shard_of_group};
+use crate::meta::{ShardMap, State, shard_of_group};
 use crate::model::TenantId;
 use crate::proto::v1::failure::Kind as FailureKind;
 use crate::proto::v1::{AppendReply, AppendRequest, AttachedRows, Failure};
@@ -49,7 +49,7 @@ impl Ingest {
 
     /// Appends rows that the sender has already resolved to series ids.
     async fn receive_section(&self, request: &AppendRequest) -> Result<AppendReply, Failure> {
-        let (shard, _) = self.find_led_shard(request)?;
+        let (shard, _) = self.find_led_shard(&self.distributor.context.views.current(), request)?;
         let _permit = self.gate.enter(request.section.len()).map_err(|e| failure(&e))?;
         // A malformed section must not enter the log, where it would stop every replica.
         validate_forwarded(&request.section).map_err(malformed)?;
@@ -58,7 +58,8 @@ impl Ingest {
     }
 
     async fn receive_rows(&self, request: AppendRequest) -> Result<WriteOutcome, Failure> {
-        let (shard, map) = self.find_led_shard(&request)?;
+        let state = self.distributor.context.views.current();
+        let (shard, map) = self.find_led_shard(&state, &request)?;
         if !request.section.is_empty() {
             return Err(Failure::new(FailureKind::Invalid, "the request contains both rows and a section".into()));
         }
@@ -72,7 +73,7 @@ impl Ingest {
         let out_of_order_ms = rows.out_of_order_ms();
         let mut decoder = self.decoders.take();
         rows.decode(&mut decoder.batch).map_err(malformed)?;
-        let batch = &decoder.batch;
+        let (batch, map) = (&decoder.batch, state.tenant_map(map, &tenant));
         if batch.series.iter().any(|row| map.shard_of(row.hash) != shard.id) {
             return Err(Failure::new(FailureKind::Invalid, format!("a row does not belong to shard {}", shard.id)));
         }
@@ -98,11 +99,10 @@ impl Ingest {
 
     /// Returns the request's shard and its shard map, if this node leads the shard. A sealed shard is returned too;
     /// appending to it then fails.
-    fn find_led_shard(&self, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
+    fn find_led_shard(&self, state: &State, request: &AppendRequest) -> Result<(Arc<Shard>, ShardMap), Failure> {
         let group = GroupId(request.group);
         let no_replica = || Failure::new(FailureKind::NotFound, format!("no replica of {} here", group.name()));
         let (epoch, _) = shard_of_group(group).ok_or_else(no_replica)?;
-        let state = self.distributor.context.views.current();
         let newest = state.shard_map.epoch;
         let map = match state.epochs.iter().find(|map| map.epoch == epoch) {
             Some(map) => *map,

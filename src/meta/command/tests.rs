@@ -85,8 +85,10 @@ fn command() -> impl Strategy<Value = Command> {
         any::<(u64, bool)>().prop_map(|(node, force)| Command::RemoveNode { node: NodeId(node), force }),
         (vec((any::<u64>().prop_map(GroupId), placement()), 0..4), any::<u64>())
             .prop_map(|(changes, based_on)| Command::Place { changes, based_on }),
-        (any::<u64>().prop_map(Epoch), vec(placement(), 0..4))
-            .prop_map(|(epoch, shards)| Command::Reshard { epoch, shards }),
+        (any::<u64>().prop_map(Epoch), vec(placement(), 0..4)).prop_flat_map(|(epoch, shards)| {
+            let spread = prop::option::of(prop::collection::btree_set(tenant(), 0..3));
+            spread.prop_map(move |spread| Command::Reshard { epoch, shards: shards.clone(), spread })
+        }),
         any::<u64>().prop_map(|group| Command::Emptied(GroupId(group))),
         (".{0,9}", any::<u64>(), prop::option::of(0..u64::MAX))
             .prop_map(|(name, node, expired_renewal)| { Command::Lease { name, node: NodeId(node), expired_renewal } }),
@@ -241,7 +243,7 @@ fn bytes_are_pinned() {
              00000000",
         ),
         (
-            Command::Reshard { epoch: Epoch(2), shards: vec![placement.clone()] },
+            Command::Reshard { epoch: Epoch(2), shards: vec![placement.clone()], spread: None },
             "010a0201010801000000000000000201080300000000000000040801\
              00000000000000",
         ),

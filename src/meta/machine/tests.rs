@@ -52,7 +52,11 @@ fn entries() -> Vec<Bytes> {
             ..JoinDetails::default()
         }),
         Command::SetNodeStatus(NodeId(2), NodeStatus::Draining),
-        Command::Reshard { epoch: Epoch(3), shards: vec![Placement::single(ReplicaId(u64::MAX), NodeId(2))] },
+        Command::Reshard {
+            epoch: Epoch(3),
+            shards: vec![Placement::single(ReplicaId(u64::MAX), NodeId(2))],
+            spread: None,
+        },
         Command::Lease { name: "compact/old".into(), node: NodeId(2), expired_renewal: None },
     ];
     commands.iter().map(Command::encode).collect()

@@ -296,7 +296,7 @@ fn a_new_epoch_is_spread_like_the_old_one() {
         ReplicaId(replica)
     });
     assert_eq!(shards.len(), 24);
-    assert_eq!(world.apply(Command::Reshard { epoch: Epoch(2), shards }), MetaReply::Done);
+    assert_eq!(world.apply(Command::Reshard { epoch: Epoch(2), shards, spread: None }), MetaReply::Done);
     world.check_converged(3);
     let drain = Command::SetNodeStatus(NodeId(6), NodeStatus::Draining);
     assert_eq!(world.apply(drain), MetaReply::Done);

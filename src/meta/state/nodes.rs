@@ -12,6 +12,7 @@
 //! *Not here:* computing placements (`placement`).
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use super::State;
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group, shard_of_group};
@@ -19,7 +20,7 @@ use crate::meta::command::{Init, JoinDetails};
 use crate::meta::protocol;
 use crate::meta::reply::{MetaReply, Refusal};
 use crate::meta::shard_map::ShardMap;
-use crate::model::{Epoch, NodeId};
+use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, GroupKind};
 
 /// Maximum number of shards per epoch.
@@ -227,7 +228,12 @@ impl State {
         Ok(MetaReply::Done)
     }
 
-    pub(super) fn reshard(&mut self, epoch: Epoch, shards: Vec<Placement>) -> Result<MetaReply, Refusal> {
+    pub(super) fn reshard(
+        &mut self,
+        epoch: Epoch,
+        shards: Vec<Placement>,
+        spread: Option<BTreeSet<TenantId>>,
+    ) -> Result<MetaReply, Refusal> {
         check_shards(shards.len())?;
         let newest = self.shard_map.epoch;
         if Some(epoch.0) != newest.0.checked_add(1) || epoch.0 > u64::from(u32::MAX) {
@@ -242,6 +248,7 @@ impl State {
             self.set_placement(group, placement);
         }
         self.epochs.push(map);
+        self.spread.extend(spread.map(|tenants| (epoch, Arc::new(tenants))));
         self.shard_map = map;
         Ok(MetaReply::Done)
     }
@@ -283,6 +290,7 @@ impl State {
 
     fn retire(&mut self, epoch: Epoch) {
         self.epochs.retain(|map| map.epoch != epoch);
+        self.spread.remove(&epoch);
         let is_kept = |group: &GroupId| shard_of_group(*group).is_none_or(|(group_epoch, _)| group_epoch != epoch);
         self.groups.retain(|group, _| is_kept(group));
         self.changed_at.retain(|group, _| is_kept(group));
@@ -325,6 +333,10 @@ impl State {
             self.epochs.last().copied().unwrap_or_default(),
             self.shard_map,
             "BUG: the shard map is not the newest epoch"
+        );
+        assert!(
+            self.spread.keys().all(|e| self.epochs.iter().any(|map| map.epoch == *e)),
+            "BUG: a retired epoch's tenants"
         );
         assert!(self.nodes.keys().all(|node| node.0 < self.next_node), "BUG: a node id is not below `next_node`");
         let names: BTreeSet<&str> = self.nodes.values().map(|node| node.name.as_str()).collect();

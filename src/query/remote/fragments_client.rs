@@ -19,7 +19,7 @@ use super::heads_client::{MAX_IDLE_POLLS, RemoteReadError, next, nodes_of};
 use super::wire::{EvaluateRpc, decompress};
 use crate::error::{Error, HasKind, Kind};
 use crate::meta;
-use crate::model::{NodeId, ShardId};
+use crate::model::{NodeId, ShardId, TenantId};
 use crate::promql::exec::Times;
 use crate::promql::exec::partial::{self, Partial, Partials, Reader, Shape};
 use crate::promql::exec::result::QueryResult;
@@ -57,8 +57,9 @@ impl QueryEvaluator<'_> {
             return None;
         }
         let local = self.runtime.block_on(self.source.local());
-        let (map, missing_shards) = self.source.querier.missing_shards(local)?;
-        let local = local.restricted(ShardSubset::of(map, |shard| !missing_shards.contains(&shard)))?;
+        let (tenant_map, missing_shards) = self.source.querier.missing_shards(local, &self.source.tenant)?;
+        let is_read_here = |shard| tenant_map.uses(shard) && !missing_shards.contains(&shard);
+        let (map, local) = (tenant_map.map, local.restricted(ShardSubset::of(tenant_map, is_read_here))?);
         let budget = &self.active.budget;
         let held_before = budget.held();
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
@@ -150,13 +151,14 @@ fn by_fragment(fragments: &[Fragment], responses: Vec<Vec<Partial>>) -> Partials
 }
 
 impl Querier {
-    /// Returns the shard map and the shards without a local replica; `None` if all are local or several epochs are
+    /// Returns a tenant's map and its shards without a local replica; `None` if all are local or several epochs are
     /// live.
-    fn missing_shards(&self, local: &LocalShards) -> Option<(meta::ShardMap, BTreeSet<ShardId>)> {
-        let map = sole_shard_map(&self.meta.current())?;
-        let missing_shards: BTreeSet<ShardId> =
-            map.ids().filter(|s| !local.has(meta::shard_group(map.epoch, *s))).collect();
-        (!missing_shards.is_empty()).then_some((map, missing_shards))
+    fn missing_shards(&self, local: &LocalShards, tenant: &TenantId) -> Option<(meta::TenantMap, BTreeSet<ShardId>)> {
+        let tenant_map = sole_shard_map(&self.meta.current(), tenant)?;
+        let is_missing =
+            |shard: &ShardId| tenant_map.uses(*shard) && !local.has(meta::shard_group(tenant_map.map.epoch, *shard));
+        let missing_shards: BTreeSet<ShardId> = tenant_map.map.ids().filter(is_missing).collect();
+        (!missing_shards.is_empty()).then_some((tenant_map, missing_shards))
     }
 
     /// Fetches partial results for `missing_shards`, retrying on other nodes after a failure.

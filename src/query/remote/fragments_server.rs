@@ -164,11 +164,11 @@ impl FragmentRequest {
         let (plan, fragments) = self.plan(engine, active)?;
         let source = querier.source(active).with_rollups(self.options.hours_span.is_some());
         let local = runtime.block_on(source.local());
-        let subset = ShardSubset::of(self.map, |shard| self.shard_ids.contains(&shard.0));
-        let is_map_current = sole_shard_map(&querier.meta.current()) == Some(self.map)
-            && self.shard_ids.iter().all(|n| subset.has(ShardId(*n)));
+        let map = sole_shard_map(&querier.meta.current(), &self.tenant).filter(|sole| sole.map == self.map);
+        let subset = map.map(|map| ShardSubset::of(map, |shard| self.shard_ids.contains(&shard.0)));
+        let subset = subset.filter(|subset| self.shard_ids.iter().all(|n| subset.has(ShardId(*n))));
         let no_replica = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");
-        let local = local.restricted(subset).filter(|_| is_map_current).ok_or_else(no_replica)?;
+        let local = subset.and_then(|subset| local.restricted(subset)).ok_or_else(no_replica)?;
         let requests = fragments.iter().map(|f| &plan.requests[f.request]).collect();
         let source = RestrictedSource { source: &source, local, requests };
         let is_wanted = |request| fragments.iter().any(|f| f.request == request);

@@ -188,7 +188,7 @@ async fn permanent_failures_are_not_retried() {
 /// Begins epoch 2 with two shards, led by node 3.
 fn reshard(machine: &mut MetaMachine, distributor: &Distributor) {
     let shards = (0..2).map(|n| Placement::single(ReplicaId(200 + n), NodeId(1))).collect();
-    machine.apply(2, &Command::Reshard { epoch: Epoch(2), shards }.encode());
+    machine.apply(2, &Command::Reshard { epoch: Epoch(2), shards, spread: None }.encode());
     (0..2).for_each(|n| distributor.hints.set(shard_group(Epoch(2), ShardId(n)), NodeId(3)));
 }
 

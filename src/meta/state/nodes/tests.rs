@@ -219,7 +219,7 @@ fn initial_members_are_not_replaced_during_bootstrap() {
     let mut world = World::new();
     world.join("two", 2);
     let shards = vec![placement_of(&[(30, 1)])];
-    assert_eq!(world.apply(Command::Reshard { epoch: Epoch(5), shards }), MetaReply::Done);
+    assert_eq!(world.apply(Command::Reshard { epoch: Epoch(5), shards, spread: None }), MetaReply::Done);
     let group = shard_group(Epoch(5), ShardId(0));
     let place = |placement| Command::Place { changes: vec![(group, placement)], based_on: 99 };
     assert!(matches!(world.expect_refusal(place(placement_of(&[(31, 2)]))), Refusal::Conflict(_)));
@@ -256,6 +256,7 @@ fn invalid_placements_are_rejected() {
 fn a_new_epoch_takes_over_and_the_old_one_stays_until_it_is_retired() {
     let mut world = World::new();
     let reshard = |epoch, n| Command::Reshard {
+        spread: None,
         epoch: Epoch(epoch),
         shards: (0..n).map(|n| placement_of(&[(30 + n, 1)])).collect(),
     };
