@@ -6,7 +6,7 @@
 //!          7 set node status, 8 remove node, 9 place, 10 reshard, 11 emptied, 12 lease, 13 release, 14 renew leases,
 //!          15 bootstrapped, 16 commit with rules for other Delta tools (level 1), 17 create alerting group (level 3),
 //!          18 record time (level 6), 19 move bucket (level 6), 20 conditional commit (level 7),
-//!          21 reshard with spread tenants (level 7)
+//!          21 reshard with spread tenants (level 7), 22 piece of a commit (level 7)
 //! ```
 //!
 //! A new kind needs a [protocol level](super::protocol) and may be proposed only once all nodes have that level,
@@ -40,6 +40,8 @@ pub enum Command {
     RegisterTenant(TenantId),
     /// Commits the next version of one or more tables.
     Commit(Commit),
+    /// Commits some tables of a commit that is too large for one entry. A `Commit` with the others completes it.
+    CommitPiece(Commit),
     /// Like `Commit`, but refused with a conflict unless the state is still as the proposer saw it.
     CommitIf {
         commit: Commit,
@@ -159,7 +161,7 @@ pub struct RestoredTable {
     pub transactions: Vec<(String, u64)>,
 }
 
-/// One flush, compaction, history write or schema upgrade, committed atomically for any number of tenants.
+/// One flush, compaction, history write or schema upgrade, for any number of tenants.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Commit {
     /// The writer's Delta application id. A shard uses `shard-<epoch>-<n>`, see [`crate::store::layout::flush_app_id`].
@@ -204,6 +206,22 @@ impl Commit {
         self.tables.push(TableCommit { tenant, lines: change.lines(&self.app, self.sequence, self.timestamp_ms) });
         self
     }
+
+    /// Splits the commit into commands of about `max_bytes`, which must be proposed in order.
+    pub fn into_pieces(mut self, max_bytes: usize) -> Vec<Command> {
+        let (mut pieces, mut bytes) = (Vec::new(), 0);
+        for table in std::mem::take(&mut self.tables) {
+            if bytes > 0 && bytes + table.lines.len() > max_bytes {
+                let tables = std::mem::take(&mut self.tables);
+                pieces.push(Command::CommitPiece(Self { tables, ..self.clone() }));
+                bytes = 0;
+            }
+            bytes += table.lines.len();
+            self.tables.push(table);
+        }
+        pieces.push(Command::Commit(self));
+        pieces
+    }
 }
 
 impl Command {
@@ -216,6 +234,7 @@ impl Command {
                 w.number(2).text(tenant.as_str());
             }
             Self::Commit(commit) => encode_commit(&mut w, commit),
+            Self::CommitPiece(commit) => encode_commit(w.number(22), commit),
             Self::CommitIf { commit, version, epoch } => {
                 encode_commit(w.number(20).optional(*version).number(epoch.0), commit);
             }
@@ -307,9 +326,10 @@ impl Command {
             18 => Self::RecordTime(r.signed()?),
             19 => Self::MoveBucket(r.text()?),
             20 => {
-                let (version, epoch, has_rules) = (r.optional()?, Epoch(r.number()?), r.number()? == 16);
-                Self::CommitIf { commit: decode_commit(&mut r, has_rules)?, version, epoch }
+                let (version, epoch) = (r.optional()?, Epoch(r.number()?));
+                Self::CommitIf { commit: decode_nested_commit(&mut r)?, version, epoch }
             }
+            22 => Self::CommitPiece(decode_nested_commit(&mut r)?),
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end()?;
@@ -407,6 +427,12 @@ fn encode_commit(w: &mut FieldWriter, commit: &Commit) {
     for table in &commit.tables {
         w.text(table.tenant.as_str()).bytes(&table.lines);
     }
+}
+
+/// Reads a commit that follows other fields, and so begins with its own kind.
+fn decode_nested_commit(r: &mut FieldReader) -> Result<Commit, MetaDecodeError> {
+    let has_rules = r.number()? == 16;
+    decode_commit(r, has_rules)
 }
 
 fn decode_commit(r: &mut FieldReader, has_rules: bool) -> Result<Commit, MetaDecodeError> {

@@ -32,7 +32,7 @@ use crate::store::layout::TableDir;
 use crate::store::{self, Bucket};
 
 /// Tables copied at a time.
-const TABLES_IN_FLIGHT: usize = 8;
+const TABLES_IN_FLIGHT: usize = 32;
 
 /// How often a non-leader checks whether it has become the leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -49,6 +49,9 @@ pub(crate) const ROLLUPS: u32 = 7;
 /// A tenant may have all its series in one shard.
 pub(crate) const HOME_SHARDS: u32 = 7;
 
+/// A commit may be split into pieces.
+pub(crate) const COMMIT_PIECES: u32 = 7;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 

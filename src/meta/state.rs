@@ -167,6 +167,7 @@ impl State {
                 Ok(MetaReply::Done)
             }
             Command::Commit(commit) => self.commit(commit).map(MetaReply::Committed),
+            Command::CommitPiece(commit) => self.commit_piece(&commit).map(MetaReply::Committed),
             Command::CommitIf { commit, version, epoch } => self
                 .check_unchanged(&commit, version, epoch)
                 .and_then(|()| self.commit(commit))
@@ -228,22 +229,36 @@ impl State {
     }
 
     fn commit(&mut self, commit: Commit) -> Result<Committed, Refusal> {
+        let committed = self.commit_piece(&commit)?;
+        if !committed.repeat {
+            self.applications.insert(commit.app, commit.sequence);
+        }
+        Ok(committed)
+    }
+
+    /// Commits tables without using up the sequence number. A table that an earlier piece has committed keeps that
+    /// version, even if another proposer sent the piece with other files.
+    fn commit_piece(&mut self, commit: &Commit) -> Result<Committed, Refusal> {
         if commit.tables.iter().map(|t| &t.tenant).collect::<BTreeSet<_>>().len() < commit.tables.len() {
             return Err(Refusal::Invalid(format!("commit {} of {} names a tenant twice", commit.sequence, commit.app)));
         }
         if let Some(&last) = self.applications.get(&commit.app)
             && commit.sequence <= last
         {
-            return self.repeat(&commit, last);
+            return self.repeat(commit, last);
         }
         let age = commit.timestamp_ms.saturating_sub(commit.uploaded_ms);
         if age > UPLOAD_GRACE_MS {
             return Err(Refusal::UploadTooOld(age as u64));
         }
-        self.check_backlog(&commit)?;
-        self.check_directories(&commit)?;
-        let versions = commit.tables.iter().map(|t| (t.tenant.clone(), self.append_version(&commit, t))).collect();
-        self.applications.insert(commit.app, commit.sequence);
+        self.check_backlog(commit)?;
+        self.check_directories(commit)?;
+        let commit_table = |change: &TableCommit| {
+            let last = self.tables.get(&change.tenant).and_then(|table| table.transactions.get(&commit.app));
+            let version = last.filter(|last| last.sequence == commit.sequence).map(|last| last.version);
+            (change.tenant.clone(), version.unwrap_or_else(|| self.append_version(commit, change)))
+        };
+        let versions = commit.tables.iter().map(commit_table).collect();
         Ok(Committed { versions, repeat: false })
     }
 
@@ -360,7 +375,9 @@ impl State {
                     Some(transaction.version) <= table.version,
                     "BUG: transaction of {app} after the table's version"
                 );
-                assert!(Some(&transaction.sequence) <= self.applications.get(app), "BUG: sequence of {app} is missing");
+                // Only a flush is committed in pieces, and its sequence numbers have no gaps.
+                let decided = self.applications.get(app).copied().unwrap_or_default();
+                assert!(transaction.sequence <= decided.saturating_add(1), "BUG: sequence of {app} is missing");
             }
         }
         self.check_cluster();

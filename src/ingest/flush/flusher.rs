@@ -10,7 +10,7 @@
 //! *Flow:*
 //! 1. Propose `Close` for windows that are due, by age or because of memory pressure.
 //! 2. Build one block per tenant and upload it.
-//! 3. Commit the blocks through meta.
+//! 3. Commit the blocks through meta, in pieces if there are thousands.
 //! 4. Propose `Flushed`, which makes every replica drop the window.
 //!
 //! *Invariants:*
@@ -41,7 +41,7 @@ use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::ClosedWindow;
 use crate::ingest::shard::registry::Shards;
 use crate::meta::upgrade::{directory_for, schema_for};
-use crate::meta::{self, Command, Commit, MetaReply, Views, shard_of_group};
+use crate::meta::{self, Command, Commit, MetaReply, Refusal, Views, protocol, shard_of_group};
 use crate::model::time::WINDOW_MS;
 use crate::model::{BlockName, TenantId};
 use crate::raft::GroupId;
@@ -62,7 +62,15 @@ const MANY_WINDOWS: usize = 256;
 /// How often to check whether the log has been synced.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-const UPLOAD_CONCURRENCY: usize = 4;
+/// Most files of a flush are small, so the bucket's latency limits the rate.
+const UPLOAD_CONCURRENCY: usize = 16;
+
+/// The size at which a commit is split, which about 1,800 tenants reach.
+const COMMIT_PIECE_BYTES: usize = 4 << 20;
+
+/// How long and how often a piece waits for meta's backlog to shrink, before the whole flush is repeated.
+const BACKLOG_PAUSE: Duration = Duration::from_secs(1);
+const MAX_BACKLOG_PAUSES: u32 = 60;
 
 #[derive(Debug, Clone)]
 pub struct FlushOptions {
@@ -356,12 +364,31 @@ impl Flusher {
             let adds: Vec<_> = block.files.iter().map(|(add, _)| add.clone()).collect();
             commit.table(block.tenant.clone(), &adds, &[]);
         }
-        match self.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)? {
-            MetaReply::Committed(reply) => Ok(reply.versions.into_iter().collect()),
-            MetaReply::Refused(refusal) => Err(IngestError::Commit { shard: shard.id, reason: refusal.to_string() }),
-            MetaReply::Done | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
-                Err(IngestError::Commit { shard: shard.id, reason: "meta returned no table versions".into() })
-            }
+        let allows_pieces = self.views.current().protocol_level() >= protocol::COMMIT_PIECES;
+        let mut versions = BTreeMap::new();
+        for piece in commit.into_pieces(if allows_pieces { COMMIT_PIECE_BYTES } else { usize::MAX }) {
+            versions.extend(self.commit_piece(shard, piece).await?);
+        }
+        Ok(versions)
+    }
+
+    async fn commit_piece(&self, shard: &Shard, piece: Command) -> Result<Vec<(TenantId, u64)>, IngestError> {
+        // Repeating a flush of one piece costs little, and lets the other shards go first.
+        let mut pauses = if matches!(piece, Command::CommitPiece(_)) { MAX_BACKLOG_PAUSES } else { 0 };
+        loop {
+            let reason = match self.meta.propose(piece.clone()).await.map_err(IngestError::Meta)? {
+                MetaReply::Committed(reply) => return Ok(reply.versions),
+                MetaReply::Refused(Refusal::Backlog(_)) if pauses > 0 => {
+                    pauses -= 1;
+                    tokio::time::sleep(BACKLOG_PAUSE).await;
+                    continue;
+                }
+                MetaReply::Refused(refusal) => refusal.to_string(),
+                MetaReply::Done | MetaReply::Joined { .. } | MetaReply::Leased(_) => {
+                    "meta returned no table versions".into()
+                }
+            };
+            return Err(IngestError::Commit { shard: shard.id, reason });
         }
     }
 }

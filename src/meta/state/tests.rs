@@ -93,6 +93,40 @@ fn commit_is_atomic_across_tables_and_idempotent() {
 }
 
 #[test]
+fn a_table_gets_one_version_however_a_commit_is_split_and_repeated() {
+    let mut state = initialised_state();
+    let whole = commit("s", 1, &["a", "b", "c"]);
+    let table_bytes = whole.tables[0].lines.len();
+    let (former, current) = (whole.clone().into_pieces(table_bytes), whole.into_pieces(2 * table_bytes));
+    assert_eq!((former.len(), current.len()), (3, 2));
+    let mut apply = |command: &Command| {
+        let reply = state.apply(Command::decode(&command.encode()).unwrap());
+        state.check_invariants();
+        (versions(reply), state.applications.get("s").copied())
+    };
+    // The former leader stalls after its first piece.
+    assert_eq!(apply(&former[0]), ((vec![0], false), None));
+    assert_eq!(apply(&current[0]), ((vec![0, 0], false), None));
+    assert_eq!(apply(&current[1]), ((vec![0], false), Some(1)));
+    assert_eq!(apply(&former[1]), ((vec![0], true), Some(1)));
+    let late = state.apply(Command::CommitPiece(commit("s", 1, &["d"])));
+    assert_eq!(late, MetaReply::Refused(Refusal::NotARepeat("d".into())));
+    assert_eq!(state.backlog().0, 3);
+}
+
+#[test]
+fn snapshot_keeps_the_spread_tenants_with_and_without_a_recorded_time() {
+    let mut state = initialised_state();
+    let shards = vec![Placement::single(ReplicaId(99), NodeId(1))];
+    let reshard = Command::Reshard { epoch: Epoch(2), shards, spread: Some([tenant("large")].into()) };
+    for command in [reshard, Command::RecordTime(5)] {
+        assert_eq!(state.apply(command), MetaReply::Done);
+        assert_eq!(crate::meta::snapshot::decode(crate::meta::snapshot::encode(&state).into()).unwrap(), state);
+    }
+    assert_eq!(state.spread[&Epoch(2)].len(), 1);
+}
+
+#[test]
 fn rejects_a_repeat_that_names_another_table() {
     let mut state = initialised_state();
     state.apply(Command::Commit(commit("s", 5, &["a"])));
