@@ -21,11 +21,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::merge::MergeInput;
 use super::output::{Output, OutputSpec, removes};
@@ -43,6 +44,10 @@ use crate::store::layout;
 
 /// How often the compactor tries to record the time in meta, until meta holds one.
 const RECORD_TIME_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Up to this many tenants, every node checks every table in every pass.
+const FEW_TENANTS: usize = 100;
+/// With more tenants, each table is checked about this often.
+const FULL_CHECK_INTERVAL: Duration = Duration::from_secs(2 * 3600);
 /// The number of blocks opened concurrently.
 const OPEN_CONCURRENCY: usize = 8;
 
@@ -107,6 +112,8 @@ pub struct Compactor {
     pub metrics: Metrics,
     /// Held during a pass, so that passes do not overlap.
     pub pass_lock: tokio::sync::Mutex<()>,
+    /// Counts passes, so that each takes the next share of the tables.
+    pub passes: AtomicU64,
     /// Unreadable blocks. Missing blocks are skipped until the next pass, and corrupt blocks until the node restarts.
     pub quarantined: Mutex<BTreeMap<BlockName, Kind>>,
     /// For each tenant whose retention differs on another node: when the mismatch was first seen or last logged.
@@ -149,8 +156,7 @@ impl Compactor {
             tracing::warn!(error = %e, "cannot read the bucket's time, skipping retention in this pass");
             None
         });
-        let tenants: Vec<TenantId> = self.views.current().tables.keys().cloned().collect();
-        for tenant in tenants {
+        for tenant in self.tenants_to_check(eligibility == Eligibility::ALWAYS).await {
             if let Err(e) = self.compact_tenant(&tenant, eligibility, now, &mut summary).await {
                 summary.failed += 1;
                 self.metrics.failures.inc();
@@ -159,6 +165,25 @@ impl Compactor {
         }
         self.metrics.quarantined.set(self.quarantined.lock().len() as i64);
         summary
+    }
+
+    /// The tenants of a pass. With many tenants their tables do not fit in memory, so one node checks each table, and
+    /// a pass loads only a share of those that are not cached.
+    async fn tenants_to_check(&self, wants_all: bool) -> Vec<TenantId> {
+        let state = self.views.current();
+        if wants_all || state.tables.len() <= FEW_TENANTS {
+            return state.tables.keys().cloned().collect();
+        }
+        let (nodes, pass) = (self.meta.reachable_nodes().await, self.passes.fetch_add(1, Ordering::Relaxed));
+        let shares = (FULL_CHECK_INTERVAL.as_secs() / self.options.interval.as_secs().max(1)).max(1);
+        // The tables change hands in every round, in case compaction is disabled on some node.
+        let round = (self.clock.now_ms().unsigned_abs() / FULL_CHECK_INTERVAL.as_millis() as u64) << 32;
+        let is_checked = |(tenant, table): &(&TenantId, &Arc<meta::Table>)| {
+            let hash = |seed| xxh3_64_with_seed(tenant.as_str().as_bytes(), seed);
+            let is_mine = nodes.iter().all(|node| hash(node.0 ^ round) <= hash(self.me.0 ^ round));
+            is_mine && (hash(0) % shares == pass % shares || self.editor.tables.is_cached(&table.dir(tenant)))
+        };
+        state.tables.iter().filter(is_checked).map(|(tenant, _)| tenant.clone()).collect()
     }
 
     /// Removes a tenant's blocks that have expired at `now`, and compacts every eligible period. No block expires if

@@ -126,6 +126,7 @@ impl Components {
             },
             metrics: self.metrics.compact.clone(),
             pass_lock: tokio::sync::Mutex::default(),
+            passes: Default::default(),
             quarantined: Default::default(),
             retention_mismatches: Default::default(),
             is_retention_paused: Default::default(),

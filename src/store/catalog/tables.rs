@@ -1,8 +1,9 @@
-//! A cache of the newest known snapshot of every table, refreshed incrementally.
+//! A cache of the newest known snapshots of tables, refreshed incrementally.
 //!
 //! *Invariants:* [`Tables::at`] never returns an older version than requested. A refresh reads each version once: from
 //! the caller if the version is pending, otherwise from the bucket. Concurrent callers share one refresh. Every
-//! refresh updates the [`Horizons`].
+//! refresh updates the [`Horizons`]. Small tables share a fixed amount of memory, and the least recently used go
+//! first. A large table stays, because reading it again would take seconds.
 //!
 //! *Not here:* tracking the newest version (`meta::state`; a reader without a cluster lists the bucket).
 
@@ -27,12 +28,56 @@ use crate::store::metrics::Metrics;
 /// Maximum number of log entries fetched concurrently.
 const MAX_CONCURRENT_FETCHES: usize = 16;
 
+/// The memory of a file or tombstone in a snapshot, and of a snapshot without files.
+const ENTRY_BYTES: usize = 1500;
+const EMPTY_TABLE_BYTES: usize = 8 << 10;
+/// The memory that small tables share, and the size from which a table is large.
+const SMALL_TABLES_BYTES: usize = 32 << 20;
+const LARGE_TABLE_BYTES: usize = 2 << 20;
+
 /// The tables of a bucket, loaded on demand.
 pub struct Tables {
     bucket: Bucket,
     metrics: Metrics,
-    cache: Mutex<HashMap<TableDir, Arc<CachedTable>>>,
+    cache: Mutex<TableCache>,
     horizons: Horizons,
+}
+
+#[derive(Default)]
+struct TableCache {
+    /// Each table with the value of `uses` at its last use.
+    tables: HashMap<TableDir, (Arc<CachedTable>, u64)>,
+    uses: u64,
+    /// Bytes of small tables that were loaded since the last eviction.
+    loaded_bytes: usize,
+}
+
+impl TableCache {
+    /// Accounts for a loaded snapshot. Evicts in batches, so that the cost of sorting is shared.
+    fn record_load(&mut self, snapshot: &TableSnapshot) {
+        self.loaded_bytes += evictable_bytes(snapshot);
+        if self.loaded_bytes < SMALL_TABLES_BYTES / 8 {
+            return;
+        }
+        self.loaded_bytes = 0;
+        let bytes_of = |table: &CachedTable| table.current.load().as_deref().map_or(0, evictable_bytes);
+        let mut by_use: Vec<_> = self.tables.values().map(|(table, used)| (*used, bytes_of(table))).collect();
+        by_use.sort_unstable_by(|a, b| b.cmp(a));
+        let mut total = 0;
+        let is_over_limit = |(_, bytes): &(u64, usize)| {
+            total += bytes;
+            total > SMALL_TABLES_BYTES
+        };
+        if let Some((newest_evicted, _)) = by_use.into_iter().find(is_over_limit) {
+            self.tables.retain(|_, (table, used)| *used > newest_evicted || bytes_of(table) == 0);
+        }
+    }
+}
+
+/// The estimated memory of a small table; 0 for a large one.
+fn evictable_bytes(snapshot: &TableSnapshot) -> usize {
+    let bytes = EMPTY_TABLE_BYTES + (snapshot.files.len() + snapshot.removed.len()) * ENTRY_BYTES;
+    if bytes < LARGE_TABLE_BYTES { bytes } else { 0 }
 }
 
 /// A table's cached snapshot, and the lock that serialises its refreshes.
@@ -64,6 +109,11 @@ impl Tables {
             horizon = Some(Horizon::next(horizon, next, &lines));
         }
         horizon.inspect(|horizon| self.horizons.record(dir.tenant(), *horizon))
+    }
+
+    /// Whether some version of a table is in memory.
+    pub fn is_cached(&self, dir: &TableDir) -> bool {
+        self.cache.lock().tables.get(dir).is_some_and(|(table, _)| table.current.load().is_some())
     }
 
     pub fn bucket(&self) -> &Bucket {
@@ -103,6 +153,7 @@ impl Tables {
             self.horizons.record(dir.tenant(), horizon);
         }
         cached.current.store(Some(snapshot.clone()));
+        self.cache.lock().record_load(&snapshot);
         Ok(snapshot)
     }
 
@@ -134,7 +185,11 @@ impl Tables {
     }
 
     fn cached(&self, dir: &TableDir) -> Arc<CachedTable> {
-        self.cache.lock().entry(dir.clone()).or_default().clone()
+        let cache = &mut *self.cache.lock();
+        cache.uses += 1;
+        let (table, used) = cache.tables.entry(dir.clone()).or_default();
+        *used = cache.uses;
+        Arc::clone(table)
     }
 
     /// Loads the table at version `to` without using the cached snapshot.

@@ -199,6 +199,17 @@ async fn refreshes_read_each_version_once_and_pending_ones_not_at_all() {
 }
 
 #[tokio::test]
+async fn least_recently_used_small_tables_are_evicted() {
+    let tables = Tables::new(Bucket::open("memory://").unwrap(), Metrics::default());
+    let dir_of = |n: usize| TableDir::new(&TenantId::new(&format!("t{n}")).unwrap(), DirEncoding::At);
+    let entry = entry_bytes(0);
+    for n in (1..5000).flat_map(|n| [0, n]) {
+        assert_eq!(tables.at(&dir_of(n), Some(0), |_| Some(entry.clone())).await.unwrap().blocks().len(), 1);
+    }
+    assert_eq!([0, 1, 4999].map(|n| tables.is_cached(&dir_of(n))), [true, false, true]);
+}
+
+#[tokio::test]
 async fn checkpoints_restore_the_table_without_log_replay() {
     let bucket = Bucket::open("memory://").unwrap();
     write_versions(&bucket, 0..6).await;
