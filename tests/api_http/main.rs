@@ -18,6 +18,7 @@ mod reading;
 mod requests;
 mod retention;
 mod rollups;
+mod small_tenants;
 mod tenants;
 mod writing;
 
