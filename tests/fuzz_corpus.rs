@@ -74,6 +74,16 @@ fn remote_write_v2() {
 }
 
 #[test]
+fn sample_dump() {
+    replay("sample_dump", metrolith::transfer::dump::decode_arbitrary);
+}
+
+#[test]
+fn tsdb_block() {
+    replay("tsdb_block", metrolith::transfer::tsdb::decode_arbitrary);
+}
+
+#[test]
 fn shard_entry() {
     replay("shard_entry", entry_checks::shard_entry);
 }
