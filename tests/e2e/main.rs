@@ -24,3 +24,4 @@ mod retention;
 mod rules;
 mod table;
 mod tls;
+mod transfer;

@@ -13,6 +13,7 @@ use reqwest::Method;
 use crate::block::{BlockWriter, SeriesInput, WriterOptions};
 use crate::cli::server::RetryingClient;
 use crate::cli::units;
+use crate::env::crash;
 use crate::ingest::import::{ImportedBlock, ImportedFile, Registration};
 use crate::ingest::limits::admit::EARLIEST_MS;
 use crate::model::labels::series_hash;
@@ -149,6 +150,7 @@ impl<'a> BlockUploader<'a> {
 
     pub(super) fn commit(mut self) -> anyhow::Result<ImportCounts> {
         self.end_block()?;
+        crash::point("import-uploaded");
         let path = format!("admin/imports/{}/commit", self.id);
         self.client.send(Method::POST, &path, serde_json::to_vec(&self.uploaded)?.into())?;
         Ok(self.counts)

@@ -1,0 +1,26 @@
+"""documented.py TABLE PAGE: runs the SQL of a page of the manual. Prints {heading: rows}, with times as Unix seconds."""
+
+import json
+import os
+import re
+import sys
+from pathlib import Path
+
+import deltalake
+import duckdb
+
+table, page = sys.argv[1], Path(sys.argv[2]).read_text()
+duckdb.sql("SET TimeZone = 'UTC'")
+results = {}
+for section in re.split(r"^#+ ", page, flags=re.MULTILINE):
+    for language, code in re.findall(r"```(\w+)\n(.*?)```", section, flags=re.DOTALL):
+        if language == "python":
+            exec(code.replace("data/bucket/tables/anonymous", table), {"deltalake": deltalake, "duckdb": duckdb})
+        elif (result := duckdb.sql(code)) is not None:
+            rows = result.to_arrow_table().to_pylist()
+            results[section.splitlines()[0]] = [list(row.values()) for row in rows]
+
+print(json.dumps(results, default=lambda value: value.timestamp() if hasattr(value, "timestamp") else float(value)))
+sys.stdout.flush()
+# The readers' threads sometimes abort a normal interpreter shutdown; the output is already flushed.
+os._exit(0)
