@@ -37,6 +37,7 @@ paths:
       - {$ref: '#/components/parameters/lookback_delta'}
       - {$ref: '#/components/parameters/stats'}
       - {$ref: '#/components/parameters/partial_response'}
+      - {$ref: '#/components/parameters/resolution'}
       responses: &query_replies
         '200': {$ref: '#/components/responses/Query'}
         default: {$ref: '#/components/responses/Error'}
@@ -62,6 +63,7 @@ paths:
       - {$ref: '#/components/parameters/limit'}
       - {$ref: '#/components/parameters/lookback_delta'}
       - {$ref: '#/components/parameters/stats'}
+      - {$ref: '#/components/parameters/resolution'}
       - {$ref: '#/components/parameters/partial_response'}
       responses: *query_replies
     post:
@@ -531,6 +533,39 @@ paths:
     post: {tags: [operators], operationId: flush, summary: Flushes the shards led by this node to the bucket and waits for completion, responses: *done}
   /api/v1/admin/compact:
     post: {tags: [operators], operationId: compact, summary: 'Compacts the blocks of every day now, finished or not; waits and returns the counts', responses: *object_replies}
+  /api/v1/admin/tsdb/delete_series:
+    post:
+      tags: [operators]
+      operationId: delete_series
+      summary: Deletes samples by selector and time range; also accepts PUT
+      parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/match'}, {$ref: '#/components/parameters/start'}, {$ref: '#/components/parameters/end'}, {name: dry_run, in: query, description: Only count what would be deleted, schema: {type: boolean}}]
+      responses:
+        '200': {description: The result of a dry run, content: {application/json: {schema: {$ref: '#/components/schemas/Success'}}}}
+        '204': {description: No later query returns the samples}
+        default: {$ref: '#/components/responses/Error'}
+  /api/v1/admin/tsdb/clean_tombstones:
+    post: {tags: [operators], operationId: clean_tombstones, summary: Rewrites the blocks that hold deleted samples; also accepts PUT, parameters: *tenant, responses: *done}
+  /api/v1/admin/tsdb/deletes:
+    get: {tags: [operators], operationId: deletes, summary: The progress of deletes, parameters: *tenant, responses: *list_replies}
+  /compactor/delete_tenant:
+    post: {tags: [operators], operationId: delete_tenant, summary: Deletes all samples of a tenant, parameters: *tenant, responses: &mimir_deletion {'200': {description: Done}, default: {$ref: '#/components/responses/Error'}}}
+  /compactor/delete_tenant_status:
+    get: {tags: [operators], operationId: delete_tenant_status, summary: Whether the table of a tenant has no blocks left, parameters: *tenant, responses: *mimir_deletion}
+  /api/v1/admin/imports/{id}:
+    get: {tags: [operators], operationId: import_status, summary: The state of an import, parameters: &import [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/import_id'}], responses: *object_replies}
+    post: {tags: [operators], operationId: import_register, summary: Registers an import of `metrolith import`, parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/import_id'}, {name: again, in: query, description: Register anew even if it is open or done, schema: {type: boolean}}], responses: *object_replies}
+  /api/v1/admin/imports/{id}/files/{block}/{kind}/{min_ts}:
+    put: {tags: [operators], operationId: import_upload, summary: Uploads one Parquet file of an import, parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/import_id'}, {name: block, in: path, required: true, description: Name of the block, schema: {type: string}}, {name: kind, in: path, required: true, description: Kind of the file, schema: {type: string}}, {name: min_ts, in: path, required: true, description: First timestamp of the block in milliseconds, schema: {type: integer}}], responses: &imported {'204': {description: Stored}, default: {$ref: '#/components/responses/PlainError'}}}
+  /api/v1/admin/imports/{id}/commit:
+    post: {tags: [operators], operationId: import_commit, summary: Adds the uploaded blocks that the body lists to the table, parameters: *import, responses: *done}
+  /api/v1/import:
+    post: {tags: [write], operationId: import_json, summary: Imports the JSON lines of VictoriaMetrics, parameters: &dump [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}], responses: *imported}
+  /api/v1/import/native:
+    post: {tags: [write], operationId: import_native, summary: Imports the native format of VictoriaMetrics, parameters: *dump, responses: *imported}
+  /api/v1/import/prometheus:
+    post: {tags: [write], operationId: import_prometheus, summary: Imports Prometheus text, parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}, {name: timestamp, in: query, description: Milliseconds for samples without a time; defaults to now, schema: {type: integer}}], responses: *imported}
+  /api/v1/import/csv:
+    post: {tags: [write], operationId: import_csv, summary: Imports CSV, parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}, {name: format, in: query, required: true, description: 'The columns, such as `1:time:unix_s,2:label:room,3:metric:temperature`', schema: {type: string}}], responses: *imported}
   /api/v1/admin/cluster/drain:
     post: {tags: [operators], operationId: cluster_drain, summary: Moves all replicas away from a node, parameters: [{name: node, in: query, required: true, description: Node name or id, schema: {type: string}}, {name: fewer_copies, in: query, description: Allow the change even if it lowers the number of copies of a shard below `replication`, schema: {type: boolean}}], responses: *done}
   /api/v1/admin/cluster/activate:
@@ -587,6 +622,9 @@ components:
     lookback_delta: {name: lookback_delta, in: query, description: How far back instant selectors look for a sample, schema: {$ref: '#/components/schemas/Duration'}}
     stats: {name: stats, in: query, description: Include query statistics; `all` adds per-step statistics, schema: {type: string, examples: ['true', all]}}
     partial_response: {name: partial_response, in: query, description: Skip unavailable data with a warning instead of failing, schema: {type: boolean, default: false}}
+    resolution: {name: resolution, in: query, description: '`auto` reads rollups where they give the same result, `raw` never, and `1h` moves the query onto whole hours', schema: {enum: [auto, raw, 1h], default: auto}}
+    import_id: {name: id, in: path, required: true, description: Hash of the imported source as 32 hexadecimal digits, schema: {type: string}}
+    extra_label: {name: extra_label, in: query, description: '`name=value` to set on every series', schema: {type: array, items: {type: string}}}
     id: {name: id, in: path, required: true, description: Id of a query, schema: {type: string}}
     search: {name: 'search[]', in: query, description: A search term, schema: {type: array, maxItems: 32, items: {type: string}}}
     fuzz_threshold: {name: fuzz_threshold, in: query, description: Minimum similarity of a fuzzy match, schema: {type: integer, minimum: 0, maximum: 100}}
