@@ -1,5 +1,5 @@
 # verify writes nothing in the tree; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools bench peers query-peers rule-peers cluster-cost idle-cost memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools bench peers query-peers rule-peers cluster-cost idle-cost history-cost tenant-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -50,6 +50,10 @@ deny: # licences, sources and duplicates; advisories need the network and run el
 	@if command -v cargo-deny >/dev/null; then cargo deny --offline check licenses bans sources; \
 	else echo "deny: cargo-deny is not installed, skipped"; fi
 
+buckets: ## a node against real object stores, with throttling and lost answers
+	cargo build --release --locked
+	python3 scripts/buckets.py
+
 chaos-short: # two minutes of faults on the debug build
 	@# The tests have built both, with their own features of tokio: another build would compile everything once more.
 	test -x target/debug/metrolith || cargo build --quiet --locked --bins
@@ -81,6 +85,12 @@ cluster-cost: ## CPU time of three nodes compared with one, for the same writes 
 
 idle-cost: ## CPU time of a cluster with a thousand quiesced shards, and the latency of the first write
 	./scripts/peers.sh idle_cost
+
+history-cost: ## queries over a generated year, with and without rollups
+	PEERS=$${PEERS-} ./scripts/peers.sh history_cost
+
+tenant-cost: ## the flush and the memory of 2,000 small tenants
+	./scripts/peers.sh tenant_cost
 
 memory: ## resident memory of a node: idle, loaded, after its series were replaced, flushed
 	./scripts/memory.sh

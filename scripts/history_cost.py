@@ -1,0 +1,128 @@
+"""Measures long queries over generated history, with and without rollups, and beside other servers.
+
+`metrolith import --generate` writes the history straight into blocks, and a compaction pass rolls it up. The node restarts
+before each cold query; the results cache is off. Other servers get the same samples as exported TSDB blocks.
+
+Environment: METROLITH, PEERS (see peers.py; PEERS= for none), SERIES (10000), DAYS (365), QUERY
+"""
+
+import contextlib
+import json
+import os
+import pathlib
+import pty
+import subprocess
+import tempfile
+import time
+import urllib.parse
+import urllib.request
+from collections.abc import Iterator
+from typing import Any
+
+import peers
+
+SERIES = os.environ.get("SERIES", "10000")
+DAYS = int(os.environ.get("DAYS", "365"))
+# One of the three generated metrics.
+QUERY = os.environ.get("QUERY", "sum by (job) (rate(generated_requests_total[1h]))")
+END = int(time.time()) // 86400 * 86400
+STATISTICS = ("samplesRead", "hoursRead", "bucketBytes", "bucketRequests")
+NODE_FLAGS = [
+    *("--enable-admin-api", "true", "--compaction-enabled", "false"),
+    *("--query-results-cache-bytes", "0", "--store-cache-disk-bytes", "0", "--query-timeout", "15m"),
+]
+PEER_FLAGS = {
+    "victoria-metrics": ["-search.disableCache", "-search.maxQueryDuration=15m"],
+    "prometheus": ["--storage.tsdb.retention.time=10y", "--query.timeout=15m"],
+}
+
+
+@contextlib.contextmanager
+def running(server: peers.Server, directory: str) -> Iterator[tuple[str, int]]:
+    """Runs a server, and yields its URL and process id."""
+    port = peers.free_port()
+    url, command = f"http://127.0.0.1:{port}", server.command(port, directory)
+    child = peers.start([*command, *PEER_FLAGS.get(server.kind, NODE_FLAGS)], url, f"{directory}/log")
+    try:
+        yield url, child.pid
+    finally:
+        child.terminate()
+        child.wait()
+
+
+@contextlib.contextmanager
+def measured(name: str, pid: int) -> Iterator[list[str]]:
+    """Prints the time, CPU time and peak memory of a server during a step, and the notes that the step adds."""
+    pathlib.Path(f"/proc/{pid}/clear_refs").write_text("5")
+    started, before = time.monotonic(), peers.cpu_seconds(pid)
+    notes: list[str] = []
+    yield notes
+    peak = int(pathlib.Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) // 1024
+    seconds, cpu = time.monotonic() - started, peers.cpu_seconds(pid) - before
+    print(f"{name:<28} {seconds:8.2f} s {cpu:8.2f} CPU-s {peak:6} MiB ", *notes, flush=True)
+
+
+def post(url: str, **form: object) -> Any:
+    with urllib.request.urlopen(url, urllib.parse.urlencode(form).encode()) as response:
+        return json.loads(response.read() or "null")
+
+
+def query(name: str, url: str, pid: int, resolution: str) -> None:
+    with measured(name, pid) as notes:
+        times = {"start": END - DAYS * 86400 + 21600, "end": END, "step": 21600}
+        data = post(f"{url}/api/v1/query_range", query=QUERY, stats="true", resolution=resolution, **times)["data"]
+        total = sum(float(value) for series in data["result"] for _, value in series["values"])
+        storage = data.get("stats", {}).get("storage", {})
+        notes += [f"sum={total:.9g}", *(f"{name}={storage[name]}" for name in STATISTICS if name in storage)]
+
+
+def megabytes(directory: str) -> str:
+    return f"{sum(file.stat().st_size for file in pathlib.Path(directory).rglob('*') if file.is_file()) / 1e6:.1f} MB"
+
+
+def measure_metrolith(server: peers.Server, directory: str) -> None:
+    with running(server, directory) as (url, pid):
+        generate = ["import", "--url", url, "--generate", SERIES, "--days", str(DAYS)]
+        subprocess.run([server.program, *generate], stdout=subprocess.DEVNULL, check=True)
+        with measured("compaction and rollups", pid):
+            post(f"{url}/api/v1/admin/compact")
+        post(f"{url}/api/v1/admin/flush")
+    subprocess.run([server.program, "table", "stats", "--bucket", f"{directory}/data/bucket"], check=True)
+    for resolution in ("auto", "raw"):
+        with running(server, directory) as (url, pid):
+            for state in ("cold", "warm"):
+                query(f"resolution={resolution}, {state}", url, pid, resolution)
+
+
+def measure_peer(server: peers.Server, directory: str, blocks: str) -> None:
+    os.mkdir(directory)
+    if server.kind == "prometheus":
+        subprocess.run(["cp", "-al", blocks, f"{directory}/data"], check=True)
+    else:
+        with running(server, directory) as (url, _):
+            load = [peers.tool("vmctl"), "prometheus", "-s", "--prom-snapshot", blocks, "--vm-addr", url]
+            # vmctl needs a terminal.
+            if pty.spawn(load) != 0:
+                raise RuntimeError("vmctl failed")
+            post(f"{url}/internal/force_flush")
+            post(f"{url}/internal/force_merge")
+            time.sleep(peers.SETTLE)
+    with running(server, directory) as (url, pid):
+        for state in ("cold", "warm"):
+            query(f"{server.name}, {state}", url, pid, "auto")
+    print(f"{server.name} {server.version()}: {megabytes(f'{directory}/data')}")
+
+
+def main() -> None:
+    metrolith, others = peers.builds()[-1], peers.others()
+    with tempfile.TemporaryDirectory(prefix="history-", dir=peers.ROOT / "target") as directory:
+        measure_metrolith(metrolith, directory)
+        if others:
+            export = ["export", "--bucket", f"{directory}/data/bucket", "--start", f"-{DAYS + 1}d", "--format", "tsdb"]
+            subprocess.run([metrolith.program, *export, "-o", f"{directory}/blocks", '{job=~".+"}'], check=True)
+        for server in others:
+            measure_peer(server, f"{directory}/{server.name}", f"{directory}/blocks")
+
+
+if __name__ == "__main__":
+    main()
