@@ -129,6 +129,37 @@ async fn a_crash_at_any_step_of_a_compaction_neither_loses_nor_duplicates_a_samp
     println!("crashed at {}", points.join(", "));
 }
 
+/// The compactor's points are passed when it rewrites the block.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crash_at_any_step_of_a_delete_removes_all_of_its_samples_and_no_others() {
+    let points = crash_points().into_iter().filter(|p| p.starts_with("delete") || p.starts_with("compact"));
+    for point in points {
+        let (dir, base) = (tempfile::tempdir().unwrap(), now_ms() - 30 * 60 * 1000);
+        let (setup, mut kept) = (Setup::new(dir.path()).flag("shards", "1"), Ledger::default());
+        let mut node = setup.clone().env("METROLITH_CRASH_AT", &point).start().await;
+        for t in [base, base + 15_000] {
+            node.api.flush().await;
+            assert!(kept.write(&node.api, METRIC, 0..20, t).await);
+            assert!(Ledger::default().write(&node.api, "deleted", 0..20, t).await);
+        }
+        for call in ["delete_series?match[]=deleted", "clean_tombstones"] {
+            // The node dies during one of the calls.
+            let _ = node.api.post(&format!("/api/v1/admin/tsdb/{call}"), &[], Vec::new()).await;
+        }
+        assert!(!node.program.wait_for_exit(Duration::from_secs(60)).await.success(), "{point}");
+        let node = setup.start().await;
+        for _ in 0..2 {
+            node.api.compact().await;
+            kept.check(&node.api, METRIC, base, base + 15_000).await.unwrap();
+            assert_eq!(node.api.instant("deleted[1h]", now_ms()).await.unwrap(), json!([]), "{point}");
+            node.api.flush().await;
+        }
+        let (_, deletes) = node.api.get("/api/v1/admin/tsdb/deletes").await.unwrap();
+        assert!(deletes.contains("finished") && !deletes.contains("hidden"), "{point}: {deletes}");
+        node.stop().await;
+    }
+}
+
 async fn crash_in_compaction(point: &str) {
     let dir = tempfile::tempdir().unwrap();
     let base = now_ms() - 30 * 60 * 1000;

@@ -277,9 +277,11 @@ async fn a_bucket_is_read_verified_and_taken_over_without_its_cluster() {
     assert!(metrolith(&["table", "verify", "--bucket", bucket]).contains("are intact"));
 
     let successor = Setup::new(dir.path()).flag("bucket", bucket);
-    let refusal = successor.start_expecting_failure().await;
-    let owner = refusal.split("--take-over-bucket ").nth(1).unwrap().split(':').next().unwrap();
-    let node = successor.flag("take-over-bucket", owner).start().await;
+    let owner = std::fs::read_to_string(path.join("_metrolith/cluster")).unwrap();
+    let mut refused = successor.clone().flag("take-over-bucket", "another").run();
+    assert!(!refused.wait_for_exit(Duration::from_secs(60)).await.success());
+    assert!(refused.log().contains(&format!("--take-over-bucket {}", owner.trim())));
+    let node = successor.flag("take-over-bucket", owner.trim()).start().await;
     assert_eq!(count(&node.api, ALL, "1d", origin + 4 * HOUR).await, SAMPLES);
     node.stop().await;
 

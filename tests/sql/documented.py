@@ -6,7 +6,6 @@ import re
 import sys
 from pathlib import Path
 
-import deltalake
 import duckdb
 
 table, page = sys.argv[1], Path(sys.argv[2]).read_text()
@@ -15,9 +14,8 @@ results = {}
 for section in re.split(r"^#+ ", page, flags=re.MULTILINE):
     for language, code in re.findall(r"```(\w+)\n(.*?)```", section, flags=re.DOTALL):
         if language == "python":
-            exec(code.replace("data/bucket/tables/anonymous", table), {"deltalake": deltalake, "duckdb": duckdb})
-        elif (result := duckdb.sql(code)) is not None:
-            rows = result.to_arrow_table().to_pylist()
+            exec(code.replace("data/bucket/tables/anonymous", table))  # noqa: S102 (the manual's own example)
+        elif rows := duckdb.execute(code).to_arrow_table().to_pylist():
             results[section.splitlines()[0]] = [list(row.values()) for row in rows]
 
 print(json.dumps(results, default=lambda value: value.timestamp() if hasattr(value, "timestamp") else float(value)))

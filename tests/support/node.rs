@@ -12,6 +12,7 @@ use super::program::Program;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The launch configuration of a node, reusable for restarts.
+#[derive(Clone)]
 pub(crate) struct Setup {
     /// The directory for the node's data and log output.
     pub dir: PathBuf,
