@@ -288,7 +288,18 @@ async fn look_up(queries: &Arc<Queries>, matchers: &[Matcher], range: TimeRange)
 fn request(text: &str, times: Times) -> QueryRequest {
     let (tenant, text) = (TenantId::anonymous(), text.to_owned());
     let (timeout, lookback_ms, count_samples, no_cache, partial) = Default::default();
-    QueryRequest { tenant, sources: Vec::new(), text, times, timeout, lookback_ms, count_samples, no_cache, partial }
+    QueryRequest {
+        tenant,
+        sources: Vec::new(),
+        resolution: Default::default(),
+        text,
+        times,
+        timeout,
+        lookback_ms,
+        count_samples,
+        no_cache,
+        partial,
+    }
 }
 
 async fn run_query(queries: &Arc<Queries>, text: &str, times: Times) -> String {
