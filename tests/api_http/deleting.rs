@@ -166,3 +166,23 @@ async fn deleting_a_tenant_spares_the_others() {
     assert!(node.instant_as(Some("other"), "a", times[5]).await.contains("\"7\""));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_parameter_of_a_delete_is_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, now) = (TestNode::start(dir.path()).await, now_ms());
+    assert_eq!(node.write(vec![super::requests::metric("m", &[(now, 1.0)])]).await.status, 204);
+    let put = || node.client.put(format!("{}/api/v1/admin/tsdb/delete_series?match[]=m", node.url));
+    let requests = [
+        (put().form(&[("dry_run", "true")]), 200),
+        (put().form(&[("end", "1700000000")]), 204),
+        (put().header("Content-Type", "application/json").body(r#"{"dry_run":true}"#), 400),
+        (put().form(&[("end", "")]), 400),
+        (put().form(&[("end", "1700000000000")]), 400),
+    ];
+    for (request, status) in requests {
+        let reply = Reply::of(request.send().await.unwrap()).await;
+        assert_eq!((reply.status, node.instant("m", now).await != "[]"), (status, true), "{reply:?}");
+    }
+    node.stop().await;
+}

@@ -29,6 +29,8 @@ use crate::store::layout::{BlockOrigin, DataFile};
 const PARAMETERS: [&str; 4] = ["match[]", "start", "end", "dry_run"];
 /// The number of series that a dry run lists.
 const EXAMPLE_SERIES: usize = 20;
+/// The times that result if milliseconds are read as seconds. The "latest time" of Prometheus' clients is far beyond.
+const MILLISECONDS_AS_SECONDS: std::ops::Range<i64> = 400_000_000_000_000..10_000_000_000_000_000;
 /// The selector of a tenant deletion, which `delete_series` does not accept.
 const EVERYTHING: &str = "{}";
 
@@ -44,7 +46,8 @@ pub(super) async fn delete_series(
     if matchers.is_empty() {
         return Err(ApiError::new(ErrorType::BadData, "no match[] parameter provided"));
     }
-    let range = TimeRange::new(params.time("start")?.unwrap_or(i64::MIN), params.time("end")?.unwrap_or(i64::MAX));
+    let range =
+        TimeRange::new(bound(&params, "start")?.unwrap_or(i64::MIN), bound(&params, "end")?.unwrap_or(i64::MAX));
     if range.is_empty() {
         return Err(ApiError::parameter("end", "end timestamp must not be before start time"));
     }
@@ -57,6 +60,17 @@ pub(super) async fn delete_series(
     match is_dry_run {
         true => preview(&app, tenant, matchers, &request).await,
         false => Ok(run(&app, tenant, request).await.err().unwrap_or_else(no_data)),
+    }
+}
+
+/// Parses an end of the range. An empty value or one in milliseconds is an error, because it would widen the range.
+fn bound(params: &Params, name: &str) -> Result<Option<i64>, ApiError> {
+    match params.time(name)? {
+        None if params.all(name).next().is_some() => Err(ApiError::parameter(name, "the value is empty")),
+        Some(ms) if MILLISECONDS_AS_SECONDS.contains(&ms) => {
+            Err(ApiError::parameter(name, "expected seconds, not milliseconds"))
+        }
+        time => Ok(time),
     }
 }
 

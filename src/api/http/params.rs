@@ -8,7 +8,7 @@
 
 use std::num::IntErrorKind;
 
-use axum::body::Bytes;
+use axum::body::{Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::{Method, Uri, header};
 
@@ -27,6 +27,8 @@ pub(super) struct Params {
     form: Form,
     /// Number of parameters that are not from a multipart body.
     non_multipart_len: usize,
+    /// Whether the request has a body that is not a form.
+    has_unread_body: bool,
 }
 
 impl<S: Send + Sync> FromRequest<S> for Params {
@@ -39,11 +41,12 @@ impl<S: Send + Sync> FromRequest<S> for Params {
         };
         let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
         let media = match *request.method() {
-            Method::POST => MediaType::parse(content_type.unwrap_or_default()),
+            Method::POST | Method::PUT => MediaType::parse(content_type.unwrap_or_default()),
             _ => MediaType::default(),
         };
         let (is_urlencoded, is_multipart) =
             (media.name == "application/x-www-form-urlencoded", media.name == "multipart/form-data");
+        let has_unread_body = !is_urlencoded && !is_multipart && request.body().size_hint().exact() != Some(0);
         let body = match is_urlencoded || is_multipart {
             true => Bytes::from_request(request, state)
                 .await
@@ -61,7 +64,7 @@ impl<S: Send + Sync> FromRequest<S> for Params {
         if let (true, Some(boundary)) = (is_multipart, media.parameter("boundary")) {
             form.read_multipart(&body, boundary).map_err(too_many)?;
         }
-        Ok(Self { form, non_multipart_len })
+        Ok(Self { form, non_multipart_len, has_unread_body })
     }
 }
 
@@ -72,7 +75,7 @@ impl Params {
         if form.read(uri.query().unwrap_or_default().as_bytes()).is_err() {
             form.problem = Some(format!("more than {MAX_PAIRS} parameters"));
         }
-        Self { non_multipart_len: form.pairs.len(), form }
+        Self { non_multipart_len: form.pairs.len(), form, has_unread_body: false }
     }
 
     /// Fails if any parameter was malformed. Most routes skip this check, as in Prometheus.
@@ -83,8 +86,12 @@ impl Params {
         }
     }
 
-    /// Fails if there is a parameter other than `known`.
+    /// Fails if there is a parameter other than `known`, or a body that may hold one.
     pub(super) fn check_known(&self, known: &[&str]) -> Result<(), ApiError> {
+        if self.has_unread_body {
+            let message = "the body is not a form: send parameters in the URL or as application/x-www-form-urlencoded";
+            return Err(ApiError::new(ErrorType::BadData, message));
+        }
         let Some((name, _)) = self.form.pairs.iter().find(|(name, _)| !known.contains(&name.as_str())) else {
             return Ok(());
         };
