@@ -99,7 +99,7 @@ async fn roles_and_tenants_restrict_access() {
         }
     }
     open_paths.sort_unstable();
-    assert_eq!(open_paths, ["/", "/-/healthy", "/-/ready", "/ready"]);
+    assert_eq!(open_paths, ["/", "/-/healthy", "/-/ready", "/health", "/ready"]);
     node.stop().await;
 }
 

@@ -394,3 +394,16 @@ async fn tenants_are_isolated_and_series_limits_are_exact() {
     assert_eq!(node.write_as("limited", more).await.status, STORED);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_paths_behave_as_clients_of_victoriametrics_expect() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    assert_eq!(node.get("/health").await.status, 200);
+    let url = format!("{}/api/v1/import/prometheus?extra_label=a=b", node.url);
+    let response = node.client.put(url).body("m 1 1700000000\nbroken{\nm 2 1700000001000\n").send().await.unwrap();
+    let (status, body) = (response.status().as_u16(), response.text().await.unwrap());
+    assert!(status == 400 && body.contains("line 2") && body.contains("2 samples are stored"), "{status} {body}");
+    assert!(node.instant("sum_over_time(m{a='b'}[1m])", 1_700_000_001_000).await.contains("\"3\""));
+    node.stop().await;
+}

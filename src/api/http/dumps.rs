@@ -125,9 +125,12 @@ fn store(
         Ok::<(), IngestError>(())
     };
     let (reader, mut failure) = (BodyReader { chunks: body.into_data_stream(), chunk: Bytes::new(), runtime }, None);
+    // VictoriaMetrics reads small timestamps in Prometheus text as seconds.
+    let is_text = matches!(format, Format::PrometheusText);
     let report = decompressed(reader).map_err(|e| transfer::Error::io("read body", e)).and_then(|mut input| {
         dump::decode(format, "body", &mut input, options, &mut |labels, samples| {
-            append(&mut batch, tenant, labels, samples);
+            let in_ms = |(t, v): &(i64, f64)| (if is_text && i32::try_from(*t).is_ok() { t * 1000 } else { *t }, *v);
+            append(&mut batch, tenant, labels, samples.iter().map(in_ms));
             failure = if bytes_of(&batch) < BATCH_BYTES { None } else { flush(&mut batch).err() };
             if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })
@@ -163,8 +166,8 @@ async fn store_batch(
     }
 }
 
-fn append(batch: &mut Batch, tenant: &TenantId, labels: &Labels, samples: &[(i64, f64)]) {
-    let mut rows = samples.iter().map(|(t, v)| SampleRow { t: *t, v: *v, start: 0 });
+fn append(batch: &mut Batch, tenant: &TenantId, labels: &Labels, samples: impl Iterator<Item = (i64, f64)>) {
+    let mut rows = samples.map(|(t, v)| SampleRow { t, v, start: 0 });
     if batch.series.last().is_none_or(|last| batch.labels_of(last) != labels.canonical()) {
         let Some(first) = rows.next() else { return };
         push(batch, tenant, labels, first);

@@ -121,10 +121,10 @@ pub fn router(app: App) -> Router {
         .route("/api/v1/receive", post(write::remote_write))
         .route("/api/prom/push", post(write::remote_write))
         .route("/prometheus/api/v1/write", post(write::remote_write))
-        .route("/api/v1/import", post(dumps::json_lines))
-        .route("/api/v1/import/{format}", post(dumps::import))
-        .route("/prometheus/api/v1/import", post(dumps::json_lines))
-        .route("/prometheus/api/v1/import/{format}", post(dumps::import))
+        .route("/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
+        .route("/api/v1/import/{format}", post(dumps::import).put(dumps::import))
+        .route("/prometheus/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
+        .route("/prometheus/api/v1/import/{format}", post(dumps::import).put(dumps::import))
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn(access::require_write));
     let scrape_routes = Router::new()
@@ -153,6 +153,8 @@ pub fn router(app: App) -> Router {
         .route("/-/ready", get(health::ready))
         .route("/ready", get(health::ready))
         .route("/-/healthy", get(health::healthy))
+        // vmctl asks for this before it imports.
+        .route("/health", get(health::healthy))
         .route("/", get(health::index))
         .route("/graph", get(graph::graph).layer(from_fn(access::require_read)))
         // For an `external_url` that includes the API's `/prometheus` prefix.

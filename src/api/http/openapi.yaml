@@ -596,6 +596,8 @@ paths:
     get: {tags: [query], operationId: prometheus_graph, summary: Same as `/graph`, responses: *page}
   /-/healthy:
     get: {tags: [operators], operationId: healthy, summary: Liveness check, responses: {'200': {description: The process is alive, content: *said}}}
+  /health:
+    get: {tags: [operators], operationId: health, summary: 'Same as `/-/healthy`, for vmctl', responses: {'200': {description: The process is alive, content: *said}}}
   /metrics:
     get:
       tags: [operators]

@@ -37,7 +37,7 @@ use passwords::Passwords;
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Paths served without authentication, because health probes have no credentials.
-const PUBLIC_PATHS: [&str; 3] = ["/-/healthy", "/-/ready", "/ready"];
+const PUBLIC_PATHS: [&str; 4] = ["/-/healthy", "/-/ready", "/health", "/ready"];
 
 /// A user or a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
