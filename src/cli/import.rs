@@ -76,12 +76,16 @@ pub(super) struct Args {
     /// Import sources again that are done, for example after their samples were deleted
     #[arg(long)]
     again: bool,
-    /// Set a label on every series; repeatable
+    /// Add a label to every series that lacks it, as Prometheus does with external_labels; repeatable
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
-    /// External label that tells Thanos' replicas apart. It is dropped, and one replica is taken for each time; repeatable
+    /// External label that tells the replicas of an HA pair apart. It is dropped, and the blocks of one replica are taken
+    /// for each time; repeatable
     #[arg(long = "replica-label", value_name = "NAME")]
     replica_labels: Vec<String>,
+    /// External label to drop while importing all blocks, such as the replica label of Thanos Receive; repeatable
+    #[arg(long = "drop-label", value_name = "NAME")]
+    dropped_labels: Vec<String>,
     /// Format of the files [default: detected]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
@@ -108,9 +112,9 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 }
 
 impl Args {
-    /// `labels` with those of `--label` set on them.
-    fn with_labels(&self, labels: &Labels) -> Labels {
-        let mut builder: LabelsBuilder = labels.to_builder();
+    /// The labels of `--label`.
+    fn default_labels(&self) -> Labels {
+        let mut builder = LabelsBuilder::new();
         self.labels.iter().for_each(|(name, value)| _ = builder.set(name, value));
         builder.build()
     }

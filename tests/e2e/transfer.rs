@@ -236,6 +236,44 @@ async fn every_chunk_encoding_and_both_index_versions_are_imported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn added_and_dropped_labels_lose_no_series() {
+    let (dir, origin) = (tempfile::tempdir().unwrap(), origin());
+    let (node, file) = (start(&dir.path().join("node")).await, write_samples(dir.path(), origin));
+    let labels = ["--label", "instance=c", "--label", "cluster=eu"];
+    import(&node, &[&labels[..], &[text(&file)]].concat());
+    assert_eq!(count(&node.api, "{cluster='eu',instance=~'a|b'}", "1d", origin + 4 * HOUR).await, SAMPLES);
+    // Two receivers of Thanos, each with one of the instances.
+    let receivers = dir.path().join("receivers");
+    for instance in ["a", "b"] {
+        let (selector, blocks) = (format!("{{instance='{instance}'}}"), dir.path().join(instance));
+        metrolith(&[
+            "export",
+            "--url",
+            &node.api.url,
+            "--start",
+            "-9d",
+            "--format",
+            "tsdb",
+            "-o",
+            text(&blocks),
+            &selector,
+        ]);
+        std::fs::create_dir_all(&receivers).unwrap();
+        for block in std::fs::read_dir(blocks).unwrap().map(|entry| entry.unwrap().path()) {
+            let mut meta: Value = serde_json::from_slice(&std::fs::read(block.join("meta.json")).unwrap()).unwrap();
+            meta["thanos"] = json!({ "labels": { "replica": instance } });
+            std::fs::write(block.join("meta.json"), meta.to_string()).unwrap();
+            std::fs::rename(&block, receivers.join(block.file_name().unwrap())).unwrap();
+        }
+    }
+    let mistyped = run(&["import", "--url", &node.api.url, "--drop-label", "replca", text(&receivers)]);
+    assert!(String::from_utf8_lossy(&mistyped.stderr).contains("no block has the external label"));
+    import(&node, &["--label", "instance=c", "--label", "copy=1", "--drop-label", "replica", text(&receivers)]);
+    assert_eq!(count(&node.api, "{copy='1',replica='',instance=~'a|b'}", "1d", origin + 4 * HOUR).await, SAMPLES);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_import_goes_on_and_a_delete_meanwhile_holds() {
     let dir = tempfile::tempdir().unwrap();
     let (node, midnight) = (start(dir.path()).await, now_ms() / DAY * DAY);

@@ -31,7 +31,7 @@ pub(super) struct ImportCounts {
     bytes: u64,
     too_old: u64,
     too_new: u64,
-    /// Parts of the source that could not be read.
+    /// Warnings about the source.
     pub problems: Vec<String>,
 }
 
@@ -51,11 +51,7 @@ impl fmt::Display for ImportCounts {
                 write!(f, "; {n} left out because they are {reason}")?;
             }
         }
-        if self.problems.is_empty() {
-            Ok(())
-        } else {
-            f.write_str("; parts of the input were unreadable, see the warnings")
-        }
+        if self.problems.is_empty() { Ok(()) } else { f.write_str("; see the warnings") }
     }
 }
 
@@ -150,6 +146,11 @@ impl<'a> BlockUploader<'a> {
 
     pub(super) fn commit(mut self) -> anyhow::Result<ImportCounts> {
         self.end_block()?;
+        if self.uploaded.iter().any(|block| (1..=i64::from(i32::MAX)).contains(&block.max_ts)) {
+            self.counts
+                .problems
+                .push("some samples are from January 1970: were seconds read as milliseconds?".to_owned());
+        }
         crash::point("import-uploaded");
         let path = format!("admin/imports/{}/commit", self.id);
         self.client.send(Method::POST, &path, serde_json::to_vec(&self.uploaded)?.into())?;

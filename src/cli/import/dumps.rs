@@ -16,7 +16,7 @@ use anyhow::{Context, bail, ensure};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::blocks::BlockUploader;
-use super::source::{ImportSource, SourceSummary, id_of};
+use super::source::{ImportSource, SourceSummary, id_of, with_defaults};
 use super::{Args, FileFormat};
 use crate::block::order;
 use crate::model::{Columns, Labels, TimeRange};
@@ -91,7 +91,7 @@ impl DumpFile {
             Format::Native => "native",
             Format::Csv(_) => args.csv_format.as_deref().unwrap_or_default(),
         };
-        let labels = args.with_labels(&Labels::empty());
+        let labels = args.default_labels();
         let id = id_of(&["file", &format!("{hash:032x}"), kind, labels.canonical()]);
         Ok(Self { path: path.to_owned(), size: metadata.len(), format, labels, id })
     }
@@ -103,9 +103,9 @@ impl DumpFile {
     ) -> anyhow::Result<Vec<String>> {
         let (read, mut failure) = (Cell::new(0), None);
         let mut input = decompressed(CountedFile(File::open(&self.path)?, &read))?;
-        let options = Options { extra_labels: self.labels.clone(), default_time_ms: None };
+        let options = Options::default();
         let report = dump::decode(&self.format, &self.name(), &mut input, &options, &mut |labels, samples| {
-            failure = each(labels, samples, read.get() as f64 / self.size as f64).err();
+            failure = each(&with_defaults(labels, &self.labels), samples, read.get() as f64 / self.size as f64).err();
             if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         failure.map_or(Ok(()), Err)?;

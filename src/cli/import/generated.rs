@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 
 use super::Args;
 use super::blocks::BlockUploader;
-use super::source::{ImportSource, SourceSummary, id_of};
+use super::source::{ImportSource, SourceSummary, id_of, with_defaults};
 use crate::block::order;
 use crate::cli::query::time;
 use crate::env::{Clock, SystemClock};
@@ -40,7 +40,7 @@ pub(super) fn sources<'a>(args: &Args, series: u32) -> anyhow::Result<Vec<Box<dy
             (METRICS[n as usize % METRICS.len()], n / SERIES_PER_TARGET, n % SERIES_PER_TARGET);
         let (job, instance) = (format!("job-{}", target % JOBS), format!("host-{target}:9100"));
         let pairs = [("__name__", metric), ("job", &job), ("instance", &instance), ("path", &format!("/api/{path}"))];
-        (n, args.with_labels(&Labels::from_pairs(pairs)))
+        (n, with_defaults(&Labels::from_pairs(pairs), &args.default_labels()))
     };
     let mut series: Vec<(u32, Labels)> = (0..series).map(labels).collect();
     series.sort_by(|a, b| order::compare(&a.1, &b.1));

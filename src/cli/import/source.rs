@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::blocks::BlockUploader;
-use crate::model::TimeRange;
+use crate::model::{Labels, TimeRange};
 
 /// Data that is imported in one commit.
 pub(super) trait ImportSource {
@@ -39,4 +39,14 @@ pub(super) struct SourceSummary {
 /// Hashes everything that determines a source's samples. Clusters remember these ids, so they must never change.
 pub(super) fn id_of(parts: &[&str]) -> String {
     format!("{:032x}", xxh3_128(parts.join("\0").as_bytes()))
+}
+
+/// Returns `labels` with those of `defaults` that it lacks.
+pub(super) fn with_defaults(labels: &Labels, defaults: &Labels) -> Labels {
+    if defaults.is_empty() {
+        return labels.clone();
+    }
+    let mut builder = defaults.to_builder();
+    labels.iter().for_each(|(name, value)| _ = builder.set(name, value));
+    builder.build()
 }

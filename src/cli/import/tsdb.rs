@@ -70,7 +70,10 @@ impl Location {
     async fn candidate(&self, block: &str) -> anyhow::Result<Option<Candidate>> {
         let Some(json) = self.read(block, META).await? else { return Ok(None) };
         let meta = BlockMeta::parse(&Path::new(block).join(META).display().to_string(), &json)?;
-        Ok(Some(Candidate { meta, is_marked_for_deletion: self.read(block, DELETION_MARK).await?.is_some() }))
+        // Mimir and Cortex also keep the marks of all blocks in one directory.
+        let is_marked_for_deletion = self.read(block, DELETION_MARK).await?.is_some()
+            || self.read("markers", &format!("{block}-{DELETION_MARK}")).await?.is_some();
+        Ok(Some(Candidate { meta, is_marked_for_deletion }))
     }
 }
 
@@ -89,14 +92,26 @@ pub(super) fn sources<'a>(
     });
     let (names, candidates): (Vec<String>, Vec<Candidate>) =
         runtime.block_on(find_candidates(&location))?.into_iter().unzip();
+    for name in args.replica_labels.iter().chain(&args.dropped_labels) {
+        let is_known = candidates.iter().any(|block| block.meta.external_labels.has(name));
+        ensure!(is_known, "no block has the external label {name:?} (--replica-label, --drop-label)");
+    }
+    if !args.replica_labels.is_empty() {
+        eprintln!(
+            "warning: --replica-label takes whole blocks, so a series or a gap within a block is not filled from the other \
+             replica. For Thanos Receive, whose replicas hold different series, use --drop-label"
+        );
+    }
     let (selected, skipped) = select(&candidates, &args.replica_labels);
     for block in skipped {
         eprintln!("skipping block {}: {}", printable(&candidates[block.index].meta.ulid), printable(&block.reason));
     }
     let sources = selected.into_iter().map(|block| {
         let (directory, meta) = (names[block.index].clone(), candidates[block.index].meta.clone());
-        let (location, labels) = (Rc::clone(&location), args.with_labels(&block.labels));
-        Box::new(BlockSource { location, directory, meta, labels, ranges: block.ranges, runtime })
+        let labels =
+            block.labels.to_builder().retain(|name| !args.dropped_labels.iter().any(|dropped| dropped == name)).build();
+        let (location, defaults) = (Rc::clone(&location), args.default_labels());
+        Box::new(BlockSource { location, directory, meta, labels, defaults, ranges: block.ranges, runtime })
             as Box<dyn ImportSource>
     });
     Ok(sources.collect())
@@ -139,6 +154,8 @@ struct BlockSource<'a> {
     meta: BlockMeta,
     /// Set on every series.
     labels: Labels,
+    /// Set on the series that lack them.
+    defaults: Labels,
     /// The times to import, ascending.
     ranges: Vec<TimeRange>,
     runtime: &'a Runtime,
@@ -198,7 +215,12 @@ impl BlockSource<'_> {
         uploader: &mut BlockUploader<'_>,
         report: &mut dyn FnMut(f64),
     ) -> anyhow::Result<()> {
-        let block = TsdbBlock::open(dir, &self.labels)?;
+        let block = TsdbBlock::open(dir, &self.labels, &self.defaults)?;
+        if let merged @ 1.. = block.merged_series() {
+            let problem =
+                "series differ from another only in a label that is added or overwritten, and are merged with it";
+            uploader.counts.problems.push(format!("{}: {merged} {problem}", self.meta.ulid));
+        }
         let periods =
             self.ranges.iter().map(|range| range.end.saturating_sub(range.start) / uploader.period_ms + 1).sum::<i64>();
         ensure!(periods < 1 << 20, "{META} claims that the block spans {periods} days or windows");
@@ -236,7 +258,7 @@ impl ImportSource for BlockSource<'_> {
 
     fn id(&self) -> String {
         let ranges: Vec<String> = self.ranges.iter().map(|range| format!("{}..{}", range.start, range.end)).collect();
-        id_of(&["tsdb", &self.meta.ulid, self.labels.canonical(), &ranges.join(",")])
+        id_of(&["tsdb", &self.meta.ulid, self.labels.canonical(), self.defaults.canonical(), &ranges.join(",")])
     }
 
     fn weight(&self) -> u64 {
@@ -247,7 +269,7 @@ impl ImportSource for BlockSource<'_> {
         let (bytes, metrics) = match &*self.location {
             Location::Local(dir) => {
                 let dir = dir.join(&self.directory);
-                let metrics = TsdbBlock::open(&dir, &self.labels)?.metric_names();
+                let metrics = TsdbBlock::open(&dir, &self.labels, &self.defaults)?.metric_names();
                 let chunks = std::fs::read_dir(dir.join("chunks"))?.map(|entry| entry?.metadata());
                 let sizes =
                     chunks.chain([std::fs::metadata(dir.join("index"))]).map(|file| file.map(|file| file.len()));

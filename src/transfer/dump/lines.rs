@@ -107,5 +107,5 @@ pub(super) fn parse_whole_time(text: &[u8], unit: &str) -> Result<i64, String> {
 }
 
 pub(super) fn time_or_default(time_ms: Option<i64>, options: &Options) -> Result<i64, String> {
-    time_ms.or(options.default_time_ms).ok_or_else(|| "the sample has no timestamp; add one or set a default".into())
+    time_ms.or(options.default_time_ms).ok_or_else(|| "the sample has no timestamp".into())
 }

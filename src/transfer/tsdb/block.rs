@@ -42,16 +42,22 @@ pub struct Damage {
 
 impl TsdbBlock {
     /// Reads the index and the tombstones. `labels` are set on every series and win over its own.
-    pub fn open(dir: &Path, labels: &Labels) -> Result<Self, Error> {
+    /// A series gets those of `defaults` that it lacks.
+    pub fn open(dir: &Path, labels: &Labels, defaults: &Labels) -> Result<Self, Error> {
         let index = Index::new(Input::open(&dir.join("index"))?)?;
         let tombstones = Tombstones::read(&dir.join("tombstones"))?;
-        let entries = in_block_order(&index.entries(labels)?);
+        let entries = in_block_order(&index.entries(labels, defaults)?);
         Ok(Self { index, entries, tombstones, chunk_dir: dir.join("chunks") })
     }
 
     /// The number of distinct label sets.
     pub fn series_count(&self) -> usize {
         self.series().count()
+    }
+
+    /// The number of series that became equal to another one, because a label was overwritten.
+    pub fn merged_series(&self) -> usize {
+        self.entries.len() - self.series_count()
     }
 
     /// The metric names of all series that have one.

@@ -63,7 +63,7 @@ impl Index {
     }
 
     /// Reads the entries of all series that have chunks, in file order, and sets `extra` on their labels.
-    pub(super) fn entries(&self, extra: &Labels) -> Result<Vec<Entry>, Error> {
+    pub(super) fn entries(&self, extra: &Labels, defaults: &Labels) -> Result<Vec<Entry>, Error> {
         let (symbols_at, table_at) = self.table_of_contents()?;
         let symbols = self.symbols(symbols_at)?;
         let references = self.series_references(table_at)?;
@@ -78,7 +78,7 @@ impl Index {
             budget = budget.checked_sub(size).ok_or_else(|| {
                 self.input.damaged(format!("the labels are over {MAX_LABEL_EXPANSION} times as large as the index"))
             })?;
-            let labels = build_labels(pairs, extra).ok_or_else(|| self.bad_entry(reference))?;
+            let labels = build_labels(pairs, extra, defaults).ok_or_else(|| self.bad_entry(reference))?;
             let span = |a: TimeRange, b: TimeRange| TimeRange::new(a.start.min(b.start), a.end.max(b.end));
             if let Some(range) = chunks.iter().map(|chunk| chunk.range).reduce(span) {
                 entries.push(Entry { labels, reference, range });
@@ -226,10 +226,11 @@ impl Symbols {
 }
 
 /// Avoids `Labels::from_pairs`, which allocates twice per label and takes quadratic time.
-fn build_labels<'a>(mut pairs: Vec<(&'a str, &'a str)>, extra: &'a Labels) -> Option<Labels> {
+fn build_labels<'a>(mut pairs: Vec<(&'a str, &'a str)>, extra: &'a Labels, defaults: &'a Labels) -> Option<Labels> {
     pairs.retain(|(name, value)| !name.is_empty() && !value.is_empty());
-    // The sort is stable and the first of a name stays, so `extra` wins.
+    // The sort is stable and the first of a name stays, so `extra` wins and `defaults` lose.
     pairs.splice(..0, extra.iter());
+    pairs.extend(defaults.iter());
     pairs.sort_by_key(|(name, _)| *name);
     pairs.dedup_by_key(|(name, _)| *name);
     let mut canonical = String::with_capacity(pairs.iter().map(|(name, value)| name.len() + value.len() + 2).sum());

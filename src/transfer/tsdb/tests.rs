@@ -136,7 +136,7 @@ fn series_come_in_block_order_and_merge_when_their_labels_become_equal() {
     assert_eq!(series[0].samples.timestamps, [1, 2, 3, 4]);
     assert_eq!(series[0].samples.values, [1.0, 2.0, 1.0, 2.0]);
 
-    let block = TsdbBlock::open(dir.path(), &labels("dc=z")).unwrap();
+    let block = TsdbBlock::open(dir.path(), &labels("dc=z"), &Labels::empty()).unwrap();
     assert_eq!((block.series_count(), block.metric_names()), (3, ["a", "b"].map(String::from).into()));
     let mut calls = 0;
     let mut stop = |_| {
@@ -255,6 +255,6 @@ fn no_flipped_bit_in_index_or_tombstones_changes_the_result_unnoticed() {
 fn an_index_whose_labels_would_fill_the_memory_is_refused() {
     let pairs = "a=".to_owned() + &"x".repeat(100_000);
     let dir = Fixture::default().series(&pairs, vec![]).repeat_labels(2000).write();
-    let error = TsdbBlock::open(dir.path(), &Labels::empty()).unwrap_err().to_string();
+    let error = TsdbBlock::open(dir.path(), &Labels::empty(), &Labels::empty()).unwrap_err().to_string();
     assert!(error.contains("times as large"), "{error}");
 }

@@ -144,7 +144,7 @@ pub(super) fn labels(text: &str) -> Labels {
 
 pub(super) fn try_read(dir: &Path, extra: &str, range: TimeRange) -> Result<(Vec<Series>, Damage), Error> {
     let mut all = Vec::new();
-    let damage = TsdbBlock::open(dir, &labels(extra))?.read(range, &mut |series| {
+    let damage = TsdbBlock::open(dir, &labels(extra), &Labels::empty())?.read(range, &mut |series| {
         all.push(series);
         ControlFlow::Continue(())
     })?;
