@@ -116,6 +116,21 @@ impl Summary {
         Some(s)
     }
 
+    /// Joins the summaries of two parts of an hour, unless they overlap or have histograms.
+    fn joined(&self, other: &Self) -> Option<Self> {
+        let (a, b) = if self.first_t < other.first_t { (self, other) } else { (other, self) };
+        (a.last_t < b.first_t && !a.has_histograms() && !b.has_histograms()).then(|| Self {
+            last_t: b.last_t,
+            last: b.last,
+            count: a.count.saturating_add(b.count),
+            min: lower(a.min, b.min),
+            max: higher(a.max, b.max),
+            sum: a.sum + b.sum,
+            lost: a.lost + b.lost + if b.first < a.last { a.last } else { 0.0 },
+            ..*a
+        })
+    }
+
     pub fn has_histograms(&self) -> bool {
         self.count == 0
     }
@@ -153,7 +168,8 @@ pub fn summarise(samples: &Columns, out: &mut Vec<Summary>) {
 /// Merges stored summaries with those just computed from samples, and appends the result to `out`.
 ///
 /// If both have an hour, the computed one normally includes the other's samples, and wins. It loses if it has fewer
-/// samples: then raw samples have expired, or only a tail was read.
+/// samples: then raw samples have expired, or only a tail was read. If the two cover different times, samples were
+/// imported after the others had expired, and both count.
 pub fn merge(stored: &[Summary], computed: &[Summary], out: &mut Vec<Summary>) {
     let weight = |summary: &Summary| if summary.has_histograms() { u32::MAX } else { summary.count };
     let mut stored = stored.iter().peekable();
@@ -161,7 +177,8 @@ pub fn merge(stored: &[Summary], computed: &[Summary], out: &mut Vec<Summary>) {
         let hour = hour_of(new.last_t);
         out.extend(std::iter::from_fn(|| stored.next_if(|old| old.last_t < hour.start)));
         let same_hour = stored.next_if(|old| old.last_t <= hour.end);
-        out.push(*same_hour.filter(|old| weight(old) > weight(new)).unwrap_or(new));
+        let joined = same_hour.and_then(|old| old.joined(new));
+        out.push(joined.unwrap_or(*same_hour.filter(|old| weight(old) > weight(new)).unwrap_or(new)));
     }
     out.extend(stored);
 }
@@ -204,5 +221,16 @@ mod tests {
         out.clear();
         merge(&stored, &computed[..1], &mut out);
         assert_eq!(out, stored);
+    }
+
+    #[test]
+    fn parts_of_an_hour_are_joined_once() {
+        let samples = [(1, 3.0), (2, 5.0), (3, 1.0), (4, 2.0), (5, 0.5)];
+        let (early, late, whole) = (hours(&samples[..2]), hours(&samples[2..]), hours(&samples));
+        for (stored, computed) in [(&early, &late), (&late, &early), (&whole, &late)] {
+            let mut out = Vec::new();
+            merge(stored, computed, &mut out);
+            assert_eq!(out, whole);
+        }
     }
 }
