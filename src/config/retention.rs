@@ -131,7 +131,7 @@ impl Limits {
     }
 
     /// The distinct keeps of the tenant's series, ascending.
-    fn keeps(&self, is_rollup: bool) -> Vec<i64> {
+    pub fn keeps(&self, is_rollup: bool) -> Vec<i64> {
         let mut keeps: Vec<i64> = self.periods().map(|periods| keep_of(periods, is_rollup)).collect();
         keeps.sort_unstable();
         keeps.dedup();
@@ -146,6 +146,11 @@ impl Limits {
     /// The age in milliseconds at which nothing is left of any series.
     pub fn retention_ms(&self) -> Option<i64> {
         self.longest_keep_ms(true)
+    }
+
+    /// Whether series differ in their retention.
+    pub fn has_retention_rules(&self) -> bool {
+        !self.retention_rules.0.is_empty()
     }
 
     /// Whether any samples expire.

@@ -35,11 +35,13 @@ pub struct QueryScope {
     /// Samples before this time are hidden from the query.
     pub oldest_ms: i64,
     pub max_series: u64,
+    /// The time of the query, from which retentions are counted.
+    pub now_ms: i64,
 }
 
 impl Default for QueryScope {
     fn default() -> Self {
-        Self { oldest_ms: i64::MIN, max_series: u64::MAX }
+        Self { oldest_ms: i64::MIN, max_series: u64::MAX, now_ms: i64::MIN }
     }
 }
 
@@ -49,7 +51,7 @@ impl QueryScope {
         let lookback = limits.max_query_lookback.as_millis() as i64;
         let oldest_ms = if lookback == 0 { i64::MIN } else { now_ms.saturating_sub(lookback) };
         let max_series = Some(limits.max_fetched_series_per_query).filter(|max| *max > 0).unwrap_or(u64::MAX);
-        Self { oldest_ms, max_series }
+        Self { oldest_ms, max_series, now_ms }
     }
 }
 
@@ -81,6 +83,10 @@ impl QueryBudget {
     pub fn within(mut self, scope: QueryScope) -> Self {
         self.scope = scope;
         self
+    }
+
+    pub fn now_ms(&self) -> i64 {
+        self.scope.now_ms
     }
 
     /// Clips a range to the scope; `None` if all of it is hidden.

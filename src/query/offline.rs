@@ -51,6 +51,7 @@ impl TableSource {
             matchers: &request.matchers,
             selection: request.sight,
             blocks: &blocks,
+            retention: None,
             is_wanted: &|_| true,
             may_skip: &|_| false,
         };

@@ -20,6 +20,7 @@ use super::budget::QueryBudget;
 use super::error::storage_error;
 use super::gather::{SERIES_BYTES, SeriesCollector};
 use crate::block::{self, HourSelection, PackedSeries};
+use crate::config::Limits;
 use crate::error::{Error, Kind};
 use crate::head::HeadSeries;
 use crate::ingest::limits::admit::format_time;
@@ -71,22 +72,13 @@ impl TableBlocks {
         let start_of =
             |is_rollup| table.blocks().iter().find(|b| b.is_rollup() == is_rollup).map(|b| b.tags.range.start);
         let rollups: Vec<Arc<Block>> = table.blocks_in(HOURLY, range).cloned().collect();
-        let expired = rollups.iter().map(|block| block.tags.range.end).max().filter(|_| outlive_raw).and_then(|end| {
+        let expired = || {
+            let end = table.blocks().iter().filter(|b| b.is_rollup()).map(|b| b.tags.range.end).max()?;
             let end = start_of(false).map_or(end, |raw_start| end.min(raw_start - 1));
-            TimeRange::new(start_of(true)?, end).intersection(range)
-        });
+            Some(TimeRange::new(start_of(true)?, end)).filter(|expired| expired.intersection(range).is_some())
+        };
+        let expired = if outlive_raw && !rollups.is_empty() { expired() } else { None };
         Self { raw: table.blocks_in(RAW, range).cloned().collect(), rollups, expired }
-    }
-
-    /// Fails if raw samples of `needed` have expired.
-    fn check_raw(&self, needed: &TimeRanges) -> Result<(), Error> {
-        let Some(expired) = self.expired.filter(|expired| needed.overlaps(*expired)) else { return Ok(()) };
-        let message = format!(
-            "this query needs raw samples, which have expired up to {}: start later, or put start and step on whole hours \
-             and use ranges of whole hours or at most 5m (resolution=1h does that), or set resolution=raw for what is left",
-            format_time(expired.end)
-        );
-        Err(Error::new(Kind::Limited, message))
     }
 
     /// The reads of `times` from raw blocks.
@@ -108,6 +100,16 @@ impl TableBlocks {
         let not_rolled_up = self.raw.iter().filter(|block| !block.tags.is_rolled_up).map(|block| block.tags.range);
         not_rolled_up.chain(touched).map(whole_hours).collect()
     }
+}
+
+fn expired_error(end_ms: i64) -> Error {
+    let message = format!(
+        "this query needs raw samples, which have expired up to {}: start later, or set resolution=raw for what is left. \
+         Rollups answer only on whole hours (resolution=1h moves a query there), and over more than 5m only rate, \
+         increase, delta and the simple _over_time functions",
+        format_time(end_ms)
+    );
+    Error::new(Kind::Limited, message)
 }
 
 /// A block and the samples to read from it.
@@ -133,6 +135,8 @@ pub(crate) struct BlockSelector<'a> {
     pub matchers: &'a [Matcher],
     pub selection: SampleSelection,
     pub blocks: &'a TableBlocks,
+    /// The limits of a tenant with rules that keep rollups longer than raw samples.
+    pub retention: Option<&'a Limits>,
     /// Filters series by their hash.
     pub is_wanted: &'a (dyn Fn(u64) -> bool + Sync),
     /// Whether a block that fails with this error may be left out.
@@ -172,6 +176,34 @@ impl BlockSelector<'_> {
         Ok(collector)
     }
 
+    /// Fails if only rollups are left of samples at the `needed` times.
+    async fn check_raw(&self, needed: &TimeRanges) -> Result<(), Error> {
+        if let Some(expired) = self.blocks.expired.filter(|expired| needed.overlaps(*expired)) {
+            return Err(expired_error(expired.end));
+        }
+        let Some(limits) = self.retention else { return Ok(()) };
+        for keep_ms in limits.keeps(false).into_iter().rev() {
+            let end = self.budget.now_ms().saturating_sub(keep_ms);
+            let Some(first) = needed.iter().next().filter(|first| first.start < end) else { continue };
+            let (times, age_ms) =
+                (TimeRange::new(first.start, end.min(self.selection.range.end)), keep_ms.saturating_add(1));
+            let has_only_rollups =
+                |labels| limits.is_expired(&labels, false, age_ms) && !limits.is_expired(&labels, true, age_ms);
+            for block in self.blocks.rollups.iter().filter(|block| block.tags.range.overlaps(&times)) {
+                if self
+                    .readers
+                    .open(block)
+                    .await?
+                    .series(self.matchers, times)
+                    .any(|(labels, _)| has_only_rollups(labels))
+                {
+                    return Err(expired_error(end));
+                }
+            }
+        }
+        Ok(())
+    }
+
     async fn add_raw(&self, collector: &mut SeriesCollector) -> Result<(), Error> {
         self.add(collector, self.blocks.raw.iter().map(|block| (Arc::clone(block), self.selection)).collect()).await
     }
@@ -179,9 +211,11 @@ impl BlockSelector<'_> {
     /// Adds the selected samples, from rollups if they have them all.
     async fn add_samples(&self, collector: &mut SeriesCollector, in_heads: Option<TimeRange>) -> Result<(), Error> {
         let (blocks, range) = (self.blocks, self.selection.range);
-        let is_worthwhile = blocks.expired.is_some() || range.end.saturating_sub(range.start) >= MIN_TAIL_SPAN_MS;
+        let is_worthwhile = blocks.expired.is_some()
+            || self.retention.is_some()
+            || range.end.saturating_sub(range.start) >= MIN_TAIL_SPAN_MS;
         if blocks.rollups.is_empty() || !is_worthwhile || !is_short(&self.selection) {
-            blocks.check_raw(&[range].into_iter().collect())?;
+            self.check_raw(&[range].into_iter().collect()).await?;
             return self.add_raw(collector).await;
         }
         let mut reads = blocks.raw_reads(&blocks.stale(in_heads.into_iter()), self.selection);
@@ -197,7 +231,7 @@ impl BlockSelector<'_> {
         in_heads: Option<TimeRange>,
     ) -> Result<(), Error> {
         let (blocks, cut_hours) = (self.blocks, request.cut_hours());
-        blocks.check_raw(&cut_hours)?;
+        self.check_raw(&cut_hours).await?;
         let selection = HourSelection { samples: self.selection, aggregates: request.aggregates };
         let read = |block: Arc<Block>| async move {
             let reader = self.readers.open(&block).await?;

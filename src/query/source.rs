@@ -83,7 +83,9 @@ impl Querier {
         let (heads, blocks) = self.read(local, query, budget, from_head).await?;
         let heads = heads.into_iter().map(|head| Ok((head.epoch(), head.found?))).collect::<Result<Vec<_>, Error>>()?;
         let is_wanted = |hash| local.subset.as_ref().is_none_or(|subset| subset.has_hash(hash));
+        let limits = self.config.limits_of(tenant);
         let selector = BlockSelector {
+            retention: Some(&*limits).filter(|limits| limits.has_retention_rules() && limits.rollups_outlive_raw()),
             readers: &self.blocks,
             budget,
             matchers: &matchers,

@@ -34,3 +34,26 @@ async fn each_series_is_kept_as_long_as_its_first_rule_says() {
     assert_eq!(blocks().await, before, "a second pass rewrites nothing");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_fails_if_a_rule_left_only_the_rollups_of_its_series() {
+    let (dir, day) = (tempfile::tempdir().unwrap(), (now_ms() / DAY - 40) * DAY);
+    let settings = [("write.timeout", "2m"), ("limits.retention_rules", "[{match: short, keep: 8d, keep_1h: 1y}]")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    node.compact().await;
+    let samples = [1, 2, 3, 4].map(|n| (day + n * 1_800_000, 1.0));
+    assert_eq!(
+        node.write(["short", "long"].map(|name| series(&[("__name__", name)], &samples)).to_vec()).await.status,
+        204
+    );
+    for _ in 0..2 {
+        node.compact().await;
+    }
+    let end = day + 7_200_000;
+    for (query, value) in [("count_over_time(short[2h])", "4"), ("short", "1"), ("changes(long[2h])", "0")] {
+        assert!(node.instant(query, end).await.contains(&format!(",\"{value}\"]")), "{query}");
+    }
+    let reply = node.api_get("query", &[("query", "changes(short[2h])"), ("time", &super::seconds(end))]).await;
+    assert!(reply.status == 422 && reply.body.contains("have expired"), "{reply:?}");
+    node.stop().await;
+}
