@@ -111,7 +111,7 @@ fn commands() -> Vec<u8> {
         Command::Copied(vec![(tenant, 0)]),
         Command::SetNodeStatus(NodeId(2), NodeStatus::Draining),
         Command::Place { changes: vec![(shard_group(Epoch(1), ShardId(0)), shard())], based_on: 6 },
-        Command::Reshard { epoch: Epoch(2), shards: vec![shard()] },
+        Command::Reshard { spread: None, epoch: Epoch(2), shards: vec![shard()] },
         Command::Emptied(shard_group(Epoch(1), ShardId(0))),
         Command::Lease { name: "compact-team-a".into(), node: NodeId(2), expired_renewal: None },
         Command::RenewLeases(NodeId(2)),

@@ -79,8 +79,8 @@ pub(super) struct Args {
     /// Add a label to every series that lacks it, as Prometheus does with external_labels; repeatable
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
-    /// External label that tells the replicas of an HA pair apart. It is dropped, and the blocks of one replica are taken
-    /// for each time; repeatable
+    /// External label that tells the replicas of an HA pair apart. It is dropped, and the blocks of one replica are
+    /// taken for each time; repeatable
     #[arg(long = "replica-label", value_name = "NAME")]
     replica_labels: Vec<String>,
     /// External label to drop while importing all blocks, such as the replica label of Thanos Receive; repeatable

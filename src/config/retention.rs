@@ -176,7 +176,8 @@ impl Limits {
         age_ms > keep_of(periods, is_rollup)
     }
 
-    /// Identifies the set of series that have expired at this age; `None` if no rule makes any expire before the others.
+    /// Identifies the set of series that have expired at this age; `None` if no rule makes any expire before the
+    /// others.
     pub fn expiry_mark(&self, is_rollup: bool, age_ms: i64) -> Option<u64> {
         if self.retention_rules.0.is_empty() {
             return None;

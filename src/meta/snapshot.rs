@@ -11,7 +11,8 @@
 //! ```
 //!
 //! *Invariants:* every version stays readable. The oldest version that holds the state is written: a time is
-//! recorded, and spread tenants are listed, only once every node can read them. A corrupt snapshot is rejected entirely.
+//! recorded, and spread tenants are listed, only once every node can read them. A corrupt snapshot is rejected
+//! entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 

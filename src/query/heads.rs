@@ -165,8 +165,8 @@ impl Querier {
         LocalShards { shards: ready, is_meta_current: is_meta_current == Some(true), subset: None, missing_data: None }
     }
 
-    /// Calls `from_head` on every head that may hold the tenant, with the matchers still to apply (none for remote parts, which are already
-    /// filtered).
+    /// Calls `from_head` on every head that may hold the tenant, with the matchers still to apply (none for remote
+    /// parts, which are already filtered).
     pub(super) async fn read_heads<T>(
         &self,
         local: &LocalShards,

@@ -1,7 +1,7 @@
 //! Admin endpoints of a node.
 //!
-//! *Invariants:* no endpoint here loses data; `deletes` has those that do. They are served only if `enable_admin_api` is set, because without
-//! authentication any client could call them.
+//! *Invariants:* no endpoint here loses data; `deletes` has those that do. They are served only if `enable_admin_api`
+//! is set, because without authentication any client could call them.
 //!
 //! *Not here:* cluster changes (`cluster`).
 

@@ -177,7 +177,7 @@ mod tests {
         let patterns = |n: usize| {
             let pair = |i: usize| ("match[]".to_owned(), format!("{{a=~\"[\\\\p{{L}}{i}]{{50}}\"}}"));
             let form = Form { pairs: (0..n).map(pair).collect(), ..Form::default() };
-            Params { form, non_multipart_len: n }.selectors()
+            Params { has_unread_body: false, form, non_multipart_len: n }.selectors()
         };
         assert!(patterns(2).is_ok());
         assert_eq!(patterns(100).unwrap_err(), "regular expressions of match[] take more than 67108864 bytes");
