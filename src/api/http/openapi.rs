@@ -59,6 +59,7 @@ mod tests {
                 Some("router" | "rule_config_routes") => prefix = "",
                 Some("read_routes") => prefix = "/api/v1",
                 Some("admin_routes") => prefix = "/api/v1/admin",
+                Some("tenant_deletion_routes") => prefix = "/compactor",
                 _ => {}
             }
             let Some((path, methods)) = line.trim().strip_prefix(".route(\"").and_then(|l| l.split_once("\", ")) else {

@@ -537,14 +537,16 @@ paths:
     post:
       tags: [operators]
       operationId: delete_series
-      summary: Deletes samples by selector and time range; also accepts PUT
-      parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/match'}, {$ref: '#/components/parameters/start'}, {$ref: '#/components/parameters/end'}, {name: dry_run, in: query, description: Only count what would be deleted, schema: {type: boolean}}]
-      responses:
+      summary: Deletes samples by selector and time range
+      parameters: &delete [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/match'}, {$ref: '#/components/parameters/start'}, {$ref: '#/components/parameters/end'}, {name: dry_run, in: query, description: Only count what would be deleted, schema: {type: boolean}}]
+      responses: &deleted
         '200': {description: The result of a dry run, content: {application/json: {schema: {$ref: '#/components/schemas/Success'}}}}
         '204': {description: No later query returns the samples}
         default: {$ref: '#/components/responses/Error'}
+    put: {tags: [operators], operationId: delete_series_put, summary: Same as POST, parameters: *delete, responses: *deleted}
   /api/v1/admin/tsdb/clean_tombstones:
-    post: {tags: [operators], operationId: clean_tombstones, summary: Rewrites the blocks that hold deleted samples; also accepts PUT, parameters: *tenant, responses: *done}
+    put: {tags: [operators], operationId: clean_tombstones_put, summary: Same as POST, parameters: *tenant, responses: *done}
+    post: {tags: [operators], operationId: clean_tombstones, summary: Rewrites the blocks that hold deleted samples, parameters: *tenant, responses: *done}
   /api/v1/admin/tsdb/deletes:
     get: {tags: [operators], operationId: deletes, summary: The progress of deletes, parameters: *tenant, responses: *list_replies}
   /compactor/delete_tenant:
@@ -559,13 +561,17 @@ paths:
   /api/v1/admin/imports/{id}/commit:
     post: {tags: [operators], operationId: import_commit, summary: Adds the uploaded blocks that the body lists to the table, parameters: *import, responses: *done}
   /api/v1/import:
-    post: {tags: [write], operationId: import_json, summary: Imports the JSON lines of VictoriaMetrics, parameters: &dump [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}], responses: *imported}
-  /api/v1/import/native:
-    post: {tags: [write], operationId: import_native, summary: Imports the native format of VictoriaMetrics, parameters: *dump, responses: *imported}
-  /api/v1/import/prometheus:
-    post: {tags: [write], operationId: import_prometheus, summary: Imports Prometheus text, parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}, {name: timestamp, in: query, description: Milliseconds for samples without a time; defaults to now, schema: {type: integer}}], responses: *imported}
-  /api/v1/import/csv:
-    post: {tags: [write], operationId: import_csv, summary: Imports CSV, parameters: [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}, {name: format, in: query, required: true, description: 'The columns, such as `1:time:unix_s,2:label:room,3:metric:temperature`', schema: {type: string}}], responses: *imported}
+    post: {tags: [write], operationId: import_json, summary: Imports the JSON lines of VictoriaMetrics, parameters: &json_dump [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}], responses: *imported}
+    put: {tags: [write], operationId: import_json_put, summary: Same as POST, parameters: *json_dump, responses: *imported}
+  /api/v1/import/{format}:
+    post: {tags: [write], operationId: import, summary: Imports CSV or Prometheus text or the native format of VictoriaMetrics, parameters: &dump [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/extra_label'}, {name: format, in: path, required: true, description: The format of the body, schema: {enum: [csv, native, prometheus]}}, {name: format, in: query, description: 'The columns of CSV, such as `1:time:unix_s,2:label:room,3:metric:temperature`', schema: {type: string}}, {name: timestamp, in: query, description: Milliseconds for samples without a time; defaults to now, schema: {type: integer}}], responses: *imported}
+    put: {tags: [write], operationId: import_put, summary: Same as POST, parameters: *dump, responses: *imported}
+  /prometheus/api/v1/import:
+    post: {tags: [write], operationId: prometheus_import_json, summary: 'Same as `/api/v1/import`', parameters: *json_dump, responses: *imported}
+    put: {tags: [write], operationId: prometheus_import_json_put, summary: Same as POST, parameters: *json_dump, responses: *imported}
+  /prometheus/api/v1/import/{format}:
+    post: {tags: [write], operationId: prometheus_import, summary: 'Same as `/api/v1/import/{format}`', parameters: *dump, responses: *imported}
+    put: {tags: [write], operationId: prometheus_import_put, summary: Same as POST, parameters: *dump, responses: *imported}
   /api/v1/admin/cluster/drain:
     post: {tags: [operators], operationId: cluster_drain, summary: Moves all replicas away from a node, parameters: [{name: node, in: query, required: true, description: Node name or id, schema: {type: string}}, {name: fewer_copies, in: query, description: Allow the change even if it lowers the number of copies of a shard below `replication`, schema: {type: boolean}}], responses: *done}
   /api/v1/admin/cluster/activate:
