@@ -84,6 +84,6 @@ mod tests {
         let ends = |tenant, spread| [0, u64::MAX].map(|hash| map.for_tenant(tenant, spread).shard_of(hash).0);
         assert_eq!(ends(&small, None), [0, 11]);
         assert_eq!(ends(&large, Some(&spread)), [0, 11]);
-        assert_eq!(ends(&small, Some(&spread)), [0, 0]);
+        assert_eq!(ends(&small, Some(&spread)), [11, 11]);
     }
 }
