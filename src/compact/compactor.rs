@@ -305,7 +305,8 @@ impl Compactor {
 
     /// Opens blocks with their pending deletes applied.
     pub(super) async fn open(&self, blocks: &[Arc<Block>]) -> Result<Vec<MergeInput>, CompactError> {
-        let inputs = blocks.to_vec().into_iter().map(|block| async move {
+        let blocks = blocks.to_vec();
+        let inputs = blocks.into_iter().map(|block| async move {
             let reader = block.open(Arc::clone(self.editor.bucket.store())).await;
             let reader = reader.map_err(|source| CompactError::Block { block: block.name.clone(), source })?;
             Ok::<_, CompactError>(MergeInput { name: block.name.clone(), rank: block.rank(), reader })

@@ -20,7 +20,9 @@ async fn a_small_tenant_is_flushed_as_one_block_and_a_large_one_stays_spread() {
     };
     write(t).await;
     let moved = async {
-        while node.api_get("cluster", &[]).await.json()["data"]["epochs"].to_string() != r#"[{"epoch":2,"shards":12}]"# {
+        while node.api_get("cluster", &[]).await.json()["data"]["epochs"]
+            != serde_json::json!([{ "epoch": 2, "shards": 12 }])
+        {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
