@@ -323,11 +323,13 @@ async fn a_bucket_is_read_verified_and_taken_over_without_its_cluster() {
     assert_eq!(count(&node.api, ALL, "1d", origin + 4 * HOUR).await, SAMPLES);
     node.stop().await;
 
-    let first_in = |dir: PathBuf| std::fs::read_dir(dir).unwrap().next().unwrap().unwrap().path();
-    let file = first_in(first_in(path.join("tables/anonymous/resolution=1h/kind=hours")));
-    let mut bytes = std::fs::read(&file).unwrap();
-    bytes[40] ^= 1;
-    std::fs::write(&file, bytes).unwrap();
+    // Some of these files have been replaced, and are not read.
+    let entries = |dir: PathBuf| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    for file in entries(path.join("tables/anonymous/resolution=1h/kind=hours")).flat_map(entries) {
+        let mut bytes = std::fs::read(&file).unwrap();
+        bytes[40] ^= 1;
+        std::fs::write(&file, bytes).unwrap();
+    }
     let output = run(&["table", "verify", "--bucket", bucket]);
     assert!(!output.status.success() && String::from_utf8_lossy(&output.stdout).contains("its files have changed"));
 }
