@@ -21,7 +21,7 @@ pub struct ShardMap {
 }
 
 impl ShardMap {
-    /// The shard of a series, by [`series_hash`](crate::model::labels::series_hash): the hash space is cut into equal
+    /// The shard of a series, by [`series_hash`]: the hash space is cut into equal
     /// ranges in order, so that a block's hash range identifies its shard (Lemire's fastrange).
     pub fn shard_of(&self, hash: u64) -> ShardId {
         ShardId(((u128::from(hash) * u128::from(self.shards)) >> 64) as u32)
