@@ -38,7 +38,7 @@ use super::shard_map::{ShardMap, TenantMap};
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
-use crate::store::layout::{DirEncoding, TableDir};
+use crate::store::layout::{DirEncoding, TableDir, parse_flush_app_id};
 
 /// Maximum time from a file's upload to its commit. The sweep deletes only orphans that are older than this.
 pub(crate) const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
@@ -376,8 +376,10 @@ impl State {
                     "BUG: transaction of {app} after the table's version"
                 );
                 // Only a flush is committed in pieces, and its sequence numbers have no gaps.
-                let decided = self.applications.get(app).copied().unwrap_or_default();
-                assert!(transaction.sequence <= decided.saturating_add(1), "BUG: sequence of {app} is missing");
+                let decided = self.applications.get(app).copied();
+                let is_piece = parse_flush_app_id(app).is_some()
+                    && transaction.sequence.checked_sub(1) == Some(decided.unwrap_or(0));
+                assert!(is_piece || Some(transaction.sequence) <= decided, "BUG: sequence of {app} is missing");
             }
         }
         self.check_cluster();

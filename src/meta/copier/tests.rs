@@ -140,16 +140,7 @@ impl NodeRun {
 fn file(sequence: u64) -> AddFile {
     let block = BlockName::of_flush(Epoch(1), ShardId(0), 0, sequence);
     let range = TimeRange::new(0, 7_199_999);
-    let tags = BlockTags {
-        range,
-        shard: None,
-        epoch: None,
-        window_start: 0,
-        generation: 0,
-        sequence,
-        samples: 1,
-        ..BlockTags::new(TimeRange::all(), 0, 0)
-    };
+    let tags = BlockTags { samples: 1, ..BlockTags::new(range, 0, sequence) };
     AddFile {
         file: DataFile::new("raw", "samples", 0, block),
         size: 3,

@@ -95,23 +95,31 @@ fn commit_is_atomic_across_tables_and_idempotent() {
 #[test]
 fn a_table_gets_one_version_however_a_commit_is_split_and_repeated() {
     let mut state = initialised_state();
-    let whole = commit("s", 1, &["a", "b", "c"]);
+    let whole = commit("shard-1-0", 1, &["a", "b", "c"]);
     let table_bytes = whole.tables[0].lines.len();
     let (former, current) = (whole.clone().into_pieces(table_bytes), whole.into_pieces(2 * table_bytes));
     assert_eq!((former.len(), current.len()), (3, 2));
     let mut apply = |command: &Command| {
         let reply = state.apply(Command::decode(&command.encode()).unwrap());
         state.check_invariants();
-        (versions(reply), state.applications.get("s").copied())
+        (versions(reply), state.applications.get("shard-1-0").copied())
     };
     // The former leader stalls after its first piece.
     assert_eq!(apply(&former[0]), ((vec![0], false), None));
     assert_eq!(apply(&current[0]), ((vec![0, 0], false), None));
     assert_eq!(apply(&current[1]), ((vec![0], false), Some(1)));
     assert_eq!(apply(&former[1]), ((vec![0], true), Some(1)));
-    let late = state.apply(Command::CommitPiece(commit("s", 1, &["d"])));
+    let late = state.apply(Command::CommitPiece(commit("shard-1-0", 1, &["d"])));
     assert_eq!(late, MetaReply::Refused(Refusal::NotARepeat("d".into())));
     assert_eq!(state.backlog().0, 3);
+}
+
+#[test]
+#[should_panic(expected = "sequence of compact-a is missing")]
+fn only_a_flush_may_have_an_undecided_transaction() {
+    let mut state = initialised_state();
+    state.apply(Command::CommitPiece(commit("compact-a", 1, &["a"])));
+    state.check_invariants();
 }
 
 #[test]

@@ -34,16 +34,7 @@ fn file(epoch: u64, sequence: u64, kind: &str) -> DataFile {
 
 fn add(file: DataFile, sequence: u64) -> AddFile {
     let range = TimeRange::new(0, 1);
-    let tags = BlockTags {
-        range,
-        shard: None,
-        epoch: None,
-        window_start: 0,
-        generation: 0,
-        sequence,
-        samples: 1,
-        ..BlockTags::new(TimeRange::all(), 0, 0)
-    };
+    let tags = BlockTags { samples: 1, ..BlockTags::new(range, 0, sequence) };
     AddFile { file, size: 1, modified_ms: 1, stats: FileStats::default(), tags }
 }
 
