@@ -105,6 +105,8 @@ pub enum Command {
     RecordTime(i64),
     /// Sets the bucket's new URL.
     MoveBucket(String),
+    /// Drops the transactions of retired epochs from all tables, and refuses further commits of their shards.
+    ForgetRetiredFlushes,
 }
 
 /// The parameters for bootstrapping a cluster.
@@ -285,6 +287,9 @@ impl Command {
             Self::MoveBucket(url) => {
                 w.number(19).text(url);
             }
+            Self::ForgetRetiredFlushes => {
+                w.number(23);
+            }
         }
         w.0.into()
     }
@@ -330,6 +335,7 @@ impl Command {
                 Self::CommitIf { commit: decode_nested_commit(&mut r)?, version, epoch }
             }
             22 => Self::CommitPiece(decode_nested_commit(&mut r)?),
+            23 => Self::ForgetRetiredFlushes,
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end()?;

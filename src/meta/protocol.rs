@@ -11,7 +11,7 @@
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice.
 
 /// The level of this build.
-pub(crate) const CURRENT: u32 = 7;
+pub(crate) const CURRENT: u32 = 8;
 
 /// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
@@ -51,6 +51,9 @@ pub(crate) const HOME_SHARDS: u32 = 7;
 
 /// A commit may be split into pieces.
 pub(crate) const COMMIT_PIECES: u32 = 7;
+
+/// Meta may forget the transactions of retired epochs.
+pub(crate) const FORGOTTEN_FLUSHES: u32 = 8;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

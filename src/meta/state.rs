@@ -40,6 +40,10 @@ use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir, parse_flush_app_id};
 
+/// The last sequence number of a shard whose transactions are forgotten. Any later commit of the shard then counts as a
+/// repeat that no table has, and is refused.
+const RETIRED_SEQUENCE: u64 = u64::MAX;
+
 /// Maximum time from a file's upload to its commit. The sweep deletes only orphans that are older than this.
 pub(crate) const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
 /// Maximum size of one table's pending versions. Flushes upload before they commit, so this is reached only if the
@@ -192,6 +196,7 @@ impl State {
                 self.time = Some(RecordedTime::after(self.time, now_ms, has_data));
                 Ok(MetaReply::Done)
             }
+            Command::ForgetRetiredFlushes => Ok(self.forget_retired_flushes()),
             Command::Bootstrapped(groups) => {
                 self.initial_members.retain(|group, _| !groups.contains(group));
                 Ok(MetaReply::Done)
@@ -343,6 +348,27 @@ impl State {
         table.transactions.insert(commit.app.clone(), TableTransaction { sequence: commit.sequence, version });
         table.pending.push_back(content.freeze());
         version
+    }
+
+    /// Whether any table has a transaction that [`Command::ForgetRetiredFlushes`] would drop.
+    pub fn has_retired_flushes(&self) -> bool {
+        self.applications.iter().any(|(app, last)| *last != RETIRED_SEQUENCE && self.is_retired(app))
+    }
+
+    fn is_retired(&self, app: &str) -> bool {
+        let is_live = |epoch| epoch >= self.shard_map.epoch || self.epochs.iter().any(|map| map.epoch == epoch);
+        parse_flush_app_id(app).is_some_and(|(epoch, _)| !is_live(epoch))
+    }
+
+    /// Without this, every epoch would leave a transaction per shard in every table.
+    fn forget_retired_flushes(&mut self) -> MetaReply {
+        let retired: BTreeSet<String> = self.applications.keys().filter(|app| self.is_retired(app)).cloned().collect();
+        for table in self.tables.values_mut().filter(|table| table.transactions.keys().any(|app| retired.contains(app)))
+        {
+            Arc::make_mut(table).transactions.retain(|app, _| !retired.contains(app));
+        }
+        self.applications.extend(retired.into_iter().map(|app| (app, RETIRED_SEQUENCE)));
+        MetaReply::Done
     }
 
     fn copied(&mut self, copies: &[(TenantId, u64)]) -> Result<MetaReply, Refusal> {

@@ -19,8 +19,8 @@ use crate::env::work::run_blocking;
 use crate::ingest::Ingest;
 use crate::ingest::decode::exposition;
 use crate::ingest::outcome::Rejections;
-use crate::meta;
 use crate::meta::sweep::Sweep;
+use crate::meta::{self, Command, protocol};
 use crate::model::{Batch, Labels, NodeId, TenantId};
 use crate::store::gc::LogRetention;
 use crate::store::{self, Bucket, Tables, staged};
@@ -142,6 +142,7 @@ impl Sweeper {
             if !self.meta.group.is_leader() {
                 continue;
             }
+            self.forget_retired_flushes().await;
             if let Err(reason) = self.check_ownership(was_owned).await {
                 tracing::error!(bucket = self.bucket.url(), reason, "skipping the sweep: ownership check failed");
                 continue;
@@ -165,6 +166,16 @@ impl Sweeper {
                 foreign = stats.foreign,
                 "swept the bucket"
             );
+        }
+    }
+
+    async fn forget_retired_flushes(&self) {
+        let state = self.meta.views.current();
+        if state.protocol_level() >= protocol::FORGOTTEN_FLUSHES
+            && state.has_retired_flushes()
+            && let Err(e) = self.meta.propose(Command::ForgetRetiredFlushes).await
+        {
+            tracing::debug!(error = %e, "cannot forget the flushes of retired epochs, the next sweep tries again");
         }
     }
 

@@ -99,6 +99,7 @@ fn command() -> impl Strategy<Value = Command> {
         placement().prop_map(Command::CreateAlerting),
         any::<i64>().prop_map(Command::RecordTime),
         ".{0,9}".prop_map(Command::MoveBucket),
+        Just(Command::ForgetRetiredFlushes),
         commit,
         vec((tenant(), any::<u64>()), 0..5).prop_map(Command::Copied),
     ]

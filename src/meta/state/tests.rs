@@ -135,6 +135,33 @@ fn snapshot_keeps_the_spread_tenants_with_and_without_a_recorded_time() {
 }
 
 #[test]
+fn forgets_the_flushes_of_a_retired_epoch_and_refuses_later_ones() {
+    let mut state = initialised_state();
+    let shards = vec![Placement::single(ReplicaId(99), NodeId(1))];
+    assert_eq!(state.apply(Command::Reshard { epoch: Epoch(2), shards, spread: None }), MetaReply::Done);
+    for app in ["compact-a", "shard-1-0", "shard-2-0"] {
+        versions(state.apply(Command::Commit(commit(app, 1, &["a"]))));
+    }
+    let forget = |state: &mut State| {
+        assert_eq!(state.apply(Command::ForgetRetiredFlushes), MetaReply::Done);
+        state.check_invariants();
+        assert!(!state.has_retired_flushes());
+        state.tables[&tenant("a")].transactions.keys().cloned().collect::<Vec<_>>()
+    };
+    assert_eq!(forget(&mut state), ["compact-a", "shard-1-0", "shard-2-0"], "the first epoch still has samples");
+    for shard in 0..12 {
+        state.apply(Command::Emptied(crate::meta::shard_group(Epoch(1), crate::model::ShardId(shard))));
+    }
+    assert!(state.has_retired_flushes());
+    assert_eq!(forget(&mut state), ["compact-a", "shard-2-0"]);
+    for sequence in [1, 2] {
+        let late = state.apply(Command::Commit(commit("shard-1-0", sequence, &["a"])));
+        assert_eq!(late, MetaReply::Refused(Refusal::NotARepeat("a".into())));
+    }
+    assert_eq!(crate::meta::snapshot::decode(crate::meta::snapshot::encode(&state).into()).unwrap(), state);
+}
+
+#[test]
 fn rejects_a_repeat_that_names_another_table() {
     let mut state = initialised_state();
     state.apply(Command::Commit(commit("s", 5, &["a"])));
