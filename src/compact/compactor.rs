@@ -265,10 +265,14 @@ impl Compactor {
     fn next_job(&self, table: &TableSnapshot, eligibility: Eligibility) -> Option<CompactionJob> {
         let quarantined = self.quarantined.lock().keys().cloned().collect();
         let (limits, now) = (self.config.limits_of(table.tenant()), self.clock.now_ms());
+        // A tenant in one shard has only twelve flushes a day, too few to be worth merging before the day is over.
+        let state = self.views.current();
+        let is_small = state.tenant_map(state.shard_map, table.tenant()).home.is_some();
         limits.block_lengths(false).into_iter().find_map(|(min_age_ms, longest_ms)| {
             let ended_by_ms = if min_age_ms == 0 { i64::MAX } else { now.saturating_sub(min_age_ms) };
             let eligibility = Eligibility { ended_by_ms: ended_by_ms.min(eligibility.ended_by_ms), ..eligibility };
-            jobs(table, eligibility, &quarantined, longest_ms).into_iter().next()
+            let mut jobs = jobs(table, eligibility, &quarantined, longest_ms).into_iter();
+            jobs.find(|job| !(is_small && job.is_interim(longest_ms)))
         })
     }
 

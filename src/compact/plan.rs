@@ -78,6 +78,14 @@ pub(crate) struct CompactionJob {
     pub blocks: Vec<Arc<Block>>,
 }
 
+impl CompactionJob {
+    /// Whether the job's blocks would be merged again with the rest of their day, in a table whose periods are at most
+    /// `longest_ms` long.
+    pub(super) fn is_interim(&self, longest_ms: i64) -> bool {
+        self.length < DAY_MS && DAY_MS <= longest_ms
+    }
+}
+
 /// Plans the jobs of a table, oldest first. Periods are at most `longest_ms` long, except that 2 h is always allowed.
 /// Blocks in `excluded` are skipped.
 pub(crate) fn jobs(

@@ -186,6 +186,18 @@ fn finished_idle_periods_with_several_blocks_are_eligible() {
 }
 
 #[test]
+fn a_job_is_interim_only_if_its_day_is_merged_later() {
+    let table = table(&[flushed_file(0, 1, 0), flushed_file(7_200_000, 2, 0)]);
+    let is_interim = |ended_by_ms, longest_ms| {
+        let planned = jobs(&table, Eligibility { ended_by_ms, ..Eligibility::ALWAYS }, &BTreeSet::new(), longest_ms);
+        planned.iter().map(|job| job.is_interim(longest_ms)).collect::<Vec<_>>()
+    };
+    assert_eq!(is_interim(DAY_MS / 2, i64::MAX), [true]);
+    assert_eq!(is_interim(DAY_MS, i64::MAX), [false]);
+    assert_eq!(is_interim(DAY_MS, DAY_MS / 2), [false], "the retention is too short for blocks of a day");
+}
+
+#[test]
 fn compaction_output_is_merged_again_only_with_new_blocks() {
     let part = |part: usize, sequence: u64| {
         let mut add = flushed_file(0, sequence, 50);
