@@ -21,6 +21,7 @@ mod bucket;
 mod clocks;
 pub(crate) mod components;
 mod data_dir;
+mod eraser;
 mod failover;
 pub(crate) mod identity;
 mod joining;

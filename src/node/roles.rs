@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 
 use super::background;
 use super::components::Components;
+use super::eraser::LogEraser;
 use crate::api::grpc;
 use crate::compact::{CompactOptions, Compactor};
 use crate::env::SystemRng;
@@ -52,6 +53,8 @@ impl Components {
         ensure!(is_first_call && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
         self.host.set_accepts_leadership(true);
         tasks.spawn_boxed(self.sweeper().run());
+        let eraser = LogEraser { host: self.host.clone(), views: self.meta.views.clone(), shards: shards.clone() };
+        tasks.spawn_boxed(eraser.run(self.config.store.gc_interval));
         let compactor = Arc::new(self.compactor(deleter));
         if self.config.compaction.enabled {
             tasks.spawn_boxed(Arc::clone(&compactor).run());

@@ -34,7 +34,7 @@ pub(crate) struct LogContext {
 pub(crate) struct LogUsage {
     pub(crate) newest: u64,
     pub(crate) live_bytes: u64,
-    /// Segments up to this number must be deleted to meet the size limit.
+    /// Segments up to this number are due for deletion: to meet the size limit, or to erase them.
     pub(crate) trim_up_to: Option<u64>,
 }
 

@@ -1,24 +1,18 @@
 //! Hosts all groups of a node: opens the log, starts groups on it and limits its size.
 //!
-//! *Terms:* a group *pins* the segments that hold its unpurged entries; *carrying over* rewrites those entries at the
-//! log's end.
-//!
-//! *Flow:* after each new segment, if the log exceeds its size limit, the groups that pin the oldest segments are
-//! snapshotted and purged. Entries that cannot be purged are carried over.
-//!
 //! *Invariants:* the log never grows much beyond [`HostOptions::snapshot_log_bytes`], or twice the size of the entries
 //! that cannot be purged. A log failure is fatal for the node: [`Host::fatal`] resolves.
 //!
 //! *Not here:* which groups a node has (`meta`).
 
+mod trim;
+
 use std::collections::BTreeMap;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
 use openraft::{Config, ServerState, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::sync::{RwLock, Semaphore};
@@ -42,9 +36,6 @@ use crate::env::disk::{self, Disk};
 use crate::env::work::spawn;
 use crate::env::{Clock, Rng};
 use crate::model::ids::NodeId;
-
-/// Maximum number of groups snapshotted concurrently to shorten the log.
-const SNAPSHOT_CONCURRENCY: usize = 4;
 
 /// How long a single-replica group may take to elect itself.
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -116,6 +107,7 @@ struct HostInner {
     inflight: Arc<Semaphore>,
     trimmer: Mutex<Option<JoinHandle<()>>>,
     accepts_leadership: AtomicBool,
+    has_kept_entries: AtomicBool,
 }
 
 impl Host {
@@ -179,6 +171,7 @@ impl Host {
                 inflight,
                 trimmer,
                 accepts_leadership,
+                has_kept_entries: AtomicBool::new(false),
             }),
         };
         let weak = Arc::downgrade(&host.inner);
@@ -349,51 +342,6 @@ impl Host {
             inner.log.delete_group(&log).await.map_err(RaftError::fatal)?;
         }
         self.snapshots(id).remove_all().map_err(RaftError::disk(format!("remove snapshots of group {id}")))
-    }
-
-    /// Releases the oldest segments if the log exceeds its size limit.
-    async fn trim(&self) {
-        let Some(trim_up_to) = self.inner.shared.usage().trim_up_to else { return };
-        let pinning_groups =
-            || self.groups().into_iter().filter(|group| group.inner.log.oldest_segment() <= trim_up_to);
-        stream::iter(pinning_groups())
-            .for_each_concurrent(SNAPSHOT_CONCURRENCY, async |group| {
-                let release_result = match group.snapshot_now().await {
-                    Ok(_) if group.inner.log.oldest_segment() <= trim_up_to => group.release_log().await,
-                    result => result,
-                };
-                if let Err(e) = release_result {
-                    tracing::warn!(group = group.id().0, error = %e, "could not shorten the log");
-                }
-            })
-            .await;
-        let pinning_logs: Vec<_> = pinning_groups().map(|group| group.inner.log.clone()).collect();
-        if let Err(e) = self.carry_over(&pinning_logs, trim_up_to).await {
-            tracing::warn!(error = %e, "could not shorten the log");
-        }
-    }
-
-    /// Rewrites entries that could not be purged (no quorum, or a slow follower still reads them) at the end of the
-    /// log, oldest first. Moves at most half a segment per new segment, so that it cannot keep triggering itself.
-    async fn carry_over(&self, pinning_logs: &[Arc<GroupLog>], trim_up_to: u64) -> io::Result<()> {
-        let mut budget = self.inner.options.segment_bytes / 2;
-        while let Some(oldest) =
-            pinning_logs.iter().map(|log| log.oldest_segment()).min().filter(|oldest| *oldest <= trim_up_to)
-        {
-            let before = budget;
-            for log in pinning_logs {
-                while budget > 0 {
-                    match self.inner.log.carry_over(log, oldest, budget).await? {
-                        0 => break,
-                        bytes => budget = budget.saturating_sub(bytes),
-                    }
-                }
-            }
-            if budget == 0 || budget == before {
-                break;
-            }
-        }
-        Ok(())
     }
 
     /// Bytes in all segments of the log.

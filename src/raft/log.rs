@@ -122,6 +122,12 @@ impl Log {
         Ok(())
     }
 
+    /// Starts a segment in a new file, and marks all earlier segments for erasure.
+    pub(crate) async fn rotate(&self) -> io::Result<()> {
+        let Some(any_group) = self.groups().pop() else { return Ok(()) };
+        self.write(&any_group, LogOpKind::Rotate).await
+    }
+
     /// Saves a vote; durable when it returns.
     pub(crate) async fn save_vote(&self, group: &Arc<GroupLog>, vote: Vote) -> io::Result<()> {
         self.write(group, LogOpKind::Vote(vote)).await

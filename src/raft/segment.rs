@@ -163,6 +163,12 @@ impl Segments {
         self.disk.sync_dir(&self.dir)
     }
 
+    /// Removes the spare, if there is one. The next `create` makes that durable.
+    pub(crate) fn remove_spare(&self) -> io::Result<()> {
+        let spare = self.dir.join(SPARE);
+        if self.disk.open(&spare).is_ok() { self.disk.remove(&spare) } else { Ok(()) }
+    }
+
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }

@@ -63,6 +63,8 @@ pub(crate) enum LogOpKind {
     Deleted,
     /// Writes only the newest commit index, if it is still unwritten.
     Flush,
+    /// Starts a segment in a new file, and marks all earlier segments for erasure.
+    Rotate,
 }
 
 impl LogOp {
@@ -105,6 +107,8 @@ pub(crate) struct LogWriter {
     /// The group, index and size in bytes of each cached entry, oldest first.
     cached: VecDeque<(Arc<GroupLog>, u64, usize)>,
     cached_bytes: u64,
+    /// Segments below this number are being erased: they are due for deletion, and their files are not reused.
+    first_reusable: u64,
 }
 
 impl LogWriter {
@@ -133,6 +137,7 @@ impl LogWriter {
             buf,
             cached: VecDeque::new(),
             cached_bytes: 0,
+            first_reusable: 0,
         };
         this.encode_checkpoints();
         this.shared.wait_for_space(|| this.write_buffer())?;
@@ -201,7 +206,12 @@ impl LogWriter {
             return Err(io::Error::other(reason));
         }
         let mut locations = VecDeque::new();
-        if self.end + bytes as u64 > self.options.segment_bytes && self.end > HEADER as u64 {
+        let is_rotation_requested = ops.iter().any(|op| matches!(op.kind, LogOpKind::Rotate));
+        if is_rotation_requested {
+            self.segments.remove_spare()?;
+            self.first_reusable = self.active.number + 1;
+        }
+        if is_rotation_requested || (self.end + bytes as u64 > self.options.segment_bytes && self.end > HEADER as u64) {
             let shared = Arc::clone(&self.shared);
             shared.wait_for_space(|| self.rotate())?;
         }
@@ -265,7 +275,7 @@ impl LogWriter {
                 self.buf.push(FrameHeader::new(FrameKind::GroupDeleted, id), |_| {});
                 self.tails.remove(&id);
             }
-            LogOpKind::Flush => {}
+            LogOpKind::Flush | LogOpKind::Rotate => {}
         }
         0
     }
@@ -350,7 +360,7 @@ impl LogWriter {
                     op.group.record_write(&entry.log_id, FrameLocation { segment: self.active.clone(), offset, len });
                 }
             }
-            LogOpKind::Created | LogOpKind::Deleted | LogOpKind::Flush => {}
+            LogOpKind::Created | LogOpKind::Deleted | LogOpKind::Flush | LogOpKind::Rotate => {}
             LogOpKind::Vote(vote) => op.group.state.lock().vote = Some(vote),
             LogOpKind::TruncateAfter(last, slots) => {
                 op.group.record_truncation(last.as_ref());
@@ -381,7 +391,10 @@ impl LogWriter {
     fn delete_unused_segments(&mut self) -> io::Result<()> {
         while let Some((oldest, len)) = self.old_segments.pop_front() {
             match Arc::try_unwrap(oldest) {
-                Ok(unused) => self.segments.remove(unused, self.options.recycle)?,
+                Ok(unused) => {
+                    let recycle = self.options.recycle && unused.number >= self.first_reusable;
+                    self.segments.remove(unused, recycle)?;
+                }
                 Err(needed) => {
                     self.old_segments.push_front((needed, len));
                     break;
@@ -390,10 +403,10 @@ impl LogWriter {
         }
         let live_bytes = self.old_segments.iter().map(|(_, len)| len).sum::<u64>() + self.end;
         let mut remaining_bytes = live_bytes;
-        let trim_up_to = self.old_segments.iter().take_while(|(_, len)| {
+        let trim_up_to = self.old_segments.iter().take_while(|(segment, len)| {
             let too_long = remaining_bytes > self.options.log_bytes;
             remaining_bytes -= len;
-            too_long
+            too_long || segment.number < self.first_reusable
         });
         let trim_up_to = trim_up_to.last().map(|(segment, _)| segment.number);
         self.shared

@@ -186,3 +186,35 @@ async fn no_parameter_of_a_delete_is_ignored() {
     }
     node.stop().await;
 }
+
+/// The files below `dir` that contain `text`.
+fn files_containing(dir: &Path, text: &str) -> Vec<std::path::PathBuf> {
+    let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    // A file may be deleted between the listing and the read.
+    let contains = |path: &Path| std::fs::read(path).is_ok_and(|b| memchr::memmem::find(&b, text.as_bytes()).is_some());
+    paths
+        .flat_map(|p| if p.is_dir() { files_containing(&p, text) } else { Vec::from_iter(contains(&p).then_some(p)) })
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_series_leaves_the_raft_log_of_an_idle_node() {
+    let (dir, t, secret) = (tempfile::tempdir().unwrap(), now_ms(), "Xq7vZ2kPw9");
+    let node = TestNode::start_with(dir.path(), &[("store.gc_interval", "10s")], &[]).await;
+    let deleted = super::requests::series(&[("__name__", "logins"), ("user", secret)], &[(t, 1.0)]);
+    assert_eq!(node.write_as("anonymous", vec![deleted, metric("kept", &[(t, 2.0)])]).await.status, 204);
+    let raft = dir.path().join("data/raft");
+    assert_ne!(files_containing(&raft, secret), [] as [&Path; 0]);
+    assert_eq!(node.delete(&[("match[]", "logins")]).await.status, 204);
+    let erased = async {
+        while !files_containing(&raft, secret).is_empty() {
+            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        }
+    };
+    let timeout = tokio::time::timeout(std::time::Duration::from_secs(120), erased).await;
+    assert!(timeout.is_ok(), "{:?}", files_containing(&raft, secret));
+    node.stop().await;
+    let node = TestNode::start(dir.path()).await;
+    assert_eq!(node.values("kept").await, [2.0]);
+    node.stop().await;
+}
