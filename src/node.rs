@@ -178,7 +178,7 @@ impl RunningNode {
         components.persist_horizons(&mut background);
         let cache = components.cache().await?;
         let RunningRoles { ingest, queries, compactor } =
-            components.start_roles(&shards, Arc::new(cache.clone()), &mut background)?;
+            components.start_roles(&shards, Some(cache.clone()), &mut background)?;
         components.monitor_ingest(&ingest, &mut background);
         components.metrics.alerting.register_prometheus_names(root.unprefixed());
         let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, &mut background)?;

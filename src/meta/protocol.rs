@@ -55,6 +55,9 @@ pub(crate) const COMMIT_PIECES: u32 = 7;
 /// Meta may forget the transactions of retired epochs.
 pub(crate) const FORGOTTEN_FLUSHES: u32 = 8;
 
+/// Nodes read data files from each other's caches.
+pub(crate) const SHARED_CACHE: u32 = 8;
+
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
 

@@ -1,4 +1,8 @@
 //! Starts the roles of a node and connects them, for real and simulated nodes alike.
+//!
+//! *Invariants:* the node accepts the leadership of a group only once it can serve the group's requests.
+//!
+//! *Not here:* building the write and read paths (`components`), rules (`rules`).
 
 use std::sync::Arc;
 
@@ -20,6 +24,8 @@ use crate::ingest::spread::SpreadPlanner;
 use crate::ingest::{Ingest, Shards};
 use crate::meta::{Copier, TableEditor};
 use crate::query::Queries;
+use crate::query::remote::cache::CacheClient;
+use crate::store::CachedStore;
 
 /// The roles that serve requests.
 pub(crate) struct RunningRoles {
@@ -30,17 +36,23 @@ pub(crate) struct RunningRoles {
 
 impl Components {
     /// Starts the write and read paths and the maintenance of the bucket, then lets the node lead groups. Queries read
-    /// blocks through `store`.
+    /// blocks through `cache`, or straight from the bucket if there is none.
     pub(crate) fn start_roles(
         &self,
         shards: &Shards,
-        store: Arc<dyn ObjectStore>,
+        cache: Option<CachedStore>,
         tasks: &mut JoinSet<()>,
     ) -> anyhow::Result<RunningRoles> {
         tasks.spawn_boxed(self.copier().run());
         let ingest = Arc::new(self.ingest(shards.clone()));
         tasks.spawn_boxed(Arc::clone(&ingest.flusher).run(self.config.flush.check_interval));
         let heads = self.heads(shards.clone());
+        let shared_cache = cache.clone().filter(|_| self.shares_cache());
+        if let Some(cache) = &shared_cache {
+            cache.share(CacheClient::new(self.me.node(), self.meta.clone()));
+        }
+        let store =
+            cache.map_or_else(|| Arc::clone(self.bucket.store()), |cache| Arc::new(cache) as Arc<dyn ObjectStore>);
         let queries = Arc::new(self.queries(shards.clone(), heads.clone(), store));
         let is_first_call = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
         let deleter = Arc::new(Deleter { me: self.me.node(), shards: shards.clone(), editor: self.editor() });
@@ -49,6 +61,7 @@ impl Components {
             deleter: Arc::clone(&deleter),
             heads,
             queries: Arc::clone(&queries),
+            shared_cache,
         };
         ensure!(is_first_call && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
         self.host.set_accepts_leadership(true);
@@ -70,6 +83,11 @@ impl Components {
         tasks.spawn_boxed(background::count_active(Arc::clone(ingest)));
         let (meta, shards) = (self.meta.clone(), ingest.flusher.shards.clone());
         tasks.spawn_boxed(SpreadPlanner { meta, shards, config: self.config.clone() }.run(SystemRng));
+    }
+
+    /// Sharing pays only if it saves disk space, and if the bucket is slower than another node.
+    fn shares_cache(&self) -> bool {
+        self.config.store.cache_disk_bytes.0 > 0 && self.bucket.directory().is_none()
     }
 
     fn copier(&self) -> Copier {

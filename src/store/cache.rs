@@ -13,24 +13,30 @@
 //!
 //! *Terms:*
 //! - *part*: an aligned 64 KiB range of a file, the unit of caching.
+//! - *owner*: the node that keeps a file on its disk. Other nodes keep its parts only in memory.
 //! - *fetch*: one range request for consecutive parts, shared by all readers that need them.
 //!
 //! *Flow:*
 //! 1. Look up the parts that cover the requested ranges.
-//! 2. Join in-flight fetches of missing parts. Fetch the rest, coalescing neighbours even across small gaps.
+//! 2. Join in-flight fetches of missing parts. Fetch the rest, coalescing neighbours even across small gaps, from the
+//!    file's owner if that is another node, and otherwise from the bucket.
 //! 3. Cache the fetched parts and assemble the ranges.
 //!
-//! *Not here:* choosing the ranges to read (`block`), retries (`bucket`).
+//! *Not here:* choosing the ranges to read (`block`), retries (`bucket`), choosing and calling owners
+//! (`query::remote::cache`).
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
-use foyer::{BlockEngineConfig, Code, DeviceBuilder, FsDeviceBuilder, HybridCache, HybridCacheBuilder};
+use foyer::{
+    BlockEngineConfig, Code, DeviceBuilder, FsDeviceBuilder, HybridCache, HybridCacheBuilder, HybridCacheProperties,
+    Location,
+};
 use futures::future::{BoxFuture, FutureExt, Shared, WeakShared, join_all};
 use futures::stream::BoxStream;
 use object_store::path::Path;
@@ -49,6 +55,8 @@ use super::metrics::Metrics;
 pub(crate) const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
 /// Maximum parts per request (4 MiB).
 const MAX_PARTS_PER_FETCH: u64 = 64;
+/// The size of the largest fetch.
+pub(crate) const MAX_FETCH_BYTES: u64 = MAX_PARTS_PER_FETCH * CACHE_PART_BYTES;
 /// Largest gap, in parts, that is fetched to avoid a separate request.
 const MAX_GAP_PARTS: u64 = 4;
 /// Size of each of the two disk write buffers. Both stay in memory.
@@ -63,6 +71,21 @@ pub struct CacheConfig {
     pub disk: Option<(PathBuf, usize)>,
     /// Cluster id and bucket URL. Separates the entries of different clusters and buckets.
     pub namespace: String,
+}
+
+/// The caches of other nodes.
+#[async_trait::async_trait]
+pub(crate) trait RemoteCaches: Send + Sync {
+    /// Reads a range from the file's owner. Returns `None` if this node is the owner, or if the owner fails.
+    async fn read(&self, file: &Path, range: Range<u64>) -> Option<Bytes>;
+}
+
+/// The requester of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Requester {
+    ThisNode,
+    /// Such a read is never forwarded, and joins no fetch that may be: two nodes can take each other for the owner.
+    OtherNode,
 }
 
 /// Identifies a part by the 128-bit hash of namespace and object key, and by its index in the file.
@@ -94,13 +117,16 @@ impl Code for CachePartKey {
 type FetchedParts = Arc<Vec<Bytes>>;
 type FetchFuture = BoxFuture<'static, Result<FetchedParts, Arc<object_store::Error>>>;
 
+type InflightKey = (CachePartKey, Requester);
+
 struct CachedStoreInner {
     store: Arc<dyn ObjectStore>,
     cache: HybridCache<CachePartKey, Bytes>,
     namespace: String,
     metrics: Metrics,
     /// Maps each part being fetched to its request and the index of that request's first part.
-    inflight: Mutex<HashMap<CachePartKey, (WeakShared<FetchFuture>, u64)>>,
+    inflight: Mutex<HashMap<InflightKey, (WeakShared<FetchFuture>, u64)>>,
+    remote: OnceLock<Box<dyn RemoteCaches>>,
 }
 
 /// An object store that caches range reads; cheap to clone.
@@ -112,7 +138,7 @@ pub struct CachedStore {
 /// Removes a request from `inflight` when it completes or all its readers drop it.
 struct InflightFetchGuard {
     inner: Arc<CachedStoreInner>,
-    keys: Vec<CachePartKey>,
+    keys: Vec<InflightKey>,
 }
 
 impl Drop for InflightFetchGuard {
@@ -145,8 +171,19 @@ impl CachedStore {
             }
         };
         let cache = builder.build().await.map_err(cache_error)?;
-        let inner = CachedStoreInner { store, cache, namespace: config.namespace, metrics, inflight: Mutex::default() };
+        let (namespace, inflight, remote) = (config.namespace, Mutex::default(), OnceLock::new());
+        let inner = CachedStoreInner { store, cache, namespace, metrics, inflight, remote };
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// Reads the files of other owners through `remote` from now on. Only the first call has an effect.
+    pub(crate) fn share(&self, remote: impl RemoteCaches + 'static) {
+        self.inner.remote.get_or_init(|| Box::new(remote));
+    }
+
+    /// Reads a range for a node that takes this one for the file's owner.
+    pub(crate) async fn read_as_owner(&self, location: &Path, range: Range<u64>) -> Result<Bytes> {
+        Ok(self.read(location, &[range], Requester::OtherNode).await?.swap_remove(0))
     }
 
     /// Writes in-memory entries to disk, so that they survive a restart.
@@ -161,18 +198,23 @@ impl CachedStore {
         }
     }
 
-    async fn read(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
+    async fn read(&self, location: &Path, ranges: &[Range<u64>], requester: Requester) -> Result<Vec<Bytes>> {
         let mut requested = BTreeSet::new();
         for range in ranges.iter().filter(|range| range.start < range.end) {
             requested.extend(range.start / CACHE_PART_BYTES..=(range.end - 1) / CACHE_PART_BYTES);
         }
         let file = xxh3_128(format!("{}\n{location}", self.inner.namespace).as_bytes());
-        let parts = self.parts(location, file, &requested).await?;
+        let parts = self.parts(location, (file, requester), &requested).await?;
         Ok(ranges.iter().map(|range| assemble(range, &parts)).collect())
     }
 
     /// Returns the requested parts of a file, fetching any that are not cached.
-    async fn parts(&self, location: &Path, file: u128, requested: &BTreeSet<u64>) -> Result<HashMap<u64, Bytes>> {
+    async fn parts(
+        &self,
+        location: &Path,
+        (file, requester): (u128, Requester),
+        requested: &BTreeSet<u64>,
+    ) -> Result<HashMap<u64, Bytes>> {
         let lookup = |&part: &u64| async move {
             let found = self.inner.cache.get(&CachePartKey { file, part }).await.unwrap_or_else(|e| {
                 tracing::debug!(error = %e, "cannot read disk cache, fetching from the bucket instead");
@@ -197,7 +239,7 @@ impl CachedStore {
         self.add_to_query_stats(|s| &s.cache_hits, parts.len());
         self.add_to_query_stats(|s| &s.cache_misses, missing.len());
         if !missing.is_empty() {
-            let part_fetches = self.join_or_start_fetches(location, file, &missing);
+            let part_fetches = self.join_or_start_fetches(location, (file, requester), &missing);
             let waits = part_fetches.into_iter().map(|(part, first, fetch)| async move { (part, first, fetch.await) });
             for (part, first, fetched) in join_all(waits).await {
                 let fetched = fetched.map_err(|e| shared_error(location, e))?;
@@ -211,10 +253,10 @@ impl CachedStore {
     fn join_or_start_fetches(
         &self,
         location: &Path,
-        file: u128,
+        (file, requester): (u128, Requester),
         missing: &[u64],
     ) -> Vec<(u64, u64, Shared<FetchFuture>)> {
-        let key = |part| CachePartKey { file, part };
+        let key = |part| (CachePartKey { file, part }, requester);
         let mut part_fetches = Vec::with_capacity(missing.len());
         let mut inflight = self.inner.inflight.lock();
         let mut to_fetch = Vec::with_capacity(missing.len());
@@ -233,7 +275,7 @@ impl CachedStore {
                 rest = later;
                 let keys: Vec<_> = request.iter().map(|&part| key(part)).collect();
                 let last = request[request.len() - 1];
-                let fetch = self.fetch(location.clone(), file, first..last + 1, keys.clone()).shared();
+                let fetch = self.fetch(location.clone(), (file, requester), first..last + 1, keys.clone()).shared();
                 if let Some(weak) = fetch.downgrade() {
                     inflight.extend(keys.into_iter().map(|key| (key, (weak.clone(), first))));
                 }
@@ -244,29 +286,52 @@ impl CachedStore {
     }
 
     /// Fetches consecutive parts in one request. They are cached before the request is removed from `inflight`.
-    fn fetch(&self, location: Path, file: u128, parts: Range<u64>, keys: Vec<CachePartKey>) -> FetchFuture {
+    fn fetch(
+        &self,
+        location: Path,
+        (file, requester): (u128, Requester),
+        parts: Range<u64>,
+        keys: Vec<InflightKey>,
+    ) -> FetchFuture {
         let (inner, stats) = (self.inner.clone(), fetch_stats::current());
         let guard = InflightFetchGuard { inner: inner.clone(), keys };
         async move {
             let _guard = guard;
-            inner.metrics.fetch_requests.inc();
             let range = parts.start * CACHE_PART_BYTES..parts.end * CACHE_PART_BYTES;
-            let bytes = inner.store.get_range(&location, range).await.map_err(|e| {
-                inner.metrics.fetch_errors.inc();
-                Arc::new(e)
-            })?;
-            inner.metrics.fetch_bytes.inc_by(bytes.len() as u64);
-            if let Some(stats) = &stats {
-                stats.record_fetch(bytes.len() as u64);
-            }
+            let from_owner = match inner.remote.get().filter(|_| requester == Requester::ThisNode) {
+                Some(remote) => remote.read(&location, range.clone()).await,
+                None => None,
+            };
+            let (bytes, tier) = match from_owner {
+                Some(bytes) => {
+                    inner.metrics.peer_bytes.inc_by(bytes.len() as u64);
+                    (bytes, Location::InMem)
+                }
+                None => (inner.fetch_from_bucket(&location, range, stats.as_deref()).await?, Location::Default),
+            };
             // Copy the parts: a slice would keep the entire response alive as long as any part is cached.
             let copies: Vec<Bytes> = bytes.chunks(CACHE_PART_BYTES as usize).map(Bytes::copy_from_slice).collect();
             for (part, bytes) in parts.zip(&copies) {
-                inner.cache.insert(CachePartKey { file, part }, bytes.clone());
+                let properties = HybridCacheProperties::default().with_location(tier);
+                inner.cache.insert_with_properties(CachePartKey { file, part }, bytes.clone(), properties);
             }
             Ok(Arc::new(copies))
         }
         .boxed()
+    }
+}
+
+impl CachedStoreInner {
+    async fn fetch_from_bucket(&self, location: &Path, range: Range<u64>, stats: Option<&FetchStats>) -> Result<Bytes> {
+        self.metrics.fetch_requests.inc();
+        let bytes = self.store.get_range(location, range).await.inspect_err(|_| {
+            self.metrics.fetch_errors.inc();
+        })?;
+        self.metrics.fetch_bytes.inc_by(bytes.len() as u64);
+        if let Some(stats) = stats {
+            stats.record_fetch(bytes.len() as u64);
+        }
+        Ok(bytes)
     }
 }
 
@@ -345,7 +410,7 @@ impl ObjectStore for CachedStore {
             }
             return Ok(result);
         };
-        let bytes = self.read(location, std::slice::from_ref(&range)).await?.swap_remove(0);
+        let bytes = self.read(location, std::slice::from_ref(&range), Requester::ThisNode).await?.swap_remove(0);
         let range = range.start..range.start + bytes.len() as u64;
         let meta = ObjectMeta {
             location: location.clone(),
@@ -359,7 +424,7 @@ impl ObjectStore for CachedStore {
     }
 
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        self.read(location, ranges).await
+        self.read(location, ranges, Requester::ThisNode).await
     }
 
     fn delete_stream(&self, locations: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {

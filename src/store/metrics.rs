@@ -15,6 +15,8 @@ pub struct Metrics {
     pub fetch_bytes: Counter,
     /// Requests that failed after their retries.
     pub fetch_errors: Counter,
+    /// Bytes read from the caches of other nodes.
+    pub peer_bytes: Counter,
     /// File parts found in memory or on disk.
     pub cache_hits: Counter,
     /// File parts that had to be fetched.
@@ -41,7 +43,7 @@ impl Metrics {
         add("bucket_fetch_requests", "Range requests to the bucket", &m.fetch_requests);
         add("bucket_fetch_errors", "Range requests to the bucket that failed after retries", &m.fetch_errors);
         add("cache_hits", "Parts of data files found in the cache", &m.cache_hits);
-        add("cache_misses", "Parts of data files fetched from the bucket", &m.cache_misses);
+        add("cache_misses", "Parts of data files fetched from the bucket or from another node", &m.cache_misses);
         add("cache_shared_fetches", "Parts of data files served by another reader's fetch", &m.cache_shared);
         add("catalog_versions_written", "Table versions written to the bucket", &m.versions_written);
         add(
@@ -60,6 +62,8 @@ impl Metrics {
             Unit::Bytes,
             m.fetch_bytes.clone(),
         );
+        let help = "Bytes of data files read from the caches of other nodes";
+        registry.register_with_unit("cache_peer_fetched", help, Unit::Bytes, m.peer_bytes.clone());
         m
     }
 }

@@ -110,11 +110,43 @@ async fn writes_acknowledged_by_one_node_are_readable_on_all() {
     cluster.stop_all().await;
 }
 
+/// Returns the value of one of a node's own counters.
+async fn counter(api: &Api, series: &str) -> u64 {
+    let (_, text) = api.get("/metrics").await.unwrap();
+    text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')).map_or(0, |n| n.parse().unwrap())
+}
+
 /// Returns the number of queries for which a node has merged fragments from other nodes.
 async fn merged_query_count(api: &Api) -> u64 {
-    let (_, text) = api.get("/metrics").await.unwrap();
-    let line = text.lines().find_map(|l| l.strip_prefix("metrolith_query_distributed_total{outcome=\"Merged\"} "));
-    line.map_or(0, |n| n.parse().unwrap())
+    counter(api, "metrolith_query_distributed_total{outcome=\"Merged\"}").await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_read_files_through_their_owners_and_survive_the_loss_of_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let s3 = crate::support::s3::S3::start(&dir.path().join("s3")).await;
+    let flags = [("shards", "4"), ("bucket", &*format!("s3://{}/history", s3.bucket))];
+    let mut cluster = Cluster::start_with_env(dir.path(), 3, &flags, s3.env()).await;
+    let (mut ledger, t, apis) = (Ledger::default(), now_ms() - 60_000, cluster.apis());
+    for i in 0..3 {
+        assert!(ledger.write(&apis[0], METRIC, 0..SERIES, t + i * 1000).await);
+        assert!(command(&apis[0].url, &["flush"]).await.status.success());
+    }
+    let total = async |name: &str| {
+        futures::future::join_all(apis.iter().map(|api| counter(api, name))).await.into_iter().sum::<u64>()
+    };
+    let fetched = "metrolith_bucket_fetched_bytes_total";
+    ledger.check(&apis[0], METRIC, t, t + 2000).await.unwrap();
+    let once = total(fetched).await;
+    ledger.check(&apis[1], METRIC, t, t + 2000).await.unwrap();
+    let from_peers = total("metrolith_cache_peer_fetched_bytes_total").await;
+    assert!(from_peers > 0 && total(fetched).await < 2 * once, "{from_peers} bytes from peers, {once} from the bucket");
+    cluster.kill9(0);
+    until("a read without one owner", Duration::from_secs(60), || async {
+        ledger.check(&apis[2], METRIC, t, t + 2000).await.ok()
+    })
+    .await;
+    cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

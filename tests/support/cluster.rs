@@ -18,6 +18,7 @@ const CONVERGE_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) struct Cluster {
     dir: PathBuf,
     flags: Vec<(String, String)>,
+    env: Vec<(&'static str, String)>,
     setups: Vec<Setup>,
     nodes: Vec<Option<Node>>,
 }
@@ -25,8 +26,18 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts `n` nodes and waits for the cluster to converge.
     pub(crate) async fn start(dir: &Path, n: usize, flags: &[(&str, &str)]) -> Self {
+        Self::start_with_env(dir, n, flags, Vec::new()).await
+    }
+
+    /// Like `start`, with environment variables for every node.
+    pub(crate) async fn start_with_env(
+        dir: &Path,
+        n: usize,
+        flags: &[(&str, &str)],
+        env: Vec<(&'static str, String)>,
+    ) -> Self {
         let flags = flags.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        let mut this = Self { dir: dir.to_owned(), flags, setups: Vec::new(), nodes: Vec::new() };
+        let mut this = Self { dir: dir.to_owned(), flags, env, setups: Vec::new(), nodes: Vec::new() };
         for _ in 0..n {
             this.add().await;
         }
@@ -43,6 +54,9 @@ impl Cluster {
         let mut setup = Setup::new(&dir).flag("node-name", &format!("n{n}")).flag("bucket", &bucket);
         for (name, value) in &self.flags {
             setup = setup.flag(name, value);
+        }
+        for (name, value) in &self.env {
+            setup = setup.env(name, value);
         }
         if n > 0 {
             let others: Vec<String> = self.setups.iter().map(Setup::grpc).collect();

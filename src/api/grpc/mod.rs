@@ -6,7 +6,7 @@
 //! *Flow:*
 //! 1. A node without a cluster serves [`PreJoinService`], which only observes join requests.
 //! 2. [`PeerService`] then serves Raft traffic and joins.
-//! 3. Once [`Roles`] is set, it also serves writes, head reads and fragments.
+//! 3. Once [`Roles`] is set, it also serves writes, head reads, fragments and cached files.
 //!
 //! *Invariants:* except for joins, a request addressed to another node or cluster is rejected before it is processed.
 //! A request that a starting node cannot serve yet is rejected as unavailable.
@@ -30,11 +30,13 @@ use crate::meta;
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
     EvaluateReply, EvaluateRequest, ExchangeRequest, ExchangeResponse, InstallSnapshotRequest, JoinReply, JoinRequest,
-    PingReply, PingRequest, ProposeReply, ProposeRequest, RaftMessage, ReadHeadReply, ReadHeadRequest, ReadIndexReply,
-    ReadIndexRequest,
+    PingReply, PingRequest, ProposeReply, ProposeRequest, RaftMessage, ReadFileReply, ReadFileRequest, ReadHeadReply,
+    ReadHeadRequest, ReadIndexReply, ReadIndexRequest,
 };
+use crate::query::remote::cache;
 use crate::query::{HeadServer, Queries};
 use crate::raft::Host;
+use crate::store::CachedStore;
 pub use pre_join::PreJoinService;
 
 /// Components that become available later in start-up.
@@ -43,6 +45,8 @@ pub struct Roles {
     pub deleter: Arc<Deleter>,
     pub heads: HeadServer,
     pub queries: Arc<Queries>,
+    /// `None` unless the node shares its block cache.
+    pub shared_cache: Option<CachedStore>,
 }
 
 /// Serves requests from other nodes.
@@ -110,6 +114,13 @@ impl peer_server::Peer for PeerService {
     async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<Self::EvaluateStream>, Status> {
         self.meta.peers.check(request.metadata())?;
         Ok(Response::new(head::evaluate(&self.roles()?.queries, request.into_inner())))
+    }
+
+    async fn read_file(&self, request: Request<ReadFileRequest>) -> Result<Response<ReadFileReply>, Status> {
+        self.meta.peers.check(request.metadata())?;
+        let shared = self.roles()?.shared_cache.as_ref();
+        let shared = shared.ok_or_else(|| Status::unavailable("this node does not share its cache"))?;
+        cache::serve(shared, request.into_inner()).await.map(Response::new)
     }
 
     async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingReply>, Status> {

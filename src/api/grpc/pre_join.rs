@@ -10,8 +10,8 @@ use crate::proto::v1::failure::Kind;
 use crate::proto::v1::peer_server::{self, PeerServer};
 use crate::proto::v1::{
     EvaluateReply, EvaluateRequest, ExchangeRequest, ExchangeResponse, InstallSnapshotRequest, JoinReply, JoinRequest,
-    PingReply, PingRequest, ProposeReply, ProposeRequest, RaftMessage, ReadHeadReply, ReadHeadRequest, ReadIndexReply,
-    ReadIndexRequest,
+    PingReply, PingRequest, ProposeReply, ProposeRequest, RaftMessage, ReadFileReply, ReadFileRequest, ReadHeadReply,
+    ReadHeadRequest, ReadIndexReply, ReadIndexRequest,
 };
 
 /// Rejects join requests. `F` is called for each and returns the reason the sender must retry.
@@ -62,6 +62,10 @@ impl<F: Fn(&JoinRequest) -> String + Send + Sync + 'static> peer_server::Peer fo
     }
 
     async fn evaluate(&self, _: Request<EvaluateRequest>) -> Result<Response<Self::EvaluateStream>, Status> {
+        not_joined_error()
+    }
+
+    async fn read_file(&self, _: Request<ReadFileRequest>) -> Result<Response<ReadFileReply>, Status> {
         not_joined_error()
     }
 

@@ -1,5 +1,6 @@
 //! Reads of shards without a local replica: peers return parts of their heads, or evaluate fragments of the query.
 
+pub(crate) mod cache;
 pub(crate) mod fragments_client;
 pub(crate) mod fragments_server;
 pub mod heads_client;

@@ -10,6 +10,8 @@ use super::*;
 use crate::store::faulty::{Fault, FaultyStore};
 use crate::store::fetch_stats::with_fetch_stats;
 
+const FILE: (u128, Requester) = (7, Requester::ThisNode);
+
 fn content(len: usize) -> Bytes {
     (0..len).map(|i| (i * 31 / 7) as u8).collect::<Vec<_>>().into()
 }
@@ -88,9 +90,7 @@ async fn concurrent_misses_share_one_request_and_one_error() {
                 .await
                 .unwrap();
         // All readers join the fetch before it is polled.
-        let file_hash = 7;
-        let part_fetches: Vec<_> =
-            (0..20).flat_map(|_| store.join_or_start_fetches(&key, file_hash, &[2, 3])).collect();
+        let part_fetches: Vec<_> = (0..20).flat_map(|_| store.join_or_start_fetches(&key, FILE, &[2, 3])).collect();
         let results = join_all(part_fetches.into_iter().map(|(_, _, fetch)| fetch)).await;
         assert!(results.iter().all(|r| r.is_err() == fail));
         assert_eq!(calls.load(Ordering::SeqCst), 1, "fail: {fail}");
@@ -101,11 +101,11 @@ async fn concurrent_misses_share_one_request_and_one_error() {
 #[tokio::test]
 async fn cancelled_reader_leaves_no_inflight_entry() {
     let (store, _, key) = cache_with_file(1 << 20, config(1 << 20, None)).await;
-    let abandoned = store.join_or_start_fetches(&key, 7, &[1]);
-    let other = store.join_or_start_fetches(&key, 7, &[1]);
+    let abandoned = store.join_or_start_fetches(&key, FILE, &[1]);
+    let other = store.join_or_start_fetches(&key, FILE, &[1]);
     drop(abandoned);
     assert_eq!(other[0].2.clone().await.unwrap().len(), 1, "the remaining reader completes the fetch");
-    drop(store.join_or_start_fetches(&key, 7, &[2]));
+    drop(store.join_or_start_fetches(&key, FILE, &[2]));
     assert!(store.inner.inflight.lock().is_empty());
 }
 
@@ -144,4 +144,51 @@ async fn disk_cache_survives_restart() {
     let (store, metrics, key) = cache_with_file(1 << 20, other).await;
     store.get_range(&key, 0..1).await.unwrap();
     assert_eq!(metrics.cache_hits.get(), 0);
+}
+
+/// Takes another cache for the owner of all files.
+struct Owner(CachedStore);
+
+#[async_trait::async_trait]
+impl RemoteCaches for Owner {
+    async fn read(&self, file: &Path, range: Range<u64>) -> Option<Bytes> {
+        // Lets the other node's read begin.
+        tokio::task::yield_now().await;
+        self.0.read_as_owner(file, range).await.ok()
+    }
+}
+
+#[tokio::test]
+async fn parts_from_an_owner_stay_off_the_disk() {
+    let (dir, len) = (tempfile::tempdir().unwrap(), 100_000);
+    let with_disk = || config(1 << 20, Some((dir.path().join("cache"), 64 << 20)));
+    let (owner, owner_metrics, _) = cache_with_file(len, config(1 << 20, None)).await;
+    let (reader, metrics, key) = cache_with_file(len, with_disk()).await;
+    reader.share(Owner(owner));
+    for _ in 0..2 {
+        assert_eq!(reader.get_range(&key, 0..len as u64).await.unwrap(), content(len));
+    }
+    assert_eq!(
+        [&owner_metrics.fetch_bytes, &metrics.peer_bytes, &metrics.fetch_bytes].map(|n| n.get()),
+        [len as u64, len as u64, 0]
+    );
+    let missing = reader.get_range(&Path::from("a/none"), 0..5).await.unwrap_err();
+    assert!(matches!(missing, object_store::Error::NotFound { .. }), "{missing}");
+    reader.inner.cache.memory().evict_all();
+    reader.close().await.unwrap();
+    drop(reader);
+    let (reader, metrics, _) = cache_with_file(len, with_disk()).await;
+    reader.get_range(&key, 0..len as u64).await.unwrap();
+    assert_eq!(metrics.cache_hits.get(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_nodes_that_take_each_other_for_the_owner_do_not_deadlock() {
+    let ((a, _, key), (b, ..)) =
+        tokio::join!(cache_with_file(9, config(1 << 20, None)), cache_with_file(9, config(1 << 20, None)));
+    a.share(Owner(b.clone()));
+    b.share(Owner(a.clone()));
+    let reads = join_all([a.get_range(&key, 0..9), b.get_range(&key, 0..9)]);
+    let reads = tokio::time::timeout(std::time::Duration::from_secs(3600), reads).await.unwrap();
+    assert!(reads.into_iter().all(|read| read.unwrap() == content(9)));
 }

@@ -200,15 +200,13 @@ impl World {
             NodeIdentity::new(bootstrap::CLUSTER.to_string(), NodeId(id), bootstrap::meta_replica(id), String::new());
         let (bucket, quiesced) = (bucket::for_process(self, alive.clone()), metrics.raft.quiesced_groups.clone());
         let mut tasks = JoinSet::new();
-        let mut components =
-            Components::new(self.config.clone(), identity, service, bucket.clone(), metrics, &mut tasks);
+        let mut components = Components::new(self.config.clone(), identity, service, bucket, metrics, &mut tasks);
         components.copy_backoff = COPIER_BACKOFF;
         if let Some(clock) = cluster_clock {
             components.start_clock_sync(clock, &mut tasks);
         }
         let shards = components.start_shards(&mut tasks).await?;
-        let RunningRoles { ingest, queries, compactor } =
-            components.start_roles(&shards, bucket.store().clone(), &mut tasks)?;
+        let RunningRoles { ingest, queries, compactor } = components.start_roles(&shards, None, &mut tasks)?;
         let roles = (&ingest, &queries, shards.clone());
         let rules = self.compares_clocks.then(|| rules::start(&port, &components, roles, &mut tasks)).transpose()?;
         if self.planted(Planted::DuplicateFlush) {

@@ -1,0 +1,108 @@
+//! Shares data files out among the caches of a zone's nodes, so that their disks do not all hold the same.
+//!
+//! *Terms:* a file's *owner* is chosen by rendezvous hashing among the live nodes of the reader's zone. Zones do not
+//! share, because clouds charge more for traffic between zones than for reading the bucket again.
+//!
+//! *Invariants:* an owner is never needed. If it fails or is slow, the reader uses the bucket, and avoids that node
+//! for a while.
+//!
+//! *Not here:* the cache itself (`store::cache`).
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use object_store::path::Path;
+use parking_lot::Mutex;
+use tonic::{Code, Status};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::meta::{self, protocol};
+use crate::model::NodeId;
+use crate::proto::v1::{ReadFileReply, ReadFileRequest};
+use crate::store::cache::{MAX_FETCH_BYTES, RemoteCaches};
+use crate::store::fetch_stats::{self, with_fetch_stats};
+use crate::store::{CachedStore, FetchStats};
+
+/// A node is live if it has answered a probe this recently.
+const MAX_PROBE_AGE: Duration = Duration::from_secs(2);
+/// Includes the owner's own request to the bucket.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a node owns no files after a failed read.
+const AVOID_DURATION: Duration = Duration::from_secs(30);
+
+pub(crate) struct CacheClient {
+    me: NodeId,
+    meta: meta::Client,
+    /// The time of each node's last failure.
+    failures: Mutex<BTreeMap<NodeId, Duration>>,
+}
+
+impl CacheClient {
+    pub(crate) fn new(me: NodeId, meta: meta::Client) -> Self {
+        Self { me, meta, failures: Mutex::default() }
+    }
+
+    fn owner(&self, file: &Path) -> Option<NodeId> {
+        let (state, probes, now) = (self.meta.views.current(), self.meta.peers.probes(), self.meta.clock.monotonic());
+        let zone = &state.nodes.get(&self.me).filter(|_| state.protocol_level() >= protocol::SHARED_CACHE)?.zone;
+        let mut failures = self.failures.lock();
+        failures.retain(|_, failed_at| now.saturating_sub(*failed_at) < AVOID_DURATION);
+        let is_usable = |node: &NodeId| {
+            *node == self.me || (probes.is_alive(*node, now, MAX_PROBE_AGE) && !failures.contains_key(node))
+        };
+        let in_zone = state.nodes.values().filter(|node| node.zone == *zone).map(|node| node.id);
+        in_zone.filter(is_usable).max_by_key(|node| xxh3_64_with_seed(file.as_ref().as_bytes(), node.0))
+    }
+
+    async fn request(&self, owner: NodeId, request: ReadFileRequest) -> Result<ReadFileReply, Status> {
+        let mut client = self.meta.peers.client(owner).map_err(|e| Status::unavailable(e.to_string()))?;
+        let response = tokio::time::timeout(READ_TIMEOUT, client.read_file(request)).await;
+        Ok(response.map_err(|e| Status::deadline_exceeded(e.to_string()))??.into_inner())
+    }
+}
+
+#[async_trait::async_trait]
+impl RemoteCaches for CacheClient {
+    async fn read(&self, file: &Path, range: Range<u64>) -> Option<Bytes> {
+        let owner = self.owner(file).filter(|owner| *owner != self.me)?;
+        let request = ReadFileRequest { key: file.to_string(), offset: range.start, length: range.end - range.start };
+        match self.request(owner, request).await {
+            Ok(reply) => {
+                if let Some(stats) = fetch_stats::current() {
+                    stats.requests.fetch_add(reply.bucket_requests, Ordering::Relaxed);
+                    stats.bytes.fetch_add(reply.bucket_bytes, Ordering::Relaxed);
+                }
+                Some(reply.data)
+            }
+            // The bucket gives the proper error for a missing file, which is not the owner's fault.
+            Err(status) if status.code() == Code::NotFound => None,
+            Err(status) => {
+                let error = status.message();
+                tracing::debug!(node = %owner, %file, error, "cannot read from another node's cache, using the bucket");
+                self.failures.lock().insert(owner, self.meta.clock.monotonic());
+                None
+            }
+        }
+    }
+}
+
+/// Serves another node's read.
+pub(crate) async fn serve(cache: &CachedStore, request: ReadFileRequest) -> Result<ReadFileReply, Status> {
+    let file = Path::parse(&request.key).map_err(|e| Status::invalid_argument(e.to_string()))?;
+    // No object is that large, and the cache rounds ranges up.
+    if request.length > MAX_FETCH_BYTES || request.offset > i64::MAX as u64 {
+        return Err(Status::invalid_argument(format!("cannot read {} bytes at {}", request.length, request.offset)));
+    }
+    let stats = Arc::new(FetchStats::default());
+    let read = cache.read_as_owner(&file, request.offset..request.offset + request.length);
+    let data = with_fetch_stats(Arc::clone(&stats), read).await.map_err(|e| match e {
+        object_store::Error::NotFound { .. } => Status::not_found(e.to_string()),
+        e => Status::unavailable(e.to_string()),
+    })?;
+    let totals = stats.totals();
+    Ok(ReadFileReply { data, bucket_requests: totals.requests, bucket_bytes: totals.bytes })
+}
