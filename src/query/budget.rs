@@ -8,7 +8,7 @@
 
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
@@ -62,6 +62,8 @@ pub struct QueryBudget {
     scope: QueryScope,
     held: AtomicU64,
     peak: AtomicU64,
+    /// Set when a charge of data read from storage does not fit.
+    has_refused_data: AtomicBool,
     limit: u64,
     cancel: CancelToken,
 }
@@ -74,6 +76,7 @@ impl QueryBudget {
             scope: QueryScope::default(),
             held: AtomicU64::new(0),
             peak: AtomicU64::new(0),
+            has_refused_data: AtomicBool::new(false),
             limit,
             cancel,
         }
@@ -109,6 +112,17 @@ impl QueryBudget {
     pub fn charge(&self, bytes: u64) -> Result<(), Error> {
         self.check()?;
         self.add(bytes)
+    }
+
+    /// Like [`QueryBudget::charge`], for data of blocks, of which a shorter range needs less.
+    pub(crate) fn charge_data(&self, bytes: u64) -> Result<(), Error> {
+        self.check()?;
+        self.add(bytes).inspect_err(|_| self.has_refused_data.store(true, Ordering::Relaxed))
+    }
+
+    /// Whether [`QueryBudget::charge_data`] has exceeded a limit since the last call.
+    pub(crate) fn take_data_refusal(&self) -> bool {
+        self.has_refused_data.swap(false, Ordering::Relaxed)
     }
 
     /// Fails once the query is cancelled or has timed out.

@@ -272,10 +272,10 @@ impl Queries {
                     let settled = with_fetch_stats(Arc::clone(&active.fetched), settled);
                     let settled = runtime.block_on(settled).map_err(EvalError::Storage)?;
                     results_cache.get_or_evaluate(&cache_request, settled, active, &mut |grid| {
-                        evaluator.run(Times::Range(grid))
+                        evaluator.run_within_budget(Times::Range(grid))
                     })?
                 }
-                None => evaluator.run(times)?,
+                None => evaluator.run_within_budget(times)?,
             };
             budget.set_held(result.value.bytes() as u64);
             Ok::<_, QueryError>(result)

@@ -11,7 +11,7 @@
 //! 1. `frontend` parses the query, and `job` queues it for a permit.
 //! 2. `results_cache` supplies the settled steps it holds.
 //! 3. `remote::fragments_client` sends fragments to other nodes, while `source` reads heads and blocks.
-//! 4. `promql` evaluates the plan.
+//! 4. `promql` evaluates the plan. If its data exceeds the budget, `slices` repeats steps 3 and 4 for shorter ranges.
 //!
 //! *Invariants:* a result is complete or an error, unless the client allows a partial response. A query sees every
 //! write acknowledged before it began.
@@ -44,6 +44,7 @@ pub(crate) mod rollups;
 pub(crate) mod search;
 mod selections;
 pub(crate) mod settled;
+mod slices;
 pub mod slow;
 pub mod source;
 pub(crate) mod statistics;

@@ -235,7 +235,7 @@ impl BlockSelector<'_> {
         let selection = HourSelection { samples: self.selection, aggregates: request.aggregates };
         let read = |block: Arc<Block>| async move {
             let reader = self.readers.open(&block).await?;
-            let admit = |bytes: usize| self.budget.charge(bytes as u64).map_err(block::Error::Refused);
+            let admit = |bytes: usize| self.budget.charge_data(bytes as u64).map_err(block::Error::Refused);
             let hours =
                 reader.select_hours(self.matchers, selection, self.is_wanted, &admit).await.map_err(storage_error)?;
             Ok((hours, reader.hidden_times(self.matchers, whole_hours(self.selection.range))))
@@ -246,7 +246,7 @@ impl BlockSelector<'_> {
             stats.hours.fetch_add(hours.iter().flatten().map(|series| series.len as u64).sum(), Ordering::Relaxed);
             stats.rollups.fetch_add(hours.len() as u64, Ordering::Relaxed);
         }
-        self.budget.charge(hours.iter().map(Vec::len).max().unwrap_or(0) as u64 * SERIES_BYTES as u64)?;
+        self.budget.charge_data(hours.iter().map(Vec::len).max().unwrap_or(0) as u64 * SERIES_BYTES as u64)?;
         collector.add_hours(hours);
         if collector.has_histograms {
             return Ok(());
@@ -270,7 +270,7 @@ impl BlockSelector<'_> {
             let charged_bytes = AtomicU64::new(0);
             let admit = |bytes: usize| {
                 charged_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-                self.budget.charge(bytes as u64).map_err(block::Error::Refused)
+                self.budget.charge_data(bytes as u64).map_err(block::Error::Refused)
             };
             let found =
                 reader.select_hashes(self.matchers, selection, self.is_wanted, &admit).await.map_err(storage_error)?;
@@ -278,7 +278,7 @@ impl BlockSelector<'_> {
             let shared_bytes = found.first().map_or(0, PackedSeries::shared_bytes);
             let series_bytes = |s: &PackedSeries| size_of_val(s) + s.labels.heap_bytes() + SERIES_BYTES;
             let bytes = (shared_bytes + found.iter().map(series_bytes).sum::<usize>()) as u64;
-            self.budget.charge(bytes.saturating_sub(charged_bytes.into_inner()))?;
+            self.budget.charge_data(bytes.saturating_sub(charged_bytes.into_inner()))?;
             Ok((block.rank(), found))
         };
         self.read_all(reads, read).await?.into_iter().for_each(|(rank, found)| collector.add_block(rank, found));

@@ -226,3 +226,31 @@ async fn rollups_outlive_raw_samples() {
     assert!(aligned["infos"].to_string().contains("whole hours: rate(x[1h])"), "{aligned}");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_whose_blocks_exceed_the_memory_budget_is_read_in_slices() {
+    let (dir, origin, rng) = (tempfile::tempdir().unwrap(), origin(), SeededRng::new(3));
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    for day in 0..DAYS {
+        let samples = || {
+            (0..1440)
+                .map(|i| (origin + day * DAY + i * MINUTE, f64::from_bits(rng.next_u64() >> 12)))
+                .collect::<Vec<_>>()
+        };
+        let noise = (0..8).map(|n| series(&[("__name__", "x"), ("n", &n.to_string())], &samples())).collect();
+        assert_eq!(node.write_as("anonymous", noise).await.status, 204);
+    }
+    let query = |text: &str| (text.to_owned(), [origin + 1000, origin + DAYS * DAY, 5 * HOUR]);
+    let (independent, dependent) = (query("sum(max_over_time(x[7h]))"), query("max_over_time(x[7h]) * x @ end()"));
+    let whole = node.range_at("raw", &independent).await.json()["data"].clone();
+    node.stop().await;
+
+    let node = TestNode::start_with(dir.path(), &[&SETTINGS[..], &[("query.max_bytes", "1MiB")]].concat(), &[]).await;
+    let sliced = node.range_at("raw", &independent).await.json();
+    assert_eq!(sliced["data"]["result"], whole["result"], "{}", sliced["error"]);
+    let counted = |data: &Value| data["stats"]["samples"]["totalQueryableSamples"].clone();
+    assert_eq!(counted(&sliced["data"]), counted(&whole));
+    let refused = node.range_at("raw", &dependent).await;
+    assert!(refused.status == 422 && refused.body.contains("query.max_bytes"), "{refused:?}");
+    node.stop().await;
+}

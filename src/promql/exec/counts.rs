@@ -55,6 +55,13 @@ impl SampleCounts {
         Self { grid: plan.grid, queryable: vec![0; steps], read: vec![0; steps], mappings: mappings(plan) }
     }
 
+    /// Adds the counts of the steps that follow.
+    pub(crate) fn append(&mut self, later: &Self) {
+        self.grid.end = later.grid.end;
+        self.queryable.extend(&later.queryable);
+        self.read.extend(&later.read);
+    }
+
     /// Counts the samples that an instant vector selector selected from one series.
     pub fn selected(&mut self, node: NodeId, grid: StepGrid, column: &Column) {
         for (step, v) in column.values.iter().enumerate() {
