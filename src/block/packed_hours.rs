@@ -49,8 +49,8 @@ struct Batch {
     group: usize,
     /// A range of `FetchedHours::hits`.
     hits: Range<usize>,
-    /// The decoded rows that are not yet consumed.
-    decoded: Mutex<Vec<Option<Vec<Summary>>>>,
+    /// The decoded rows that are not yet consumed, each with its stored lists back to back.
+    decoded: Mutex<Vec<Option<Vec<f64>>>>,
 }
 
 /// The encoded hours of the series selected from one block.
@@ -155,7 +155,7 @@ impl BlockReader {
         let longest = timelines.values().map(|timeline| timeline.hours.len()).max().unwrap_or(0);
         admit(
             timelines.values().map(|timeline| 28 * timeline.hours.len()).sum::<usize>()
-                + PAGE_ROWS * longest * size_of::<Summary>(),
+                + PAGE_ROWS * longest * fields.len() * size_of::<f64>(),
         )?;
         let fetched = Arc::new(FetchedHours { rows: Arc::clone(rows), bytes, fields, timelines, hits, batches });
         let positions =
@@ -229,40 +229,50 @@ fn column_name(field: Field, form: Form) -> &'static str {
 }
 
 impl FetchedHours {
-    fn decode(&self, batch: &Batch) -> std::result::Result<Vec<Vec<Summary>>, String> {
+    fn decode(&self, batch: &Batch) -> std::result::Result<Vec<Vec<f64>>, String> {
         let hits = &self.hits[batch.hits.clone()];
         let timelines: Option<Vec<&HourTimeline>> = hits.iter().map(|hit| self.timelines.get(&hit.timeline)).collect();
         let timelines = timelines.ok_or("rows refer to missing timelines")?;
-        let empty =
-            |&(first_t, last_t, count): &(i64, i64, u32)| Summary { first_t, last_t, count, ..Summary::default() };
-        let mut rows: Vec<Vec<Summary>> =
-            timelines.iter().map(|timeline| timeline.hours.iter().map(empty).collect()).collect();
-        let mut values = Vec::new();
-        for field in self.fields.iter().copied() {
-            let with_form = |form| (0..hits.len()).filter(move |i| field.form_in(hits[*i].forms) == form);
-            for (form, kind) in [(Form::Decimals, ListKind::Decimals), (Form::Doubles, ListKind::Doubles)] {
-                let (indexes, numbers): (Vec<usize>, Vec<u32>) = with_form(form).map(|i| (i, hits[i].row)).unzip();
-                if indexes.is_empty() {
-                    continue;
-                }
-                let column = ListColumn::named(&self.rows.file, batch.group, column_name(field, form), kind)?;
-                column.read(&self.bytes, &numbers, |n, row| {
-                    let i = indexes[n];
-                    gather(row, &hits[i], timelines[i], &mut values)?;
-                    rows[i].iter_mut().zip(&values).for_each(|(hour, v)| *field.of(hour) = *v);
-                    Ok(())
-                })?;
+        let mut rows: Vec<Vec<f64>> =
+            timelines.iter().map(|timeline| Vec::with_capacity(timeline.hours.len() * self.fields.len())).collect();
+        for (field, form) in lists(&self.fields) {
+            let with_list = (0..hits.len()).filter(|i| field.form_in(hits[*i].forms) == form);
+            let (indexes, numbers): (Vec<usize>, Vec<u32>) = with_list.map(|i| (i, hits[i].row)).unzip();
+            if indexes.is_empty() {
+                continue;
             }
-            // `lost` is implied by the zero that it starts with.
-            for i in with_form(Form::Implied).filter(|_| field != Field::Lost) {
-                rows[i].iter_mut().for_each(|hour| *field.of(hour) = field.implied(hour));
-            }
+            let kind = if form == Form::Doubles { ListKind::Doubles } else { ListKind::Decimals };
+            let column = ListColumn::named(&self.rows.file, batch.group, column_name(field, form), kind)?;
+            column.read(&self.bytes, &numbers, |n, row| {
+                let i = indexes[n];
+                gather(row, &hits[i], timelines[i], &mut rows[i])
+            })?;
         }
         Ok(rows)
     }
+
+    /// Appends the hours of a row, given its decoded lists.
+    fn assemble(&self, hit: &RowHit, lists: &[f64], out: &mut Vec<Summary>) {
+        let Some(timeline) = self.timelines.get(&hit.timeline).filter(|timeline| !timeline.hours.is_empty()) else {
+            return;
+        };
+        let (start, mut lists) = (out.len(), lists.chunks_exact(timeline.hours.len()));
+        let empty =
+            |&(first_t, last_t, count): &(i64, i64, u32)| Summary { first_t, last_t, count, ..Summary::default() };
+        out.extend(timeline.hours.iter().map(empty));
+        for field in self.fields.iter().copied() {
+            let hours = out[start..].iter_mut();
+            match field.form_in(hit.forms) {
+                // `lost` is implied by the zero that it starts with.
+                Form::Implied if field == Field::Lost => {}
+                Form::Implied => hours.for_each(|hour| *field.of(hour) = field.implied(hour)),
+                _ => hours.zip(lists.next().unwrap_or_default()).for_each(|(hour, v)| *field.of(hour) = *v),
+            }
+        }
+    }
 }
 
-/// Replaces `out` with the selected values of a row.
+/// Appends the selected values of a row to `out`.
 fn gather(
     mut row: RowValues<'_, '_>,
     hit: &RowHit,
@@ -272,7 +282,6 @@ fn gather(
     if row.len != timeline.len || !row.nulls.is_empty() {
         return Err(format!("a row has {} values for {} hours", row.len, timeline.len));
     }
-    out.clear();
     match hit.decimal.filter(|decimal| (decimal.scale, decimal.mul) != (0, 1)) {
         Some(decimal) => row.gather(&timeline.positions, out, |n| decimal.value(n)),
         None => row.gather(&timeline.positions, out, |n| n as f64),
@@ -288,10 +297,11 @@ impl PackedHours {
             let rows = self.fetched.decode(batch).map_err(|reason| self.fetched.rows.file.corrupt(reason))?;
             *decoded = rows.into_iter().map(Some).collect();
         }
-        let hours = decoded[at].take().unwrap_or_default();
-        match &self.hidden {
-            Some(hidden) => out.extend(hours.iter().filter(|hour| !hidden.overlaps(hour.span()))),
-            None => out.extend_from_slice(&hours),
+        let start = out.len();
+        self.fetched.assemble(&self.fetched.hits[self.at], &decoded[at].take().unwrap_or_default(), out);
+        if let Some(hidden) = &self.hidden {
+            let hours = out.split_off(start);
+            out.extend(hours.iter().filter(|hour| !hidden.overlaps(hour.span())));
         }
         Ok(())
     }
