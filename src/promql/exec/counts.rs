@@ -13,12 +13,10 @@
 
 use super::column::Column;
 use super::pipeline::reader::RangeSamples;
-use crate::model::hours::Summary;
+use crate::model::hours::{Summary, ceil_hour, floor_hour};
 use crate::model::{Histogram, StepGrid};
-use crate::promql::functions::hours::HourKernel;
 use crate::promql::functions::window::{Edges, Windows, is_absent};
 use crate::promql::plan::{NodeId, Op, Plan};
-use crate::promql::signature::FunctionName;
 
 /// Size of Prometheus' `FloatHistogram`, excluding slice contents, plus a timestamp.
 const HISTOGRAM_BYTES: usize = 168 + 8;
@@ -96,14 +94,21 @@ impl SampleCounts {
 
     /// Like [`SampleCounts::windowed`], for a series that was read as hours. Their samples are queryable, but not read.
     pub fn summarised(&mut self, node: NodeId, windows: &Windows, samples: &RangeSamples, hours: &[Summary]) {
-        self.windowed(node, windows, samples, true);
-        let Some(mut kernel) = HourKernel::new(FunctionName::CountOverTime, windows.range) else { return };
-        let (mut totals, mut counted) = (vec![0.0; windows.grid.len()], Edges::default());
-        kernel.run(hours, samples.points(), windows, &mut totals);
-        for (step, total) in totals.into_iter().enumerate().filter(|(_, total)| !is_absent(*total)) {
+        if !samples.ts.is_empty() {
+            self.windowed(node, windows, samples, true);
+        }
+        let (mut full, mut in_full_hours, mut counted) = (Edges::default(), 0, Edges::default());
+        for step in 0..windows.grid.len() {
             let window = windows.window(step);
-            counted.advance(&samples.ts, window.start, window.end);
-            self.add(node, windows.grid, step, (total as u64).saturating_sub((counted.hi - counted.lo) as u64), 0);
+            let (from, to) = (ceil_hour(window.start), floor_hour(window.end));
+            while let Some(hour) = hours.get(full.hi).filter(|hour| hour.last_t <= to) {
+                (full.hi, in_full_hours) = (full.hi + 1, in_full_hours + u64::from(hour.count));
+            }
+            while let Some(hour) = hours[..full.hi].get(full.lo).filter(|hour| hour.last_t <= from) {
+                (full.lo, in_full_hours) = (full.lo + 1, in_full_hours - u64::from(hour.count));
+            }
+            counted.advance(&samples.ts, from, to);
+            self.add(node, windows.grid, step, in_full_hours.saturating_sub((counted.hi - counted.lo) as u64), 0);
         }
     }
 
