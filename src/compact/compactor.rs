@@ -326,10 +326,10 @@ impl Compactor {
         uploaded_ms: i64,
         change: &TableChange,
     ) -> Result<(), CompactError> {
-        crash::point("compact-uploaded");
         if !lease.is_valid() {
             return Err(CompactError::Superseded);
         }
+        crash::point("compact-uploaded");
         let (tenant, schema) = (view.table.tenant(), schema_for(&self.views.current(), &self.editor.schema));
         let commit =
             Commit::new(layout::compaction_app_id(tenant), view.sequence, self.clock.now_ms(), uploaded_ms, schema);

@@ -1,4 +1,4 @@
-//! Crash points, at which a test can abort the process to mimic a power loss.
+//! Crash points, at which a test can abort the process to mimic a power loss, or stop it to mimic a long pause.
 //!
 //! *Invariants:* without `METROLITH_CRASH_AT` in the environment a point is one atomic load.
 //!
@@ -7,27 +7,32 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// `name` or `name:n` (the n-th time the point is passed, from 1).
+use rustix::process::{Signal, getpid, kill_process};
+
+/// `name`, `name:n` (the n-th time the point is passed, from 1), or `name:stop` (stops the process until SIGCONT).
 const VARIABLE: &str = "METROLITH_CRASH_AT";
 
 struct CrashPlan {
     name: String,
     remaining: AtomicU64,
+    stops: bool,
 }
 
-/// Aborts the process if `METROLITH_CRASH_AT` selects this point.
+/// Aborts or stops the process if `METROLITH_CRASH_AT` selects this point.
 pub fn point(name: &str) {
     static PLAN: OnceLock<Option<CrashPlan>> = OnceLock::new();
     let plan = PLAN.get_or_init(|| {
         let spec = std::env::var(VARIABLE).ok()?;
         let (name, n) = spec.split_once(':').unwrap_or((&spec, "1"));
-        Some(CrashPlan { name: name.to_owned(), remaining: AtomicU64::new(n.parse().unwrap_or(1)) })
+        Some(CrashPlan { name: name.to_owned(), remaining: AtomicU64::new(n.parse().unwrap_or(1)), stops: n == "stop" })
     });
     if let Some(plan) = plan
         && plan.name == name
         && plan.remaining.fetch_sub(1, Ordering::SeqCst) == 1
     {
-        eprintln!("crash point {name} reached, aborting as requested by {VARIABLE}");
-        std::process::abort();
+        eprintln!("crash point {name} reached, as requested by {VARIABLE}");
+        if !plan.stops || kill_process(getpid(), Signal::STOP).is_err() {
+            std::process::abort();
+        }
     }
 }

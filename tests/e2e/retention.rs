@@ -1,13 +1,17 @@
-//! Samples older than their tenant's retention are deleted from the table; a reload applies a new retention.
+//! Samples older than their tenant's retention are deleted from the table; a reload applies a new retention. Crashed
+//! and paused compactors remove nothing else.
 
 use std::path::Path;
+use std::time::Duration;
 
+use crate::support::cluster::Cluster;
 use crate::support::http::Api;
 use crate::support::node::Setup;
-use crate::support::now_ms;
 use crate::support::writer::{Row, encode};
+use crate::support::{now_ms, until};
 
 const DAY: i64 = 86_400_000;
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 async fn write(api: &Api, tenant: &str, times: &[i64]) -> (u16, String) {
     let headers =
@@ -69,4 +73,83 @@ async fn samples_expire_once_a_retention_is_set_and_reloaded() {
     assert!(status == 500 && message.contains("line 2: limits.retention: must be 0s"), "{status} {message}");
     assert!(api.get("/config").await.unwrap().1.contains("  retention: 30d # "));
     node.stop().await;
+}
+
+/// Writes one sample for each of the `envs` on each of the days that are `ages` old.
+async fn write_days(api: &Api, envs: &[&str], ages: &[i64]) {
+    let samples: Vec<_> = ages.iter().map(|age| (now_ms() - age * DAY, 1.0)).collect();
+    let row = |env: &&str| (vec![("__name__", "years".to_owned()), ("env", (*env).to_owned())], samples.clone());
+    let rows: Vec<Row<'_>> = envs.iter().map(row).collect();
+    assert_eq!(crate::support::writer::send(api, encode(&rows)).await.unwrap().0, 204);
+}
+
+/// The number of samples of each `env`.
+async fn counts(api: &Api) -> Vec<String> {
+    let result = api.instant("count_over_time(years[1y])", now_ms()).await.unwrap();
+    let count = |s: &serde_json::Value| format!("{} {}", s["metric"]["env"], s["value"][1]).replace('"', "");
+    result.as_array().unwrap().iter().map(count).collect()
+}
+
+/// Every start lets the compactor make one more commit, and crashes it before or after that.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_crash_at_any_commit_of_a_retention_pass_removes_only_expired_samples() {
+    let dir = tempfile::tempdir().unwrap();
+    let setup = Setup::new(dir.path()).flag("shards", "1").flag("compaction-enabled", "false");
+    let node = setup.start().await;
+    node.api.compact().await;
+    write_days(&node.api, &["dev", "prod"], &[200, 60, 3]).await;
+    node.stop().await;
+    let setup =
+        setup.flag("limits-retention", "100d").flag("limits-retention-rules", "[{match: '{env=\"dev\"}', keep: 20d}]");
+    let (mut seen, mut crashes) = (Vec::new(), 0);
+    for point in ["compact-uploaded", "compact-committed"].iter().cycle() {
+        let mut node = setup.clone().env("METROLITH_CRASH_AT", point).start().await;
+        seen.push(counts(&node.api).await.join(", "));
+        if node.api.post("/api/v1/admin/compact", &[], Vec::new()).await.is_ok() {
+            node.stop().await;
+            break;
+        }
+        assert!(!node.program.wait_for_exit(Duration::from_secs(60)).await.success());
+        crashes += 1;
+        assert!(crashes < 30, "the pass does not end: {seen:?}");
+    }
+    seen.dedup();
+    assert_eq!(seen, ["dev 3, prod 3", "dev 2, prod 2", "dev 1, prod 2"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_compactor_that_wakes_after_losing_its_lease_brings_nothing_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = [("shards", "1"), ("compaction-enabled", "false"), ("limits-out-of-order-time-window", "30d")];
+    let mut cluster = Cluster::start(dir.path(), 3, &flags).await;
+    cluster.stop(2).await;
+    cluster.set_env(2, "METROLITH_CRASH_AT", "compact-uploaded:stop");
+    cluster.restart(2).await;
+    let apis = cluster.apis();
+    write_days(&apis[0], &["dev", "prod"], &[9, 8]).await;
+    write_days(&apis[0], &["dev", "prod"], &[9, 8]).await;
+    let (paused, pid) = (apis[2].clone(), cluster.node(2).program.pid().to_string());
+    // The request may time out while the node is stopped.
+    let pass = tokio::spawn(async move { drop(paused.post("/api/v1/admin/compact", &[], Vec::new()).await) });
+    let program = &cluster.node(2).program;
+    let has_logged = async |text: &str| program.log().contains(text).then_some(());
+    until("the pause between the check of the lease and the commit", TIMEOUT, || has_logged("crash point")).await;
+
+    for call in ["delete_series?match[]={env='dev'}", "clean_tombstones"] {
+        let path = format!("/api/v1/admin/tsdb/{call}");
+        until(call, TIMEOUT, || async {
+            apis[0].post(&path, &[], Vec::new()).await.ok().filter(|reply| reply.0 == 204)
+        })
+        .await;
+    }
+    let (_, deletes) = apis[0].get("/api/v1/admin/tsdb/deletes").await.unwrap();
+    assert!(deletes.contains("finished") && !deletes.contains("hidden"), "{deletes}");
+    assert!(std::process::Command::new("kill").args(["-CONT", &pid]).status().unwrap().success());
+    until("the refusal of the stale commit", TIMEOUT, || has_logged("compaction failed")).await;
+    pass.await.unwrap();
+    cluster.wait_until_converged().await;
+    for api in &apis {
+        assert_eq!(counts(api).await, ["prod 4"]);
+    }
+    cluster.stop_all().await;
 }

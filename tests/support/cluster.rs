@@ -118,6 +118,11 @@ impl Cluster {
         self.setups.insert(n, setup);
     }
 
+    /// Sets an environment variable of a stopped node.
+    pub(crate) fn set_env(&mut self, n: usize, name: &str, value: &str) {
+        self.setups[n] = self.setups[n].clone().env(name, value);
+    }
+
     pub(crate) fn setup(&self, n: usize) -> &Setup {
         &self.setups[n]
     }
