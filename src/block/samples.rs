@@ -1,5 +1,7 @@
 //! The samples file: one row per series and slice, with floats stored as exact decimals if possible, else as doubles.
 //!
+//! *Terms:* a row of *decimals* stores integers; each float is exactly `value_i * mul / 10^scale`.
+//!
 //! *Invariants:* exactly one of `value_i` and `value_f` is non-null in a row; a null element is the stale marker;
 //! `scale` and `mul` are null exactly when `value_f` is used, so they tell a reader which list to fetch.
 //!

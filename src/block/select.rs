@@ -1,5 +1,7 @@
 //! Locates and fetches the samples of selected series, without decoding them.
 //!
+//! *Terms:* the *directory* of a row group lists the series and timeline of each row; a *hit* is a selected row.
+//!
 //! *Flow:*
 //! 1. Prune row groups by their statistics. Look up the series' rows in the directory of each remaining row group.
 //! 2. Fetch the timelines of those rows.

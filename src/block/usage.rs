@@ -10,7 +10,7 @@ use crate::model::TimeRange;
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct SeriesUsage {
     pub samples: u64,
-    /// Its part of the pages of values that it shares with its neighbours, in proportion to their samples.
+    /// The series' share of the value pages. A page's bytes are divided among its series by their sample counts.
     pub value_bytes: f64,
 }
 
@@ -27,7 +27,7 @@ impl BlockReader {
         Ok(usage)
     }
 
-    /// `columns` are the value columns of the file, each with whether it holds the rows of decimals.
+    /// `columns` lists the file's value columns as `(name, has_decimals)`; only `value_i` holds decimals.
     async fn add_usage(&self, rows: &RowsFile, columns: &[(&str, bool)], usage: &mut [SeriesUsage]) -> Result<()> {
         let all: Vec<u32> = (0..usage.len() as u32).collect();
         for group in rows.load_overlapping(&all, TimeRange::all()).await? {
@@ -52,20 +52,24 @@ impl BlockReader {
     }
 }
 
-/// For each page of `columns`: its first row and the next page's, its size, and the flag of its column.
+/// Returns, for each page of `columns`, its rows as `[start, end)`, its compressed size, and whether it holds decimals.
 fn pages(rows: &RowsFile, group: usize, columns: &[(&str, bool)]) -> Vec<([i64; 2], i32, bool)> {
     let (footer, mut found) = (rows.file.footer(), Vec::new());
     let index = footer.page_index_for_row_group(group);
     for (at, chunk) in footer.row_group(group).columns().iter().enumerate() {
         let root = chunk.column_path().parts().first().map_or("", String::as_str);
-        let Some(((_, flag), pages)) = columns.iter().find(|(name, _)| *name == root).zip(index.offset_index(at))
+        let Some(((_, has_decimals), pages)) =
+            columns.iter().find(|(name, _)| *name == root).zip(index.offset_index(at))
         else {
             continue;
         };
         let pages = pages.page_locations();
         let ends = pages.iter().skip(1).map(|page| page.first_row_index).chain([i64::MAX]);
         found.extend(
-            pages.iter().zip(ends).map(|(page, end)| ([page.first_row_index, end], page.compressed_page_size, *flag)),
+            pages
+                .iter()
+                .zip(ends)
+                .map(|(page, end)| ([page.first_row_index, end], page.compressed_page_size, *has_decimals)),
         );
     }
     found

@@ -3,8 +3,8 @@
 //! *Invariants:*
 //! - `--json` prints the whole `data` field of the server's response, including fields that this release does not know.
 //! - A change reports its effect and any replicas that are still moving.
-//! - A change that leaves shards with fewer copies than both before and `replication` needs `--fewer-copies` or
-//!   `--lose-data`. The command checks this itself if the server's release is too old to do so.
+//! - A change needs `--fewer-copies` or `--lose-data` if a shard would lose copies and end up below `replication`. The
+//!   command checks this itself if the server's release is too old to do so.
 //!
 //! *Terms:*
 //! - *copy*: a replica of a shard.

@@ -190,7 +190,7 @@ fn copy(
     Ok(())
 }
 
-/// Whether the node refused a read because of a limit that a shorter slice may meet.
+/// Whether the node refused a read for exceeding a limit, so that a shorter slice may succeed.
 fn is_too_large(error: &anyhow::Error) -> bool {
     error
         .downcast_ref::<Refusal>()

@@ -1,6 +1,10 @@
 //! Rewrites blocks without their deleted samples and expired series, and finishes deletes.
 //!
-//! *Terms:* a delete is *finished* when it is removed from the table, because nothing is left for it to hide.
+//! *Terms:*
+//! - A delete is *live* while it is in the table, and *pending* for each block in which readers must still apply it.
+//!   It is *finished* when it is removed from the table, because nothing is left for it to hide.
+//! - *rank*: a block's place in commit order. For duplicate timestamps, the sample of the lowest rank wins.
+//! - *expiry mark*: a tag of a block that identifies the retention rules already applied to it.
 //!
 //! *Flow:*
 //! 1. Make every shard apply the live deletes, in case a request was interrupted.
@@ -155,7 +159,7 @@ impl Compactor {
         Ok(())
     }
 
-    /// Rewrites the first of `blocks` in one commit.
+    /// Rewrites as many of `blocks`, in order, as fit in one commit.
     async fn rewrite(
         &self,
         view: &PlanningView,
@@ -180,7 +184,7 @@ impl Compactor {
                 output = self.write_rollup(view, output, &unit, stored).await?;
                 replaced.extend(unit.stored);
             } else {
-                // Without a shard the block is no longer a flush, whose samples a head may still hold.
+                // Clear the shard, or a query could take the block for a flush that a head still holds, and skip it.
                 let spec = OutputSpec { tags: BlockTags { shard: None, ..tags }, length: period_length(&block) };
                 output = write_raw(output, inputs, spec).await?;
                 replaced.push(block);

@@ -27,8 +27,8 @@ const MAX_CONCURRENT_OPENS: usize = 16;
 
 type OpenFuture = BoxFuture<'static, Result<Arc<BlockReader>, Error>>;
 
-/// The key of the block's first file, because block names repeat across tenants, and the versions of its pending
-/// deletes.
+/// The bucket key of the block's first file, and the versions of the deletes that the reader applies. The block's name
+/// would not do as a key, because names repeat across tenants.
 type ReaderKey = (Path, Vec<u64>);
 
 pub struct BlockReaders {

@@ -3,6 +3,8 @@
 //! *Terms:*
 //! - *permit*: the right to run one of the `max_concurrency` concurrent jobs.
 //! - *scope*: the time range and series count that the tenant's limits allow.
+//! - *hours*: the hourly summaries in rollups.
+//! - *reach*: how far after a step's timestamp its newest input sample can lie.
 //!
 //! *Flow:*
 //! 1. Clip the steps to the scope, and parse the query if it is small.
@@ -298,7 +300,8 @@ impl Queries {
         Ok((Times::Range(StepGrid { start, ..grid }), false))
     }
 
-    /// Builds an engine with a request's options.
+    /// Builds an engine with a request's options. `hours_span` is the time from the first to the last step; `None`
+    /// keeps the engine from reading hours.
     pub(super) fn engine(&self, lookback_ms: Option<i64>, count_samples: bool, hours_span: Option<i64>) -> Engine {
         let is_enabled = |feature| self.options.features.has(feature);
         Engine::new(EngineOptions {

@@ -1,6 +1,7 @@
 //! The query path: parse, plan, read heads and blocks, and evaluate, within limits.
 //!
 //! *Terms:*
+//! - *look-up*: a request that needs no samples: for series, label names or values, metadata or exemplars.
 //! - *job*: a query or look-up, run under a concurrency *permit* and a memory *budget*.
 //! - *querier*: presents heads and blocks to the engine as one source.
 //! - *part*: the subset of a remote head that one selector needs.

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* every message names the affected bucket, key, table or directory.
 //!
-//! *Not here:* retries (`bucket` for a single request, `meta::copier` over hours).
+//! *Not here:* retrying a request (`bucket`), retrying the write of a table version for hours (`meta::copier`).
 
 use super::catalog::ForeignCommit;
 use crate::error::{HasKind, Kind, root_cause};

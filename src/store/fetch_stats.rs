@@ -21,7 +21,7 @@ pub struct FetchStats {
     pub cache_misses: AtomicU64,
     /// Hourly summaries selected from rollups.
     pub hours: AtomicU64,
-    /// Rollups that were read, counted once per selector and kind of row.
+    /// Reads of rollups. Each selector counts separately, and so do its reads of hourly summaries and of tails.
     pub rollups: AtomicU64,
 }
 

@@ -21,8 +21,8 @@ pub const RAW: &str = "raw";
 /// The resolution of rollups.
 pub const HOURLY: &str = "1h";
 
-/// Distinguishes the kinds of file that a rollup shares with raw blocks. SQL that selects `kind = 'samples'` then
-/// counts each sample once, whether or not it names a resolution.
+/// Prefixes the `kind` of a rollup's file if raw blocks have that kind too. A rollup holds copies of raw samples, so
+/// SQL that selects `kind = 'samples'` without a resolution would otherwise count them twice.
 const ROLLUP_PREFIX: &str = "rollup_";
 
 /// The value of the partition column `kind` for a file of a block.

@@ -6,7 +6,8 @@ const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Returns the content of a stream that is plain, gzip or zstd, as its first bytes say. No dump begins like either.
+/// Decompresses a stream that starts with the magic number of gzip or zstd, and passes any other through. No
+/// uncompressed dump starts with either number.
 pub fn decompressed<'a>(mut input: impl Read + 'a) -> io::Result<Box<dyn BufRead + 'a>> {
     let mut start = Vec::new();
     input.by_ref().take(ZSTD_MAGIC.len() as u64).read_to_end(&mut start)?;

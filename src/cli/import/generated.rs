@@ -1,4 +1,4 @@
-//! Generated history as the source of an import, one source a day.
+//! Generates samples for `metrolith import --generate`. Each day is a separate source of the import.
 //!
 //! *Invariants:* a sample depends only on its series and time, so days can be generated in any order. Each target has
 //! its own scrape offset. Of its series, a third are busy counters, a third are counters that seldom move, and the rest

@@ -55,7 +55,7 @@ impl Location {
         Ok(names)
     }
 
-    /// Reads a small file of a block; `None` if it does not exist. An empty `block` is the location itself.
+    /// Reads a small file of a block; `None` if it does not exist. If `block` is "", the location is the block.
     async fn read(&self, block: &str, name: &str) -> anyhow::Result<Option<Bytes>> {
         match self {
             Self::Local(dir) => match std::fs::read(dir.join(block).join(name)) {
@@ -190,7 +190,7 @@ impl BlockSource<'_> {
         for object in self.list(bucket).await? {
             let parts: Vec<String> =
                 object.location.prefix_match(&prefix).into_iter().flatten().map(|p| p.as_ref().to_owned()).collect();
-            // Names in the bucket are untrusted, so only those of the format become paths.
+            // Names in the bucket are untrusted, so download only the file names that the TSDB format defines.
             let path = match &parts[..] {
                 [name] if ["index", "tombstones", META].contains(&name.as_str()) => download.0.join(name),
                 [dir, name] if dir == "chunks" && name.bytes().all(|b| b.is_ascii_digit()) => {

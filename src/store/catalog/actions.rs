@@ -91,7 +91,7 @@ impl FileStats {
 pub struct BlockTags {
     /// First and last timestamp of the block's samples, in milliseconds.
     pub range: TimeRange,
-    /// The shard that flushed the block; `None` if the block spans several shards.
+    /// The shard that flushed the block; `None` for any other block, including a rewritten flush.
     pub shard: Option<ShardId>,
     /// The epoch in which the block was flushed or written as history; `None` for a compacted block.
     pub epoch: Option<Epoch>,
@@ -412,7 +412,7 @@ impl TableChange {
             push(&mut out, &ActionLine { remove: Some(file.action(timestamp_ms)), ..ActionLine::default() });
         }
         // A compaction only rewrites existing data, so readers that tail the table must see no change.
-        // Neither does a rollup, which is derived from raw blocks.
+        // A rollup is no data change either, because it is derived from raw blocks.
         let data_change = self.removes.is_empty() || self.removes.iter().any(|file| file.data_change);
         for add in self
             .adds

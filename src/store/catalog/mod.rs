@@ -6,8 +6,8 @@
 //! the bucket. A [`TableSnapshot`] is immutable: a newer version is a new snapshot.
 //!
 //! *Terms:*
-//! - *log*, *entry*, *snapshot*: Delta's terms here, not Raft's: the catalog, the file of one commit, and the table
-//!   at one version.
+//! - *log*, *entry* and *snapshot* have Delta's meaning here, not Raft's. The log is the catalog, an entry is the file
+//!   of one commit, and a snapshot is the table at one version.
 //! - *pending* version: committed in meta, but possibly not yet in the bucket.
 //! - *foreign* commit, file or checkpoint: written by another Delta tool.
 //! - *hint*: the file `_last_checkpoint`, which points to the newest checkpoint.

@@ -28,8 +28,9 @@ use crate::store::metrics::Metrics;
 /// Maximum number of log entries fetched concurrently.
 const MAX_CONCURRENT_FETCHES: usize = 16;
 
-/// The memory of a file or tombstone in a snapshot, and of a snapshot without files.
+/// Estimated memory per live or removed file in a snapshot.
 const ENTRY_BYTES: usize = 1500;
+/// Estimated memory of a snapshot without files.
 const EMPTY_TABLE_BYTES: usize = 8 << 10;
 /// The memory that small tables share, and the size from which a table is large.
 const SMALL_TABLES_BYTES: usize = 32 << 20;

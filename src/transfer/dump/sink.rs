@@ -43,7 +43,7 @@ impl<'a, 'b> Sink<'a, 'b> {
         }
     }
 
-    /// Records that the current line, or `unit` of another kind, is left out.
+    /// Records that the current line is left out. `unit` names it in the report: "line", or "block" in a binary dump.
     pub(super) fn skip(&mut self, unit: &str, reason: impl Display) {
         self.report.skipped_lines += 1;
         if self.report.examples.len() < MAX_EXAMPLES {

@@ -24,7 +24,7 @@ impl Syntax for Csv {
     }
 
     fn sample(t: i64, value: f64) -> Result<String, &'static str> {
-        // With a plus sign, DuckDB takes the whole column for text.
+        // Write `Inf`, because `+Inf` makes DuckDB read the whole column as text.
         let value = if value == f64::INFINITY { "Inf".to_owned() } else { format_json(value) };
         match Timestamp::from_millisecond(t) {
             Ok(time) if t >= EARLIEST_MS => Ok(format!("{time:.3},{value}\r\n")),

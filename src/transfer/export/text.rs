@@ -1,4 +1,4 @@
-//! What the text formats share: a line per float sample, made of a prefix for the series and the sample itself.
+//! The exporter for all text formats. It writes a line per float sample: a prefix for the series, then the sample.
 
 use std::io::{BufWriter, Write};
 use std::marker::PhantomData;
@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use super::{Error, Exporter, STALE_MARKERS, Series, Summary};
 use crate::model::{Labels, TimeRange, is_stale};
 
-/// A text format. The errors of its functions are keys of [`Summary::left_out`].
+/// A text format. An error says why a sample cannot be written; [`Summary::left_out`] counts samples by that text.
 pub(super) trait Syntax: Send {
     const HEADER: &str;
     const FOOTER: &str;

@@ -1,5 +1,7 @@
 //! An open TSDB block, from which the series of one time range after another are read.
 //!
+//! *Terms:* *block order* is the order of series in Metrolith's own blocks (`crate::block::order`).
+//!
 //! *Invariants:*
 //! - Entries are in block order. Those with equal labels are neighbours, in the order of the index.
 //! - A damaged chunk contributes no sample at all.
@@ -20,7 +22,7 @@ use crate::model::{Columns, Labels, TimeRange};
 use crate::transfer::{Error, Series};
 
 const MAX_EXAMPLES: usize = 10;
-/// Small, because block order jumps about in the index.
+/// Small, because entries that are neighbours in block order may be far apart in the index.
 const ENTRY_READ_AHEAD_BYTES: u64 = 4 << 10;
 
 /// A block in a local directory. Its memory use follows the number of series, not the number of chunks.
@@ -41,8 +43,8 @@ pub struct Damage {
 }
 
 impl TsdbBlock {
-    /// Reads the index and the tombstones. `labels` are set on every series and win over its own.
-    /// A series gets those of `defaults` that it lacks.
+    /// Reads the index and the tombstones. Every series gets `labels`, which overwrite labels of the same name,
+    /// and those of `defaults` that it lacks.
     pub fn open(dir: &Path, labels: &Labels, defaults: &Labels) -> Result<Self, Error> {
         let index = Index::new(Input::open(&dir.join("index"))?)?;
         let tombstones = Tombstones::read(&dir.join("tombstones"))?;
@@ -97,7 +99,7 @@ impl TsdbBlock {
         Ok(scan.damage)
     }
 
-    /// The entries of each label set. There are several if added or dropped labels made series equal.
+    /// The entries of each label set. There are several if adding or overwriting a label made series equal.
     fn series(&self) -> impl Iterator<Item = &[Entry]> {
         self.entries.chunk_by(|a, b| a.labels == b.labels)
     }

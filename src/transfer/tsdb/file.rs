@@ -19,6 +19,7 @@ pub(super) const MAX_VARINT_BYTES: u64 = 10;
 /// A file of a block.
 #[derive(Debug)]
 pub(super) struct Input {
+    /// Names the file in errors.
     place: String,
     len: u64,
     content: Content,

@@ -79,7 +79,7 @@ pub fn is_block_name(name: &str) -> bool {
     name.len() == 26 && name.starts_with(|c| ('0'..='7').contains(&c)) && name.bytes().all(is_digit)
 }
 
-/// Go writes an empty list or map as `null`, hence the options here and below.
+/// Go writes an empty list or map as `null`, so such fields are `Option`s here and below.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct MetaFile {

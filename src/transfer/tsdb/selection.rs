@@ -60,7 +60,8 @@ pub fn select(candidates: &[Candidate], replica_labels: &[String]) -> (Vec<Selec
         }
     }
     let metas: Vec<&BlockMeta> = raw.iter().map(|index| &candidates[*index].meta).collect();
-    // By name rather than by coverage, so that a later import from a bucket that has grown prefers the same replica.
+    // Replicas are ordered by name, not by the time they cover, so that a later import prefers the same replica even
+    // if the bucket has grown.
     let mut replicas: BTreeMap<(Labels, Labels), Vec<usize>> = BTreeMap::new();
     for (&index, successor) in raw.iter().zip(find_superseded(&metas)) {
         match successor {
@@ -79,7 +80,7 @@ pub fn select(candidates: &[Candidate], replica_labels: &[String]) -> (Vec<Selec
                 selected.push(Selected { index, labels: labels.clone(), ranges });
             }
         }
-        // Only now, because the overlapping blocks of one replica hold different samples and are all needed.
+        // Add the ranges after the loop: overlapping blocks of one replica hold different samples, so all are needed.
         covered.add(blocks.iter().map(|index| candidates[*index].meta.range));
     }
     for index in downsampled {
@@ -118,24 +119,26 @@ fn find_superseded<'a>(blocks: &[&'a BlockMeta]) -> Vec<Option<&'a str>> {
         let usable = successors[at].iter().filter(|other| is_usable(**other)).map(|other| blocks[*other]);
         find_replacement(blocks[at], usable)
     };
-    // Starting from the blocks that nothing replaces keeps blocks that name each other from all being left out.
-    let mut is_imported: Vec<bool> = (0..blocks.len()).map(|at| replacement(at, &|_| true).is_none()).collect();
+    // A block is preserved if it has no replacement, or if preserved blocks replace it. Only preserved blocks may
+    // supersede others; otherwise blocks that name each other as parents would all be skipped.
+    let mut is_preserved: Vec<bool> = (0..blocks.len()).map(|at| replacement(at, &|_| true).is_none()).collect();
     let mut superseded = vec![None; blocks.len()];
     loop {
         let found: Vec<(usize, &str)> = (0..blocks.len())
-            .filter(|at| !is_imported[*at])
-            .filter_map(|at| Some((at, replacement(at, &|other| is_imported[other])?)))
+            .filter(|at| !is_preserved[*at])
+            .filter_map(|at| Some((at, replacement(at, &|other| is_preserved[other])?)))
             .collect();
         if found.is_empty() {
             return superseded;
         }
         for (at, ulid) in found {
-            (is_imported[at], superseded[at]) = (true, Some(ulid));
+            (is_preserved[at], superseded[at]) = (true, Some(ulid));
         }
     }
 }
 
-/// Returns, for each block, those that name it as a parent or have its external labels, its sources and more sources.
+/// Returns the successors of each block. A successor either names the block as a parent, or has the same external
+/// labels and a strict superset of its sources.
 fn find_successors(blocks: &[&BlockMeta]) -> Vec<Vec<usize>> {
     let sources: Vec<BTreeSet<&String>> = blocks.iter().map(|block| block.sources.iter().collect()).collect();
     let (mut by_parent, mut by_source) = (HashMap::<_, Vec<usize>>::new(), HashMap::<_, Vec<usize>>::new());
@@ -155,8 +158,8 @@ fn find_successors(blocks: &[&BlockMeta]) -> Vec<Vec<usize>> {
     blocks.iter().enumerate().map(successors).collect()
 }
 
-/// Returns the ULID of one of `successors` if together they hold all series of `block`. The shards of one time range
-/// are compacted independently, so a successor in another shard says nothing about this one.
+/// Returns the ULID of one of `successors` if together they hold all series of `block`. Mimir and Cortex split a time
+/// range into shards and compact each separately, so a successor in another shard counts only if all shards are there.
 fn find_replacement<'a>(block: &BlockMeta, successors: impl Iterator<Item = &'a BlockMeta> + Clone) -> Option<&'a str> {
     let shards: BTreeSet<(u64, u64)> = successors.clone().filter_map(|other| other.shard).collect();
     let is_complete = |count: u64| (0..count).all(|index| shards.contains(&(index, count)));
