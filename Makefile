@@ -1,5 +1,5 @@
 # verify writes nothing in the tree; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools bench peers query-peers rule-peers cluster-cost idle-cost history-cost tenant-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -88,6 +88,9 @@ idle-cost: ## CPU time of a cluster with a thousand quiesced shards, and the lat
 
 history-cost: ## queries over a generated year, with and without rollups
 	PEERS=$${PEERS-} ./scripts/peers.sh history_cost
+
+storage-cost: ## bytes per sample of real scrapes over four weeks, compared with VictoriaMetrics
+	./scripts/peers.sh storage_cost
 
 tenant-cost: ## the flush and the memory of 2,000 small tenants
 	./scripts/peers.sh tenant_cost
