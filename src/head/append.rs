@@ -40,7 +40,7 @@ pub enum Verdict {
     Conflict = 2,
     /// Older than the tenant's newest sample by more than `ooo_limit_ms`, or outside the range of supported timestamps.
     TooOld = 3,
-    /// The series id is unknown, or a flush has removed the series: resolve the labels again.
+    /// The series id is unknown, or the series was retired: resolve the labels again.
     UnknownSeries = 4,
     /// The head holds its maximum number of windows: retry after a flush.
     TooManyWindows = 5,

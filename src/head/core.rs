@@ -90,8 +90,8 @@ pub struct Head {
     pub(super) labels: LabelArena,
     pub(super) windows: HeadWindows,
     pub(super) next_id: u32,
-    /// Replaced whenever a flush removes series, because that may change the ids and list positions of label pairs.
-    /// Readers compare the token by pointer to detect such a change.
+    /// Replaced whenever a flush or a delete removes series, because that may change the ids and list positions of
+    /// label pairs. Readers compare the token by pointer to detect such a change.
     pub(super) layout_token: Arc<()>,
     pub(super) series: usize,
     /// Heap bytes of all series, excluding their slots.
@@ -220,7 +220,7 @@ impl Head {
         slot
     }
 
-    /// Whether the head holds this series; `false` if the id is unknown or a flush has removed the series.
+    /// Whether the head holds this series; `false` if the id is unknown or the series was retired.
     pub fn series_exists(&self, id: SeriesId) -> bool {
         self.ids.get(id.0).is_some()
     }

@@ -65,7 +65,8 @@ impl MemSeries {
             rest.pack().into_iter().for_each(|chunk| self.push_sealed(chunk, generation));
         }
         if !self.is_open() {
-            // Samples that replace the newest ones must not count as out of order.
+            // Lower the newest timestamp to that of the remaining samples, so that the deleted range can be written
+            // again in order.
             let buffered = self.extra.iter().flat_map(|extra| &extra.ooo).map(|buffer| buffer.range().end);
             let newest = self.sealed.iter().map(|sealed| sealed.chunk.last_t()).chain(buffered).max();
             self.floats.set_last_t(newest.unwrap_or(i64::MIN));

@@ -2,8 +2,8 @@
 //!
 //! *Terms:* a *generation* is the samples that a window receives between opening and closing.
 //!
-//! *Invariants:* only a delete changes the samples of a closed generation, and dropping them does not affect chunks that readers
-//! hold. A flush *retires* (removes from the head) every series that has no samples left.
+//! *Invariants:* only a delete changes the samples of a closed generation. Dropping a generation does not affect chunks
+//! that readers hold. A flush *retires* (removes from the head) every series that has no samples left.
 //!
 //! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
 

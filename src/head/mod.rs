@@ -4,7 +4,7 @@
 //! - *generation*: the samples a window receives between opening and closing. Later samples open the next generation.
 //! - *verdict*: the result of appending one sample.
 //! - *sealed chunk*: an immutable chunk that readers can share. A series also has at most one *open* chunk.
-//! - *retire*: remove a series that has no samples left after a flush.
+//! - *retire*: remove a series that has no samples left after a flush or a delete.
 //! - *part*: an extract of a head, sent to another node for a query.
 //!
 //! *Flow:*

@@ -6,9 +6,9 @@
 //!
 //! *Invariants:*
 //! - A slice does a limited amount of work (`SLICE_WORK`, under 2 ms), however many series are selected.
-//! - A read finds everything that was in the head when it began, unless a flush removed it meanwhile. That data is then
-//!   in a block, which the caller finds by checking the shard's flush progress after the read.
-//! - A scan of the index's lists restarts if a flush has reordered them, so it does not skip an item.
+//! - A read finds everything that was in the head when it began, unless a delete or a flush removed it meanwhile.
+//!   Flushed data is then in a block, which the caller finds by checking the shard's flush progress after the read.
+//! - A scan of the index's lists restarts if a flush or a delete has reordered them, so it does not skip an item.
 //!
 //! *Not here:* the lock (behind [`SharedHead`]), the reads themselves (`matching`, `select`, `part`).
 
@@ -78,7 +78,7 @@ impl<'a> HeadReader<'a> {
         self.shared.pause();
     }
 
-    /// Calls `visit` for the series with these ids, skipping any that a flush has removed. `visit` returns the work it
+    /// Calls `visit` for the series with these ids, skipping any that have been retired. `visit` returns the work it
     /// did, in the unit of `SLICE_WORK`.
     pub(super) fn for_each_series<E>(
         &mut self,
@@ -100,8 +100,8 @@ impl<'a> HeadReader<'a> {
         }
     }
 
-    /// Scans lists of the tenant's index. `scan_slice` does one slice of work, resuming from its state, and returns whether
-    /// more remains. If list positions change, the scan restarts with a new state from `init`.
+    /// Scans lists of the tenant's index. `scan_slice` does one slice of work, resuming from its state, and returns
+    /// whether more remains. If list positions change, the scan restarts with a new state from `init`.
     pub(super) fn scan_index<T, E>(
         &mut self,
         init: impl Fn() -> T,

@@ -1,7 +1,7 @@
-//! Releases memory after a flush has *retired* many series (removed them from the head).
+//! Releases memory after a flush or a delete has *retired* many series (removed them from the head).
 //!
-//! *Invariants:* shrinking happens only during a flush. It may change slab positions, label lists and label pair ids,
-//! but not the contents of a snapshot.
+//! *Invariants:* shrinking happens only while a flush or a delete is applied. It may change slab positions, label lists
+//! and label pair ids, but not the contents of a snapshot.
 //!
 //! *Not here:* retiring series (`flush`).
 

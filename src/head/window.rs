@@ -169,7 +169,8 @@ impl HeadWindows {
         let key = (start_of(number), generation);
         let Ok(at) = self.list.binary_search_by_key(&key, |w| (w.start, w.generation)) else { return };
         let window = &mut self.list[at];
-        // The size only steers early flushes, so an average per sample suffices.
+        // Subtract the average size per sample. An estimate suffices, because only early flushes and the backlog limit
+        // use this size.
         window.bytes -= window.bytes / window.samples * samples;
         window.samples -= samples;
         if window.samples == 0 {
