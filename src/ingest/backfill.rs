@@ -22,7 +22,7 @@ use crate::model::{Batch, Labels, TenantId};
 
 /// This much lateness is always allowed, even with a shorter out-of-order window, because senders lag and restart.
 const MIN_LATENESS_MS: i64 = 3_600_000;
-/// Samples older than this bypass the heads and go directly into the tenant's table.
+/// Samples older than this are *history*: they bypass the heads and go directly into the tenant's table.
 const HISTORY_AGE_MS: i64 = 12 * WINDOW_MS;
 /// Extra lateness that shard leaders allow, because they check later than the receiving node and by another clock.
 const LEADER_SLACK_MS: i64 = 5_000;

@@ -1,7 +1,8 @@
 //! Deletes samples by selector and time range.
 //!
 //! *Terms:* a delete is *registered* as a version of the tenant's table, which hides its samples in blocks. A shard
-//! *applies* it by removing them from its head.
+//! *applies* it by removing them from its head. A delete is *live* until the compactor has rewritten the affected
+//! blocks and removed it from the table.
 //!
 //! *Flow:*
 //! 1. Commit the delete, provided that the table and the epoch are still as they were read.
@@ -12,7 +13,7 @@
 //! - After [`Deleter::delete`] returns, no read on any node returns a matching sample that was acknowledged before the
 //!   call: each shard tells its readers to use a table version that has the delete.
 //! - A write that begins after the call has returned is never affected.
-//! - Every call registers a delete of its own. Joining an earlier one would miss the samples written in between.
+//! - Every call registers a new delete. Reusing an identical earlier delete would miss the samples written since.
 //!
 //! *Not here:* completing interrupted deletes and removing the bytes (`compact::cleanup`).
 
@@ -43,12 +44,12 @@ use crate::store::TableSnapshot;
 use crate::store::catalog::{Delete, TableChange, delete};
 use crate::store::layout::{DataFile, RAW, delete_app_id};
 
-/// A range ends at most this long after now, so that an open end does not match the samples of the future.
+/// A range ends at most this long after now, so that a delete without an end time does not match future samples.
 const MAX_AHEAD_MS: i64 = 600_000;
 /// Limits on a tenant's live deletes, which every node keeps in memory and matches against each block it opens.
 const MAX_LIVE_DELETES: usize = 1000;
 const MAX_LIVE_SELECTOR_BYTES: usize = 1 << 20;
-/// How long a delete may wait for the bucket, and how long for a shard.
+/// How long a delete waits for its version to reach the bucket, and then for each shard to apply it.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of one request to a possible leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -69,13 +70,13 @@ pub struct Deleter {
 }
 
 impl Deleter {
-    /// The part of `range` that a delete at this time covers.
+    /// Returns `range` with its end capped at `MAX_AHEAD_MS` after now.
     pub fn effective_range(&self, range: TimeRange) -> TimeRange {
         TimeRange::new(range.start, range.end.min(self.editor.meta.clock.now_ms().saturating_add(MAX_AHEAD_MS)))
     }
 
-    /// Deletes the matching samples. After an error they may be gone in part; the compactor completes a delete that
-    /// was registered.
+    /// Deletes the matching samples. After an error, only some of them may be deleted; if the delete was registered,
+    /// the compactor completes it.
     pub async fn delete(&self, tenant: &TenantId, request: &DeleteRequest) -> Result<(), Error> {
         let range = self.effective_range(request.range);
         if range.is_empty() {
@@ -125,7 +126,7 @@ impl Deleter {
     }
 
     /// Makes every shard apply the table's live deletes. Returns whether all shards have also flushed the windows that
-    /// were closed at that time, so that no block with deleted samples can be committed any more.
+    /// they had closed before applying the deletes. If so, no flush can still commit deleted samples.
     pub async fn apply_everywhere(&self, view: &TableView) -> Result<bool, Error> {
         let live_delete = |delete: &Arc<Delete>| LiveDelete {
             version: delete.version,
@@ -200,7 +201,7 @@ impl Deleter {
     }
 }
 
-/// Returns the range and the matching series of each delete after `applied`.
+/// Returns the range and the matching series of each delete whose version is above `applied`.
 fn resolve(
     shard: &Shard,
     tenant: &TenantId,

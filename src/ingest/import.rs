@@ -1,17 +1,23 @@
 //! Imports of finished blocks, which a client builds from another system's data.
 //!
-//! *Terms:* a *source* is one TSDB block or one file. Its *id* is a hash that the client derives from it.
+//! *Terms:*
+//! - A *source* here is one TSDB block or one file to import. Its *id* is a hash that the client derives from it.
+//! - An import is *open* from its registration until its blocks are committed, and *done* afterwards.
+//! - An import's *transaction* is a Delta `txn` action: an application id, derived from the source's id, and a sequence
+//!   number.
 //!
 //! *Flow:*
-//! 1. [`Importer::register`] commits an empty version under the source's transaction id.
+//! 1. [`Importer::register`] commits a table version that holds only the import's transaction.
 //! 2. The client uploads the files of its blocks.
 //! 3. [`Importer::commit`] adds all blocks in one version.
 //!
 //! *Invariants:*
-//! - The transaction's sequence number is the whole state of an import: twice the version of its registration while it
-//!   is open, and one more once it is done. The state therefore survives a rebuild from the bucket.
-//! - An import dates from its registration. A delete that comes later hides its samples, even before they are uploaded.
-//! - The sweep leaves the files of an open import alone, because their commit is not decided.
+//! - The transaction's sequence number encodes the whole state of an import. If it was registered in table version `v`,
+//!   the number is `2v` while it is open and `2v + 1` once it is done. The state therefore survives a rebuild of meta
+//!   from the bucket.
+//! - Imported samples count as written at the registration. A delete after the registration hides them, even if they
+//!   are uploaded after the delete.
+//! - The sweep does not delete the files of an open import, because they may still be committed.
 //!
 //! *Not here:* reading sources (`transfer`), building blocks (`cli::import`).
 
@@ -37,7 +43,7 @@ const ID_DIGITS: usize = 32;
 /// The number of uploaded blocks that are checked concurrently.
 const CHECK_CONCURRENCY: usize = 8;
 
-/// The state of an import, and the rules for its blocks.
+/// The state of an import, and the limits that its blocks must respect.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Registration {
@@ -103,7 +109,7 @@ impl Importer<'_> {
             is_done: sequence.is_some_and(|sequence| sequence % 2 == 1),
             sequence: sequence.map_or(0, |sequence| sequence | 1),
             longest_block_ms: limits.longest_block_ms(),
-            // Raw samples are needed to compute the rollups that outlive them.
+            // Use the retention of rollups, which may be longer: they are computed from the raw samples.
             oldest_ms: limits.retention_ms().map_or(i64::MIN, |retention_ms| now.saturating_sub(retention_ms)),
             newest_ms: now.saturating_add(limits.creation_grace_period.as_millis() as i64),
         }
@@ -115,7 +121,7 @@ impl Importer<'_> {
         Ok(self.registration(view.map(|view| self.sequence(&view)).transpose()?.flatten()))
     }
 
-    /// Registers the import, unless it is open or done. With `again`, it registers anew in any case.
+    /// Registers the import, unless it is already open or done. With `again`, it always makes a new registration.
     pub async fn register(&self, again: bool) -> Result<Registration, Error> {
         for _ in 0..MAX_ATTEMPTS {
             let view = self.editor.read_or_create(self.tenant).await?;
@@ -187,7 +193,8 @@ impl Importer<'_> {
         Err(overtaken(self.tenant))
     }
 
-    /// Builds the catalog entries of a block. It ranks like history, so stored samples win a duplicate timestamp.
+    /// Builds the catalog entries of a block. Like a history block, it takes the current time as its sequence, so for a
+    /// duplicate timestamp the sample that is already stored wins.
     fn files_of(
         &self,
         view: &TableView,
@@ -226,7 +233,8 @@ impl Importer<'_> {
     }
 }
 
-/// Fails if an open import is older than a finished delete, which can no longer hide its samples.
+/// Fails if a delete came after an open import's registration and has since been removed from the table. That delete
+/// can no longer hide the imported samples.
 fn check_deletes(table: &TableSnapshot, sequence: u64) -> Result<(), Error> {
     match table.transactions().get(FINISHED_APP_ID) {
         Some(finished) if sequence.is_multiple_of(2) && *finished > sequence / 2 => Err(invalid(format!(

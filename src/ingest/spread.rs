@@ -1,13 +1,15 @@
-//! Decides which tenants are spread over all shards, and starts an epoch when that is worth it.
+//! Decides which tenants are spread over all shards, and starts a new epoch to change the list of spread tenants.
 //!
-//! A flush writes one block for each tenant in each shard, so many small tenants are far cheaper in one shard each.
+//! A flush writes one block for each tenant in each shard, so keeping each small tenant in a single shard (its *home*)
+//! saves many files.
 //!
 //! *Flow:* every node that leads a shard estimates the tenants' sizes from its own replicas. It starts an epoch if
-//! enough files would be saved, or if a tenant has outgrown its home. Meta accepts one of several such proposals.
+//! enough files would be saved, or if a tenant has outgrown its home. If several nodes propose an epoch at once, meta
+//! accepts only one.
 //!
 //! *Invariants:*
 //! - A cluster with few tenants keeps all of them spread.
-//! - A listed tenant without series stays listed: it may be large, and its senders may only be down.
+//! - A tenant on the list stays there while it has no series: it may be a large tenant whose senders are down.
 //!
 //! *Not here:* the map (`meta::shard_map`), placing the new shards (`meta::admin`).
 
@@ -25,19 +27,20 @@ use crate::model::TenantId;
 const FILES_PER_BLOCK: u64 = 4;
 /// Small tenants are moved to their homes once that saves this many files in every flush window.
 const MIN_FILES_SAVED: u64 = 1000;
-/// A tenant leaves its home at this multiple of the size below which it goes there, so that it does not move often.
+/// A tenant is spread again once it exceeds `small_tenant_series` by this factor, so that it does not move often.
 const GROWTH_FACTOR: u64 = 5;
-/// Minimum age of an epoch before it is replaced to save files, and to spread a tenant that has grown.
+/// Minimum age of an epoch before it is replaced to save files.
 const MIN_AGE_TO_SAVE: Duration = Duration::from_secs(24 * 3600);
+/// Minimum age of an epoch before it is replaced to spread a tenant that has grown.
 const MIN_AGE_TO_SPREAD: Duration = Duration::from_secs(3600);
-/// The tenants are checked once in this many flush checks.
-const FLUSH_CHECKS_PER_CHECK: u32 = 4;
+/// The interval between checks of the tenants, as a multiple of `flush.check_interval`.
+const CHECK_INTERVAL_FACTOR: u32 = 4;
 
 /// The inputs of a decision.
 struct TenantSizes<'a> {
     /// The estimated number of series of each tenant that has any.
     series: BTreeMap<TenantId, u64>,
-    /// The current list; `None` if all tenants are spread.
+    /// The current list of spread tenants; `None` if all tenants are spread.
     spread: Option<&'a BTreeSet<TenantId>>,
     shards: u64,
     /// How long ago the epoch began, or `Duration::MAX` if that was before this node started.
@@ -73,7 +76,7 @@ impl SpreadPlanner {
     pub(crate) async fn run(self, rng: impl Rng) {
         let (mut epoch, mut began) = (self.meta.views.current().shard_map.epoch, None);
         loop {
-            tokio::time::sleep(self.config.flush.check_interval * FLUSH_CHECKS_PER_CHECK).await;
+            tokio::time::sleep(self.config.flush.check_interval * CHECK_INTERVAL_FACTOR).await;
             let (state, now) = (self.meta.views.current(), self.meta.clock.monotonic());
             if state.shard_map.epoch != epoch {
                 (epoch, began) = (state.shard_map.epoch, Some(now));
@@ -91,7 +94,7 @@ impl SpreadPlanner {
         }
     }
 
-    /// Returns the list for a new epoch if one should begin. The inner `None` spreads all tenants.
+    /// Returns the spread tenants of a new epoch, if one should begin. The inner `None` spreads all tenants.
     fn plan(&self, state: &State, epoch_age: Duration) -> Option<Option<BTreeSet<TenantId>>> {
         let ([map], replicas) = (&state.epochs[..], self.shards.all()) else { return None };
         // A learner may not have caught up.
@@ -108,7 +111,7 @@ impl SpreadPlanner {
         for shard in &replicas {
             let head = &shard.state.read().head;
             for (_, tenant) in head.tenants() {
-                // A flush removes series from the head that are still active.
+                // Take the larger count, because a flush may have removed active series from the head.
                 let held =
                     head.tenant_stats(tenant).map_or(0, |stats| stats.series as u64).max(head.active_series(tenant));
                 if held > 0 {

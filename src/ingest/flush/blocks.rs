@@ -26,8 +26,8 @@ pub(crate) struct FlushBlock {
     pub samples: u64,
 }
 
-/// Builds the blocks of a window, given with the deletes that the shard had applied when it was read.
-/// CPU-intensive: run it on a blocking thread.
+/// Builds the blocks of a window. `deletes` holds the last delete of each tenant that the shard had applied when
+/// `snapshot` was taken. CPU-intensive: run it on a blocking thread.
 pub(crate) fn build(
     (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
     name: BlockName,

@@ -10,7 +10,7 @@
 //! *Flow:*
 //! 1. Propose `Close` for windows that are due, by age or because of memory pressure.
 //! 2. Build one block per tenant and upload it.
-//! 3. Commit the blocks through meta, in pieces if there are thousands.
+//! 3. Commit the blocks through meta. A commit for thousands of tenants is split into *pieces*, one entry each.
 //! 4. Propose `Flushed`, which makes every replica drop the window.
 //!
 //! *Invariants:*
@@ -62,13 +62,14 @@ const MANY_WINDOWS: usize = 256;
 /// How often to check whether the log has been synced.
 const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Most files of a flush are small, so the bucket's latency limits the rate.
+/// Files uploaded at a time. Most are small, so the bucket's latency limits the upload rate.
 const UPLOAD_CONCURRENCY: usize = 16;
 
-/// The size at which a commit is split, which about 1,800 tenants reach.
+/// A commit is split into pieces of this size. A flush of about 1,800 tenants fills one piece.
 const COMMIT_PIECE_BYTES: usize = 4 << 20;
 
-/// How long and how often a piece waits for meta's backlog to shrink, before the whole flush is repeated.
+/// Meta refuses a piece while too many table versions wait to be copied to the bucket. The piece is retried after this
+/// pause, up to `MAX_BACKLOG_PAUSES` times; then the whole flush is repeated.
 const BACKLOG_PAUSE: Duration = Duration::from_secs(1);
 const MAX_BACKLOG_PAUSES: u32 = 60;
 
@@ -373,7 +374,8 @@ impl Flusher {
     }
 
     async fn commit_piece(&self, shard: &Shard, piece: Command) -> Result<Vec<(TenantId, u64)>, IngestError> {
-        // Repeating a flush of one piece costs little, and lets the other shards go first.
+        // The last piece, usually the only one, is a plain `Commit` and is not retried here. Failing lets the other
+        // shards flush first, and a later pass repeats this flush.
         let mut pauses = if matches!(piece, Command::CommitPiece(_)) { MAX_BACKLOG_PAUSES } else { 0 };
         loop {
             let reason = match self.meta.propose(piece.clone()).await.map_err(IngestError::Meta)? {

@@ -170,7 +170,7 @@ impl HistoryTask {
     }
 }
 
-/// Tells all shards of a table version that no flush created.
+/// Notifies all shards of a table version that was created by history or an import, not by a flush.
 #[derive(Clone)]
 struct ShardNotifier {
     flusher: Arc<Flusher>,
@@ -228,8 +228,9 @@ impl ShardNotifier {
 
 /// Returns the table versions that a commit created.
 ///
-/// A repeat is an error. An earlier commit that timed out may have taken the sequence number since it was read; meta
-/// then reports that commit's versions, which do not list these blocks. The sender retries; duplicates are harmless.
+/// A reply with `repeat` set is an error. An earlier commit that timed out may have taken the sequence number since it
+/// was read; meta then reports that commit's versions, which do not list these blocks. The sender retries; duplicates
+/// are harmless.
 fn new_versions(reply: MetaReply) -> Result<Vec<(TenantId, u64)>, IngestError> {
     match reply {
         MetaReply::Committed(committed) if !committed.repeat => Ok(committed.versions),
@@ -249,7 +250,8 @@ struct HistoryBlockSpec {
     written_ms: i64,
     /// How much time a block spans.
     period_ms: i64,
-    /// The tenant's newest delete. The samples are stored after it, so it does not cover them.
+    /// The table version of the tenant's newest delete. The samples are stored after that delete, so it does not hide
+    /// them.
     deletes_applied: u64,
 }
 

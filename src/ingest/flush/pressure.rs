@@ -1,7 +1,8 @@
 //! Estimates how much memory closing windows early would free on a node under memory pressure.
 //!
 //! *Invariants:* series that still receive samples do not count as freeable, because their next sample recreates them.
-//! The estimate is approximate: a test checks that no two flushes in a row free less than three quarters of it.
+//! The estimate is approximate: a test checks that at least one of any two consecutive flushes frees three quarters of
+//! it.
 //!
 //! *Not here:* closing and flushing, and how often that happens (`flush::flusher`).
 

@@ -1,4 +1,4 @@
-//! Builds the first message that this node sends to a shard's remote leader, if this node has a replica of the shard.
+//! Forwards rows to a shard's remote leader by series id. A node tries this first if it has a replica of the shard.
 //!
 //! Series that the replica knows are sent by id, so the leader does not parse their labels. New series and metadata are
 //! attached as forwarded rows, so the whole *part* (a request's rows for one shard) takes one round trip.

@@ -1,7 +1,7 @@
 //! Distributes a request to its shards and merges their outcomes.
 //!
 //! *Terms:* a *part* is a request's rows for one shard ([`ShardRows`]). An epoch is *live* until all its shards are
-//! empty; meta then *retires* (removes) it.
+//! empty; meta then *retires* (removes) it. A *tenant's map* assigns the tenant's series to the shards of one epoch.
 //!
 //! *Flow:*
 //! 1. Split the batch by the tenant's map in the oldest live epoch.

@@ -12,7 +12,7 @@ use roaring::RoaringBitmap;
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{TenantId, TimeRange};
 
-/// Applies a tenant's deletes after `from`, up to and including `to`.
+/// Applies a tenant's deletes whose table versions are above `from` and at most `to`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DropSamples {
     pub tenant: TenantId,

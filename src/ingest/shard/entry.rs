@@ -207,7 +207,7 @@ pub fn close_entry(window_start: i64) -> Bytes {
 }
 
 /// The entry that marks all windows closed up to `sequence` as flushed. `tables` lists the catalog version that holds
-/// them, by tenant.
+/// them, by tenant. With `sequence` 0, the entry marks no window and only records the versions.
 pub fn flushed_entry(sequence: u64, tables: &[(String, u64)]) -> Bytes {
     let mut out = vec![VERSION, FLUSHED];
     put_varint(&mut out, sequence);

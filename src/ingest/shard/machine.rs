@@ -1,7 +1,7 @@
 //! A shard's replicated state machine: applies committed entries to the head and the ledger.
 //!
-//! *Terms:* the *ledger* records which windows are closed or flushed, and whether the shard is sealed. A flush
-//! *retires* a series that has no samples left: it removes the series from the head.
+//! *Terms:* the *ledger* records which windows are closed or flushed, which deletes are applied, and whether the shard
+//! is sealed. A flush *retires* a series that has no samples left: it removes the series from the head.
 //!
 //! *Flow:* `Append` stores samples, `Close` freezes a window, `Flushed` drops it, and `Seal` stops further appends.
 //! `Drop` removes deleted samples.
@@ -56,7 +56,8 @@ pub struct Ledger {
     pub flushed: u64,
     /// Closed, not flushed; ascending sequence.
     pub closed: Vec<ClosedWindow>,
-    /// Newest catalog version that holds a flush of this shard, by tenant.
+    /// The minimum table version that readers of this shard must use, by tenant. Flushes, deletes, history and imports
+    /// raise it.
     pub tables: BTreeMap<String, u64>,
     /// Whether the shard has stopped accepting samples because its epoch has ended.
     pub sealed: bool,
@@ -69,7 +70,8 @@ pub struct Ledger {
 pub struct AppliedDelete {
     /// The table version of the delete; 0 before the first.
     pub version: u64,
-    /// The last flush sequence assigned before. Flushes up to it may have read the head before the delete.
+    /// The shard's last flush sequence when it applied the delete. Flushes up to that sequence may have read the head
+    /// earlier, so their blocks may hold the deleted samples.
     pub last_sequence: u64,
 }
 
@@ -335,7 +337,8 @@ impl Ledger {
     }
 
     fn encode(&self) -> Vec<u8> {
-        // The first byte is the format version. Earlier releases read version 2, and never meet a delete.
+        // The first byte is the format version. Write version 2 if there are no deletes, so that earlier releases can
+        // read it. Deletes are allowed only once no such release is left.
         let mut out = vec![if self.deletes.is_empty() { 2 } else { 3 }];
         put_varint(&mut out, self.last_sequence);
         put_varint(&mut out, self.flushed);
