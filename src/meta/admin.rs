@@ -100,7 +100,7 @@ impl ClusterAdmin<'_> {
         self.begin_epoch(&state, (shards, spread_of(&state)), &|_| true).await
     }
 
-    /// Starts an epoch with other spread tenants, unless one has started since `state`.
+    /// Starts an epoch with a new list of spread tenants. Fails if another epoch has started since `state`.
     pub(crate) async fn set_spread(&self, state: &State, spread: Option<BTreeSet<TenantId>>) -> Result<(), Error> {
         self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
         self.begin_epoch(state, (state.shard_map.shards, spread), &|_| true).await

@@ -6,7 +6,8 @@
 //!          7 set node status, 8 remove node, 9 place, 10 reshard, 11 emptied, 12 lease, 13 release, 14 renew leases,
 //!          15 bootstrapped, 16 commit with rules for other Delta tools (level 1), 17 create alerting group (level 3),
 //!          18 record time (level 6), 19 move bucket (level 6), 20 conditional commit (level 7),
-//!          21 reshard with spread tenants (level 7), 22 piece of a commit (level 7)
+//!          21 reshard with spread tenants (level 7), 22 piece of a commit (level 7),
+//!          23 forget retired flushes (level 8)
 //! ```
 //!
 //! A new kind needs a [protocol level](super::protocol) and may be proposed only once all nodes have that level,
@@ -40,14 +41,15 @@ pub enum Command {
     RegisterTenant(TenantId),
     /// Commits the next version of one or more tables.
     Commit(Commit),
-    /// Commits some tables of a commit that is too large for one entry. A `Commit` with the others completes it.
+    /// One piece of a commit that is too large for one entry: it commits some of the tables. A final `Commit` with the
+    /// remaining tables completes the commit.
     CommitPiece(Commit),
     /// Like `Commit`, but refused with a conflict unless the state is still as the proposer saw it.
     CommitIf {
         commit: Commit,
-        /// The newest version of every table in the commit.
+        /// The version that every table in the commit must be at; `None` if it must have no version yet.
         version: Option<u64>,
-        /// The newest epoch.
+        /// The epoch that must be the newest.
         epoch: Epoch,
     },
     /// Records that these tables were copied to the bucket up to these versions.
@@ -105,7 +107,8 @@ pub enum Command {
     RecordTime(i64),
     /// Sets the bucket's new URL.
     MoveBucket(String),
-    /// Drops the transactions of retired epochs from all tables, and refuses further commits of their shards.
+    /// Drops from all tables the last flush sequences of shards whose epoch has been removed. Meta then refuses further
+    /// commits from those shards.
     ForgetRetiredFlushes,
 }
 

@@ -18,7 +18,7 @@ use crate::model::TenantId;
 use crate::store::Bucket;
 use crate::store::catalog::{TableChange, TableSchema, TableSnapshot, Tables};
 
-/// How often a caller retries a commit that other commits keep overtaking.
+/// Maximum attempts of a conditional commit. An attempt fails if another commit to the table comes first.
 pub(crate) const MAX_ATTEMPTS: usize = 50;
 
 #[derive(Clone)]
@@ -67,15 +67,16 @@ impl TableEditor {
             if let Some(view) = view {
                 return Ok(view);
             }
-            // The sequence number is never seen twice: the commit applies only while the table does not exist.
+            // A constant sequence number is enough: the commit applies only while the table does not exist.
             let commit = self.render(&state, format!("create-{tenant}"), 1, tenant, &TableChange::default());
             self.propose(Command::CommitIf { commit, version: None, epoch: state.shard_map.epoch }).await?;
         }
         Err(overtaken(tenant))
     }
 
-    /// Commits `change` as the version after `view`. Returns `false` if the caller must read the table again; the
-    /// commit that came first may then be this one, if its reply was lost.
+    /// Commits `change` as the version after `view`. Returns `false` if the table or the epoch has changed; the caller
+    /// must then read the table again. `change` may be committed even so, if a reply was lost and the proposal was
+    /// retried.
     pub async fn commit_if_unchanged(
         &self,
         view: &TableView,
@@ -111,7 +112,7 @@ impl TableEditor {
     }
 }
 
-/// The error after [`MAX_ATTEMPTS`] commits were overtaken.
+/// The error for a conditional commit that lost to other commits [`MAX_ATTEMPTS`] times.
 pub(crate) fn overtaken(tenant: &TenantId) -> Error {
     Error::new(Kind::Unavailable, format!("other commits to the table of tenant {tenant} keep coming first: retry"))
 }
