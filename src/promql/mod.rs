@@ -16,6 +16,7 @@
 //! - *step*: one evaluation timestamp; *grid*: all steps of a query or subquery;
 //! - *window*: the time range that a selector reads for one step (unrelated to a head's window);
 //! - *node*: an element of an AST or plan; a server is a *cluster node*;
+//! - *hours*: hourly summaries of a series (`model::hours`), which some range functions read instead of raw samples;
 //! - *entangled*: a step's result may depend on other steps, so it cannot be cached on its own.
 //!
 //! *Flow:*

@@ -35,10 +35,10 @@ pub trait SampleCursor: Send {
         Ok(())
     }
 
-    /// Appends the series' stored hourly summaries to `out`. Returns `false` if the cursor yields all samples instead.
+    /// Appends the series' stored hourly summaries to `out`. Returns `false` if the cursor does not use summaries.
     ///
-    /// Otherwise it yields floats only: those outside the full hours of any window, and all of each hour whose summary
-    /// is missing or outdated.
+    /// A cursor that returns `true` yields only the raw floats that summaries cannot replace: those in the partial
+    /// hours at the edges of windows, and those in hours whose summary is missing or outdated.
     fn read_hours(&mut self, _out: &mut Vec<Summary>) -> Result<bool, Error> {
         Ok(false)
     }

@@ -8,6 +8,7 @@
 //! - *window*: the time range that a selector reads for one step (not a head's 2 h window);
 //! - *batch*: stored series that are decoded together (not a write request);
 //! - *budget*: the samples and bytes charged to a query; `Budget::check` checks for cancellation, not for limits;
+//! - *hours*: hourly summaries of a series (`model::hours`), which some range functions read instead of raw samples;
 //! - *notes*: annotations (warnings and infos).
 //!
 //! *Flow:*
@@ -83,8 +84,8 @@ pub struct EngineOptions {
     pub type_and_unit_labels: bool,
     /// Samples are counted per step, which costs a second pass over the windows.
     pub count_samples: bool,
-    /// Lets the source answer from hourly summaries. Holds the milliseconds from the first to the last step of the
-    /// query, which may be evaluated in parts.
+    /// Milliseconds from the first to the last step of the whole query, even if this engine evaluates only some of the
+    /// steps. The span decides whether hourly summaries are preferred to raw samples; `None` forbids them.
     pub hours_span: Option<i64>,
 }
 
@@ -180,7 +181,8 @@ impl Engine {
         }
     }
 
-    /// For each request of the plan, how hours can answer it; empty if the options do not allow hours.
+    /// Returns one entry per storage request of the plan: `Some` if hourly summaries can answer that request. The list
+    /// is empty if the options forbid summaries.
     pub fn hours_requests(&self, plan: &Plan) -> Vec<Option<HoursRequest>> {
         self.options
             .hours_span

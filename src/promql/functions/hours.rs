@@ -5,7 +5,7 @@
 //!
 //! *Invariants:* results equal those over raw samples. Sums, and rates over an hour with several resets, may differ in
 //! their last digits, because the additions are grouped by hour. A window costs O(1) plus its resets and its samples
-//! outside full hours; only sums visit each of its hours.
+//! outside full hours. Sums and averages also cost one addition per hour.
 //!
 //! *Not here:* which queries use hours (`plan::hours`), computing them (`model::hours`).
 
@@ -30,15 +30,16 @@ enum HourFunction {
 #[derive(Clone)]
 pub struct HourKernel {
     function: HourFunction,
-    /// The last timestamp of each hour.
+    /// The timestamp of each hour's last sample.
     ends: Vec<i64>,
-    /// The number of samples before each hour, and in all of them.
+    /// Prefix sums: `counts[i]` is the number of samples in the first `i` hours.
     counts: Vec<u64>,
     /// The minimum or maximum of each hour.
     extremes: Vec<f64>,
-    /// What counter resets took away, at position `2 * i` just before hour `i` and at `2 * i + 1` inside it.
+    /// Counter resets, each as a position and the correction to add to the increase. Position `2 * i` lies between
+    /// hours `i - 1` and `i`; position `2 * i + 1` stands for all resets inside hour `i`.
     resets: Vec<(usize, f64)>,
-    /// Index of the first reset after the current window's first hour begins.
+    /// Index into `resets` of the first reset that lies inside or after the current window's first full hour.
     next_reset: usize,
 }
 
@@ -75,7 +76,7 @@ impl HourKernel {
         Some(Self { function, ends, counts, extremes, resets, next_reset: 0 })
     }
 
-    /// The values that the function needs of each hour.
+    /// The fields of a summary that the function reads.
     pub fn aggregates(&self) -> Aggregates {
         Aggregates {
             min: matches!(self.function, HourFunction::Min(_)),
@@ -85,8 +86,8 @@ impl HourKernel {
         }
     }
 
-    /// Evaluates all windows of one series, which must be an hour or longer and contain a full hour. `points` must
-    /// include every sample of a window that is outside its full hours.
+    /// Evaluates all windows of one series. Each window must contain at least one full hour. `points` must include the
+    /// raw samples that a window has before and after its full hours.
     pub fn run(&mut self, hours: &[Summary], points: Points<'_>, windows: &Windows, out: &mut [f64]) {
         self.begin(hours);
         let (mut full, mut leading, mut trailing) = (Edges::default(), Edges::default(), Edges::default());
@@ -196,7 +197,8 @@ fn sum(pieces: &Pieces<'_>) -> f64 {
     if sum.is_infinite() { sum } else { sum + compensation }
 }
 
-/// Adds what counter resets took away, in time order. `inside` are the resets within and between the full hours.
+/// Adds the corrections for counter resets to `change`, in time order. `inside` yields the corrections for the resets
+/// within and between the full hours.
 #[inline(always)]
 fn with_resets(mut change: f64, pieces: &Pieces<'_>, inside: impl Iterator<Item = f64>) -> f64 {
     let between = |earlier: &Summary, later: &Summary| if later.first < earlier.last { earlier.last } else { 0.0 };

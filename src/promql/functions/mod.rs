@@ -1,6 +1,7 @@
 //! Kernels of PromQL functions. They operate on slices and single values, independently of any query.
 //!
-//! *Invariants:* kernels are pure. Float kernels perform the same operations in the same order as Prometheus.
+//! *Invariants:* kernels are pure. Float kernels perform the same operations in the same order as Prometheus,
+//! except for those in `hours`, which read hourly summaries.
 //!
 //! *Not here:* names and types (`signature`), evaluation over series (`exec`).
 

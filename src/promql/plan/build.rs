@@ -425,7 +425,8 @@ fn binary_op(ast: &Ast, b: &Binary, lhs: NodeId, rhs: NodeId) -> Op {
     }
 }
 
-/// The labels of a selector's `=` matchers, except the name. As in Prometheus, a later matcher removes its label.
+/// The labels of a selector's `=` matchers, except the name. As in Prometheus, a label is left out if another matcher
+/// for the same label follows its first `=` matcher.
 fn pinned_labels(matchers: &[Matcher]) -> Labels {
     let mut builder = LabelsBuilder::new();
     let mut seen: Vec<&str> = Vec::new();

@@ -1,12 +1,12 @@
 //! Decides which storage requests hourly summaries can answer.
 //!
 //! *Terms:*
-//! - *whole* windows end on the hour, and are a number of hours plus at most five minutes long.
+//! - *aligned* windows end on the hour. Their length is one or more whole hours, plus at most five minutes.
 //! - *long* windows end anywhere and span at least two days. They are evaluated once, or at least two days apart, so
-//!   the hours that they cut are a small part of the range.
+//!   the partial hours at their edges, which need raw samples, are a small part of the range.
 //!
-//! *Invariants:* the decision depends only on the query, never on what is stored. A result therefore keeps its bits
-//! when the compactor writes rollups.
+//! *Invariants:* the decision depends only on the query, never on what is stored. A result is therefore bit-identical
+//! before and after the compactor writes rollups.
 //!
 //! *Not here:* reading hours (`query::rollups`), evaluating them (`functions::hours`).
 
@@ -17,8 +17,9 @@ use crate::model::{ReadWindows, TimeRange, TimeRanges};
 use crate::promql::functions::hours::HourKernel;
 use crate::promql::functions::window::Windows;
 
-/// Whole windows prefer hours from this span on. Shorter queries are fast enough, and equal Prometheus bit for bit.
-const MIN_WHOLE_SPAN_MS: i64 = 14 * DAY_MS;
+/// Aligned windows prefer summaries if the query reads at least this span. Shorter queries are fast enough on raw
+/// samples, which give the same bits as Prometheus.
+const MIN_ALIGNED_SPAN_MS: i64 = 14 * DAY_MS;
 const MIN_LONG_RANGE_MS: i64 = 2 * DAY_MS;
 
 /// The windows of a storage request that hours can answer.
@@ -35,7 +36,8 @@ pub struct HoursRequest {
 }
 
 impl HoursRequest {
-    /// `unplanned_ms` is the part of the query's span that this plan does not cover, because it is cached.
+    /// `unplanned_ms` is the part of the query's span that this plan does not cover, because it is cached or
+    /// evaluated in another slice.
     fn new(windows: &Windows, aggregates: Aggregates, is_instant: bool, unplanned_ms: i64) -> Option<Self> {
         if windows.grid.is_empty() {
             return None;
@@ -46,27 +48,28 @@ impl HoursRequest {
         let request = Self { end, every, length, windows: count, aggregates, is_preferred: false };
         let is_long = length >= MIN_LONG_RANGE_MS && (is_single || every >= MIN_LONG_RANGE_MS);
         let steps_ms = if is_single { 0 } else { every.saturating_mul(count as i64 - 1).saturating_add(unplanned_ms) };
-        let is_preferred = is_long || steps_ms.saturating_add(length) >= MIN_WHOLE_SPAN_MS;
-        (is_long || request.is_whole()).then_some(Self { is_preferred, ..request })
+        let is_preferred = is_long || steps_ms.saturating_add(length) >= MIN_ALIGNED_SPAN_MS;
+        (is_long || request.is_aligned()).then_some(Self { is_preferred, ..request })
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_aligned(&self) -> bool {
         self.end % HOUR_MS == 0
             && self.every % HOUR_MS == 0
             && self.length >= HOUR_MS
             && self.length % HOUR_MS <= TAIL_MS
     }
 
-    /// The parts of whole windows that precede their first full hour. They lie in the tails of hours.
+    /// The parts of aligned windows that precede their first full hour. Each lies in the last five minutes (the tail)
+    /// of an hour, whose samples rollups keep.
     pub fn tails(&self) -> Option<ReadWindows> {
         let length = self.length % HOUR_MS;
         let end = self.end.saturating_sub(self.length - length);
-        (self.is_whole() && length > 0).then_some(ReadWindows { end, every: self.every, length, newest: false })
+        (self.is_aligned() && length > 0).then_some(ReadWindows { end, every: self.every, length, newest: false })
     }
 
-    /// The parts of other windows that lie outside their full hours. Only raw samples cover them.
+    /// The partial hours at both edges of each window, which only raw samples cover. Empty for aligned windows.
     pub fn cut_hours(&self) -> TimeRanges {
-        let ends = (0..if self.is_whole() { 0 } else { self.windows as i64 }).map(|n| self.end + n * self.every);
+        let ends = (0..if self.is_aligned() { 0 } else { self.windows as i64 }).map(|n| self.end + n * self.every);
         let cuts = |end: i64| {
             let start = end.saturating_sub(self.length);
             [TimeRange::new(start + 1, ceil_hour(start)), TimeRange::new(floor_hour(end) + 1, end)]
@@ -83,17 +86,18 @@ impl HoursRequest {
 }
 
 impl Plan {
-    /// Returns for each request how hours can answer it, if they can. `query_span_ms` is the time from the first to the
-    /// last step of the query, of which this plan may evaluate only a part.
+    /// Returns one entry per storage request: `Some` if hourly summaries can answer it. `query_span_ms` is the time
+    /// from the first to the last step of the query, of which this plan may evaluate only a part.
     pub fn hours_requests(&self, query_span_ms: i64, uses_start_timestamps: bool) -> Vec<Option<HoursRequest>> {
         let unplanned_ms = query_span_ms.saturating_sub(self.grid.span_ms()).max(0);
+        // The outer `None` means that no node has read the request yet; `Some(None)` that a node needs raw samples.
         let mut requests: Vec<Option<Option<HoursRequest>>> = vec![None; self.requests.len()];
         for op in self.nodes.iter().map(|node| &node.op) {
             let Some(index) = op.request() else { continue };
             let request = match op {
                 Op::RangeCall { function, range, .. } if !range.anchored && !range.smoothed => {
                     let aggregates = HourKernel::new(*function, range.windows.range).map(|kernel| kernel.aggregates());
-                    // Hours do not record the resets that only start timestamps show.
+                    // Summaries record a reset only where the value falls, so they miss resets from start timestamps.
                     let aggregates = aggregates.filter(|aggregates| !(aggregates.lost && uses_start_timestamps));
                     aggregates.and_then(|aggregates| {
                         HoursRequest::new(&range.windows, aggregates, query_span_ms == 0, unplanned_ms)

@@ -24,16 +24,16 @@ pub fn read_all(cursor: &mut dyn SampleCursor, out: &mut Columns, scratch: &mut 
 /// The hourly summaries of one series.
 #[derive(Debug, Default)]
 pub struct SeriesHours {
-    /// Whether the series was read as hours.
+    /// Whether the cursor supplied hourly summaries. If so, range functions are evaluated over `all`.
     pub is_used: bool,
-    /// All hours, in time order.
+    /// The summaries from rollups (`stored`) merged with those `computed` from raw samples, in time order.
     pub all: Vec<Summary>,
     stored: Vec<Summary>,
     computed: Vec<Summary>,
 }
 
 impl SeriesHours {
-    /// Reads the stored hours of a cursor, if it has any, and brings them up to date with its `samples`.
+    /// Reads the cursor's stored summaries, if it has any, and merges in summaries computed from its raw `samples`.
     pub fn read(&mut self, cursor: &mut dyn SampleCursor, samples: &Columns) -> Result<(), Error> {
         self.all.clear();
         self.is_used = cursor.read_hours(&mut self.all).map_err(Error::Storage)?;

@@ -1,7 +1,8 @@
 //! Instant vector selectors, which return the newest sample within the lookback at each step.
 //!
-//! *Invariants:* the window is open on the left; a stale marker hides its series until the next sample. Except with
-//! `smoothed`, the samples are traversed once, regardless of the number of steps.
+//! *Invariants:* the window is open on the left. A stale marker hides its series until the next sample, and the samples
+//! are traversed once, regardless of the number of steps. `smoothed` differs: it ignores stale markers, and searches
+//! the samples at each step.
 //!
 //! *Not here:* range vectors (`calls::range`).
 

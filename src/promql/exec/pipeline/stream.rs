@@ -168,8 +168,8 @@ impl Pipeline {
         Partitions::Different(by_rank)
     }
 
-    /// Whether two input series may collide after name removal. Equal hashes count as a collision. So does any type or
-    /// unit label, because some functions remove these labels with the name and others keep them.
+    /// Whether two input series may have equal labels after name removal. Compares only hashes. Returns `true` for any
+    /// type or unit label, because some functions remove these labels with the name and others keep them.
     pub fn may_collide(&self) -> bool {
         let mut seen = HashSet::with_capacity_and_hasher(self.series.as_slice().len(), FixedState::default());
         let hash = |labels: &Labels| {
