@@ -1,8 +1,8 @@
 //! Cache of open block readers, which hold their series and footers in memory.
 //!
 //! *Invariants:* cached readers stay within the configured size, as measured on insertion. Blocks are immutable and
-//! the key names the deletes that a reader hides, so a reader is never stale. Concurrent callers share one open of a
-//! block, and the number of concurrent opens is limited.
+//! the cache key includes the deletes that a reader applies, so a reader is never stale. Concurrent callers share one
+//! open of a block, and the number of concurrent opens is limited.
 //!
 //! *Not here:* cached file ranges (`store::cache`).
 

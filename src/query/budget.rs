@@ -35,7 +35,7 @@ pub struct QueryScope {
     /// Samples before this time are hidden from the query.
     pub oldest_ms: i64,
     pub max_series: u64,
-    /// The time of the query, from which retentions are counted.
+    /// The query's arrival time. Retention periods are measured back from it.
     pub now_ms: i64,
 }
 
@@ -114,7 +114,8 @@ impl QueryBudget {
         self.add(bytes)
     }
 
-    /// Like [`QueryBudget::charge`], for data of blocks, of which a shorter range needs less.
+    /// Like [`QueryBudget::charge`], for data read from blocks. Records a refusal, so that `query::slices` can retry
+    /// the query in shorter time ranges, which read less data.
     pub(crate) fn charge_data(&self, bytes: u64) -> Result<(), Error> {
         self.check()?;
         self.add(bytes).inspect_err(|_| self.has_refused_data.store(true, Ordering::Relaxed))

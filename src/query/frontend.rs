@@ -52,7 +52,8 @@ use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse_within};
 use crate::store::fetch_stats::with_fetch_stats;
 
-/// Maximum bytes and `~` characters (an estimate of regex matchers) in a query that is parsed before it has a permit.
+/// A query is parsed before it has a permit only if it has at most `.0` bytes and `.1` `~` characters. The number of
+/// `~` estimates the regex matchers, which are expensive to compile.
 const EAGER_PARSE_LIMITS: (usize, usize) = (16 << 10, 8);
 
 /// Largest AST that is kept while a query waits for a permit.
@@ -301,7 +302,7 @@ impl Queries {
     }
 
     /// Builds an engine with a request's options. `hours_span` is the time from the first to the last step; `None`
-    /// keeps the engine from reading hours.
+    /// forbids hourly summaries.
     pub(super) fn engine(&self, lookback_ms: Option<i64>, count_samples: bool, hours_span: Option<i64>) -> Engine {
         let is_enabled = |feature| self.options.features.has(feature);
         Engine::new(EngineOptions {
@@ -342,9 +343,10 @@ impl Queries {
         let reach = reach.and_then(|reach| if is_within_scope() { Ok(reach) } else { Err(BypassReason::Hidden) });
         let reach = reach.inspect_err(|reason| self.metrics.record_cache_bypass(*reason)).ok()?;
         let (tenant, query) = (tenant.clone(), ast.to_string().into());
-        let preferring_hours =
+        // Sums of summaries and of raw samples can differ in their last digits, so the cache keeps them apart.
+        let count_hour_requests =
             |plan: Plan| engine.hours_requests(&plan).iter().flatten().filter(|r| r.is_preferred).count();
-        let hours = engine.options().hours_span.map(|_| engine.plan(ast, times).map_or(0, preferring_hours));
+        let hours = engine.options().hours_span.map(|_| engine.plan(ast, times).map_or(0, count_hour_requests));
         let key = ResultsKey {
             hours,
             tenant,

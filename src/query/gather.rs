@@ -1,7 +1,7 @@
 //! Groups the head and block data of one selection by series.
 //!
-//! *Invariants:* each label set appears once, with all its *runs*: its samples in one head or block each. Series are
-//! returned sorted by labels.
+//! *Invariants:* each label set appears once, with all its runs. A *run* is the samples of one series in one head or
+//! block. Series are returned sorted by labels.
 //!
 //! *Not here:* which heads and blocks are read (`query::source`), resolving duplicate timestamps (`query::merge`).
 
@@ -36,7 +36,7 @@ pub struct SeriesCollector {
     blocks: u32,
     /// Whether any added block may have native histograms of a selected series.
     pub has_histograms: bool,
-    /// Set if the series are read as hours: the stored hours by position in `series`, in time order.
+    /// The stored hourly summaries of each series in time order, indexed like `series`. `None` without summaries.
     hours: Option<Vec<Vec<PackedHours>>>,
 }
 
@@ -95,7 +95,8 @@ impl SeriesCollector {
         }
     }
 
-    /// Adds the hours of rollups, oldest first, and makes every series' cursor one of hours.
+    /// Adds the hourly summaries of `rollups`, which must be ordered oldest first. After this call, the cursor of every
+    /// series returns `true` from `read_hours`, even if the series has no stored summary.
     pub fn add_hours(&mut self, rollups: Vec<Vec<PackedHours>>) {
         let mut by_position: Vec<Vec<PackedHours>> = Vec::new();
         for rollup in rollups {
@@ -160,7 +161,7 @@ impl SampleCursor for HeadSampleCursor {
     }
 }
 
-/// A series' stored hours, and the samples that complete them.
+/// A series' stored hourly summaries, and the raw samples that the summaries cannot replace.
 struct HoursCursor {
     samples: Box<dyn SampleCursor>,
     hours: Vec<PackedHours>,

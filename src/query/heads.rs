@@ -60,7 +60,7 @@ pub(super) struct HeadRead<T> {
     pub(super) flushed: u64,
     /// The version of the tenant's table that includes everything the shard has flushed.
     pub(super) table_version: Option<u64>,
-    /// The tenant's last delete that the head reflects; 0 if there is none.
+    /// The version of the tenant's last delete that the shard has applied; 0 if there is none.
     pub(super) last_delete: u64,
     /// Whether the shard has stopped accepting writes.
     sealed: bool,
@@ -232,8 +232,9 @@ impl Querier {
         Ok(found)
     }
 
-    /// Returns a version of the tenant's table that includes everything `heads` have flushed; `None` if it has no
-    /// samples in `range`. If the range starts after the horizon, neither table nor bucket is read.
+    /// Returns a version of the tenant's table that includes everything `heads` have flushed; `None` if the tenant
+    /// has no table, or if a cached horizon shows that `range` starts after the table's newest sample. In both cases
+    /// the bucket is not read.
     pub(super) async fn table_for<T>(
         &self,
         tenant: &TenantId,
@@ -246,7 +247,7 @@ impl Querier {
         }
     }
 
-    /// The last table version that changed the tenant's past samples, see [`TableSnapshot::history`].
+    /// The last table version that changed the tenant's past samples, see `TableSnapshot::history_version`.
     pub(super) async fn history_version<T>(
         &self,
         tenant: &TenantId,

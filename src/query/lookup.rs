@@ -151,7 +151,8 @@ impl Querier {
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
-            // A rollup lists the same series as its raw blocks, but less precisely in time.
+            // A rollup lists the same series as its raw blocks but with coarser time ranges, so use it only where the
+            // raw blocks have expired.
             let outlives_raw =
                 |block: &&Arc<Block>| blocks.expired.is_some_and(|expired| expired.overlaps(&block.tags.range));
             let rollups: Vec<Arc<Block>> = blocks.rollups.iter().filter(outlives_raw).cloned().collect();

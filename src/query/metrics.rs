@@ -1,7 +1,7 @@
 //! Metrics of the query path.
 //!
-//! *Invariants:* every query is counted once, however it ends. If the results cache is enabled, every range query is
-//! also counted by cache outcome.
+//! *Invariants:* every query is counted once, however it ends. If the results cache is enabled, range queries are
+//! also counted by cache outcome, except those that fail early or are too large to parse before they have a permit.
 //!
 //! *Not here:* the bucket (`store::metrics`).
 
@@ -46,7 +46,7 @@ pub enum CacheOutcome {
 /// The reason the results cache was bypassed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BypassReason {
-    /// The request disabled caching.
+    /// The request disabled caching or allowed a partial response, or `max_query_lookback` hides all its steps.
     Wanted,
     /// The request needs sample counts, which require evaluation.
     Counted,

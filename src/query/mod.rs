@@ -6,6 +6,7 @@
 //! - *querier*: presents heads and blocks to the engine as one source.
 //! - *part*: the subset of a remote head that one selector needs.
 //! - *fragment*: an aggregation that another node evaluates over its shards.
+//! - *hours*: the hourly summaries in rollups (`model::hours`).
 //! - *settled* steps read only time ranges that ordinary writes can no longer change; they are cached in *extents*.
 //!
 //! *Flow:*

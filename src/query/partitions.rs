@@ -1,7 +1,7 @@
 //! Assigns series to partitions, one per shard. An epoch is *live* while its shards' heads may hold samples.
 //!
-//! *Invariants:* within a tenant, labels alone determine a series' partition. There are no partitions while two epochs
-//! are live, because some series are in shards of both.
+//! *Invariants:* within a tenant, labels alone determine a series' partition. While two epochs are live, all series
+//! are in partition 0, because a series may then be in a shard of each epoch.
 
 use crate::meta::{self, TenantMap, shard_group};
 use crate::model::labels::{series_hash_seeded, tenant_seed};

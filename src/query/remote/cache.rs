@@ -1,10 +1,10 @@
-//! Shares data files out among the caches of a zone's nodes, so that their disks do not all hold the same.
+//! Assigns each data file to one node's cache per zone, so that the nodes of a zone do not all cache the same files.
 //!
-//! *Terms:* a file's *owner* is chosen by rendezvous hashing among the live nodes of the reader's zone. Zones do not
-//! share, because clouds charge more for traffic between zones than for reading the bucket again.
+//! *Terms:* a file's *owner* is chosen by rendezvous hashing among the live nodes of the reader's zone. A node never
+//! reads a cache in another zone, because clouds charge more for traffic between zones than for reading the bucket.
 //!
-//! *Invariants:* an owner is never needed. If it fails or is slow, the reader uses the bucket, and avoids that node
-//! for a while.
+//! *Invariants:* no read depends on the owner. If the owner fails or is slow, the reader uses the bucket, and avoids
+//! that node for a while.
 //!
 //! *Not here:* the cache itself (`store::cache`).
 
@@ -31,7 +31,7 @@ use crate::store::{CachedStore, FetchStats};
 const MAX_PROBE_AGE: Duration = Duration::from_secs(2);
 /// Includes the owner's own request to the bucket.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a node owns no files after a failed read.
+/// After a read from a node has failed, this node does not choose it as an owner for this long.
 const AVOID_DURATION: Duration = Duration::from_secs(30);
 
 pub(crate) struct CacheClient {

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:*
 //! - The result, annotations included, is bit-identical to local evaluation. If that cannot be guaranteed, or anything
-//!   fails, the query falls back to local evaluation. The client sees only the errors of that evaluation.
+//!   fails, the query falls back to local evaluation. The user sees only the errors of the local evaluation.
 //! - Each shard is evaluated by one node.
 //! - Remote evaluation is cancelled when the query stops waiting.
 //! - Received data is charged to the query before it is decompressed.

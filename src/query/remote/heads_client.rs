@@ -32,7 +32,8 @@ use crate::raft::GroupId;
 
 /// Back-off between rounds of trying every replica: about five seconds in total.
 const BACKOFF_MS: [u64; 7] = [50, 100, 200, 400, 800, 1600, 1600];
-/// Ends the retries when rounds are slow: a reachable node may take long to fail. The first two rounds always run.
+/// No new round starts after this time, except that the first two always run. The back-off alone does not bound the
+/// retries, because a request to a reachable node may take long to fail.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a waiting query checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -63,7 +64,7 @@ pub(crate) struct RemotePart<'b> {
     pub(crate) group: GroupId,
     pub(crate) flushed: u64,
     pub(crate) table_version: Option<u64>,
-    /// The tenant's last delete that the shard has applied.
+    /// The version of the tenant's last delete that the shard has applied.
     pub(crate) last_delete: u64,
     pub(crate) sealed: bool,
     pub(crate) head: Head,
@@ -209,7 +210,7 @@ impl RemoteHeads {
                 return Err(classify_failure(node, group, &failure));
             }
             floors = floors.or(reply.floors);
-            charge_guard.charge(wire::len(&reply)).map_err(RemoteReadError::Fatal)?;
+            charge_guard.charge(wire::memory_bytes(&reply)).map_err(RemoteReadError::Fatal)?;
             let result = wire::unpack(&reply).and_then(|data| reader.read(&data).map_err(wire::MalformedReply::Part));
             result.map_err(|e| {
                 let message = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());

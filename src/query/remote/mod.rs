@@ -1,4 +1,5 @@
 //! Reads of shards without a local replica: peers return parts of their heads, or evaluate fragments of the query.
+//! `cache` reads data files through the disk caches of peers.
 
 pub(crate) mod cache;
 pub(crate) mod fragments_client;

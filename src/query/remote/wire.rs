@@ -142,7 +142,7 @@ pub(crate) fn pack(data: Vec<u8>) -> ReadHeadReply {
 }
 
 /// Memory needed for a reply: its wire size plus its decompressed size.
-pub(crate) fn len(reply: &ReadHeadReply) -> u64 {
+pub(crate) fn memory_bytes(reply: &ReadHeadReply) -> u64 {
     reply.data.len() as u64 + u64::from(reply.raw_bytes)
 }
 
