@@ -239,7 +239,11 @@ impl Compactor {
         result: Result<T, CompactError>,
     ) -> Result<Option<T>, CompactError> {
         match result {
-            Err(CompactError::Block { block, source }) if matches!(source.kind(), Kind::Corrupt | Kind::NotFound) => {
+            // A plan that includes a quarantined block would be repeated for ever, so its failure ends the pass.
+            Err(CompactError::Block { block, source })
+                if matches!(source.kind(), Kind::Corrupt | Kind::NotFound)
+                    && !self.quarantined.lock().contains_key(&block) =>
+            {
                 let message = "block cannot be read and is excluded from compaction: compare it with a backup";
                 tracing::error!(%tenant, %block, error = %source, "{message}");
                 let mut quarantined = self.quarantined.lock();

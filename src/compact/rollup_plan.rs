@@ -101,10 +101,16 @@ pub(super) fn merge_job(
         for block in table.blocks_in(HOURLY, TimeRange::all()).filter(|block| period_length(block) <= length) {
             periods.entry(period_start(block.tags.window_start, length)).or_default().push(Arc::clone(block));
         }
+        // The hours that a pending delete touches are summarised again from raw blocks.
+        let has_readable_inputs = |rollup: &Arc<Block>| {
+            is_readable(rollup)
+                && (!rollup.has_pending_deletes()
+                    || table.blocks_in(RAW, whole_hours(rollup.tags.range)).all(|raw| is_readable(raw)))
+        };
         let (start, stored) = periods.into_iter().find(|(start, blocks)| {
             start.saturating_add(length) <= ended_by_ms
                 && blocks.iter().any(|block| block.tags.window_start != blocks[0].tags.window_start)
-                && blocks.iter().all(|block| is_readable(block))
+                && blocks.iter().all(has_readable_inputs)
                 && is_worth_merging(blocks)
         })?;
         let unit = RollupUnit { start, length, stored, stale: TimeRanges::default() };

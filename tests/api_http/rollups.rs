@@ -254,3 +254,21 @@ async fn a_range_whose_blocks_exceed_the_memory_budget_is_read_in_slices() {
     assert!(refused.status == 422 && refused.body.contains("query.max_bytes"), "{refused:?}");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_raw_block_under_a_pending_delete_does_not_stall_the_compactor() {
+    let (dir, monday) = (tempfile::tempdir().unwrap(), origin() + DAY);
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    let write = async |t: i64| {
+        let all = ["0", "1"].map(|n| series(&[("__name__", "x"), ("n", n)], &[(t + HOUR, 1.0)]));
+        assert_eq!(node.write_as("anonymous", all.to_vec()).await.status, 204);
+    };
+    write(monday).await;
+    node.compact().await;
+    std::fs::remove_dir_all(dir.path().join("data/bucket/tables/anonymous/resolution=raw")).unwrap();
+    write(monday + DAY).await;
+    assert_eq!(node.post_form("admin/tsdb/delete_series", &[("match[]", "x{n='0'}")]).await.status, 204);
+    let pass = tokio::time::timeout(std::time::Duration::from_secs(120), node.compact()).await;
+    assert_eq!(pass.expect("the pass ends")["failed"], 0);
+    node.stop().await;
+}
