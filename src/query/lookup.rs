@@ -145,6 +145,10 @@ impl Querier {
         from_block: impl Fn(&BlockReader, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
     ) -> Result<BTreeSet<T>, Error> {
         let local = self.barrier().await;
+        // Before this time, a retention rule may have removed some series from the raw blocks but not from rollups.
+        let limits = self.config.limits_of(tenant);
+        let shortest_keep_ms = limits.keeps(false).into_iter().next().filter(|_| limits.rollups_outlive_raw());
+        let complete_from_ms = shortest_keep_ms.map_or(i64::MIN, |keep| budget.now_ms().saturating_sub(keep));
         let mut found = LookupResults { all: hashbrown::HashSet::new(), charges: BatchedCharge::new(budget) };
         for matchers in &distinct_selectors(selectors, budget) {
             let query = HeadQuery { tenant, kind, matchers, range };
@@ -153,8 +157,10 @@ impl Querier {
             heads.into_iter().try_for_each(|head| head.found)?;
             // A rollup lists the same series as its raw blocks but with coarser time ranges, so use it only where the
             // raw blocks have expired.
-            let outlives_raw =
-                |block: &&Arc<Block>| blocks.expired.is_some_and(|expired| expired.overlaps(&block.tags.range));
+            let outlives_raw = |block: &&Arc<Block>| {
+                block.tags.range.start < complete_from_ms
+                    || blocks.expired.is_some_and(|expired| expired.overlaps(&block.tags.range))
+            };
             let rollups: Vec<Arc<Block>> = blocks.rollups.iter().filter(outlives_raw).cloned().collect();
             for block in blocks.raw.into_iter().chain(rollups) {
                 from_block(&*self.blocks.open(&block).await?, matchers, &mut found)?;

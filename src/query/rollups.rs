@@ -63,22 +63,18 @@ pub(crate) struct TableBlocks {
     pub rollups: Vec<Arc<Block>>,
     /// The times that only rollups cover, because their raw samples have expired.
     pub expired: Option<TimeRange>,
+    /// Whether the tenant keeps rollups longer than raw samples. If not, the rollups of `expired` are left over from
+    /// an earlier setting or wait to expire, which is no reason to refuse a query.
+    pub outlive_raw: bool,
 }
 
 impl TableBlocks {
-    /// `outlive_raw` says whether the tenant keeps rollups longer than raw samples. If not, a rollup that is waiting to
-    /// expire is no reason to refuse a query.
     pub(crate) fn of(table: &TableSnapshot, range: TimeRange, outlive_raw: bool) -> Self {
-        let start_of =
-            |is_rollup| table.blocks().iter().find(|b| b.is_rollup() == is_rollup).map(|b| b.tags.range.start);
         let rollups: Vec<Arc<Block>> = table.blocks_in(HOURLY, range).cloned().collect();
-        let expired = || {
-            let end = table.blocks().iter().filter(|b| b.is_rollup()).map(|b| b.tags.range.end).max()?;
-            let end = start_of(false).map_or(end, |raw_start| end.min(raw_start - 1));
-            Some(TimeRange::new(start_of(true)?, end)).filter(|expired| expired.intersection(range).is_some())
-        };
-        let expired = if outlive_raw && !rollups.is_empty() { expired() } else { None };
-        Self { raw: table.blocks_in(RAW, range).cloned().collect(), rollups, expired }
+        let expired = rollups.iter().filter_map(|rollup| expired_part(table, rollup));
+        let expired = expired.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end)));
+        let expired = expired.filter(|expired| expired.overlaps(&range));
+        Self { raw: table.blocks_in(RAW, range).cloned().collect(), rollups, expired, outlive_raw }
     }
 
     /// The reads of `times` from raw blocks.
@@ -100,6 +96,23 @@ impl TableBlocks {
         let not_rolled_up = self.raw.iter().filter(|block| !block.tags.is_rolled_up).map(|block| block.tags.range);
         not_rolled_up.chain(touched).map(whole_hours).collect()
     }
+}
+
+/// The part of a rollup whose raw samples have expired. A rollup's range begins and ends with a sample, and raw blocks
+/// expire oldest first, so its two ends show that.
+fn expired_part(table: &TableSnapshot, rollup: &Block) -> Option<TimeRange> {
+    let raw_start_in = |range| table.blocks_in(RAW, range).next().map(|block| block.tags.range.start);
+    let is_expired = |t| {
+        let instant = TimeRange::new(t, t);
+        // A delete may have reached the raw blocks, but not yet the rollup.
+        let is_deleted = rollup.pending_deletes().any(|delete| delete.range.overlaps(&instant));
+        raw_start_in(if is_deleted { TimeRange::new(i64::MIN, t) } else { instant }).is_none()
+    };
+    let range = rollup.tags.range;
+    if is_expired(range.end) {
+        return Some(range);
+    }
+    is_expired(range.start).then(|| TimeRange::new(range.start, raw_start_in(range).map_or(range.end, |t| t - 1)))
 }
 
 fn expired_error(end_ms: i64) -> Error {
@@ -178,7 +191,9 @@ impl BlockSelector<'_> {
 
     /// Fails if only rollups are left of samples at the `needed` times.
     async fn check_raw(&self, needed: &TimeRanges) -> Result<(), Error> {
-        if let Some(expired) = self.blocks.expired.filter(|expired| needed.overlaps(*expired)) {
+        if let Some(expired) =
+            self.blocks.expired.filter(|expired| self.blocks.outlive_raw && needed.overlaps(*expired))
+        {
             return Err(expired_error(expired.end));
         }
         let Some(limits) = self.retention else { return Ok(()) };

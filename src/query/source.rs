@@ -94,8 +94,12 @@ impl Querier {
             is_wanted: &is_wanted,
             may_skip: &|e| local.skip_unavailable(e),
         };
-        // `max_query_lookback` may have cut an hour.
-        let mode = if range == request.sight.range { mode } else { mode.without_hours() };
+        let needs_hours = blocks.outlive_raw || blocks.expired.is_some();
+        let mode = match mode {
+            // `max_query_lookback` may have cut an hour.
+            ReadMode::Hours(hours) if range == request.sight.range && (hours.is_preferred || needs_hours) => mode,
+            mode => mode.without_hours(),
+        };
         let collector = selector.collect(heads, mode).await?;
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
@@ -174,8 +178,7 @@ impl TenantSource {
     /// How to read a selector that hours can answer.
     fn hours_mode(&self, hours: HoursRequest) -> Option<ReadMode> {
         let limits = self.querier.config.limits_of(&self.tenant);
-        let is_useful = limits.rollups && (hours.is_preferred || limits.rollups_outlive_raw());
-        (is_useful && !self.is_federated()).then_some(ReadMode::Hours(hours))
+        (limits.rollups && !self.is_federated()).then_some(ReadMode::Hours(hours))
     }
 
     fn select_in<'a>(

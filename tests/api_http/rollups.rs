@@ -224,6 +224,41 @@ async fn rollups_outlive_raw_samples() {
     let aligned = node.range_at("1h", &off_the_hour).await.json();
     assert_eq!(aligned["data"]["result"][0]["values"].as_array().unwrap().len(), 25, "{aligned}");
     assert!(aligned["infos"].to_string().contains("whole hours: rate(x[1h])"), "{aligned}");
+
+    let short = [("rate(x[1h])", HOUR), ("x", HOUR)].map(|(q, step)| (q.to_owned(), [origin, origin + 2 * DAY, step]));
+    let short_results = async |node: &TestNode| {
+        let replies = futures::future::join_all(short.iter().map(|query| node.range_at("auto", query))).await;
+        replies.iter().map(|reply| reply.json()["data"]["result"].clone()).collect::<Vec<_>>()
+    };
+    let expected = short_results(&node).await;
+    assert!(expected.iter().all(|result| result.as_array().unwrap().len() == 5), "{expected:?}");
+    node.stop().await;
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    // Older raw samples must not make the time in between look complete.
+    let old = series(&[("__name__", "old")], &[(origin - 30 * DAY, 1.0)]);
+    assert_eq!(node.write_as("anonymous", vec![old]).await.status, 204);
+    assert_eq!(short_results(&node).await, expected, "after the retention is lifted");
+    assert_eq!(node.api_get("label/n/values", &[]).await.json()["data"].as_array().unwrap().len(), 5);
+    node.stop().await;
+    let node = TestNode::start_with(dir.path(), &[&SETTINGS[..], &retention].concat(), &[]).await;
+    assert_eq!(node.range_at("auto", &off_the_hour).await.status, 422);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn look_ups_find_a_series_of_which_a_rule_has_left_only_rollups() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), origin() + HOUR);
+    let rules = [("limits.retention_rules", "[{match: dev, keep: 2d, keep_1h: 1y}]")];
+    let node = TestNode::start_with(dir.path(), &[&SETTINGS[..], &rules].concat(), &[]).await;
+    node.compact().await;
+    let all = ["dev", "prod"].map(|name| series(&[("__name__", name)], &[(t, 1.0)]));
+    assert_eq!(node.write_as("anonymous", all.to_vec()).await.status, 204);
+    node.compact().await;
+    assert_eq!(
+        node.range_at("raw", &("dev".to_owned(), [t, t, 1])).await.json()["data"]["result"],
+        serde_json::json!([])
+    );
+    assert_eq!(node.api_get("label/__name__/values", &[]).await.json()["data"], serde_json::json!(["dev", "prod"]));
     node.stop().await;
 }
 
