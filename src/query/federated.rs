@@ -22,7 +22,7 @@ impl Querier {
         &self,
         local: &LocalShards,
         tenants: &[TenantId],
-        request: &SelectRequest,
+        (request, mode): (&SelectRequest, ReadMode),
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
         let (tenant_matchers, matchers): (Vec<Matcher>, Vec<Matcher>) =
@@ -31,7 +31,7 @@ impl Querier {
         for tenant in
             tenants.iter().filter(|tenant| tenant_matchers.iter().all(|matcher| matcher.matches(tenant.as_str())))
         {
-            let found = self.select(local, tenant, (&request, ReadMode::Raw), budget).await?;
+            let found = self.select(local, tenant, (&request, mode), budget).await?;
             all.series.extend(found.series.into_iter().map(|series| with_tenant_label(series, tenant)));
             all.warnings.extend(found.warnings);
         }

@@ -244,7 +244,13 @@ impl Source for TenantSource {
             let local = self.local().await;
             let found = match self.is_federated() {
                 true => {
-                    Box::pin(self.querier.select_federated(local, &self.source_tenants, request, &self.budget)).await?
+                    Box::pin(self.querier.select_federated(
+                        local,
+                        &self.source_tenants,
+                        (request, self.mode),
+                        &self.budget,
+                    ))
+                    .await?
                 }
                 false => self.querier.select(local, &self.tenant, (request, self.mode), &self.budget).await?,
             };
