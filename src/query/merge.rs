@@ -14,8 +14,9 @@ use crate::promql::source::SampleCursor;
 /// The epoch and the sequence number of the flush, which restarts with each epoch.
 pub(crate) type CommitOrder = (u64, u64);
 
-/// Sequence number for head data, which was committed after all of the shard's data in blocks.
-pub(crate) const IN_HEAD: u64 = u64::MAX;
+/// The sequence number of head data, which must rank as it will after its flush: above those of all earlier flushes,
+/// and below those of history and imports, which are timestamps in milliseconds.
+pub(crate) const IN_HEAD: u64 = 1 << 39;
 
 /// The samples of a series in one head or block.
 pub(crate) struct SampleRun {
