@@ -117,6 +117,10 @@ async fn without_a_window_recent_samples_are_rejected_only_if_out_of_order() {
         "{}",
         reply.body
     );
+    let repeated = [now - 6 * 60_000, now - 7 * 60_000, now].map(|t| rows("a", t, 1.0)).concat();
+    let reply = node.write_as("strict", repeated).await;
+    assert!(reply.body.starts_with("2 samples rejected (2 sample_out_of_order)"), "{}", reply.body);
+    assert_eq!(count(&node, "strict", "sum(count_over_time(live[1h]))").await, "101");
     node.stop().await;
 }
 

@@ -146,7 +146,8 @@ impl Shard {
             let times = floats.chain(batch.histograms_of(row).iter().map(|sample| sample.t));
             let out_of_order_times = state.head.out_of_order(id, times.filter(|t| *t < oldest_allowed));
             if !out_of_order_times.is_empty() {
-                rejected_times.insert(row.hash, out_of_order_times);
+                // A sender that catches up repeats a series in several rows.
+                rejected_times.entry(row.hash).or_default().extend(out_of_order_times);
             }
         }
         if rejected_times.is_empty() {
@@ -163,8 +164,13 @@ impl Shard {
             |row, _| shard_hashes.contains(&row.hash),
         );
         for row in rows.iter().map(|row| &batch.series[*row as usize]) {
-            let Some(out_of_order_times) = rejected_times.get(&row.hash) else { continue };
-            outcome.rejected.add(Reason::SampleOutOfOrder, out_of_order_times.len() as u64, || {
+            let floats = batch.samples_of(row).iter().map(|sample| sample.t);
+            let times = floats.chain(batch.histograms_of(row).iter().map(|sample| sample.t));
+            let count = times.filter(|t| !is_kept(row.hash, *t)).count() as u64;
+            if count == 0 {
+                continue;
+            }
+            outcome.rejected.add(Reason::SampleOutOfOrder, count, || {
                 let window = format_duration_ms(limit);
                 let series = describe(batch.labels_of(row));
                 format!("{series} has newer samples, and limits.out_of_order_time_window is {window}")
