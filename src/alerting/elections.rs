@@ -1,6 +1,6 @@
 //! Elects the active replica of each HA pair in the alerting group, so all nodes agree and elections survive restarts.
 //!
-//! *Terms:* a *replica* is here one Prometheus server of an HA pair, and a *cluster* is the pair.
+//! *Terms:* in this module a *replica* is one Prometheus server of an HA pair, and a *cluster* is the pair.
 //!
 //! *Invariants:* another replica takes over once no samples of the elected one have been recorded for [`FAILOVER_MS`].
 //! While the alerting group has no leader, the elected replica does not change.
@@ -86,7 +86,8 @@ impl State {
         let candidate = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms };
         if let Some(current) = self.elected.get_mut(&key) {
             if current.replica == candidate.replica {
-                // A small step back is skew between nodes and is ignored; a large one is a clock correction.
+                // A slightly earlier time is skew between nodes and is ignored; a much earlier one is a clock
+                // correction.
                 let is_late = current.seen_ms > seen_ms && !differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS);
                 current.seen_ms = if is_late { current.seen_ms } else { seen_ms };
             } else if differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS) {

@@ -76,8 +76,8 @@ struct RuleEvaluation<'a> {
 }
 
 impl RuleEvaluation<'_> {
-    /// Treats all pending and firing alerts as present. A pending alert that the query did not return makes no progress
-    /// towards `for`, because its condition is unconfirmed.
+    /// Treats all pending and firing alerts as present, so that samples still missing after an outage resolve no alert.
+    /// A pending alert that the query did not return makes no progress towards `for`: its condition is unconfirmed.
     fn keep_absent_alerts_active(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
         let last = self.group.rules[self.rule_index].evaluated_at.max(self.group.gap.map(|gap| gap.to));
         for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
@@ -258,7 +258,7 @@ impl RuleEvaluator {
         Ok(template_result)
     }
 
-    /// Expands an alert's label and annotation templates. They run at the slot that `last_present` returns.
+    /// Expands an alert's label and annotation templates, at the last slot at which the query returned the alert.
     pub async fn describe(
         &self,
         tenant: &TenantId,

@@ -40,15 +40,17 @@ use crate::rules::compiled::CompiledRule;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
 const MAX_SLEEP_MS: i64 = 10_000;
-/// `(divisor, max_ms)`: an evaluation starts at the next multiple of `min(interval / divisor, max_ms)`. Groups then
-/// share wake-ups and log syncs, which dominate the cost of a small group.
-const START_ALIGNMENT: (i64, i64) = (30, 1000);
+/// An evaluation starts at the next multiple of the group's interval divided by this. Groups then share wake-ups and
+/// log syncs, which dominate the cost of a small group.
+const START_ALIGNMENT_DIVISOR: i64 = 30;
+/// Limits the delay that this alignment adds to a group with a long interval.
+const MAX_START_ALIGNMENT_MS: i64 = 1000;
 /// How often to check for a fresh pulse once a slot is due.
 const PULSE_POLL_INTERVAL_MS: i64 = 100;
 /// A group that is further behind than this skips to its newest slot instead of catching up.
 const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
-/// Slots at least this long before the end of an outage are skipped. Remote-write senders deliver the samples from an
-/// outage late, so queries at these slots would find nothing.
+/// The slots of an outage are skipped, except those less than this before its end. Remote-write senders deliver the
+/// samples from an outage late, so queries at the skipped slots would find nothing.
 const OUTAGE_TOLERANCE_MS: i64 = 10_000;
 /// Time allowed after an outage for senders to deliver their backlog.
 const SENDER_GRACE_MS: i64 = 10_000;
@@ -253,7 +255,7 @@ impl RulerContext {
 
 /// The time at which the evaluation of a slot starts, in milliseconds.
 fn start_time(slot: i64, interval_ms: i64) -> i64 {
-    let alignment_ms = (interval_ms / START_ALIGNMENT.0).clamp(1, START_ALIGNMENT.1);
+    let alignment_ms = (interval_ms / START_ALIGNMENT_DIVISOR).clamp(1, MAX_START_ALIGNMENT_MS);
     slot.saturating_add(alignment_ms - 1).div_euclid(alignment_ms) * alignment_ms
 }
 

@@ -74,7 +74,7 @@ pub struct RuleGroup {
     pub position: Option<StepPosition>,
     /// The most recent run of skipped slots.
     pub gap: Option<SlotGap>,
-    /// Total number of skipped slots.
+    /// Number of slots skipped since the definition last changed.
     pub missed: u64,
     /// One state per rule, in definition order.
     pub rules: Vec<RuleState>,
@@ -347,6 +347,7 @@ impl State {
         }
         let mut inheritable = ReplacedRules::new(old_rules);
         let mut rules: BTreeMap<&GroupKey, Vec<Option<RuleState>>> = BTreeMap::new();
+        // Unchanged rules are matched first, so that an edited rule of the same name cannot take their state.
         for is_exact in [true, false] {
             for (key, definition) in &new {
                 let found = rules.entry(key).or_insert_with(|| vec![None; definition.group.rules.len()]);
