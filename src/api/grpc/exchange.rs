@@ -59,7 +59,7 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
         },
         // Boxed to keep the future of every other request small.
         Some(RequestPayload::Append(request)) => append(roles, request).boxed().await,
-        // Refuse a probe while this node cannot take over leadership.
+        // A starting or stopping node refuses probes, so that no leader transfers its leadership to it.
         Some(RequestPayload::Statuses(StatusRequest { groups })) if groups.is_empty() && !host.accepts_leadership() => {
             ResponsePayload::Refusal("this node is starting or stopping".into())
         }

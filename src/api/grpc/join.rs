@@ -23,6 +23,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
     };
     adopt_address(meta, &request);
     let refuse = |kind, message| with_cluster_id(&meta.views.current(), refuse(kind, message));
+    // A new node has no id yet and sends 0.
     if request.node == 0
         && let Err(e) = check_new_node(meta, &request.grpc_address, ReplicaId(request.meta_replica)).await
     {
@@ -63,7 +64,8 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
 }
 
 /// Adopts the address a member reports without waiting for meta: if all nodes have moved, no leader can be elected to
-/// commit the new addresses. This also covers a node that moves back to its recorded address.
+/// commit the new addresses. An address that meta already lists is adopted too, because the node may have used another
+/// one in between.
 fn adopt_address(meta: &meta::Client, request: &JoinRequest) {
     let state = meta.views.current();
     let Some(node) = state.nodes.get(&NodeId(request.node)) else { return };

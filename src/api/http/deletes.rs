@@ -29,7 +29,8 @@ use crate::store::layout::{BlockOrigin, DataFile};
 const PARAMETERS: [&str; 4] = ["match[]", "start", "end", "dry_run"];
 /// The number of series that a dry run lists.
 const EXAMPLE_SERIES: usize = 20;
-/// The times that result if milliseconds are read as seconds. The "latest time" of Prometheus' clients is far beyond.
+/// A parsed time in this range shows that the client sent milliseconds instead of seconds. The time that Prometheus'
+/// clients send for "unbounded" lies above the range, so it is still accepted.
 const MILLISECONDS_AS_SECONDS: std::ops::Range<i64> = 400_000_000_000_000..10_000_000_000_000_000;
 /// The selector of a tenant deletion, which `delete_series` does not accept.
 const EVERYTHING: &str = "{}";
@@ -120,7 +121,7 @@ pub(super) async fn clean_tombstones(State(app): State<App>, Tenant(tenant): Ten
     }
 }
 
-/// `GET /api/v1/admin/tsdb/deletes`: the deletes of the last two days that are finished, then the live ones.
+/// `GET /api/v1/admin/tsdb/deletes`: lists the deletes that finished in the last two days, then the unfinished ones.
 pub(super) async fn status(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     let Some(table) = table_of(&app, &tenant).await? else { return Ok(success(&json!([]))) };
     let store = &app.compactor.config.store;

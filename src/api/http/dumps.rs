@@ -1,5 +1,7 @@
 //! VictoriaMetrics' import paths: JSON lines, CSV, native and Prometheus text.
 //!
+//! *Terms:* a *dump* is a stream of samples in one of these formats.
+//!
 //! *Invariants:* 204 means that every sample is durable. After 400 all valid lines are stored and the body names the
 //! others; after 429 or 503 the request can be repeated, because duplicates are harmless. The body is decoded as it
 //! arrives, so its size is unlimited and one batch at a time is in memory.
@@ -32,7 +34,7 @@ use crate::model::{Batch, Labels, LabelsBuilder, SampleRow, TenantId};
 use crate::transfer::dump::{self, CsvFormat, Format, Options};
 use crate::transfer::{self, decompressed};
 
-/// A batch is stored once it takes about this much memory, which the request reserves.
+/// A batch is stored once it takes about this much memory. The request reserves as much as its largest batch takes.
 const BATCH_BYTES: usize = 8 << 20;
 /// Each request occupies a blocking thread while it lasts, and queries need those threads too.
 pub const MAX_CONCURRENT_IMPORTS: usize = 32;
@@ -151,16 +153,17 @@ fn store(
     }
 }
 
-/// Stores a batch. Once a request `is_under_way`, it waits for the rate limit: a retry would start from the beginning.
+/// Stores a batch. A request that has already stored samples waits for the rate limit instead of failing, because the
+/// client's retry would send the whole body again.
 async fn store_batch(
     app: &App,
     tenant: &TenantId,
     batch: &mut Batch,
-    is_under_way: bool,
+    has_stored_samples: bool,
 ) -> Result<WriteOutcome, IngestError> {
     loop {
         match app.ingest.store_imported(tenant, batch).await {
-            Err(IngestError::RateLimited { .. }) if is_under_way => tokio::time::sleep(RATE_LIMIT_PAUSE).await,
+            Err(IngestError::RateLimited { .. }) if has_stored_samples => tokio::time::sleep(RATE_LIMIT_PAUSE).await,
             result => return result,
         }
     }

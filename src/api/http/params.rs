@@ -14,7 +14,7 @@ use axum::http::{Method, Uri, header};
 
 use super::form::{Form, MAX_PAIRS, MediaType, TooManyPairs};
 use super::reply::{ApiError, ErrorType};
-use super::server::LongQuery;
+use super::server::ExtractedQuery;
 use super::times::{parse_duration, parse_time};
 use crate::model::Matcher;
 use crate::model::labels::Quoted;
@@ -35,8 +35,8 @@ impl<S: Send + Sync> FromRequest<S> for Params {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        let query = match request.extensions().get::<LongQuery>() {
-            Some(LongQuery(query)) => query.clone(),
+        let query = match request.extensions().get::<ExtractedQuery>() {
+            Some(ExtractedQuery(query)) => query.clone(),
             None => Bytes::copy_from_slice(request.uri().query().unwrap_or_default().as_bytes()),
         };
         let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());

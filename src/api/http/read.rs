@@ -111,6 +111,7 @@ fn decode(body: &[u8]) -> Result<(Vec<ReadQuery>, ResponseType), String> {
     let raw = snap::raw::Decoder::new().decompress_vec(body).map_err(|e| format!("decompress request: {e}"))?;
     // Count first: a decoded query or matcher is up to 64 times as large as its encoding.
     let decode_error = |e| format!("decode request: {e}");
+    // Each query counts as at least one matcher, so too many queries are rejected before their matchers are counted.
     let mut matchers = QueryCount::decode(&raw[..]).map_err(decode_error)?.queries.len();
     if matchers <= MAX_MATCHERS {
         let queries = MatcherCounts::decode(&raw[..]).map_err(decode_error)?.queries;

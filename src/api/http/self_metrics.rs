@@ -19,7 +19,7 @@ use crate::model::{MatchOp, Matcher};
 use crate::proto::client::{Histogram, LabelPair, Metric, MetricFamily, MetricType, Summary};
 
 /// `GET /api/v1/status/self_metrics`, optionally filtered by `metric_name_pattern`. Metrics about other tenants are
-/// visible only to the operator tenant.
+/// visible only to the tenant named in `self_monitoring.tenant`.
 pub(super) async fn self_metrics(
     State(app): State<App>,
     Tenant(tenant): Tenant,

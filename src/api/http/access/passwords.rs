@@ -1,7 +1,8 @@
 //! Verifies user passwords against bcrypt hashes.
 //!
-//! *Invariants:* a check costs about 100 ms of CPU time, so requests take turns and correct passwords are cached as
-//! digests. An unknown user takes as long to reject as a wrong password for a hash of bcrypt cost 10.
+//! *Invariants:* a check costs about 100 ms of CPU time, so checks run one at a time and correct passwords are cached
+//! as digests. An unknown user is checked against a dummy hash of bcrypt cost 10, so that the response time does not
+//! reveal which users exist, provided that their hashes have that cost too.
 
 use std::collections::HashSet;
 use std::sync::Arc;

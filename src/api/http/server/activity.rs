@@ -56,7 +56,7 @@ impl ConnectionActivity {
     }
 
     /// Records a read; `awaits_head` is true if the bytes read end inside a request's line or headers.
-    pub(super) fn read(&self, awaits_head: bool) {
+    pub(super) fn record_read(&self, awaits_head: bool) {
         self.last_active.store(self.now(), Ordering::Relaxed);
         self.body_wait_since.store(0, Ordering::Relaxed);
         // Trickling bytes do not extend the head timeout.
@@ -64,7 +64,7 @@ impl ConnectionActivity {
     }
 
     /// Records that reading the request body would block.
-    pub(super) fn awaits_body(&self) {
+    pub(super) fn record_body_wait(&self) {
         self.mark(&self.body_wait_since, true);
     }
 
@@ -132,7 +132,7 @@ mod tests {
         let trickling = ConnectionActivity::new();
         for _ in 0..30 {
             advance(SECOND).await;
-            trickling.read(true);
+            trickling.record_read(true);
             assert_eq!((silent.close_reason(false), trickling.close_reason(false)), (None, None));
         }
         advance(SECOND).await;
@@ -142,7 +142,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_idle_timeout_is_shorter_when_crowded() {
         let activity = ConnectionActivity::new();
-        activity.read(false);
+        activity.record_read(false);
         activity.begin();
         advance(SECOND * 3600).await;
         assert_eq!(activity.close_reason(true), None, "a request is in flight");
@@ -156,7 +156,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_that_stops_reading_times_out() {
         let activity = ConnectionActivity::new();
-        activity.read(false);
+        activity.record_read(false);
         activity.begin();
         activity.record_write(false);
         advance(WRITE_TIMEOUT).await;

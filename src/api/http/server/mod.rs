@@ -73,7 +73,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A query string that `framing` cut out of the request line, because it is too long or has unescaped characters.
 #[derive(Debug, Clone)]
-pub(super) struct LongQuery(pub Bytes);
+pub(super) struct ExtractedQuery(pub Bytes);
 
 /// The peer address of a request: the client or a proxy.
 #[derive(Debug, Clone, Copy)]
@@ -263,7 +263,7 @@ impl RequestDispatcher {
         request.extensions_mut().insert(self.client);
         let number = self.number.fetch_add(1, Ordering::Relaxed);
         if let Some(cut) = self.queries.lock().pop_front_if(|cut| cut.request == number) {
-            request.extensions_mut().insert(LongQuery(cut.query.into()));
+            request.extensions_mut().insert(ExtractedQuery(cut.query.into()));
         }
         let guard = RequestGuard::begin(&self.activity);
         let routes = self.routes.clone();

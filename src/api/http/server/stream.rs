@@ -97,7 +97,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
             let before = buffer.filled().len();
             let poll = Pin::new(&mut this.socket).poll_read(cx, buffer);
             if poll.is_pending() && this.framing.awaits_body() {
-                this.activity.awaits_body();
+                this.activity.record_body_wait();
             }
             ready!(poll)?;
             let read = &buffer.filled()[before..];
@@ -109,7 +109,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for HttpStream<S> {
             if !cut.is_empty() {
                 this.queries.lock().extend(cut);
             }
-            this.activity.read(this.framing.awaits_head());
+            this.activity.record_read(this.framing.awaits_head());
             if !this.buffered.set(this.framing.buffered_bytes()) {
                 let problem = "too many requests with long query strings at once";
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::OutOfMemory, problem)));
