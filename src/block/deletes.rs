@@ -1,4 +1,4 @@
-//! The file of a delete, which tells SQL readers which rows are hidden but not yet removed.
+//! The Parquet file that describes a delete request. It tells SQL readers which samples are deleted but still stored.
 //!
 //! Nodes never read it: the catalog holds the same information.
 
@@ -16,7 +16,7 @@ use crate::model::{BlockName, TimeRange};
 /// 0001-01-01, the earliest time that all SQL engines represent. The write path accepts no earlier sample.
 const EARLIEST_MS: i64 = -62_135_596_800_000;
 
-/// Encodes a row for each selector of the delete that is `version` of its table.
+/// Encodes the file, with one row per selector. `version` is the table version that commits the delete.
 pub(crate) fn encode(version: u64, selectors: &[String], range: TimeRange) -> Result<Bytes> {
     let (name, rows) = (BlockName::of_delete(version), selectors.len());
     let times = |t: i64| TimestampMillisecondArray::from(vec![t.max(EARLIEST_MS); rows]).with_timezone("UTC");

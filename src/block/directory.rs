@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* `series` ascends strictly; all columns have one entry per row.
 //!
-//! *Not here:* the lists (`reader`).
+//! *Not here:* the list columns, which hold the values (`reader`).
 
 use arrow_array::cast::AsArray;
 use arrow_array::types::{Int8Type, Int32Type, Int64Type, TimestampMillisecondType};
@@ -30,7 +30,7 @@ pub(crate) struct RowDirectory {
     max_ts: Vec<i64>,
     /// Decimal parameters of each row; `None` if the row holds doubles. Empty for histograms.
     decimal: Vec<Option<Decimal>>,
-    /// Which lists each row has; empty except for hours.
+    /// How each row stores its summary fields (`hours::Form`); empty except in an hours file.
     forms: Vec<u32>,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct RowHit {
     /// Index of the row's series among the selected series.
     pub(crate) series_index: usize,
     pub(crate) timeline: u32,
-    /// Which lists a row of hours has.
+    /// How the row stores its summary fields (`hours::Form`); 0 except in an hours file.
     pub(crate) forms: u32,
     /// First and last timestamp of the row.
     pub(crate) span: TimeRange,

@@ -1,8 +1,8 @@
 //! Parquet writer properties for each kind of file, and helpers that write a column page by page.
 //!
 //! *Invariants:* in samples and timelines files, the caller chooses the page boundaries of lists, a scalar column takes
-//! one page per row group, and `created` is the only list with statistics. No host name or wall-clock time goes into a
-//! file.
+//! one page per row group, and `created` (the start timestamps) is the only list with statistics. No host name or
+//! wall-clock time goes into a file.
 //!
 //! *Not here:* column definitions (`schema`), column contents (`samples`, `timelines`, `series`, `histograms`).
 //!

@@ -1,7 +1,12 @@
-//! The hours file: one row per series, with a list for each value of its hourly summaries.
+//! The hours file of a rollup: one row per series, with a list for each field of its hourly summaries.
 //!
-//! *Invariants:* the lists of a row are as long as its hour timeline. A list that follows from `first`, `last` and the
-//! sample count in every hour is null. `forms` says which lists a row has, so that a reader fetches no others.
+//! *Terms:*
+//! - *hour timeline*: the first timestamp, last timestamp and sample count of each hour. Series can share one.
+//! - *form*: how a row stores a field: as a list of decimals, as a list of doubles, or not at all (*implied*).
+//!
+//! *Invariants:* the lists of a row are as long as its hour timeline. A field is implied, and its lists are null, if in
+//! every hour it can be computed from `first`, `last` and the sample count. The `forms` column holds the forms of a
+//! row, so that a reader fetches no null lists.
 //!
 //! *Not here:* reading (`packed_hours`), computing summaries (`model::hours`).
 
@@ -18,7 +23,7 @@ use crate::model::hours::{Summary, higher, lower};
 /// Rows per page, which are decoded together.
 pub(super) const PAGE_ROWS: usize = 32;
 
-/// A value of a summary, in the order of `schema::HOUR_COLUMNS`.
+/// A field of a summary, in the order of `schema::HOUR_COLUMNS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Field {
     First,
@@ -26,6 +31,7 @@ pub(super) enum Field {
     Min,
     Max,
     Sum,
+    /// The sum of the values before counter resets.
     Lost,
 }
 
@@ -65,7 +71,7 @@ impl Field {
         }
     }
 
-    /// The form of this field in a row with these `forms`, which have two bits for each field.
+    /// Extracts this field's form from a row's `forms`, which has two bits per field.
     pub(super) fn form_in(self, forms: u32) -> Form {
         match forms >> (2 * self as u32) & 3 {
             0 => Form::Implied,
@@ -97,7 +103,8 @@ impl HourRows {
             let is_implied = values.iter().zip(hours).all(|(v, hour)| v.to_bits() == field.implied(hour).to_bits());
             (field == Field::First || !is_implied).then_some(values)
         });
-        // Sums may need more digits than the samples, and must not inflate their lists.
+        // All lists of a row share one decimal scale. `sum` and `lost` are left out of choosing it: they may need more
+        // digits, which would enlarge the integers of every list.
         let sample_values: Vec<f64> = lists[..=Field::Max as usize].iter().flatten().flatten().copied().collect();
         let decimal = decimal::split(&sample_values, &mut Vec::new());
         let mut forms = 0;

@@ -164,7 +164,7 @@ impl SeriesIndex {
         self.resolve_symbols(seen)
     }
 
-    /// Returns the values of label `name` in the series that `rows` returns. It is called only if the label exists.
+    /// Returns the values of label `name` in the series that `rows` returns. Calls `rows` only if the label may exist.
     pub(crate) fn label_values<'a>(
         &'a self,
         name: &str,

@@ -1,6 +1,7 @@
 //! Reads hourly summaries, which stay encoded until they are consumed.
 //!
-//! *Terms:* a *batch* is the selected rows of one page, which are decoded together.
+//! *Terms:* a *batch* is the selected rows of one page, which are decoded together. The module `hours` defines *hour
+//! timeline*, *form* and *implied*.
 //!
 //! *Invariants:* only the pages of the requested aggregates are fetched. A reader that consumes the series in block
 //! order holds one decoded batch at a time. An hour that a tombstone touches is left out as a whole.
@@ -27,7 +28,7 @@ use super::sparse::SparseFile;
 use crate::model::hours::{Aggregates, Summary};
 use crate::model::{Columns, Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
 
-/// The hours to read: those whose last sample is in `samples`.
+/// The hours and summary fields to read. An hour is selected if `samples` selects the timestamp of its last sample.
 #[derive(Debug, Clone, Copy)]
 pub struct HourSelection {
     pub samples: SampleSelection,
@@ -40,7 +41,7 @@ struct HourTimeline {
     len: usize,
     /// The positions of the selected hours, ascending.
     positions: Vec<u32>,
-    /// First and last timestamp and sample count of each selected hour.
+    /// First and last timestamp and sample count of each selected hour. A count of 0 marks native histograms.
     hours: Vec<(i64, i64, u32)>,
     has_histograms: bool,
 }
@@ -153,6 +154,7 @@ impl BlockReader {
         let timelines = self.read_hour_timelines(&rows.file, &hits, &selection.samples);
         let (timelines, bytes) = futures::try_join!(timelines, rows.file.fetch(byte_ranges))?;
         let longest = timelines.values().map(|timeline| timeline.hours.len()).max().unwrap_or(0);
+        // A selected hour takes 28 bytes in its timeline: 24 in `hours` and 4 in `positions`.
         admit(
             timelines.values().map(|timeline| 28 * timeline.hours.len()).sum::<usize>()
                 + PAGE_ROWS * longest * fields.len() * size_of::<f64>(),
@@ -263,7 +265,7 @@ impl FetchedHours {
         for field in self.fields.iter().copied() {
             let hours = out[start..].iter_mut();
             match field.form_in(hit.forms) {
-                // `lost` is implied by the zero that it starts with.
+                // The implied value of `lost` is 0, which `Summary::default` has already set.
                 Form::Implied if field == Field::Lost => {}
                 Form::Implied => hours.for_each(|hour| *field.of(hour) = field.implied(hour)),
                 _ => hours.zip(lists.next().unwrap_or_default()).for_each(|(hour, v)| *field.of(hour) = *v),

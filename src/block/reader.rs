@@ -92,7 +92,7 @@ impl BlockReader {
         })
     }
 
-    /// Returns a reader that hides, for each pair, the time range in the series that match.
+    /// Returns a reader that also hides the samples of `deletes`. Each delete is a selector and a time range.
     pub fn hiding<'a>(&self, deletes: impl Iterator<Item = (&'a [Matcher], TimeRange)>) -> Self {
         let rows = deletes.flat_map(|(matchers, range)| {
             self.index.matching(matchers, range).into_iter().map(move |row| (row, range))
@@ -262,7 +262,7 @@ impl BlockReader {
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
         if let Some(windows) = selection.windows.as_mut().filter(|_| self.hides_anything()) {
-            // The newest sample of a window may be hidden.
+            // The newest sample of a query's window may be hidden, so its older samples are needed too.
             windows.newest = false;
         }
         admit(wanted.iter().map(|row| size_of::<PackedSeries>() + self.index.label_bytes(*row)).sum())?;
