@@ -24,10 +24,11 @@ use super::timeline_view::{TimelineView, TimelineViews};
 use super::{Result, histograms};
 use crate::model::{Columns, Histogram, STALE_NAN_BITS};
 
-/// The decoded samples of a series. Floats refer to shared timelines, so that their timestamps are copied only once.
+/// The decoded samples of a series. Float rows keep a reference to their shared timeline, so that timestamps are
+/// copied only once, into the caller's buffer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DecodedSamples {
-    /// The samples. If `timelines` is not empty, it holds their timestamps and `columns.timestamps` is empty.
+    /// The samples. If `timelines` is not empty, the timestamps are there and `columns.timestamps` is empty.
     pub(crate) columns: Columns,
     /// The timestamps of each row, in time order.
     pub(crate) timelines: SmallVec<[Arc<Vec<i64>>; 1]>,
@@ -42,6 +43,7 @@ impl DecodedSamples {
         self.len() == 0
     }
 
+    /// The timestamp of the last sample.
     pub(crate) fn last(&self) -> Option<i64> {
         let last_in_timelines = || self.timelines.iter().rev().find_map(|timeline| timeline.last());
         self.columns.timestamps.last().or_else(last_in_timelines).copied()
@@ -80,6 +82,7 @@ pub(crate) struct RowGroupPlan {
 
 /// Output buffers for a contiguous range of the selected series.
 pub(crate) struct DecodeTarget<'a> {
+    /// Indexes among the selected series, as in `RowHit::series_index`.
     pub(crate) positions: Range<usize>,
     /// The samples decoded so far, one entry per position.
     pub(crate) series: &'a mut [DecodedSamples],
@@ -253,7 +256,7 @@ fn take_runs(
     row.skip_rest()
 }
 
-/// Whether the row group may have start timestamps; false if its statistics show only nulls.
+/// Whether the row group may have start timestamps (the column `created`); false if its statistics show only nulls.
 fn has_created(file: &OpenFile, group: usize) -> bool {
     let chunks = file.footer().row_group(group).columns();
     let found = chunks.iter().find(|c| c.column_path().parts().first().is_some_and(|p| p == "created"));

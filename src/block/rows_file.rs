@@ -1,4 +1,6 @@
 //! An open samples, histograms or hours file, with the directories of the row groups that queries have touched.
+//!
+//! *Terms:* the *directory* of a row group is its decoded scalar columns, which give each row's series and timeline.
 
 use std::sync::{Arc, OnceLock};
 

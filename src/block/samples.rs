@@ -15,8 +15,9 @@ use super::encoding::{self, File, Levels, RowGroup};
 use super::slices::SliceRows;
 use crate::model::is_stale;
 
-/// Definition level of a null element and of a value in an optional list of optional elements.
+/// Parquet's definition level of a null element, in an optional list of optional elements.
 const NULL_ELEMENT: i16 = 2;
+/// The definition level of a non-null element in such a list.
 pub(super) const VALUE: i16 = 3;
 
 /// Buffered rows of one row group.
@@ -103,7 +104,7 @@ impl SampleRows {
                 levels.push_null();
                 continue;
             }
-            if rows_in_page > 0 && self.rows.ends_page(i, rows_in_page, page_rows) {
+            if rows_in_page > 0 && self.rows.starts_page(i, rows_in_page, page_rows) {
                 column.typed::<T>().write_batch(&values[from..to], Some(&levels.def), Some(&levels.rep))?;
                 levels.clear();
                 (rows_in_page, from) = (0, to);
@@ -147,7 +148,7 @@ fn write_created(
             levels.push_null();
             continue;
         }
-        if rows_in_page > 0 && rows.ends_page(i, rows_in_page, page_rows) {
+        if rows_in_page > 0 && rows.starts_page(i, rows_in_page, page_rows) {
             column.typed::<Int64Type>().write_batch(&values, Some(&levels.def), Some(&levels.rep))?;
             levels.clear();
             values.clear();

@@ -64,11 +64,13 @@ pub enum FileKind {
     Exemplars,
     /// A row per series of a rollup: its hourly summaries.
     Hours,
-    /// A row per distinct list of hours: their first and last timestamps and their sample counts.
+    /// The timelines of a rollup: a row per distinct list of each hour's first timestamp, last timestamp and sample
+    /// count.
     HourTimelines,
 }
 
-/// The list columns of an hours file: for each value of a summary, one of decimals and one of doubles.
+/// The list columns of an hours file. Each value of an hourly summary has two: `_i` for decimals and `_f` for doubles.
+/// `lost` is the sum of the values that precede a counter reset.
 pub(crate) const HOUR_COLUMNS: [[&str; 2]; 6] = [
     ["first_i", "first_f"],
     ["last_i", "last_f"],
@@ -242,7 +244,7 @@ pub fn file_schema(kind: FileKind, promoted: &[Arc<str>]) -> Schema {
     Schema::new(fields)
 }
 
-/// Columns of the file of a delete, which belongs to no block.
+/// Columns of the file that records a request to delete series. Such a file belongs to no block.
 pub(crate) fn deletes_schema() -> Schema {
     Schema::new(vec![
         Field::new("block", DataType::Utf8, false),

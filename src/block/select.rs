@@ -23,7 +23,7 @@ use crate::model::SampleSelection;
 /// A callback that receives the number of bytes about to be allocated and may reject them.
 pub type AllocationCheck<'a> = dyn Fn(usize) -> Result<()> + Send + Sync + 'a;
 
-/// Fetches the pages and timelines of the `wanted` series (ascending row numbers) from one file.
+/// Fetches the pages and timelines of the `wanted` series (ascending series ids) from one file.
 pub(super) async fn fetch_rows(
     rows: &Arc<RowsFile>,
     timelines: Option<&OpenFile>,
@@ -33,7 +33,7 @@ pub(super) async fn fetch_rows(
     admit: &AllocationCheck<'_>,
 ) -> Result<PackedFile> {
     if kind == FileKind::Histograms {
-        // A counter reset hint refers to the preceding histogram, so none may be skipped.
+        // A counter reset hint refers to the preceding histogram, so also read the samples between the query's windows.
         selection.windows = None;
     }
     let range = selection.range;

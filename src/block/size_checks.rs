@@ -13,7 +13,8 @@ use parquet::file::metadata::ParquetMetaData;
 use super::sparse::SparseFile;
 use super::thrift::{self, PageHeader};
 
-/// Maximum number of values decoded from a column at once; a row group has fewer ([`MAX_GROUP_VALUES`](super::writer)).
+/// Maximum number of values decoded from a column at once. The writer ends a row group well below this limit, at
+/// [`MAX_GROUP_VALUES`](super::writer).
 ///
 /// A run of equal values takes almost no space in a file, so without a limit a few bytes could exhaust memory.
 pub(super) const MAX_VALUES: u64 = 1 << 27;
@@ -21,7 +22,8 @@ pub(super) const MAX_VALUES: u64 = 1 << 27;
 /// Maximum uncompressed size of a page.
 pub(super) const MAX_PAGE_BYTES: u64 = 1 << 29;
 
-/// Validates the footer before parsing. The parser itself reports an invalid length or a `tail` that is too short.
+/// Validates the footer before parsing. `tail` is the fetched end of a file of `size` bytes. An invalid footer length
+/// or a `tail` that is too short passes, because the parser reports those itself.
 pub(super) fn check_footer(tail: &Bytes, size: u64) -> Result<(), ParquetError> {
     let Some(trailer) = tail.len().checked_sub(8) else { return Ok(()) };
     let length = tail[trailer..].first_chunk().map_or(0, |n| u32::from_le_bytes(*n) as usize);

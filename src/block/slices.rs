@@ -70,7 +70,7 @@ impl SliceRows {
     }
 
     /// Whether row `i` starts a new page: the current page is full, or at least a quarter full and the metric changes.
-    pub(crate) fn ends_page(&self, i: usize, rows_in_page: usize, page_rows: usize) -> bool {
+    pub(crate) fn starts_page(&self, i: usize, rows_in_page: usize, page_rows: usize) -> bool {
         rows_in_page >= page_rows || (rows_in_page >= page_rows.div_ceil(4) && self.metric[i] != self.metric[i - 1])
     }
 

@@ -60,8 +60,8 @@ impl Timelines {
         start..self.ends[i]
     }
 
-    /// Encodes a timelines file of `kind`, which has `columns` list columns. Each timeline holds their lists back to
-    /// back.
+    /// Encodes a timelines file of `kind`, which has `columns` list columns: one for raw samples, three for a rollup.
+    /// Each interned timeline is split into `columns` equal parts, one for each column.
     pub(crate) fn encode(&self, (kind, columns): (FileKind, usize), block: &ByteArray, level: i32) -> Result<Vec<u8>> {
         let mut file = encoding::new_file(&file_schema(kind, &[]), encoding::properties(kind, level)?)?;
         let mut group = file.next_row_group()?;

@@ -31,7 +31,7 @@ impl Tombstones {
         self.0.get(&row)
     }
 
-    /// Whether everything that a series may have in `range` is hidden.
+    /// Whether the tombstones of a series hide all of its time span that lies within `range`.
     pub(super) fn covers(&self, index: &SeriesIndex, row: u32, range: TimeRange) -> bool {
         self.of(row).is_some_and(|hidden| index.span(row).intersection(range).is_none_or(|span| hidden.covers(span)))
     }

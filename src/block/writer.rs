@@ -65,7 +65,7 @@ pub struct FileBounds {
     pub metric: Option<(String, String)>,
     /// Smallest and largest series hash, compared as signed numbers. Set only for the series file.
     pub series_hash: Option<(i64, i64)>,
-    /// Samples in the file (floats or histograms; 0 in other kinds).
+    /// Number of floats, histograms or hourly summaries in the file; 0 in other kinds of file.
     pub samples: u64,
 }
 
@@ -135,7 +135,7 @@ impl<F> FileInProgress<F> {
 }
 
 /// Returns a file that is written column by column, creating it on first use.
-fn started(
+fn get_or_create_file(
     file: &mut Option<FileInProgress<File>>,
     kind: FileKind,
     level: i32,
@@ -303,7 +303,7 @@ impl BlockWriter {
 
     fn try_flush_row_groups(&mut self) -> std::result::Result<(), ParquetError> {
         for rows in std::mem::take(&mut self.sample_rows).into_values() {
-            let output = started(&mut self.samples, FileKind::Samples, self.options.level)?;
+            let output = get_or_create_file(&mut self.samples, FileKind::Samples, self.options.level)?;
             rows.write(&mut output.file, &self.name, self.options.page_rows)?;
             output.record_rows(&rows.rows)?;
         }
@@ -323,7 +323,7 @@ impl BlockWriter {
         }
         let rows = std::mem::take(&mut self.hour_rows);
         if rows.rows.len() > 0 {
-            let output = started(&mut self.hours, FileKind::Hours, self.options.level)?;
+            let output = get_or_create_file(&mut self.hours, FileKind::Hours, self.options.level)?;
             rows.write(&mut output.file, &self.name)?;
             output.record_rows(&rows.rows)?;
         }
