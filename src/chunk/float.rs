@@ -253,7 +253,9 @@ struct FloatDecoder<'a> {
     t: i64,
     delta: i64,
     v: f64,
+    /// Leading zeros of the current XOR window.
     leading: u32,
+    /// Width of the current XOR window; 0 if there is no window yet.
     bits: u32,
     scale: f64,
 }

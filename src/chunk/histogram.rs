@@ -16,7 +16,7 @@
 //! - No count decreases within a counter chunk, and only the last sample may be a stale marker.
 //! - A reader can therefore derive hints: `Unknown` for the first sample of a counter chunk, `NotReset` for the rest.
 //!
-//! *Not here:* the chunk header (`packed`), windows (`head`).
+//! *Not here:* the chunk header (`packed`), cutting chunks at the end of a 2 h window (`head`).
 
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ pub(crate) const MAX_SAMPLES: u16 = 120;
 
 /// Exponents (for a mantissa in `[0.5, 1)`) of the zero thresholds that can be encoded in one byte.
 const THRESHOLD_EXPONENTS: std::ops::RangeInclusive<i32> = -242..=11;
-/// The largest custom bound that is encoded as an integer, in thousandths.
+/// A custom bucket bound is encoded as a whole number of thousandths only up to this number.
 const MAX_THOUSANDTHS: f64 = 33_554_430.0;
 
 /// The encoding of a chunk. The discriminant is the wire value.
