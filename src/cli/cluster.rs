@@ -112,7 +112,7 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct CopiesArgs {
-    /// Allow shards to end up with fewer copies than both their current count and `replication`
+    /// Proceed even if shards lose copies and end up with fewer than the `replication` setting
     #[arg(long)]
     fewer_copies: bool,
 }

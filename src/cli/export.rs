@@ -44,9 +44,9 @@ Examples:
 Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds. Samples that the format cannot hold are left out
 and counted.";
 
-/// The lengths of slices, each a multiple of the one before.
+/// The time spans that one read may cover, each a multiple of the one before.
 const SLICE_LENGTHS_MS: [i64; 5] = [60_000, 600_000, WINDOW_MS, DAY_MS / 3, DAY_MS];
-/// Slices are as long as possible while they have fewer samples than this.
+/// Each slice takes the longest span that is expected to hold at most this many samples, judging by the previous slice.
 const TARGET_SAMPLES: i64 = 8_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

@@ -1,6 +1,7 @@
 //! `metrolith import`: converts other systems' data to blocks and adds them to a tenant's table.
 //!
-//! *Terms:* a *source* is one TSDB block or one file. Each is imported in one commit.
+//! *Terms:* a *source* is one TSDB block, one file or one generated day. Each is imported in one commit, and is then
+//! *done*.
 //!
 //! *Flow:*
 //! 1. Find the sources, and ask the node which of them are done.
@@ -73,17 +74,17 @@ pub(super) struct Args {
     /// Show the plan and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Import sources again that are done, for example after their samples were deleted
+    /// Also import sources that were imported before, for example after their samples were deleted
     #[arg(long)]
     again: bool,
     /// Add a label to every series that lacks it, as Prometheus does with external_labels; repeatable
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
-    /// External label that tells the replicas of an HA pair apart. It is dropped, and the blocks of one replica are
-    /// taken for each time; repeatable
+    /// External label that tells the replicas of an HA pair apart. It is dropped, and each time range is imported from
+    /// only one replica; repeatable
     #[arg(long = "replica-label", value_name = "NAME")]
     replica_labels: Vec<String>,
-    /// External label to drop while importing all blocks, such as the replica label of Thanos Receive; repeatable
+    /// External label to drop without skipping any block, such as the replica label of Thanos Receive; repeatable
     #[arg(long = "drop-label", value_name = "NAME")]
     dropped_labels: Vec<String>,
     /// Format of the files [default: detected]

@@ -8,8 +8,8 @@
 pub(crate) mod ack_log;
 mod encode;
 mod sender;
-mod slots;
 mod stats;
+mod templates;
 mod verify;
 pub(crate) mod workload;
 

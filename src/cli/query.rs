@@ -39,7 +39,7 @@ Examples:
 Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds. Start and end of a range of a week or more are
 rounded down to the step, as Grafana does, because only steps on the hour can use rollups.";
 
-/// Ranges from this length on are aligned to their step.
+/// Start and end of a range at least this long are rounded down to a multiple of the step.
 const MIN_ALIGNED_RANGE_MS: i64 = 7 * DAY_MS;
 /// How often a running query's progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -89,10 +89,11 @@ pub(super) struct Args {
     /// Answer from this bucket alone, without a node. It lacks the last three hours unless they were flushed
     #[arg(long, value_name = "URL")]
     bucket: Option<String>,
-    /// auto uses rollups where they give the same result, raw never, and 1h moves the query onto whole hours
+    /// Use of hourly rollups: `auto` reads them where they give the same result, `raw` never reads them, and `1h`
+    /// rounds the query's steps and ranges to whole hours so that they apply
     #[arg(long, value_parser = ["auto", "raw", "1h"])]
     resolution: Option<String>,
-    /// Keep start and end of a long range as they are
+    /// Do not round start and end of a range of a week or more down to the step
     #[arg(long)]
     no_align: bool,
     /// Report the time taken and the data read on standard error

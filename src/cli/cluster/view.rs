@@ -42,6 +42,7 @@ pub(super) struct ReportedNode {
     pub grpc: String,
     pub http: String,
     pub status: String,
+    /// Whether the node is reachable.
     pub answers: Option<bool>,
     version: String,
     protocol_level: Option<u32>,
@@ -57,9 +58,12 @@ pub(super) struct ReportedGroup {
     pub group: String,
     pub epoch: Option<u64>,
     pub shard: Option<u32>,
+    /// The placement: the replicas that meta assigns to the group.
     pub replicas: Vec<ReportedReplica>,
+    /// The group's current Raft membership, if known.
     members: Option<Vec<ReportedReplica>>,
     pub leader: Option<u64>,
+    /// The node that should lead the group.
     pub preferred: Option<u64>,
 }
 
@@ -181,7 +185,8 @@ impl ClusterStatus {
         out
     }
 
-    /// Returns the shards that would lose replicas without the `leaving` nodes. Earlier releases lack this check.
+    /// Returns the shards that would lose replicas without the `leaving` nodes. Servers of earlier releases do not
+    /// check this themselves.
     pub(super) fn shortage_without(&self, leaving: &[String]) -> Option<Shortage> {
         let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
         let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();

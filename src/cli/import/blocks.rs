@@ -1,7 +1,9 @@
 //! Encodes the series of one source as blocks, uploads them and commits the import.
 //!
-//! *Invariants:* a block lies within one period, and at most one is in memory. Samples that the tenant would not accept
-//! are left out and counted.
+//! *Terms:* a *period* is an aligned span of a day, or of 8 h or 2 h if the tenant's retention is short.
+//!
+//! *Invariants:* a block lies within one period, and at most one block is in memory. Samples that the tenant would not
+//! accept are left out and counted.
 //!
 //! *Not here:* reading sources (`tsdb`, `dumps`).
 

@@ -25,7 +25,7 @@ use crate::transfer::dump::{self, CsvFormat, Format, Options};
 
 /// The buffer is written once it takes about this much memory.
 const MAX_BUFFER_BYTES: usize = 512 << 20;
-/// The bytes at the start and at the end of a file that tell its format.
+/// How many bytes from the start and from the end of a file are used to detect its format.
 const START_BYTES: usize = 64 << 10;
 const END_BYTES: usize = 256;
 
@@ -96,7 +96,8 @@ impl DumpFile {
         Ok(Self { path: path.to_owned(), size: metadata.len(), format, labels, id })
     }
 
-    /// Decodes the file. `each` also gets the share that has been read. Returns a description of the invalid lines.
+    /// Decodes the file, calling `each` with a series' labels, some of its samples and the fraction of the file read so
+    /// far. Returns a description of the invalid lines.
     fn decode(
         &self,
         mut each: impl FnMut(&Labels, &[(i64, f64)], f64) -> anyhow::Result<()>,

@@ -31,7 +31,7 @@ pub(super) struct SourceSummary {
     pub samples: u64,
     /// The size of the source's files.
     pub bytes: u64,
-    /// The metric names, unless finding them takes a download.
+    /// The metric names; `None` for a block in a bucket, which would have to be downloaded.
     pub metrics: Option<BTreeSet<String>>,
     pub problems: Vec<String>,
 }

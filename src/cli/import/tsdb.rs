@@ -70,7 +70,7 @@ impl Location {
     async fn candidate(&self, block: &str) -> anyhow::Result<Option<Candidate>> {
         let Some(json) = self.read(block, META).await? else { return Ok(None) };
         let meta = BlockMeta::parse(&Path::new(block).join(META).display().to_string(), &json)?;
-        // Mimir and Cortex also keep the marks of all blocks in one directory.
+        // Mimir and Cortex also keep the deletion marks of all blocks in the directory `markers`.
         let is_marked_for_deletion = self.read(block, DELETION_MARK).await?.is_some()
             || self.read("markers", &format!("{block}-{DELETION_MARK}")).await?.is_some();
         Ok(Some(Candidate { meta, is_marked_for_deletion }))
@@ -152,9 +152,9 @@ struct BlockSource<'a> {
     location: Rc<Location>,
     directory: String,
     meta: BlockMeta,
-    /// Set on every series.
+    /// The block's external labels. They are set on every series, overwriting labels of the same name.
     labels: Labels,
-    /// Set on the series that lack them.
+    /// The labels of `--label`. They are set only on the series that lack them.
     defaults: Labels,
     /// The times to import, ascending.
     ranges: Vec<TimeRange>,

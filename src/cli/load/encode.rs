@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use super::slots::{FIELD_COUNT, TargetField, ValueTemplate};
+use super::templates::{FIELD_COUNT, TargetField, ValueTemplate};
 use super::workload::Workload;
 use crate::ingest::decode::WriteProtocol;
 
@@ -58,8 +58,10 @@ impl RequestEncoder {
             ValueTemplate::Fixed(text) => (intern(name), ValueRef::Symbol(intern(text))),
             ValueTemplate::Field(field) => (intern(name), ValueRef::Field(*field)),
         };
-        let references =
-            workload.machine_slots().map(|slot| slot.labels.iter().map(&mut to_reference).collect()).collect();
+        let references = workload
+            .machine_templates()
+            .map(|template| template.labels.iter().map(&mut to_reference).collect())
+            .collect();
         Self {
             protocol,
             message: Vec::new(),
@@ -84,9 +86,9 @@ impl RequestEncoder {
     fn encode_v1(&mut self, workload: &Workload, range: Range<u64>, t: i64) {
         let Self { message, series, .. } = self;
         message.clear();
-        workload.visit(range, |i, slot, target| {
+        workload.visit(range, |i, template, target| {
             series.clear();
-            for (name, text) in &slot.labels {
+            for (name, text) in &template.labels {
                 let value = target.text(text);
                 series.push(0x0a);
                 push_varint(series, (field_len(name.len()) + field_len(value.len())) as u64);
@@ -106,7 +108,7 @@ impl RequestEncoder {
         let mut next = *symbol_count;
         let (mut instance, mut fields) = (String::new(), [0u32; FIELD_COUNT]);
         let mut refs = Vec::new();
-        workload.visit(range, |i, slot, target| {
+        workload.visit(range, |i, template, target| {
             // The instance label is unique per target, and each new target needs its own symbols.
             if target.field(TargetField::Instance) != instance {
                 instance.clear();
@@ -132,7 +134,7 @@ impl RequestEncoder {
             push_bytes_field(series, 1, &refs);
             push_sample(series, workload.value(i, t), t);
             // Metadata with only the metric type.
-            series.extend_from_slice(&[0x2a, 2, 0x08, slot.kind as u8]);
+            series.extend_from_slice(&[0x2a, 2, 0x08, template.kind as u8]);
             push_bytes_field(timeseries, 5, series);
         });
         message.extend_from_slice(timeseries);

@@ -15,7 +15,7 @@ use serde::Deserialize;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::ack_log::{self, Ack};
-use super::slots::TargetField;
+use super::templates::TargetField;
 use super::workload::Workload;
 use crate::cli::columns::printable;
 use crate::model::Labels;

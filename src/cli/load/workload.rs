@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::slots::{FIELD_COUNT, SeriesSlot, TargetField, ValuePattern, ValueTemplate, machine, service};
+use super::templates::{FIELD_COUNT, SeriesTemplate, TargetField, ValuePattern, ValueTemplate, machine, service};
 use crate::model::Labels;
 
 const PODS_PER_MACHINE: usize = 4;
@@ -22,7 +22,7 @@ pub(crate) struct Workload {
     seed: u64,
     /// The series of one machine and its pods, each with its target's index (0 is the machine). Every machine repeats
     /// this list.
-    machine_slots: Vec<(u32, SeriesSlot)>,
+    machine_templates: Vec<(u32, SeriesTemplate)>,
 }
 
 /// The label values of one target.
@@ -48,27 +48,27 @@ impl TargetLabels {
 
 impl Workload {
     pub(crate) fn new(seed: u64) -> Self {
-        let mut machine_slots: Vec<_> = machine().into_iter().map(|slot| (0, slot)).collect();
+        let mut machine_templates: Vec<_> = machine().into_iter().map(|template| (0, template)).collect();
         for pod in 1..=PODS_PER_MACHINE as u32 {
-            machine_slots.extend(service().into_iter().map(|slot| (pod, slot)));
+            machine_templates.extend(service().into_iter().map(|template| (pod, template)));
         }
-        Self { seed, machine_slots }
+        Self { seed, machine_templates }
     }
 
     /// Labels of series `i`.
     pub(crate) fn labels(&self, i: u64) -> Labels {
-        let (slot, target_id) = self.slot(i);
+        let (template, target_id) = self.template(i);
         let mut target = TargetLabels::default();
         self.fill_target_labels(target_id, &mut target);
-        Labels::from_pairs(slot.labels.iter().map(|(name, text)| (*name, target.text(text))))
+        Labels::from_pairs(template.labels.iter().map(|(name, text)| (*name, target.text(text))))
     }
 
     /// Value of series `i` at `t` (milliseconds).
     pub(crate) fn value(&self, i: u64, t: i64) -> f64 {
-        let (slot, target_id) = self.slot(i);
+        let (template, target_id) = self.template(i);
         // The series of one histogram share their random numbers, so that its buckets are cumulative.
-        let series_hash = self.seeded_hash(target_id, slot.noise_id.into(), 0);
-        let noise = to_unit_interval(self.seeded_hash(target_id, slot.noise_id.into(), t as u64));
+        let series_hash = self.seeded_hash(target_id, template.noise_id.into(), 0);
+        let noise = to_unit_interval(self.seeded_hash(target_id, template.noise_id.into(), t as u64));
         let age =
             (t.div_euclid(1000) + (series_hash % LIFETIME_SECONDS as u64) as i64).rem_euclid(LIFETIME_SECONDS) as f64;
         // Events so far: a constant per-series rate, with up to one second of jitter.
@@ -77,7 +77,7 @@ impl Workload {
         // A slow wave with a per-series period, plus noise.
         let wave =
             || (age / (600.0 + 3000.0 * to_unit_interval(series_hash.rotate_left(40)))).sin() * 0.3 + 0.6 + 0.1 * noise;
-        match slot.pattern {
+        match template.pattern {
             ValuePattern::Count(rate) => events(rate),
             ValuePattern::Seconds(rate) => events(100.0 * rate) / 100.0,
             ValuePattern::Bytes(scale) => (scale * wave() / 4096.0).floor() * 4096.0,
@@ -89,25 +89,26 @@ impl Workload {
     }
 
     /// Calls `visitor` for the series of `range` in order, with their targets.
-    pub(super) fn visit(&self, range: Range<u64>, mut visitor: impl FnMut(u64, &SeriesSlot, &TargetLabels)) {
+    pub(super) fn visit(&self, range: Range<u64>, mut visitor: impl FnMut(u64, &SeriesTemplate, &TargetLabels)) {
         let mut target = TargetLabels::default();
         for i in range {
-            let (slot, target_id) = self.slot(i);
+            let (template, target_id) = self.template(i);
             self.fill_target_labels(target_id, &mut target);
-            visitor(i, slot, &target);
+            visitor(i, template, &target);
         }
     }
 
     /// The series of one machine and its pods. Every machine repeats this list.
-    pub(super) fn machine_slots(&self) -> impl Iterator<Item = &SeriesSlot> {
-        self.machine_slots.iter().map(|(_, slot)| slot)
+    pub(super) fn machine_templates(&self) -> impl Iterator<Item = &SeriesTemplate> {
+        self.machine_templates.iter().map(|(_, template)| template)
     }
 
     /// Returns the template of series `i` and the id of its target.
-    fn slot(&self, i: u64) -> (&SeriesSlot, u64) {
-        let (machine_index, at) = (i / self.machine_slots.len() as u64, (i % self.machine_slots.len() as u64) as usize);
-        let (index, slot) = &self.machine_slots[at];
-        (slot, machine_index * (PODS_PER_MACHINE as u64 + 1) + u64::from(*index))
+    fn template(&self, i: u64) -> (&SeriesTemplate, u64) {
+        let (machine_index, at) =
+            (i / self.machine_templates.len() as u64, (i % self.machine_templates.len() as u64) as usize);
+        let (index, template) = &self.machine_templates[at];
+        (template, machine_index * (PODS_PER_MACHINE as u64 + 1) + u64::from(*index))
     }
 
     fn seeded_hash(&self, target: u64, noise_id: u64, t: u64) -> u64 {

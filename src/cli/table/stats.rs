@@ -84,7 +84,7 @@ pub(super) async fn run(args: &StatsArgs) -> anyhow::Result<String> {
     })
 }
 
-/// Sums a table by the values of `label`. Without a label, the catalog suffices.
+/// Sums a table's samples and bytes by the values of `label`. Without a label, only the catalog is read.
 async fn group(
     tables: &BucketTables,
     table: &TableSnapshot,

@@ -1,4 +1,4 @@
-//! `metrolith table verify`: reads every block and compares it with its name and its catalog entry.
+//! `metrolith table verify`: reads every block and compares it with its catalog entry and the hash in its name.
 
 use std::sync::Arc;
 
@@ -102,11 +102,11 @@ async fn verify(bucket: &Bucket, block: &Block) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Decodes a block. Returns the number of its samples and hours, and the times of its samples.
+/// Decodes a block. Returns the number of its samples plus hourly summaries, and the time range of its samples.
 async fn read_everything(reader: &BlockReader) -> anyhow::Result<(u64, TimeRange)> {
     let (mut values, mut span, count) = (0, TimeRange::new(i64::MAX, i64::MIN), reader.series_count() as u32);
     for first in (0..count).step_by(SERIES_BATCH_SIZE as usize) {
-        // A raw block reads as a rollup without hours.
+        // `read_rollup` also reads a raw block: all its samples are then in `tails`, and `hours` is empty.
         for series in reader.read_rollup(first..count.min(first + SERIES_BATCH_SIZE)).await? {
             values += (series.tails.len() + series.hours.len()) as u64;
             if let Some((first, last)) = series.tails.timestamps.first().zip(series.tails.timestamps.last()) {

@@ -1,6 +1,6 @@
 //! The series of a scrape target, modelled on node_exporter and an HTTP service in Kubernetes.
 //!
-//! *Invariants:* the labels of a [`SeriesSlot`] are sorted by name and distinct. Every run has the same series.
+//! *Invariants:* the labels of a [`SeriesTemplate`] are sorted by name and distinct. Every run has the same series.
 //!
 //! *Not here:* values (`workload`), the wire format (`encode`).
 
@@ -52,9 +52,9 @@ pub(super) enum ValuePattern {
     },
 }
 
-/// The template of one series, repeated for each target (unrelated to the slot of a rule group).
+/// The template of one series, repeated for each target.
 #[derive(Debug, Clone)]
-pub(super) struct SeriesSlot {
+pub(super) struct SeriesTemplate {
     pub(super) labels: Vec<(&'static str, ValueTemplate)>,
     pub(super) pattern: ValuePattern,
     /// Seeds the series' random values. The series of one histogram share the id, so that buckets, sum and count agree.
@@ -83,20 +83,20 @@ const MACHINE_LABELS: &[(&str, TargetField)] = &[
     ("region", TargetField::Region),
 ];
 
-struct SlotListBuilder {
+struct TemplateListBuilder {
     target_labels: &'static [(&'static str, TargetField)],
-    slots: Vec<SeriesSlot>,
+    templates: Vec<SeriesTemplate>,
     noise_id: u32,
 }
 
-impl SlotListBuilder {
+impl TemplateListBuilder {
     fn add(&mut self, kind: i32, metric: &str, extra: &[(&'static str, &str)], pattern: ValuePattern) {
         let fixed = |(name, value): &(&'static str, &str)| (*name, ValueTemplate::Fixed((*value).to_owned()));
         let mut labels: Vec<_> = extra.iter().map(fixed).collect();
         labels.extend(self.target_labels.iter().map(|(name, field)| (*name, ValueTemplate::Field(*field))));
         labels.push((METRIC_NAME, ValueTemplate::Fixed(metric.to_owned())));
         labels.sort_unstable_by_key(|(name, _)| *name);
-        self.slots.push(SeriesSlot { labels, pattern, noise_id: self.noise_id, kind });
+        self.templates.push(SeriesTemplate { labels, pattern, noise_id: self.noise_id, kind });
     }
 
     /// Adds a series that is not part of a histogram.
@@ -121,8 +121,8 @@ impl SlotListBuilder {
 }
 
 /// The series of a machine.
-pub(super) fn machine() -> Vec<SeriesSlot> {
-    let mut list = SlotListBuilder { target_labels: MACHINE_LABELS, slots: Vec::new(), noise_id: 0 };
+pub(super) fn machine() -> Vec<SeriesTemplate> {
+    let mut list = TemplateListBuilder { target_labels: MACHINE_LABELS, templates: Vec::new(), noise_id: 0 };
     let job = ("job", "node-exporter");
     for cpu in ["0", "1", "2", "3", "4", "5", "6", "7"] {
         for (mode, rate) in [
@@ -169,12 +169,12 @@ pub(super) fn machine() -> Vec<SeriesSlot> {
         list.add_single(GAUGE, name, &[job], ValuePattern::Level(level));
     }
     list.add_single(GAUGE, "up", &[job], ValuePattern::Constant(1.0));
-    list.slots
+    list.templates
 }
 
 /// The series of one pod of an HTTP service.
-pub(super) fn service() -> Vec<SeriesSlot> {
-    let mut list = SlotListBuilder { target_labels: SERVICE_LABELS, slots: Vec::new(), noise_id: 0 };
+pub(super) fn service() -> Vec<SeriesTemplate> {
+    let mut list = TemplateListBuilder { target_labels: SERVICE_LABELS, templates: Vec::new(), noise_id: 0 };
     for handler in ["/api/v1/orders", "/api/v1/orders/{id}", "/api/v1/users/{id}", "/healthz"] {
         for method in ["GET", "POST"] {
             list.add_histogram(
@@ -202,5 +202,5 @@ pub(super) fn service() -> Vec<SeriesSlot> {
         list.add_single(GAUGE, "kube_pod_container_resource_limits", &extra, ValuePattern::Constant(value));
     }
     list.add_single(GAUGE, "up", &[], ValuePattern::Constant(1.0));
-    list.slots
+    list.templates
 }
