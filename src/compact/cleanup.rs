@@ -1,6 +1,7 @@
 //! Rewrites blocks without their deleted samples and expired series, and finishes deletes.
 //!
 //! *Terms:*
+//! - *delete*: a request to delete series. The table records it, and readers hide its samples until they are removed.
 //! - A delete is *live* while it is in the table, and *pending* for each block in which readers must still apply it.
 //!   It is *finished* when it is removed from the table, because nothing is left for it to hide.
 //! - *rank*: a block's place in commit order. For duplicate timestamps, the sample of the lowest rank wins.
@@ -13,8 +14,8 @@
 //!
 //! *Invariants:*
 //! - A rewritten block keeps its rank, so the same sample wins a duplicate timestamp before and after.
-//! - A delete is finished only if no flush from before it can still be committed, and only by a commit that fails if
-//!   the table has changed. Its samples therefore never reappear.
+//! - A delete is finished only after every shard has flushed the windows that closed before the delete. The finishing
+//!   commit fails if the table has changed meanwhile. Deleted samples therefore never reappear.
 //!
 //! *Not here:* registering deletes (`ingest::delete`), deleting replaced files (`store::gc`).
 
@@ -37,9 +38,9 @@ use crate::store::catalog::delete::FINISHED_APP_ID;
 use crate::store::catalog::{Block, BlockTags, Delete, RemoveFile, TableChange, TableSnapshot};
 use crate::store::layout;
 
-/// Blocks are rewritten this long after a delete, or once this many deletes are live, so that a series of deletes
-/// rewrites each block once.
+/// Blocks are rewritten this long after the oldest live delete, so that a burst of deletes rewrites each block once.
 const REWRITE_DELAY_MS: i64 = 15 * 60_000;
+/// With this many live deletes, blocks are rewritten without the delay.
 const MAX_WAITING_DELETES: usize = 100;
 
 /// How long a delete stays live for an import that began before it. After that the import counts as abandoned.
@@ -98,14 +99,14 @@ impl Compactor {
         let Some(view) = self.editor.read(tenant).await.map_err(CompactError::Meta)? else { return Ok(()) };
         let deletes = view.table.deletes();
         let (Some(oldest), Some(newest)) = (deletes.first(), deletes.last()) else { return Ok(()) };
-        // An unavailable shard only delays finishing, so its error waits until the blocks are rewritten.
+        // An unavailable shard prevents finishing the deletes but not rewriting blocks, so return its error only later.
         let is_flushed = self.deleter.apply_everywhere(&view).await.map_err(CompactError::Meta);
         let is_due =
             self.clock.now_ms() - oldest.created_ms >= REWRITE_DELAY_MS || deletes.len() >= MAX_WAITING_DELETES;
         if !is_forced && !is_due {
             return is_flushed.map(drop);
         }
-        // Later deletes wait for the next pass, or a steady stream of them would never let this one end.
+        // Later deletes wait for the next pass; otherwise a steady stream of them would never let this pass end.
         self.rewrite_all(tenant, &Removal::Deletes { newest: newest.version }, lease).await?;
         if is_flushed? { self.finish(tenant, newest.version).await } else { Ok(()) }
     }
@@ -184,7 +185,8 @@ impl Compactor {
                 output = self.write_rollup(view, output, &unit, stored).await?;
                 replaced.extend(unit.stored);
             } else {
-                // Clear the shard, or a query could take the block for a flush that a head still holds, and skip it.
+                // Clear the `shard` tag. A query skips a shard's block while that shard's head still holds the same
+                // window, and it must not skip the rewritten block.
                 let spec = OutputSpec { tags: BlockTags { shard: None, ..tags }, length: period_length(&block) };
                 output = write_raw(output, inputs, spec).await?;
                 replaced.push(block);
@@ -246,7 +248,8 @@ impl Compactor {
     }
 }
 
-/// The oldest deletes, up to `newest`, that hide nothing. Deletes finish in order, so one version marks them all.
+/// The oldest deletes, up to `newest`, that no block or open import needs. Deletes finish in version order, so the
+/// catalog has to record only the version of the last finished one.
 fn finishable(table: &TableSnapshot, newest: u64, now: i64) -> Vec<&Delete> {
     let oldest_needed = table.blocks().iter().filter_map(|block| Some(block.pending_deletes().next()?.version)).min();
     let oldest_import = oldest_open_import(table);

@@ -15,7 +15,7 @@
 //! - If two nodes do compact the same table, only one commits: the sequence number is read before planning, and meta
 //!   accepts each number once.
 //! - Files are committed only after all are uploaded.
-//! - A new block is tagged with the newest delete that its plan saw. A delete that comes later still hides in it.
+//! - A new block is tagged with the newest delete in the table at planning time. Readers apply later deletes to it.
 //!
 //! *Not here:* choosing periods (`plan`), merging series (`merge`).
 
@@ -112,7 +112,7 @@ pub struct Compactor {
     pub metrics: Metrics,
     /// Held during a pass, so that passes do not overlap.
     pub pass_lock: tokio::sync::Mutex<()>,
-    /// Counts passes, so that each takes the next share of the tables.
+    /// Counts passes. With many tenants, the count selects the subset of tables that a pass checks.
     pub passes: AtomicU64,
     /// Unreadable blocks. Missing blocks are skipped until the next pass, and corrupt blocks until the node restarts.
     pub quarantined: Mutex<BTreeMap<BlockName, Kind>>,
@@ -167,8 +167,9 @@ impl Compactor {
         summary
     }
 
-    /// The tenants of a pass. With many tenants their tables do not fit in memory, so one node checks each table, and
-    /// a pass loads only a share of those that are not cached.
+    /// The tenants to check in this pass. With many tenants, the tables do not all fit in memory. Each table is then
+    /// assigned to one node by rendezvous hashing, and a pass checks the node's cached tables plus a rotating subset of
+    /// its other tables.
     async fn tenants_to_check(&self, wants_all: bool) -> Vec<TenantId> {
         let state = self.views.current();
         if wants_all || state.tables.len() <= FEW_TENANTS {
@@ -176,7 +177,7 @@ impl Compactor {
         }
         let (nodes, pass) = (self.meta.reachable_nodes().await, self.passes.fetch_add(1, Ordering::Relaxed));
         let shares = (FULL_CHECK_INTERVAL.as_secs() / self.options.interval.as_secs().max(1)).max(1);
-        // The tables change hands in every round, in case compaction is disabled on some node.
+        // Reassign the tables every `FULL_CHECK_INTERVAL`, in case compaction is disabled on some node.
         let round = (self.clock.now_ms().unsigned_abs() / FULL_CHECK_INTERVAL.as_millis() as u64) << 32;
         let is_checked = |(tenant, table): &(&TenantId, &Arc<meta::Table>)| {
             let hash = |seed| xxh3_64_with_seed(tenant.as_str().as_bytes(), seed);
@@ -232,7 +233,8 @@ impl Compactor {
         self.leases.acquire(&layout::compaction_app_id(tenant)).await.map_err(CompactError::Meta)
     }
 
-    /// Quarantines the block that made a step fail, and returns `None` so that the caller plans without it.
+    /// If `result` failed on a corrupt or missing block, quarantines that block and returns `None`, so that the caller
+    /// plans again without it. Passes any other result through.
     pub(super) fn unless_unreadable<T>(
         &self,
         tenant: &TenantId,
@@ -259,8 +261,8 @@ impl Compactor {
         self.quarantined.lock().contains_key(&block.name)
     }
 
-    /// Returns a tenant's current table, if it has one. The sequence number is at most as new as the table, so a commit
-    /// that was planned on an outdated table is refused.
+    /// Returns a tenant's current table, if it has one. The sequence number is read no later than the table. If
+    /// another compaction commits in between, the number is already used and meta rejects the outdated plan.
     pub(super) async fn view(&self, tenant: &TenantId) -> Result<Option<PlanningView>, CompactError> {
         let view = self.editor.read(tenant).await.map_err(CompactError::Meta)?;
         Ok(view.map(|view| PlanningView { sequence: next_sequence(&view.state, tenant), table: view.table }))

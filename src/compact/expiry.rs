@@ -4,7 +4,8 @@
 //! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, and
 //!   pauses if that time has jumped recently (`meta::RecordedTime`).
 //! - A single wrong configuration file cannot expire data. Every reachable node must have the same retention.
-//! - A series expires in a block as a whole, once the block's newest sample is older than the series' retention.
+//! - All samples of a series in one block expire together, once the block's newest sample is older than the series'
+//!   retention.
 //!
 //! *Not here:* removing series that a rule expires early (`cleanup`), block lengths (`plan`),
 //! deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
@@ -34,7 +35,8 @@ pub(super) fn age_ms(block: &Block, now: i64) -> i64 {
     now.saturating_sub(block.tags.range.end)
 }
 
-/// Whether samples of a block may expire. Raw samples whose rollups outlive them wait until those are complete.
+/// Whether samples of a block may expire. If rollups are kept longer than raw samples, a raw block expires only after
+/// all raw blocks in its time range are rolled up.
 pub(super) fn may_expire(table: &TableSnapshot, block: &Block, limits: &Limits) -> bool {
     block.is_rollup()
         || !limits.rollups_outlive_raw()

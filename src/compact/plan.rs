@@ -11,8 +11,8 @@
 //! *Invariants:*
 //! - Planning is pure: the same snapshot, time and options give the same jobs.
 //! - A block is in at most one job.
-//! - A period longer than a day is merged only if it fits in one block and its largest block lacks enough of its
-//!   samples (`MIN_NEW_SAMPLES_DIVISOR`). A few late samples therefore do not cause four weeks to be rewritten.
+//! - A period longer than a day is merged only if it fits in one block and at least 1/16 of its samples are outside
+//!   its largest block. A few late samples therefore do not cause four weeks to be rewritten.
 //!
 //! *Not here:* running jobs (`compactor`).
 

@@ -1,5 +1,7 @@
 //! Writes rollups: hourly summaries of raw samples, and the last five minutes of each hour.
 //!
+//! *Terms:* *unit* and *stale hour* are defined in `rollup_plan`.
+//!
 //! *Flow:*
 //! 1. Stream the series of a unit's stored rollups, and those of its raw blocks in the stale hours.
 //! 2. Summarise the raw samples, and let them replace the stored hours.
@@ -36,7 +38,7 @@ impl Compactor {
         if !limits.writes_rollups() || self.views.current().protocol_level() < protocol::ROLLUPS {
             return None;
         }
-        // Even a forced pass leaves today alone: its rollups would be outdated at once.
+        // Skip the current day even with `Eligibility::ALWAYS`: its rollups would be outdated at once.
         let now = self.clock.now_ms();
         let eligibility = Eligibility { ended_by_ms: eligibility.ended_by_ms.min(now), ..eligibility };
         let is_readable = |block: &Block| !self.is_quarantined(block);
@@ -201,6 +203,7 @@ impl RollupMerger {
         hours::summarise(&raw, &mut computed);
         hours::merge(&stored, &computed, &mut hours);
         raw_tails.append_where(&raw, is_in_tail);
+        // Rank (0, 0) is below the stored tails' (1, 0), so the raw sample wins a duplicate timestamp.
         tails.push(((0, 0), raw_tails));
         tails.retain(|(_, samples)| !samples.is_empty());
         RollupSeries { labels, tails: merge_samples(tails), hours }

@@ -1,6 +1,8 @@
 //! Plans rollups: which periods to summarise, and which rollups to merge.
 //!
-//! *Terms:* a *unit* is the period that one set of rollups covers: a day, or a week or four weeks once merged.
+//! *Terms:*
+//! - *unit*: the period that one set of rollups covers: a day, or a week or four weeks once merged.
+//! - *stale hour*: an hour whose summaries are missing or outdated, and must be computed from raw blocks.
 //!
 //! *Invariants:* planning is pure. Units never overlap, because a job replaces all rollups of a unit. A raw block is
 //! marked as rolled up only by a job that summarises its whole range.
@@ -56,13 +58,14 @@ impl RollupUnit {
         TimeRange::new(self.start, self.start.saturating_add(self.length - 1))
     }
 
-    /// Makes the unit's hours that `times` touch stale.
+    /// Sets the unit's stale hours to those that overlap `times`.
     pub(super) fn with_stale(self, times: impl Iterator<Item = TimeRange>) -> Self {
         Self { stale: times.filter_map(|times| whole_hours(times).intersection(self.range())).collect(), ..self }
     }
 }
 
-/// Plans the rollups of the oldest raw block that has none and whose days are over and quiet.
+/// Plans the rollups for the oldest raw block that is not rolled up yet. The block's last day must have ended, and no
+/// block of its units may have been ingested recently.
 pub(super) fn summary_job(
     table: &TableSnapshot,
     eligibility: Eligibility,
