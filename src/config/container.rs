@@ -17,7 +17,7 @@ impl LoadedConfig {
     /// Scales defaults down if together they exceed the available memory. Returns the changed settings and values.
     pub fn fit_into(&mut self, memory_bytes: u64) -> Vec<(&'static str, String)> {
         let config = &mut self.config;
-        // A total must not drop below the explicit setting that it caps.
+        // A node-wide limit must not drop below the limit for one query or one request body; `validate` requires this.
         let explicit_query_limit =
             if self.origins.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
         let (min_query_total, min_inflight) =
@@ -48,7 +48,7 @@ impl LoadedConfig {
                 changed.push((name, size.show()));
             }
         }
-        // An explicit total may be below the default per-query limit, so cap that limit.
+        // The result is not validated again, so make sure that the per-query limit stays within the total.
         config.query.max_bytes = config.query.max_bytes.min(config.query.max_total_bytes);
         changed
     }

@@ -1,6 +1,6 @@
 //! Retention: how long a tenant keeps each series, as raw samples and as rollups.
 //!
-//! *Terms:* a *keep* is such a period in milliseconds; [`FOREVER`] if the series never expires.
+//! *Terms:* a *keep* is a retention period in milliseconds; [`FOREVER`] if the series never expires.
 //!
 //! *Invariants:* the first rule that matches a series decides, and `retention` applies to all other series. Rollups
 //! are never kept shorter than raw samples.
@@ -22,7 +22,8 @@ use crate::promql::parse_selector;
 
 const FOREVER: i64 = i64::MAX;
 
-/// A block spans at most the shortest keep of its series divided by this, because it expires as a whole.
+/// A block spans at most an eighth of the shortest keep of its series. A block expires as a whole, so this bounds how
+/// long its oldest samples outlive their retention.
 const KEEP_PER_BLOCK: i64 = 8;
 
 const SYNTAX: &str = "expected a list such as [{match: '{env=\"dev\"}', keep: 30d}], with the selector in quotes";
@@ -87,7 +88,7 @@ fn keep_ms(keep: Duration) -> i64 {
     i64::try_from(keep.as_millis()).ok().filter(|ms| *ms > 0).unwrap_or(FOREVER)
 }
 
-/// The keep that a pair of settings gives to raw samples or to rollups.
+/// The keep of raw samples or of rollups, given both retention settings. Zero for `rollups` means the same as `raw`.
 fn keep_of((raw, rollups): (Duration, Duration), is_rollup: bool) -> i64 {
     keep_ms(if is_rollup && !rollups.is_zero() { rollups } else { raw })
 }
@@ -176,8 +177,8 @@ impl Limits {
         age_ms > keep_of(periods, is_rollup)
     }
 
-    /// Identifies the set of series that have expired at this age; `None` if no rule makes any expire before the
-    /// others.
+    /// A hash that identifies which retention rules have expired at this age. The compactor tags blocks with it, so
+    /// that it applies these rules only once. `None` if no series or all series have expired.
     pub fn expiry_mark(&self, is_rollup: bool, age_ms: i64) -> Option<u64> {
         if self.retention_rules.0.is_empty() {
             return None;
@@ -189,7 +190,8 @@ impl Limits {
         (1..keeps.len()).contains(&expired).then(mark)
     }
 
-    /// A hash of the settings that [`Limits::retention_ms`] does not reveal; 0 if none is set.
+    /// A hash of all retention settings, so that nodes can compare them. 0 if there are no rules and rollups do not
+    /// outlive raw samples, because [`Limits::retention_ms`] then describes the retention fully.
     pub fn retention_fingerprint(&self) -> u64 {
         if self.retention_rules.0.is_empty() && !self.rollups_outlive_raw() {
             return 0;

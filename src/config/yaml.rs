@@ -58,7 +58,8 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         let known_keys = keys_of(limits);
         if !known_keys.contains(&key) {
             let message = unknown_key_message(&key, &known_keys);
-            // Ignoring these could delete samples that they were meant to keep, whatever `retention` says.
+            // Reject a misspelt `retention_rules` or `retention_1h`: ignoring it could delete the samples that it was
+            // meant to keep.
             if [RULES_KEY, "retention_1h"].iter().any(|name| strsim::damerau_levenshtein(&key, name) <= 2) {
                 return Err(format!("line {line}: overrides of {tenant}: {message}"));
             }
