@@ -4,7 +4,7 @@
 //! - Data written before a successful [`DiskFile::sync`] survives power loss.
 //! - A create, rename or remove survives only after [`Disk::sync_dir`].
 //! - Callers may rely on nothing more: [`SimDisk`] can discard everything else.
-//! - Lack of space, including an exhausted quota, is always [`io::ErrorKind::StorageFull`].
+//! - A create, rename or write that lacks space or quota fails with [`io::ErrorKind::StorageFull`].
 //!
 //! *Terms:*
 //! - *name*: a directory entry.

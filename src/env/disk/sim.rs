@@ -238,6 +238,7 @@ impl SimDiskState {
         if self.down { Err(io::Error::other("the simulated disk went down")) } else { Ok(()) }
     }
 
+    /// Makes a change visible at once and queues it as unsynced. `copy` must equal `change`.
     fn change(&mut self, change: DirChange, copy: DirChange) {
         copy.apply(&mut self.names);
         self.changes.push(change);
