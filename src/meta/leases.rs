@@ -1,8 +1,9 @@
 //! The client side of leases: acquires them, renews them, and releases them on drop.
 //!
-//! *Invariants:* two members of the cluster never both consider a lease theirs, although a removed node may. A holder
-//! gives up after [`LEASE_VALIDITY`] without a committed renewal, while other nodes wait for [`TAKEOVER_DELAY`] after
-//! seeing the last renewal. Only durations are measured, each on one clock, so clocks may differ.
+//! *Invariants:* at most one member of the cluster considers a lease its own. A removed node may still consider a lease
+//! its own after meta has granted it to another. A holder gives up after [`LEASE_VALIDITY`] without a committed
+//! renewal, while other nodes wait for [`TAKEOVER_DELAY`] after seeing the last renewal. Only durations are measured,
+//! each on one clock, so clocks may differ.
 //!
 //! *Not here:* the replicated lease table (`state`), the work done under a lease (`compact`).
 
@@ -52,6 +53,7 @@ struct LeaseTracker {
 pub struct LeaseGuard {
     leases: Arc<Leases>,
     name: String,
+    /// The tracker's `lapses` when the lease was granted. A later lapse invalidates the guard for good.
     lapses: u64,
 }
 

@@ -55,8 +55,9 @@ pub(crate) fn next(
         // This replica was removed and leads only until that commits; the next leader continues.
         return MembershipStep::Nothing;
     }
-    // An initial member may never have started, and its node may run the newly placed replica instead. Adding the new
-    // replica reveals which one exists, since only that one can catch up.
+    // An initial member may never have started, and its node may run the newly placed replica instead. So a voter that
+    // never responded is not kept in place of the new replica: the new one is added as a learner, and can catch up only
+    // if the node runs it.
     let mut responsive = members.clone();
     responsive.voters.retain(|replica, _| *replica == me || !never_responded.contains(replica));
     let desired = &attainable(desired, &responsive);

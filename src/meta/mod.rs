@@ -5,6 +5,8 @@
 //! - application: a writer of table commits, such as a shard, with its own sequence numbers.
 //! - view: an immutable copy of the state that this node has applied.
 //! - backlog: table versions that are committed but not yet copied to the bucket.
+//! - piece: a log entry with some of the tables of a commit that is too large for one entry.
+//! - retired epoch: an old epoch that meta has dropped, because all its shards are empty.
 //!
 //! *Flow:*
 //! 1. [`Client`] sends a [`Command`] to meta's leader.

@@ -261,7 +261,8 @@ impl<'a> PlacementPlan<'a> {
         let is_active = |node: &NodeId| self.state.nodes.get(node).is_some_and(is_active);
         let mut unavailable: Vec<NodeId> = others.into_iter().filter(is_active).collect();
         let voter_count = round_down_to_odd(max_voters.min(self.usable.len() + unavailable.len()));
-        // Never remove a healthy replica because another node lost its disk.
+        // If a voter lost its disk and no node can replace it, keep the placement: rounding down to an odd number would
+        // also remove a healthy replica.
         let has_lost = current.iter().any(|node| self.state.nodes.get(node).is_some_and(Node::is_lost));
         if voter_count == 0 || (has_lost && voter_count < chosen.len()) {
             return current.clone();

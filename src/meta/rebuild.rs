@@ -1,9 +1,12 @@
 //! Rebuilds a cluster's table state from the bucket alone.
 //!
-//! *Invariants:* the new epoch exceeds every epoch that ever flushed to the bucket, so meta cannot mistake a new
-//! shard's flush for a retry of an old one. It also exceeds the epoch of every live delete, which therefore
-//! hides no sample that the new cluster receives. Rebuilding fails if another Delta tool has changed a table, because the
-//! data in the files that the tool replaced would be missing.
+//! *Invariants:*
+//! - The new epoch exceeds every epoch that ever flushed to the bucket, so meta cannot mistake a new shard's flush for
+//!   a retry of an old one.
+//! - It also exceeds the epoch of every delete request still recorded in a table, so these requests hide no sample that
+//!   the new cluster receives.
+//! - Rebuilding fails if another Delta tool has changed a table, because the data in the files that the tool replaced
+//!   would be missing.
 //!
 //! *Not here:* samples that were only in the lost cluster's logs.
 

@@ -10,9 +10,9 @@
 //! v1 topology   nodes (id, name, zone) | shard map
 //! ```
 //!
-//! *Invariants:* every version stays readable. The oldest version that holds the state is written: a time is
-//! recorded, and spread tenants are listed, only once every node can read them. A corrupt snapshot is rejected
-//! entirely.
+//! *Invariants:* every version stays readable. The encoder writes the lowest version from 3 upwards that can hold the
+//! state. The state gets a recorded time (v4) or spread tenants (v5) only once every node supports them, so every node
+//! can read the snapshot. A corrupt snapshot is rejected entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 
@@ -189,7 +189,7 @@ fn decode_time_and_spread(r: &mut FieldReader, state: &mut State, version: u64) 
     Ok(())
 }
 
-/// Reads the first release's topology: nodes without addresses, one epoch, no placements.
+/// Reads the topology of a version 1 snapshot: nodes without addresses, one epoch, no placements.
 fn decode_topology_v1(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecodeError> {
     for _ in 0..r.count()? {
         let node = r.node_v1()?;

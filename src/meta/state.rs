@@ -4,8 +4,8 @@
 //! - pending: a table version that is committed but not yet confirmed to be in the bucket.
 //! - application: a writer of commits, such as a shard, with its own sequence numbers.
 //! - repeat: a retried commit, whose sequence number is not above its application's last.
-//! - table rules: the Delta protocol and properties that keep other tools from writing a table. Commits carry them
-//!   once no node of the first release is left.
+//! - table rules: the Delta protocol and properties that keep other tools from writing a table. Commits carry them once
+//!   no node of protocol level 0 is left.
 //!
 //! *Flow:* `Commit` adds a pending version to each of its tables; the copier writes it; `Copied` drops its content.
 //!
@@ -40,8 +40,8 @@ use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir, parse_flush_app_id};
 
-/// The last sequence number of a shard whose transactions are forgotten. Any later commit of the shard then counts as a
-/// repeat that no table has, and is refused.
+/// Replaces the last sequence number of a retired epoch's shard when its transactions are dropped from the tables. Any
+/// later commit of the shard then looks like a repeat, matches no transaction, and is refused.
 const RETIRED_SEQUENCE: u64 = u64::MAX;
 
 /// Maximum time from a file's upload to its commit. The sweep deletes only orphans that are older than this.
@@ -81,8 +81,8 @@ pub struct State {
     pub epochs: Vec<ShardMap>,
     /// The spread tenants of each live epoch that lists them. In any other epoch all tenants are spread.
     pub spread: BTreeMap<Epoch, Arc<BTreeSet<TenantId>>>,
-    /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster of the first release until
-    /// its node registers its replicas.
+    /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster that was created before
+    /// placements existed, until its node registers its replicas.
     pub groups: BTreeMap<GroupId, Placement>,
     /// The initial members of each new group, kept until its leader reports that the group has bootstrapped.
     pub initial_members: BTreeMap<GroupId, BTreeMap<ReplicaId, NodeId>>,
@@ -241,8 +241,9 @@ impl State {
         Ok(committed)
     }
 
-    /// Commits tables without using up the sequence number. A table that an earlier piece has committed keeps that
-    /// version, even if another proposer sent the piece with other files.
+    /// Commits tables without advancing the application's sequence number, so that further pieces can follow. If an
+    /// earlier piece has committed a table under this number, the table keeps that version, even if this piece comes
+    /// from another proposer and lists other files.
     fn commit_piece(&mut self, commit: &Commit) -> Result<Committed, Refusal> {
         if commit.tables.iter().map(|t| &t.tenant).collect::<BTreeSet<_>>().len() < commit.tables.len() {
             return Err(Refusal::Invalid(format!("commit {} of {} names a tenant twice", commit.sequence, commit.app)));
@@ -280,8 +281,8 @@ impl State {
         let is_full =
             |backlog_bytes: u64, added_bytes: u64, limit: u64| backlog_bytes > 0 && backlog_bytes + added_bytes > limit;
         let (backlog_bytes, added_bytes) = (self.backlog().1, commit.tables.iter().map(|t| t.lines.len() as u64).sum());
-        // A commit without table rules may also be applied by nodes of the first release. They apply the per-table
-        // limit to all tables together, and all replicas must agree.
+        // A commit without table rules may also be applied by nodes of protocol level 0. They apply the per-table limit
+        // to all tables together, and all replicas must agree.
         let limit = if commit.schema.rules.is_some() { ALL_PENDING_MAX_BYTES } else { PENDING_MAX_BYTES };
         if is_full(backlog_bytes, added_bytes, limit) {
             return Err(Refusal::Backlog(backlog_bytes));
@@ -334,7 +335,7 @@ impl State {
         let is_new = table.version.is_none();
         let mut content = BytesMut::new();
         if is_new {
-            // Nodes of the first release support only the percent encoding.
+            // Nodes of protocol level 0 support only the percent encoding.
             let encoding = if commit.schema.rules.is_some() { DirEncoding::At } else { DirEncoding::Percent };
             table.id = table_id(cluster, &change.tenant, encoding);
         }
@@ -360,7 +361,7 @@ impl State {
         parse_flush_app_id(app).is_some_and(|(epoch, _)| !is_live(epoch))
     }
 
-    /// Without this, every epoch would leave a transaction per shard in every table.
+    /// Drops the transactions of retired epochs. Otherwise every epoch would leave one per shard in every table.
     fn forget_retired_flushes(&mut self) -> MetaReply {
         let retired: BTreeSet<String> = self.applications.keys().filter(|app| self.is_retired(app)).cloned().collect();
         for table in self.tables.values_mut().filter(|table| table.transactions.keys().any(|app| retired.contains(app)))
@@ -402,10 +403,10 @@ impl State {
                     "BUG: transaction of {app} after the table's version"
                 );
                 // Only a flush is committed in pieces, and its sequence numbers have no gaps.
-                let decided = self.applications.get(app).copied();
+                let last_completed = self.applications.get(app).copied();
                 let is_piece = parse_flush_app_id(app).is_some()
-                    && transaction.sequence.checked_sub(1) == Some(decided.unwrap_or(0));
-                assert!(is_piece || Some(transaction.sequence) <= decided, "BUG: sequence of {app} is missing");
+                    && transaction.sequence.checked_sub(1) == Some(last_completed.unwrap_or(0));
+                assert!(is_piece || Some(transaction.sequence) <= last_completed, "BUG: sequence of {app} is missing");
             }
         }
         self.check_cluster();

@@ -22,7 +22,7 @@ const APP: &str = "schema";
 /// Maximum number of tables upgraded by one commit.
 const TABLES_PER_COMMIT: usize = 100;
 
-/// The schema to commit with: `newest`, or the first release's while nodes of that release may exist.
+/// The schema to commit with: `newest`, or version 1 without table rules while nodes of protocol level 0 may exist.
 pub(crate) fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
     if state.protocol_level() >= protocol::TABLE_WRITER_FEATURE {
         return newest.clone();
