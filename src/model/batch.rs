@@ -218,8 +218,7 @@ impl Batch {
         part
     }
 
-    /// Timestamps of the floats and histograms of all series. Samples outside the range of any [`SeriesRow`] are
-    /// skipped.
+    /// Timestamps of the floats and histograms of all series. Samples that no [`SeriesRow`] refers to are skipped.
     pub fn times(&self) -> impl Iterator<Item = i64> {
         self.series.iter().flat_map(|row| {
             let floats = self.samples_of(row).iter().map(|sample| sample.t);

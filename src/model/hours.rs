@@ -1,8 +1,8 @@
 //! Hourly summaries of a series, from which range functions can be computed exactly.
 //!
 //! *Terms:*
-//! - *hour*: open on the left, like a PromQL window: the sample of 14:00:00.000 belongs to the hour that ends there.
-//!   Blocks end just before midnight, so a sample at midnight is an hour of its own.
+//! - *hour*: open on the left, like a PromQL window: the sample of 14:00:00.000 belongs to the hour that ends there. A
+//!   sample at exactly midnight gets a summary of its own, because the rest of its hour is in the previous day's block.
 //! - *tail*: the last five minutes of an hour, whose samples a rollup keeps.
 //!
 //! *Invariants:* a summary depends only on the samples of its hour, so it has the same bits whether the compactor or a
@@ -92,7 +92,7 @@ pub struct Summary {
     pub max: f64,
     /// The compensated sum, in time order.
     pub sum: f64,
-    /// The sum of the values that precede a fall. A counter's increase is `last - first + lost`.
+    /// The sum of the last values before each counter reset. A counter's increase is `last - first + lost`.
     pub lost: f64,
 }
 
@@ -150,7 +150,7 @@ pub fn higher(earlier: f64, later: f64) -> f64 {
     if later > earlier || earlier.is_nan() { later } else { earlier }
 }
 
-/// Appends a summary for each hour in which `samples` has one.
+/// Appends a summary for each hour that has a sample in `samples`.
 pub fn summarise(samples: &Columns, out: &mut Vec<Summary>) {
     let (ts, mut histograms, mut from) = (&samples.timestamps, samples.histograms.as_slice(), 0);
     while let Some(end) = ts.get(from).map(|t| hour_of(*t).end) {
@@ -158,8 +158,8 @@ pub fn summarise(samples: &Columns, out: &mut Vec<Summary>) {
         let (in_hour, later) = histograms.split_at(histograms.partition_point(|(at, _)| (*at as usize) < to));
         let points = ts[from..to].iter().copied().zip(samples.values[from..to].iter().copied());
         if let Some(summary) = Summary::of(points.filter(|(_, v)| !is_stale(*v))) {
-            let opaque = Summary { first_t: summary.first_t, last_t: summary.last_t, ..Summary::default() };
-            out.push(if in_hour.iter().any(|(_, h)| !h.is_stale()) { opaque } else { summary });
+            let histogram_marker = Summary { first_t: summary.first_t, last_t: summary.last_t, ..Summary::default() };
+            out.push(if in_hour.iter().any(|(_, h)| !h.is_stale()) { histogram_marker } else { summary });
         }
         (histograms, from) = (later, to);
     }
@@ -167,9 +167,10 @@ pub fn summarise(samples: &Columns, out: &mut Vec<Summary>) {
 
 /// Merges stored summaries with those just computed from samples, and appends the result to `out`.
 ///
-/// If both have an hour, the computed one normally includes the other's samples, and wins. It loses if it has fewer
-/// samples: then raw samples have expired, or only a tail was read. If the two cover different times, samples were
-/// imported after the others had expired, and both count.
+/// If both lists have a summary of the same hour:
+/// - The computed one is normally kept, because it includes the samples of the stored one.
+/// - The stored one is kept if it has more samples: then raw samples have expired, or only a tail was read.
+/// - The two are joined if their times do not overlap: then samples were imported after the others had expired.
 pub fn merge(stored: &[Summary], computed: &[Summary], out: &mut Vec<Summary>) {
     let weight = |summary: &Summary| if summary.has_histograms() { u32::MAX } else { summary.count };
     let mut stored = stored.iter().peekable();

@@ -87,10 +87,12 @@ id!(
     SeriesId(u32)
 );
 
-/// The name of a block, in one of three forms:
+/// The name of a block, in one of these forms:
 /// - `<epoch>-<shard>-<window start, ms>-<flush sequence>`
 /// - `compact-<period start, ms>-<sequence>-<part>`
 /// - `history-<node>-<start, ms>-<sequence>`
+/// - `import-<import id>-<sequence>-<part>`
+/// - `delete-<table version>`
 ///
 /// In the bucket, a content hash is appended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -117,7 +119,7 @@ impl BlockName {
         Self(format!("import-{id}-{sequence}-{part}").into())
     }
 
-    /// Names the file of the delete that is `version` of its table.
+    /// Names the file of the delete request that is committed as `version` of its table.
     pub fn of_delete(version: u64) -> Self {
         Self(format!("delete-{version:08}").into())
     }

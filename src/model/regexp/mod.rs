@@ -62,8 +62,8 @@ pub fn check_length(pattern: &str) -> Result<(), String> {
     ))
 }
 
-/// Estimates the temporary memory needed to parse a pattern, excluding the compiled result. Large Unicode classes such
-/// as `\pL` need more.
+/// Estimates the temporary memory needed to parse a pattern, excluding the compiled result. The estimate includes an
+/// allowance for each Unicode class, such as `\pL`.
 pub fn working_bytes(pattern: &str) -> usize {
     if list::is_list(pattern) {
         let values = 1 + pattern.bytes().filter(|b| *b == b'|').count();
