@@ -59,8 +59,8 @@ async fn is_owned_by(url: &str, cluster: &str) -> bool {
     matches!(owner, Ok(Ok(Some(owner))) if owner == cluster)
 }
 
-/// Resolves the bucket's location after `open` found it at a new URL. All nodes use one location: the one recorded in
-/// meta while the bucket is still there, otherwise the first new one that a node proposes.
+/// Records the bucket's new URL in meta and in the node's identity, if `open` found the bucket there. All nodes must
+/// use one location, so a multi-node cluster refuses the move while the URL in meta still holds its bucket.
 pub(super) async fn resolve_location(
     config: &Config,
     bucket: Bucket,

@@ -3,7 +3,8 @@
 //! *Invariants:*
 //! - Cluster time is the median of the nodes' clocks, which tolerates one wrong clock in three, or two in five.
 //! - Without readings from a majority, a node keeps its previous estimate. After a restart it has none.
-//! - While some readings are missing, the previous estimate is clamped to the range that the true median can lie in.
+//! - While some readings are missing, the median is known only to lie within a range. The node then keeps its previous
+//!   estimate, clamped to that range.
 //!
 //! *Not here:* probing other nodes (`prober`), leadership transfer (`reconciler`).
 

@@ -80,6 +80,7 @@ pub(crate) struct Components {
     pub host: Host,
     pub bucket: Bucket,
     pub me: NodeIdentity,
+    /// The roles behind the gRPC server, which starts before them. `start_roles` sets this.
     pub roles: Arc<OnceLock<grpc::Roles>>,
     pub tables: Arc<Tables>,
     pub meta: meta::Client,
@@ -302,9 +303,9 @@ impl Components {
         }
     }
 
-    /// How long windows wait for late samples. Samples that arrive after that form a late generation, and their day
+    /// How long a window stays open for late samples: the longest `out_of_order_time_window` of any tenant, capped so
+    /// that one tenant cannot delay all flushes. Samples that arrive after that form a late generation, and their day
     /// is compacted again.
-    /// The cap stops one tenant with a long `out_of_order_time_window` from delaying all flushes.
     pub(super) fn out_of_order_ms(&self) -> i64 {
         let window_ms = |limits: &crate::config::Limits| limits.out_of_order_time_window.as_millis() as i64;
         let all = self.config.overrides.values().map(window_ms);

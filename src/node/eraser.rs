@@ -1,7 +1,9 @@
 //! Removes deleted samples from this node's log and snapshots.
 //!
-//! *Invariants:* the log is erased after every change of the deletes that meta or a local shard has applied, and once
-//! after a start if there ever was a delete. Each erasure snapshots all groups, so it happens at most once an interval.
+//! *Terms:* to *erase* the log is to snapshot all groups and delete the segments that hold their earlier entries.
+//!
+//! *Invariants:* the log is erased after meta or a local shard has applied a delete request, and once after a start if
+//! there ever was such a request. Erasing is expensive, so it happens at most once per check interval.
 //!
 //! *Not here:* removing samples from heads (`ingest::delete`) and blocks (`compact`).
 
@@ -39,8 +41,8 @@ impl LogEraser {
         }
     }
 
-    /// Two sums that change with every delete. The first covers replicas that this node no longer has, and the second
-    /// those that apply a delete late.
+    /// Two sums that change with every delete request. The first comes from meta, and covers entries of replicas that
+    /// this node no longer has. The second comes from the local shards, which may apply a request later than meta.
     fn deletes(&self) -> (u64, u64) {
         let state = self.views.current();
         let in_meta = state.tables.keys().filter_map(|tenant| state.applications.get(&delete_app_id(tenant))).sum();

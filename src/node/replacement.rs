@@ -53,6 +53,7 @@ impl ReplacementNode {
                 let groups = waiting_for.len();
                 tracing::info!(groups, "not ready: groups still rely on the disk that this node lost");
                 let leaderless_groups = self.leaderless(waiting_for.keys()).await;
+                // One sighting may be an election, so give up only on groups that were leaderless last time too.
                 unrecoverable = previously_leaderless.intersection(&leaderless_groups).copied().collect();
                 previously_leaderless = leaderless_groups;
             }

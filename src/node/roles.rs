@@ -85,7 +85,8 @@ impl Components {
         tasks.spawn_boxed(SpreadPlanner { meta, shards, config: self.config.clone() }.run(SystemRng));
     }
 
-    /// Sharing pays only if it saves disk space, and if the bucket is slower than another node.
+    /// Whether nodes read data files from each other's caches. That helps only if there is a disk cache, whose space it
+    /// saves, and if the bucket is an object store, which is slower than another node.
     fn shares_cache(&self) -> bool {
         self.config.store.cache_disk_bytes.0 > 0 && self.bucket.directory().is_none()
     }
