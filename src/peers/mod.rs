@@ -249,7 +249,8 @@ impl Peers {
         }
     }
 
-    /// Fetches a node's longest retention for a tenant (`None` means unlimited), and the hash of its other settings.
+    /// Fetches a node's longest retention for a tenant (`None` means unlimited), and a hash of the tenant's other
+    /// retention settings on that node.
     pub async fn retention_of(
         &self,
         node: NodeId,
