@@ -92,7 +92,8 @@ impl SampleCounts {
         }
     }
 
-    /// Like [`SampleCounts::windowed`], for a series that was read as hours. Their samples are queryable, but not read.
+    /// Like [`SampleCounts::windowed`], for a series that was read as hourly summaries. The samples behind a summary
+    /// count as `queryable`, but not as `read`.
     pub fn summarised(&mut self, node: NodeId, windows: &Windows, samples: &RangeSamples, hours: &[Summary]) {
         if !samples.ts.is_empty() {
             self.windowed(node, windows, samples, true);

@@ -1,9 +1,9 @@
 //! Streaming aggregations, which consume one series at a time: `sum avg min max count group stddev stdvar`.
 //!
 //! *Invariants:*
-//! - A group's samples are added in an order that depends only on labels (read order for stored series), so a sum does
-//!   not depend on which other series are in the range. The exception is a variance over computed series, which uses
-//!   input order.
+//! - Floating-point sums depend on the order of addition, so a group's series are added in an order that depends only
+//!   on their labels (for stored series, the order in which they are read). Other series in the time range therefore
+//!   cannot change a sum. The exception is a variance over computed series, which uses input order.
 //! - Sums are compensated, as in Prometheus.
 //! - A group stores a few numbers per step, and no series.
 //! - For `sum avg min max`, each partition has its own cells (per-step accumulators). They are merged in partition

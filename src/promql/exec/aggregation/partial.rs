@@ -1,7 +1,8 @@
 #![doc = include_str!("partial.md")]
 //!
 //! *Invariants:* encoding round-trips bit for bit. Decoding arbitrary bytes yields rows or an error. The decoder uses
-//! memory proportional to its input, and requests an estimate from the caller before it allocates a record.
+//! memory proportional to its input. Before it allocates a record, it passes a size estimate to the caller, which may
+//! refuse it.
 //!
 //! *Not here:* computing and merging (`aggregation::aggregate`, `aggregation::grouping`), transport (`query`).
 

@@ -194,7 +194,8 @@ impl RangeFunction {
         Ok(())
     }
 
-    /// Like [`RangeFunction::eval`], from the hours of a series and its samples outside the windows' full hours.
+    /// Like [`RangeFunction::eval`], but uses a series' hourly summaries for the full hours of each window, and
+    /// `samples` for the rest.
     pub fn eval_hours(&mut self, hours: &[Summary], samples: &RangeSamples, out: &mut Column) -> Result<(), Error> {
         let kernel =
             self.hours.as_mut().ok_or_else(|| Error::query("BUG: this function cannot be computed from hours"))?;
