@@ -1,4 +1,5 @@
-//! The `resolution` of a query: whether it may read rollups, or is even changed so that they can answer it.
+//! The `resolution` of a query: whether it may read rollups. `resolution=1h` also moves the query onto whole hours, so
+//! that rollups can answer it.
 
 use crate::model::StepGrid;
 use crate::model::hours::{TAIL_MS, ceil_hour, floor_hour};
@@ -17,7 +18,7 @@ pub enum Resolution {
 }
 
 impl Resolution {
-    /// The value of `EngineOptions::hours_span` for a query.
+    /// The value of `EngineOptions::hours_span`: the time from the first to the last step, or `None` to forbid rollups.
     pub fn hours_span(self, times: Times) -> Option<i64> {
         (self == Self::Auto).then(|| times.grid().span_ms())
     }
@@ -41,6 +42,7 @@ pub(crate) fn align_to_hours(mut ast: Ast, times: Times) -> Result<(String, Time
             Expr::Vector(selector) => align(&mut selector.shift),
             Expr::Matrix(matrix) => {
                 matrix.range_expr = None;
+                // Rollups already answer a range that fits in a tail, or that exceeds whole hours by at most a tail.
                 if matrix.range_ms > TAIL_MS && (matrix.range_ms < HOUR_MS || matrix.range_ms % HOUR_MS > TAIL_MS) {
                     matrix.range_ms = ceil_hour(matrix.range_ms);
                 }

@@ -54,7 +54,8 @@ pub(crate) struct ResultsKey {
     pub lookback: i64,
     /// The tenant's series limit: under a different limit the query might fail.
     pub max_series: u64,
-    /// The number of selectors that read hours, whose sums may differ in the last digits. `None` for raw samples only.
+    /// The number of selectors that prefer hourly summaries. Sums of summaries may differ from sums of raw samples in
+    /// the last digits, so the two must not share steps. `None` for raw samples only.
     pub hours: Option<usize>,
 }
 
@@ -82,7 +83,7 @@ impl CacheRequest {
     }
 
     /// The number of the last step that is settled.
-    fn settled(&self, settled: Settled) -> i64 {
+    fn last_settled_step(&self, settled: Settled) -> i64 {
         self.key.alignment.number(settled.until.saturating_sub(self.reach))
     }
 
@@ -128,7 +129,7 @@ impl ResultsCache {
             let gaps = runs.iter().filter(|run| run.extent_index.is_none());
             let outcome = if gaps.clone().count() > 0 { CacheOutcome::Partial } else { CacheOutcome::Hit };
             self.metrics.record_cache_outcome(outcome);
-            let until = request.settled(settled);
+            let until = request.last_settled_step(settled);
             if gaps.clone().any(|run| run.steps.first <= until) {
                 self.store(request, settled, &result);
             }
@@ -144,7 +145,7 @@ impl ResultsCache {
     fn store(&self, request: &CacheRequest, settled: Settled, result: &QueryResult) {
         let QueryValue::Matrix(series) = &result.value else { return };
         let requested = request.steps();
-        let steps = StepRange { last: requested.last.min(request.settled(settled)), ..requested };
+        let steps = StepRange { last: requested.last.min(request.last_settled_step(settled)), ..requested };
         let annotated = !result.annotations.is_empty();
         // Annotations are not tied to steps, so an annotated result is cached entirely or not at all.
         if result.stats.entangled || steps.count() < 2 || (annotated && steps != requested) {
@@ -177,7 +178,7 @@ impl ResultsCache {
 
 /// Returns the steps of each extent that the query may use now.
 fn usable_extents(request: &CacheRequest, settled: Settled, extents: &[Arc<Extent>]) -> Vec<UsableSteps> {
-    let (requested, until) = (request.steps(), request.settled(settled));
+    let (requested, until) = (request.steps(), request.last_settled_step(settled));
     let usable_steps = |(at, extent): (usize, &Arc<Extent>)| {
         let settled = StepRange { last: extent.steps.last.min(until), ..extent.steps };
         let fits = match &extent.annotated {
@@ -211,7 +212,7 @@ fn assemble(
                 active.budget.charge(slice.bytes() as u64).map_err(EvalError::Storage)?;
                 cached_steps += run.steps.count() as u64;
                 evaluated.push(None);
-                extent.annotated.as_ref().map(|run_annotations| run_annotations.annotations.clone()).unwrap_or_default()
+                extent.annotated.as_ref().map(|annotated| annotated.annotations.clone()).unwrap_or_default()
             }
             None => match evaluate(request.key.alignment.grid(run.steps)) {
                 Ok(QueryResult { value: QueryValue::Matrix(series), annotations, stats: run_stats })

@@ -1,14 +1,16 @@
 //! Chooses between rollups and raw blocks for one selector, and reads them.
 //!
 //! *Terms:*
-//! - *short* windows end on the hour and lie in its tail, which rollups keep as samples.
-//! - *stale* times are the hours whose rollups may be missing or outdated: those that a head, a raw block that is not
-//!   rolled up, or a pending delete touches.
+//! - *hours*: the hourly summaries in rollups.
+//! - *window*: the time range that a selector reads for one step, not a head's window.
+//! - *short* windows end on the hour and are at most five minutes long, so they lie in the tails that rollups keep.
+//! - *stale* times are those whose rollups may be missing or outdated: every whole hour that overlaps a head's samples,
+//!   a pending delete, or a raw block that is not rolled up. They are unrelated to stale markers.
 //!
 //! *Invariants:* stale times are also read from raw blocks, and raw samples take precedence. A query therefore has the
 //! same result whichever rollups exist.
 //!
-//! *Not here:* which windows hours can answer (`promql::plan`), heads (`query::source`).
+//! *Not here:* deciding whether hours can answer a selector (`promql::plan`), heads (`query::source`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -35,14 +37,14 @@ use crate::store::layout::{HOURLY, RAW};
 /// Blocks read concurrently by one select.
 const BLOCKS_IN_FLIGHT: usize = 8;
 
-/// Short windows read tails from this span on. A row of tails covers up to four weeks and is decoded whole, so shorter
-/// queries are faster on raw blocks.
+/// Minimum time range of a selector for its short windows to be read from tails. A row of tails covers up to four weeks
+/// and is decoded whole, so shorter queries are faster on raw blocks.
 const MIN_TAIL_SPAN_MS: i64 = 7 * DAY_MS;
 
-/// What a selector may read.
+/// The data that a selector may read.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ReadMode {
-    /// Raw blocks only, as far as they reach.
+    /// Raw blocks only. Expired raw samples are left out without an error.
     Raw,
     /// Samples, from rollups if the windows are short.
     Samples,
@@ -148,7 +150,7 @@ pub(crate) struct BlockSelector<'a> {
     pub matchers: &'a [Matcher],
     pub selection: SampleSelection,
     pub blocks: &'a TableBlocks,
-    /// The limits of a tenant with rules that keep rollups longer than raw samples.
+    /// The tenant's limits, if it has per-series retention rules and keeps rollups longer than raw samples.
     pub retention: Option<&'a Limits>,
     /// Filters series by their hash.
     pub is_wanted: &'a (dyn Fn(u64) -> bool + Sync),
@@ -168,7 +170,7 @@ impl BlockSelector<'_> {
             heads.into_iter().for_each(|(epoch, series)| collector.add_head(epoch, series));
             collector
         };
-        // Only rollups can be stale, and recent queries must not pay for the search.
+        // The heads' time span only serves to find stale rollups, so a query without rollups skips this scan.
         let in_heads = if self.blocks.rollups.is_empty() { None } else { span_of(&heads) };
         // The futures are boxed, like other rare paths, to keep the future of every select small.
         if let ReadMode::Hours(request) = mode
@@ -189,13 +191,14 @@ impl BlockSelector<'_> {
         Ok(collector)
     }
 
-    /// Fails if only rollups are left of samples at the `needed` times.
+    /// Fails if raw samples at the `needed` times have expired while their rollups remain.
     async fn check_raw(&self, needed: &TimeRanges) -> Result<(), Error> {
         if let Some(expired) =
             self.blocks.expired.filter(|expired| self.blocks.outlive_raw && needed.overlaps(*expired))
         {
             return Err(expired_error(expired.end));
         }
+        // Retention rules expire some series earlier than others, so check each retention period, longest first.
         let Some(limits) = self.retention else { return Ok(()) };
         for keep_ms in limits.keeps(false).into_iter().rev() {
             let end = self.budget.now_ms().saturating_sub(keep_ms);
@@ -238,7 +241,8 @@ impl BlockSelector<'_> {
         self.add(collector, reads).await
     }
 
-    /// Adds the stored hours, and the samples that complete them. The collector is of no use if it then has histograms.
+    /// Adds the stored hours, and samples for stale times and for the partial hours at the ends of windows. If the
+    /// collector has histograms afterwards, it is incomplete and the caller must discard it.
     async fn add_hours(
         &self,
         collector: &mut SeriesCollector,

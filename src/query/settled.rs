@@ -25,7 +25,8 @@ pub struct HistoryVersion {
     pub shards_without_tenant: usize,
     /// The last table version that changed the tenant's past samples.
     pub table: Option<u64>,
-    /// The sum of the last deletes of all heads. Heads apply a delete some time after the table has it.
+    /// The sum, over all heads, of the version of the last delete that each has applied. Heads apply a delete some time
+    /// after the table has it, so `table` alone would miss that change.
     pub head_deletes: u64,
 }
 

@@ -1,7 +1,7 @@
 //! Evaluates a range query in consecutive time slices if its blocks do not fit the memory budget at once.
 //!
 //! *Flow:* the whole range is tried first, because every slice selects and sorts the series again. Slices then shrink
-//! from four weeks to a day, until one fits. They end where blocks do, so that few rows are decoded twice.
+//! from four weeks to a day, until one fits. Slices end on block boundaries, so that few rows are decoded twice.
 //!
 //! *Invariants:* the result is bit-identical to an evaluation of the whole range. A query whose steps depend on each
 //! other is not sliced, and fails.
@@ -46,7 +46,8 @@ impl QueryEvaluator<'_> {
         }
     }
 
-    /// `held` is the charge without any slice. `overflow` is the error to return if slices do not help.
+    /// `held` is the number of bytes charged to the budget before evaluation began. `overflow` is the error to return
+    /// if slices do not help.
     fn run_slices(&mut self, grid: StepGrid, held: u64, overflow: QueryError) -> Result<QueryResult, QueryError> {
         let (budget, mut results, mut rest) = (&self.active.budget, SliceResults::default(), grid);
         let mut failed = grid;

@@ -62,7 +62,7 @@ impl Querier {
         }
     }
 
-    /// Selects the matching series with their samples or hours.
+    /// Selects the matching series with their samples or hourly summaries.
     pub(super) async fn select(
         &self,
         local: &LocalShards,
@@ -155,7 +155,7 @@ pub struct TenantSource {
     source_tenants: Vec<TenantId>,
     /// Set if a batch of queries shares this source.
     selections: Option<Selections>,
-    /// How selectors read unless they ask for hours.
+    /// The read mode of selectors that do not ask for hourly summaries.
     mode: ReadMode,
 }
 
@@ -170,12 +170,13 @@ impl TenantSource {
         Self { selections: Some(Selections::default()), ..self }
     }
 
-    /// If `allowed`, reads rollups where they give the same result, and fails where only they are left but do not.
+    /// If `allowed`, reads rollups where they give the same result as raw samples. A query then fails if it needs raw
+    /// samples that have expired and whose rollups remain.
     pub(super) fn with_rollups(self, allowed: bool) -> Self {
         Self { mode: if allowed { ReadMode::Samples } else { ReadMode::Raw }, ..self }
     }
 
-    /// How to read a selector that hours can answer.
+    /// The read mode of a selector that hourly summaries can answer; `None` if it should read samples anyway.
     fn hours_mode(&self, hours: HoursRequest) -> Option<ReadMode> {
         let limits = self.querier.config.limits_of(&self.tenant);
         (limits.rollups && !self.is_federated()).then_some(ReadMode::Hours(hours))
