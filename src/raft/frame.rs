@@ -60,6 +60,7 @@ pub(crate) struct FrameHeader {
     pub(crate) batch: u64,
     pub(crate) group: GroupId,
     term: u64,
+    /// A replica id, which openraft calls a node id: the leader, the candidate voted for, or the created replica.
     node: u64,
     index: u64,
 }

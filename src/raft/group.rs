@@ -103,7 +103,7 @@ impl Group {
         ReplicaId(self.inner.log.replica)
     }
 
-    /// This node's wall-clock time, in milliseconds.
+    /// The current time in milliseconds. Unlike `Host::machine_ms`, it may be corrected by other nodes' clocks.
     pub fn now_ms(&self) -> i64 {
         self.inner.shared.clock.now_ms()
     }
@@ -295,8 +295,8 @@ impl Group {
     pub(crate) async fn release_log(&self) -> Result<u64, RaftError> {
         let index = self.snapshot().await?;
         if !self.purge(index).await? {
-            // A slow follower blocks the purge. Stop serving it entries, but only up to `purge_limit`: later entries
-            // stay in the log, so openraft would send no snapshot in their place.
+            // A slow follower blocks the purge. Refuse to send it entries, so that it receives a snapshot instead.
+            // Refuse only those up to `purge_limit`, because openraft sends a snapshot only for purged entries.
             self.inner.log.record_blocked_purge(self.purge_limit(index));
             self.purge(index).await?;
         }

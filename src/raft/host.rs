@@ -1,7 +1,7 @@
 //! Hosts all groups of a node: opens the log, starts groups on it and limits its size.
 //!
-//! *Invariants:* the log never grows much beyond [`HostOptions::snapshot_log_bytes`], or twice the size of the entries
-//! that cannot be purged. A log failure is fatal for the node: [`Host::fatal`] resolves.
+//! *Invariants:* the log never grows much beyond the larger of [`HostOptions::snapshot_log_bytes`] and twice the size
+//! of the entries that cannot be purged. A log failure is fatal for the node: [`Host::fatal`] resolves.
 //!
 //! *Not here:* which groups a node has (`meta`).
 
@@ -349,7 +349,7 @@ impl Host {
         self.inner.shared.usage().live_bytes
     }
 
-    /// This machine's clock, in milliseconds since the Unix epoch.
+    /// This machine's own clock, not corrected by other nodes' clocks, in milliseconds since the Unix epoch.
     pub fn machine_ms(&self) -> i64 {
         self.inner.shared.clock.machine_ms()
     }

@@ -114,8 +114,8 @@ impl GroupLog {
         index >= self.evictable_below.load(Ordering::Relaxed)
     }
 
-    /// Records that a slow follower blocks the purge up to `index`. Followers behind the `index` of the previous call
-    /// now receive a snapshot instead of entries. The others must reach this `index` before the next call.
+    /// Records that a slow follower blocks the purge up to `index`. This takes effect one call later, to give followers
+    /// time to catch up: those that are still behind `index` at the next call receive a snapshot instead of entries.
     pub(crate) fn record_blocked_purge(&self, index: u64) {
         self.snapshot_below.store(self.blocked_purge.swap(index, Ordering::Relaxed), Ordering::Relaxed);
     }

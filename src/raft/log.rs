@@ -124,6 +124,7 @@ impl Log {
 
     /// Starts a segment in a new file, and marks all earlier segments for erasure.
     pub(crate) async fn rotate(&self) -> io::Result<()> {
+        // Every operation names a group, although a rotation affects the whole log.
         let Some(any_group) = self.groups().pop() else { return Ok(()) };
         self.write(&any_group, LogOpKind::Rotate).await
     }

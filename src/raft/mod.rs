@@ -7,6 +7,8 @@
 //! - frame: one checksummed record in a segment.
 //! - group commit (batch): the frames, from any groups, that share one write and one sync.
 //! - checkpoint: a frame with a group's vote, purged id and committed id, written at the start of a segment.
+//! - purge: removing the oldest entries of a group, which a snapshot covers.
+//! - erase: deleting all current segments without reusing their files, so that deleted samples leave the disk.
 //!
 //! *Flow:*
 //! 1. [`Group::propose`] passes an entry to openraft.

@@ -117,7 +117,8 @@ pub(crate) fn len_without_zeros(bytes: &[u8]) -> u64 {
 }
 
 impl Replay {
-    /// Applies a segment's frames and returns their end offset.
+    /// Applies a segment's frames and returns their end offset. `end` is the offset that the next segment's header
+    /// expects; `None` for the last segment, which may have a torn tail.
     fn segment(&mut self, segment: &Arc<Segment>, bytes: &[u8], end: Option<u64>) -> Result<usize, String> {
         self.checkpointed.clear();
         let mut at = HEADER;

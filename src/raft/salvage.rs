@@ -30,7 +30,8 @@ use crate::model::ids::NodeId;
 
 /// Granularity, in bytes, at which unreadable data is skipped.
 const SECTOR: usize = 4096;
-/// Bytes whose group commit number is this far ahead of the last intact frame's are not tried as a frame.
+/// Limit on how far a frame's group commit number may be ahead of the last intact frame's. Bytes that claim a higher
+/// number are skipped without computing their checksum.
 const MAX_MISSING_COMMITS: u64 = 1 << 32;
 
 /// An unusable byte range of a file.
@@ -258,7 +259,8 @@ impl Replay {
     }
 
     /// Lets a frame apply although earlier frames were lost: creates its group, or removes the group or entry that the
-    /// frame replaces. A group created here takes the frame's leader as its replica id, correct in a one-node cluster.
+    /// frame replaces. A group created here takes the frame's leader as its replica id, which is correct only in a
+    /// one-node cluster.
     fn prepare_for(&mut self, head: &FrameHeader) {
         match head.kind {
             FrameKind::Checkpoint | FrameKind::GroupDeleted => {}

@@ -132,7 +132,7 @@ impl Snapshots {
             // The file belongs to another replica in this process, so copy it.
             return self.save(&snapshot.meta, |out| io::copy(&mut snapshot.reader(), out).map(drop));
         };
-        self.name(&temp.path, &snapshot.meta)?;
+        self.rename_into_place(&temp.path, &snapshot.meta)?;
         temp.is_kept.store(true, Ordering::Relaxed);
         Ok(SnapshotFile { temporary: None, ..snapshot })
     }
@@ -154,7 +154,7 @@ impl Snapshots {
         let mut writer = self.create(&temp, meta.clone(), true)?;
         write(&mut writer)?;
         let file = writer.finish()?;
-        self.name(&temp, meta)?;
+        self.rename_into_place(&temp, meta)?;
         Ok(file)
     }
 
@@ -163,7 +163,7 @@ impl Snapshots {
     }
 
     /// Durably renames a complete file to its final name, and removes all but the newest snapshot.
-    fn name(&self, temp: &Path, meta: &SnapshotMeta) -> io::Result<()> {
+    fn rename_into_place(&self, temp: &Path, meta: &SnapshotMeta) -> io::Result<()> {
         let name = self.name_of(meta);
         let _guard = self.rename_lock.lock();
         self.retry_if_full(true, || self.disk.rename(temp, &self.dir.join(&name)))?;
@@ -347,7 +347,7 @@ impl SnapshotFile {
     /// Returns a reader over the state machine's bytes.
     pub(crate) fn reader(&self) -> SnapshotReader {
         let (at, end) = (self.body_at, self.body_at + self.body_bytes);
-        SnapshotReader { file: self.file.clone(), at, end, read: crc32fast::Hasher::new(), expected_crc: self.body_crc }
+        SnapshotReader { file: self.file.clone(), at, end, crc: crc32fast::Hasher::new(), expected_crc: self.body_crc }
     }
 
     /// Whether both are the same file.
@@ -362,7 +362,7 @@ pub(crate) struct SnapshotReader {
     at: u64,
     end: u64,
     /// The running checksum, to be compared with the stored checksum in `expected_crc`.
-    read: crc32fast::Hasher,
+    crc: crc32fast::Hasher,
     expected_crc: u32,
 }
 
@@ -377,8 +377,8 @@ impl Read for SnapshotReader {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         self.at += n as u64;
-        self.read.update(&buf[..n]);
-        if self.at == self.end && self.read.clone().finalize() != self.expected_crc {
+        self.crc.update(&buf[..n]);
+        if self.at == self.end && self.crc.clone().finalize() != self.expected_crc {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "body checksum mismatch"));
         }
         Ok(n)

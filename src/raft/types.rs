@@ -10,7 +10,7 @@ use openraft::RaftTypeConfig;
 use crate::model::ids::{Epoch, NodeId, ShardId};
 
 openraft::declare_raft_types!(
-    /// openraft's parameters: entries and replies are opaque bytes, replicas are numbers.
+    /// openraft's parameters: entries and replies are opaque bytes. Its `NodeId` is our replica id, not our node id.
     pub(crate) TypeConfig:
         D = Command,
         R = Bytes,

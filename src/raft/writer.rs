@@ -90,6 +90,7 @@ pub(crate) struct LogWriterOptions {
     /// Total size of all segments above which the oldest are due for deletion.
     pub(crate) log_bytes: u64,
     pub(crate) cache_bytes: u64,
+    /// Whether the file of a deleted segment is reused for a new one.
     pub(crate) recycle: bool,
 }
 
@@ -102,6 +103,7 @@ pub(crate) struct LogWriter {
     /// Older segments, oldest first, with their lengths.
     old_segments: VecDeque<(Arc<Segment>, u64)>,
     active: Arc<Segment>,
+    /// The offset in `active` at which the next group commit is written.
     end: u64,
     buf: BatchBuf,
     /// The group, index and size in bytes of each cached entry, oldest first.
@@ -343,6 +345,7 @@ impl LogWriter {
     /// Records a durable operation in the group's in-memory state and notifies the caller.
     fn finish(&mut self, op: LogOp, locations: &mut VecDeque<(u64, u32)>) {
         match op.kind {
+            // `encode` clears the entries of a deleted group.
             LogOpKind::Append(entries) if entries.is_empty() => {
                 op.callback.notify(Err(io::Error::other(format!("group {} is deleted", op.group.id))));
                 return;

@@ -20,7 +20,8 @@ use crate::raft::index::GroupLog;
 const SNAPSHOT_CONCURRENCY: usize = 4;
 
 impl Host {
-    /// Begins to replace all current entries by snapshots, and to delete the files that hold them.
+    /// Marks all current segments for erasure. `trim` then snapshots their groups in the background, so that the writer
+    /// can delete the files.
     pub(crate) async fn erase_log(&self) -> Result<(), RaftError> {
         self.inner.has_kept_entries.store(false, Ordering::Relaxed);
         self.inner.log.rotate().await.map_err(RaftError::fatal)
