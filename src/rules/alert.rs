@@ -129,7 +129,8 @@ pub(crate) fn advance(
 fn update_absent(alert: &mut AlertTimes, now: i64, keep_firing_ms: i64) -> bool {
     match alert.state() {
         AlertState::Pending | AlertState::Inactive => {
-            // A pending alert that fired earlier reverts to resolved: `state` tests `resolved_at >= active_at`.
+            // A pending alert that fired earlier reverts to resolved. Moving `active_at` back achieves that, because
+            // `state` tests `resolved_at >= active_at`.
             alert.active_at = alert.fired_at.unwrap_or(alert.active_at);
             alert.resolved_at.is_some_and(|at| now - at <= RESOLVED_RETENTION_MS)
         }

@@ -23,7 +23,7 @@ pub struct CompiledRule {
     /// The metric name or alert name.
     pub name: Box<str>,
     pub query: Arc<Ast>,
-    /// A hash of each selector of the query, its range included.
+    /// A hash of each selector of the query, its range included. Used to find rules that read the same samples.
     pub selector_hashes: Box<[u64]>,
     /// The rule's and the group's labels, with templates unexpanded.
     pub labels: BTreeMap<String, String>,

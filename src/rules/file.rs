@@ -165,7 +165,8 @@ pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<GroupSpec, 
     if errors.is_empty() { Ok(group) } else { Err(errors.join("\n")) }
 }
 
-/// Every error repeats the names of its group and rule, so both their number and the names are limited.
+/// Limits on the number of errors and on the length of names in them. Every error repeats the names of its group and
+/// rule, so the report could otherwise be much larger than the file.
 const MAX_ERRORS_PER_GROUP: usize = 1000;
 const MAX_QUOTED_NAME_BYTES: usize = 256;
 

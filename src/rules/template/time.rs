@@ -25,7 +25,8 @@ const MONTHS: [&str; 12] = [
     "November",
     "December",
 ];
-/// A result can be longer than its layout, so `.Format` in a loop could otherwise grow a text without bound.
+/// Maximum size of a layout. A result can be longer than its layout, so `.Format` in a loop could otherwise grow a text
+/// without bound.
 const MAX_LAYOUT_BYTES: usize = 16 << 10;
 /// The elements of a Go time layout. Each is listed before any element that is a prefix of it.
 const LAYOUT_ELEMENTS: [&str; 33] = [

@@ -127,7 +127,7 @@ impl YamlDecoder {
         let (mut seen, before) = (HashMap::new(), self.errors.len());
         for (key, _) in entries {
             let YamlKind::Scalar(name, _) = &key.kind else { continue };
-            // Error messages quote keys, once for every use of an alias.
+            // Long keys count towards the node limit, because errors repeat them for every use of an alias.
             if name.len() >= TEXT_BYTES_PER_NODE && self.exceeds_node_limit(name.len() / TEXT_BYTES_PER_NODE) {
                 return false;
             }
