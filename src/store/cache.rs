@@ -84,7 +84,8 @@ pub(crate) trait RemoteCaches: Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Requester {
     ThisNode,
-    /// Such a read is never forwarded, and joins no fetch that may be: two nodes can take each other for the owner.
+    /// Another node, which considers this one the owner. Its read is never forwarded and never joins a fetch of
+    /// `ThisNode`, which may be forwarded: two nodes that each consider the other the owner would deadlock.
     OtherNode,
 }
 
@@ -176,12 +177,12 @@ impl CachedStore {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Reads the files of other owners through `remote` from now on. Only the first call has an effect.
+    /// From now on, reads the files that other nodes own through `remote`. Only the first call has an effect.
     pub(crate) fn share(&self, remote: impl RemoteCaches + 'static) {
         self.inner.remote.get_or_init(|| Box::new(remote));
     }
 
-    /// Reads a range for a node that takes this one for the file's owner.
+    /// Reads a range for another node, which considers this node the file's owner.
     pub(crate) async fn read_as_owner(&self, location: &Path, range: Range<u64>) -> Result<Bytes> {
         Ok(self.read(location, &[range], Requester::OtherNode).await?.swap_remove(0))
     }

@@ -103,7 +103,7 @@ pub struct BlockTags {
     pub sequence: u64,
     /// Samples in the block (floats and histograms).
     pub samples: u64,
-    /// The block holds no sample that a delete up to this table version covers; 0 if the writer knew of no delete.
+    /// All deletes up to this table version have been applied to the block; 0 if the writer knew of no delete.
     pub deletes_applied: u64,
     /// Whether the table's rollups include the samples of this raw block.
     pub is_rolled_up: bool,
@@ -387,9 +387,10 @@ pub fn table_lines(table_id: &str, schema: &TableSchema, created_ms: i64, is_new
 pub struct TableChange {
     pub adds: Vec<AddFile>,
     pub removes: Vec<RemoveFile>,
-    /// Further `add` actions: that of a delete, and those of live files that get new tags.
+    /// `add` actions besides those of `adds`: they register a delete, or give existing files new tags.
     pub(crate) actions: Vec<Add>,
-    /// Further transaction ids with their versions, which the table stores but meta does not track.
+    /// Transaction ids besides the commit's own, with their versions. The table stores them, but meta does not track
+    /// them.
     pub(crate) transactions: Vec<(&'static str, u64)>,
 }
 

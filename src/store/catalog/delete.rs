@@ -1,4 +1,4 @@
-//! Deletes as the catalog holds them: one file each, whose tags say what to hide.
+//! Requests to delete samples. The catalog stores each as one file, whose tags hold the selectors and time range.
 //!
 //! *Terms:* a delete is *live* from its commit until the compactor has removed its samples everywhere. It is identified
 //! by the table version that added it.
@@ -18,7 +18,7 @@ use crate::store::layout::DataFile;
 /// The value of the partition column `kind` for the file of a delete.
 pub const KIND: &str = "deletes";
 
-/// The Delta transaction id whose version is that of the newest finished delete.
+/// The Delta transaction id that records the version of the newest delete that is no longer live.
 pub const FINISHED_APP_ID: &str = "deletes-finished";
 
 const VERSION_TAG: &str = "metrolith.delete";
@@ -28,7 +28,7 @@ const VERSION_TAG: &str = "metrolith.delete";
 pub struct Delete {
     /// The table version that added the delete; at least 1.
     pub version: u64,
-    /// The newest epoch at that time.
+    /// The newest epoch when the delete was committed.
     pub epoch: Epoch,
     pub range: TimeRange,
     /// The selectors as the client sent them.
@@ -43,9 +43,10 @@ pub struct Delete {
 }
 
 impl Delete {
-    /// Whether the block may hold samples from before this delete that lie in its range.
+    /// Whether the block may hold samples that were written before this delete and lie in the delete's range.
     pub fn hides_in(&self, block: &BlockTags) -> bool {
-        // The shards of a later epoch began after the delete, so they never applied it.
+        // Shards of a later epoch were created after the delete. They hold only later writes, although their
+        // `deletes_applied` does not include the delete.
         let is_from_later_epoch = block.shard.is_some() && block.epoch > Some(self.epoch);
         self.version > block.deletes_applied && !is_from_later_epoch && self.range.overlaps(&block.range)
     }

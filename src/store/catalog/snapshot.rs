@@ -109,6 +109,7 @@ pub struct TableSnapshot {
     dir: TableDir,
     /// `None` before the table's first version.
     version: Option<u64>,
+    /// See `history_version`.
     history: Option<u64>,
     foreign: Option<Arc<ForeignCommit>>,
     pub(crate) protocol: Option<Protocol>,

@@ -2,8 +2,8 @@
 //!
 //! *Invariants:* [`Tables::at`] never returns an older version than requested. A refresh reads each version once: from
 //! the caller if the version is pending, otherwise from the bucket. Concurrent callers share one refresh. Every
-//! refresh updates the [`Horizons`]. Small tables share a fixed amount of memory, and the least recently used go
-//! first. A large table stays, because reading it again would take seconds.
+//! refresh updates the [`Horizons`]. Small tables share a fixed amount of memory, and the least recently used are
+//! evicted first. A large table is never evicted, because reading it again would take seconds.
 //!
 //! *Not here:* tracking the newest version (`meta::state`; a reader without a cluster lists the bucket).
 
@@ -29,11 +29,12 @@ use crate::store::metrics::Metrics;
 const MAX_CONCURRENT_FETCHES: usize = 16;
 
 /// Estimated memory per live or removed file in a snapshot.
-const ENTRY_BYTES: usize = 1500;
+const BYTES_PER_FILE: usize = 1500;
 /// Estimated memory of a snapshot without files.
 const EMPTY_TABLE_BYTES: usize = 8 << 10;
-/// The memory that small tables share, and the size from which a table is large.
+/// The memory that all small tables share.
 const SMALL_TABLES_BYTES: usize = 32 << 20;
+/// A table of at least this size is large.
 const LARGE_TABLE_BYTES: usize = 2 << 20;
 
 /// The tables of a bucket, loaded on demand.
@@ -77,7 +78,7 @@ impl TableCache {
 
 /// The estimated memory of a small table; 0 for a large one.
 fn evictable_bytes(snapshot: &TableSnapshot) -> usize {
-    let bytes = EMPTY_TABLE_BYTES + (snapshot.files.len() + snapshot.removed.len()) * ENTRY_BYTES;
+    let bytes = EMPTY_TABLE_BYTES + (snapshot.files.len() + snapshot.removed.len()) * BYTES_PER_FILE;
     if bytes < LARGE_TABLE_BYTES { bytes } else { 0 }
 }
 
