@@ -21,7 +21,7 @@ pub struct FetchStats {
     pub cache_misses: AtomicU64,
     /// Hourly summaries selected from rollups.
     pub hours: AtomicU64,
-    /// Reads of rollups. Each selector counts separately, and so do its reads of hourly summaries and of tails.
+    /// Reads of rollup blocks. A block counts once per selector for its hourly summaries, and again for its tails.
     pub rollups: AtomicU64,
 }
 

@@ -3,19 +3,20 @@
 //! *Invariants:* a data file is deleted only if all of these hold:
 //! - Its name follows Metrolith's layout.
 //! - Its last modification (by the bucket's clock) and its removal from the table, if any, are older than the grace
-//!   period.
+//!   period (`store.gc_age`).
 //! - Its commit is decided, so it will not be uploaded again or committed later.
 //! - A table snapshot at least as new as that decision does not list it.
 //!
 //! Checkpoints and log entries are deleted only if two later checkpoints have valid checksums, so the table survives
-//! the loss of either. The older of the two must have existed for the grace period (`store.gc_age`), so that running
-//! readers and backups no longer need the deleted files.
+//! the loss of either. The older of the two must have existed for the grace period, so that running readers and backups
+//! no longer need the deleted files.
 //!
 //! *Terms:*
 //! - *orphan*: a data file that the table does not list. Orphans come from flushes that crashed between upload and
 //!   commit, from retries that split a block differently, and from compactions.
-//! - *decided*: meta has committed the file's sequence number, or a later one, under the same application id; or the
-//!   file belongs to an epoch whose shards will never flush again.
+//! - *decided*: meta has committed the file's sequence number, or a later one, under the same transaction id (Delta
+//!   Lake's `txn.appId`); or the file belongs to an epoch whose shards will never flush again. The file's name gives
+//!   the id, the number and the epoch.
 //!
 //! *Flow:*
 //! 1. [`candidates`] lists the old files.
@@ -119,7 +120,7 @@ pub(crate) async fn candidates(
 
 /// The commits that meta has accepted, which determine whether an unlisted file can still be committed.
 pub(crate) struct DecidedCommits<'a> {
-    /// Last committed sequence number per application id (Delta Lake's `txn.appId`).
+    /// Last committed sequence number per transaction id (Delta Lake's `txn.appId`).
     pub applications: &'a BTreeMap<String, u64>,
     /// Shards of epochs below this one will never flush again.
     pub first_epoch: Epoch,
@@ -162,7 +163,7 @@ pub(crate) async fn sweep(
 }
 
 /// Keeps the checkpoint that `_last_checkpoint` points to, and the last of `checkpoints` before it. Deletes all older
-/// `checkpoints` and `entries`.
+/// `checkpoints` and `entries`. The caller passes only the checkpoints that are older than the grace period.
 async fn trim_log(
     deleter: &mut ObjectDeleter<'_>,
     dir: &TableDir,

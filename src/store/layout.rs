@@ -5,6 +5,10 @@
 //! - A table stays in the directory where it was created.
 //! - A data file's key encodes its resolution, kind, date and block.
 //!
+//! *Terms:*
+//! - *transaction id*: Delta Lake's `txn.appId`, `app` in the code. It names a writer, such as one shard, which numbers
+//!   its commits in sequence.
+//!
 //! *Not here:* object contents (`catalog`, `block`).
 
 use std::fmt;
