@@ -114,7 +114,8 @@ impl Evaluator<'_> {
             AggregateOp::Count => return Some(Sample::Float(count as f64)),
             AggregateOp::Group => return Some(Sample::Float(1.0)),
             AggregateOp::Sum | AggregateOp::Avg if !histograms.is_empty() => {
-                // A mixed group has no result. Unless a float comes first, sum the histograms to get their annotations.
+                // A mixed group has no result, but summing its histograms may still produce annotations. If the group
+                // starts with a float, the histograms are not summed at all.
                 let context = if samples.is_mixed() { SumContext::MixedGroup } else { SumContext::Group };
                 let follows_floats = samples.floats_before[0] > 0;
                 let sum = (!follows_floats)

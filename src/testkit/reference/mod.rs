@@ -3,12 +3,15 @@
 //! It walks the syntax tree and evaluates every expression one step and one series at a time, from plain sample lists.
 //! Nothing is cached, shared between steps or stored by column, so each function reads like its PromQL definition.
 //! In these modules a *window* is the time range of a range vector at one step, not a head's 2 h window.
+//! With *delayed name removal* (Prometheus' `promql-delayed-name-removal`), an operation only marks the metric name for
+//! removal, and the name is removed at the end of the query.
 //!
 //! - `value`: expression values; `data`: sample selection; `evaluator`: the tree walk;
 //! - `matching` and `elements`: binary operators; `aggregate` and `ranking`: aggregations;
 //! - `range_call`: functions of range vectors (`over_time`, `rate`, `extended`, `trend`);
 //! - `call`: functions of instant vectors (`float_math`, `relabel`, `classic`, `native`, `info`);
-//! - `running`: sums, means, variances and quantiles of floats.
+//! - `running`: sums, means, variances and quantiles of floats; `unpacked` and `trim`: native histogram arithmetic;
+//! - `durations`: duration expressions; `annotations`: the texts of warnings and infos.
 //!
 //! *Invariants:* it uses no evaluation code from `promql::exec`, `promql::plan` or `promql::functions`. Only the syntax
 //! tree, the result types and basic native histogram arithmetic are shared, so a bug shows up as a difference.

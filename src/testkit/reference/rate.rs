@@ -75,7 +75,7 @@ impl Evaluator<'_> {
             return Some(Sample::Float((increase + first.v) * factor_from_start(call, &times, first.start)));
         }
         let zero_ratio = (is_counter && increase > 0.0 && first.v >= 0.0).then(|| first.v / increase);
-        Some(Sample::Float(increase * factor(call, &times, zero_ratio)?))
+        Some(Sample::Float(increase * extrapolation_factor(call, &times, zero_ratio)?))
     }
 
     fn histogram_rate(&mut self, call: &WindowCall<'_>, window: &WindowSamples) -> Option<Sample> {
@@ -96,7 +96,7 @@ impl Evaluator<'_> {
         } else {
             let count = increase.to_histogram().count;
             let zero_ratio = (is_counter && count > 0.0 && first.h.count >= 0.0).then(|| first.h.count / count);
-            factor(call, &times, zero_ratio)?
+            extrapolation_factor(call, &times, zero_ratio)?
         };
         increase.scale(|v| v * factor);
         Some(Sample::Histogram(increase.to_histogram().into()))
@@ -266,7 +266,7 @@ fn starts_inside(window: &WindowSamples, start: i64, first: i64) -> bool {
 /// Returns the extrapolation factor for the increase between the first and last sample. Extrapolation extends to a
 /// window edge that is less than 1.1 average sample intervals away, and otherwise by half an interval. It stops at the
 /// counter's zero point, which lies `zero_ratio` times the sampled duration before the first sample.
-fn factor(call: &WindowCall<'_>, times: &SampleTimes, zero_ratio: Option<f64>) -> Option<f64> {
+fn extrapolation_factor(call: &WindowCall<'_>, times: &SampleTimes, zero_ratio: Option<f64>) -> Option<f64> {
     if times.count < 2 {
         return None;
     }
@@ -285,7 +285,7 @@ fn factor(call: &WindowCall<'_>, times: &SampleTimes, zero_ratio: Option<f64>) -
     Some(per_second(call, (sampled_seconds + to_start + to_end) / sampled_seconds))
 }
 
-/// Like `factor`, for a counter known to have started at zero inside the window.
+/// Like `extrapolation_factor`, for a counter known to have started at zero inside the window.
 fn factor_from_start(call: &WindowCall<'_>, times: &SampleTimes, start: i64) -> f64 {
     let first_to_last = (times.last - times.first) as f64 / 1000.0;
     // A single sample gives no sample interval.

@@ -1,4 +1,4 @@
-//! Converts the classic histograms of a `load` to native histograms with custom buckets.
+//! Converts the classic histograms of a `load_with_nhcb` command to native histograms with custom buckets (NHCB).
 //!
 //! *Invariants:* buckets must be cumulative and end at the total count; otherwise the load fails.
 //!

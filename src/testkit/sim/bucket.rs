@@ -1,8 +1,8 @@
 //! The simulated bucket: in memory and shared by all nodes, with latency, failed requests and lost responses.
 //!
 //! *Invariants:* all requests of a dead process fail. `Planted` mistakes (deliberate bugs that the simulation must
-//! find) are injected here so that the code under test stays unchanged: a put acknowledged early is indistinguishable
-//! from a commit that does not wait for the upload.
+//! find) are injected here so that the code under test stays unchanged. For example, a put that is acknowledged
+//! early has the same effect as a commit that does not wait for the upload.
 //!
 //! *Not here:* the fault schedule (`faults`).
 

@@ -97,7 +97,7 @@ impl Client {
         let (series, end) = (self.rng.below(SERIES), self.recent_time(2));
         let range = TimeRange::new(end - self.rng.below(12) as i64 * HOUR_MS, end);
         let request = DeleteRequest { selectors: vec![format!("{{n=\"{series}\"}}")], range };
-        // A node whose clock is behind shortens the range.
+        // A node whose clock is behind would cut off the end of the range and delete less than this client expects.
         if process.deleter.effective_range(range) != range {
             return;
         }

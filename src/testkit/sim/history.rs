@@ -1,4 +1,5 @@
-//! The record of attempted and acknowledged writes.
+//! The record of attempted and acknowledged writes. This is a history in the sense of linearizability checking, not the
+//! old samples that the write path calls history.
 //!
 //! *Invariants:* each client writes one series, and the value for a timestamp never changes.
 

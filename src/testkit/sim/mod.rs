@@ -7,6 +7,9 @@
 //! - *trace*: a hash of all events.
 //! - *planted mistake*: a deliberate bug that an invariant must detect.
 //! - *candidacy*: a Raft term together with one of its candidates.
+//! - *fault phase*: the part of a run in which faults are injected. *Healing* ends it.
+//! - *compared clocks*: the mode of a third of the seeds. Wall clocks run at normal speed, nodes compare them as real
+//!   nodes do, and rules run. In the other seeds an hour passes per simulated second, so that windows close.
 //!
 //! *Flow:*
 //! 1. Bootstrap the cluster and start the clients.
@@ -73,7 +76,7 @@ pub enum Planted {
     NotWrittenAgain,
     /// Rule owners schedule evaluations by their local clock.
     SlotsByOwnClock,
-    /// A rule marks a series stale that its group still produces.
+    /// A rule marks a series as stale although its group still produces that series.
     LivingSeriesEnded,
     /// A node expires samples by its own clock alone, without checking the bucket's clock.
     ExpiredByOneClock,

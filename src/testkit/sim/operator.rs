@@ -58,7 +58,7 @@ pub(super) async fn reshard(world: Arc<World>) {
         let epoch = Epoch(state.shard_map.epoch.0 + 1);
         let shards = place_epoch(&state, epoch, 1 + rng.below(3) as u32, &|_| true, &mut || ReplicaId(rng.next_u64()));
         let n = shards.len();
-        // Every other epoch has the tenant in one shard.
+        // Even epochs spread no tenant (an empty set), so each lives in its home shard. Odd epochs spread all (`None`).
         let spread = epoch.0.is_multiple_of(2).then(Default::default);
         let proposal = process.meta.propose(Command::Reshard { epoch, shards, spread });
         if let Ok(Ok(MetaReply::Done)) = tokio::time::timeout(PROPOSE_TIMEOUT, proposal).await {

@@ -1,5 +1,5 @@
 //! Planted mistakes (deliberate bugs that an invariant must detect) that need their own code: a new leader that flushes
-//! closed windows again under different sequence numbers, and rulers that violate the protocol.
+//! closed windows again under another transaction id, and rulers that violate the protocol.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

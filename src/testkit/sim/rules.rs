@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* only clusters whose nodes compare clocks have rules: in the others an hour passes in a second.
 //!
-//! *Not here:* the checks (`invariants::decisions`, `invariants::results_are_decided`, `invariants::rules_make_progress`).
+//! *Not here:* the checks (`decisions`, `results_are_decided` and `rules_make_progress` in `invariants`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

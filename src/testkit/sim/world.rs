@@ -34,8 +34,8 @@ use crate::model::{Epoch, ShardId};
 use crate::raft::{Group, GroupId};
 use crate::store::{TableSnapshot, Tables};
 
-/// The number of nodes, and the initial number of replicas per shard.
 pub(super) const NODES: u64 = 5;
+/// The initial number of replicas per shard.
 pub(super) const REPLICAS: u64 = 3;
 /// Shards of the first epoch.
 pub(super) const INITIAL_SHARDS: u32 = 2;
@@ -119,7 +119,7 @@ fn config(seed: u64, compares_clocks: bool, has_expiring_client: bool) -> Config
     config.store.cache_memory_bytes = ByteSize::mib(4);
     config.limits.out_of_order_time_window = OUT_OF_ORDER;
     if !compares_clocks {
-        // Clock skew exceeds the default grace period.
+        // Simulated clock skew exceeds the default grace period, so valid samples would be rejected as too new.
         config.limits.creation_grace_period = Duration::from_secs(24 * 3600);
     }
     let limited = Limits { max_global_series_per_user: SERIES_LIMIT, ..config.limits.clone() };

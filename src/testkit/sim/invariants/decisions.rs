@@ -143,9 +143,10 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
     }
 }
 
-/// Returns a rule's alert times before an evaluation. After a long outage, queries may miss samples until senders catch
-/// up. If the owner therefore moved a pending alert's `active_at` forward by the time since the previous slot, this
-/// function moves it too.
+/// Returns a rule's alert times before an evaluation.
+///
+/// After a long outage, queries may miss samples until senders catch up. The owner may then postpone a pending alert by
+/// adding the time since the previous slot to its `active_at`. If `current` shows that shift, the result has it too.
 fn times_before(before: &RuleGroup, rule: usize, slot: i64, current: &RuleState) -> Alerts {
     let last_slot = before.rules[rule].evaluated_at.max(before.gap.map(|gap| gap.to));
     let unobserved_ms = last_slot.filter(|_| before.may_miss_samples(slot)).map(|last_slot| slot - last_slot);

@@ -18,7 +18,7 @@ pub(in crate::testkit::sim) async fn check(world: &World) {
     }
 }
 
-/// Describes the first series whose stored hours differ from its raw samples.
+/// Describes the first series whose stored hourly summaries differ from those computed from its raw samples.
 async fn compare(world: &World, table: &TableSnapshot) -> Result<Option<String>, block::Error> {
     let mut series: BTreeMap<Labels, (BTreeMap<i64, f64>, Vec<Summary>)> = BTreeMap::new();
     for block in table.blocks() {
@@ -35,12 +35,12 @@ async fn compare(world: &World, table: &TableSnapshot) -> Result<Option<String>,
         }
     }
     let not_rolled_up = table.blocks().iter().filter(|block| !block.is_rollup() && !block.tags.is_rolled_up);
-    let stale: TimeRanges = not_rolled_up.map(|block| whole_hours(block.tags.range)).collect();
+    let pending_hours: TimeRanges = not_rolled_up.map(|block| whole_hours(block.tags.range)).collect();
     for (labels, (samples, mut stored)) in series {
         let (mut columns, mut expected) = (Columns::default(), Vec::new());
-        samples.into_iter().filter(|(t, _)| !stale.contains(*t)).for_each(|(t, v)| columns.push_float(t, v));
+        samples.into_iter().filter(|(t, _)| !pending_hours.contains(*t)).for_each(|(t, v)| columns.push_float(t, v));
         summarise(&columns, &mut expected);
-        stored.retain(|hour| !stale.contains(hour.last_t));
+        stored.retain(|hour| !pending_hours.contains(hour.last_t));
         if stored != expected {
             let difference = stored.iter().zip(&expected).find(|(a, b)| a != b);
             return Ok(Some(format!("{labels}: {} hours instead of {}; {difference:?}", stored.len(), expected.len())));
