@@ -1,8 +1,8 @@
 //! CSV with the column descriptions of VictoriaMetrics' `/api/v1/import/csv`.
 //!
-//! *Invariants:* a row is one line. Columns after the last described one are not looked at. Only the first row can be
-//! a header, and only if it has no number or time where the format expects one. White space around a cell
-//! counts only within quotes.
+//! *Invariants:* a row is one line. Columns after the last described one are ignored. Only the first row can be a
+//! header, and only if it has no number or time where the format expects one. White space around a cell's value is
+//! removed, except inside the quotes of a label.
 //!
 //! *Not here:* calendar times (`layout`), line endings and encodings (`lines`).
 
@@ -16,7 +16,7 @@ use super::text::{expected, split_string};
 use super::{Error, Options, json};
 use crate::model::{Labels, METRIC_NAME};
 
-/// What the columns of a CSV file mean.
+/// The meaning of each column of a CSV file.
 #[derive(Debug, Clone)]
 pub struct CsvFormat {
     /// Sorted by position, which counts from 1.
@@ -88,7 +88,8 @@ impl CsvFormat {
         Ok(())
     }
 
-    /// Stricter than VictoriaMetrics, which silently takes any first row with a bad value for a header.
+    /// Whether `line` has no time or number in any column that needs one. This is stricter than VictoriaMetrics, which
+    /// silently treats a first row with any invalid value as a header.
     fn is_header(&self, line: &[u8]) -> bool {
         let mut has_data = false;
         let cells = self.for_each_cell(line, |_, column, cell| {
@@ -151,7 +152,8 @@ fn split_cell(text: &[u8]) -> Result<Split<'_>, String> {
     split_quoted(*quote, body).or_else(|reason| split_json_string(text).ok_or(reason))
 }
 
-/// VictoriaMetrics exports a quote within a label value as `\"`, which is not valid CSV.
+/// Splits off a cell that is quoted as a JSON string. VictoriaMetrics exports a quote within a label value as `\"`,
+/// which is not valid CSV.
 fn split_json_string(text: &[u8]) -> Option<Split<'_>> {
     let (escaped, rest) = split_string(text.trim_ascii_start()).ok()?;
     Some((json::unescape(escaped).ok()?.into(), after_comma(rest).ok()?))
@@ -207,7 +209,7 @@ pub(super) fn decode(format: &CsvFormat, mut lines: Lines, options: &Options, si
 #[derive(Default)]
 struct Parser<'f> {
     cache: SeriesCache,
-    /// Position, length and contents of each label cell, then the metric name.
+    /// The key into `cache`: position, length and contents of each label cell, then the metric name.
     key: Vec<u8>,
     values: Vec<(&'f str, f64)>,
     samples: Vec<(Labels, (i64, f64))>,

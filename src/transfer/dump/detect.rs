@@ -21,7 +21,7 @@ impl Format {
         let is_open_metrics = has_eof_line || has_open_metrics_extension(file_name);
         let start = &start[..start.len().min(START_BYTES)];
         if is_utf16(start) {
-            // Only `decode` can tell the user about the encoding, so let it get that far.
+            // Always return a format, so that `decode` runs and reports the unsupported encoding.
             let ascii: Vec<u8> = start.iter().copied().filter(|b| (1..128).contains(b)).collect();
             return Some(detect_text(&ascii, is_cut, is_open_metrics).unwrap_or(Self::PrometheusText));
         }
@@ -44,7 +44,7 @@ fn detect_text(start: &[u8], is_cut: bool, is_open_metrics: bool) -> Option<Form
         return Some(Format::JsonLines);
     }
     if is_cut {
-        // Half of a timestamp would look like another unit.
+        // The last line may be cut inside its timestamp, which would then seem to have another unit.
         lines.pop();
     }
     let samples: Vec<Option<f64>> = lines.iter().filter_map(|line| text::raw_time(line)).collect();

@@ -3,7 +3,8 @@
 //! The scanner is our own because `serde_json` may round the last digit of a float, and refuses the bare `NaN` and
 //! `Infinity` that Python writes and VictoriaMetrics reads.
 //!
-//! *Invariants:* nothing recurses on the input. The values of unknown keys are skipped, not checked.
+//! *Invariants:* the scanner is not recursive, so deep nesting cannot overflow the stack.
+//! The values of unknown keys are skipped, not checked.
 //!
 //! *Not here:* line endings and encodings (`lines`).
 

@@ -1,7 +1,8 @@
 //! Parses times by a Go layout, which spells out the reference time `Mon Jan 2 15:04:05 MST 2006`.
 //!
-//! *Invariants:* a time without a zone is UTC. Where Go would silently give a wrong time, this refuses: a layout
-//! without a year (the year 0), and a zone abbreviation such as `CET` without an offset (UTC).
+//! *Invariants:* a time without a zone is UTC. Two cases in which Go silently gives a wrong time are errors here: a
+//! layout without a year, for which Go assumes the year 0, and a zone abbreviation such as `CET` without an offset, for
+//! which Go assumes UTC.
 //!
 //! *Not here:* a time zone database.
 
@@ -19,15 +20,15 @@ pub(super) struct Layout {
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Item {
     Literal(u8),
-    /// With the least and the most digits.
+    /// A numeric field, with its minimum and maximum number of digits.
     Number(Field, usize, usize),
-    /// With the number of letters, if it is abbreviated.
+    /// A month's name, with its number of letters if it is abbreviated.
     MonthName(Option<usize>),
     WeekdayName(Option<usize>),
     Fraction,
     Meridiem,
     ZoneName,
-    /// With the number of two-digit groups, and whether colons separate them.
+    /// An offset from UTC, with its number of two-digit groups and whether colons separate them.
     ZoneOffset(usize, bool),
 }
 
@@ -70,7 +71,7 @@ const TOKENS: [(&str, Item); 23] = [
     ("5", Item::Number(Field::Second, 1, 2)),
 ];
 
-/// What follows `-` or `Z` in the layout of an offset. The first match wins.
+/// The layouts of a zone offset, without the leading `-` or `Z`. The first match wins.
 const OFFSETS: [(&str, Item); 5] = [
     ("07:00:00", Item::ZoneOffset(3, true)),
     ("070000", Item::ZoneOffset(3, false)),
@@ -116,6 +117,7 @@ fn split_token(text: &[u8]) -> Option<(Item, &[u8])> {
             // In `02.01.2006`, `.0` does not start a fraction.
             return (!rest.first().is_some_and(u8::is_ascii_digit)).then_some((Item::Fraction, rest));
         }
+        // As in Go, `_2006` is a literal underscore and a year, not the padded day `_2`.
         _ if text.starts_with(b"_2006") => return None,
         _ => (&TOKENS[..], text),
     };

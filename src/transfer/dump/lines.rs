@@ -1,4 +1,4 @@
-//! Splits text into lines of bounded length, undoing what editors add, and parses the numbers in them.
+//! Splits text into lines of bounded length, strips byte order marks and trailing white space, and parses numbers.
 
 use std::fmt::Display;
 use std::io::{BufRead, Read};
@@ -12,7 +12,7 @@ pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// Prometheus' `value.NormalNaN`, so that an imported NaN has the same bits as a scraped one.
 pub(super) const NORMAL_NAN: f64 = f64::from_bits(0x7ff8_0000_0000_0001);
 
-/// The longest line, and what to do about a longer one.
+/// The maximum length of a line, and the advice that the error gives for a longer one.
 #[derive(Clone, Copy)]
 pub(super) struct Limit {
     pub(super) bytes: usize,
@@ -62,7 +62,7 @@ impl<'a> Lines<'a> {
         if self.number == 1 && is_utf16(&self.line) {
             return Err(self.error("the text is UTF-16; save it as UTF-8, or run `iconv -f UTF-16 -t UTF-8`"));
         }
-        // Such a file would pass for a single comment, or a single row with surplus columns.
+        // A file with CR line endings reads as one line, which could parse as a comment or a row with extra columns.
         if self.number == 1 && !is_terminated && self.line.trim_ascii().contains(&b'\r') {
             return Err(self.error("lines end with CR alone; save the file with LF or CRLF line endings"));
         }

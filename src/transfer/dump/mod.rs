@@ -45,7 +45,7 @@ pub enum Format {
     Native,
 }
 
-/// What to add to the contents of a dump.
+/// Labels and a default time to add to the samples of a dump.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     /// Added to every series. They win over the series' own labels.
@@ -54,7 +54,7 @@ pub struct Options {
     pub default_time_ms: Option<i64>,
 }
 
-/// What [`decode`] has read. In a native export, a block counts as a line.
+/// Counts of the input that [`decode`] has read. In a native export, a block counts as a line.
 #[derive(Debug, Default)]
 pub struct Report {
     /// All lines, including comments and blank lines.
@@ -67,7 +67,7 @@ pub struct Report {
 }
 
 /// Receives the labels of a series and one or more of its samples.
-type Each<'a> = dyn FnMut(&Labels, &[(i64, f64)]) -> ControlFlow<()> + 'a;
+type SampleCallback<'a> = dyn FnMut(&Labels, &[(i64, f64)]) -> ControlFlow<()> + 'a;
 
 /// Calls `each` with the labels of a series and one or more of its float samples, in input order, until the input
 /// ends or `each` breaks. Times come in any order. `name` stands for the input in errors.
@@ -78,7 +78,7 @@ pub fn decode(
     name: &str,
     input: &mut dyn BufRead,
     options: &Options,
-    each: &mut Each<'_>,
+    each: &mut SampleCallback<'_>,
 ) -> Result<Report, Error> {
     let mut sink = Sink::new(each);
     let limit = if matches!(format, Format::JsonLines) { lines::JSON_LIMIT } else { lines::TEXT_LIMIT };
@@ -92,8 +92,8 @@ pub fn decode(
     Ok(sink.finish())
 }
 
-/// Decodes arbitrary bytes, for the fuzz target. The first byte picks the format; from the sixth choice on, the first
-/// line is the `format` argument of a CSV file.
+/// Decodes arbitrary bytes, for the fuzz target. The first byte picks one of six formats. The last one is CSV with the
+/// input's first line as its `format` argument.
 #[cfg(any(test, feature = "testkit"))]
 pub fn decode_arbitrary(bytes: &[u8]) {
     let Some((choice, mut input)) = bytes.split_first() else { return };

@@ -2,13 +2,16 @@
 //!
 //! ```text
 //! stream = i64 min time, i64 max time, { u32 length, name, u32 length, block }
-//! name   = metric name, { label name, label value }       each ends with 01; 00 30…32 stand for 00…02
+//! name   = metric name, { label name, label value }
 //! block  = varint min time, varint max time, varint first value, uvarint rows, varint scale,
 //!          u8 time encoding, u8 value encoding, u8 precision bits, uvarint length, times, uvarint length, values
 //! ```
 //!
-//! Blocks of older releases, such as 1.79, have neither max time nor precision bits. Nothing marks the version, so
-//! the first block decides: it has the layout that accounts for all of its bytes.
+//! Each string of a name ends with the byte 0x01. Inside a string, the bytes 0x00 to 0x02 are escaped as 0x00 followed
+//! by the digit `0`, `1` or `2`. A sample's value is an integer *mantissa* times ten to the power of the block's scale.
+//!
+//! Blocks of older releases, such as 1.79, have neither max time nor precision bits. The stream has no version field,
+//! so the decoder tries both layouts on the first block, and keeps the one that consumes exactly that block's bytes.
 //!
 //! *Invariants:* every length is checked before memory is reserved for it. The format has no checksum and no end
 //! marker, so a stream that is cut exactly between two blocks looks complete.
@@ -48,7 +51,7 @@ pub(super) fn decode(name: &str, input: &mut dyn BufRead, options: &Options, sin
         let samples = block.times.iter().zip(&block.mantissas).map(|(t, m)| (*t, scale.apply(*m)));
         match cache.get_or_build(&series, || build_labels(&pairs, &options.extra_labels)) {
             Ok(labels) => sink.push(&labels, samples.filter(|(t, _)| range.contains(*t))),
-            // The stream is sound: VictoriaMetrics stores labels that are not UTF-8.
+            // Skip only this block: the stream is not damaged, because VictoriaMetrics allows non-UTF-8 labels.
             Err(reason) => sink.skip("block", reason),
         }
     }
@@ -176,6 +179,7 @@ impl Block {
             return Err("the block's header is invalid".into());
         }
         self.column(time_encoding, times, min_time, rows as usize)?;
+        // `column` always decodes into `mantissas`, so move the times out before decoding the values.
         std::mem::swap(&mut self.times, &mut self.mantissas);
         self.column(value_encoding, values, first_value, rows as usize)?;
         if precision_bits < 64 {
@@ -193,7 +197,10 @@ impl Block {
         Ok(Scale::new(exponent))
     }
 
-    /// Decodes `rows` integers into `self.mantissas`.
+    /// Decodes a column of `rows` times or values into `self.mantissas`.
+    ///
+    /// The encodings are: 1 and 5, deltas of deltas; 2, a constant delta; 3, a constant; 4 and 6, deltas. The data of
+    /// encodings 1 and 4 is compressed with zstd.
     fn column(&mut self, encoding: u8, data: &[u8], first: i64, rows: usize) -> Result<(), String> {
         let mut data = Cursor(data);
         if matches!(encoding, 1 | 4) {

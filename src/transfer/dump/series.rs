@@ -1,4 +1,4 @@
-//! Builds the labels of a series, and remembers them by the text they came from.
+//! Builds the labels of a series, and caches them by their text in the dump.
 
 use std::collections::HashMap;
 
@@ -13,7 +13,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 80;
 /// Label names and values, in any order and not yet known to be UTF-8.
 pub(super) type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Drops labels with an empty name or value, checks the others, and lays `extra` over them.
+/// Drops labels with an empty name or value, checks the others, and adds `extra`, which wins on equal names.
 pub(super) fn build_labels(pairs: &Pairs, extra: &Labels) -> Result<Labels, String> {
     let mut labels = Vec::with_capacity(pairs.len());
     for (name, value) in pairs.iter().filter(|(name, value)| !name.is_empty() && !value.is_empty()) {
@@ -38,7 +38,7 @@ fn utf8(text: &[u8]) -> Result<&str, String> {
     str::from_utf8(text).map_err(|_| format!("{} is not UTF-8; save the file as UTF-8", excerpt(text)))
 }
 
-/// Labels by the text of their series. Starts afresh when it is full.
+/// Maps the text of a series to its labels. The whole cache is cleared when it is full.
 #[derive(Default)]
 pub(super) struct SeriesCache {
     labels: HashMap<Box<[u8]>, Labels, foldhash::fast::RandomState>,

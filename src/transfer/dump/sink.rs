@@ -2,14 +2,14 @@
 
 use std::fmt::Display;
 
-use super::{Each, Report};
+use super::{Report, SampleCallback};
 use crate::model::Labels;
 
 const MAX_RUN_SAMPLES: usize = 8192;
 const MAX_EXAMPLES: usize = 10;
 
 pub(super) struct Sink<'a, 'b> {
-    each: &'a mut Each<'b>,
+    each: &'a mut SampleCallback<'b>,
     labels: Labels,
     run: Vec<(i64, f64)>,
     stopped: bool,
@@ -17,7 +17,7 @@ pub(super) struct Sink<'a, 'b> {
 }
 
 impl<'a, 'b> Sink<'a, 'b> {
-    pub(super) fn new(each: &'a mut Each<'b>) -> Self {
+    pub(super) fn new(each: &'a mut SampleCallback<'b>) -> Self {
         Self { each, labels: Labels::empty(), run: Vec::new(), stopped: false, report: Report::default() }
     }
 

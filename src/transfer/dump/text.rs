@@ -4,7 +4,8 @@
 //! line never matters; within an OpenMetrics sample it is as strict as in Prometheus. Of all comments and metadata,
 //! only `# TYPE` and `# EOF` have an effect, and none is checked.
 //!
-//! *Not here:* line endings and encodings (`lines`). Because of those, a label value cannot hold a raw line feed.
+//! *Not here:* line endings and encodings (`lines`). The input is split into lines first, so a label value cannot hold
+//! an unescaped line feed.
 
 use super::lines::{Lines, excerpt, parse_value, parse_whole_time, time_or_default};
 use super::series::{Pairs, SeriesCache, build_labels};
@@ -45,14 +46,15 @@ pub(super) fn decode(dialect: Dialect, mut lines: Lines, options: &Options, sink
     Ok(())
 }
 
-/// If `line` looks like a sample in either dialect, returns its timestamp as written, if it has one.
+/// Returns the timestamp of a sample in either dialect, in the unit of the file. The result is `None` if `line` is not
+/// a sample, and `Some(None)` if the sample has no timestamp.
 pub(super) fn raw_time(line: &[u8]) -> Option<Option<f64>> {
     let mut words = words(&line[series_length(line).ok()?..]);
     parse_value(words.next()?).ok()?;
     words.next().filter(|word| *word != b"#").map(parse_value).transpose().ok()
 }
 
-/// The last `# TYPE`, as far as it changes labels.
+/// The type in the last `# TYPE` line. It decides whether `le` or `quantile` values are normalised.
 #[derive(Clone, Copy)]
 enum Family {
     Histogram,
@@ -65,7 +67,7 @@ struct Parser<'a> {
     options: &'a Options,
     cache: SeriesCache,
     family: Family,
-    /// What `labels` came from: the family in one byte, then the text of the series.
+    /// The cache key of `labels`: the family in one byte, then the text of the series.
     key: Vec<u8>,
     labels: Labels,
 }
@@ -94,7 +96,8 @@ impl Parser<'_> {
 
     /// Sets `self.labels`, and returns the rest of the line.
     fn series<'l>(&mut self, line: &'l [u8]) -> Result<&'l [u8], String> {
-        // Without a closing brace, the previous series could be a mere prefix of this one.
+        // Reuse the labels if the line starts with the previous series. That series must end with a brace, because a
+        // bare metric name could be a prefix of a longer one.
         if let Some((family, previous @ [.., b'}'])) = self.key.split_first()
             && *family == self.family as u8
             && let Some(rest) = line.strip_prefix(previous)
@@ -181,7 +184,7 @@ fn parse_series(text: &[u8], dialect: Dialect, family: Family, extra: &Labels) -
     build_labels(&pairs, extra)
 }
 
-/// Rewrites `1` as `1.0`, as Prometheus 3 does, so that imported buckets continue in scraped ones.
+/// Rewrites `1` as `1.0`, as Prometheus 3 does, so that imported and scraped buckets are the same series.
 fn normalise_float(text: &mut Vec<u8>) {
     let Ok(v) = parse_value(text) else { return };
     *text = format_g(if v == 0.0 { 0.0 } else { v }).into_bytes();

@@ -49,14 +49,15 @@ pub trait Exporter: Send {
     fn finish(self: Box<Self>) -> Result<Summary, Error>;
 }
 
-/// What an export contains and what it lacks.
+/// Counts of the data that an export wrote and left out.
 #[derive(Debug, Default)]
 pub struct Summary {
     /// Samples in the output.
     pub samples: u64,
     /// Size of the output, including TSDB blocks that an earlier, equal export had already written.
     pub bytes: u64,
-    /// Counts of what the format cannot hold, by a plural noun phrase that gives the reason.
+    /// Counts of the items that the format cannot hold. Each key names the items and gives the reason, for example
+    /// "stale markers (only TSDB blocks keep them)".
     pub left_out: BTreeMap<&'static str, u64>,
 }
 

@@ -4,8 +4,8 @@
 //! u32 magic | u8 version | symbols | series | postings | label offset table | postings offset table | TOC
 //! ```
 //!
-//! *Invariants:* series are in the order of their labels, so every postings list ascends in both reference and labels.
-//! Label indices, which no current reader uses, are empty.
+//! *Invariants:* series are in the order of their labels, so every postings list is sorted both by series reference and
+//! by labels. Label indices, which no current reader uses, are empty.
 //!
 //! Source: Prometheus `tsdb/docs/format/index.md`.
 

@@ -25,7 +25,7 @@ const MAX_EXAMPLES: usize = 10;
 /// Small, because entries that are neighbours in block order may be far apart in the index.
 const ENTRY_READ_AHEAD_BYTES: u64 = 4 << 10;
 
-/// A block in a local directory. Its memory use follows the number of series, not the number of chunks.
+/// A block in a local directory. Its memory use grows with the number of series, not with the number of chunks.
 #[derive(Debug)]
 pub struct TsdbBlock {
     index: Index,

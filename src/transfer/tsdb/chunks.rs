@@ -51,7 +51,7 @@ impl<'a> ChunkReader<'a> {
         buffer.read_ahead = distance.min(MAX_READ_AHEAD_BYTES) + SLACK_BYTES;
         // The length leaves out the encoding byte, but the CRC covers it.
         let content = match buffer.uvarint(input, chunk.offset)? {
-            Some((len @ ..=MAX_CHUNK_BYTES, at)) => buffer.checked(input, at, len + 1)?,
+            Some((len @ ..=MAX_CHUNK_BYTES, at)) => buffer.read_crc_checked(input, at, len + 1)?,
             _ => None,
         };
         Ok(match content {
@@ -73,7 +73,8 @@ impl ChunkFile {
     }
 }
 
-/// Prometheus counts through the directory listing instead, which after a missing file reads the wrong ones.
+/// Derives a chunk file's name from its number. Prometheus uses the number as an index into the directory listing
+/// instead, so it reads the wrong files if one is missing.
 fn file_name(number: u32) -> String {
     format!("{:06}", u64::from(number) + 1)
 }

@@ -1,7 +1,13 @@
 //! The codes in the bit stream of a chunk: varints, varbits, XOR values and start timestamps.
 //!
-//! All arithmetic wraps, as it does in the encoder. Reading past the end yields zeros, so a decoder must call
-//! [`check_end`] before it trusts what it has read.
+//! *Terms:*
+//! - *varbit*: Prometheus' integer code of variable bit width: a unary prefix selects the width of the bits after it.
+//! - *window*: here, the range of bits in which a float differs from its predecessor, as in Gorilla compression.
+//!
+//! *Invariants:* all arithmetic wraps, as it does in the encoder. Reading past the end yields zeros, so a decoder must
+//! call [`check_end`] before it trusts what it has read.
+//!
+//! *Not here:* the order of these codes in a chunk (`floats`, `histograms`).
 
 use crate::chunk::bits::BitReader;
 
@@ -49,7 +55,7 @@ pub(super) fn varint(r: &mut BitReader<'_>) -> Decoded<i64> {
     uvarint(r).map(|n| (n >> 1) as i64 ^ -((n & 1) as i64))
 }
 
-/// Reads a number in `-(2ʷ⁻¹ - 1)..=2ʷ⁻¹`. Unlike in two's complement, a lone top bit is positive.
+/// Reads a number in `-(2ʷ⁻¹ - 1)..=2ʷ⁻¹`. Unlike in two's complement, the pattern `100…0` is positive.
 #[inline]
 pub(super) fn signed(r: &mut BitReader<'_>, width: u32) -> i64 {
     let bits = r.read(width);
@@ -124,7 +130,7 @@ pub(super) struct Starts {
     /// The index from which every sample carries a start timestamp; 0 for never.
     first_change: usize,
     start: i64,
-    /// How long before the previous sample the start is.
+    /// The previous sample's time minus the start timestamp.
     distance: i64,
     previous_t: i64,
 }
@@ -134,7 +140,7 @@ impl Starts {
         Self { is_in_first_sample: r.read_bit(), first_change: r.read(7) as usize, ..Self::default() }
     }
 
-    /// Reads what follows sample `index` at time `t`, and returns its start timestamp, or 0.
+    /// Reads the start timestamp code, if any, that follows sample `index` at time `t`. Returns the start, or 0.
     pub(super) fn advance(&mut self, r: &mut BitReader<'_>, index: usize, t: i64) -> Decoded<i64> {
         if index == 0 && self.is_in_first_sample {
             self.start = t.wrapping_sub(varint(r)?);

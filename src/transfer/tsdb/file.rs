@@ -114,7 +114,7 @@ impl Buffer {
     }
 
     /// Returns `len` bytes from `offset` if they are all there and followed by their CRC.
-    pub(super) fn checked(&mut self, input: &Input, offset: u64, len: u64) -> Result<Option<&[u8]>, Error> {
+    pub(super) fn read_crc_checked(&mut self, input: &Input, offset: u64, len: u64) -> Result<Option<&[u8]>, Error> {
         match len.checked_add(CRC_BYTES).filter(|total| *total <= input.len.saturating_sub(offset)) {
             Some(total) => Ok(strip_crc(self.read(input, offset, total)?)),
             None => Ok(None),

@@ -2,7 +2,8 @@
 //!
 //! *Invariants:*
 //! - Every histogram has passed [`Histogram::validate`], and its integer counts are exact as `f64`.
-//! - The first sample of a chunk never says "no reset": the chunk before it may not be the one it was written after.
+//! - The first sample of a chunk never has the hint "no reset". That hint refers to the preceding sample at write time,
+//!   and the chunk may have a different predecessor by now.
 //!
 //! *Not here:* correcting reset hints when samples are removed or merged (`merge`).
 
@@ -19,7 +20,7 @@ const MAX_EXACT_COUNT: i64 = 1 << 53;
 const MAX_COPIES_PER_BYTE: usize = 512;
 const MAX_COPIES: usize = 1 << 22;
 
-/// What distinguishes the four histogram encodings.
+/// The two properties that distinguish the four histogram encodings.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Variant {
     pub(super) is_integer: bool,
@@ -70,7 +71,7 @@ pub(super) fn decode(data: &[u8], variant: Variant, out: &mut Columns) -> Decode
     Ok(())
 }
 
-/// Reads what all samples of the chunk share, as a histogram without counts.
+/// Reads the bucket layout that all samples of the chunk share, as a histogram without counts.
 fn read_layout(r: &mut BitReader<'_>, integer: bool) -> Decoded<Histogram> {
     let zero_threshold = match r.read(8) {
         0 => 0.0,

@@ -34,13 +34,13 @@ pub(super) struct Index {
     version: u8,
 }
 
-/// What stays in memory of a series entry.
+/// The part of a series entry that is kept in memory.
 #[derive(Debug, Clone)]
 pub(super) struct Entry {
     pub(super) labels: Labels,
     /// The series reference, which gives the offset of the entry and identifies it in tombstones.
     pub(super) reference: u32,
-    /// The time that the chunks span, to pass over the series without reading its entry again.
+    /// The time range of all its chunks, so that a read of another range can skip the entry.
     pub(super) range: TimeRange,
 }
 
@@ -62,7 +62,8 @@ impl Index {
         }
     }
 
-    /// Reads the entries of all series that have chunks, in file order, and sets `extra` on their labels.
+    /// Reads the entries of all series that have chunks, in file order. Adds `extra` to their labels, overwriting
+    /// existing ones, and those of `defaults` that they lack.
     pub(super) fn entries(&self, extra: &Labels, defaults: &Labels) -> Result<Vec<Entry>, Error> {
         let (symbols_at, table_at) = self.table_of_contents()?;
         let symbols = self.symbols(symbols_at)?;
@@ -95,7 +96,7 @@ impl Index {
     /// Returns the offsets of the symbol table and of the postings offset table.
     fn table_of_contents(&self) -> Result<(u64, u64), Error> {
         let (mut buffer, at) = (Buffer::default(), self.input.len().saturating_sub(TOC_BYTES + CRC_BYTES));
-        match buffer.checked(&self.input, at, TOC_BYTES)?.map(|toc| toc.as_chunks().0) {
+        match buffer.read_crc_checked(&self.input, at, TOC_BYTES)?.map(|toc| toc.as_chunks().0) {
             Some([symbols, .., table]) => Ok((u64::from_be_bytes(*symbols), u64::from_be_bytes(*table))),
             _ => Err(self.input.damaged("the table of contents has a wrong CRC, so the file is probably truncated")),
         }
@@ -108,7 +109,7 @@ impl Index {
 
     fn section<'a>(&self, buffer: &'a mut Buffer, at: u64, name: &str) -> Result<&'a [u8], Error> {
         let len = self.section_len(buffer, at, name)?;
-        let content = buffer.checked(&self.input, at + 4, len)?;
+        let content = buffer.read_crc_checked(&self.input, at + 4, len)?;
         content.ok_or_else(|| self.input.damaged(format!("the {name} at offset {at} has a wrong length or CRC")))
     }
 
@@ -155,7 +156,7 @@ impl Index {
     fn entry<'a>(&self, buffer: &'a mut Buffer, reference: u32) -> Result<&'a [u8], Error> {
         let (len, at) =
             buffer.uvarint(&self.input, self.offset(reference))?.ok_or_else(|| self.bad_entry(reference))?;
-        buffer.checked(&self.input, at, len)?.ok_or_else(|| self.bad_entry(reference))
+        buffer.read_crc_checked(&self.input, at, len)?.ok_or_else(|| self.bad_entry(reference))
     }
 
     fn offset(&self, reference: u32) -> u64 {
@@ -225,7 +226,8 @@ impl Symbols {
     }
 }
 
-/// Avoids `Labels::from_pairs`, which allocates twice per label and takes quadratic time.
+/// Merges the three sets of labels. Avoids `Labels::from_pairs`, which allocates twice per label and takes quadratic
+/// time.
 fn build_labels<'a>(mut pairs: Vec<(&'a str, &'a str)>, extra: &'a Labels, defaults: &'a Labels) -> Option<Labels> {
     pairs.retain(|(name, value)| !name.is_empty() && !value.is_empty());
     // The sort is stable and the first of a name stays, so `extra` wins and `defaults` lose.

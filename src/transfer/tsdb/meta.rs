@@ -11,7 +11,7 @@ use crate::transfer::Error;
 /// The external label in which Mimir names the shard of a block, as in `1_of_4`.
 const SHARD_LABEL: &str = "__compactor_shard_id__";
 
-/// What a block says about itself.
+/// The contents of a block's `meta.json`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockMeta {
     pub ulid: String,

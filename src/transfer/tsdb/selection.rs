@@ -2,8 +2,8 @@
 //!
 //! *Invariants:*
 //! - Every candidate is either selected or skipped, and the order of the candidates does not change which.
-//! - A block counts as superseded only if all its series live on in other blocks. In doubt it is imported, because
-//!   duplicate samples collapse, whereas missing ones go unnoticed.
+//! - A block counts as superseded only if other blocks hold all its series. If that is uncertain, it is imported,
+//!   because duplicate samples are merged, whereas missing ones go unnoticed.
 //! - Two replicas never supply the same time: alternating between their counters would look like resets.
 //!
 //! *Not here:* finding blocks and deletion marks (the caller).
@@ -119,20 +119,20 @@ fn find_superseded<'a>(blocks: &[&'a BlockMeta]) -> Vec<Option<&'a str>> {
         let usable = successors[at].iter().filter(|other| is_usable(**other)).map(|other| blocks[*other]);
         find_replacement(blocks[at], usable)
     };
-    // A block is preserved if it has no replacement, or if preserved blocks replace it. Only preserved blocks may
-    // supersede others; otherwise blocks that name each other as parents would all be skipped.
-    let mut is_preserved: Vec<bool> = (0..blocks.len()).map(|at| replacement(at, &|_| true).is_none()).collect();
+    // A block's data is kept if the block has no replacement, or if its replacements' data is kept. Only such blocks
+    // may supersede others; otherwise blocks that name each other as parents would all be skipped.
+    let mut is_data_kept: Vec<bool> = (0..blocks.len()).map(|at| replacement(at, &|_| true).is_none()).collect();
     let mut superseded = vec![None; blocks.len()];
     loop {
         let found: Vec<(usize, &str)> = (0..blocks.len())
-            .filter(|at| !is_preserved[*at])
-            .filter_map(|at| Some((at, replacement(at, &|other| is_preserved[other])?)))
+            .filter(|at| !is_data_kept[*at])
+            .filter_map(|at| Some((at, replacement(at, &|other| is_data_kept[other])?)))
             .collect();
         if found.is_empty() {
             return superseded;
         }
         for (at, ulid) in found {
-            (is_preserved[at], superseded[at]) = (true, Some(ulid));
+            (is_data_kept[at], superseded[at]) = (true, Some(ulid));
         }
     }
 }
