@@ -112,6 +112,7 @@ fn a_misspelt_retention_override_keeps_the_samples() {
         ("retentionPeriod: 10y", None),
         ("retention: 1d, retenton: 10y", day),
         ("retenton: 10y, retention: 1d", day),
+        ("retention_1h: 5d, retenton: 10y, retention: 1d", Some(5 * 86_400_000)),
         ("unrelated: 10y", day),
     ] {
         let (config, warnings) =

@@ -45,7 +45,9 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
     }
     let mut config = Config { alerting, external_labels, ..Config::default() };
     let mut warnings = Vec::new();
-    let (overrides, settings): (Vec<_>, Vec<_>) = entries.into_iter().partition(|e| e.tenant.is_some());
+    let (mut overrides, settings): (Vec<_>, Vec<_>) = entries.into_iter().partition(|e| e.tenant.is_some());
+    // The effect of a misspelt key depends on whether the tenant sets `retention`, so read that first.
+    overrides.sort_by_key(|setting| setting.key != "retention");
     for RawSetting { key, text, line, .. } in settings {
         config.set(&key, &text).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
         lines.insert(key, line);
