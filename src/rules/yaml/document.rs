@@ -98,12 +98,12 @@ enum OpenCollection {
 /// Parses the first document. Returns its root, or `None` if it is empty, and whether more documents follow.
 pub(crate) fn parse(text: &str) -> Result<(Option<Arc<YamlNode>>, bool), String> {
     let (mut open, mut anchors): (Vec<OpenCollection>, HashMap<usize, Arc<YamlNode>>) = (Vec::new(), HashMap::new());
-    let (mut root, mut documents) = (None, 0);
+    let (mut root, mut documents, lines) = (None, 0, text.lines().collect::<Vec<_>>());
     for next in Parser::new_from_str(text) {
         let (event, span) = next.map_err(|e| format!("yaml: line {}: {}", e.marker().line(), e.info()))?;
         let position = match &event {
             Event::Scalar(_, style @ (ScalarStyle::Literal | ScalarStyle::Folded), ..) => {
-                block_indicator_position(text, span.start.line(), *style).unwrap_or_else(|| position_of(&span))
+                block_indicator_position(&lines, span.start.line(), *style).unwrap_or_else(|| position_of(&span))
             }
             _ => position_of(&span),
         };
@@ -163,9 +163,9 @@ fn position_of(span: &Span) -> YamlPosition {
 }
 
 /// Finds the `|` or `>` indicator of a block scalar whose text starts on `line`. Prometheus reports that position.
-fn block_indicator_position(text: &str, line: usize, style: ScalarStyle) -> Option<YamlPosition> {
-    let preceding_lines = text.lines().take(line.saturating_sub(1)).enumerate();
-    let (at, header) = preceding_lines.filter(|(_, line)| !line.trim().is_empty()).last()?;
+fn block_indicator_position(lines: &[&str], line: usize, style: ScalarStyle) -> Option<YamlPosition> {
+    let preceding_lines = &lines[..line.saturating_sub(1).min(lines.len())];
+    let (at, header) = preceding_lines.iter().enumerate().rfind(|(_, line)| !line.trim().is_empty())?;
     let header = header.split(" #").next()?;
     let indicator = header.rfind(if style == ScalarStyle::Literal { '|' } else { '>' })?;
     Some(YamlPosition { line: at + 1, column: header[..indicator].chars().count() + 1 })
