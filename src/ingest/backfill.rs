@@ -135,7 +135,7 @@ impl Ingest {
     /// Stores samples from a dump. The tenant's limits apply, except that no sample is rejected as late.
     pub async fn store_imported(&self, tenant: &TenantId, batch: &mut Batch) -> Result<WriteOutcome, IngestError> {
         let (limits, now) = (self.config.limits_of(tenant), self.clock.now_ms());
-        self.rates.admit_samples(tenant, &limits, batch.samples.len())?;
+        self.rates.admit_samples(tenant, &limits, batch.samples.len() + batch.histograms.len())?;
         let cutoff = live_from(now, &limits) + COMPUTED_MARGIN_MS;
         let (mut history, mut live) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
         let mut outcome = WriteOutcome::default();
