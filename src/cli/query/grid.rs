@@ -97,7 +97,17 @@ fn label<'s>(series: &'s TextSeries, name: &str) -> &'s str {
 /// make a spreadsheet fetch a URL or run a program. Numbers are unchanged.
 fn csv_field(text: &str) -> String {
     const FORMULA_PREFIXES: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
-    let is_formula = text.starts_with(FORMULA_PREFIXES) && text.chars().count() > 1 && text.parse::<f64>().is_err();
+    let is_formula =
+        text.trim_start().starts_with(FORMULA_PREFIXES) && text.chars().count() > 1 && text.parse::<f64>().is_err();
     let text = format!("{}{}", if is_formula { "'" } else { "" }, printable(text));
-    if text.contains([',', '"']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+    // In some locales a semicolon separates cells, and the text after it could be a formula.
+    if text.contains([',', '"', ';']) { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_formula_stays_text_wherever_a_spreadsheet_would_start_it() {
+        assert_eq!([" =1+1", "a;=1+1", "-1"].map(super::csv_field), ["' =1+1", "\"a;=1+1\"", "-1"]);
+    }
 }
