@@ -101,7 +101,7 @@ struct ParsingArgs {
 
 impl ParsingArgs {
     /// Returns the options for the PromQL parser.
-    fn parse(&self) -> ParseOptions {
+    fn options(&self) -> ParseOptions {
         if self.experimental { ParseOptions::all() } else { ParseOptions::default() }
     }
 }
@@ -117,7 +117,7 @@ struct CheckArgs {
     #[arg(long)]
     lint_fatal: bool,
     #[command(flatten)]
-    reading: ParsingArgs,
+    parsing: ParsingArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -145,7 +145,7 @@ struct TestArgs {
     #[arg(long, value_name = "FILE")]
     junit: Option<PathBuf>,
     #[command(flatten)]
-    reading: ParsingArgs,
+    parsing: ParsingArgs,
 }
 
 pub(super) fn run(args: Args) -> ExitCode {

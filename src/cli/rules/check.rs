@@ -23,8 +23,8 @@ pub(super) fn run(args: &CheckArgs) -> ExitCode {
     for (name, text) in files {
         println!("Checking {}", printable(&name));
         let options = FileOptions {
-            ignores_unknown: args.reading.ignore_unknown_fields,
-            parse: args.reading.parse(),
+            ignores_unknown: args.parsing.ignore_unknown_fields,
+            parse: args.parsing.options(),
             ..FileOptions::default()
         };
         let result = text.map_err(|e| e.to_string()).and_then(|text| read(&text, options));

@@ -53,7 +53,7 @@ pub(super) fn run(args: &TestArgs) -> ExitCode {
 
 fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<JunitSuite, String> {
     let text = std::fs::read_to_string(path).map_err(|e| e.to_string())?;
-    let (ignores_unknown, parse) = (args.reading.ignore_unknown_fields, args.reading.parse());
+    let (ignores_unknown, parse) = (args.parsing.ignore_unknown_fields, args.parsing.options());
     let tests = read(&text, ignores_unknown)?;
     let options = FileOptions { ignores_unknown, parse, ..FileOptions::default() };
     let mut groups: Vec<GroupSpec> = Vec::new();

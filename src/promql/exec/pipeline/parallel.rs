@@ -77,6 +77,7 @@ impl Seen {
         let max_helpers = context.max_bytes / 4 / decoded_bytes.max(1);
         let helpers = context.helpers.borrow(max_helpers.min(series / split.shortest_run));
         let threads = helpers.count + 1;
+        // Besides the runs in flight, allow one run's worth of memory for each thread's own buffers.
         let buffers = threads + EXTRA_RUNS + threads;
         let max_run_bytes = RUN_BYTES.min(context.max_bytes / 8 / buffers);
         let longest = (max_run_bytes / self.column_bytes.max(8 * steps).max(1)).min(split.longest_run);
