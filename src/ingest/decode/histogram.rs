@@ -172,6 +172,10 @@ impl HistogramReader {
             custom_values: self.custom_values.clone(),
         };
         histogram.validate()?;
+        // Not part of `validate`, because blocks may already hold such histograms.
+        if histogram.is_custom() && histogram.positive_spans.first().is_some_and(|span| span.offset < 0) {
+            return Err("custom buckets: the first span has a negative offset".into());
+        }
         if reduction_steps > 0 {
             merge_buckets(reduction_steps, &mut histogram.positive_spans, &mut histogram.positive);
             merge_buckets(reduction_steps, &mut histogram.negative_spans, &mut histogram.negative);

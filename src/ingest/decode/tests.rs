@@ -278,6 +278,14 @@ fn v2_keeps_histograms_exemplars_start_times_and_one_metadata_row_per_family() {
 }
 
 #[test]
+fn a_custom_bucket_before_the_first_is_rejected() {
+    let mut request = v2::Request::decode(&v2_with_all_fields()[..]).unwrap();
+    request.timeseries[0].histograms[0].positive_spans[0].offset = -1;
+    let rejected = decode(WriteProtocol::V2, &request.encode_to_vec()).unwrap().rejected;
+    assert!(rejected.to_string().contains("the first span has a negative offset"), "{rejected}");
+}
+
+#[test]
 fn help_texts_are_truncated_at_a_character_boundary() {
     let help = format!("a{}", "é".repeat(1000));
     let row = v1::MetricMetadata { metric_family_name: "up".into(), help, ..v1::MetricMetadata::default() };
