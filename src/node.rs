@@ -82,7 +82,7 @@ pub async fn run(config: LiveConfig, metrics: telemetry::RootRegistry) -> anyhow
     let (mut stop, data_dir) = (std::pin::pin!(background::stop_signal()), config.data_dir.clone());
     let mut node = tokio::select! {
         signal = &mut stop => {
-            // No requests are being served yet, and the data on disk is always consistent.
+            // The node has not reported ready yet, and the data on disk is always consistent.
             tracing::info!(signal, "stopping before the node was ready");
             return Ok(());
         }

@@ -334,7 +334,7 @@ impl Notifier {
         let (slot, definition) = (group.position?.slot, &group.definition);
         let expansion = self.evaluator.describe(&key.group.tenant, definition, rule, (&alert, slot)).await;
         let annotations = match expansion {
-            Ok(present) => present.annotations,
+            Ok(expanded) => expanded.annotations,
             Err(e) => {
                 tracing::debug!(alert = &*rule.name, error = %e, "cannot expand annotations, omitting them");
                 BTreeMap::new()

@@ -2,6 +2,8 @@
 //!
 //! *Terms:*
 //! - *batch*: adjacent series that are decoded together (unrelated to the batch of a write request).
+//! - *hit*: a row of a selected series that overlaps the time range.
+//! - *plan*: the hits in one row group, and the columns to read for them.
 //!
 //! *Invariants:* a batch is decoded when one of its series is consumed, and dropped once all its non-empty series are.
 //! A reader that consumes every series in block order therefore holds the samples of one batch at a time. Batches start
@@ -193,7 +195,8 @@ impl PackedSelection {
 }
 
 /// Returns the index of the first series of each batch. A batch ends after [`MAX_BATCH_SERIES`] series, or at a page
-/// boundary after [`MIN_BATCH_SERIES`]. Only the series that `RowGroupPlan::pages` returns can start a batch.
+/// boundary after [`MIN_BATCH_SERIES`]. Only the first column of each plan is examined, so a series without data in
+/// that column never starts a batch, and a batch can be too long.
 fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
     let mut starts = vec![0];
     let (mut start, mut last_page) = (0, None);
@@ -213,7 +216,7 @@ fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
     starts
 }
 
-/// Splits batches of more than [`MAX_BATCH_SERIES`] series, which `batch_starts` leaves because it skips some series.
+/// Splits batches of more than [`MAX_BATCH_SERIES`] series. `batch_starts` can return such batches.
 fn split_large_batches(starts: &[usize], series_count: usize) -> Vec<usize> {
     let ends = starts.iter().skip(1).copied().chain([series_count.max(1)]);
     starts.iter().zip(ends).flat_map(|(start, end)| (*start..end).step_by(MAX_BATCH_SERIES)).collect()

@@ -7,7 +7,7 @@
 //! - All samples of a series in one block expire together, once the block's newest sample is older than the series'
 //!   retention.
 //!
-//! *Not here:* removing series that a rule expires early (`cleanup`), block lengths (`plan`),
+//! *Not here:* removing series that expire early under `retention_rules` (`cleanup`), block lengths (`plan`),
 //! deleting files (`store::gc`), rejecting old samples (`ingest::limits::admit`).
 
 use std::sync::Arc;

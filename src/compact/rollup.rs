@@ -1,6 +1,8 @@
 //! Writes rollups: hourly summaries of raw samples, and the last five minutes of each hour.
 //!
-//! *Terms:* *unit* and *stale hour* are defined in `rollup_plan`.
+//! *Terms:*
+//! - *unit*: the period that one set of rollups covers: a day, or a week or four weeks once merged.
+//! - *stale hour*: an hour whose summaries are missing or outdated, and must be computed from raw blocks.
 //!
 //! *Flow:*
 //! 1. Stream the series of a unit's stored rollups, and those of its raw blocks in the stale hours.
@@ -192,6 +194,7 @@ impl RollupMerger {
         for part in self.stored.iter_mut().filter_map(|cursor| cursor.decoded.pop_if(|series| series.labels == labels))
         {
             stored.extend(part.hours);
+            // `(1, 0)` is a rank: for a duplicate timestamp, `merge_samples` keeps the sample with the lowest rank.
             tails.push(((1, 0), part.tails));
         }
         stored.sort_by_key(|hour| hour.first_t);
@@ -203,7 +206,7 @@ impl RollupMerger {
         hours::summarise(&raw, &mut computed);
         hours::merge(&stored, &computed, &mut hours);
         raw_tails.append_where(&raw, is_in_tail);
-        // Rank (0, 0) is below the stored tails' (1, 0), so the raw sample wins a duplicate timestamp.
+        // Raw samples get the lower rank, so they replace stored samples with the same timestamp.
         tails.push(((0, 0), raw_tails));
         tails.retain(|(_, samples)| !samples.is_empty());
         RollupSeries { labels, tails: merge_samples(tails), hours }

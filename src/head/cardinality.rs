@@ -74,9 +74,11 @@ impl HeadReader<'_> {
     /// Number of the tenant's chunks, including open ones. O(series).
     pub fn chunks(&mut self) -> u64 {
         let Some((_, tenant)) = self.current() else { return 0 };
+        // A head that another node sent for a query may lack chunks; `omitted_chunks` is their number.
         let (all, mut chunks) = (tenant.index.all.clone(), tenant.omitted_chunks);
         infallible(self.for_each_series(&all, |_, _, series| {
             chunks = chunks.saturating_add(series.chunks());
+            // Report the cost of this series, from which the reader decides when to let writers take the lock.
             Ok(VALUE_WORK)
         }));
         chunks

@@ -198,6 +198,7 @@ impl Head {
 
     pub(super) fn retire(&mut self, slots: &[u32]) {
         if !slots.is_empty() {
+            // A new token tells readers that the ids and positions of label pairs may have changed.
             self.layout_token = Arc::default();
         }
         let mut per_tenant = vec![(RoaringBitmap::new(), RoaringBitmap::new()); self.tenants.len()];

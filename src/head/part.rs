@@ -88,6 +88,7 @@ impl HeadReader<'_> {
     ) -> Result<HeadPart, E> {
         let mut builder = HeadPartBuilder { admit, series: 0, sections: Vec::new(), text: String::new() };
         self.extract(&mut builder, kind, matchers, range)?;
+        // A `Counts` part contains no chunks, so it carries their number instead.
         let omitted_chunks = (kind == HeadPartKind::Counts).then(|| self.chunks());
         let mut sections = vec![part_head_section(self.head(), builder.series, kind)];
         if let Some((_, tenant)) = self.current() {
@@ -177,8 +178,8 @@ impl HeadReader<'_> {
 
 /// Builds the `Head` section, with which every part starts.
 fn part_head_section(head: &Head, series: u32, kind: HeadPartKind<'_>) -> SnapshotSection {
-    // A part is already filtered by range, so it omits the windows by which readers would filter it again.
-    // Only `Counts` needs them, for `Head::windows`.
+    // Readers use a head's list of windows to filter by time. A part is already filtered, so it omits that list. Only
+    // `Counts` needs the list, for `Head::windows`.
     let windows = if kind == HeadPartKind::Counts { head.windows.list() } else { &[] };
     let mut section = SnapshotSection::new(SectionTag::Head);
     let out = &mut section.inline_bytes;

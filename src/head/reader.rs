@@ -26,7 +26,8 @@ pub(super) const SLICE_WORK: usize = 4096;
 /// Cost of copying one series out of the head.
 pub(super) const SERIES_WORK: usize = 32;
 
-/// List items per slice. A slice with fewer items is the last, so a scan ends even if the list keeps growing.
+/// List items per slice. A scan stops after the first slice that finds fewer items. It does not pause and look again,
+/// because writers could keep adding items.
 pub(super) const ITEMS_PER_SLICE: usize = SLICE_WORK / SERIES_WORK;
 
 /// Cost of examining a label value, in addition to its bytes.

@@ -1,7 +1,7 @@
 //! One series: its open chunk, its sealed chunks and its optional state.
 //!
 //! *Invariants:* the open chunk is in either the float encoder or the histogram encoder, never in both. The float
-//! encoder tracks the newest in-order timestamp for both. `SeriesExtra::starts` covers only the open chunk.
+//! encoder tracks the newest in-order timestamp for both.
 //!
 //! *Not here:* labels as text (`index`), deciding whether to accept a sample (`append`).
 
@@ -29,6 +29,7 @@ impl HeadChunk {
 #[derive(Debug, Default)]
 pub(super) struct SeriesExtra {
     pub(super) histograms: Option<Box<HistogramEncoder>>,
+    /// The start (created) timestamps of the samples in the open chunk.
     pub(super) starts: StartRuns,
     pub(super) ooo: Vec<OooBuffer>,
 }

@@ -150,6 +150,7 @@ impl Deleter {
         let (deadline, mut last_error) = (meta.clock.monotonic() + TIMEOUT, "it has no replica".to_owned());
         while meta.clock.monotonic() < deadline {
             let state = meta.views.current();
+            // A shard of an old epoch that was removed, or has flushed all its samples, has nothing to delete.
             if !state.has_group(group) || state.emptied.contains(&group) {
                 return Ok(ApplyDeletesReply { is_flushed: true });
             }
@@ -185,6 +186,7 @@ impl Deleter {
         loop {
             // The head must hold every series whose samples were acknowledged before the delete.
             shard.group.read_index().await.map_err(to_error)?;
+            // The shard's ledger records the last delete that it applied, and the sequence number of its last flush.
             let (applied, flushed) = {
                 let ledger = &shard.state.read().ledger;
                 (ledger.last_delete(&tenant), ledger.flushed)

@@ -109,7 +109,7 @@ impl Importer<'_> {
             is_done: sequence.is_some_and(|sequence| sequence % 2 == 1),
             sequence: sequence.map_or(0, |sequence| sequence | 1),
             longest_block_ms: limits.longest_block_ms(),
-            // Use the retention of rollups, which may be longer: they are computed from the raw samples.
+            // Use the tenant's longest retention. A sample that is too old to be kept raw may still belong in a rollup.
             oldest_ms: limits.retention_ms().map_or(i64::MIN, |retention_ms| now.saturating_sub(retention_ms)),
             newest_ms: now.saturating_add(limits.creation_grace_period.as_millis() as i64),
         }
@@ -193,8 +193,9 @@ impl Importer<'_> {
         Err(overtaken(self.tenant))
     }
 
-    /// Builds the catalog entries of a block. Like a history block, it takes the current time as its sequence, so for a
-    /// duplicate timestamp the sample that is already stored wins.
+    /// Builds the catalog entries of a block of the import with this `sequence`. The block's tags get the current time
+    /// as their sequence number, as in a history block. For a duplicate timestamp the lower number wins, so the sample
+    /// that is already stored stays.
     fn files_of(
         &self,
         view: &TableView,
@@ -227,7 +228,7 @@ impl Importer<'_> {
         })
     }
 
-    /// Makes readers that cannot reach meta wait for `version`.
+    /// Announces `version` to all shards. Queries learn it from there, so they see the import even while meta is down.
     async fn publish(&self, version: u64) -> Result<(), Error> {
         self.ingest.history.announce(self.tenant, version).await.map_err(to_error)
     }

@@ -10,6 +10,8 @@
 //! v1 topology   nodes (id, name, zone) | shard map
 //! ```
 //!
+//! *Terms:* the *recorded time* is the last wall clock time stored in meta. Retention uses it to detect clock jumps.
+//!
 //! *Invariants:* every version stays readable. The encoder writes the lowest version from 3 upwards that can hold the
 //! state. The state gets a recorded time (v4) or spread tenants (v5) only once every node supports them, so every node
 //! can read the snapshot. A corrupt snapshot is rejected entirely.

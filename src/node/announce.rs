@@ -138,7 +138,8 @@ impl Announcer {
         matches!(self.meta.propose(Command::Join(join)).await, Ok(MetaReply::Joined { .. }))
     }
 
-    /// Announces through other nodes. While meta's leader sends to this node's old address, this node knows no leader.
+    /// Announces through other nodes. After its address has changed, this node cannot propose to meta itself: the
+    /// leader still sends to the old address, so this node does not learn who leads.
     async fn announce_via_peers(&self, state: &State) -> Result<bool, String> {
         let addresses = state.nodes.values().filter(|node| node.id != self.me.node() && !node.grpc.is_empty());
         let addresses = addresses.map(|node| node.grpc.clone()).chain(self.others());

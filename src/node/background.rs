@@ -169,6 +169,7 @@ impl Sweeper {
         }
     }
 
+    /// Asks meta to drop the flush sequence numbers of shards whose epoch has been removed.
     async fn forget_retired_flushes(&self) {
         let state = self.meta.views.current();
         if state.protocol_level() >= protocol::FORGOTTEN_FLUSHES

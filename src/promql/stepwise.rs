@@ -1,5 +1,7 @@
 //! Determines whether a query's steps are independent, so that they can be cached and combined across time ranges.
 //!
+//! *Terms:* the *reserved* labels are `__name__`, `__type__` and `__unit__`. Name removal drops all three.
+//!
 //! *Invariants:* the analysis is conservative. In an accepted query, a step has the same series, bit-identical values
 //! and the same annotations regardless of the other steps, provided that:
 //! - name removal is not delayed;

@@ -64,8 +64,9 @@ impl Host {
         }
     }
 
-    /// Installs a snapshot. If the replica has meanwhile received the snapshot's last entry, only marks that entry
-    /// committed: after an install, openraft would consider the log shorter than it is.
+    /// Installs a snapshot, unless the replica has meanwhile received the last entry that the snapshot covers. In that
+    /// case it is enough to mark that entry as committed. An install would make openraft treat the log as shorter than
+    /// it is.
     async fn install_or_commit(
         &self,
         raft: &Raft,

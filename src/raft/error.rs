@@ -1,7 +1,8 @@
 //! Errors of the replicated log.
 //!
-//! *Invariants:* a failed proposal may still take effect only after [`RaftError::Unknown`], or if its replica stopped
-//! or failed while it was in flight. [`RaftError::Fatal`] means that this node must stop.
+//! *Invariants:* a proposal that returns an error has no effect, with two exceptions: it may still be applied if the
+//! error is [`RaftError::Unknown`], or if its replica stopped or failed while it was in flight. [`RaftError::Fatal`]
+//! means that this node must stop.
 
 use std::io;
 

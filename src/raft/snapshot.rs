@@ -129,7 +129,7 @@ impl Snapshots {
     /// Makes a received snapshot the group's current one, unless a newer one exists. Blocks.
     pub(crate) fn adopt(&self, snapshot: SnapshotFile) -> io::Result<SnapshotFile> {
         let Some(temp) = &snapshot.temporary else {
-            // The file belongs to another replica in this process, so copy it.
+            // A sender in the same process passes its own snapshot file instead of streaming it, so copy that file.
             return self.save(&snapshot.meta, |out| io::copy(&mut snapshot.reader(), out).map(drop));
         };
         self.rename_into_place(&temp.path, &snapshot.meta)?;

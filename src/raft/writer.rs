@@ -56,7 +56,8 @@ pub(crate) enum LogOpKind {
     /// Rewrites existing entries so that their old segment can be deleted.
     CarryOver(Vec<Entry>),
     Vote(Vote),
-    /// Holds the removed slots until the frame is durable, so that their segments are not deleted earlier.
+    /// Holds the index records of the removed entries until the frame is durable, so that their segments are not
+    /// deleted earlier.
     TruncateAfter(Option<LogId>, VecDeque<EntrySlot>),
     Purged(LogId, VecDeque<EntrySlot>),
     Created,

@@ -196,7 +196,7 @@ impl AlertmanagerTarget {
             let (transitions, alerts): (Vec<_>, Vec<_>) =
                 payloads.map(|(key, (transitions, alert))| ((key, transitions), alert)).unzip();
             if !notifier.has_recent_pulse() {
-                // Annotations were slow or the process was paused, so another node may own these alerts by now.
+                // Building the payloads took long, or the process was paused. Another node may own these alerts by now.
                 self.queue.lock().extend(keys);
                 self.is_sending.store(false, Ordering::Release);
                 continue;

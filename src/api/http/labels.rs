@@ -33,6 +33,7 @@ pub(super) async fn series(
     params: Params,
 ) -> Result<Response, ApiError> {
     params.check_well_formed()?;
+    // This check ignores a `match[]` that appears only in a multipart body.
     if !params.has_outside_multipart("match[]") {
         return Err(ApiError::new(ErrorType::BadData, "no match[] parameter provided"));
     }

@@ -1,6 +1,7 @@
 //! Instant and range queries; formatting and parsing of PromQL.
 //!
-//! *Invariants:* checks, limits and error texts are those of Prometheus' API.
+//! *Invariants:* checks, limits and error texts are those of Prometheus' API. This module adds only the check of the
+//! parameter `resolution`, and a length limit for queries that it parses itself.
 //!
 //! *Not here:* evaluation (`query`), JSON of values (`api::http::json`).
 

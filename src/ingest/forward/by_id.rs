@@ -53,6 +53,7 @@ impl PartById {
         }
         let section_reply = read_append_reply(&reply.section_reply, 1).ok()?.pop()?;
         let mut outcome = WriteOutcome::default();
+        // The leader may have removed a series from its head meanwhile. Its id is then unknown, so it needs its labels.
         let retired = self.known.tally_reply(request, &section_reply, &mut outcome);
         // A failure of the attachment is not classified here. If it persists, resending the rows reports it.
         let attached = reply.attached.as_deref().filter(|attached| attached.failure.is_none());

@@ -1,5 +1,7 @@
 //! Operations on native histograms: arithmetic, quantiles, fractions and trimming.
 //!
+//! *Terms:* a *cell* is the count of one bucket, kept as a plain or a compensated sum.
+//!
 //! *Invariants:* operations do not modify their operands. Malformed histograms may give meaningless results, but never
 //! panic.
 //!

@@ -1,5 +1,8 @@
 //! Builds a plan from an AST.
 //!
+//! *Terms:* an *invariant* expression has the same value at every step. To *hoist* it is to evaluate it at the first
+//! step only, and to repeat that value.
+//!
 //! *Invariants:* an explicit stack replaces recursion, so a query of any depth can be planned.
 //!
 //! *Not here:* duration arithmetic (`duration`) and type checks (`check`), which both run earlier.
@@ -260,6 +263,7 @@ impl PlanBuilder<'_> {
             Entry::Vacant(slot) => {
                 requests.push(SelectRequest {
                     matchers: matchers.to_vec(),
+                    // `sight` tells storage which samples the steps read.
                     sight: SampleSelection { range, windows: read_windows },
                 });
                 *slot.insert(requests.len() - 1)

@@ -36,8 +36,8 @@ pub struct HoursRequest {
 }
 
 impl HoursRequest {
-    /// `unplanned_ms` is the part of the query's span that this plan does not cover, because it is cached or
-    /// evaluated in another slice.
+    /// `unplanned_ms` is the part of the query's span that this plan does not cover, because its steps are cached
+    /// or another plan evaluates them.
     fn new(windows: &Windows, aggregates: Aggregates, is_instant: bool, unplanned_ms: i64) -> Option<Self> {
         if windows.grid.is_empty() {
             return None;
@@ -97,6 +97,7 @@ impl Plan {
             let request = match op {
                 Op::RangeCall { function, range, .. } if !range.anchored && !range.smoothed => {
                     let aggregates = HourKernel::new(*function, range.windows.range).map(|kernel| kernel.aggregates());
+                    // `lost` is set if the function needs the amounts that a counter lost in its resets.
                     // Summaries record a reset only where the value falls, so they miss resets from start timestamps.
                     let aggregates = aggregates.filter(|aggregates| !(aggregates.lost && uses_start_timestamps));
                     aggregates.and_then(|aggregates| {

@@ -151,8 +151,8 @@ fn by_fragment(fragments: &[Fragment], responses: Vec<Vec<Partial>>) -> Partials
 }
 
 impl Querier {
-    /// Returns a tenant's map and its shards without a local replica; `None` if all are local or several epochs are
-    /// live.
+    /// Returns the shards that a tenant uses, and those among them that have no local replica. Returns `None` if all
+    /// are local or several epochs are live.
     fn missing_shards(&self, local: &LocalShards, tenant: &TenantId) -> Option<(meta::TenantMap, BTreeSet<ShardId>)> {
         let tenant_map = sole_shard_map(&self.meta.current(), tenant)?;
         let is_missing =
@@ -230,6 +230,7 @@ impl FragmentClient<'_> {
         let mut replies = (self.call)(node, EvaluateRequest { shard_ids, ..self.request.clone() });
         let mut charge_guard = ChargeGuard::new(self.budget);
         let mut reader = Reader::new(self.shapes.clone());
+        // Use the shorter of the two idle timeouts: the query can still fall back to local evaluation.
         while let Some(reply) = next(&mut replies, self.budget, MAX_IDLE_POLLS[0]).await? {
             let reply = reply.map_err(|e| RemoteReadError::Retryable(Error::new(e.kind(), e.to_string())))?;
             if let Some(failure) = reply.failure {

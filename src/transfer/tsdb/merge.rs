@@ -47,7 +47,8 @@ pub(super) fn merge(into: &mut Columns, other: &Columns) {
     }
 }
 
-/// Appends sample `i` of `from` to `to`. `previous` is the index in `from` of the last sample of `to`, if it has one.
+/// Appends sample `i` of `from` to `to`. If the last sample of `to` also came from `from`, `previous` is its index
+/// there; otherwise `previous` is `None`.
 fn copy(from: &Columns, i: usize, previous: Option<usize>, to: &mut Columns) {
     let (t, follows_predecessor) = (from.timestamps[i], previous.is_some_and(|previous| previous + 1 == i));
     match from.histogram(i) {

@@ -1,5 +1,9 @@
 //! Runs one pipeline on several threads.
 //!
+//! *Terms:*
+//! - *helper*: a thread that computes series in addition to the query's own thread.
+//! - *batch*: here, series that are decoded from a block together. Batch 0 means that a series is decoded alone.
+//!
 //! *Invariants:*
 //! - Helpers compute *runs* of consecutive series. The query thread consumes finished runs strictly in series order, so
 //!   sums, annotations, statistics and errors are bit-identical to those of a single thread.

@@ -1,5 +1,10 @@
 //! Pipelines: stream series from a leaf through per-sample stages to a consumer.
 //!
+//! *Terms:*
+//! - *leaf*: the first operation of a pipeline. It turns each input series into a column with one value per step.
+//! - *stage*: an operation that then transforms each value independently, such as `abs` or `* 2`.
+//! - *helper*: an additional thread that computes series for the query.
+//!
 //! *Invariants:* series are consumed in the order that storage reads most cheaply, each with its rank in label order.
 //! That order, and therefore sums, errors and statistics, does not depend on the number of threads.
 //!
@@ -31,7 +36,7 @@ pub type RankedSeries = (u32, InputSeries);
 /// Ranks stored series and sorts them into read order.
 pub fn in_reading_order(series: Vec<SelectedSeries>) -> Vec<(u32, SelectedSeries)> {
     let mut ranked: Vec<(u32, SelectedSeries)> = (0u32..).zip(series).collect();
-    // The sort is stable, so series with the same `place` stay in label order.
+    // `place` is the position in storage. The sort is stable, so series with the same position stay in label order.
     ranked.sort_by_key(|(_, s)| s.place);
     ranked
 }
@@ -119,7 +124,7 @@ impl Pipeline {
         Self { series: series.into_iter(), worker: Worker::new((leaf, node), stages, options) }
     }
 
-    /// Marks series as `dropped` instead of removing their names.
+    /// Delays the removal of metric names until the end of the query. Operations then only set `Series::dropped`.
     pub fn delay_removal(&mut self) {
         self.worker.rules.removal = NameRemoval::Delayed;
     }
@@ -188,6 +193,7 @@ impl Pipeline {
         context: &mut Context<'_>,
         mut take: impl FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        // The query thread computes this many series alone, to estimate the cost of the rest.
         let initial_series = context.helpers.cut.first;
         let (mut out, mut stats) = (Series::default(), Seen::default());
         loop {
@@ -202,6 +208,7 @@ impl Pipeline {
                 return parallel::run(series, &mut self.worker, share, context, &mut take);
             }
             let Some(next) = self.series.next() else { return Ok(()) };
+            // Compute this series on the query thread.
             let read = one(&mut self.worker, next, &mut out, context, &mut take)?;
             stats.add(read, &out);
         }
