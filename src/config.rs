@@ -10,7 +10,7 @@
 //!
 //! *Terms:*
 //! - *key*: a setting's dotted path, such as `query.timeout`.
-//! - *section*: a struct of related settings.
+//! - *section*: a struct of related settings (unrelated to a section of a log entry).
 //! - *origin*: the file line, variable or flag that set a value.
 //!
 //! *Flow:*

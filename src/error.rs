@@ -1,7 +1,7 @@
 //! Error kinds, classified by what the caller should do next.
 //!
-//! Every module has its own `thiserror` enum; each maps to a [`Kind`] through [`HasKind`], and only `api::reply` turns
-//! a kind into a status code.
+//! Every module has its own `thiserror` enum; each maps to a [`Kind`] through [`HasKind`], and only `api::http::reply`
+//! turns a kind into a status code.
 //!
 //! *Invariants:* the kind is set where the error is created, and never inferred from a message.
 //!

@@ -257,6 +257,7 @@ impl RunningNode {
                 let _ = transfer_leadership().await;
             }
         });
+        // Reject new writes.
         self.ingest.gate.close();
         if tokio::time::timeout(SNAPSHOT_TIMEOUT / 4, &mut self.http).await.is_err() {
             tracing::warn!("connections still open, closing them");

@@ -35,7 +35,7 @@ use recorder::Recorder;
 /// Initial and maximum slots per query. A job halves its count after a failed query of several slots, and doubles it
 /// after any other query.
 const SLOTS_PER_QUERY: [i64; 2] = [250, 11_000];
-/// Samples are stored once their [`Batch::weight`] reaches this.
+/// Samples are stored once their [`Batch::weight`], their cost measured in float samples, reaches this.
 const BATCH_WEIGHT: usize = 500_000;
 /// A rule is abandoned after this many consecutive failed evaluations: it is unlikely to succeed on later data.
 const MAX_CONSECUTIVE_FAILURES: usize = 100;

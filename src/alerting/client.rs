@@ -1,4 +1,5 @@
-//! Client of the alerting group for any node with a replica: proposes to the leader and reads the local state.
+//! Client of the alerting group, usable on any node with a replica. It proposes to the leader and reads the local
+//! state.
 //!
 //! *Invariants:* a reply means that the leader has applied the command. The local state may lag behind;
 //! [`Client::barrier`] waits for it to catch up.
@@ -48,6 +49,7 @@ impl Client {
         }
     }
 
+    /// Returns a client of the alerting group. It reuses meta's client type, which forwards to any group's leader.
     fn group_client(&self) -> Result<meta::Client, Error> {
         let message = "this node has no replica of the alerting group yet: the group is created once all nodes \
                    run a release that evaluates rules";

@@ -63,7 +63,7 @@ impl CommandReply for () {
     }
 }
 
-/// A number of groups, or the result of an HA election.
+/// The number of rule groups that were deleted, or the result of an election between the replicas of an HA pair.
 impl CommandReply for u64 {
     fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, *self);
@@ -159,6 +159,7 @@ impl SetFiles {
         let group = |r: &mut ByteReader<'_>| Ok((GroupKey::read(r)?, Definition::read(r)?));
         let groups = (0..r.count("groups")?).map(|_| group(r)).collect::<Result<_, Malformed>>()?;
         state.files.insert(node, digest);
+        // `define` replaces the rule groups that match the predicate with the given ones.
         state.define(index, |key| key.origin == GroupOrigin::File, groups);
         Ok(reply(Ok(())))
     }

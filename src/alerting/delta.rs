@@ -57,7 +57,8 @@ impl<'a> LabelDictionary<'a> {
     }
 }
 
-/// Appends `rule` as a delta against `before`.
+/// Appends `rule` as a delta against `before`. `written_t` is the timestamp of the rule's newest samples, and `ended`
+/// lists the series that get a stale marker there. An alert's `result` is the label set that the query returned.
 pub(super) fn put_rule(out: &mut Vec<u8>, before: &RuleState, rule: &RuleState) {
     put_time(out, rule.evaluated_at);
     put_varint(out, rule.duration_us);

@@ -79,6 +79,7 @@ impl RuleEvaluation<'_> {
     /// Treats all pending and firing alerts as present, so that samples still missing after an outage resolve no alert.
     /// A pending alert that the query did not return makes no progress towards `for`: its condition is unconfirmed.
     fn keep_absent_alerts_active(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
+        // `gap` is the latest run of skipped slots. `alerts_before` has already discounted the time up to its end.
         let last = self.group.rules[self.rule_index].evaluated_at.max(self.group.gap.map(|gap| gap.to));
         for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
             if present_labels.insert(labels.clone()) && alert.state() == AlertState::Pending {
@@ -116,6 +117,7 @@ impl RuleEvaluator {
         slot: i64,
         batch: Range<usize>,
     ) -> Result<Vec<RuleState>, Error> {
+        // A rule that has never been evaluated is alone in its batch, and runs as an ordinary query.
         let batch_results = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
             let queries = rules[batch.clone()].iter().map(|rule| Arc::clone(&rule.query)).collect();
             let at = slot - group.definition.query_offset_ms;
@@ -164,7 +166,8 @@ impl RuleEvaluator {
         let duration_us = (query_time + self.clock.monotonic().saturating_sub(started_at)).as_micros() as u64;
         let evaluated = RuleState { evaluated_at: Some(eval.slot), duration_us, ..RuleState::default() };
         Ok(match outcome {
-            // After the query offset grows, `t` may not be newer than the last samples. Write none for this slot.
+            // After the query offset grows, `t` may not be newer than the last samples (`written_t`). Write none for
+            // this slot.
             Ok((_, alerts)) if before.written_t >= Some(t) => {
                 RuleState { alerts, written_t: before.written_t, series: before.series.clone(), ..evaluated }
             }
@@ -372,7 +375,7 @@ fn series_of(group: &RuleGroup, rule_index: usize, rule: &CompiledRule, state: &
     }
 }
 
-/// Fills in `ended` with the series that no rule of the step produces any more.
+/// Fills in `ended`, the series that get a stale marker, with those that no rule of the step produces any more.
 fn mark_ended_series(group: &RuleGroup, rules: &[CompiledRule], at: StepPosition, states: &mut [RuleState]) {
     let range = group.definition.step(at.step);
     let t = Some(at.slot - group.definition.query_offset_ms);

@@ -40,8 +40,8 @@ use crate::rules::compiled::CompiledRule;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
 const MAX_SLEEP_MS: i64 = 10_000;
-/// An evaluation starts at the next multiple of the group's interval divided by this. Groups then share wake-ups and
-/// log syncs, which dominate the cost of a small group.
+/// The start of an evaluation is rounded up to a multiple of `interval / START_ALIGNMENT_DIVISOR`. Groups then share
+/// wake-ups and log syncs, which dominate the cost of a small group.
 const START_ALIGNMENT_DIVISOR: i64 = 30;
 /// Limits the delay that this alignment adds to a group with a long interval.
 const MAX_START_ALIGNMENT_MS: i64 = 1000;
@@ -49,7 +49,7 @@ const MAX_START_ALIGNMENT_MS: i64 = 1000;
 const PULSE_POLL_INTERVAL_MS: i64 = 100;
 /// A group that is further behind than this skips to its newest slot instead of catching up.
 const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
-/// The slots of an outage are skipped, except those less than this before its end. Remote-write senders deliver the
+/// The slots of an outage are skipped, except those in its last `OUTAGE_TOLERANCE_MS`. Remote-write senders deliver the
 /// samples from an outage late, so queries at the skipped slots would find nothing.
 const OUTAGE_TOLERANCE_MS: i64 = 10_000;
 /// Time allowed after an outage for senders to deliver their backlog.
@@ -58,10 +58,12 @@ const SENDER_GRACE_MS: i64 = 10_000;
 /// An evaluation that is this late logs a warning.
 const LAG_WARNING_MS: i64 = 60_000;
 
-/// Size limits for the results of a step. The first applies until all nodes support parts, the second afterwards.
-const MAX_RESULT_BYTES: [usize; 2] = [32 << 20, 512 << 20];
+/// Size limit for the results of a step.
+const MAX_RESULT_BYTES: usize = 512 << 20;
+/// The limit until all nodes support parts.
+const MAX_UNSPLIT_RESULT_BYTES: usize = 32 << 20;
 
-/// Larger results are split into parts of this size.
+/// Results above this size are split into parts of this size.
 pub(crate) const PART_BYTES: usize = 1 << 20;
 
 /// The dependencies shared by all rule group tasks.
@@ -87,6 +89,7 @@ pub(crate) type GroupRunner = fn(Arc<RulerContext>, GroupKey) -> BoxFuture<'stat
 pub(crate) fn run_group(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
         while let Some((group, rules)) = context.load_group(&key).await {
+            // `position` is the group's last decided step.
             if let Some(last) = group.position {
                 context.writer.write(&key, &group, last).await;
             }
@@ -150,7 +153,7 @@ impl RulerContext {
             };
             let mut decision = Decide::new(base.clone(), &group, at, &results);
             let mut results = results;
-            let max_bytes = MAX_RESULT_BYTES[usize::from(self.supports_parts())];
+            let max_bytes = if self.supports_parts() { MAX_RESULT_BYTES } else { MAX_UNSPLIT_RESULT_BYTES };
             if decision.bytes() > max_bytes {
                 results =
                     group.failed_results(at, &format!("the results of this step take more than {max_bytes} bytes"));

@@ -26,9 +26,11 @@ use crate::model::{NodeId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
 const VERSION: u8 = 1;
-/// The snapshot format that appends the received parts of large decisions (`parts`). Used only if there are any.
+/// The snapshot format that adds incomplete decisions: a large decision arrives as several entries, its *parts*.
+/// Written only if there are such parts.
 const VERSION_WITH_PARTS: u8 = 2;
-/// Adds elected HA replicas after the decision parts. Written only if any replica is elected.
+/// The format that also stores the elected replica of each HA pair of Prometheus servers. Written only if any replica
+/// is elected.
 const VERSION_WITH_ELECTIONS: u8 = 3;
 
 /// Called with the state after each entry.
@@ -198,6 +200,7 @@ fn encode_group(key: &GroupKey, group: &RuleGroup) -> Vec<u8> {
     put_varint(&mut out, group.removed_series.len() as u64);
     group.removed_series.iter().for_each(|labels| put_labels(&mut out, labels));
     group.log.put(&mut out);
+    // `put_rule` writes the difference between two states, so starting from the default writes the whole state.
     group.rules.iter().for_each(|rule| put_rule(&mut out, &RuleState::default(), rule));
     out
 }

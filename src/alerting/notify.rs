@@ -327,7 +327,9 @@ impl Notifier {
         Some(TrackedAlert { group: Arc::clone(group), rules: Arc::clone(rules), alert, queued_at: *at })
     }
 
-    /// Builds the Alertmanager payload of an alert. Returns `None` if it is gone or dropped by relabelling.
+    /// Builds the Alertmanager payload of an alert, and returns it with the times at which the alert fired and
+    /// resolved. Returns `None` if it is gone or dropped by relabelling. `set` is one entry of the `alertmanagers`
+    /// setting.
     async fn describe(&self, key: &AlertKey, set: &AlertmanagerSet) -> Option<(AlertTransitions, Value)> {
         let TrackedAlert { group, rules, alert, queued_at } = self.find(key)?;
         let rule = rules.get(key.rule)?;

@@ -20,13 +20,14 @@ pub(crate) struct Owners(Vec<NodeId>);
 
 impl Owners {
     pub(crate) fn of(state: &State) -> Self {
+        // `now_ms` is the median of the nodes' clocks, as reported in their pulses.
         let now = state.now_ms().unwrap_or(0);
         let checks_clocks = state.nodes.len() >= 3;
         let is_in_sync = |wall_ms: i64| !checks_clocks || (wall_ms - now).abs() <= CLOCK_TOLERANCE_MS;
         Self(state.nodes.iter().filter(|(_, pulse)| is_in_sync(pulse.wall_ms)).map(|(node, _)| *node).collect())
     }
 
-    /// The owner of a group, or `None` if no node is alive.
+    /// The owner of a rule group, or `None` if no node is eligible.
     pub(crate) fn owner_of(&self, key: &GroupKey) -> Option<NodeId> {
         let mut name = Vec::new();
         key.put(&mut name);

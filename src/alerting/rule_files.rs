@@ -94,8 +94,8 @@ impl RuleFiles {
         Ok(paths)
     }
 
-    /// Reads the files and proposes their groups if they changed or `force` is set. Does nothing if `rule_files` is
-    /// empty.
+    /// Reads the files and proposes their groups if they changed or `force` is set. Proposes nothing if `rule_files` is
+    /// empty. The metrics record the time of a successful load, or `None` for invalid files.
     pub async fn load(&self, client: &Client, force: bool) -> Result<(), Error> {
         if self.patterns.is_empty() {
             self.metrics.record_reload(Some(client.meta.clock.now_ms()));
@@ -138,6 +138,7 @@ impl RuleFiles {
         let groups = read.map_err(|message| Error::new(Kind::Invalid, message))?;
         let (count, mut files) = (groups.len(), SetFiles { node: self.me, digest: 0, groups });
         files.digest = xxh3_128(&files.encode());
+        // Wait for the local replica to catch up, so that it has the digest of this node's last proposal.
         client.barrier().await?;
         let previous_digest = client.state.read().files.get(&self.me).copied();
         let is_new = match previous_digest {

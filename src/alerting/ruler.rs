@@ -53,7 +53,8 @@ struct RulerState {
     tasks: JoinSet<()>,
     /// When the last pulse was proposed.
     last_pulse_at: Option<Duration>,
-    /// The time since which all shards have been available, ignoring brief elections.
+    /// The time since which all shards have been available, ignoring brief elections. Pulses report it, because earlier
+    /// slots may lack samples.
     available_since_ms: Option<i64>,
     /// The time since which some shard has had no leader.
     leaderless_since: Option<Duration>,
@@ -91,6 +92,7 @@ impl Ruler {
             context.notifier.last_pulse().is_some_and(|at| now.saturating_sub(at) < OUTAGE_THRESHOLD);
         let has_leaders = self.shards.all().iter().all(|shard| shard.group.leader().is_some());
         let now_ms = context.clock.is_synchronised().then(|| context.clock.now_ms());
+        // Take over the start of availability from the live nodes, so that a restart does not look like an outage.
         let since = now_ms.map(|now| context.client.state.read().inherited_availability_ms(now));
         ruler_state.update_availability((has_recent_pulse, has_leaders), now, since);
         let Some(group) = context.client.group() else { return ruler_state.stop(context) };

@@ -47,7 +47,7 @@ pub struct State {
     pub groups: BTreeMap<GroupKey, Arc<RuleGroup>>,
     /// The pieces received so far of results that are too large for one entry (`parts`).
     pub parts: BTreeMap<GroupKey, PendingParts>,
-    /// The elected replica of each HA cluster.
+    /// For each HA pair of Prometheus servers, the server whose samples are accepted.
     pub elected: BTreeMap<HaClusterKey, ElectedReplica>,
 }
 
@@ -80,6 +80,7 @@ pub struct RuleGroup {
     pub rules: Vec<RuleState>,
     /// Series of removed rules. The next decision marks them stale.
     pub removed_series: Vec<Labels>,
+    /// Recent changes of alerts and attempts to send them (not the Raft log).
     pub log: AlertLog,
 }
 
@@ -257,7 +258,7 @@ impl State {
     }
 
     /// Whether every node has a fresh pulse. Until then, `available_since_ms` may be too late, because it ignores nodes
-    /// without one. Such a node either sends another pulse or is evicted.
+    /// without one. Such a node either sends another pulse or is removed from `nodes`.
     pub fn all_pulses_fresh(&self, now: i64) -> bool {
         self.nodes.values().all(|pulse| pulse.now_ms >= now - PULSE_VALIDITY_MS)
     }

@@ -1,5 +1,8 @@
 //! Caches the results of template queries, so that notifications and the API show the values that the evaluation saw.
 //!
+//! *Terms:* a *template query* is a call of `query` in an alert's label or annotation template. The *source tenants*
+//! are the tenants whose data a rule group reads.
+//!
 //! *Invariants:* a result is keyed by timestamp, source tenants and query text. A result that was evicted or is too
 //! large to cache is queried again, and may then differ.
 //!

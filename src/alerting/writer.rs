@@ -1,4 +1,4 @@
-//! Writes decided samples to the shards.
+//! Writes rule results to the shards, once the alerting group has committed (*decided*) them.
 //!
 //! *Invariants:* only samples held in the replicated state are written, so repeating a write is idempotent. If two
 //! rules of a step produce the same series, the first wins.
@@ -77,6 +77,7 @@ fn build_batch(tenant: &TenantId, group: &RuleGroup, at: StepPosition, rules: Ra
     let t = at.slot - group.definition.query_offset_ms;
     for rule_index in rules {
         let rule = &group.rules[rule_index];
+        // `written_t` is the timestamp of the rule's newest samples. If it differs, this slot produced none.
         if rule.written_t != Some(t) {
             continue;
         }

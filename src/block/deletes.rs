@@ -1,6 +1,6 @@
 //! The Parquet file that describes a delete request. It tells SQL readers which samples are deleted but still stored.
 //!
-//! Nodes never read it: the catalog holds the same information.
+//! Nodes never read the file: the catalog holds the same information.
 
 use std::sync::Arc;
 

@@ -1,5 +1,11 @@
 //! The directory of a row group of samples or histograms: the scalar columns that map series to rows, decoded.
 //!
+//! *Terms:*
+//! - *hours file*: the file of a rollup that holds the hourly summaries.
+//! - `scale` and `mul`: a row of decimals stores integers, and each value is `integer × mul ÷ 10^scale`.
+//! - `forms`: for each field of a summary (such as min, max or sum), whether the row stores it as decimals, as doubles
+//!   or not at all.
+//!
 //! *Invariants:* `series` ascends strictly; all columns have one entry per row.
 //!
 //! *Not here:* the list columns, which hold the values (`reader`).

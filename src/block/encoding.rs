@@ -1,8 +1,8 @@
 //! Parquet writer properties for each kind of file, and helpers that write a column page by page.
 //!
-//! *Invariants:* in samples and timelines files, the caller chooses the page boundaries of lists, a scalar column takes
-//! one page per row group, and `created` (the start timestamps) is the only list with statistics. No host name or
-//! wall-clock time goes into a file.
+//! *Invariants:* no host name or wall-clock time goes into a file. In samples and timelines files, the caller chooses
+//! the page boundaries of list columns, and every other (*scalar*) column takes one page per row group. The only list
+//! column with statistics there is `created`, the start timestamps.
 //!
 //! *Not here:* column definitions (`schema`), column contents (`samples`, `timelines`, `series`, `histograms`).
 //!
@@ -87,7 +87,7 @@ pub(crate) fn properties(kind: FileKind, level: i32) -> Result<WriterProperties>
     Ok(builder.build())
 }
 
-/// Configures the columns shared by samples and histograms.
+/// Configures the columns shared by the files with a row per series and slice: samples, histograms and hours.
 fn slice_properties(p: WriterPropertiesBuilder, zstd: Compression) -> WriterPropertiesBuilder {
     let p = with_scalar_column(p, "series_id", Encoding::DELTA_BINARY_PACKED);
     let p = with_scalar_column(p, "timeline_id", Encoding::DELTA_BINARY_PACKED);

@@ -30,7 +30,7 @@ pub enum Error {
         #[source]
         source: parquet::errors::ParquetError,
     },
-    /// The caller's `AllocationCheck` rejected an allocation.
+    /// The caller's `AllocationCheck` callback rejected an allocation, for example because of a query's memory limit.
     #[error("{0}")]
     Refused(#[source] crate::error::Error),
 }

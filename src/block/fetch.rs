@@ -129,6 +129,7 @@ impl OpenFile {
             match (index.offset_index(i), rows) {
                 (Some(pages), RowSet::Some(rows)) => {
                     let pages = pages.page_locations();
+                    // The bytes before the first data page are the dictionary page, which every data page needs.
                     if let Some(first) = pages.first().map(|p| p.offset.max(0) as u64).filter(|f| *f > start) {
                         byte_ranges.push(start..first);
                     }
@@ -152,7 +153,8 @@ impl OpenFile {
         pages.into_iter().flatten().map(|page| page.first_row_index).collect()
     }
 
-    /// Fetches byte ranges, coalescing those that are close together.
+    /// Fetches byte ranges, coalescing those that are close together. The result holds only the fetched parts of the
+    /// file.
     pub(crate) async fn fetch(&self, mut wanted: Vec<Range<u64>>) -> Result<SparseFile> {
         wanted.sort_unstable_by_key(|r| r.start);
         let mut merged: Vec<Range<u64>> = Vec::new();

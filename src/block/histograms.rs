@@ -26,7 +26,7 @@ use crate::model::{Histogram, ResetHint, Span};
 pub(crate) struct HistogramRows {
     pub(crate) rows: SliceRows,
     histograms: Vec<Arc<Histogram>>,
-    /// Concatenated start timestamps of the rows that have any; 0 means that a sample has none.
+    /// Start timestamps (the column `created`), concatenated over the rows that have any. 0 marks a sample without one.
     created: Vec<i64>,
     has_created: Vec<bool>,
 }

@@ -31,7 +31,7 @@ pub(super) enum Field {
     Min,
     Max,
     Sum,
-    /// The sum of the values before counter resets.
+    /// The sum of the last values before each counter reset. A counter's increase is `last - first + lost`.
     Lost,
 }
 
@@ -59,7 +59,8 @@ impl Field {
         }
     }
 
-    /// The value that a null list stands for. It is right for most counters, and for constant series.
+    /// The value that a null list stands for. It is right for most counters, and for constant series. `First` is always
+    /// stored, so its value here is never used.
     #[inline(always)]
     pub(super) fn implied(self, hour: &Summary) -> f64 {
         match self {

@@ -9,8 +9,8 @@
 
 use std::ops::Range;
 
-/// The definition levels of a null list, a null element and a value. The level of an empty list is omitted, because
-/// empty lists are never written.
+/// The definition levels of a null list, a null element and a value; `None` where the column's type rules that case
+/// out. Empty lists have no level here, because they are never written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ListShape {
     /// Bit width of a level.

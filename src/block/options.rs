@@ -53,7 +53,7 @@ impl WriterOptions {
         Self { slice_ms, page_rows, ..self }
     }
 
-    /// Adapts the options to a rollup that spans `length_ms`. It has few samples, so one slice covers the period.
+    /// Adapts the options to a rollup that spans `length_ms`. It has few samples, so one slice covers the whole block.
     pub fn for_rollup(self, length_ms: i64) -> Self {
         let (row_group_rows, page_rows) = if length_ms <= DAY_MS { (4096, 32) } else { (1024, 4) };
         Self { slice_ms: length_ms, row_group_rows, page_rows, ..self }

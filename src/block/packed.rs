@@ -195,8 +195,8 @@ impl PackedSelection {
 }
 
 /// Returns the index of the first series of each batch. A batch ends after [`MAX_BATCH_SERIES`] series, or at a page
-/// boundary after [`MIN_BATCH_SERIES`]. Only the first column of each plan is examined, so a series without data in
-/// that column never starts a batch, and a batch can be too long.
+/// boundary after [`MIN_BATCH_SERIES`]. Only the pages of each plan's first column are examined. A series without data
+/// in that column never starts a batch, so a batch can exceed the maximum; `split_large_batches` corrects that.
 fn batch_starts(files: &[PackedFile]) -> Vec<usize> {
     let mut starts = vec![0];
     let (mut start, mut last_page) = (0, None);
@@ -233,6 +233,7 @@ pub struct PackedSeries {
     /// Deleted time ranges.
     hidden: Option<Arc<TimeRanges>>,
     packed: Arc<PackedSelection>,
+    /// Index of this series in `packed`.
     at: usize,
 }
 

@@ -1,7 +1,9 @@
 //! Reads hourly summaries, which stay encoded until they are consumed.
 //!
-//! *Terms:* a *batch* is the selected rows of one page, which are decoded together. The module `hours` defines *hour
-//! timeline*, *form* and *implied*.
+//! *Terms:* a *hit* is a selected row of the hours file, and a *batch* is the hits of one page, which are decoded
+//! together. An *hour timeline* holds the first timestamp, last timestamp and sample count of each hour; series can
+//! share one. A row stores each field in one of three *forms*: as decimals, as doubles, or not at all, because it is
+//! *implied* by the first value, last value and count. The field `lost` sums the values before counter resets.
 //!
 //! *Invariants:* only the pages of the requested aggregates are fetched. A reader that consumes the series in block
 //! order holds one decoded batch at a time. An hour that a tombstone touches is left out as a whole.
@@ -47,6 +49,7 @@ struct HourTimeline {
 }
 
 struct Batch {
+    /// The Parquet row group.
     group: usize,
     /// A range of `FetchedHours::hits`.
     hits: Range<usize>,
@@ -75,6 +78,7 @@ pub struct PackedHours {
     pub len: usize,
     /// Series with the same number are decoded together.
     pub batch: usize,
+    /// The time ranges that tombstones have deleted from this series.
     hidden: Option<Arc<TimeRanges>>,
     fetched: Arc<FetchedHours>,
     /// Index into `FetchedHours::hits`.
@@ -85,12 +89,14 @@ pub struct PackedHours {
 #[derive(Debug, Clone)]
 pub struct RollupSeries {
     pub labels: Labels,
+    /// The samples of the last five minutes of each hour.
     pub tails: Columns,
     pub hours: Vec<Summary>,
 }
 
 impl BlockReader {
-    /// Fetches the hours of the matching series whose hash passes `wanted`, in block order.
+    /// Fetches the hours of the matching series whose hash passes `wanted`, in block order. `admit` receives the size
+    /// of each allocation in bytes, and may reject it.
     pub async fn select_hours(
         &self,
         matchers: &[Matcher],
@@ -284,6 +290,7 @@ fn gather(
     if row.len != timeline.len || !row.nulls.is_empty() {
         return Err(format!("a row has {} values for {} hours", row.len, timeline.len));
     }
+    // A decimal is stored as the integer `n` and means `n * mul / 10^scale`. Plain integers need no scaling.
     match hit.decimal.filter(|decimal| (decimal.scale, decimal.mul) != (0, 1)) {
         Some(decimal) => row.gather(&timeline.positions, out, |n| decimal.value(n)),
         None => row.gather(&timeline.positions, out, |n| n as f64),

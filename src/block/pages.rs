@@ -44,9 +44,9 @@ thread_local! {
 /// The list columns that this module decodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListKind {
-    /// The `value_i` column.
+    /// The `value_i` column: sample values as scaled integers.
     Decimals,
-    /// The `value_f` column.
+    /// The `value_f` column: sample values as doubles.
     Doubles,
     /// The `ts` column.
     Timestamps,
@@ -77,6 +77,7 @@ impl ListKind {
 /// A cursor over the values of one row.
 pub(super) struct RowValues<'a, 'p> {
     values: &'a mut PageValues<'p>,
+    /// Number of non-null values not yet consumed.
     left: usize,
     /// Number of elements, including nulls.
     pub(super) len: usize,

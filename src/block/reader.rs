@@ -50,6 +50,7 @@ pub struct BlockReader {
     exemplars: Option<Arc<OpenFile>>,
     pub(super) hours: Option<Arc<RowsFile>>,
     pub(super) hour_timelines: Option<Arc<OpenFile>>,
+    /// The time ranges that this reader hides, by row of the series index. They exist only in memory.
     pub(super) tombstones: Arc<Tombstones>,
 }
 
@@ -146,7 +147,8 @@ impl BlockReader {
         self.select_within(matchers, selection, &|_| Ok(())).await
     }
 
-    /// Like [`BlockReader::select_packed`], but `admit` can reject the memory for labels and for value pages.
+    /// Like [`BlockReader::select_packed`], but first passes the sizes of labels and value pages to `admit`, which can
+    /// refuse the memory and so fail the read.
     pub async fn select_within(
         &self,
         matchers: &[Matcher],
@@ -262,7 +264,8 @@ impl BlockReader {
         admit: &AllocationCheck<'_>,
     ) -> Result<Vec<PackedSeries>> {
         if let Some(windows) = selection.windows.as_mut().filter(|_| self.hides_anything()) {
-            // The newest sample of a query's window may be hidden, so its older samples are needed too.
+            // `newest` asks for only the newest sample of each PromQL window. That sample may be hidden, so the older
+            // ones are needed too.
             windows.newest = false;
         }
         admit(wanted.iter().map(|row| size_of::<PackedSeries>() + self.index.label_bytes(*row)).sum())?;

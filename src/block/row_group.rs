@@ -3,6 +3,9 @@
 //! *Terms:*
 //! - *hit*: a row of a selected series that overlaps the time range.
 //! - *plan*: the hits in one row group and the columns to read for them.
+//! - *timeline view*: the timestamps of a timeline that the query selects; its *runs* are their index ranges.
+//! - *decimal*: the scale and multiplier of a row whose values are stored as integers (column `value_i`). The other
+//!   rows store floats (`value_f`).
 //!
 //! *Invariants:* the samples of a series are appended in time order. Rows that overlap in time are corrupt.
 //!

@@ -209,6 +209,8 @@ pub fn file_schema(kind: FileKind, promoted: &[Arc<str>]) -> Schema {
         }
         FileKind::Samples => {
             fields.extend(slice());
+            // A row uses either `value_f` (doubles) or `value_i` (decimals: `integer × mul ÷ 10^scale`). `created`
+            // holds start timestamps.
             fields.push(optional("scale", DataType::Int8));
             fields.push(optional("mul", DataType::Int64));
             fields.push(optional("value_i", list(DataType::Int64, true)));
@@ -229,6 +231,7 @@ pub fn file_schema(kind: FileKind, promoted: &[Arc<str>]) -> Schema {
         FileKind::Hours => {
             fields.extend(slice());
             fields.extend([optional("scale", DataType::Int8), optional("mul", DataType::Int64)]);
+            // Two bits per value of a summary tell whether it is implied, stored as decimals or stored as doubles.
             fields.push(required("forms", DataType::Int32));
             for [decimals, doubles] in HOUR_COLUMNS {
                 fields.push(optional(decimals, list(DataType::Int64, true)));

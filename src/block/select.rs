@@ -33,7 +33,8 @@ pub(super) async fn fetch_rows(
     admit: &AllocationCheck<'_>,
 ) -> Result<PackedFile> {
     if kind == FileKind::Histograms {
-        // A counter reset hint refers to the preceding histogram, so also read the samples between the query's windows.
+        // `windows` limits the read to the time ranges that the query's steps use. Drop that limit, because a counter
+        // reset hint refers to the preceding histogram, which may lie between two such ranges.
         selection.windows = None;
     }
     let range = selection.range;

@@ -40,6 +40,7 @@ type PromotedColumns<'a> = HashMap<&'a str, usize>;
 /// Encodes the series file. Unused promoted labels get no column, since a missing column reads as null.
 ///
 /// If `tenant` is given, the hash column is omitted and the tenant's name is stored in the file's metadata instead.
+/// A reader can then compute each hash from the tenant and the labels. `level` is the zstd compression level.
 pub(crate) fn encode(
     rows: &[SeriesFileRow],
     block: &str,

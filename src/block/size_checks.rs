@@ -95,6 +95,7 @@ const MAX_HEADER_BYTES: usize = 4096;
 
 /// The number of values that the remaining pages of a column may hold.
 struct ValueBudget<'a> {
+    /// The name of the top-level column, for error messages.
     root: &'a str,
     values: u64,
 }

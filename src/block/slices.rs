@@ -49,7 +49,7 @@ impl SliceRows {
         self.push_span(series_id, (span, timestamps.len()), timeline_id, metric);
     }
 
-    /// Appends a row whose lists have `len` elements.
+    /// Appends a row that covers the time range `span`, and whose list columns have `len` elements each.
     pub(crate) fn push_span(
         &mut self,
         series_id: u32,

@@ -1,5 +1,7 @@
 //! A partially fetched file, exposed through the interface that Parquet decoders use.
 //!
+//! *Terms:* a *part* is one fetched byte range of the file.
+//!
 //! *Invariants:* a read is zero-copy if one part holds all the requested bytes; other reads may be copied.
 //!
 //! *Not here:* which parts are fetched (`fetch`).

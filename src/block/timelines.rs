@@ -60,8 +60,9 @@ impl Timelines {
         start..self.ends[i]
     }
 
-    /// Encodes a timelines file of `kind`, which has `columns` list columns: one for raw samples, three for a rollup.
-    /// Each interned timeline is split into `columns` equal parts, one for each column.
+    /// Encodes a timelines file of `kind`, which has `columns` list columns: one for raw samples, three for hourly
+    /// summaries (each hour's first timestamp, last timestamp and sample count). Each interned timeline is split into
+    /// `columns` equal parts, one for each column. `level` is the compression level.
     pub(crate) fn encode(&self, (kind, columns): (FileKind, usize), block: &ByteArray, level: i32) -> Result<Vec<u8>> {
         let mut file = encoding::new_file(&file_schema(kind, &[]), encoding::properties(kind, level)?)?;
         let mut group = file.next_row_group()?;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::index::SeriesIndex;
 use crate::model::{TimeRange, TimeRanges};
 
-/// The hidden ranges by series row.
+/// The hidden ranges of each series, keyed by its row in the block's series index.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Tombstones(BTreeMap<u32, Arc<TimeRanges>>);
 

@@ -27,13 +27,15 @@ impl BlockReader {
         Ok(usage)
     }
 
-    /// `columns` lists the file's value columns as `(name, has_decimals)`; only `value_i` holds decimals.
+    /// `columns` lists the file's value columns as `(name, has_decimals)`. Only `value_i` holds decimals, which are
+    /// values stored as scaled integers.
     async fn add_usage(&self, rows: &RowsFile, columns: &[(&str, bool)], usage: &mut [SeriesUsage]) -> Result<()> {
         let all: Vec<u32> = (0..usage.len() as u32).collect();
         for group in rows.load_overlapping(&all, TimeRange::all()).await? {
+            // A row group's directory gives the series and timeline of each row. A hit is a row of a requested series.
             let hits =
                 rows.directory(group).map(|directory| directory.hits(&all, TimeRange::all())).unwrap_or_default();
-            // Only the lengths of the timelines are needed.
+            // Only the lengths of the timelines are needed, so select an empty time range.
             let (ids, nothing) = (hits.iter().map(|hit| hit.timeline).collect(), TimeRange::new(0, -1).into());
             let timelines = read_timelines(self.timelines.as_deref(), &rows.file, ids, &nothing).await?;
             let samples_of = |timeline| timelines.get(&timeline).map_or(0, |timeline| timeline.len as u64);

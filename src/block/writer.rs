@@ -156,13 +156,16 @@ pub struct BlockWriter {
     series: Vec<SeriesFileRow>,
     /// Index of the first series in the buffered row groups.
     group_start: usize,
+    /// Number of values in the buffered row groups.
     group_values: usize,
     timelines: Timelines,
+    /// The buffered rows of floats, by slice. `histogram_rows` holds those of histograms.
     sample_rows: BTreeMap<i64, SampleRows>,
     histogram_rows: BTreeMap<i64, HistogramRows>,
     samples: Option<FileInProgress<File>>,
     histograms: Option<FileInProgress<ArrowWriter<Vec<u8>>>>,
     exemplars: Vec<(u32, Exemplar)>,
+    /// Only for rollups: the first timestamp, last timestamp and sample count of each hour, shared between series.
     hour_timelines: Timelines,
     hour_rows: HourRows,
     hours: Option<FileInProgress<File>>,
@@ -349,6 +352,7 @@ impl BlockWriter {
             files.push(self.series_file(min_ts, max_ts)?);
         }
         if self.timelines.len() > 0 {
+            // The 1 is the number of list columns: a raw timeline has only its timestamps.
             let bytes = self.timelines.encode((FileKind::Timelines, 1), &self.name, self.options.level)?.into();
             let (lo, hi) = self.timelines.bounds();
             let stats = FileBounds { min_ts: lo, max_ts: hi, ..FileBounds::default() };

@@ -38,6 +38,7 @@ pub struct FloatEncoder {
     v: f64,
     delta: u32,
     count: u16,
+    /// The number of unused bits in the last byte of `buf`.
     free: FreeBits,
     /// Leading zeros of the current XOR window; above 64 if there is no window yet.
     leading: u8,
@@ -144,6 +145,8 @@ impl FloatEncoder {
         // The count of leading zeros is stored in 5 bits.
         let (leading, trailing) = (xor.leading_zeros().min(31), xor.trailing_zeros());
         let fits_window = u32::from(self.leading) <= leading && u32::from(self.trailing) <= trailing;
+        // Costs are in bits, prefix included: 15 for a new window, 3 for a reused one, 4 for a decimal step, and 9 for
+        // a step that changes the scale.
         let new_window_cost = 15 + 64 - leading - trailing;
         let xor_cost = if fits_window {
             new_window_cost.min(3 + 64 - u32::from(self.leading) - u32::from(self.trailing))

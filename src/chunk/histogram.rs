@@ -42,11 +42,14 @@ const MAX_SAMPLES: usize = 128;
 #[derive(Debug, Clone, Default)]
 pub struct HistogramEncoder {
     buf: Vec<u8>,
+    /// The unused bits in the last byte of `buf`.
     free: FreeBits,
     count: u16,
     /// Whether the chunk encodes counts as integer deltas.
     integer: bool,
+    /// The newest timestamp.
     t: i64,
+    /// The distance between the two newest timestamps, the base of the next delta-of-delta (`dod`).
     delta: u32,
     decoded_bytes: usize,
     last: Option<Arc<Histogram>>,

@@ -11,6 +11,8 @@ use super::bits::{push_varint, take_varint};
 use super::{Error, StartRuns, float, histogram};
 use crate::model::{Columns, TimeRange};
 
+/// The header holds the kind (byte 0), the sample count (2..4), the time from the first to the last sample (4..8) and
+/// the first timestamp (8..16). See `format.md`.
 pub(super) const HEADER_LEN: usize = 16;
 /// Flag in the kind byte: start timestamps follow the payload.
 const HAS_STARTS: u8 = 0x80;

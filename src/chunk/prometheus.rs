@@ -1,4 +1,4 @@
-//! Encodes chunks in the Prometheus TSDB format for remote read clients. There is no decoder.
+//! Encodes chunks in the Prometheus TSDB format, for remote read and for exports. The decoder is in `transfer::tsdb`.
 //!
 //! *Invariants:*
 //! - A chunk holds at most [`MAX_SAMPLES`] samples of one kind.
@@ -179,7 +179,8 @@ impl HistogramState {
 #[derive(Debug, Clone, Copy)]
 struct Xor {
     bits: u64,
-    /// Leading and trailing zeros of the current XOR window, if any.
+    /// The leading and trailing zeros of the last XOR that was written with its own counts. Later XORs reuse these
+    /// counts while their set bits fit between them.
     window: Option<(u32, u32)>,
 }
 
@@ -326,7 +327,7 @@ impl BitWriter {
     }
 }
 
-/// Bit width of each varbit class.
+/// The bit width of each class of varbit, Prometheus' integer code in which a unary prefix selects the width.
 const VARBIT: [u32; 8] = [0, 3, 6, 9, 12, 18, 25, 56];
 
 #[cfg(test)]

@@ -171,6 +171,7 @@ impl ClusterClient {
             Command::Reshard { shards, wait } => {
                 self.change("reshard", vec![("shards", shards.to_string())]).await?;
                 print(&format!("started an epoch of {shards} shards; series move to them as old shards are sealed\n"))?;
+                // An epoch is retired once its shards are flushed and removed.
                 self.report_progress(ChangeGoal::Retired, wait, "earlier epochs are retired").await
             }
         }
@@ -191,6 +192,7 @@ impl ClusterClient {
             return Ok(());
         }
         let view = self.fetch_status().await?;
+        // A server that reports no protocol level is too old to make this check.
         match view.shortage_without(leaving_nodes).filter(|_| view.protocol_level.is_none()) {
             Some(shortage) => bail!("{shortage}. Start more nodes first, or confirm with --fewer-copies"),
             None => Ok(()),

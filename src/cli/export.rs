@@ -46,7 +46,8 @@ and counted.";
 
 /// The time spans that one read may cover, each a multiple of the one before.
 const SLICE_LENGTHS_MS: [i64; 5] = [60_000, 600_000, WINDOW_MS, DAY_MS / 3, DAY_MS];
-/// Each slice takes the longest span that is expected to hold at most this many samples, judging by the previous slice.
+/// A slice is the time span of one read. It takes the longest length that is expected to hold at most this many
+/// samples, judging by the previous slice.
 const TARGET_SAMPLES: i64 = 8_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -219,6 +220,7 @@ impl Reader<'_> {
                 Self::Bucket(source, runtime) => {
                     let request = SelectRequest { matchers: matchers.clone(), sight: slice.into() };
                     let mut selected = runtime.block_on(source.select(&request))?.series;
+                    // Reading the series in storage order is cheapest.
                     selected.sort_by_key(|series| series.place);
                     for mut series in selected {
                         let mut samples = Columns::default();

@@ -144,6 +144,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         return print_plan(&client, &pending);
     }
     let (mut progress, mut total) = (Progress::new(), ImportCounts::default());
+    // The progress bar weighs each source by its approximate number of samples.
     let weight: u64 = pending.iter().map(|(source, _)| source.weight()).sum();
     let mut weight_done = 0;
     for (source, _) in &pending {

@@ -45,6 +45,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     if log.segments() == 0 {
         bail!("the log in {} has no segments. {}", args.data_dir.display(), log.repair_blocker().unwrap_or_default());
     }
+    // One report per Raft group, with the numbers of its intact and lost entries.
     let recoveries = log.check()?;
     if log.torn_bytes() > 0 {
         print(&format!(
@@ -70,6 +71,7 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
     match args.command {
         Command::Check => {
             print(&recoveries.iter().map(format_losses).collect::<String>())?;
+            // `repair_blocker` gives the reason why this log cannot be repaired, if there is one.
             match log.repair_blocker() {
                 None => bail!("the log is damaged: `metrolith log repair` keeps the intact entries"),
                 Some(reason) => bail!("the log is damaged; {reason}"),

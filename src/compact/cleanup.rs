@@ -6,6 +6,8 @@
 //!   It is *finished* when it is removed from the table, because nothing is left for it to hide.
 //! - *rank*: a block's place in commit order. For duplicate timestamps, the sample of the lowest rank wins.
 //! - *expiry mark*: a tag of a block that identifies the retention rules already applied to it.
+//! - To *retag* a block is to change its tags in the catalog without rewriting its files.
+//! - A *quarantined* block could not be read earlier, so the compactor skips it.
 //!
 //! *Flow:*
 //! 1. Make every shard apply the live deletes, in case a request was interrupted.
@@ -90,6 +92,7 @@ impl Compactor {
         self.clean_up(tenant, true, &lease).await
     }
 
+    /// Runs the three steps of the module's flow for one tenant. `is_forced` skips `REWRITE_DELAY_MS`.
     pub(super) async fn clean_up(
         &self,
         tenant: &TenantId,
@@ -111,7 +114,8 @@ impl Compactor {
         if is_flushed? { self.finish(tenant, newest.version).await } else { Ok(()) }
     }
 
-    /// Whether retention rules have made series expire in any block at `now`.
+    /// Whether retention rules have made series expire in any block at `now`, which is `None` if this pass skips
+    /// retention.
     pub(super) fn has_expired_series(&self, table: &TableSnapshot, now: Option<i64>) -> bool {
         let removal = now.map(|now| Removal::Expired { limits: self.config.limits_of(table.tenant()), now });
         removal.is_some_and(|removal| !self.blocks_to_rewrite(table, &removal).is_empty())
@@ -175,6 +179,7 @@ impl Compactor {
                 continue;
             }
             let inputs = self.open_without(view, std::slice::from_ref(&block), removal).await?;
+            // Only the version of the table's newest delete is taken from `view.tags`, so its argument is irrelevant.
             let deletes_applied = view.tags(0).deletes_applied.max(block.tags.deletes_applied);
             let tags = BlockTags { deletes_applied, expiry_mark: removal.expiry_mark(&block), ..block.tags.clone() };
             if !inputs.iter().any(|input| input.reader.hides_anything()) {

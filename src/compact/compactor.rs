@@ -127,7 +127,8 @@ impl Compactor {
     pub async fn run(self: Arc<Self>) {
         loop {
             let mut remaining = self.options.interval;
-            // Record the time in meta before the first flush: retention pauses if data predates the first record.
+            // Retention guards against clock jumps by comparing the time with the one last recorded in meta, and pauses
+            // if it finds data but no record. So record the time before the first flush.
             while self.views.current().time.is_none() && remaining > RECORD_TIME_RETRY_INTERVAL {
                 tokio::time::sleep(RECORD_TIME_RETRY_INTERVAL).await;
                 remaining -= RECORD_TIME_RETRY_INTERVAL;
@@ -241,7 +242,8 @@ impl Compactor {
         result: Result<T, CompactError>,
     ) -> Result<Option<T>, CompactError> {
         match result {
-            // A plan that includes a quarantined block would be repeated for ever, so its failure ends the pass.
+            // If the block is already quarantined, planning again would repeat the failure for ever, so the error is
+            // returned instead.
             Err(CompactError::Block { block, source })
                 if matches!(source.kind(), Kind::Corrupt | Kind::NotFound)
                     && !self.quarantined.lock().contains_key(&block) =>
@@ -272,8 +274,11 @@ impl Compactor {
         let quarantined = self.quarantined.lock().keys().cloned().collect();
         let (limits, now) = (self.config.limits_of(table.tenant()), self.clock.now_ms());
         // A tenant in one shard has only twelve flushes a day, too few to be worth merging before the day is over.
+        // It therefore skips interim jobs, whose output would be merged again with the rest of the day.
         let state = self.views.current();
         let is_small = state.tenant_map(state.shard_map, table.tenant()).home.is_some();
+        // Retention limits the time span of a raw block, and allows longer spans for older blocks, whose short-lived
+        // series have expired.
         limits.block_lengths(false).into_iter().find_map(|(min_age_ms, longest_ms)| {
             let ended_by_ms = if min_age_ms == 0 { i64::MAX } else { now.saturating_sub(min_age_ms) };
             let eligibility = Eligibility { ended_by_ms: ended_by_ms.min(eligibility.ended_by_ms), ..eligibility };

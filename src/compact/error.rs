@@ -12,7 +12,7 @@ use crate::{meta, store};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CompactError {
-    /// An input block cannot be read. It is quarantined if it is corrupt or missing.
+    /// An input block cannot be read. If it is corrupt or missing, it is quarantined: later compactions skip it.
     #[error("block {block}: {source}")]
     Block { block: BlockName, source: block::Error },
     /// The new block cannot be written.
@@ -20,7 +20,7 @@ pub(crate) enum CompactError {
     Write(block::Error),
     #[error("{0}")]
     Store(#[from] store::Error),
-    /// A proposal to meta, or a read barrier, failed.
+    /// A proposal to meta failed, or the wait for this node's replica of meta to catch up.
     #[error("{0}")]
     Raft(#[from] RaftError),
     /// Meta refused the commit.

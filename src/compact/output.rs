@@ -31,7 +31,7 @@ pub(super) struct Output {
 
 /// The properties of the blocks that replace a set of inputs.
 pub(super) struct OutputSpec {
-    /// The tags, except for the range and the number of samples.
+    /// The blocks' metadata in the catalog (Delta tags). `upload` fills in the time range and the number of samples.
     pub tags: BlockTags,
     /// Length of the period, in milliseconds.
     pub length: i64,

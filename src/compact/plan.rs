@@ -140,6 +140,7 @@ fn jobs_of_length(
         let ingested_count = blocks.iter().filter(|block| is_ingested(block)).count();
         if blocks.len() > MAX_INPUTS && ingested_count > 1 {
             blocks.retain(is_ingested);
+            // The rank of an ingested block is its position in commit order.
             blocks.sort_by_key(|block| block.rank());
             blocks.truncate(MAX_INPUTS);
         }

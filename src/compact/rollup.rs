@@ -6,7 +6,7 @@
 //!
 //! *Flow:*
 //! 1. Stream the series of a unit's stored rollups, and those of its raw blocks in the stale hours.
-//! 2. Summarise the raw samples, and let them replace the stored hours.
+//! 2. Summarise the raw samples. The results replace the stored hours, unless raw samples of an hour have expired.
 //! 3. Commit the new rollups, remove the old ones and mark the raw blocks as rolled up, all at once.
 //!
 //! *Invariants:* a stored hour without raw samples is kept, so rollups survive the expiry of raw blocks. Merging
@@ -43,6 +43,7 @@ impl Compactor {
         // Skip the current day even with `Eligibility::ALWAYS`: its rollups would be outdated at once.
         let now = self.clock.now_ms();
         let eligibility = Eligibility { ended_by_ms: eligibility.ended_by_ms.min(now), ..eligibility };
+        // A block is quarantined after the compactor has failed to read it.
         let is_readable = |block: &Block| !self.is_quarantined(block);
         summary_job(table, eligibility, &is_readable).or_else(|| {
             limits.block_lengths(true).into_iter().find_map(|(min_age_ms, longest_ms)| {
@@ -94,6 +95,7 @@ impl Compactor {
             .stored
             .iter()
             .flat_map(|block| block.pending_deletes().filter_map(|delete| delete.range.intersection(block.tags.range)));
+        // A pending delete leaves the summaries valid if it matches none of the rollups' series.
         let hides_anything = stored.iter().any(|input| input.reader.hides_anything());
         let stale = unit.clone().with_stale(unit.stale.iter().chain(deleted.filter(|_| hides_anything))).stale;
         let raw = view.table.blocks_in(RAW, unit.range()).filter(|block| stale.overlaps(block.tags.range));

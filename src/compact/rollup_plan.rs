@@ -71,6 +71,7 @@ pub(super) fn summary_job(
     eligibility: Eligibility,
     is_readable: &dyn Fn(&Block) -> bool,
 ) -> Option<RollupJob> {
+    // Only ingested blocks have an epoch. A recent compaction does not indicate that more data will arrive.
     let is_quiet =
         |block: &Block| block.tags.epoch.is_none() || table.written_ms(block) <= Some(eligibility.quiet_since_ms);
     let has_ended =

@@ -14,10 +14,12 @@ use super::{ByteSize, LoadedConfig};
 const MEMORY_BUDGET_PERCENT: u64 = 70;
 
 impl LoadedConfig {
-    /// Scales defaults down if together they exceed the available memory. Returns the changed settings and values.
+    /// Scales the default memory settings down if all memory settings together exceed `MEMORY_BUDGET_PERCENT` of
+    /// `memory_bytes`. Returns the changed settings and values.
     pub fn fit_into(&mut self, memory_bytes: u64) -> Vec<(&'static str, String)> {
         let config = &mut self.config;
         // A node-wide limit must not drop below the limit for one query or one request body; `validate` requires this.
+        // `origins` has a key for each setting that was set explicitly.
         let explicit_query_limit =
             if self.origins.contains_key("query.max_bytes") { config.query.max_bytes } else { ByteSize(0) };
         let (min_query_total, min_inflight) =

@@ -177,6 +177,7 @@ impl Reload {
             }
         }
         unapplied.retain(|setting, value| to.get(setting) != Some(value));
+        // `values_of` lists only scalar settings, so compare the maps and nested structs separately.
         let structured = [
             ("alerting", old.alerting != new.alerting),
             ("external_labels", old.external_labels != new.external_labels),
@@ -188,6 +189,7 @@ impl Reload {
             tracing::warn!(settings, "these changed settings only take effect once this node is restarted");
         }
         (inner.set_log_level)(&effective.log.level);
+        // A setting that keeps its startup value also keeps its origin (the file line, variable or flag that set it).
         let mut origins = loaded.origins.clone();
         for key in unapplied.keys() {
             match previous.loaded.origins.get(key) {

@@ -1,6 +1,7 @@
 //! Retention: how long a tenant keeps each series, as raw samples and as rollups.
 //!
-//! *Terms:* a *keep* is a retention period in milliseconds; [`FOREVER`] if the series never expires.
+//! *Terms:* a *keep* is a retention period in milliseconds; [`FOREVER`] if the series never expires. The settings that
+//! end in `_1h` apply to rollups, which hold hourly summaries.
 //!
 //! *Invariants:* the first rule that matches a series decides, and `retention` applies to all other series. Rollups
 //! are never kept shorter than raw samples.
@@ -127,6 +128,7 @@ impl Limits {
         }
     }
 
+    /// The retention of raw samples and of rollups: one pair for each rule, and a last one for all other series.
     fn periods(&self) -> impl Iterator<Item = (Duration, Duration)> {
         self.retention_rules.0.iter().map(|rule| (rule.keep, rule.keep_1h)).chain([(self.retention, self.retention_1h)])
     }
@@ -144,7 +146,8 @@ impl Limits {
         self.periods().map(|periods| keep_of(periods, is_rollup)).max().filter(|keep| *keep != FOREVER)
     }
 
-    /// The age in milliseconds at which nothing is left of any series.
+    /// The age in milliseconds at which the raw samples and rollups of all series have expired; `None` if some never
+    /// do.
     pub fn retention_ms(&self) -> Option<i64> {
         self.longest_keep_ms(true)
     }

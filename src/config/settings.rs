@@ -60,7 +60,8 @@ section! {
         /// How long a node may be unreachable before its replicas move to other nodes.
         replace_after: Duration = secs(600), within secs(5), hours(240);
         /// Long-term storage: a directory, `s3://bucket/prefix`, `gs://…` or `az://…`. Credentials come from the usual
-        /// environment variables. For a new node, empty means `file://<data_dir>/bucket`, or the cluster's bucket if `join` is set.
+        /// environment variables. For a new node, empty means `file://<data_dir>/bucket`, or the cluster's bucket if
+        /// `join` is set.
         bucket: String = String::new();
         /// The id of a cluster that is gone for good. A new cluster takes over its bucket, with all the data in it.
         take_over_bucket: String = String::new();

@@ -277,7 +277,8 @@ fn with_key<E: serde::de::Error>(key: &str, error: &E) -> E {
 }
 
 impl ConfigVisitor<'_> {
-    /// Rejects a limit set under both of its names; otherwise one would silently decide which data is deleted.
+    /// Rejects a limit set under both its Mimir name and its Metrolith name. Otherwise one of the two values would
+    /// silently decide which data is deleted.
     fn check_not_duplicate<E: serde::de::Error>(&self, tenant: Option<&String>, key: &str, line: u64) -> Result<(), E> {
         let is_same = |entry: &&RawSetting| entry.tenant.as_ref() == tenant && entry.key == key;
         match self.out.entries.iter().find(is_same) {

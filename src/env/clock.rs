@@ -25,8 +25,8 @@ pub trait Clock: Send + Sync + 'static {
     fn now_ms(&self) -> i64;
     /// Time since some fixed moment of this process.
     fn monotonic(&self) -> Duration;
-    /// Like [`Self::now_ms`], but the latest plausible time, since two nodes may disagree. A sample is in the future
-    /// only if it is after this time.
+    /// The latest plausible wall time. It is after [`Self::now_ms`] if the nodes' clocks disagree. A sample counts as
+    /// being in the future only if it is after this time.
     fn latest_ms(&self) -> i64 {
         self.now_ms()
     }

@@ -1,7 +1,8 @@
 //! Appends one sample and returns its verdict: whether the sample was stored, and if not, why.
 //!
 //! *Terms:* a sample is *in order* if it is newer than all others of its series, and *late* otherwise, whether or not
-//! its window is closed. An *entry* is the log entry being applied.
+//! its window is closed. An *entry* is the log entry being applied. `ooo` stands for out-of-order. A *slot* is the
+//! position of a series in the head's slab.
 //!
 //! *Flow:*
 //! 1. Look up the series and reject the sample if it is too old.
@@ -87,6 +88,7 @@ impl Head {
             return Some(Verdict::TooOld);
         };
         series.last_sample_minute = self.minute;
+        // `floats.last_t()` is the time of the series' newest sample, even if that sample is a histogram.
         if t <= series.floats.last_t() {
             // Fast path for a retried request, as long as no newer sample has arrived.
             if t == series.floats.last_t() && !series.floats.is_empty() {
@@ -100,6 +102,7 @@ impl Head {
             && series.floats.len() < MAX_CHUNK_SAMPLES
             && series.floats.bytes() < MAX_CHUNK_BYTES;
         if !fits_open_chunk {
+            // Deferred samples came first, so they get the remaining windows before this sample may open one.
             if late.may_reach_window_limit(&self.windows) {
                 self.apply_late(late);
                 return self.append_float_row(id, sample, ooo_limit_ms, (row, late));
@@ -109,6 +112,7 @@ impl Head {
             }
             start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
         }
+        // `extra` holds the rarely used parts of a series: start timestamps, histograms and out-of-order samples.
         if start != 0 || series.extra.is_some() {
             push_start(series, &mut self.series_bytes, start);
         }
@@ -161,6 +165,7 @@ impl Head {
         let len = encoder.bytes();
         encoder.push(t, h);
         let added_bytes = encoder.bytes() - len;
+        // The float encoder tracks the newest timestamp for both kinds of sample.
         series.floats.set_last_t(t);
         // Memory use may fall: the encoder keeps the newest histogram, and a stale marker has no buckets.
         self.series_bytes = self.series_bytes + series.heap_bytes() - before;

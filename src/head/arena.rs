@@ -79,6 +79,7 @@ impl Slab {
 
 #[derive(Debug)]
 struct IdPage {
+    /// Number of ids in this page that have a slot.
     live: u32,
     slots: [u32; IDS_PER_PAGE],
 }

@@ -1,7 +1,7 @@
 //! Looks up a series by label set, with one table entry per series and without reading the series itself.
 //!
 //! *Invariants:*
-//! - Every series has one entry, keyed by its series hash.
+//! - Every series has one entry, keyed by its series hash: the stable hash of tenant and labels (`model::labels`).
 //! - The fingerprint of a label set is a second hash, with a seed private to this process. [`SeriesLookup::find`]
 //!   returns the wrong series only if both hashes collide: one chance in 2⁶⁴ for label sets crafted to have equal
 //!   series hashes, and one in 2¹²⁸ otherwise.
@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 struct LookupEntry {
     fingerprint: u64,
     id: u32,
+    /// The position of the series in the slab, the head's array of series.
     slot: u32,
 }
 

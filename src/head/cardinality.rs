@@ -40,7 +40,8 @@ impl HeadReader<'_> {
     ) -> Result<LabelPairs, E> {
         let selected = (!matchers.is_empty()).then(|| self.matching(matchers));
         let mut admitted_bytes = 0;
-        // `next` is the index of the next value of the last name.
+        // The scan runs in slices, between which writers can take the lock. It resumes at value number `next` of the
+        // last name in `out.names`.
         let (_, mut pairs) = self.scan_index(<(usize, LabelPairs)>::default, |tenant, (next, out)| {
             for _ in 0..ITEMS_PER_SLICE {
                 let name = out.names.len().checked_sub(1).map(|at| &tenant.index.names_from(at, 1)[0]);

@@ -2,7 +2,9 @@
 //!
 //! *Terms:*
 //! - *series id*: identifies a series in log entries. It is the same on all replicas and never reused.
-//! - *slot*: the position of a series in the slab. It is local to the replica and may change.
+//! - *slot*: the position of a series in the *slab*, the array that stores all series. It is local to the replica and
+//!   may change.
+//! - *canonical*: a label set encoded as one string (`model::labels`).
 //!
 //! *Flow:* label set → series id (`by_labels`) → slot (`ids`) → series (`slab`).
 //!
@@ -102,7 +104,8 @@ pub struct Head {
 }
 
 impl Head {
-    /// Creates an empty head. `seed` must be random and private to this process: see [`SeriesLookup`].
+    /// Creates an empty head. `seed` keys a hash of label sets in [`SeriesLookup`]. It must be random and private to
+    /// this process, so that clients cannot craft collisions.
     pub fn new(options: HeadOptions, seed: u64) -> Self {
         Self {
             options,

@@ -60,6 +60,7 @@ impl MemSeries {
                 kept.append_where(&decoded, |t| !range.contains(t));
             }
             windows.subtract(window, generation, (chunk.len() - kept.len()) as u64);
+            // An out-of-order buffer serves here only to encode the remaining samples as chunks.
             let mut rest = OooBuffer::new(window, generation);
             rest.add_columns(&kept);
             rest.pack().into_iter().for_each(|chunk| self.push_sealed(chunk, generation));

@@ -97,6 +97,7 @@ impl MemSeries {
         if self.window == window && self.generation == generation {
             out.extend(self.open_chunk());
         }
+        // `ooo` holds the series' buffers of out-of-order samples.
         for buffer in self.extra.iter().flat_map(|e| &e.ooo) {
             if buffer.window == window && buffer.generation == generation {
                 out.extend(buffer.pack());
@@ -196,9 +197,11 @@ impl Head {
         true
     }
 
+    /// Removes the series at these positions of the slab from the head and its indexes.
     pub(super) fn retire(&mut self, slots: &[u32]) {
         if !slots.is_empty() {
-            // A new token tells readers that the ids and positions of label pairs may have changed.
+            // Readers release the lock between pieces of work. A new token tells them that the ids and positions of
+            // label pairs may have changed meanwhile.
             self.layout_token = Arc::default();
         }
         let mut per_tenant = vec![(RoaringBitmap::new(), RoaringBitmap::new()); self.tenants.len()];

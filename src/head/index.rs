@@ -1,5 +1,8 @@
 //! One tenant's inverted index: interned (name, value) pairs and their postings.
 //!
+//! *Terms:* a pair's *postings* are the ids of the series that have it. A *label list* is the pair ids of one series,
+//! in order of name. The *canonical form* is the encoding of a label set as one string.
+//!
 //! *Invariants:* a pair exists as long as some series has it; its id may be reused afterwards. Names are not removed.
 //!
 //! *Not here:* evaluating matchers (`matching`), label lists of series (`arena`).
@@ -33,6 +36,7 @@ pub(super) struct InvertedIndex {
     names: Vec<InternedName>,
     by_name: HashTable<u32>,
     pairs: Vec<InternedPair>,
+    /// Ids of removed pairs, for reuse.
     free: Vec<u32>,
     by_pair: HashTable<u32>,
     /// All series of the tenant.
@@ -119,6 +123,7 @@ impl InvertedIndex {
     pub(super) fn add_series(&mut self, id: u32, canonical: &str, list: &mut Vec<u32>) {
         list.clear();
         self.all.insert(id);
+        // A roaring bitmap takes about two bytes per id.
         self.bytes += 2;
         for (name, value) in LabelIter::over(canonical) {
             let pair = self.intern(name, value);

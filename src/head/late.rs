@@ -1,7 +1,8 @@
 //! Applies the late samples of a log entry: duplicates and out-of-order samples.
 //!
 //! *Terms:* a sample is *late* if its series has a sample that is at least as new. Its *verdict* is the result of
-//! appending it.
+//! appending it. A *slot* is a series' index in the head's series storage (`slab`). `Ooo` means out of order. To *pack*
+//! out-of-order samples is to encode them into sealed chunks.
 //!
 //! *Invariants:* verdicts and stored samples are the same as if the entry's samples had been appended one by one. A
 //! chunk that overlaps late samples is decoded once for all of them, so the cost of an entry grows with its sample
@@ -164,6 +165,7 @@ impl MemSeries {
             let generation = windows.open(window);
             let new_samples =
                 || samples.iter().filter(|late| late.verdict == Verdict::Accepted).map(|late| &late.sample);
+            // A buffered sample counts as 16 bytes: a timestamp and a value.
             new_samples().for_each(|sample| windows.record(window, sample.t, 16));
             let buffers = &mut self.extra().ooo;
             let existing = buffers.iter().position(|b| b.window == window && b.generation == generation);

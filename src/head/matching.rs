@@ -1,5 +1,8 @@
 //! Evaluates label matchers against the index.
 //!
+//! *Terms:* a long read works in short *slices*, and lets a waiting writer take the lock between them (`pause`).
+//! `SLICE_WORK` is the cost allowed per slice, in bytes scanned; each label value costs its length plus `VALUE_WORK`.
+//!
 //! *Invariants:* an absent label is matched as `""`. Matchers with literal values run before matchers that need a scan.
 //!
 //! *Not here:* reading the series (`select`, `part`), filtering by time range (`select`).
@@ -14,7 +17,8 @@ use super::postings::Postings;
 use super::reader::{HeadReader, SLICE_WORK, VALUE_WORK};
 use crate::model::{METRIC_NAME, MatchOp, Matcher};
 
-/// With fewer candidate series than this per label value, scanning the series is faster than scanning the values.
+/// Scanning the candidate series is faster than scanning a label's values if there are fewer than this many candidates
+/// per value.
 const SCAN_VALUES_FACTOR: u64 = 2;
 
 /// Maximum number of literal values that a read looks up before it yields to writers.

@@ -24,6 +24,7 @@ pub(super) struct MetadataStore {
 }
 
 fn row_bytes(row: &MetadataRow) -> usize {
+    // 32 here and 96 in `put` are estimates of the allocation overhead per row and per metric.
     size_of::<MetadataRow>() + row.help.len() + row.unit.len() + 32
 }
 
@@ -90,6 +91,7 @@ impl HeadReader<'_> {
                 return Ok(());
             }
             last = end.cloned();
+            // Let a waiting writer take the lock; the scan resumes after `last`.
             self.pause();
         }
     }

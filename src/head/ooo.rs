@@ -28,12 +28,14 @@ pub(super) enum OooValue {
 #[derive(Debug, Clone)]
 pub(super) struct OooSample {
     pub(super) t: i64,
+    /// The start (created) timestamp; 0 means none.
     pub(super) start: i64,
     pub(super) value: OooValue,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct OooBuffer {
+    /// The window's number: its start time divided by its length.
     pub(super) window: i32,
     pub(super) generation: u32,
     samples: Vec<OooSample>,

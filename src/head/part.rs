@@ -1,5 +1,8 @@
 //! A head part: the extract of a head that another node needs for one read.
 //!
+//! *Terms:* a part has the format of a head's snapshot: a sequence of tagged, checksummed *sections* (unrelated to
+//! those of a log entry). A *frame* is a run of sections that is sent as one message.
+//!
 //! *Invariants:* a part decodes into a head. Repeating the read on that head, with the same matchers or none, returns
 //! the same series and chunks, in the same order, as the original read. Extracting shares sealed (immutable) chunks and
 //! copies everything else.
@@ -24,7 +27,7 @@ use crate::chunk::Chunk;
 use crate::chunk::bits::push_varint;
 use crate::model::{Matcher, MetadataRow, TimeRange};
 
-/// Size at which a [`SnapshotSection`] or a frame is full. A frame is a run of sections that is sent as one message.
+/// Size at which a [`SnapshotSection`] or a frame is full.
 const FRAME_BYTES: usize = 128 << 10;
 
 /// The read that a part is extracted for.
@@ -126,6 +129,7 @@ impl HeadReader<'_> {
                     if !chunks.is_empty() {
                         builder.series(head, tenant, series, &chunks)?;
                     }
+                    // The returned cost tells the reader when to yield to writers.
                     Ok(SERIES_WORK)
                 });
             }
@@ -183,11 +187,13 @@ fn part_head_section(head: &Head, series: u32, kind: HeadPartKind<'_>) -> Snapsh
     let windows = if kind == HeadPartKind::Counts { head.windows.list() } else { &[] };
     let mut section = SnapshotSection::new(SectionTag::Head);
     let out = &mut section.inline_bytes;
+    // The next series id: the series of a part are numbered from 1.
     push_varint(out, u64::from(series) + 1);
     push_varint(out, head.options.exemplars as u64);
     push_varint(out, head.options.metadata_metrics as u64);
     push_varint(out, windows.len() as u64);
     windows.iter().for_each(|w| push_window(out, w));
+    // A snapshot lists the next generation of each window here. A part takes no writes, so its list is empty.
     push_varint(out, 0);
     section
 }

@@ -25,7 +25,8 @@ impl Default for Postings {
 }
 
 impl Postings {
-    /// Adds an id, which must be the highest so far. Returns the estimated growth in heap bytes.
+    /// Adds an id, which must be the highest so far. Returns the estimated growth in heap bytes; a bitmap takes about
+    /// two bytes per id.
     pub(super) fn push(&mut self, id: u32) -> usize {
         match self {
             Self::Inline { len, ids } if usize::from(*len) < INLINE => {

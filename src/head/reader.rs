@@ -26,8 +26,8 @@ pub(super) const SLICE_WORK: usize = 4096;
 /// Cost of copying one series out of the head.
 pub(super) const SERIES_WORK: usize = 32;
 
-/// List items per slice. A scan stops after the first slice that finds fewer items. It does not pause and look again,
-/// because writers could keep adding items.
+/// The number of items that a scan of an index list visits per slice. A slice with fewer items is the last one: if the
+/// scan paused and looked for more, writers could keep it running forever.
 pub(super) const ITEMS_PER_SLICE: usize = SLICE_WORK / SERIES_WORK;
 
 /// Cost of examining a label value, in addition to its bytes.
@@ -56,7 +56,7 @@ pub struct HeadReader<'a> {
     tenant: &'a TenantId,
 }
 
-/// The positions of label names and values changed during a read.
+/// The error of a read during which label names or values moved to other positions in the index.
 pub(super) struct LayoutChanged;
 
 impl<'a> HeadReader<'a> {
@@ -111,6 +111,7 @@ impl<'a> HeadReader<'a> {
         let (mut layout_token, mut state) = (Arc::clone(&self.head().layout_token), init());
         loop {
             let Some((head, tenant)) = self.current() else { return Ok(state) };
+            // The head replaces its `layout_token` whenever it reorders the lists.
             if !Arc::ptr_eq(&layout_token, &head.layout_token) {
                 (layout_token, state) = (Arc::clone(&head.layout_token), init());
             }

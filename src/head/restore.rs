@@ -246,8 +246,10 @@ impl Restorer {
         let newest = self.head.tenants[tenant as usize].newest;
         let slot = self.head.insert_series(id, TenantIdx(tenant), hash, canonical);
         let Some(series) = self.head.slab.get_mut(slot) else { return Ok(()) };
+        // The float encoder tracks the series' newest timestamp, even if the series holds histograms.
         series.floats.set_last_t(take_zigzag(data)?);
-        // Estimate the idle time from how far the series is behind the tenant's newest sample.
+        // Estimate the idle time from how far the series is behind the tenant's newest sample. The head's minute
+        // counter restarts at 0 and wraps, so the last sample's minute is counted back from 0.
         let minutes_behind = newest.saturating_sub(series.floats.last_t()) / 60_000;
         series.last_sample_minute = 0u16.wrapping_sub(minutes_behind.clamp(0, i64::from(u16::MAX / 2)) as u16);
         for _ in 0..take_varint(data)? {
@@ -260,6 +262,7 @@ impl Restorer {
             _ => return Err(SectionError::Malformed("an open-chunk flag is neither 0 nor 1")),
         }
         for _ in 0..take_varint(data)? {
+            // Out-of-order (`ooo`) samples have one buffer per window and generation.
             let mut buffer = OooBuffer::new(take_window(data)?, take_u32(data)?);
             let mut columns = Columns::default();
             for _ in 0..take_varint(data)? {

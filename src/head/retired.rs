@@ -1,5 +1,5 @@
 //! Remembers recently written series that a flush *retired*: it took all their samples and removed them from the head.
-//! Stores their hashes, grouped by the minute of their last sample.
+//! They still count as active series. This module stores their hashes, grouped by the minute of their last sample.
 //!
 //! *Terms:* a retired series *returns* when a new sample recreates it in the head.
 //!

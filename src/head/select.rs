@@ -1,5 +1,9 @@
 //! Selects samples, labels and exemplars by matchers and time range.
 //!
+//! *Terms:* a *pair* is an interned label name and value, with the postings of its series. A long read works in
+//! *slices* and yields to writers between them; `SERIES_WORK` is the share of a slice that one series uses. `ooo` means
+//! out of order. A series' `floats` encoder tracks its newest timestamp, even for histograms.
+//!
 //! *Invariants:* results own their memory (sealed chunks are shared, open ones copied), so decoding happens outside the
 //! lock.
 //!
@@ -177,6 +181,7 @@ impl HeadReader<'_> {
         }
         let ids = self.matching_in(matchers, range);
         loop {
+            // Retry if a flush or a delete renumbered the label pairs during the read.
             if let Ok(names) = self.names_of(&ids) {
                 return names;
             }
@@ -184,6 +189,7 @@ impl HeadReader<'_> {
     }
 
     fn all_names(&mut self) -> Vec<String> {
+        // Ignore series that writers create during the scan.
         let first_new_id = self.head().next_id;
         let (_, names) = infallible(self.scan_index(<(usize, Vec<String>)>::default, |tenant, (next, names)| {
             let slice = tenant.index.names_from(*next, ITEMS_PER_SLICE);
@@ -279,7 +285,7 @@ impl HeadReader<'_> {
     }
 }
 
-/// Helpers, and reads that never pause for writers. The reads are for callers that do not share the head with a writer.
+/// Helpers, and reads that never pause for writers. Use those reads only if no writer shares the head.
 impl Head {
     pub(super) fn series_by_id(&self, id: u32) -> Option<&MemSeries> {
         self.slab.get(self.ids.get(id)?)

@@ -31,6 +31,7 @@ pub(super) struct SeriesExtra {
     pub(super) histograms: Option<Box<HistogramEncoder>>,
     /// The start (created) timestamps of the samples in the open chunk.
     pub(super) starts: StartRuns,
+    /// Buffers of out-of-order samples.
     pub(super) ooo: Vec<OooBuffer>,
 }
 
@@ -42,12 +43,12 @@ pub(super) struct MemSeries {
     pub(super) extra: Option<Box<SeriesExtra>>,
     pub(super) id: u32,
     pub(super) tenant: u32,
-    /// Position of the series' label list in the head's label arena.
+    /// Position of the series' labels in the head's label arena, which stores them as ids of (name, value) pairs.
     pub(super) labels_at: u32,
     pub(super) label_count: u16,
-    /// The head's minute counter at the last sample.
+    /// The value of the head's minute counter when the last sample arrived, for counting active series.
     pub(super) last_sample_minute: u16,
-    /// Window of the open in-order chunk.
+    /// Window of the open in-order chunk, counting 2 h spans from the Unix epoch.
     pub(super) window: i32,
     /// Generation of the open in-order chunk.
     pub(super) generation: u32,

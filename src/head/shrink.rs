@@ -1,5 +1,8 @@
 //! Releases memory after a flush or a delete has *retired* many series (removed them from the head).
 //!
+//! *Terms:* the *slab* stores the series, each at a position called its *slot*. A series' *label list* holds the ids
+//! that its tenant's index gives to its (name, value) pairs. The *label arena* stores all label lists.
+//!
 //! *Invariants:* shrinking happens only while a flush or a delete is applied. It may change slab positions, label lists
 //! and label pair ids, but not the contents of a snapshot.
 //!

@@ -131,7 +131,8 @@ impl Head {
             sections.push(exemplar_section(tenant));
             sections.push(metadata_section(tenant));
         }
-        // Write series in id order, not slot order, because restore builds postings by appending.
+        // Write series in id order, not in the order of their slots in `slab`, because restore builds postings by
+        // appending.
         let mut slots: Vec<(u32, u32)> = self.slab.iter().map(|(slot, s)| (s.id, slot)).collect();
         slots.sort_unstable();
         let mut canonical = String::new();
@@ -202,6 +203,7 @@ pub(super) fn push_identity(
     push_varint(out, u64::from(tenant));
     out.extend_from_slice(&series.hash.to_le_bytes());
     push_text(out, canonical);
+    // The float encoder tracks the series' newest timestamp, even if the series holds histograms.
     push_zigzag(out, series.floats.last_t());
 }
 
@@ -222,6 +224,7 @@ fn push_series(section: &mut SnapshotSection, series: &MemSeries, canonical: &st
             chunk.write(&mut section.inline_bytes);
         }
     }
+    // Out-of-order samples have one buffer per window and generation.
     let buffers = series.extra.as_ref().map_or(&[][..], |e| &e.ooo);
     push_varint(&mut section.inline_bytes, buffers.len() as u64);
     for buffer in buffers {

@@ -42,7 +42,8 @@ pub struct WindowInfo {
     pub bytes: u64,
 }
 
-/// Number of the window that contains `t`; `None` if `t` is outside the supported range.
+/// Number of the window that contains `t`, counting 2 h spans from the Unix epoch; `None` if `t` is outside the
+/// supported range.
 #[inline]
 pub(super) fn window_of(t: i64) -> Option<i32> {
     let number = t.div_euclid(WINDOW_MS);
@@ -169,8 +170,8 @@ impl HeadWindows {
         let key = (start_of(number), generation);
         let Ok(at) = self.list.binary_search_by_key(&key, |w| (w.start, w.generation)) else { return };
         let window = &mut self.list[at];
-        // Subtract the average size per sample. An estimate suffices, because only early flushes and the backlog limit
-        // use this size.
+        // Subtract the average size per sample. An estimate suffices: the size only decides when to flush a window
+        // early, and when to reject writes because too much is waiting to be flushed.
         window.bytes -= window.bytes / window.samples * samples;
         window.samples -= samples;
         if window.samples == 0 {

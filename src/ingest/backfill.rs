@@ -26,7 +26,8 @@ const MIN_LATENESS_MS: i64 = 3_600_000;
 const HISTORY_AGE_MS: i64 = 12 * WINDOW_MS;
 /// Extra lateness that shard leaders allow, because they check later than the receiving node and by another clock.
 const LEADER_SLACK_MS: i64 = 5_000;
-/// Rule results this close to becoming late bypass the heads, because storing takes time and clocks differ slightly.
+/// Rule results and imported samples this close to becoming late bypass the heads, because storing takes time and
+/// clocks differ slightly.
 const COMPUTED_MARGIN_MS: i64 = 60_000;
 
 /// How far behind the newest sample of its tenant a sample may be, milliseconds.
@@ -61,6 +62,7 @@ impl Ingest {
         let max_lateness = max_lateness_ms(limits);
         let stored = self.stored.get().ok_or(IngestError::NoShards)?;
         let newest = stored.newest(tenant.clone()).await.map_err(IngestError::ReadStored)?;
+        // The local clock may be behind, and has not been compared with the other nodes' clocks yet.
         if newest.is_some_and(|newest| newest > now) && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
@@ -145,7 +147,7 @@ impl Ingest {
             (self.clock.latest_ms(), self.retention_start_ms(&limits, now)),
             &mut outcome.rejected,
         );
-        // Rejected samples are still in the batch's vectors.
+        // `admit` leaves rejected samples in the batch's vectors. Copying the batch drops them.
         let history = history.part(|_| true);
         if !history.series.is_empty() {
             outcome.merge(&self.store_history(tenant, history).await?);

@@ -7,11 +7,12 @@
 //! *Flow:*
 //! 1. Commit the delete, provided that the table and the epoch are still as they were read.
 //! 2. Wait until that version is in the bucket.
-//! 3. Ask the leader of every shard to apply it. The leader resolves the selectors and proposes `Drop`.
+//! 3. Ask the leader of every shard to apply it. The leader resolves the selectors to series ids and proposes a
+//!    `DropSamples` entry.
 //!
 //! *Invariants:*
 //! - After [`Deleter::delete`] returns, no read on any node returns a matching sample that was acknowledged before the
-//!   call: each shard tells its readers to use a table version that has the delete.
+//!   call: a query learns the delete's version from each shard, and reads the table at that version or a later one.
 //! - A write that begins after the call has returned is never affected.
 //! - Every call registers a new delete. Reusing an identical earlier delete would miss the samples written since.
 //!
@@ -186,7 +187,8 @@ impl Deleter {
         loop {
             // The head must hold every series whose samples were acknowledged before the delete.
             shard.group.read_index().await.map_err(to_error)?;
-            // The shard's ledger records the last delete that it applied, and the sequence number of its last flush.
+            // `applied` is the last delete that the shard applied. Flushes up to `applied.last_sequence` may have read
+            // the head before that delete. `flushed` is the sequence number of the last completed flush.
             let (applied, flushed) = {
                 let ledger = &shard.state.read().ledger;
                 (ledger.last_delete(&tenant), ledger.flushed)

@@ -55,6 +55,7 @@ impl Ingest {
             return Ok(None);
         }
         let is_small = samples.series.len() <= MAX_DIRECT_LOOKUP_SERIES;
+        // Look up the oldest sample and then all samples; a small request skips the first lookup.
         for part in [&oldest, samples].into_iter().skip(usize::from(is_small)) {
             match stored.read(tenant.clone(), part.clone()).await {
                 Ok(found) if found.0.values().all(|columns| columns.timestamps.is_empty()) => return Ok(None),

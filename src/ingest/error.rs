@@ -95,7 +95,7 @@ pub enum IngestError {
         "the samples of {senders} senders are {seconds} s ahead of this machine's clock, which is probably wrong: correct it"
     )]
     ClockSkewed {
-        /// How many senders agree.
+        /// The number of senders that are ahead by about the same amount.
         senders: usize,
         /// How far the senders are ahead.
         seconds: i64,

@@ -75,7 +75,7 @@ pub struct Metrics {
     pub head_samples: Gauge,
     /// Bytes of all heads.
     pub head_bytes: Gauge,
-    /// Whether heads are under memory pressure that no flush would relieve.
+    /// 1 while the heads are close to their memory limit and a flush would free little.
     pub head_unrelieved: Gauge,
     /// Bytes of closed windows that wait for the bucket.
     pub backlog_bytes: Gauge,

@@ -35,7 +35,7 @@ pub enum Reason {
     NativeHistogramInvalid,
     /// An exemplar that is malformed, too long, or outside the accepted times.
     ExemplarInvalid,
-    /// A timestamp beyond the grace period.
+    /// A timestamp further ahead of the current time than the tenant's limit allows.
     TooFarInFuture,
     /// A timestamp before the out-of-order window, the retention period or the year 1.
     SampleTooOld,
@@ -103,7 +103,7 @@ impl Reason {
         Self::ALL.into_iter().find(|reason| reason.as_str() == name)
     }
 
-    /// The id included in error messages, so that existing runbooks apply.
+    /// The id included in error messages. It is Mimir's where Mimir has one, so that runbooks for Mimir apply.
     pub fn id(self) -> &'static str {
         match self {
             Self::LabelInvalid => "err-mimir-label-invalid",

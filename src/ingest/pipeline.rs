@@ -41,7 +41,7 @@ use crate::meta::protocol;
 use crate::model::{Batch, TenantId};
 use crate::raft::GroupId;
 
-/// Maximum [`Batch::weight`] sent to the shards in one append.
+/// Maximum [`Batch::weight`] sent to the shards in one append. A float sample weighs 1, a histogram more.
 const MAX_APPEND_WEIGHT: usize = 250_000;
 
 /// The entry point of a node's write path.
@@ -55,6 +55,7 @@ pub struct Ingest {
     pub stored: OnceLock<Arc<dyn StoredSamples>>,
     /// Elects HA replicas. Set once rule evaluation has started, because the alerting group stores the elections.
     pub elections: OnceLock<Arc<dyn HaElections>>,
+    /// Rejects writes while in-flight requests, head memory or the flush backlog exceed their limits.
     pub gate: Gate,
     /// Per-tenant rate limits.
     pub rates: Arc<RateLimiter>,
@@ -199,7 +200,8 @@ impl Ingest {
     /// Appends samples to the heads of their shards. A very large request is appended in consecutive parts, so that no
     /// entry blocks its shard for long.
     pub(super) async fn append(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
-        // Boxed to keep the future of every append small.
+        // Samples at or before the table's horizon may already be flushed, and must not be stored twice. The check is
+        // boxed to keep the future of every append small.
         if self.overlaps_table(tenant, batch)
             && let Some((rest, mut outcome)) = Box::pin(self.without_flushed(tenant, batch)).await
         {

@@ -96,6 +96,7 @@ impl SpreadPlanner {
 
     /// Returns the spread tenants of a new epoch, if one should begin. The inner `None` spreads all tenants.
     fn plan(&self, state: &State, epoch_age: Duration) -> Option<Option<BTreeSet<TenantId>>> {
+        // Wait while the shards of an earlier epoch still exist.
         let ([map], replicas) = (&state.epochs[..], self.shards.all()) else { return None };
         // A learner may not have caught up.
         let replicas: Vec<_> =
@@ -120,6 +121,7 @@ impl SpreadPlanner {
             }
         }
         let shards = u64::from(map.shards);
+        // This node sees only its own replicas' share of a spread tenant, so extrapolate to all shards.
         for (_, series) in series.iter_mut().filter(|(tenant, _)| map.for_tenant(tenant, spread).home.is_none()) {
             *series = (*series * shards).div_ceil(replicas.len() as u64);
         }

@@ -100,7 +100,8 @@ impl ClusterAdmin<'_> {
         self.begin_epoch(&state, (shards, spread_of(&state)), &|_| true).await
     }
 
-    /// Starts an epoch with a new list of spread tenants. Fails if another epoch has started since `state`.
+    /// Starts an epoch with a new list of spread tenants; `None` spreads all tenants. Fails if another epoch has
+    /// started since `state`.
     pub(crate) async fn set_spread(&self, state: &State, spread: Option<BTreeSet<TenantId>>) -> Result<(), Error> {
         self.check_reachable(&|node| node.status == NodeStatus::Active, "new shards need all nodes").await?;
         self.begin_epoch(state, (state.shard_map.shards, spread), &|_| true).await
@@ -206,8 +207,8 @@ impl ClusterAdmin<'_> {
         Ok(())
     }
 
-    /// Shards without a reachable leader, except those marked as emptied. The alerting group counts as a shard here;
-    /// once abandoned, it is created again.
+    /// Shards without a reachable leader, except those marked as emptied (fully flushed, or already abandoned). The
+    /// alerting group counts as a shard here; once abandoned, it is created again.
     async fn unreachable_shards(&self) -> BTreeSet<GroupId> {
         let state = self.meta.views.current();
         let shards = state.groups.keys().filter(|group| **group != super::META && !state.emptied.contains(group));
@@ -254,6 +255,7 @@ impl ClusterAdmin<'_> {
         }
     }
 
+    /// Waits until this node's view includes every command that meta has acknowledged.
     async fn sync_meta(&self) -> Result<(), Error> {
         self.meta.barrier().await.map(drop).map_err(|e| Error::new(e.kind(), e.to_string()))
     }

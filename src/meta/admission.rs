@@ -57,6 +57,7 @@ fn host(address: &str) -> Option<IpAddr> {
 /// member has not lost its disk.
 async fn live_node_at_address(meta: &Client, address: &str, meta_replica: ReplicaId) -> Option<NodeId> {
     let state = meta.views.current();
+    // A member with the same meta replica id is the new node itself, which is retrying its join.
     let existing = state.nodes.values().find(|node| node.grpc == address && node.meta_replica != Some(meta_replica))?;
     let mut client = meta.peers.client(existing.id).ok()?;
     let response = tokio::time::timeout(PROBE_TIMEOUT, client.ping(PingRequest {})).await;

@@ -1,8 +1,8 @@
 //! A best-effort read barrier on meta, mainly so that a query does not miss acknowledged samples in a newer epoch.
 //!
 //! *Invariants:* if [`MetaBarrier::catch_up`] succeeds, this node's views include everything that meta acknowledged
-//! before the read began. If meta is unavailable, it returns `false` and the read continues; sealed shards then reveal
-//! a missed reshard (`query::heads`).
+//! before the read began. If meta is unavailable, it returns `false` and the read continues with the last view. A query
+//! that has missed a reshard still notices it, because it finds the old epoch's shards sealed (`query::heads`).
 //!
 //! *Not here:* the views (`machine`), read indexes (`raft`).
 

@@ -88,7 +88,8 @@ pub enum Command {
         name: String,
         /// The node that requests the lease.
         node: NodeId,
-        /// The last renewal seen from an unresponsive holder, which loses the lease unless it has renewed since.
+        /// To take the lease from an unresponsive holder: the holder's last renewal that the proposer saw. The holder
+        /// loses the lease unless it has renewed since.
         expired_renewal: Option<u64>,
     },
     /// Releases a lease, provided that `fence` matches.

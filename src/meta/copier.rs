@@ -206,7 +206,8 @@ impl Copier {
         }
         let written = async {
             let snapshot = self.tables.at_exact(dir, due_version).await?;
-            // A checkpoint would lose the record of which files another tool removed.
+            // Write none if another Delta tool has changed the table: a checkpoint would lose the record of which files
+            // that tool removed.
             match snapshot.foreign() {
                 Some(_) => Ok(false),
                 None => checkpoint::write(&self.bucket, &snapshot).await.map(|()| true),

@@ -75,8 +75,8 @@ impl TableEditor {
     }
 
     /// Commits `change` as the version after `view`. Returns `false` if the table or the epoch has changed; the caller
-    /// must then read the table again. `change` may be committed even so, if a reply was lost and the proposal was
-    /// retried.
+    /// must then read the table again. `false` does not prove that `change` was not committed: a proposal that is
+    /// retried after a lost reply also returns it. `app` is the transaction id, and `sequence` numbers its commits.
     pub async fn commit_if_unchanged(
         &self,
         view: &TableView,
@@ -117,6 +117,7 @@ pub(crate) fn overtaken(tenant: &TenantId) -> Error {
     Error::new(Kind::Unavailable, format!("other commits to the table of tenant {tenant} keep coming first: retry"))
 }
 
+/// Fails unless all nodes support conditional commits, which came with the same protocol level as deletes.
 fn check_level(state: &State) -> Result<(), Error> {
     if state.protocol_level() >= protocol::DELETES {
         return Ok(());

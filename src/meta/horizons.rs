@@ -1,8 +1,8 @@
 //! Updates table horizons as versions are committed, and saves them to the local disk for the next start.
 //!
-//! *Invariants:* this task blocks nothing and never reads the bucket. It reads each version from meta, which keeps it
-//! only until it is copied. If the task misses a version, the horizon is updated only when a query reads the table. A
-//! disk failure loses only the saved horizons.
+//! *Invariants:* no other task waits for this one, and it never reads the bucket. It reads each version from meta,
+//! which keeps a version only until it is copied to the bucket. If the task misses a version, the horizon is updated
+//! only when a query reads the table. A disk failure loses only the saved horizons.
 //!
 //! *Not here:* the definition of a horizon (`store::catalog::horizon`), its use (`query::heads`).
 

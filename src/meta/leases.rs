@@ -45,7 +45,7 @@ struct LeaseTracker {
     renewed: Duration,
     /// Number of gaps between renewals that were long enough to lose the leases.
     lapses: u64,
-    /// Each holder's last renewal, and when this node first saw it.
+    /// The log index of each holder's last renewal, and when this node first saw it.
     observed: BTreeMap<NodeId, (u64, Duration)>,
 }
 
@@ -109,6 +109,7 @@ impl Leases {
         let (kept, dropped): (Vec<_>, Vec<_>) =
             owned.partition(|(name, _)| self.tracker.lock().owned_names.contains(*name));
         for (name, lease) in dropped {
+            // The fencing token identifies the grant, so a delayed release cannot end a later one.
             self.meta.propose(Command::Release { name: name.clone(), fence: lease.fence }).await?;
         }
         if !kept.is_empty() {

@@ -17,6 +17,7 @@ const MAX_LISTED_NODES: usize = 5;
 impl State {
     /// The shards that have no majority of replicas on `reachable` nodes.
     pub fn shards_without_majority(&self, reachable: &BTreeSet<NodeId>) -> BTreeSet<GroupId> {
+        // An emptied shard belongs to an old epoch and holds no samples, so it needs no majority.
         let shards = self.groups.iter().filter(|(group, _)| group.shard().is_some() && !self.emptied.contains(group));
         let affected = shards.filter(|(_, placement)| {
             let available = placement.replicas.values().filter(|node| reachable.contains(node)).count();

@@ -35,6 +35,7 @@ pub(crate) fn attainable(desired: &Placement, members: &Members) -> Placement {
         members.voters.iter().find(is_on_node).map(|(replica, _)| *replica)
     };
     let resolve = |(replica, node): (&ReplicaId, &NodeId)| (existing_voter(node).unwrap_or(*replica), *node);
+    // `preferred` is the voter that should lead.
     let preferred =
         desired.preferred.map(|replica| desired.replicas.get(&replica).and_then(existing_voter).unwrap_or(replica));
     let [replicas, learners] = [&desired.replicas, &desired.learners].map(|set| set.iter().map(resolve).collect());

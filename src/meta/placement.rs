@@ -1,10 +1,11 @@
 //! Computes replica placements from the nodes of the cluster.
 //!
 //! *Terms:*
-//! - usable node: a node that is live and not draining.
+//! - usable node: a node that is live and not *draining* (being emptied at the request of an operator).
 //! - load: the number of shard replicas on a node.
 //! - share: the maximum load that a node should have: the average, rounded up, plus one.
 //! - lost node: a node that lost its disk and never returns.
+//! - `replicas` and `preferred` of a placement: its voters, and the voter that should lead.
 //!
 //! *Flow:* place meta, alerting and the shards, then balance the load, then balance the leaders.
 //!
@@ -171,6 +172,7 @@ impl<'a> PlacementPlan<'a> {
     /// Like meta, the alerting group has a replica on every node, because every node evaluates rules.
     fn plan_alerting(&mut self) {
         let group = GroupId::ALERTING;
+        // Meta keeps the initial members of a group only while the group is bootstrapping.
         if !self.state.groups.contains_key(&group) || self.state.initial_members.contains_key(&group) {
             return;
         }

@@ -38,8 +38,8 @@ pub enum MetaReply {
 /// The table versions that contain a commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// One version per tenant, in the commit's order. A retry of an older sequence number may get a later version than
-    /// the one that the commit created.
+    /// One version per tenant, in the commit's order. Each writer numbers its commits, and meta remembers only its
+    /// last. A retry of an earlier commit may therefore get a later version than the one that it created.
     pub versions: Vec<(TenantId, u64)>,
     /// Whether the commit had already been applied.
     pub repeat: bool,

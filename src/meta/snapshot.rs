@@ -10,7 +10,10 @@
 //! v1 topology   nodes (id, name, zone) | shard map
 //! ```
 //!
-//! *Terms:* the *recorded time* is the last wall clock time stored in meta. Retention uses it to detect clock jumps.
+//! *Terms:*
+//! - *recorded time*: the last wall clock time stored in meta. Retention uses it to detect clock jumps.
+//! - *emptied shard*: a shard of an old epoch that no longer holds samples.
+//! - `?` marks an optional field.
 //!
 //! *Invariants:* every version stays readable. The encoder writes the lowest version from 3 upwards that can hold the
 //! state. The state gets a recorded time (v4) or spread tenants (v5) only once every node supports them, so every node

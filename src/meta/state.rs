@@ -40,8 +40,9 @@ use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
 use crate::store::layout::{DirEncoding, TableDir, parse_flush_app_id};
 
-/// Replaces the last sequence number of a retired epoch's shard when its transactions are dropped from the tables. Any
-/// later commit of the shard then looks like a repeat, matches no transaction, and is refused.
+/// The sequence number stored in `State::applications` for a shard of a retired epoch, once its transactions are
+/// dropped from the tables. Any later commit of that shard then looks like a repeat, matches no transaction, and is
+/// refused.
 const RETIRED_SEQUENCE: u64 = u64::MAX;
 
 /// Maximum time from a file's upload to its commit. The sweep deletes only orphans that are older than this.
@@ -77,9 +78,9 @@ pub struct State {
     pub next_node: u64,
     /// The shards of the newest epoch.
     pub shard_map: ShardMap,
-    /// The live epochs, newest last. Older ones still hold unflushed samples.
+    /// The live (not yet retired) epochs, newest last. Older ones still hold unflushed samples.
     pub epochs: Vec<ShardMap>,
-    /// The spread tenants of each live epoch that lists them. In any other epoch all tenants are spread.
+    /// The spread tenants of each live epoch. In an epoch without an entry, all tenants are spread.
     pub spread: BTreeMap<Epoch, Arc<BTreeSet<TenantId>>>,
     /// The placements of meta, alerting and every shard of a live epoch. Empty in a cluster that was created before
     /// placements existed, until its node registers its replicas.
@@ -157,7 +158,7 @@ impl State {
         contents.fold((0, 0), |(n, bytes), content| (n + 1, bytes + content.len() as u64))
     }
 
-    /// Applies the map of a live epoch to a tenant.
+    /// Returns how a tenant's series are assigned to the shards of `map`, which must belong to a live epoch.
     pub fn tenant_map(&self, map: ShardMap, tenant: &TenantId) -> TenantMap {
         map.for_tenant(tenant, self.spread.get(&map.epoch).map(|spread| &**spread))
     }
@@ -296,8 +297,9 @@ impl State {
         Ok(())
     }
 
-    /// The proposer of a commit without table rules uploads to percent-encoded directories. Rejects such a commit if
-    /// one of its tables lives in a different directory.
+    /// Releases differ in how a table's directory name encodes `*` in the tenant's name: as `%2A` or as `@`. The
+    /// proposer of a commit without table rules always uploads to the `%2A` form, so this rejects such a commit if one
+    /// of its tables uses the other.
     fn check_directories(&self, commit: &Commit) -> Result<(), Refusal> {
         let has_new_directory = |tenant: &TenantId| {
             let table = self.tables.get(tenant).filter(|table| table.version.is_some());
@@ -317,6 +319,8 @@ impl State {
     fn repeat(&self, commit: &Commit, last: u64) -> Result<Committed, Refusal> {
         let version = |table: &TableCommit| {
             let transaction = self.tables.get(&table.tenant).and_then(|t| t.transactions.get(&commit.app));
+            // A table records only an application's last commit. If that is a later one, its version also contains the
+            // retried commit.
             let matching = transaction.filter(|txn| {
                 txn.sequence == commit.sequence || (txn.sequence > commit.sequence && commit.sequence < last)
             });
@@ -335,7 +339,7 @@ impl State {
         let is_new = table.version.is_none();
         let mut content = BytesMut::new();
         if is_new {
-            // Nodes of protocol level 0 support only the percent encoding.
+            // Nodes of protocol level 0 can encode `*` in a directory name only as `%2A`, not as `@`.
             let encoding = if commit.schema.rules.is_some() { DirEncoding::At } else { DirEncoding::Percent };
             table.id = table_id(cluster, &change.tenant, encoding);
         }

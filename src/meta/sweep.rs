@@ -52,6 +52,7 @@ impl Sweep<'_> {
         };
         let candidates = gc::candidates(self.bucket, &dir, self.now_ms, self.grace).await?;
         let state = self.views.current();
+        // `copied` is the newest version that is confirmed to be in the bucket.
         let Some(table) = state.tables.get(tenant).filter(|table| table.copied == table.version) else {
             return Ok(SweepStats::default());
         };
@@ -70,6 +71,7 @@ impl Sweep<'_> {
         }
         // Shards of epochs before `first_epoch` never flush again: they were emptied, or belong to an earlier cluster.
         let first_epoch = state.epochs.first().map_or(state.shard_map.epoch, |map| map.epoch);
+        // These tell the sweep which commits can no longer happen, so that their uploaded files are safe to delete.
         let decided = DecidedCommits { applications: &state.applications, first_epoch };
         gc::sweep(self.bucket, self.metrics, candidates, &snapshot, decided, log_retention).await
     }

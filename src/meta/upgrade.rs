@@ -4,7 +4,7 @@
 //! commit, and would omit the rules from its checkpoints. The commit carries the schema, so all replicas write the
 //! same table version whatever their release.
 //!
-//! *Not here:* copying (`copier`).
+//! *Not here:* writing committed versions to the bucket (`copier`).
 
 use super::client::Client;
 use super::command::{Command, Commit};
@@ -30,8 +30,8 @@ pub(crate) fn schema_for(state: &State, newest: &TableSchema) -> TableSchema {
     TableSchema { version: 1, json: newest.json.clone(), rules: None }
 }
 
-/// Builds a commit that upgrades the next outdated tables to `schema`, if there are any. Skips tables with pending
-/// versions, which may be blocked by another tool's commit.
+/// Builds a commit that upgrades the next outdated tables to `schema`, if there are any. Skips tables with versions
+/// that are not yet in the bucket, because another tool's commit may be blocking them.
 pub(crate) fn next_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Option<Commit> {
     let is_behind = |version: u32| version < schema.version;
     let mut behind = state
@@ -53,8 +53,8 @@ fn empty_commit(state: &State, schema: &TableSchema, now_ms: i64) -> Commit {
 
 /// Returns the directory for files of `tenant` that will be committed with `schema`.
 ///
-/// A tenant name with `*` has two possible directory names (`DirEncoding`), so its table is created before the first
-/// upload. All nodes then agree on the directory, whichever of them creates the table.
+/// The `*` in a tenant name is percent-encoded in the directory of some tables but not of others (`DirEncoding`). The
+/// table of such a tenant is therefore created before the first upload, so that all nodes agree on the directory.
 pub(crate) async fn directory_for(meta: &Client, schema: &TableSchema, tenant: &TenantId) -> Result<TableDir, Error> {
     while needs_encoding(tenant) && schema.rules.is_some() {
         let state = meta.views.current();

@@ -49,7 +49,8 @@ pub fn exponential_bound(index: i32, schema: i32) -> f64 {
     if schema <= 0 {
         return power_of_two(i64::from(index) << -schema);
     }
-    // Multiplying the fractional power by a power of two is exact, so schemas agree on their shared bounds.
+    // Compute the bound as a whole power of two times a fractional one. That multiplication is exact, so a bound that
+    // several schemas share has the same bits in each.
     let steps = 1 << schema;
     let power = power_of_two(i64::from(index.div_euclid(steps)));
     match index.rem_euclid(steps) {

@@ -77,7 +77,7 @@ impl Announcer {
                     }
                 }
                 Ok(false) => {}
-                // Groups may still need this node's vote.
+                // The node was removed while running. It must not exit, because groups may still need its vote.
                 Err(reason) if has_announced => {
                     tracing::info!(reason, "the cluster has removed this node: it can be stopped");
                     return std::future::pending().await;

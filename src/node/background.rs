@@ -74,6 +74,7 @@ pub(super) async fn ingest_own_metrics(ingest: Arc<Ingest>, metrics: Metrics, me
         let state = views.current();
         let name = state.nodes.get(&me).map_or(&ingest.config.node_name, |node| &node.name);
         let target = Labels::from_pairs([("job", "metrolith"), ("instance", name)]);
+        // Only the operator's tenant may see the metrics about other tenants.
         let text = match settings.is_operator(&tenant) {
             true => metrics.encode(Exposition::OpenMetrics),
             false => metrics.encode_for(&tenant),
@@ -180,7 +181,8 @@ impl Sweeper {
         }
     }
 
-    /// A tenant that keeps its samples for ever also keeps every catalog commit, so any checkpoint can be rebuilt.
+    /// How much of a tenant's catalog the sweep keeps. A tenant that keeps its samples for ever keeps every commit, so
+    /// that any Delta checkpoint can be rebuilt.
     fn log_retention(&self, tenant: &TenantId) -> LogRetention {
         match self.config.limits_of(tenant).retention_ms() {
             Some(_) => LogRetention::SinceCheckpoint,

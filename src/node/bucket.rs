@@ -59,8 +59,8 @@ async fn is_owned_by(url: &str, cluster: &str) -> bool {
     matches!(owner, Ok(Ok(Some(owner))) if owner == cluster)
 }
 
-/// Records the bucket's new URL in meta and in the node's identity, if `open` found the bucket there. All nodes must
-/// use one location, so a multi-node cluster refuses the move while the URL in meta still holds its bucket.
+/// If `open` found that the bucket has moved, records the new URL in meta and in the node's identity. All nodes must
+/// use one location, so a multi-node cluster refuses the move while the old location still has its owner marker.
 pub(super) async fn resolve_location(
     config: &Config,
     bucket: Bucket,
@@ -102,6 +102,7 @@ pub(super) async fn resolve_location(
 /// Rejects an outdated copy of the bucket: new versions would leave gaps in its catalogs and make tables unreadable.
 async fn check_up_to_date(copy: &Bucket, state: &meta::State, original: &str) -> anyhow::Result<()> {
     for (tenant, table) in &state.tables {
+        // `copied` is the newest version that is known to have reached the original bucket.
         let Some(expected) = table.copied else { continue };
         if newest_version(copy, &table.dir(tenant)).await? < Some(expected) {
             bail!(PermanentFailure(format!(

@@ -18,7 +18,7 @@ use crate::env::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use crate::meta::{Views, protocol};
 use crate::peers::PeerProbes;
 
-/// Comparison intervals before and after the first result.
+/// The time between clock comparisons: short until the first one succeeds, longer afterwards.
 const COMPARE_INTERVALS: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 /// Older clock readings are ignored.
 const MAX_READING_AGE: Duration = Duration::from_secs(10);

@@ -65,7 +65,8 @@ use crate::store::{self, Bucket, Tables};
 
 /// Version of the tables' columns, Delta protocol and properties.
 const SCHEMA_VERSION: u32 = 3;
-/// The cache of block readers gets `store.cache_memory_bytes` divided by this. The block cache gets the rest.
+/// The cache of open blocks (series indexes and footers) gets `store.cache_memory_bytes` divided by this. The cache of
+/// fetched byte ranges gets the rest.
 const READER_CACHE_DIVISOR: u64 = 2;
 /// How long a starting node waits for all its groups to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -140,6 +141,7 @@ impl Components {
     }
 
     /// Identifies the node, opens its log and meta, and starts the gRPC server. Bootstraps a cluster if there is none.
+    /// `rejection_reason` is set if the cluster refuses this node for good.
     pub(crate) async fn open(
         config: LiveConfig,
         clock: Arc<dyn Clock>,

@@ -41,8 +41,9 @@ impl LogEraser {
         }
     }
 
-    /// Two sums that change with every delete request. The first comes from meta, and covers entries of replicas that
-    /// this node no longer has. The second comes from the local shards, which may apply a request later than meta.
+    /// Sums the table versions of the tenants' newest deletes, so the result changes with every delete request. The
+    /// first sum comes from meta, because the log may hold entries of replicas that this node no longer has. The second
+    /// comes from the local shards, which may apply a request later than meta.
     fn deletes(&self) -> (u64, u64) {
         let state = self.views.current();
         let in_meta = state.tables.keys().filter_map(|tenant| state.applications.get(&delete_app_id(tenant))).sum();

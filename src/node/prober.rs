@@ -56,6 +56,8 @@ impl Prober {
         if let Ok(Ok(wall_ms)) = tokio::time::timeout(PROBE_TIMEOUT, self.peers.clock_of(node, PROBE_TIMEOUT)).await {
             // Assume that the remote clock was read halfway through the round trip.
             let read_at = (sent_at + self.clock.monotonic()) / 2;
+            // The peer's wall clock minus this node's monotonic clock. An older release reports no clock, which reads
+            // as 0.
             let ahead_ms = (wall_ms != 0).then(|| wall_ms - read_at.as_millis() as i64);
             probes.record(node, PeerProbe { at: sent_at, ahead_ms });
         }

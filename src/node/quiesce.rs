@@ -35,7 +35,7 @@ pub(super) struct Quiescer {
     pub metrics: Metrics,
 }
 
-/// The last observed activity of a group.
+/// A replica's progress at the last check, and the time at which it last changed or the replica quiesced or woke.
 struct ObservedActivity {
     activity: ReplicaActivity,
     since: Duration,

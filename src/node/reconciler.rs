@@ -78,6 +78,7 @@ impl Reconciler {
                 let offset_ms = self.meta.peers.probes().clock_deviation_ms(node, &*self.clock);
                 offset_ms.is_none_or(|offset_ms| offset_ms.abs() <= CLOCK_TOLERANCE_MS)
             };
+            // A node whose log waits for disk space (is stalled), or whose clock is wrong, gives up all leaderships.
             if self.host.is_stalled() || clock_is_wrong {
                 let targets: TransferTargets<'_> = (&self.meta.peers, &may_lead);
                 if tokio::time::timeout(STEP_TIMEOUT, transfer_all_leadership(&self.host, targets)).await.is_err() {
@@ -135,6 +136,7 @@ impl Reconciler {
         state.groups.iter().all(|(id, desired)| {
             let Some(group) = self.host.group(*id) else { return true };
             let members = group.members();
+            // `attainable` keeps an existing voter where the placement names a new replica on the same node.
             !members.is_joint() && members.voters == membership::attainable(desired, &members).replicas
         })
     }

@@ -37,10 +37,12 @@ const DAMAGED_LOG_DIR: &str = "raft.damaged";
 
 /// The log of a stopped node.
 pub(crate) struct StoppedLog {
+    /// The intact entries of the log, and the list of its damaged parts.
     salvage: Salvage,
     data_dir: PathBuf,
     /// Meta's state, as far as it can be recovered from the log.
     state: Arc<State>,
+    /// Meta's state machine after the replay, and the numbers of entries that were replayed and lost.
     meta: (meta::MetaMachine, ReplaySummary),
     _lock: DataDirLock,
 }
@@ -182,6 +184,7 @@ impl StoppedLog {
         if let Some((tenant, _)) = salvaged.tables().iter().find(|(tenant, flushed)| version(tenant) < Some(*flushed)) {
             bail!("the log has lost a version of the table of tenant {tenant}. {}", self.bucket_recovery_hint());
         }
+        // The sequence number of the shard's last flush that meta has committed.
         let flushed = self.state.applications.get(&flush_app_id(epoch, shard)).copied().unwrap_or(0);
         Ok((recovery, summary, salvaged.finish(flushed)?))
     }

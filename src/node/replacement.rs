@@ -1,9 +1,9 @@
 //! Readiness of a replacement node: a node that restarted without its disk is ready once no group relies on that disk.
 //!
-//! The old node, renamed `NAME-lost-ID`, stays a voter until it is replaced, so its groups tolerate one failure fewer
-//! than they appear to. A rolling operation, such as replacing disks, relies on readiness before it moves to the next
-//! node. The check uses each group's actual membership, because a placement changes before the replicas move. Groups
-//! whose majority was on lost disks cannot recover and are not waited for.
+//! Meta renames the old node to `NAME-lost-ID`. Its replicas stay voters until they are replaced, so its groups
+//! tolerate one failure fewer than they appear to. A rolling operation, such as replacing disks, relies on readiness
+//! before it moves to the next node. The check uses each group's actual membership, because a placement changes before
+//! the replicas move. Groups whose majority was on lost disks cannot recover and are not waited for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -112,7 +112,8 @@ impl ReplacementNode {
         members.is_some_and(|members| members.voters.values().any(|node| *node == self.me))
     }
 
-    /// Groups that have no leader although all nodes are up. They had more voters on lost disks than meta shows.
+    /// Returns the groups that have no leader although all remaining nodes are up. Such a group had more voters on lost
+    /// disks than its placement shows. Returns no group while a node is down.
     async fn leaderless(&self, groups: impl Iterator<Item = &GroupId>) -> BTreeSet<GroupId> {
         let reachable = self.meta.reachable_nodes().await;
         let state = self.meta.views.current();

@@ -79,6 +79,7 @@ impl ReplicaManager {
                 state.initial_members.get(group).filter(|initial_members| initial_members.contains_key(replica));
             // An initial member that lost power before storing its membership must bootstrap again. Otherwise it would
             // wait for a leader, for ever if all members did the same.
+            // Such a replica is *blank*: it has neither a vote nor an entry.
             let blank_replica = self
                 .host
                 .group(*group)

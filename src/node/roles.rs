@@ -54,6 +54,7 @@ impl Components {
         let store =
             cache.map_or_else(|| Arc::clone(self.bucket.store()), |cache| Arc::new(cache) as Arc<dyn ObjectStore>);
         let queries = Arc::new(self.queries(shards.clone(), heads.clone(), store));
+        // The write path reads stored samples through the read path, so it gets its reader only now.
         let is_first_call = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
         let deleter = Arc::new(Deleter { me: self.me.node(), shards: shards.clone(), editor: self.editor() });
         let roles = grpc::Roles {
@@ -66,6 +67,7 @@ impl Components {
         ensure!(is_first_call && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
         self.host.set_accepts_leadership(true);
         tasks.spawn_boxed(self.sweeper().run());
+        // The eraser removes deleted samples from this node's log and snapshots.
         let eraser = LogEraser { host: self.host.clone(), views: self.meta.views.clone(), shards: shards.clone() };
         tasks.spawn_boxed(eraser.run(self.config.store.gc_interval));
         let compactor = Arc::new(self.compactor(deleter));
@@ -75,7 +77,8 @@ impl Components {
         Ok(RunningRoles { ingest, queries, compactor })
     }
 
-    /// Starts tracking head memory, write rates and the series of tenants. Simulated nodes run without this.
+    /// Starts tracking head memory, write rates and active series, and deciding which tenants are spread over all
+    /// shards. Simulated nodes run without this.
     pub(crate) fn monitor_ingest(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         tasks.spawn_boxed(background::monitor_heads(Arc::clone(ingest)));
@@ -91,6 +94,7 @@ impl Components {
         self.config.store.cache_disk_bytes.0 > 0 && self.bucket.directory().is_none()
     }
 
+    /// Builds the task that copies committed table versions from meta to the bucket.
     fn copier(&self) -> Copier {
         let (meta, group) = (self.meta.clone(), self.meta.group.clone());
         let propose = move |entry| {

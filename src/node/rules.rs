@@ -49,6 +49,8 @@ impl Components {
     ) -> anyhow::Result<RulerHandles> {
         let files = RuleFiles::from_config(&self.config, self.me.node(), self.metrics.alerting.clone());
         let ruler_context = Arc::new(self.ruler_context(ingest, Arc::clone(queries) as _, &http_transport)?);
+        // The alerting group also stores which Prometheus of each HA pair is elected, so the write path gets the
+        // elections from here.
         let elections = ReplicaElections::new(ruler_context.client.clone(), self.metrics.alerting.clone());
         // Cannot fail: this runs once for the node's only write path.
         let _ = ingest.elections.set(Arc::new(elections));
@@ -113,8 +115,9 @@ impl Components {
 async fn watch_rule_files(mut hangups: Signal, files: RuleFiles, config: LiveConfig, ruler_context: Arc<RulerContext>) {
     let (client, mut is_reload) = (&ruler_context.client, false);
     loop {
-        // At start-up, remember the rule groups that the files may replace, to withdraw their alerts after loading.
-        // On a reload the notifier already tracks the rule groups and does this itself.
+        // At start-up, remember the rule groups that the files may replace, so that their firing alerts can be sent as
+        // resolved (withdrawn) after loading. On a reload the notifier already tracks the rule groups and does this
+        // itself.
         let may_replace = !is_reload && !files.patterns.is_empty() && client.barrier().await.is_ok();
         let previous_groups = if may_replace { client.state.read().groups.clone() } else { BTreeMap::new() };
         let result = match is_reload {

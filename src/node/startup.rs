@@ -1,6 +1,10 @@
 //! Cluster membership at start-up: a node bootstraps a cluster, joins one, or resumes as a member.
 //!
-//! *Terms:* the *identity* is the node's cluster, id and meta replica, stored in the data directory.
+//! *Terms:*
+//! - *identity*: the node's cluster, id and meta replica, stored in the data directory. It is *provisional* until the
+//!   cluster has assigned the id.
+//! - *join list*: the addresses in the setting `join`. The first node in the list bootstraps the cluster if none
+//!   exists.
 //!
 //! *Flow:*
 //! 1. `identify` reads the identity, or joins a cluster to obtain one.

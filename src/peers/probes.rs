@@ -47,8 +47,9 @@ impl PeerProbes {
         self.of(node).is_some_and(|probe| now.saturating_sub(probe.at) < max_age)
     }
 
-    /// The signed distance of a node's clock from the interval that `clock` accepts as the current time, in
-    /// milliseconds; 0 inside it. `None` if the last successful probe, if any, did not return the node's clock.
+    /// How many milliseconds a node's clock is ahead (positive) or behind (negative). `clock` knows the current time
+    /// only as a range, and any time in that range gives 0. `None` if no probe has succeeded, or if the last one did
+    /// not return the node's clock.
     pub fn clock_deviation_ms(&self, node: NodeId, clock: &dyn Clock) -> Option<i64> {
         let ahead = self.of(node)?.ahead_ms?;
         Some(clock.deviation_ms(clock.monotonic().as_millis() as i64 + ahead))

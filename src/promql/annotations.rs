@@ -92,7 +92,8 @@ impl Annotations {
         self.entries.len()
     }
 
-    /// Whether each annotation that is in both sets has the same span in both. If not, merge order decides its span.
+    /// Whether the annotations that both sets share have equal spans. If not, the result of merging the sets depends on
+    /// their order.
     pub fn agrees(&self, other: &Annotations) -> bool {
         let span_of = |origin: &AnnotationOrigin| match origin {
             AnnotationOrigin::Storage => None,

@@ -130,6 +130,8 @@ fn check_selector(selector: &VectorSelector, span: Span) -> Result<(), RawParseE
 fn check_arity(call: &Call, span: Span) -> Result<(), RawParseError> {
     let function = call.function;
     let (declared, got) = (function.args.len(), call.args.len());
+    // `variadic` says how often the last declared argument may appear: 0 means exactly once, n > 0 up to n times, and
+    // -1 any number of times.
     let required = declared.saturating_sub(1);
     let max_args = required + usize::try_from(function.variadic).unwrap_or(0);
     let expected = match function.variadic {

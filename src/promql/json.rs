@@ -141,6 +141,7 @@ impl Ast {
         object.field("type", if range.is_some() { "matrixSelector" } else { "vectorSelector" });
     }
 
+    /// Writes the `offset` modifier of a selector or subquery.
     fn describe_shift(&self, shift: &Shift, object: &mut Object) {
         object.field("offset", shift.offset_ms).field("offsetExpr", self.duration_json(shift.offset_expr));
     }

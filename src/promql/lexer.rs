@@ -292,7 +292,8 @@ impl<'a> Lexer<'a> {
         }
         let word = &self.text[self.start..self.pos];
         Ok(match TokenKind::of_word(&word.to_ascii_lowercase()) {
-            // These recent keywords are also in use as metric names, so they are keywords only before `(`.
+            // PromQL added these keywords late, and existing metrics may have these names, so they are keywords only
+            // before `(`.
             Some(TokenKind::Word(Keyword::Fill | Keyword::FillLeft | Keyword::FillRight)) if !self.paren_follows() => {
                 TokenKind::Identifier
             }

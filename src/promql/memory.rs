@@ -159,6 +159,8 @@ impl Source for MemorySource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async move {
             let matching = self.series.iter().filter(|(l, _)| all_match(&request.matchers, l.canonical()));
+            // This source has no storage order (`place`), one partition and no decode batches, so all three are 0.
+            // `sight` is the selection of samples that the query reads.
             let series = matching.map(|(labels, samples)| SelectedSeries {
                 labels: labels.clone(),
                 place: 0,

@@ -233,6 +233,7 @@ fn duration_text(ast: &Ast, id: ExprId) -> String {
         (op, None) => format!("{}{rhs}", duration_op_text(op)),
         (op, Some(_)) => format!("{lhs} {} {rhs}", duration_op_text(op)),
     };
+    // `wrapped` records that the query had parentheses around this expression.
     if expr.wrapped { format!("({text})") } else { text }
 }
 

@@ -188,7 +188,8 @@ fn list(text: &str) -> Result<Vec<f64>, String> {
     inner.split_whitespace().map(number).collect()
 }
 
-/// Parses a line of start timestamps (`-1m -30s-1mx2 _`) into millisecond offsets from each sample's timestamp.
+/// Parses a line of start timestamps, the times at which a counter was created, into millisecond offsets from each
+/// sample's timestamp. The notation is that of values, with durations for numbers: `-30s-1mx2` is -30 s, -90 s, -150 s.
 pub fn parse_starts(text: &str) -> Result<Vec<Option<i64>>, String> {
     let mut out = Vec::new();
     for item in text.split_whitespace() {

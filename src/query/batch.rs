@@ -51,6 +51,7 @@ impl Queries {
         let QueryBatch { tenant, sources, at, queries } = batch;
         let (count, times) = (queries.len(), Times::Instant(at));
         let text = queries.iter().map(|query| &*query.text).collect::<Vec<_>>().join("\n");
+        // Default lookback, no sample counts, and a span of 0 ms from the first step to the last.
         let (engine, parser_options, metrics) =
             (self.engine(None, false, Some(0)), self.parse_options(), self.metrics.clone());
         let clock = Arc::clone(&self.clock);

@@ -1,8 +1,9 @@
 //! Memory budgets per query and per node, and the tenant limits on what a query may read.
 //!
-//! *Invariants:* bytes are charged when read from storage and released when the query ends; the engine's intermediate
-//! columns, charged through [`Meter`], are released as soon as they are dropped. A charge that would exceed the query's
-//! or the node's budget fails and changes nothing. [`QueryBudget::charge`] also fails after a cancellation.
+//! *Invariants:* bytes are charged when read from storage and released when the query ends. The engine charges its
+//! intermediate results (*columns*) through [`Meter`], and releases them as soon as it drops them. A charge that would
+//! exceed the query's or the node's budget fails and changes nothing. [`QueryBudget::charge`] also fails after a
+//! cancellation.
 //!
 //! *Not here:* tracking columns (`promql::exec::control`).
 

@@ -27,6 +27,7 @@ impl Querier {
     ) -> Result<SeriesSet, Error> {
         let (tenant_matchers, matchers): (Vec<Matcher>, Vec<Matcher>) =
             request.matchers.iter().cloned().partition(|matcher| &*matcher.name == TENANT_LABEL);
+        // `sight` says which samples the query reads: its time range, and the windows within it.
         let (request, mut all) = (SelectRequest { matchers, sight: request.sight }, SeriesSet::default());
         for tenant in
             tenants.iter().filter(|tenant| tenant_matchers.iter().all(|matcher| matcher.matches(tenant.as_str())))

@@ -52,8 +52,8 @@ use crate::promql::value_type::ValueType;
 use crate::promql::{ParseOptions, parse_within};
 use crate::store::fetch_stats::with_fetch_stats;
 
-/// A query is parsed before it has a permit only if it has at most `.0` bytes and `.1` `~` characters. The number of
-/// `~` estimates the regex matchers, which are expensive to compile.
+/// The maximum bytes and the maximum number of `~` characters of a query that is parsed before it has a permit. The
+/// number of `~` estimates the regex matchers, which are expensive to compile.
 const EAGER_PARSE_LIMITS: (usize, usize) = (16 << 10, 8);
 
 /// Largest AST that is kept while a query waits for a permit.
@@ -329,6 +329,8 @@ impl Queries {
     ) -> Option<CacheRequest> {
         self.results_cache.as_ref()?;
         let Times::Range(grid) = times else { return None };
+        // The cache is bypassed if the request says so, if it counts samples, or if a step's result may depend on other
+        // steps (`Entangled`).
         let reach = match () {
             () if caching.no_cache => Err(BypassReason::Wanted),
             () if caching.count_samples => Err(BypassReason::Counted),
@@ -343,7 +345,8 @@ impl Queries {
         let reach = reach.and_then(|reach| if is_within_scope() { Ok(reach) } else { Err(BypassReason::Hidden) });
         let reach = reach.inspect_err(|reason| self.metrics.record_cache_bypass(*reason)).ok()?;
         let (tenant, query) = (tenant.clone(), ast.to_string().into());
-        // Sums of summaries and of raw samples can differ in their last digits, so the cache keeps them apart.
+        // Sums of hourly summaries and of raw samples can differ in their last digits. The key therefore includes the
+        // number of selectors that read summaries.
         let count_hour_requests =
             |plan: Plan| engine.hours_requests(&plan).iter().flatten().filter(|r| r.is_preferred).count();
         let hours = engine.options().hours_span.map(|_| engine.plan(ast, times).map_or(0, count_hour_requests));

@@ -1,5 +1,8 @@
 //! Groups the head and block data of one selection by series.
 //!
+//! *Terms:* a *decode batch* is a set of series that a block decodes together, so one thread should read them. A run's
+//! *rank* is its epoch and flush sequence number, which give the order in which runs were committed.
+//!
 //! *Invariants:* each label set appears once, with all its runs. A *run* is the samples of one series in one head or
 //! block. Series are returned sorted by labels.
 //!

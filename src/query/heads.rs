@@ -208,7 +208,8 @@ impl Querier {
             }
             let mut locked = LockedShard(shard.state.read());
             let value = from_head(&mut HeadReader::new(&mut locked, query.tenant), query.matchers);
-            // Read the flush progress after the head, so that its table version covers anything flushed meanwhile.
+            // Read the ledger (the shard's record of flushes and deletes) after the head, so that its table version
+            // covers anything flushed meanwhile.
             let ledger = &locked.0.ledger;
             found.push(HeadRead {
                 group,
@@ -247,7 +248,8 @@ impl Querier {
         }
     }
 
-    /// The last table version that changed the tenant's past samples, see `TableSnapshot::history_version`.
+    /// The last table version that added or deleted samples. Flushes and compactions do not count: they only move
+    /// samples.
     pub(super) async fn history_version<T>(
         &self,
         tenant: &TenantId,
@@ -286,6 +288,7 @@ impl Querier {
             Some(version) => self.wait_for_table_version(tenant, version).await?,
             None => self.meta.current(),
         };
+        // Meta holds the *pending* commits, which may not be in the bucket yet.
         let pending = state.tables.get(tenant).cloned();
         let committed_version = pending.as_ref().and_then(|t| t.version);
         let (Some(version), Some(dir)) =

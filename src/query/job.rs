@@ -4,7 +4,8 @@
 //! - At most `max_concurrency` jobs run, plus as many fragments of other nodes' queries. Fragments have their own
 //!   permits, so two nodes whose queries wait for each other's fragments cannot deadlock.
 //! - Tenants are served round-robin; the timeout includes time in the queue.
-//! - A job that is abandoned, times out or is cancelled returns at once, but keeps its permit until its thread ends.
+//! - A job that times out, is cancelled or is abandoned (its future is dropped) returns at once, but keeps its permit
+//!   until its thread ends.
 //! - Every job is counted once, and logged if slow, however it ends.
 //!
 //! *Not here:* the work itself (`query::frontend`, `query::lookup`, `query::read`).
@@ -91,6 +92,7 @@ impl Queries {
         let outcome = tokio::select! {
             outcome = self.run_with_permit(active, work) => outcome,
             () = tokio::time::sleep(timeout) => {
+                // `cancel` stops the evaluation thread; `stop` wakes the tasks that wait for it.
                 active.cancel.time_out();
                 active.stop.cancel();
                 Err(Interrupted::TimedOut.into())

@@ -65,7 +65,8 @@ impl LookupResults<'_, String> {
 }
 
 impl Querier {
-    /// Label sets that match any of the selectors and have a sample in `range`.
+    /// Label sets that match any of the selectors and have a sample in `range`. As in the other look-ups,
+    /// `budget.visible` clips `range` to the tenant's `max_query_lookback`.
     pub async fn series(
         &self,
         tenant: &TenantId,
@@ -145,8 +146,9 @@ impl Querier {
         from_block: impl Fn(&BlockReader, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
     ) -> Result<BTreeSet<T>, Error> {
         let local = self.barrier().await;
-        // Before this time, a retention rule may have removed some series from the raw blocks but not from rollups.
         let limits = self.config.limits_of(tenant);
+        // `keeps(false)` lists the tenant's retention periods for raw samples, shortest first. Before
+        // `complete_from_ms`, some series may have expired from the raw blocks but not from rollups.
         let shortest_keep_ms = limits.keeps(false).into_iter().next().filter(|_| limits.rollups_outlive_raw());
         let complete_from_ms = shortest_keep_ms.map_or(i64::MIN, |keep| budget.now_ms().saturating_sub(keep));
         let mut found = LookupResults { all: hashbrown::HashSet::new(), charges: BatchedCharge::new(budget) };

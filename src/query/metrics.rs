@@ -1,7 +1,8 @@
 //! Metrics of the query path.
 //!
-//! *Invariants:* every query is counted once, however it ends. If the results cache is enabled, range queries are
-//! also counted by cache outcome, except those that fail early or are too large to parse before they have a permit.
+//! *Invariants:* every query is counted once, however it ends. If the results cache is enabled, range queries are also
+//! counted by cache outcome. Two kinds are not: queries that fail early, and queries whose text is so long that it is
+//! parsed only after they have a permit.
 //!
 //! *Not here:* the bucket (`store::metrics`).
 
@@ -52,7 +53,7 @@ pub enum BypassReason {
     Counted,
     /// The range has one step.
     OneStep,
-    /// Tenant limits hide some of the samples that the steps read.
+    /// The steps read further back than `max_query_lookback` allows, so their results change as time passes.
     Hidden,
     /// The steps cannot be evaluated independently.
     Entangled(StepDependency),

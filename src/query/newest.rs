@@ -45,6 +45,7 @@ impl Queries {
                 for mut series in set.series {
                     let Some((t, sample)) = last_sample(series.cursor.as_mut(), &mut columns)? else { continue };
                     let labels = series.labels;
+                    // The map holds the labels in both its key and its value.
                     charges.charge((2 * size_of::<NewestSample>() + 2 * labels.heap_bytes()) as u64)?;
                     active.record_cost(|s| s.samples += 1);
                     found.insert((labels.metric().to_owned(), labels.clone()), NewestSample { labels, t, sample });

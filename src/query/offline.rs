@@ -39,6 +39,7 @@ impl TableSource {
     async fn read(&self, request: &SelectRequest, hours: Option<HoursRequest>) -> Result<SeriesSet, Error> {
         // The retention settings are unknown here, so any rollup may have outlived its raw samples.
         let blocks = TableBlocks::of(&self.table, request.sight.range, true);
+        // Read hourly summaries if they are faster (`is_preferred`), or if raw samples in the range have expired.
         let mode = match (self.resolution, hours) {
             (Resolution::Raw, _) => ReadMode::Raw,
             (Resolution::Auto, Some(hours)) if hours.is_preferred || blocks.expired.is_some() => ReadMode::Hours(hours),
@@ -57,6 +58,7 @@ impl TableSource {
         };
         let collector =
             fetch_stats::with_fetch_stats(Arc::clone(&self.stats), selector.collect(Vec::new(), mode)).await?;
+        // Without shards, all series are in partition 0.
         Ok(SeriesSet { series: collector.into_series(|_| 0), warnings: Vec::new() })
     }
 }

@@ -1,4 +1,7 @@
-//! Assigns series to partitions, one per shard. An epoch is *live* while its shards' heads may hold samples.
+//! Assigns series to partitions: the sets of series, one per shard, that the engine aggregates separately.
+//!
+//! *Terms:* an epoch is *live* while its shards' heads may hold samples. A `TenantMap` is an epoch's shard map (its
+//! field `map`) and the tenant's home shard, if it has one.
 //!
 //! *Invariants:* within a tenant, labels alone determine a series' partition. While two epochs are live, all series
 //! are in partition 0, because a series may then be in a shard of each epoch.

@@ -55,6 +55,7 @@ impl Queries {
                 response.extend_from_slice(&result);
                 active.budget.release(result.len() as u64);
             }
+            // Reading is over, so only the response stays charged.
             active.budget.set_held(response.len() as u64);
             Ok(response)
         })
@@ -95,6 +96,7 @@ fn select(source: &TenantSource, query: ReadQuery, active: &ActiveQuery, runtime
     if query.range.is_empty() {
         return Ok(SeriesSet::default());
     }
+    // The limit on a query's length applies only to the part of the range that the tenant's limits let it read.
     if let Some(range) = active.budget.visible(query.range) {
         check_length(&source.querier.config.limits_of(&active.job.tenant), range.start, range.end)?;
     }

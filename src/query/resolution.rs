@@ -18,7 +18,8 @@ pub enum Resolution {
 }
 
 impl Resolution {
-    /// The value of `EngineOptions::hours_span`: the time from the first to the last step, or `None` to forbid rollups.
+    /// The time from the first to the last step, which the planner needs to choose between rollups and raw samples
+    /// (`EngineOptions::hours_span`). `None` forbids rollups.
     pub fn hours_span(self, times: Times) -> Option<i64> {
         (self == Self::Auto).then(|| times.grid().span_ms())
     }
@@ -42,7 +43,8 @@ pub(crate) fn align_to_hours(mut ast: Ast, times: Times) -> Result<(String, Time
             Expr::Vector(selector) => align(&mut selector.shift),
             Expr::Matrix(matrix) => {
                 matrix.range_expr = None;
-                // Rollups already answer a range that fits in a tail, or that exceeds whole hours by at most a tail.
+                // Rollups keep the raw samples of each hour's last five minutes (`TAIL_MS`). They already answer a
+                // range that is at most that much longer than zero or more whole hours.
                 if matrix.range_ms > TAIL_MS && (matrix.range_ms < HOUR_MS || matrix.range_ms % HOUR_MS > TAIL_MS) {
                     matrix.range_ms = ceil_hour(matrix.range_ms);
                 }

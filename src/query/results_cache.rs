@@ -1,13 +1,17 @@
 //! Caches settled steps of range queries, so that later queries evaluate only the missing steps.
 //!
+//! *Terms:*
+//! - *step number*: the position of a step among all times with the same step width and phase (`StepAlignment`).
+//! - *run*: consecutive steps of a query that come from one extent, or that are not cached (a *gap*).
+//!
 //! *Invariants:* a result that uses cached steps is bit-identical to a full evaluation. If a sub-range fails, the full
 //! range is evaluated. The cache uses at most `query.results_cache_bytes`, and one query at most a quarter of that.
 //!
-//! *Why cached steps stay valid:* [`Settled`] is read before evaluation, and only steps that read nothing after its
-//! `until` are cached. Heads that already hold the tenant accept only samples after `until`. Any other change to older
-//! samples changes the [`HistoryVersion`]: the tenant's first write to a shard, or a table commit that adds or deletes
-//! samples. Flushes and compactions only move samples. Cached steps are used only while the version is unchanged, and a
-//! version never recurs.
+//! *Why cached steps stay valid:* [`Settled`] is read before evaluation. Its `until` is the newest settled timestamp,
+//! and only steps that read nothing later are cached. Heads that already hold the tenant accept only samples after
+//! `until`. Any other change to older samples changes the [`HistoryVersion`]: the tenant's first write to a shard, or a
+//! table commit that adds or deletes samples. Flushes and compactions only move samples. Cached steps are used only
+//! while the version is unchanged, and a version never recurs.
 //!
 //! *Why a step does not depend on the range:* see `promql::stepwise`. An *entangled* result, whose steps do depend on
 //! each other, is never cached.
@@ -229,6 +233,7 @@ fn assemble(
                 _ => return Ok(None),
             },
         };
+        // If two runs report one annotation at different positions, only a full evaluation shows which is first.
         if !annotations.agrees(&run_annotations) {
             return Ok(None);
         }

@@ -37,8 +37,8 @@ use crate::store::layout::{HOURLY, RAW};
 /// Blocks read concurrently by one select.
 const BLOCKS_IN_FLIGHT: usize = 8;
 
-/// Minimum time range of a selector for its short windows to be read from tails. A row of tails covers up to four weeks
-/// and is decoded whole, so shorter queries are faster on raw blocks.
+/// Minimum time range of a selector for its short windows to be read from tails. A rollup stores up to four weeks of a
+/// series' tails in one row, which is decoded whole, so shorter queries are faster on raw blocks.
 const MIN_TAIL_SPAN_MS: i64 = 7 * DAY_MS;
 
 /// The data that a selector may read.
@@ -65,8 +65,8 @@ pub(crate) struct TableBlocks {
     pub rollups: Vec<Arc<Block>>,
     /// The times that only rollups cover, because their raw samples have expired.
     pub expired: Option<TimeRange>,
-    /// Whether the tenant keeps rollups longer than raw samples. If not, the rollups of `expired` are left over from
-    /// an earlier setting or wait to expire, which is no reason to refuse a query.
+    /// Whether the tenant keeps rollups longer than raw samples. Only then does a query fail if it needs raw samples in
+    /// `expired`. Otherwise those rollups are left over from an earlier setting, or are about to expire too.
     pub outlive_raw: bool,
 }
 
@@ -100,13 +100,14 @@ impl TableBlocks {
     }
 }
 
-/// The part of a rollup whose raw samples have expired. A rollup's range begins and ends with a sample, and raw blocks
-/// expire oldest first, so its two ends show that.
+/// The part of a rollup's range whose raw samples have expired. Checking the two ends of the range suffices: each end
+/// is the time of a sample, so a raw block covers it unless that block has expired, and raw blocks expire oldest first.
 fn expired_part(table: &TableSnapshot, rollup: &Block) -> Option<TimeRange> {
     let raw_start_in = |range| table.blocks_in(RAW, range).next().map(|block| block.tags.range.start);
     let is_expired = |t| {
         let instant = TimeRange::new(t, t);
-        // A delete may have reached the raw blocks, but not yet the rollup.
+        // A delete that is still pending for the rollup may already have removed the raw sample at `t`. In that case
+        // any earlier raw block shows that `t` has not expired.
         let is_deleted = rollup.pending_deletes().any(|delete| delete.range.overlaps(&instant));
         raw_start_in(if is_deleted { TimeRange::new(i64::MIN, t) } else { instant }).is_none()
     };
@@ -200,6 +201,7 @@ impl BlockSelector<'_> {
         }
         // Retention rules expire some series earlier than others, so check each retention period, longest first.
         let Some(limits) = self.retention else { return Ok(()) };
+        // In `keeps` and `is_expired`, `false` stands for raw samples and `true` for rollups.
         for keep_ms in limits.keeps(false).into_iter().rev() {
             let end = self.budget.now_ms().saturating_sub(keep_ms);
             let Some(first) = needed.iter().next().filter(|first| first.start < end) else { continue };
@@ -249,6 +251,7 @@ impl BlockSelector<'_> {
         request: HoursRequest,
         in_heads: Option<TimeRange>,
     ) -> Result<(), Error> {
+        // The cut hours are those partial hours. Only raw samples can answer them.
         let (blocks, cut_hours) = (self.blocks, request.cut_hours());
         self.check_raw(&cut_hours).await?;
         let selection = HourSelection { samples: self.selection, aggregates: request.aggregates };

@@ -1,5 +1,8 @@
 //! Caches selections for queries that run together: the rules of a rule group often read the same series.
 //!
+//! *Terms:* a *selection* is the series that one selector matched, each with a cursor over its samples. To *fork* a
+//! cursor is to create a second one over the same encoded samples.
+//!
 //! *Invariants:* cached cursors are never read, only forked. The cache lives as long as these queries, which all see at
 //! least the writes acknowledged before the first began.
 //!

@@ -1,7 +1,8 @@
 //! Determines the time up to which a tenant's samples are final.
 //!
-//! *Invariants:* a read that starts after [`Querier::settled`] sees the final set of samples at or before `until`, as
-//! long as `history` and the tenant's limits are unchanged. A history version never recurs.
+//! *Invariants:* a read that starts after [`Querier::settled`] has returned sees the final set of samples up to the
+//! returned time. This holds as long as the tenant's limits and its `HistoryVersion` are unchanged. Once that version
+//! has changed, it never returns to an earlier value.
 //!
 //! *Not here:* caching (`query::results_cache`), rejecting late samples (`head::append`).
 
@@ -42,7 +43,7 @@ pub struct Settled {
 impl Querier {
     /// Returns how far a tenant's samples are settled at `now`, in milliseconds.
     pub async fn settled(&self, tenant: &TenantId, budget: &QueryBudget, now: i64) -> Result<Settled, Error> {
-        // Pass the barrier, so that `shards_without_tenant` reflects every write acknowledged before the query.
+        // Wait until this node has applied all acknowledged writes, so that `shards_without_tenant` reflects them.
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
         let newest =
             |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);

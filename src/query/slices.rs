@@ -32,11 +32,14 @@ struct SliceResults {
 }
 
 impl QueryEvaluator<'_> {
+    /// Evaluates the query, and retries in slices if the budget refused the data that it fetched.
     pub(super) fn run_within_budget(&mut self, times: Times) -> Result<QueryResult, QueryError> {
         let budget = &self.active.budget;
         let held = budget.held();
+        // Reading the flag clears it, so that only a refusal during this run counts.
         budget.take_data_refusal();
         match (self.run(times), times) {
+            // `reach` fails if the steps cannot be evaluated independently.
             (Err(e), Times::Range(grid))
                 if budget.take_data_refusal() && self.engine.reach(&self.ast, grid).is_ok() =>
             {
@@ -80,8 +83,9 @@ impl QueryEvaluator<'_> {
     }
 }
 
-/// The steps of `grid` up to the first multiple of `length`, because a step reads the time before it. Neither the slice
-/// nor the rest is a single step, which the engine would evaluate as an instant query.
+/// The steps of `grid` up to and including the first multiple of `length`. A step on that boundary belongs to this
+/// slice, because it reads the time before it. Neither the slice nor the rest is a single step, which the engine would
+/// evaluate as an instant query.
 fn first_slice(grid: StepGrid, length: i64) -> StepGrid {
     let boundary = grid.start.saturating_add((length - grid.start.rem_euclid(length)) % length);
     let steps = StepGrid { end: boundary.min(grid.end), ..grid }.len().max(2);
@@ -89,7 +93,8 @@ fn first_slice(grid: StepGrid, length: i64) -> StepGrid {
 }
 
 impl SliceResults {
-    /// Whether a slice's result equals its part of the whole result.
+    /// Whether a slice's result equals its part of the whole result: its steps do not depend on each other
+    /// (`entangled`), and its annotations point to the same places in the query as those of earlier slices.
     fn accepts(&self, result: &QueryResult) -> bool {
         !result.stats.entangled && self.annotations.agrees(&result.annotations)
     }

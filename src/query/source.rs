@@ -70,6 +70,7 @@ impl Querier {
         (request, mode): (&SelectRequest, ReadMode),
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
+        // `sight` is the samples that the selector needs. The budget clips it to the tenant's `max_query_lookback`.
         let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
         let selection = SampleSelection { range, ..request.sight };
         let matchers = cancellable(&request.matchers, budget);
@@ -94,9 +95,10 @@ impl Querier {
             is_wanted: &is_wanted,
             may_skip: &|e| local.skip_unavailable(e),
         };
+        // Where raw samples may have expired, only hourly summaries can answer, even if they are not faster.
         let needs_hours = blocks.outlive_raw || blocks.expired.is_some();
         let mode = match mode {
-            // `max_query_lookback` may have cut an hour.
+            // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples.
             ReadMode::Hours(hours) if range == request.sight.range && (hours.is_preferred || needs_hours) => mode,
             mode => mode.without_hours(),
         };
@@ -148,12 +150,13 @@ pub struct TenantSource {
     stats: Arc<FetchStats>,
     budget: Arc<QueryBudget>,
     stop: CancellationToken,
+    /// The local replicas, once they have passed the read barrier.
     barrier: OnceCell<LocalShards>,
     /// Set if the client allows a partial response.
     missing_data: Option<Arc<MissingData>>,
     /// Tenants to read instead of `tenant`, if not empty.
     source_tenants: Vec<TenantId>,
-    /// Set if a batch of queries shares this source.
+    /// The cached results of selectors. Set if several queries share this source.
     selections: Option<Selections>,
     /// The read mode of selectors that do not ask for hourly summaries.
     mode: ReadMode,
@@ -165,7 +168,7 @@ impl TenantSource {
         Self { source_tenants: tenants.to_vec(), ..self }
     }
 
-    /// Caches selections, so that a batch of queries reads identical ones once.
+    /// Caches the results of selectors, so that queries that share this source read identical selectors once.
     pub(super) fn with_selection_cache(self) -> Self {
         Self { selections: Some(Selections::default()), ..self }
     }

@@ -66,6 +66,7 @@ impl LabelCounts {
             match self.names.entry_ref(name).or_default().entry_ref(value) {
                 EntryRef::Occupied(entry) => {
                     *entry.into_mut() += series;
+                    // A known value needs no memory; charging zero bytes only checks for cancellation.
                     charges.charge(0)
                 }
                 EntryRef::Vacant(new) => {
@@ -80,6 +81,7 @@ impl LabelCounts {
 impl Querier {
     /// Returns a tenant's statistics, with the `top` entries of each list.
     pub async fn statistics(&self, tenant: &TenantId, top: usize, budget: &QueryBudget) -> Result<Statistics, Error> {
+        // The barrier waits until the local replicas have applied all acknowledged writes, and returns their shards.
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Counts));
         let mut out = Statistics::default();
         let mut labels = LabelCounts::default();

@@ -46,7 +46,7 @@ impl StoredSamples for StoredReader {
 
     fn newest_in_table(&self, tenant: &TenantId) -> Option<i64> {
         let horizon = self.querier.tables.horizons().get(tenant)?;
-        // Files from an external writer have no known time range.
+        // The horizon is `i64::MAX` if another Delta tool added files, because their time range is unknown.
         Some(horizon.newest_ms).filter(|newest| *newest != i64::MAX)
     }
 
@@ -59,6 +59,7 @@ impl StoredSamples for StoredReader {
 impl Querier {
     /// The timestamp of a tenant's newest sample, in any head or in its table.
     async fn newest_sample(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<Option<i64>, Error> {
+        // The barrier waits until the local replicas have applied all acknowledged writes, and returns them.
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
         let newest =
             |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);

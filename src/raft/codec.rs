@@ -1,5 +1,8 @@
 //! Binary encoding of log ids, votes, memberships and checkpoints, as specified in `format.md`.
 //!
+//! *Terms:* openraft's `node_id` is a replica id; only `Peer::node` is the id of a cluster node. A membership has one
+//! set of voters, or two during a joint change.
+//!
 //! *Invariants:* decoding never panics and allocates only in proportion to the input's size. Memberships and
 //! checkpoints begin with a version. openraft's types are never stored through a derived serialiser.
 //!

@@ -27,6 +27,7 @@ impl Host {
         let group = GroupId(message.group);
         let raft = self.replica(group, message.to)?;
         let request = RaftRequest::decode(&message.body).ok_or_else(|| decode_error(group))?;
+        // Count vote and leadership transfer requests, because they must wake a quiesced replica (`activity`).
         if !matches!(request, RaftRequest::Append(_))
             && let Some(local_replica) = self.group(group)
         {

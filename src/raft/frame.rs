@@ -18,7 +18,8 @@ pub(crate) const HEADER: usize = 56;
 /// Maximum size of an entry's payload, in bytes.
 pub(crate) const MAX_PAYLOAD: usize = 64 << 20;
 
-/// Bytes at the front of a frame that its CRC does not cover: length and CRC.
+/// Bytes at the front of a frame that are no input of its CRC: the length and the checksum. The stored checksum is the
+/// CRC XOR the length, so it protects the length too.
 const CRC_INPUT_OFFSET: usize = 8;
 
 /// Flag: this frame is the first of a group commit.
@@ -188,6 +189,7 @@ pub(crate) struct Frame<'a> {
 /// Reads the group commit number of the frame at the start of `bytes` without verifying it; much cheaper than
 /// [`parse`].
 pub(crate) fn claimed_batch(bytes: &[u8]) -> Option<u64> {
+    // Six reserved bytes, always zero, precede the number.
     let claim = bytes.get(10..24)?;
     Some(u64::from_le_bytes(*claim.last_chunk()?)).filter(|_| claim.starts_with(&[0; 6]))
 }

@@ -70,6 +70,7 @@ pub struct Group {
 pub(crate) struct GroupInner {
     pub(crate) raft: Raft,
     pub(crate) log: Arc<GroupLog>,
+    /// The state that all groups of the node share: clock, metrics and the health of the log.
     pub(crate) shared: Arc<LogContext>,
     pub(crate) applied: Arc<machine::AppliedIndex>,
     pub(crate) router: Arc<Router>,
@@ -295,8 +296,9 @@ impl Group {
     pub(crate) async fn release_log(&self) -> Result<u64, RaftError> {
         let index = self.snapshot().await?;
         if !self.purge(index).await? {
-            // A slow follower blocks the purge. Refuse to send it entries, so that it receives a snapshot instead.
-            // Refuse only those up to `purge_limit`, because openraft sends a snapshot only for purged entries.
+            // A slow follower blocks the purge. Stop sending it the entries that are to be purged, so that the purge
+            // proceeds and the follower receives a snapshot. Entries after `purge_limit` must still be sent, because
+            // openraft replaces only purged entries with a snapshot.
             self.inner.log.record_blocked_purge(self.purge_limit(index));
             self.purge(index).await?;
         }

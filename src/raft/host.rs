@@ -105,8 +105,10 @@ struct HostInner {
     /// Held while a group starts, because shutting it down halfway would raise a spurious failure.
     starting: RwLock<()>,
     inflight: Arc<Semaphore>,
+    /// The task that trims the log: it snapshots groups so that old segments can be deleted.
     trimmer: Mutex<Option<JoinHandle<()>>>,
     accepts_leadership: AtomicBool,
+    /// Whether some entries could not be purged since the last `erase_log`.
     has_kept_entries: AtomicBool,
 }
 

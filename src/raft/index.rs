@@ -45,7 +45,7 @@ pub(crate) struct GroupLog {
     flushed: AtomicU64,
     /// Replicas whose log ends before this index receive a snapshot instead of entries.
     snapshot_below: AtomicU64,
-    /// The target index of the last purge that a reading follower blocked.
+    /// The target index of the last purge that had to wait, because a follower still needed the entries.
     blocked_purge: AtomicU64,
     /// Entries before this index are applied, and no other replica exists that could need them.
     evictable_below: AtomicU64,

@@ -1,6 +1,9 @@
 //! The write-ahead log that all groups of a node share: one writer thread, any number of readers.
 //!
-//! *Terms:* the log is *stalled* while it waits for disk space.
+//! *Terms:*
+//! - The log is *stalled* while it waits for disk space.
+//! - To *carry over* entries is to copy them to the end of the log, so that their old segments can be deleted.
+//! - A *slot* is the in-memory index record of one entry.
 //!
 //! *Flow:*
 //! 1. An append caches its entries in the group's index and queues them for the writer.

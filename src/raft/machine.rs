@@ -93,6 +93,7 @@ impl MachineAdapter {
     fn publish_progress(&self) {
         let next = next_index(self.last_applied.as_ref());
         self.applied.next.store(next, Ordering::Release);
+        // In a group with one replica no follower needs the applied entries, so they may leave the entry cache.
         if self.membership.membership().nodes().nth(1).is_none() {
             self.group.allow_eviction_below(next);
         }

@@ -201,7 +201,7 @@ impl Group {
 
     async fn change(&self, change: ChangeMembers<u64, Peer>, keep_removed_as_learners: bool) -> ChangeResult {
         use openraft::errors::RaftError as OpenraftError;
-        // The leader lease may have expired while the group was idle.
+        // Confirm leadership first, because openraft's leader lease may have expired while the group was idle.
         self.leader_read_index().await?;
         match self.inner.raft.change_membership(change, keep_removed_as_learners).await {
             Ok(_) => Ok(()),

@@ -6,7 +6,8 @@
 //! - segment: one file of the log.
 //! - frame: one checksummed record in a segment.
 //! - group commit (batch): the frames, from any groups, that share one write and one sync.
-//! - checkpoint: a frame with a group's vote, purged id and committed id, written at the start of a segment.
+//! - vote: openraft's term, and the candidate or leader that a replica supports in it.
+//! - checkpoint: a frame at the start of a segment with a group's vote and its last purged and committed log ids.
 //! - purge: removing the oldest entries of a group, which a snapshot covers.
 //! - erase: deleting all current segments without reusing their files, so that deleted samples leave the disk.
 //!

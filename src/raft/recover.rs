@@ -1,5 +1,7 @@
 //! Rebuilds the groups from the segments when the log is opened.
 //!
+//! *Terms:* a *batch* is a group commit; batches are numbered consecutively. A frame's `head` is its header.
+//!
 //! *Invariants:*
 //! - Only the last segment may end in a torn group commit, which is truncated. Any other frame that fails verification
 //!   is [`RaftError::Corrupt`], never skipped.
@@ -154,7 +156,8 @@ impl Replay {
     /// Returns `at` as the end of the log, or an error if a later group commit follows the bad frame at `at`. The bad
     /// frame may continue the current group commit or start the next, and may even parse if only its padding is torn.
     pub(crate) fn check_torn_tail(&self, bytes: &[u8], at: usize, segment: u64) -> Result<usize, String> {
-        // Payloads may resemble long frames that are costly to checksum, so only plausible commit numbers are checked.
+        // Payload bytes can look like the header of a long frame, whose checksum is costly to verify. So parse a
+        // candidate frame only if its commit number is plausible.
         let plausible_batches = self.last_batch + 1..=self.last_batch + 1 + (bytes.len() / frame::HEADER) as u64;
         let mut offset = at;
         while let Some(rest) = bytes.get(offset..).filter(|rest| rest.len() >= frame::HEADER) {
@@ -165,6 +168,7 @@ impl Replay {
             {
                 return Err(format!("bad frame at byte {at}, yet commit {} follows at {offset}", later.head.batch));
             }
+            // Frames are padded to multiples of 8 bytes.
             offset += 8;
         }
         Ok(at)

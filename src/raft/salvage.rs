@@ -245,6 +245,7 @@ impl Replay {
                 }
                 None => {
                     bad_from.get_or_insert(at);
+                    // Frames are aligned to 8 bytes, so the next intact one starts at such an offset.
                     at += 8;
                 }
             }
@@ -266,6 +267,7 @@ impl Replay {
             FrameKind::Checkpoint | FrameKind::GroupDeleted => {}
             FrameKind::GroupCreated => drop(self.groups.remove(&head.group)),
             _ => {
+                // Replay expects a checkpoint before a group's other frames in a segment, but it may be lost.
                 self.checkpointed.insert(head.group);
                 let replica = head.replica();
                 let recovered = self

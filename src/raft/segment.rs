@@ -18,6 +18,7 @@ use crate::env::{Disk, DiskFile};
 /// Bytes of a segment's header.
 pub(crate) const HEADER: usize = 48;
 const MAGIC: &[u8; 8] = b"MLRAFTL1";
+/// The *spare*: the file of a deleted segment, kept so that the next segment can reuse it.
 const SPARE: &str = "spare.tmp";
 
 /// One file of the log. It is neither deleted nor reused while the in-memory index locates an entry in it.

@@ -48,6 +48,7 @@ pub(crate) struct SnapshotFile {
 #[derive(Clone)]
 pub(crate) struct Snapshots {
     disk: Arc<dyn Disk>,
+    /// The node's Raft metrics, and whether it is stopping.
     shared: Arc<LogContext>,
     dir: PathBuf,
     group: GroupId,

@@ -27,6 +27,7 @@ pub(crate) struct LogStore {
     pub(crate) group: Arc<GroupLog>,
 }
 
+/// Converts a range of log indexes to an inclusive start and an exclusive end.
 fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(n) => *n,

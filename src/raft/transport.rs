@@ -296,6 +296,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        // Keep the entries that follow the snapshot, because the follower needs them next.
         let mut retention = self.log.retain_for(self.to, snapshot.meta.last_log_id.as_ref());
         let sent = async {
             match self.router.locate(self)? {

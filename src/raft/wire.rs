@@ -1,5 +1,7 @@
 //! Binary encoding of messages between replicas, as specified in `format.md`.
 //!
+//! *Terms:* openraft's `node_id` is a replica id, not the id of a cluster node.
+//!
 //! *Invariants:* decoding never panics and allocates in proportion to the message's size; payloads share its buffer.
 //! Every message begins with a version, so that nodes of adjacent releases detect messages they cannot decode.
 //!

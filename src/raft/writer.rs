@@ -391,7 +391,8 @@ impl LogWriter {
         self.shared.metrics.log_cached.set(self.cached_bytes as i64);
     }
 
-    /// Deletes the oldest segments that no entry needs.
+    /// Deletes the oldest segments that no entry needs: each index record holds an `Arc` of its segment. Then publishes
+    /// the log's size, and in `trim_up_to` the newest segment that the host should free by snapshotting groups.
     fn delete_unused_segments(&mut self) -> io::Result<()> {
         while let Some((oldest, len)) = self.old_segments.pop_front() {
             match Arc::try_unwrap(oldest) {

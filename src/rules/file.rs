@@ -3,8 +3,8 @@
 //! *Flow:* parse the YAML (`yaml`), decode the fields, then validate names, expressions and templates.
 //!
 //! *Invariants:* every accepted rule can be evaluated, because its expression and templates have been parsed. Errors
-//! have Prometheus's wording and positions, except for YAML syntax errors and invalid durations. All validation errors
-//! are reported together, unless decoding fails.
+//! have Prometheus's wording and positions, except for YAML syntax errors and invalid durations. Validation errors are
+//! reported together, up to a limit per group, unless decoding fails.
 //!
 //! *Not here:* finding the files and assigning their tenant (`alerting`).
 

@@ -1,6 +1,7 @@
 //! Recording and alerting rules: rule files, templates and alert state.
 //!
-//! *Terms:* *slot* and *step* are defined in `schedule`, and a *present* alert in `alert`.
+//! *Terms:* a *slot* is a time at which a group is evaluated. A *step* is a run of consecutive rules in which no rule
+//! reads the result of an earlier one. An alert is *present* while its rule's query returns a result with its labels.
 //!
 //! *Flow:*
 //! 1. `file` parses and validates rule groups, and `compiled` prepares them for evaluation.

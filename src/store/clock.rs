@@ -1,7 +1,7 @@
 //! Reads the bucket's clock from the modification time of a newly written object.
 //!
-//! *Invariants:* deletion uses the earlier of the cluster's and the bucket's time. One wrong clock can therefore delay
-//! a deletion, but cannot cause an early one.
+//! *Invariants:* the age of data to be deleted is measured with the earlier of the bucket's time and the cluster's
+//! time, which the nodes agree on. One wrong clock can therefore delay a deletion, but cannot cause an early one.
 
 use bytes::Bytes;
 use futures::TryStreamExt;

@@ -8,6 +8,7 @@
 //! *Terms:*
 //! - *transaction id*: Delta Lake's `txn.appId`, `app` in the code. It names a writer, such as one shard, which numbers
 //!   its commits in sequence.
+//! - *stored name*: a block's name followed by the hash of its content, as it appears in keys.
 //!
 //! *Not here:* object contents (`catalog`, `block`).
 
@@ -286,7 +287,7 @@ pub fn delete_app_id(tenant: &TenantId) -> String {
 /// Prefix of the transaction ids of imports.
 pub const IMPORT_APP_PREFIX: &str = "import-";
 
-/// The transaction id under which a source is imported into a tenant's table.
+/// The transaction id under which the import `id` (one TSDB block or file) is committed to a tenant's table.
 pub fn import_app_id(tenant: &TenantId, id: &str) -> String {
     format!("{IMPORT_APP_PREFIX}{id}-{tenant}")
 }

@@ -1,7 +1,8 @@
 //! Bucket ownership: `_metrolith/cluster` holds, as text, the id of the only cluster that writes to the bucket.
 //!
-//! *Invariants:* the id is written only if absent. Another cluster can claim the bucket only after an operator deletes
-//! the object. On a store without conditional puts, two simultaneous claims may overwrite each other.
+//! *Invariants:* the id is written only if absent. Another cluster can claim the bucket only after the object is
+//! deleted, by hand or through the setting `take_over_bucket`. On a store without conditional puts, two simultaneous
+//! claims may overwrite each other.
 //!
 //! *Not here:* handling a bucket owned by another cluster (`node::bucket`).
 

@@ -76,6 +76,7 @@ impl StoredSource {
         let Row { labels, t, start, point } = row;
         let canonical = labels.canonical();
         let id = self.head.get_or_create(&self.tenant, series_hash(self.tenant.as_str(), canonical), canonical);
+        // `i64::MAX` accepts samples however far out of order they are.
         let verdict = match point {
             Point::Float(v) => self.head.append_float(id, *t, *v, *start, i64::MAX),
             Point::Histogram(h) => self.head.append_histogram(id, *t, Arc::clone(h), *start, i64::MAX),

@@ -61,6 +61,7 @@ impl<'a> Recorder<'a> {
         for input in result {
             let floats = input.floats.into_iter().map(|(t, v)| (t, Sample::Float(v)));
             let histograms = input.histograms.into_iter().map(|(t, h)| (t, Sample::Histogram(h)));
+            // Only the labels of the result are used, so the value is a placeholder.
             let relabelled = self.rule.record(vec![RuleSample { labels: input.labels, value: Sample::Float(0.0) }])?;
             for RuleSample { labels, .. } in relabelled {
                 let samples = series.entry(labels).or_default();

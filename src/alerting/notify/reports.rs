@@ -1,7 +1,7 @@
 //! Records notification attempts in the event logs of rule groups.
 //!
-//! *Invariants:* an attempt is recorded only if it delivered a changed alert, or if an alert newly failed to send.
-//! This node does not record an unchanged alert's further deliveries or repeated failures.
+//! *Invariants:* for each state of an alert, this node records only the first delivery and the first of consecutive
+//! failures. Resends and repeated failures are not recorded.
 //!
 //! *Not here:* the log (`alerting::log`).
 
@@ -75,6 +75,7 @@ impl DeliveryRecorder {
         let reports: Vec<RecordDelivery> = reports.collect();
         let propose = |report| tokio::time::timeout(TIMEOUT, notifier.client.propose(report));
         for response in join_all(reports.iter().map(propose)).await {
+            // From the outside in: the timeout, the proposal, and the state machine's reply.
             if !matches!(response, Ok(Ok(Ok(())))) {
                 tracing::debug!(url, ?response, "cannot record a notification in the alert log");
             }

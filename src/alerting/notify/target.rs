@@ -48,6 +48,7 @@ struct AlertmanagerTarget {
     wake: Notify,
     /// Whether a request is in flight.
     is_sending: AtomicBool,
+    /// Records the outcome of deliveries to this Alertmanager.
     reports: DeliveryRecorder,
 }
 
@@ -71,6 +72,7 @@ impl AlertmanagerTargets {
         Ok(Self { sets, active: Mutex::default(), dropped: Mutex::default() })
     }
 
+    /// The URLs of the active Alertmanagers, and of those that relabelling dropped.
     pub(super) fn addresses(&self) -> [Vec<String>; 2] {
         [self.active.lock().keys().cloned().collect(), self.dropped.lock().iter().cloned().collect()]
     }

@@ -1,7 +1,8 @@
 //! Serves the exchange stream, which multiplexes a peer's frequent requests.
 //!
 //! *Invariants:* responses are sent as they become ready, in any order. At most [`MAX_IN_FLIGHT`] requests per stream
-//! are in progress. A request is refused when its sender's timeout expires, but a flush continues in the background.
+//! are in progress. When a request's timeout expires, its work is cancelled and the sender gets a `Refusal`. Only a
+//! flush continues in the background.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -33,6 +34,7 @@ pub(super) fn serve(
         let (host, roles) = (host.clone(), Arc::clone(&roles));
         async move {
             let timeout = Duration::from_millis(request.timeout_ms.into());
+            // The response to a probe carries this machine's time, so that the sender can compare clocks.
             let wall_ms = if is_probe(request.payload.as_ref()) { host.machine_ms() } else { 0 };
             let result = tokio::time::timeout(timeout, respond(&host, roles, request.payload)).await;
             let payload = result.unwrap_or_else(|_| ResponsePayload::Refusal("request timed out".into()));

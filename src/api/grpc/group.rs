@@ -37,7 +37,8 @@ pub(super) async fn install_snapshot(
     host.install(header, chunks.boxed()).await.map_err(|e| status(&e))
 }
 
-/// Proposes an entry to a group led by this node. An entry that this release cannot apply must not enter the log.
+/// Proposes an entry to a group led by this node. Rejects an entry for meta or the alerting group that this release
+/// cannot decode, because it could not be applied once it is in the log.
 pub(super) async fn propose(host: &Host, request: ProposeRequest) -> ProposeReply {
     let proposal = async {
         let group = group(host, request.group)?;
@@ -59,7 +60,8 @@ pub(super) async fn propose(host: &Host, request: ProposeRequest) -> ProposeRepl
     }
 }
 
-/// Returns a read index of a group led by this node.
+/// Returns a read index of a group led by this node, and on request its members. If the request names a replica (not
+/// 0), fails unless that replica is a member.
 pub(super) async fn read_index(host: &Host, request: ReadIndexRequest) -> ReadIndexReply {
     let result = async {
         let group = group(host, request.group)?;

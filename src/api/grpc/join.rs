@@ -1,7 +1,8 @@
 //! Admits a node to the cluster, or records a member's new address.
 //!
-//! *Invariants:* a node receives its id only after meta has committed it, and a retry with the same `meta_replica` gets
-//! the same id. A node that still responds is never replaced. A new node is admitted only if it is reachable.
+//! *Invariants:* a node receives its id only after meta has committed it. A retry gets the same id, because it repeats
+//! `meta_replica`: the id of the node's replica in the meta group. A node that still responds is never replaced. A new
+//! node is admitted only if it is reachable.
 //!
 //! *Not here:* admission rules (`meta::admission`, `meta::state`), the client side (`node::joining`).
 

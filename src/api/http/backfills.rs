@@ -49,6 +49,8 @@ pub(super) async fn stop(
     stopped.map(|()| no_data()).ok_or_else(not_found)
 }
 
+/// `error` says why the job as a whole failed. `failed` counts single evaluations that failed, and `failure` is the
+/// last of their errors. `refused` counts the samples that were rejected.
 fn to_json(job: &BackfillJob) -> Value {
     let progress = job.progress();
     let (state, error) = match &progress.state {

@@ -122,6 +122,7 @@ async fn send(
     }
 }
 
+/// A JSON array that is encoded item by item.
 pub(super) struct JsonList<I: Iterator> {
     items: I,
     has_started: bool,

@@ -85,6 +85,7 @@ async fn count_labels(app: &App, tenant: TenantId, params: &Params) -> Result<Jo
         "" => Vec::new(),
         text => parse_selector(text).map_err(|e| ApiError::parameter("selector", e))?,
     };
+    // Mimir's two methods are accepted, but both count all matching series in the heads.
     match params.get("count_method") {
         None | Some("inmemory" | "active") => {}
         Some(_) => {

@@ -85,7 +85,8 @@ async fn all_members(app: &App, state: &meta::State, reachable: &BTreeSet<NodeId
 }
 
 /// Whether no replica move is in progress or planned. Only meta's leader knows whether an unreachable node already
-/// counts as dead. This function therefore plans twice, with such nodes live and dead, and accepts either empty plan.
+/// counts as dead. This function therefore plans twice, once with such nodes live and once with them dead, and returns
+/// `true` if either plan has no moves.
 fn is_placement_stable(
     state: &meta::State,
     members: &BTreeMap<GroupId, Members>,
@@ -93,6 +94,7 @@ fn is_placement_stable(
 ) -> bool {
     let matches_placement = |(id, target): (&GroupId, &Placement)| {
         let members = members.get(id);
+        // `attainable` keeps an existing voter where the placement names a new replica on the same node.
         members.is_some_and(|current| !current.is_joint() && current.voters == attainable(target, current).replicas)
     };
     let has_no_moves =
@@ -144,6 +146,7 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
         "protocolLevel": protocol::level_of(&node.version),
         "votesInMeta": voters().any(|(group, node_id)| *group == meta::META && *node_id == node.id),
         "replicas": voters().filter(|(group, node_id)| group.shard().is_some() && **node_id == node.id).count(),
+        // The number of groups that this node should lead.
         "preferredIn": preferred.filter(|node_id| **node_id == node.id).count(),
     })
 }

@@ -29,8 +29,9 @@ use crate::store::layout::{BlockOrigin, DataFile};
 const PARAMETERS: [&str; 4] = ["match[]", "start", "end", "dry_run"];
 /// The number of series that a dry run lists.
 const EXAMPLE_SERIES: usize = 20;
-/// A parsed time in this range shows that the client sent milliseconds instead of seconds. The time that Prometheus'
-/// clients send for "unbounded" lies above the range, so it is still accepted.
+/// The API takes seconds and converts them to milliseconds. A result in this range (the year 14,000 or later) shows
+/// that the client sent milliseconds. The time that Prometheus' clients send for "unbounded" lies above the range, so
+/// it is still accepted.
 const MILLISECONDS_AS_SECONDS: std::ops::Range<i64> = 400_000_000_000_000..10_000_000_000_000_000;
 /// The selector of a tenant deletion, which `delete_series` does not accept.
 const EVERYTHING: &str = "{}";
@@ -125,6 +126,8 @@ pub(super) async fn clean_tombstones(State(app): State<App>, Tenant(tenant): Ten
 pub(super) async fn status(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     let Some(table) = table_of(&app, &tenant).await? else { return Ok(success(&json!([]))) };
     let store = &app.compactor.config.store;
+    // Each delete is stored as a file of the table, which is removed when the delete finishes. The sequence number in
+    // the file's name is the delete's version.
     let finished = table.removed.iter().filter_map(|(path, remove)| {
         let file = DataFile::parse(path).filter(|file| file.kind == delete::KIND)?;
         let (version, finished_ms) = (BlockOrigin::parse(&tenant, &file.block)?.sequence, remove.deletion_timestamp?);

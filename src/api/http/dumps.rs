@@ -34,7 +34,7 @@ use crate::model::{Batch, Labels, LabelsBuilder, SampleRow, TenantId};
 use crate::transfer::dump::{self, CsvFormat, Format, Options};
 use crate::transfer::{self, decompressed};
 
-/// A batch is stored once it takes about this much memory. The request reserves as much as its largest batch takes.
+/// A batch is stored once it takes about this much memory.
 const BATCH_BYTES: usize = 8 << 20;
 /// Each request occupies a blocking thread while it lasts, and queries need those threads too.
 pub const MAX_CONCURRENT_IMPORTS: usize = 32;
@@ -116,7 +116,8 @@ fn store(
     runtime: &Handle,
 ) -> Result<(), Error> {
     app.ingest.rates.admit_request(tenant, &app.ingest.config.limits_of(tenant)).map_err(to_error)?;
-    // A short request, such as a push of one scrape, reserves only what it uses.
+    // The gate limits the memory of all writes in flight. The reservation starts empty and grows to the size of the
+    // largest batch, so a short request reserves only what it uses.
     let mut permit = app.ingest.gate.enter(0).map_err(to_error)?;
     let (mut batch, mut outcome, mut reserved) = (Batch::default(), WriteOutcome::default(), 0);
     let mut flush = |batch: &mut Batch| {

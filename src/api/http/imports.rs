@@ -29,7 +29,8 @@ pub(super) async fn status(
     Ok(success(&importer(&app, &tenant, &id).status().await.map_err(|e| ApiError::of(&e))?))
 }
 
-/// `POST /api/v1/admin/imports/{id}`.
+/// `POST /api/v1/admin/imports/{id}`: registers an import before its files are uploaded. With `again=true`, it starts
+/// anew even if the import is already open or done.
 pub(super) async fn register(
     State(app): State<App>,
     Tenant(tenant): Tenant,

@@ -31,7 +31,8 @@ pub(super) async fn check(request: Request, next: Next) -> Response {
     }
 }
 
-/// Adds a fallback that resolves non-canonical and percent-encoded paths.
+/// Adds a fallback that resolves non-canonical and percent-encoded paths. A path that equals one of `prefixes` is
+/// redirected to the same path with a trailing slash.
 pub(super) fn with_path_normalisation(routes: Router, prefixes: &'static [&'static str]) -> Router {
     let exact_routes = routes.clone().fallback(not_found);
     routes.fallback(move |request: Request| async move {

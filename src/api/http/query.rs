@@ -134,7 +134,8 @@ fn lookback(params: &Params) -> Result<Option<i64>, ApiError> {
     parse_duration(text).map(|ns| (ns > 0).then_some(ns / NS_PER_MS as i64)).map_err(invalid)
 }
 
-/// Applies the parameter `resolution`. Returns a note for the client if that changed the query.
+/// Applies the parameter `resolution`: `auto` lets the query read hourly rollups, `raw` forbids that, and `1h` aligns
+/// the query to whole hours. Returns an info annotation if the query was rewritten.
 fn apply_resolution(app: &App, params: &Params, request: &mut QueryRequest) -> Result<Option<String>, ApiError> {
     match params.get("resolution") {
         None | Some("auto") => {}
@@ -187,7 +188,8 @@ fn respond(
         QueryValue::Matrix(series) => truncate(series, limit),
         _ => false,
     };
-    // The handler's own warnings also count towards the cap on warnings.
+    // Add the handler's own warnings as storage warnings, which are rendered verbatim, so that they count towards
+    // `API_LIMIT`.
     let api_warnings = truncated.then(|| TRUNCATED.to_owned()).into_iter().chain(warning);
     api_warnings.for_each(|warning| result.annotations.storage_warning(warning));
     let text = &active.job.text;
@@ -211,6 +213,7 @@ pub(super) fn query_error(error: &QueryError) -> ApiError {
     let error_type = match error {
         QueryError::Parse(_) => return ApiError::parameter("query", error),
         QueryError::RangeType(_) => return ApiError::parameter("query", error),
+        // The query's thread ended without returning a result.
         QueryError::Lost => ErrorType::Internal,
         QueryError::Eval(e) => match e {
             // The message includes the position, as in Prometheus.

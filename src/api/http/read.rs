@@ -59,6 +59,7 @@ async fn samples(app: &App, job: QueryJob, queries: Vec<ReadQuery>) -> Result<Re
     let compressed = snap::raw::Encoder::new().compress_vec(&encoded);
     let compressed = compressed.map_err(|e| Error::new(Kind::Internal, format!("compress response: {e}")))?;
     drop(encoded);
+    // Only the compressed response stays charged to the query's memory budget.
     active.budget.set_held(compressed.capacity() as u64);
     let mut response = Response::new(body_of(Bytes::from(compressed), active));
     response.headers_mut().insert(header::CONTENT_TYPE, SAMPLES_TYPE);

@@ -121,6 +121,7 @@ struct Pagination {
     token: Option<String>,
 }
 
+/// The pagination token of the page that starts with this group.
 fn token(key: &GroupKey) -> String {
     format!("{:032x}", xxh3_128(format!("{};{}", key.namespace, key.name).as_bytes()))
 }
@@ -171,6 +172,7 @@ fn describe_group(key: &GroupKey, group: &RuleGroup, rules: Vec<Value>) -> Value
         "interval": group.definition.interval_ms as f64 / 1e3,
         "limit": group.definition.group.limit,
         "evaluationTime": seconds(group.rules.iter().map(|rule| rule.duration_us).sum()),
+        // `position` is the group's last decided step.
         "lastEvaluation": format_evaluation_time(group.position.map(|position| position.slot)),
     })
 }

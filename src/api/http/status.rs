@@ -58,6 +58,7 @@ pub(super) async fn config(State(app): State<App>) -> Response {
 
 /// `GET /api/v1/status/ha_tracker`: the elected Prometheus server of each HA pair.
 pub(super) async fn ha_tracker(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+    // The alerting group stores the elections. The barrier waits for this node's replica of it to catch up.
     let client = &app.rules.context.client;
     client.barrier().await.map_err(|e| ApiError::of(&e))?;
     let time = |ms: i64| jiff::Timestamp::from_millisecond(ms).map_or_else(|_| String::new(), |t| format!("{t:.3}"));

@@ -121,6 +121,7 @@ async fn read_and_write(
     if length.is_some_and(|n| n > limit) {
         return Err(too_long());
     }
+    // The gate limits the bytes of all requests in flight (`write.max_inflight_bytes`).
     let mut write_permit = app.ingest.gate.enter(length.unwrap_or(0))?;
     let read_body = async {
         let read_error = |e: axum::Error| WriteFailure::from((Kind::Invalid, format!("read body: {e}")));

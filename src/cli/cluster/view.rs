@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* no I/O. A group whose membership is unknown is assumed to match its placement.
 //!
-//! *Not here:* requests (`cli::cluster`), tables (`table`).
+//! *Not here:* requests (`cli::cluster`), printing the status as text tables (`table`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -191,6 +191,7 @@ impl ClusterStatus {
         let leaving: BTreeSet<u64> = leaving.iter().filter_map(|name| Some(self.node(name)?.id)).collect();
         let eligible_nodes = self.eligible_nodes().filter(|node| !leaving.contains(&node.id)).count();
         let desired_copies = copies::desired(self.replication);
+        // `desired` rounds down to an odd number, as the placement does.
         let copies_left = copies::desired(eligible_nodes as u32).min(desired_copies);
         let loses_copies = |group: &&ReportedGroup| group.replicas.len() > copies_left;
         let copies_now = self.shard_groups().map(|group| group.replicas.len()).max().unwrap_or(0);

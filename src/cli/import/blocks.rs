@@ -59,9 +59,12 @@ impl fmt::Display for ImportCounts {
 
 pub(super) struct BlockUploader<'a> {
     client: &'a RetryingClient<'a>,
+    /// The source's id.
     id: String,
     tenant: TenantId,
+    /// The number that the node gave the import when it was registered; part of the blocks' names.
     sequence: u64,
+    /// The times at which the tenant accepts samples.
     accepted: TimeRange,
     /// The length of the aligned periods in which series are pushed, in milliseconds.
     pub period_ms: i64,
@@ -93,7 +96,7 @@ impl<'a> BlockUploader<'a> {
         TimeRange::new(start, t.saturating_add(self.period_ms - 1 - t.rem_euclid(self.period_ms)))
     }
 
-    /// Adds the next series of the current period, in block order.
+    /// Adds the next series of the current period. Series must arrive sorted as in a block (`block::order`).
     pub(super) fn push(&mut self, labels: &Labels, mut samples: Columns) -> anyhow::Result<()> {
         let too_old = samples.timestamps.partition_point(|t| *t < self.accepted.start);
         let too_new = samples.len() - samples.timestamps.partition_point(|t| *t <= self.accepted.end);
@@ -148,6 +151,7 @@ impl<'a> BlockUploader<'a> {
 
     pub(super) fn commit(mut self) -> anyhow::Result<ImportCounts> {
         self.end_block()?;
+        // A 32-bit number of Unix seconds, read as milliseconds, falls in January 1970.
         if self.uploaded.iter().any(|block| (1..=i64::from(i32::MAX)).contains(&block.max_ts)) {
             self.counts
                 .problems

@@ -130,6 +130,7 @@ impl ImportSource for DumpFile {
     }
 
     fn weight(&self) -> u64 {
+        // A rough number of samples, for the progress bar.
         self.size / 16
     }
 

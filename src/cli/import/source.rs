@@ -15,13 +15,13 @@ pub(super) trait ImportSource {
     /// Identifies the source to the cluster; see [`id_of`].
     fn id(&self) -> String;
 
-    /// About the number of samples, for the progress bar.
+    /// The approximate number of samples, for the progress bar.
     fn weight(&self) -> u64;
 
     /// Describes the source for a dry run.
     fn summary(&self) -> anyhow::Result<SourceSummary>;
 
-    /// Passes all series to `uploader`. Calls `report` with the share that is done.
+    /// Passes all series to `uploader`. Calls `report` with the fraction read so far, from 0 to 1.
     fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()>;
 }
 

@@ -203,6 +203,7 @@ impl BlockSource<'_> {
             let mut chunks = bucket.store().get(&object.location).await?.into_stream();
             while let Some(chunk) = chunks.try_next().await? {
                 file.write_all(&chunk).with_context(write_error)?;
+                // No samples are imported yet, but the call keeps the progress line updated.
                 report(0.0);
             }
         }
@@ -221,6 +222,7 @@ impl BlockSource<'_> {
                 "series differ from another only in a label that is added or overwritten, and are merged with it";
             uploader.counts.problems.push(format!("{}: {merged} {problem}", self.meta.ulid));
         }
+        // The block is read in one pass per period: an aligned day, 8 h or 2 h, which the uploader writes separately.
         let periods =
             self.ranges.iter().map(|range| range.end.saturating_sub(range.start) / uploader.period_ms + 1).sum::<i64>();
         ensure!(periods < 1 << 20, "{META} claims that the block spans {periods} days or windows");

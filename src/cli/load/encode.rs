@@ -1,5 +1,8 @@
 //! Encodes write requests by hand into reused buffers, so that the generator uses less CPU than the server it measures.
 //!
+//! *Terms:* the workload simulates scrape *targets*. A *template* gives the labels of a series; each value is fixed, or
+//! is a *field* of the target, such as its pod.
+//!
 //! *Invariants:* the output decodes to the workload's labels and values (tested through `ingest::decode`).
 //!
 //! *Not here:* HTTP (`sender`).
@@ -90,6 +93,7 @@ impl RequestEncoder {
             series.clear();
             for (name, text) in &template.labels {
                 let value = target.text(text);
+                // Protobuf tag of field 1, length-delimited: one label.
                 series.push(0x0a);
                 push_varint(series, (field_len(name.len()) + field_len(value.len())) as u64);
                 push_bytes_field(series, 1, name.as_bytes());
@@ -143,6 +147,7 @@ impl RequestEncoder {
 
 /// Appends a sample, which is field 2 of a series in both protocol versions.
 fn push_sample(series: &mut Vec<u8>, v: f64, t: i64) {
+    // Protobuf tags: 0x12 is the sample, 0x09 its value, 0x10 its timestamp.
     series.extend_from_slice(&[0x12, 10 + varint_len(t as u64) as u8, 0x09]);
     series.extend_from_slice(&v.to_le_bytes());
     series.push(0x10);

@@ -1,5 +1,8 @@
 //! Sends the batches of a run. Each worker sends its own series in time order and retries failed requests.
 //!
+//! *Terms:* a *batch* is the series of one request. The *ack log* is a file that lists the acknowledged requests, so
+//! that their samples can be verified afterwards.
+//!
 //! *Invariants:* a worker sends a batch only after the previous one was acknowledged, refused or abandoned, so a
 //! series' samples are sent in order. A fully stored request is in the ack log before its worker sends the next one.
 //!

@@ -35,7 +35,7 @@ pub(super) enum ValuePattern {
     Count(f64),
     /// A counter of seconds with two decimals and this maximum rate per second.
     Seconds(f64),
-    /// A gauge of about this size, in multiples of 4096. It also models gauges that count other things than bytes.
+    /// A gauge of about this size, rounded down to a multiple of 4096. Gauges that are not in bytes use it too.
     Bytes(f64),
     /// A ratio or load average with three decimals and this maximum.
     Level(f64),

@@ -1,5 +1,8 @@
 //! Queries a server for every sample acknowledged during a load run.
 //!
+//! *Terms:* the *ack log* is the file in which a run records its acknowledged requests. A *target* is a simulated
+//! scrape target: the series with one `instance` label.
+//!
 //! *Invariants:* every returned sample of an acknowledged series is compared bit for bit, even if that sample is not in
 //! the ack log. The report includes a hash of these samples, so that the answers of different nodes can be compared.
 //!

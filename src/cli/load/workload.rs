@@ -66,9 +66,11 @@ impl Workload {
     /// Value of series `i` at `t` (milliseconds).
     pub(crate) fn value(&self, i: u64, t: i64) -> f64 {
         let (template, target_id) = self.template(i);
-        // The series of one histogram share their random numbers, so that its buckets are cumulative.
+        // The series of one histogram share a `noise_id` and so their random numbers, which keeps its buckets
+        // cumulative.
         let series_hash = self.seeded_hash(target_id, template.noise_id.into(), 0);
         let noise = to_unit_interval(self.seeded_hash(target_id, template.noise_id.into(), t as u64));
+        // Seconds since the last simulated restart.
         let age =
             (t.div_euclid(1000) + (series_hash % LIFETIME_SECONDS as u64) as i64).rem_euclid(LIFETIME_SECONDS) as f64;
         // Events so far: a constant per-series rate, with up to one second of jitter.

@@ -1,6 +1,7 @@
 //! Plots a query result in the terminal with braille dots, axes and a legend.
 //!
-//! *Invariants:* a plot is never wider than the screen. Without colour, several series are drawn as letters, not dots.
+//! *Invariants:* a plot fits the screen, unless the screen is too narrow for the axis labels and ten columns. Without
+//! colour, several series are drawn as letters, not dots.
 //!
 //! *Not here:* tables (`grid`).
 
@@ -87,6 +88,7 @@ impl Scene {
     fn paint(&self, columns: usize, braille: bool) -> Canvas {
         let mut canvas = Canvas { columns, braille, cells: vec![CanvasCell::default(); columns * ROWS] };
         let scale = |v: f64, (lo, hi): (f64, f64), dots: usize| {
+            // Halve each term, so that the difference of two huge values cannot overflow.
             let fraction = if hi > lo { (v / 2.0 - lo / 2.0) / (hi / 2.0 - lo / 2.0) } else { 0.5 };
             (fraction * (dots - 1) as f64).round().clamp(0.0, (dots - 1) as f64)
         };

@@ -35,10 +35,12 @@ struct TableLine {
 #[derive(Debug, Serialize)]
 struct BlockLine {
     block: String,
+    /// Tells a block of raw samples from an hourly rollup.
     resolution: String,
     window_start_ms: i64,
     shard: Option<u32>,
     epoch: Option<u64>,
+    /// 0 for the first flush of a window, and one more for each late generation.
     generation: u32,
     files: usize,
     series: u64,

@@ -28,6 +28,7 @@ struct RepairReport {
 struct CommitReport {
     version: u64,
     writer: String,
+    /// One of the files that the commit added or removed; `None` if it changed no files.
     file: Option<String>,
 }
 

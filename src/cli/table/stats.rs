@@ -103,6 +103,7 @@ async fn group(
     };
     let (mut blocks, mut done) = (stream::iter(table.blocks().to_vec()).map(read).buffered(BLOCKS_IN_FLIGHT), 0);
     while let Some((usage, reader, block)) = blocks.try_next().await? {
+        // Bytes outside the value pages (labels, timelines, footers) are divided equally among the block's series.
         let shared_bytes = block.bytes() as f64 - usage.iter().map(|series| series.value_bytes).sum::<f64>();
         for ((labels, _), series) in reader.series(&[], TimeRange::all()).zip(&usage) {
             let totals = groups.entry(labels.get(label).to_owned()).or_default();

@@ -33,6 +33,7 @@ pub(super) async fn run(args: &VerifyArgs) -> anyhow::Result<String> {
                 continue;
             }
         };
+        // A foreign commit is one that another Delta tool wrote.
         if let Some(commit) = table.foreign() {
             report(None, format!("{commit}; see metrolith table repair"));
         }

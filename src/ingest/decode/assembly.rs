@@ -35,12 +35,14 @@ pub(super) struct BatchAssembler<'a> {
     pub(super) exemplar_labels: &'a mut LabelWriter,
     pub(super) histogram: &'a mut HistogramReader,
     pub(super) limits: &'a DecodeLimits,
+    /// Limits the histogram buckets, spans and custom bounds of the whole request.
     pub(super) buckets: BucketBudget,
     /// Seed of the tenant's series hashes.
     pub(super) seed: u64,
     /// Series begun so far.
     pub(super) series: usize,
-    /// Remaining budget for label and metadata bytes. The body size is no bound, because a symbol can be reused.
+    /// Remaining budget for label and metadata bytes. The body size is no bound, because remote write 2.0 refers to
+    /// strings (symbols) by index, and may do so any number of times.
     pub(super) text_left: usize,
     /// Remaining budget for resolving symbols, in bytes. Unlike `text_left`, it also covers text that is then dropped.
     pub(super) resolve_left: usize,

@@ -14,8 +14,9 @@ use crate::ingest::outcome::Rejections;
 use crate::model::labels::tenant_seed;
 use crate::model::{Batch, TenantId};
 
-/// Limits on the contents of one request. They protect memory against messages made of empty elements; tenant limits
-/// are in `admit`. The limits derive from the maximum body size, but a smaller body with tiny elements can exceed them.
+/// Limits on the contents of one request. They protect memory against messages made of empty elements. They derive from
+/// the maximum body size, so only a body of unusually small elements can exceed them. Tenant limits are in
+/// `ingest::limits::admit`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DecodeLimits {
     /// Bytes after decompression (default 32 MiB, as in Prometheus).
@@ -112,7 +113,8 @@ impl Decoder {
             seed: tenant_seed(tenant.as_str()),
             series: 0,
             text_left: limits.text_bytes,
-            // Leaves room for exemplars, and for series that carry only metadata or are rejected.
+            // Limits the bytes of resolved symbols, including text that is then dropped. The factor leaves room for
+            // exemplars, and for series that carry only metadata or are rejected.
             resolve_left: limits.text_bytes.saturating_mul(4),
         };
         let result: Result<(), (Option<usize>, WireError)> = match protocol {

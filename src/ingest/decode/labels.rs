@@ -86,6 +86,8 @@ impl LabelWriter {
     /// canonical form. Returns the offset in `data` at which the general parser must continue.
     #[inline]
     pub(super) fn push_fast_path(&mut self, data: &[u8], mut pos: usize, end: usize, limit: usize) -> usize {
+        // A label is: TAG_1, its length, TAG_1, name length, name, TAG_2, value length, value. The lookahead holds the
+        // longest such label, plus room for fixed-size moves to read past its end.
         const LOOKAHEAD: usize = 2 * (2 + MIN_LONG_LEN) + 2 + COPY_BLOCK + COPY_BLOCK;
         const TAG_1: u8 = 0x0a;
         const TAG_2: u8 = 0x12;

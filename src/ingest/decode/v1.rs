@@ -1,5 +1,8 @@
 //! Remote write 1.0: `prometheus.WriteRequest`.
 //!
+//! *Terms:* tag 0 marks the end of a message. `skip` takes the known field numbers, and fails on them: such a field
+//! reaches it only with the wrong wire type.
+//!
 //! *Invariants:* label bytes are copied from the request into the batch in one pass. Fields may appear in any order.
 //!
 //! *Not here:* limits and rejections (`assembly`), canonical form (`labels`).
@@ -67,6 +70,7 @@ fn series(mut r: ProtoReader<'_>, assembler: &mut BatchAssembler<'_>) -> WireRes
 }
 
 fn histogram(message: ProtoReader<'_>, assembler: &mut BatchAssembler<'_>) -> WireResult<()> {
+    // Histograms have no start timestamp in 1.0.
     assembler.histogram(message, false)
 }
 
@@ -79,7 +83,8 @@ fn label(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) -> Wir
     Ok(())
 }
 
-/// Reads labels, including their tags, for as long as the fast path ([`LabelWriter::push_fast_path`]) applies.
+/// Reads labels, including their tags, for as long as the fast path ([`LabelWriter::push_fast_path`]) applies: a name
+/// and then a value, each of 1 to 126 bytes.
 #[inline]
 fn read_labels_fast(r: &mut ProtoReader<'_>, writer: &mut LabelWriter, limit: usize) {
     let pos = writer.push_fast_path(r.data(), r.pos(), r.end(), limit);

@@ -1,5 +1,8 @@
 //! Remote write 2.0: `io.prometheus.write.v2.Request`.
 //!
+//! In the loops over fields, tag 0 marks the end of the message. `skip` takes the numbers of the known fields, and
+//! fails on one of them, because its wire type must be wrong.
+//!
 //! *Invariants:* symbols are collected once, wherever they appear in the request. A reference outside the symbol table
 //! rejects only its series.
 //!
@@ -158,6 +161,7 @@ fn resolve_series_labels(
     }
     assembler.labels.start();
     resolve(r.data(), symbols, &symbols.refs, assembler.labels, assembler.limits.labels_per_series);
+    // A short reference can name a long symbol, so the bytes resolved per request are limited.
     assembler.charge_resolved(r, assembler.labels.written_bytes())
 }
 

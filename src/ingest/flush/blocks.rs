@@ -26,8 +26,9 @@ pub(crate) struct FlushBlock {
     pub samples: u64,
 }
 
-/// Builds the blocks of a window. `deletes` holds the last delete of each tenant that the shard had applied when
-/// `snapshot` was taken. CPU-intensive: run it on a blocking thread.
+/// Builds the blocks of a window. `snapshot` is a copy of the window's samples, not a Raft snapshot. `deletes` holds
+/// the last delete of each tenant that the shard had applied when the copy was taken. CPU-intensive: run it on a
+/// blocking thread.
 pub(crate) fn build(
     (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
     name: BlockName,

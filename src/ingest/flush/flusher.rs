@@ -6,6 +6,8 @@
 //! - *late window*: an open window that has been due for `FlushOptions::late_interval` or longer, usually because it
 //!   received its samples late.
 //! - *pass*: one run of the flow below over all shards that this node leads.
+//! - *ledger*: a shard's replicated record of its closed and flushed windows, its applied deletes, and whether it is
+//!   sealed. The flusher seals a shard when resharding has ended its epoch, and then closes all its windows.
 //!
 //! *Flow:*
 //! 1. Propose `Close` for windows that are due, by age or because of memory pressure.
@@ -191,6 +193,7 @@ impl Flusher {
             }
         }
         let is_over_limit = memory.used > self.options.pressure_bytes;
+        // `None` means that no flush would relieve the pressure.
         let target_bytes = if is_over_limit { memory.bytes_to_free(self.options.pressure_bytes) } else { Some(0) };
         self.metrics.head_unrelieved.set(i64::from(target_bytes.is_none()));
         target_bytes.map_or_else(BTreeSet::new, |bytes| largest_windows(windows, memory.sample_bytes_for(bytes)))

@@ -178,11 +178,12 @@ struct ShardNotifier {
 }
 
 impl ShardNotifier {
-    /// Records the new table version in every shard, as the minimum version that its readers must use. The `Flushed`
-    /// entry has sequence 0, so it drops no window.
+    /// Records the new table version in every shard, as the minimum version that its readers must use. This reuses
+    /// the `Flushed` entry, which also drops the windows up to a flush's sequence number; with 0 it drops none.
     async fn notify_shards(&self, versions: &[(String, u64)]) -> Result<(), IngestError> {
         let (state, entry) = (self.flusher.views.current(), flushed_entry(0, versions));
         let groups = state.epochs.iter().flat_map(|map| map.ids().map(|shard| shard_group(map.epoch, shard)));
+        // Skip the shards of old epochs that no longer hold samples.
         let live = groups.filter(|group| !state.emptied.contains(group));
         try_join_all(live.map(|group| self.notify_shard(group, entry.clone()))).await.map(drop)
     }

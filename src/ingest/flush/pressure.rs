@@ -1,8 +1,8 @@
 //! Estimates how much memory closing windows early would free on a node under memory pressure.
 //!
 //! *Invariants:* series that still receive samples do not count as freeable, because their next sample recreates them.
-//! The estimate is approximate: a test checks that at least one of any two consecutive flushes frees three quarters of
-//! it.
+//! The estimate is approximate. A single flush may free less, so a test requires only that one of two consecutive
+//! flushes frees three quarters of the estimate.
 //!
 //! *Not here:* closing and flushing, and how often that happens (`flush::flusher`).
 

@@ -47,6 +47,7 @@ impl AttemptResult {
         let (retry_reason, leader) = match &e {
             RaftError::NotLeader { leader, .. } => (RetryReason::NotLeader, leader.map(|(_, peer)| peer.node)),
             RaftError::Unavailable { .. } | RaftError::NoSuchGroup { .. } => (RetryReason::Unavailable, None),
+            // The leader changed during the proposal, so the rows may or may not be stored.
             RaftError::Unknown { .. } => (RetryReason::Unknown, None),
             _ => return Self::Failed(e.into()),
         };

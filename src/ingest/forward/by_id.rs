@@ -1,7 +1,8 @@
 //! Forwards rows to a shard's remote leader by series id. A node tries this first if it has a replica of the shard.
 //!
-//! Series that the replica knows are sent by id, so the leader does not parse their labels. New series and metadata are
-//! attached as forwarded rows, so the whole *part* (a request's rows for one shard) takes one round trip.
+//! Series that the replica knows are sent by id, as a ready log section, so the leader does not parse their labels.
+//! Rows of new series, with their labels, and metadata travel in the same message as an *attachment*. The whole *part*
+//! (a request's rows for one shard) then takes one round trip.
 //!
 //! *Invariants:* every row is either counted in the outcome or returned for resending with its labels, even if the
 //! leader runs an earlier release and ignores the attached rows.
@@ -22,7 +23,7 @@ pub(super) struct PartById {
 impl PartById {
     /// Returns `None` if no row can be sent by id.
     pub(super) fn split(request: IngestRequest<'_>, local: &Shard, part: &ShardRows) -> Option<Self> {
-        // With `series_out_of_order_ms`, the leader checks the order within each series, which needs the labels.
+        // `series_out_of_order_ms` is an out-of-order limit per series. The leader needs the labels to check it.
         if request.series_out_of_order_ms.is_some() {
             return None;
         }

@@ -96,7 +96,7 @@ impl DistributorContext {
 /// Progress of forwarding a part to a remote leader.
 #[derive(Default)]
 struct ForwardProgress {
-    /// Whether sending the known series by id was attempted.
+    /// Whether this node has tried to send series ids in place of labels, for the series that its replica knows.
     has_tried_by_id: bool,
     /// The outcome of the rows that the leader accepted in that attempt.
     stored: WriteOutcome,
@@ -116,6 +116,7 @@ enum DeliveryResult {
 /// Sends rows to their shards.
 pub struct Distributor {
     pub context: DistributorContext,
+    /// The last known leader of each shard that another node leads.
     hints: LeaderHints,
     /// Shards known to be sealed, in epochs that are not retired yet.
     sealed: RwLock<HashSet<GroupId>>,
@@ -283,8 +284,8 @@ impl Distributor {
         LeaderCandidates { me, is_local_leader, followed_leader, hint: self.hints.get(group), placement_nodes }
     }
 
-    /// Sends a part as [`PartById`]. Returns the outcome and the rows to resend with labels, or `None` if the entire
-    /// part must be sent with labels.
+    /// Sends a part with series ids in place of the labels that the local replica knows. Returns the outcome and the
+    /// rows to resend with labels, or `None` if the entire part must be sent with labels.
     async fn send_by_id(
         &self,
         request: IngestRequest<'_>,

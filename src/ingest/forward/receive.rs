@@ -1,5 +1,8 @@
 //! Receives rows that another node forwards to a shard led here.
 //!
+//! *Terms:* a request has one of two forms. A *section* is in log format, with series ids that the sender has resolved;
+//! *rows* carry labels. Rows for the series whose ids the sender lacks may be *attached* to a section.
+//!
 //! *Invariants:* forwarded rows pass the same admission control (`Gate`) as client requests, before they are
 //! decompressed. They are never forwarded again: if the shard is not led here, the failure names its leader, if known.
 //! Rows of another shard are rejected.
@@ -80,6 +83,7 @@ impl Ingest {
         let limits = &*self.config.limits_of(&tenant);
         let (series_limit, series_out_of_order_ms) = (self.series_limit(limits), self.series_out_of_order_ms(limits));
         let has_memory_for_series = self.gate.accepts_new_series();
+        // Series quotas came with the same protocol level as the lateness check.
         let quotas = self.checks_lateness().then_some(&self.quotas);
         let budget = self.budgets.of(&tenant);
         let request = IngestRequest {

@@ -1,5 +1,8 @@
 //! The wire format for forwarding one request's rows to a shard's leader.
 //!
+//! *Terms:* a *row* is one series of a request, with its samples. Labels are *front-coded*: each label set omits the
+//! prefix that it shares with the previous one. The `Gate` limits the memory of all write requests in flight.
+//!
 //! *Invariants:* for any input, a decoded batch satisfies the invariants of [`Batch`]: label sets are canonical, ranges
 //! are in bounds and histograms are valid. The memory needed for decoding is known before it is allocated.
 //!
@@ -21,11 +24,11 @@ use crate::peers::{MESSAGE_BYTES, compress_zstd, decompress_zstd};
 use crate::raft::{GroupId, RaftError};
 
 const VERSION: u8 = 1;
-/// Limit on the uncompressed rows, and separately on their expanded labels.
+/// Limit on the uncompressed rows, and separately on their labels once the shared prefixes are restored.
 const MAX_BYTES: usize = 128 << 20;
 /// Smaller payloads are sent uncompressed.
 const MIN_COMPRESS_BYTES: usize = 4 << 10;
-/// Limit on the rows and section of a message, which leaves room for its other fields.
+/// Limit on the encoded samples of a message, as rows and as a section together. It leaves room for the other fields.
 pub(super) const MAX_PAYLOAD_BYTES: usize = MESSAGE_BYTES - (1 << 10);
 
 /// Indexes of the batch rows that belong to one shard.

@@ -74,6 +74,7 @@ impl Ingest {
             let verdict = elections.is_elected(replica, max_clusters).await;
             if let Err(e) = &verdict {
                 over_limit += 1;
+                // `Invalid` rejects only this replica. Any other error means that the election itself failed.
                 if e.kind != Kind::Invalid || over_limit > MAX_REJECTED_REPLICAS {
                     return Err(IngestError::Election(e.clone()));
                 }

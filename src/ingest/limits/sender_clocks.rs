@@ -39,7 +39,7 @@ struct SenderObservation {
 /// A clock offset on which all senders agree, which suggests that the local clock is wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SenderClockSkew {
-    /// How many senders agree.
+    /// The number of recent senders.
     pub senders: usize,
     /// How far the senders are ahead of the local clock, milliseconds.
     pub ahead_ms: i64,

@@ -42,7 +42,7 @@ struct BudgetCounts {
 const MAX_COUNT_ATTEMPTS: usize = 16;
 
 impl SeriesBudget {
-    /// Number of held and reserved series. Unlike *active* in `series_quota`, this includes idle series.
+    /// Number of held and reserved series. Despite the name, this includes series that receive no samples any more.
     pub fn active(&self) -> u64 {
         let counts = self.counts.lock();
         counts.held + counts.reserved.len() as u64
@@ -78,8 +78,9 @@ impl SeriesBudget {
         SeriesReservation { budget: Arc::clone(self), hashes: shared }
     }
 
-    /// Returns the reserved series plus `in_heads()`, and the sequence number of the last grant included. If series are
-    /// applied continuously, some may count twice, but none is missed.
+    /// Returns the number of reserved series plus `in_heads()`, and the sequence number of the last quota grant that
+    /// this count includes. A series that is applied between the two reads would count twice, so the count is then
+    /// repeated. The last attempt may still count some twice, but misses none.
     pub fn count(&self, in_heads: impl Fn() -> u64) -> (u64, u64) {
         let read_reserved = || {
             let counts = self.counts.lock();

@@ -32,11 +32,14 @@ use crate::model::{NodeId, TenantId};
 use crate::peers::{PeerProbes, Peers};
 use crate::proto::v1::{QuotaReply, QuotaRequest};
 
-/// Timeouts: `[0]` for a request to the coordinator, `[1]` for the coordinator's poll of another node.
-const RPC_TIMEOUTS: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(500)];
+/// Timeout of a request to the coordinator.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of the coordinator's poll of another node.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum interval between polls of all nodes' series counts, while leaders are stable.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// A grant expires if its node does not confirm it within this time.
+/// The coordinator stops counting a grant after this time, even if the node has not yet reported a count that includes
+/// it.
 const GRANT_TTL: Duration = Duration::from_secs(2);
 /// A node that has not responded to probes for this long is not chosen as coordinator.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
@@ -52,7 +55,7 @@ pub(crate) type SendQuotaRequest =
 pub(crate) fn peer_quota_sender(peers: Peers) -> SendQuotaRequest {
     Arc::new(move |node, request| {
         let peers = peers.clone();
-        Box::pin(async move { peers.series_quota(node, request, RPC_TIMEOUTS[0]).await.ok() })
+        Box::pin(async move { peers.series_quota(node, request, REQUEST_TIMEOUT).await.ok() })
     })
 }
 
@@ -97,7 +100,7 @@ pub struct QuotaCoordinator {
 /// The series of a tenant on one node.
 #[derive(Debug, Default)]
 struct NodeSeriesCount {
-    /// Active and reserved series in the shards that the node leads.
+    /// Series in the shards that the node leads: the active ones, and those that are granted but not applied yet.
     active: u64,
     /// Hash of the set of shards that the node leads.
     led_shards: u64,
@@ -173,7 +176,7 @@ impl SeriesQuotas {
         };
         for coordinator in self.coordinators_of(tenant).into_iter().take_while(|coordinator| *coordinator != self.me) {
             let response =
-                tokio::time::timeout(RPC_TIMEOUTS[0], (self.send)(coordinator, request.clone())).await.ok().flatten();
+                tokio::time::timeout(REQUEST_TIMEOUT, (self.send)(coordinator, request.clone())).await.ok().flatten();
             if let Some(reply) = response {
                 return QuotaGrant { series: reply.granted, sequence };
             }
@@ -243,7 +246,7 @@ impl SeriesQuotas {
             async move {
                 let reply = match node == self.me {
                     true => Some(self.local_usage(tenant)),
-                    false => tokio::time::timeout(RPC_TIMEOUTS[1], (self.send)(node, request)).await.ok().flatten(),
+                    false => tokio::time::timeout(POLL_TIMEOUT, (self.send)(node, request)).await.ok().flatten(),
                 };
                 Some((node, reply?))
             }

@@ -1,7 +1,7 @@
 //! The log entry with which a shard applies deletes to its head.
 //!
 //! ```text
-//! drop   tenant | from | to | n × (start | end | ids as a portable Roaring bitmap)
+//! drop   tenant | from | to | n | n × (start | end | length | series ids as a portable Roaring bitmap)
 //! ```
 //!
 //! *Invariants:* the entry names series by id, because a regular expression could match differently on a replica of

@@ -32,6 +32,7 @@ pub enum SeriesRef {
 }
 
 impl SeriesRef {
+    /// Packs the reference into one number, whose lowest bit is set for `New`.
     fn code(self) -> i64 {
         match self {
             Self::Known(id) => i64::from(id) << 1,
@@ -57,6 +58,7 @@ pub struct SectionBuilder {
     starts: Vec<u8>,
     values: Vec<u8>,
     floats: u64,
+    /// The series code and timestamp of the previous float; the next float is stored as the difference from them.
     last: (i64, i64),
     has_starts: bool,
     histograms: Vec<u8>,

@@ -216,8 +216,9 @@ impl Shard {
         Ok(tally_reply(request, &resolved, &reply, outcome))
     }
 
-    /// Rejects new series whose samples are all too old, because empty series would only use up quota. Also drops an
-    /// exemplar-only row unless another row has samples of its series: Prometheus sends exemplars in separate rows.
+    /// Rejects new series whose samples are all too old, because empty series would only use up quota. A row with only
+    /// exemplars is dropped for the same reason, unless another row has samples of its series: Prometheus sends
+    /// exemplars in separate rows.
     fn filter_new_series(
         &self,
         request: IngestRequest<'_>,
@@ -340,8 +341,8 @@ async fn reserve_new_series(
         return declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome);
     };
     let _quota_lock = request.budget.quota_lock().await;
-    // Concurrent requests may name the same series. Applying an entry moves its series from the reservations to the
-    // head, so checking in that order misses none.
+    // Concurrent requests may name the same new series, which must count only once. Applying an entry moves its series
+    // from the reservations to the head, so looking first in the reservations and then in the head misses none.
     let hash = |index: &u32| request.batch.series[*index as usize].hash;
     let shared = request.budget.share_reserved(unknown.iter().map(hash));
     already_counted.extend(shared.hashes());

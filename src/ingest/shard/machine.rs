@@ -1,7 +1,8 @@
 //! A shard's replicated state machine: applies committed entries to the head and the ledger.
 //!
 //! *Terms:* the *ledger* records which windows are closed or flushed, which deletes are applied, and whether the shard
-//! is sealed. A flush *retires* a series that has no samples left: it removes the series from the head.
+//! is sealed. A flush *retires* a series that has no samples left: it removes the series from the head. The *flush
+//! sequence* numbers a shard's closed windows. *Budgets* are the node's series counts by tenant, for series limits.
 //!
 //! *Flow:* `Append` stores samples, `Close` freezes a window, `Flushed` drops it, and `Seal` stops further appends.
 //! `Drop` removes deleted samples.
@@ -44,6 +45,7 @@ pub struct ClosedWindow {
     pub sequence: u64,
     /// Start of the window, milliseconds.
     pub start: i64,
+    /// Tells the closings of one window apart: late samples reopen a window as its next generation.
     pub generation: u32,
 }
 
@@ -183,6 +185,8 @@ impl ShardState {
                 Ok(Bytes::new())
             }
             Command::Drop(drop) => {
+                // The entry applies the deletes with table versions above `from`, up to `to`. If the shard is no longer
+                // at `from`, the entry is a repeat, and could remove samples that were written since.
                 if self.ledger.last_delete(&drop.tenant).version == drop.from {
                     self.apply_drop(drop, budgets);
                 }
@@ -193,6 +197,7 @@ impl ShardState {
 
     fn apply_drop(&mut self, DropSamples { tenant, to, cuts, .. }: &DropSamples, budgets: &SeriesBudgets) {
         let before = self.series_of(tenant);
+        // Each cut is the time range of one delete, with the ids of the series that it matches.
         cuts.iter().for_each(|(range, ids)| self.head.delete(tenant, ids, *range));
         if !self.ledger.sealed {
             budgets.of(tenant).record_retired(before - self.series_of(tenant));

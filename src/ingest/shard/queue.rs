@@ -156,6 +156,7 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
 async fn propose(group: &Group, batch: Vec<PendingSection>) {
     let entry = append_entry(batch.iter().map(|queued| queued.section.as_slice()));
     let outcome = match group.propose(entry).await {
+        // A sealed shard applies the entry without storing it, and replies with no bytes.
         Ok(applied) if applied.reply.is_empty() => Err(IngestError::Sealed),
         Ok(applied) => read_append_reply(&applied.reply, batch.len()).map_err(IngestError::Reply),
         Err(e) => Err(IngestError::from(e)),

@@ -65,6 +65,7 @@ impl PlacementPlan<'_> {
         let candidates = candidates.map(|(replica, node)| (*replica, *node));
         candidates.min_by(|(_, a), (_, b)| {
             let count_on = |node: &NodeId| leader_counts.get(node).copied().unwrap_or_default();
+            // Break ties by rendezvous hashing of group and node (`distance`), so that the choice is stable.
             let by_distance = || self.distance(group, *a, false).total_cmp(&self.distance(group, *b, false));
             count_on(a).cmp(&count_on(b)).then_with(by_distance)
         })

@@ -34,6 +34,7 @@ impl State {
             // Renewals are per node, so all of the holder's leases have expired.
             self.end_leases_of(holder);
         }
+        // The log index of this entry serves as both the fencing token and the first renewal.
         let fence = self.applied;
         self.leases.insert(name, Lease { node, fence });
         self.renewals.insert(node, fence);

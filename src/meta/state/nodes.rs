@@ -81,6 +81,7 @@ impl State {
         Ok(())
     }
 
+    /// Adds a node, or updates the details of a known one. `join.node` is 0 if the node has no id yet.
     pub(super) fn join(&mut self, join: JoinDetails) -> Result<MetaReply, Refusal> {
         if let (Some(own_cluster), Some(node_cluster)) = (self.cluster, join.cluster)
             && own_cluster != node_cluster
@@ -100,6 +101,7 @@ impl State {
             Some(node) if join.node.0 == 0 && node.meta_replica.is_some() && node.meta_replica == join.meta_replica => {
                 node.id
             }
+            // A node without an id has a member's name and address, so that member has lost its disk.
             Some(node) if join.node.0 == 0 && node.grpc == join.grpc => {
                 let lost = node.id;
                 let reply = self.add_node(join)?;
@@ -211,6 +213,8 @@ impl State {
         Ok(MetaReply::Done)
     }
 
+    /// Replaces placements. They were computed from the state at log index `based_on`, so all are rejected if one of
+    /// their groups has changed since.
     pub(super) fn place(&mut self, changes: Vec<(GroupId, Placement)>, based_on: u64) -> Result<MetaReply, Refusal> {
         for (group, placement) in &changes {
             if !self.has_group(*group) || self.changed_at.get(group).is_some_and(|at| *at > based_on) {
@@ -228,6 +232,8 @@ impl State {
         Ok(MetaReply::Done)
     }
 
+    /// Starts the next epoch, with one shard for each placement. `spread` lists the tenants whose series go to all
+    /// shards.
     pub(super) fn reshard(
         &mut self,
         epoch: Epoch,

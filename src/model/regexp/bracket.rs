@@ -11,7 +11,7 @@ use super::class;
 use super::escape::{Rune, escape};
 use super::parse::consumed;
 
-/// Parses the class at the start of `input`, and returns it with the remaining text.
+/// Parses the class at the start of `input`, and returns it with the remaining text. `fold` ignores case.
 pub(super) fn bracket(input: &str, fold: bool) -> Result<(ClassUnicode, &str), SyntaxError> {
     let mut class = ClassUnicode::empty();
     let inner = &input[1..];

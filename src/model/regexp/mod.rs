@@ -1,7 +1,8 @@
 //! Regular expressions compatible with Go's `regexp`: RE2 syntax, identical error messages, replacement templates.
 //!
 //! A custom parser builds the syntax tree, because `regex-syntax` implements a different dialect (`\<`, `(?x)`, `&&` in
-//! classes, Unicode `\d`). `regex-automata` executes the tree. Common shapes of label patterns bypass the engine.
+//! classes, Unicode `\d`). `regex-automata` executes the tree. Label patterns of a common *shape*, such as a list of
+//! plain values (`a|b|c`), are matched by string comparison instead.
 //!
 //! *Invariants:* matching takes linear time in the input. Compiled size and nesting depth are limited for all patterns,
 //! and length for patterns from clients ([`check_length`]).

@@ -362,7 +362,8 @@ pub(super) fn consumed<'r>(text: &'r str, rest: &str) -> &'r str {
     &text[..text.len().saturating_sub(rest.len())]
 }
 
-/// Parses `min}`, `min,}` or `min,max}`. Counts of 10⁹ or more become −1. Returns `None` if `text` is not a repetition.
+/// Parses `min}`, `min,}` or `min,max}`. Returns `None` if `text` is not a repetition. If a count is 10⁹ or more, `min`
+/// becomes −1, which the caller rejects.
 fn counts(text: &str) -> Option<(i64, Option<i64>, &str)> {
     let (min, rest) = count(text)?;
     let Some(rest) = rest.strip_prefix(',') else {

@@ -178,7 +178,7 @@ pub(super) fn describe_error(e: &rustls::Error) -> String {
     }
 }
 
-/// The node's clock, for certificates.
+/// Gives rustls the node's clock, against which it checks the validity periods of certificates.
 struct TlsClock(Arc<dyn Clock>);
 
 impl TimeProvider for TlsClock {

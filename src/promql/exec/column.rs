@@ -1,7 +1,8 @@
 //! Intermediate values of a running query: dense columns with one element per step.
 //!
 //! *Invariants:* every column of a plan node has one element per step of the node's grid. For a native histogram,
-//! `values` holds [`ABSENT`] and the sample is in `histograms`, which is sorted by step.
+//! `values` holds [`ABSENT`] (a NaN bit pattern that means "no float") and the sample is in `histograms`, which is
+//! sorted by step.
 //!
 //! *Not here:* the result types returned to callers (`exec::result`).
 

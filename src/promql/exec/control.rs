@@ -25,7 +25,7 @@ const TIMED_OUT: u8 = 2;
 pub struct CancelToken(Arc<AtomicU8>);
 
 impl CancelToken {
-    /// Cancels the query because the client disconnected.
+    /// Cancels the query, because the client disconnected or a user asked for it.
     pub fn cancel(&self) {
         self.0.store(CANCELLED, Ordering::Relaxed);
     }

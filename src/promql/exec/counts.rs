@@ -98,6 +98,8 @@ impl SampleCounts {
         if !samples.ts.is_empty() {
             self.windowed(node, windows, samples, true);
         }
+        // `full` spans the summaries of the window's whole hours, and `in_full_hours` is their sample count. `counted`
+        // spans the raw samples in those hours, which `windowed` has already counted.
         let (mut full, mut in_full_hours, mut counted) = (Edges::default(), 0, Edges::default());
         for step in 0..windows.grid.len() {
             let window = windows.window(step);

@@ -19,13 +19,13 @@ pub enum Error {
     /// More samples than `max_samples` would be in memory at once.
     #[error("query processing would load too many samples into memory in query execution")]
     TooManySamples,
-    /// More bytes than the budget would be in memory at once.
+    /// The evaluation alone would hold more than `max_bytes` in memory at once.
     #[error("query needs more than its budget of {limit} bytes of memory")]
     TooManyBytes { limit: usize },
-    /// The query's memory limit, or the limit shared by all queries in the process, would be exceeded.
+    /// Reserving memory failed: the query as a whole, or all queries in the process together, would exceed a limit.
     #[error("{0}")]
     Bytes(#[source] error::Error),
-    /// The client disconnected.
+    /// The client disconnected, or the query was cancelled through the API.
     #[error("query was canceled in expression evaluation")]
     Cancelled,
     /// The query took too long.

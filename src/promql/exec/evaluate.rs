@@ -46,8 +46,10 @@ pub struct Evaluation<'a> {
     /// Samples and bytes held in `values`.
     retained: (usize, usize),
     cancel: &'a CancelToken,
+    /// Helper threads that all queries share.
     helpers: &'a Helpers,
     pub(super) notes: Annotations,
+    /// Records the annotations of common subexpressions, so that each reuse (`Op::Same`) can repeat them.
     shared_notes: AnnotationRecorder,
     pub(super) removal: NameRemoval,
     /// A step's result may depend on other steps, so the steps cannot be cached separately.
@@ -240,6 +242,7 @@ impl<'a> Evaluation<'a> {
             if self.values.has(at) {
                 break (Leaf::Ready, self.take_evaluated(at)?);
             }
+            // `streams` returns the input of an operation that transforms each sample independently.
             if let Some(input) = node.op.streams() {
                 stages.push(self.stage(at)?);
                 at = input;
@@ -345,8 +348,8 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// Whether name removal may give two series the same labels. Sets `entangled` if the pipeline drops the names of
-    /// different metrics, even if none collide, because series in another time range might.
+    /// Whether name removal may give two series the same labels. Also sets `entangled` if the pipeline drops the names
+    /// of different metrics: even if no series collide now, they might in a query over another time range.
     pub(super) fn may_collide(&mut self, pipeline: &Pipeline) -> bool {
         let drops_mixed_names = pipeline.drops_names() && pipeline.mixes_names();
         self.entangled |= drops_mixed_names;

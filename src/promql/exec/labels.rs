@@ -150,8 +150,8 @@ pub fn merge_equal(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Serie
     Ok(out)
 }
 
-/// Like [`merge_equal`], but a merged series inherits `dropped` from the input with the earliest sample, not from the
-/// first input.
+/// Like [`merge_equal`], but a merged series inherits `dropped` (the mark for delayed name removal) from the input with
+/// the earliest sample, not from the first input.
 pub fn merge_steps(series: Vec<Series>, budget: &mut Budget) -> Result<Vec<Series>, Error> {
     let mut index = KeyIndex::default();
     let mut earliest: Vec<(usize, bool)> = Vec::new();

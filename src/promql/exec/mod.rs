@@ -9,7 +9,8 @@
 //! - *batch*: stored series that are decoded together (not a write request);
 //! - *budget*: the samples and bytes charged to a query; `Budget::check` checks for cancellation, not for limits;
 //! - *hours*: hourly summaries of a series (`model::hours`), which some range functions read instead of raw samples;
-//! - *notes*: annotations (warnings and infos).
+//! - *notes*: annotations (warnings and infos);
+//! - *meter*: an account outside the engine, from which a query also reserves its memory.
 //!
 //! *Flow:*
 //! 1. [`Engine::plan`] builds a plan from a checked AST.
@@ -205,6 +206,7 @@ impl Engine {
         let (wanted, hours) = (&wanted, &self.hours_requests(plan));
         let selects = plan.requests.iter().enumerate().map(|(number, request)| async move {
             cancel.check()?;
+            // `sight` describes the samples that the request reads.
             if request.sight.range.is_empty() || !wanted(number) {
                 return Ok(SeriesSet::default());
             }
@@ -244,6 +246,7 @@ impl Engine {
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
         evaluation.partials = partials;
         let value = evaluation.run()?;
+        // `entangled`: the result of a step may depend on other steps, so steps cannot be cached separately.
         let (annotations, mut budget, entangled) = evaluation.into_parts();
         let value = result::finish(value, plan.grid, matches!(times, Times::Instant(_)), &mut budget)?;
         let (peak_samples, counts) = (budget.peak_samples as u64, budget.counts.take());
@@ -268,6 +271,7 @@ impl Engine {
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
         let mut partials = fragments.iter().map(|f| evaluation.partial(f)).collect::<Result<Vec<_>, _>>()?;
         if let Some(first) = partials.first_mut() {
+            // The merging node adds up the counts of all partial results, so only one of them carries the count.
             first.end.series_read = series_read;
         }
         Ok(partials)

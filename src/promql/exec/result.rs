@@ -91,6 +91,7 @@ pub(super) fn finish(value: Value, grid: StepGrid, instant: bool, budget: &mut B
         }
         Value::Scalar(column) if instant => Ok(QueryValue::Scalar(grid.start, column.at(0))),
         Value::Scalar(column) => {
+            // Charge no samples, but 16 bytes per step for its timestamp and value.
             budget.hold(0, 16 * grid.len())?;
             Ok(QueryValue::Matrix(vec![scalar_series(&column, grid)]))
         }
@@ -149,6 +150,7 @@ fn merge_matrix(series: Vec<RangeSeries>) -> Result<Vec<RangeSeries>, Error> {
     Ok(out)
 }
 
+/// Delayed name removal: strips `__name__`, `__type__` and `__unit__` from the series marked as `dropped`.
 fn remove_names(mut series: Vec<Series>, budget: &Budget) -> Result<Vec<Series>, Error> {
     for s in series.iter_mut().filter(|s| s.dropped) {
         budget.check()?;

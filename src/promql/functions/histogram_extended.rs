@@ -1,5 +1,8 @@
 //! `rate`, `increase`, `delta` and interpolation of native histograms for `anchored` and `smoothed` selectors.
 //!
+//! *Terms:* *findings* are conditions that the caller reports as annotations. *Mixed schemas* means both exponential
+//! and custom buckets. A `Counter` holds the positions of a series' counter resets.
+//!
 //! *Invariants:* edge values are chosen as for floats (`rate::ExtendedRate`): samples around the window, or interpolated
 //! points. Interpolation across a reset starts from zero, so a reset at the left edge needs no further correction.
 //!
@@ -58,7 +61,7 @@ impl ExtendedHistogramRate {
         (ts[last] > window.start && !(self.smoothed && ts[first] > window.end)).then_some((first, last))
     }
 
-    /// Evaluates the samples `lo..hi`, which extend beyond the window. `counter` must have scanned the series.
+    /// Evaluates the samples `lo..hi`, which extend beyond the window. `counter` must hold this series' resets.
     pub fn eval(
         self,
         counter: &Counter,

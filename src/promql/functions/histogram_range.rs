@@ -150,7 +150,7 @@ fn within(at: &[u32], lo: usize, hi: usize) -> impl Iterator<Item = usize> {
 pub struct Rate {
     /// Whether to correct for counter resets.
     pub counter: bool,
-    /// Seconds to divide by; 0 for none.
+    /// The range in seconds for `rate`, which divides by it; 0 for `increase` and `delta`, which do not.
     pub per: f64,
 }
 
@@ -292,7 +292,7 @@ struct SampledInterval {
     gaps: usize,
 }
 
-/// Adds `sign` times `h`. Conflicting hints are ignored, because callers detect resets themselves.
+/// Adds `sign` times `h`. Conflicting reset hints are ignored, because callers detect resets themselves.
 pub(super) fn add(
     to: &mut Accumulator<f64>,
     h: &Histogram,

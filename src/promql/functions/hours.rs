@@ -1,7 +1,9 @@
 //! Range functions over hourly summaries.
 //!
 //! *Terms:* a window has up to three *pieces*: the samples before its first full hour, its full hours, and the samples
-//! after them.
+//! after them. A summary's `lost` is the sum of the values just before each counter reset, so its increase is
+//! `last - first + lost`. `Edge` stands for the functions that need only the count, or the first or last sample.
+//! `Edges` is an index range.
 //!
 //! *Invariants:* results equal those over raw samples. Sums, and rates over an hour with several resets, may differ in
 //! their last digits, because the additions are grouped by hour. A window costs O(1) plus its resets and its samples

@@ -11,8 +11,10 @@ pub use crate::model::hours::compensated_add as add;
 pub struct Mean {
     /// The sum, or the mean once the sum would overflow.
     value: f64,
+    /// The compensation: the rounding error that `value` has lost.
     c: f64,
     count: f64,
+    /// Whether `value` is the mean rather than the sum.
     incremental: bool,
 }
 

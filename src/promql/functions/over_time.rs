@@ -1,5 +1,8 @@
 //! `*_over_time` over floats.
 //!
+//! *Terms:* a kernel evaluates one *window*, the range of one step; `points.vs[lo..hi]` are its values. `c` and `c_*`
+//! hold the rounding error of a compensated (Kahan) sum.
+//!
 //! *Invariants:* sums are compensated and computed in time order. Minimum and maximum are NaN only if all samples are.
 //! Minimum, maximum, count, first and last cost amortised O(1) per step, regardless of window length.
 //!
@@ -134,6 +137,7 @@ pub struct Variance {
 
 impl Kernel for Variance {
     fn eval(&mut self, points: Points<'_>, lo: usize, hi: usize, _window: Window) -> f64 {
+        // `aux` is the sum of squared deviations from the mean.
         let (mut count, mut mean, mut c_mean, mut aux, mut c_aux) = (0.0, 0.0, 0.0, 0.0, 0.0);
         for &v in &points.vs[lo..hi] {
             count += 1.0;

@@ -1,5 +1,9 @@
 //! `rate`, `increase`, `delta`, `irate`, `idelta`, `resets`, `changes` over floats.
 //!
+//! *Terms:* a sample's *start timestamp* (`start`) is the time at which its counter began; 0 means none. `ts` and `vs`
+//! are the timestamps and values of a series, and `lo..hi` indexes the samples of one step's window. `ABSENT` means
+//! that the step has no result.
+//!
 //! *Invariants:* the order of floating-point operations is that of Prometheus' `extrapolatedRate`, so results are
 //! bit-equal. A window costs O(1) plus its resets, except that `anchored` and `smoothed` counters scan all its samples.
 //!
@@ -177,12 +181,14 @@ impl Kernel for ExtrapolatedRate {
 /// Sample timing within a window, in milliseconds. With regular scrapes it is the same at every step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct SampleTiming {
+    /// From the start of the window to the first sample; 0 if the counter started inside the window.
     pub(super) to_start: i64,
     /// From the first sample to the last.
     pub(super) first_to_last: i64,
     /// Like `first_to_last`, but measured from the counter's start timestamp if that lies in the window.
     pub(super) covered: i64,
     pub(super) to_end: i64,
+    /// The number of samples minus one.
     pub(super) intervals: usize,
 }
 
@@ -190,6 +196,7 @@ pub(super) struct SampleTiming {
 /// steps, because it costs six divisions.
 #[derive(Debug, Clone, Copy, Default)]
 struct Extrapolation {
+    /// The seconds that the samples cover.
     sampled: f64,
     to_start: f64,
     to_end: f64,

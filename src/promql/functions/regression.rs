@@ -1,5 +1,8 @@
 //! `deriv`, `predict_linear`, `double_exponential_smoothing` over floats.
 //!
+//! *Terms:* each function is a `Kernel`, which computes one step's value from the samples `lo..hi`. `ABSENT` means no
+//! value.
+//!
 //! *Invariants:* the sums of the least-squares line are compensated, in order of time.
 //!
 //! *Not here:* windows with native histograms (`functions::histogram_range`).
@@ -11,6 +14,7 @@ use super::window::{ABSENT, Kernel, Points, Window};
 pub fn linear_regression(ts: &[i64], vs: &[f64], origin: i64) -> (f64, f64) {
     let first = vs[0];
     let (mut n, mut is_constant) = (0.0, true);
+    // Each pair is a sum and its compensation (Kahan summation).
     let (mut x, mut y, mut xy, mut xx) = ((0.0, 0.0), (0.0, 0.0), (0.0, 0.0), (0.0, 0.0));
     for (&t, &v) in ts.iter().zip(vs) {
         is_constant &= n == 0.0 || v == first;
@@ -76,6 +80,7 @@ impl Kernel for Smoothing {
         }
         let (sf, tf) = (self.smoothing[window.step], self.trend[window.step]);
         let vs = &points.vs[lo..hi];
+        // Holt's linear method: `s0` and `s1` are the previous and the current level, and `b` is the trend.
         let (mut s0, mut s1, mut b) = (0.0, vs[0], vs[1] - vs[0]);
         for (i, v) in vs.iter().enumerate().skip(1) {
             if i > 1 {

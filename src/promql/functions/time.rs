@@ -13,6 +13,7 @@ pub fn calendar(name: FunctionName) -> Option<fn(f64) -> f64> {
     Some(match name {
         F::DaysInMonth => |t| days_in_month(CivilTime::at(t)),
         F::DayOfMonth => |t| CivilTime::at(t).day as f64,
+        // 1970-01-01 was a Thursday, which is day 4.
         F::DayOfWeek => |t| (day_and_second(t).0 + 4).rem_euclid(7) as f64,
         F::DayOfYear => |t| day_of_year(CivilTime::at(t)),
         F::Hour => |t| (day_and_second(t).1 / 3600) as f64,
@@ -54,6 +55,8 @@ impl CivilTime {
 
     /// Year, month and day of a number of days since 1970-01-01 (Howard Hinnant's `civil_from_days`).
     fn of_day(days: i64) -> Self {
+        // An era is 400 years, and a year starts in March. `doe`, `yoe` and `doy` are the day of the era, the year of
+        // the era and the day of the year; `mp` is the month, counted from March.
         let z = days + 719_468;
         let era = z.div_euclid(146_097);
         let doe = z.rem_euclid(146_097);

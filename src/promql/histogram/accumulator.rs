@@ -24,7 +24,7 @@ pub struct AdditionFlags {
     pub bounds_reconciled: bool,
 }
 
-/// A histogram under construction.
+/// A histogram under construction. Each count is a cell `C`: a plain or a compensated sum.
 #[derive(Debug, Clone)]
 pub struct Accumulator<C> {
     reset_hint: ResetHint,

@@ -56,6 +56,7 @@ impl Cell for f64 {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Compensated {
     sum: f64,
+    /// The compensation: the rounding error that `sum` has accumulated.
     c: f64,
 }
 

@@ -30,6 +30,7 @@ pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
             || side_decreased((&h.positive_spans, &h.positive), (&before.positive_spans, &before.positive))
             || side_decreased((&h.negative_spans, &h.negative), (&before.negative_spans, &before.negative));
     }
+    // Convert `before` to the wider zero bucket and the coarser schema of `h`, then compare.
     let zero: WidenedZeroBucket<f64> = widened_zero_bucket(before, h.zero_threshold);
     if zero.threshold != h.zero_threshold || h.zero_count < zero.cell {
         return true;
@@ -47,6 +48,7 @@ pub fn detect_reset(h: &Histogram, before: &Histogram) -> bool {
         )
 }
 
+/// Whether a bucket count decreased on one side: the positive or the negative buckets, given as spans and counts.
 fn side_decreased(current: (&[Span], &[f64]), previous: (&[Span], &[f64])) -> bool {
     if current.0 == previous.0 {
         return current.1.iter().zip(previous.1).any(|(current, previous)| current < previous);

@@ -49,7 +49,8 @@ pub fn trimmed(h: &Histogram, at: f64, keep: TrimSide) -> Histogram {
             (false, false) => None,
         }
     };
-    // A sign of 0 selects linear interpolation and arithmetic midpoints, which custom buckets need.
+    // The geometric mean of two bounds takes the sign of their side: 1 for positive buckets, -1 for negative ones. A
+    // sign of 0 selects linear interpolation and arithmetic midpoints, which custom buckets need.
     let sign = if h.is_custom() { 0.0 } else { 1.0 };
     for ((i, count), bucket_count) in
         indexed(&h.positive_spans, &h.positive).zip(&mut out.positive).filter(|((_, c), _)| *c != 0.0)

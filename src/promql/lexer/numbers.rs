@@ -12,6 +12,7 @@ impl Lexer<'_> {
     /// Scans a number or duration whose first character has been consumed.
     pub(super) fn number_or_duration(&mut self) -> LexResult {
         self.pos = self.start;
+        // These flags matter only inside square brackets, where a colon may now follow.
         self.before_duration = false;
         self.got_duration = true;
         if self.scan_number() {

@@ -128,7 +128,7 @@ impl Parser<'_> {
             expr.wrapped = true;
             return Ok(inner);
         }
-        // A literal has no `wrapped` flag, so record the parentheses on a unary plus.
+        // The `wrapped` flag records parentheses. A literal has no such flag, so wrap it in a unary plus that has one.
         let id = self.push_duration(DurationOp::Add, None, Some(inner), open.span.to(close.span));
         if let Expr::Duration(expr) = self.ast.expr_mut(id) {
             expr.wrapped = true;
@@ -162,6 +162,7 @@ impl Parser<'_> {
         self.push(Expr::Duration(DurationExpr { op, lhs, rhs, wrapped: false }), span)
     }
 
+    /// Counts one operand or sign against `DURATION_LIMIT`, and fails if the expression has too many.
     fn spend_duration_budget(&mut self, span: Span) -> Result<(), RawParseError> {
         match self.duration_budget.checked_sub(1) {
             Some(remaining) => self.duration_budget = remaining,

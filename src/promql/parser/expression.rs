@@ -263,6 +263,7 @@ impl Parser<'_> {
         if function.experimental && !self.options.experimental_functions {
             return Err(RawParseError::new(name.span, format!("function \"{text}\" is not enabled")));
         }
+        // `last_closing` is the end of the `)` that was just consumed.
         let span = Span { start: name.span.start, end: self.last_closing };
         Ok(self.push(Expr::Call(Call { function, args }), span))
     }

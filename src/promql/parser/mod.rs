@@ -38,7 +38,7 @@ const DURATION_LIMIT: usize = 200;
 /// Maximum total size of a query's compiled regular expressions.
 pub const PATTERN_BYTES: usize = 64 << 20;
 
-/// Granularity of memory requests to `admit`.
+/// The parser reserves memory from its caller (`admit` in `parse_within`) in multiples of this size.
 const RESERVATION_BYTES: usize = 64 << 10;
 
 /// Parts of the language that Prometheus hides behind feature flags.

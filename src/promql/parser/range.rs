@@ -143,6 +143,7 @@ impl Parser<'_> {
         }
     }
 
+    /// The `offset` and `@` modifiers of a selector or subquery; `None` for any other expression.
     fn shift_mut(&mut self, id: ExprId) -> Option<&mut Shift> {
         if let Expr::Subquery(_) = self.ast.expr(id) {
             return match self.ast.expr_mut(id) {
@@ -153,6 +154,7 @@ impl Parser<'_> {
         self.selector_mut(id).map(|selector| &mut selector.shift)
     }
 
+    /// Extends a node's span over its modifier, up to the last closing bracket, number or duration that was consumed.
     fn extend_to_last_closing(&mut self, id: ExprId) {
         self.ast.nodes[id.0 as usize].span.end = self.last_closing;
     }

@@ -105,8 +105,10 @@ impl Parser<'_> {
             check_length(&pattern).map_err(|message| RawParseError::new(span, message))?;
         }
         if is_regex {
+            // Reserve memory before compiling: for the patterns compiled so far, and for parsing this one.
             self.reserve(self.pattern_bytes + working_bytes(&pattern), span)?;
         }
+        // `accepted` skips the length check, which was made above if it applies.
         let matcher = Matcher::accepted(&name, op, &pattern).map_err(|message| RawParseError::new(span, message))?;
         self.pattern_bytes += matcher.pattern_bytes();
         if self.pattern_bytes > PATTERN_BYTES {

@@ -1,7 +1,7 @@
 //! Builds a plan from an AST.
 //!
 //! *Terms:* an *invariant* expression has the same value at every step. To *hoist* it is to evaluate it at the first
-//! step only, and to repeat that value.
+//! step only, and to repeat that value. A *shift* is the `offset` and `@` modifiers of a selector or subquery.
 //!
 //! *Invariants:* an explicit stack replaces recursion, so a query of any depth can be planned.
 //!
@@ -237,6 +237,7 @@ impl PlanBuilder<'_> {
     }
 
     fn windows(&self, shift: &Shift, grid: StepGrid, range: i64) -> Windows {
+        // `before` and `after` widen each window for `anchored` and `smoothed`, which read samples beyond its ends.
         Windows { grid, offset: shift.offset_ms, range, at: self.at(shift), before: 0, after: 0 }
     }
 
@@ -296,6 +297,8 @@ impl PlanBuilder<'_> {
                 windows.after = if vs.smoothed { self.options.lookback } else { 0 };
                 let input = RangeInput::Stored(self.request(&vs.matchers, &vs.shift, &windows, false));
                 let (anchored, smoothed) = (vs.anchored, vs.smoothed);
+                // `absent` holds the output labels of `absent_over_time`. `totals` (only the count and sum of
+                // histograms are needed) is set by a later pass.
                 let absent = pinned_labels(&vs.matchers);
                 Some(RangeVector { input, windows, anchored, smoothed, totals: false, span, absent })
             }

@@ -1,5 +1,8 @@
 //! Fragments: aggregations that can be evaluated over subsets of the series and then merged.
 //!
+//! *Terms:* a *pipeline* is a *leaf* (a selector or range function) and the operations after it that transform each
+//! sample independently. For such an operation, `Op::streams` returns the input node.
+//!
 //! *Invariants:* a fragment reads exactly one storage request and processes each series independently. Its nodes feed
 //! only its final aggregation.
 //!

@@ -7,7 +7,8 @@
 
 use super::{NodeId, Op, RangeInput, RangeVector};
 
-/// Calls `$each` with every input of `$op`, and whether it is the inner expression of a subquery.
+/// Calls `$each` with every input of `$op`, and whether it is the inner expression of a subquery. `$iter` is `iter` or
+/// `iter_mut`.
 macro_rules! each_input {
     ($op:expr, $iter:ident, $each:ident) => {
         match $op {

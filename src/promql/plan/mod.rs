@@ -109,7 +109,8 @@ pub enum SelectorOutput {
     Timestamp,
     /// The start timestamp of that sample in seconds (`start_timestamp(selector)`).
     StartTimestamp,
-    /// Like `Timestamp`, but histograms pass through so that `info` can reject them.
+    /// Like `Timestamp`, for the info series of the `info` function. Histograms pass through, so that it can reject
+    /// them.
     InfoTimestamp,
     /// Linear interpolation between the surrounding samples (`smoothed`).
     Smoothed,

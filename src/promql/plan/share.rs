@@ -1,5 +1,7 @@
 //! Common subexpression elimination.
 //!
+//! *Terms:* a *span* is a node's position in the query text. Equal nodes form a *class*.
+//!
 //! *Invariants:*
 //! - Two nodes are equal if they have the same operation, steps, inputs and relative spans throughout their subtrees.
 //!   Their values are then bit-identical, and their annotations differ only in position.
@@ -221,6 +223,7 @@ impl PlanNodeKey {
     }
 
     fn range(&mut self, range: &RangeVector) -> &mut Self {
+        // `totals`: only the count and sum of histograms are read. `absent`: the labels of `absent_over_time`.
         let RangeVector { input, windows, anchored, smoothed, totals, span, absent } = range;
         match input {
             RangeInput::Stored(request) => self.tag(0).request(*request),

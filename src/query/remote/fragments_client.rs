@@ -49,7 +49,7 @@ impl QueryEvaluator<'_> {
     /// or fails.
     pub(crate) fn evaluate_distributed(&mut self, plan: &Plan, times: Times) -> Option<QueryResult> {
         let call = self.source.querier.evaluate.clone()?;
-        // Fragments support neither sample counts, partial responses nor several source tenants.
+        // Fragments cannot count samples per step, allow a partial response, or read several tenants at once.
         let is_local_only =
             self.engine.options().count_samples || self.source.is_partial() || self.source.is_federated();
         let fragments = if is_local_only { Vec::new() } else { plan.fragments() };
@@ -193,8 +193,9 @@ impl Querier {
     }
 }
 
-/// Assigns shards greedily, so as to use few nodes. Ties follow the order of `nodes_of`. Nodes in `failed` get none.
-/// Nodes in `avoided`, which failed recently, get only the shards that no other node has.
+/// Assigns shards greedily, so as to use few nodes. Ties follow the order of `nodes_of`, which differs by shard to
+/// spread load. Nodes in `failed` get no shards. Nodes in `avoided`, which failed recently, get only the shards that no
+/// other node has.
 fn assign_shards(
     state: &meta::State,
     map: meta::ShardMap,
@@ -230,7 +231,8 @@ impl FragmentClient<'_> {
         let mut replies = (self.call)(node, EvaluateRequest { shard_ids, ..self.request.clone() });
         let mut charge_guard = ChargeGuard::new(self.budget);
         let mut reader = Reader::new(self.shapes.clone());
-        // Use the shorter of the two idle timeouts: the query can still fall back to local evaluation.
+        // `MAX_IDLE_POLLS` holds a short and a long timeout for a silent node. Use the short one, because the query can
+        // still fall back to local evaluation.
         while let Some(reply) = next(&mut replies, self.budget, MAX_IDLE_POLLS[0]).await? {
             let reply = reply.map_err(|e| RemoteReadError::Retryable(Error::new(e.kind(), e.to_string())))?;
             if let Some(failure) = reply.failure {
@@ -249,7 +251,8 @@ impl FragmentClient<'_> {
         Ok(partials)
     }
 
-    /// Checks that all rows belong to requested shards, or to partition 0 if the aggregation does not depend on order.
+    /// Checks that all rows belong to requested shards. A row's partition is its shard, except that an aggregation that
+    /// does not depend on order, such as `count`, combines all shards in partition 0.
     fn check(&self, partials: &[Partial], shards: &[ShardId]) -> Result<(), String> {
         for (partial, shape) in partials.iter().zip(&self.shapes) {
             let is_requested = |partition: u32| match shape.op.depends_on_order() {

@@ -1,5 +1,8 @@
 //! Evaluates query fragments for other nodes, over shards that have a local replica.
 //!
+//! *Terms:* a *partial* is a fragment's aggregate over this node's series, which the caller merges with those of other
+//! nodes. A *frame* is one message of encoded partials.
+//!
 //! *Invariants:*
 //! - Fragments use the same engine, heads, blocks and node budget as local queries.
 //! - Replicas wait for a read index, so every write acknowledged before the request is visible.
@@ -162,8 +165,10 @@ impl FragmentRequest {
     ) -> Result<Vec<Vec<u8>>, Error> {
         let to_error = |e: crate::promql::exec::error::Error| Error::new(e.kind(), e.to_string());
         let (plan, fragments) = self.plan(engine, active)?;
+        // `hours_span` is `None` if the query must not use hourly summaries.
         let source = querier.source(active).with_rollups(self.options.hours_span.is_some());
         let local = runtime.block_on(source.local());
+        // The caller's shard ids are valid only if this node has the same shard map and no resharding is under way.
         let map = sole_shard_map(&querier.meta.current(), &self.tenant).filter(|sole| sole.map == self.map);
         let subset = map.map(|map| ShardSubset::of(map, |shard| self.shard_ids.contains(&shard.0)));
         let subset = subset.filter(|subset| self.shard_ids.iter().all(|n| subset.has(ShardId(*n))));

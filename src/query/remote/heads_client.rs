@@ -62,7 +62,9 @@ pub struct RemoteHeads {
 /// A part of a shard's head.
 pub(crate) struct RemotePart<'b> {
     pub(crate) group: GroupId,
+    /// The sequence number of the shard's last flush whose samples have left the head.
     pub(crate) flushed: u64,
+    /// The table version that holds the shard's last flush of the tenant, if there was one.
     pub(crate) table_version: Option<u64>,
     /// The version of the tenant's last delete that the shard has applied.
     pub(crate) last_delete: u64,
@@ -202,6 +204,7 @@ impl RemoteHeads {
         let mut replies = (self.read_head)(node, encode_request(group, query, budget.remaining()));
         let mut charge_guard = ChargeGuard::new(budget);
         let mut reader = PartReader::default();
+        // The floors mark the boundary between the samples in the table and those that are only in the head.
         let mut floors: Option<HeadFloors> = None;
         let retryable = |kind, reason: &str| RemoteReadError::Retryable(Error::new(kind, reason));
         while let Some(reply) = next(&mut replies, budget, max_polls).await? {

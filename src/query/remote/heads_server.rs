@@ -45,6 +45,7 @@ pub struct HeadServer {
 /// An extracted part and the budget it is charged to.
 struct ExtractedPart {
     part: HeadPart,
+    /// The shard's progress of flushes and deletes, which tells the caller which data to read from the table instead.
     floors: HeadFloors,
     budget: QueryBudget,
 }
@@ -109,6 +110,7 @@ fn extract(shard: &Shard, query: &DecodedHeadQuery, budget: QueryBudget) -> Resu
         let admit = |bytes: usize| budget.charge(bytes as u64);
         let mut head = HeadReader::new(&mut locked, &query.tenant);
         let part = head.part(query.kind(), &matchers, query.range, admit)?;
+        // The ledger is the shard's replicated record of its flushes and deletes.
         let ledger = &locked.0.ledger;
         let table_version = ledger.tables.get(query.tenant.as_str()).copied();
         let last_delete = ledger.last_delete(&query.tenant).version;

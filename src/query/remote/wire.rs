@@ -1,5 +1,8 @@
 //! Wire format of remote head reads: the request, and the replies in which the response is streamed.
 //!
+//! *Terms:* a *part* is the extract of a head that one request asks for, such as the samples or the label names of the
+//! matching series.
+//!
 //! *Invariants:* decompressed data never exceeds its declared size or the message size limit.
 //!
 //! *Not here:* the encoding of a part (`head`), the client (`query::remote::heads_client`), the server

@@ -24,7 +24,8 @@ pub(crate) struct UsableSteps {
     /// Index of the extent.
     pub extent: usize,
     pub steps: StepRange,
-    /// Whether the steps must be used all together or not at all.
+    /// Whether the steps must be used all together or not at all. Set if the extent has annotations, because those
+    /// belong to its whole range.
     pub indivisible: bool,
 }
 

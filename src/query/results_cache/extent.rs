@@ -11,7 +11,7 @@ use crate::model::StepGrid;
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::result::RangeSeries;
 
-/// The evaluation times shared by queries with the same step width and phase.
+/// The evaluation times `phase + n * step`, for every step number `n`. Queries with equal alignments can share extents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct StepAlignment {
     /// Step width in milliseconds; positive.

@@ -40,6 +40,7 @@ impl Host {
         stream::iter(pinning_groups())
             .for_each_concurrent(SNAPSHOT_CONCURRENCY, async |group| {
                 let release_result = match group.snapshot_now().await {
+                    // A snapshot keeps some entries for slow followers. `release_log` purges those too.
                     Ok(_) if group.inner.log.oldest_segment() <= trim_up_to => group.release_log().await,
                     result => result,
                 };

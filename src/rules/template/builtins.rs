@@ -19,6 +19,7 @@ fn fail<T>(message: impl Into<String>) -> Result<T, FunctionError> {
 /// Looks up a built-in function.
 pub(super) fn lookup(name: &str) -> Option<TemplateFunction> {
     use ParamType::{Any, Text};
+    // `fixed` lists the types of the required parameters.
     let function = |fixed, is_variadic, run| Some(TemplateFunction { fixed, is_variadic, run });
     match name {
         // Placeholders: `exec` evaluates these itself in order to short-circuit.

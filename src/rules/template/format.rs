@@ -12,7 +12,8 @@ use crate::model::number::{format_g, format_g_precision};
 /// Maximum width or precision, in characters.
 const MAX_WIDTH: usize = 10_000;
 
-/// Appends the result of an action. Go dereferences such a result before printing it, so a sample has no leading `&`.
+/// Appends the result of an action (`{{ … }}`). Go dereferences such a result before printing it, so a sample has no
+/// leading `&`.
 pub(super) fn print_result(out: &mut String, value: &TemplateValue) {
     let start = out.len();
     print(out, value);

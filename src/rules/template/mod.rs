@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub(crate) use functions::string_map;
 pub(crate) use value::{Data, Strings, TemplateSample, TemplateValue};
 
-/// Prometheus prepends this to every template, so it shifts the columns in error messages.
+/// Prometheus prepends this to every template. Doing the same keeps the column numbers in error messages equal.
 const DEFINITIONS: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalLabels}}{{$externalURL := .ExternalURL}}\
                            {{$value := .Value}}";
 

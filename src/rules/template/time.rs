@@ -168,6 +168,7 @@ fn format_element(time: &DateTime, element: &str) -> String {
         "5" => time.second().to_string(),
         "PM" => if time.hour() < 12 { "AM" } else { "PM" }.into(),
         "pm" => if time.hour() < 12 { "am" } else { "pm" }.into(),
+        // The remaining elements are zone offsets, which are always zero: `-07:00` becomes `+00:00`.
         zone if zone.starts_with('Z') => "Z".into(),
         zone => zone.replace('-', "+").replace('7', "0"),
     }

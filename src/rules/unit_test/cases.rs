@@ -71,6 +71,7 @@ pub(crate) fn read(text: &str, ignores_unknown: bool) -> Result<TestFile, String
         return Ok(TestFile { interval_ms: DEFAULT_INTERVAL_MS, ..TestFile::default() });
     };
     let mut decoder = YamlDecoder::new(ignores_unknown);
+    // Names such as `main.unitTestFile` are promtool's Go types, which its error messages quote.
     let fields = decoder.fields(&root, "main.unitTestFile", &FIELDS);
     let interval_ms =
         decoder.duration(fields.get("evaluation_interval")).filter(|ms| *ms > 0).unwrap_or(DEFAULT_INTERVAL_MS);

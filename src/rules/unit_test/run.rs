@@ -70,7 +70,7 @@ fn prepare<'a>(
     if let Some(duplicate) = file.order.iter().find(|name| !seen.insert(*name)) {
         return Err(format!("group name repeated in evaluation order: {duplicate}"));
     }
-    // Groups missing from the order have the same rank as the first listed group.
+    // Groups missing from `group_eval_order` have the same rank as the first listed group.
     let rank = |group: &&GroupSpec| file.order.iter().position(|name| *name == group.name).unwrap_or(0);
     let mut ordered: Vec<&GroupSpec> = groups.iter().collect();
     ordered.sort_by_key(rank);
@@ -147,6 +147,7 @@ impl TestRun<'_> {
             None => rule.compiled.record(results)?,
             Some(alert) => {
                 let mut template_results = TemplateQueryResults::new();
+                // Templates cannot run queries themselves: run each query that they ask for, then expand them again.
                 let present = loop {
                     match alert.present(&rule.compiled.name, &results, now, &self.template_env, &template_results) {
                         Ok(present) => break present?,
@@ -261,6 +262,7 @@ fn expected(case: &QueryCase) -> Result<Vec<RuleSample>, String> {
     Ok(all)
 }
 
+/// Compares two samples. With `is_fuzzy` (the file's `fuzzy_compare`), floats may differ in the last bit.
 fn is_same(a: &Sample, b: &Sample, is_fuzzy: bool) -> bool {
     match (a, b) {
         (Sample::Float(a), Sample::Float(b)) => {

@@ -91,7 +91,7 @@ impl FileStats {
 pub struct BlockTags {
     /// First and last timestamp of the block's samples, in milliseconds.
     pub range: TimeRange,
-    /// The shard that flushed the block; `None` for any other block, including a rewritten flush.
+    /// The shard that flushed the block; `None` if no flush wrote the block, or if it has since been rewritten.
     pub shard: Option<ShardId>,
     /// The epoch in which the block was flushed or written as history; `None` for a compacted block.
     pub epoch: Option<Epoch>,

@@ -4,7 +4,7 @@
 //! Files that another tool removed from the table still hold live samples, so neither this module nor the sweep deletes
 //! any data file of such a table.
 //!
-//! *Not here:* the writer feature, which stops compliant tools from committing (`actions::TableRules`).
+//! *Not here:* the Delta writer feature that stops compliant tools from committing (`actions::TableRules`).
 
 use std::collections::BTreeSet;
 use std::fmt;

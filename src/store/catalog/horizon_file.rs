@@ -100,6 +100,8 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&all).into_owned())
 }
 
+/// Writes one line per table: checksum, table version, `history`, newest timestamp and tenant. `history` is the last
+/// version that added or deleted samples other than by a flush.
 fn encode(horizons: &BTreeMap<TenantId, Horizon>) -> String {
     let mut out = String::with_capacity(horizons.len() * 64);
     for (tenant, Horizon { version, history, newest_ms }) in horizons {

@@ -70,8 +70,8 @@ impl Block {
         Ok(reader.hiding(deletes.flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))))
     }
 
-    /// Epoch (0 for a compacted block) and sequence number of the block's commit. For duplicate timestamps, the sample
-    /// of the lowest rank wins. A rollup holds copies, so it ranks last.
+    /// The block's precedence: the epoch (0 for a compacted block) and sequence number of its commit. If blocks share a
+    /// timestamp of a series, the block with the lowest rank wins. A rollup holds copies, so it has the highest rank.
     pub fn rank(&self) -> (u64, u64) {
         if self.is_rollup() {
             return (u64::MAX, u64::MAX);

@@ -47,7 +47,7 @@ pub struct Tables {
 
 #[derive(Default)]
 struct TableCache {
-    /// Each table with the value of `uses` at its last use.
+    /// Each table with the time of its last use, on the logical clock `uses`.
     tables: HashMap<TableDir, (Arc<CachedTable>, u64)>,
     uses: u64,
     /// Bytes of small tables that were loaded since the last eviction.
@@ -201,8 +201,8 @@ impl Tables {
         to: u64,
         pending: &(impl Fn(u64) -> Option<Bytes> + Send + Sync),
     ) -> Result<TableSnapshot, Error> {
-        // Skip checkpoints of pending versions: another tool may have written an entry and a checkpoint with that
-        // number.
+        // Replay starts from a base: a checkpoint or the empty table. A checkpoint of a pending version is no valid
+        // base, because another tool may have written its own entry and checkpoint with that number.
         let is_copied = |version| version <= to && pending(version).is_none();
         if let Some(base) = ReplayBase::from_hint(&self.bucket, dir, is_copied).await? {
             match self.advance(base, to, pending).await {

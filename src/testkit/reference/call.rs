@@ -98,6 +98,7 @@ impl Evaluator<'_> {
         let mut steps = Vec::new();
         for t in grid.iter() {
             let mut out = Vec::new();
+            // `from` is the index of the input series that the element comes from.
             for Element { labels, mut is_name_dropped, sample, from } in value::at(input, t) {
                 let Some(v) = f(t, &sample) else { continue };
                 let labels = self.drop_name(labels, &mut is_name_dropped);

@@ -55,7 +55,7 @@ pub(super) struct WindowSamples {
 }
 
 impl WindowSamples {
-    /// The samples in `(start - before, end + after]`.
+    /// The samples in `(start - before, end + after]`. The modifiers `anchored` and `smoothed` need these margins.
     pub(super) fn of(points: &[TimedSample], start: i64, end: i64, (before, after): (i64, i64)) -> Self {
         let mut window = Self { start, end, ..Self::default() };
         for p in points.iter().filter(|p| p.t > start - before && p.t <= end + after && !p.is_stale()) {

@@ -35,8 +35,9 @@ pub(super) struct Evaluator<'a> {
 
 /// Collects the selectors below `id` that need only histogram counts and sums. Such a selector is inside a call of
 /// `histogram_count`, `_sum` or `_avg`, and not inside a subquery or an operation that reads buckets. Prometheus skips
-/// the buckets when it decodes these histograms, which affects the reset hints. `needs_buckets` is `None` if no
-/// ancestor of `id` is such a call, subquery or operation.
+/// the buckets when it decodes these histograms, which affects the reset hints. `needs_buckets` describes the ancestors
+/// of `id`: `Some(true)` if one is a subquery or reads buckets, otherwise `Some(false)` if one is such a call,
+/// otherwise `None`.
 pub(super) fn without_buckets(ast: &Ast, id: ExprId, needs_buckets: Option<bool>, out: &mut HashSet<Span>) {
     use FunctionName as F;
     let node_needs_buckets = match ast.expr(id) {

@@ -1,4 +1,4 @@
-//! `anchored` and `smoothed`: windows that use samples beyond their edges.
+//! The PromQL modifiers `anchored` and `smoothed`, with which a window also uses samples beyond its edges.
 //!
 //! *Invariants:* `anchored` uses the last sample at or before the window's start as the left edge; `smoothed`
 //! interpolates both edges linearly. Nothing is extrapolated: without a sample beyond an edge, the nearest sample

@@ -1,5 +1,8 @@
 //! `info(v, selector)`: adds the labels of info metrics to the series of a vector.
 //!
+//! *Terms:* in the selector, *name matchers* are those on `__name__`; all others are *data matchers*, which also choose
+//! the labels to add.
+//!
 //! *Invariants:* info series are joined on `instance` and `job`. Among several series of one info metric, the newest
 //! sample wins. Existing labels are never overwritten.
 //!

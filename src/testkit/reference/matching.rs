@@ -44,6 +44,7 @@ impl Evaluator<'_> {
                 BinaryOp::Unless => filter_by_counterpart(&matching, l, &r, false),
                 BinaryOp::Or => {
                     let mut others = filter_by_counterpart(&matching, r, &l, false);
+                    // `from` is the index of the input series and orders the result: the right side comes last.
                     others.iter_mut().for_each(|e| e.from += lhs.len());
                     l.into_iter().chain(others).collect()
                 }

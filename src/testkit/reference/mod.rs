@@ -70,6 +70,8 @@ impl Reference {
         let grid = times.grid();
         let mut ast = ast.clone();
         durations::fold(&mut ast, grid)?;
+        // The selectors that need only the count and sum of histograms. Prometheus does not decode their buckets, which
+        // affects the reset hints.
         let mut without_buckets = HashSet::new();
         evaluator::without_buckets(&ast, ast.root, None, &mut without_buckets);
         let annotations = Annotations::default();

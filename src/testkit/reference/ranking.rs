@@ -175,6 +175,7 @@ impl Evaluator<'_> {
         }
         let mut steps = Vec::new();
         for t in grid.iter() {
+            // Labels, count, and the index of the first input series counted (`from`), which orders the result.
             let mut counts: Vec<(Labels, f64, usize)> = Vec::new();
             for element in value::at(&input, t) {
                 let text = match &element.sample {

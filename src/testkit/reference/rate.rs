@@ -15,8 +15,9 @@ use super::value::Sample;
 use crate::model::{Histogram, ResetHint};
 use crate::promql::signature::FunctionName;
 
-/// Whether start timestamps indicate a reset between two samples. A start equal to the previous sample's time is a
-/// reset only if that sample has a known start too (delta temporality). Otherwise such a start counts as unknown.
+/// Whether start timestamps indicate a reset between two samples: the second sample's counter started after the first
+/// sample. If it started exactly at the first sample's time, that is a reset only if the first sample has a known start
+/// too (delta temporality).
 fn start_indicates_reset((previous_start, previous_t): (i64, i64), (start, t): (i64, i64)) -> bool {
     if start == 0 || start >= t || start < previous_t {
         return false;

@@ -30,7 +30,7 @@ pub(super) struct Element {
     pub labels: Labels,
     pub is_name_dropped: bool,
     pub sample: Sample,
-    /// The index of the operand series it derives from; results keep that order.
+    /// The index of the operand series that this element derives from. Result series are sorted by it.
     pub from: usize,
 }
 

@@ -32,6 +32,7 @@ pub fn floats_equal(a: f64, b: f64) -> bool {
     difference / sum.min(f64::MAX) < EPSILON
 }
 
+/// Ignores empty buckets. Compares the counter reset hints only if `with_hint` is set.
 fn histograms_equal(want: &Histogram, got: &Histogram, with_hint: bool) -> bool {
     let (want, got) = (compacted(want.clone()), compacted(got.clone()));
     let all = |a: &[f64], b: &[f64]| a.len() == b.len() && a.iter().zip(b).all(|(a, b)| floats_equal(*a, *b));

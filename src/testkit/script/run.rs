@@ -1,8 +1,8 @@
 //! Runs test scripts against the engine, or another evaluator.
 //!
 //! *Invariants:* except in [`run_script_on`], each instant query also runs in variants that must give the same result.
-//! It runs at other times with `@` pinning it to its original time, and as a range query around each of these times and
-//! the original one. Variants that would change the query's meaning are skipped.
+//! One variant is a range query around the original time. The others pin the query to that time with `@`, and run it at
+//! other times, as an instant and as a range query. Variants that would change the query's meaning are skipped.
 //!
 //! *Not here:* reading scripts (`parse`), comparing (`compare`).
 
@@ -130,6 +130,7 @@ fn store(load: &Load, storage: &mut impl Storage) -> Result<(), String> {
             storage.append(&series.labels, t, start, &value.point)?;
         }
     }
+    // Also store classic histograms as native histograms with custom buckets (NHCB).
     if load.with_nhcb {
         for (labels, t, histogram) in nhcb::convert(load)? {
             storage.append(&labels, t, 0, &histogram)?;

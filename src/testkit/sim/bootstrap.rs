@@ -70,6 +70,7 @@ pub(super) async fn bootstrap(world: &Arc<World>) {
     }
     let shards = initial_groups().map(|group| (group, placement(group, REPLICAS)));
     let changes = shards.chain([(META, placement(META, NODES))]).collect();
+    // `based_on` is the log index that the placements were computed from. With the maximum they are never outdated.
     propose_until_applied(world, Command::Place { changes, based_on: u64::MAX }).await;
 }
 

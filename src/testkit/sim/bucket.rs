@@ -73,7 +73,8 @@ pub(super) fn for_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket 
     };
     let modified_at = move |key: &Path| {
         let modified_at = clock_world.bucket.modified_at.lock().get(key).copied();
-        // With the bucket's clock far in the future, the node's clock alone decides expiry.
+        // Samples expire by the earlier of two clocks: the node's, and the bucket's, read from a modification time.
+        // This planted bug moves the bucket's clock far ahead, so that the node's clock alone decides.
         if clock_world.planted(Planted::ExpiredByOneClock) { Some(i64::MAX / 4) } else { modified_at }
     };
     FaultyStore::with_modified_times(Arc::clone(&world.bucket.store), plan, latency, modified_at)

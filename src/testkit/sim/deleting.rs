@@ -37,7 +37,7 @@ pub(super) fn is_enabled(seed: u64) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Expected {
     Stored(f64),
-    /// A request that affects it failed, and may take effect at any time.
+    /// A write or delete of this sample failed but may still take effect, so a read may or may not return the value.
     Unknown(f64),
     Deleted,
 }

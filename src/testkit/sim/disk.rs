@@ -1,7 +1,7 @@
 //! One process's view of a node's disk: operations take simulated time, and fail once the process is dead.
 //!
 //! *Invariants:* `Planted` mistakes (deliberate bugs that the simulation must find) are injected here so that the code
-//! under test stays unchanged. For example, a skipped sync has the same effect as a log that does not wait for syncs.
+//! under test stays unchanged. For example, this disk skips a sync to imitate a log that acknowledges before it syncs.
 //!
 //! *Not here:* the disk's contents after a crash (`env::disk::sim`).
 

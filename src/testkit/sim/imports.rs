@@ -1,7 +1,8 @@
 //! A client that imports history into new tenants, several series and weeks per request, retrying until it succeeds.
 //!
-//! *Invariants:* no other client writes to its tenants. So a request is stored completely, even if it needs retries,
-//! and a repeated request changes nothing. Too-old samples sent afterwards are rejected, whichever shard they hash to.
+//! *Invariants:* a request is stored completely, even if it needs retries, and a repeated request changes nothing. This
+//! holds because no other client writes newer samples to these tenants, which would make the imported ones too old.
+//! Samples sent after the import that are too old are rejected, whichever shard they hash to.
 //!
 //! *Not here:* live samples (`workload`).
 

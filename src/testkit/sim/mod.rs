@@ -68,7 +68,7 @@ pub enum Planted {
     CommitBeforeUpload,
     /// A new leader repeats, under another transaction id, flushes that its predecessor may have committed.
     DuplicateFlush,
-    /// Each shard decides independently which samples are late.
+    /// Each shard decides independently which samples are late, as in an old release.
     JudgedByShards,
     /// Rule results are written before they are decided.
     WrittenBeforeDecided,

@@ -121,7 +121,7 @@ impl Network {
     }
 }
 
-/// A process's access to the network.
+/// A process's access to the network. `incarnation` tells the processes of one node apart.
 #[derive(Clone)]
 pub(super) struct Port {
     pub(super) world: Arc<World>,
@@ -218,8 +218,10 @@ async fn serve(
         && let Some(ExchangeResponse { payload: Some(ResponsePayload::Raft(reply)), .. }) = grpc::decode(&data)
         && let Some((promise, is_granted)) = vote_of(&message.body, &reply.body)
     {
+        // A promise is the vote that the responder now holds. The simulator records it to check later votes against it.
         world.promises.lock().record(world, message.group, message.to, promise);
         if is_granted {
+            // A weight of 5 makes a crash five times as likely, because votes are rare.
             super::faults::maybe_crash(world, node, 5, "after a vote");
         }
     }
@@ -237,8 +239,9 @@ fn raft_message_of(request: &http::Request<Bytes>) -> Option<RaftMessage> {
     }
 }
 
-/// Fakes the response to a read index request, so that the replica reads whatever it has applied. Fails requests for
-/// replica statuses, which also give read indexes. Returns `None` for requests that must be delivered.
+/// A planted mistake: fakes the response to a read index request, so that the replica reads whatever it has applied.
+/// Fails requests for replica statuses, which also give read indexes. Returns `None` for requests that must be
+/// delivered.
 fn skip_read_index(request: &http::Request<Bytes>) -> Option<Result<http::Response<Body>, Status>> {
     if let Some(RequestPayload::Statuses(statuses)) = request_payload(request) {
         // A request without groups is a probe.

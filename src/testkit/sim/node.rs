@@ -39,7 +39,8 @@ use crate::raft::{Bootstrap, Host, HostOptions, Router};
 
 /// The time limit for stopping the tasks of a dead process.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a process with nothing to write may keep running after a power loss.
+/// How often a process checks its disk for a power loss. Without the check, a process that writes nothing would keep
+/// running.
 const POWER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum and maximum back-off after a failure to copy a catalog version to the bucket.
 const COPIER_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(4));
@@ -167,6 +168,7 @@ impl World {
             None => node.clock.clone(),
         };
         let host = Host::open_with_router(options, Arc::new(disk), clock.clone(), rng, raft, router).await?;
+        // Check that the restart has lost no vote that this node sent before it crashed.
         for group in &host.stored_groups() {
             self.promises.lock().check_recovered(self, *group, host.stored_replica(*group), host.stored_vote(*group));
         }

@@ -1,6 +1,6 @@
 //! Rules in a simulated cluster: input series, rulers, two Alertmanagers and process pauses.
 //!
-//! *Invariants:* only clusters whose nodes compare clocks have rules: in the others an hour passes in a second.
+//! *Invariants:* rules run only in seeds with compared clocks, because in the others an hour passes in a second.
 //!
 //! *Not here:* the checks (`decisions`, `results_are_decided` and `rules_make_progress` in `invariants`).
 

@@ -3,7 +3,7 @@
 //!
 //! *Invariants:* a response counts only if the node was still alive when it responded.
 //!
-//! *Not here:* the record of responses (`history`), the checks (`invariants`).
+//! *Not here:* the record of attempted and acknowledged samples (`history`), the checks (`invariants`).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,6 +61,7 @@ async fn write(world: Arc<World>, client: u64) {
         world.wait_while_idle().await;
         // Some samples target a window that is already closed.
         let lateness = if world.rng.below(8) == 0 { world.rng.below(4 * HOUR_MS) as i64 } else { 0 };
+        // `history` is the record of all writes, not the bucket. It picks a timestamp that this client has not used.
         let t = world.history.lock().next(client, world.now_ms() - lateness);
         // A client sometimes gives up, leaving the outcome of its write unknown.
         for _ in 0..1 + world.rng.below(40) {

@@ -67,10 +67,15 @@ pub(super) struct World {
     clock: SimClock,
     /// The record of the clients' writes and reads (not history in the sense of old samples).
     pub(super) history: Mutex<History>,
+    /// The leader seen in each term of each group.
     pub(super) leaders: Mutex<Leaders>,
+    /// The highest vote that each replica has cast.
     pub(super) promises: Mutex<Promises>,
+    /// Digests of the heads by log index, for comparing a shard's replicas.
     pub(super) heads: Mutex<EqualHeads>,
+    /// The blocks seen in the catalog.
     pub(super) flushed: Mutex<FlushedBlocks>,
+    /// Earlier reads of settled time ranges, which later reads must repeat.
     pub(super) settled: Mutex<settled_reads_repeat::SettledReads>,
     pub(super) decisions: Mutex<Decisions>,
     pub(super) alertmanagers: SimAlertmanagers,
@@ -223,8 +228,8 @@ impl World {
         self.options.planted == Some(mistake)
     }
 
-    /// Whether rules run: not with accelerated clocks, nor with `JudgedByShards`, which makes nodes imitate an old
-    /// release without rules.
+    /// Whether rules run. They need clocks at normal speed. They also do not run with the planted mistake
+    /// `JudgedByShards`, which makes nodes imitate an old release without rules.
     pub(super) fn has_rules(&self) -> bool {
         self.compares_clocks && !self.planted(Planted::JudgedByShards)
     }

@@ -47,6 +47,7 @@ fn detect_text(start: &[u8], is_cut: bool, is_open_metrics: bool) -> Option<Form
         // The last line may be cut inside its timestamp, which would then seem to have another unit.
         lines.pop();
     }
+    // One element per sample line, with its timestamp as written, if it has one.
     let samples: Vec<Option<f64>> = lines.iter().filter_map(|line| text::raw_time(line)).collect();
     let mut times = samples.iter().flatten();
     if is_open_metrics {

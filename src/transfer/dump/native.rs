@@ -47,6 +47,7 @@ pub(super) fn decode(name: &str, input: &mut dyn BufRead, options: &Options, sin
         let pairs = parse_name(&series).map_err(|reason| broken(name, offset, reason))?;
         let offset = stream.part(&mut bytes)?;
         let scale = block.parse(&bytes).map_err(|reason| broken(name, offset, reason))?;
+        // The report counts a block of this format as one line.
         sink.count_line();
         let samples = block.times.iter().zip(&block.mantissas).map(|(t, m)| (*t, scale.apply(*m)));
         match cache.get_or_build(&series, || build_labels(&pairs, &options.extra_labels)) {

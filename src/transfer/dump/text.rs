@@ -1,8 +1,8 @@
 //! OpenMetrics and the Prometheus text format.
 //!
-//! *Invariants:* a sample gets the labels, time and value that Prometheus' parser gives it. White space around a
-//! line never matters; within an OpenMetrics sample it is as strict as in Prometheus. Of all comments and metadata,
-//! only `# TYPE` and `# EOF` have an effect, and none is checked.
+//! *Invariants:* a sample gets the labels, time and value that Prometheus' parser gives it. White space around a line
+//! is ignored. Within an OpenMetrics sample, white space is checked as strictly as in Prometheus. Comments and metadata
+//! are not validated, and only `# TYPE` and `# EOF` have an effect.
 //!
 //! *Not here:* line endings and encodings (`lines`). The input is split into lines first, so a label value cannot hold
 //! an unescaped line feed.

@@ -34,7 +34,8 @@ impl Syntax for Csv {
 }
 
 /// Formats a text field. Text that starts like a formula is prefixed with `'`, so that a metric name cannot make a
-/// spreadsheet fetch a URL or run a program. So is text that starts with `'`, which keeps different names different.
+/// spreadsheet fetch a URL or run a program. Text that already starts with `'` gets the prefix too, so that different
+/// names stay different.
 fn field(text: &str) -> String {
     const GUARDED: [char; 9] = ['=', '+', '-', '@', '＝', '＋', '－', '＠', '\''];
     // Spreadsheets skip leading white space before they look for a formula.

@@ -78,7 +78,8 @@ impl Summary {
     }
 }
 
-/// Starts an export in one of the three file formats. `name` stands for `out` in errors. `out` needs no buffer.
+/// Starts an export in one of the three file formats. Error messages call the output `name`. The exporter buffers its
+/// writes, so the caller need not buffer `out`.
 pub fn to_stream(format: Format, name: &str, out: Box<dyn Write + Send>) -> Result<Box<dyn Exporter>, Error> {
     Ok(match format {
         Format::Parquet => Box::new(parquet::ParquetExporter::new(name, out)?),

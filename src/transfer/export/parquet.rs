@@ -3,7 +3,7 @@
 //! *Invariants:*
 //! - Exactly one of `value` and `histogram` is null. `labels` holds all labels but the metric name.
 //! - `histogram` has the same type as in Metrolith's own blocks.
-//! - Memory holds one batch and one row group, whatever the size of a slice.
+//! - The exporter holds one Arrow record batch and one row group in memory, however many samples a call passes.
 //!
 //! *Not here:* the Parquet files of Metrolith's own blocks, which have a row per series (`block`).
 

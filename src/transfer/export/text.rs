@@ -48,6 +48,7 @@ impl<S: Syntax> TextExporter<S> {
                 Ok((prefix, rest)) => {
                     self.put(prefix)?;
                     self.put(&rest)?;
+                    // Count the sample as written, and its start timestamp, if it has one, as left out.
                     self.summary.count_without_start(samples.start(i));
                 }
                 Err(what) => self.summary.leave_out(what, 1),

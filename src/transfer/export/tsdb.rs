@@ -21,7 +21,7 @@ const NO_TOMBSTONES: [u8; 9] = [0x01, 0x30, 0xba, 0x30, 1, 0, 0, 0, 0];
 
 pub(super) struct TsdbExporter {
     dir: PathBuf,
-    /// [`MAX_SEGMENT_BYTES`], except in tests.
+    /// Size limit of a chunk file (segment): [`MAX_SEGMENT_BYTES`], except in tests.
     pub(super) segment_bytes: usize,
     summary: Summary,
 }

@@ -70,6 +70,7 @@ pub(super) fn encode_samples(samples: &Columns, segments: &mut Segments, summary
             None => encoder.push_float(t, value),
         };
         previous = histogram;
+        // Count the sample as written, and its start timestamp, if it has one, as left out.
         summary.count_without_start(samples.start(i));
         chunks.extend(finished.map(|chunk| segments.push(chunk)));
     }

@@ -1,4 +1,6 @@
 //! Decodes the float chunks of a TSDB block: XOR (encoding 1) and XOR2 (encoding 4).
+//!
+//! *Terms:* a *window* is the range of bits in which a float differs from its predecessor, as in Gorilla compression.
 
 use super::codes::{Decoded, Starts, Xor, check_count, check_end, signed, unary, uvarint, varint};
 use crate::chunk::bits::{BitReader, sign_extend};
@@ -39,6 +41,7 @@ pub(super) fn decode_xor(data: &[u8], out: &mut Columns) -> Decoded<()> {
 pub(super) fn decode_xor2(data: &[u8], out: &mut Columns) -> Decoded<()> {
     let r = &mut BitReader::new(data);
     let count = r.read(16);
+    // Unlike XOR, XOR2 can store each sample's start timestamp: the time at which its counter was created.
     let mut starts = Starts::read_header(r);
     // `base` is the last value that was not a stale marker.
     let (mut t, mut delta, mut base) = (0i64, 0i64, Xor::new(0));

@@ -1,5 +1,8 @@
 //! Decodes the histogram chunks of a TSDB block: integer and float counts, with and without start timestamps.
 //!
+//! *Terms:* *starts* are start (created) timestamps. *Varbit* is Prometheus' variable-width encoding of integers, and
+//! `Xor` decodes its Gorilla encoding of floats.
+//!
 //! *Invariants:*
 //! - Every histogram has passed [`Histogram::validate`], and its integer counts are exact as `f64`.
 //! - The first sample of a chunk never has the hint "no reset". That hint refers to the preceding sample at write time,

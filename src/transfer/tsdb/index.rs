@@ -159,6 +159,8 @@ impl Index {
         buffer.read_crc_checked(&self.input, at, len)?.ok_or_else(|| self.bad_entry(reference))
     }
 
+    /// The file offset of an entry. From version 2 on, entries are aligned to 16 bytes and a reference counts in those
+    /// units.
     fn offset(&self, reference: u32) -> u64 {
         u64::from(reference) * if self.version == 1 { 1 } else { 16 }
     }
@@ -244,6 +246,7 @@ fn build_labels<'a>(mut pairs: Vec<(&'a str, &'a str)>, extra: &'a Labels, defau
 pub(super) fn parse_chunks(entry: &[u8], chunks: &mut Vec<ChunkMeta>) -> Option<()> {
     chunks.clear();
     let mut fields = Fields(entry);
+    // Skip the labels: a name and a value each.
     for _ in 0..fields.uvarint()?.checked_mul(2)? {
         fields.uvarint()?;
     }

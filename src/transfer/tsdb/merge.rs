@@ -1,4 +1,4 @@
-//! Removes and merges samples while keeping reset hints true.
+//! Removes and merges samples while keeping the counter reset hints of native histograms correct.
 //!
 //! The hint "no reset" compares a histogram with its predecessor in the chunk. It becomes "unknown" whenever another
 //! sample, or none, comes before it in the result.

@@ -1,5 +1,8 @@
 //! Decides which TSDB blocks to import, and which times of each.
 //!
+//! *Terms:* the *parents* of a block were compacted into it, and its *sources* are the uncompacted blocks that it
+//! descends from. Its `meta.json` lists both. A block is *superseded* if compaction has copied it into other blocks.
+//!
 //! *Invariants:*
 //! - Every candidate is either selected or skipped, and the order of the candidates does not change which.
 //! - A block counts as superseded only if other blocks hold all its series. If that is uncertain, it is imported,

@@ -54,7 +54,8 @@ use stream::{CutQueries, HttpStream};
 
 /// File descriptors that HTTP connections leave free, unless the limit is low. The disk cache alone has 256 files.
 const RESERVED_DESCRIPTORS: u64 = 512;
-/// Fraction of the connection limit at which the short idle timeout applies, as numerator and denominator.
+/// Fraction of the connection limit, as numerator and denominator, from which the server is crowded and closes idle
+/// connections sooner.
 const CROWDED_SHARE: (usize, usize) = (1, 2);
 /// How often a connection's timeouts are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -71,7 +72,8 @@ const TOO_MANY_CONNECTIONS: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nRetry-
 const PLAIN_HTTP_RESPONSE: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A query string that `framing` cut out of the request line, because it is too long or has unescaped characters.
+/// A query string that hyper would reject, because it is too long or has unescaped characters. `framing` cuts it out of
+/// the request line before hyper reads that line.
 #[derive(Debug, Clone)]
 pub(super) struct ExtractedQuery(pub Bytes);
 
@@ -247,8 +249,9 @@ struct RequestDispatcher {
     routes: Router,
     client: ClientAddress,
     activity: Arc<ConnectionActivity>,
+    /// The query strings that were cut out of this connection's request lines; see `ExtractedQuery`.
     queries: CutQueries,
-    /// Number of the next request on this connection; compared with `CutQuery::request`.
+    /// Number of the next request on this connection, which matches a request with its entry in `queries`.
     number: AtomicU64,
 }
 

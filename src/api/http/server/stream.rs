@@ -1,4 +1,7 @@
-//! Socket wrapper that records I/O activity and extracts long query strings.
+//! Socket wrapper that records I/O activity and extracts query strings that hyper would reject.
+//!
+//! hyper rejects very long request targets and some unescaped characters. `Framing` cuts such a query string out of the
+//! request line before hyper reads it, and the handler receives it separately.
 //!
 //! *Invariants:* buffered request heads are limited across all connections ([`MAX_BUFFERED_BYTES`]).
 //!

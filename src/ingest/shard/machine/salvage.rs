@@ -1,5 +1,8 @@
 //! Salvages a shard's state from a log with missing entries.
 //!
+//! *Terms:* a *gap* is a run of missing entries. A *flush sequence* is the number that a shard assigns to a window when
+//! it closes it.
+//!
 //! *Invariants:*
 //! - No sample is attributed to the wrong series. Ids are assigned in log order, so an id assigned after the first gap
 //!   may now belong to another series. Samples that use such an id are dropped and counted.
@@ -26,6 +29,7 @@ use crate::raft::{SnapshotWriter, StateMachine};
 pub struct SalvagedShard {
     state: SharedShard,
     machine: ShardMachine,
+    /// Counts of new series per tenant. The state machine requires them, but a salvage enforces no limits.
     budgets: SeriesBudgets,
     /// The first id that may have been assigned to more than one series.
     ambiguous_from: Option<SeriesId>,
@@ -64,8 +68,10 @@ impl SalvagedShard {
             Ok(Command::Seal) => drop(self.machine.apply(index, entry)),
             // Applied even if the preceding `Drop` was lost: deleted samples must not return.
             Ok(Command::Drop(mut entry)) => {
+                // Each cut is a time range with the ids of the series to delete it from. Leave out the ambiguous ids.
                 entry.cuts.iter_mut().for_each(|(_, ids)| _ = ids.remove_range(ambiguous_from.0..));
                 let mut state = self.state.write();
+                // `from` is the last delete that the shard had applied when the entry was proposed.
                 if state.ledger.last_delete(&entry.tenant).version <= entry.from {
                     state.apply_drop(&entry, &self.budgets);
                 }

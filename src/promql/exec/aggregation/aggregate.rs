@@ -43,7 +43,8 @@ pub struct Aggregation {
     /// The aggregation's own annotations, emitted after those of its input.
     notes: Annotations,
     buf: String,
-    /// Each group's first series in label order. Only stored when mergeable, because remote series have no rank.
+    /// The labels of each group's first series in label order. Set only if partial results of other nodes can be
+    /// merged in: their series have no rank, so the groups are sorted by these labels instead.
     first_labels: Option<Vec<Labels>>,
 }
 
@@ -136,8 +137,8 @@ impl Aggregation {
         Ok(())
     }
 
-    /// Whether the input series may be reordered. False for `stddev` and `stdvar`, whose result can change by several
-    /// digits with the order.
+    /// Whether the input series may be reordered: compensated sums barely depend on the order. False for `stddev` and
+    /// `stdvar`, which are not compensated, so their result can change by several digits.
     pub fn is_compensated(&self) -> bool {
         !matches!(self.op, AggregateOp::Stddev | AggregateOp::Stdvar)
     }

@@ -9,7 +9,8 @@ use crate::promql::functions::kahan::{self, Mean};
 use crate::promql::functions::window::{ABSENT, is_absent};
 use crate::promql::operator::AggregateOp;
 
-/// One accumulator per step. At a step without samples, a variant's first vector holds [`ABSENT`] (`None` for `Avg`).
+/// One accumulator per step. At a step without samples, a variant's first vector holds [`ABSENT`], a reserved NaN
+/// (`None` for `Avg`).
 #[derive(Debug, Clone)]
 pub enum Cells {
     /// Compensated sums.

@@ -1,9 +1,14 @@
 //! Evaluates aggregation nodes: feeds them local series and merges remote partial results.
 //!
+//! *Terms:* a *node* is an operation of the query plan. A *pipeline* produces the input one series at a time, and a
+//! series' *rank* is its position in label order. `notes` are annotations (warnings and infos). Metric names are
+//! removed *at once*, by each operator, or *delayed*, at the end of the query; `dropped` marks a series whose name is
+//! still to be removed.
+//!
 //! *Invariants:* the result and annotations do not depend on which cluster node computed which partition. Where that
 //! cannot be guaranteed, evaluation fails with `NotMergeable`:
 //! - series of different metrics lose their names, and so could collide;
-//! - the same annotation would have two positions;
+//! - the same annotation would point to two different places in the query text;
 //! - native histograms are aggregated.
 //!
 //! *Not here:* the accumulators (`aggregation::cells`), which aggregations can be distributed (`plan::fragment`).
@@ -56,6 +61,8 @@ impl Evaluation<'_> {
                 let select = SelectK { op, keys, param, param_span, input_span, span, steps, instant };
                 let input = self.vector(*input)?;
                 let (selected, has_tie) = select.eval(input.series, &mut self.notes, &mut self.budget)?;
+                // Series order broke a tie, and that order may depend on other steps, so steps cannot be cached
+                // separately.
                 self.entangled |= has_tie;
                 Ok(Value::Vector(selected))
             }
@@ -92,6 +99,8 @@ impl Evaluation<'_> {
         }
         // Only the group labels survive, so there is no need to strip the name from each series.
         pipeline.delay_removal();
+        // Sort, so that rounding does not depend on which other series exist. `stddev` and `stdvar` are not compensated
+        // and keep their input order, because another order can change several digits.
         if aggregation.is_compensated() {
             pipeline.order_by_labels();
         }
@@ -126,6 +135,7 @@ impl Evaluation<'_> {
             }
         }
         self.notes.merge(merged_notes);
+        // `is_whole` is false if annotations were dropped because there were too many.
         if self.notes.is_whole() { Ok(local) } else { Err(Error::NotMergeable(AMBIGUOUS_ANNOTATIONS)) }
     }
 

@@ -13,6 +13,7 @@ use crate::promql::position::Span;
 /// A running sum or mean.
 pub struct HistogramCell {
     total: Total,
+    /// The counter reset hints of the inputs. Mixing `Reset` and `NotReset` causes a warning.
     hints: HintsSeen,
 }
 

@@ -39,7 +39,8 @@ pub struct SelectK<'a> {
 }
 
 impl SelectK<'_> {
-    /// Evaluates the aggregation; also returns whether series order broke a tie.
+    /// Evaluates the aggregation. The flag is true if series tied for the last place of `topk` or `bottomk`, so that
+    /// the result depends on the order of the input.
     pub fn eval(
         &self,
         input: Vec<Series>,
@@ -128,6 +129,7 @@ impl SelectK<'_> {
             }
         }
         let mut dropped = vec![false; labels.len()];
+        // `dropped` marks a series whose metric name is removed at the end of the query. A group inherits the mark.
         input.iter().zip(&groups).for_each(|(s, g)| dropped[*g] |= s.dropped);
         let rows = labels.into_iter().zip(columns).zip(dropped);
         let output = rows.map(|((labels, column), dropped)| Series { labels, dropped, column });
@@ -189,6 +191,7 @@ impl SelectK<'_> {
         Ok((Vector { series, ordered: matches!(self.op, AggregateOp::Topk | AggregateOp::Bottomk) }, has_tie))
     }
 
+    /// Offers the sample of input series `i` to its group. `offset` is the series' `ratio_offset`, for `limit_ratio`.
     #[allow(clippy::too_many_arguments, reason = "selecting a sample depends on all of these")]
     fn offer(
         &self,

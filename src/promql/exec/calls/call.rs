@@ -1,5 +1,9 @@
 //! Functions that are not evaluated series by series: those of an entire instant vector, or of no vector.
 //!
+//! *Terms:* a *column* holds a series' values at all steps (the *grid*), with `ABSENT` where it has none. `notes` are
+//! annotations (warnings and infos). Metric names are removed at once, by each function, or *delayed* until the end of
+//! the query; `dropped` marks a series whose name is still to be removed.
+//!
 //! *Invariants:* arguments are in call order and already type-checked. Output is charged to the budget, and
 //! cancellation is checked for every series.
 //!
@@ -300,7 +304,7 @@ impl EvaluatedCall {
         self.finish(out, budget)
     }
 
-    /// Drops empty series and, unless name removal is delayed, removes metric names.
+    /// Drops empty series and, unless name removal is delayed, removes the labels for metric name, type and unit.
     fn finish(&self, mut series: Vec<Series>, budget: &mut Budget) -> Result<Value, Error> {
         series.retain(|s| !s.column.is_empty());
         if self.removal == NameRemoval::AtOnce {

@@ -45,12 +45,12 @@ pub struct VectorHistograms {
     pub classic: Vec<ClassicHistogram>,
     /// Native histograms in order of their series.
     pub native: Vec<NativeHistograms>,
-    /// Whether annotations include the metric name; set only with delayed name removal.
+    /// Whether annotations include the metric name. Set only with Prometheus' feature `promql-delayed-name-removal`.
     show_metric_names: bool,
 }
 
 impl VectorHistograms {
-    /// Groups the bucket series of a vector. `span` locates it in the query.
+    /// Groups the bucket series of a vector. `span` locates the vector in the query text; `notes` receives warnings.
     pub fn of(
         series: Vec<Series>,
         span: Span,

@@ -25,7 +25,9 @@ const TARGET_INFO: &str = "target_info";
 /// Approximate size of a group of info series, excluding its labels.
 const GROUP_BYTES: usize = 128;
 
-/// Adds labels from info series to `base`. The values of `info` are sample timestamps in seconds.
+/// Adds labels from info series to `base`. The values of `info` are sample timestamps in seconds. `matchers` come from
+/// the second argument: those on `__name__` choose the info metrics, and the others (*data matchers*) choose the labels
+/// to add.
 pub fn info(
     base: Vec<Series>,
     info: &[Series],

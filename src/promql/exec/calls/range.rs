@@ -1,5 +1,9 @@
 //! Range vector functions, evaluated directly over sliding windows.
 //!
+//! *Terms:* a *kernel* computes a function's value for one window of float samples; `Edges` is the index range of those
+//! samples. A *column* holds a series' results at all steps, with `ABSENT` where it has none. `notes` are annotations
+//! (warnings and infos).
+//!
 //! *Invariants:* one call evaluates all steps of one series, without materialising a matrix. Windows without histograms
 //! use only the float kernels.
 //!

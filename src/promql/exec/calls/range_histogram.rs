@@ -1,5 +1,7 @@
 //! Range vector functions over windows that contain native histograms, possibly mixed with floats.
 //!
+//! *Terms:* a *window* is the range of one step. *Notes* are the query's annotations (warnings and infos).
+//!
 //! *Invariants:* annotations match those of Prometheus. A finding (a reason for an annotation) is reported once per
 //! series, not once per window.
 //!
@@ -39,6 +41,7 @@ pub struct HistogramFunction {
     extended: Option<ExtendedHistogramRate>,
     /// The counter resets of the current series.
     counter: Counter,
+    /// The resets or changes of the current series, across its floats and histograms.
     transitions: MixedTransitions,
     /// Findings for the current series.
     found: Findings,
@@ -46,6 +49,7 @@ pub struct HistogramFunction {
 
 impl HistogramFunction {
     pub fn new(function: FunctionName, range: &RangeVector) -> Self {
+        // `per` is the number of seconds to divide by; 0 means no division.
         let per = if function == FunctionName::Rate { range.windows.range as f64 / 1000.0 } else { 0.0 };
         let counter = function != FunctionName::Delta;
         let extended = ExtendedHistogramRate { counter, per, smoothed: range.smoothed };

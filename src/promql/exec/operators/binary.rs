@@ -1,5 +1,8 @@
 //! Binary operators on single samples and on columns.
 //!
+//! *Terms:* `ABSENT` is the NaN bit pattern that marks a step without a float sample. The *trim* operators, `</` and
+//! `>/`, remove the observations of a histogram above or below a value.
+//!
 //! *Invariants:* an operator that is undefined for a pair of sample types drops the pair and adds an annotation.
 //!
 //! *Not here:* which series are paired (`operators::join`).

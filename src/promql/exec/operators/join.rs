@@ -1,5 +1,8 @@
 //! Arithmetic and comparisons between two vectors.
 //!
+//! *Terms:* the *fill value* of PromQL's `fill` modifiers stands in for a missing operand. The *reserved* labels are
+//! the metric's name, type and unit. `Series::dropped` marks them for removal at the end of the query.
+//!
 //! *Invariants:* output labels and signatures (the labels that series are matched on) are computed once, not per step.
 //! Matched series are combined as entire columns. Of several matching errors, the one at the earliest step is reported.
 //! Each pair of series is charged to the budget as soon as it is combined, and cancellation is checked for each pair.
@@ -107,7 +110,8 @@ impl Join<'_> {
             return Err(error);
         }
         out.retain(|s| !s.column.is_empty());
-        // With one step and delayed name removal, the next operator or the end of the query detects duplicate labels.
+        // Merge series with equal labels. With one step and delayed name removal, the next operator or the end of the
+        // query detects duplicate labels instead.
         if self.steps == 1 && self.removal == NameRemoval::Delayed { Ok(out) } else { merge_steps(out, budget) }
     }
 

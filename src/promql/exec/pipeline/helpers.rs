@@ -1,5 +1,8 @@
 //! The limit on helper threads, shared by all queries in the process.
 //!
+//! *Terms:* a *helper* is an extra thread that computes some of a query's series. A *pipeline* is a selector or range
+//! function with the per-sample operations that follow it. A *column* is one series' results at all steps.
+//!
 //! *Invariants:* the total number of helpers never exceeds the limit. A pipeline with enough work left borrows the
 //! helpers that are free, and returns them when it has finished. It never waits for one.
 //!

@@ -42,7 +42,7 @@ const EXTRA_RUNS: usize = 2;
 /// Name of the helper threads.
 pub const THREAD_NAME: &str = "query-helper";
 
-/// A callback that consumes a computed series and its rank.
+/// A callback that consumes a computed series and its rank, which is its position in label order.
 pub type Take<'t> = dyn FnMut(&mut Series, u32, &mut Budget) -> Result<(), Error> + 't;
 
 /// Cost statistics of the series computed so far.
@@ -68,6 +68,7 @@ impl Seen {
 
     /// Borrows helpers for the remaining series; `None` if none is free or the work is too small.
     pub fn share<'h>(&self, steps: usize, remaining: &[RankedSeries], context: &Context<'h>) -> Option<Share<'h>> {
+        // `split` holds the minimum number of series and work for using helpers, and the limits of a run's length.
         let (split, series) = (context.helpers.cut, remaining.len());
         let work = self.work.checked_div(self.series).unwrap_or(0).saturating_mul(series);
         if series < split.fewest || work < split.least_work {
@@ -84,6 +85,7 @@ impl Seen {
         // Besides the runs in flight, allow one run's worth of memory for each thread's own buffers.
         let buffers = threads + EXTRA_RUNS + threads;
         let max_run_bytes = RUN_BYTES.min(context.max_bytes / 8 / buffers);
+        // A column takes at least eight bytes per step.
         let longest = (max_run_bytes / self.column_bytes.max(8 * steps).max(1)).min(split.longest_run);
         if helpers.count == 0 || longest == 0 {
             return None;

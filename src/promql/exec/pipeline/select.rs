@@ -16,7 +16,8 @@ use crate::promql::functions::{histogram_extended, rate};
 use crate::promql::histogram::detect_reset;
 use crate::promql::plan::SelectorOutput;
 
-/// Fills `out` with the selector's value at each step for one series.
+/// Fills `out` with the selector's value at each step for one series. `pick` chooses the value or a timestamp of each
+/// sample. `found` collects the conditions that later become annotations, such as floats mixed with histograms.
 pub fn select(samples: &Columns, windows: &Windows, pick: SelectorOutput, out: &mut Column, found: &mut Findings) {
     out.reset(windows.grid.len());
     if pick == SelectorOutput::Smoothed {

@@ -1,5 +1,7 @@
 //! Pipeline stages: per-sample operations on one series.
 //!
+//! *Terms:* `ABSENT` is the NaN bit pattern that marks a step without a float sample.
+//!
 //! *Invariants:* a stage never adds samples. Float functions drop histograms.
 //!
 //! *Not here:* the functions themselves (`functions::math`, `functions::time`).

@@ -124,7 +124,8 @@ impl Pipeline {
         Self { series: series.into_iter(), worker: Worker::new((leaf, node), stages, options) }
     }
 
-    /// Delays the removal of metric names until the end of the query. Operations then only set `Series::dropped`.
+    /// Delays the removal of metric names until the end of the query. Operations then only mark the series, by
+    /// setting `Series::dropped`.
     pub fn delay_removal(&mut self) {
         self.worker.rules.removal = NameRemoval::Delayed;
     }
@@ -197,7 +198,8 @@ impl Pipeline {
         let initial_series = context.helpers.cut.first;
         let (mut out, mut stats) = (Series::default(), Seen::default());
         loop {
-            // Counting samples requires a single thread. Otherwise try periodically to borrow helpers.
+            // Counting samples per step requires a single thread. Otherwise try periodically to borrow helpers:
+            // `share` returns `None` if none is free or too little work remains.
             if context.budget.counts.is_none()
                 && stats.series >= initial_series
                 && (stats.series - initial_series).is_multiple_of(HELPER_RETRY_SERIES)
@@ -214,8 +216,9 @@ impl Pipeline {
         }
     }
 
-    /// Collects all non-empty series under [`NameRemoval::AtOnce`] and charges them to the budget. Applies each stage
-    /// to all series before the next, to merge or reject colliding series after every stage that removes names.
+    /// Collects all non-empty series and charges them to the budget, for queries in which each operation removes names
+    /// itself ([`NameRemoval::AtOnce`]). Applies each stage to all series before the next, to merge or reject colliding
+    /// series after every stage that removes names.
     pub fn collect_at_once(&mut self, context: &mut Context<'_>) -> Result<Vec<Series>, Error> {
         let stages = std::mem::replace(&mut self.worker.stages, Arc::new([]));
         let (mut all, mut ranks) = (Vec::new(), Vec::new());

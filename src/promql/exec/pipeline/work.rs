@@ -1,5 +1,11 @@
 //! Computes one series of a pipeline: the leaf, then each stage.
 //!
+//! *Terms:*
+//! - *column*: the samples of one series at all steps.
+//! - *leaf*: the selector or range function that produces a column; each *stage* then transforms it sample by sample.
+//! - *totals*: histograms reduced to count and sum, for queries that read no buckets.
+//! - *notes*: the query's annotations (warnings and infos).
+//!
 //! *Invariants:* the result depends only on the series and on scalar arguments, not on the thread or on earlier series.
 //!
 //! *Not here:* series order (`pipeline::stream`), threading (`pipeline::parallel`).
@@ -288,6 +294,7 @@ impl Worker {
     }
 }
 
+/// Removes the metric name, or marks it for removal. `keep_metadata` keeps the `__type__` and `__unit__` labels.
 fn remove_name(series: &mut Series, removal: NameRemoval, keep_metadata: bool) {
     match removal {
         NameRemoval::Delayed => series.dropped = true,

@@ -31,7 +31,7 @@ use crate::store::layout::RAW;
 /// Group, window start and generation.
 type WindowGeneration = (GroupId, i64, u32);
 
-/// Pairs of client and timestamp.
+/// Samples as pairs of client and timestamp. Each simulated client writes one series.
 type ClientSamples = BTreeSet<(u64, i64)>;
 
 /// All blocks that the checks have seen in the catalog.
@@ -96,6 +96,7 @@ pub(super) async fn check(world: &World, replicas: &[(u64, Arc<Shard>)]) {
     check_compactions(world, table.version()).await;
     let stored_samples = stored_samples(world, &table).await;
     for client in 0..CLIENTS {
+        // `history` is the record of writes. A sample is required once it was acknowledged, or returned by a read.
         let required = world.history.lock().required(client, TimeRange::all());
         let is_present = |t: i64| {
             stored_samples.contains(&(client, t))

@@ -70,6 +70,7 @@ impl Decisions {
                 self.written.extend(last);
             }
             if let Some(previous) = previous {
+                // `gap` is the latest run of skipped slots. After a new gap, this step need not follow from the last.
                 if previous.gap != group.gap {
                     world.count("slots skipped");
                     continue;
@@ -108,6 +109,7 @@ fn check(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup,
         step.clone().flat_map(|rule| group.samples_of(rule)).map(|(labels, _)| labels).collect()
     };
     let expected: Vec<Labels> = series_of(previous).difference(&series_of(group)).cloned().collect();
+    // `ended` lists the series that got a stale marker at this step.
     let mut ended: Vec<Labels> = group.rules[step.clone()].iter().flat_map(|rule| rule.ended.clone()).collect();
     ended.sort();
     if ended != expected {

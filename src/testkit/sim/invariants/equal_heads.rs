@@ -39,6 +39,7 @@ fn digest(shard: &Shard) -> u64 {
             hash.update(&v.to_bits().to_le_bytes());
         }
     }
+    // The ledger is the shard's record of its closed and flushed windows and its applied deletes.
     let ledger = &shard.state.read().ledger;
     hash.update(format!("{ledger:?}").as_bytes());
     hash.digest()

@@ -1,5 +1,10 @@
-//! At most one process leads per candidacy: a Raft term together with one of its candidates (openraft allows several).
-//! So a restarted node must win a new election before it leads again. Checked on network messages.
+//! At most one process leads per candidacy, so a restarted node must win a new election before it leads again. The
+//! check observes network messages.
+//!
+//! *Terms:*
+//! - *process*: one incarnation of a node, from start to crash.
+//! - *candidacy*: a Raft term together with one of its candidates. The term alone is not enough, because openraft
+//!   allows several leaders in one term.
 
 use std::collections::BTreeMap;
 

@@ -76,6 +76,7 @@ fn converged_replicas(world: &World, group: GroupId, state: &State) -> Result<Ve
         return Err(describe("its leader's clock is skewed"));
     }
     let members = leader.group.members();
+    // `attainable` is the placement, except that a voter already on a desired node keeps its replica id.
     if members.is_joint() || members.voters != attainable(placement, &members).replicas || !members.learners.is_empty()
     {
         let placement = &placement.replicas;

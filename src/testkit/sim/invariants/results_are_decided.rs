@@ -17,6 +17,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(20);
 pub(in super::super) async fn check(world: &Arc<World>, node: u64) -> Result<(), String> {
     let process = world.process(node).ok_or("node is down")?;
     let written = world.decisions.lock().written();
+    // The names of the simulation's recording rules begin with `r:`.
     let matcher = Matcher::new(METRIC_NAME, MatchOp::Regex, "r:.+|ALERTS.*").map_err(|e| e.to_string())?;
     let request = select_series(&process, tenant(), matcher, TimeRange::all());
     let result = tokio::time::timeout(READ_TIMEOUT, request).await.map_err(|_| "read timed out")?;

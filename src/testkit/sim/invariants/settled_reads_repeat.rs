@@ -1,5 +1,7 @@
-//! Samples that a node reports as settled never change unless history is committed to the table. The results cache
-//! relies on this.
+//! Samples that a node reports as settled change only together with `Settled::history`, the version that it reports for
+//! them. The results cache relies on this.
+//!
+//! *Terms:* a *process* is one incarnation of a node, from start to crash. Each simulated *client* writes one series.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
