@@ -94,6 +94,8 @@ impl LabelWriter {
         while let Some(ahead) = data[pos..].first_chunk::<LOOKAHEAD>() {
             let name_len = ahead[3] as usize;
             if ahead[0] != TAG_1
+                // The length continues in the next byte, which must not be taken for a tag.
+                || ahead[1] >= 0x80
                 || ahead[2] != TAG_1
                 || name_len == 0
                 || name_len >= MIN_LONG_LEN

@@ -286,6 +286,15 @@ fn a_custom_bucket_before_the_first_is_rejected() {
 }
 
 #[test]
+fn a_long_label_whose_bytes_resemble_a_short_one_is_decoded_whole() {
+    // The label's length is encoded as 0x80 0x0a, and 0x0a is also the tag of a name.
+    let value = format!("vvvvv\x12r{}", "v".repeat(1267));
+    let labels = [("__name__", "m"), ("a", &*value)];
+    let decoder = decode(WriteProtocol::V1, &request(vec![series(&labels, &[(1, 1.0)])])).unwrap();
+    assert_eq!(comparable_series(&decoder)[0].labels, Labels::from_pairs(labels));
+}
+
+#[test]
 fn help_texts_are_truncated_at_a_character_boundary() {
     let help = format!("a{}", "é".repeat(1000));
     let row = v1::MetricMetadata { metric_family_name: "up".into(), help, ..v1::MetricMetadata::default() };
