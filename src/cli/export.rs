@@ -152,8 +152,8 @@ fn open(args: &Args) -> anyhow::Result<(Box<dyn Exporter>, Option<PartialFile>)>
         ensure!(format != Format::Parquet || !is_terminal, "Parquet is binary: set --output");
         return Ok((export::to_stream(format, "standard output", Box::new(BufWriter::new(std::io::stdout())))?, None));
     };
-    // Renaming would replace a device or a pipe, so those are written directly.
-    let partial = target.metadata().map_or(true, |existing| existing.is_file()).then(|| PartialFile {
+    // Renaming would replace a link, a device or a pipe, so those are written directly.
+    let partial = target.symlink_metadata().map_or(true, |existing| existing.is_file()).then(|| PartialFile {
         temporary: target.with_added_extension(format!("{}.partial", std::process::id())),
         target: target.to_owned(),
     });
