@@ -185,12 +185,19 @@ impl TenantSource {
         (limits.rollups && !self.is_federated()).then_some(ReadMode::Hours(hours))
     }
 
+    /// Selects from the shards of `subset`, or from all.
     fn select_in<'a>(
         &'a self,
-        local: impl Future<Output = &'a LocalShards> + Send + 'a,
+        subset: Option<&'a LocalShards>,
         request: (&'a SelectRequest, ReadMode),
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let future = async move { self.querier.select(local.await, &self.tenant, request, &self.budget).await };
+        let future = async move {
+            let local = match subset {
+                Some(subset) => subset,
+                None => self.local().await,
+            };
+            self.querier.select(local, &self.tenant, request, &self.budget).await
+        };
         Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(future)))
     }
 
@@ -272,7 +279,7 @@ impl Source for TenantSource {
         hours: HoursRequest,
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         match self.hours_mode(hours) {
-            Some(mode) => self.select_in(self.local(), (request, mode)),
+            Some(mode) => self.select_in(None, (request, mode)),
             None => self.select(request),
         }
     }
@@ -298,7 +305,7 @@ impl RestrictedSource<'_> {
         if self.local.subset.as_ref().is_some_and(ShardSubset::is_empty) {
             return Some(Box::pin(async { Ok(SeriesSet::default()) }));
         }
-        Some(self.source.select_in(std::future::ready(&self.local), (request, mode)))
+        Some(self.source.select_in(Some(&self.local), (request, mode)))
     }
 }
 

@@ -39,6 +39,10 @@ use crate::raft::Host;
 use crate::store::CachedStore;
 pub use pre_join::PreJoinService;
 
+/// The methods name this type instead of `Self::…Stream`, for which the compiler proves the service `Send` again and
+/// again.
+type ReplyStream<T> = BoxStream<'static, Result<T, Status>>;
+
 /// Components that become available later in start-up.
 pub struct Roles {
     pub ingest: Arc<Ingest>,
@@ -76,14 +80,14 @@ impl PeerService {
 
 #[tonic::async_trait]
 impl peer_server::Peer for PeerService {
-    type ExchangeStream = BoxStream<'static, Result<ExchangeResponse, Status>>;
-    type ReadHeadStream = BoxStream<'static, Result<ReadHeadReply, Status>>;
-    type EvaluateStream = BoxStream<'static, Result<EvaluateReply, Status>>;
+    type ExchangeStream = ReplyStream<ExchangeResponse>;
+    type ReadHeadStream = ReplyStream<ReadHeadReply>;
+    type EvaluateStream = ReplyStream<EvaluateReply>;
 
     async fn exchange(
         &self,
         request: Request<Streaming<ExchangeRequest>>,
-    ) -> Result<Response<Self::ExchangeStream>, Status> {
+    ) -> Result<Response<ReplyStream<ExchangeResponse>>, Status> {
         self.meta.peers.check(request.metadata())?;
         Ok(Response::new(exchange::serve(self.host.clone(), self.roles.clone(), request.into_inner())))
     }
@@ -106,12 +110,18 @@ impl peer_server::Peer for PeerService {
         Ok(Response::new(group::read_index(&self.host, request.into_inner()).await))
     }
 
-    async fn read_head(&self, request: Request<ReadHeadRequest>) -> Result<Response<Self::ReadHeadStream>, Status> {
+    async fn read_head(
+        &self,
+        request: Request<ReadHeadRequest>,
+    ) -> Result<Response<ReplyStream<ReadHeadReply>>, Status> {
         self.meta.peers.check(request.metadata())?;
         Ok(Response::new(head::read(&self.roles()?.heads, request.into_inner())))
     }
 
-    async fn evaluate(&self, request: Request<EvaluateRequest>) -> Result<Response<Self::EvaluateStream>, Status> {
+    async fn evaluate(
+        &self,
+        request: Request<EvaluateRequest>,
+    ) -> Result<Response<ReplyStream<EvaluateReply>>, Status> {
         self.meta.peers.check(request.metadata())?;
         Ok(Response::new(head::evaluate(&self.roles()?.queries, request.into_inner())))
     }
