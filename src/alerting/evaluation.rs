@@ -76,10 +76,12 @@ struct RuleEvaluation<'a> {
 }
 
 impl RuleEvaluation<'_> {
-    /// Treats all pending and firing alerts as present, so that samples still missing after an outage resolve no alert.
-    /// A pending alert that the query did not return makes no progress towards `for`: its condition is unconfirmed.
+    /// Treats all pending and firing alerts as present. Samples may still be missing after an outage, and that must not
+    /// resolve an alert. A pending alert that the query did not return makes no progress towards `for`, because its
+    /// condition is unconfirmed.
     fn keep_absent_alerts_active(&self, times: &mut Alerts, present_labels: &mut BTreeSet<Labels>) {
-        // `gap` is the latest run of skipped slots. `alerts_before` has already discounted the time up to its end.
+        // `active_at` moves forward by the time since the last evaluation. If slots were skipped (`gap`), count only
+        // from the end of the gap: `alerts_before` has already moved `active_at` by the time before that.
         let last = self.group.rules[self.rule_index].evaluated_at.max(self.group.gap.map(|gap| gap.to));
         for (labels, alert) in times.iter_mut().filter(|(_, alert)| alert.is_active()) {
             if present_labels.insert(labels.clone()) && alert.state() == AlertState::Pending {
@@ -166,8 +168,8 @@ impl RuleEvaluator {
         let duration_us = (query_time + self.clock.monotonic().saturating_sub(started_at)).as_micros() as u64;
         let evaluated = RuleState { evaluated_at: Some(eval.slot), duration_us, ..RuleState::default() };
         Ok(match outcome {
-            // After the query offset grows, `t` may not be newer than the last samples (`written_t`). Write none for
-            // this slot.
+            // If the query offset was increased, `t` can be at or before the time of the last written samples
+            // (`written_t`). This slot then writes no samples.
             Ok((_, alerts)) if before.written_t >= Some(t) => {
                 RuleState { alerts, written_t: before.written_t, series: before.series.clone(), ..evaluated }
             }

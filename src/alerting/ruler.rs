@@ -92,7 +92,8 @@ impl Ruler {
             context.notifier.last_pulse().is_some_and(|at| now.saturating_sub(at) < OUTAGE_THRESHOLD);
         let has_leaders = self.shards.all().iter().all(|shard| shard.group.leader().is_some());
         let now_ms = context.clock.is_synchronised().then(|| context.clock.now_ms());
-        // Take over the start of availability from the live nodes, so that a restart does not look like an outage.
+        // The live nodes' pulses report since when the shards have been available. Start from that time, so that a
+        // restart of this node does not look like an outage.
         let since = now_ms.map(|now| context.client.state.read().inherited_availability_ms(now));
         ruler_state.update_availability((has_recent_pulse, has_leaders), now, since);
         let Some(group) = context.client.group() else { return ruler_state.stop(context) };

@@ -277,8 +277,8 @@ impl Compactor {
         // It therefore skips interim jobs, whose output would be merged again with the rest of the day.
         let state = self.views.current();
         let is_small = state.tenant_map(state.shard_map, table.tenant()).home.is_some();
-        // Retention limits the time span of a raw block, and allows longer spans for older blocks, whose short-lived
-        // series have expired.
+        // A raw block may span only a fraction of the shortest retention of its series. Once the series with a short
+        // retention have expired, the next longer retention applies, so older blocks may span more time.
         limits.block_lengths(false).into_iter().find_map(|(min_age_ms, longest_ms)| {
             let ended_by_ms = if min_age_ms == 0 { i64::MAX } else { now.saturating_sub(min_age_ms) };
             let eligibility = Eligibility { ended_by_ms: ended_by_ms.min(eligibility.ended_by_ms), ..eligibility };

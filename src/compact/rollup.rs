@@ -83,7 +83,8 @@ impl Compactor {
         Ok(job.units.len() as u64)
     }
 
-    /// Writes the rollups of a unit from its opened `stored` rollups. The hours that deletes touch count as stale.
+    /// Writes new rollups for a unit. It copies the hours from `stored`, the unit's existing rollups, and recomputes
+    /// the stale hours from raw blocks. An hour that overlaps a pending delete also counts as stale.
     pub(super) async fn write_rollup(
         &self,
         view: &PlanningView,

@@ -3,9 +3,10 @@
 //!
 //! *Terms:* a retired series *returns* when a new sample recreates it in the head.
 //!
-//! *Invariants:* the hashes of a minute are sorted whenever they are searched. A series takes only five bytes, because
-//! after a rollout there are as many retired series as live ones. With a million series, about one lookup in a million
-//! is a false positive.
+//! After a rollout there can be as many retired series as live ones, so only five bytes of each hash are kept to save
+//! memory. With a million series, about one lookup in a million is a false positive.
+//!
+//! *Invariants:* lookups use binary search, so the caller must call `sort` between adding series and the next lookup.
 //!
 //! *Not here:* how long a retired series is remembered (`activity`).
 

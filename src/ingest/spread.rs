@@ -9,7 +9,7 @@
 //!
 //! *Invariants:*
 //! - A cluster with few tenants keeps all of them spread.
-//! - A tenant on the list stays there while it has no series: it may be a large tenant whose senders are down.
+//! - A spread tenant without any series is not removed from the list: it may be a large tenant whose senders are down.
 //!
 //! *Not here:* the map (`meta::shard_map`), placing the new shards (`meta::admin`).
 

@@ -4,8 +4,9 @@
 //! that file.
 //!
 //! *Invariants:*
-//! - A member does not start if its bucket is an empty directory, which may be an unmounted disk. Flushed data is
-//!   dropped from the log, so mounting the disk later would hide the only copy.
+//! - A cluster member does not start if its bucket is an empty directory, which may be the mount point of an unmounted
+//!   disk. The node would flush into that directory and drop the data from its log. Mounting the disk later would
+//!   then hide the only copy.
 //! - A cluster is never bootstrapped on another cluster's bucket, because that cluster would delete the new files.
 //!
 //! *Not here:* the owner marker (`store::owner`).

@@ -259,9 +259,9 @@ impl Replay {
         0
     }
 
-    /// Lets a frame apply although earlier frames were lost: creates its group, or removes the group or entry that the
-    /// frame replaces. A group created here takes the frame's leader as its replica id, which is correct only in a
-    /// one-node cluster.
+    /// Makes up for lost frames, so that the frame `head` can be applied. It creates the frame's group if that is
+    /// missing, and removes an existing group or entry that the frame replaces. A group created here gets its replica
+    /// id from the leader named in the frame, which is correct only in a one-node cluster.
     fn prepare_for(&mut self, head: &FrameHeader) {
         match head.kind {
             FrameKind::Checkpoint | FrameKind::GroupDeleted => {}

@@ -280,7 +280,7 @@ impl ShardState {
         Ok(refused)
     }
 
-    /// Returns the ids of the section's declared series, and how many of them had to be created.
+    /// Returns the ids of the series that the section names by their labels, and how many of them had to be created.
     fn new_series(&mut self, tenant: &TenantId, section: &Section<'_>) -> Result<(Vec<SeriesId>, u64), Malformed> {
         let before = self.series_of(tenant);
         let ids = section

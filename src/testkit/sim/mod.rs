@@ -8,8 +8,9 @@
 //! - *planted mistake*: a deliberate bug that an invariant must detect.
 //! - *candidacy*: a Raft term together with one of its candidates.
 //! - *fault phase*: the part of a run in which faults are injected. *Healing* ends it.
-//! - *compared clocks*: the mode of a third of the seeds. Wall clocks run at normal speed, nodes compare them as real
-//!   nodes do, and rules run. In the other seeds an hour passes per simulated second, so that windows close.
+//! - *compared clocks*: a mode in which wall clocks run at normal speed, nodes compare them as real nodes do, and rules
+//!   are evaluated. A third of the seeds use it. With the other seeds, wall clocks advance by an hour per simulated
+//!   second, so that head windows close.
 //!
 //! *Flow:*
 //! 1. Bootstrap the cluster and start the clients.

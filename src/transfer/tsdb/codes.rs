@@ -31,7 +31,7 @@ fn truncated() -> String {
     "the data ends before its last sample".into()
 }
 
-/// Reads ones up to a zero, or `limit` ones, and returns their number.
+/// Reads a unary code and returns its number of 1 bits. The code ends with a 0 bit, or after `limit` 1 bits.
 #[inline]
 pub(super) fn unary(r: &mut BitReader<'_>, limit: u32) -> u32 {
     let ones = r.peek().leading_ones().min(limit);
