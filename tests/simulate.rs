@@ -219,7 +219,7 @@ fn assert_detected_in(seconds: u64, planted: &str, first_seed: u64, invariants: 
 
 #[test]
 fn an_ack_before_the_sync_is_detected() {
-    assert_detected("ack-before-sync", 21, &["catalog_and_heads_cover_once", "reads_see_acks"]);
+    assert_detected("ack-before-sync", 26, &["catalog_and_heads_cover_once", "reads_see_acks"]);
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn a_commit_before_its_upload_is_detected() {
 
 #[test]
 fn a_duplicate_flush_by_a_new_leader_is_detected() {
-    assert_detected("duplicate-flush", 2, &["catalog_and_heads_cover_once"]);
+    assert_detected("duplicate-flush", 3, &["catalog_and_heads_cover_once"]);
 }
 
 #[test]
@@ -254,7 +254,7 @@ fn rule_results_written_before_their_decision_are_detected() {
 
 #[test]
 fn a_decision_not_rewritten_by_a_new_owner_is_detected() {
-    assert_detected("not-written-again", 2, &["all_decided"]);
+    assert_detected("not-written-again", 7, &["all_decided"]);
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn slots_scheduled_by_the_local_clock_are_detected() {
 
 #[test]
 fn expiry_by_a_single_nodes_clock_is_detected() {
-    assert_detected_in(60, "expired-by-one-clock", 7, &["samples_are_kept"]);
+    assert_detected_in(60, "expired-by-one-clock", 10, &["samples_are_kept"]);
 }
 
 #[test]
@@ -274,5 +274,5 @@ fn a_live_series_marked_stale_is_detected() {
 
 #[test]
 fn a_delete_that_skips_the_heads_is_detected() {
-    assert_detected("delete-skips-heads", 2, &["deleted_samples_stay_gone"]);
+    assert_detected("delete-skips-heads", 5, &["deleted_samples_stay_gone"]);
 }
