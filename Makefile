@@ -5,15 +5,13 @@ help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 verify: fmt ## all checks that must pass before a change lands
-	$(MAKE) --no-print-directory test BESIDE=lint AFTER=chaos-short
+	$(MAKE) --no-print-directory test AFTER_UNITS=lint AFTER_NODES=chaos-run
 	$(MAKE) --no-print-directory deny
 
 fmt:
 	cargo fmt --all --check
 
-lint: # uses the CPU while the end-to-end tests wait
-	@# cargo locks the target directory: let the tests, which are already built, start first.
-	@sleep 15
+lint:
 	nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python
 
 venv := target/tools/venv/bin
@@ -23,25 +21,36 @@ lint-python:
 	else echo "lint-python: skipped, run make tools"; fi
 
 clippy:
-	cargo clippy --all-targets --locked -- -D warnings
+	@# In CI, .ci/rustc lints every target that it compiles, and the tests have compiled all but the benches.
+	$(if $(LINTED_BY_BUILD),cargo build --locked --bench '*',cargo clippy --all-targets --locked -- -D warnings)
 	@# Again as releases are built: without the feature testkit, which the tests turn on.
 	cargo clippy --locked -- -D warnings
 
-test: ## unit, end-to-end and documentation tests, 40 seeds of the simulated cluster among them
-	cargo test --locked --lib --bins --tests --no-run
-	@# Tests of real nodes mostly wait, simulated clusters only compute: side by side they are done sooner.
-	$(MAKE) --no-print-directory --jobs=3 --output-sync=target test-simulated test-others $(BESIDE)
-	cargo test --locked --doc
+test: test-build ## unit, end-to-end and documentation tests, 40 seeds of the simulated cluster among them
+	@# Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
+	$(MAKE) --no-print-directory --jobs=3 --output-sync=target test-nodes test-simulated test-units
 
-.PHONY: test-simulated test-others
+.PHONY: test-build test-nodes test-simulated test-units chaos-run
+test-build:
+	cargo test --locked --bins --test '*' --no-run
+	cargo build --locked --examples
+
+tests := $(basename $(notdir $(wildcard tests/*.rs))) $(notdir $(patsubst %/main.rs,%,$(wildcard tests/*/main.rs)))
+test-nodes:
+	cargo test --locked --bins $(addprefix --test=,$(filter-out simulate,$(tests)))
+	$(if $(AFTER_NODES),$(MAKE) --no-print-directory $(AFTER_NODES))
+
 test-simulated:
 	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
 	METROLITH_SEEDS=40 nice -n 19 cargo test --locked --test simulate
 
-tests := $(basename $(notdir $(wildcard tests/*.rs))) $(notdir $(patsubst %/main.rs,%,$(wildcard tests/*/main.rs)))
-test-others:
-	cargo test --locked --lib --bins $(addprefix --test=,$(filter-out simulate,$(tests)))
-	$(if $(AFTER),$(MAKE) --no-print-directory $(AFTER))
+test-units:
+	@# cargo locks the target directory while it compiles: let the other tests, which are already built, start first.
+	@sleep 15
+	nice -n 5 cargo test --locked --lib --no-run
+	cargo test --locked --lib
+	cargo test --locked --doc
+	$(if $(AFTER_UNITS),$(MAKE) --no-print-directory $(AFTER_UNITS))
 
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features metrolith/testkit --no-deps --document-private-items --quiet
@@ -54,10 +63,9 @@ buckets: ## a node against real object stores, with throttling and lost answers
 	cargo build --release --locked
 	python3 scripts/buckets.py
 
-chaos-short: # two minutes of faults on the debug build
-	@# The tests have built both, with their own features of tokio: another build would compile everything once more.
-	test -x target/debug/metrolith || cargo build --quiet --locked --bins
-	cargo build --quiet --locked --examples
+chaos-short: test-build chaos-run # two minutes of faults on the debug build
+
+chaos-run:
 	METROLITH_BIN=target/debug/metrolith CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh short
 
 fix: ## format, apply clippy's suggestions, regenerate docs/configuration.md
