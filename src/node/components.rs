@@ -38,7 +38,7 @@ use crate::config::LiveConfig;
 use crate::env::work::SpawnBoxed;
 use crate::env::{Clock, ClusterClock, SystemDisk, SystemRng};
 use crate::ingest::decode::{DecodeLimits, DecoderPool};
-use crate::ingest::flush::flusher::{FlushOptions, Flusher};
+use crate::ingest::flush::flusher::{COMMIT_PIECE_BYTES, FlushOptions, Flusher};
 use crate::ingest::flush::history::HistoryWriter;
 use crate::ingest::forward::distributor::{Distributor, DistributorContext, peer_row_sender};
 use crate::ingest::limits::gate::{Gate, GateOptions};
@@ -92,6 +92,8 @@ pub(crate) struct Components {
     pub metrics: Metrics,
     /// Initial and maximum delay after a failure to copy table versions from meta to the bucket.
     pub copy_backoff: (Duration, Duration),
+    /// The size of the pieces into which a flush splits its commit.
+    pub commit_piece_bytes: usize,
 }
 
 pub(crate) struct Metrics {
@@ -137,7 +139,22 @@ impl Components {
         let (clock, leases) = (Arc::clone(&meta.clock), Leases::new(me.node(), meta.clone()));
         background.spawn_boxed(Arc::clone(&leases).run());
         let (budgets, alerting, copy_backoff) = (Default::default(), Default::default(), meta::copier::RETRY_BACKOFF);
-        Self { config, clock, host, bucket, me, roles, tables, meta, leases, budgets, alerting, metrics, copy_backoff }
+        Self {
+            config,
+            clock,
+            host,
+            bucket,
+            me,
+            roles,
+            tables,
+            meta,
+            leases,
+            budgets,
+            alerting,
+            metrics,
+            copy_backoff,
+            commit_piece_bytes: COMMIT_PIECE_BYTES,
+        }
     }
 
     /// Identifies the node, opens its log and meta, and starts the gRPC server. Bootstraps a cluster if there is none.
@@ -333,6 +350,7 @@ impl Components {
             schema: Self::schema(),
             clock: Arc::clone(&self.clock),
             options: FlushOptions {
+                commit_piece_bytes: self.commit_piece_bytes,
                 late_interval: self.config.flush.late_interval,
                 out_of_order_ms: self.out_of_order_ms(),
                 pressure_bytes: config.head.max_memory_bytes.0 / 4 * 3,

@@ -68,7 +68,7 @@ const SYNC_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const UPLOAD_CONCURRENCY: usize = 16;
 
 /// A commit is split into pieces of this size. A flush of about 1,800 tenants fills one piece.
-const COMMIT_PIECE_BYTES: usize = 4 << 20;
+pub(crate) const COMMIT_PIECE_BYTES: usize = 4 << 20;
 
 /// Meta refuses a piece while too many table versions wait to be copied to the bucket. The piece is retried after this
 /// pause, up to `MAX_BACKLOG_PAUSES` times; then the whole flush is repeated.
@@ -83,6 +83,8 @@ pub struct FlushOptions {
     pub out_of_order_ms: i64,
     /// Head memory above which windows are closed early.
     pub pressure_bytes: u64,
+    /// The size of the pieces into which a commit is split.
+    pub commit_piece_bytes: usize,
 }
 
 impl FlushOptions {
@@ -370,7 +372,7 @@ impl Flusher {
         }
         let allows_pieces = self.views.current().protocol_level() >= protocol::COMMIT_PIECES;
         let mut versions = BTreeMap::new();
-        for piece in commit.into_pieces(if allows_pieces { COMMIT_PIECE_BYTES } else { usize::MAX }) {
+        for piece in commit.into_pieces(if allows_pieces { self.options.commit_piece_bytes } else { usize::MAX }) {
             versions.extend(self.commit_piece(shard, piece).await?);
         }
         Ok(versions)
@@ -425,6 +427,7 @@ mod tests {
             (0, 120, [true, true]),
         ] {
             let options = FlushOptions {
+                commit_piece_bytes: COMMIT_PIECE_BYTES,
                 late_interval: Duration::from_secs(300),
                 out_of_order_ms: wait * MINUTE,
                 pressure_bytes: 0,

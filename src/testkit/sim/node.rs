@@ -204,6 +204,10 @@ impl World {
         let mut tasks = JoinSet::new();
         let mut components = Components::new(self.config.clone(), identity, service, bucket, metrics, &mut tasks);
         components.copy_backoff = COPIER_BACKOFF;
+        // Give each tenant a piece of its own, so that leaders die between the pieces of a commit.
+        if self.options.planted.is_none() {
+            components.commit_piece_bytes = 1;
+        }
         if let Some(clock) = cluster_clock {
             components.start_clock_sync(clock, &mut tasks);
         }

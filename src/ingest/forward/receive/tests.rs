@@ -78,7 +78,12 @@ async fn leader(inflight_bytes: u64) -> Leader {
         bucket: Bucket::open("memory://").unwrap(),
         schema: TableSchema { version: 1, json: "{}".into(), rules: None },
         clock: clock(),
-        options: FlushOptions { late_interval: Duration::ZERO, out_of_order_ms: 0, pressure_bytes: u64::MAX },
+        options: FlushOptions {
+            late_interval: Duration::ZERO,
+            out_of_order_ms: 0,
+            pressure_bytes: u64::MAX,
+            commit_piece_bytes: usize::MAX,
+        },
         metrics: metrics.clone(),
         pass: tokio::sync::Mutex::default(),
         trigger: tokio::sync::Notify::new(),

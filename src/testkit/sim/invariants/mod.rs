@@ -13,6 +13,7 @@ pub(super) mod results_are_decided;
 pub(super) mod rollups_match_raw;
 mod rules_make_progress;
 pub(super) mod settled_reads_repeat;
+mod tenants_stay_whole;
 
 use std::sync::Arc;
 
@@ -47,6 +48,7 @@ pub(super) fn head_samples_of(shard: &Shard, client: u64) -> Vec<(i64, f64)> {
 pub(super) async fn observe(world: &World) {
     world.heads.lock().observe(world);
     heads_are_recent::observe(world);
+    tenants_stay_whole::observe(world);
     catalog_and_heads_cover_once::observe(world).await;
 }
 
@@ -59,5 +61,6 @@ pub(super) async fn run_final_checks(world: &Arc<World>) {
         rollups_match_raw::check(world).await;
         limits_are_exact::check(world).await;
         rules_make_progress::check(world).await;
+        tenants_stay_whole::check(world).await;
     }
 }
