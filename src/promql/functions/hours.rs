@@ -47,11 +47,11 @@ pub struct HourKernel {
 
 /// The pieces of one window.
 struct Pieces<'a> {
-    before: Option<Summary>,
+    before: Option<&'a Summary>,
     hours: &'a [Summary],
     /// The position of `hours` in the series.
     edges: Edges,
-    after: Option<Summary>,
+    after: Option<&'a Summary>,
 }
 
 impl HourKernel {
@@ -94,19 +94,24 @@ impl HourKernel {
         self.begin(hours);
         let (mut full, mut leading, mut trailing) = (Edges::default(), Edges::default(), Edges::default());
         let summarise = |edges: &mut Edges, start, end| {
-            if start == end {
-                return None;
-            }
             edges.advance(points.ts, start, end);
             Summary::of((edges.lo..edges.hi).map(|i| (points.ts[i], points.vs[i])))
         };
+        // These are assigned only for windows off the hour: moving even an empty summary costs a quarter of a window.
+        let (mut before, mut after);
         for (step, slot) in out.iter_mut().enumerate() {
             let window = windows.window(step);
             let (from, to) = (ceil_hour(window.start), floor_hour(window.end));
             full.advance(&self.ends, from, to);
-            let (before, after) =
-                (summarise(&mut leading, window.start, from), summarise(&mut trailing, to, window.end));
-            let pieces = Pieces { before, hours: &hours[full.lo..full.hi], edges: full, after };
+            let mut pieces = Pieces { before: None, hours: &hours[full.lo..full.hi], edges: full, after: None };
+            if window.start != from {
+                before = summarise(&mut leading, window.start, from);
+                pieces.before = before.as_ref();
+            }
+            if window.end != to {
+                after = summarise(&mut trailing, to, window.end);
+                pieces.after = after.as_ref();
+            }
             *slot = self.eval(&pieces, window).unwrap_or(ABSENT);
         }
     }
@@ -153,7 +158,7 @@ impl HourKernel {
     /// The value of one window; `None` if it has none.
     #[inline(always)]
     fn eval(&mut self, pieces: &Pieces<'_>, window: Window) -> Option<f64> {
-        let (before, after, Edges { lo, hi }) = (pieces.before.as_ref(), pieces.after.as_ref(), pieces.edges);
+        let (before, after, Edges { lo, hi }) = (pieces.before, pieces.after, pieces.edges);
         let first = before.or(pieces.hours.first()).or(after)?;
         let last = after.or(pieces.hours.last()).or(before)?;
         let outside = |piece: Option<&Summary>| piece.map_or(0, |piece| u64::from(piece.count));
@@ -194,7 +199,7 @@ impl HourKernel {
 }
 
 fn sum(pieces: &Pieces<'_>) -> f64 {
-    let all = pieces.before.iter().chain(pieces.hours).chain(&pieces.after);
+    let all = pieces.before.into_iter().chain(pieces.hours).chain(pieces.after);
     let (sum, compensation) = all.fold((0.0, 0.0), |(sum, c), piece| kahan::add(piece.sum, sum, c));
     if sum.is_infinite() { sum } else { sum + compensation }
 }
@@ -204,13 +209,13 @@ fn sum(pieces: &Pieces<'_>) -> f64 {
 #[inline(always)]
 fn with_resets(mut change: f64, pieces: &Pieces<'_>, inside: impl Iterator<Item = f64>) -> f64 {
     let between = |earlier: &Summary, later: &Summary| if later.first < earlier.last { earlier.last } else { 0.0 };
-    if let Some(before) = &pieces.before {
+    if let Some(before) = pieces.before {
         change += before.lost;
         change += pieces.hours.first().map_or(0.0, |hour| between(before, hour));
     }
     inside.for_each(|lost| change += lost);
-    if let Some(after) = &pieces.after {
-        change += pieces.hours.last().or(pieces.before.as_ref()).map_or(0.0, |earlier| between(earlier, after));
+    if let Some(after) = pieces.after {
+        change += pieces.hours.last().or(pieces.before).map_or(0.0, |earlier| between(earlier, after));
         change += after.lost;
     }
     change
