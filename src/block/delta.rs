@@ -22,6 +22,8 @@ pub(super) struct DeltaReader<'a> {
     widths: &'a [u8],
     min_delta: i64,
     last: i64,
+    /// Whether all deltas of the current miniblock are zero.
+    is_constant: bool,
     decoded: Vec<i64>,
     /// Index of the next unread value in `decoded`.
     at: usize,
@@ -38,6 +40,7 @@ impl<'a> DeltaReader<'a> {
             widths: &[],
             min_delta: 0,
             last: 0,
+            is_constant: false,
             decoded: Vec::new(),
             at: 0,
         };
@@ -110,12 +113,17 @@ impl<'a> DeltaReader<'a> {
 
     /// Converts the deltas of a miniblock to values, in place.
     fn prefix_sum(&mut self) {
-        let (mut last, min) = (self.last, self.min_delta);
-        for value in &mut self.decoded {
-            last = last.wrapping_add(min.wrapping_add(*value));
-            *value = last;
+        if self.is_constant {
+            self.decoded.fill(self.last);
+            return;
         }
-        self.last = last;
+        // Two sums of one addition each run side by side. A single sum would wait for two additions per value.
+        let (mut deltas, mut base) = (0i64, self.last);
+        for value in &mut self.decoded {
+            (deltas, base) = (deltas.wrapping_add(*value), base.wrapping_add(self.min_delta));
+            *value = base.wrapping_add(deltas);
+        }
+        self.last = base.wrapping_add(deltas);
     }
 
     /// Unpacks the next miniblock's deltas, relative to `min_delta`; `left` values remain in the page.
@@ -145,7 +153,7 @@ impl<'a> DeltaReader<'a> {
             return Err("truncated delta block".into());
         }
         self.decoded.resize(value_count, 0);
-        self.at = 0;
+        (self.at, self.is_constant) = (0, width == 0 && self.min_delta == 0);
         // Pass the following bytes too, because values are loaded a word at a time.
         unpack(self.bytes, usize::from(width), &mut self.decoded);
         self.bytes = &self.bytes[padded_len.min(self.bytes.len())..];
