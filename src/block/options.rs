@@ -50,7 +50,8 @@ impl WriterOptions {
             return self;
         }
         let (slice_ms, page_rows) = if length_ms <= DAY_MS { (DAY_MS / 3, 8) } else { (DAY_MS, 3) };
-        Self { slice_ms, page_rows, ..self }
+        // A block of a day or more is kept for years, which is worth 2 % less space for a fifth more time.
+        Self { slice_ms, page_rows, level: if length_ms < DAY_MS { self.level } else { 6 }, ..self }
     }
 
     /// Adapts the options to a rollup that spans `length_ms`. It has few samples, so one slice covers the whole block.
