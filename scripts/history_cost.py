@@ -1,7 +1,8 @@
 """Measures long queries over generated history, with and without rollups, and beside other servers.
 
 `metrolith import --generate` writes the history straight into blocks, and a compaction pass rolls it up. The node restarts
-before each cold query; the results cache is off. Other servers get the same samples as exported TSDB blocks.
+before each cold query; the results cache is off, and the block cache holds a year of rollups.
+Other servers get the same samples as exported TSDB blocks.
 
 Environment: METROLITH, PEERS (see peers.py; PEERS= for none), SERIES (10000), DAYS (365), QUERY
 """
@@ -23,13 +24,14 @@ import peers
 
 SERIES = os.environ.get("SERIES", "10000")
 DAYS = int(os.environ.get("DAYS", "365"))
-# One of the three generated metrics.
-QUERY = os.environ.get("QUERY", "sum by (job) (rate(generated_requests_total[1h]))")
+METRICS = ("requests_total", "errors_total", "queue_length")
+QUERY = os.environ.get("QUERY", " + ".join(f"sum by (job) (rate(generated_{name}[1h]))" for name in METRICS))
 END = int(time.time()) // 86400 * 86400
-STATISTICS = ("samplesRead", "hoursRead", "bucketBytes", "bucketRequests")
+BUCKET_METRICS = {"bytes": "metrolith_bucket_fetched_bytes_total", "requests": "metrolith_bucket_fetch_requests_total"}
 NODE_FLAGS = [
     *("--enable-admin-api", "true", "--compaction-enabled", "false"),
     *("--query-results-cache-bytes", "0", "--store-cache-disk-bytes", "0", "--query-timeout", "15m"),
+    *("--store-cache-memory-bytes", "1GiB"),
 ]
 PEER_FLAGS = {
     "victoria-metrics": ["-search.disableCache", "-search.maxQueryDuration=15m"],
@@ -67,13 +69,20 @@ def post(url: str, **form: object) -> Any:
         return json.loads(response.read() or "null")
 
 
+def bucket_totals(url: str) -> dict[str, int]:
+    """The node's reads from the bucket. They come from its metrics, because `stats=true` makes a query count every sample."""
+    with urllib.request.urlopen(f"{url}/metrics") as response:
+        values = dict(line.rpartition(" ")[::2] for line in response.read().decode().splitlines())
+    return {name: int(values[metric]) for name, metric in BUCKET_METRICS.items() if metric in values}
+
+
 def query(name: str, url: str, pid: int, resolution: str) -> None:
+    before = bucket_totals(url)
     with measured(name, pid) as notes:
         times = {"start": END - DAYS * 86400 + 21600, "end": END, "step": 21600}
-        data = post(f"{url}/api/v1/query_range", query=QUERY, stats="true", resolution=resolution, **times)["data"]
+        data = post(f"{url}/api/v1/query_range", query=QUERY, resolution=resolution, **times)["data"]
         total = sum(float(value) for series in data["result"] for _, value in series["values"])
-        storage = data.get("stats", {}).get("storage", {})
-        notes += [f"sum={total:.9g}", *(f"{name}={storage[name]}" for name in STATISTICS if name in storage)]
+        notes += [f"sum={total:.9g}", *(f"{name}={n - before[name]}" for name, n in bucket_totals(url).items())]
 
 
 def megabytes(directory: str) -> str:
