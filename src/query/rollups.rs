@@ -73,9 +73,13 @@ pub(crate) struct TableBlocks {
 impl TableBlocks {
     pub(crate) fn of(table: &TableSnapshot, range: TimeRange, outlive_raw: bool) -> Self {
         let rollups: Vec<Arc<Block>> = table.blocks_in(HOURLY, range).cloned().collect();
-        let expired = rollups.iter().filter_map(|rollup| expired_part(table, rollup));
-        let expired = expired.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end)));
-        let expired = expired.filter(|expired| expired.overlaps(&range));
+        let is_affected = |rollup: &Arc<Block>| expired_part(table, rollup).is_some_and(|part| part.overlaps(&range));
+        // Include the rollups outside the range, so that an error can say where the raw samples begin.
+        let all_expired = || {
+            let parts = table.blocks_in(HOURLY, TimeRange::all()).filter_map(|rollup| expired_part(table, rollup));
+            parts.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end)))
+        };
+        let expired = rollups.iter().any(is_affected).then(all_expired).flatten();
         Self { raw: table.blocks_in(RAW, range).cloned().collect(), rollups, expired, outlive_raw }
     }
 
@@ -105,11 +109,12 @@ impl TableBlocks {
 fn expired_part(table: &TableSnapshot, rollup: &Block) -> Option<TimeRange> {
     let raw_start_in = |range| table.blocks_in(RAW, range).next().map(|block| block.tags.range.start);
     let is_expired = |t| {
-        let instant = TimeRange::new(t, t);
-        // A delete that is still pending for the rollup may already have removed the raw sample at `t`. In that case
-        // any earlier raw block shows that `t` has not expired.
+        // A retention rule may have removed only the series that has the sample at `t`, so look at the whole day. A
+        // delete that is still pending for the rollup may have removed days.
+        let (instant, day_start) = (TimeRange::new(t, t), t.saturating_sub(t.rem_euclid(DAY_MS)));
         let is_deleted = rollup.pending_deletes().any(|delete| delete.range.overlaps(&instant));
-        raw_start_in(if is_deleted { TimeRange::new(i64::MIN, t) } else { instant }).is_none()
+        raw_start_in(TimeRange::new(i64::MIN, t)).is_none()
+            || (!is_deleted && raw_start_in(TimeRange::new(day_start, day_start.saturating_add(DAY_MS - 1))).is_none())
     };
     let range = rollup.tags.range;
     if is_expired(range.end) {
@@ -194,14 +199,11 @@ impl BlockSelector<'_> {
 
     /// Fails if raw samples at the `needed` times have expired while their rollups remain.
     async fn check_raw(&self, needed: &TimeRanges) -> Result<(), Error> {
-        if let Some(expired) =
-            self.blocks.expired.filter(|expired| self.blocks.outlive_raw && needed.overlaps(*expired))
-        {
-            return Err(expired_error(expired.end));
-        }
+        let Some(limits) = self.retention else {
+            let expired = self.blocks.expired.filter(|expired| self.blocks.outlive_raw && needed.overlaps(*expired));
+            return expired.map_or(Ok(()), |expired| Err(expired_error(expired.end)));
+        };
         // Retention rules expire some series earlier than others, so check each retention period, longest first.
-        let Some(limits) = self.retention else { return Ok(()) };
-        // In `keeps` and `is_expired`, `false` stands for raw samples and `true` for rollups.
         for keep_ms in limits.keeps(false).into_iter().rev() {
             let end = self.budget.now_ms().saturating_sub(keep_ms);
             let Some(first) = needed.iter().next().filter(|first| first.start < end) else { continue };

@@ -251,7 +251,8 @@ async fn look_ups_find_a_series_of_which_a_rule_has_left_only_rollups() {
     let rules = [("limits.retention_rules", "[{match: dev, keep: 2d, keep_1h: 1y}]")];
     let node = TestNode::start_with(dir.path(), &[&SETTINGS[..], &rules].concat(), &[]).await;
     node.compact().await;
-    let all = ["dev", "prod"].map(|name| series(&[("__name__", name)], &[(t, 1.0)]));
+    let all =
+        [("dev", t + 1), ("prod", t)].map(|(name, last)| series(&[("__name__", name)], &[(t - 9, 1.0), (last, 1.0)]));
     assert_eq!(node.write_as("anonymous", all.to_vec()).await.status, 204);
     node.compact().await;
     assert_eq!(
@@ -259,6 +260,8 @@ async fn look_ups_find_a_series_of_which_a_rule_has_left_only_rollups() {
         serde_json::json!([])
     );
     assert_eq!(node.api_get("label/__name__/values", &[]).await.json()["data"], serde_json::json!(["dev", "prod"]));
+    let off_the_hour = async |name: &str| node.range_at("auto", &(name.to_owned(), [t + 7, t + 7, 1])).await.status;
+    assert_eq!([off_the_hour("dev").await, off_the_hour("prod").await], [422, 200]);
     node.stop().await;
 }
 
