@@ -8,12 +8,12 @@
 //!
 //! *Not here:* line endings and encodings (`lines`).
 
-use super::lines::{Lines, NORMAL_NAN, TEXT_LIMIT, excerpt, parse_value, parse_whole_time};
+use super::lines::{Lines, TEXT_LIMIT, excerpt, parse_value, parse_whole_time};
 use super::series::{Pairs, SeriesCache, build_labels};
 use super::sink::Sink;
 use super::text::{expected, split_string};
 use super::{Error, Options};
-use crate::model::Labels;
+use crate::model::{Labels, stale_nan};
 
 pub(super) fn decode(mut lines: Lines, options: &Options, sink: &mut Sink) -> Result<(), Error> {
     let mut parser = Parser::default();
@@ -58,15 +58,17 @@ impl Parser {
     }
 }
 
+/// The only NaN that VictoriaMetrics stores is the stale marker. It exports that as `null`, and vmctl sends it as `NaN`.
 fn sample_value(text: &[u8]) -> Result<f64, String> {
-    match text {
-        b"null" => Ok(NORMAL_NAN),
+    let value = match text {
+        b"null" => f64::NAN,
         [b'"', word @ .., b'"'] => {
             let special = parse_value(word).ok().filter(|v| !v.is_finite());
-            special.ok_or_else(|| expected("a number without quotes", word))
+            special.ok_or_else(|| expected("a number without quotes", word))?
         }
-        _ => parse_value(text),
-    }
+        _ => parse_value(text)?,
+    };
+    Ok(if value.is_nan() { stale_nan() } else { value })
 }
 
 fn parse_metric(text: &[u8], extra: &Labels) -> Result<Labels, String> {

@@ -10,7 +10,7 @@ use crate::model::labels::quote_bytes;
 pub(super) const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Prometheus' `value.NormalNaN`, so that an imported NaN has the same bits as a scraped one.
-pub(super) const NORMAL_NAN: f64 = f64::from_bits(0x7ff8_0000_0000_0001);
+const NORMAL_NAN: f64 = f64::from_bits(0x7ff8_0000_0000_0001);
 
 /// The maximum length of a line, and the advice that the error gives for a longer one.
 #[derive(Clone, Copy)]

@@ -231,7 +231,7 @@ fn extra_labels_win_but_do_not_make_a_series() {
     let options = Options { extra_labels: Labels::from_pairs([("a", "x"), ("z", "y")]), default_time_ms: None };
     let input = JSON.to_owned() + &JSON.replace("\\u00e9", "");
     let (got, report) = run_with(&Format::JsonLines, input.as_bytes(), &options).unwrap();
-    assert_eq!(got, ["{a=\"x\", z=\"y\"} 1 1", "{a=\"x\", z=\"y\"} NaN 2"]);
+    assert_eq!(got, ["{a=\"x\", z=\"y\"} 1 1", "{a=\"x\", z=\"y\"} stale 2"]);
     assert_eq!(report.examples, ["line 2: the series has neither a metric name nor a label"]);
 }
 
