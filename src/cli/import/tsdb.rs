@@ -240,10 +240,10 @@ impl BlockSource<'_> {
                 failure.map_or_else(|| uploader.end_block(), Err)?;
                 if damage.chunks > 0 {
                     let (ulid, examples) = (&self.meta.ulid, damage.examples.join("; "));
-                    uploader
-                        .counts
-                        .problems
-                        .push(format!("{ulid}: {} damaged chunks are left out: {examples}", damage.chunks));
+                    uploader.counts.problems.push(format!(
+                        "{ulid}: {} damaged chunks are left out (import an intact copy with --again): {examples}",
+                        damage.chunks
+                    ));
                 }
                 next =
                     (period.end < range.end).then(|| uploader.period_of(period.end + 1).intersection(*range)).flatten();
