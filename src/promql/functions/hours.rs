@@ -16,7 +16,11 @@ use super::over_time::{Edge, Extreme};
 use super::rate::{ExtrapolatedRate, SampleTiming};
 use super::window::{ABSENT, Edges, Kernel, Points, Window, Windows};
 use crate::model::hours::{Aggregates, Summary, ceil_hour, floor_hour, higher, lower};
+use crate::model::time::HOUR_MS;
 use crate::promql::signature::FunctionName;
+
+/// Windows up to this length look for counter resets in their own hours.
+const MAX_UNINDEXED_RANGE_MS: i64 = 2 * HOUR_MS;
 
 #[derive(Clone)]
 enum HourFunction {
@@ -43,6 +47,8 @@ pub struct HourKernel {
     resets: Vec<(usize, f64)>,
     /// Index into `resets` of the first reset that lies inside or after the current window's first full hour.
     next_reset: usize,
+    /// Whether `resets` is filled. Short windows find their resets faster by themselves.
+    has_reset_index: bool,
 }
 
 /// The pieces of one window.
@@ -75,7 +81,7 @@ impl HourKernel {
             _ => return None,
         };
         let (ends, counts, extremes, resets) = Default::default();
-        Some(Self { function, ends, counts, extremes, resets, next_reset: 0 })
+        Some(Self { function, ends, counts, extremes, resets, next_reset: 0, has_reset_index: false })
     }
 
     /// The fields of a summary that the function reads.
@@ -91,7 +97,11 @@ impl HourKernel {
     /// Evaluates all windows of one series. Each window must contain at least one full hour. `points` must include the
     /// raw samples that a window has before and after its full hours.
     pub fn run(&mut self, hours: &[Summary], points: Points<'_>, windows: &Windows, out: &mut [f64]) {
+        self.has_reset_index = windows.range > MAX_UNINDEXED_RANGE_MS;
         self.begin(hours);
+        // At steps of whole hours, all windows are equally far from the hours, which saves two divisions each.
+        let margins = |window: Window| (ceil_hour(window.start) - window.start, window.end - floor_hour(window.end));
+        let fixed_margins = (windows.grid.step % HOUR_MS == 0).then(|| margins(windows.window(0)));
         let (mut full, mut leading, mut trailing) = (Edges::default(), Edges::default(), Edges::default());
         let summarise = |edges: &mut Edges, start, end| {
             edges.advance(points.ts, start, end);
@@ -101,7 +111,8 @@ impl HourKernel {
         let (mut before, mut after);
         for (step, slot) in out.iter_mut().enumerate() {
             let window = windows.window(step);
-            let (from, to) = (ceil_hour(window.start), floor_hour(window.end));
+            let (leading_ms, trailing_ms) = fixed_margins.unwrap_or_else(|| margins(window));
+            let (from, to) = (window.start + leading_ms, window.end - trailing_ms);
             full.advance(&self.ends, from, to);
             let mut pieces = Pieces { before: None, hours: &hours[full.lo..full.hi], edges: full, after: None };
             if window.start != from {
@@ -139,17 +150,8 @@ impl HourKernel {
                 extreme.begin(no_points);
                 self.extremes.extend(hours.iter().map(|hour| hour.max));
             }
-            HourFunction::Rate(rate) if rate.is_counter() => {
-                let mut previous = f64::NAN;
-                for (i, hour) in hours.iter().enumerate() {
-                    if hour.first < previous {
-                        self.resets.push((2 * i, previous));
-                    }
-                    if hour.lost != 0.0 {
-                        self.resets.push((2 * i + 1, hour.lost));
-                    }
-                    previous = hour.last;
-                }
+            HourFunction::Rate(rate) if rate.is_counter() && self.has_reset_index => {
+                resets_of(hours).for_each(|reset| self.resets.push(reset));
             }
             _ => {}
         }
@@ -183,7 +185,9 @@ impl HourKernel {
             HourFunction::Rate(_) if count < 2 => None,
             HourFunction::Rate(rate) => {
                 let mut change = last.last - first.first;
-                if rate.is_counter() {
+                if rate.is_counter() && !self.has_reset_index {
+                    change = with_resets(change, pieces, resets_of(pieces.hours).map(|(_, lost)| lost));
+                } else if rate.is_counter() {
                     self.next_reset +=
                         self.resets[self.next_reset..].iter().take_while(|(at, _)| *at <= 2 * lo).count();
                     let inside = self.resets[self.next_reset..].iter().take_while(|(at, _)| *at < 2 * hi);
@@ -196,6 +200,16 @@ impl HourKernel {
             }
         }
     }
+}
+
+/// The counter resets between and within `hours`, in the form of `HourKernel::resets`.
+#[inline(always)]
+fn resets_of(hours: &[Summary]) -> impl Iterator<Item = (usize, f64)> + '_ {
+    hours.iter().enumerate().flat_map(|(i, hour)| {
+        let before =
+            hours[..i].last().filter(|previous| hour.first < previous.last).map(|previous| (2 * i, previous.last));
+        before.into_iter().chain((hour.lost != 0.0).then_some((2 * i + 1, hour.lost)))
+    })
 }
 
 fn sum(pieces: &Pieces<'_>) -> f64 {
