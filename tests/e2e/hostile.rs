@@ -332,7 +332,10 @@ async fn abandoned_queries_are_cancelled() {
         hostile.wait_until_idle().await;
         // Cancel by disconnecting.
         let request = hostile.post("query", &form[..2]);
-        assert!(tokio::time::timeout(Duration::from_millis(200), request).await.is_err() || status == 200, "{query}");
+        // An optimised build may finish the query, or reach its memory limit, before the client gives up.
+        if let Ok((status, body)) = tokio::time::timeout(Duration::from_millis(200), request).await {
+            assert!(status == 200 || status == 422, "{status}: {body}");
+        }
         hostile.wait_until_idle().await;
     }
     // Cancel by id.
