@@ -97,7 +97,10 @@ fn json_lines_and_csv_agree_with_victoria_metrics() {
             case["csv_format"].as_str().map_or(Ok(Format::JsonLines), |s| CsvFormat::parse(s).map(Format::Csv));
         assert_eq!(format.is_err(), case.get("error").is_some(), "{case}");
         if let Ok(format) = format {
-            assert_eq!(run(&format, string(&case["input"])).unwrap().0, recorded_samples(&case["samples"]), "{case}");
+            // The recording prints every NaN alike. In JSON lines it is a stale marker.
+            let nan = if matches!(format, Format::JsonLines) { " stale " } else { " NaN " };
+            let expected: Vec<_> = recorded_samples(&case["samples"]).iter().map(|s| s.replace(" NaN ", nan)).collect();
+            assert_eq!(run(&format, string(&case["input"])).unwrap().0, expected, "{case}");
         }
     }
 }
