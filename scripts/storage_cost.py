@@ -1,7 +1,8 @@
 """Measures the stored size of real scrapes that are continued to several weeks, beside VictoriaMetrics.
 
 The recording is played forwards and backwards in turn, so that a compressor does not find the previous day again. Counters keep
-growing, and series that lived for less than nine tenths of the recording are new ones in every pass.
+growing, and series that lived for less than nine tenths of the recording are new ones in every pass. Series with a NaN or
+an infinity are left out.
 
 Environment: METROLITH, PEERS (see peers.py; only VictoriaMetrics is used), METROLITH_SHARED (../shared), DAYS (28)
 """
