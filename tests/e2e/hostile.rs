@@ -324,6 +324,7 @@ async fn abandoned_queries_are_cancelled() {
         "quantile_over_time(0.5, quantile_over_time(0.5, vector(time())[1d:1s])[1d:1s])".to_owned(),
         "1+".repeat(100_000) + "1",
     ];
+    let mut abandoned = 0;
     for query in &heavy {
         // Cancel by timeout.
         let form = [("query", query.as_str()), ("time", &hostile.seconds()), ("timeout", "10ms")];
@@ -333,11 +334,15 @@ async fn abandoned_queries_are_cancelled() {
         // Cancel by disconnecting.
         let request = hostile.post("query", &form[..2]);
         // An optimised build may finish the query, or reach its memory limit, before the client gives up.
-        if let Ok((status, body)) = tokio::time::timeout(Duration::from_millis(200), request).await {
-            assert!(status == 200 || status == 422, "{status}: {body}");
+        match tokio::time::timeout(Duration::from_millis(200), request).await {
+            Ok((status, body)) => {
+                assert!(status == 200 || (status == 422 && body.contains("query.max_bytes")), "{status}: {body}");
+            }
+            Err(_) => abandoned += 1,
         }
         hostile.wait_until_idle().await;
     }
+    assert!(abandoned > 0, "every query finished, so no disconnect was tested");
     // Cancel by id.
     let slow = heavy[4].clone();
     let form = [("query", slow.as_str()), ("time", "0")];
