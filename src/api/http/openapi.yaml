@@ -386,7 +386,7 @@ paths:
   /api/v1/features:
     get: {tags: [status], operationId: features, summary: Supported and enabled features by category, responses: *object_replies}
   /api/v1/cluster:
-    get: {tags: [status], operationId: cluster, summary: 'Nodes, shards, replica placement and leaders', parameters: [{name: members, in: query, description: 'With `all`, reports `members` for every group with a reachable leader, not only groups with a local replica', schema: {type: string, enum: [all]}}], responses: *object_replies}
+    get: {tags: [status], operationId: cluster, summary: 'Nodes with their resources, shards, replica placement, leaders and moves', parameters: [{name: members, in: query, description: 'With `all`, reports `members` for every group with a reachable leader, not only groups with a local replica', schema: {type: string, enum: [all]}}], responses: *object_replies}
   /api/v1/status/buildinfo:
     get: {tags: [status], operationId: status_buildinfo, summary: Build information, responses: *object_replies}
   /api/v1/status/config:
@@ -440,6 +440,43 @@ paths:
       parameters: [{$ref: '#/components/parameters/id'}, *p_tenant]
       responses: &done
         '204': {description: Done}
+        default: {$ref: '#/components/responses/Error'}
+  /api/v1/status/top_queries:
+    get:
+      tags: [status]
+      operationId: top_queries
+      summary: The most expensive finished queries of the tenant on this node, grouped by text
+      parameters:
+      - *p_tenant
+      - &p_top_sort {name: sort, in: query, description: 'The figure to sort by, highest first', schema: {enum: [total_time, max_time, peak_bytes, samples, count, failures], default: total_time}}
+      - &p_top_since {name: since, in: query, description: 'How far to look back, at most 24h; extended to the start of a clock hour', schema: {$ref: '#/components/schemas/Duration'}}
+      - &p_top_limit {name: limit, in: query, description: Maximum number of queries, schema: {type: integer, minimum: 1, maximum: 1000, default: 20}}
+      responses: *object_replies
+  /api/v1/status/session:
+    get:
+      tags: [status]
+      operationId: session
+      summary: 'The user, its roles and tenants, and the settings of the web UI'
+      description: A request that names a tenant sees no other tenants, unless that tenant is `self_monitoring.tenant`.
+      parameters:
+      - *p_tenant
+      - &p_tenant_search {name: search, in: query, description: 'List only tenants whose name contains this text, ignoring case', schema: {type: string}}
+      responses: *object_replies
+  /api/v1/status/tenant:
+    get: {tags: [status], operationId: tenant, summary: The limits of the tenant and its use of them, parameters: *tenant, responses: *object_replies}
+  /api/v1/events:
+    get:
+      tags: [status]
+      operationId: events
+      summary: Server-sent events that name what has changed
+      description: |
+        An event has a topic as its name and `{"version": "…"}` as its data. The stream starts with one event per topic,
+        and then sends at most one per topic and second. It ends after ten minutes or when the node stops.
+      parameters:
+      - *p_tenant
+      - {name: topic, in: query, description: A topic to follow; defaults to all that the caller may see, schema: {type: array, items: {enum: [alerts, rules, cluster, queries]}}}
+      responses:
+        '200': {description: The stream, content: {text/event-stream: {schema: {type: string}}}}
         default: {$ref: '#/components/responses/Error'}
   /api/v1/rules:
     get:
@@ -586,6 +623,19 @@ paths:
     get: {tags: [operators], operationId: all_active_queries, summary: Active queries of all tenants, responses: *list_replies}
   /api/v1/admin/active_queries/{id}:
     delete: {tags: [operators], operationId: cancel_any_query, summary: Cancels a query of any tenant, parameters: [{$ref: '#/components/parameters/id'}], responses: *done}
+  /api/v1/admin/top_queries:
+    get: {tags: [operators], operationId: all_top_queries, summary: The most expensive finished queries of all tenants on this node, parameters: [*p_top_sort, *p_top_since, *p_top_limit], responses: *object_replies}
+  /api/v1/admin/tenants:
+    get:
+      tags: [operators]
+      operationId: tenants
+      summary: Tenants with their limits and their use of them
+      parameters:
+      - *p_tenant_search
+      - {name: sort, in: query, description: '`utilisation` and `series` put the highest first', schema: {enum: [utilisation, series, name], default: utilisation}}
+      - {name: limit, in: query, description: Maximum number of tenants, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
+      - {name: offset, in: query, description: Number of tenants to skip, schema: {type: integer, minimum: 0, default: 0}}
+      responses: *object_replies
   /-/ready:
     get:
       tags: [operators]
@@ -600,6 +650,14 @@ paths:
     get: {tags: [query], operationId: graph, summary: The current result of a query as an HTML page; alerts link to it, parameters: [{name: g0.expr, in: query, description: PromQL, schema: {type: string}}], responses: &page {'200': {description: A page, content: {text/html: {schema: {type: string}}}}}}
   /prometheus/graph:
     get: {tags: [query], operationId: prometheus_graph, summary: Same as `/graph`, responses: *page}
+  /ui:
+    get: {tags: [operators], operationId: ui_root, summary: 'Redirects to `/ui/`', responses: {'302': {description: The redirect}}}
+  /ui/:
+    get: {tags: [operators], operationId: ui, summary: 'The web UI. Requests that accept `text/html` are redirected to it from `/` and from the pages of Prometheus', responses: *page}
+  /ui/{screen}:
+    get: {tags: [operators], operationId: ui_screen, summary: A screen of the web UI, parameters: [{name: screen, in: path, required: true, description: Name of the screen, schema: {type: string}}], responses: *page}
+  /ui/a/{hash}/{path}:
+    get: {tags: [operators], operationId: ui_asset, summary: 'A script, style sheet or image of the web UI', parameters: [{name: hash, in: path, required: true, description: Hash of all assets, schema: {type: string}}, {name: path, in: path, required: true, description: Path of the file, schema: {type: string}}], responses: {'200': {description: The file}, '404': {description: This node has no such file with this hash}}}
   /-/healthy:
     get: {tags: [operators], operationId: healthy, summary: Liveness check, responses: {'200': {description: The process is alive, content: *said}}}
   /health:
