@@ -36,6 +36,8 @@ paths:
       - {$ref: '#/components/parameters/limit'}
       - {$ref: '#/components/parameters/lookback_delta'}
       - {$ref: '#/components/parameters/stats'}
+      - {$ref: '#/components/parameters/explain'}
+      - {$ref: '#/components/parameters/track'}
       - {$ref: '#/components/parameters/partial_response'}
       - {$ref: '#/components/parameters/resolution'}
       responses: &query_replies
@@ -63,6 +65,8 @@ paths:
       - {$ref: '#/components/parameters/limit'}
       - {$ref: '#/components/parameters/lookback_delta'}
       - {$ref: '#/components/parameters/stats'}
+      - {$ref: '#/components/parameters/explain'}
+      - {$ref: '#/components/parameters/track'}
       - {$ref: '#/components/parameters/resolution'}
       - {$ref: '#/components/parameters/partial_response'}
       responses: *query_replies
@@ -211,6 +215,7 @@ paths:
       summary: Searches metric names
       parameters:
       - {name: include_metadata, in: query, description: 'Include type, help and unit', schema: {type: boolean, default: false}}
+      - {name: include_stats, in: query, description: 'Include `series` and `newest_sample` within the range, `last_queried` on this node, and the `rules` that read the metric; the trailer gains `total` and `queried_since`', schema: {type: boolean, default: false}}
       - &p_tenant {$ref: '#/components/parameters/tenant'}
       - &p_match {$ref: '#/components/parameters/match'}
       - &p_search {$ref: '#/components/parameters/search'}
@@ -410,6 +415,23 @@ paths:
       responses: *object_replies
   /api/v1/status/tsdb/blocks:
     get: {tags: [status], operationId: status_tsdb_blocks, summary: Blocks of the tenant, parameters: *tenant, responses: *object_replies}
+  /api/v1/status/usage:
+    get:
+      tags: [status]
+      operationId: usage
+      summary: 'Series, samples and bytes of the tenant in heads and bucket, by row and by day; `estimated` and `notes` say which figures are not exact'
+      parameters:
+      - *p_tenant
+      - {name: by, in: query, description: 'One row for the tenant, per metric, or per value of `label`', schema: {enum: [tenant, metric, label], default: tenant}}
+      - {name: label, in: query, description: The label for `by=label`, schema: {type: string}}
+      - {$ref: '#/components/parameters/selector'}
+      - &p_usage_start {name: start, in: query, description: Start time; defaults to midnight (UTC) six days ago, schema: {$ref: '#/components/schemas/Time'}}
+      - &p_usage_end {name: end, in: query, description: End time; defaults to the end of today, schema: {$ref: '#/components/schemas/Time'}}
+      - &p_usage_sort {name: sort, in: query, description: Rows are sorted by this figure in descending order, schema: {enum: [bytes, samples, series], default: bytes}}
+      - &p_usage_heads {name: include_heads, in: query, description: Count the samples that are not flushed yet, schema: {type: boolean, default: true}}
+      - &p_offset {name: offset, in: query, description: Number of entries to skip, schema: {type: integer, minimum: 0, default: 0}}
+      - &p_page {name: limit, in: query, description: Maximum number of entries; `total` counts all, schema: {type: integer, minimum: 0, maximum: 500, default: 50}}
+      responses: *object_replies
   /api/v1/status/self_metrics:
     get:
       tags: [status]
@@ -503,7 +525,72 @@ paths:
       summary: 'Alert state changes and notifications, newest first; each rule group keeps 256 events'
       parameters:
         - {name: alert, in: query, description: Filter by alert name, schema: {type: string}}
+        - &p_rule {name: rule, in: query, description: Filter by the `id` of a rule, schema: {type: string}}
+        - {name: fingerprint, in: query, description: 'Filter by alert. Notifications are recorded per rule group, so those of one alert are `inferred` from their times', schema: {type: string}}
         - {name: limit, in: query, description: Maximum number of events, schema: {type: integer, default: 100}}
+      responses: *object_replies
+  /api/v1/alerting/alerts:
+    get:
+      tags: [rules]
+      operationId: alerts_by_rule
+      summary: 'One page of the rules that have matching alerts, most urgent first; `counts` ignores `state` and `severity`'
+      parameters: &alert_filters
+      - *p_tenant
+      - {name: 'match[]', in: query, description: A selector for the labels of alerts; an alert must match any one, schema: {type: array, items: {type: string}}}
+      - {name: state, in: query, description: '`inactive` alerts were resolved in the last 15 minutes', schema: {type: array, items: {enum: [firing, pending, inactive]}, default: [firing, pending]}}
+      - {name: severity, in: query, description: 'The class of the `severity` label: `critical` (also page, error, p1), `warning` (also warn, p2, p3) or `info` (all others)', schema: {type: array, items: {enum: [critical, warning, info]}}}
+      - {name: search, in: query, description: 'Text in a label value, in any case', schema: {type: string}}
+      - {name: fingerprint, in: query, description: Filter by the `fingerprint` of an alert, schema: {type: string}}
+      - *p_rule
+      - *p_offset
+      - *p_page
+      responses: *object_replies
+  /api/v1/alerting/instances:
+    get: {tags: [rules], operationId: alert_instances, summary: 'One page of the matching alerts, most urgent first, and the labels that all of them share', parameters: *alert_filters, responses: *object_replies}
+  /api/v1/alerting/rules:
+    get:
+      tags: [rules]
+      operationId: rule_list
+      summary: 'One page of the matching rules; `counts` ignores `type`, `health` and `state`'
+      parameters: &rule_filters
+      - *p_tenant
+      - {name: search, in: query, description: 'Text in the name, query, group or file, in any case', schema: {type: string}}
+      - {name: type, in: query, description: Filter by rule type, schema: {enum: [alert, record]}}
+      - {name: health, in: query, description: Filter by the outcome of the last evaluation, schema: {type: array, items: {enum: [ok, err, unknown]}}}
+      - {name: state, in: query, description: Filter by the state of alerting rules, schema: {type: array, items: {enum: [firing, pending, inactive, unknown]}}}
+      - {name: file, in: query, description: Filter by file or namespace, schema: {type: string}}
+      - {name: group, in: query, description: Filter by group name, schema: {type: string}}
+      - *p_rule
+      - *p_offset
+      - *p_page
+      responses: *object_replies
+  /api/v1/alerting/groups:
+    get: {tags: [rules], operationId: rule_group_list, summary: 'One page of the groups that have matching rules, with their schedule and node', parameters: *rule_filters, responses: *object_replies}
+  /api/v1/alerting/try:
+    get:
+      tags: [rules]
+      operationId: try_rule
+      summary: 'Evaluates an alerting rule over past data, and returns when each alert would have been pending and firing'
+      parameters:
+      - *p_tenant
+      - {$ref: '#/components/parameters/query'}
+      - {name: start, in: query, required: true, description: The rule starts without alerts at this time, schema: {$ref: '#/components/schemas/Time'}}
+      - {$ref: '#/components/parameters/search_end'}
+      - {name: for, in: query, description: As in a rule file, schema: {$ref: '#/components/schemas/Duration'}}
+      - {name: keep_firing_for, in: query, description: As in a rule file, schema: {$ref: '#/components/schemas/Duration'}}
+      - {name: interval, in: query, description: 'Time between evaluations, of which there may be 50,000; defaults to that of rule groups', schema: {$ref: '#/components/schemas/Duration'}}
+      - {name: query_offset, in: query, description: Defaults to that of rule groups, schema: {$ref: '#/components/schemas/Duration'}}
+      - {name: alert, in: query, description: The name of the alert, schema: {type: string, default: Trial}}
+      - {name: label, in: query, description: '`name=template`, a label of the rule', schema: {type: array, items: {type: string}}}
+      - *p_offset
+      - *p_page
+      responses: *object_replies
+    post:
+      tags: [rules]
+      operationId: try_rule_form
+      summary: Evaluates an alerting rule over past data
+      parameters: *tenant
+      requestBody: {$ref: '#/components/requestBodies/QueryForm'}
       responses: *object_replies
   /api/v1/backfills:
     get: {tags: [rules], operationId: list_backfills, summary: Rule backfill jobs on this node, responses: *object_replies}
@@ -568,6 +655,13 @@ paths:
     get: {tags: [prometheus], operationId: notifications, summary: Always empty, responses: *list_replies}
   /api/v1/admin/flush:
     post: {tags: [operators], operationId: flush, summary: Flushes the shards led by this node to the bucket and waits for completion, responses: *done}
+  /api/v1/admin/usage:
+    get:
+      tags: [operators]
+      operationId: usage_of_tenants
+      summary: 'Like `status/usage`, with one row per tenant'
+      parameters: [{name: tenant, in: query, description: Count only these tenants, schema: {type: array, items: {type: string}}}, *p_usage_start, *p_usage_end, *p_usage_sort, *p_usage_heads, *p_offset, *p_page]
+      responses: *object_replies
   /api/v1/admin/compact:
     post: {tags: [operators], operationId: compact, summary: 'Compacts the blocks of every day now, finished or not; waits and returns the counts', responses: *object_replies}
   /api/v1/admin/tsdb/delete_series:
@@ -687,6 +781,8 @@ components:
     timeout: {name: timeout, in: query, description: Query timeout; capped by the configured timeout, schema: {$ref: '#/components/schemas/Duration'}}
     lookback_delta: {name: lookback_delta, in: query, description: How far back instant selectors look for a sample, schema: {$ref: '#/components/schemas/Duration'}}
     stats: {name: stats, in: query, description: Include query statistics; `all` adds per-step statistics, schema: {type: string, examples: ['true', all]}}
+    explain: {name: explain, in: query, description: 'Add `explain` to the result: the meaning and cost of each expression, and the heads and blocks that were read', schema: {type: boolean, default: false}}
+    track: {name: track, in: query, description: Count the query for `last_queried` of the metrics that it names, schema: {type: boolean, default: true}}
     partial_response: {name: partial_response, in: query, description: Skip unavailable data with a warning instead of failing, schema: {type: boolean, default: false}}
     resolution: {name: resolution, in: query, description: '`auto` reads rollups where they give the same result, `raw` never, and `1h` moves the query onto whole hours', schema: {enum: [auto, raw, 1h], default: auto}}
     import_id: {name: id, in: path, required: true, description: Hash of the imported source as 32 hexadecimal digits, schema: {type: string}}
@@ -696,8 +792,8 @@ components:
     fuzz_threshold: {name: fuzz_threshold, in: query, description: Minimum similarity of a fuzzy match, schema: {type: integer, minimum: 0, maximum: 100}}
     fuzz_alg: {name: fuzz_alg, in: query, description: Fuzzy matching algorithm, schema: {enum: [subsequence, jarowinkler], default: subsequence}}
     case_sensitive: {name: case_sensitive, in: query, description: Whether matching is case-sensitive, schema: {type: boolean, default: true}}
-    sort_by: {name: sort_by, in: query, description: Sort order; `score` requires a search term, schema: {enum: [alpha, score]}}
-    sort_dir: {name: sort_dir, in: query, description: Sort direction for `alpha`, schema: {enum: [asc, dsc]}}
+    sort_by: {name: sort_by, in: query, description: 'Sort order; `score` requires a search term, and the statistics require `include_stats`', schema: {enum: [alpha, score, series, newest_sample, last_queried, rules]}}
+    sort_dir: {name: sort_dir, in: query, description: Sort direction; not for `score`, schema: {enum: [asc, dsc]}}
     include_score: {name: include_score, in: query, description: Include the score of each result, schema: {type: boolean, default: false}}
     search_start: {name: start, in: query, description: Start time; defaults to one hour ago, schema: {$ref: '#/components/schemas/Time'}}
     search_end: {name: end, in: query, description: End time; defaults to now, schema: {$ref: '#/components/schemas/Time'}}
@@ -756,6 +852,13 @@ components:
           description: 'A point for scalar and string results, otherwise a list of series'
           type: array
         stats: {type: object}
+        explain:
+          type: object
+          properties:
+            query: {type: string, description: The text that was evaluated}
+            nodes: {type: array, items: {type: object}, description: 'The expressions, each before its operands. `start` and `end` are byte offsets; a figure that was not measured is null'}
+            reads: {type: array, items: {type: object}, description: 'Per distinct selector, the heads, blocks and rollups that were read, with cache hits and bucket requests'}
+            notes: {type: array, items: {type: string}, description: The limits of these figures}
       oneOf:
       - {properties: {resultType: {const: vector}, result: {items: {$ref: '#/components/schemas/VectorSeries'}}}}
       - {properties: {resultType: {const: matrix}, result: {items: {$ref: '#/components/schemas/MatrixSeries'}}}}
