@@ -1,5 +1,10 @@
 //! Compiles the vendored Prometheus wire formats and the peer protocol. `protox` parses them, so protoc is not needed.
+//! Also embeds the web UI, whose files are served as written, so Node.js is not needed either.
 
+#[path = "src/api/http/ui/listing.rs"]
+mod listing;
+
+use std::fmt::Write;
 use std::path::Path;
 use std::process::Command;
 
@@ -11,7 +16,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let descriptors = protox::compile(["metrolith/v1/peer.proto"], ["proto"])?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
     embed_revision();
-    Ok(())
+    embed_ui()
+}
+
+/// Writes the table of the web UI's files.
+fn embed_ui() -> Result<(), Box<dyn std::error::Error>> {
+    // Cargo watches directories recursively, so watching `ui` would rebuild the crate after a change to its tests. A
+    // new file is still noticed, because a watched file must change to refer to it.
+    println!("cargo:rerun-if-changed=ui/index.html");
+    let root = Path::new("ui");
+    let files = if root.exists() { listing::served_files(root)? } else { Vec::new() };
+    let mut table = String::new();
+    for path in files {
+        println!("cargo:rerun-if-changed=ui/{path}");
+        writeln!(table, r#"({path:?}, include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/ui/", {path:?}))),"#)?;
+    }
+    Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("ui_files.rs"), format!("&[\n{table}]\n"))?)
 }
 
 /// Embeds the Git revision in release builds. Other profiles omit it to avoid a rebuild after every commit.

@@ -12,6 +12,7 @@ COPY proto proto
 COPY benches benches
 COPY chaos chaos
 COPY src src
+COPY ui ui
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     cargo build --profile dist --locked --bin metrolith \
     && install -D -m 0755 --strip target/dist/metrolith /out/metrolith \

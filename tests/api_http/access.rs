@@ -52,6 +52,8 @@ async fn roles_and_tenants_restrict_access() {
         ("", "", "GET", "/-/healthy", 200),
         ("", "", "GET", query, 401),
         ("", "", "GET", "/no/such/path", 401),
+        ("", "", "GET", "/ui/explore", 401),
+        (&reader, "", "GET", "/ui/explore", 200),
         (&invalid_logins[0], "", "GET", query, 401),
         (&invalid_logins[1], "", "GET", query, 401),
         (&invalid_logins[2], "", "GET", query, 401),

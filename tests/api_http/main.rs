@@ -20,6 +20,7 @@ mod retention;
 mod rollups;
 mod small_tenants;
 mod tenants;
+mod ui;
 mod writing;
 
 use std::path::Path;

@@ -55,7 +55,7 @@ fn the_build_context_contains_all_sources() {
         }
     }
     // Cargo rejects a manifest whose benches or workspace members are missing.
-    for needed in ["Cargo.toml", "Cargo.lock", "build.rs", "proto", "benches", "chaos", "src"] {
+    for needed in ["Cargo.toml", "Cargo.lock", "build.rs", "proto", "benches", "chaos", "src", "ui"] {
         assert!(copied.iter().any(|c| c == needed), "{needed} is not copied");
     }
     let build = single_instruction("RUN");

@@ -1,8 +1,9 @@
-//! The page that notifications link to: the current result of a query, without scripts.
+//! The current result of a query as a page without scripts, for clients other than browsers that follow the link in a
+//! notification.
 //!
 //! *Invariants:* untrusted input (the query and labels) is HTML-escaped.
 //!
-//! *Not here:* an expression browser.
+//! *Not here:* the web UI, to which browsers are redirected (`ui`).
 
 use std::fmt::Write;
 

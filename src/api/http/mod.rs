@@ -1,4 +1,4 @@
-//! HTTP: Prometheus' API, remote write, health, metrics.
+//! HTTP: Prometheus' API, remote write, health, metrics and the web UI.
 //!
 //! *Terms:*
 //! - *read API*: Prometheus' query, metadata and status endpoints.
@@ -52,6 +52,7 @@ mod status;
 mod stubs;
 mod tenant;
 mod times;
+mod ui;
 mod write;
 
 use std::sync::Arc;
@@ -150,6 +151,7 @@ pub fn router(app: App) -> Router {
         .merge(write_routes)
         .merge(rule_config_routes())
         .merge(scrape_routes)
+        .merge(ui_routes())
         .route("/-/ready", get(health::ready))
         .route("/ready", get(health::ready))
         .route("/-/healthy", get(health::healthy))
@@ -163,7 +165,18 @@ pub fn router(app: App) -> Router {
         // Merged after the guard, because these routes allow cross-origin reads.
         .merge(read_routes)
         .with_state(app);
-    paths::with_path_normalisation(routes, &READ_API_PREFIXES)
+    paths::with_path_normalisation(routes, &READ_API_PREFIXES).layer(from_fn(ui::redirect_browsers))
+}
+
+/// The web UI.
+fn ui_routes() -> Router<App> {
+    Router::new()
+        .route("/ui", get(ui::root))
+        .route("/ui/", get(ui::page))
+        .route("/ui/{screen}", get(ui::page))
+        .route("/ui/a/{hash}/{*path}", get(ui::asset))
+        .layer(CompressionLayer::new())
+        .layer(from_fn(access::require_read))
 }
 
 /// The rule configuration API, at Mimir's and Cortex's paths.

@@ -56,7 +56,7 @@ mod tests {
         let mut found = BTreeSet::new();
         for line in include_str!("mod.rs").lines() {
             match line.split_once("fn ").map(|(_, name)| name.split_once('(').map_or(name, |(name, _)| name)) {
-                Some("router" | "rule_config_routes") => prefix = "",
+                Some("router" | "ui_routes" | "rule_config_routes") => prefix = "",
                 Some("read_routes") => prefix = "/api/v1",
                 Some("admin_routes") => prefix = "/api/v1/admin",
                 Some("tenant_deletion_routes") => prefix = "/compactor",
@@ -66,6 +66,8 @@ mod tests {
                 assert!(!line.contains(".route("), "a route on several lines: {line}");
                 continue;
             };
+            // OpenAPI has no mark for a parameter that spans several segments.
+            let path = path.replace("{*", "{");
             for method in ["get", "post", "put", "delete"] {
                 if methods.starts_with(&format!("{method}(")) || methods.contains(&format!(").{method}(")) {
                     assert!(found.insert((format!("{prefix}{path}"), method.to_owned())), "twice: {line}");

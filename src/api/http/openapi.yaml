@@ -741,7 +741,7 @@ paths:
   /ready:
     get: {tags: [operators], operationId: mimir_ready, summary: Same as `/-/ready`, responses: *readiness}
   /graph:
-    get: {tags: [query], operationId: graph, summary: The current result of a query as an HTML page; alerts link to it, parameters: [{name: g0.expr, in: query, description: PromQL, schema: {type: string}}], responses: &page {'200': {description: A page, content: {text/html: {schema: {type: string}}}}}}
+    get: {tags: [query], operationId: graph, summary: The current result of a query as an HTML page; alerts link to it and browsers are redirected to the web UI, parameters: [{name: g0.expr, in: query, description: PromQL, schema: {type: string}}], responses: &page {'200': {description: A page, content: {text/html: {schema: {type: string}}}}}}
   /prometheus/graph:
     get: {tags: [query], operationId: prometheus_graph, summary: Same as `/graph`, responses: *page}
   /ui:

@@ -1,0 +1,80 @@
+//! Serves the web UI: one page for all screens, and its assets.
+//!
+//! *Invariants:* every file is served with [`CONTENT_POLICY`], because a worker obeys the policy of its own script. An
+//! asset's URL contains the hash of all assets, so browsers may keep it for ever and never mix two releases.
+//!
+//! *Not here:* the UI's sources (`ui/`), redirects from the pages of Prometheus (`old_links`).
+
+mod assets;
+#[cfg(feature = "testkit")]
+mod listing;
+mod old_links;
+
+use axum::body::Body;
+use axum::extract::{Path, Request};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+
+use super::reply::ApiError;
+use assets::Assets;
+pub(super) use old_links::redirect_browsers;
+
+/// Allows no inline script or style, no other host, and no HTML from strings: label values are untrusted text.
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+    img-src 'self' data:; worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'self'; \
+    require-trusted-types-for 'script'; trusted-types metrolith";
+
+const PAGE: &str = "index.html";
+/// Stands for the hash of the assets in [`PAGE`].
+const HASH_PLACEHOLDER: &str = "__HASH__";
+
+/// `GET /ui`. The page's relative URLs need the trailing slash.
+pub(super) async fn root(request: Request) -> Response {
+    old_links::redirect("ui/", &request)
+}
+
+/// `GET /ui/` and `/ui/{screen}`. The page itself picks the screen.
+pub(super) async fn page() -> Result<Response, ApiError> {
+    let assets = Assets::current().await?;
+    let Some(page) = assets.get(PAGE) else { return Ok(not_found("this binary was built without ui/index.html\n")) };
+    let page = String::from_utf8_lossy(&page).replace(HASH_PLACEHOLDER, &assets.hash);
+    Ok(file_response("text/html; charset=utf-8", "no-cache", page.into()))
+}
+
+/// `GET /ui/a/{hash}/{path}`.
+pub(super) async fn asset(Path((hash, path)): Path<(String, String)>) -> Result<Response, ApiError> {
+    let assets = Assets::current().await?;
+    if hash != assets.hash {
+        return Ok(not_found("this node serves another version of the web UI: reload the page\n"));
+    }
+    Ok(match content_type(&path).zip(assets.get(&path)) {
+        Some((content_type, content)) => file_response(content_type, "max-age=31536000, immutable", content.into()),
+        None => not_found("the web UI has no such file\n"),
+    })
+}
+
+fn content_type(path: &str) -> Option<&'static str> {
+    match path.rsplit_once('.')?.1 {
+        "js" => Some("text/javascript; charset=utf-8"),
+        "css" => Some("text/css; charset=utf-8"),
+        "svg" => Some("image/svg+xml"),
+        "txt" => Some("text/plain; charset=utf-8"),
+        _ => None,
+    }
+}
+
+fn file_response(content_type: &'static str, cache_control: &'static str, body: Body) -> Response {
+    let headers = [
+        (header::CONTENT_TYPE, content_type),
+        (header::CACHE_CONTROL, cache_control),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "same-origin"),
+    ];
+    (headers, body).into_response()
+}
+
+/// Caches must not keep this response: during an upgrade, the next node may have the file.
+fn not_found(message: &'static str) -> Response {
+    (StatusCode::NOT_FOUND, [(header::CACHE_CONTROL, "no-store")], message).into_response()
+}

@@ -1,0 +1,75 @@
+//! Sends browsers from the pages of Prometheus, which notifications and runbooks link to, to the web UI.
+//!
+//! *Invariants:* a redirect is relative, so it works behind any proxy prefix, and it keeps the query string. Clients
+//! that do not ask for HTML get the response of the path's own route.
+//!
+//! *Not here:* translating parameters such as `g0.expr`, which the page does.
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+
+use crate::api::http::server::ExtractedQuery;
+
+/// Each page of Prometheus, and the screen that replaces it.
+const SCREENS: [(&str, &str); 10] = [
+    ("/", ""),
+    ("/graph", "explore"),
+    ("/query", "explore"),
+    ("/alerts", "alerts"),
+    ("/rules", "rules"),
+    ("/targets", "metrics"),
+    ("/tsdb-status", "storage"),
+    ("/status", "cluster"),
+    ("/config", "config"),
+    ("/flags", "config"),
+];
+
+/// Links have this prefix if `external_url` includes it.
+const API_PREFIX: &str = "/prometheus";
+
+/// Characters that would end the query string of a `Location`, or make the header invalid.
+const INVALID_QUERY_CHARS: &AsciiSet = &CONTROLS.add(b' ').add(b'#');
+
+/// Middleware that redirects requests for an HTML page of Prometheus.
+pub(crate) async fn redirect_browsers(request: Request, next: Next) -> Response {
+    let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
+    let Some(target) = is_read.then(|| target_of(request.uri().path())).flatten() else {
+        return next.run(request).await;
+    };
+    let mut response = match accepts_html(request.headers()) {
+        true => redirect(&target, &request),
+        false => next.run(request).await,
+    };
+    response.headers_mut().append(header::VARY, HeaderValue::from_static("Accept"));
+    response
+}
+
+/// The URL of the screen that replaces `path`, relative to `path`.
+fn target_of(path: &str) -> Option<String> {
+    let (to_root, page) = path.strip_prefix(API_PREFIX).map_or(("", path), |page| ("../", page));
+    SCREENS.iter().find(|(old, _)| *old == page).map(|(_, screen)| format!("{to_root}ui/{screen}"))
+}
+
+/// Whether `Accept` names HTML itself. Command-line clients send `*/*`.
+fn accepts_html(headers: &HeaderMap) -> bool {
+    let lists = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
+    lists.flat_map(|list| list.split(',')).any(|range| {
+        let mut parts = range.split(';').map(str::trim);
+        let is_refusal = |parameter: &str| parameter.strip_prefix("q=").is_some_and(|q| q.parse() == Ok(0.0_f32));
+        parts.next().is_some_and(|media| media.eq_ignore_ascii_case("text/html")) && !parts.any(is_refusal)
+    })
+}
+
+/// Redirects to `target` with the query string of `request`.
+pub(super) fn redirect(target: &str, request: &Request) -> Response {
+    let query = match request.extensions().get::<ExtractedQuery>() {
+        Some(ExtractedQuery(query)) => &query[..],
+        None => request.uri().query().unwrap_or_default().as_bytes(),
+    };
+    let separator = if query.is_empty() { "" } else { "?" };
+    let location = format!("{target}{separator}{}", percent_encode(query, INVALID_QUERY_CHARS));
+    (StatusCode::FOUND, [(header::LOCATION, location)]).into_response()
+}
