@@ -1,5 +1,5 @@
 # verify writes nothing in the tree; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -75,6 +75,12 @@ fix: ## format, apply clippy's suggestions, regenerate docs/configuration.md
 
 tools: ## fetch the programs that the end-to-end tests need, into target/tools
 	./scripts/tools.sh
+
+ui/node_modules: ui/package-lock.json
+	cd ui && npm ci --silent && touch node_modules
+
+ui-vendor: ui/node_modules ## bundle the libraries of the web UI into ui/vendor
+	node ui/tools/vendor.js
 
 bench: ## criterion benches
 	cargo bench --benches
