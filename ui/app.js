@@ -1,0 +1,218 @@
+/**
+ * The frame: navigation, tenant, zone, global keys, and the router, which loads a screen when it is first shown.
+ *
+ * *Invariants:* a screen starts anew when the tenant changes, so one tenant's data is never shown under another's name;
+ * an error in a screen leaves the frame working.
+ * *Not here:* the screens (frame/screens.js lists them) and the dialogs (frame/dialogs.js).
+ */
+
+import { effect, Fragment, h, render, signal, useEffect, useErrorBoundary } from './vendor/libs.js';
+import { call, pendingLoads, session, startLiveUpdates, tenant, useLoad } from './core/api.js';
+import { formatCount, formatNumber } from './core/format.js';
+import { useKeys } from './core/keys.js';
+import { defaultZone, href, minute, navigate, orReload, screenName, theme, zone } from './core/state.js';
+import { formatOffset } from './core/time.js';
+import { SCREENS } from './frame/screens.js';
+import { Empty, Failure, loaded, Sign } from './parts/content.js';
+import { Button, Icon, Items, Popover } from './parts/controls.js';
+
+/** @typedef {import('./frame/screens.js').Screen} Screen */
+/** @typedef {'Palette' | 'Tenants' | 'Zones' | 'Help'} DialogName */
+
+const dialog = signal(/** @type {import('preact').ComponentChildren} */ (null));
+/** @type {Map<string, Promise<any>>} */
+const loadedFiles = new Map();
+
+/** @param {string} file */
+function assetUrl(file) {
+  return new URL(file, import.meta.url).href;
+}
+
+/** Imports a module or links a style sheet, once. @param {string} file */
+function loadFile(file) {
+  const loading = loadedFiles.get(file) ?? (file.endsWith('.js') ? import(assetUrl(file)) : new Promise((onload, reject) => {
+    const onerror = () => reject(new Error(`${file} could not be loaded. Reload the page.`));
+    const link = Object.assign(document.createElement('link'), { rel: 'stylesheet', href: assetUrl(file), onload, onerror });
+    document.head.append(link);
+  }));
+  loadedFiles.set(file, loading);
+  return orReload(loading);
+}
+
+/** @param {DialogName} name */
+async function openDialog(name) {
+  const dialogs = await orReload(import('./frame/dialogs.js'));
+  dialog.value = h(dialogs[name], { onClose: () => { dialog.value = null; } });
+}
+
+/** @param {1 | -1} direction */
+function focusRow(direction) {
+  const rows = /** @type {HTMLElement[]} */ ([...document.querySelectorAll('main [data-row]')])
+    .filter((row) => row.checkVisibility());
+  rows[Math.max(0, rows.findIndex((row) => row === document.activeElement) + direction)]?.focus();
+}
+
+/** @param {string} selector */
+function focus(selector) {
+  /** @type {HTMLElement | null} */ (document.querySelector(selector))?.focus();
+}
+
+function useFrameKeys() {
+  useKeys([
+    { key: 'Ctrl K', help: 'Go to a screen, metric, alert or node', run: () => openDialog('Palette') },
+    { key: '?', help: 'Show this list', run: () => openDialog('Help') },
+    { key: '/', help: 'Filter', run: () => focus('main [data-filter]') },
+    { key: 'j', help: 'Next row; Enter opens it', run: () => focusRow(1) },
+    { key: 'k', help: 'Previous row', run: () => focusRow(-1) },
+    ...SCREENS.filter(({ key }) => key)
+      .map(({ key, title, name }) => ({ key: `g ${key}`, help: title, run: () => navigate(href(name)) })),
+  ]);
+}
+
+function hasTenant() {
+  return Boolean(tenant.value || session.value?.defaultTenant);
+}
+
+/** The number of firing alerts; undefined while it is unknown. */
+function useFiringCount() {
+  const load = useLoad(async (signal) => hasTenant() && call('alerting/alerts', { limit: 0 }, { signal }),
+    [hasTenant()], { live: 'alerts' });
+  const firing = load.loading || load.error ? undefined : load.data?.counts?.firing;
+  return firing && Number(firing.critical + firing.warning + firing.info);
+}
+
+function Logo() {
+  return h('img', { src: assetUrl('icon.svg'), alt: '', width: 20, height: 20 });
+}
+
+/** @param {{screen: Screen, firing?: number, class?: string}} props */
+function ScreenLink({ screen: { name, icon, title }, firing, ...rest }) {
+  return h('a', { ...rest, href: href(name), 'aria-current': name === screenName.value ? 'page' : undefined },
+    h(Icon, { name: icon }), title,
+    name === 'alerts' && firing ? h('span', { class: 'count', title: 'firing' }, formatNumber(firing)) : null);
+}
+
+function Health() {
+  /** @type {import('./core/api.js').Load<{nodes: {answers: boolean}[], moves?: unknown[], unavailable: unknown}>} */
+  const { data, error } = useLoad((signal) => call('cluster', {}, { signal }), [], { live: 'cluster' });
+  if (!data && !error) return null;
+  const { nodes = [], moves = [], unavailable } = data ?? {};
+  const silent = nodes.filter((node) => !node.answers).length;
+  const size = formatCount(nodes.length, 'node');
+  /** @type {[import('./parts/content.js').Level, string]} */
+  let [level, text] = ['well', nodes.length === 1 ? `${size}, well` : `${size}, all well`];
+  if (silent > 0) [level, text] = ['warning', `${size}, ${silent} silent`];
+  if (unavailable) [level, text] = ['critical', 'Data is unavailable'];
+  if (error) [level, text] = ['unknown', 'State unknown'];
+  return h('a', { class: 'health', href: href('cluster') }, h('b', null, h(Sign, { level }), text),
+    moves.length > 0 ? `${formatCount(moves.length, 'shard is', 'shards are')} on the move` : `seen from ${session.value?.node}`);
+}
+
+/** @param {{firing?: number}} props */
+function Side({ firing }) {
+  const sections = [...new Set(SCREENS.map(({ section }) => section))];
+  return h('nav', { class: 'side', 'aria-label': 'Screens' },
+    h('a', { class: 'brand', href: href('explore') }, h(Logo, null), h('b', null, 'Metrolith')),
+    sections.map((name) => h(Fragment, null,
+      h('p', { class: 'section' }, name),
+      h('ul', { 'aria-label': name }, SCREENS.filter(({ section }) => section === name)
+        .map((screen) => h('li', null, h(ScreenLink, { screen, firing, class: 'item' })))))),
+    session.value?.allTenants && h(Health, null));
+}
+
+/** @param {{firing?: number}} props */
+function Tabs({ firing }) {
+  const items = [
+    ...SCREENS.filter(({ tab }) => !tab).map(({ name, title }) => ({ text: title, href: href(name) })),
+    { text: 'Go to…', run: () => openDialog('Palette') },
+    { text: 'Theme…', run: () => openDialog('Help') },
+  ];
+  return h('nav', { class: 'tabs', 'aria-label': 'Screens' },
+    SCREENS.filter(({ tab }) => tab).map((screen) => h(ScreenLink, { screen, firing })),
+    h(Popover, { icon: 'more', text: 'More', content: (close) => h(Items, { items, close }) }));
+}
+
+/** @param {{title: string}} props */
+function Top({ title }) {
+  const choice = (/** @type {string} */ text) => [h('span', { class: 'cut' }, text), h(Icon, { name: 'down' })];
+  const tenantName = tenant.value || session.value?.defaultTenant || 'Choose a tenant';
+  const city = zone.value.replace(/.*\//, '').replaceAll('_', ' ');
+  const isOnlyTenant = !tenant.value && (session.value?.tenantCount ?? 0) <= 1;
+  return h('header', { class: 'top' },
+    h('div', { class: 'narrow bar' }, h(Logo, null)), h('h1', null, title),
+    h(Button, { kind: 'bare', class: 'wide', icon: 'search', onClick: () => openDialog('Palette') },
+      'Go to ', h('kbd', null, 'Ctrl K')),
+    h(Button, { kind: 'bare', class: 'wide', icon: 'theme', label: 'Theme and keys', onClick: () => openDialog('Help') }),
+    h(Button, {
+      icon: 'user', label: `Tenant: ${tenantName}`, class: isOnlyTenant ? 'wide' : '', onClick: () => openDialog('Tenants'),
+    }, choice(tenantName)),
+    h(Button, {
+      icon: 'clock', label: `Time zone: ${city}, ${formatOffset(minute.value, zone.value)}`,
+      onClick: () => openDialog('Zones'),
+    }, choice(city)));
+}
+
+/** @param {{screen: Screen}} props */
+function Outlet({ screen }) {
+  const [error, retry] = useErrorBoundary((cause) => console.error(cause));
+  const load = useLoad(() => Promise.all(screen.files.map(loadFile)), []);
+  if (error) return h(Failure, { error, onRetry: retry });
+  if (!session.value) return null;
+  if (!hasTenant()) {
+    return h(Empty, { title: 'Choose a tenant' },
+      h('div', null, h(Button, { kind: 'primary', onClick: () => openDialog('Tenants') }, 'List the tenants')));
+  }
+  return loaded(load, ([module]) => h(module.Screen, null));
+}
+
+function Progress() {
+  return pendingLoads.value > 0 ? h('div', { class: 'progress' }) : null;
+}
+
+async function loadSession() {
+  session.value = await call('status/session', {}, { tenant: '' });
+  defaultZone.value = session.value?.timeZone ?? '';
+}
+
+function App() {
+  const screen = SCREENS.find(({ name }) => name === screenName.value);
+  const title = screen?.title ?? 'No such screen';
+  const { error, reload } = useLoad(loadSession, []);
+  const firing = useFiringCount();
+  useFrameKeys();
+  useEffect(() => { document.title = `${firing ? `(${firing}) ` : ''}${title} · Metrolith`; }, [title, firing]);
+  return h('div', { class: 'app' },
+    h('nav', { class: 'skip', 'aria-label': 'Shortcut' }, h(Button, { onClick: () => focus('main') }, 'Skip to the content')),
+    h(Progress, null), h(Side, { firing }), h(Top, { title }),
+    h('main', { class: 'stack', tabIndex: -1 },
+      error && h(Failure, { error, onRetry: reload }),
+      screen
+        ? h(Outlet, { screen, key: `${screen.name} ${tenant.value}` })
+        : h(Empty, { title: `There is no screen called “${screenName.value}”` },
+          h('p', null, h('a', { href: href('explore') }, 'Go to Explore')))),
+    h(Tabs, { firing }), dialog.value);
+}
+
+/** Follows links to other screens without loading the page again. @param {MouseEvent} event */
+function followLink(event) {
+  const link = event.target instanceof Element && event.target.closest('a[href^="./"]');
+  if (!link || event.defaultPrevented || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
+  event.preventDefault();
+  const previous = screenName.value;
+  navigate(link.getAttribute('href') ?? '');
+  if (screenName.value === previous) return;
+  scrollTo(0, 0);
+  focus('main');
+}
+
+if (location.hash.startsWith('#/') || /[?&]g\d+\.expr=/.test(location.search)) {
+  const { translateLink } = await orReload(import('./frame/links.js'));
+  navigate(translateLink(new URL(location.href)), { replace: true });
+} else if (!screenName.value) {
+  navigate(`./explore${location.search}`, { replace: true });
+}
+effect(() => { document.documentElement.dataset.theme = theme.value; });
+addEventListener('click', followLink);
+startLiveUpdates();
+document.getElementById('starting')?.remove();
+render(h(App, null), document.body);

@@ -1,0 +1,206 @@
+/**
+ * Calls to the node, the hook that loads data for a component, and live updates.
+ *
+ * *Invariants:* every call carries the tenant of the URL; every failure becomes an `ApiError` with the node's own text;
+ * the answer to an outdated call is never shown; a page has at most one event stream, and none while it is hidden.
+ * *Not here:* range queries, which a worker parses (graph/data.js).
+ */
+
+import { computed, effect, signal, useEffect, useRef, useState } from '../vendor/libs.js';
+import { followClock, now, param, toQuery } from './state.js';
+
+/** @typedef {import('./state.js').Params} Params */
+/** @typedef {'alerts' | 'rules' | 'cluster' | 'queries'} Topic */
+
+/**
+ * @typedef {object} Session the answer of `status/session`
+ * @property {string | null} user
+ * @property {string[]} roles
+ * @property {boolean} allTenants
+ * @property {boolean} adminApi
+ * @property {string | null} defaultTenant
+ * @property {string[]} tenants
+ * @property {number} tenantCount
+ * @property {string} node
+ * @property {string} version
+ * @property {string | null} timeZone
+ * @property {string | null} traceUrl
+ * @property {number | null} costPerGibMonth
+ * @property {string} currency
+ */
+
+/**
+ * @typedef {object} CallOptions
+ * @property {'GET' | 'POST' | 'PUT' | 'DELETE'} [method] a POST without a body sends the parameters as a form
+ * @property {string} [body]
+ * @property {string} [contentType]
+ * @property {string} [tenant] instead of the tenant of the URL; empty for none
+ * @property {AbortSignal} [signal]
+ */
+
+const POLL_INTERVAL_MS = 15_000;
+/** Values such as ages and memory change without an event. */
+const REFRESH_INTERVAL_MS = 60_000;
+
+/** The frame loads it before it shows a screen. */
+export const session = signal(/** @type {Session | undefined} */ (undefined));
+/** The tenant of the URL; empty for the node's default. */
+export const tenant = computed(() => param('t'));
+/** The number of loads that somebody waits for. */
+export const pendingLoads = signal(0);
+
+export class ApiError extends Error {
+  /** @param {string} message @param {number} status 0 without an answer @param {number} retryAt Unix seconds */
+  constructor(message, status = 0, retryAt = 0) {
+    super(message);
+    this.status = status;
+    this.retryAt = retryAt;
+  }
+}
+
+/** @param {Response} response */
+async function toApiError(response) {
+  const text = (await response.text()).trim();
+  const type = response.headers.get('content-type') ?? '';
+  // A proxy's HTML page says no more than its status.
+  const message = type.includes('json') ? JSON.parse(text).error : type.includes('html') ? '' : text.slice(0, 2000);
+  const retryAt = now() + (Number(response.headers.get('retry-after')) || 0);
+  return new ApiError(message || `The node answered ${response.status} ${response.statusText}.`, response.status, retryAt);
+}
+
+/**
+ * Calls a path below `/api/v1/`, or below the node's root if it starts with a slash.
+ * @param {string} path @param {Params} [params] @param {CallOptions} [options]
+ */
+export async function request(path, params = {}, options = {}) {
+  const { method = 'GET', body, contentType, signal, tenant: name = tenant.peek() } = options;
+  if (/[^ -~]/.test(name)) throw new ApiError(`“${name}” is not the name of a tenant. Choose another tenant.`);
+  const headers = { ...(name && { 'X-Scope-OrgID': name }), ...(contentType && { 'Content-Type': contentType }) };
+  const query = toQuery(params);
+  const asForm = method === 'POST' && body === undefined;
+  const url = `..${path.startsWith('/') ? '' : '/api/v1/'}${path}${asForm || query.size === 0 ? '' : `?${query}`}`;
+  const response = await fetch(url, { method, headers, signal, body: asForm ? query : body }).catch((error) => {
+    throw signal?.aborted ? error : new ApiError('The node does not answer. Check that it runs and can be reached.');
+  });
+  followClock(response.headers.get('date') ?? '');
+  if (!response.ok) throw await toApiError(response);
+  return response;
+}
+
+/** The `data` of an answer. @param {string} path @param {Params} [params] @param {CallOptions} [options] */
+export async function call(path, params, options) {
+  return (await (await request(path, params, options)).json()).data;
+}
+
+/**
+ * Calls `search/<kind>`, which answers in lines of JSON.
+ * @param {'metric_names' | 'label_names' | 'label_values'} kind @param {Params} params @param {CallOptions} [options]
+ * @returns {Promise<{results: any[], trailer: any}>} the trailer has `has_more`
+ */
+export async function search(kind, params, options) {
+  const text = await (await request(`search/${kind}`, params, options)).text();
+  const lines = text.split('\n').filter(Boolean).map((line) => JSON.parse(line));
+  const trailer = lines.at(-1);
+  if (trailer?.status !== 'success') throw new ApiError(trailer?.error ?? 'The search ended early. Try again.');
+  return { results: lines.flatMap((line) => line.results ?? []), trailer };
+}
+
+/** @type {Set<{topic: Topic | 'poll', refresh: () => void, lastAt: number}>} */
+const subscribers = new Set();
+const visible = signal(!document.hidden);
+document.addEventListener('visibilitychange', () => { visible.value = !document.hidden; });
+let streaming = false;
+
+/** @param {Map<string, string>} versions the last data of each topic @param {AbortSignal} signal */
+async function readEvents(versions, signal) {
+  const { body } = await request('events', {}, { signal });
+  const reader = body?.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = '';
+  for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
+    streaming = true;
+    const events = (rest + chunk.value).split('\n\n');
+    rest = events.pop() ?? '';
+    for (const event of events) {
+      const [, topic, version] = /^event: ?(.*)\ndata: ?(.*)/m.exec(event) ?? [];
+      const changed = versions.has(topic) && versions.get(topic) !== version;
+      versions.set(topic, version);
+      if (changed) subscribers.forEach((subscriber) => subscriber.topic === topic && subscriber.refresh());
+    }
+  }
+}
+
+/** Follows the node's events for as long as the page is open, and polls while there are none. */
+export function startLiveUpdates() {
+  const attempt = signal(0);
+  const versions = new Map();
+  effect(() => {
+    // The stream is opened again whenever one of these changes.
+    void [attempt.value, tenant.value];
+    if (!visible.value || !(tenant.value || session.value?.defaultTenant)) return undefined;
+    const controller = new AbortController();
+    const reconnect = () => {
+      streaming = false;
+      setTimeout(() => controller.signal.aborted || (attempt.value += 1), POLL_INTERVAL_MS);
+    };
+    // A failure needs no message: polling takes over, and its calls report their own errors.
+    readEvents(versions, controller.signal).then(reconnect, reconnect);
+    return () => controller.abort();
+  });
+  setInterval(() => subscribers.forEach(({ topic, refresh, lastAt }) => {
+    const interval = streaming && topic !== 'poll' ? REFRESH_INTERVAL_MS : POLL_INTERVAL_MS;
+    if (visible.value && Date.now() - lastAt >= interval) refresh();
+  }), 1000);
+}
+
+/**
+ * @template T
+ * @typedef {object} Load
+ * @property {T | undefined} data the last answer; it stays while the next one loads, and if that fails
+ * @property {Error | undefined} error
+ * @property {boolean} loading
+ * @property {number} loadedAt Unix seconds
+ * @property {() => void} reload
+ */
+
+/**
+ * Runs `load` when the component appears and whenever one of `inputs` changes, and aborts it when its answer is no
+ * longer needed. `live` repeats it when the node reports a change of that topic; `'poll'` repeats it every 15 s.
+ * `delayMs` waits for a pause in typing.
+ * @template T @param {(signal: AbortSignal) => Promise<T>} load @param {unknown[]} inputs compared as JSON
+ * @param {{live?: Topic | 'poll', delayMs?: number}} [options] @returns {Load<T>}
+ */
+export function useLoad(load, inputs, { live, delayMs = 0 } = {}) {
+  const [attempt, setAttempt] = useState(0);
+  const [state, setState] = useState(/** @type {Partial<Load<T>> & {key?: string}} */ ({}));
+  const key = JSON.stringify([inputs, tenant.value, attempt]);
+  const latest = useRef(load);
+  latest.current = load;
+  useEffect(() => {
+    const controller = new AbortController();
+    let [running, outdated] = [true, false];
+    const run = async (/** @type {number} */ weight) => {
+      [running, outdated] = [true, false];
+      pendingLoads.value += weight;
+      const outcome = await (async () => latest.current(controller.signal))().then(
+        (data) => ({ data, error: undefined, loadedAt: now() }), (error) => ({ error }));
+      pendingLoads.value -= weight;
+      [running, subscriber.lastAt] = [false, Date.now()];
+      if (controller.signal.aborted) return;
+      setState((previous) => ({ ...previous, ...outcome, key }));
+      if (outdated) run(0);
+    };
+    // A refresh waits for the running call: aborting it would starve a slow call on a busy node.
+    const refresh = () => { running ? (outdated = true) : run(0); };
+    const subscriber = { topic: live ?? 'poll', refresh, lastAt: Date.now() };
+    if (live) subscribers.add(subscriber);
+    const timer = setTimeout(run, state.key === undefined ? 0 : delayMs, 1);
+    return () => {
+      clearTimeout(timer);
+      controller.abort();
+      subscribers.delete(subscriber);
+    };
+  }, [key, live]);
+  const loading = state.key !== key;
+  const { data, error, loadedAt = 0 } = state;
+  return { data, error: loading ? undefined : error, loading, loadedAt, reload: () => setAttempt((count) => count + 1) };
+}

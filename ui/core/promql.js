@@ -1,0 +1,108 @@
+/**
+ * PromQL as text: quoting, matchers, selectors and tokens.
+ *
+ * *Invariants:* pure; any name or value, once quoted here, is exactly one token of a query.
+ * *Not here:* parsing of whole queries, which the node and the editor's grammar do.
+ */
+
+/** @typedef {Record<string, string>} Labels */
+/** @typedef {{name: string, op: string, value: string}} Matcher */
+/** @typedef {'string' | 'number' | 'keyword' | 'function' | 'label' | 'metric' | 'comment' | 'other'} TokenKind */
+/** @typedef {{kind: TokenKind, text: string, from: number}} Token */
+
+const GROUPINGS = new Set(['by', 'without', 'on', 'ignoring', 'group_left', 'group_right']);
+const KEYWORDS = new Set([
+  ...GROUPINGS, 'and', 'or', 'unless', 'atan2', 'bool', 'offset', 'sum', 'avg', 'min', 'max', 'count', 'group', 'stddev',
+  'stdvar', 'topk', 'bottomk', 'quantile', 'count_values', 'limitk', 'limit_ratio', 'inf', 'nan',
+]);
+const STRING = /"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`/.source;
+const TOKEN = new RegExp(`(${STRING})|(#.*)|(\\.?\\d[\\w.]*)|([a-zA-Z_][\\w:]*)|\\s+|[^]`, 'g');
+const MATCHER = new RegExp(`\\s*(${STRING}|[^\\s=!~,"'{}]+)\\s*(=~|!~|!=|=)\\s*(${STRING}|[^,"'\`]*)\\s*(?:,|$)`, 'y');
+
+/** A string literal. JSON's escapes are a subset of PromQL's. @param {string} text */
+export function quote(text) {
+  return JSON.stringify(text);
+}
+
+/** The value of a string literal; other text is returned as it is. @param {string} text */
+export function unquote(text) {
+  if (text.startsWith('`')) return text.slice(1, -1);
+  if (!/^["']/.test(text)) return text;
+  /** @type {Record<string, string>} */
+  const escapes = { n: '\n', t: '\t', r: '\r', b: '\b', f: '\f', '\\': '\\', '"': '"', "'": "'" };
+  return text.slice(1, -1).replace(/\\(u[\da-fA-F]{4}|.)/g, (escape, code) =>
+    code.length > 1 ? String.fromCharCode(parseInt(code.slice(1), 16)) : escapes[code] ?? escape);
+}
+
+/** A label name, quoted if it needs to be. @param {string} name */
+export function labelName(name) {
+  return /^[a-zA-Z_]\w*$/.test(name) ? name : quote(name);
+}
+
+/** A regular expression that matches exactly `text`. @param {string} text */
+export function escapeRegex(text) {
+  return text.replace(/[\\.+*?()|[\]{}^$]/g, '\\$&');
+}
+
+/** `job=~"a|b"`. @param {Matcher} matcher */
+export function formatMatcher({ name, op, value }) {
+  return `${labelName(name)}${op}${quote(value)}`;
+}
+
+/** `metric{job="a"}`; the metric may be empty. @param {string} metric @param {Matcher[]} [matchers] */
+export function selector(metric, matchers = []) {
+  const inner = matchers.map(formatMatcher);
+  if (/^[a-zA-Z_:][\w:]*$/.test(metric) && !KEYWORDS.has(metric.toLowerCase())) {
+    return inner.length > 0 ? `${metric}{${inner.join(', ')}}` : metric;
+  }
+  return `{${(metric ? [quote(metric), ...inner] : inner).join(', ')}}`;
+}
+
+/** The selector of a label set. @param {Labels} labels */
+export function formatLabels({ __name__: metric = '', ...labels }) {
+  return selector(metric, Object.entries(labels).map(([name, value]) => ({ name, op: '=', value })));
+}
+
+/**
+ * Reads `a="b", c=~d`, with or without braces and quotes. If any part is no matcher, the result is undefined: a
+ * dropped matcher would match more than was asked for.
+ * @param {string} text @returns {Matcher[] | undefined}
+ */
+export function parseMatchers(text) {
+  const inner = text.trim().replace(/^\{(.*)\}$/s, '$1').trim();
+  const matchers = [];
+  for (MATCHER.lastIndex = 0; MATCHER.lastIndex < inner.length;) {
+    const match = MATCHER.exec(inner);
+    if (!match) return undefined;
+    matchers.push({ name: unquote(match[1]), op: match[2], value: unquote(match[3].trim()) });
+  }
+  return matchers;
+}
+
+/** The labels that all sets have in common. @param {Labels[]} sets @returns {Labels} */
+export function sharedLabels(sets) {
+  return Object.fromEntries(Object.entries(sets[0] ?? {}).filter(([name, value]) =>
+    sets.every((labels) => labels[name] === value)));
+}
+
+/** @param {Labels} labels @param {Labels} shared @returns {Labels} */
+export function withoutLabels(labels, shared) {
+  return Object.fromEntries(Object.entries(labels).filter(([name]) => !Object.hasOwn(shared, name)));
+}
+
+/** Splits any text, valid or not, into tokens that add up to it. @param {string} query @returns {Token[]} */
+export function tokenize(query) {
+  let inLabels = false;
+  return [...query.matchAll(TOKEN)].map(({ 0: text, 1: string, 2: comment, 3: number, 4: word, index: from }) => {
+    /** @type {TokenKind} */
+    let kind = string ? 'string' : comment ? 'comment' : number ? 'number' : 'other';
+    if (word) {
+      const isCalled = /^\s*\(/.test(query.slice(from + text.length));
+      kind = inLabels ? 'label' : KEYWORDS.has(word.toLowerCase()) ? 'keyword' : isCalled ? 'function' : 'metric';
+      inLabels ||= isCalled && GROUPINGS.has(word.toLowerCase());
+    } else if ('{})'.includes(text)) {
+      inLabels = text === '{';
+    }
+    return { kind, text, from };
+  });
+}

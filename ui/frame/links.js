@@ -1,0 +1,51 @@
+/**
+ * Translates the links of Prometheus and Alertmanager, which live on in notifications and runbooks.
+ *
+ * *Invariants:* pure; parameters that are not theirs, such as the tenant, are kept.
+ * *Not here:* the redirects from their paths, which the node sends.
+ */
+
+import { formatMatcher, parseMatchers } from '../core/promql.js';
+import { parseDuration, parseTime, toRfc3339 } from '../core/time.js';
+
+/** @param {URLSearchParams} old @param {URLSearchParams} query */
+function translateGraph(old, query) {
+  const panels = [...old.keys()].filter((name) => /^g\d+\.expr$/.test(name)).map((name) => parseInt(name.slice(1), 10));
+  for (const panel of panels.sort((a, b) => a - b)) query.append('q', old.get(`g${panel}.expr`) ?? '');
+  const option = (/** @type {string} */ name) => old.get(`g${panels[0]}.${name}`) ?? '';
+
+  const isTable = ['1', 'table'].includes(option('tab'));
+  const mode = option('stacked') === '1' ? 'stacked' : option('display_mode');
+  const view = isTable ? 'table' : [option('tab'), mode].find((name) => /^(explain|stacked|heatmap)$/.test(name));
+  if (view) query.set('view', view);
+
+  const span = parseDuration(option('range_input'));
+  // Prometheus writes these times in UTC.
+  const end = parseTime((isTable && option('moment_input')) || option('end_input'), 0, 'UTC');
+  if (end) {
+    query.set('from', toRfc3339(end - (span || 3600)));
+    query.set('to', toRfc3339(end));
+  } else if (span) {
+    query.set('from', `now-${option('range_input')}`);
+  }
+  const step = option('step_input') || option('res_step');
+  if (parseDuration(step)) query.set('step', step);
+}
+
+/** @param {string} hash @param {URLSearchParams} query @returns {string} the screen */
+function translateAlertmanager(hash, query) {
+  const [, page, id, search] = /^#\/([^/?]*)\/?([^?]*)\??(.*)/s.exec(hash) ?? [];
+  const filter = new URLSearchParams(search).get('filter') ?? '';
+  // A filter that cannot be read is passed on, so that the screen reports it instead of showing everything.
+  for (const matcher of parseMatchers(filter)?.map(formatMatcher) ?? [filter]) query.append('match', matcher);
+  if (id === 'new') query.set('new', '1');
+  return page === 'silences' ? 'silences' : page === 'status' ? 'notifications' : 'alerts';
+}
+
+/** The relative link that replaces an old one. @param {URL} url */
+export function translateLink({ searchParams, hash }) {
+  const query = new URLSearchParams([...searchParams].filter(([name]) => !/^g\d+\./.test(name)));
+  if (hash.startsWith('#/')) return `./${translateAlertmanager(hash, query)}?${query}`.replace(/\?$/, '');
+  translateGraph(searchParams, query);
+  return `./explore?${query}`;
+}

@@ -1,0 +1,59 @@
+/** The table of screens, from which the navigation, the keys and the router are made. */
+
+/**
+ * @typedef {object} Screen
+ * @property {string} name its segment of the URL
+ * @property {string} title
+ * @property {string} section
+ * @property {import('../parts/controls.js').IconName} icon
+ * @property {string[]} files the module that exports `Screen`, then its style sheet and every module that it imports
+ *   and index.html does not name: all of them load side by side
+ * @property {string} [key] the key that follows `g`
+ * @property {boolean} [tab] it is in the bar at the bottom of a phone
+ */
+
+const RESERVED = ['frame/reserved.js'];
+
+/** @type {Screen[]} */
+export const SCREENS = [
+  {
+    name: 'explore', title: 'Explore', section: 'Ask', icon: 'explore', key: 'e', tab: true,
+    files: RESERVED,
+  },
+  {
+    name: 'metrics', title: 'Metrics', section: 'Ask', icon: 'metrics', key: 'm',
+    files: RESERVED,
+  },
+  {
+    name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true,
+    files: RESERVED,
+  },
+  {
+    name: 'silences', title: 'Silences', section: 'Alerting', icon: 'silenced', key: 's',
+    files: RESERVED,
+  },
+  {
+    name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', tab: true,
+    files: RESERVED,
+  },
+  {
+    name: 'notifications', title: 'Notifications', section: 'Alerting', icon: 'fork', key: 'n',
+    files: RESERVED,
+  },
+  {
+    name: 'cluster', title: 'Cluster', section: 'System', icon: 'cluster', key: 'c', tab: true,
+    files: RESERVED,
+  },
+  {
+    name: 'storage', title: 'Storage and cost', section: 'System', icon: 'storage',
+    files: RESERVED,
+  },
+  {
+    name: 'queries', title: 'Queries', section: 'System', icon: 'stopwatch',
+    files: RESERVED,
+  },
+  {
+    name: 'config', title: 'Configuration', section: 'System', icon: 'settings',
+    files: RESERVED,
+  },
+];

@@ -1,0 +1,266 @@
+/**
+ * Draws a graph: uPlot lays out the axes, and the lines, areas, cells and marks are drawn here.
+ *
+ * *Invariants:* a gap is never bridged; from 50 lines on they are one device pixel wide, since wider ones take five
+ * times as long; coordinates are device pixels.
+ * *Not here:* the mouse, the keys and the tooltip (graph.js).
+ */
+
+import { uPlot } from '../vendor/libs.js';
+import { formatValue } from '../core/format.js';
+import { formatClock, formatDate } from '../core/time.js';
+import { COLOURS } from './data.js';
+import { extent } from './matrix.js';
+
+/** @typedef {import('uplot')} Plot */
+/** @typedef {import('./graph.js').GraphProps & {edges: Float64Array[], zone: string, colours: Colours}} Scene */
+/** @typedef {ReturnType<typeof readColours>} Colours */
+
+const DASHES = [[], [6, 4], [1.5, 3]];
+const MANY_LINES = 50;
+const FONT = '11px Inter, system-ui, sans-serif';
+
+/** 0 solid, 1 dashed, 2 dotted. Beyond 24 lines a pattern would tell nothing. @param {number} style */
+export function pattern(style) {
+  return style < DASHES.length * COLOURS ? Math.floor(style / COLOURS) : 0;
+}
+
+/** Resolves the theme's tokens, since a canvas does not know `light-dark()`. @param {HTMLElement} element */
+export function readColours(element) {
+  const probe = element.appendChild(document.createElement('span'));
+  probe.style.setProperty('forced-color-adjust', 'none');
+  const read = (/** @type {string} */ token) => {
+    probe.style.color = `var(--${token})`;
+    return getComputedStyle(probe).color;
+  };
+  const colours = {
+    series: Array.from({ length: COLOURS }, (_, index) => read(`series-${index + 1}`)),
+    panel: read('panel'), text: read('text'), muted: read('muted'), line: read('line'), accent: read('accent'),
+    critical: read('critical'), warning: read('warning'), info: read('info'),
+  };
+  probe.remove();
+  return colours;
+}
+
+/** @param {Plot} plot @param {number} time */
+export function xOf(plot, time) {
+  return plot.valToPos(time, 'x', true);
+}
+
+/** @param {Plot} plot @param {number} value */
+export function yOf(plot, value) {
+  return plot.valToPos(value, 'y', true);
+}
+
+/** Round values that enclose the data, in steps of the unit's own base. @param {Scene} scene @param {number} count */
+function valueTicks({ edges, threshold, log, zero = true, stacked, unit }, count) {
+  let [min, max] = extent([...edges, threshold ? [threshold.value] : []], log ? 0 : -Infinity);
+  if (min > max) [min, max] = [1, 1];
+  if (log) {
+    const low = Math.floor(Math.log10(min));
+    const decades = Math.max(1, Math.ceil(Math.log10(max)) - low);
+    const stride = Math.ceil(decades / count);
+    return Array.from({ length: Math.ceil(decades / stride) + 1 }, (_, index) => 10 ** (low + index * stride));
+  }
+  if (zero || stacked) [min, max] = [Math.min(0, min), Math.max(0, max)];
+  if (max - min <= Math.abs(max) * 1e-12) [min, max] = max === 0 ? [0, 1] : [min - Math.abs(min) / 10, max + Math.abs(max) / 10];
+  const rough = max / count - min / count;
+  let base = unit === 'bytes' ? 1024 ** Math.max(0, Math.floor(Math.log2(rough) / 10)) : 1;
+  if (unit === 'seconds') base = [86_400, 3600, 60].find((size) => size <= rough) ?? 1;
+  const decade = base * 10 ** Math.floor(Math.log10(rough / base));
+  const step = decade * ([1, 2, 2.5, 5].find((factor) => factor * decade >= rough) ?? 10);
+  const first = Math.floor(min / step);
+  return Array.from({ length: Math.ceil(max / step) - first + 1 }, (_, index) => (first + index) * step);
+}
+
+/** The positions and texts of the value axis. @param {Scene} scene @param {number} height */
+function valueAxis(scene, height) {
+  const count = Math.max(3, Math.round(height / 60));
+  if (scene.heatmap) {
+    const { bounds } = scene.heatmap;
+    const stride = Math.ceil(bounds.length / (2 * count));
+    const ticks = bounds.map((_, row) => row).filter((row) => row % stride === 0);
+    return { ticks, texts: ticks.map((row) => formatValue(bounds[row], scene.unit)), min: 0, max: bounds.length - 1 };
+  }
+  const ticks = valueTicks(scene, count);
+  let texts = ticks.map((tick) => formatValue(tick, scene.unit));
+  // Three digits do not tell close ticks apart.
+  if (new Set(texts).size < texts.length) texts = ticks.map((tick) => String(Number(tick.toPrecision(13))));
+  return { ticks, texts, min: ticks[0], max: ticks[ticks.length - 1] };
+}
+
+/** Times of day; midnight is named by its date. @param {number[]} ticks @param {number} interval @param {string} zone */
+function timeTexts(ticks, interval, zone) {
+  return ticks.map((time) => {
+    if (interval >= 28 * 86_400) return formatDate(time, zone, true).replace(/^1 /, '');
+    const isMidnight = formatClock(time, zone, true) === '00:00:00';
+    return isMidnight || interval >= 86_400 ? formatDate(time, zone) : formatClock(time, zone, interval < 60);
+  });
+}
+
+/**
+ * Draws one line, and its area if it is stacked.
+ * @param {CanvasRenderingContext2D} context @param {Plot} plot @param {Scene} scene @param {number} index
+ * @param {number} width in device pixels
+ */
+export function drawLine(context, plot, { grid, lines = [], edges, colours, stacked, log }, index, width) {
+  const [{ style, faint, values }, edge] = [lines[index], edges[index]];
+  const left = xOf(plot, grid.start);
+  const stride = xOf(plot, grid.start + grid.step) - left;
+  const { min = 0, max = 1 } = /** @type {{min?: number, max?: number}} */ (plot.scales.y);
+  const [bottom, scale] = [plot.bbox.top + plot.bbox.height, plot.bbox.height / (max - min)];
+  const y = log
+    ? (/** @type {number} */ value) => yOf(plot, Math.max(value, min))
+    : (/** @type {number} */ value) => bottom - (value - min) * scale;
+  const isDrawn = (/** @type {number} */ step) => Number.isFinite(edge[step]) && (!log || edge[step] > 0);
+  context.strokeStyle = context.fillStyle = colours.series[style % COLOURS];
+  context.lineWidth = width;
+  context.lineJoin = 'round';
+  context.setLineDash(DASHES[faint ? 1 : pattern(style)].map((length) => length * devicePixelRatio));
+  for (let first = 0, end = 0; first < edge.length; first = end + 1) {
+    context.beginPath();
+    for (end = first; isDrawn(end); end += 1) context.lineTo(left + end * stride, y(edge[end]));
+    if (end === first) continue;
+    context.globalAlpha = faint ? 0.55 : 1;
+    if (end === first + 1) context.fillRect(left + first * stride - width, y(edge[first]) - width, 2 * width, 2 * width);
+    context.stroke();
+    if (!stacked) continue;
+    for (let step = end - 1; step >= first; step -= 1) context.lineTo(left + step * stride, y(edge[step] - values[step]));
+    context.globalAlpha = 0.3;
+    context.fill();
+  }
+  context.globalAlpha = 1;
+  context.setLineDash([]);
+}
+
+/** One hue from the ground to the colour of text, by the square root of the count. @param {Plot} plot @param {Scene} scene */
+function drawHeatmap(plot, { heatmap, grid, colours }) {
+  if (!heatmap) return;
+  const rows = heatmap.bounds.length - 1;
+  const stops = [colours.panel, colours.accent, colours.text].map((colour) => colour.match(/[\d.]+/g)?.map(Number) ?? []);
+  const image = new ImageData(grid.steps, rows);
+  heatmap.counts.forEach((count, cell) => {
+    if (count <= 0) return;
+    const level = 2 * Math.sqrt(count / heatmap.max);
+    const [low, high, share] = level > 1 ? [stops[1], stops[2], level - 1] : [stops[0], stops[1], level];
+    const pixel = 4 * ((rows - 1 - Math.floor(cell / grid.steps)) * grid.steps + (cell % grid.steps));
+    for (let part = 0; part < 3; part += 1) image.data[pixel + part] = low[part] + share * (high[part] - low[part]);
+    image.data[pixel + 3] = 255;
+  });
+  const cells = new OffscreenCanvas(grid.steps, rows);
+  cells.getContext('2d')?.putImageData(image, 0, 0);
+  const [left, right] = [-0.5, grid.steps - 0.5].map((step) => xOf(plot, grid.start + step * grid.step));
+  plot.ctx.imageSmoothingEnabled = rows > plot.bbox.height;
+  plot.ctx.drawImage(cells, left, plot.bbox.top, right - left, plot.bbox.height);
+}
+
+/** @param {Plot} plot @param {Scene} scene */
+function drawBands(plot, { bands = [], colours }) {
+  const { ctx: context, bbox } = plot;
+  const named = new Set();
+  context.font = `600 ${FONT.replace('11', String(11 * devicePixelRatio))}`;
+  context.textAlign = 'left';
+  for (const { from, to, label, level = 'critical' } of bands) {
+    const [left, right] = [xOf(plot, from), xOf(plot, to)];
+    context.fillStyle = colours[level];
+    context.globalAlpha = 0.08;
+    context.fillRect(left, bbox.top, right - left, bbox.height);
+    context.globalAlpha = 1;
+    if (!label) continue;
+    context.fillRect(left, bbox.top - devicePixelRatio, right - left, 3 * devicePixelRatio);
+    if (named.has(label) || named.size === 3) continue;
+    named.add(label);
+    const before = left - context.measureText(label).width - 7 * devicePixelRatio;
+    const x = before > bbox.left ? before : Math.max(left, bbox.left) + 6 * devicePixelRatio;
+    context.fillText(label, x, bbox.top + (14 * named.size - 3) * devicePixelRatio);
+  }
+}
+
+/** @param {Plot} plot @param {Scene} scene */
+function drawThreshold(plot, { threshold, colours }) {
+  if (!threshold) return;
+  const { ctx: context, bbox } = plot;
+  const y = yOf(plot, threshold.value);
+  context.strokeStyle = colours.critical;
+  context.lineWidth = 1.3 * devicePixelRatio;
+  context.setLineDash([5 * devicePixelRatio, 4 * devicePixelRatio]);
+  context.beginPath();
+  context.moveTo(bbox.left, y);
+  context.lineTo(bbox.left + bbox.width, y);
+  context.stroke();
+  context.setLineDash([]);
+  context.font = FONT.replace('11', String(11 * devicePixelRatio));
+  context.fillStyle = colours.muted;
+  const offset = y - bbox.top < 16 * devicePixelRatio ? 10 : -9;
+  context.fillText(threshold.label, bbox.left + 4 * devicePixelRatio, y + offset * devicePixelRatio);
+}
+
+/** The centre of an exemplar; one beyond the axis lies on its edge. @param {Plot} plot @param {Scene} scene @param {import('./graph.js').Exemplar} exemplar */
+export function exemplarPosition(plot, { heatmap }, { time, value }) {
+  const row = heatmap?.bounds.findLastIndex((bound) => bound < value);
+  const { top, height } = plot.bbox;
+  const y = yOf(plot, row === undefined ? value : row + 0.5);
+  return [xOf(plot, time), y < top ? top : y < top + height ? y : top + height];
+}
+
+/** @param {Plot} plot @param {Scene} scene */
+function drawExemplars(plot, scene) {
+  const { ctx: context } = plot;
+  const size = 4.5 * devicePixelRatio;
+  context.fillStyle = scene.colours.panel;
+  context.strokeStyle = scene.colours.text;
+  context.lineWidth = 1.3 * devicePixelRatio;
+  for (const exemplar of scene.exemplars ?? []) {
+    const [x, y] = exemplarPosition(plot, scene, exemplar);
+    context.beginPath();
+    for (const [dx, dy] of [[0, -size], [size, 0], [0, size], [-size, 0]]) context.lineTo(x + dx, y + dy);
+    context.closePath();
+    context.fill();
+    context.stroke();
+  }
+}
+
+/** @param {Plot} plot @param {Scene} scene */
+function drawScene(plot, scene) {
+  const { ctx: context, bbox } = plot;
+  const count = scene.edges.length;
+  const width = count >= MANY_LINES ? 1 : (matchMedia('(prefers-contrast: more)').matches ? 2 : 1.6) * devicePixelRatio;
+  context.save();
+  context.beginPath();
+  context.rect(bbox.left, 0, bbox.width, context.canvas.height);
+  context.clip();
+  context.textBaseline = 'middle';
+  drawHeatmap(plot, scene);
+  drawBands(plot, scene);
+  for (let index = 0; index < count; index += 1) drawLine(context, plot, scene, index, width);
+  drawThreshold(plot, scene);
+  drawExemplars(plot, scene);
+  context.restore();
+}
+
+/** Fills an element with a graph. @param {HTMLElement} element @param {Scene} scene @returns {Plot} */
+export function createPlot(element, scene) {
+  const { range, zone, colours, log, heatmap } = scene;
+  const { clientWidth: width, clientHeight: height } = element;
+  const { ticks, texts, min, max } = valueAxis(scene, height);
+  const axis = { font: FONT, stroke: colours.muted, grid: { stroke: colours.line, width: 1 }, ticks: { show: false } };
+  // Graphs above each other share a time axis as long as their labels are not unusually long.
+  const labelWidth = Math.max(width > 480 ? 64 : 40, 10 + 6.5 * Math.max(...texts.map((text) => text.length)));
+  return new uPlot({
+    width, height,
+    padding: [12, 16, 0, 0],
+    cursor: { show: false },
+    legend: { show: false },
+    tzDate: (time) => uPlot.tzDate(new Date(time * 1000), zone),
+    series: [{}, {}],
+    scales: {
+      x: { range: () => [range.from, range.to] },
+      y: { range: () => [min, max], distr: log && !heatmap ? 3 : 1 },
+    },
+    axes: [
+      { ...axis, size: 24, gap: 6, space: 90, values: (_plot, times, _axis, _space, step) => timeTexts(times, step, zone) },
+      { ...axis, size: labelWidth, gap: 7, splits: () => ticks, filter: (_plot, all) => all, values: () => texts },
+    ],
+    hooks: { draw: [(plot) => drawScene(plot, scene)] },
+  }, [[range.from, range.to], [null, null]], element);
+}

@@ -1,0 +1,73 @@
+/** The frame: navigation, keys, tenant, zone, theme, live updates and rolling upgrades. */
+
+import assert from 'node:assert/strict';
+import { checkScreen, suite } from '../support/browser.js';
+import { samples } from '../support/node.js';
+
+const { node, pageTest } = suite(async (node) => {
+  await node.write([{ labels: { __name__: 'queue_length' }, samples: samples(5, () => 7) }]);
+  await node.write([{ labels: { __name__: 'orders_total' }, samples: samples(5, () => 3) }], 'shop');
+});
+
+pageTest('the frame and its dialogs fit both sizes and themes', async (page) => {
+  await page.goto('silences');
+  await page.getByText('No Alertmanager is configured').waitFor();
+  await checkScreen(page, 'silences');
+  await page.keyboard.press('?');
+  await page.getByRole('dialog', { name: 'Theme and keys' }).waitFor();
+  await checkScreen(page, 'help');
+});
+
+pageTest('keys go to screens, keep tenant and zone, and can be switched off', async (page) => {
+  await page.goto('silences?t=shop&tz=Asia/Tokyo');
+  await page.getByText('No Alertmanager is configured').waitFor();
+  await page.keyboard.type('gn');
+  await page.waitForURL('**/notifications?t=shop&tz=Asia%2FTokyo');
+  await page.goBack();
+  await page.getByRole('heading', { name: 'Silences', exact: true }).waitFor();
+  await page.keyboard.press('?');
+  await page.getByLabel('Use single keys').uncheck();
+  await page.keyboard.press('Escape');
+  await page.keyboard.type('gn');
+  assert.match(page.url(), /silences/);
+});
+
+pageTest('the palette finds the metrics of the chosen tenant', async (page) => {
+  await page.goto('silences');
+  await page.getByRole('button', { name: 'Tenant: anonymous' }).click();
+  await page.getByRole('link', { name: 'shop' }).click();
+  await page.getByRole('button', { name: 'Tenant: shop' }).waitFor();
+  await page.keyboard.press('Control+k');
+  await page.getByLabel('Screen, metric, alert or node').fill('orders');
+  const link = page.getByRole('link', { name: 'orders_total' });
+  assert.equal(await link.getAttribute('href'), './metrics?t=shop&m=orders_total');
+});
+
+pageTest('zone and theme survive a reload', async (page) => {
+  await page.goto('silences');
+  await page.getByRole('button', { name: 'Time zone: Berlin' }).click();
+  await page.getByLabel('City or region').fill('tokyo');
+  await page.keyboard.press('Enter');
+  await page.waitForURL('**/silences?tz=Asia%2FTokyo');
+  await page.getByRole('button', { name: 'Theme and keys' }).click();
+  await page.getByRole('button', { name: 'Dark' }).click();
+  await page.goto('silences');
+  await page.getByRole('button', { name: 'Time zone: Tokyo, UTC+9' }).waitFor();
+  assert.equal(await page.evaluate(() => getComputedStyle(document.body).backgroundColor), 'rgb(14, 17, 22)');
+});
+
+pageTest('a link of Alertmanager arrives with its matchers', async (page) => {
+  await page.goto(`${node.url}/#/silences/new?filter=${encodeURIComponent('{job="a,b"}')}`);
+  await page.getByText('Alertmanager keeps the silences').waitFor();
+  assert.deepEqual([...new URL(page.url()).searchParams], [['match', 'job="a,b"'], ['new', '1']]);
+});
+
+pageTest('a file that the node does not have reloads the page once', async (page) => {
+  let documents = 0;
+  page.on('request', (request) => { documents += Number(request.isNavigationRequest()); });
+  await page.route('**/frame/reserved.js', (route) => route.fulfill({ status: 404 }));
+  await page.goto('silences', { waitUntil: 'commit' });
+  await page.waitForFunction(() =>
+    performance.getEntriesByType('navigation')[0].toJSON().type === 'reload' && document.querySelector('[role=alert]'));
+  assert.equal(documents, 2);
+}, { allow: [/status of 404/] });
