@@ -43,7 +43,7 @@ use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
 pub use live::LiveConfig;
 use section::{Setting, SettingsSection};
-pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Write};
+pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Ui, Write};
 pub use value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 
 /// Why a configuration was rejected.
@@ -251,11 +251,12 @@ impl Config {
         if self.write.max_body_bytes > self.write.max_inflight_bytes {
             return invalid("write.max_body_bytes", "one body may not be larger than write.max_inflight_bytes");
         }
-        let is_url =
-            |text: &str| url::Url::parse(text).is_ok_and(|u| matches!(u.scheme(), "http" | "https") && u.has_host());
-        if !self.external_url.is_empty() && !is_url(&self.external_url) {
+        if !self.external_url.is_empty() && !settings::is_http_url(&self.external_url) {
             let message = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);
             return invalid("external_url", &message);
+        }
+        if let Some((key, message)) = self.ui.validation_error() {
+            return invalid(key, &message);
         }
         if let Some(message) = self.alerting.validation_error() {
             return invalid("alerting", &message);
@@ -339,6 +340,13 @@ fn values_of(section: &mut impl SettingsSection) -> BTreeMap<String, String> {
         values.insert(setting.key, setting.value.show());
     });
     values
+}
+
+impl Limits {
+    /// Each limit by name, written as in a configuration file.
+    pub fn values(&self) -> BTreeMap<String, String> {
+        values_of(&mut self.clone())
+    }
 }
 
 fn set_in(section: &mut impl SettingsSection, key: &str, text: &str) -> Result<(), String> {

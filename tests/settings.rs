@@ -21,7 +21,7 @@ fn run(dir: &Path, variables: &[(&str, &str)], args: &[&str]) -> (String, Option
 }
 
 /// Invalid configuration files, and the errors expected from `config check` and `serve`.
-const FILES: [(&str, &str); 16] = [
+const FILES: [(&str, &str); 18] = [
     ("join: node-1", "line 1: join: expected a gRPC address such as node-1:9095"),
     ("grpc: 127.0.0.1:9009", "line 1: grpc: must differ from the address of http"),
     ("shards: 0", "line 1: shards: must be from 1 to 4096, is 0"),
@@ -44,6 +44,8 @@ const FILES: [(&str, &str); 16] = [
         "line 1: external_url: expected a URL such as https://metrics.example.com/, got \"metrics\"",
     ),
     ("query: {max_bytes: 3GiB}", "line 1: query.max_bytes: must not exceed query.max_total_bytes"),
+    ("ui: {trace_url: 'javascript:open()'}", "line 1: ui.trace_url: expected an http or https URL"),
+    ("ui: {user_header: 'X User'}", "line 1: ui.user_header: expected a header name, got \"X User\""),
 ];
 
 #[test]

@@ -64,6 +64,16 @@ impl LiveConfig {
         Arc::clone(current.overrides.get(tenant).unwrap_or(&current.limits))
     }
 
+    /// The limits of tenants without overrides.
+    pub fn default_limits(&self) -> Arc<Limits> {
+        Arc::clone(&self.0.current.load().limits)
+    }
+
+    /// The tenants that have overrides.
+    pub fn overridden_tenants(&self) -> Vec<TenantId> {
+        self.0.current.load().overrides.keys().cloned().collect()
+    }
+
     /// Whether samples of any tenant expire.
     pub fn has_retention(&self) -> bool {
         let current = self.0.current.load();
@@ -83,13 +93,11 @@ impl LiveConfig {
     /// Like [`Self::to_yaml`], plus the tenant limits that differ from the `limits` section.
     pub fn to_yaml_with_overrides(&self) -> String {
         let current = self.0.current.load();
-        let (mut yaml, default) = (current.loaded.to_yaml(), values_of(&mut (*current.limits).clone()));
+        let (mut yaml, default) = (current.loaded.to_yaml(), current.limits.values());
         for (at, (tenant, limits)) in current.overrides.iter().enumerate() {
             yaml.push_str(if at == 0 { "overrides:\n" } else { "" });
             yaml.push_str(&format!("  {}:\n", scalar(tenant.as_str())));
-            for (name, value) in
-                values_of(&mut (**limits).clone()).iter().filter(|(name, value)| default.get(*name) != Some(*value))
-            {
+            for (name, value) in limits.values().iter().filter(|(name, value)| default.get(*name) != Some(*value)) {
                 yaml.push_str(&format!("    {name}: {}\n", scalar(value)));
             }
         }
