@@ -183,10 +183,7 @@ impl RunningNode {
         components.metrics.alerting.register_prometheus_names(root.unprefixed());
         let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, &mut background)?;
         let telemetry = root.finish();
-        if components.config.self_monitoring.enabled {
-            let (me, views) = (components.me.node(), components.meta.views.clone());
-            background.spawn_boxed(background::ingest_own_metrics(Arc::clone(&ingest), telemetry.clone(), me, views));
-        }
+        components.start_self_monitoring(&ingest, &telemetry, &mut background);
         let ready = Arc::new(Readiness::default());
         let notifier = Arc::clone(&rules.context.notifier);
         startup_router.open(http::router(Arc::new(AppState {
@@ -195,6 +192,7 @@ impl RunningNode {
             import_permits: Arc::new(tokio::sync::Semaphore::new(http::MAX_CONCURRENT_IMPORTS)),
             queries: Arc::clone(&queries),
             shards,
+            host: components.host.clone(),
             cluster: components.meta.clone(),
             rules,
             telemetry,

@@ -34,6 +34,7 @@ use crate::config::{self, LogFormat, LogLevel};
 use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
 pub use exposition::Exposition;
+pub(crate) use process::ProcessUsage;
 
 /// The label of per-tenant metrics.
 const TENANT: &str = "tenant";

@@ -17,3 +17,4 @@
 
 pub mod grpc;
 pub mod http;
+mod report;

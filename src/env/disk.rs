@@ -69,6 +69,23 @@ pub(crate) async fn blocking<T: Send + 'static>(
     }
 }
 
+/// The capacity of a real file system.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DiskSpace {
+    pub total_bytes: u64,
+    /// Excludes the blocks reserved for root.
+    pub free_bytes: u64,
+}
+
+impl DiskSpace {
+    /// Measures the file system that holds `path`; `None` if the operating system reports an error.
+    pub(crate) fn of(path: &Path) -> Option<Self> {
+        let stats = rustix::fs::statvfs(path).ok()?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+        Some(Self { total_bytes: bytes(stats.f_blocks), free_bytes: bytes(stats.f_bavail) })
+    }
+}
+
 /// An open file.
 pub trait DiskFile: Send + Sync {
     /// Writes all of `bytes` at `offset`, growing the file as needed.

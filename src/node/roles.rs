@@ -26,6 +26,7 @@ use crate::meta::{Copier, TableEditor};
 use crate::query::Queries;
 use crate::query::remote::cache::CacheClient;
 use crate::store::CachedStore;
+use crate::telemetry;
 
 /// The roles that serve requests.
 pub(crate) struct RunningRoles {
@@ -86,6 +87,19 @@ impl Components {
         tasks.spawn_boxed(background::count_active(Arc::clone(ingest)));
         let (meta, shards) = (self.meta.clone(), ingest.flusher.shards.clone());
         tasks.spawn_boxed(SpreadPlanner { meta, shards, config: self.config.clone() }.run(SystemRng));
+    }
+
+    /// Starts storing the node's own metrics, if that is enabled.
+    pub(super) fn start_self_monitoring(
+        &self,
+        ingest: &Arc<Ingest>,
+        metrics: &telemetry::Metrics,
+        tasks: &mut JoinSet<()>,
+    ) {
+        if self.config.self_monitoring.enabled {
+            let (me, views) = (self.me.node(), self.meta.views.clone());
+            tasks.spawn_boxed(background::ingest_own_metrics(Arc::clone(ingest), metrics.clone(), me, views));
+        }
     }
 
     /// Whether nodes read data files from each other's caches. That helps only if there is a disk cache, whose space it

@@ -82,6 +82,8 @@ fn compressible_payload(payload: &mut RequestPayload) -> Option<(&mut Bytes, &mu
         | RequestPayload::Retention(_)
         | RequestPayload::ApplyDeletes(_)
         | RequestPayload::Rates(_)
+        | RequestPayload::NodeReport(_)
+        | RequestPayload::TenantLoad(_)
         | RequestPayload::Flush(_) => None,
     }
 }

@@ -18,6 +18,7 @@ mod channel;
 mod compression;
 mod exchange;
 pub(crate) mod probes;
+mod reports;
 pub mod tls;
 
 use std::collections::HashMap;

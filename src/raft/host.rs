@@ -36,6 +36,7 @@ use crate::env::disk::{self, Disk};
 use crate::env::work::spawn;
 use crate::env::{Clock, Rng};
 use crate::model::ids::NodeId;
+use crate::proto::v1::SnapshotProgress;
 
 /// How long a single-replica group may take to elect itself.
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -349,6 +350,11 @@ impl Host {
     /// Bytes in all segments of the log.
     pub fn log_bytes(&self) -> u64 {
         self.inner.shared.usage().live_bytes
+    }
+
+    /// The snapshots that this node is sending to other nodes.
+    pub fn snapshots_in_transit(&self) -> Vec<SnapshotProgress> {
+        self.inner.router.transfers.list()
     }
 
     /// This machine's own clock, not corrected by other nodes' clocks, in milliseconds since the Unix epoch.

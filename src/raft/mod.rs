@@ -48,6 +48,7 @@ pub(crate) mod state_machine;
 mod store;
 mod summary;
 mod throttle;
+mod transfers;
 mod transport;
 mod types;
 mod wire;

@@ -367,9 +367,15 @@ pub(crate) struct SnapshotReader {
     expected_crc: u32,
 }
 
+impl SnapshotReader {
+    pub(crate) fn remaining_bytes(&self) -> u64 {
+        self.end - self.at
+    }
+}
+
 impl Read for SnapshotReader {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        let len = buf.len().min(usize::try_from(self.end - self.at).unwrap_or(usize::MAX));
+        let len = buf.len().min(usize::try_from(self.remaining_bytes()).unwrap_or(usize::MAX));
         if len == 0 {
             return Ok(0);
         }

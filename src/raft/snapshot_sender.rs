@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 
 use super::snapshot::{SnapshotReader, Snapshots};
 use super::throttle::ByteThrottle;
+use super::transfers::Transfer;
 use super::types::TypeConfig;
 use super::wire::RaftResponse;
 use crate::peers::Client;
@@ -33,6 +34,7 @@ pub(crate) struct SnapshotSender<'a> {
     /// Used only to run the blocking reads of `body`.
     pub(crate) snapshots: &'a Snapshots,
     pub(crate) throttle: &'a ByteThrottle,
+    pub(crate) transfer: &'a Transfer,
     /// The first message of the stream: the receiving replica, the sender's vote and the snapshot's metadata.
     pub(crate) head: RaftMessage,
     pub(crate) body: SnapshotReader,
@@ -55,12 +57,13 @@ impl SnapshotSender<'_> {
     /// Reads the file into the channel, stopping early if the channel closes. An empty chunk marks the end; the other
     /// node rejects a stream without it as incomplete.
     async fn read_into(self, requests: mpsc::Sender<InstallSnapshotRequest>) -> io::Result<()> {
-        let Self { snapshots, throttle, head, mut body } = self;
+        let Self { snapshots, throttle, transfer, head, mut body } = self;
         let (mut request, mut is_last) = (InstallSnapshotRequest { head: Some(head), data: Bytes::new() }, false);
         while requests.send(request).await.is_ok() && !is_last {
             let data;
             (data, body) = snapshots.blocking(move || read_chunk(body)).await?;
             throttle.acquire(data.len()).await;
+            transfer.record_sent(data.len());
             is_last = data.is_empty();
             request = InstallSnapshotRequest { head: None, data };
         }

@@ -25,6 +25,7 @@ use super::machine::{MachineAdapter, Snapshot};
 use super::snapshot::{SnapshotFile, Snapshots};
 use super::snapshot_sender::{SendError, SnapshotSender};
 use super::throttle::ByteThrottle;
+use super::transfers::Transfers;
 use super::types::{GroupId, Peer, ReplicaId, TypeConfig, Vote};
 use super::wire::{self, RaftRequest, RaftResponse};
 use crate::env::work::spawn;
@@ -49,6 +50,7 @@ pub struct Router {
     peers: Option<Peers>,
     /// Throttles outgoing snapshots.
     throttle: ByteThrottle,
+    pub(super) transfers: Transfers,
     state: Mutex<Routes>,
 }
 
@@ -191,7 +193,9 @@ impl Link {
         let client = peers.client(self.node).map_err(|e| self.unreachable(&e.to_string()))?;
         let (head, body) =
             (self.message(wire::encode_snapshot_header(&vote, &snapshot.meta)), snapshot.snapshot.reader());
-        let sender = SnapshotSender { snapshots: &self.snapshots, throttle: &self.router.throttle, head, body };
+        let (snapshots, throttle) = (&self.snapshots, &self.router.throttle);
+        let transfer = self.router.transfers.begin(self.group, self.node, body.remaining_bytes());
+        let sender = SnapshotSender { snapshots, throttle, transfer: &transfer, head, body };
         sender.send(client).await.map_err(|e| match e {
             SendError::Transfer(reason) => self.unreachable(&reason),
             SendError::Unreadable(e) => {

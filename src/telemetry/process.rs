@@ -54,6 +54,34 @@ fn counter(to: &mut DescriptorEncoder, name: &str, help: &str, value: &ConstCoun
     value.encode(to.encode_descriptor(name, help, None, value.metric_type())?)
 }
 
+/// The resources that this process uses, and the state of its machine.
+pub(crate) struct ProcessUsage {
+    pub cpu_seconds: Option<f64>,
+    pub resident_bytes: Option<u64>,
+    pub machine_memory_bytes: Option<u64>,
+    /// The load average over one minute.
+    pub machine_load1: Option<f64>,
+}
+
+impl ProcessUsage {
+    pub(crate) fn read() -> Self {
+        let (stat, load) = (ProcStat::read(), fs::read_to_string("/proc/loadavg").ok());
+        Self {
+            cpu_seconds: stat.as_ref().map(|stat| stat.cpu_seconds),
+            resident_bytes: stat.map(|stat| stat.resident_bytes as u64),
+            machine_memory_bytes: read_size("/proc/meminfo", "MemTotal:"),
+            machine_load1: load.and_then(|load| load.split_whitespace().next()?.parse().ok()),
+        }
+    }
+}
+
+/// Reads a line such as `VmRSS: 1024 kB` and returns its size in bytes.
+fn read_size(file: &str, key: &str) -> Option<u64> {
+    let text = fs::read_to_string(file).ok()?;
+    let kib = text.lines().find_map(|line| line.strip_prefix(key))?.split_whitespace().next()?;
+    kib.parse::<u64>().ok()?.checked_mul(1024)
+}
+
 /// Fields of `/proc/self/stat`.
 struct ProcStat {
     cpu_seconds: f64,
@@ -67,9 +95,7 @@ impl ProcStat {
     fn read() -> Option<Self> {
         let stat = Self::parse(&fs::read_to_string("/proc/self/stat").ok()?)?;
         // `stat` counts pages, which may be larger than 4 KiB; `status` reports kilobytes.
-        let status = fs::read_to_string("/proc/self/status").ok()?;
-        let kib = status.lines().find_map(|l| l.strip_prefix("VmRSS:"))?.split_whitespace().next()?;
-        Some(Self { resident_bytes: kib.parse::<f64>().ok()? * 1024.0, ..stat })
+        Some(Self { resident_bytes: read_size("/proc/self/status", "VmRSS:")? as f64, ..stat })
     }
 
     /// Fields are counted from the last `)`, because the process name before it may contain spaces and parentheses.

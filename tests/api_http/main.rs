@@ -19,11 +19,13 @@ mod requests;
 mod retention;
 mod rollups;
 mod small_tenants;
+mod tenant_limits;
 mod tenants;
 mod ui;
 mod writing;
 
 use std::path::Path;
+use std::time::Duration;
 
 use metrolith::config::{Config, Limits};
 use metrolith::env::{Clock, SystemClock};
@@ -91,6 +93,27 @@ impl TestNode {
             get = get.header("X-Scope-OrgID", tenant);
         }
         Reply::of(get.send().await.unwrap()).await
+    }
+
+    /// The `data` of a successful GET request to `/api/v1/<path>`.
+    async fn data_as(&self, tenant: Option<&str>, path: &str, parameters: &[(&str, &str)]) -> Value {
+        let reply = self.api_get_as(tenant, path, parameters).await;
+        assert_eq!(reply.status, 200, "{path}: {}", reply.body);
+        reply.json()["data"].take()
+    }
+
+    /// Creates or replaces a rule group through the configuration API.
+    async fn set_rule_group(&self, tenant: &str, yaml: &str) {
+        // A new cluster answers 503 until it has created the alerting group.
+        for _ in 0..600 {
+            let post = self.client.post(format!("{}/config/v1/rules/tests", self.url)).header("X-Scope-OrgID", tenant);
+            let reply = Reply::of(post.body(yaml.to_owned()).send().await.unwrap()).await;
+            if reply.status != 503 {
+                return assert_eq!(reply.status, 202, "{}", reply.body);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        panic!("the configuration API stays unavailable");
     }
 
     /// Posts a form to `/api/v1/<path>`.

@@ -20,6 +20,7 @@ mod membership;
 mod node;
 mod pairs;
 mod prometheus;
+mod reports;
 mod retention;
 mod rules;
 mod table;

@@ -12,12 +12,13 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use tonic::{Status, Streaming};
 
 use super::Roles;
+use crate::api::report::node_report;
 use crate::env::work::spawn;
 use crate::model::TenantId;
 use crate::peers::decompress_request;
 use crate::proto::v1::{
-    AppendRequest, ExchangeRequest, ExchangeResponse, FlushReply, FlushRequest, RatesReply, RatesRequest,
-    RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, StatusRequest,
+    AppendRequest, ExchangeRequest, ExchangeResponse, FlushReply, FlushRequest, NodeReportRequest, RatesReply,
+    RatesRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, StatusRequest,
 };
 use crate::raft::{GroupId, Host};
 
@@ -91,6 +92,14 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
         },
         Some(RequestPayload::Rates(RatesRequest {})) => match roles.get() {
             Some(roles) => ResponsePayload::Rates(RatesReply { rates: roles.ingest.rates.demands() }),
+            None => ResponsePayload::Refusal("this node is still starting".into()),
+        },
+        Some(RequestPayload::NodeReport(NodeReportRequest {})) => match roles.get() {
+            Some(roles) => ResponsePayload::NodeReport(node_report(host, &roles.ingest).boxed().await),
+            None => ResponsePayload::Refusal("this node is still starting".into()),
+        },
+        Some(RequestPayload::TenantLoad(request)) => match roles.get() {
+            Some(roles) => ResponsePayload::TenantLoad(roles.ingest.tenant_load(&request)),
             None => ResponsePayload::Refusal("this node is still starting".into()),
         },
         None => ResponsePayload::Refusal("unknown request type: is the node running an older release?".into()),

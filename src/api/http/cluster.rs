@@ -1,7 +1,8 @@
 //! Cluster status as seen by this node, and the admin endpoints that change the cluster.
 //!
 //! *Invariants:* a status request never waits for meta, and waits only briefly for an unreachable node. A change
-//! returns once meta has committed it. Leaders are reported only for groups with a local replica.
+//! returns once meta has committed it. A group's leader is the one that the local replica knows, or, without a local
+//! replica, the node that reports leading it.
 //!
 //! *Not here:* validating changes (`meta::admin`), replica placement (`meta::placement`).
 
@@ -13,6 +14,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::App;
+use super::cluster_reports::ClusterReports;
 use super::params::Params;
 use super::reply::{ApiError, ErrorType, no_data, success};
 use crate::env::SystemRng;
@@ -38,14 +40,21 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         }
     };
     let reachable = app.cluster.reachable_nodes().await;
+    let reports = ClusterReports::fetch(&app, &reachable).await;
     let state = app.cluster.views.current();
     let members =
         if include_remote { all_members(&app, &state, &reachable).await } else { local_members(&app, &state) };
-    let nodes: Vec<Value> =
-        state.nodes.values().map(|node| describe_node(&app, &state, node, reachable.contains(&node.id))).collect();
+    let leader = |id: GroupId| replica(&app, id).map_or_else(|| reports.leader(id), |group| Some(group.leader()?.1));
+    let leaders: BTreeMap<GroupId, NodeId> = state.groups.keys().filter_map(|id| Some((*id, leader(*id)?))).collect();
+    let node = |node: &meta::Node| {
+        let mut description = describe_node(&app, &state, node, reachable.contains(&node.id));
+        let led_shards = leaders.iter().filter(|(group, leader)| group.shard().is_some() && **leader == node.id);
+        description["leaders"] = led_shards.count().into();
+        description["resources"] = reports.resources(node.id).into();
+        description
+    };
     let group = |(id, placement): (&GroupId, &Placement)| {
-        let leader = replica(&app, *id).and_then(|group| Some(group.leader()?.1));
-        describe_group(*id, placement, members.get(id), leader)
+        describe_group(*id, placement, members.get(id), leaders.get(id).copied())
     };
     Ok(success(&json!({
         "cluster": state.cluster.map(|id| id.to_string()),
@@ -59,8 +68,10 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         "epochs": state.epochs.iter().map(|map| json!({"epoch": map.epoch.0, "shards": map.shards})).collect::<Vec<_>>(),
         // Shards that can serve neither reads nor writes, with the reason.
         "unavailable": state.describe_quorum_loss(&state.shards_without_majority(&reachable), &reachable),
-        "nodes": nodes,
+        "seenFrom": app.cluster.peers.me().map(|me| me.node.0),
+        "nodes": state.nodes.values().map(node).collect::<Vec<_>>(),
         "groups": state.groups.iter().map(group).collect::<Vec<_>>(),
+        "moves": reports.moves(&state, &members),
         // Whether all groups match their placement and no move is planned; only reported with `members=all`.
         "settled": include_remote.then(|| is_placement_stable(&state, &members, &reachable)),
     })))
@@ -130,6 +141,7 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
             .flat_map(|(group, placement)| placement.replicas.values().map(move |node_id| (group, node_id)))
     };
     let preferred = state.groups.values().filter_map(|placement| placement.replicas.get(&placement.preferred?));
+    let last_probe = app.cluster.peers.probes().of(node.id).filter(|_| !is_reachable);
     json!({
         "id": node.id.0,
         "name": node.name,
@@ -141,6 +153,7 @@ fn describe_node(app: &App, state: &meta::State, node: &meta::Node, is_reachable
             NodeStatus::Draining => "draining",
         },
         "answers": is_reachable,
+        "silentSeconds": last_probe.map(|probe| app.cluster.clock.monotonic().saturating_sub(probe.at).as_secs_f64()),
         "clockOffsetSeconds": clock_offset(app, node.id),
         "version": protocol::release_of(&node.version),
         "protocolLevel": protocol::level_of(&node.version),

@@ -24,6 +24,7 @@ mod body;
 mod cardinality;
 mod cluster;
 mod cluster_flush;
+mod cluster_reports;
 mod cors;
 mod deletes;
 mod dumps;
@@ -51,6 +52,8 @@ mod stats;
 mod status;
 mod stubs;
 mod tenant;
+mod tenant_survey;
+mod tenants;
 mod times;
 mod ui;
 mod write;
@@ -68,6 +71,7 @@ use crate::compact::Compactor;
 use crate::ingest::{Ingest, Shards};
 use crate::meta;
 use crate::query::Queries;
+use crate::raft::Host;
 use crate::telemetry;
 
 /// Maximum body size for the read and rule configuration APIs.
@@ -83,6 +87,8 @@ pub struct AppState {
     pub queries: Arc<Queries>,
     /// Shards with a local replica.
     pub shards: Shards,
+    /// All Raft groups with a local replica.
+    pub host: Host,
     pub cluster: meta::Client,
     pub rules: RulerHandles,
     pub telemetry: telemetry::Metrics,
@@ -225,6 +231,7 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/self_metrics", get(self_metrics::self_metrics))
         .route("/status/active_queries", get(active::list))
         .route("/status/active_queries/{id}", delete(active::cancel))
+        .route("/status/tenant", get(tenants::own))
         .route("/rules", get(rules::rules))
         .route("/alerts", get(rules::alerts))
         .route("/alertmanagers", get(rules::alertmanagers))
@@ -274,5 +281,6 @@ fn admin_routes() -> Router<App> {
         .route("/cluster/flush", post(cluster_flush::flush))
         .route("/active_queries", get(active::list_all).layer(from_fn(access::require_all_tenants)))
         .route("/active_queries/{id}", delete(active::cancel_any).layer(from_fn(access::require_all_tenants)))
+        .route("/tenants", get(tenants::list).layer(from_fn(access::require_all_tenants)))
         .layer(from_fn(access::require_admin))
 }

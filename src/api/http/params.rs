@@ -7,6 +7,7 @@
 //! the other handlers).
 
 use std::num::IntErrorKind;
+use std::ops::RangeInclusive;
 
 use axum::body::{Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
@@ -137,6 +138,25 @@ impl Params {
             Ok(n) => usize::try_from(n).map_err(|_| ApiError::parameter("limit", "limit must be non-negative")),
             Err(e) => Err(ApiError::parameter("limit", strconv_error("Atoi", text, e.kind()))),
         }
+    }
+
+    /// Parses a whole number within `range`.
+    pub(super) fn number_within(&self, name: &str, range: RangeInclusive<usize>) -> Result<Option<usize>, ApiError> {
+        let Some(text) = self.get(name) else { return Ok(None) };
+        let problem = || format!("{} is not a number from {} to {}", Quoted(text), range.start(), range.end());
+        let number = text.parse().ok().filter(|number| range.contains(number));
+        number.map(Some).ok_or_else(|| ApiError::parameter(name, problem()))
+    }
+
+    /// Maps each value of `name` to the choice that it names.
+    pub(super) fn choices<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Vec<T>, ApiError> {
+        let choose = |text: &str| {
+            choices.iter().find(|(known, _)| *known == text).map(|(_, choice)| *choice).ok_or_else(|| {
+                let known: Vec<&str> = choices.iter().map(|(known, _)| *known).collect();
+                ApiError::parameter(name, format!("{} is not one of {}", Quoted(text), known.join(", ")))
+            })
+        };
+        self.all(name).filter(|text| !text.is_empty()).map(choose).collect()
     }
 
     /// Parses each `match[]` selector into a list of matchers.

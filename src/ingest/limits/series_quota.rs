@@ -26,6 +26,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::series_budget::SeriesBudgets;
 use crate::env::Clock;
+use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::registry::Shards;
 use crate::meta::Views;
 use crate::model::{NodeId, TenantId};
@@ -254,10 +255,14 @@ impl SeriesQuotas {
         join_all(polls).await.into_iter().flatten().collect()
     }
 
+    /// The replicas whose series this node counts: the leaders of the newest epoch.
+    pub(super) fn led_replicas(&self) -> Vec<Arc<Shard>> {
+        let newest = self.views.current().shard_map.epoch;
+        self.shards.all().iter().filter(|shard| shard.epoch == newest && shard.group.is_leader()).cloned().collect()
+    }
+
     fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
-        let (newest, all) = (self.views.current().shard_map.epoch, self.shards.all());
-        let led_replicas: Vec<_> =
-            all.iter().filter(|shard| shard.epoch == newest && shard.group.is_leader()).collect();
+        let led_replicas = self.led_replicas();
         let in_heads = || led_replicas.iter().map(|shard| shard.state.read().head.active_series(tenant)).sum();
         let (active, accounted) = self.budgets.of(tenant).count(in_heads);
         let led_shards =

@@ -1,0 +1,106 @@
+//! Tenants with their limits and their use of them.
+//!
+//! *Invariants:* the limits are those of the node that responds; the use is that of the whole cluster.
+//!
+//! *Not here:* measuring the use (`tenant_survey`), changing limits (`overrides` in the configuration file).
+
+use axum::extract::State;
+use axum::response::Response;
+use serde::Serialize;
+use serde_json::{Value, json};
+
+use super::App;
+use super::params::Params;
+use super::reply::{ApiError, success};
+use super::tenant::Tenant;
+use super::tenant_survey::{TenantSurvey, TenantUse, name_filter};
+use crate::config::Limits;
+use crate::model::TenantId;
+
+const DEFAULT_LIMIT: usize = 100;
+const MAX_LIMIT: usize = 1000;
+
+#[derive(Clone, Copy)]
+enum Order {
+    Utilisation,
+    Series,
+    Name,
+}
+
+const SORT_ORDERS: [(&str, Order); 3] =
+    [("utilisation", Order::Utilisation), ("series", Order::Series), ("name", Order::Name)];
+
+/// A limit beside its use.
+#[derive(Serialize)]
+struct LimitUse {
+    name: &'static str,
+    /// `None` if it is not measured.
+    used: Option<f64>,
+    /// `None` means unlimited.
+    limit: Option<f64>,
+}
+
+/// `GET /api/v1/status/tenant`.
+pub(super) async fn own(State(app): State<App>, Tenant(tenant): Tenant) -> Response {
+    let mut survey = TenantSurvey::take(&app, Some(&tenant)).await;
+    let mut description = describe(&app, &tenant, &survey.tenants.remove(&tenant).unwrap_or_default());
+    description["complete"] = survey.is_complete.into();
+    success(&description)
+}
+
+/// `GET /api/v1/admin/tenants`.
+pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
+    let order = params.choices("sort", &SORT_ORDERS)?.first().copied().unwrap_or(Order::Utilisation);
+    let limit = params.number_within("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT);
+    let offset = params.number_within("offset", 0..=u32::MAX as usize)?.unwrap_or(0);
+    let (survey, is_match) = (TenantSurvey::take(&app, None).await, name_filter(&params));
+    let sort_key = |tenant: &TenantId, used: &TenantUse| match order {
+        Order::Utilisation => utilisation(&usage(&app.ingest.config.limits_of(tenant), used)),
+        Order::Series => used.active_series as f64,
+        Order::Name => 0.0,
+    };
+    let matches = survey.tenants.iter().filter(|(tenant, _)| is_match(tenant));
+    let mut tenants: Vec<_> = matches.map(|(tenant, used)| (sort_key(tenant, used), tenant, used)).collect();
+    // The sort is stable, so equal tenants stay in the order of their names.
+    tenants.sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
+    let page = tenants.iter().skip(offset).take(limit).map(|(_, tenant, used)| describe(&app, tenant, used));
+    Ok(success(&json!({"total": tenants.len(), "complete": survey.is_complete, "tenants": page.collect::<Vec<_>>()})))
+}
+
+fn describe(app: &App, tenant: &TenantId, used: &TenantUse) -> Value {
+    let limits = app.ingest.config.limits_of(tenant);
+    let (usage, values, defaults) =
+        (usage(&limits, used), limits.values(), app.ingest.config.default_limits().values());
+    let overridden = values.iter().filter(|(name, value)| defaults.get(*name) != Some(*value)).map(|(name, _)| name);
+    json!({
+        "tenant": tenant.as_str(),
+        "utilisation": utilisation(&usage),
+        "usage": usage,
+        "limits": values,
+        "overridden": overridden.collect::<Vec<_>>(),
+    })
+}
+
+fn usage(limits: &Limits, used: &TenantUse) -> [LimitUse; 5] {
+    let count = |name, used: u64, limit: u64| LimitUse {
+        name,
+        used: Some(used as f64),
+        limit: (limit > 0).then_some(limit as f64),
+    };
+    let rate = |name, used: f64, limit: f64| {
+        let is_limited = limit > 0.0;
+        LimitUse { name, used: is_limited.then_some(used), limit: is_limited.then_some(limit) }
+    };
+    [
+        count("max_global_series_per_user", used.active_series, limits.max_global_series_per_user),
+        rate("ingestion_rate", used.samples_per_second, limits.ingestion_rate),
+        rate("request_rate", used.requests_per_second, limits.request_rate),
+        count("ruler_max_rule_groups_per_tenant", used.rule_groups, limits.ruler_max_rule_groups_per_tenant),
+        count("ruler_max_rules_per_rule_group", used.rules_in_largest_group, limits.ruler_max_rules_per_rule_group),
+    ]
+}
+
+/// The highest share of a limit that is in use.
+fn utilisation(usage: &[LimitUse]) -> f64 {
+    usage.iter().filter_map(|entry| Some(entry.used? / entry.limit?)).fold(0.0, f64::max)
+}

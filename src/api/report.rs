@@ -1,0 +1,46 @@
+//! The report of a node about itself, for its own cluster status and for that of other nodes.
+//!
+//! *Invariants:* a value that cannot be read is absent, never zero.
+//!
+//! *Not here:* collecting the reports (`http::cluster_reports`).
+
+use crate::config::container;
+use crate::env::disk::DiskSpace;
+use crate::env::work::run_blocking;
+use crate::ingest::Ingest;
+use crate::proto::v1::{LedGroup, NodeReport};
+use crate::raft::{Group, Host};
+use crate::telemetry::ProcessUsage;
+
+pub(super) async fn node_report(host: &Host, ingest: &Ingest) -> NodeReport {
+    let data_dir = ingest.config.data_dir.clone();
+    let read_system = move || {
+        let (process, disk) = (ProcessUsage::read(), DiskSpace::of(&data_dir));
+        NodeReport {
+            cpu_seconds: process.cpu_seconds,
+            cores: std::thread::available_parallelism().ok().map(|cores| cores.get() as u64),
+            load1: process.machine_load1,
+            memory_bytes: process.resident_bytes,
+            memory_limit_bytes: container::memory_limit().into_iter().chain(process.machine_memory_bytes).min(),
+            disk_bytes: disk.map(|disk| disk.total_bytes),
+            disk_free_bytes: disk.map(|disk| disk.free_bytes),
+            ..NodeReport::default()
+        }
+    };
+    // The task fails only when the runtime shuts down.
+    let system = run_blocking(read_system).await.unwrap_or_default();
+    let describe = |group: &Group| LedGroup {
+        group: group.id().0,
+        voting_nodes: group.members().voters.values().map(|node| node.0).collect(),
+    };
+    NodeReport {
+        // A node creates its clock when it starts.
+        uptime_seconds: ingest.clock.monotonic().as_secs_f64(),
+        head_bytes: ingest.metrics.head_bytes.get().unsigned_abs(),
+        head_limit_bytes: ingest.config.head.max_memory_bytes.0,
+        log_bytes: host.log_bytes(),
+        led_groups: host.groups().iter().filter(|group| group.is_leader()).map(describe).collect(),
+        snapshots: host.snapshots_in_transit(),
+        ..system
+    }
+}

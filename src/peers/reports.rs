@@ -1,0 +1,32 @@
+//! Requests for the figures that status pages show of other nodes. Nodes of earlier releases refuse them.
+
+use std::time::Duration;
+
+use super::{PeerError, Peers, unexpected_response};
+use crate::model::NodeId;
+use crate::proto::v1::{
+    NodeReport, NodeReportRequest, RequestPayload, ResponsePayload, TenantLoadReply, TenantLoadRequest,
+};
+
+impl Peers {
+    /// Fetches the resources of `node` and the groups that it leads.
+    pub async fn node_report(&self, node: NodeId, timeout: Duration) -> Result<NodeReport, PeerError> {
+        match self.call(node, RequestPayload::NodeReport(NodeReportRequest {}), timeout).await?.payload {
+            Some(ResponsePayload::NodeReport(report)) => Ok(report),
+            _ => Err(unexpected_response(node)),
+        }
+    }
+
+    /// Fetches the active series and the write rates of tenants on `node`.
+    pub async fn tenant_load(
+        &self,
+        node: NodeId,
+        request: TenantLoadRequest,
+        timeout: Duration,
+    ) -> Result<TenantLoadReply, PeerError> {
+        match self.call(node, RequestPayload::TenantLoad(request), timeout).await?.payload {
+            Some(ResponsePayload::TenantLoad(reply)) => Ok(reply),
+            _ => Err(unexpected_response(node)),
+        }
+    }
+}
