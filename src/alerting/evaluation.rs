@@ -25,7 +25,7 @@ use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
 use crate::query::batch::TimedResult;
-use crate::query::{Queries, QueryBatch, QueryError, QueryRequest};
+use crate::query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
 use crate::rules::alert::{AlertState, AlertTimes, AlertTiming, Alerts, advance, alert_series};
 use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
 use crate::rules::result::{RuleSample, rule_samples, to_template_result};
@@ -46,13 +46,16 @@ pub trait RuleQuerier: Send + Sync {
     fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>>;
 }
 
+/// The caller of rules' queries in the lists of queries.
+const CALLER: &str = "ruler";
+
 impl RuleQuerier for Queries {
     fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
-        async { Ok(self.run(request).await?.result.value) }.boxed()
+        with_caller(CALLER.into(), async { Ok(self.run(request).await?.result.value) }).boxed()
     }
 
     fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
-        self.run_batch(query_batch).boxed()
+        with_caller(CALLER.into(), self.run_batch(query_batch)).boxed()
     }
 }
 

@@ -24,6 +24,15 @@ use crate::store::FetchStats;
 /// Low bits of an id that count queries; the bits above hold the process start time in milliseconds.
 const COUNTER_BITS: u32 = 20;
 
+tokio::task_local! {
+    static CALLER: Arc<str>;
+}
+
+/// Runs `future` and attributes the queries that it starts to `caller`.
+pub fn with_caller<F: Future>(caller: Arc<str>, future: F) -> impl Future<Output = F::Output> {
+    CALLER.scope(caller, future)
+}
+
 /// Identifies a query; sixteen hexadecimal digits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct QueryId(u64);
@@ -114,6 +123,8 @@ pub struct QueryCost {
 pub struct ActiveQuery {
     pub id: QueryId,
     pub job: QueryJob,
+    /// The user, client address or component that started the query; see [`with_caller`].
+    pub caller: Option<Arc<str>>,
     /// Arrival time in Unix milliseconds.
     pub since_ms: i64,
     /// Arrival time on the monotonic clock.
@@ -182,6 +193,7 @@ impl ActiveQueries {
         let active = Arc::new(ActiveQuery {
             id,
             job,
+            caller: CALLER.try_with(Arc::clone).ok(),
             since_ms,
             since,
             budget: Arc::new(make_budget(cancel.clone())),

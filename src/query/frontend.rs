@@ -35,6 +35,7 @@ use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
 use super::slow::SlowLog;
 use super::source::{TenantSource, unless_cancelled};
+use super::top::TopQueries;
 use crate::config::{self, Feature, Features};
 use crate::env::Clock;
 use crate::error::{Error, Kind};
@@ -154,6 +155,7 @@ pub struct Queries {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) metrics: Metrics,
     pub(super) slow: SlowLog,
+    pub(crate) top: TopQueries,
     results_cache: Option<Arc<ResultsCache>>,
 }
 
@@ -203,6 +205,7 @@ impl Queries {
             clock,
             metrics,
             slow,
+            top: TopQueries::default(),
             results_cache,
         }
     }

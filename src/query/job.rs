@@ -149,6 +149,7 @@ impl JobRecorder<'_> {
         let elapsed = self.queries.clock.monotonic().saturating_sub(self.active.since);
         self.queries.metrics.record_finished(self.active, elapsed, matches!(outcome, JobOutcome::Succeeded));
         self.queries.slow.record(self.active, elapsed, outcome);
+        self.queries.top.record(self.active, elapsed, outcome, self.queries.clock.now_ms());
     }
 }
 

@@ -53,8 +53,9 @@ pub(crate) mod statistics;
 pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
+pub(crate) mod top;
 
-pub use active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind};
+pub use active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind, with_caller};
 pub use batch::QueryBatch;
 pub use error::QueryError;
 pub use frontend::{Queries, QueryOptions, QueryOutput, QueryRequest, parse_options};

@@ -69,7 +69,7 @@ impl SlowLog {
 }
 
 /// Truncates `text` to the limit, at a character boundary.
-fn truncate_text(text: &str) -> &str {
+pub(super) fn truncate_text(text: &str) -> &str {
     &text[..text.floor_char_boundary(MAX_TEXT_BYTES)]
 }
 

@@ -18,9 +18,11 @@ mod reading;
 mod requests;
 mod retention;
 mod rollups;
+mod session;
 mod small_tenants;
 mod tenant_limits;
 mod tenants;
+mod top_queries;
 mod ui;
 mod writing;
 

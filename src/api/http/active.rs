@@ -53,21 +53,17 @@ fn cancel_query(app: &App, id: &str, tenant: Option<&TenantId>) -> Result<Respon
 }
 
 fn describe(app: &App, active: &ActiveQuery) -> Value {
-    let seconds = |ms: i64| ms as f64 / 1000.0;
-    let (start, end, step) = match active.job.times {
-        Some(Times::Instant(t)) => (Some(t), Some(t), None),
-        Some(Times::Range(StepGrid { start, end, step })) => (Some(start), Some(end), Some(step)),
-        None => (None, None, None),
-    };
+    let [start, end, step] = range_of(active.job.times);
     let fetched = active.fetched.totals();
     json!({
         "id": active.id.to_string(),
         "tenant": active.job.tenant.as_str(),
+        "caller": active.caller,
         "kind": active.job.kind.as_str(),
         "query": active.job.text,
-        "start": start.map(seconds),
-        "end": end.map(seconds),
-        "step": step.map(seconds),
+        "start": start,
+        "end": end,
+        "step": step,
         "since": seconds(active.since_ms),
         "age": app.queries.monotonic().saturating_sub(active.since).as_secs_f64(),
         "heldBytes": active.budget.held(),
@@ -76,4 +72,18 @@ fn describe(app: &App, active: &ActiveQuery) -> Value {
         "bucketRequests": fetched.requests,
         "cacheHits": fetched.cache_hits,
     })
+}
+
+/// The start, end and step of a query in seconds, as far as it has them.
+pub(super) fn range_of(times: Option<Times>) -> [Option<f64>; 3] {
+    let range = match times {
+        Some(Times::Instant(t)) => [Some(t), Some(t), None],
+        Some(Times::Range(StepGrid { start, end, step })) => [Some(start), Some(end), Some(step)],
+        None => [None; 3],
+    };
+    range.map(|ms| ms.map(seconds))
+}
+
+pub(super) fn seconds(ms: i64) -> f64 {
+    ms as f64 / 1000.0
 }

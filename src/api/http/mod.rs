@@ -47,6 +47,7 @@ mod rules;
 mod search;
 mod self_metrics;
 mod server;
+mod session;
 mod startup;
 mod stats;
 mod status;
@@ -55,6 +56,7 @@ mod tenant;
 mod tenant_survey;
 mod tenants;
 mod times;
+mod top_queries;
 mod ui;
 mod write;
 
@@ -139,6 +141,7 @@ pub fn router(app: App) -> Router {
         .route("/config", get(status::config_file).layer(from_fn(access::require_all_tenants)))
         .route("/federate", get(federate::federate))
         .route("/prometheus/federate", get(federate::federate))
+        .layer(from_fn_with_state(Arc::clone(&app), session::attribute_queries))
         // Stronger compression costs more time than it saves on the network.
         .layer(CompressionLayer::new().quality(CompressionLevel::Fastest))
         .layer(from_fn(access::require_read));
@@ -231,6 +234,8 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/self_metrics", get(self_metrics::self_metrics))
         .route("/status/active_queries", get(active::list))
         .route("/status/active_queries/{id}", delete(active::cancel))
+        .route("/status/top_queries", get(top_queries::list))
+        .route("/status/session", get(session::session))
         .route("/status/tenant", get(tenants::own))
         .route("/rules", get(rules::rules))
         .route("/alerts", get(rules::alerts))
@@ -250,6 +255,7 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/read", post(read::read))
         .method_not_allowed_fallback(paths::method_not_allowed)
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
+        .layer(from_fn_with_state(Arc::clone(app), session::attribute_queries))
         .layer(CompressionLayer::new())
         .layer(from_fn_with_state(Arc::clone(app), cors::cors))
 }
@@ -281,6 +287,7 @@ fn admin_routes() -> Router<App> {
         .route("/cluster/flush", post(cluster_flush::flush))
         .route("/active_queries", get(active::list_all).layer(from_fn(access::require_all_tenants)))
         .route("/active_queries/{id}", delete(active::cancel_any).layer(from_fn(access::require_all_tenants)))
+        .route("/top_queries", get(top_queries::list_all).layer(from_fn(access::require_all_tenants)))
         .route("/tenants", get(tenants::list).layer(from_fn(access::require_all_tenants)))
         .layer(from_fn(access::require_admin))
 }

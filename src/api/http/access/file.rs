@@ -43,7 +43,7 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
+    pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
     /// The role's name in the file.
     pub(crate) fn as_str(self) -> &'static str {

@@ -1,0 +1,232 @@
+//! The cost of this node's finished queries over the last day, summed by tenant, kind and text.
+//!
+//! *Terms:* a *period* is one clock hour.
+//!
+//! *Invariants:* a period holds at most [`PERIOD_BYTES`]. A full period keeps the queries that rank highest within
+//! their tenant by any [`Figure`], so one tenant's flood of queries does not displace those of another.
+//!
+//! *Not here:* running queries (`query::active`), the slow-query log (`query::slow`).
+
+use std::cmp::Reverse;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::active::{ActiveQuery, JobOutcome, QueryKind};
+use super::slow::truncate_text;
+use crate::model::TenantId;
+use crate::model::time::{DAY_MS, HOUR_MS};
+use crate::promql::exec::Times;
+
+/// How long finished queries are kept.
+pub(crate) const HISTORY_MS: i64 = DAY_MS;
+const PERIOD_BYTES: usize = 1 << 20;
+/// Upper bound of an entry's memory apart from its text: the map's node, the tenant, the caller and the error.
+const ENTRY_BYTES: usize = 1024;
+const MAX_ERROR_BYTES: usize = 256;
+
+/// A measure of cost.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Figure {
+    TotalTime,
+    MaxTime,
+    PeakBytes,
+    Samples,
+    Count,
+    Failures,
+}
+
+/// The runs of one query.
+#[derive(Debug, Clone)]
+pub(crate) struct QueryTotals {
+    pub tenant: TenantId,
+    pub kind: QueryKind,
+    pub text: Arc<str>,
+    /// Whether `text` is only the beginning of the query.
+    pub is_truncated: bool,
+    pub count: u64,
+    /// Runs that failed or that the caller abandoned.
+    pub failures: u64,
+    pub total_time: Duration,
+    pub max_time: Duration,
+    pub peak_bytes: u64,
+    pub samples: u64,
+    pub bucket_bytes: u64,
+    /// Arrival of the run that ended last, in Unix milliseconds.
+    pub last_run_ms: i64,
+    pub last_caller: Option<Arc<str>>,
+    pub last_times: Option<Times>,
+    /// The error of the last run that failed.
+    pub last_error: Option<Arc<str>>,
+}
+
+/// The queries of some periods.
+pub(crate) struct QueryHistory {
+    /// Start of the first period, in Unix milliseconds.
+    pub start_ms: i64,
+    /// Whether no query was dropped to make room.
+    pub is_complete: bool,
+    pub queries: Vec<QueryTotals>,
+}
+
+/// The periods, oldest first. They are copied on write, so that readers need not hold the lock.
+#[derive(Default)]
+pub(crate) struct TopQueries(Mutex<VecDeque<Arc<Period>>>);
+
+/// The tenant, the kind and the hash of the whole text.
+type QueryKey = (TenantId, &'static str, u64);
+
+#[derive(Clone, Default)]
+struct Period {
+    start_ms: i64,
+    queries: BTreeMap<QueryKey, QueryTotals>,
+    bytes: usize,
+    has_dropped: bool,
+}
+
+impl TopQueries {
+    /// Adds a query that ended at `now_ms`.
+    pub(super) fn record(&self, active: &ActiveQuery, elapsed: Duration, outcome: JobOutcome<'_>, now_ms: i64) {
+        let job = &active.job;
+        // The node that sent a fragment records the whole query.
+        if job.kind == QueryKind::Fragment {
+            return;
+        }
+        let key = (job.tenant.clone(), job.kind.as_str(), xxh3_64(job.text.as_bytes()));
+        let (run, start_ms) = (QueryTotals::of_run(active, elapsed, outcome), period_start(now_ms));
+        let mut periods = self.0.lock();
+        if periods.back().is_none_or(|newest| newest.start_ms < start_ms) {
+            periods.retain(|period| period.start_ms >= start_ms - HISTORY_MS);
+            periods.push_back(Arc::new(Period { start_ms, ..Period::default() }));
+        }
+        if let Some(newest) = periods.back_mut() {
+            Arc::make_mut(newest).add(key, run);
+        }
+    }
+
+    /// Sums the periods from the one that contains `since_ms` on, optionally for one tenant only.
+    pub(crate) fn since(&self, since_ms: i64, tenant: Option<&TenantId>) -> QueryHistory {
+        let start_ms = period_start(since_ms);
+        let periods: Vec<_> = self.0.lock().iter().filter(|period| period.start_ms >= start_ms).cloned().collect();
+        let mut merged: BTreeMap<&QueryKey, QueryTotals> = BTreeMap::new();
+        let all = periods.iter().flat_map(|period| &period.queries);
+        for (key, totals) in all.filter(|(_, totals)| tenant.is_none_or(|tenant| totals.tenant == *tenant)) {
+            merged.entry(key).and_modify(|earlier| earlier.add(totals.clone())).or_insert_with(|| totals.clone());
+        }
+        let is_complete = periods.iter().all(|period| !period.has_dropped);
+        QueryHistory { start_ms, is_complete, queries: merged.into_values().collect() }
+    }
+
+    /// A number that changes when a query of the tenant ends.
+    pub(crate) fn version(&self, tenant: &TenantId) -> u64 {
+        let periods = self.0.lock();
+        let Some(newest) = periods.back() else { return 0 };
+        let from_tenant = newest.queries.range((tenant.clone(), "", 0)..).map(|(_, totals)| totals);
+        from_tenant.take_while(|totals| totals.tenant == *tenant).map(|totals| totals.count).sum()
+    }
+}
+
+fn period_start(ms: i64) -> i64 {
+    ms - ms.rem_euclid(HOUR_MS)
+}
+
+impl Period {
+    fn add(&mut self, key: QueryKey, run: QueryTotals) {
+        match self.queries.entry(key) {
+            Entry::Occupied(entry) => entry.into_mut().add(run),
+            Entry::Vacant(entry) => self.bytes += entry.insert(run).bytes(),
+        }
+        if self.bytes > PERIOD_BYTES {
+            self.drop_cheapest();
+        }
+    }
+
+    /// Frees half of the period's memory, so that the sorting is rare.
+    fn drop_cheapest(&mut self) {
+        // Each query has its best rank within its tenant. Total time breaks ties.
+        let mut ranked: Vec<_> = std::mem::take(&mut self.queries).into_iter().map(|q| (usize::MAX, q)).collect();
+        for of_tenant in ranked.chunk_by_mut(|(_, (_, a)), (_, (_, b))| a.tenant == b.tenant) {
+            for figure in Figure::ALL {
+                of_tenant.sort_by_key(|(_, (_, totals))| Reverse((totals.figure(figure), totals.total_time)));
+                of_tenant.iter_mut().enumerate().for_each(|(rank, (best, _))| *best = rank.min(*best));
+            }
+        }
+        ranked.sort_by_key(|(best, (_, totals))| (*best, Reverse(totals.total_time)));
+        (self.bytes, self.has_dropped) = (0, true);
+        for (_, (key, totals)) in ranked {
+            if self.bytes >= PERIOD_BYTES / 2 {
+                break;
+            }
+            self.bytes += totals.bytes();
+            self.queries.insert(key, totals);
+        }
+    }
+}
+
+impl Figure {
+    const ALL: [Self; 6] =
+        [Self::TotalTime, Self::MaxTime, Self::PeakBytes, Self::Samples, Self::Count, Self::Failures];
+}
+
+impl QueryTotals {
+    fn of_run(active: &ActiveQuery, elapsed: Duration, outcome: JobOutcome<'_>) -> Self {
+        let (job, text) = (&active.job, truncate_text(&active.job.text));
+        let error = match outcome {
+            JobOutcome::Succeeded => None,
+            JobOutcome::Failed(error) => Some(&error[..error.floor_char_boundary(MAX_ERROR_BYTES)]),
+            JobOutcome::Abandoned => Some("the caller stopped waiting"),
+        };
+        Self {
+            tenant: job.tenant.clone(),
+            kind: job.kind,
+            text: text.into(),
+            is_truncated: text.len() < job.text.len(),
+            count: 1,
+            failures: u64::from(error.is_some()),
+            total_time: elapsed,
+            max_time: elapsed,
+            peak_bytes: active.peak_bytes(),
+            samples: active.cost.lock().samples,
+            bucket_bytes: active.fetched.totals().bytes,
+            last_run_ms: active.since_ms,
+            last_caller: active.caller.clone(),
+            last_times: job.times,
+            last_error: error.map(Arc::from),
+        }
+    }
+
+    /// Adds later runs of the same query.
+    fn add(&mut self, later: Self) {
+        *self = Self {
+            count: self.count + later.count,
+            failures: self.failures + later.failures,
+            total_time: self.total_time + later.total_time,
+            max_time: self.max_time.max(later.max_time),
+            peak_bytes: self.peak_bytes.max(later.peak_bytes),
+            samples: self.samples + later.samples,
+            bucket_bytes: self.bucket_bytes + later.bucket_bytes,
+            last_error: later.last_error.or(self.last_error.take()),
+            ..later
+        };
+    }
+
+    /// The value of a figure, for comparing queries.
+    pub(crate) fn figure(&self, figure: Figure) -> u128 {
+        match figure {
+            Figure::TotalTime => self.total_time.as_nanos(),
+            Figure::MaxTime => self.max_time.as_nanos(),
+            Figure::PeakBytes => self.peak_bytes.into(),
+            Figure::Samples => self.samples.into(),
+            Figure::Count => self.count.into(),
+            Figure::Failures => self.failures.into(),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        ENTRY_BYTES + self.text.len()
+    }
+}
