@@ -75,6 +75,13 @@ async fn roles_and_tenants_restrict_access() {
         (&root, "", "GET", "/api/v1/admin/active_queries", 200),
         (&owner, "a", "GET", "/api/v1/admin/active_queries", 403),
         (&owner, "a", "DELETE", "/api/v1/admin/active_queries/1", 403),
+        (&owner, "a", "GET", "/api/v1/admin/top_queries", 403),
+        (&owner, "a", "GET", "/api/v1/admin/tenants", 403),
+        (&reader, "c", "GET", "/api/v1/status/top_queries", 403),
+        (&reader, "c", "GET", "/api/v1/status/tenant", 403),
+        (&reader, "c", "GET", "/api/v1/status/session", 403),
+        (&reader, "c", "GET", "/api/v1/events", 403),
+        (&reader, "a", "GET", "/api/v1/events?topic=cluster", 403),
         (&former, "a", "GET", query, 403),
         (&former, "a", "POST", write, 403),
         (sender, "", "GET", query, 403),
@@ -102,6 +109,29 @@ async fn roles_and_tenants_restrict_access() {
     }
     open_paths.sort_unstable();
     assert_eq!(open_paths, ["/", "/-/healthy", "/-/ready", "/health", "/ready"]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restricted_caller_learns_only_of_its_own_tenants() {
+    let dir = tempfile::tempdir().unwrap();
+    let hash = bcrypt::hash("secret", 4).unwrap();
+    let text = format!("basic_auth_users: {{ada: '{hash}'}}\naccess: {{ada: {{tenants: [b, a], roles: [read]}}}}\n");
+    let (node, login) = (start(dir.path(), &text).await, basic("ada", "secret"));
+    let session = request_as(&node, &login, "", "GET", "/api/v1/status/session").await.json()["data"].take();
+    let fields = ["user", "roles", "allTenants", "defaultTenant", "tenants"].map(|name| &session[name]);
+    assert_eq!(serde_json::json!(fields), serde_json::json!(["ada", ["read"], false, null, ["a", "b"]]));
+
+    request_as(&node, &login, "a", "GET", "/api/v1/query?query=1").await;
+    let top = request_as(&node, &login, "a", "GET", "/api/v1/status/top_queries").await.json();
+    assert_eq!(top["data"]["queries"][0]["caller"], "ada");
+
+    let request = node.client.get(format!("{}/api/v1/events", node.url)).header(AUTHORIZATION, login);
+    let events = request.header("X-Scope-OrgID", "a").send().await.unwrap();
+    let mut events = crate::events::EventStream::of(events);
+    for topic in ["alerts", "rules", "queries"] {
+        assert_eq!(events.next().await.unwrap().0, topic);
+    }
     node.stop().await;
 }
 

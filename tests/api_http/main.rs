@@ -9,6 +9,7 @@ mod cluster;
 mod connections;
 mod deleting;
 mod discovery;
+mod events;
 mod federation;
 mod lateness;
 mod limits;

@@ -28,6 +28,7 @@ async fn an_active_query_is_listed_for_its_tenant_and_cancelled_by_id() {
     assert_eq!((active["query"].as_str(), active["tenant"].as_str()), (Some(query.as_str()), Some("anonymous")));
     assert_eq!((&active["kind"], &active["end"], &active["step"]), (&"range".into(), &1e4.into(), &1.0.into()));
     assert!(active["age"].as_f64().unwrap() >= 0.0 && active["peakBytes"].is_u64(), "{active}");
+    assert_eq!(active["caller"], "127.0.0.1");
     let id = active["id"].as_str().unwrap();
 
     let others = node.api_get_as(Some("other"), "status/active_queries", &[]).await.json();
@@ -184,11 +185,17 @@ async fn every_openapi_operation_returns_a_documented_status() {
     assert_eq!(newer.body, reply.body.replacen("3.1.0", "3.2.0", 1));
     assert_eq!(node.get("/api/v1/openapi.yaml?openapi_version=2").await.status, 400);
 
+    let client = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build().unwrap();
     for (path, methods) in document["paths"].as_object().unwrap() {
         for (method, operation) in methods.as_object().unwrap() {
             let url = format!("{}{}", node.url, path.replace("{name}", "job").replace("{id}", "none"));
-            let request = node.client.request(method.to_uppercase().parse().unwrap(), url);
-            let reply = Reply::of(request.send().await.unwrap()).await;
+            let response = client.request(method.to_uppercase().parse().unwrap(), url).send().await.unwrap();
+            if response.headers().get("content-type").is_some_and(|value| value == "text/event-stream") {
+                // The body does not end.
+                assert!(operation["responses"][response.status().as_str()]["content"]["text/event-stream"].is_object());
+                continue;
+            }
+            let reply = Reply::of(response).await;
             assert!(reply.status != 405 && !reply.body.contains("page not found"), "{method} {path}: {reply:?}");
             let documented_response = &operation["responses"][reply.status.to_string()];
             let is_success = (200..300).contains(&reply.status);

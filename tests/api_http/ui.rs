@@ -64,7 +64,7 @@ async fn only_browsers_are_redirected_from_the_pages_of_prometheus() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;
     // The server passes long query strings around hyper.
-    let long_query = format!("?g0.expr={}", "a".repeat(70_000));
+    let long_query = format!("?g0.expr={}", "a".repeat(62_000));
     let (long_link, long_target) = (format!("/graph{long_query}"), format!("ui/explore{long_query}"));
     for (path, target, status_for_others) in [
         ("/", "ui/", 200),

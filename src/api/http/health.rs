@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{Html, IntoResponse, Response};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::App;
 use super::reply::ApiError;
@@ -22,6 +23,7 @@ use crate::telemetry::Exposition;
 pub struct Readiness {
     phase: AtomicU8,
     isolated: AtomicBool,
+    stopping: CancellationToken,
 }
 
 /// Distinguishes a stopping node from a starting one, as in Prometheus.
@@ -40,6 +42,12 @@ impl Readiness {
     /// Marks the node as stopping, so that load balancers route around it.
     pub fn set_stopping(&self) {
         self.phase.store(STOPPING, Ordering::Release);
+        self.stopping.cancel();
+    }
+
+    /// Resolves once the node is stopping.
+    pub(super) fn stopping(&self) -> WaitForCancellationFutureOwned {
+        self.stopping.clone().cancelled_owned()
     }
 
     /// Records whether all other nodes are unreachable: without a majority nothing can be acknowledged or read.

@@ -28,6 +28,7 @@ mod cluster_reports;
 mod cors;
 mod deletes;
 mod dumps;
+mod events;
 mod exemplars;
 mod federate;
 mod form;
@@ -100,6 +101,8 @@ pub struct AppState {
     pub admin: bool,
     /// Limits the concurrent requests to the import paths to [`MAX_CONCURRENT_IMPORTS`].
     pub import_permits: Arc<tokio::sync::Semaphore>,
+    /// Limits the open event streams to [`MAX_EVENT_STREAMS`].
+    pub event_permits: Arc<tokio::sync::Semaphore>,
 }
 
 /// Process details for `status/runtimeinfo`.
@@ -116,6 +119,7 @@ pub type App = Arc<AppState>;
 
 pub use access::{WebConfig, WebError};
 pub use dumps::MAX_CONCURRENT_IMPORTS;
+pub use events::MAX_EVENT_STREAMS;
 pub use health::Readiness;
 pub(crate) use json::query_data;
 pub use ruler::RulerHandles;
@@ -237,6 +241,7 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/top_queries", get(top_queries::list))
         .route("/status/session", get(session::session))
         .route("/status/tenant", get(tenants::own))
+        .route("/events", get(events::events))
         .route("/rules", get(rules::rules))
         .route("/alerts", get(rules::alerts))
         .route("/alertmanagers", get(rules::alertmanagers))

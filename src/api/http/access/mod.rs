@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use tokio_rustls::TlsAcceptor;
@@ -196,12 +196,20 @@ pub(super) async fn require_admin(request: Request, next: Next) -> Response {
 
 /// Rejects callers restricted to tenants, for routes that expose node-wide data.
 pub(super) async fn require_all_tenants(request: Request, next: Next) -> Response {
-    match request.extensions().get::<Arc<Caller>>() {
+    match check_all_tenants(request.extensions()) {
+        Ok(()) => next.run(request).await,
+        Err(e) => e.into_response(),
+    }
+}
+
+/// Fails if the caller of a request is restricted to tenants.
+pub(super) fn check_all_tenants(request: &Extensions) -> Result<(), ApiError> {
+    match request.get::<Arc<Caller>>() {
         Some(caller) if !caller.tenants.is_empty() => {
             let message = format!("{:?} may only access its own tenants (web configuration file)", caller.name);
-            ApiError::new(ErrorType::Forbidden, message).into_response()
+            Err(ApiError::new(ErrorType::Forbidden, message))
         }
-        _ => next.run(request).await,
+        _ => Ok(()),
     }
 }
 
