@@ -1,11 +1,13 @@
-//! Generates `docs/configuration.md` from the setting definitions.
+//! Generates `docs/configuration.md`, the help of flags and the API's list of settings from the setting definitions.
 //!
 //! *Invariants:* the page matches the code; `tests/settings.rs` compares it with the committed file.
 
 use std::fmt::Write;
 
+use serde::Serialize;
+
 use super::section::SettingsSection;
-use super::{Config, flag_name};
+use super::{Config, LoadedConfig, flag_name, values_of};
 
 const PAGE_HEADER: &str = "\
 # Configuration
@@ -94,6 +96,32 @@ pub fn flags() -> Vec<(String, String, String)> {
         flags.push((setting.key.clone(), flag_name(&setting.key), format!("{}{default}", one_line(setting.doc))));
     });
     flags
+}
+
+/// A setting in effect. Values are written as in a configuration file.
+#[derive(Debug, Serialize)]
+pub struct SettingDescription {
+    pub key: String,
+    pub value: String,
+    pub default: String,
+    /// The file line, variable or flag that set the value.
+    pub origin: Option<String>,
+    pub help: String,
+}
+
+/// Describes the settings in definition order. Structured settings are left out, because they may hold secrets.
+pub(super) fn describe(loaded: &LoadedConfig) -> Vec<SettingDescription> {
+    let (mut descriptions, mut defaults) = (Vec::new(), values_of(&mut Config::default()));
+    loaded.config.clone().visit("", &mut |setting| {
+        descriptions.push(SettingDescription {
+            value: setting.value.show(),
+            default: defaults.remove(&setting.key).unwrap_or_default(),
+            origin: loaded.origins.get(&setting.key).map(ToString::to_string),
+            help: one_line(setting.doc),
+            key: setting.key,
+        });
+    });
+    descriptions
 }
 
 fn one_line(doc: &str) -> String {

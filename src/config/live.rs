@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 
+use super::docs::{self, SettingDescription};
 use super::yaml::scalar;
 use super::{Config, Error, Limits, LoadedConfig, LogLevel, values_of};
 use crate::model::TenantId;
@@ -102,6 +103,11 @@ impl LiveConfig {
             }
         }
         yaml
+    }
+
+    /// Describes the effective settings, with their defaults and origins.
+    pub fn describe(&self) -> Vec<SettingDescription> {
+        docs::describe(&self.0.current.load().loaded)
     }
 
     /// Returns the effective settings by flag name.

@@ -67,6 +67,7 @@ async fn roles_and_tenants_restrict_access() {
         (&reader, "", "GET", query, 403),
         (&reader, "a", "GET", "/metrics", 403),
         (&reader, "a", "GET", "/prometheus/api/v1/status/config", 403),
+        (&reader, "a", "GET", "/api/v1/status/settings", 403),
         (&reader, "a", "POST", write, 403),
         (&reader, "a", "POST", "/prometheus/config/v1/rules/n", 403),
         (&reader, "a", "POST", "/api/v1//admin/flush", 403),

@@ -62,6 +62,19 @@ async fn admin_endpoints_are_served_only_when_enabled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settings_are_listed_with_their_defaults() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[("query.timeout", "1m")], &[]).await;
+    let settings = get_data(&node, "status/settings").await["settings"].take();
+    let settings = settings.as_array().unwrap();
+    let timeout = settings.iter().find(|setting| setting["key"] == "query.timeout").unwrap();
+    assert_eq!((&timeout["value"], &timeout["default"]), (&"1m".into(), &"2m".into()));
+    assert_eq!(timeout["help"], "Maximum duration of a query; a request may set a shorter timeout.");
+    assert_eq!(settings.len(), get_data(&node, "status/flags").await.as_object().unwrap().len());
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn look_ups_respect_the_query_memory_limit() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(dir.path(), &[("query.max_bytes", "1MiB")], &[]).await;

@@ -230,6 +230,7 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/buildinfo", get(status::buildinfo))
         .route("/status/config", get(status::config).layer(from_fn(access::require_all_tenants)))
         .route("/status/flags", get(status::flags).layer(from_fn(access::require_all_tenants)))
+        .route("/status/settings", get(status::settings).layer(from_fn(access::require_all_tenants)))
         .route("/status/runtimeinfo", get(status::runtimeinfo))
         .route("/status/walreplay", get(status::walreplay))
         .route("/status/ha_tracker", get(status::ha_tracker))

@@ -398,6 +398,8 @@ paths:
     get: {tags: [status], operationId: status_config, summary: 'The configuration in effect, without secrets, as YAML', responses: *object_replies}
   /api/v1/status/flags:
     get: {tags: [status], operationId: status_flags, summary: The configuration in effect as flags, responses: *object_replies}
+  /api/v1/status/settings:
+    get: {tags: [status], operationId: status_settings, summary: 'Each setting in effect with its default, origin and explanation', responses: *object_replies}
   /api/v1/status/runtimeinfo:
     get: {tags: [status], operationId: status_runtimeinfo, summary: Runtime information, responses: *object_replies}
   /api/v1/status/ha_tracker:

@@ -82,6 +82,11 @@ pub(super) async fn config_file(State(app): State<App>) -> Response {
     ([(CONTENT_TYPE, "text/plain; charset=utf-8")], yaml).into_response()
 }
 
+/// `GET /api/v1/status/settings`.
+pub(super) async fn settings(State(app): State<App>) -> Response {
+    success(&json!({ "settings": app.ingest.config.describe() }))
+}
+
 /// `GET /api/v1/status/flags`.
 pub(super) async fn flags(State(app): State<App>) -> Response {
     success(&app.ingest.config.to_flags())
