@@ -30,6 +30,15 @@ pub enum AlertEvent {
     Delivery(Delivery),
 }
 
+impl AlertEvent {
+    /// The time of the event, in milliseconds.
+    pub(crate) fn at(&self) -> i64 {
+        match self {
+            Self::Changed { at, .. } | Self::Delivery(Delivery { at, .. }) => *at,
+        }
+    }
+}
+
 /// An attempt to send alerts to an Alertmanager.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
@@ -68,8 +77,13 @@ impl AlertLog {
         self.0.iter()
     }
 
+    /// Whether older events may have been dropped.
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.len() >= MAX_EVENTS
+    }
+
     pub(super) fn push(&mut self, event: AlertEvent) {
-        if self.0.len() >= MAX_EVENTS {
+        if self.is_full() {
             self.0.pop_front();
         }
         self.0.push_back(event);

@@ -414,7 +414,7 @@ impl QueryEvaluator<'_> {
 }
 
 /// Fails if the range exceeds `max_total_query_length`.
-pub(super) fn check_length(limits: &config::Limits, start: i64, end: i64) -> Result<(), Error> {
+pub(crate) fn check_length(limits: &config::Limits, start: i64, end: i64) -> Result<(), Error> {
     let (length, max_length) = (end.saturating_sub(start), limits.max_total_query_length.as_millis() as i64);
     if max_length == 0 || length <= max_length {
         return Ok(());

@@ -66,7 +66,8 @@ impl CompiledRule {
         group.rules.iter().map(compile).collect()
     }
 
-    fn compile(group: &GroupSpec, rule: &Rule, options: ParseOptions) -> Result<Self, String> {
+    /// Compiles one rule of a group.
+    pub(crate) fn compile(group: &GroupSpec, rule: &Rule, options: ParseOptions) -> Result<Self, String> {
         let query = Arc::new(parse(&rule.expr, options).map_err(|e| e.to_string())?);
         let mut labels = group.labels.clone();
         labels.extend(rule.labels.clone());

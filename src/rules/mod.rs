@@ -21,5 +21,6 @@ pub(crate) mod result;
 pub(crate) mod schedule;
 pub(crate) mod serialize;
 pub(crate) mod template;
+pub(crate) mod trial;
 pub(crate) mod unit_test;
 pub(crate) mod yaml;

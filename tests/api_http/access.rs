@@ -83,6 +83,8 @@ async fn roles_and_tenants_restrict_access() {
         (&reader, "c", "GET", "/api/v1/status/session", 403),
         (&reader, "c", "GET", "/api/v1/events", 403),
         (&reader, "a", "GET", "/api/v1/events?topic=cluster", 403),
+        (&reader, "c", "GET", "/api/v1/alerting/alerts", 403),
+        (&reader, "c", "POST", "/api/v1/alerting/try", 403),
         (&former, "a", "GET", query, 403),
         (&former, "a", "POST", write, 403),
         (sender, "", "GET", query, 403),

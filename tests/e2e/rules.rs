@@ -20,7 +20,7 @@ use crate::support::cluster::Cluster;
 use crate::support::http::Api;
 use crate::support::node::Setup;
 use crate::support::program::Program;
-use crate::support::writer::{encode, send, send_as};
+use crate::support::writer::{Ledger, encode, send, send_as};
 use crate::support::{missing, now_ms, tool, until};
 
 /// The number of rule groups, and their evaluation interval.
@@ -495,5 +495,44 @@ async fn an_alert_resolves_if_its_rule_was_removed_while_the_node_was_stopped() 
         "{:?}",
         alertmanager.received()
     );
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_of_one_alert_shows_where_it_was_sent() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_alertmanager, address) = MockAlertmanager::start().await;
+    let rules =
+        "groups: [{name: g, interval: 1s, rules: [{alert: Early, expr: vector(1)}, {alert: Late, expr: late}]}]";
+    std::fs::write(dir.path().join("rules.yml"), rules).unwrap();
+    // The mock answers 404 below the prefix.
+    let targets = format!("static_configs: [{{targets: ['{address}']}}]");
+    let alerting = format!("alerting: {{alertmanagers: [{{{targets}}}, {{path_prefix: /wrong, {targets}}}]}}");
+    let config = dir.path().join("metrolith.yml");
+    std::fs::write(&config, format!("rule_files: ['{}']\n{alerting}", dir.path().join("rules.yml").display())).unwrap();
+    let node = Setup::new(dir.path()).flag("config", config.to_str().unwrap()).start().await;
+    let data = async |path: &str| {
+        let (_, text) = node.api.get(&format!("/api/v1/alerting/{path}")).await.ok()?;
+        Some(serde_json::from_str::<Value>(&text).ok()?["data"].take())
+    };
+    // The events of an alert, once there are at least its change and one attempt per Alertmanager.
+    let events_of = async |name: &str| {
+        let alerts = data(&format!("instances?search={name}")).await?;
+        let log = data(&format!("log?fingerprint={}", alerts["alerts"][0]["fingerprint"].as_str()?)).await?;
+        log["events"].as_array().filter(|events| events.len() >= 3).cloned()
+    };
+    let timeout = Duration::from_secs(60);
+    until("the first alert to be sent", timeout, async || events_of("Early").await).await;
+    assert!(Ledger::default().write(&node.api, "late", 0..1, now_ms()).await);
+    let late = until("the second alert to be sent", timeout, async || events_of("Late").await).await;
+
+    // The group's attempts for the first alert are not among those of the second.
+    assert_eq!((late.len(), &late[2]["state"]), (3, &"firing".into()), "{late:?}");
+    for attempt in &late[..2] {
+        let is_wrong = attempt["alertmanager"].as_str().unwrap().contains("/wrong");
+        assert_eq!((attempt["error"].is_string(), &attempt["inferred"]), (is_wrong, &true.into()), "{attempt}");
+    }
+    let is_success = |event: &&Value| event["alertmanager"].is_string() && event["error"].is_null();
+    assert_eq!(events_of("Early").await.unwrap().iter().filter(is_success).count(), 1);
     node.stop().await;
 }

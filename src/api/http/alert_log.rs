@@ -1,10 +1,11 @@
 //! The log of alert state changes and notifications.
 //!
-//! *Invariants:* events come from the local replica of the alerting group, newest first.
+//! *Invariants:* events come from the local replica of the alerting group, newest first. The log does not say which
+//! alerts a notification carried, so the notifications of one alert are inferred from times, and marked as such.
 //!
 //! *Not here:* the log (`alerting::log`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeSet, HashMap};
 
 use axum::extract::State;
 use axum::response::Response;
@@ -13,15 +14,24 @@ use serde_json::{Value, json};
 use super::App;
 use super::params::{Params, strconv_error};
 use super::reply::{ApiError, success};
+use super::rule_view::{KeyedGroup, fingerprint, format_id, groups_of, parse_id, rules_of};
+use super::rules::label_map;
 use super::tenant::Tenant;
 use crate::alerting::GroupKey;
 use crate::alerting::log::{AlertEvent, Delivery};
 use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::RuleGroup;
-use crate::rules::alert::ALERT_NAME;
+use crate::model::Labels;
+use crate::rules::alert::{ALERT_NAME, AlertState};
 
 /// Number of events returned by default.
 const DEFAULT_LIMIT: usize = 100;
+
+struct LogFilter<'a> {
+    alert: Option<&'a str>,
+    rule: Option<u64>,
+    fingerprint: Option<u64>,
+}
 
 /// `GET /api/v1/alerting/log`.
 pub(super) async fn alert_log(
@@ -35,40 +45,96 @@ pub(super) async fn alert_log(
         Some((_, Ok(limit))) => limit,
         Some((text, Err(e))) => return Err(ApiError::parameter("limit", strconv_error("ParseUint", text, e.kind()))),
     };
-    let alert = params.get("alert");
-    app.rules.context.client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
-    let state = app.rules.context.client.state.read();
-    let tenant_groups = state.groups.iter().filter(|(key, _)| key.tenant == tenant);
-    let mut events: Vec<(i64, Value)> = tenant_groups.flat_map(|(key, group)| events_of(key, group, alert)).collect();
-    drop(state);
-    events.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
-    let events: Vec<Value> = events.into_iter().take(limit).map(|(_, event)| event).collect();
-    Ok(success(&json!({ "events": events })))
+    let (rule, fingerprint) = (parse_id(&params, "rule")?, parse_id(&params, "fingerprint")?);
+    let (filter, groups) =
+        (LogFilter { alert: params.get("alert"), rule, fingerprint }, groups_of(&app, &tenant).await?);
+    let (mut events, mut is_truncated) = (Vec::new(), false);
+    for keyed @ (key, group) in &groups {
+        let Some(found) = filter.events_of(keyed) else { continue };
+        events.extend(found.into_iter().rev().map(|event| (key, event)));
+        is_truncated |= group.log.is_full();
+    }
+    events.sort_by_key(|(_, event)| std::cmp::Reverse(event.at()));
+    let is_inferred = fingerprint.is_some();
+    let events: Vec<Value> = events.iter().take(limit).map(|(key, event)| describe(key, event, is_inferred)).collect();
+    Ok(success(&json!({ "events": events, "truncated": is_truncated })))
 }
 
-/// Returns a group's events, newest first. `alert` selects the state changes of that alert, and all notifications of a
-/// group that defines it.
-fn events_of(key: &GroupKey, group: &RuleGroup, alert: Option<&str>) -> Vec<(i64, Value)> {
-    let has_alert = |name: &str| group.definition.group.rules.iter().any(|rule| rule.name() == name);
-    if alert.is_some_and(|name| !has_alert(name)) {
-        return Vec::new();
+impl LogFilter<'_> {
+    /// Returns a group's matching events, oldest first; `None` if the filter is about another group. A filter by name
+    /// or rule keeps all notifications of the group.
+    fn events_of<'g>(&self, keyed: &'g KeyedGroup) -> Option<Vec<&'g AlertEvent>> {
+        let (group, mut name) = (&*keyed.1, None);
+        if self.alert.is_some() || self.rule.is_some() {
+            let mut rules = rules_of(keyed).into_iter().filter(|rule| self.rule.is_none_or(|id| id == rule.id));
+            name = Some(rules.find(|rule| self.alert.is_none_or(|name| name == rule.rule.name()))?.rule.name());
+        }
+        let is_wanted = |labels: &Labels| {
+            name.is_none_or(|name| labels.get(ALERT_NAME) == name)
+                && self.fingerprint.is_none_or(|wanted| wanted == fingerprint(labels))
+        };
+        let mut events: Vec<&AlertEvent> = group.log.iter().collect();
+        events.retain(|event| !matches!(event, AlertEvent::Changed { labels, .. } if !is_wanted(labels)));
+        if self.fingerprint.is_some() {
+            let due = due_times(group, &events, is_wanted)?;
+            retain_deliveries(&mut events, &due);
+        }
+        Some(events)
     }
-    let to_json = |event: &AlertEvent| match event {
-        AlertEvent::Changed { at, labels, state } => {
-            let matches_alert = alert.is_none_or(|name| labels.get(ALERT_NAME) == name);
-            let labels: BTreeMap<&str, &str> = labels.iter().collect();
-            let (time, state) = (format_timestamp(*at), state.as_str());
-            matches_alert.then(|| {
-                (*at, json!({"time": time, "file": key.namespace, "group": key.name, "state": state, "labels": labels}))
-            })
+}
+
+/// The times at which an alert fired or was resolved, as far as the log reaches back. `events` holds the changes of
+/// only this alert. Returns `None` if the group does not know the alert.
+fn due_times(group: &RuleGroup, events: &[&AlertEvent], is_wanted: impl Fn(&Labels) -> bool) -> Option<BTreeSet<i64>> {
+    let (mut due, mut last_state) = (BTreeSet::new(), None);
+    for event in events {
+        if let AlertEvent::Changed { at, state, .. } = event {
+            if *state == AlertState::Firing || last_state == Some(AlertState::Firing) {
+                due.insert(*at);
+            }
+            last_state = Some(*state);
         }
-        AlertEvent::Delivery(Delivery { at, alertmanager, alerts, error }) => {
-            let (time, file, group) = (format_timestamp(*at), &key.namespace, &key.name);
-            let notification = json!({
-                "time": time, "file": file, "group": group, "alertmanager": alertmanager, "alerts": alerts, "error": error,
-            });
-            Some((*at, notification))
+    }
+    // Other changes of the same slot may have displaced that of this alert, while the notifications remain.
+    let current = group.rules.iter().flat_map(|rule| &rule.alerts).find(|(labels, _)| is_wanted(labels));
+    let oldest = group.log.iter().next().map_or(i64::MAX, AlertEvent::at);
+    let times = current.into_iter().flat_map(|(_, alert)| [alert.times.fired_at, alert.times.resolved_at]);
+    due.extend(times.flatten().filter(|at| *at >= oldest));
+    (current.is_some() || last_state.is_some()).then_some(due)
+}
+
+/// Keeps, per Alertmanager, the attempts from each of the `due` times up to the first success.
+fn retain_deliveries<'a>(events: &mut Vec<&'a AlertEvent>, due: &BTreeSet<i64>) {
+    let mut delivered: HashMap<&'a str, i64> = HashMap::new();
+    events.retain(|event| {
+        let AlertEvent::Delivery(Delivery { at, alertmanager, error, .. }) = *event else { return true };
+        let Some(since) = due.range(..=*at).next_back() else { return false };
+        let is_awaited = delivered.get(alertmanager.as_str()) != Some(since);
+        if error.is_none() {
+            delivered.insert(alertmanager, *since);
         }
+        is_awaited
+    });
+}
+
+fn describe(key: &GroupKey, event: &AlertEvent, is_inferred: bool) -> Value {
+    let mut fields = match event {
+        AlertEvent::Changed { at, labels, state } => json!({
+            "time": format_timestamp(*at),
+            "state": state.as_str(),
+            "labels": label_map(labels),
+            "fingerprint": format_id(fingerprint(labels)),
+        }),
+        AlertEvent::Delivery(delivery) => describe_delivery(delivery),
     };
-    group.log.iter().rev().filter_map(to_json).collect()
+    fields["file"] = key.namespace.as_str().into();
+    fields["group"] = key.name.as_str().into();
+    if is_inferred && matches!(event, AlertEvent::Delivery(_)) {
+        fields["inferred"] = true.into();
+    }
+    fields
+}
+
+pub(super) fn describe_delivery(Delivery { at, alertmanager, alerts, error }: &Delivery) -> Value {
+    json!({"time": format_timestamp(*at), "alertmanager": alertmanager, "alerts": alerts, "error": error})
 }

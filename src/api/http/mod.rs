@@ -18,7 +18,9 @@
 mod access;
 mod active;
 mod admin;
+mod alert_list;
 mod alert_log;
+mod alert_trial;
 mod backfills;
 mod body;
 mod cardinality;
@@ -37,12 +39,15 @@ mod health;
 mod imports;
 mod json;
 mod labels;
+mod listing;
 mod openapi;
 mod params;
 mod paths;
 mod query;
 mod read;
 mod reply;
+mod rule_list;
+mod rule_view;
 mod ruler;
 mod rules;
 mod search;
@@ -247,6 +252,11 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/alerts", get(rules::alerts))
         .route("/alertmanagers", get(rules::alertmanagers))
         .route("/alerting/log", get(alert_log::alert_log))
+        .route("/alerting/alerts", get(alert_list::by_rule))
+        .route("/alerting/instances", get(alert_list::instances))
+        .route("/alerting/rules", get(rule_list::rules))
+        .route("/alerting/groups", get(rule_list::groups))
+        .route("/alerting/try", get(alert_trial::try_rule).post(alert_trial::try_rule))
         .route("/targets", get(stubs::targets))
         .route("/targets/metadata", get(stubs::targets_metadata))
         .route("/scrape_pools", get(stubs::scrape_pools))

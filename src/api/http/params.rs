@@ -161,6 +161,15 @@ impl Params {
 
     /// Parses each `match[]` selector into a list of matchers.
     pub(super) fn selectors(&self) -> Result<Vec<Vec<Matcher>>, String> {
+        self.parse_selectors(false)
+    }
+
+    /// Like [`Params::selectors`], but accepts selectors that match the empty label set, such as `{a!="b"}`.
+    pub(super) fn label_filters(&self) -> Result<Vec<Vec<Matcher>>, String> {
+        self.parse_selectors(true)
+    }
+
+    fn parse_selectors(&self, allows_empty: bool) -> Result<Vec<Vec<Matcher>>, String> {
         let mut pattern_bytes = 0;
         self.all("match[]")
             .map(|text| {
@@ -169,7 +178,7 @@ impl Params {
                 if pattern_bytes > PATTERN_BYTES {
                     return Err(format!("regular expressions of match[] take more than {PATTERN_BYTES} bytes"));
                 }
-                if matchers.iter().all(Matcher::matches_empty) {
+                if !allows_empty && matchers.iter().all(Matcher::matches_empty) {
                     return Err("match[] must contain at least one non-empty matcher".to_owned());
                 }
                 Ok(matchers)

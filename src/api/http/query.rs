@@ -110,7 +110,7 @@ pub(super) async fn parse(State(app): State<App>, params: Params) -> Result<Resp
     Ok(enveloped(ast.to_json(), &[], &[], None))
 }
 
-fn parse_query_parameter(app: &App, params: &Params) -> Result<Ast, ApiError> {
+pub(super) fn parse_query_parameter(app: &App, params: &Params) -> Result<Ast, ApiError> {
     parse_ast(app, params).map_err(|e| ApiError::parameter("query", e))
 }
 

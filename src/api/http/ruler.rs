@@ -14,7 +14,8 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
 use super::App;
-use super::reply::{ApiError, ErrorType, read_error};
+use super::params::Params;
+use super::reply::{ApiError, ErrorType, read_error, success};
 use super::tenant::Tenant;
 use crate::alerting::backfill::Backfills;
 use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
@@ -94,14 +95,21 @@ pub(super) async fn namespace(
     Ok(if groups.is_empty() { not_found("no rule groups found") } else { groups_response(&groups) })
 }
 
+/// One group: as YAML, or with `format=json` in the envelope of the read API.
 pub(super) async fn group(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path((namespace, name)): Path<(String, String)>,
+    params: Params,
 ) -> Result<Response, ApiError> {
+    let is_json = params.choices("format", &[("yaml", false), ("json", true)])?.contains(&true);
     let groups = groups(&app, &tenant).await?;
     let group = groups.get(&namespace).and_then(|groups| groups.iter().find(|group| group.name == name));
-    Ok(group.map_or_else(|| not_found("group does not exist"), |group| yaml(&SerializedGroup::from(group))))
+    Ok(match group.map(SerializedGroup::from) {
+        None => not_found("group does not exist"),
+        Some(group) if is_json => success(&group),
+        Some(group) => yaml(&group),
+    })
 }
 
 fn accepted() -> Response {

@@ -156,7 +156,7 @@ impl Pagination {
     }
 }
 
-fn seconds(us: u64) -> f64 {
+pub(super) fn seconds(us: u64) -> f64 {
     us as f64 / 1e6
 }
 
@@ -213,12 +213,7 @@ async fn describe_rules(
             fields.insert("query".into(), query.into());
             fields.insert("labels".into(), json!(labels));
         }
-        let health = match (state.evaluated_at, &state.error) {
-            (None, _) => "unknown",
-            (_, None) => "ok",
-            (_, Some(_)) => "err",
-        };
-        fields.insert("health".into(), health.into());
+        fields.insert("health".into(), health_of(state).into());
         if let Some(error) = &state.error {
             fields.insert("lastError".into(), error.clone().into());
         }
@@ -230,8 +225,16 @@ async fn describe_rules(
     Ok(rules)
 }
 
+pub(super) fn health_of(rule: &RuleState) -> &'static str {
+    match (rule.evaluated_at, &rule.error) {
+        (None, _) => "unknown",
+        (_, None) => "ok",
+        (_, Some(_)) => "err",
+    }
+}
+
 /// The state of a rule: the highest among its alerts (firing, pending, inactive), or unknown before any evaluation.
-fn state_of(rule: &RuleState) -> &'static str {
+pub(super) fn state_of(rule: &RuleState) -> &'static str {
     match rule.alerts.values().map(|alert| alert.times.state()).max() {
         _ if rule.evaluated_at.is_none() => "unknown",
         state => state.unwrap_or(AlertState::Inactive).as_str(),
@@ -264,12 +267,12 @@ async fn describe_alerts(
     Ok(alerts)
 }
 
-fn label_map(labels: &Labels) -> BTreeMap<&str, &str> {
+pub(super) fn label_map(labels: &Labels) -> BTreeMap<&str, &str> {
     labels.iter().collect()
 }
 
 /// Formats a value like Go: in exponent notation, with the fewest digits that round-trip.
-fn format_value(value: &Sample) -> String {
+pub(super) fn format_value(value: &Sample) -> String {
     let v = match value {
         Sample::Float(v) => *v,
         Sample::Histogram(h) => return histogram::text(h),
