@@ -4,7 +4,7 @@ use super::Result;
 use super::reader::BlockReader;
 use super::rows_file::RowsFile;
 use super::timeline_view::read_timelines;
-use crate::model::TimeRange;
+use crate::model::{Labels, Matcher, TimeRange};
 
 /// The share of one series in a block.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -14,7 +14,36 @@ pub struct SeriesUsage {
     pub value_bytes: f64,
 }
 
+impl SeriesUsage {
+    /// The bytes per series that lie outside the value pages of a block: labels, timelines and footers.
+    pub(crate) fn shared_bytes(all: &[Self], block_bytes: u64) -> f64 {
+        (block_bytes as f64 - all.iter().map(|series| series.value_bytes).sum::<f64>()) / all.len().max(1) as f64
+    }
+}
+
+/// A series as the index of a block lists it.
+pub(crate) struct SeriesExtent {
+    /// The position in block order.
+    pub row: usize,
+    pub labels: Labels,
+    pub hash: u64,
+    /// From the first to the last timestamp.
+    pub span: TimeRange,
+}
+
 impl BlockReader {
+    /// Returns the matching series that may have a sample in `range`, in block order.
+    pub(crate) fn extents<'a>(
+        &'a self,
+        matchers: &[Matcher],
+        range: TimeRange,
+    ) -> impl Iterator<Item = SeriesExtent> + use<'a> {
+        self.matching(matchers, range).into_iter().map(|row| {
+            let (labels, hash, span) = (self.index.labels(row), self.index.hash(row), self.index.span(row));
+            SeriesExtent { row: row as usize, labels, hash, span }
+        })
+    }
+
     /// Returns the usage of every series, in block order.
     pub async fn usage(&self) -> Result<Vec<SeriesUsage>> {
         let mut usage = vec![SeriesUsage::default(); self.series_count()];

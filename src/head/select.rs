@@ -53,6 +53,11 @@ impl HeadSeries {
         ranges.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))).unwrap_or(TimeRange::new(0, -1))
     }
 
+    /// The chunks that overlap the range. They may have samples outside it.
+    pub(crate) fn chunks(&self) -> &[Chunk] {
+        &self.chunks
+    }
+
     pub fn has_histograms(&self) -> bool {
         self.chunks.iter().any(|chunk| chunk.kind() != ChunkKind::Float)
     }
@@ -149,18 +154,27 @@ impl HeadReader<'_> {
         selection: SampleSelection,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
-        let (ids, mut out) = (self.matching(matchers), Vec::new());
+        let mut out = Vec::new();
+        self.for_each_selected(matchers, selection, |found| admit(&found).map(|()| out.push(found)))?;
+        Ok(out)
+    }
+
+    /// Calls `visit` with every series that `select` would return. An error from `visit` aborts.
+    pub(crate) fn for_each_selected<E>(
+        &mut self,
+        matchers: &[Matcher],
+        selection: SampleSelection,
+        mut visit: impl FnMut(HeadSeries) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let ids = self.matching(matchers);
         let (range, newest_only) = (selection.range, selection.is_newest_only());
         self.for_each_series(&ids, |head, _, series| {
             let chunks = if newest_only { series.newest_in(range) } else { series.chunks_in(range) };
             if !chunks.is_empty() {
-                let found = HeadSeries { labels: head.labels_of(series), hash: series.hash, chunks, range };
-                admit(&found)?;
-                out.push(found);
+                visit(HeadSeries { labels: head.labels_of(series), hash: series.hash, chunks, range })?;
             }
             Ok(SERIES_WORK)
-        })?;
-        Ok(out)
+        })
     }
 
     /// Calls `visit` with the label set of every series that `select` would return. An error from `visit` aborts.

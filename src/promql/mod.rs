@@ -8,6 +8,7 @@
 //! - `printer`, `pretty` and `json`: an AST as one line, as indented text and as JSON;
 //! - `duration`: folding of duration expressions; `plan`: the logical plan; `stepwise`: which queries are cacheable;
 //! - `exec`: evaluation, including selectors, joins, aggregations, limits, threads and partial results;
+//! - `explain`: an AST with the measured cost of each expression; `meaning`: an expression in words;
 //! - `functions`: the kernels of PromQL functions; `histogram`: native histogram arithmetic;
 //! - `source`: the storage interface; `memory`: an in-memory source; `series_values`: the `1+2x3` notation of tests;
 //! - `error`: parse errors; `annotations`: warnings and infos; `position`: spans in the query text.
@@ -36,11 +37,13 @@ mod check;
 pub mod duration;
 pub mod error;
 pub mod exec;
+pub(crate) mod explain;
 pub mod functions;
 pub mod histogram;
 mod json;
 mod lexer;
 mod literal;
+pub(crate) mod meaning;
 pub mod memory;
 pub mod operator;
 pub mod parser;

@@ -27,7 +27,9 @@ use tokio::runtime::Handle;
 use super::active::{ActiveQueries, ActiveQuery, JobOutput, QueryJob, QueryKind};
 use super::budget::{NodeBudget, QueryBudget, QueryScope};
 use super::error::QueryError;
+use super::last_queried::LastQueried;
 use super::metrics::{BypassReason, Metrics};
+use super::observers::QueryObservers;
 use super::permits::FairSemaphore;
 use super::querier::Querier;
 use super::resolution::Resolution;
@@ -157,6 +159,7 @@ pub struct Queries {
     pub(super) slow: SlowLog,
     pub(crate) top: TopQueries,
     results_cache: Option<Arc<ResultsCache>>,
+    pub(crate) last_queried: Arc<LastQueried>,
 }
 
 /// How long shutdown waits for cancelled queries, and how often it polls.
@@ -195,6 +198,7 @@ impl Queries {
         let capacity = options.results_cache_bytes;
         let results_cache = (capacity > 0).then(|| Arc::new(ResultsCache::new(capacity, metrics.clone())));
         Self {
+            last_queried: Arc::new(LastQueried::new(clock.now_ms())),
             querier,
             options,
             permits,
@@ -233,8 +237,20 @@ impl Queries {
 
     /// Runs an instant or range query.
     pub async fn run(&self, request: QueryRequest) -> Result<QueryOutput, QueryError> {
+        self.run_observed(request, QueryObservers::default()).await
+    }
+
+    /// Like [`Queries::run`], with measurements.
+    pub(crate) async fn run_observed(
+        &self,
+        request: QueryRequest,
+        observers: QueryObservers,
+    ) -> Result<QueryOutput, QueryError> {
+        let (profiler, trace) =
+            observers.explanation.map(|explanation| (explanation.profiler, explanation.reads)).unzip();
+        let last_queried = observers.tracks_metrics.then(|| Arc::clone(&self.last_queried));
         let QueryRequest { tenant, sources, text, times, timeout, lookback_ms, count_samples, partial, .. } = request;
-        let (no_cache, resolution) = (request.no_cache, request.resolution);
+        let (no_cache, resolution) = (request.no_cache || profiler.is_some(), request.resolution);
         let kind = if matches!(times, Times::Instant(_)) { QueryKind::Instant } else { QueryKind::Range };
         let (times, all_steps_hidden) =
             self.visible_times(&tenant, times).inspect_err(|_| self.metrics.record_rejected(kind))?;
@@ -246,7 +262,7 @@ impl Queries {
         });
         let mut ast = ast.transpose()?;
         let lookback = lookback_ms.unwrap_or(self.options.lookback_ms);
-        let engine = self.engine(lookback_ms, count_samples, resolution.hours_span(times));
+        let engine = self.engine(lookback_ms, count_samples, resolution.hours_span(times)).with_profiler(profiler);
         let caching = CachingOptions { lookback, count_samples, no_cache: no_cache || partial || all_steps_hidden };
         // A query too large to parse eagerly is unlikely to repeat, so it skips the cache.
         let cache_request = ast.as_ref().and_then(|ast| self.cache_request(&tenant, ast, &engine, times, caching));
@@ -268,7 +284,8 @@ impl Queries {
                 }
             };
             charge(budget, ast.heap_bytes())?;
-            let source = querier.source(active).with_source_tenants(&sources).partial(partial);
+            last_queried.inspect(|last_queried| last_queried.record(&active.job.tenant, &ast, now));
+            let source = querier.source(active).with_source_tenants(&sources).partial(partial).with_trace(trace);
             let (ast, source) = (Arc::new(ast), source.with_rollups(resolution == Resolution::Auto));
             let mut evaluator =
                 QueryEvaluator { engine, parser_options: options, ast, source, active, runtime, metrics, timer };

@@ -28,6 +28,7 @@ use super::budget::QueryBudget;
 use super::error::storage_error;
 use super::partitions::ShardSubset;
 use super::querier::Querier;
+use super::read_trace::ReadTrace;
 use super::remote::heads_client::RemotePart;
 use super::remote::wire::HeadQuery;
 use crate::error::{Error, Kind};
@@ -83,6 +84,8 @@ pub(super) struct LocalShards {
     pub(super) subset: Option<ShardSubset>,
     /// Set if the client allows a partial response.
     pub(super) missing_data: Option<Arc<MissingData>>,
+    /// Set if the query is explained.
+    pub(super) trace: Option<Arc<ReadTrace>>,
 }
 
 /// Warnings about the data missing from a partial response.
@@ -106,12 +109,18 @@ impl LocalShards {
             is_meta_current: self.is_meta_current,
             subset: Some(subset),
             missing_data: None,
+            trace: self.trace.clone(),
         })
     }
 
     /// Allows a partial response if `missing_data` is set.
     pub(super) fn with_missing_data(self, missing_data: Option<Arc<MissingData>>) -> Self {
         Self { missing_data, ..self }
+    }
+
+    /// Records all reads in `trace`, if it is set.
+    pub(super) fn with_trace(self, trace: Option<Arc<ReadTrace>>) -> Self {
+        Self { trace, ..self }
     }
 
     /// Whether a partial response may skip the data that `e` reports as unavailable. If so, records a warning.
@@ -162,7 +171,8 @@ impl Querier {
         }));
         ready.extend(caught_up.await.into_iter().flatten());
         ready.sort_by_key(|shard| shard.group.id());
-        LocalShards { shards: ready, is_meta_current: is_meta_current == Some(true), subset: None, missing_data: None }
+        let is_meta_current = is_meta_current == Some(true);
+        LocalShards { shards: ready, is_meta_current, subset: None, missing_data: None, trace: None }
     }
 
     /// Calls `from_head` on every head that may hold the tenant, with the matchers still to apply (none for remote

@@ -13,6 +13,7 @@ use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::error::storage_error;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
+use super::rollups::TableBlocks;
 use crate::block::BlockReader;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
@@ -146,31 +147,41 @@ impl Querier {
         from_block: impl Fn(&BlockReader, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
     ) -> Result<BTreeSet<T>, Error> {
         let local = self.barrier().await;
-        let limits = self.config.limits_of(tenant);
-        // `keeps(false)` lists the tenant's retention periods for raw samples, shortest first. Before
-        // `complete_from_ms`, some series may have expired from the raw blocks but not from rollups.
-        let shortest_keep_ms = limits.keeps(false).into_iter().next().filter(|_| limits.rollups_outlive_raw());
-        let complete_from_ms = shortest_keep_ms.map_or(i64::MIN, |keep| budget.now_ms().saturating_sub(keep));
         let mut found = LookupResults { all: hashbrown::HashSet::new(), charges: BatchedCharge::new(budget) };
         for matchers in &distinct_selectors(selectors, budget) {
             let query = HeadQuery { tenant, kind, matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;
-            // A rollup lists the same series as its raw blocks but with coarser time ranges, so use it only where the
-            // raw blocks have expired.
-            let outlives_raw = |block: &&Arc<Block>| {
-                block.tags.range.start < complete_from_ms
-                    || blocks.expired.is_some_and(|expired| expired.overlaps(&block.tags.range))
-            };
-            let rollups: Vec<Arc<Block>> = blocks.rollups.iter().filter(outlives_raw).cloned().collect();
-            for block in blocks.raw.into_iter().chain(rollups) {
+            for block in self.blocks_with_series(tenant, blocks, budget) {
                 from_block(&*self.blocks.open(&block).await?, matchers, &mut found)?;
             }
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
         Ok(found.all.into_iter().collect())
+    }
+
+    /// The blocks that together list all series. A rollup lists the same series as its raw blocks but with coarser time
+    /// ranges, so it is included only where the raw blocks have expired.
+    pub(super) fn blocks_with_series(
+        &self,
+        tenant: &TenantId,
+        blocks: TableBlocks,
+        budget: &QueryBudget,
+    ) -> Vec<Arc<Block>> {
+        let limits = self.config.limits_of(tenant);
+        // `keeps(false)` lists the tenant's retention periods for raw samples, shortest first. Before
+        // `complete_from_ms`, some series may have expired from the raw blocks but not from rollups.
+        let shortest_keep_ms = limits.keeps(false).into_iter().next().filter(|_| limits.rollups_outlive_raw());
+        let complete_from_ms = shortest_keep_ms.map_or(i64::MIN, |keep| budget.now_ms().saturating_sub(keep));
+        let TableBlocks { mut raw, rollups, expired, .. } = blocks;
+        let outlives_raw = |block: &Arc<Block>| {
+            block.tags.range.start < complete_from_ms
+                || expired.is_some_and(|expired| expired.overlaps(&block.tags.range))
+        };
+        raw.extend(rollups.into_iter().filter(outlives_raw));
+        raw
     }
 
     /// Distinct metadata rows of one metric, or of all metrics.
@@ -253,7 +264,7 @@ fn add_exemplars(
 
 /// Deduplicates the selectors. If there are none, returns one empty selector, which matches every series.
 #[allow(clippy::mutable_key_type, reason = "matchers are hashed by name, comparison and value alone")]
-fn distinct_selectors(selectors: &[Vec<Matcher>], budget: &QueryBudget) -> Vec<Vec<Matcher>> {
+pub(super) fn distinct_selectors(selectors: &[Vec<Matcher>], budget: &QueryBudget) -> Vec<Vec<Matcher>> {
     if selectors.is_empty() {
         return vec![Vec::new()];
     }

@@ -30,15 +30,19 @@ pub(crate) mod frontend;
 pub mod gather;
 mod heads;
 pub(crate) mod job;
+pub(crate) mod last_queried;
 pub(crate) mod lookup;
 pub(crate) mod merge;
+pub(crate) mod metric_series;
 pub(crate) mod metrics;
 pub(crate) mod newest;
+pub(crate) mod observers;
 pub(crate) mod offline;
 mod partitions;
 mod permits;
 pub(crate) mod querier;
 pub(crate) mod read;
+pub(crate) mod read_trace;
 pub mod remote;
 pub(crate) mod resolution;
 pub(crate) mod results_cache;
@@ -54,6 +58,7 @@ pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top;
+pub(crate) mod usage;
 
 pub use active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind, with_caller};
 pub use batch::QueryBatch;

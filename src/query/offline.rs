@@ -55,6 +55,7 @@ impl TableSource {
             retention: None,
             is_wanted: &|_| true,
             may_skip: &|_| false,
+            trace: None,
         };
         let collector =
             fetch_stats::with_fetch_stats(Arc::clone(&self.stats), selector.collect(Vec::new(), mode)).await?;

@@ -15,12 +15,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use futures::future::Either;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::blocks::BlockReaders;
 use super::budget::QueryBudget;
 use super::error::storage_error;
 use super::gather::{SERIES_BYTES, SeriesCollector};
+use super::read_trace::SelectorTrace;
 use crate::block::{self, HourSelection, PackedSeries};
 use crate::config::Limits;
 use crate::error::{Error, Kind};
@@ -162,6 +164,8 @@ pub(crate) struct BlockSelector<'a> {
     pub is_wanted: &'a (dyn Fn(u64) -> bool + Sync),
     /// Whether a block that fails with this error may be left out.
     pub may_skip: &'a (dyn Fn(&Error) -> bool + Sync),
+    /// Set if the query is explained.
+    pub trace: Option<&'a SelectorTrace<'a>>,
 }
 
 impl BlockSelector<'_> {
@@ -264,6 +268,7 @@ impl BlockSelector<'_> {
                 reader.select_hours(self.matchers, selection, self.is_wanted, &admit).await.map_err(storage_error)?;
             Ok((hours, reader.hidden_times(self.matchers, whole_hours(self.selection.range))))
         };
+        let read = |block: Arc<Block>| self.traced(Arc::clone(&block), read(block), |(hours, _)| hours.len());
         let (hours, hidden): (Vec<_>, Vec<TimeRanges>) =
             self.read_all(blocks.rollups.clone(), read).await?.into_iter().unzip();
         if let Some(stats) = fetch_stats::current() {
@@ -305,8 +310,22 @@ impl BlockSelector<'_> {
             self.budget.charge_data(bytes.saturating_sub(charged_bytes.into_inner()))?;
             Ok((block.rank(), found))
         };
+        let read = |input: BlockRead| self.traced(Arc::clone(&input.0), read(input), |(_, found)| found.len());
         self.read_all(reads, read).await?.into_iter().for_each(|(rank, found)| collector.add_block(rank, found));
         Ok(())
+    }
+
+    /// Records the read of a block if the query is explained. `count_series` counts the series in its result.
+    fn traced<T>(
+        &self,
+        block: Arc<Block>,
+        read: impl Future<Output = Result<T, Error>>,
+        count_series: fn(&T) -> usize,
+    ) -> impl Future<Output = Result<T, Error>> {
+        match self.trace {
+            None => Either::Left(read),
+            Some(trace) => Either::Right(Box::pin(trace.read_block(block, read, count_series))),
+        }
     }
 
     /// Reads several blocks at once, and returns the results in order.

@@ -50,10 +50,12 @@ pub(crate) struct Hit {
 }
 
 impl Search {
-    /// Returns the first `limit` matches and whether there are more. Checks `budget` for cancellation between names.
+    /// Returns the first `limit` matches and whether there are more. A name that matches no term but passes
+    /// `is_match` scores 0. Checks `budget` for cancellation between names.
     pub(crate) fn find_matches(
         &self,
         names: BTreeSet<String>,
+        is_match: impl Fn(&str) -> bool,
         order: Order,
         limit: usize,
         budget: &QueryBudget,
@@ -62,7 +64,8 @@ impl Search {
         let mut hits = Vec::new();
         for name in names {
             budget.charge(0)?;
-            hits.extend(self.score(&terms, &name).map(|score| Hit { name, score }));
+            let score = self.score(&terms, &name).or_else(|| is_match(&name).then_some(0.0));
+            hits.extend(score.map(|score| Hit { name, score }));
         }
         match order {
             Order::Ascending => {}
@@ -200,7 +203,7 @@ mod tests {
         let all = names(&["Up", "go_up_total", "node_load", "unrelated_thing", "up"]);
         let find = |s: &Search, order, limit| {
             let budget = QueryBudget::new(NodeBudget::new(0), 0, CancelToken::default());
-            let (hits, has_more) = s.find_matches(all.clone(), order, limit, &budget).unwrap();
+            let (hits, has_more) = s.find_matches(all.clone(), |_| false, order, limit, &budget).unwrap();
             (hits.into_iter().map(|h| h.name).collect::<Vec<_>>(), has_more)
         };
         let s = search(&["up", "node"], Algorithm::Subsequence, 0.5, true);

@@ -31,6 +31,7 @@ use super::gather::SERIES_BYTES;
 use super::heads::{HeadRead, LocalShards, MissingData};
 use super::partitions::{Partitioner, ShardSubset, sole_shard_map};
 use super::querier::Querier;
+use super::read_trace::ReadTrace;
 use super::remote::wire::HeadQuery;
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
 use super::selections::Selections;
@@ -56,6 +57,7 @@ impl Querier {
             stop: active.stop.clone(),
             barrier: OnceCell::new(),
             missing_data: None,
+            trace: None,
             source_tenants: Vec::new(),
             selections: None,
             mode: ReadMode::Raw,
@@ -74,6 +76,7 @@ impl Querier {
         let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
         let selection = SampleSelection { range, ..request.sight };
         let matchers = cancellable(&request.matchers, budget);
+        let trace = local.trace.as_ref().map(|trace| trace.begin(&request.matchers));
         let mut charges = BatchedCharge::new(budget);
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
             head.select_within(matchers, selection, |head_series| {
@@ -82,6 +85,11 @@ impl Querier {
         };
         let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
         let (heads, blocks) = self.read(local, query, budget, from_head).await?;
+        if let Some(trace) = &trace {
+            for head in &heads {
+                trace.record_head(head.group, local.has(head.group), head.found.as_ref().map_or(0, Vec::len));
+            }
+        }
         let heads = heads.into_iter().map(|head| Ok((head.epoch(), head.found?))).collect::<Result<Vec<_>, Error>>()?;
         let is_wanted = |hash| local.subset.as_ref().is_none_or(|subset| subset.has_hash(hash));
         let limits = self.config.limits_of(tenant);
@@ -94,6 +102,7 @@ impl Querier {
             blocks: &blocks,
             is_wanted: &is_wanted,
             may_skip: &|e| local.skip_unavailable(e),
+            trace: trace.as_ref(),
         };
         // Where raw samples may have expired, only hourly summaries can answer, even if they are not faster.
         let needs_hours = blocks.outlive_raw || blocks.expired.is_some();
@@ -154,6 +163,8 @@ pub struct TenantSource {
     barrier: OnceCell<LocalShards>,
     /// Set if the client allows a partial response.
     missing_data: Option<Arc<MissingData>>,
+    /// Set if the query is explained.
+    trace: Option<Arc<ReadTrace>>,
     /// Tenants to read instead of `tenant`, if not empty.
     source_tenants: Vec<TenantId>,
     /// The cached results of selectors. Set if several queries share this source.
@@ -166,6 +177,11 @@ impl TenantSource {
     /// Reads `tenants`, if not empty, instead of the query's own tenant.
     pub(super) fn with_source_tenants(self, tenants: &[TenantId]) -> Self {
         Self { source_tenants: tenants.to_vec(), ..self }
+    }
+
+    /// Records all reads in `trace`, if it is set.
+    pub(super) fn with_trace(self, trace: Option<Arc<ReadTrace>>) -> Self {
+        Self { trace, ..self }
     }
 
     /// Caches the results of selectors, so that queries that share this source read identical selectors once.
@@ -222,7 +238,13 @@ impl TenantSource {
         match self.barrier.get() {
             Some(local) => local,
             None => {
-                let begin = || async { self.querier.barrier().await.with_missing_data(self.missing_data.clone()) };
+                let begin = || async {
+                    self.querier
+                        .barrier()
+                        .await
+                        .with_missing_data(self.missing_data.clone())
+                        .with_trace(self.trace.clone())
+                };
                 Box::pin(self.barrier.get_or_init(begin)).await
             }
         }

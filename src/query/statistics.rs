@@ -16,6 +16,7 @@ use hashbrown::hash_map::EntryRef;
 use super::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
+use super::rollups::TableBlocks;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
@@ -119,8 +120,13 @@ impl Querier {
 
     /// The blocks of a tenant's table, by first timestamp.
     pub async fn blocks_of(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<Vec<Arc<Block>>, Error> {
+        Ok(self.table_blocks(tenant, budget).await?.raw)
+    }
+
+    /// Like [`Querier::blocks_of`], with the rollups too.
+    pub(crate) async fn table_blocks(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<TableBlocks, Error> {
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
-        Ok(self.read(&local, query, budget, |_, _| ()).await?.1.raw)
+        Ok(self.read(&local, query, budget, |_, _| ()).await?.1)
     }
 }
 

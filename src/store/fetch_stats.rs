@@ -49,6 +49,14 @@ impl FetchStats {
         }
     }
 
+    /// Adds reads that were counted separately.
+    pub(crate) fn add(&self, totals: FetchTotals) {
+        self.requests.fetch_add(totals.requests, Ordering::Relaxed);
+        self.bytes.fetch_add(totals.bytes, Ordering::Relaxed);
+        self.cache_hits.fetch_add(totals.cache_hits, Ordering::Relaxed);
+        self.cache_misses.fetch_add(totals.cache_misses, Ordering::Relaxed);
+    }
+
     pub(crate) fn record_fetch(&self, bytes: u64) {
         self.requests.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);

@@ -11,6 +11,7 @@ mod connections;
 mod deleting;
 mod discovery;
 mod events;
+mod explaining;
 mod federation;
 mod lateness;
 mod limits;
@@ -26,6 +27,7 @@ mod tenant_limits;
 mod tenants;
 mod top_queries;
 mod ui;
+mod usage;
 mod writing;
 
 use std::path::Path;

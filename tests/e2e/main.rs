@@ -13,6 +13,7 @@ mod support;
 mod clients;
 mod cluster;
 mod crash;
+mod explaining;
 mod hostile;
 mod lateness;
 mod log;

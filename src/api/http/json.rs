@@ -61,6 +61,14 @@ impl QueryData {
         let tail = stats.map_or_else(|| "}".to_owned(), |stats| format!(",\"stats\":{stats}}}"));
         Self { result_type: Some(result_type), result, tail }
     }
+
+    /// Adds the field `explain`, which is already encoded as JSON.
+    pub(super) fn with_explanation(mut self, explanation: Option<String>) -> Self {
+        if let Some(explanation) = explanation {
+            self.tail.insert_str(0, &format!(",\"explain\":{explanation}"));
+        }
+        self
+    }
 }
 
 impl ChunkedBody for QueryData {

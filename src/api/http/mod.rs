@@ -32,6 +32,7 @@ mod deletes;
 mod dumps;
 mod events;
 mod exemplars;
+mod explain;
 mod federate;
 mod form;
 mod graph;
@@ -40,6 +41,8 @@ mod imports;
 mod json;
 mod labels;
 mod listing;
+mod metric_metadata;
+mod metric_stats;
 mod openapi;
 mod params;
 mod paths;
@@ -64,6 +67,7 @@ mod tenants;
 mod times;
 mod top_queries;
 mod ui;
+mod usage;
 mod write;
 
 use std::sync::Arc;
@@ -241,6 +245,7 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/ha_tracker", get(status::ha_tracker))
         .route("/status/tsdb", get(status::tsdb))
         .route("/status/tsdb/blocks", get(status::blocks))
+        .route("/status/usage", get(usage::of_tenant))
         .route("/status/self_metrics", get(self_metrics::self_metrics))
         .route("/status/active_queries", get(active::list))
         .route("/status/active_queries/{id}", delete(active::cancel))
@@ -290,6 +295,7 @@ fn admin_routes() -> Router<App> {
     Router::new()
         .route("/flush", post(admin::flush))
         .route("/compact", post(admin::compact))
+        .route("/usage", get(usage::of_all_tenants).layer(from_fn(access::require_all_tenants)))
         .route("/tsdb/delete_series", post(deletes::delete_series).put(deletes::delete_series))
         .route("/tsdb/clean_tombstones", post(deletes::clean_tombstones).put(deletes::clean_tombstones))
         .route("/tsdb/deletes", get(deletes::status))

@@ -216,6 +216,8 @@ paths:
       parameters:
       - {name: include_metadata, in: query, description: 'Include type, help and unit', schema: {type: boolean, default: false}}
       - {name: include_stats, in: query, description: 'Include `series` and `newest_sample` within the range, `last_queried` on this node, and the `rules` that read the metric; the trailer gains `total` and `queried_since`', schema: {type: boolean, default: false}}
+      - {name: type, in: query, description: 'Filter by metric type. With this, `search_help` or `include_stats`, a name such as `x_bucket` has the metadata of `x`', schema: {type: array, items: {enum: [counter, gauge, histogram, gaugehistogram, summary, info, stateset, unknown]}}}
+      - {name: search_help, in: query, description: 'A metric also matches, with score 0, if its help contains a search term in any case', schema: {type: boolean, default: false}}
       - &p_tenant {$ref: '#/components/parameters/tenant'}
       - &p_match {$ref: '#/components/parameters/match'}
       - &p_search {$ref: '#/components/parameters/search'}
@@ -416,7 +418,7 @@ paths:
       - {name: limit, in: query, description: Maximum entries per list, schema: {type: integer, minimum: 1, maximum: 10000, default: 10}}
       responses: *object_replies
   /api/v1/status/tsdb/blocks:
-    get: {tags: [status], operationId: status_tsdb_blocks, summary: Blocks of the tenant, parameters: *tenant, responses: *object_replies}
+    get: {tags: [status], operationId: status_tsdb_blocks, summary: 'Blocks of the tenant, with their files; only the node that compacts a block knows that it is `quarantined`', parameters: [*p_tenant, {name: include_rollups, in: query, description: List rollups too, schema: {type: boolean, default: false}}], responses: *object_replies}
   /api/v1/status/usage:
     get:
       tags: [status]
@@ -620,7 +622,7 @@ paths:
     post: {tags: [rules], operationId: set_rule_group, summary: Creates or replaces a rule group from the YAML body, parameters: [*p_namespace], responses: *accepted}
     delete: {tags: [rules], operationId: delete_namespace, summary: Removes the groups of a namespace, parameters: [*p_namespace], responses: *accepted}
   /prometheus/config/v1/rules/{namespace}/{group}:
-    get: {tags: [rules], operationId: get_rule_group, summary: A group as YAML, parameters: [*p_namespace, &p_group {name: group, in: path, required: true, description: Group name, schema: {type: string}}], responses: *accepted}
+    get: {tags: [rules], operationId: get_rule_group, summary: A group as YAML, parameters: [*p_namespace, &p_group {name: group, in: path, required: true, description: Group name, schema: {type: string}}, {name: format, in: query, description: '`json` returns the group as the `data` of a success response', schema: {enum: [yaml, json], default: yaml}}], responses: *accepted}
     delete: {tags: [rules], operationId: delete_rule_group, summary: Removes a group, parameters: [*p_namespace, *p_group], responses: *accepted}
   /api/v1/rules/{namespace}:
     get: {tags: [rules], operationId: list_namespace_cortex, summary: The groups of a namespace as YAML, parameters: [*p_namespace], responses: *accepted}
@@ -782,7 +784,7 @@ components:
     limit: {name: limit, in: query, description: Maximum number of results; truncation adds a warning. 0 means unlimited, schema: {type: integer, minimum: 0, default: 0}}
     timeout: {name: timeout, in: query, description: Query timeout; capped by the configured timeout, schema: {$ref: '#/components/schemas/Duration'}}
     lookback_delta: {name: lookback_delta, in: query, description: How far back instant selectors look for a sample, schema: {$ref: '#/components/schemas/Duration'}}
-    stats: {name: stats, in: query, description: Include query statistics; `all` adds per-step statistics, schema: {type: string, examples: ['true', all]}}
+    stats: {name: stats, in: query, description: 'Include query statistics; `all` adds per-step statistics, and `storage` omits the sample counts that bypass the results cache', schema: {type: string, examples: ['true', all, storage]}}
     explain: {name: explain, in: query, description: 'Add `explain` to the result: the meaning and cost of each expression, and the heads and blocks that were read', schema: {type: boolean, default: false}}
     track: {name: track, in: query, description: Count the query for `last_queried` of the metrics that it names, schema: {type: boolean, default: true}}
     partial_response: {name: partial_response, in: query, description: Skip unavailable data with a warning instead of failing, schema: {type: boolean, default: false}}

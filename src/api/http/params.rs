@@ -131,6 +131,18 @@ impl Params {
         self.get(name).map(|v| parse_duration(v).map_err(|e| ApiError::parameter(name, e))).transpose()
     }
 
+    /// Parses a boolean like Go's `strconv.ParseBool`.
+    pub(super) fn boolean(&self, name: &str, default: bool) -> Result<bool, ApiError> {
+        match self.get(name) {
+            None => Ok(default),
+            Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
+            Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
+            Some(text) => {
+                Err(ApiError::new(ErrorType::BadData, format!("invalid {name} {}: must be boolean", Quoted(text))))
+            }
+        }
+    }
+
     /// Parses `limit`; 0 means unlimited.
     pub(super) fn limit(&self) -> Result<usize, ApiError> {
         let Some(text) = self.get("limit") else { return Ok(0) };

@@ -1,7 +1,7 @@
 //! Instant and range queries; formatting and parsing of PromQL.
 //!
-//! *Invariants:* checks, limits and error texts are those of Prometheus' API. This module adds only the check of the
-//! parameter `resolution`, and a length limit for queries that it parses itself.
+//! *Invariants:* checks, limits and error texts are those of Prometheus' API. This module adds only the checks of
+//! `resolution`, `explain` and `track`, and a length limit for queries that it parses itself.
 //!
 //! *Not here:* evaluation (`query`), JSON of values (`api::http::json`).
 
@@ -11,9 +11,10 @@ use axum::extract::State;
 use axum::response::Response;
 
 use super::App;
+use super::explain::Explainer;
 use super::json::QueryData;
 use super::params::Params;
-use super::reply::{ApiError, ErrorType, enveloped, success};
+use super::reply::{ApiError, ErrorType, enveloped, html_safe, success};
 use super::stats::{self, StatsLevel};
 use super::tenant::Tenant;
 use super::times::parse_duration;
@@ -25,6 +26,7 @@ use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
+use crate::query::observers::QueryObservers;
 use crate::query::resolution::align_to_hours;
 use crate::query::{QueryError, QueryOutput, QueryRequest, Resolution};
 
@@ -53,7 +55,7 @@ pub(super) async fn instant(
         times: Times::Instant(t),
         timeout: timeout(&params)?,
         lookback_ms: lookback(&params)?,
-        count_samples: stats_level != StatsLevel::None,
+        count_samples: stats_level.counts_samples(),
         no_cache: is_set(&params, "nocache"),
         partial: is_set(&params, "partial_response"),
         resolution: Resolution::Auto,
@@ -90,7 +92,7 @@ pub(super) async fn range(
         times: Times::Range(StepGrid { start, end, step: (step_ns / NS_PER_MS as i64).max(1) }),
         timeout: timeout(&params)?,
         lookback_ms: lookback(&params)?,
-        count_samples: stats_level != StatsLevel::None,
+        count_samples: stats_level.counts_samples(),
         no_cache: is_set(&params, "nocache"),
         partial: is_set(&params, "partial_response"),
         resolution: Resolution::Auto,
@@ -116,7 +118,10 @@ pub(super) fn parse_query_parameter(app: &App, params: &Params) -> Result<Ast, A
 
 /// Parses the `query` parameter for endpoints that do not evaluate it.
 pub(super) fn parse_ast(app: &App, params: &Params) -> Result<Ast, String> {
-    let text = params.get("query").unwrap_or_default();
+    parse_text(app, params.get("query").unwrap_or_default())
+}
+
+pub(super) fn parse_text(app: &App, text: &str) -> Result<Ast, String> {
     if text.len() > MAX_PARSE_BYTES {
         return Err(format!("a query of {} bytes is too long for this API (limit {MAX_PARSE_BYTES})", text.len()));
     }
@@ -166,8 +171,18 @@ async fn run(
 ) -> Result<Response, ApiError> {
     let info = apply_resolution(app, params, &mut request)?;
     let has_zero_timeout = request.timeout == Some(Duration::ZERO);
-    match app.queries.run(request).await {
-        Ok(output) => Ok(respond(output, limit, stats_level, (stats::warning(params), info))),
+    let explainer = params.boolean("explain", false)?.then(|| Explainer::new(app, &request.text)).transpose()?;
+    let observers = QueryObservers {
+        tracks_metrics: params.boolean("track", true)?,
+        explanation: explainer.as_ref().map(|explainer| explainer.explanation.clone()),
+    };
+    match app.queries.run_observed(request, observers).await {
+        Ok(output) => {
+            let explanation = explainer.map(|explainer| html_safe(&explainer.describe(&output.active))).transpose();
+            let explanation =
+                explanation.map_err(|e| ApiError::new(ErrorType::Internal, format!("encode response: {e}")))?;
+            Ok(respond(output, limit, (stats_level, explanation), (stats::warning(params), info)))
+        }
         // Prometheus detects a zero timeout before it starts evaluating, and reports it with a different message.
         Err(QueryError::Eval(EvalError::TimedOut)) if has_zero_timeout => {
             Err(ApiError::new(ErrorType::Timeout, "query timed out in query execution"))
@@ -179,7 +194,7 @@ async fn run(
 fn respond(
     output: QueryOutput,
     limit: usize,
-    stats_level: StatsLevel,
+    (stats_level, explanation): (StatsLevel, Option<String>),
     (warning, info): (Option<String>, Option<String>),
 ) -> Response {
     let QueryOutput { mut result, active } = output;
@@ -197,7 +212,7 @@ fn respond(
     let mut infos = result.annotations.render(Severity::Info, text, API_LIMIT);
     infos.extend(info);
     let stats = (stats_level != StatsLevel::None).then(|| stats::to_json(&active, &result.stats, stats_level));
-    enveloped(QueryData::new(result.value, stats), &warnings, &infos, active)
+    enveloped(QueryData::new(result.value, stats).with_explanation(explanation), &warnings, &infos, active)
 }
 
 fn truncate<T>(items: &mut Vec<T>, limit: usize) -> bool {

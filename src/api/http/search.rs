@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a response is NDJSON: batches of results, then a trailer with `has_more`.
 //!
-//! *Not here:* matching and scoring (`query::search`).
+//! *Not here:* matching and scoring (`query::search`), the statistics of metrics (`api::http::metric_stats`).
 
 use std::collections::HashMap;
 
@@ -15,10 +15,13 @@ use serde::Serialize;
 
 use super::App;
 use super::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
+use super::metric_metadata::MetricMetadata;
+use super::metric_stats::{MetricStats, StatsKey, StatsRecord, StatsRequest};
 use super::params::Params;
 use super::reply::{ApiError, ErrorType, push_html_safe};
 use super::tenant::Tenant;
 use super::times::parse_time;
+use crate::alerting::notify::format_timestamp;
 use crate::error::Error;
 use crate::model::labels::Quoted;
 use crate::model::{METRIC_NAME, Matcher, MetadataRow, TimeRange};
@@ -49,25 +52,35 @@ struct SearchRequest {
     limit: usize,
     batch_size: usize,
     include_scores: bool,
-    /// Whether results include each metric's type, help and unit.
-    metadata: bool,
+    details: MetricDetails,
+    /// The statistic that replaces `order`, and whether it is sorted in descending order.
+    stats_order: Option<(StatsKey, bool)>,
+}
+
+/// The parts of a request that apply only to metric names.
+#[derive(Default)]
+struct MetricDetails {
+    metadata: MetricMetadata,
+    stats: bool,
 }
 
 /// `GET|POST /api/v1/search/metric_names`.
 pub(super) async fn metric_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
-    let metadata = parse_bool(&params, "include_metadata", false)?;
-    respond(&app, tenant, &params, "metric_names", SearchTarget::Values(METRIC_NAME.to_owned()), metadata).await
+    let stats = params.boolean("include_stats", false)?;
+    let details = MetricDetails { metadata: MetricMetadata::of(&params, stats)?, stats };
+    respond(&app, tenant, &params, "metric_names", SearchTarget::Values(METRIC_NAME.to_owned()), details).await
 }
 
 /// `GET|POST /api/v1/search/label_names`.
 pub(super) async fn label_names(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
-    respond(&app, tenant, &params, "label_names", SearchTarget::Names, false).await
+    respond(&app, tenant, &params, "label_names", SearchTarget::Names, MetricDetails::default()).await
 }
 
 /// `GET|POST /api/v1/search/label_values`.
 pub(super) async fn label_values(State(app): State<App>, tenant: Tenant, params: Params) -> Result<Response, ApiError> {
     let label = params.get("label").ok_or_else(|| bad_data("missing required parameter \"label\""))?;
-    respond(&app, tenant, &params, "label_values", SearchTarget::Values(label.to_owned()), false).await
+    respond(&app, tenant, &params, "label_values", SearchTarget::Values(label.to_owned()), MetricDetails::default())
+        .await
 }
 
 async fn respond(
@@ -76,17 +89,28 @@ async fn respond(
     params: &Params,
     endpoint: &str,
     target: SearchTarget,
-    metadata: bool,
+    details: MetricDetails,
 ) -> Result<Response, ApiError> {
-    let search_request = search_request(params, endpoint, app.queries.now_ms(), metadata)?;
+    let search_request = search_request(params, endpoint, app.queries.now_ms(), details)?;
+    let stats = match search_request.details.stats {
+        true => Some(StatsRequest::new(app, &tenant, search_request.stats_order).await?),
+        false => None,
+    };
     let (batch_size, include_scores) = (search_request.batch_size, search_request.include_scores);
     let text = params.all("search[]").collect::<Vec<_>>().join(", ");
     let job = QueryJob { tenant, kind: QueryKind::Labels, text, times: None };
-    let found = app.queries.look_up(job, move |querier, active| find(querier, active, search_request, target));
+    let found = app.queries.look_up(job, move |querier, active| find(querier, active, search_request, target, stats));
     let found = found.await.map_err(|e| ApiError::of(&e))?;
-    let SearchResults { hits, has_more, metadata } = found.value;
-    let lines =
-        SearchEncoder { rest: hits.into_iter(), metadata, include_scores, batch_size, has_more, has_started: false };
+    let SearchResults { hits, trailer, metadata, stats } = found.value;
+    let lines = SearchEncoder {
+        rest: hits.into_iter(),
+        metadata,
+        stats,
+        include_scores,
+        batch_size,
+        trailer,
+        has_started: false,
+    };
     let mut response = Response::new(body_of(lines, found.active));
     let content_type = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
@@ -95,8 +119,10 @@ async fn respond(
 
 struct SearchResults {
     hits: Vec<Hit>,
-    has_more: bool,
-    metadata: HashMap<String, MetadataRow>,
+    /// The last line of the response.
+    trailer: serde_json::Value,
+    metadata: MetricMetadata,
+    stats: HashMap<String, MetricStats>,
 }
 
 fn find<'a>(
@@ -104,22 +130,32 @@ fn find<'a>(
     active: &'a ActiveQuery,
     search_request: SearchRequest,
     target: SearchTarget,
+    stats_request: Option<StatsRequest>,
 ) -> BoxFuture<'a, Result<SearchResults, Error>> {
     async move {
         let (tenant, budget) = (&active.job.tenant, &active.budget);
-        let SearchRequest { search, selectors, range, order, limit, .. } = search_request;
-        let names = match target {
+        let SearchRequest { search, selectors, range, order, limit, details, .. } = search_request;
+        let mut metadata = details.metadata;
+        if metadata.needs_rows() {
+            metadata.extend(querier.metadata(tenant, None, budget).await?);
+        }
+        let mut names = match target {
             SearchTarget::Names => querier.label_names(tenant, &selectors, range, budget).await?,
             SearchTarget::Values(label) => querier.label_values(tenant, &label, &selectors, range, budget).await?,
         };
-        let (hits, has_more) = search.find_matches(names, order, limit, budget)?;
-        let mut metadata = HashMap::new();
-        if search_request.metadata {
-            for row in querier.metadata(tenant, None, budget).await? {
-                metadata.entry(row.metric.to_string()).or_insert(row);
-            }
+        names.retain(|name| metadata.has_wanted_type(name));
+        // Statistics may change the order, so they need all matches.
+        let max_hits = if stats_request.is_some() { usize::MAX } else { limit };
+        let (mut hits, has_more) =
+            search.find_matches(names, |name| metadata.has_matching_help(name), order, max_hits, budget)?;
+        let mut trailer = serde_json::json!({"status": "success", "has_more": has_more || hits.len() > limit});
+        let mut stats = HashMap::new();
+        if let Some(request) = stats_request {
+            trailer["total"] = hits.len().into();
+            trailer["queried_since"] = format_timestamp(request.last_queried.since_ms()).into();
+            (hits, stats) = request.first_hits((querier, active), hits, (&selectors, range), limit).await?;
         }
-        Ok(SearchResults { hits, has_more, metadata })
+        Ok(SearchResults { hits, trailer, metadata, stats })
     }
     .boxed()
 }
@@ -127,10 +163,11 @@ fn find<'a>(
 /// Incremental NDJSON encoder for the results.
 struct SearchEncoder {
     rest: std::vec::IntoIter<Hit>,
-    metadata: HashMap<String, MetadataRow>,
+    metadata: MetricMetadata,
+    stats: HashMap<String, MetricStats>,
     include_scores: bool,
     batch_size: usize,
-    has_more: bool,
+    trailer: serde_json::Value,
     has_started: bool,
 }
 
@@ -145,6 +182,8 @@ struct SearchRecord<'a> {
     help: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     unit: Option<&'a str>,
+    #[serde(flatten)]
+    stats: Option<StatsRecord<'a>>,
 }
 
 impl ChunkedBody for SearchEncoder {
@@ -152,8 +191,7 @@ impl ChunkedBody for SearchEncoder {
         while out.len() < BODY_CHUNK_BYTES {
             let hits: Vec<Hit> = self.rest.by_ref().take(self.batch_size).collect();
             if hits.is_empty() && self.has_started {
-                let trailer = format!("{{\"status\":\"success\",\"has_more\":{}}}\n", self.has_more);
-                out.extend_from_slice(trailer.as_bytes());
+                out.extend_from_slice(format!("{}\n", self.trailer).as_bytes());
                 return false;
             }
             self.has_started = true;
@@ -169,7 +207,7 @@ impl ChunkedBody for SearchEncoder {
 
 impl SearchEncoder {
     fn record<'a>(&'a self, hit: &'a Hit) -> SearchRecord<'a> {
-        let metadata_row = self.metadata.get(&hit.name);
+        let metadata_row = self.metadata.included(&hit.name);
         let text = |field: fn(&MetadataRow) -> &str| metadata_row.map(field).filter(|text| !text.is_empty());
         SearchRecord {
             name: &hit.name,
@@ -177,11 +215,17 @@ impl SearchEncoder {
             kind: metadata_row.map(|row| row.kind.as_str()),
             help: text(|row| &row.help),
             unit: text(|row| &row.unit),
+            stats: self.stats.get(&hit.name).map(MetricStats::record),
         }
     }
 }
 
-fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> Result<SearchRequest, ApiError> {
+fn search_request(
+    params: &Params,
+    endpoint: &str,
+    now: i64,
+    details: MetricDetails,
+) -> Result<SearchRequest, ApiError> {
     let time = |name: &str, default: i64| match params.get(name) {
         None => Ok(default),
         Some(text) => parse_time(text).map_err(|e| bad_data(format!("invalid time value for '{name}': {e}"))),
@@ -211,9 +255,10 @@ fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> 
             return Err(bad_data(format!("unsupported fuzz_alg {}: must be one of {known}", Quoted(text))));
         }
     };
-    let case_sensitive = parse_bool(params, "case_sensitive", true)?;
-    let include_scores = parse_bool(params, "include_score", false)?;
-    let order = order(params, endpoint, terms.is_empty())?;
+    let case_sensitive = params.boolean("case_sensitive", true)?;
+    let include_scores = params.boolean("include_score", false)?;
+    let stats_key = params.get("sort_by").and_then(StatsKey::parse).filter(|_| details.stats);
+    let order = order(params, endpoint, terms.is_empty(), stats_key.is_some())?;
     let limit = parse_count(params, "limit")?;
     if limit > MAX_RESULTS {
         return Err(bad_data(format!("limit {limit} exceeds the maximum of {MAX_RESULTS}")));
@@ -227,11 +272,12 @@ fn search_request(params: &Params, endpoint: &str, now: i64, metadata: bool) -> 
         limit,
         batch_size: parse_count(params, "batch_size")?,
         include_scores,
-        metadata,
+        details,
+        stats_order: stats_key.map(|key| (key, params.get("sort_dir") == Some("dsc"))),
     })
 }
 
-fn order(params: &Params, endpoint: &str, no_terms: bool) -> Result<Order, ApiError> {
+fn order(params: &Params, endpoint: &str, no_terms: bool, is_by_stats: bool) -> Result<Order, ApiError> {
     let (sort_by, direction) = (params.get("sort_by"), params.get("sort_dir"));
     match (sort_by, direction) {
         (None, Some(_)) => return Err(bad_data("sort_dir is only valid when sort_by is set")),
@@ -242,6 +288,8 @@ fn order(params: &Params, endpoint: &str, no_terms: bool) -> Result<Order, ApiEr
         }
     }
     match sort_by {
+        // Names break the ties of a statistic.
+        _ if is_by_stats => Ok(Order::Ascending),
         Some("score") if no_terms => Err(bad_data("sort_by=score requires search[] to be set")),
         Some("score") => Ok(Order::Score),
         Some("alpha") if direction == Some("dsc") => Ok(Order::Descending),
@@ -257,16 +305,6 @@ fn parse_count(params: &Params, name: &str) -> Result<usize, ApiError> {
     let Some(text) = params.get(name) else { return Ok(DEFAULT_RESULTS) };
     let invalid = |_| bad_data(format!("invalid {name} {}: must be non-negative integer", Quoted(text)));
     text.parse().map_err(invalid).map(|n: usize| if n == 0 { DEFAULT_RESULTS } else { n })
-}
-
-/// Parses a boolean like Go's `strconv.ParseBool`.
-fn parse_bool(params: &Params, name: &str, default: bool) -> Result<bool, ApiError> {
-    match params.get(name) {
-        None => Ok(default),
-        Some("1" | "t" | "T" | "true" | "TRUE" | "True") => Ok(true),
-        Some("0" | "f" | "F" | "false" | "FALSE" | "False") => Ok(false),
-        Some(text) => Err(bad_data(format!("invalid {name} {}: must be boolean", Quoted(text)))),
-    }
 }
 
 fn bad_data(message: impl Into<String>) -> ApiError {

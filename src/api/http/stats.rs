@@ -19,6 +19,8 @@ use crate::query::ActiveQuery;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum StatsLevel {
     None,
+    /// Only the figures that every query collects, so that it runs as it would without statistics.
+    Storage,
     /// Totals for the whole query.
     Total,
     /// Totals and per-step statistics.
@@ -30,15 +32,21 @@ impl StatsLevel {
     pub(super) fn of(params: &Params, features: Features) -> Self {
         match params.get("stats") {
             None => Self::None,
+            Some("storage") => Self::Storage,
             Some("all") if features.has(Feature::PerStepStats) => Self::All,
             Some(_) => Self::Total,
         }
     }
+
+    /// Whether samples are counted per step, which rules out the results cache, helper threads and pushdown.
+    pub(super) fn counts_samples(self) -> bool {
+        matches!(self, Self::Total | Self::All)
+    }
 }
 
-/// Returns a deprecation warning if `stats` is neither `true` nor `all`. Such a value still enables statistics.
+/// Returns a deprecation warning if `stats` has an unknown value. Such a value still enables statistics.
 pub(super) fn warning(params: &Params) -> Option<String> {
-    let value = params.get("stats").filter(|value| !matches!(*value, "true" | "all"))?;
+    let value = params.get("stats").filter(|value| !matches!(*value, "true" | "all" | "storage"))?;
     let deprecated = "is deprecated and will be rejected in the next major release";
     Some(format!("value {} for parameter \"stats\" {deprecated}, use \"true\" or \"all\"", Quoted(value)))
 }

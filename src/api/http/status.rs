@@ -201,17 +201,23 @@ fn top_limit(params: &Params) -> Result<usize, ApiError> {
 }
 
 /// `GET /api/v1/status/tsdb/blocks`.
-pub(super) async fn blocks(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
+pub(super) async fn blocks(
+    State(app): State<App>,
+    Tenant(tenant): Tenant,
+    params: Params,
+) -> Result<Response, ApiError> {
+    let includes_rollups = params.boolean("include_rollups", false)?;
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
     let found =
-        app.queries.look_up(job, |querier, active| querier.blocks_of(&active.job.tenant, &active.budget).boxed());
+        app.queries.look_up(job, |querier, active| querier.table_blocks(&active.job.tenant, &active.budget).boxed());
     let found = found.await.map_err(|e| ApiError::of(&e))?.value;
-    let blocks: Vec<Value> = found.iter().map(|block| describe(block)).collect();
+    let listed = found.raw.iter().chain(found.rollups.iter().filter(|_| includes_rollups));
+    let blocks: Vec<Value> = listed.map(|block| describe(block, app.compactor.is_quarantined(block))).collect();
     Ok(success(&json!({ "blocks": blocks })))
 }
 
-/// Describes a block with Prometheus' field names; `maxTime` is exclusive.
-fn describe(block: &Block) -> Value {
+/// Describes a block with Prometheus' field names; `maxTime` is exclusive. The last three fields are Metrolith's own.
+fn describe(block: &Block, is_quarantined: bool) -> Value {
     let series = block.file("series").map_or(0, |file| file.rows);
     json!({
         "ulid": block.name.to_string(),
@@ -220,5 +226,8 @@ fn describe(block: &Block) -> Value {
         "stats": {"numSamples": block.tags.samples, "numSeries": series, "numBytes": block.bytes()},
         "compaction": {"level": 1, "sources": [block.name.to_string()]},
         "version": 1,
+        "rollup": block.is_rollup(),
+        "quarantined": is_quarantined,
+        "files": block.files.iter().map(|file| file.key.to_string()).collect::<Vec<_>>(),
     })
 }

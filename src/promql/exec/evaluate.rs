@@ -6,6 +6,8 @@
 //!
 //! *Not here:* the individual operators (the other modules of `exec`), reuse of common subexpressions (`exec::shared`).
 
+use std::sync::Arc;
+
 use super::EngineOptions;
 use super::aggregation::partial::Partials;
 use super::calls::call::{self, EvaluatedCall};
@@ -24,6 +26,7 @@ use super::pipeline::stream::{
     Context, Pipeline, RankedSeries, computed_input, in_label_order, in_reading_order, per_step, stored_input,
 };
 use super::pipeline::work::{Leaf, NameRemoval, SeriesOptions};
+use super::profile::{PipelineProbe, Recorder};
 use super::result::RangeSeries;
 use super::shared::{AnnotationRecorder, FetchedSeries, ValueStore};
 use crate::model::{Columns, Labels};
@@ -56,6 +59,8 @@ pub struct Evaluation<'a> {
     pub(super) entangled: bool,
     /// Partial aggregation results from other cluster nodes.
     pub(super) partials: Partials,
+    /// Set if the query is profiled.
+    pub(super) recorder: Option<Arc<Recorder>>,
 }
 
 impl<'a> Evaluation<'a> {
@@ -86,6 +91,7 @@ impl<'a> Evaluation<'a> {
             removal,
             entangled,
             partials,
+            recorder: None,
         }
     }
 
@@ -104,7 +110,13 @@ impl<'a> Evaluation<'a> {
     /// Evaluates one node and stores its value.
     pub(super) fn eval_and_store(&mut self, id: NodeId) -> Result<(), Error> {
         self.cancel.check()?;
+        let (mark, read_before) = (self.recorder.as_ref().map(|recorder| recorder.start()), self.budget.samples_read);
         let value = self.eval(id)?;
+        if let Some((recorder, mark)) = self.recorder.as_ref().zip(mark) {
+            // All other nodes read through a pipeline, which records the samples itself.
+            let is_matrix = matches!(self.plan.node(id).op, Op::Matrix(_));
+            recorder.record_value(id, mark, if is_matrix { self.budget.samples_read - read_before } else { 0 }, &value);
+        }
         let (samples, bytes) = value.size();
         self.retained = (self.retained.0 + samples, self.retained.1 + bytes);
         // The node's consumed inputs and temporaries have been freed.
@@ -264,7 +276,8 @@ impl<'a> Evaluation<'a> {
         let options = self.options;
         let (with_starts, type_labels) = (options.use_start_timestamps, options.type_and_unit_labels);
         let series_options = SeriesOptions { removal: self.removal, with_starts, type_labels };
-        Ok(Pipeline::new((leaf, series), at, stages, series_options))
+        let probe = self.recorder.as_ref().map(|recorder| PipelineProbe::new(recorder, plan, at, id));
+        Ok(Pipeline::new((leaf, series), at, stages, series_options).with_probe(probe))
     }
 
     /// Takes the series of an evaluated node as pipeline input, unchanged.

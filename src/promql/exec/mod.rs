@@ -36,6 +36,7 @@ pub mod histogram_notes;
 pub mod labels;
 mod operators;
 mod pipeline;
+pub(crate) mod profile;
 pub mod result;
 pub mod shared;
 pub mod sort;
@@ -64,6 +65,7 @@ use counts::SampleCounts;
 use error::Error;
 use evaluate::Evaluation;
 use pipeline::helpers::Helpers;
+use profile::Profiler;
 use result::{QueryResult, QueryStats};
 
 /// Maximum concurrent storage requests per query.
@@ -128,11 +130,12 @@ impl Times {
 pub struct Engine {
     options: EngineOptions,
     helpers: Arc<Helpers>,
+    profiler: Option<Arc<Profiler>>,
 }
 
 impl Engine {
     pub fn new(options: EngineOptions) -> Self {
-        Self { options, helpers: Arc::default() }
+        Self { options, helpers: Arc::default(), profiler: None }
     }
 
     pub fn options(&self) -> &EngineOptions {
@@ -142,6 +145,12 @@ impl Engine {
     /// Sets the pool of helper threads, which may be shared with other engines.
     pub fn with_helpers(self, helpers: Arc<Helpers>) -> Self {
         Self { helpers, ..self }
+    }
+
+    /// Measures every expression, if `profiler` is set. The engine then uses no helpers, so that the times add up.
+    pub(crate) fn with_profiler(self, profiler: Option<Arc<Profiler>>) -> Self {
+        let helpers = if profiler.is_some() { Arc::default() } else { self.helpers };
+        Self { helpers, profiler, options: self.options }
     }
 
     /// Plans a checked AST, folding durations and resolving times.
@@ -244,11 +253,15 @@ impl Engine {
     ) -> Result<QueryResult, Error> {
         let remote_series_read = partials.values().flatten().map(|p| p.end.series_read).sum::<u64>();
         let (mut evaluation, series_read) = self.begin(plan, fetched, cancel, meter);
+        let recorder = evaluation.recorder.clone().inspect(|recorder| recorder.record_partials(&partials));
         evaluation.partials = partials;
         let value = evaluation.run()?;
         // `entangled`: the result of a step may depend on other steps, so steps cannot be cached separately.
         let (annotations, mut budget, entangled) = evaluation.into_parts();
         let value = result::finish(value, plan.grid, matches!(times, Times::Instant(_)), &mut budget)?;
+        if let Some((profiler, recorder)) = self.profiler.as_ref().zip(recorder) {
+            profiler.commit(plan, &recorder);
+        }
         let (peak_samples, counts) = (budget.peak_samples as u64, budget.counts.take());
         let (samples_read, series_read) = (budget.samples_read, series_read + remote_series_read);
         let stats = QueryStats { samples_read, peak_samples, series_read, counts, entangled };
@@ -296,7 +309,10 @@ impl Engine {
         let mut budget = Budget::new(self.options.limits, cancel, meter);
         budget.counts = self.options.count_samples.then(|| Box::new(SampleCounts::new(plan)));
         let cancel_and_helpers = (cancel, &*self.helpers);
-        (Evaluation::new(plan, self.options, sets, budget, cancel_and_helpers, annotations), series_read)
+        let recorder = self.profiler.as_ref().map(|profiler| profiler.begin(plan, &sets));
+        let mut evaluation = Evaluation::new(plan, self.options, sets, budget, cancel_and_helpers, annotations);
+        evaluation.recorder = recorder;
+        (evaluation, series_read)
     }
 
     /// Plans, fetches and evaluates.

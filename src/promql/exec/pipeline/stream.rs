@@ -27,6 +27,7 @@ use crate::promql::exec::column::{ScalarColumn, Series};
 use crate::promql::exec::control::{Budget, CancelToken};
 use crate::promql::exec::error::Error;
 use crate::promql::exec::labels::{TYPE_LABEL, UNIT_LABEL, has_equal, merge_equal};
+use crate::promql::exec::profile::PipelineProbe;
 use crate::promql::plan::NodeId;
 use crate::promql::source::SelectedSeries;
 
@@ -122,6 +123,12 @@ impl Pipeline {
         options: SeriesOptions,
     ) -> Self {
         Self { series: series.into_iter(), worker: Worker::new((leaf, node), stages, options) }
+    }
+
+    /// Measures the leaf and the stages, if `probe` is set.
+    pub(crate) fn with_probe(mut self, probe: Option<PipelineProbe>) -> Self {
+        self.worker.probe = probe;
+        self
     }
 
     /// Delays the removal of metric names until the end of the query. Operations then only mark the series, by
@@ -236,10 +243,10 @@ impl Pipeline {
             }
             all = merge_equal(all, context.budget)?;
         }
-        for stage in stages.iter() {
+        for (position, stage) in stages.iter().enumerate() {
             for series in &mut all {
                 context.cancel.check()?;
-                self.worker.apply(stage, series, context.notes);
+                self.worker.apply_at(position, stage, series, context.notes);
             }
             all.retain(|s| !s.column.is_empty());
             if stage.drops_name() {

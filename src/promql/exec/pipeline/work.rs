@@ -22,6 +22,7 @@ use crate::promql::exec::column::{Column, Series};
 use crate::promql::exec::counts::SampleCounts;
 use crate::promql::exec::error::Error;
 use crate::promql::exec::labels::{TYPE_LABEL, drop_name, drop_reserved};
+use crate::promql::exec::profile::PipelineProbe;
 use crate::promql::exec::range::RangeFunction;
 use crate::promql::exec::range_histogram;
 use crate::promql::functions::histogram_range::Findings;
@@ -156,6 +157,8 @@ pub struct Worker {
     pub stages: Arc<[Stage]>,
     /// The engine options that apply to every series.
     pub rules: SeriesOptions,
+    /// Set if the query is profiled.
+    pub(super) probe: Option<PipelineProbe>,
     columns: Columns,
     scratch: Columns,
     samples: RangeSamples,
@@ -172,6 +175,7 @@ impl Worker {
             node,
             stages: stages.into(),
             rules: options,
+            probe: None,
             columns: Columns::default(),
             scratch: Columns::default(),
             samples: RangeSamples::default(),
@@ -187,6 +191,7 @@ impl Worker {
             node: self.node,
             stages: Arc::clone(&self.stages),
             rules: self.rules,
+            probe: self.probe.clone(),
             columns: Columns::default(),
             scratch: Columns::default(),
             samples: RangeSamples::default(),
@@ -203,7 +208,13 @@ impl Worker {
         notes: &mut Annotations,
     ) -> (ReadAmount, Result<(), Error>) {
         let mut read = ReadAmount::default();
+        // The node of a `Ready` leaf was measured when it was evaluated.
+        let mark =
+            self.probe.as_ref().filter(|_| !matches!(self.leaf, Leaf::Ready)).map(|probe| probe.recorder.start());
         let outcome = self.try_column(input, out, notes, &mut read);
+        if let Some((probe, mark)) = self.probe.as_ref().zip(mark) {
+            probe.recorder.record_series(self.node, mark, read.samples as u64, out);
+        }
         (read, outcome)
     }
 
@@ -281,8 +292,16 @@ impl Worker {
         if series.column.is_empty() {
             return false;
         }
-        self.stages.iter().for_each(|stage| self.apply(stage, series, notes));
+        self.stages.iter().enumerate().for_each(|(position, stage)| self.apply_at(position, stage, series, notes));
         self.stages.is_empty() || !series.column.is_empty()
+    }
+
+    /// Like [`Worker::apply`], and measures the stage if the query is profiled. `position` counts from the leaf.
+    pub(super) fn apply_at(&self, position: usize, stage: &Stage, series: &mut Series, notes: &mut Annotations) {
+        let Some(probe) = &self.probe else { return self.apply(stage, series, notes) };
+        let mark = probe.recorder.start();
+        self.apply(stage, series, notes);
+        probe.recorder.record_series(probe.stages[position], mark, 0, series);
     }
 
     /// Applies one stage, including its name removal.

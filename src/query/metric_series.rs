@@ -1,0 +1,79 @@
+//! Counts the series of metrics, and finds their newest samples, without decoding any sample.
+//!
+//! *Invariants:* a series counts once, however many heads, blocks and selectors have it. Memory grows by one hash per
+//! series, which is charged to the query.
+//!
+//! *Not here:* samples and bytes (`query::usage`).
+
+use std::collections::{HashMap, HashSet};
+
+use super::budget::{BatchedCharge, QueryBudget, cancellable};
+use super::lookup::distinct_selectors;
+use super::querier::Querier;
+use super::remote::wire::HeadQuery;
+use crate::error::Error;
+use crate::head::{HeadPartKind, HeadReader};
+use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
+
+/// Up to this many metrics are selected by name. For more, all series are scanned.
+const MAX_SELECTED_NAMES: usize = 1000;
+
+/// The worst-case memory of a hash in a set that is growing.
+pub(super) const SERIES_HASH_BYTES: u64 = 32;
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct MetricSeries {
+    pub series: u64,
+    /// The last timestamp of these series in the chunks and blocks that overlap the range.
+    pub newest_ms: Option<i64>,
+}
+
+impl Querier {
+    /// For each of `names`, counts the series that match any selector and may have a sample in `range`.
+    pub(crate) async fn metric_series(
+        &self,
+        tenant: &TenantId,
+        names: &[&str],
+        (selectors, range): (&[Vec<Matcher>], TimeRange),
+        budget: &QueryBudget,
+    ) -> Result<Vec<MetricSeries>, Error> {
+        budget.charge((names.len() * (size_of::<MetricSeries>() + 3 * size_of::<(&str, usize)>())) as u64)?;
+        let mut found = vec![MetricSeries::default(); names.len()];
+        let Some(range) = budget.visible(range).filter(|_| !names.is_empty()) else { return Ok(found) };
+        let positions: HashMap<&str, usize> = names.iter().copied().zip(0..).collect();
+        let (mut seen, mut charges) = (HashSet::new(), BatchedCharge::new(budget));
+        let mut add = |labels: &Labels, hash: u64, last_ms: i64| {
+            let Some(metric) = positions.get(labels.metric()).map(|at| &mut found[*at]) else { return budget.check() };
+            let is_new = seen.insert(hash);
+            metric.series += u64::from(is_new);
+            metric.newest_ms = metric.newest_ms.max(Some(last_ms));
+            charges.charge(if is_new { SERIES_HASH_BYTES } else { 0 })
+        };
+        let (local, by_name) = (self.barrier().await, cancellable(name_matcher(names).as_slice(), budget));
+        for mut matchers in distinct_selectors(selectors, budget) {
+            matchers.extend(by_name.iter().cloned());
+            let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
+            let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
+                head.for_each_selected(matchers, range.into(), |s| add(&s.labels, s.hash, s.bounds().end))
+            };
+            let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
+            heads.into_iter().try_for_each(|head| head.found)?;
+            for block in self.blocks_with_series(tenant, blocks, budget) {
+                let reader = self.blocks.open(&block).await?;
+                reader.extents(&matchers, range).try_for_each(|s| add(&s.labels, s.hash, s.span.end))?;
+            }
+        }
+        // A cancelled regex matcher returns unreliable matches.
+        budget.check()?;
+        Ok(found)
+    }
+}
+
+/// A matcher of exactly these names; `None` if they are too many or too long for a regular expression.
+fn name_matcher(names: &[&str]) -> Option<Matcher> {
+    if names.len() > MAX_SELECTED_NAMES {
+        return None;
+    }
+    let pattern = names.iter().map(|name| regex::escape(name)).collect::<Vec<_>>().join("|");
+    Matcher::new(METRIC_NAME, MatchOp::Regex, &pattern).ok()
+}

@@ -1,0 +1,144 @@
+//! Records the heads and blocks that each selector of an explained query reads.
+//!
+//! *Invariants:* selectors with equal matchers share one record. The totals count every read, but only the first
+//! [`MAX_SOURCES`] sources of a selector are listed. Reads of the catalog belong to no source.
+//!
+//! *Not here:* the cost of evaluation (`promql::exec::profile`), the totals of a query (`query::active`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use crate::env::Clock;
+use crate::error::Error;
+use crate::meta::shard_of_group;
+use crate::model::Matcher;
+use crate::raft::GroupId;
+use crate::store::FetchStats;
+use crate::store::catalog::Block;
+use crate::store::fetch_stats::{self, FetchTotals, with_fetch_stats};
+
+const MAX_SOURCES: usize = 50;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum SourceKind {
+    Head,
+    /// A head on another node.
+    RemoteHead,
+    Block,
+    Rollup,
+}
+
+/// The sum of some reads.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct ReadCost {
+    pub reads: u64,
+    /// A series counts once per read that found it.
+    pub series: u64,
+    pub fetched: FetchTotals,
+}
+
+impl ReadCost {
+    fn add(&mut self, series: usize, fetched: FetchTotals) {
+        self.reads += 1;
+        self.series += series as u64;
+        self.fetched.requests += fetched.requests;
+        self.fetched.bytes += fetched.bytes;
+        self.fetched.cache_hits += fetched.cache_hits;
+        self.fetched.cache_misses += fetched.cache_misses;
+    }
+}
+
+/// The reads of one selector.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct SelectorReads {
+    /// Wall time. Selectors are fetched concurrently, so their times overlap.
+    pub time: Duration,
+    pub totals: BTreeMap<SourceKind, ReadCost>,
+    /// By kind and name.
+    pub sources: BTreeMap<(SourceKind, String), ReadCost>,
+    /// The number of reads that are missing from `sources`.
+    pub omitted: u64,
+}
+
+/// The reads of one query.
+pub(crate) struct ReadTrace {
+    clock: Arc<dyn Clock>,
+    selectors: Mutex<BTreeMap<String, SelectorReads>>,
+}
+
+/// The text that identifies a selector in a trace.
+pub(crate) fn selector_text(matchers: &[Matcher]) -> String {
+    format!("{{{}}}", matchers.iter().map(Matcher::to_string).collect::<Vec<_>>().join(", "))
+}
+
+impl ReadTrace {
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, selectors: Mutex::default() }
+    }
+
+    /// The reads by [`selector_text`].
+    pub(crate) fn selectors(&self) -> BTreeMap<String, SelectorReads> {
+        self.selectors.lock().clone()
+    }
+
+    pub(super) fn begin(&self, matchers: &[Matcher]) -> SelectorTrace<'_> {
+        SelectorTrace { trace: self, selector: selector_text(matchers), started: self.clock.monotonic() }
+    }
+}
+
+/// Records one fetch of a selector, which lasts until this is dropped.
+pub(crate) struct SelectorTrace<'a> {
+    trace: &'a ReadTrace,
+    selector: String,
+    started: Duration,
+}
+
+impl SelectorTrace<'_> {
+    pub(super) fn record_head(&self, group: GroupId, is_local: bool, series: usize) {
+        let kind = if is_local { SourceKind::Head } else { SourceKind::RemoteHead };
+        let name = shard_of_group(group).map_or_else(|| group.to_string(), |(_, shard)| format!("shard {}", shard.0));
+        self.record((kind, name), series, FetchTotals::default());
+    }
+
+    /// Awaits the read of a block and records it. `count_series` returns the number of series in its result.
+    pub(super) async fn read_block<T>(
+        &self,
+        block: Arc<Block>,
+        read: impl Future<Output = Result<T, Error>>,
+        count_series: fn(&T) -> usize,
+    ) -> Result<T, Error> {
+        let stats = Arc::new(FetchStats::default());
+        let found = with_fetch_stats(Arc::clone(&stats), read).await;
+        let fetched = stats.totals();
+        if let Some(query_stats) = fetch_stats::current() {
+            query_stats.add(fetched);
+        }
+        let kind = if block.is_rollup() { SourceKind::Rollup } else { SourceKind::Block };
+        self.record((kind, block.name.to_string()), found.as_ref().map_or(0, count_series), fetched);
+        found
+    }
+
+    fn record(&self, source: (SourceKind, String), series: usize, fetched: FetchTotals) {
+        self.update(|reads| {
+            reads.totals.entry(source.0).or_default().add(series, fetched);
+            match reads.sources.len() < MAX_SOURCES || reads.sources.contains_key(&source) {
+                true => reads.sources.entry(source).or_default().add(series, fetched),
+                false => reads.omitted += 1,
+            }
+        });
+    }
+
+    fn update(&self, change: impl FnOnce(&mut SelectorReads)) {
+        change(self.trace.selectors.lock().entry(self.selector.clone()).or_default());
+    }
+}
+
+impl Drop for SelectorTrace<'_> {
+    fn drop(&mut self) {
+        let time = self.trace.clock.monotonic().saturating_sub(self.started);
+        self.update(|reads| reads.time += time);
+    }
+}
