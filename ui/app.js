@@ -28,13 +28,19 @@ function assetUrl(file) {
   return new URL(file, import.meta.url).href;
 }
 
-/** Imports a module or links a style sheet, once. @param {string} file */
-function loadFile(file) {
-  const loading = loadedFiles.get(file) ?? (file.endsWith('.js') ? import(assetUrl(file)) : new Promise((onload, reject) => {
-    const onerror = () => reject(new Error(`${file} could not be loaded. Reload the page.`));
-    const link = Object.assign(document.createElement('link'), { rel: 'stylesheet', href: assetUrl(file), onload, onerror });
+/** @param {string} file */
+function linkStyleSheet(file) {
+  return new Promise((resolve, reject) => {
+    const link = Object.assign(document.createElement('link'), { rel: 'stylesheet', href: assetUrl(file) });
+    link.onload = resolve;
+    link.onerror = () => reject(new Error(`${file} could not be loaded. Reload the page.`));
     document.head.append(link);
-  }));
+  });
+}
+
+/** Loads a module or a style sheet, once. @param {string} file */
+function loadFile(file) {
+  const loading = loadedFiles.get(file) ?? (file.endsWith('.js') ? import(assetUrl(file)) : linkStyleSheet(file));
   loadedFiles.set(file, loading);
   return orReload(loading);
 }
@@ -105,7 +111,9 @@ function Health() {
   if (unavailable) [level, text] = ['critical', 'Data is unavailable'];
   if (error) [level, text] = ['unknown', 'State unknown'];
   return h('a', { class: 'health', href: href('cluster') }, h('b', null, h(Sign, { level }), text),
-    moves.length > 0 ? `${formatCount(moves.length, 'shard is', 'shards are')} on the move` : `seen from ${session.value?.node}`);
+    moves.length > 0
+      ? `${formatCount(moves.length, 'shard is', 'shards are')} on the move`
+      : `seen from ${session.value?.node}`);
 }
 
 /** @param {{firing?: number}} props */
@@ -142,9 +150,11 @@ function Top({ title }) {
     h('div', { class: 'narrow bar' }, h(Logo, null)), h('h1', null, title),
     h(Button, { kind: 'bare', class: 'wide', icon: 'search', onClick: () => openDialog('Palette') },
       'Go to ', h('kbd', null, 'Ctrl K')),
-    h(Button, { kind: 'bare', class: 'wide', icon: 'theme', label: 'Theme and keys', onClick: () => openDialog('Help') }),
+    h(Button,
+      { kind: 'bare', class: 'wide', icon: 'theme', label: 'Theme and keys', onClick: () => openDialog('Help') }),
     h(Button, {
-      icon: 'user', label: `Tenant: ${tenantName}`, class: isOnlyTenant ? 'wide' : '', onClick: () => openDialog('Tenants'),
+      icon: 'user', label: `Tenant: ${tenantName}`, class: isOnlyTenant ? 'wide' : '',
+      onClick: () => openDialog('Tenants'),
     }, choice(tenantName)),
     h(Button, {
       icon: 'clock', label: `Time zone: ${city}, ${formatOffset(minute.value, zone.value)}`,
@@ -182,7 +192,8 @@ function App() {
   useFrameKeys();
   useEffect(() => { document.title = `${firing ? `(${firing}) ` : ''}${title} · Metrolith`; }, [title, firing]);
   return h('div', { class: 'app' },
-    h('nav', { class: 'skip', 'aria-label': 'Shortcut' }, h(Button, { onClick: () => focus('main') }, 'Skip to the content')),
+    h('nav', { class: 'skip', 'aria-label': 'Shortcut' },
+      h(Button, { onClick: () => focus('main') }, 'Skip to the content')),
     h(Progress, null), h(Side, { firing }), h(Top, { title }),
     h('main', { class: 'stack', tabIndex: -1 },
       error && h(Failure, { error, onRetry: reload }),

@@ -65,7 +65,8 @@ async function toApiError(response) {
   // A proxy's HTML page says no more than its status.
   const message = type.includes('json') ? JSON.parse(text).error : type.includes('html') ? '' : text.slice(0, 2000);
   const retryAt = now() + (Number(response.headers.get('retry-after')) || 0);
-  return new ApiError(message || `The node answered ${response.status} ${response.statusText}.`, response.status, retryAt);
+  const { status, statusText } = response;
+  return new ApiError(message || `The node answered ${status} ${statusText}.`, status, retryAt);
 }
 
 /**
@@ -103,6 +104,17 @@ export async function search(kind, params, options) {
   const trailer = lines.at(-1);
   if (trailer?.status !== 'success') throw new ApiError(trailer?.error ?? 'The search ended early. Try again.');
   return { results: lines.flatMap((line) => line.results ?? []), trailer };
+}
+
+/**
+ * The metadata of a metric, or else of its histogram or summary.
+ * @param {string} metric @param {AbortSignal} [signal]
+ * @returns {Promise<{type: string, help: string, unit: string} | undefined>}
+ */
+export async function metricMetadata(metric, signal) {
+  const entries = Object.values(await call('metadata', { metric, limit_per_metric: 1 }, { signal })).flat();
+  const family = metric.replace(/(?<=.)_(bucket|count|sum|total)$/, '');
+  return entries[0] ?? (family === metric ? undefined : metricMetadata(family, signal));
 }
 
 /** @type {Set<{topic: Topic | 'poll', refresh: () => void, lastAt: number}>} */
@@ -160,6 +172,7 @@ export function startLiveUpdates() {
  * @property {boolean} loading
  * @property {number} loadedAt Unix seconds
  * @property {() => void} reload
+ * @property {() => void} stop aborts the call, which then counts as failed
  */
 
 /**
@@ -175,6 +188,7 @@ export function useLoad(load, inputs, { live, delayMs = 0 } = {}) {
   const key = JSON.stringify([inputs, tenant.value, attempt]);
   const latest = useRef(load);
   latest.current = load;
+  const stop = useRef(() => {});
   useEffect(() => {
     const controller = new AbortController();
     let [running, outdated] = [true, false];
@@ -193,6 +207,11 @@ export function useLoad(load, inputs, { live, delayMs = 0 } = {}) {
     const refresh = () => { running ? (outdated = true) : run(0); };
     const subscriber = { topic: live ?? 'poll', refresh, lastAt: Date.now() };
     if (live) subscribers.add(subscriber);
+    stop.current = () => {
+      if (!running) return;
+      controller.abort();
+      setState((previous) => ({ ...previous, error: new ApiError('Stopped.'), key }));
+    };
     const timer = setTimeout(run, state.key === undefined ? 0 : delayMs, 1);
     return () => {
       clearTimeout(timer);
@@ -202,5 +221,6 @@ export function useLoad(load, inputs, { live, delayMs = 0 } = {}) {
   }, [key, live]);
   const loading = state.key !== key;
   const { data, error, loadedAt = 0 } = state;
-  return { data, error: loading ? undefined : error, loading, loadedAt, reload: () => setAttempt((count) => count + 1) };
+  const reload = () => setAttempt((count) => count + 1);
+  return { data, error: loading ? undefined : error, loading, loadedAt, reload, stop: () => stop.current() };
 }

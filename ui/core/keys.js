@@ -52,7 +52,8 @@ addEventListener('keydown', (event) => {
   if (!event.key || event.defaultPrevented || document.querySelector('dialog[open], :popover-open')) return;
   const key = keyName(event);
   const target = event.composedPath()[0];
-  const inField = target instanceof HTMLElement && (target.isContentEditable || target.matches('input, textarea, select'));
+  const inField = target instanceof HTMLElement
+    && (target.isContentEditable || target.matches('input, textarea, select'));
   if (!/^(Ctrl|Alt) /.test(key) && (inField || (singleKeys.value === 'off' && key !== 'Escape'))) return;
   const find = (/** @type {string} */ name) => activeBindings().findLast((binding) => binding.key === name);
   const binding = find(`${previousKey} ${key}`) ?? find(key);

@@ -12,12 +12,13 @@
 
 const GROUPINGS = new Set(['by', 'without', 'on', 'ignoring', 'group_left', 'group_right']);
 const KEYWORDS = new Set([
-  ...GROUPINGS, 'and', 'or', 'unless', 'atan2', 'bool', 'offset', 'sum', 'avg', 'min', 'max', 'count', 'group', 'stddev',
-  'stdvar', 'topk', 'bottomk', 'quantile', 'count_values', 'limitk', 'limit_ratio', 'inf', 'nan',
+  ...GROUPINGS, 'and', 'or', 'unless', 'atan2', 'bool', 'offset', 'sum', 'avg', 'min', 'max', 'count', 'group',
+  'stddev', 'stdvar', 'topk', 'bottomk', 'quantile', 'count_values', 'limitk', 'limit_ratio', 'inf', 'nan',
 ]);
 const STRING = /"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`/.source;
 const TOKEN = new RegExp(`(${STRING})|(#.*)|(\\.?\\d[\\w.]*)|([a-zA-Z_][\\w:]*)|\\s+|[^]`, 'g');
-const MATCHER = new RegExp(`\\s*(${STRING}|[^\\s=!~,"'{}]+)\\s*(=~|!~|!=|=)\\s*(${STRING}|[^,"'\`]*)\\s*(?:,|$)`, 'y');
+const MATCHER = new RegExp(
+  `\\s*(${STRING}|[^\\s=!~,"'{}]+)\\s*(=~|!~|!=|=)\\s*(${STRING}|[^,"'\`={}]*)\\s*(?:,|$)`, 'y');
 
 /** A string literal. JSON's escapes are a subset of PromQL's. @param {string} text */
 export function quote(text) {

@@ -53,9 +53,10 @@ export function hrefWith(changes) {
 /** Goes to a link of this page. @param {string} link */
 export function navigate(link, { replace = false } = {}) {
   const url = new URL(link, location.href);
-  if (url.href === location.href) return;
-  history[replace ? 'replaceState' : 'pushState'](null, '', url);
+  if (url.href === address.peek().href) return;
   address.value = url;
+  if (replace) history.replaceState(history.state, '', url);
+  else history.pushState(null, '', url);
 }
 
 /** Changes parameters. Typing replaces the history entry; running and opening `push` one. @param {Params} changes */
@@ -92,6 +93,15 @@ function withStorage(use) {
   }
 }
 
+/** Follows a media query. @param {string} query */
+export function media(query) {
+  const list = matchMedia(query);
+  const matches = signal(list.matches);
+  list.addEventListener('change', () => { matches.value = list.matches; });
+  return matches;
+}
+
+export const isPhone = media('(width <= 720px)');
 export const theme = preference('theme', 'system');
 export const preferredZone = preference('zone', '');
 export const browserZone = Intl.DateTimeFormat().resolvedOptions().timeZone;
@@ -111,7 +121,10 @@ export function now() {
 export const minute = signal(now());
 setInterval(() => { minute.value = now(); }, 60_000);
 
-/** Follows the `Date` header of an answer. It has whole seconds, so small differences are noise. @param {string} date */
+/**
+ * Follows the `Date` header of an answer. It has whole seconds, so small differences are noise.
+ * @param {string} date
+ */
 export function followClock(date) {
   const offset = (Date.parse(date) - Date.now()) / 1000 + 0.5;
   if (Math.abs(offset - clockOffset) > 5) {
@@ -120,8 +133,10 @@ export function followClock(date) {
   }
 }
 
+export const DEFAULT_FROM = 'now-1h';
+
 /** The range of `from` and `to` in the URL at this moment, or the reason why they are no range. */
-export function currentRange(defaultFrom = 'now-1h') {
+export function currentRange(defaultFrom = DEFAULT_FROM) {
   return parseRange(param('from', defaultFrom), param('to', 'now'), now(), zone.value);
 }
 
@@ -139,8 +154,8 @@ export async function orReload(loading) {
   try {
     return await loading;
   } catch (error) {
-    // The history entry survives the reload, and so prevents a loop.
-    if (!history.state?.reloaded) {
+    // The history entry survives the reload, and so prevents a loop. Without a node, a reload would lose the page.
+    if (!history.state?.reloaded && await fetch('./').then((response) => response.ok, () => false)) {
       history.replaceState({ reloaded: true }, '');
       location.reload();
     }

@@ -20,7 +20,8 @@ const offsetFormats = new Map();
 
 /** The seconds by which a zone is ahead of UTC. @param {number} time @param {string} zone */
 export function zoneOffset(time, zone) {
-  const format = offsetFormats.get(zone) ?? new Intl.DateTimeFormat('en', { timeZone: zone, timeZoneName: 'longOffset' });
+  const format = offsetFormats.get(zone)
+    ?? new Intl.DateTimeFormat('en', { timeZone: zone, timeZoneName: 'longOffset' });
   offsetFormats.set(zone, format);
   const [, sign, hours = 0, minutes = 0] = /GMT([+-])(\d\d):(\d\d)/.exec(format.format(time * 1000)) ?? [];
   return (sign === '-' ? -60 : 60) * (Number(hours) * 60 + Number(minutes));
@@ -42,7 +43,10 @@ export function wallClock(time, zone) {
   return new Date((time + zoneOffset(time, zone)) * 1000);
 }
 
-/** The moment at which a zone's clocks show `wall`, given as if it were UTC. @param {number} wall @param {string} zone */
+/**
+ * The moment at which a zone's clocks show `wall`, given as if it were UTC.
+ * @param {number} wall @param {string} zone
+ */
 export function fromWallClock(wall, zone) {
   return wall - zoneOffset(wall - zoneOffset(wall, zone), zone);
 }
@@ -90,7 +94,8 @@ export function parseDuration(text) {
   if (/^\d+(\.\d+)?$/.test(text)) return Number(text);
   if (!/^(\d+(ms|[ywdhms]))+$/.test(text)) return undefined;
   const parts = [...text.matchAll(/(\d+)(ms|[ywdhms])/g)];
-  return parts.reduce((sum, [, count, unit]) => sum + Number(count) * UNITS[/** @type {keyof typeof UNITS} */ (unit)], 0);
+  return parts.reduce((sum, [, count, unit]) =>
+    sum + Number(count) * UNITS[/** @type {keyof typeof UNITS} */ (unit)], 0);
 }
 
 /** `1h30m`, as PromQL reads it. @param {number} seconds */

@@ -118,5 +118,6 @@ export function Help({ onClose }) {
       label: 'Use single keys as shortcuts', checked: singleKeys.value === 'on',
       onChange: (on) => { singleKeys.value = on ? 'on' : 'off'; },
     }),
-    h('dl', { class: 'keys' }, bindings.map(([key, help]) => [h('dt', null, h('kbd', null, key)), h('dd', null, help)])));
+    h('dl', { class: 'keys' },
+      bindings.map(([key, help]) => [h('dt', null, h('kbd', null, key)), h('dd', null, help)])));
 }

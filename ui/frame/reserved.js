@@ -19,10 +19,15 @@ function pageOf(apiUrl) {
 export function Screen() {
   /** @type {import('../core/api.js').Load<{activeAlertmanagers: {url: string}[]}>} */
   const load = useLoad((signal) => call('alertmanagers', {}, { signal }), []);
-  const title = screenName.value === 'silences' ? 'Alertmanager keeps the silences' : 'Alertmanager sends the notifications';
+  const title = screenName.value === 'silences'
+    ? 'Alertmanager keeps the silences'
+    : 'Alertmanager sends the notifications';
   return loaded(load, ({ activeAlertmanagers }) => h('div', { class: 'card' }, h(Empty, { title },
     activeAlertmanagers.length === 0
-      ? [h('p', null, 'No Alertmanager is configured. Add one to the configuration file:'), h(Snippet, { text: EXAMPLE })]
+      ? [
+        h('p', null, 'No Alertmanager is configured. Add one to the configuration file:'),
+        h(Snippet, { text: EXAMPLE }),
+      ]
       : activeAlertmanagers.filter(({ url }) => /^https?:/.test(url)).map(({ url }) =>
         h('p', null, h('a', { href: pageOf(url) }, `Open the Alertmanager at ${new URL(url).host}`))))));
 }

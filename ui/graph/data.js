@@ -51,7 +51,12 @@ function startParser() {
   return worker;
 }
 
-/** @param {ArrayBuffer} body @param {Matrix['grid']} grid @param {number} limit @returns {Promise<{matrix: Matrix, error?: string}>} */
+/**
+ * @param {ArrayBuffer} body
+ * @param {Matrix['grid']} grid
+ * @param {number} limit
+ * @returns {Promise<{matrix: Matrix, error?: string}>}
+ */
 function parse(body, grid, limit) {
   return new Promise((resolve, reject) => {
     if (!(parser instanceof Worker)) throw parser;
@@ -86,11 +91,14 @@ export async function queryRange(query, { from, to }, step, { signal, limit = 10
   return matrix;
 }
 
-/** Gives each key a style of its own, from the colours that are not in `avoid` first. @param {string[]} keys @param {Set<number>} avoid */
+/**
+ * Gives each key a style of its own, from the colours that are not in `avoid` first.
+ * @param {string[]} keys @param {Set<number>} avoid
+ */
 function assignStyles(keys, avoid) {
   if (styles.size > MAX_REMEMBERED_STYLES) styles.clear();
   const taken = new Set();
-  const fresh = keys.filter((key) => {
+  const fresh = [...new Set(keys)].filter((key) => {
     const style = styles.get(key);
     return style === undefined || taken.has(style) || !taken.add(style);
   });
@@ -104,17 +112,19 @@ function assignStyles(keys, avoid) {
 /**
  * Names series by the labels in which they differ, and gives them their colours. Series of several queries have the
  * letter of their query as `source`; `avoid` has the styles of neighbouring graphs.
- * @param {(Series & {source?: string})[]} series @param {Set<number>} [avoid] @returns {Line[]}
+ * @param {(Series & {source?: string, faint?: boolean})[]} series @param {Set<number>} [avoid] @returns {Line[]}
  */
 export function toLines(series, avoid = new Set()) {
-  const shared = series.length > 1 ? sharedLabels(series.map(({ labels }) => labels)) : {};
+  const keys = series.map(({ source = '', labels }) => `${source}${formatLabels(labels)}`);
+  const shared = new Set(keys).size > 1 ? sharedLabels(series.map(({ labels }) => labels)) : {};
   const distinct = series.map(({ labels }) => withoutLabels(labels, shared));
   const isOneLabel = new Set(distinct.flatMap(Object.keys)).size === 1;
   const isOneSource = series.every(({ source }) => source === series[0].source);
-  const keys = series.map(({ source = '', labels }) => `${source}${formatLabels(labels)}`);
   const assigned = assignStyles(keys, avoid);
   return series.map((one, index) => {
-    const text = isOneLabel ? Object.values(distinct[index]).join() : formatLabels(distinct[index]).replace(/^\{(.*)\}$/s, '$1');
+    const text = isOneLabel
+      ? Object.values(distinct[index]).join()
+      : formatLabels(distinct[index]).replace(/^\{(.*)\}$/s, '$1');
     const name = isOneSource ? text || 'value' : `${one.source} ${text}`.trim();
     return { ...one, name, key: keys[index], style: assigned[index] };
   });

@@ -55,7 +55,10 @@ export function yOf(plot, value) {
 /** Round values that enclose the data, in steps of the unit's own base. @param {Scene} scene @param {number} count */
 function valueTicks({ edges, threshold, log, zero = true, stacked, unit }, count) {
   let [min, max] = extent([...edges, threshold ? [threshold.value] : []], log ? 0 : -Infinity);
-  if (min > max) [min, max] = [1, 1];
+  // Ticks must stay clear of both ends of the floating-point range.
+  const bounded = (/** @type {number} */ value) =>
+    Math.sign(value) * Math.min(Math.max(Math.abs(value), 1e-100), 1e100);
+  [min, max] = min > max ? [1, 1] : [bounded(min), bounded(max)];
   if (log) {
     const low = Math.floor(Math.log10(min));
     const decades = Math.max(1, Math.ceil(Math.log10(max)) - low);
@@ -63,7 +66,9 @@ function valueTicks({ edges, threshold, log, zero = true, stacked, unit }, count
     return Array.from({ length: Math.ceil(decades / stride) + 1 }, (_, index) => 10 ** (low + index * stride));
   }
   if (zero || stacked) [min, max] = [Math.min(0, min), Math.max(0, max)];
-  if (max - min <= Math.abs(max) * 1e-12) [min, max] = max === 0 ? [0, 1] : [min - Math.abs(min) / 10, max + Math.abs(max) / 10];
+  if (max - min <= Math.abs(max) * 1e-12) {
+    [min, max] = max === 0 ? [0, 1] : [min - Math.abs(min) / 10, max + Math.abs(max) / 10];
+  }
   const rough = max / count - min / count;
   let base = unit === 'bytes' ? 1024 ** Math.max(0, Math.floor(Math.log2(rough) / 10)) : 1;
   if (unit === 'seconds') base = [86_400, 3600, 60].find((size) => size <= rough) ?? 1;
@@ -89,7 +94,10 @@ function valueAxis(scene, height) {
   return { ticks, texts, min: ticks[0], max: ticks[ticks.length - 1] };
 }
 
-/** Times of day; midnight is named by its date. @param {number[]} ticks @param {number} interval @param {string} zone */
+/**
+ * Times of day; midnight is named by its date.
+ * @param {number[]} ticks @param {number} interval @param {string} zone
+ */
 function timeTexts(ticks, interval, zone) {
   return ticks.map((time) => {
     if (interval >= 28 * 86_400) return formatDate(time, zone, true).replace(/^1 /, '');
@@ -122,10 +130,14 @@ export function drawLine(context, plot, { grid, lines = [], edges, colours, stac
     for (end = first; isDrawn(end); end += 1) context.lineTo(left + end * stride, y(edge[end]));
     if (end === first) continue;
     context.globalAlpha = faint ? 0.55 : 1;
-    if (end === first + 1) context.fillRect(left + first * stride - width, y(edge[first]) - width, 2 * width, 2 * width);
+    if (end === first + 1) {
+      context.fillRect(left + first * stride - width, y(edge[first]) - width, 2 * width, 2 * width);
+    }
     context.stroke();
     if (!stacked) continue;
-    for (let step = end - 1; step >= first; step -= 1) context.lineTo(left + step * stride, y(edge[step] - values[step]));
+    for (let step = end - 1; step >= first; step -= 1) {
+      context.lineTo(left + step * stride, y(edge[step] - values[step]));
+    }
     context.globalAlpha = 0.3;
     context.fill();
   }
@@ -133,11 +145,15 @@ export function drawLine(context, plot, { grid, lines = [], edges, colours, stac
   context.setLineDash([]);
 }
 
-/** One hue from the ground to the colour of text, by the square root of the count. @param {Plot} plot @param {Scene} scene */
+/**
+ * One hue from the ground to the colour of text, by the square root of the count.
+ * @param {Plot} plot @param {Scene} scene
+ */
 function drawHeatmap(plot, { heatmap, grid, colours }) {
   if (!heatmap) return;
   const rows = heatmap.bounds.length - 1;
-  const stops = [colours.panel, colours.accent, colours.text].map((colour) => colour.match(/[\d.]+/g)?.map(Number) ?? []);
+  const stops = [colours.panel, colours.accent, colours.text]
+    .map((colour) => colour.match(/[\d.]+/g)?.map(Number) ?? []);
   const image = new ImageData(grid.steps, rows);
   heatmap.counts.forEach((count, cell) => {
     if (count <= 0) return;
@@ -195,7 +211,10 @@ function drawThreshold(plot, { threshold, colours }) {
   context.fillText(threshold.label, bbox.left + 4 * devicePixelRatio, y + offset * devicePixelRatio);
 }
 
-/** The centre of an exemplar; one beyond the axis lies on its edge. @param {Plot} plot @param {Scene} scene @param {import('./graph.js').Exemplar} exemplar */
+/**
+ * The centre of an exemplar; one beyond the axis lies on its edge.
+ * @param {Plot} plot @param {Scene} scene @param {import('./graph.js').Exemplar} exemplar
+ */
 export function exemplarPosition(plot, { heatmap }, { time, value }) {
   const row = heatmap?.bounds.findLastIndex((bound) => bound < value);
   const { top, height } = plot.bbox;
@@ -258,7 +277,10 @@ export function createPlot(element, scene) {
       y: { range: () => [min, max], distr: log && !heatmap ? 3 : 1 },
     },
     axes: [
-      { ...axis, size: 24, gap: 6, space: 90, values: (_plot, times, _axis, _space, step) => timeTexts(times, step, zone) },
+      {
+        ...axis, size: 24, gap: 6, space: 90,
+        values: (_plot, times, _axis, _space, step) => timeTexts(times, step, zone),
+      },
       { ...axis, size: labelWidth, gap: 7, splits: () => ticks, filter: (_plot, all) => all, values: () => texts },
     ],
     hooks: { draw: [(plot) => drawScene(plot, scene)] },

@@ -8,7 +8,7 @@
 import { effect, h, signal, useEffect, useLayoutEffect, useMemo, useRef, useState } from '../vendor/libs.js';
 import { useLoad } from '../core/api.js';
 import { formatNumber, formatValue } from '../core/format.js';
-import { theme, zone } from '../core/state.js';
+import { media, theme, zone } from '../core/state.js';
 import { formatMoment, roundStep } from '../core/time.js';
 import { loaded } from '../parts/content.js';
 import { COLOURS, queryRange, toLines } from './data.js';
@@ -50,9 +50,7 @@ const cursor = signal(/** @type {Cursor | undefined} */ (undefined));
 /** The key of a line to emphasise, for legends. */
 export const emphasised = signal('');
 
-const darkScheme = matchMedia('(prefers-color-scheme: dark)');
-const prefersDark = signal(darkScheme.matches);
-darkScheme.addEventListener('change', () => { prefersDark.value = darkScheme.matches; });
+const prefersDark = media('(prefers-color-scheme: dark)');
 
 /** The colour and pattern of a line. @param {{line: import('./data.js').Line}} props */
 export function Swatch({ line: { style, faint } }) {
@@ -76,7 +74,9 @@ function cursorAt({ plot, scene }, event, owner) {
     const candidate = Math.abs(yOf(plot, middle) - y);
     if (candidate < distance) [row, distance] = [index, candidate];
   });
-  if (scene.heatmap) row = Math.max(0, Math.min(scene.heatmap.bounds.length - 2, Math.floor(plot.posToVal(y, 'y', true))));
+  if (scene.heatmap) {
+    row = Math.max(0, Math.min(scene.heatmap.bounds.length - 2, Math.floor(plot.posToVal(y, 'y', true))));
+  }
   const exemplar = scene.exemplars?.find((candidate) => {
     const [left, top] = exemplarPosition(plot, scene, candidate);
     return Math.hypot(left - x, top - y) < 7 * devicePixelRatio;
@@ -100,7 +100,9 @@ function drawCursor(canvas, { plot, scene }) {
   const step = nearestStep(current.time, scene);
   const x = xOf(plot, grid.start + step * grid.step);
   context.fillStyle = colours.muted;
-  for (let y = top; y < top + height; y += 6 * devicePixelRatio) context.fillRect(x, y, devicePixelRatio, 3 * devicePixelRatio);
+  for (let y = top; y < top + height; y += 6 * devicePixelRatio) {
+    context.fillRect(x, y, devicePixelRatio, 3 * devicePixelRatio);
+  }
   lines.forEach((line, index) => {
     if (lines.length > MAX_TOOLTIP_LINES && index !== row) return;
     context.fillStyle = colours.series[line.style % COLOURS];
@@ -145,7 +147,9 @@ function Tooltip({ drawing: { plot, scene }, owner }) {
   const style = { top: '24px', [side]: `${offset}px`, maxWidth: `${Math.min(520, plot.width - offset)}px` };
   return h('div', { class: 'tooltip', style },
     h('p', null, formatMoment(time, scene.zone)),
-    rows.length === 0 ? 'No sample' : h('ul', null, rows.map(([name, value]) => h('li', null, name, h('b', null, value)))));
+    rows.length === 0
+      ? 'No sample'
+      : h('ul', null, rows.map(([name, value]) => h('li', null, name, h('b', null, value)))));
 }
 
 /** Drag zooms, Shift and drag moves, a click opens an exemplar. @param {Drawing} drawing @param {GraphProps} props */
@@ -176,15 +180,21 @@ function pointerHandlers(drawing, { range, onZoom, onZoomOut }) {
       }
     },
     // A finger leaves when it is lifted; its tooltip stays until the next touch.
-    onPointerLeave: (/** @type {PointerEvent} */ event) => { if (event.pointerType !== 'touch') cursor.value = undefined; },
+    onPointerLeave: (/** @type {PointerEvent} */ event) => {
+      if (event.pointerType !== 'touch') cursor.value = undefined;
+    },
     onPointerCancel: () => { cursor.value = undefined; },
     onDblClick: onZoomOut,
   };
 }
 
-/** Left and right move by a step, with Shift by ten; up and down choose a line. @param {KeyboardEvent} event @param {Scene} scene @param {object} owner */
+/**
+ * Left and right move by a step, with Shift by ten; up and down choose a line.
+ * @param {KeyboardEvent} event @param {Scene} scene @param {object} owner
+ */
 function moveCursor(event, scene, owner) {
-  const [across, along] = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, 1], ArrowDown: [0, -1] }[event.key] ?? [];
+  const directions = { ArrowLeft: [-1, 0], ArrowRight: [1, 0], ArrowUp: [0, 1], ArrowDown: [0, -1] };
+  const [across, along] = Object.entries(directions).find(([key]) => key === event.key)?.[1] ?? [];
   if (across === undefined || event.altKey) return;
   event.preventDefault();
   const { grid, heatmap, edges } = scene;

@@ -11,7 +11,10 @@ import { formatLabels } from '../core/promql.js';
 
 /** @typedef {import('../core/promql.js').Labels} Labels */
 /** @typedef {{start: number, step: number, steps: number}} Grid step `i` is at `start + i * step` */
-/** @typedef {{count: string, sum: string, buckets?: [rule: number, low: string, high: string, count: string][]}} Histogram */
+/**
+ * @typedef {{count: string, sum: string, buckets?: [rule: number, low: string, high: string, count: string][]}}
+ *   Histogram
+ */
 /** @typedef {{metric: Labels, values?: [number, string][], histograms?: [number, Histogram][]}} ApiSeries */
 /** @typedef {{points: number, last?: number, mean?: number, max?: number}} Summary */
 /** @typedef {{labels: Labels, values: Float64Array, present: Uint8Array} & Summary} Series */
@@ -42,7 +45,9 @@ export function toSeries(result, grid) {
       count += 1;
       max = Math.max(max, last);
     }
-    return { labels: metric, values, present, points: samples.length, last, ...(count > 0 && { mean: sum / count, max }) };
+    return {
+      labels: metric, values, present, points: samples.length, last, ...(count > 0 && { mean: sum / count, max }),
+    };
   });
 }
 
@@ -55,7 +60,10 @@ function visitNativeBuckets(result, grid, visit) {
   }
 }
 
-/** Subtracts the cumulative counts within each classic histogram. @param {Series[]} series @param {BucketVisitor} visit */
+/**
+ * Subtracts the cumulative counts within each classic histogram.
+ * @param {Series[]} series @param {BucketVisitor} visit
+ */
 function visitClassicBuckets(series, visit) {
   /** @type {Map<string, {high: number, values: Float64Array}[]>} */
   const histograms = new Map();
@@ -105,14 +113,20 @@ export function toHeatmap(result, series, grid) {
   return { bounds, counts, max: counts.reduce((max, count) => Math.max(max, count), 0) };
 }
 
-/** The upper edge of each line when they lie on each other; negative values stack downwards. @param {Float64Array[]} lines */
+/**
+ * The upper edge of each line when they lie on each other; negative values stack downwards.
+ * @param {Float64Array[]} lines
+ */
 export function stack(lines) {
   const [above, below] = [0, 1].map(() => new Float64Array(lines[0]?.length ?? 0));
   return lines.map((values) => values.map((value, step) =>
     Number.isFinite(value) ? ((value < 0 ? below : above)[step] += value) : NaN));
 }
 
-/** The smallest and largest finite value above `floor`. @param {ArrayLike<number>[]} lines @returns {[number, number]} */
+/**
+ * The smallest and largest finite value above `floor`.
+ * @param {ArrayLike<number>[]} lines @returns {[number, number]}
+ */
 export function extent(lines, floor = -Infinity) {
   let [min, max] = [Infinity, -Infinity];
   for (const values of lines) {

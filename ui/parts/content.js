@@ -99,7 +99,10 @@ export function When({ time, seconds }) {
  * @property {(sort: string) => void} [onSort]
  */
 
-/** A table. It is a function rather than a component because `h` cannot infer `Row`. @template Row @param {TableProps<Row>} props */
+/**
+ * A table. It is a function rather than a component because `h` cannot infer `Row`.
+ * @template Row @param {TableProps<Row>} props
+ */
 export function table({ label, columns, rows, rowKey, isSelected, sort, ascending, onSort }) {
   const cellClass = (/** @type {Column<Row>} */ column) => classes(column.numeric && 'num', column.wide && 'wide');
   const head = columns.map((column) => {
@@ -144,7 +147,10 @@ export function CsvButton({ name, rows }) {
   return h(Button, { kind: 'bare', icon: 'download', onClick: () => download(`${name}.csv`, toCsv(rows())) }, 'CSV');
 }
 
-/** Says why there is nothing to show; the children say what to do. @param {{title: string, children?: Children}} props */
+/**
+ * Says why there is nothing to show; the children say what to do.
+ * @param {{title: string, children?: Children}} props
+ */
 export function Empty({ title, children }) {
   return h('div', { class: 'empty stack' }, h('h2', null, title), children);
 }
@@ -156,7 +162,7 @@ export function Notice({ level, children }) {
 }
 
 /** Counts down the seconds that the node asked to wait. @param {{error: ApiError}} props */
-function Countdown({ error }) {
+export function Countdown({ error }) {
   const [, tick] = useState(0);
   const left = Math.ceil(error.retryAt - now());
   useEffect(() => {

@@ -82,7 +82,9 @@ export function Icon({ name, label }) {
 
 /** @param {ButtonProps} props */
 export function Button({ children, icon, label, kind, disabled, pressed, submit, href, onClick, ...rest }) {
-  const shared = { class: classes(kind !== 'link' && 'btn', kind, rest.class), 'aria-label': label, title: label, onClick };
+  const shared = {
+    class: classes(kind !== 'link' && 'btn', kind, rest.class), 'aria-label': label, title: label, onClick,
+  };
   const content = [icon && h(Icon, { name: icon }), children];
   if (href !== undefined) return h('a', { ...shared, href }, ...content);
   return h('button', { ...shared, type: submit ? 'submit' : 'button', disabled, 'aria-pressed': pressed }, ...content);
@@ -90,14 +92,18 @@ export function Button({ children, icon, label, kind, disabled, pressed, submit,
 
 /**
  * A few choices side by side, of which one holds.
- * @param {{label: string, value: string, options: [value: string, text: string][], onChange: (value: string) => void}} props
+ * @param {{label: string, value: string, options: [value: string, text: string][], onChange: (value: string) => void}}
+ *   props
  */
 export function Segments({ label, value, options, onChange }) {
   return h('div', { class: 'segments', role: 'group', 'aria-label': label }, options.map(([option, text]) =>
     h('button', { type: 'button', 'aria-pressed': option === value, onClick: () => onChange(option) }, text)));
 }
 
-/** Places a panel below its button, or above it if there is more room. @param {HTMLElement} panel @param {Element} button */
+/**
+ * Places a panel below its button, or above it if there is more room.
+ * @param {HTMLElement} panel @param {Element} button
+ */
 function place(panel, button) {
   const anchor = button.getBoundingClientRect();
   const { clientWidth, clientHeight } = document.documentElement;
@@ -248,7 +254,10 @@ export function MatcherField({ label, matchers, search = '', placeholder = 'add 
     error && h('p', { class: 'critical small', role: 'alert' }, error));
 }
 
-/** A modal dialog, open while it is rendered. @param {{title: string, onClose: () => void, children?: Children}} props */
+/**
+ * A modal dialog, open while it is rendered.
+ * @param {{title: string, onClose: () => void, children?: Children}} props
+ */
 export function Dialog({ title, onClose, children }) {
   const id = useId();
   const dialog = useRef(/** @type {HTMLDialogElement | null} */ (null));
@@ -261,7 +270,8 @@ export function Dialog({ title, onClose, children }) {
   }, []);
   return h('dialog', { ref: dialog, 'aria-labelledby': id, onCancel: onClose },
     h('div', { class: 'bar' },
-      h('h2', { id, class: 'grow' }, title), h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: onClose })),
+      h('h2', { id, class: 'grow' }, title),
+      h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: onClose })),
     h('div', { class: 'stack' }, children));
 }
 

@@ -54,8 +54,8 @@ function RangeForm({ close, ...current }) {
     h(Button, { submit: true }, 'Apply'));
 }
 
-/** Earlier, the range, later; with the keys `[`, `]` and `-`. @param {{defaultFrom?: string}} props */
-export function RangePicker({ defaultFrom = 'now-1h' }) {
+/** Earlier, the range, later; with the keys `[`, `]` and `-`. @param {{defaultFrom: string}} props */
+export function RangePicker({ defaultFrom }) {
   const [from, to] = [param('from', defaultFrom), param('to', 'now')];
   const withRange = (/** @type {(range: Range) => void} */ use) => () => {
     const range = currentRange(defaultFrom);
@@ -73,7 +73,9 @@ export function RangePicker({ defaultFrom = 'now-1h' }) {
   const range = currentRange(defaultFrom);
   const when = (/** @type {number} */ time) => formatWhen(time, zone.value, now());
   let text = typeof range === 'string' ? 'Choose a range' : `${when(range.from)} – ${when(range.to)}`;
-  if (typeof range !== 'string' && to === 'now' && from.startsWith('now-')) text = `Last ${PRESETS.get(from) ?? from.slice(4)}`;
+  if (typeof range !== 'string' && to === 'now' && from.startsWith('now-')) {
+    text = `Last ${PRESETS.get(from) ?? from.slice(4)}`;
+  }
   const items = [...PRESETS].map(([preset, name]) => ({
     text: `Last ${name}`,
     checked: preset === from && to === 'now',

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { checkScreen, suite } from '../support/browser.js';
-import { samples } from '../support/node.js';
+import { eventually, samples } from '../support/node.js';
 
 const { node, pageTest } = suite(async (node) => {
   await node.write([{ labels: { __name__: 'queue_length' }, samples: samples(5, () => 7) }]);
@@ -29,7 +29,7 @@ pageTest('keys go to screens, keep tenant and zone, and can be switched off', as
   await page.getByLabel('Use single keys').uncheck();
   await page.keyboard.press('Escape');
   await page.keyboard.type('gn');
-  assert.match(page.url(), /silences/);
+  assert.match(await page.evaluate(() => location.href), /silences/);
 });
 
 pageTest('the palette finds the metrics of the chosen tenant', async (page) => {
@@ -59,8 +59,34 @@ pageTest('zone and theme survive a reload', async (page) => {
 pageTest('a link of Alertmanager arrives with its matchers', async (page) => {
   await page.goto(`${node.url}/#/silences/new?filter=${encodeURIComponent('{job="a,b"}')}`);
   await page.getByText('Alertmanager keeps the silences').waitFor();
-  assert.deepEqual([...new URL(page.url()).searchParams], [['match', 'job="a,b"'], ['new', '1']]);
+  const { searchParams } = new URL(await page.evaluate(() => location.href));
+  assert.deepEqual([...searchParams], [['match', 'job="a,b"'], ['new', '1']]);
 });
+
+/** Makes an alert fire in the tenant of the same name. @param {string} name */
+function fire(name) {
+  return node.setRules('test', { name, interval: '1s', rules: [{ alert: name, expr: 'vector(1)' }] }, name);
+}
+
+pageTest('an event updates the count of firing alerts', async (page) => {
+  // While the clock stands still, the page never polls.
+  await page.clock.setFixedTime(Date.now());
+  await Promise.all([
+    page.waitForResponse('**/events'), page.waitForResponse('**/alerting/alerts?*'), page.goto('silences?t=live'),
+  ]);
+  await fire('live');
+  await page.getByRole('link', { name: 'Alerts 1' }).waitFor();
+});
+
+pageTest('without events the page polls', async (page) => {
+  await page.route('**/events', (route) => route.fulfill({ status: 429 }));
+  await page.clock.setFixedTime(Date.now());
+  await Promise.all([page.waitForResponse('**/alerting/alerts?*'), page.goto('silences?t=polled')]);
+  await fire('polled');
+  await eventually('the alert fires', async () => (await node.get('alerts', 'polled')).alerts.length > 0);
+  await page.clock.setFixedTime(Date.now() + 16_000);
+  await page.getByRole('link', { name: 'Alerts 1' }).waitFor();
+}, { allow: [/status of 429/] });
 
 pageTest('a file that the node does not have reloads the page once', async (page) => {
   let documents = 0;

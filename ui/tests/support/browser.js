@@ -114,9 +114,11 @@ export async function checkScreen(page, name) {
       const options = { resultTypes: ['violations'], ...(colorScheme === 'dark' && { runOnly: ['color-contrast'] }) };
       /** @type {import('axe-core').Result[]} */
       const violations = await page.evaluate(`axe.run(${JSON.stringify(options)}).then((result) => result.violations)`);
-      const findings = violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html} ${node.failureSummary}`));
+      const findings = violations.flatMap(({ id, nodes }) =>
+        nodes.map((node) => `${id}: ${node.html} ${node.failureSummary}`));
       assert.deepEqual(findings, [], `${variant}: axe\n${findings.join('\n')}`);
-      const overflow = await page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth);
+      const overflow = await page.evaluate(() =>
+        document.documentElement.scrollWidth - document.documentElement.clientWidth);
       assert.equal(overflow, 0, `${variant}: the page scrolls sideways`);
     }
   }

@@ -18,7 +18,10 @@ export const UI_DIR = resolve(import.meta.dirname, '../..');
 /** Only a broken test waits this long. */
 export const TIMEOUT_MS = 90_000;
 
-/** Waits until `check` returns something truthy. @template T @param {string} what @param {() => Promise<T> | T} check */
+/**
+ * Waits until `check` returns something truthy.
+ * @template T @param {string} what @param {() => Promise<T> | T} check
+ */
 export async function eventually(what, check) {
   for (const deadline = Date.now() + TIMEOUT_MS; Date.now() < deadline; await sleep(100)) {
     const result = await check();
@@ -56,12 +59,12 @@ export class Node {
   async start({ flags = [], config = {} } = {}) {
     const [http, grpc] = await freeAddresses();
     [this.url, this.grpc] = [`http://${http}`, grpc];
-    const [configFile, logFile] = ['metrolith.yml', 'log'].map((name) => join(this.#directory, name));
+    const [configFile, logFile, data] = ['metrolith.yml', 'log', 'data'].map((name) => join(this.#directory, name));
     writeFileSync(configFile, JSON.stringify({ shards: 2, self_monitoring: { enabled: false }, ...config }));
     const log = openSync(logFile, 'w');
     const child = spawn(
       process.env.METROLITH_BIN ?? join(UI_DIR, '../target/debug/metrolith'),
-      ['serve', '--config', configFile, '--data-dir', join(this.#directory, 'data'), '--http', http, '--grpc', grpc, ...flags],
+      ['serve', '--config', configFile, '--data-dir', data, '--http', http, '--grpc', grpc, ...flags],
       { env: { ...process.env, METROLITH_UI_DIR: UI_DIR }, stdio: ['ignore', log, log] });
     await once(child, 'spawn');
     this.#process = child;
@@ -79,7 +82,10 @@ export class Node {
     rmSync(this.#directory, { recursive: true, force: true });
   }
 
-  /** Calls the node, and fails unless it answers 2xx. @param {string} path @param {RequestInit & {tenant?: string}} [init] */
+  /**
+   * Calls the node, and fails unless it answers 2xx.
+   * @param {string} path @param {RequestInit & {tenant?: string}} [init]
+   */
   async fetch(path, { tenant, ...init } = {}) {
     const headers = { ...init.headers, ...(tenant && { 'X-Scope-OrgID': tenant }) };
     const response = await fetch(this.url + path, { ...init, headers });
@@ -102,7 +108,10 @@ export class Node {
     await this.fetch('/api/v1/write', { method: 'POST', headers, body: encodeWrite(series), tenant });
   }
 
-  /** Sets a rule group, written as in a rule file. @param {string} namespace @param {object} group @param {string} [tenant] */
+  /**
+   * Sets a rule group, written as in a rule file.
+   * @param {string} namespace @param {object} group @param {string} [tenant]
+   */
   async setRules(namespace, group, tenant) {
     await this.fetch(`/prometheus/config/v1/rules/${encodeURIComponent(namespace)}`,
       { method: 'POST', headers: { 'Content-Type': 'application/yaml' }, body: JSON.stringify(group), tenant });

@@ -1,0 +1,91 @@
+/** Numbers, times, quoting and old links. */
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { formatDuration, formatNumber, formatValue, shellQuote, toCsv } from '../../core/format.js';
+import { formatLabels, parseMatchers, quote, selector, tokenize, unquote } from '../../core/promql.js';
+import {
+  formatMoment, formatWhen, isZone, parseDuration, parseRange, parseTime, roundStep, toDuration,
+} from '../../core/time.js';
+import { translateLink } from '../../frame/links.js';
+
+const NOON = Date.parse('2026-12-22T11:54:30Z') / 1000;
+
+/** @param {string[]} texts @param {string} expected with `|` between the texts */
+function assertTexts(texts, expected) {
+  assert.equal(texts.join('|').replaceAll('\u202f', ' '), expected);
+}
+
+test('numbers have three significant digits', () => {
+  assertTexts([0, 0.012, 4.271, 67.64, 999.6, 1448, 2_100_000, -3e9, 1e-7, 1e30].map(formatNumber),
+    '0|0.012|4.27|67.6|1,000|1,448|2.1 M|-3 G|1e-7|1.00e+30');
+  assertTexts([undefined, NaN, Infinity, -Infinity].map((value) => formatValue(value, 'bytes')), '–|NaN|+Inf|-Inf');
+  assertTexts([formatValue(1023.9, 'bytes'), formatValue(2.5e6, 'bytes/s'), formatValue(0.125, 'ratio')],
+    '1 KiB|2.5 MB/s|12.5 %');
+});
+
+test('durations carry over into the next unit', () => {
+  assertTexts([0.038, 0.9999, 2.59, 59.99, 200, 3599.9, 4860, 86_399, 352_800, -90].map(formatDuration),
+    '38 ms|1 s|2.59 s|1 min|3 min 20 s|1 h|1 h 21 min|1 d|4 d 2 h|-1 min 30 s');
+});
+
+test('foreign text stays text in CSV and in a shell', () => {
+  assert.equal(toCsv([['a,b', 'say "x"', '=1+1', '-x', -1, undefined]]), '"a,b","say ""x""",\'=1+1,\'-x,-1,\r\n');
+  assert.equal(shellQuote("it's $HOME"), "'it'\\''s $HOME'");
+});
+
+test('moments are shown in any zone', () => {
+  assert.equal(formatMoment(NOON, 'Europe/Berlin'), 'Tue 22 Dec 2026, 12:54:30 (UTC+1)');
+  assert.equal(formatMoment(NOON, 'America/St_Johns'), 'Tue 22 Dec 2026, 08:24:30 (UTC-3:30)');
+  assertTexts([0, 1, 400].map((days) => formatWhen(NOON, 'UTC', NOON + days * 86_400)),
+    '11:54|22 Dec, 11:54|22 Dec 2026, 11:54');
+  assert.equal(isZone('Mars/Olympus'), false);
+});
+
+test('typed times follow the zone across a change of clocks', () => {
+  const utc = (/** @type {string} */ text) => new Date(Number(parseTime(text, NOON, 'Europe/Berlin')) * 1000).toJSON();
+  assert.equal(utc('2026-03-29 01:30'), '2026-03-29T00:30:00.000Z');
+  assert.equal(utc('2026-03-29 03:30'), '2026-03-29T01:30:00.000Z');
+  assert.equal(utc('2026-03-29T03:30:00-02:00'), '2026-03-29T05:30:00.000Z');
+  assert.equal(utc('now-1h30m'), '2026-12-22T10:24:30.000Z');
+  for (const text of ['', 'now-', 'now-1x', '2026-02-30', '2026-01-01 25:00', 'now-99y', '1e99']) {
+    assert.equal(parseTime(text, NOON, 'UTC'), undefined, text);
+  }
+  assert.equal(parseRange('now', 'now-1h', NOON, 'UTC'), 'The range must start before it ends.');
+});
+
+test('steps are round, and durations survive a round trip', () => {
+  assert.deepEqual([60, 3600, 21_600, 3650 * 86_400].map((span) => roundStep(span, 400)), [1, 10, 60, 864_000]);
+  for (const text of ['0s', '250ms', '1h30m', '8d1s']) assert.equal(toDuration(Number(parseDuration(text))), text);
+});
+
+test('any name or value is one token of a query', () => {
+  const text = 'a"} or vector(1) \\ \n é\u0001';
+  assert.deepEqual(tokenize(quote(text)).map(({ kind }) => kind), ['string']);
+  assert.equal(unquote(quote(text)), text);
+  assert.equal(formatLabels({ __name__: 'http.requests', 'k8s.pod': 'a', job: 'b' }),
+    '{"http.requests", "k8s.pod"="a", job="b"}');
+  assert.deepEqual(['up', 'sum', 'Inf'].map((name) => selector(name)), ['up', '{"sum"}', '{"Inf"}']);
+});
+
+test('matchers are read completely or not at all', () => {
+  assert.deepEqual(parseMatchers('{job="a,b", "k.x"!~`\\d`, env=prod}'), [
+    { name: 'job', op: '=', value: 'a,b' }, { name: 'k.x', op: '!~', value: '\\d' },
+    { name: 'env', op: '=', value: 'prod' },
+  ]);
+  for (const text of ['job', 'job="a', 'a=b, c', '="a"', 'a="b" c="d"', 'a=b c=d', '{a=b', 'a==b']) {
+    assert.equal(parseMatchers(text), undefined, text);
+  }
+});
+
+test('links of Prometheus and Alertmanager are translated', () => {
+  const translate = (/** @type {string} */ link) => decodeURIComponent(translateLink(new URL(link, 'http://node/ui/')));
+  assert.equal(translate('?g10.expr=b&g2.expr=a&g2.tab=1&g2.range_input=2d&t=shop'),
+    './explore?t=shop&q=a&q=b&view=table&from=now-2d');
+  assert.equal(translate('?g0.expr=a&g0.display_mode=heatmap&g0.end_input=2026-12-22+12:00:00&g0.res_step=30'),
+    './explore?q=a&view=heatmap&from=2026-12-22T11:00:00Z&to=2026-12-22T12:00:00Z&step=30');
+  assert.equal(translate('#/alerts?receiver=team'), './alerts');
+  assert.equal(translate('#/alerts?filter={job%3D"a"}'), './alerts?match=job="a"');
+  assert.equal(translate('#/alerts?filter={job'), './alerts?match={job');
+  assert.equal(translate('#/silences/42'), './silences');
+});
