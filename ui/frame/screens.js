@@ -18,7 +18,11 @@ const RESERVED = ['frame/reserved.js'];
 export const SCREENS = [
   {
     name: 'explore', title: 'Explore', section: 'Ask', icon: 'explore', key: 'e', tab: true,
-    files: RESERVED,
+    files: [
+      'explore/screen.js', 'explore/explore.css', 'core/meaning.js', 'explore/panels.js', 'explore/row.js',
+      'explore/run.js', 'explore/views.js', 'editor/field.js', 'parts/range.js',
+      'graph/data.js', 'graph/draw.js', 'graph/graph.js', 'graph/matrix.js',
+    ],
   },
   {
     name: 'metrics', title: 'Metrics', section: 'Ask', icon: 'metrics', key: 'm',

@@ -1,0 +1,179 @@
+/**
+ * Reads a query: its unit, a title, its selectors, and the place and remedy of a syntax error.
+ *
+ * *Invariants:* pure; a unit is given only if it follows from the query, since a wrong one is worse than none.
+ * *Not here:* parsing, which the node does (`parse_query`).
+ */
+
+import { tokenize } from './promql.js';
+
+/** @typedef {import('./format.js').Unit} Unit */
+/** @typedef {import('./promql.js').Labels} Labels */
+
+/**
+ * @typedef {object} Expression a node of the answer of `parse_query`
+ * @property {string} type
+ * @property {string} [name]
+ * @property {{name: string, type: string, value: string}[]} [matchers]
+ * @property {{name: string}} [func]
+ * @property {Expression[]} [args]
+ * @property {Expression} [expr]
+ * @property {Expression} [lhs]
+ * @property {Expression} [rhs]
+ * @property {string} [op]
+ * @property {boolean} [bool]
+ * @property {string} [val]
+ */
+
+/** @typedef {{metric: string, matchers: import('./promql.js').Matcher[]}} Selector */
+/** @typedef {{base: '' | 'bytes' | 'seconds' | 'ratio' | 'timestamp', perSecond: boolean}} Dimension */
+/** @typedef {{message: string, fixed?: string}} Problem `fixed` is the query with the remedy applied */
+
+/** @type {Dimension} */
+const PLAIN = { base: '', perSecond: false };
+const KEEPS_UNIT = new RegExp('^(abs|ceil|floor|round|clamp.*|label_.*|sort.*|increase|i?delta|predict_linear|scalar'
+  + '|vector|histogram_sum|(avg|min|max|sum|first|last|quantile|stddev|mad)_over_time)$');
+/** @type {Record<string, string>} */
+const CLOSERS = { '(': ')', '{': '}', '[': ']' };
+
+/** The selectors of an expression, from left to right. @param {Expression} node @returns {Selector[]} */
+export function selectors({ name, matchers, args = [], expr, lhs, rhs }) {
+  if (!matchers) return [...args, expr, lhs, rhs].flatMap((child) => (child ? selectors(child) : []));
+  const named = matchers.find((matcher) => matcher.name === '__name__' && matcher.type === '=');
+  const others = matchers.filter((matcher) => matcher !== named);
+  return [{
+    metric: name || named?.value || '',
+    matchers: others.map((matcher) => ({ name: matcher.name, op: matcher.type, value: matcher.value })),
+  }];
+}
+
+/** The unit of what a metric measures. @param {string} metric @param {Map<string, string>} units from metadata */
+function baseUnit(metric, units) {
+  if (/_(timestamp|time)_seconds$/.test(metric) && /timestamp|start|boot|expir|_last_/.test(metric)) return 'timestamp';
+  const unit = /_(bytes|seconds|ratio)(_total|_sum|_bucket)?$/.exec(metric)?.[1] ?? units.get(metric);
+  return unit === 'bytes' || unit === 'seconds' || unit === 'ratio' ? unit : '';
+}
+
+/**
+ * The unit of the bucket bounds of the histogram that an expression reads.
+ * @param {Expression} node @param {Map<string, string>} units
+ */
+export function boundsUnit(node, units) {
+  return baseUnit(selectors(node)[0]?.metric ?? '', units);
+}
+
+/** @param {Expression} node @param {Map<string, string>} units @returns {Dimension} */
+function callDimension(node, units) {
+  const name = node.func?.name ?? '';
+  const operand = node.args?.find((argument) => selectors(argument).length > 0);
+  const inner = operand ? dimension(operand, units) : PLAIN;
+  if (/^(i?rate|deriv)$/.test(name)) return inner.perSecond ? PLAIN : { ...inner, perSecond: true };
+  if (/^histogram_(quantile|avg|stddev)$/.test(name)) return { ...PLAIN, base: boundsUnit(node, units) };
+  if (name === 'histogram_count') return { ...inner, base: '' };
+  if (name === 'histogram_fraction') return { ...PLAIN, base: 'ratio' };
+  if (name === 'time' || name === 'timestamp') return { ...PLAIN, base: 'timestamp' };
+  return KEEPS_UNIT.test(name) ? inner : PLAIN;
+}
+
+/** @param {Expression} node @param {Dimension} left @param {Dimension} right @returns {Dimension} */
+function binaryDimension({ op = '', bool, lhs, rhs }, left, right) {
+  const isSame = left.base === right.base && left.perSecond === right.perSecond;
+  if (op === '/' && isSame && left.base) return { ...PLAIN, base: 'ratio' };
+  // The sum of a histogram, divided by its count.
+  if (op === '/' && left.perSecond && right.perSecond && !right.base) return { ...PLAIN, base: left.base };
+  if (op === '-' && isSame && left.base === 'timestamp') return { ...PLAIN, base: 'seconds' };
+  if (bool || !/^([+-]|[<>]=?|[=!]=|and|or|unless)$/.test(op)) return PLAIN;
+  if (lhs?.type === 'numberLiteral') return right;
+  return isSame || rhs?.type === 'numberLiteral' || !['+', '-', 'or'].includes(op) ? left : PLAIN;
+}
+
+/** @param {Expression} node @param {Map<string, string>} units @returns {Dimension} */
+function dimension(node, units) {
+  if (node.matchers) {
+    const [{ metric }] = selectors(node);
+    return /_(bucket|count)$/.test(metric) ? PLAIN : { ...PLAIN, base: baseUnit(metric, units) };
+  }
+  if (node.func) return callDimension(node, units);
+  if (node.lhs && node.rhs) return binaryDimension(node, dimension(node.lhs, units), dimension(node.rhs, units));
+  return node.expr && !/^(count|count_values|group|stdvar)$/.test(node.op ?? '') ? dimension(node.expr, units) : PLAIN;
+}
+
+/** @param {Expression} node @param {Map<string, string>} units from metadata, by metric @returns {Unit} */
+export function unitOf(node, units) {
+  const { base, perSecond } = dimension(node, units);
+  if (!perSecond) return base;
+  return base === 'bytes' ? 'bytes/s' : '/s';
+}
+
+/** `99th percentile of x`, `x per second`. @param {Expression} node @param {Unit} unit */
+export function titleOf(node, unit) {
+  const metrics = [...new Set(selectors(node).map(({ metric }) => metric).filter(Boolean))].join(', ') || 'Result';
+  const percent = Number((Number(node.args?.[0]?.val) * 100).toPrecision(6));
+  if (node.func?.name !== 'histogram_quantile' || Number.isNaN(percent)) {
+    return unit.endsWith('/s') ? `${metrics} per second` : metrics;
+  }
+  const rule = new Intl.PluralRules('en', { type: 'ordinal' }).select(percent);
+  return `${percent}${{ one: 'st', two: 'nd', few: 'rd' }[String(rule)] ?? 'th'} percentile of ${metrics}`;
+}
+
+/** The histograms below a quantile, or else the query itself. @param {string} query @param {Expression} node */
+export function histogramQuery(query, node) {
+  if (node.func?.name !== 'histogram_quantile' || node.args?.[0].type !== 'numberLiteral') return query;
+  const tokens = tokenize(query);
+  const [comma, end] = [tokens.find(({ text }) => text === ','), tokens.findLast(({ text }) => text === ')')];
+  return comma && end ? query.slice(comma.from + 1, end.from).trim() : query;
+}
+
+/**
+ * Tells whether an alert is about a series: they share a label, and contradict in none.
+ * @param {Labels} alert @param {Labels} series
+ */
+export function fits(alert, series) {
+  const shared = Object.keys(series).filter((name) => name !== '__name__' && Object.hasOwn(alert, name));
+  return shared.length > 0 && shared.every((name) => alert[name] === series[name]);
+}
+
+/** @param {number} line @param {number | string} column */
+function place(line, column) {
+  return line > 1 ? `Line ${line}, column ${column}` : `Column ${column}`;
+}
+
+/** `Column 5` or `Line 2, column 5`. @param {string} query @param {number} offset */
+export function placeAt(query, offset) {
+  const lines = query.slice(0, offset).split('\n');
+  return place(lines.length, [...lines[lines.length - 1]].length + 1);
+}
+
+/** The first bracket that is not closed in time. @param {string} query @returns {Problem | undefined} */
+export function missingBracket(query) {
+  /** @type {string[]} */
+  const expected = [];
+  const tokens = tokenize(query).filter(({ kind, text }) => kind !== 'comment' && text.trim());
+  const missing = (/** @type {string} */ closers, /** @type {number} */ at, /** @type {string} */ where) => ({
+    message: `${placeAt(query, at)}: ${closers} is missing ${where}`,
+    fixed: query.slice(0, at) + closers + query.slice(at),
+  });
+  for (const { kind, text, from } of tokens) {
+    if (kind !== 'other') continue;
+    // After a lone quotation mark, brackets may be part of a string.
+    if (/["'`]/.test(text)) return undefined;
+    const closer = expected.at(-1);
+    if (text === closer) expected.pop();
+    else if (closer && (')]}'.includes(text) || (closer === '}' && text in CLOSERS))) {
+      return text in CLOSERS || expected.includes(text) ? missing(closer, from, `before ${text}`) : undefined;
+    } else if (text in CLOSERS) expected.push(CLOSERS[text]);
+  }
+  const last = tokens.at(-1);
+  return last && expected.length > 0
+    ? missing(expected.reverse().join(''), last.from + last.text.length, 'at the end')
+    : undefined;
+}
+
+/**
+ * The node's syntax error in plain words; undefined for other errors.
+ * @param {string} query @param {string} error @returns {Problem | undefined}
+ */
+export function syntaxProblem(query, error) {
+  const match = /(\d+):(\d+): parse error: (.*)/s.exec(error);
+  return match ? missingBracket(query) ?? { message: `${place(Number(match[1]), match[2])}: ${match[3]}` } : undefined;
+}

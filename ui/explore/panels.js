@@ -1,0 +1,209 @@
+/**
+ * The graphs of Explore, with their legends, exemplars and the bands of firing alerts.
+ *
+ * *Invariants:* queries of one unit share a graph; every series is drawn, while the legend shows one page of them.
+ * *Not here:* drawing (graph/).
+ */
+
+import { h, useMemo, useState } from '../vendor/libs.js';
+import { useLoad } from '../core/api.js';
+import { formatCount, formatExact, formatValue } from '../core/format.js';
+import { fits } from '../core/meaning.js';
+import { formatLabels, sharedLabels } from '../core/promql.js';
+import { isPhone, now, param, params, setParams, zone } from '../core/state.js';
+import { formatWhen, toDuration } from '../core/time.js';
+import { queryRange, toLines } from '../graph/data.js';
+import { emphasised, Graph, Swatch } from '../graph/graph.js';
+import { spans } from '../graph/matrix.js';
+import { Pager, severityLevel, table } from '../parts/content.js';
+import { classes, copyText, Menu } from '../parts/controls.js';
+import { setRange, zoomOut } from '../parts/range.js';
+import { loadExemplars } from './run.js';
+
+/** @typedef {import('../graph/data.js').Line} Line */
+/** @typedef {import('../graph/data.js').Matrix} Matrix */
+/** @typedef {import('./run.js').Result & {letter: string}} Lettered */
+/** @typedef {{results: Lettered[], matrix: Matrix, isHeatmap: boolean, lines: Line[]}} Group */
+
+const LEGEND_ROWS = 8;
+const MENU_EXEMPLARS = 10;
+const MAX_ALERTS = 200;
+
+/**
+ * The lines of some results, highest first, then those of the comparison.
+ * @param {Lettered[]} results @param {Set<number>} avoid
+ */
+function linesOf(results, avoid) {
+  const seriesOf = (/** @type {'matrix' | 'earlier'} */ part) => results.flatMap((result) =>
+    (result[part]?.series ?? []).map((series) => ({ ...series, source: result.letter, faint: part === 'earlier' })));
+  const current = seriesOf('matrix').sort((a, b) => Number(b.last) - Number(a.last) || 0);
+  const shift = `${toDuration(results[0].job.compare)} earlier`;
+  return toLines([...current, ...seriesOf('earlier')], avoid)
+    .map((line) => (line.faint ? { ...line, name: `${line.name}, ${shift}`, key: `${line.key} earlier` } : line));
+}
+
+/** @param {Lettered[]} results @returns {Group[]} */
+function toGroups(results) {
+  /** @type {Map<string, Group>} */
+  const groups = new Map();
+  for (const result of results) {
+    const { matrix, job, letter, unit } = result;
+    if (!matrix || matrix.seriesCount + (result.earlier?.seriesCount ?? 0) === 0) continue;
+    const add = (/** @type {string} */ key, /** @type {boolean} */ isHeatmap) =>
+      groups.set(key, { matrix, isHeatmap, lines: [], results: [...groups.get(key)?.results ?? [], result] });
+    // Native histograms have no other picture than a heatmap.
+    const isHeatmap = Boolean(matrix.heatmap) && (job.kind === 'heatmap' || matrix.series.length < matrix.seriesCount);
+    if (isHeatmap) add(letter, true);
+    if (!isHeatmap || (job.kind !== 'heatmap' && matrix.series.length > 0)) {
+      add(JSON.stringify([unit, matrix.grid]), false);
+    }
+  }
+  const used = new Set();
+  return [...groups.values()].map((group) => {
+    const lines = group.isHeatmap ? [] : linesOf(group.results, used);
+    lines.forEach(({ style }) => used.add(style));
+    return { ...group, lines };
+  });
+}
+
+/**
+ * The times at which alerts fired that fit a group's series.
+ * @param {Group} group @param {Matrix | undefined} alerts
+ */
+function bandsOf({ results }, alerts) {
+  if (!alerts) return [];
+  const labelSets = results.flatMap(({ selectors, matrix }) => {
+    const equal = selectors.flatMap(({ matchers }) => matchers).filter(({ op }) => op === '=');
+    const fixed = Object.fromEntries(equal.map(({ name, value }) => [name, value]));
+    return matrix?.series.length ? matrix.series.map(({ labels }) => ({ ...fixed, ...labels })) : [fixed];
+  });
+  /** @type {Map<string, import('../graph/matrix.js').Series>} */
+  const byName = new Map();
+  for (const alert of alerts.series.filter(({ labels }) => labelSets.some((set) => fits(labels, set)))) {
+    const other = byName.get(alert.labels.alertname)?.present;
+    byName.set(alert.labels.alertname,
+      { ...alert, present: alert.present.map((set, step) => set | (other?.[step] ?? 0)) });
+  }
+  return [...byName].flatMap(([label, alert]) =>
+    spans(alert, alerts.grid).map((span) => ({ ...span, label, level: severityLevel(alert.labels.severity) })));
+}
+
+/** The lines that `only` and `off` in the URL leave. @param {Line[]} lines */
+function shownLines(lines) {
+  const [only, off] = [lines.filter(({ key }) => key === param('only')), params('off')];
+  return only.length > 0 ? only : lines.filter(({ key }) => !off.includes(key));
+}
+
+/** @param {{line: Line, isShown: boolean}} props */
+function LegendName({ line, isShown }) {
+  const { key, name, labels } = line;
+  const onClick = (/** @type {MouseEvent} */ event) => {
+    const off = params('off');
+    if (!event.ctrlKey && !event.metaKey && !event.shiftKey) setParams({ only: param('only') === key ? null : key });
+    else setParams({ only: null, off: off.includes(key) ? off.filter((other) => other !== key) : [...off, key] });
+  };
+  const [emphasise, release] = [key, ''].map((value) => () => { emphasised.value = value; });
+  return h('button', {
+    type: 'button', class: classes('legend-name', !isShown && 'off'), onClick, 'data-row': true,
+    'aria-label': isShown ? undefined : `${name}, hidden`,
+    title: `${formatLabels(labels)}\nClick to show only this series; Shift and click to hide it.`,
+    onPointerEnter: emphasise, onFocus: emphasise, onPointerLeave: release, onBlur: release,
+  }, h(Swatch, { line }), h('span', { class: 'cut' }, name));
+}
+
+/**
+ * @param {{lines: Line[], shown: Line[], title: string, label: string, unit: import('../core/format.js').Unit}} props
+ */
+function Legend({ lines, shown, title, label, unit }) {
+  const [sort, setSort] = useState('');
+  const [wanted, setOffset] = useState(0);
+  const offset = wanted < lines.length ? wanted : 0;
+  const figures = /** @type {const} */ (['last', 'mean', 'max']);
+  const figure = figures.find((name) => name === sort);
+  const rows = figure ? lines.toSorted((a, b) => (b[figure] ?? -Infinity) - (a[figure] ?? -Infinity) || 0) : lines;
+  /** @type {import('../parts/content.js').Column<Line>[]} */
+  const columns = [
+    { title, cell: (line) => h(LegendName, { line, isShown: shown.includes(line) }) },
+    ...figures.map((name) => ({
+      title: name, sort: name, numeric: true,
+      cell: (/** @type {Line} */ line) =>
+        h(name === 'last' ? 'b' : 'span', { title: formatExact(line[name] ?? NaN) }, formatValue(line[name], unit)),
+    })),
+  ];
+  const onSort = (/** @type {string} */ name) => {
+    setSort(name);
+    setOffset(0);
+  };
+  return h('div', { class: 'legend' },
+    table({ label: `Series of ${label}`, columns, rows: rows.slice(offset, offset + LEGEND_ROWS), sort, onSort }),
+    h(Pager, { offset, size: LEGEND_ROWS, total: lines.length, onChange: setOffset, label: `series of ${label}` }));
+}
+
+/**
+ * The highest exemplars as a menu. Without `ui.trace_url`, an item copies the exemplar's labels.
+ * @param {{exemplars: import('../graph/graph.js').Exemplar[], unit: import('../core/format.js').Unit}} props
+ */
+function ExemplarMenu({ exemplars, unit }) {
+  const highest = exemplars.toSorted((a, b) => b.value - a.value).slice(0, MENU_EXEMPLARS);
+  const items = highest.map(({ time, value, labels, href }) => ({
+    text: `${formatValue(value, unit)} at ${formatWhen(time, zone.value, now())}`,
+    note: href ? 'open trace' : 'copy labels',
+    ...(href ? { href } : { run: () => copyText(formatLabels(labels)) }),
+  }));
+  return h(Menu, { kind: 'bare', class: 'exemplars', text: `◇ ${formatCount(exemplars.length, 'exemplar')}`, items });
+}
+
+/** The names of the labels in which lines differ. @param {Line[]} lines */
+function distinguishingLabels(lines) {
+  const shared = lines.length > 1 ? sharedLabels(lines.map(({ labels }) => labels)) : {};
+  const names = new Set(lines.flatMap(({ labels }) => Object.keys(labels)));
+  return [...names].filter((name) => name !== '__name__' && !Object.hasOwn(shared, name)).join(', ');
+}
+
+/** @param {{group: Group, alerts?: Matrix, height: number}} props */
+function Panel({ group, alerts, height }) {
+  const { results, matrix, isHeatmap, lines } = group;
+  const [{ job: { range, kind }, boundsUnit, selectors }] = results;
+  const unit = isHeatmap ? boundsUnit : results[0].unit;
+  // Exemplars are observations, which lie on the axis of a heatmap or a quantile but not on that of a rate.
+  const observed = results.filter(({ query }) => isHeatmap || /histogram_(quantile|avg)/.test(query));
+  const examples = useLoad((signal) => loadExemplars(observed, signal), [observed.map(({ query }) => query), range]);
+  const exemplars = examples.data?.length && !examples.error ? examples.data : undefined;
+  const shown = useMemo(() => shownLines(lines), [lines, param('only'), params('off').join()]);
+  const bands = useMemo(() => bandsOf(group, alerts), [group, alerts]);
+  const by = useMemo(() => distinguishingLabels(lines), [lines]);
+  const stacked = param('view') === 'stacked';
+  const letters = results.map(({ letter }) => letter).join(', ');
+  const title = isHeatmap
+    ? `Distribution of ${selectors[0]?.metric}`
+    : [...new Set(results.map((one) => one.title))].join('; ');
+  const note = kind === 'heatmap' && !isHeatmap ? 'as lines, since the result has no histograms' : by && `by ${by}`;
+  return h('section',
+    { class: classes('card panel', isHeatmap && 'without-legend'), 'aria-label': `Graph of ${letters}` },
+    h('header', null, h('h2', { class: 'cut' }, `${letters}\u2002${title}`),
+      h('span', { class: 'muted grow cut' }, note),
+      exemplars && h(ExemplarMenu, { exemplars, unit })),
+    h(Graph, {
+      label: title, range, grid: matrix.grid, unit, bands, exemplars, height,
+      ...(isHeatmap ? { heatmap: matrix.heatmap } : { lines: shown }),
+      stacked, log: Boolean(param('log')) && !stacked, zero: param('y') !== 'fit',
+      onZoom: setRange, onZoomOut: () => zoomOut(range),
+    }),
+    !isHeatmap && h(Legend, { lines, shown, unit, title: by || 'series', label: letters }),
+    examples.error && h('p', { class: 'small warning' }, `Exemplars are not shown: ${examples.error.message}`));
+}
+
+/** @param {{results: Lettered[], job: import('./run.js').Job}} props */
+export function Panels({ results, job: { range, step } }) {
+  const groups = useMemo(() => toGroups(results), [results]);
+  const alerts = useLoad((signal) =>
+    queryRange('ALERTS{alertstate="firing"}', range, step, { signal, limit: MAX_ALERTS, params: { track: 'false' } }),
+  [range, step]);
+  const missing = alerts.error?.message ?? (alerts.data?.truncated && `more than ${MAX_ALERTS} fired in this range`);
+  const height = isPhone.value ? 200 : groups.length === 1 ? 420 : 256;
+  return [
+    groups.map((group) =>
+      h(Panel, { key: `${group.results[0].letter}${group.isHeatmap}`, group, alerts: alerts.data, height })),
+    groups.length > 0 && missing && h('p', { class: 'muted small' }, `Not all firing alerts are marked: ${missing}`),
+  ];
+}

@@ -1,0 +1,91 @@
+/** The meaning of queries, and results as arrays. */
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { fits, histogramQuery, missingBracket, syntaxProblem, titleOf, unitOf } from '../../core/meaning.js';
+import { extent, spans, stack, toHeatmap, toSeries } from '../../graph/matrix.js';
+
+/** @typedef {import('../../core/meaning.js').Expression} Expression */
+/** @typedef {import('../../graph/matrix.js').ApiSeries} ApiSeries */
+
+const GRID = { start: 100, step: 10, steps: 4 };
+
+/** @type {(name: string) => Expression} */
+const metric = (name) => ({ type: 'vectorSelector', name, matchers: [] });
+/** @type {(val: string) => Expression} */
+const number = (val) => ({ type: 'numberLiteral', val });
+/** @type {(name: string, ...args: Expression[]) => Expression} */
+const apply = (name, ...args) => ({ type: 'call', func: { name }, args });
+/** @type {(lhs: Expression, op: string, rhs: Expression) => Expression} */
+const binary = (lhs, op, rhs) => ({ type: 'binaryExpr', lhs, op, rhs });
+/** @type {(name: string) => Expression} */
+const rate = (name) => apply('rate', metric(name));
+
+test('a unit is given only where it follows from the query', () => {
+  /** @type {[Expression, string][]} */
+  const cases = [
+    [metric('heap'), 'bytes'],
+    [{ type: 'aggregation', op: 'sum', expr: rate('sent_bytes_total') }, 'bytes/s'],
+    [{ type: 'aggregation', op: 'count', expr: metric('heap') }, ''],
+    [apply('histogram_quantile', number('0.9'), rate('wait_seconds_bucket')), 'seconds'],
+    [rate('wait_seconds_bucket'), '/s'],
+    [binary(rate('wait_seconds_sum'), '/', rate('wait_seconds_count')), 'seconds'],
+    [binary(metric('used_bytes'), '/', metric('size_bytes')), 'ratio'],
+    [binary(rate('rows_total'), '/', rate('queries_total')), ''],
+    [binary(metric('used_bytes'), '/', number('1024')), ''],
+    [binary(metric('used_bytes'), '>', number('1024')), 'bytes'],
+    [binary(apply('time'), '-', metric('process_start_time_seconds')), 'seconds'],
+  ];
+  assert.deepEqual(cases.map(([tree]) => unitOf(tree, new Map([['heap', 'bytes']]))), cases.map(([, unit]) => unit));
+});
+
+test('a quantile has a title, and its histograms can be drawn', () => {
+  const tree = apply('histogram_quantile', number('0.91'), rate('wait'));
+  assert.equal(titleOf(tree, ''), '91st percentile of wait');
+  assert.equal(histogramQuery('histogram_quantile(0.91, rate(wait{a=")"}[5m])) # (x)', tree), 'rate(wait{a=")"}[5m])');
+});
+
+test('a missing bracket is found and inserted', () => {
+  assert.deepEqual(missingBracket('rate(a{b="("[5m])'),
+    { message: 'Column 13: } is missing before [', fixed: 'rate(a{b="("}[5m])' });
+  assert.equal(missingBracket('sum(\nrate(a[5m] # x')?.fixed, 'sum(\nrate(a[5m])) # x');
+  for (const query of ['sum(a)', 'a)', 'a{b="c(', 'sum(a]']) assert.equal(missingBracket(query), undefined, query);
+  assert.deepEqual(syntaxProblem('a\nb', 'invalid parameter "query": 2:1: parse error: unexpected identifier'),
+    { message: 'Line 2, column 1: unexpected identifier' });
+  assert.equal(syntaxProblem('sum(', 'the query timed out'), undefined);
+});
+
+test('an alert fits a series that shares a label and contradicts none', () => {
+  const alert = { __name__: 'ALERTS', job: 'api', zone: 'a' };
+  assert.ok(fits(alert, { __name__: 'up', job: 'api', pod: 'x' }));
+  assert.ok(!fits(alert, { job: 'api', zone: 'b' }));
+  assert.ok(!fits(alert, { pod: 'x' }));
+});
+
+test('a gap differs from NaN, and neither counts in a summary', () => {
+  const [series] = toSeries([{ metric: {}, values: [[100, '1'], [120, 'NaN'], [130, '3']] }], GRID);
+  assert.deepEqual([...series.present], [1, 0, 1, 1]);
+  assert.deepEqual([series.last, series.mean, series.max], [3, 2, 3]);
+  assert.deepEqual(spans(series, GRID), [{ from: 100, to: 110 }, { from: 120, to: 140 }]);
+  assert.deepEqual(extent([series.values, [Infinity, -2]]), [-2, 3]);
+});
+
+test('stacking skips gaps and puts negative values below zero', () => {
+  const edges = stack([[1, NaN, 1], [2, 2, -2], [3, 3, 3]].map((values) => Float64Array.from(values)));
+  assert.deepEqual(edges.map((edge) => [...edge]), [[1, NaN, 1], [3, 2, -2], [6, 5, 4]]);
+});
+
+test('a heatmap adds up histograms with different bounds', () => {
+  const grid = { ...GRID, steps: 1 };
+  /** @type {(job: string, le: string, count: string) => ApiSeries} */
+  const bucket = (job, le, count) => ({ metric: { job, le }, values: [[100, count]] });
+  /** @type {ApiSeries[]} */
+  const result = [
+    bucket('a', '+Inf', '10'), bucket('a', '1', '3'), bucket('a', '2', '9'),
+    bucket('b', '2', '4'), bucket('b', '+Inf', '4'), bucket('b', '<script>', '99'),
+    { metric: {}, histograms: [[100, { count: '20', sum: '30', buckets: [[0, '1', '2', '20']] }]] },
+  ];
+  assert.deepEqual(toHeatmap(result, toSeries(result, grid), grid),
+    { bounds: [0, 1, 2, Infinity], counts: Float64Array.of(5, 28, 1), max: 28 });
+  assert.equal(toHeatmap([], [], grid), undefined);
+});
