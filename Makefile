@@ -1,18 +1,18 @@
 # verify writes nothing in the tree; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 verify: fmt ## all checks that must pass before a change lands
-	$(MAKE) --no-print-directory test AFTER_UNITS=lint AFTER_NODES=chaos-run
+	$(MAKE) --no-print-directory test AFTER_UNITS=lint AFTER_NODES='ui-run chaos-run'
 	$(MAKE) --no-print-directory deny
 
 fmt:
 	cargo fmt --all --check
 
 lint:
-	nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python
+	nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint
 
 venv := target/tools/venv/bin
 lint-python:
@@ -30,7 +30,7 @@ test: test-build ## unit, end-to-end and documentation tests, 40 seeds of the si
 	@# Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
 	$(MAKE) --no-print-directory --jobs=3 --output-sync=target test-nodes test-simulated test-units
 
-.PHONY: test-build test-nodes test-simulated test-units chaos-run
+.PHONY: test-build test-nodes test-simulated test-units ui-run chaos-run
 test-build:
 	cargo test --locked --bins --test '*' --no-run
 	cargo build --locked --examples
@@ -38,7 +38,7 @@ test-build:
 tests := $(basename $(notdir $(wildcard tests/*.rs))) $(notdir $(patsubst %/main.rs,%,$(wildcard tests/*/main.rs)))
 test-nodes:
 	cargo test --locked --bins $(addprefix --test=,$(filter-out simulate,$(tests)))
-	$(if $(AFTER_NODES),$(MAKE) --no-print-directory $(AFTER_NODES))
+	$(if $(AFTER_NODES),$(MAKE) --no-print-directory --jobs=1 $(AFTER_NODES))
 
 test-simulated:
 	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
@@ -76,11 +76,16 @@ fix: ## format, apply clippy's suggestions, regenerate docs/configuration.md
 tools: ## fetch the programs that the end-to-end tests need, into target/tools
 	./scripts/tools.sh
 
-ui/node_modules: ui/package-lock.json
-	cd ui && npm ci --silent && touch node_modules
+ui-lint: ## types of the web UI, and whether ui/vendor matches the lock file
+	@./scripts/ui.sh lint
 
-ui-vendor: ui/node_modules ## bundle the libraries of the web UI into ui/vendor
-	node ui/tools/vendor.js
+ui-test: test-build ui-run ## unit and browser tests of the web UI
+
+ui-run:
+	@./scripts/ui.sh test
+
+ui-vendor: ## bundle the libraries of the web UI into ui/vendor
+	@./scripts/ui.sh vendor
 
 bench: ## criterion benches
 	cargo bench --benches

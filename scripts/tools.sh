@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Downloads the tools for the end-to-end tests into target/tools: Debian's Prometheus, node exporter, Alertmanager and
-# VictoriaMetrics, Chromium, Helm, and a Python environment with DuckDB, deltalake, Polars, a Prometheus API client and
-# the Kubernetes schemas. It installs nothing system-wide and starts no services.
+# VictoriaMetrics, Chromium, Helm, Node.js, and a Python environment with DuckDB, deltalake, Polars, a Prometheus API
+# client and the Kubernetes schemas. The web UI's packages go into ui/node_modules. It installs nothing system-wide and
+# starts no services.
 # Safe to rerun: existing tools are kept. Tests look in PATH first, then in target/tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -52,6 +53,13 @@ if ! command -v helm >/dev/null && [ ! -x "$tools/helm/bin/helm" ]; then
     echo "tools: there is no micromamba to fetch helm with: install Helm to test the chart"
   fi
 fi
+
+# The Node.js of Debian 12 is too old for the web UI's tests.
+if ! ./scripts/ui.sh has-node && command -v micromamba >/dev/null; then
+  echo "tools: fetching node"
+  micromamba create -q -y -p "$tools/node" -c conda-forge nodejs=22 >/dev/null
+fi
+./scripts/ui.sh install
 
 if ! "$tools/venv/bin/python" -c 'import duckdb, deltalake, pyarrow, polars, prometheus_api_client, kubernetes_validate, mypy, ruff' 2>/dev/null; then
   echo "tools: making a Python environment with duckdb, deltalake, polars, prometheus-api-client and kubernetes-validate"
