@@ -144,7 +144,7 @@ function Tooltip({ drawing: { plot, scene }, owner }) {
   const [side, distance] = x > plot.width / 2 ? ['right', plot.width - x] : ['left', x];
   const offset = plot.width > 480 ? distance + 14 : 8;
   const rows = tooltipRows(scene, at);
-  const style = { top: '24px', [side]: `${offset}px`, maxWidth: `${Math.min(520, plot.width - offset)}px` };
+  const style = { top: '20%', [side]: `${offset}px`, maxWidth: `${Math.min(520, plot.width - offset)}px` };
   return h('div', { class: 'tooltip', style },
     h('p', null, formatMoment(time, scene.zone)),
     rows.length === 0
