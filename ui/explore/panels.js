@@ -26,6 +26,8 @@ import { loadExemplars } from './run.js';
 /** @typedef {{results: Lettered[], matrix: Matrix, isHeatmap: boolean, lines: Line[]}} Group */
 
 const LEGEND_ROWS = 8;
+/** A legend with a longer name stands below its graph. */
+const MAX_NAME_BESIDE = 20;
 const MENU_EXEMPLARS = 10;
 const MAX_ALERTS = 200;
 
@@ -160,8 +162,8 @@ function distinguishingLabels(lines) {
   return [...names].filter((name) => name !== '__name__' && !Object.hasOwn(shared, name)).join(', ');
 }
 
-/** @param {{group: Group, alerts?: Matrix, height: number}} props */
-function Panel({ group, alerts, height }) {
+/** @param {{group: Group, alerts?: Matrix, height: number, fullWidth: boolean}} props */
+function Panel({ group, alerts, height, fullWidth }) {
   const { results, matrix, isHeatmap, lines } = group;
   const [{ job: { range, kind }, boundsUnit, selectors }] = results;
   const unit = isHeatmap ? boundsUnit : results[0].unit;
@@ -178,8 +180,7 @@ function Panel({ group, alerts, height }) {
     ? `Distribution of ${selectors[0]?.metric}`
     : [...new Set(results.map((one) => one.title))].join('; ');
   const note = kind === 'heatmap' && !isHeatmap ? 'as lines, since the result has no histograms' : by && `by ${by}`;
-  return h('section',
-    { class: classes('card panel', isHeatmap && 'without-legend'), 'aria-label': `Graph of ${letters}` },
+  return h('section', { class: classes('card panel', fullWidth && 'full-width'), 'aria-label': `Graph of ${letters}` },
     h('header', null, h('h2', { class: 'cut' }, `${letters}\u2002${title}`),
       h('span', { class: 'muted grow cut' }, note),
       exemplars && h(ExemplarMenu, { exemplars, unit })),
@@ -201,9 +202,13 @@ export function Panels({ results, job: { range, step } }) {
   [range, step]);
   const missing = alerts.error?.message ?? (alerts.data?.truncated && `more than ${MAX_ALERTS} fired in this range`);
   const height = isPhone.value ? 200 : groups.length === 1 ? 420 : 256;
+  // All graphs have the same width, so that their time axes line up.
+  const fullWidth = groups.every(({ isHeatmap }) => isHeatmap)
+    || groups.some(({ lines }) => lines.some(({ name }) => name.length > MAX_NAME_BESIDE));
   return [
-    groups.map((group) =>
-      h(Panel, { key: `${group.results[0].letter}${group.isHeatmap}`, group, alerts: alerts.data, height })),
+    groups.map((group) => h(Panel, {
+      key: `${group.results[0].letter}${group.isHeatmap}`, group, alerts: alerts.data, height, fullWidth,
+    })),
     groups.length > 0 && missing && h('p', { class: 'muted small' }, `Not all firing alerts are marked: ${missing}`),
   ];
 }
