@@ -55,7 +55,9 @@ async function openDialog(name) {
 function focusRow(direction) {
   const rows = /** @type {HTMLElement[]} */ ([...document.querySelectorAll('main [data-row]')])
     .filter((row) => row.checkVisibility());
-  rows[Math.max(0, rows.findIndex((row) => row === document.activeElement) + direction)]?.focus();
+  // The panel of an opened row may have the focus.
+  const current = rows.find((row) => row === document.activeElement) ?? rows.find((row) => row.closest('.selected'));
+  rows[current ? Math.max(0, rows.indexOf(current) + direction) : 0]?.focus();
 }
 
 /** @param {string} selector */
