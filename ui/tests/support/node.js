@@ -113,6 +113,9 @@ export class Node {
    * @param {string} namespace @param {object} group @param {string} [tenant]
    */
   async setRules(namespace, group, tenant) {
+    // The alerting group starts after the node is ready.
+    await eventually('the node takes rules', async () =>
+      (await fetch(`${this.url}/prometheus/config/v1/rules/none`)).status !== 503);
     await this.fetch(`/prometheus/config/v1/rules/${encodeURIComponent(namespace)}`,
       { method: 'POST', headers: { 'Content-Type': 'application/yaml' }, body: JSON.stringify(group), tenant });
   }
