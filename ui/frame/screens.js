@@ -13,6 +13,10 @@
  */
 
 const RESERVED = ['frame/reserved.js'];
+const ALERTING = [
+  'alerting/alerting.css', 'alerting/history.js', 'alerting/model.js', 'alerting/parts.js', 'core/meaning.js',
+  'graph/data.js', 'graph/draw.js', 'graph/graph.js', 'graph/matrix.js',
+];
 
 /** @type {Screen[]} */
 export const SCREENS = [
@@ -30,7 +34,7 @@ export const SCREENS = [
   },
   {
     name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true,
-    files: RESERVED,
+    files: ['alerting/alerts.js', 'alerting/rows.js', 'alerting/story.js', ...ALERTING],
   },
   {
     name: 'silences', title: 'Silences', section: 'Alerting', icon: 'silenced', key: 's',
@@ -38,7 +42,10 @@ export const SCREENS = [
   },
   {
     name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', tab: true,
-    files: RESERVED,
+    files: [
+      'alerting/rules.js', 'alerting/definition.js', 'alerting/editor.js', 'alerting/trial.js', 'editor/field.js',
+      ...ALERTING,
+    ],
   },
   {
     name: 'notifications', title: 'Notifications', section: 'Alerting', icon: 'fork', key: 'n',

@@ -243,6 +243,11 @@ export function Graph(props) {
     heatmap && h('p', { class: 'scale muted' }, '0', h('span', null), `${formatNumber(heatmap.max)} per bucket`));
 }
 
+/** The step of a `QueryGraph`. @param {Range} range */
+export function stepOf({ from, to }) {
+  return roundStep(to - from, 240);
+}
+
 /**
  * A small graph that runs its own query, which does not count as a use of the metric. `asHeatmap` draws histograms.
  * @param {{query: string, asHeatmap?: boolean, limit?: number}
@@ -252,7 +257,7 @@ export function QueryGraph({ query, asHeatmap, limit = 20, ...props }) {
   const { range } = props;
   const load = useLoad(async (abort) => {
     const options = { signal: abort, limit: asHeatmap ? undefined : limit, params: { track: 'false' } };
-    return { range, ...await queryRange(query, range, roundStep(range.to - range.from, 240), options) };
+    return { range, ...await queryRange(query, range, stepOf(range), options) };
   }, [query, range, limit, asHeatmap]);
   const lines = useMemo(() => toLines(load.data?.series ?? []), [load.data]);
   return loaded(load, ({ grid, heatmap, seriesCount, truncated, range: shown }) => h('div', null,

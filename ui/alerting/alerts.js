@@ -1,0 +1,275 @@
+/**
+ * The screen Alerts: counts, filter, and the list of failing rules and of firing, pending and ended alerts.
+ *
+ * *Invariants:* the node filters and pages, so the table has fewer than 200 rows; a filter that cannot be read is an
+ * error, never "all"; rows do not move under a moving mouse.
+ * *Not here:* the rows (rows.js) and the panel beside them (story.js).
+ */
+
+import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
+import { call, useLoad } from '../core/api.js';
+import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
+import { formatLabels, parseMatchers, selector } from '../core/promql.js';
+import { href, param, params, setParams } from '../core/state.js';
+import { Age, Empty, Failure, loaded } from '../parts/content.js';
+import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/controls.js';
+import { useLastDay } from './history.js';
+import { secondsOf, summaryOf } from './model.js';
+import { CountButton, offsetOf, UrlPager, useAction } from './parts.js';
+import { ActiveGroup, EndedGroup, FailingRule, firesIn, FullRow, SingleAlert } from './rows.js';
+import { StoryPanel } from './story.js';
+
+/** @typedef {import('../core/state.js').Params} Params */
+/** @typedef {import('./model.js').Severity} Severity */
+/** @typedef {import('./rows.js').AlertGroup} AlertGroup */
+/** @typedef {Awaited<ReturnType<typeof loadList>>} List */
+
+/**
+ * @typedef {object} GroupPage the answer of `alerting/alerts`
+ * @property {number} total
+ * @property {Record<import('./model.js').State, Record<Severity, number>>} counts
+ * @property {{total: number, failing: number, lastEvaluation: string | null}} rules
+ * @property {AlertGroup[]} groups
+ */
+
+const SEVERITIES = /** @type {const} */ (['critical', 'warning', 'info']);
+const PAGE_SIZES = { failing: 5, firing: 50, pending: 25, ended: 10, csv: 500 };
+const FIRST_PAGES = { firing: null, pending: null, ended: null, instances: null };
+const CLOSED = { rule: null, state: null, alert: null, instances: null };
+/** The mouse counts as gone once it has rested this long, so that a parked one hides no alert. */
+const MOUSE_REST_MS = 5000;
+
+/** Adds a value to a list, or removes it. @param {string[]} list @param {string} value */
+function toggled(list, value) {
+  return list.includes(value) ? list.filter((other) => other !== value) : [...list, value];
+}
+
+/** The unfolded sections. */
+function shownSections() {
+  return param('show').split(',').filter(Boolean);
+}
+
+/** @param {string} section */
+function toggleSection(section) {
+  setParams({ show: toggled(shownSections(), section).join(',') });
+}
+
+/** The filter of the URL, as matchers and as parameters for the node. */
+function readFilter() {
+  const unreadable = params('match').find((text) => !parseMatchers(text));
+  const matchers = params('match').flatMap((text) => parseMatchers(text) ?? []);
+  const filter = {
+    'match[]': matchers.length > 0 && selector('', matchers), search: param('search'), severity: params('severity'),
+  };
+  return { matchers, filter, unreadable };
+}
+
+/** The parts of the URL that select the rows. @param {Params} filter */
+function readView(filter) {
+  const page = (/** @type {'firing' | 'pending' | 'ended'} */ name) =>
+    ({ offset: offsetOf(name), limit: PAGE_SIZES[name] });
+  const ended = shownSections().includes('ended') && page('ended');
+  const flat = param('by') === 'none'
+    && { state: shownSections().includes('pending') ? ['firing', 'pending'] : 'firing' };
+  return { filter, flat, firing: page('firing'), pending: page('pending'), ended };
+}
+
+/** @param {ReturnType<typeof readView>} view @param {AbortSignal} signal */
+async function loadList(view, signal) {
+  const { filter, flat } = view;
+  /** @type {(state: string, page: Params) => Promise<GroupPage>} */
+  const groups = (state, page) => call('alerting/alerts', { ...filter, state, ...page }, { signal });
+  /** @type {() => Promise<import('./model.js').Instances>} */
+  const instances = () => call('alerting/instances', { ...filter, ...flat, ...view.firing }, { signal });
+  const [firing, pending, ended, single] = await Promise.all([
+    groups('firing', flat ? { limit: 0 } : view.firing), groups('pending', view.pending),
+    view.ended ? groups('inactive', view.ended) : undefined, flat ? instances() : undefined,
+  ]);
+  return { view: JSON.stringify(view), firing, pending, ended, single };
+}
+
+/** Saves all pages of the list without groups. */
+async function saveCsv() {
+  const { filter, flat } = readView(readFilter().filter);
+  /** @type {import('./model.js').Alert[]} */
+  const alerts = [];
+  for (let [offset, total] = [0, 1]; offset < total; offset += PAGE_SIZES.csv) {
+    const page = await call('alerting/instances', { ...filter, ...flat, offset, limit: PAGE_SIZES.csv });
+    alerts.push(...page.alerts);
+    total = page.total;
+  }
+  const rows = alerts.map(({ state, severity, labels, value, activeAt, annotations }) =>
+    [state, severity, formatLabels(labels), parseValue(value), activeAt, summaryOf(annotations)]);
+  download('alerts.csv', toCsv([['state', 'severity', 'labels', 'value', 'active_at', 'summary'], ...rows]));
+}
+
+/** @param {List} list */
+function rowKeys({ firing, pending, ended, single }) {
+  const groups = [...firing.groups, ...pending.groups, ...ended?.groups ?? []];
+  return [...groups.map(({ rule, state }) => rule.id + state),
+    ...single?.alerts.map((alert) => alert.fingerprint) ?? []];
+}
+
+/**
+ * Keeps the rows that are shown while the mouse moves over them, and counts those that wait.
+ * @param {List | undefined} latest
+ */
+function useSteadyList(latest) {
+  const [isPointing, setPointing] = useState(false);
+  const [shown, timer] = [useRef(latest), useRef(0)];
+  useEffect(() => () => clearTimeout(timer.current), []);
+  const onPointerMove = (/** @type {PointerEvent} */ event) => {
+    clearTimeout(timer.current);
+    timer.current = window.setTimeout(setPointing, MOUSE_REST_MS, false);
+    setPointing(event.pointerType === 'mouse');
+  };
+  const [before, after] = [shown.current, latest].map((list) => (list ? rowKeys(list) : []));
+  const isHeld = isPointing && shown.current?.view === latest?.view && before.join() !== after.join();
+  if (!isHeld) shown.current = latest;
+  const waiting = isHeld ? after.filter((key) => !before.includes(key)).length : 0;
+  return { list: shown.current, waiting, handlers: { onPointerMove, onPointerLeave: () => setPointing(false) } };
+}
+
+/** The alerts in a state that have one of the chosen severities. @param {Record<Severity, number>} counts */
+function chosenCount(counts) {
+  const chosen = params('severity');
+  return SEVERITIES.reduce((sum, level) =>
+    sum + (chosen.length === 0 || chosen.includes(level) ? counts[level] : 0), 0);
+}
+
+/** @param {{counts: GroupPage['counts'], waiting: number}} props */
+function Counts({ counts, waiting }) {
+  const chosen = params('severity');
+  return h('div', { class: 'bar tallies' },
+    SEVERITIES.map((level) => h(CountButton, {
+      level, count: counts.firing[level], text: level, pressed: chosen.includes(level),
+      onClick: () => setParams({ severity: toggled(chosen, level), ...FIRST_PAGES }),
+    })),
+    h(CountButton, {
+      level: 'pending', count: chosenCount(counts.pending), text: 'pending', class: 'wide',
+      pressed: shownSections().includes('pending'), onClick: () => toggleSection('pending'),
+    }),
+    h('b', { class: 'wide grow num', role: 'status' }, waiting > 0 && `${waiting} new`));
+}
+
+/** @param {{list?: List}} props */
+function Filters({ list }) {
+  const [match, search, isFlat] = [params('match'), param('search'), param('by') === 'none'];
+  const grouping = (/** @type {string} */ text, /** @type {string} */ by) =>
+    ({ text, checked: param('by') === by, run: () => setParams({ by, ...FIRST_PAGES, ...CLOSED }) });
+  const items = [grouping('Group by rule', ''), grouping('No grouping', 'none')];
+  const count = list ? chosenCount(list.firing.counts.firing) : 0;
+  // A silence has only matchers: with any other filter it would cover more than the list shows.
+  const canSilence = count > 0 && match.length > 0 && !search && params('severity').length === 0;
+  const saving = useAction();
+  return h('div', { class: 'bar alert-filters' },
+    h(MatcherField, {
+      label: 'Filter alerts', matchers: match, search,
+      onChange: ({ matchers, search: text }) => setParams({ match: matchers, search: text, ...FIRST_PAGES }),
+    }),
+    h(Menu, { text: items[Number(isFlat)].text, items }),
+    canSilence && h(Button, { icon: 'silenced', href: href('silences', { new: true, match }) },
+      `Silence all ${formatNumber(count)}`),
+    isFlat && list && h(Button, { kind: 'bare', icon: 'download', onClick: () => saving.run(saveCsv) }, 'CSV'),
+    saving.error && h(Failure, { error: saving.error }));
+}
+
+/** @param {{rules: GroupPage['rules']}} props */
+function NothingFires({ rules: { total, failing, lastEvaluation } }) {
+  if (total === 0) {
+    return h(Empty, { title: 'There is no alerting rule' },
+      h('p', null, 'Alerts come from rules. ', h('a', { href: href('rules') }, 'Add one under Rules'), '.'));
+  }
+  const isFiltered = Boolean(param('search')) || [...params('match'), ...params('severity')].length > 0;
+  let title = isFiltered ? 'No firing alert passes the filter' : 'Nothing fires';
+  if (failing > 0 && !isFiltered) title = 'No rule that works fires';
+  return h(Empty, { title }, h('p', { class: 'muted' }, formatCount(total, 'rule'),
+    lastEvaluation ? [', last evaluated ', h(Age, { time: secondsOf(lastEvaluation) }), ' ago']
+      : ', not yet evaluated'));
+}
+
+/** The failing rules. No filter hides them, since the labels of their alerts are unknown. */
+function FailingRules() {
+  const query = { type: 'alert', health: 'err', limit: PAGE_SIZES.failing };
+  /** @type {import('../core/api.js').Load<{total: number, rules: import('./model.js').Rule[]}>} */
+  const { data: { total, rules } = { total: 0, rules: [] }, error, reload } =
+    useLoad((signal) => call('alerting/rules', query, { signal }), [], { live: 'rules' });
+  const all = h('a', { class: 'fold', href: href('rules', { type: 'alert', health: 'err' }) },
+    `See all ${formatNumber(total)} failing rules`);
+  return h(Fragment, null, rules.map((rule) => h(FailingRule, { key: rule.id, rule })),
+    (error || total > rules.length)
+      && h('tbody', null, h(FullRow, null, error ? h(Failure, { error, onRetry: reload }) : all)));
+}
+
+/**
+ * The rows of one state with their pager. With a title they are folded behind it.
+ * @param {{name: 'firing' | 'pending' | 'ended', total: number, title?: string, note?: string,
+ *   children?: import('../parts/controls.js').Children}} props
+ */
+function Section({ name, total, title, note, children }) {
+  const isOpen = !title || shownSections().includes(name);
+  const fold = h('button', {
+    type: 'button', class: 'fold', 'aria-expanded': isOpen, onClick: () => toggleSection(name),
+  },
+    h(Icon, { name: isOpen ? 'down' : 'right' }), h('b', null, title), ' ', h('span', { class: 'cut' }, note));
+  const pager = h(UrlPager, { name, total, size: PAGE_SIZES[name], label: `${name} alerts` });
+  return h(Fragment, null, title && h('tbody', null, h(FullRow, null, fold)),
+    isOpen && [children, h('tbody', null, h(FullRow, null, pager))]);
+}
+
+/** Names the pending rule that fires first, if the page has them all. @param {GroupPage} page */
+function nextToFire({ groups, total }) {
+  const due = (/** @type {AlertGroup} */ { activeAt, rule }) => secondsOf(activeAt) + (rule.duration ?? 0);
+  const next = groups.toSorted((a, b) => due(a) - due(b)).at(0);
+  return next && groups.length === total ? `next to fire: ${next.rule.name}, ${firesIn(next.activeAt, next.rule)}` : '';
+}
+
+/** @param {{list: List, filter: Params, matchers: import('../core/promql.js').Matcher[]}} props */
+function AlertTable({ list: { firing, pending, ended, single }, filter, matchers }) {
+  const shownGroups = [...firing.groups, ...(!single && shownSections().includes('pending') ? pending.groups : [])];
+  const history = useLastDay(shownGroups.map(({ rule }) => rule), matchers);
+  const active = (/** @type {AlertGroup} */ group) =>
+    h(ActiveGroup, { key: group.rule.id, group, filter, periods: history.data?.(group.rule) ?? [] });
+  const [pendingCount, endedCount] = [firing.counts.pending, firing.counts.inactive].map(chosenCount);
+  const { total } = single ?? firing;
+  const titles = single ? ['Value', 'Labels', 'For', 'Since'] : ['Count', 'Last 24 hours', 'For', 'Notified'];
+  const head = h('thead', { class: 'wide' }, h('tr', null,
+    h('th', { scope: 'col' }, h('span', { class: 'unseen' }, 'Severity')), h('th', { scope: 'col' }, 'Alert'),
+    titles.map((title, index) => h('th', { scope: 'col', class: classes(index % 2 === 0 && 'num') }, title))));
+  return h(Fragment, null,
+    history.error && h(Failure, { error: history.error, onRetry: history.reload }, 'The last 24 hours are missing.'),
+    h('table', { class: 'table alerts', 'aria-label': 'Alerts' }, head, h(FailingRules, null),
+      total === 0 && h('tbody', null, h(FullRow, null, h(NothingFires, { rules: firing.rules }))),
+      h(Section, { name: 'firing', total },
+        single?.alerts.map((alert) => h(SingleAlert, { key: alert.rule + alert.fingerprint, alert }))
+          ?? firing.groups.map(active)),
+      !single && pendingCount > 0 && h(Section, {
+        name: 'pending', total: pending.total, title: `${formatNumber(pendingCount)} pending`,
+        note: nextToFire(pending),
+      }, pending.groups.map(active)),
+      !single && endedCount > 0 && h(Section, {
+        name: 'ended', total: ended?.total ?? 0, title: `${formatNumber(endedCount)} ended in the last 15 minutes`,
+      }, ended?.groups.map((group) => h(EndedGroup, { key: group.rule.id, group, filter })))));
+}
+
+export function Screen() {
+  const { matchers, filter, unreadable } = readFilter();
+  const view = readView(filter);
+  const load = useLoad((signal) => {
+    if (unreadable) throw new Error(`“${unreadable}” is not a matcher. Write one such as job="api".`);
+    return loadList(view, signal);
+  }, [view, unreadable], { live: 'alerts', delayMs: 100 });
+  const { list, waiting, handlers } = useSteadyList(unreadable ? undefined : load.data);
+  const [rule, fingerprint] = [param('rule'), param('alert')];
+  const state = param('state').match(/^(pending|inactive)$/)?.[0] ?? 'firing';
+  const story = (rule || fingerprint) && h(StoryPanel, {
+    key: rule + fingerprint + state, rule, fingerprint, state, filter, onClose: () => setParams(CLOSED, { push: true }),
+  });
+  return h(Fragment, null,
+    list && load.data && h(Counts, { counts: load.data.firing.counts, waiting }),
+    h(Filters, { list }),
+    h('div', { class: classes(story && 'split with-detail') },
+      h('div', { class: 'stack' }, loaded({ ...load, data: list }, (shown) =>
+        h('div', { class: 'card clipped', ...handlers }, h(AlertTable, { list: shown, filter, matchers })))),
+      story));
+}

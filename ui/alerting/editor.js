@@ -1,0 +1,214 @@
+/**
+ * Adds, changes and deletes one rule through the configuration API.
+ *
+ * *Invariants:* the API replaces whole groups, so a group is read again just before it is written, and a rule that has
+ * changed since it was opened is not overwritten; after an error the form keeps what was typed.
+ * *Not here:* the conversion between fields and rules (definition.js); trials (trial.js).
+ */
+
+import { Fragment, h, useState } from '../vendor/libs.js';
+import { ApiError, call, request, useLoad } from '../core/api.js';
+import { syntaxProblem } from '../core/meaning.js';
+import { href, hrefWith, navigate, param } from '../core/state.js';
+import { parseDuration } from '../core/time.js';
+import { QueryField } from '../editor/field.js';
+import { QueryGraph } from '../graph/graph.js';
+import { Failure, loaded } from '../parts/content.js';
+import { Button, Dialog, Form, Segments, TextField } from '../parts/controls.js';
+import { durationError, findDefinition, fromFields, replaceRule, toFields } from './definition.js';
+import { rangeAround } from './history.js';
+import { useAction } from './parts.js';
+import { Trial } from './trial.js';
+
+/** @typedef {import('./definition.js').Definition} Definition */
+/** @typedef {import('./definition.js').Group} Group */
+/** @typedef {import('./definition.js').Fields & Record<'file' | 'group' | 'interval', string>} Fields */
+/** @typedef {{file: string, group: Group, definition: Definition}} Stored */
+/** @typedef {{definition: Definition, interval?: number, offset?: string}} Attempt */
+
+/** @param {string[]} names a namespace, and perhaps a group */
+function pathOf(...names) {
+  const dots = names.find((name) => /^\.\.?$/.test(name));
+  if (dots) throw new Error(`A browser cannot address “${dots}”. Choose another name.`);
+  return `/prometheus/config/v1/rules/${names.map(encodeURIComponent).join('/')}`;
+}
+
+/**
+ * A group; one without rules if it does not exist.
+ * @param {string} file @param {string} name @returns {Promise<Group>}
+ */
+async function readGroup(file, name) {
+  try {
+    return await call(pathOf(file, name), { format: 'json' });
+  } catch (error) {
+    if (error instanceof ApiError && error.status === 404) return { name, rules: [] };
+    throw error;
+  }
+}
+
+/** The API accepts no group without rules, so such a group is deleted. @param {string} file @param {Group} group */
+function writeGroup(file, group) {
+  if (group.rules.length === 0) return request(pathOf(file, group.name), {}, { method: 'DELETE' });
+  // JSON is YAML.
+  return request(pathOf(file), {}, { method: 'POST', body: JSON.stringify(group), contentType: 'application/yaml' });
+}
+
+/** @param {import('./model.js').Rule | undefined} rule @returns {Promise<Stored>} */
+async function readStored(rule) {
+  const group = rule && await readGroup(rule.file, rule.group);
+  const definition = group && findDefinition(group, rule);
+  if (!definition) throw new Error('The rule cannot be edited here: it has changed, or comes from a file.');
+  return { file: rule.file, group, definition };
+}
+
+/** The node's objection to a query; empty if there is none. @param {string} query */
+async function queryError(query) {
+  try {
+    await request('format_query', { query }, { method: 'POST' });
+    return '';
+  } catch (error) {
+    if (!(error instanceof ApiError && error.status === 400)) throw error;
+    return syntaxProblem(query, error.message)?.message ?? error.message;
+  }
+}
+
+/**
+ * @param {Fields} fields @param {boolean} isSaving a trial needs neither name nor group
+ * @returns {Promise<Partial<Fields>>}
+ */
+async function findErrors(fields, isSaving) {
+  const { errors } = fromFields(fields);
+  const missing = (/** @type {string} */ text, /** @type {string} */ what) =>
+    (isSaving && !text.trim() ? `The rule needs a ${what}.` : '');
+  return {
+    ...errors, name: isSaving ? errors.name : '', query: errors.query || await queryError(fields.query),
+    file: missing(fields.file, 'namespace'), group: missing(fields.group, 'group'),
+    interval: durationError(fields.interval),
+  };
+}
+
+/**
+ * The group as it will be after saving, without the change of the rule.
+ * @param {Fields} fields @param {Stored} [stored]
+ */
+async function targetGroup({ file, group: name, interval }, stored) {
+  const group = await readGroup(file, name);
+  return interval === (stored?.group.interval ?? '') ? group : { ...group, interval: interval || undefined };
+}
+
+/** @param {Fields} fields @param {Stored} [stored] */
+async function save(fields, stored) {
+  const group = replaceRule(await targetGroup(fields, stored), stored?.definition, fromFields(fields).definition);
+  await writeGroup(fields.file, group);
+  navigate(href('rules', { file: fields.file, group: fields.group }));
+}
+
+/**
+ * The rule with the labels and times that its group gives it.
+ * @param {Fields} fields @param {Stored} [stored] @returns {Promise<Attempt>}
+ */
+async function toAttempt(fields, stored) {
+  const { definition } = fromFields(fields);
+  const group = fields.file && fields.group ? await targetGroup(fields, stored) : undefined;
+  const interval = parseDuration(group?.interval ?? fields.interval) || undefined;
+  return {
+    definition: { ...definition, labels: { ...group?.labels, ...definition.labels } },
+    interval, offset: group?.query_offset,
+  };
+}
+
+/**
+ * @param {{fields: Fields, errors: Partial<Fields>, isNew: boolean, onChange: (change: Partial<Fields>) => void,
+ *   onEnter: () => void}} props
+ */
+function RuleFields({ fields, errors, isNew, onChange, onEnter }) {
+  /** @type {(name: keyof Fields, label: string, placeholder: string, rows?: number) => import('preact').VNode<any>} */
+  const field = (name, label, placeholder, rows) => h(TextField, {
+    key: name, label, placeholder, rows, value: fields[name], error: errors[name],
+    onInput: (text) => onChange({ [name]: text }),
+  });
+  const isAlert = fields.type === 'alert';
+  return h(Fragment, null,
+    h('div', null, h(Segments, {
+      label: 'Type', value: fields.type, options: [['alert', 'Alerting'], ['record', 'Recording']],
+      onChange: (type) => onChange({ type }),
+    })),
+    field('name', 'Name', isAlert ? 'TargetDown' : 'job:requests:rate5m'),
+    h('div', { class: 'field' }, h('span', { class: 'muted small' }, 'Query'),
+      h(QueryField, { label: 'Query', value: fields.query, onInput: (query) => onChange({ query }), onEnter }),
+      errors.query && h('p', { class: 'critical small', role: 'alert' }, errors.query)),
+    isAlert && h('div', { class: 'field-row' }, field('hold', 'For', '0s'), field('keep', 'Keep firing for', '0s')),
+    field('labels', 'Labels', isAlert ? 'severity: warning' : 'team: payments', 2),
+    isAlert && field('annotations', 'Annotations', 'summary: {{ $labels.instance }} is down', 3),
+    h('div', { class: 'field-row' }, isNew && [field('file', 'Namespace', ''), field('group', 'Group', '')],
+      field('interval', 'Group interval', isNew ? 'unchanged' : 'default')));
+}
+
+/** @param {Attempt} attempt */
+function Preview(attempt) {
+  const { expr: query, record } = attempt.definition;
+  return record === undefined ? h(Trial, attempt)
+    : h(QueryGraph, { label: 'Graph of the query', query, range: rangeAround([]) });
+}
+
+/** @param {{stored?: Stored}} props */
+function RuleForm({ stored }) {
+  const [fields, setFields] = useState(/** @type {Fields} */ ({
+    ...toFields(stored?.definition ?? { expr: param('q') }), file: stored?.file ?? param('file'),
+    group: stored?.group.name ?? param('group'), interval: stored?.group.interval ?? '',
+  }));
+  const [errors, setErrors] = useState(/** @type {Partial<Fields>} */ ({}));
+  const [tried, setTried] = useState(/** @type {{attempt: Attempt, fields: Fields} | undefined} */ (undefined));
+  const { busy, error, run } = useAction();
+  const checked = (/** @type {boolean} */ isSaving) => () => run(async () => {
+    const found = await findErrors(fields, isSaving);
+    setErrors(found);
+    if (Object.values(found).some(Boolean)) return;
+    if (isSaving) await save(fields, stored);
+    else setTried({ attempt: await toAttempt(fields, stored), fields });
+  });
+  const onChange = (/** @type {Partial<Fields>} */ change) => {
+    setFields((current) => ({ ...current, ...change }));
+    setErrors((current) => ({ ...current, ...Object.fromEntries(Object.keys(change).map((name) => [name, ''])) }));
+  };
+  // Enter tries the rule: saving it may wake somebody.
+  return h('div', { class: 'rule-editor' },
+    h(Form, { class: 'card padded stack', onSubmit: checked(false) },
+      h('h2', null, stored ? `Edit a rule of ${stored.file} / ${stored.group.name}` : 'New rule'),
+      h(RuleFields, { fields, errors, isNew: !stored, onChange, onEnter: checked(false) }),
+      error && h(Failure, { error }),
+      h('div', { class: 'bar', 'aria-busy': busy },
+        h(Button, { submit: true }, 'Try'), h(Button, { kind: 'primary', onClick: checked(true) }, 'Save'),
+        h(Button, { kind: 'bare', href: hrefWith({ new: null, edit: null, q: null }) }, 'Cancel'))),
+    h('section', { class: 'card padded stack', 'aria-label': 'Trial' }, h('h2', null, 'On past data'),
+      tried && tried.fields !== fields
+        && h('p', { class: 'warning small' }, 'The rule has changed since. Try it again.'),
+      tried ? h(Preview, tried.attempt)
+        : h('p', { class: 'muted' }, 'Try shows when the rule would have fired. It saves nothing.')));
+}
+
+/** The form for the rule with an id, or for a new one if it is empty. @param {{id: string}} props */
+export function Editor({ id }) {
+  const load = useLoad(async (signal) => {
+    if (!id) return {};
+    const { rules } = await call('alerting/rules', { rule: id }, { signal });
+    return { stored: await readStored(rules.at(0)) };
+  }, [id]);
+  return loaded(load, (props) => h(RuleForm, props));
+}
+
+/** @param {{rule: import('./model.js').Rule, onClose: () => void, onDeleted: () => void}} props */
+export function DeleteDialog({ rule, onClose, onDeleted }) {
+  const { error, run } = useAction();
+  const remove = () => run(async () => {
+    const { file, group, definition } = await readStored(rule);
+    await writeGroup(file, replaceRule(group, definition, undefined));
+    onDeleted();
+  });
+  return h(Dialog, { title: `Delete ${rule.name}`, onClose },
+    h('p', null, rule.type === 'alerting' ? 'Its alerts end at once.' : 'Its series get no new samples.',
+      ' Stored samples stay.'),
+    error && h(Failure, { error }),
+    h('div', { class: 'bar' },
+      h(Button, { kind: 'danger', onClick: remove }, 'Delete the rule'), h(Button, { onClick: onClose }, 'Cancel')));
+}

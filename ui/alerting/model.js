@@ -1,0 +1,218 @@
+/**
+ * Rules and alerts as the node describes them, and the queries and texts that are derived from them.
+ *
+ * *Invariants:* pure; a threshold is reported only if the query cannot fire without passing it.
+ * *Not here:* rule groups as the configuration API stores them (definition.js).
+ */
+
+import { escapeRegex, formatLabels, labelName, selector, tokenize, withoutLabels } from '../core/promql.js';
+import { parseDuration } from '../core/time.js';
+
+/** @typedef {import('../core/promql.js').Labels} Labels */
+/** @typedef {import('../core/promql.js').Token} Token */
+/** @typedef {'firing' | 'pending' | 'inactive'} State */
+/** @typedef {'critical' | 'warning' | 'info'} Severity */
+/** @typedef {{from: number, to: number, isFiring: boolean}} Period */
+/** @typedef {{operand: string, operator: string, value: number}} Threshold */
+/** @typedef {{time: string, alertmanager: string, error: string | null}} Delivery */
+/** @typedef {{time: string, state: State, labels: Labels, fingerprint: string}} Change */
+
+/**
+ * @typedef {object} Rule
+ * @property {string} id
+ * @property {string} file
+ * @property {string} group
+ * @property {string} name
+ * @property {'alerting' | 'recording'} type
+ * @property {string} query
+ * @property {Labels} labels templates, with those of the group
+ * @property {Labels | null} annotations templates
+ * @property {number | null} duration
+ * @property {number | null} keepFiringFor
+ * @property {number} interval
+ * @property {Record<State, number> | null} alerts
+ * @property {number} series
+ * @property {'ok' | 'err' | 'unknown'} health
+ * @property {string | null} lastError
+ * @property {string | null} lastEvaluation
+ * @property {number} evaluationTime
+ */
+
+/**
+ * @typedef {object} RuleGroup
+ * @property {string} file
+ * @property {string} name
+ * @property {'api' | 'file'} origin
+ * @property {number} interval
+ * @property {number} rules
+ * @property {Record<Rule['health'], number>} health
+ * @property {Record<State, number>} alerts
+ * @property {string | null} lastEvaluation
+ * @property {string | null} nextEvaluation
+ * @property {number} evaluationTime
+ * @property {number} missed
+ * @property {string | null} node
+ */
+
+/**
+ * @typedef {object} Alert
+ * @property {string} fingerprint
+ * @property {string} rule
+ * @property {State} state
+ * @property {Severity} severity
+ * @property {Labels} labels
+ * @property {Labels} annotations
+ * @property {string} value
+ * @property {string} activeAt
+ * @property {string | null} firedAt
+ * @property {string | null} keepFiringSince
+ * @property {string | null} resolvedAt
+ */
+
+/** @typedef {{total: number, commonLabels: Labels, alerts: Alert[]}} Instances */
+
+/** Each comparison in words, and with its operands swapped. @type {Record<string, [string, string]>} */
+const COMPARISONS = {
+  '>': ['above', '<'], '>=': ['at or above', '<='], '<': ['below', '>'], '<=': ['at or below', '>='],
+  '==': ['at', '=='], '!=': ['unless at', '!='],
+};
+
+/** Unix seconds. @param {string} time RFC 3339 */
+export function secondsOf(time) {
+  return Date.parse(time) / 1000;
+}
+
+/** The tokens outside all brackets; a pair of brackets is represented by its first. @param {string} query */
+function outerTokens(query) {
+  let depth = 0;
+  return tokenize(query).filter(({ text }) => {
+    const isOuter = depth === 0;
+    depth += Number(/^[([{]$/.test(text)) - Number(/^[)\]}]$/.test(text));
+    return isOuter && text.trim() !== '';
+  });
+}
+
+/** Removes comments, and parentheses around the whole. @param {string} query @returns {string} */
+function unwrap(query) {
+  const text = tokenize(query).filter(({ kind }) => kind !== 'comment').map((token) => token.text).join('').trim();
+  const isWrapped = outerTokens(text).map((token) => token.text).join('') === '(' && text.endsWith(')');
+  return isWrapped ? unwrap(text.slice(1, -1)) : text;
+}
+
+/** The value of a number, a duration, or a product of them such as `14.4 * 0.001`; else NaN. @param {string} text */
+function constant(text) {
+  return unwrap(text).split(/(?=[*/])/).reduce((product, part) => {
+    const literal = part.replace(/^[*/]/, '').trim();
+    const factor = parseDuration(literal) ?? (literal ? Number(literal) : NaN);
+    return part.startsWith('/') ? product / factor : product * factor;
+  }, 1);
+}
+
+/** Splits `x > 5` and `x > 5 and y` into `x`, `>` and 5. @param {string} query @returns {Threshold | undefined} */
+export function findThreshold(query) {
+  const text = unwrap(query);
+  const tokens = outerTokens(text);
+  const keyword = (/** @type {RegExp} */ name) => tokens.find((token) => name.test(token.text));
+  if (keyword(/^or$/i)) return undefined;
+  const condition = keyword(/^(and|unless)$/i);
+  if (condition) return findThreshold(text.slice(0, condition.from));
+  // The tokenizer splits `>=` in two.
+  const last = tokens.findLast(({ text: sign, from }) => /^[<>=!]$/.test(sign) && !/[<>=!]/.test(text[from - 1]));
+  if (!last) return undefined;
+  const operator = text.slice(last.from, last.from + (text[last.from + 1] === '=' ? 2 : 1));
+  if (!Object.hasOwn(COMPARISONS, operator) || keyword(/^bool$/i)) return undefined;
+  const sides = [text.slice(0, last.from), text.slice(last.from + operator.length)];
+  const [left, right] = sides.map(constant);
+  if (Number.isFinite(right)) return { operand: unwrap(sides[0]), operator, value: right };
+  if (Number.isFinite(left)) return { operand: unwrap(sides[1]), operator: COMPARISONS[operator][1], value: left };
+  return undefined;
+}
+
+/** `fires above`. @param {Threshold} threshold */
+export function describeComparison({ operator }) {
+  return `fires ${COMPARISONS[operator][0]}`;
+}
+
+/** The query that shows a rule's values on both sides of its threshold. @param {Pick<Rule, 'query' | 'type'>} rule */
+export function valueQuery({ query, type }) {
+  return (type === 'alerting' && findThreshold(query)?.operand) || query;
+}
+
+/** The labels of the result that gave rise to an alert. @param {Rule} rule @param {Labels} labels */
+export function sourceLabels(rule, labels) {
+  return withoutLabels(labels, { ...rule.labels, alertname: '', __name__: '' });
+}
+
+/** Narrows `valueQuery` to the series of some alerts. @param {Rule} rule @param {Pick<Alert, 'labels'>[]} alerts */
+export function valueQueryOf(rule, alerts) {
+  if (alerts.length === 0) return valueQuery(rule);
+  // Matchers cannot be put inside an arbitrary query. No series has an empty name, so `absent` yields the label set.
+  const sets = alerts.map(({ labels }) => `absent({__name__="", ${formatLabels(labels).slice(1)})`);
+  const added = [...new Set(['alertname', ...Object.keys(rule.labels)])].map(labelName);
+  return `(${unwrap(valueQuery(rule))}) and ignoring (${added.join(', ')}) (${sets.join(' or ')})`;
+}
+
+/** The labels of a rule that are no templates, which tell it from other rules of its name. @param {Rule} rule */
+export function fixedLabels({ name, labels }) {
+  const fixed = Object.entries(labels).filter(([, value]) => !value.includes('{{'));
+  return /** @type {Labels} */ ({ ...Object.fromEntries(fixed), alertname: name });
+}
+
+/**
+ * A query for the steps in which some rules had alerts, by name, severity and state.
+ * @param {string[]} names @param {import('../core/promql.js').Matcher[]} matchers @param {number} step seconds
+ */
+export function historyQuery(names, matchers, step) {
+  const byName = { name: 'alertname', op: '=~', value: [...new Set(names)].map(escapeRegex).join('|') };
+  const alerts = selector('ALERTS', [byName, ...matchers]);
+  return `group by (alertname, severity, alertstate) (count_over_time(${alerts}[${step}s]))`;
+}
+
+/** Joins the periods of one state that touch or overlap; the pending ones come first. @param {Period[]} periods */
+export function mergePeriods(periods) {
+  /** @type {Period[]} */
+  const merged = [];
+  for (const period of periods.toSorted((a, b) => Number(a.isFiring) - Number(b.isFiring) || a.from - b.from)) {
+    const last = merged.at(-1);
+    if (last?.isFiring === period.isFiring && period.from <= last.to) last.to = Math.max(last.to, period.to);
+    else merged.push({ ...period });
+  }
+  return merged;
+}
+
+/** @param {Labels} annotations */
+export function summaryOf(annotations) {
+  return annotations.summary || annotations.message || annotations.description || '';
+}
+
+/** The text as a link, if it is an absolute http or https URL. @param {string | undefined} text */
+export function webLink(text = '') {
+  return /^https?:\/\/\S+$/i.test(text.trim()) && URL.canParse(text) ? new URL(text).href : undefined;
+}
+
+/** The host of an Alertmanager. @param {Delivery} delivery */
+export function hostOf({ alertmanager }) {
+  return webLink(alertmanager) ? new URL(alertmanager).host : alertmanager;
+}
+
+/**
+ * Collects the changes of one moment and state, oldest first. The log may have dropped the changes of current alerts,
+ * so these are added from their own times.
+ * @param {Change[]} logged @param {Alert[]} alerts
+ */
+export function mergeChanges(logged, alerts) {
+  /** @type {Map<string, {time: string, state: State, alerts: Map<string, Labels>}>} */
+  const moments = new Map();
+  const add = (/** @type {Change} */ { time, state, fingerprint, labels }) => {
+    const moment = moments.get(time + state) ?? { time, state, alerts: new Map() };
+    moments.set(time + state, moment);
+    moment.alerts.set(fingerprint, labels);
+  };
+  logged.forEach(add);
+  for (const { fingerprint, labels, state, activeAt, firedAt, resolvedAt } of alerts) {
+    if (activeAt !== firedAt) add({ fingerprint, labels, time: activeAt, state: 'pending' });
+    if (firedAt) add({ fingerprint, labels, time: firedAt, state: 'firing' });
+    if (resolvedAt) add({ fingerprint, labels, time: resolvedAt, state });
+  }
+  return [...moments.values()].sort((a, b) => secondsOf(a.time) - secondsOf(b.time));
+}

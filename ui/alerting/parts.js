@@ -1,0 +1,103 @@
+/**
+ * The parts that Alerts and Rules share: counts that filter, paging in the URL, actions, and the panel beside the list.
+ *
+ * *Invariants:* an annotation becomes a link only if it is an http or https URL.
+ * *Not here:* graphs (history.js).
+ */
+
+import { Fragment, h, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
+import { formatDuration, formatNumber } from '../core/format.js';
+import { useKeys } from '../core/keys.js';
+import { href, navigate, param, rangeParams, setParams } from '../core/state.js';
+import { LabelChips, Pager, Query, Sign } from '../parts/content.js';
+import { Button, classes } from '../parts/controls.js';
+import { valueQuery, webLink } from './model.js';
+
+/** @typedef {import('../parts/controls.js').Children} Children */
+/** @typedef {import('../parts/content.js').Level} Level */
+/** @typedef {import('./model.js').Rule} Rule */
+
+/** @param {{level: Level, count: number, text: string, pressed: boolean, onClick: () => void, class?: string}} props */
+export function CountButton({ level, count, text, pressed, onClick, ...rest }) {
+  const tone = count > 0 ? `tally-${level}` : 'tally-none';
+  return h('button', { type: 'button', class: classes('tally', tone, rest.class), 'aria-pressed': pressed, onClick },
+    h(Sign, { level }, h('b', null, formatNumber(count))), ' ', h('span', { class: 'muted small' }, text));
+}
+
+/** Runs one action at a time, and keeps its error. */
+export function useAction() {
+  const [state, setState] = useState(/** @type {{busy?: boolean, error?: Error}} */ ({}));
+  const run = (/** @type {() => Promise<unknown>} */ action) => {
+    if (state.busy) return;
+    setState({ busy: true });
+    action().then(() => setState({}), (error) => setState({ error }));
+  };
+  return { ...state, run };
+}
+
+/** The first row of a page, from a parameter of the URL. @param {string} name */
+export function offsetOf(name) {
+  return Math.max(0, parseInt(param(name), 10) || 0);
+}
+
+/**
+ * A pager whose offset is the parameter `name`.
+ * @param {{name: string, size: number, total: number, label: string}} props
+ */
+export function UrlPager({ name, ...pager }) {
+  const onChange = (/** @type {number} */ offset) => setParams({ [name]: offset || null }, { push: true });
+  return h(Pager, { ...pager, offset: offsetOf(name), onChange });
+}
+
+/**
+ * The panel of the opened row. It takes the focus, and gives it back to that row when it is closed.
+ * @param {{title: string, status: Children, onClose: () => void, children?: Children}} props
+ */
+export function Panel({ title, status, onClose, children }) {
+  const heading = useRef(/** @type {HTMLHeadingElement | null} */ (null));
+  useLayoutEffect(() => {
+    // Somebody who has gone on to type a filter keeps the focus.
+    if (!(document.activeElement instanceof HTMLInputElement)) heading.current?.focus();
+  }, []);
+  const close = () => {
+    /** @type {HTMLElement | null} */ (document.querySelector('main .selected [data-row]'))?.focus();
+    onClose();
+  };
+  useKeys([{ key: 'Escape', help: 'Close the panel', run: close }]);
+  return h('section', { class: 'card padded detail', 'aria-label': title },
+    h('div', { class: 'bar' }, h('div', { class: 'grow' }, status),
+      h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: close })),
+    h('h2', { ref: heading, tabIndex: -1 }, title), children);
+}
+
+/**
+ * Opens a rule's values in Explore, as does the key `e`.
+ * @param {{rule: Rule, range: import('../core/time.js').Range}} props
+ */
+export function ExploreButton({ rule, range }) {
+  const link = href('explore', { q: [valueQuery(rule)], ...rangeParams(range), view: 'graph' });
+  useKeys([{ key: 'e', help: 'Open the query in Explore', run: () => navigate(link) }]);
+  return h(Button, { icon: 'explore', href: link }, 'Explore');
+}
+
+/** A rule's query, times and group. @param {{rule: Rule, node?: string | null}} props */
+export function RuleText({ rule: { query, duration, keepFiringFor, interval, file, group }, node }) {
+  return h(Fragment, null, h('h3', null, 'Rule'), h(Query, { query: query.trim(), block: true }),
+    h('p', { class: 'muted small fine' },
+      duration ? `for ${formatDuration(duration)} · ` : '',
+      keepFiringFor ? `keeps firing for ${formatDuration(keepFiringFor)} · ` : '',
+      h('a', { href: href('rules', { file, group }) }, `${file} / ${group}`),
+      ` · every ${formatDuration(interval)}`, node && ` on ${node}`));
+}
+
+/** @param {{labels: import('./model.js').Labels, annotations: import('./model.js').Labels}} props */
+export function LabelsAndAnnotations({ labels, annotations }) {
+  const entries = Object.entries(annotations).map(([name, text]) => {
+    const link = text.includes('{{') ? undefined : webLink(text);
+    return [h('dt', { class: 'muted' }, name),
+      h('dd', null, link ? h('a', { href: link, rel: 'noreferrer' }, text) : text)];
+  });
+  return h(Fragment, null,
+    Object.keys(labels).length > 0 && [h('h3', null, 'Labels'), h(LabelChips, { labels })],
+    entries.length > 0 && [h('h3', null, 'Annotations'), h('dl', { class: 'annotations small' }, entries)]);
+}

@@ -1,0 +1,225 @@
+/**
+ * The rows of the list of alerts: rules with their alerts, single alerts, and rules that fail.
+ *
+ * *Invariants:* an alert that ended is shown as well only if its query still has data for it.
+ * *Not here:* filters and pages (alerts.js).
+ */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { call, useLoad } from '../core/api.js';
+import { formatDuration, formatNumber, formatValue, parseValue } from '../core/format.js';
+import { formatLabels, withoutLabels } from '../core/promql.js';
+import { hrefWith, now, param } from '../core/state.js';
+import { Age, Failure, formatAge, LabelChips, RowLink, Sign, When } from '../parts/content.js';
+import { classes } from '../parts/controls.js';
+import { lastDay, Strip, useUnit } from './history.js';
+import { findThreshold, hostOf, secondsOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
+import { offsetOf, UrlPager } from './parts.js';
+
+/** @typedef {import('../parts/controls.js').Children} Children */
+/** @typedef {import('../core/state.js').Params} Params */
+/** @typedef {import('./model.js').Alert} Alert */
+/** @typedef {import('./model.js').Instances} Instances */
+/** @typedef {import('./model.js').Rule} Rule */
+
+/**
+ * @typedef {object} AlertGroup the alerts of one rule in one state
+ * @property {Rule} rule
+ * @property {import('./model.js').State} state
+ * @property {import('./model.js').Severity} severity
+ * @property {Record<import('./model.js').State, number>} alerts
+ * @property {string} activeAt
+ * @property {import('./model.js').Labels} annotations
+ * @property {import('./model.js').Delivery[]} notifications the newest of the rule's group, per Alertmanager
+ */
+
+const COLUMNS = 6;
+const INSTANCES_PER_PAGE = 20;
+
+/** A row that spans the table. @param {{children?: Children}} props */
+export function FullRow({ children }) {
+  return h('tr', { class: 'full' }, h('td', { colSpan: COLUMNS }, children));
+}
+
+/** @param {string} rule @param {string} state */
+function isOpened(rule, state) {
+  return param('rule') === rule && param('state', 'firing') === state;
+}
+
+/** @param {string} rule @param {string} state @param {Params} [more] */
+function openLink(rule, state, more) {
+  return hrefWith({ rule, state: state !== 'firing' && state, alert: null, instances: null, ...more });
+}
+
+/**
+ * The sign, name and summary of a row. `facts` replace the other cells on a phone.
+ * @param {{sign: Children, name: string, link: string, summary: Children, facts?: Children}} props
+ */
+function Lead({ sign, name, link, summary, facts }) {
+  return h(Fragment, null, h('td', null, sign),
+    h('td', { class: 'lead' }, h(RowLink, { href: link }, name), h('div', { class: 'muted summary' }, summary),
+      facts && h('div', { class: 'muted narrow' }, facts)));
+}
+
+/** The time until a pending alert fires. @param {string} activeAt @param {Rule} rule */
+export function firesIn(activeAt, rule) {
+  const time = secondsOf(activeAt) + (rule.duration ?? 0);
+  return time > now() ? `in ${formatAge(time)}` : 'at the next evaluation';
+}
+
+/** @param {AlertGroup} group */
+function Notified({ rule, state, activeAt, notifications }) {
+  if (state === 'pending') return h('span', { class: 'muted' }, `fires ${firesIn(activeAt, rule)}`);
+  // An earlier attempt was about another alert of the rule's group.
+  const attempts = notifications.filter(({ time }) => secondsOf(time) >= secondsOf(activeAt));
+  if (attempts.length === 0) return h('span', { class: 'muted' }, 'none recorded');
+  return h(Fragment, null, attempts.map((attempt, index) => [
+    index > 0 && ', ',
+    h('span', { class: classes('host', attempt.error && 'critical'), title: attempt.error ?? attempt.alertmanager },
+      hostOf(attempt), attempt.error && ' failed'),
+  ]));
+}
+
+/** @param {{alert: Alert, unit?: import('../core/format.js').Unit}} props */
+function Value({ alert: { value }, unit }) {
+  return h('span', { title: String(parseValue(value)) }, formatValue(parseValue(value), unit));
+}
+
+/** @param {Alert} alert */
+function Since({ activeAt, resolvedAt, keepFiringSince }) {
+  const when = (/** @type {string} */ time) => h(When, { time: secondsOf(time) });
+  return h(Fragment, null, 'since ', when(activeAt), resolvedAt && [', ended at ', when(resolvedAt)],
+    keepFiringSince && [', without a result since ', when(keepFiringSince)]);
+}
+
+/**
+ * The alerts of the opened rule, by the labels in which they differ.
+ * @param {{group: AlertGroup, filter: Params}} props
+ */
+function InstanceRows({ group: { rule, state }, filter }) {
+  const query = { ...filter, rule: rule.id, state, offset: offsetOf('instances'), limit: INSTANCES_PER_PAGE };
+  /** @type {import('../core/api.js').Load<Instances>} */
+  const { data, error, reload } =
+    useLoad((signal) => call('alerting/instances', query, { signal }), [query], { live: 'alerts' });
+  const unit = useUnit(rule.query);
+  const rows = data?.alerts.map((alert) => {
+    const labels = data.total > 1 ? withoutLabels(alert.labels, data.commonLabels) : sourceLabels(rule, alert.labels);
+    const link = openLink(rule.id, state, { alert: alert.fingerprint, instances: param('instances') });
+    const selected = param('alert') === alert.fingerprint;
+    return h('tr', { key: alert.fingerprint, class: classes('instance small', selected && 'selected') },
+      h('td', null),
+      h('td', null, h(RowLink, { href: link }, Object.keys(labels).length > 0 ? h(LabelChips, { labels }) : rule.name)),
+      h('td', { class: 'num' }, h(Value, { alert, unit })),
+      h('td', { class: 'wide muted', colSpan: COLUMNS - 3 }, h(Since, alert)));
+  });
+  const pager = {
+    name: 'instances', size: INSTANCES_PER_PAGE, total: data?.total ?? 0, label: `alerts of ${rule.name}`,
+  };
+  return h(Fragment, null, error && h(FullRow, null, h(Failure, { error, onRetry: reload })), rows,
+    h(FullRow, null, h(UrlPager, pager)));
+}
+
+/**
+ * @param {{group: AlertGroup, filter: Params, cells: Children, sign: Children, summary: Children,
+ *   facts: Children}} props
+ */
+function GroupBody({ group, filter, cells, ...lead }) {
+  const { rule, state } = group;
+  const opened = isOpened(rule.id, state);
+  return h('tbody', { class: classes(opened && 'opened') },
+    h('tr', { class: classes(opened && !param('alert') && 'selected') },
+      h(Lead, { ...lead, name: rule.name, link: openLink(rule.id, state) }), cells),
+    opened && h(InstanceRows, { group, filter }));
+}
+
+/**
+ * A rule with firing or pending alerts.
+ * @param {{group: AlertGroup, filter: Params, periods: import('./model.js').Period[]}} props
+ */
+export function ActiveGroup({ group, filter, periods }) {
+  const { rule, state, severity, annotations } = group;
+  const [count, time] = [formatNumber(group.alerts[state]), secondsOf(group.activeAt)];
+  const isFiring = state === 'firing';
+  const from = isFiring ? time + (rule.duration ?? 0) : time;
+  // The history is loaded rarely, so the present period is added to it.
+  const all = [...periods, { from, to: Infinity, isFiring }];
+  const isUnknown = rule.health === 'err';
+  const cells = [
+    h('td', { class: 'wide num' }, count),
+    h('td', { class: 'wide' }, h(Strip, { periods: all, range: lastDay(), level: severity })),
+    h('td', { class: 'wide num' }, h(Age, { time })),
+    h('td', { class: 'wide' }, h(Notified, group)),
+  ];
+  return h(GroupBody, {
+    group, filter, cells,
+    sign: h(Sign, { level: isUnknown ? 'unknown' : isFiring ? severity : 'pending' }),
+    summary: [isUnknown && 'Last known state. ', summaryOf(annotations)],
+    facts: [`${count} ${state} · `, h(Age, { time }), ' · ', h(Notified, group)],
+  });
+}
+
+/**
+ * The end of a rule's alerts, and whether their data goes on.
+ * @param {Rule} rule @param {Params} filter @param {AbortSignal} signal
+ */
+async function loadEnding(rule, filter, signal) {
+  /** @type {Instances} */
+  const { alerts, total } =
+    await call('alerting/instances',
+      { ...filter, rule: rule.id, state: 'inactive', limit: INSTANCES_PER_PAGE }, { signal });
+  const last = alerts
+    .map(({ activeAt, resolvedAt }) => ({ from: secondsOf(activeAt), to: secondsOf(resolvedAt ?? '') }))
+    .sort((a, b) => a.to - b.to).at(-1);
+  // Without a threshold, no data and no problem are the same empty result.
+  if (!findThreshold(rule.query) || total === 0) return { last };
+  /** @type {{result: {metric: import('./model.js').Labels}[]}} */
+  const { result } =
+    await call('query', { query: valueQueryOf(rule, alerts), track: 'false' }, { method: 'POST', signal });
+  const key = (/** @type {import('./model.js').Labels} */ labels) =>
+    formatLabels(Object.fromEntries(Object.entries(sourceLabels(rule, labels)).sort()));
+  const present = new Set(result.map(({ metric }) => key(metric)));
+  const hasStopped = alerts.some(({ labels }) => !present.has(key(labels)));
+  return { last, hasStopped, isWell: !hasStopped && total === alerts.length };
+}
+
+/** A rule with alerts that have ended. @param {{group: AlertGroup, filter: Params}} props */
+export function EndedGroup({ group, filter }) {
+  const { rule, alerts, annotations } = group;
+  const { data, error } = useLoad((signal) => loadEnding(rule, filter, signal), [filter, alerts.inactive]);
+  let summary = summaryOf(annotations);
+  if (data?.isWell) summary = 'The condition no longer holds';
+  if (data?.hasStopped) summary = 'The query has no data now, so the state is unknown';
+  const facts = data?.last && [
+    alerts.inactive > 1 && `${formatNumber(alerts.inactive)} alerts, the last `,
+    `after ${formatDuration(Math.round(data.last.to - data.last.from))}, at `, h(When, { time: data.last.to }),
+  ];
+  return h(GroupBody, {
+    group, filter, facts, summary: error?.message ?? summary,
+    sign: h(Sign, { level: data?.isWell ? 'well' : data?.hasStopped || error ? 'unknown' : 'info' }),
+    cells: h('td', { class: 'wide num muted', colSpan: COLUMNS - 2 }, facts),
+  });
+}
+
+/** An alert in the list without groups. @param {{alert: Alert}} props */
+export function SingleAlert({ alert }) {
+  const { alertname, ...labels } = alert.labels;
+  const opened = param('alert') === alert.fingerprint;
+  const age = h(Age, { time: secondsOf(alert.activeAt) });
+  return h('tbody', { class: classes(opened && 'opened') }, h('tr', { class: classes(opened && 'selected') },
+    h(Lead, {
+      sign: h(Sign, { level: alert.state === 'pending' ? 'pending' : alert.severity }),
+      name: alertname, summary: summaryOf(alert.annotations),
+      link: openLink('', 'firing', { alert: alert.fingerprint }), facts: [h(Value, { alert }), ' · ', age],
+    }),
+    h('td', { class: 'wide num' }, h(Value, { alert })), h('td', { class: 'wide' }, h(LabelChips, { labels })),
+    h('td', { class: 'wide num' }, age), h('td', { class: 'wide muted' }, h(Since, alert))));
+}
+
+/** A rule whose alerts are unknown. @param {{rule: Rule}} props */
+export function FailingRule({ rule }) {
+  const opened = isOpened(rule.id, 'unknown');
+  return h('tbody', { class: classes(opened && 'opened') }, h('tr', { class: opened ? 'selected' : 'failing' },
+    h('td', null, h(Sign, { level: 'unknown' })),
+    h('td', { colSpan: COLUMNS - 1 }, h(RowLink, { href: openLink(rule.id, 'unknown') }, rule.name),
+      h('div', { class: 'muted summary' }, `The rule fails, so its alerts are unknown: ${rule.lastError}`))));
+}

@@ -1,0 +1,263 @@
+/**
+ * The screen Rules: the rule groups, the rules of a group or of a search, and the panel of one rule.
+ *
+ * *Invariants:* the node filters and pages; only groups of the configuration API offer changes.
+ * *Not here:* the form (editor.js) and trials on past data (trial.js).
+ */
+
+import { Fragment, h, useState } from '../vendor/libs.js';
+import { call, session, useLoad } from '../core/api.js';
+import { formatCount, formatDuration, formatNumber } from '../core/format.js';
+import { href, hrefWith, param, setParams } from '../core/state.js';
+import { toDuration } from '../core/time.js';
+import {
+  Age, Empty, loaded, Notice, Query, RowLink, severityLevel, Sign, Snippet, table, When,
+} from '../parts/content.js';
+import { Button, classes, Icon, SearchField, Segments } from '../parts/controls.js';
+import { DeleteDialog, Editor } from './editor.js';
+import { Calendar, rangeAround, RuleGraph } from './history.js';
+import { fixedLabels, secondsOf } from './model.js';
+import { CountButton, ExploreButton, LabelsAndAnnotations, offsetOf, Panel, RuleText, UrlPager } from './parts.js';
+import { Trial } from './trial.js';
+
+/** @typedef {import('./model.js').Rule} Rule */
+/** @typedef {import('./model.js').RuleGroup} RuleGroup */
+/** @typedef {{rules: number, groups: number, health: RuleGroup['health'], state: RuleGroup['alerts']}} Counts */
+/** @typedef {{total: number, counts: Counts, rules?: Rule[], groups?: RuleGroup[]}} Page */
+
+const PAGE_SIZE = 50;
+const FILTERS = ['search', 'type', 'health', 'state', 'file', 'group'];
+const EXAMPLE = `groups:
+  - name: targets
+    rules:
+      - alert: TargetDown
+        expr: up == 0
+        for: 5m`;
+
+function mayWrite() {
+  return Boolean(session.value?.roles.includes('write'));
+}
+
+/** @param {import('../core/state.js').Params} changes */
+function setFilter(changes) {
+  setParams({ ...changes, offset: null });
+}
+
+/** @param {Pick<RuleGroup, 'health'>} group */
+function groupSign({ health }) {
+  return h(Sign, { level: health.err > 0 ? 'critical' : health.unknown > 0 ? 'unknown' : 'well' });
+}
+
+/** `3 rules, 1 failing, 2 alerts firing`. @param {RuleGroup} group */
+function groupSummary({ rules, health, alerts }) {
+  return [
+    formatCount(rules, 'rule'),
+    health.err > 0 && h('span', { class: 'critical' }, `, ${formatNumber(health.err)} failing`),
+    alerts.firing > 0 && `, ${formatCount(alerts.firing, 'alert')} firing`,
+  ];
+}
+
+/** The time of an evaluation against the interval. @param {RuleGroup} group */
+function groupLoad({ evaluationTime, interval }) {
+  const text = `${formatDuration(evaluationTime)} of ${formatDuration(interval)}`;
+  return evaluationTime > 0.8 * interval ? h(Sign, { level: 'warning' }, text) : text;
+}
+
+/** @param {{lastEvaluation: string | null}} evaluated */
+function lastEvaluation({ lastEvaluation: time }) {
+  return time ? [h(Age, { time: secondsOf(time) }), ' ago'] : 'not yet';
+}
+
+/** @type {import('../parts/content.js').Column<RuleGroup>[]} */
+const GROUP_FACTS = [
+  { title: 'Evaluated', numeric: true, cell: lastEvaluation },
+  {
+    title: 'Next', numeric: true,
+    cell: ({ nextEvaluation: time }) => (time ? h(When, { time: secondsOf(time), seconds: true }) : '–'),
+  },
+  { title: 'Time of interval', numeric: true, cell: groupLoad },
+  {
+    title: 'Missed slots', numeric: true,
+    cell: ({ missed }) => (missed > 0 ? h(Sign, { level: 'warning' }, formatNumber(missed)) : '0'),
+  },
+  { title: 'Node', cell: ({ node }) => node ?? 'none' },
+  { title: 'Source', cell: ({ origin }) => (origin === 'api' ? 'API' : 'file') },
+];
+
+/** @type {import('../parts/content.js').Column<RuleGroup>[]} */
+const GROUP_COLUMNS = [
+  { title: 'Health', untitled: true, cell: groupSign },
+  {
+    title: 'Group',
+    cell: (group) => [
+      h(RowLink, { href: hrefWith({ file: group.file, group: group.name, offset: null }) },
+        h('span', { class: 'muted' }, `${group.file} / `), group.name),
+      h('div', { class: 'muted' }, groupSummary(group)),
+      h('div', { class: 'muted narrow' }, lastEvaluation(group), ' · ', groupLoad(group)),
+    ],
+  },
+  ...GROUP_FACTS.map((column) => ({ ...column, wide: true })),
+];
+
+/**
+ * The level of a rule's last result, and the result in words.
+ * @param {Rule} rule @returns {[import('../parts/content.js').Level, string]}
+ */
+function resultOf({ health, alerts, series, labels }) {
+  if (health === 'err') return ['critical', 'Fails'];
+  if (health === 'unknown') return ['unknown', 'Not yet evaluated'];
+  if (!alerts) return ['well', formatCount(series, 'series', 'series')];
+  if (alerts.firing > 0) return [severityLevel(labels.severity), `${formatNumber(alerts.firing)} firing`];
+  return alerts.pending > 0 ? ['pending', `${formatNumber(alerts.pending)} pending`] : ['well', 'No alert'];
+}
+
+/** @type {import('../parts/content.js').Column<Rule>[]} */
+const RULE_COLUMNS = [
+  { title: 'State', untitled: true, cell: (rule) => h(Sign, { level: resultOf(rule)[0] }) },
+  {
+    title: 'Rule',
+    cell: (rule) => [
+      h(RowLink, { href: hrefWith({ rule: rule.id }) }, rule.name),
+      !param('group') && h('span', { class: 'muted' }, ` ${rule.file} / ${rule.group}`),
+      h('div', { class: 'summary' },
+        h(Query, { query: rule.query.replace(/\s*\n\s*/g, rule.query.includes('#') ? '\n' : ' ') })),
+      rule.lastError && h('div', { class: 'critical small summary' }, rule.lastError),
+      h('div', { class: 'muted narrow' }, resultOf(rule)[1]),
+    ],
+  },
+  { title: 'Result', numeric: true, wide: true, cell: (rule) => resultOf(rule)[1] },
+  { title: 'Evaluated', numeric: true, wide: true, cell: lastEvaluation },
+  { title: 'Time', numeric: true, wide: true, cell: (rule) => formatDuration(rule.evaluationTime) },
+];
+
+/** The health and timing of the opened group. @param {{file: string, group: string}} query */
+function GroupHeader({ file, group: name }) {
+  /** @type {import('../core/api.js').Load<{groups: RuleGroup[]}>} */
+  const load =
+    useLoad((signal) => call('alerting/groups', { file, group: name }, { signal }), [file, name], { live: 'poll' });
+  return h('div', { class: 'card padded stack group-header' },
+    h('div', { class: 'bar' },
+      h('a', { class: 'link', href: hrefWith({ file: null, group: null, rule: null, offset: null }) },
+        h(Icon, { name: 'left' }), 'All groups'),
+      h('h2', null, [file, name].filter(Boolean).join(' / '))),
+    name && loaded(load, ({ groups }) => groups.map((group) => h('dl', { class: 'group-facts' },
+      GROUP_FACTS.map(({ title, cell }) =>
+        h('div', null, h('dt', { class: 'muted small' }, title), h('dd', null, cell(group))))))));
+}
+
+/** @param {{rule: Rule, group: RuleGroup | undefined, onChange: () => void}} props */
+function RuleDetail({ rule, group, onChange }) {
+  const [action, setAction] = useState('');
+  const isAlerting = rule.type === 'alerting';
+  const level = severityLevel(rule.labels.severity);
+  const isEditable = mayWrite() && group?.origin === 'api';
+  const state = rule.alerts?.firing ? undefined : 'pending';
+  const draft = {
+    alert: rule.name, expr: rule.query, labels: rule.labels,
+    for: toDuration(rule.duration ?? 0), keep_firing_for: toDuration(rule.keepFiringFor ?? 0),
+  };
+  return h(Fragment, null,
+    h('div', { class: 'bar actions' },
+      isEditable && h(Button, { kind: 'primary', href: hrefWith({ edit: true }) }, 'Edit'),
+      h(ExploreButton, { rule, range: rangeAround([]) }),
+      isAlerting && h(Button, { pressed: action === 'try', onClick: () => setAction(action ? '' : 'try') }, 'Try'),
+      isEditable && h(Button, { kind: 'bare', onClick: () => setAction('delete') }, 'Delete')),
+    action === 'delete' && h(DeleteDialog, { rule, onClose: () => setAction(''), onDeleted: onChange }),
+    rule.lastError && h(Notice, { level: 'critical' }, rule.lastError),
+    action === 'try' && h(Trial, { definition: draft, interval: rule.interval }),
+    action !== 'try' && !rule.lastError && h(RuleGraph, { rule, alerts: [], labels: fixedLabels(rule), level }),
+    Boolean(rule.alerts?.firing || rule.alerts?.pending)
+      && h('p', null, h('a', { href: href('alerts', { rule: rule.id, state, show: state }) }, 'See its alerts')),
+    h(RuleText, { rule, node: group?.node }),
+    group?.origin === 'file' && h('p', { class: 'muted small' }, 'To change it, edit that file and reload the node.'),
+    h(LabelsAndAnnotations, { labels: rule.labels, annotations: rule.annotations ?? {} }),
+    isAlerting && [h('h3', null, 'Last year'), h(Calendar, { rule, labels: {}, level })]);
+}
+
+/** @param {{id: string, onChange: () => void}} props */
+function RulePanel({ id, onChange }) {
+  /** @type {import('../core/api.js').Load<[{rules: Rule[]}, {groups: RuleGroup[]}]>} */
+  const load = useLoad((signal) => Promise.all([
+    call('alerting/rules', { rule: id }, { signal }), call('alerting/groups', { rule: id }, { signal }),
+  ]), [id], { live: 'rules' });
+  const onClose = () => setParams({ rule: null }, { push: true });
+  return h('div', { class: 'aside stack' }, loaded(load, ([{ rules: [rule] }, { groups }]) => {
+    if (!rule) {
+      return h(Panel, { title: 'The rule is gone', status: null, onClose }, h('p', null, 'It was renamed or removed.'));
+    }
+    const [level, text] = resultOf(rule);
+    return h(Panel, { title: rule.name, status: h(Sign, { level }, text), onClose },
+      h('p', { class: 'muted' }, rule.type === 'alerting' ? 'Alerting rule' : 'Recording rule'),
+      h(RuleDetail, { rule, group: groups.at(0), onChange: () => { onClose(); onChange(); } }));
+  }));
+}
+
+/** @param {{counts: Counts}} props */
+function RuleCounts({ counts: { rules, groups, health, state } }) {
+  /** @type {[import('../parts/content.js').Level, number, text: string, name: string, value: string][]} */
+  const buttons = [
+    ['critical', health.err, 'failing', 'health', 'err'], ['warning', state.firing, 'firing', 'state', 'firing'],
+    ['well', health.ok, 'healthy', 'health', 'ok'],
+  ];
+  return h('div', { class: 'bar tallies' },
+    buttons.map(([level, count, text, name, value]) => h(CountButton, {
+      level, count, text, pressed: param(name) === value,
+      onClick: () => setFilter({ [name]: param(name) !== value && value }),
+    })),
+    h('p', { class: 'wide muted grow num' }, `${formatCount(rules, 'rule')} in ${formatCount(groups, 'group')}`));
+}
+
+/** @param {Page & {isFiltered: boolean}} props */
+function RuleList({ total, rules, groups = [], isFiltered }) {
+  if (total === 0 && isFiltered) {
+    return h(Empty, { title: 'No rule passes the filter' },
+      h('p', null, h('a', { href: href('rules') }, 'Show all groups')));
+  }
+  if (total === 0) {
+    return h(Empty, { title: 'There are no rules' },
+      h('p', null, 'Save this as ', h('code', null, 'rules.yml'), ' beside the configuration file, add ',
+        h('code', null, 'rule_files: [rules.yml]'), ' to that file, and send the node a SIGHUP.'),
+      h(Snippet, { text: EXAMPLE }));
+  }
+  return h(Fragment, null,
+    rules
+      ? table({
+        label: 'Rules', rows: rules, columns: RULE_COLUMNS, rowKey: ({ id }) => id,
+        isSelected: ({ id }) => id === param('rule'),
+      })
+      : table({ label: 'Rule groups', rows: groups, columns: GROUP_COLUMNS }),
+    h(UrlPager, { name: 'offset', size: PAGE_SIZE, total, label: 'page' }));
+}
+
+function Overview() {
+  const filter = Object.fromEntries(FILTERS.map((name) => [name, param(name)]));
+  const { file, group, search, type } = filter;
+  const isFiltered = Object.values(filter).some(Boolean);
+  const listsRules = Object.values({ ...filter, file: '' }).some(Boolean);
+  const query = { ...filter, offset: offsetOf('offset'), limit: PAGE_SIZE };
+  /** @type {import('../core/api.js').Load<Page>} */
+  const load = useLoad((signal) => call(listsRules ? 'alerting/rules' : 'alerting/groups', query, { signal }),
+    [query], { live: 'poll', delayMs: 100 });
+  const id = param('rule');
+  return h(Fragment, null,
+    load.data && h(RuleCounts, { counts: load.data.counts }),
+    h('div', { class: 'bar' },
+      h(SearchField, {
+        label: 'Search rules', placeholder: 'name, query, group or file', value: search,
+        onInput: (text) => setFilter({ search: text }),
+      }),
+      h(Segments, {
+        label: 'Type', value: type, options: [['', 'All'], ['alert', 'Alerting'], ['record', 'Recording']],
+        onChange: (value) => setFilter({ type: value }),
+      }),
+      mayWrite() && h(Button, { icon: 'plus', href: href('rules', { new: true, file, group }) }, 'New rule')),
+    h('div', { class: classes(id && 'split with-detail') },
+      h('div', { class: 'stack rule-list' }, (file || group) && h(GroupHeader, { file, group }),
+        loaded(load, (page) => h('div', { class: 'card clipped' }, h(RuleList, { ...page, isFiltered })))),
+      id && h(RulePanel, { key: id, id, onChange: load.reload })));
+}
+
+export function Screen() {
+  const id = param('edit') && param('rule');
+  return id || param('new') ? h(Editor, { key: id, id }) : h(Overview, null);
+}

@@ -1,0 +1,179 @@
+/**
+ * The panel of an opened alert, or of all alerts of a rule: graph, state changes, notifications, rule and labels.
+ *
+ * *Invariants:* it stays open when its alerts change their state; the alerts of a failing rule are called unknown.
+ * *Not here:* the list (alerts.js); silences, which the button passes on to their screen.
+ */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { call, useLoad } from '../core/api.js';
+import { formatCount, formatExact, parseValue } from '../core/format.js';
+import { useKeys } from '../core/keys.js';
+import { formatLabels, formatMatcher, sharedLabels, withoutLabels } from '../core/promql.js';
+import { href, navigate, zone } from '../core/state.js';
+import { formatMoment } from '../core/time.js';
+import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
+import { Button, CopyButton } from '../parts/controls.js';
+import { Calendar, rangeAround, RuleGraph } from './history.js';
+import { hostOf, mergeChanges, secondsOf, summaryOf, webLink } from './model.js';
+import { ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
+
+/** @typedef {import('./model.js').Change} Change */
+/** @typedef {import('./model.js').Delivery} Delivery */
+/** @typedef {import('./model.js').Instances} Instances */
+/** @typedef {import('./model.js').Rule} Rule */
+/**
+ * @typedef {{rule: string, fingerprint: string, state: string, filter: import('../core/state.js').Params}} Selection
+ */
+/** @typedef {NonNullable<Awaited<ReturnType<typeof loadStory>>>} Story */
+
+const ALL_STATES = ['firing', 'pending', 'inactive'];
+const MAX_ALERTS = 20;
+const MAX_EVENTS = 8;
+/** The number of events that the node keeps for a rule group. */
+const LOG_SIZE = 256;
+
+/**
+ * The selected alerts; those in any state if none is left in the selected one.
+ * @param {Selection} selection @param {AbortSignal} signal
+ */
+async function loadInstances({ rule, fingerprint, state, filter }, signal) {
+  /** @type {(states: string[]) => Promise<Instances>} */
+  const load = (states) => call('alerting/instances',
+    { ...(!fingerprint && filter), rule, fingerprint, state: states, limit: MAX_ALERTS }, { signal });
+  const selected = fingerprint ? undefined : await load([state]);
+  return selected?.total ? selected : load(ALL_STATES);
+}
+
+/** Null if the node knows neither the alert nor its rule. @param {Selection} selection @param {AbortSignal} signal */
+async function loadStory(selection, signal) {
+  const instances = await loadInstances(selection, signal);
+  const first = instances.alerts.at(0);
+  const id = first?.rule ?? selection.rule;
+  if (!id) return null;
+  /** @type {(fingerprint: string) => Promise<{events: (Change | Delivery)[], truncated: boolean}>} */
+  const loadLog = (fingerprint) => call('alerting/log', { rule: id, fingerprint, limit: LOG_SIZE }, { signal });
+  /** @type {[{rules: Rule[]}, {groups: import('./model.js').RuleGroup[]}]} */
+  const [{ rules }, { groups }] = await Promise.all([
+    call('alerting/rules', { rule: id }, { signal }), call('alerting/groups', { rule: id }, { signal }),
+  ]);
+  if (rules.length === 0) return null;
+  // The log of a rule has the notifications of its whole group; that of an alert has only its own.
+  const [log, own] = await Promise.all([loadLog(selection.fingerprint), first && loadLog(first.fingerprint)]);
+  const changes = mergeChanges(log.events.filter((event) => 'state' in event), instances.alerts);
+  const deliveries = own?.events.filter((event) => 'alertmanager' in event) ?? [];
+  return { ...instances, rule: rules[0], node: groups.at(0)?.node, changes, deliveries, truncated: log.truncated };
+}
+
+/** @param {Story} story */
+function Status({ rule, alerts }) {
+  const first = alerts.at(0);
+  if (rule.health === 'err') return h(Sign, { level: 'unknown' }, 'Unknown, because the rule fails');
+  if (!first) return h('span', { class: 'muted' }, 'No alert is active');
+  if (first.resolvedAt) {
+    return h('span', { class: 'muted' }, 'Ended at ', h(When, { time: secondsOf(first.resolvedAt) }));
+  }
+  const time =
+    Math.min(...alerts.filter(({ state }) => state === first.state).map(({ activeAt }) => secondsOf(activeAt)));
+  const severity = first.severity[0].toUpperCase() + first.severity.slice(1);
+  return h(Sign, { level: first.state === 'pending' ? 'pending' : first.severity },
+    h('span', null, `${severity}, ${first.state} for `, h(Age, { time })));
+}
+
+/** @param {Story} story */
+function Events({ changes, deliveries, truncated, alerts, total }) {
+  const shared = sharedLabels(changes.flatMap((change) => [...change.alerts.values()]));
+  const changeRows = changes.map(({ time, state, alerts: changed }) => {
+    const [labels] = changed.values();
+    const which = changed.size > 1
+      ? `${truncated && total > changed.size ? 'at least ' : ''}${formatCount(changed.size, 'alert')}`
+      : Object.entries(withoutLabels(labels, shared)).map((pair) => pair.join('=')).join(', ');
+    const word = { pending: 'Pending', firing: 'Firing', inactive: 'Ended' }[state];
+    const tone = state === 'firing' ? severityLevel(labels.severity) : 'muted';
+    return { time, tone, text: [which ? `${word}: ${which}` : word] };
+  });
+  const deliveryRows = deliveries.map((delivery) => {
+    const host = h('b', { title: delivery.alertmanager }, hostOf(delivery));
+    const text = delivery.error ? ['Sending to ', host, ` failed: ${delivery.error}`]
+      : ['Alertmanager ', host, ' took it'];
+    return { time: delivery.time, tone: delivery.error ? 'critical' : 'info', text };
+  });
+  const rows = [...changeRows, ...deliveryRows.reverse()].sort((a, b) => secondsOf(a.time) - secondsOf(b.time));
+  if (rows.length === 0) return null;
+  return h(Fragment, null, h('h3', null, 'What happened'),
+    (truncated || rows.length > MAX_EVENTS) && h('p', { class: 'muted small' }, 'Earlier events are left out.'),
+    h('ol', { class: 'events small' }, rows.slice(-MAX_EVENTS).map(({ time, tone, text }) => h('li', null,
+      h(When, { time: secondsOf(time), seconds: true }), h('span', { class: `dot ${tone}` }), h('div', null, text)))),
+    alerts.at(0)?.firedAt && deliveries.length === 0 && h('p', { class: 'warning small' },
+      'No notification is recorded. ', h('a', { href: href('notifications') }, 'See the Alertmanagers')));
+}
+
+/** The story as text for a ticket. @param {Story} story */
+function toTicket({ rule, alerts, total, commonLabels, deliveries }) {
+  const moment = (/** @type {string} */ time) => formatMoment(secondsOf(time), zone.value);
+  const describe = (/** @type {import('./model.js').Alert} */ { labels, state, value, activeAt, resolvedAt }) =>
+    `- ${total > 1 ? formatLabels(withoutLabels(labels, commonLabels)) : 'value'} = ${formatExact(parseValue(value))}, `
+    + (resolvedAt ? `ended ${moment(resolvedAt)}` : `${state}, active since ${moment(activeAt)}`);
+  return [
+    rule.name,
+    rule.lastError && `The rule fails: ${rule.lastError}`,
+    ...Object.entries(alerts.at(0)?.annotations ?? {}).map((pair) => pair.join(': ')),
+    total > 0 && `Labels: ${formatLabels(commonLabels)}`,
+    ...alerts.map(describe),
+    total > alerts.length && `- and ${total - alerts.length} more`,
+    ...deliveries.map((delivery) =>
+      `${delivery.error ? 'Not sent' : 'Sent'} to ${hostOf(delivery)}, ${moment(delivery.time)}`),
+    `Query: ${rule.query.trim()}`,
+    location.href,
+  ].filter(Boolean).join('\n');
+}
+
+/** The runbook's address, if it can be a link. @param {import('./model.js').Labels} annotations */
+function runbookOf({ runbook_url: url, runbook }) {
+  return [url, runbook].find(webLink);
+}
+
+/** @param {Story} story */
+function Actions(story) {
+  const { rule, alerts, commonLabels } = story;
+  const match = Object.entries({ ...commonLabels, alertname: rule.name })
+    .map(([name, value]) => formatMatcher({ name, op: '=', value }));
+  const silence = href('silences', { new: true, match });
+  const link = webLink(runbookOf(alerts.at(0)?.annotations ?? {}));
+  useKeys([{ key: 's', help: 'Silence the alert', run: () => navigate(silence) }]);
+  return h('div', { class: 'bar actions' },
+    h(Button, { kind: 'primary', icon: 'silenced', href: silence }, 'Silence'),
+    h(ExploreButton, { rule, range: rangeAround(alerts) }),
+    link && h(Button, { href: link }, 'Runbook'),
+    h(CopyButton, { kind: 'bare', label: 'Copy as text', text: () => toTicket(story) }));
+}
+
+/** @param {Selection & {onClose: () => void}} props */
+export function StoryPanel({ onClose, ...selection }) {
+  const load = useLoad((signal) => loadStory(selection, signal), [selection], { live: 'alerts' });
+  return h('div', { class: 'aside stack' }, loaded(load, (story) => {
+    if (!story) {
+      return h(Panel, { title: 'The alert is gone', status: null, onClose },
+        h('p', null, 'It ended more than 15 minutes ago, or its rule was removed.'));
+    }
+    const { rule, alerts, total, commonLabels: labels } = story;
+    const annotations = alerts.at(0)?.annotations ?? {};
+    const summary = summaryOf(annotations);
+    const shown = [summary, runbookOf(annotations)];
+    const level = alerts.at(0)?.severity ?? severityLevel(rule.labels.severity);
+    return h(Panel, { title: rule.name, status: h(Status, story), onClose },
+      h('p', { class: 'muted' }, summary),
+      h(Actions, story),
+      rule.lastError ? h(Notice, { level: 'critical' }, rule.lastError) : h(RuleGraph, { rule, alerts, labels, level }),
+      total > alerts.length
+        && h('p', { class: 'muted small' },
+          `The graph has the first ${alerts.length} of ${formatCount(total, 'alert')}.`),
+      h(Events, story),
+      h(RuleText, { rule, node: story.node }),
+      h(LabelsAndAnnotations, {
+        labels: withoutLabels(labels, { alertname: '' }),
+        annotations: Object.fromEntries(Object.entries(annotations).filter(([, text]) => !shown.includes(text))),
+      }),
+      h('h3', null, 'Last year'), h(Calendar, { rule, labels: selection.fingerprint ? labels : {}, level }));
+  }));
+}

@@ -1,0 +1,121 @@
+/** The screen Rules. */
+
+import assert from 'node:assert/strict';
+import { join } from 'node:path';
+import { checkScreen, suite } from '../support/browser.js';
+import { evaluateOnce, steady } from '../support/incident.js';
+import { samples } from '../support/node.js';
+
+const QUEUES = {
+  name: 'queues', interval: '1m', query_offset: '5s', limit: 100, labels: { team: 'mail' },
+  rules: [
+    {
+      alert: 'QueueLong', expr: 'queue_length > 100', labels: { severity: 'warning' },
+      annotations: { description: 'Two: lines\n  of text\n', summary: '{{ $labels.queue }} is long' },
+    },
+    { record: 'job:queue_length:sum', expr: 'sum(queue_length)' },
+    { alert: 'QueueShare', expr: 'queue_length / on () queue_length > 0.5' },
+  ],
+};
+
+const { node, pageTest } = suite(async (node) => {
+  // Three spikes of 20 minutes, and one of 3 minutes.
+  const isSpike = (/** @type {number} */ minute) =>
+    (minute % 60 >= 20 && minute % 60 < 40) || (minute >= 50 && minute < 53);
+  await node.write([
+    {
+      labels: { __name__: 'wait_seconds', job: 'mail' }, samples: samples(180, (minute) => (isSpike(minute) ? 3 : 0.4)),
+    },
+    steady('queue_length', { queue: 'in' }, 300), steady('queue_length', { queue: 'out' }, 20),
+  ]);
+  await evaluateOnce(node, [['mail', QUEUES]], ({ firing, failing }) => firing + failing === 2);
+}, { config: { rule_files: [join(import.meta.dirname, '../support/rules.yml')], rule_files_tenant: 'files' } });
+
+/** @param {string} path @param {string} [tenant] */
+async function storedGroup(path, tenant) {
+  return (await (await node.fetch(`/prometheus/config/v1/rules/${path}?format=json`, { tenant })).json()).data;
+}
+
+pageTest('groups and a rule fit both sizes and themes', async (page) => {
+  await page.goto('rules');
+  await page.getByText('3 rules, 1 failing, 1 alert firing').waitFor();
+  await checkScreen(page, 'rule groups');
+  await page.getByRole('link', { name: 'mail / queues' }).click();
+  await page.getByRole('row').filter({ hasText: 'QueueShare' }).getByText('found duplicate series').waitFor();
+  await page.getByRole('link', { name: 'QueueLong' }).click();
+  await page.getByRole('group', { name: 'Graph of QueueLong' }).waitFor();
+  await checkScreen(page, 'rule');
+  await page.getByRole('link', { name: 'See its alerts' }).click();
+  await page.getByRole('region', { name: 'QueueLong' }).getByText('in is long').waitFor();
+});
+
+pageTest('a new rule is checked, tried on past data and saved', async (page) => {
+  await page.goto(`rules?new=1&q=${encodeURIComponent('wait_seconds{job="mail" > 1')}`);
+  await page.locator('.cm-content').waitFor();
+  await page.getByLabel('For', { exact: true }).fill('5 minutes');
+  await page.getByRole('button', { name: 'Save' }).click();
+  for (const text of ['needs a name.', 'needs a group', '} is missing', '“5 minutes” is not a duration']) {
+    await page.getByRole('alert').filter({ hasText: text }).waitFor();
+  }
+  await page.getByRole('textbox', { name: 'Query' }).press('Control+a');
+  await page.keyboard.insertText('wait_seconds > 1');
+  await page.getByLabel('For', { exact: true }).fill('5m');
+  await page.getByLabel('Labels').fill('severity: page');
+  await page.getByRole('button', { name: 'Try' }).click();
+  await page.getByText(/In the last 7 days it would have fired 3 times, for 45\smin/).waitFor();
+  await page.getByRole('group', { name: 'Graph of the trial' }).locator('.plot canvas').waitFor();
+  await checkScreen(page, 'new rule');
+  assert.equal((await node.get('alerting/rules?search=wait_seconds')).total, 0);
+
+  await page.getByLabel('Name', { exact: true }).fill('WaitLong');
+  await page.getByLabel('Namespace').fill('a/b');
+  await page.getByLabel('Group', { exact: true }).fill('waits');
+  await page.getByLabel('Annotations').fill('summary: {{ nothing }}');
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('alert').filter({ hasText: 'function "nothing" not defined' }).waitFor();
+  await page.getByLabel('Annotations').fill('');
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('link', { name: 'WaitLong' }).click();
+  assert.deepEqual(await storedGroup('a%2Fb/waits'),
+    {
+      name: 'waits', rules: [{ alert: 'WaitLong', expr: 'wait_seconds > 1', for: '5m', labels: { severity: 'page' } }],
+    });
+
+  await page.getByRole('button', { name: 'Delete' }).click();
+  await page.getByRole('button', { name: 'Delete the rule' }).click();
+  await page.getByText('No rule passes the filter').waitFor();
+  await assert.rejects(storedGroup('a%2Fb/waits'), /404/);
+}, { allow: [/status of 400.*(format_query|config\/v1)/, /status of 404.*waits/] });
+
+pageTest('an edit keeps the rest of the group, and does not overwrite that of somebody else', async (page) => {
+  const [long, sum, share] = QUEUES.rules;
+  await node.setRules('mail', QUEUES, 'edits');
+  const edit = async (/** @type {string} */ hold) => {
+    await page.getByRole('link', { name: 'QueueLong' }).click();
+    await page.getByRole('link', { name: 'Edit' }).click();
+    await page.getByLabel('For', { exact: true }).fill(hold);
+  };
+  await page.goto('rules?t=edits&file=mail&group=queues');
+  await edit('10m');
+  await node.setRules('mail', { ...QUEUES, rules: [share, long, sum] }, 'edits');
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('table', { name: 'Rules' }).waitFor();
+  assert.deepEqual(await storedGroup('mail/queues', 'edits'),
+    { ...QUEUES, rules: [share, { ...long, for: '10m' }, sum] });
+
+  await edit('20m');
+  await node.setRules('mail', QUEUES, 'edits');
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('alert').filter({ hasText: 'changed or removed in the meantime' }).waitFor();
+  assert.equal(await page.getByLabel('For', { exact: true }).inputValue(), '20m');
+  assert.deepEqual(await storedGroup('mail/queues', 'edits'), QUEUES);
+});
+
+pageTest('a rule from a file can be tried, but not changed', async (page) => {
+  await page.goto('rules?t=files&search=TargetDown');
+  await page.getByRole('link', { name: 'TargetDown' }).click();
+  await page.getByText('To change it, edit that file').waitFor();
+  await page.getByRole('button', { name: 'Try' }).click();
+  await page.getByText('In the last 7 days it would not have fired').waitFor();
+  assert.equal(await page.locator('.actions').getByText(/Edit|Delete/).count(), 0);
+});

@@ -1,0 +1,89 @@
+/** The pure parts of Alerts and Rules. */
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import {
+  findDefinition, formatPairs, fromFields, parsePairs, replaceRule, toFields,
+} from '../../alerting/definition.js';
+import {
+  findThreshold, historyQuery, mergeChanges, mergePeriods, valueQueryOf, webLink,
+} from '../../alerting/model.js';
+
+/** @param {Partial<import('../../alerting/model.js').Rule>} fields */
+const rule = (fields) =>
+  /** @type {import('../../alerting/model.js').Rule} */ ({ type: 'alerting', labels: {}, ...fields });
+
+test('a comparison with a constant is a threshold', () => {
+  /** @type {[query: string, operand: string, operator: string, value: number][]} */
+  const cases = [
+    ['up == 0', 'up', '==', 0],
+    ['x{a!="b>", c=~"or"}>=1e-3', 'x{a!="b>", c=~"or"}', '>=', 0.001],
+    ['((a / b) < -2) # or > 7', 'a / b', '<', -2],
+    ['(a) / (b) > (14.4 * 10 / 2)', '(a) / (b)', '>', 72],
+    ['5 < x', 'x', '>', 5],
+    ['time() - x > 1h', 'time() - x', '>', 3600],
+    ['sum(x > 1) != 3 and on () y < 2', 'sum(x > 1)', '!=', 3],
+  ];
+  for (const [query, operand, operator, value] of cases) {
+    assert.deepEqual(findThreshold(query), { operand, operator, value }, query);
+  }
+});
+
+test('a query that can fire without passing a constant has no threshold', () => {
+  const queries = ['absent(up)', 'a > b', 'a > 1 or b > 2', 'a > bool 1', 'a > 2 * b', 'sum(a > 1)', 'a and b > 1', ''];
+  for (const query of queries) {
+    assert.equal(findThreshold(query), undefined, query);
+  }
+});
+
+test('names and values are quoted in the queries of graphs', () => {
+  const labels = { alertname: 'A', 'k.8': '"x' };
+  assert.equal(valueQueryOf(rule({ query: 'x > 1', labels: { 'a b': 'c' } }), [{ labels }]),
+    '(x) and ignoring (alertname, "a b") (absent({__name__="", alertname="A", "k.8"="\\"x"}))');
+  assert.match(historyQuery(['a.b', 'c|"'], [], 60), /ALERTS\{alertname=~"a\\\\\.b\|c\\\\\|\\""\}\[60s\]/);
+});
+
+test('only http and https URLs are links', () => {
+  assert.equal(webLink('HTTPS://wiki.example/a'), 'https://wiki.example/a');
+  const texts = ['javascript:alert(1)', ' javascript://https://a', 'data:text/html,x', '//a', './a', 'http://[', ''];
+  for (const text of texts) {
+    assert.equal(webLink(text), undefined, text);
+  }
+});
+
+test('changes that the log has dropped are added from the alerts, and none counts twice', () => {
+  const [activeAt, firedAt] = ['2026-01-01T00:00:00.000Z', '2026-01-01T00:05:00.000Z'];
+  const alerts =
+    /** @type {any[]} */ (['a', 'b'].map((fingerprint) => ({ fingerprint, labels: {}, activeAt, firedAt })));
+  const changes = mergeChanges([{ time: firedAt, state: 'firing', fingerprint: 'a', labels: {} }], alerts);
+  assert.deepEqual(changes.map(({ state, alerts: changed }) => [state, changed.size]), [['pending', 2], ['firing', 2]]);
+});
+
+test('periods join only if they touch and have one state', () => {
+  const period = (/** @type {number} */ from, /** @type {number} */ to, isFiring = true) => ({ from, to, isFiring });
+  assert.deepEqual(mergePeriods([period(9, 10), period(4, 8), period(5, 6), period(2, 4), period(1, 2, false)]),
+    [period(1, 2, false), period(2, 8), period(9, 10)]);
+});
+
+test('labels and annotations survive the form', () => {
+  const pairs = { description: 'a: b\n\n  c\n', 'x: "y"': ' z', empty: '' };
+  assert.deepEqual(parsePairs(formatPairs(pairs)), pairs);
+  const definition = {
+    alert: 'A', expr: 'x\n> 1\n', for: '5m', keep_firing_for: '1h', labels: { a: 'b' }, annotations: pairs,
+  };
+  assert.deepEqual(fromFields(toFields(definition)).definition, definition);
+  assert.match(String(parsePairs('severity=page')), /“severity=page” has no name/);
+  assert.match(String(parsePairs('a: 1\na: 2')), /“a” is there twice/);
+  assert.match(fromFields({ ...toFields(definition), hold: '5' }).errors.hold ?? '', /“5” is not a duration/);
+});
+
+test('a change touches one rule, and fails if that has changed meanwhile', () => {
+  const [warning, page] = ['warning', 'page'].map((severity) => ({ alert: 'A', expr: 'x', labels: { severity } }));
+  const group = { name: 'g', query_offset: '1m', labels: { team: 'a' }, rules: [warning, page] };
+  assert.equal(findDefinition(group, rule({ name: 'A', query: 'x', labels: { team: 'a', severity: 'page' } })), page);
+  const changed = { ...page, expr: 'y' };
+  assert.deepEqual(replaceRule(group, page, changed), { ...group, rules: [warning, changed] });
+  assert.deepEqual(replaceRule(group, undefined, changed).rules, [warning, page, changed]);
+  assert.deepEqual(replaceRule(group, warning, undefined).rules, [page]);
+  assert.throws(() => replaceRule(group, changed, page), /changed or removed in the meantime/);
+});
