@@ -68,11 +68,20 @@ async fn a_node_without_replicas_reports_the_others_and_the_progress_of_a_move()
     assert_eq!((&progress["from"], &progress["to"]), (&json!([1]), &json!([2])));
     assert!(progress["bytesDone"].as_u64().unwrap() <= progress["bytesTotal"].as_u64().unwrap(), "{progress}");
 
-    cluster.kill9(1);
-    let status =
-        wait_for(&apis[0], "cluster", "n1 to be silent", |status| status["nodes"][1]["answers"] == false).await;
-    let silent = &status["nodes"][1];
-    assert!(silent["silentSeconds"].is_number() && silent["resources"].is_null(), "{silent}");
-    wait_for(&apis[0], "status/tenant", "an incomplete count", |tenant| tenant["complete"] == false).await;
+    cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_figures_of_a_silent_node_are_unknown_rather_than_zero() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(dir.path(), 2, FLAGS).await;
+    let api = &cluster.apis()[1];
+    wait_for(api, "status/tenant", "a complete count", |tenant| tenant["complete"] == true).await;
+    cluster.kill9(0);
+    let status = wait_for(api, "cluster", "n0 to be silent", |status| status["nodes"][0]["answers"] == false).await;
+    let silent = &status["nodes"][0];
+    assert_eq!(json!([silent["replicas"], silent["leaders"], silent["resources"]]), json!([1, null, null]));
+    assert!(silent["silentSeconds"].is_number(), "{silent}");
+    wait_for(api, "status/tenant", "an incomplete count", |tenant| tenant["complete"] == false).await;
     cluster.stop_all().await;
 }

@@ -48,9 +48,9 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
     let leaders: BTreeMap<GroupId, NodeId> = state.groups.keys().filter_map(|id| Some((*id, leader(*id)?))).collect();
     let node = |node: &meta::Node| {
         let mut description = describe_node(&app, &state, node, reachable.contains(&node.id));
-        let led_shards = leaders.iter().filter(|(group, leader)| group.shard().is_some() && **leader == node.id);
-        description["leaders"] = led_shards.count().into();
-        description["resources"] = reports.resources(node.id).into();
+        let resources = reports.resources(node.id);
+        description["leaders"] = count_led_shards(&state, &leaders, node.id, resources.is_some()).into();
+        description["resources"] = resources.into();
         description
     };
     let group = |(id, placement): (&GroupId, &Placement)| {
@@ -75,6 +75,19 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
         // Whether all groups match their placement and no move is planned; only reported with `members=all`.
         "settled": include_remote.then(|| is_placement_stable(&state, &members, &reachable)),
     })))
+}
+
+/// The number of shards that `node` leads; `None` if it has not reported and may lead a shard whose leader is unknown.
+fn count_led_shards(
+    state: &meta::State,
+    leaders: &BTreeMap<GroupId, NodeId>,
+    node: NodeId,
+    has_reported: bool,
+) -> Option<usize> {
+    let shards = || state.groups.iter().filter(|(group, _)| group.shard().is_some());
+    let is_known = has_reported
+        || shards().all(|(group, placed)| leaders.contains_key(group) || placed.replica_on(node).is_none());
+    is_known.then(|| shards().filter(|(group, _)| leaders.get(group) == Some(&node)).count())
 }
 
 /// Membership of the groups with a local replica.
