@@ -123,3 +123,12 @@ export async function checkScreen(page, name) {
     }
   }
 }
+
+/** The texts of a table's cells, row by row, once nothing is loading. @param {Page} page @param {string} name */
+export async function tableRows(page, name) {
+  const table = page.getByRole('table', { name, exact: true });
+  await table.waitFor();
+  await settled(page);
+  return table.locator('tbody tr').evaluateAll((rows) =>
+    rows.map((row) => [...row.children].map((cell) => /** @type {HTMLElement} */ (cell).innerText.trim())));
+}

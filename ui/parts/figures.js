@@ -1,0 +1,89 @@
+/**
+ * Figures and their surroundings: headline numbers, bars, lists of facts, and the panel beside a list.
+ *
+ * *Invariants:* a bar only repeats a number that stands beside it.
+ * *Not here:* tables (content.js), graphs (graph/). The styles are in figures.css.
+ */
+
+import { h, useEffect, useRef } from '../vendor/libs.js';
+import { formatValue } from '../core/format.js';
+import { useKeys } from '../core/keys.js';
+import { setParams } from '../core/state.js';
+import { Sign } from './content.js';
+import { Button, classes } from './controls.js';
+
+/** @typedef {import('./controls.js').Children} Children */
+
+/** From this share of a limit on, its use is a warning. */
+export const NEAR_LIMIT = 0.8;
+
+/** A bar that is filled to a share between 0 and 1. @param {{share: number, warns?: boolean}} props */
+export function Meter({ share, warns }) {
+  const width = `${Math.min(1, share || 0) * 100}%`;
+  return h('span', { class: classes('meter', warns && 'warning'), 'aria-hidden': true },
+    share > 0 && h('span', { style: { width } }));
+}
+
+/**
+ * `412 MiB of 8 GiB` above a bar; only the first figure if there is no limit. Progress never warns.
+ * @param {{used?: number | null, limit?: number | null, unit?: import('../core/format.js').Unit,
+ *   isProgress?: boolean}} props
+ */
+export function Utilisation({ used, limit, unit, isProgress }) {
+  if (typeof used !== 'number' || !limit) return h('span', null, formatValue(used, unit));
+  const warns = !isProgress && used / limit >= NEAR_LIMIT;
+  return h('span', { class: 'utilisation' },
+    h('span', null, warns ? h(Sign, { level: 'warning' }) : null, formatValue(used, unit),
+      h('span', { class: 'muted' }, ` of ${formatValue(limit, unit)}`)),
+    h(Meter, { share: used / limit, warns }));
+}
+
+/** Headline numbers, each with a note on what it counts. @param {{figures: [string, string, string][]}} props */
+export function Figures({ figures }) {
+  return h('dl', { class: 'figures' }, figures.map(([name, value, note]) => h('div', { class: 'card' },
+    h('dt', { class: 'muted small' }, name),
+    h('dd', null, h('b', null, value), h('p', { class: 'muted small' }, note)))));
+}
+
+/** Names with their values; a fact without a value is left out. @param {{facts: [string, Children][]}} props */
+export function Facts({ facts }) {
+  return h('dl', { class: 'facts' }, facts.filter(([, value]) => value).map(([name, value]) =>
+    [h('dt', { class: 'muted' }, name), h('dd', null, value)]));
+}
+
+/**
+ * A card with a title, a remark and controls on top.
+ * @param {{title: string, remark?: Children, controls?: Children, children?: Children}} props
+ */
+export function Card({ title, remark, controls, children }) {
+  return h('section', { class: 'card titled' },
+    h('header', null,
+      h('div', { class: 'grow' }, h('h2', null, title), remark && h('span', { class: 'muted' }, remark)), controls),
+    children);
+}
+
+/** Small print below a table. @param {{children?: Children}} props */
+export function Footnote({ children }) {
+  return h('p', { class: 'footnote muted small' }, children);
+}
+
+/** A titled part of an `Inspector`. @param {{title: string, children?: Children}} props */
+export function Section({ title, children }) {
+  return h('div', { class: 'inspector-section' }, h('h3', null, title), children);
+}
+
+/**
+ * The opened row of a list. It belongs into a `split`, and closing it removes the parameter `param` from the URL.
+ * @param {{title: string, param: string, children?: Children}} props
+ */
+export function Inspector({ title, param, children }) {
+  const panel = useRef(/** @type {HTMLElement | null} */ (null));
+  const close = () => setParams({ [param]: null }, { push: true });
+  useKeys([{ key: 'Escape', help: 'Close the details', run: close }]);
+  // On a small screen the panel stands above the list, perhaps out of sight.
+  useEffect(() => panel.current?.querySelector('h2')?.scrollIntoView({ block: 'nearest' }), [title]);
+  return h('section', { ref: panel, class: 'card padded stack inspector', 'aria-label': `Details of ${title}` },
+    h('header', null,
+      h('h2', { class: 'grow' }, title), h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: close })),
+    children);
+}
