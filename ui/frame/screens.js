@@ -17,6 +17,7 @@ const ALERTING = [
   'alerting/alerting.css', 'alerting/history.js', 'alerting/model.js', 'alerting/parts.js', 'core/meaning.js',
   'graph/data.js', 'graph/draw.js', 'graph/graph.js', 'graph/matrix.js',
 ];
+const FIGURES = ['parts/figures.css', 'parts/figures.js', 'parts/params.js', 'parts/actions.js'];
 
 /** @type {Screen[]} */
 export const SCREENS = [
@@ -53,7 +54,10 @@ export const SCREENS = [
   },
   {
     name: 'cluster', title: 'Cluster', section: 'System', icon: 'cluster', key: 'c', tab: true,
-    files: RESERVED,
+    files: [
+      'cluster/cluster.js', 'cluster/cluster.css', 'cluster/health.js', 'cluster/nodes.js', 'cluster/shards.js',
+      ...FIGURES,
+    ],
   },
   {
     name: 'storage', title: 'Storage and cost', section: 'System', icon: 'storage',

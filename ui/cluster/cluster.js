@@ -1,0 +1,76 @@
+/**
+ * The Cluster screen: one sentence on whether a node may fail, then nodes, moves and shards.
+ *
+ * *Invariants:* the sentence is withdrawn when the status cannot be refreshed.
+ * *Not here:* the judgement itself (health.js).
+ */
+
+import { Fragment, h, useEffect } from '../vendor/libs.js';
+import { call, session, useLoad } from '../core/api.js';
+import { formatCount, shellQuote } from '../core/format.js';
+import { param } from '../core/state.js';
+import { Restricted } from '../parts/actions.js';
+import { loaded, Sign, Snippet, When } from '../parts/content.js';
+import { classes } from '../parts/controls.js';
+import { Card } from '../parts/figures.js';
+import { nodesOf, remarks, verdict } from './health.js';
+import { NodeDetails, NodeTable } from './nodes.js';
+import { GroupDetails, Moves, ShardGrid } from './shards.js';
+
+/** @typedef {import('./health.js').Cluster} Cluster */
+
+/** The progress of a move causes no event. */
+const MOVE_REFRESH_MS = 3000;
+/** @type {import('./health.js').Verdict} */
+const UNKNOWN = {
+  level: 'unknown', sentence: 'The state of the cluster is unknown', reason: 'Open this page on another node.',
+};
+
+/** @param {{cluster: Cluster, isOutdated: boolean}} props */
+function Verdict({ cluster, isOutdated }) {
+  const { level, sentence, reason } = isOutdated ? UNKNOWN : verdict(cluster);
+  return h('div', { class: `card verdict verdict-${level}`, role: 'status' }, h(Sign, { level }),
+    h('div', { class: 'grow' },
+      h('h2', null, sentence), h('p', null, reason), !isOutdated && h('p', null, remarks(cluster).join(' '))));
+}
+
+/** @param {{node: import('./health.js').Node}} props */
+function Growth({ node }) {
+  const command = (/** @type {number} */ number) => `metrolith serve --data-dir n${number} --node-name n${number} `
+    + `--http 127.0.0.1:${9008 + number} --grpc 127.0.0.1:${9094 + number} --join ${shellQuote(node.grpc)}`;
+  return h(Card, { title: 'Add two nodes', remark: 'With three nodes, any one may fail' },
+    h('div', { class: 'stack growth' },
+      h(Snippet, { text: command(2) }), h(Snippet, { text: command(3) }),
+      h('p', { class: 'muted' }, 'These commands start them on the same machine. On other machines, give each node '
+        + 'addresses that the others can reach, and a bucket that all of them share.')));
+}
+
+function Status() {
+  /** @type {import('../core/api.js').Load<Cluster>} */
+  const load = useLoad((signal) => call('cluster', { members: 'all' }, { signal }), [], { live: 'cluster' });
+  useEffect(() => {
+    const timer = load.data?.moves.length && !load.loading ? setTimeout(load.reload, MOVE_REFRESH_MS) : undefined;
+    return () => clearTimeout(timer);
+  }, [load.data, load.loading]);
+  const [node, shard] = [param('node'), param('shard')];
+  return loaded(load, (cluster) => {
+    const { nodes, seenFrom } = cluster;
+    const observer = nodesOf(cluster, [seenFrom])[0]?.name ?? session.value?.node;
+    const time = h(When, { time: load.loadedAt });
+    const remark = [`${formatCount(nodes.length, 'node')}, seen from ${observer} at `, time];
+    return h(Fragment, null,
+      h(Verdict, { cluster, isOutdated: Boolean(load.error) }),
+      h('div', { class: classes((node || shard) && 'split') },
+        h('div', { class: 'stack' },
+          h(Card, { title: 'Nodes', remark }, h(NodeTable, { cluster, compact: Boolean(node || shard) })),
+          h(Moves, { cluster }),
+          h(ShardGrid, { cluster }),
+          nodes.length === 1 && h(Growth, { node: nodes[0] })),
+        node && h(NodeDetails, { cluster, name: node, onChange: load.reload }),
+        !node && shard && h(GroupDetails, { cluster, name: shard })));
+  });
+}
+
+export function Screen() {
+  return session.value?.allTenants ? h(Status, null) : h(Restricted, { subject: 'the cluster' });
+}

@@ -1,0 +1,103 @@
+/** The Cluster screen, on a cluster that grows to three nodes and loses them again. The tests build on each other. */
+
+import assert from 'node:assert/strict';
+import { mkdtempSync, rmSync } from 'node:fs';
+import { tmpdir } from 'node:os';
+import { join } from 'node:path';
+import { after } from 'node:test';
+import { checkScreen, suite, tableRows } from '../support/browser.js';
+import { eventually, Node, samples } from '../support/node.js';
+
+/** @typedef {import('../support/browser.js').Page} Page */
+
+const bucket = mkdtempSync(join(tmpdir(), 'metrolith-ui-bucket-'));
+const config = { bucket: `file://${bucket}`, shards: 4 };
+const { node, pageTest } = suite(async () => {}, { config: { ...config, node_name: 'n1', enable_admin_api: true } });
+const [spare, second, third] = [new Node(), new Node(), new Node()];
+after(async () => {
+  await Promise.all([node, spare, second, third].map((one) => one.stop()));
+  rmSync(bucket, { recursive: true, force: true });
+});
+
+/** @param {Page} page @param {string} name */
+const sentence = (page, name) => page.getByRole('heading', { name, exact: true }).waitFor();
+/** @param {Page} page @param {string} name */
+const replicas = (page, name) =>
+  page.getByRole('table', { name: 'Replicas by node and shard' }).getByRole('img', { name }).count();
+const write = () => node.write(Array.from({ length: 40 }, (_, index) =>
+  ({ labels: { __name__: 'up', instance: `${index}` }, samples: samples(1, () => 1) })));
+
+pageTest('one or two nodes survive no failure', async (page) => {
+  await page.goto('cluster?node=n1');
+  await sentence(page, 'Everything is on one node');
+  await page.getByText(`--join ${node.grpc}`).first().waitFor();
+  assert.equal(await page.getByRole('button', { name: /Drain|Remove/ }).count(), 0);
+  await spare.start({ config: { ...config, node_name: 'spare', join: node.grpc } });
+  await page.getByText('There is only one replica of').waitFor();
+});
+
+pageTest('a node is drained, activated and removed', async (page) => {
+  const change = async (/** @type {string} */ verb) => {
+    await page.getByRole('button', { name: `${verb}…` }).click();
+    await page.getByRole('dialog').getByRole('button', { name: verb }).click();
+    await page.getByRole('dialog').waitFor({ state: 'detached' });
+  };
+  const status = async () => (await node.get('cluster')).nodes[1]?.status;
+  await page.goto('cluster?node=spare');
+  await change('Drain');
+  assert.equal(await status(), 'draining');
+  await change('Activate');
+  assert.equal(await status(), 'active');
+  await change('Drain');
+  await eventually('its replicas have moved', async () => (await node.get('cluster?members=all')).settled);
+  await change('Remove');
+  await page.getByText('The cluster has no node of this name').waitFor();
+  await spare.stop();
+});
+
+pageTest('with three nodes, any one may fail', async (page) => {
+  await second.start({ config: { ...config, node_name: 'n2', join: node.grpc } });
+  await third.start({ config: { ...config, node_name: 'n3', join: node.grpc } });
+  await eventually('all replicas are in place', async () => (await node.get('cluster?members=all')).settled);
+  await page.goto('cluster');
+  await sentence(page, 'Any one node may fail now');
+  assert.deepEqual((await tableRows(page, 'Nodes')).map(([name, state, , , count]) => [name, state, count]),
+    [['n1', 'Active', '4'], ['n2', 'Active', '4'], ['n3', 'Active', '4']]);
+  await checkScreen(page, 'cluster');
+});
+
+pageTest('a drain warns of fewer replicas, and does nothing before it is confirmed', async (page) => {
+  await page.goto('cluster?node=n3');
+  await page.getByRole('button', { name: 'Drain…' }).click();
+  const dialog = page.getByRole('dialog', { name: 'Drain: n3' });
+  await dialog.getByText('Each shard is left with 1 replica instead of 3').waitFor();
+  assert(await dialog.getByRole('button', { name: 'Drain' }).isDisabled());
+  await dialog.getByRole('button', { name: 'Cancel' }).click();
+  assert.equal((await node.get('cluster')).nodes[2].status, 'active');
+});
+
+pageTest('after one failure the cluster works, and no further node may fail', async (page) => {
+  await page.goto('cluster?node=n3');
+  await sentence(page, 'Any one node may fail now');
+  await third.stop();
+  await sentence(page, 'No further node may fail');
+  await page.getByText('n3 does not answer.').waitFor();
+  // Four shards, meta and alerting.
+  assert.equal(await replicas(page, 'missing'), 6);
+  await eventually('a write succeeds', () => write().then(() => true, () => false));
+  await checkScreen(page, 'cluster silent');
+  await page.getByRole('button', { name: 'Remove by force…' }).click();
+  await page.getByLabel('Accept fewer replicas').check();
+  assert(await page.getByRole('button', { name: 'Remove by force', exact: true }).isDisabled());
+  await page.getByLabel('Type n3 to confirm').waitFor();
+});
+
+pageTest('after two failures it fails, and without the node the state is unknown', async (page) => {
+  await page.goto('cluster?node=n2');
+  await second.stop();
+  await sentence(page, 'Writes and queries fail');
+  assert.equal(await page.getByRole('button', { name: /Drain|Remove/ }).count(), 0);
+  await assert.rejects(node.get('query?query=up'), /503/);
+  await node.stop();
+  await sentence(page, 'The state of the cluster is unknown');
+}, { allow: [/status of 503/, /net::ERR_/] });

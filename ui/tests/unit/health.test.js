@@ -1,0 +1,75 @@
+/** The judgement of clusters that are hard to bring about with real nodes. */
+
+import assert from 'node:assert/strict';
+import { test } from 'node:test';
+import { allowedActions, remarks, verdict, withoutNode } from '../../cluster/health.js';
+
+/**
+ * A cluster of nodes n1, n2, … The first placement is meta's, the others are shards; the first answering node leads.
+ * @param {number} size @param {number[][]} placements @param {number[]} [silent]
+ * @returns {import('../../cluster/health.js').Cluster}
+ */
+function cluster(size, placements, silent = []) {
+  return {
+    bucket: 's3://metrics', epoch: 1, shards: placements.length - 1, replication: placements[1].length,
+    protocolLevel: 8,
+    epochs: [{ epoch: 1, shards: placements.length - 1 }], unavailable: null, seenFrom: 1, moves: [],
+    nodes: Array.from({ length: size }, (_, index) => ({
+      id: index + 1, name: `n${index + 1}`, zone: '', grpc: '', http: '', status: 'active', version: '0.1.0',
+      answers: !silent.includes(index + 1), silentSeconds: null, clockOffsetSeconds: 0, protocolLevel: 8, replicas: 0,
+      leaders: 0, resources: null,
+    })),
+    groups: placements.map((nodes, index) => ({
+      group: `${index}`, epoch: index === 0 ? null : 1, shard: index === 0 ? null : index - 1, learners: [],
+      replicas: nodes.map((node) => ({ node })), preferred: null,
+      leader: nodes.find((id) => !silent.includes(id)) ?? null,
+    })),
+  };
+}
+
+const THREE = [1, 2, 3];
+const FIVE = [1, 2, 3, 4, 5];
+
+test('the weakest group decides how many nodes may fail', () => {
+  assert.equal(verdict(cluster(5, [FIVE, FIVE])).sentence, 'Any 2 nodes may fail now');
+  assert.equal(verdict(cluster(5, [FIVE, FIVE], [5])).sentence, 'Any one further node may fail now');
+  assert.equal(verdict(cluster(5, [FIVE, THREE])).sentence, 'Any one node may fail now');
+  assert.equal(verdict(cluster(5, [FIVE, THREE, [1, 4, 5]], [5])).sentence, 'n1 and n4 must not fail now');
+  assert.equal(verdict(cluster(2, [[1], [1], [2]])).sentence, 'No node may fail');
+  assert.equal(verdict(cluster(5, [[3, 4, 5], THREE], [4, 5])).sentence, 'No majority answers for the meta group');
+});
+
+test('a replica that is only planned does not count', () => {
+  const growing = cluster(3, [THREE, THREE]);
+  const progress = { bytesDone: null, bytesTotal: null, secondsLeft: null };
+  growing.moves = [{ ...growing.groups[1], from: [], to: [2, 3], ...progress }];
+  assert.equal(verdict(growing).sentence, 'n1 must not fail now');
+});
+
+test('nothing is promised without a leader or with a full disk', () => {
+  const [electing, full] = [cluster(3, [THREE, THREE]), cluster(3, [THREE, THREE])];
+  electing.groups[1].leader = null;
+  assert.equal(verdict(electing).sentence, 'Wait before you stop a node');
+  Object.assign(full.nodes[1], { resources: { diskFreeBytes: 4096 } });
+  assert.equal(verdict(full).sentence, 'The disk is full on n2');
+});
+
+test('remarks name wrong clocks and the nodes that hold back an upgrade', () => {
+  const upgrading = cluster(3, [THREE, THREE]);
+  Object.assign(upgrading.nodes[0], { protocolLevel: 9, clockOffsetSeconds: -12 });
+  assert.deepEqual(remarks(upgrading),
+    ['The clock is more than 10\u202fs off on n1.', 'The protocol level stays at 8 until you upgrade n2 and n3.']);
+});
+
+test('a change is offered only if the other nodes can take over', () => {
+  const actions = (/** @type {ReturnType<typeof cluster>} */ all) =>
+    all.nodes.map((node) => allowedActions(all, node).join());
+  assert.deepEqual(actions(cluster(3, [THREE, THREE])), ['drain', 'drain', 'drain']);
+  assert.deepEqual(actions(cluster(3, [THREE, THREE], [3])), ['', '', 'force']);
+  assert.deepEqual(actions(cluster(4, [THREE, THREE], [4])), ['', '', '', 'remove']);
+  const four = cluster(4, [THREE, THREE]);
+  assert.equal(withoutNode(four, four.nodes[0]).after, 3);
+  four.nodes[3].status = 'draining';
+  assert.equal(actions(four)[3], 'activate,remove');
+  assert.equal(withoutNode(four, four.nodes[0]).after, 1);
+});
