@@ -31,7 +31,10 @@ export const SCREENS = [
   },
   {
     name: 'metrics', title: 'Metrics', section: 'Ask', icon: 'metrics', key: 'm',
-    files: RESERVED,
+    files: [
+      'metrics/metrics.js', 'metrics/metrics.css', 'metrics/details.js', 'metrics/suggest.js', 'core/relabel.js',
+      'parts/range.js', 'graph/graph.js', 'graph/data.js', 'graph/draw.js', 'graph/matrix.js', ...FIGURES,
+    ],
   },
   {
     name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true,

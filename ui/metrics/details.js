@@ -1,0 +1,140 @@
+/**
+ * An opened metric: its graph, labels, ready queries and use.
+ *
+ * *Invariants:* all figures cover the screen's range and matchers; looking at a metric does not count as querying it.
+ * *Not here:* the list (metrics.js), deleting (storage/deletes.js).
+ */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { call, search, session, useLoad } from '../core/api.js';
+import { formatCount, formatNumber } from '../core/format.js';
+import { formatMatcher, selector } from '../core/promql.js';
+import { dropRule } from '../core/relabel.js';
+import { currentRange, href, hrefWith, param, params } from '../core/state.js';
+import { roundStep, toDuration } from '../core/time.js';
+import { QueryGraph } from '../graph/graph.js';
+import { isAdmin } from '../parts/actions.js';
+import { Age, loaded, Query, Snippet, When } from '../parts/content.js';
+import { Button } from '../parts/controls.js';
+import { Facts, Inspector, Meter, Section } from '../parts/figures.js';
+import { matchers } from '../parts/params.js';
+import { suggest } from './suggest.js';
+
+/**
+ * @typedef {{name: string, type?: string, help?: string, unit?: string, series: number, newest_sample: string | null,
+ *   last_queried: string | null, rules: number, rule_names: string[]}} Metric
+ * @typedef {{total: number, sum: {series: number}, rows: {name: string, series: number}[]}} LabelUsage
+ * @typedef {import('../core/time.js').Range} Range
+ */
+
+const MAX_LABELS = 20;
+const MAX_VALUES = 5;
+
+/** The parameters for a search with statistics in the range of the URL. Call it within a load. */
+export function statsParams() {
+  const range = currentRange();
+  if (typeof range === 'string') throw new Error(range);
+  return { start: range.from, end: range.to, include_metadata: 'true', include_stats: 'true' };
+}
+
+/** `4 min ago`. @param {string | null} time RFC 3339 */
+export function ago(time) {
+  return time && h('span', null, h(Age, { time: Date.parse(time) / 1000 }), ' ago');
+}
+
+/** The screen Storage and cost for the opened metric. @param {import('../core/state.js').Params} view */
+function usageLink(view) {
+  const metric = formatMatcher({ name: '__name__', op: '=', value: param('m') });
+  return href('storage', { ...view, match: [...params('match'), metric] });
+}
+
+/** @param {{label: string, match: string, range: Range}} props */
+function LabelValues({ label, match, range }) {
+  const query = {
+    by: 'label', label, selector: match, start: range.from, end: range.to, sort: 'series', limit: MAX_VALUES,
+  };
+  /** @type {import('../core/api.js').Load<LabelUsage>} */
+  const { data, error } = useLoad((signal) => call('status/usage', query, { signal }), [query]);
+  const narrowed = (/** @type {string} */ value) =>
+    hrefWith({ match: [...new Set([...params('match'), formatMatcher({ name: label, op: '=', value })])] });
+  const usage = usageLink({ by: 'label', label, sort: 'series' });
+  return h('li', { class: 'label-values' },
+    h('div', { class: 'bar' }, h('code', { class: 'token-label grow' }, label),
+      data && h('a', { class: 'small', href: usage }, formatCount(data.total, 'value'))),
+    error && h('p', { class: 'critical small' }, error.message),
+    h('ul', null, data?.rows.map(({ name, series }) => h('li', null,
+      h('a', { class: 'cut', href: narrowed(name), title: name }, name || h('i', null, 'not set')),
+      h(Meter, { share: series / data.sum.series }),
+      h('span', { class: 'num muted' }, formatNumber(series))))));
+}
+
+/** @param {string} name @param {AbortSignal} signal */
+async function loadMetric(name, signal) {
+  const [stats, narrowing] = [statsParams(), matchers()];
+  const [match, range] = [selector(name, narrowing), { from: stats.start, to: stats.end }];
+  const [found, labels] = await Promise.all([
+    search('metric_names', { ...stats, 'match[]': match }, { signal }),
+    search('label_names', { 'match[]': match, start: stats.start, end: stats.end, limit: 1000 }, { signal }),
+  ]);
+  return {
+    metric: /** @type {Metric | undefined} */ (found.results[0]),
+    queriedSince: Date.parse(found.trailer.queried_since) / 1000,
+    labels: labels.results.map((label) => String(label.name)).filter((label) => label !== '__name__'),
+    match, narrowing, range,
+  };
+}
+
+/** @param {{metric: Metric, queriedSince: number}} props */
+function Use({ metric, queriedSince }) {
+  const { name, rules, rule_names: names, last_queried: lastQueried } = metric;
+  const unnamed = rules - names.length;
+  const links = [...new Set(names)]
+    .map((rule, index) => [index > 0 && ', ', h('a', { href: href('rules', { search: rule }) }, rule)]);
+  return h(Section, { title: 'Use' },
+    h(Facts, { facts: [
+      ['Rules', rules === 0 ? 'none' : [links, unnamed > 0 && ` and ${formatNumber(unnamed)} more`]],
+      [`Queried on ${session.value?.node}`, ago(lastQueried) || ['not since ', h(When, { time: queriedSince })]],
+    ] }),
+    h('details', null, h('summary', null, 'Stop sending this metric'), h('div', { class: 'stack' },
+      h('p', { class: 'muted small' }, 'Add this to remote_write in Prometheus. It drops all series of the metric, '
+        + 'which dashboards may read through other nodes.'),
+      h(Snippet, { text: dropRule([name]) }))));
+}
+
+/** @param {Awaited<ReturnType<typeof loadMetric>>} found */
+function describe({ metric, queriedSince, labels, match, narrowing, range }) {
+  if (!metric) {
+    return h('p', null, `The metric has no ${narrowing.length > 0 ? 'matching ' : ''}series in this range. `,
+      param('from') !== 'now-1y' && h('a', { href: hrefWith({ from: 'now-1y', to: null }) }, 'Search the last year'));
+  }
+  const window = toDuration(Math.max(300, roundStep(range.to - range.from, 120)));
+  const [preview, ...others] = suggest(metric, narrowing, window);
+  const explore = (/** @type {import('./suggest.js').Suggestion} */ { query, view }) =>
+    href('explore', { q: query, view, from: param('from'), to: param('to') });
+  return h(Fragment, null,
+    metric.help && h('p', null, metric.help),
+    h('p', { class: 'muted' },
+      [metric.type, metric.unit, formatCount(metric.series, 'series', 'series')].filter(Boolean).join(' · '),
+      metric.newest_sample && [' · newest sample ', ago(metric.newest_sample)]),
+    h('div', { class: 'bar' },
+      h(Button, { kind: 'primary', icon: 'explore', href: explore(preview) }, 'Explore'),
+      h(Button, { icon: 'storage', href: usageLink({}) }, 'Usage'),
+      isAdmin() && h(Button, { href: href('storage', { view: 'retention', delete: match }) }, 'Delete…')),
+    h(Section, { title: preview.title }, h(QueryGraph, {
+      label: preview.title, query: preview.query, range, height: 150, asHeatmap: preview.view === 'heatmap',
+    })),
+    labels.length > 0 && h(Section, { title: 'Series by label' },
+      h('ul', { class: 'stack' }, labels.slice(0, MAX_LABELS).map((label) =>
+        h(LabelValues, { key: label, label, match, range }))),
+      labels.length > MAX_LABELS
+        && h('p', { class: 'muted small' }, `Further labels: ${labels.slice(MAX_LABELS).join(', ')}`)),
+    h(Section, { title: 'More queries' }, others.map((other) => h('div', null,
+      h('a', { href: explore(other) }, other.title), h('div', null, h(Query, { query: other.query }))))),
+    h(Use, { metric, queriedSince }));
+}
+
+/** @param {{name: string}} props */
+export function MetricDetails({ name }) {
+  const load = useLoad((signal) => loadMetric(name, signal), [name, params('match'), param('from'), param('to')]);
+  return h(Inspector, { title: name, param: 'm' }, loaded(load, describe));
+}

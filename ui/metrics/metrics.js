@@ -1,0 +1,118 @@
+/**
+ * The Metrics screen: a search of the tenant's metrics, with their series and their use.
+ *
+ * *Invariants:* the node searches, filters and sorts; a list that is cut says so.
+ * *Not here:* an opened metric (details.js).
+ */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { search, session, useLoad } from '../core/api.js';
+import { formatCount, formatNumber } from '../core/format.js';
+import { selector } from '../core/promql.js';
+import { hrefWith, param, params, setParams } from '../core/state.js';
+import { Empty, loaded, RowLink, Snippet, table, When } from '../parts/content.js';
+import { classes, MatcherField, Menu } from '../parts/controls.js';
+import { Footnote } from '../parts/figures.js';
+import { choice, seriesMatchers } from '../parts/params.js';
+import { RangePicker } from '../parts/range.js';
+import { ago, MetricDetails, statsParams } from './details.js';
+
+/** @typedef {import('./details.js').Metric} Metric */
+
+const MAX_ROWS = 100;
+const TYPES = ['', 'counter', 'gauge', 'histogram', 'summary'];
+const SORTS = ['series', 'alpha', 'newest_sample', 'rules', 'last_queried'];
+
+/** @param {string} text @param {string} type @param {string} sort @param {AbortSignal} signal */
+async function findMetrics(text, type, sort, signal) {
+  const [stats, matchers] = [statsParams(), seriesMatchers()];
+  // Without a threshold, this algorithm matches substrings only.
+  const terms = { 'search[]': text, fuzz_alg: 'jarowinkler', case_sensitive: 'false' };
+  const filters = { type, search_help: 'true', 'match[]': matchers.length > 0 && selector('', matchers) };
+  const order = { sort_by: sort, sort_dir: sort === 'alpha' ? 'asc' : 'dsc', limit: MAX_ROWS };
+  const { results, trailer } = await search('metric_names', { ...stats, ...terms, ...filters, ...order }, { signal });
+  const fuzzy = { ...terms, start: stats.start, end: stats.end, fuzz_threshold: 75, sort_by: 'score', limit: 5 };
+  const nearest = results.length === 0 && text ? (await search('metric_names', fuzzy, { signal })).results : [];
+  return {
+    metrics: /** @type {Metric[]} */ (results),
+    nearest: nearest.map(({ name }) => String(name)),
+    total: Number(trailer.total),
+    queriedSince: Date.parse(trailer.queried_since) / 1000,
+    isFiltered: Boolean(text || type || matchers.length > 0),
+  };
+}
+
+/** @param {{nearest: string[], isFiltered: boolean}} props */
+function NoMetrics({ nearest, isFiltered }) {
+  const widen = param('from') !== 'now-1y'
+    && h('p', null, h('a', { href: hrefWith({ from: 'now-1y', to: null }) }, 'Search the last year'));
+  if (isFiltered) {
+    return h(Empty, { title: 'No metric matches in this range' },
+      nearest.length > 0 && h('p', null, 'Nearest names: ', nearest.map((name, index) =>
+        [index > 0 && ', ', h('a', { href: hrefWith({ search: name, type: null, match: null }) }, name)])),
+      widen);
+  }
+  return h(Empty, { title: 'This tenant has no samples in this range' },
+    h('p', null, 'To send samples, add this to the configuration of Prometheus:'),
+    h(Snippet, { text: `remote_write:\n  - url: ${new URL('../api/v1/write', location.href)}`
+      + (param('t') ? `\n    headers: {X-Scope-OrgID: ${JSON.stringify(param('t'))}}` : '') }),
+    widen);
+}
+
+/** @param {Metric[]} rows @param {string} sort @param {string} opened */
+function metricTable(rows, sort, opened) {
+  const none = h('span', { class: 'muted' }, '–');
+  const describe = (/** @type {Metric} */ { name, help }) => [
+    h(RowLink, { href: hrefWith({ m: name }) }, name), help && h('p', { class: 'metric-help muted' }, help),
+  ];
+  /** @type {import('../parts/content.js').Column<Metric>[]} */
+  const columns = [
+    { title: 'Metric', sort: 'alpha', cell: describe },
+    { title: 'Type', wide: true, cell: ({ type, unit }) =>
+      h('div', { class: 'unbroken' }, type ?? none, unit && h('p', { class: 'muted' }, unit)) },
+    { title: 'Series', sort: 'series', numeric: true, cell: ({ series }) => formatNumber(series) },
+    { title: 'Newest sample', sort: 'newest_sample', numeric: true, wide: true,
+      cell: (row) => ago(row.newest_sample) ?? none },
+    { title: 'Rules', sort: 'rules', numeric: true, wide: true,
+      cell: ({ rules }) => (rules > 0 ? formatNumber(rules) : none) },
+    { title: 'Last queried', sort: 'last_queried', numeric: true, wide: true,
+      cell: (row) => ago(row.last_queried) ?? none },
+  ];
+  return table({
+    label: 'Metrics', rows, columns, sort, onSort: (next) => setParams({ sort: next }, { push: true }),
+    rowKey: ({ name }) => name, isSelected: ({ name }) => name === opened,
+  });
+}
+
+/** @param {Awaited<ReturnType<typeof findMetrics>>} found @param {string} sort @param {string} opened */
+function results({ metrics, total, queriedSince, nearest, isFiltered }, sort, opened) {
+  if (metrics.length === 0) return h(NoMetrics, { nearest, isFiltered });
+  const count = formatCount(total, 'metric');
+  return [
+    h('p', { class: 'metric-count muted', role: 'status' },
+      total > metrics.length ? `${metrics.length} of ${count}. Refine the search to see the others.` : count),
+    metricTable(metrics, sort, opened),
+    h(Footnote, null, 'Series are counted within the range. Queries count if they name the metric, and ',
+      `${session.value?.node} has answered them since `, h(When, { time: queriedSince }), '.'),
+  ];
+}
+
+export function Screen() {
+  const [text, type, sort, opened] = [param('search'), choice('type', TYPES), choice('sort', SORTS), param('m')];
+  const load = useLoad((signal) => findMetrics(text.trim(), type, sort, signal),
+    [text.trim(), type, sort, params('match'), param('from'), param('to')], { delayMs: 150 });
+  const typeName = (/** @type {string} */ name) => name || 'All types';
+  const items = TYPES.map((name) =>
+    ({ text: typeName(name), checked: name === type, run: () => setParams({ type: name }) }));
+  return h(Fragment, null,
+    h('div', { class: 'bar' },
+      h(MatcherField, {
+        label: 'Search metrics', placeholder: 'name, help, or a matcher such as job=api',
+        matchers: params('match'), search: text,
+        onChange: ({ matchers, search }) => setParams({ match: matchers, search }),
+      }),
+      h(Menu, { text: typeName(type), items }), h(RangePicker, null)),
+    h('div', { class: classes(opened && 'split') },
+      h('div', { class: 'stack' }, loaded(load, (found) => h('div', { class: 'card' }, results(found, sort, opened)))),
+      opened && h(MetricDetails, { name: opened, key: opened })));
+}

@@ -1,0 +1,79 @@
+/** The Metrics screen. */
+
+import assert from 'node:assert/strict';
+import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
+import { samples } from '../support/node.js';
+import { ODD_NAME, shop } from '../support/shop.js';
+
+const { node, pageTest } = suite(async (node) => {
+  const retired = { labels: { __name__: 'retired' }, samples: samples(3, () => 1, { end: Date.now() / 1000 - 7200 }) };
+  await node.write([...shop(), retired]);
+  await node.fetch('/api/v1/admin/flush', { method: 'POST' });
+  await node.setRules('shop', { name: 'shop', interval: '1h', rules: [{ alert: 'Down', expr: 'up == 0' }] });
+  await node.get('query?query=http_requests_total');
+  await node.write(Array.from({ length: 120 }, (_, index) =>
+    ({ labels: { __name__: `metric_${index}` }, samples: samples(1, () => 1) })), 'many');
+}, { config: { enable_admin_api: true } });
+
+/** @param {import('../support/browser.js').Page} page @param {string} count */
+async function namesOf(page, count) {
+  await page.getByText(count, { exact: true }).waitFor();
+  return (await tableRows(page, 'Metrics')).map(([cell]) => cell.split('\n')[0]);
+}
+
+pageTest('metrics are found by name, help, type and labels', async (page) => {
+  await page.goto('metrics');
+  const rows = await tableRows(page, 'Metrics');
+  assert.deepEqual(rows.map((row) => row[2]), ['12', '5', '4', '2', '1']);
+  assert.deepEqual(rows.map((row) => row[4]), ['–', '–', '–', '1', '–']);
+  assert.deepEqual(rows.map((row) => row[5].endsWith('ago')), [true, false, false, false, false]);
+  const field = page.getByLabel('Search metrics');
+  await field.fill('HTTP');
+  assert.deepEqual(await namesOf(page, '2 metrics'), ['http_requests_total', 'http_request_duration_seconds_bucket']);
+  await field.fill('last byte');
+  assert.deepEqual(await namesOf(page, '1 metric'), ['http_request_duration_seconds_bucket']);
+  await field.fill('job!=api');
+  await field.press('Enter');
+  assert.deepEqual(await namesOf(page, '3 metrics'), ['process_resident_memory_bytes', ODD_NAME, 'up']);
+  await page.goto('metrics?type=counter');
+  assert.deepEqual(await namesOf(page, '1 metric'), ['http_requests_total']);
+});
+
+pageTest('an empty or cut list says what to do', async (page) => {
+  await page.goto('metrics?search=http_reqeusts_total');
+  await page.getByRole('link', { name: 'http_requests_total' }).waitFor();
+  await page.getByLabel('Search metrics').fill('retired');
+  await page.getByRole('link', { name: 'Search the last year' }).click();
+  assert.deepEqual(await namesOf(page, '1 metric'), ['retired']);
+  await page.goto('metrics?t=many');
+  await page.getByText('100 of 120 metrics').waitFor();
+  await page.goto('metrics?match=job');
+  await page.getByRole('alert').getByText('“job” is not a matcher').waitFor();
+});
+
+pageTest('an opened metric shows its graph and labels, and a value narrows it', async (page) => {
+  await page.goto('metrics');
+  await page.getByRole('link', { name: 'http_requests_total' }).click();
+  const details = page.getByRole('region', { name: 'Details of http_requests_total' });
+  await details.getByRole('link', { name: '4 values' }).waitFor();
+  await details.getByRole('group', { name: 'Rate per second' }).waitFor();
+  await checkScreen(page, 'metrics');
+  await details.getByRole('link', { name: '/cart', exact: true }).click();
+  await details.getByText('counter · 3 series').waitFor();
+  const link = new URL(await details.getByRole('link', { name: 'Explore' }).getAttribute('href') ?? '', page.url());
+  assert.equal(link.searchParams.get('q'), 'sum(rate(http_requests_total{handler="/cart"}[5m]))');
+  await page.keyboard.press('Escape');
+  await details.waitFor({ state: 'detached' });
+});
+
+pageTest('foreign text stays text, and looking at a metric is not a use of it', async (page) => {
+  await page.goto(`metrics?m=${encodeURIComponent(ODD_NAME)}`);
+  const details = page.getByRole('region', { name: `Details of ${ODD_NAME}` });
+  await details.getByRole('paragraph').getByText(HOSTILE, { exact: true }).waitFor();
+  await details.getByRole('link', { name: HOSTILE }).click();
+  await page.getByText('1 metric', { exact: true }).waitFor();
+  await details.getByRole('group', { name: 'Values' }).waitFor();
+  assert.equal(await details.getByText('no result').count(), 0);
+  const found = await node.fetch('/api/v1/search/metric_names?include_stats=true&search[]=queue.');
+  assert.match(await found.text(), /"last_queried":null/);
+});
