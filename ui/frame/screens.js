@@ -64,7 +64,10 @@ export const SCREENS = [
   },
   {
     name: 'storage', title: 'Storage and cost', section: 'System', icon: 'storage',
-    files: RESERVED,
+    files: [
+      'storage/storage.js', 'storage/storage.css', 'storage/usage.js', 'storage/unused.js', 'storage/blocks.js',
+      'storage/deletes.js', 'storage/trend.js', 'core/relabel.js', 'parts/range.js', ...FIGURES,
+    ],
   },
   {
     name: 'queries', title: 'Queries', section: 'System', icon: 'stopwatch',

@@ -1,0 +1,57 @@
+/**
+ * Arithmetic on the days of `status/usage` and on blocks.
+ *
+ * *Invariants:* pure; days are UTC days, named by their midnight in Unix seconds; a mean covers whole days only.
+ * *Not here:* calls and text.
+ */
+
+/** @typedef {{day: string, bytes: number, samples: number}} Day */
+/** @typedef {{from: number, to: number, bytes: number, quarantined: boolean}} Span */
+
+export const DAY = 86_400;
+export const WEEK = 7 * DAY;
+
+/** @param {number} time */
+export function midnight(time) {
+  return Math.floor(time / DAY) * DAY;
+}
+
+/** @param {string} day such as `2026-12-26` */
+export function parseDay(day) {
+  return Date.parse(`${day}T00:00Z`) / 1000;
+}
+
+/**
+ * The mean bytes per day of the last seven whole days, or of as many as there are, and its change against the week
+ * before. The first day with data is not whole, and neither is today.
+ * @param {Day[]} days oldest first @param {number} now
+ * @returns {{bytes: number, days: number, change?: number} | undefined}
+ */
+export function dailyMean(days, now) {
+  if (days.length === 0) return undefined;
+  const [first, today] = [parseDay(days[0].day) + DAY, midnight(now)];
+  const sum = (/** @type {number} */ from, /** @type {number} */ to) =>
+    days.filter(({ day }) => parseDay(day) >= from && parseDay(day) < to)
+      .reduce((total, { bytes }) => total + bytes, 0);
+  const count = Math.min(WEEK, today - first) / DAY;
+  if (count <= 0) return undefined;
+  const recent = sum(today - count * DAY, today);
+  const before = first <= today - 2 * WEEK ? sum(today - 2 * WEEK, today - WEEK) : 0;
+  return { bytes: recent / count, days: count, ...(before > 0 && { change: recent / before - 1 }) };
+}
+
+/** Joins spans that overlap, as the blocks of several shards do. @param {Span[]} spans */
+export function joinOverlaps(spans) {
+  /** @type {(Span & {count: number})[]} */
+  const joined = [];
+  for (const { from, to, bytes, quarantined } of spans.toSorted((a, b) => a.from - b.from)) {
+    const last = joined.at(-1);
+    if (last && from < last.to) {
+      Object.assign(last, { to: Math.max(last.to, to), bytes: last.bytes + bytes, count: last.count + 1 });
+      last.quarantined ||= quarantined;
+    } else {
+      joined.push({ from, to, bytes, quarantined, count: 1 });
+    }
+  }
+  return joined;
+}

@@ -1,0 +1,100 @@
+/** The screen Storage and cost. */
+
+import assert from 'node:assert/strict';
+import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
+import { ODD_NAME, shop } from '../support/shop.js';
+
+const DAY = 86_400;
+/** The number of samples per series on each of the last four days. */
+const HISTORY = [30, 40, 50, 20];
+const RECENT = 10;
+const PER_SERIES = HISTORY.reduce((sum, count) => sum + count, RECENT);
+const start = Math.floor(Date.now() / 1000 / DAY) * DAY - HISTORY.length * DAY;
+
+const config = {
+  enable_admin_api: true,
+  ui: { cost_per_gib_month: 0.02 },
+  limits: {
+    out_of_order_time_window: '30d', retention: '400d', retention_rules: [{ match: '{env="dev"}', keep: '30d' }],
+  },
+};
+const { node, pageTest } = suite(async (node) => {
+  for (const [day, count] of HISTORY.entries()) {
+    await node.write(shop(count, { end: start + (day + 0.9) * DAY, interval: 1200 }));
+  }
+  await node.write(shop(RECENT));
+  await node.write(shop(2), 'trial');
+  await node.fetch('/api/v1/admin/flush', { method: 'POST' });
+  await node.setRules('shop', { name: 'shop', interval: '1h', rules: [{ alert: 'Down', expr: 'up == 0' }] });
+  await node.get('query?query=http_requests_total');
+}, { config });
+
+/** @param {string[][]} rows @param {number} column */
+const numbers = (rows, column) => rows.map((row) => Number(row[column].replaceAll(',', '')));
+
+pageTest('usage by metric, label and tenant adds up to what was written', async (page) => {
+  await page.goto('storage?sort=samples');
+  assert.deepEqual(numbers(await tableRows(page, 'Usage'), 3), [12, 5, 4, 2, 1].map((series) => series * PER_SERIES));
+  await page.getByText(`for ${(24 * PER_SERIES).toLocaleString('en')} samples`).waitFor();
+  await page.getByText('the bucket at $0.02 per GiB').waitFor();
+  await page.getByRole('columnheader', { name: /≈.Bytes/ }).waitFor();
+  await page.getByLabel('Compare with a week before').check();
+  await page.getByRole('cell', { name: 'new' }).first().waitFor();
+  await checkScreen(page, 'storage');
+
+  await page.getByRole('button', { name: 'By tenant' }).click();
+  await page.getByRole('link', { name: 'trial' }).waitFor();
+  assert.deepEqual(numbers(await tableRows(page, 'Usage'), 3), [24 * PER_SERIES, 24 * 2]);
+  await page.getByRole('button', { name: 'By label' }).click();
+  await page.getByRole('link', { name: HOSTILE }).click();
+  await page.getByRole('link', { name: ODD_NAME }).waitFor();
+  assert.deepEqual(numbers(await tableRows(page, 'Usage'), 3), [PER_SERIES]);
+});
+
+pageTest('a bar chooses its day', async (page) => {
+  await page.goto('storage');
+  await page.locator('.days a').nth(1).click();
+  await page.getByText(`for ${24 * HISTORY[1]} samples`).waitFor();
+  assert.equal(new URL(page.url()).searchParams.get('day'), new Date((start + DAY) * 1000).toISOString().slice(0, 10));
+});
+
+pageTest('unused metrics are those without a rule or a query, and a tick drops one', async (page) => {
+  await page.goto('storage?view=unused');
+  const names = (await tableRows(page, 'Unused metrics')).map(([name]) => name).sort();
+  assert.deepEqual(names, ['http_request_duration_seconds_bucket', 'process_resident_memory_bytes', ODD_NAME]);
+  await page.getByLabel(`Drop ${ODD_NAME}`).check();
+  await page.getByText(String.raw`regex: "queue\\.length\\+\"ü\""`).waitFor();
+  await checkScreen(page, 'unused');
+});
+
+pageTest('blocks are on a time axis, and name their files', async (page) => {
+  await page.goto('storage?view=blocks');
+  await page.getByRole('group', { name: 'Blocks on a time axis' }).getByRole('link').first().waitFor();
+  await page.getByRole('table', { name: 'Blocks' }).getByRole('link').first().click();
+  await page.getByRole('region', { name: 'Details of Block' }).getByText('.parquet').waitFor();
+  await checkScreen(page, 'blocks');
+});
+
+pageTest('a delete says what it removes, and waits for the name of the tenant', async (page) => {
+  const remaining = async () => (await node.get('series?match[]=up', 'trial')).length;
+  await page.goto('storage?view=retention&t=trial');
+  assert.deepEqual((await tableRows(page, 'Retention')).map(([series, kept]) => [series, kept]),
+    [['{env="dev"}', '30d'], ['All others', '400d']]);
+  await page.getByRole('button', { name: 'Delete series' }).click();
+  await page.getByLabel('Selector').fill('up{job="db"}');
+  await page.getByText('deletes the samples of 1 series of trial from the beginning').waitFor();
+  const confirm = page.getByRole('button', { name: 'Delete', exact: true });
+  assert(await confirm.isDisabled());
+  await page.getByLabel('Type trial to confirm').fill('trial');
+  await page.getByLabel('From').fill('yesterday');
+  await page.getByRole('alert').getByText('“yesterday” is not a time').waitFor();
+  assert(await confirm.isDisabled());
+  await page.getByLabel('From').fill('now-1d');
+  await page.getByText('deletes the samples of 1 series').waitFor();
+  await checkScreen(page, 'delete');
+  assert.equal(await remaining(), 2);
+  await confirm.click();
+  await page.getByRole('table', { name: 'Deletes' }).getByText('Hidden from queries').waitFor();
+  assert.equal(await remaining(), 1);
+  await checkScreen(page, 'retention');
+});
