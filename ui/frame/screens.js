@@ -71,7 +71,7 @@ export const SCREENS = [
   },
   {
     name: 'queries', title: 'Queries', section: 'System', icon: 'stopwatch',
-    files: RESERVED,
+    files: ['queries/queries.js', 'queries/queries.css', ...FIGURES],
   },
   {
     name: 'config', title: 'Configuration', section: 'System', icon: 'settings',
