@@ -75,6 +75,6 @@ export const SCREENS = [
   },
   {
     name: 'config', title: 'Configuration', section: 'System', icon: 'settings',
-    files: RESERVED,
+    files: ['config/config.js', 'config/config.css', 'config/tenants.js', ...FIGURES],
   },
 ];

@@ -1,0 +1,127 @@
+/**
+ * The Configuration screen: the settings of this node, the tenants, and the build.
+ *
+ * *Invariants:* settings that differ from their default stand first; nothing is changed from here.
+ * *Not here:* tenants (tenants.js); hiding secrets, which the node does.
+ */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { call, session, useLoad } from '../core/api.js';
+import { formatCount } from '../core/format.js';
+import { param, setParams } from '../core/state.js';
+import { isOperator, Restricted } from '../parts/actions.js';
+import { Empty, loaded, Notice, table, When } from '../parts/content.js';
+import { Checkbox, SearchField } from '../parts/controls.js';
+import { Card, Facts } from '../parts/figures.js';
+import { chosen, Views } from '../parts/params.js';
+import { TenantsView } from './tenants.js';
+
+/** @typedef {{key: string, value: string, default: string, origin: string | null, help: string}} Setting */
+/** @typedef {{startTime: string, lastConfigTime: string, reloadConfigSuccess: boolean}} Runtime */
+
+/** @type {import('../parts/params.js').Options} */
+const OPTIONS = [['settings', 'Settings'], ['tenants', 'Tenants'], ['build', 'Build']];
+
+/** Lets `query.max_samples` be found as its flag and its variable, too. @param {string} text */
+function normalise(text) {
+  return text.toLowerCase().replace(/^\s*(--|metrolith_)/, '').replace(/[._-]/g, ' ');
+}
+
+/** Help marks code with backticks and emphasis with asterisks. @param {string} help */
+function renderHelp(help) {
+  return help.replaceAll('**', '').split('`').map((part, index) => (index % 2 === 1 ? h('code', null, part) : part));
+}
+
+/** @param {string} title @param {string} remark @param {Setting[]} rows */
+function settingCard(title, remark, rows) {
+  const code = (/** @type {string} */ text) =>
+    (text ? h('code', null, text) : h('span', { class: 'muted' }, 'not set'));
+  const describe = (/** @type {Setting} */ { key, help }) =>
+    [h('code', null, h('b', null, key)), h('p', { class: 'muted' }, renderHelp(help))];
+  const value = (/** @type {Setting} */ setting) => {
+    const isChanged = setting.value !== setting.default;
+    const origin = setting.origin ? `from ${setting.origin}` : isChanged && 'derived by the node';
+    return [
+      code(setting.value),
+      isChanged && h('p', { class: 'muted small' }, 'default: ', code(setting.default)),
+      origin && h('p', { class: 'muted small' }, origin),
+    ];
+  };
+  return rows.length > 0 && h(Card, { title, remark: `${formatCount(rows.length, 'setting')} ${remark}` },
+    h('div', { class: 'settings' }, table({
+      label: title, rows, rowKey: ({ key }) => key,
+      columns: [{ title: 'Setting', cell: describe }, { title: 'Value', cell: value }],
+    })));
+}
+
+/** @returns {import('../core/api.js').Load<Runtime>} */
+function useRuntime() {
+  return useLoad((signal) => call('status/runtimeinfo', {}, { signal }), []);
+}
+
+function SettingsView() {
+  /** @type {import('../core/api.js').Load<{settings: Setting[]}>} */
+  const load = useLoad((signal) => call('status/settings', {}, { signal }), []);
+  const runtime = useRuntime();
+  const words = normalise(param('search')).split(' ').filter(Boolean);
+  return loaded(load, ({ settings }) => {
+    const found = settings.filter(({ key, value, help }) =>
+      words.every((word) => normalise(`${key} ${value} ${help}`).includes(word)));
+    // A value that somebody has set matters more than one that the node has derived.
+    const changed = found.filter((setting) => setting.value !== setting.default)
+      .sort((a, b) => Number(!a.origin) - Number(!b.origin));
+    const others = param('changed') ? [] : found.filter((setting) => setting.value === setting.default);
+    return h(Fragment, null,
+      runtime.data?.reloadConfigSuccess === false && h(Notice, { level: 'critical' },
+        'The last reload failed, so the files differ from the settings below. The node’s log says why.'),
+      settingCard('Changed', `in effect on ${session.value?.node}; other nodes may differ`, changed),
+      settingCard('Unchanged', 'at the default', others),
+      changed.length + others.length === 0 && h('div', { class: 'card' }, h(Empty, { title: 'No setting matches' })));
+  });
+}
+
+function BuildView() {
+  /** @type {import('../core/api.js').Load<[Record<string, string>, Record<string, Record<string, boolean>>]>} */
+  const load = useLoad((signal) =>
+    Promise.all([call('status/buildinfo', {}, { signal }), call('features', {}, { signal })]), []);
+  const runtime = useRuntime();
+  const when = (/** @type {string} */ time) => h(When, { time: Date.parse(time) / 1000 });
+  const chips = (/** @type {Record<string, boolean>} */ features, /** @type {boolean} */ enabled) => {
+    const names = Object.keys(features).filter((name) => features[name] === enabled);
+    return names.length > 0 && h('span', { class: 'labels' }, names.map((name) => h('span', { class: 'chip' }, name)));
+  };
+  const card = (/** @type {string} */ title, /** @type {[string, import('preact').ComponentChildren][]} */ facts) =>
+    h(Card, { title }, h('div', { class: 'build' }, h(Facts, { facts })));
+  return loaded(runtime, ({ startTime, lastConfigTime }) => loaded(load, ([build, features]) => [
+    card(`Metrolith ${build.applicationVersion}`, [
+      ['Node', session.value?.node],
+      ['Revision', h('code', null, build.revision)],
+      ['Prometheus API', build.version],
+      ['Started', when(startTime)],
+      ['Files loaded', when(lastConfigTime)],
+      ['Admin API', session.value?.adminApi ? 'on' : 'off'],
+      ['API reference', h('a', { href: '../api/v1/openapi.yaml' }, 'openapi.yaml')],
+    ]),
+    card('Features', [
+      ['API', chips(features.api, true)],
+      ['PromQL', chips(features.promql, true)],
+      ['PromQL, off', chips(features.promql, false)],
+      ['Functions, off', chips(features.promql_functions, false)],
+    ]),
+  ]));
+}
+
+export function Screen() {
+  const view = chosen('view', OPTIONS);
+  const hasSettings = view === 'settings' && session.value?.allTenants;
+  const search = (hasSettings || (view === 'tenants' && isOperator())) && h(SearchField, {
+    label: `Search ${view}`, value: param('search'), onInput: (text) => setParams({ search: text, offset: null }),
+  });
+  return h(Fragment, null,
+    h('div', { class: 'bar' }, h(Views, { screen: 'config', options: OPTIONS }), search, hasSettings && h(Checkbox, {
+      label: 'Only changed', checked: Boolean(param('changed')), onChange: (changed) => setParams({ changed }),
+    })),
+    view === 'settings' && (hasSettings ? h(SettingsView, null) : h(Restricted, { subject: 'the settings' })),
+    view === 'tenants' && h(TenantsView, null),
+    view === 'build' && h(BuildView, null));
+}

@@ -1,0 +1,127 @@
+/**
+ * Tenants with their limits beside their use.
+ *
+ * *Invariants:* an operator sees all tenants, paged by the node; any other user sees the current one.
+ * *Not here:* changing limits, which the configuration file does.
+ */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { call, useLoad } from '../core/api.js';
+import { formatValue } from '../core/format.js';
+import { href, hrefWith, param, setParams } from '../core/state.js';
+import { parseDuration } from '../core/time.js';
+import { adminRequirement, isAdmin, isOperator } from '../parts/actions.js';
+import { Empty, loaded, Notice, RowLink, Sign, Snippet, table } from '../parts/content.js';
+import { Button, classes } from '../parts/controls.js';
+import { Facts, Footnote, Inspector, NEAR_LIMIT, Section, Utilisation } from '../parts/figures.js';
+import { choice, offset, PAGE_SIZE, Pages } from '../parts/params.js';
+
+/**
+ * @typedef {{name: string, used: number | null, limit: number | null}} LimitUse
+ * @typedef {{tenant: string, utilisation: number, usage: LimitUse[], limits: Record<string, string>,
+ *   overridden: string[]}} Tenant
+ */
+
+const SERIES_LIMIT = 'max_global_series_per_user';
+/** @type {Record<string, string>} */
+const MEASURES = {
+  [SERIES_LIMIT]: 'Active series',
+  ingestion_rate: 'Samples per second',
+  request_rate: 'Writes per second',
+  ruler_max_rule_groups_per_tenant: 'Rule groups',
+  ruler_max_rules_per_rule_group: 'Rules in a group',
+};
+
+/** @param {LimitUse | undefined} use */
+function utilisation(use) {
+  const { used = null, limit = null } = use ?? {};
+  if (limit !== null) return h(Utilisation, { used, limit });
+  return h('span', null, used !== null && `${formatValue(used)}, `, h('span', { class: 'muted' }, 'no limit'));
+}
+
+/** The limit that the tenant is closest to. @param {Tenant} tenant */
+function tightestLimit({ usage }) {
+  const share = (/** @type {LimitUse} */ { used, limit }) => (limit ? (used ?? 0) / limit : 0);
+  return usage.reduce((tightest, use) => (share(use) > share(tightest) ? use : tightest));
+}
+
+/** The tenant's overrides, or an example, as YAML. @param {Tenant} tenant */
+function overrides(tenant) {
+  const names = new Set([...tenant.overridden, tightestLimit(tenant).name]);
+  const value = (/** @type {string} */ text) => (/^(\w+|\[\{.*\}\])$/.test(text) ? text : JSON.stringify(text));
+  const lines = [...names].map((name) => `    ${name}: ${value(tenant.limits[name])}`);
+  return ['overrides:', `  ${JSON.stringify(tenant.tenant)}:`, ...lines].join('\n');
+}
+
+/** @param {Tenant} tenant */
+function allLimits({ limits, overridden }) {
+  return h('dl', { class: 'limits mono' }, Object.entries(limits).map(([name, value]) => h('div', null,
+    h('dt', null, name, overridden.includes(name) && h('b', null, ' (overridden)')), h('dd', null, value || '–'))));
+}
+
+/** @param {{name: string}} props */
+function TenantDetails({ name }) {
+  /** @type {import('../core/api.js').Load<Tenant>} */
+  const load = useLoad((signal) => call('status/tenant', {}, { signal, tenant: name }), [name], { live: 'poll' });
+  return h(Inspector, { title: name, param: 'tenant' }, loaded(load, (tenant) => [
+    h('div', { class: 'bar' },
+      h(Button, { icon: 'storage', href: href('storage', { t: name }) }, 'Usage'),
+      h(Button, { icon: 'metrics', href: href('metrics', { t: name }) }, 'Metrics')),
+    h(Section, { title: 'Use of limits' }, h(Facts, {
+      facts: tenant.usage.map(/** @returns {[string, import('preact').ComponentChildren]} */ (use) =>
+        [MEASURES[use.name] ?? use.name, utilisation(use)]),
+    })),
+    h(Section, { title: 'Change a limit' },
+      h('p', { class: 'muted' },
+        'Edit this in the configuration file of every node, then send each a POST to /-/reload.'),
+      h(Snippet, { text: overrides(tenant) })),
+    h(Section, { title: 'All limits' }, allLimits(tenant)),
+  ]));
+}
+
+/** @param {Tenant[]} rows @param {string} sort */
+function tenantTable(rows, sort) {
+  const measure = (/** @type {Tenant} */ { usage }, /** @type {string} */ name) =>
+    utilisation(usage.find((use) => use.name === name));
+  const highest = (/** @type {Tenant} */ tenant) => {
+    const text = formatValue(tenant.utilisation, 'ratio');
+    return [
+      tenant.utilisation >= NEAR_LIMIT ? h(Sign, { level: 'warning' }, text) : text,
+      tenant.utilisation > 0 && h('p', { class: 'muted small' }, MEASURES[tightestLimit(tenant).name]),
+    ];
+  };
+  return table({
+    label: 'Tenants', rows, rowKey: ({ tenant }) => tenant, isSelected: ({ tenant }) => tenant === param('tenant'),
+    sort, ascending: sort === 'name', onSort: (next) => setParams({ sort: next, offset: null }, { push: true }),
+    columns: [
+      { title: 'Tenant', sort: 'name', cell: ({ tenant }) => h(RowLink, { href: hrefWith({ tenant }) }, tenant) },
+      { title: MEASURES[SERIES_LIMIT], sort: 'series', wide: true, cell: (tenant) => measure(tenant, SERIES_LIMIT) },
+      { title: MEASURES.ingestion_rate, wide: true, cell: (tenant) => measure(tenant, 'ingestion_rate') },
+      { title: 'Retention', numeric: true, wide: true, cell: ({ limits }) =>
+        (parseDuration(limits.retention) === 0 ? 'for ever' : limits.retention)
+        + (limits.retention_rules && ', with rules') },
+      { title: 'Highest use of a limit', sort: 'utilisation', numeric: true, cell: highest },
+    ],
+  });
+}
+
+export function TenantsView() {
+  const [search, opened] = [param('search').trim(), param('tenant')];
+  const sort = choice('sort', ['utilisation', 'series', 'name']);
+  /** @type {import('../core/api.js').Load<{total: number, complete: boolean, tenants: Tenant[]}>} */
+  const load = useLoad(async (signal) => {
+    if (isOperator()) return call('admin/tenants', { search, sort, offset: offset(), limit: PAGE_SIZE }, { signal });
+    const own = await call('status/tenant', {}, { signal });
+    return { total: 1, complete: own.complete, tenants: [own] };
+  }, [search, sort, offset()], { live: 'poll', delayMs: 150 });
+  return h('div', { class: classes(opened && 'split') },
+    h('div', { class: 'stack' }, loaded(load, ({ total, complete, tenants }) => h(Fragment, null,
+      !complete
+        && h(Notice, { level: 'warning' }, 'The leader of a shard has not reported, so the use may be too low.'),
+      h('div', { class: 'card' },
+        total === 0 ? h(Empty, { title: search ? 'No tenant has this name' : 'No tenant has written samples yet' })
+          : [tenantTable(tenants, sort), h(Pages, { total })],
+        h(Footnote, null, 'The use is that of the whole cluster; the limits are those of this node. ',
+          !isAdmin() && adminRequirement('Listing all tenants')))))),
+    opened && h(TenantDetails, { name: opened, key: opened }));
+}
