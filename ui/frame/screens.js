@@ -33,7 +33,8 @@ export const SCREENS = [
     name: 'metrics', title: 'Metrics', section: 'Ask', icon: 'metrics', key: 'm',
     files: [
       'metrics/metrics.js', 'metrics/metrics.css', 'metrics/details.js', 'metrics/suggest.js', 'core/relabel.js',
-      'parts/range.js', 'graph/graph.js', 'graph/data.js', 'graph/draw.js', 'graph/matrix.js', ...FIGURES,
+      'core/meaning.js', 'parts/range.js', 'graph/graph.js', 'graph/data.js', 'graph/draw.js', 'graph/matrix.js',
+      ...FIGURES,
     ],
   },
   {

@@ -8,6 +8,7 @@
 import { Fragment, h } from '../vendor/libs.js';
 import { call, search, session, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
+import { boundsUnit, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import { dropRule } from '../core/relabel.js';
 import { currentRange, href, hrefWith, param, params } from '../core/state.js';
@@ -84,6 +85,17 @@ async function loadMetric(name, signal) {
   };
 }
 
+/** @param {{metric: Metric, suggestion: import('./suggest.js').Suggestion, range: Range}} props */
+function Preview({ metric, suggestion: { title, query, view }, range }) {
+  const asHeatmap = view === 'heatmap';
+  const load = useLoad(async (signal) => {
+    const tree = await call('parse_query', { query }, { signal, method: 'POST' });
+    return (asHeatmap ? boundsUnit : unitOf)(tree, new Map([[metric.name, metric.unit ?? '']]));
+  }, [query]);
+  return h(Section, { title },
+    loaded(load, (unit) => h(QueryGraph, { label: title, query, range, unit, asHeatmap, height: 150 })));
+}
+
 /** @param {{metric: Metric, queriedSince: number}} props */
 function Use({ metric, queriedSince }) {
   const { name, rules, rule_names: names, last_queried: lastQueried } = metric;
@@ -120,9 +132,7 @@ function describe({ metric, queriedSince, labels, match, narrowing, range }) {
       h(Button, { kind: 'primary', icon: 'explore', href: explore(preview) }, 'Explore'),
       h(Button, { icon: 'storage', href: usageLink({}) }, 'Usage'),
       isAdmin() && h(Button, { href: href('storage', { view: 'retention', delete: match }) }, 'Delete…')),
-    h(Section, { title: preview.title }, h(QueryGraph, {
-      label: preview.title, query: preview.query, range, height: 150, asHeatmap: preview.view === 'heatmap',
-    })),
+    h(Preview, { metric, suggestion: preview, range }),
     labels.length > 0 && h(Section, { title: 'Series by label' },
       h('ul', { class: 'stack' }, labels.slice(0, MAX_LABELS).map((label) =>
         h(LabelValues, { key: label, label, match, range }))),

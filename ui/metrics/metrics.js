@@ -9,7 +9,7 @@ import { Fragment, h } from '../vendor/libs.js';
 import { search, session, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { selector } from '../core/promql.js';
-import { hrefWith, param, params, setParams } from '../core/state.js';
+import { DEFAULT_FROM, hrefWith, param, params, setParams } from '../core/state.js';
 import { Empty, loaded, RowLink, Snippet, table, When } from '../parts/content.js';
 import { classes, MatcherField, Menu } from '../parts/controls.js';
 import { Footnote } from '../parts/figures.js';
@@ -111,7 +111,7 @@ export function Screen() {
         matchers: params('match'), search: text,
         onChange: ({ matchers, search }) => setParams({ match: matchers, search }),
       }),
-      h(Menu, { text: typeName(type), items }), h(RangePicker, null)),
+      h(Menu, { text: typeName(type), items }), h(RangePicker, { defaultFrom: DEFAULT_FROM })),
     h('div', { class: classes(opened && 'split') },
       h('div', { class: 'stack' }, loaded(load, (found) => h('div', { class: 'card' }, results(found, sort, opened)))),
       opened && h(MetricDetails, { name: opened, key: opened })));

@@ -5,7 +5,7 @@
  * *Not here:* tables (content.js), graphs (graph/). The styles are in figures.css.
  */
 
-import { h, useEffect, useRef } from '../vendor/libs.js';
+import { h, useLayoutEffect, useRef } from '../vendor/libs.js';
 import { formatValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { setParams } from '../core/state.js';
@@ -47,7 +47,7 @@ export function Figures({ figures }) {
 
 /** Names with their values; a fact without a value is left out. @param {{facts: [string, Children][]}} props */
 export function Facts({ facts }) {
-  return h('dl', { class: 'facts' }, facts.filter(([, value]) => value).map(([name, value]) =>
+  return h('dl', { class: 'fact-list' }, facts.filter(([, value]) => value).map(([name, value]) =>
     [h('dt', { class: 'muted' }, name), h('dd', null, value)]));
 }
 
@@ -73,17 +73,24 @@ export function Section({ title, children }) {
 }
 
 /**
- * The opened row of a list. It belongs into a `split`, and closing it removes the parameter `param` from the URL.
+ * The opened row of a list, for a `split`. It takes the focus; closing it gives the focus back, and removes the
+ * parameter `param` from the URL.
  * @param {{title: string, param: string, children?: Children}} props
  */
 export function Inspector({ title, param, children }) {
-  const panel = useRef(/** @type {HTMLElement | null} */ (null));
-  const close = () => setParams({ [param]: null }, { push: true });
-  useKeys([{ key: 'Escape', help: 'Close the details', run: close }]);
-  // On a small screen the panel stands above the list, perhaps out of sight.
-  useEffect(() => panel.current?.querySelector('h2')?.scrollIntoView({ block: 'nearest' }), [title]);
-  return h('section', { ref: panel, class: 'card padded stack inspector', 'aria-label': `Details of ${title}` },
+  const heading = useRef(/** @type {HTMLHeadingElement | null} */ (null));
+  const close = () => {
+    /** @type {HTMLElement | null} */ (document.querySelector('main .selected [data-row]'))?.focus();
+    setParams({ [param]: null }, { push: true });
+  };
+  useKeys([{ key: 'Escape', help: 'Close the panel', run: close }]);
+  // This also scrolls to the panel, which a small screen shows above the list.
+  useLayoutEffect(() => {
+    if (!(document.activeElement instanceof HTMLInputElement)) heading.current?.focus();
+  }, [title]);
+  return h('section', { class: 'card padded stack inspector', 'aria-label': `Details of ${title}` },
     h('header', null,
-      h('h2', { class: 'grow' }, title), h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: close })),
+      h('h2', { ref: heading, class: 'grow', tabIndex: -1 }, title),
+      h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: close })),
     children);
 }

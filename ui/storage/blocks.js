@@ -72,7 +72,7 @@ function Timeline({ blocks }) {
 
 /** @param {{block: Block | undefined}} props */
 function BlockDetails({ block }) {
-  return h(Inspector, { title: 'Block', param: 'block' }, !block
+  return h(Inspector, { title: 'Block', param: 'block', key: param('block') }, !block
     ? h('p', null, 'The table has no such block. Compaction may have replaced it.')
     : [
       block.quarantined

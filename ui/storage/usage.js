@@ -147,7 +147,7 @@ function usageTable({ usage: { rows, sum, estimated }, before, view }) {
     { title: { metric: 'Metric', tenant: 'Tenant' }[by] ?? label, cell: (row) =>
       h(RowLink, { href: rowLink(view, row) }, row.name || h('i', null, 'not set')) },
     { title: `Share of ${sort}`, wide: true, cell: (row) =>
-      h('div', { class: 'share' }, h(Meter, { share: share(row) }), formatValue(share(row), 'ratio')) },
+      h('div', { class: 'usage-share' }, h(Meter, { share: share(row) }), formatValue(share(row), 'ratio')) },
     { title: by === 'tenant' ? 'Series in heads' : 'Series', ...figure('series'),
       cell: (row) => formatNumber(series(row)) },
     { title: approximately('Samples', estimated.samples), ...figure('samples'),

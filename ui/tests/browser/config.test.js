@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
 import { eventually } from '../support/node.js';
-import { shop } from '../support/shop.js';
+import { shop } from '../support/metrics.js';
 
 const config = {
   enable_admin_api: true,

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
 import { samples } from '../support/node.js';
-import { ODD_NAME, shop } from '../support/shop.js';
+import { ODD_NAME, shop } from '../support/metrics.js';
 
 const { node, pageTest } = suite(async (node) => {
   const retired = { labels: { __name__: 'retired' }, samples: samples(3, () => 1, { end: Date.now() / 1000 - 7200 }) };
@@ -64,6 +64,7 @@ pageTest('an opened metric shows its graph and labels, and a value narrows it', 
   assert.equal(link.searchParams.get('q'), 'sum(rate(http_requests_total{handler="/cart"}[5m]))');
   await page.keyboard.press('Escape');
   await details.waitFor({ state: 'detached' });
+  assert.equal(await page.locator(':focus').innerText(), 'http_requests_total');
 });
 
 pageTest('foreign text stays text, and looking at a metric is not a use of it', async (page) => {

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
-import { shop } from '../support/shop.js';
+import { shop } from '../support/metrics.js';
 
 const HOSTILE_QUERY = `up{job=${JSON.stringify(HOSTILE)}}`;
 const FAILING_QUERY = 'up + on () http_requests_total';

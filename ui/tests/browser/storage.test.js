@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
-import { ODD_NAME, shop } from '../support/shop.js';
+import { ODD_NAME, shop } from '../support/metrics.js';
 
 const DAY = 86_400;
 /** The number of samples per series on each of the last four days. */
