@@ -82,6 +82,11 @@ export function secondsOf(time) {
   return Date.parse(time) / 1000;
 }
 
+/** The time at which an alert fired, or became pending if it has not. @param {Alert} alert */
+export function sinceOf({ activeAt, firedAt }) {
+  return secondsOf(firedAt ?? activeAt);
+}
+
 /** The tokens outside all brackets; a pair of brackets is represented by its first. @param {string} query */
 function outerTokens(query) {
   let depth = 0;

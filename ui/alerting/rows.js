@@ -13,7 +13,7 @@ import { hrefWith, now, param } from '../core/state.js';
 import { Age, Failure, formatAge, LabelChips, RowLink, Sign, When } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
 import { lastDay, Strip, useUnit } from './history.js';
-import { findThreshold, hostOf, secondsOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
+import { findThreshold, hostOf, secondsOf, sinceOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
 import { offsetOf, UrlPager } from './parts.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
@@ -86,9 +86,10 @@ function Value({ alert: { value }, unit }) {
 }
 
 /** @param {Alert} alert */
-function Since({ activeAt, resolvedAt, keepFiringSince }) {
+function Since(alert) {
+  const { resolvedAt, keepFiringSince } = alert;
   const when = (/** @type {string} */ time) => h(When, { time: secondsOf(time) });
-  return h(Fragment, null, 'since ', when(activeAt), resolvedAt && [', ended at ', when(resolvedAt)],
+  return h(Fragment, null, 'since ', h(When, { time: sinceOf(alert) }), resolvedAt && [', ended at ', when(resolvedAt)],
     keepFiringSince && [', without a result since ', when(keepFiringSince)]);
 }
 
@@ -128,7 +129,9 @@ function GroupBody({ group, filter, cells, ...lead }) {
   const opened = isOpened(rule.id, state);
   return h('tbody', { class: classes(opened && 'opened') },
     h('tr', { class: classes(opened && !param('alert') && 'selected') },
-      h(Lead, { ...lead, name: rule.name, link: openLink(rule.id, state) }), cells),
+      h(Lead, { ...lead, name: rule.name, link: openLink(rule.id, state) }), cells,
+      // On a phone the values of the opened row's alerts have a column of their own.
+      opened && h('td', { class: 'narrow' })),
     opened && h(InstanceRows, { group, filter }));
 }
 
@@ -138,11 +141,11 @@ function GroupBody({ group, filter, cells, ...lead }) {
  */
 export function ActiveGroup({ group, filter, periods }) {
   const { rule, state, severity, annotations } = group;
-  const [count, time] = [formatNumber(group.alerts[state]), secondsOf(group.activeAt)];
   const isFiring = state === 'firing';
-  const from = isFiring ? time + (rule.duration ?? 0) : time;
+  const count = formatNumber(group.alerts[state]);
+  const time = secondsOf(group.activeAt) + (isFiring ? rule.duration ?? 0 : 0);
   // The history is loaded rarely, so the present period is added to it.
-  const all = [...periods, { from, to: Infinity, isFiring }];
+  const all = [...periods, { from: time, to: Infinity, isFiring }];
   const isUnknown = rule.health === 'err';
   const cells = [
     h('td', { class: 'wide num' }, count),
@@ -167,8 +170,7 @@ async function loadEnding(rule, filter, signal) {
   const { alerts, total } =
     await call('alerting/instances',
       { ...filter, rule: rule.id, state: 'inactive', limit: INSTANCES_PER_PAGE }, { signal });
-  const last = alerts
-    .map(({ activeAt, resolvedAt }) => ({ from: secondsOf(activeAt), to: secondsOf(resolvedAt ?? '') }))
+  const last = alerts.map((alert) => ({ from: sinceOf(alert), to: secondsOf(alert.resolvedAt ?? '') }))
     .sort((a, b) => a.to - b.to).at(-1);
   // Without a threshold, no data and no problem are the same empty result.
   if (!findThreshold(rule.query) || total === 0) return { last };
@@ -204,7 +206,7 @@ export function EndedGroup({ group, filter }) {
 export function SingleAlert({ alert }) {
   const { alertname, ...labels } = alert.labels;
   const opened = param('alert') === alert.fingerprint;
-  const age = h(Age, { time: secondsOf(alert.activeAt) });
+  const age = h(Age, { time: sinceOf(alert) });
   return h('tbody', { class: classes(opened && 'opened') }, h('tr', { class: classes(opened && 'selected') },
     h(Lead, {
       sign: h(Sign, { level: alert.state === 'pending' ? 'pending' : alert.severity }),
@@ -212,7 +214,7 @@ export function SingleAlert({ alert }) {
       link: openLink('', 'firing', { alert: alert.fingerprint }), facts: [h(Value, { alert }), ' · ', age],
     }),
     h('td', { class: 'wide num' }, h(Value, { alert })), h('td', { class: 'wide' }, h(LabelChips, { labels })),
-    h('td', { class: 'wide num' }, age), h('td', { class: 'wide muted' }, h(Since, alert))));
+    h('td', { class: 'wide num' }, age), h('td', { class: 'wide muted since' }, h(When, { time: sinceOf(alert) }))));
 }
 
 /** A rule whose alerts are unknown. @param {{rule: Rule}} props */

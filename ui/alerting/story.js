@@ -15,7 +15,7 @@ import { formatMoment } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
 import { Button, CopyButton } from '../parts/controls.js';
 import { Calendar, rangeAround, RuleGraph } from './history.js';
-import { hostOf, mergeChanges, secondsOf, summaryOf, webLink } from './model.js';
+import { hostOf, mergeChanges, secondsOf, sinceOf, summaryOf, webLink } from './model.js';
 import { ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
 
 /** @typedef {import('./model.js').Change} Change */
@@ -73,8 +73,7 @@ function Status({ rule, alerts }) {
   if (first.resolvedAt) {
     return h('span', { class: 'muted' }, 'Ended at ', h(When, { time: secondsOf(first.resolvedAt) }));
   }
-  const time =
-    Math.min(...alerts.filter(({ state }) => state === first.state).map(({ activeAt }) => secondsOf(activeAt)));
+  const time = Math.min(...alerts.filter(({ state }) => state === first.state).map(sinceOf));
   const severity = first.severity[0].toUpperCase() + first.severity.slice(1);
   return h(Sign, { level: first.state === 'pending' ? 'pending' : first.severity },
     h('span', null, `${severity}, ${first.state} for `, h(Age, { time })));

@@ -6,7 +6,7 @@ import {
   findDefinition, formatPairs, fromFields, parsePairs, replaceRule, toFields,
 } from '../../alerting/definition.js';
 import {
-  findThreshold, historyQuery, mergeChanges, mergePeriods, valueQueryOf, webLink,
+  findThreshold, historyQuery, mergeChanges, mergePeriods, sinceOf, valueQueryOf, webLink,
 } from '../../alerting/model.js';
 
 /** @param {Partial<import('../../alerting/model.js').Rule>} fields */
@@ -57,6 +57,11 @@ test('changes that the log has dropped are added from the alerts, and none count
     /** @type {any[]} */ (['a', 'b'].map((fingerprint) => ({ fingerprint, labels: {}, activeAt, firedAt })));
   const changes = mergeChanges([{ time: firedAt, state: 'firing', fingerprint: 'a', labels: {} }], alerts);
   assert.deepEqual(changes.map(({ state, alerts: changed }) => [state, changed.size]), [['pending', 2], ['firing', 2]]);
+});
+
+test('the time of a firing alert does not include the time for which it was pending', () => {
+  const pending = /** @type {any} */ ({ activeAt: '1970-01-01T00:01:00.000Z', firedAt: null });
+  assert.deepEqual([pending, { ...pending, firedAt: '1970-01-01T00:06:00.000Z' }].map(sinceOf), [60, 360]);
 });
 
 test('periods join only if they touch and have one state', () => {
