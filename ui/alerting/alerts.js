@@ -9,13 +9,15 @@
 import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
-import { formatLabels, parseMatchers, selector } from '../core/promql.js';
+import { formatLabels, selector } from '../core/promql.js';
 import { href, param, params, setParams } from '../core/state.js';
+import { useAction } from '../parts/actions.js';
 import { Age, Empty, Failure, loaded } from '../parts/content.js';
 import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/controls.js';
+import { matchers as readMatchers, offset, Pages } from '../parts/params.js';
 import { useLastDay } from './history.js';
 import { secondsOf, summaryOf } from './model.js';
-import { CountButton, offsetOf, UrlPager, useAction } from './parts.js';
+import { CountButton } from './parts.js';
 import { ActiveGroup, EndedGroup, FailingRule, firesIn, FullRow, SingleAlert } from './rows.js';
 import { StoryPanel } from './story.js';
 
@@ -54,20 +56,21 @@ function toggleSection(section) {
   setParams({ show: toggled(shownSections(), section).join(',') });
 }
 
-/** The filter of the URL, as matchers and as parameters for the node. */
+/** The filter of the URL as matchers and as parameters for the node, or the reason why it cannot be read. */
 function readFilter() {
-  const unreadable = params('match').find((text) => !parseMatchers(text));
-  const matchers = params('match').flatMap((text) => parseMatchers(text) ?? []);
-  const filter = {
-    'match[]': matchers.length > 0 && selector('', matchers), search: param('search'), severity: params('severity'),
-  };
-  return { matchers, filter, unreadable };
+  try {
+    const matchers = readMatchers();
+    const match = matchers.length > 0 && selector('', matchers);
+    return { matchers, filter: { 'match[]': match, search: param('search'), severity: params('severity') } };
+  } catch (error) {
+    return { matchers: [], filter: {}, unreadable: /** @type {Error} */ (error).message };
+  }
 }
 
 /** The parts of the URL that select the rows. @param {Params} filter */
 function readView(filter) {
   const page = (/** @type {'firing' | 'pending' | 'ended'} */ name) =>
-    ({ offset: offsetOf(name), limit: PAGE_SIZES[name] });
+    ({ offset: offset(name), limit: PAGE_SIZES[name] });
   const ended = shownSections().includes('ended') && page('ended');
   const flat = param('by') === 'none'
     && { state: shownSections().includes('pending') ? ['firing', 'pending'] : 'firing' };
@@ -93,8 +96,8 @@ async function saveCsv() {
   const { filter, flat } = readView(readFilter().filter);
   /** @type {import('./model.js').Alert[]} */
   const alerts = [];
-  for (let [offset, total] = [0, 1]; offset < total; offset += PAGE_SIZES.csv) {
-    const page = await call('alerting/instances', { ...filter, ...flat, offset, limit: PAGE_SIZES.csv });
+  for (let [start, total] = [0, 1]; start < total; start += PAGE_SIZES.csv) {
+    const page = await call('alerting/instances', { ...filter, ...flat, offset: start, limit: PAGE_SIZES.csv });
     alerts.push(...page.alerts);
     total = page.total;
   }
@@ -212,7 +215,7 @@ function Section({ name, total, title, note, children }) {
     type: 'button', class: 'fold', 'aria-expanded': isOpen, onClick: () => toggleSection(name),
   },
     h(Icon, { name: isOpen ? 'down' : 'right' }), h('b', null, title), ' ', h('span', { class: 'cut' }, note));
-  const pager = h(UrlPager, { name, total, size: PAGE_SIZES[name], label: `${name} alerts` });
+  const pager = h(Pages, { name, total, size: PAGE_SIZES[name], label: `${name} alerts` });
   return h(Fragment, null, title && h('tbody', null, h(FullRow, null, fold)),
     isOpen && [children, h('tbody', null, h(FullRow, null, pager))]);
 }
@@ -256,7 +259,7 @@ export function Screen() {
   const { matchers, filter, unreadable } = readFilter();
   const view = readView(filter);
   const load = useLoad((signal) => {
-    if (unreadable) throw new Error(`“${unreadable}” is not a matcher. Write one such as job="api".`);
+    if (unreadable) throw new Error(unreadable);
     return loadList(view, signal);
   }, [view, unreadable], { live: 'alerts', delayMs: 100 });
   const { list, waiting, handlers } = useSteadyList(unreadable ? undefined : load.data);

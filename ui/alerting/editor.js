@@ -13,11 +13,11 @@ import { href, hrefWith, navigate, param } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
 import { QueryField } from '../editor/field.js';
 import { QueryGraph } from '../graph/graph.js';
+import { Confirm, useAction } from '../parts/actions.js';
 import { Failure, loaded } from '../parts/content.js';
-import { Button, Dialog, Form, Segments, TextField } from '../parts/controls.js';
+import { Button, Form, Segments, TextField } from '../parts/controls.js';
 import { durationError, findDefinition, fromFields, replaceRule, toFields } from './definition.js';
 import { rangeAround } from './history.js';
-import { useAction } from './parts.js';
 import { Trial } from './trial.js';
 
 /** @typedef {import('./definition.js').Definition} Definition */
@@ -199,16 +199,12 @@ export function Editor({ id }) {
 
 /** @param {{rule: import('./model.js').Rule, onClose: () => void, onDeleted: () => void}} props */
 export function DeleteDialog({ rule, onClose, onDeleted }) {
-  const { error, run } = useAction();
-  const remove = () => run(async () => {
+  const run = async () => {
     const { file, group, definition } = await readStored(rule);
     await writeGroup(file, replaceRule(group, definition, undefined));
     onDeleted();
-  });
-  return h(Dialog, { title: `Delete ${rule.name}`, onClose },
-    h('p', null, rule.type === 'alerting' ? 'Its alerts end at once.' : 'Its series get no new samples.',
-      ' Stored samples stay.'),
-    error && h(Failure, { error }),
-    h('div', { class: 'bar' },
-      h(Button, { kind: 'danger', onClick: remove }, 'Delete the rule'), h(Button, { onClick: onClose }, 'Cancel')));
+  };
+  const effect = rule.type === 'alerting' ? 'Its alerts end at once.' : 'Its series get no new samples.';
+  return h(Confirm, { title: `Delete ${rule.name}`, verb: 'Delete the rule', run, onClose },
+    h('p', null, `${effect} Stored samples stay.`));
 }

@@ -1,16 +1,17 @@
 /**
- * The parts that Alerts and Rules share: counts that filter, paging in the URL, actions, and the panel beside the list.
+ * The parts that Alerts and Rules share: counts that filter and the panel beside the list.
  *
  * *Invariants:* an annotation becomes a link only if it is an http or https URL.
  * *Not here:* graphs (history.js).
  */
 
-import { Fragment, h, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
+import { Fragment, h } from '../vendor/libs.js';
 import { formatDuration, formatNumber } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
-import { href, navigate, param, rangeParams, setParams } from '../core/state.js';
-import { LabelChips, Pager, Query, Sign } from '../parts/content.js';
+import { href, navigate, rangeParams } from '../core/state.js';
+import { LabelChips, Query, Sign } from '../parts/content.js';
 import { Button, classes } from '../parts/controls.js';
+import { usePanel } from '../parts/figures.js';
 import { valueQuery, webLink } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
@@ -24,46 +25,12 @@ export function CountButton({ level, count, text, pressed, onClick, ...rest }) {
     h(Sign, { level }, h('b', null, formatNumber(count))), ' ', h('span', { class: 'muted small' }, text));
 }
 
-/** Runs one action at a time, and keeps its error. */
-export function useAction() {
-  const [state, setState] = useState(/** @type {{busy?: boolean, error?: Error}} */ ({}));
-  const run = (/** @type {() => Promise<unknown>} */ action) => {
-    if (state.busy) return;
-    setState({ busy: true });
-    action().then(() => setState({}), (error) => setState({ error }));
-  };
-  return { ...state, run };
-}
-
-/** The first row of a page, from a parameter of the URL. @param {string} name */
-export function offsetOf(name) {
-  return Math.max(0, parseInt(param(name), 10) || 0);
-}
-
 /**
- * A pager whose offset is the parameter `name`.
- * @param {{name: string, size: number, total: number, label: string}} props
- */
-export function UrlPager({ name, ...pager }) {
-  const onChange = (/** @type {number} */ offset) => setParams({ [name]: offset || null }, { push: true });
-  return h(Pager, { ...pager, offset: offsetOf(name), onChange });
-}
-
-/**
- * The panel of the opened row. It takes the focus, and gives it back to that row when it is closed.
+ * The panel of the opened row, with its state above the title.
  * @param {{title: string, status: Children, onClose: () => void, children?: Children}} props
  */
 export function Panel({ title, status, onClose, children }) {
-  const heading = useRef(/** @type {HTMLHeadingElement | null} */ (null));
-  useLayoutEffect(() => {
-    // Somebody who has gone on to type a filter keeps the focus.
-    if (!(document.activeElement instanceof HTMLInputElement)) heading.current?.focus();
-  }, []);
-  const close = () => {
-    /** @type {HTMLElement | null} */ (document.querySelector('main .selected [data-row]'))?.focus();
-    onClose();
-  };
-  useKeys([{ key: 'Escape', help: 'Close the panel', run: close }]);
+  const { heading, close } = usePanel(title, onClose);
   return h('section', { class: 'card padded detail', 'aria-label': title },
     h('div', { class: 'bar' }, h('div', { class: 'grow' }, status),
       h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: close })),

@@ -12,9 +12,9 @@ import { formatLabels, withoutLabels } from '../core/promql.js';
 import { hrefWith, now, param } from '../core/state.js';
 import { Age, Failure, formatAge, LabelChips, RowLink, Sign, When } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
+import { offset, Pages } from '../parts/params.js';
 import { lastDay, Strip, useUnit } from './history.js';
 import { findThreshold, hostOf, secondsOf, sinceOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
-import { offsetOf, UrlPager } from './parts.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('../core/state.js').Params} Params */
@@ -98,7 +98,7 @@ function Since(alert) {
  * @param {{group: AlertGroup, filter: Params}} props
  */
 function InstanceRows({ group: { rule, state }, filter }) {
-  const query = { ...filter, rule: rule.id, state, offset: offsetOf('instances'), limit: INSTANCES_PER_PAGE };
+  const query = { ...filter, rule: rule.id, state, offset: offset('instances'), limit: INSTANCES_PER_PAGE };
   /** @type {import('../core/api.js').Load<Instances>} */
   const { data, error, reload } =
     useLoad((signal) => call('alerting/instances', query, { signal }), [query], { live: 'alerts' });
@@ -117,7 +117,7 @@ function InstanceRows({ group: { rule, state }, filter }) {
     name: 'instances', size: INSTANCES_PER_PAGE, total: data?.total ?? 0, label: `alerts of ${rule.name}`,
   };
   return h(Fragment, null, error && h(FullRow, null, h(Failure, { error, onRetry: reload })), rows,
-    h(FullRow, null, h(UrlPager, pager)));
+    h(FullRow, null, h(Pages, pager)));
 }
 
 /**

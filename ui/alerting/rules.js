@@ -14,10 +14,11 @@ import {
   Age, Empty, loaded, Notice, Query, RowLink, severityLevel, Sign, Snippet, table, When,
 } from '../parts/content.js';
 import { Button, classes, Icon, SearchField, Segments } from '../parts/controls.js';
+import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { DeleteDialog, Editor } from './editor.js';
 import { Calendar, rangeAround, RuleGraph } from './history.js';
 import { fixedLabels, secondsOf } from './model.js';
-import { CountButton, ExploreButton, LabelsAndAnnotations, offsetOf, Panel, RuleText, UrlPager } from './parts.js';
+import { CountButton, ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
 import { Trial } from './trial.js';
 
 /** @typedef {import('./model.js').Rule} Rule */
@@ -25,7 +26,6 @@ import { Trial } from './trial.js';
 /** @typedef {{rules: number, groups: number, health: RuleGroup['health'], state: RuleGroup['alerts']}} Counts */
 /** @typedef {{total: number, counts: Counts, rules?: Rule[], groups?: RuleGroup[]}} Page */
 
-const PAGE_SIZE = 50;
 const FILTERS = ['search', 'type', 'health', 'state', 'file', 'group'];
 const EXAMPLE = `groups:
   - name: targets
@@ -226,7 +226,7 @@ function RuleList({ total, rules, groups = [], isFiltered }) {
         isSelected: ({ id }) => id === param('rule'),
       })
       : table({ label: 'Rule groups', rows: groups, columns: GROUP_COLUMNS }),
-    h(UrlPager, { name: 'offset', size: PAGE_SIZE, total, label: 'page' }));
+    h(Pages, { total }));
 }
 
 function Overview() {
@@ -234,7 +234,7 @@ function Overview() {
   const { file, group, search, type } = filter;
   const isFiltered = Object.values(filter).some(Boolean);
   const listsRules = Object.values({ ...filter, file: '' }).some(Boolean);
-  const query = { ...filter, offset: offsetOf('offset'), limit: PAGE_SIZE };
+  const query = { ...filter, offset: offset(), limit: PAGE_SIZE };
   /** @type {import('../core/api.js').Load<Page>} */
   const load = useLoad((signal) => call(listsRules ? 'alerting/rules' : 'alerting/groups', query, { signal }),
     [query], { live: 'poll', delayMs: 100 });

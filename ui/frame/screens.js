@@ -13,11 +13,11 @@
  */
 
 const RESERVED = ['frame/reserved.js'];
+const FIGURES = ['parts/figures.css', 'parts/figures.js', 'parts/params.js', 'parts/actions.js'];
 const ALERTING = [
   'alerting/alerting.css', 'alerting/history.js', 'alerting/model.js', 'alerting/parts.js', 'core/meaning.js',
-  'graph/data.js', 'graph/draw.js', 'graph/graph.js', 'graph/matrix.js',
+  'graph/data.js', 'graph/draw.js', 'graph/graph.js', 'graph/matrix.js', ...FIGURES,
 ];
-const FIGURES = ['parts/figures.css', 'parts/figures.js', 'parts/params.js', 'parts/actions.js'];
 
 /** @type {Screen[]} */
 export const SCREENS = [

@@ -1,7 +1,7 @@
 /**
  * Actions that change the node's state: who may take them, and the dialog that comes first.
  *
- * *Invariants:* an action runs only from its dialog, once at a time; a refusal is shown there in the node's own words.
+ * *Invariants:* an action runs once at a time; its dialog shows a refusal in the node's own words.
  * *Not here:* the actions and their consequences, which each screen describes.
  */
 
@@ -31,6 +31,17 @@ export function Restricted({ subject }) {
     h('p', null, 'It is restricted to some tenants. Sign in with a login that may read all tenants.')));
 }
 
+/** Runs one action at a time, and keeps its error. */
+export function useAction() {
+  const [state, setState] = useState(/** @type {{busy?: boolean, error?: Error}} */ ({}));
+  const run = (/** @type {() => Promise<unknown>} */ action) => {
+    if (state.busy) return;
+    setState({ busy: true });
+    action().then(() => setState({}), (error) => setState({ error }));
+  };
+  return { ...state, run };
+}
+
 /**
  * Asks before an action; the children say what will happen. `word` must be typed first.
  * @param {{title: string, verb: string, run: () => Promise<unknown>, onClose: () => void, word?: string,
@@ -38,14 +49,10 @@ export function Restricted({ subject }) {
  */
 export function Confirm({ title, verb, run, onClose, word = '', disabled, harmless, children }) {
   const [typed, setTyped] = useState('');
-  const [running, setRunning] = useState(false);
-  const [error, setError] = useState(/** @type {Error | undefined} */ (undefined));
+  const { busy: running, error, run: start } = useAction();
   const isBlocked = disabled || running || typed !== word;
   const onSubmit = () => {
-    if (isBlocked) return;
-    setRunning(true);
-    setError(undefined);
-    run().then(onClose, setError).finally(() => setRunning(false));
+    if (!isBlocked) start(() => run().then(onClose));
   };
   return h(Dialog, { title, onClose }, h(Form, { onSubmit },
     children,

@@ -73,21 +73,29 @@ export function Section({ title, children }) {
 }
 
 /**
- * The opened row of a list, for a `split`. It takes the focus; closing it gives the focus back, and removes the
- * parameter `param` from the URL.
- * @param {{title: string, param: string, children?: Children}} props
+ * Gives the focus to the `heading` of a panel beside a list. `close` and Escape give it back to the opened row.
+ * @param {string} title @param {() => void} onClose
  */
-export function Inspector({ title, param, children }) {
+export function usePanel(title, onClose) {
   const heading = useRef(/** @type {HTMLHeadingElement | null} */ (null));
   const close = () => {
     /** @type {HTMLElement | null} */ (document.querySelector('main .selected [data-row]'))?.focus();
-    setParams({ [param]: null }, { push: true });
+    onClose();
   };
   useKeys([{ key: 'Escape', help: 'Close the panel', run: close }]);
-  // This also scrolls to the panel, which a small screen shows above the list.
+  // This also scrolls to the panel, which a small screen does not show beside the list.
   useLayoutEffect(() => {
     if (!(document.activeElement instanceof HTMLInputElement)) heading.current?.focus();
   }, [title]);
+  return { heading, close };
+}
+
+/**
+ * The opened row of a list, for a `split`. Closing it removes the parameter `param` from the URL.
+ * @param {{title: string, param: string, children?: Children}} props
+ */
+export function Inspector({ title, param, children }) {
+  const { heading, close } = usePanel(title, () => setParams({ [param]: null }, { push: true }));
   return h('section', { class: 'card padded stack inspector', 'aria-label': `Details of ${title}` },
     h('header', null,
       h('h2', { ref: heading, class: 'grow', tabIndex: -1 }, title),

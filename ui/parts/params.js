@@ -38,16 +38,18 @@ export function Views({ screen, options }) {
   return h(Segments, { label: 'View', options, value: chosen('view', options), onChange });
 }
 
-export function offset() {
-  return /^\d{1,9}$/.test(param('offset')) ? Number(param('offset')) : 0;
+/** The first row of the page, from the parameter `name`. */
+export function offset(name = 'offset') {
+  return /^\d{1,9}$/.test(param(name)) ? Number(param(name)) : 0;
 }
 
-/** A pager for `offset`. @param {{total: number, size?: number}} props */
-export function Pages({ total, size = PAGE_SIZE }) {
-  return h(Pager, { offset: offset(), size, total, onChange: (next) => setParams({ offset: next || null }) });
+/** A pager for `offset(name)`. @param {{total: number, size?: number, name?: string, label?: string}} props */
+export function Pages({ total, size = PAGE_SIZE, name = 'offset', label }) {
+  const onChange = (/** @type {number} */ next) => setParams({ [name]: next || null });
+  return h(Pager, { offset: offset(name), size, total, label, onChange });
 }
 
-/** The matchers in `match`. Call it within a load, which reports its error. */
+/** The matchers in `match`. It throws if one cannot be read. */
 export function matchers() {
   return params('match').flatMap((text) => {
     const parsed = parseMatchers(text);
