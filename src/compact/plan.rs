@@ -21,9 +21,9 @@ use std::sync::Arc;
 
 use crate::model::BlockName;
 use crate::model::time::{DAY_MS, WINDOW_MS};
+use crate::store::catalog::Block;
 use crate::store::catalog::BlockTags;
 use crate::store::catalog::TableSnapshot;
-use crate::store::catalog::snapshot::Block;
 use crate::store::layout::RAW;
 
 /// Recent data is queried most, so it is compacted every 8 h instead of staying in a hundred blocks until midnight.
@@ -96,17 +96,17 @@ pub(crate) fn jobs(
 ) -> Vec<CompactionJob> {
     let blocks: Vec<_> =
         table.blocks().iter().filter(|b| b.resolution == RAW && !excluded.contains(&b.name)).cloned().collect();
-    let days = if DAY_MS <= longest_ms { jobs_of_length(table, &blocks, DAY_MS, eligibility) } else { Vec::new() };
+    let days = if DAY_MS <= longest_ms { jobs_of_length(&blocks, DAY_MS, eligibility) } else { Vec::new() };
     let planned_days: BTreeSet<i64> = days.iter().map(|job| job.start).collect();
     let shortest = if EIGHT_HOURS_MS <= longest_ms { EIGHT_HOURS_MS } else { WINDOW_MS };
-    let short_jobs = jobs_of_length(table, &blocks, shortest, eligibility).into_iter();
+    let short_jobs = jobs_of_length(&blocks, shortest, eligibility).into_iter();
     let mut jobs: Vec<CompactionJob> =
         short_jobs.filter(|job| !planned_days.contains(&period_start(job.start, DAY_MS))).chain(days).collect();
     // A long period waits until its shorter periods are compacted, which keeps the number of inputs small.
     for length in PERIOD_LENGTHS_MS.into_iter().filter(|length| *length > DAY_MS && *length <= longest_ms) {
         let with_shorter_job: BTreeSet<i64> = jobs.iter().map(|job| period_start(job.start, length)).collect();
         jobs.extend(
-            jobs_of_length(table, &blocks, length, eligibility)
+            jobs_of_length(&blocks, length, eligibility)
                 .into_iter()
                 .filter(|job| !with_shorter_job.contains(&job.start)),
         );
@@ -116,12 +116,7 @@ pub(crate) fn jobs(
 }
 
 /// Returns a job for each eligible period of `length` that has blocks to merge.
-fn jobs_of_length(
-    table: &TableSnapshot,
-    blocks: &[Arc<Block>],
-    length: i64,
-    eligibility: Eligibility,
-) -> Vec<CompactionJob> {
+fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility) -> Vec<CompactionJob> {
     let mut periods: BTreeMap<i64, Vec<Arc<Block>>> = BTreeMap::new();
     for block in blocks.iter().filter(|block| period_length(block) <= length) {
         periods.entry(period_start(block.tags.window_start, length)).or_default().push(Arc::clone(block));
@@ -129,7 +124,7 @@ fn jobs_of_length(
     let is_eligible = |(start, blocks): &(i64, Vec<Arc<Block>>)| {
         // A recent compaction does not indicate that more data will arrive.
         let ingested = || blocks.iter().filter(|block| is_ingested(block));
-        let last_written_ms = ingested().filter_map(|b| table.written_ms(b)).max().unwrap_or(i64::MIN);
+        let last_written_ms = ingested().map(|b| b.written_ms()).max().unwrap_or(i64::MIN);
         start.saturating_add(length) <= eligibility.ended_by_ms
             // A sender that is always days late keeps adding blocks, so stop waiting once there are `MAX_INPUTS`.
             && (last_written_ms <= eligibility.quiet_since_ms || ingested().count() >= MAX_INPUTS)

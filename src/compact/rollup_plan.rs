@@ -72,8 +72,7 @@ pub(super) fn summary_job(
     is_readable: &dyn Fn(&Block) -> bool,
 ) -> Option<RollupJob> {
     // Only ingested blocks have an epoch. A recent compaction does not indicate that more data will arrive.
-    let is_quiet =
-        |block: &Block| block.tags.epoch.is_none() || table.written_ms(block) <= Some(eligibility.quiet_since_ms);
+    let is_quiet = |block: &Block| block.tags.epoch.is_none() || block.written_ms() <= eligibility.quiet_since_ms;
     let has_ended =
         |block: &Block| period_start(block.tags.range.end, DAY_MS).saturating_add(DAY_MS) <= eligibility.ended_by_ms;
     let is_due = |block: &&Arc<Block>| !block.tags.is_rolled_up && has_ended(block) && is_quiet(block);

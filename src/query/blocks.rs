@@ -20,7 +20,7 @@ use tokio::sync::Semaphore;
 use super::error::storage_error;
 use crate::block::BlockReader;
 use crate::error::{self, Error};
-use crate::store::catalog::snapshot::Block;
+use crate::store::catalog::Block;
 
 /// Limits concurrent opens, whose memory is not accounted for until they finish.
 const MAX_CONCURRENT_OPENS: usize = 16;
@@ -101,8 +101,8 @@ mod tests {
 
     use super::*;
     use crate::model::{BlockName, Epoch, ShardId, TimeRange};
+    use crate::store::catalog::BlockFile;
     use crate::store::catalog::actions::BlockTags;
-    use crate::store::catalog::snapshot::BlockFile;
     use crate::store::faulty::{Fault, FaultyStore};
 
     #[tokio::test]
@@ -130,7 +130,14 @@ mod tests {
             name: BlockName::of_flush(Epoch(1), ShardId(0), 0, 1),
             resolution: "raw".into(),
             tags,
-            files: vec![BlockFile { kind: "series".into(), key: Path::from("series"), size: 100, rows: 1 }],
+            files: vec![BlockFile {
+                kind: "series".into(),
+                key: Path::from("series"),
+                size: 100,
+                rows: 1,
+                modified_ms: 0,
+                stats: None,
+            }],
         };
         // Dropping the caller that started the open must not cancel it for the others.
         let mut first = Box::pin(blocks.open(&block));

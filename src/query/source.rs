@@ -43,7 +43,7 @@ use crate::promql::plan::HoursRequest;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
 use crate::raft::GroupId;
 use crate::store::FetchStats;
-use crate::store::catalog::snapshot::Block;
+use crate::store::catalog::Block;
 use crate::store::fetch_stats::with_fetch_stats;
 
 impl Querier {

@@ -20,7 +20,7 @@ use super::rollups::TableBlocks;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
-use crate::store::catalog::snapshot::Block;
+use crate::store::catalog::Block;
 
 /// A name and its count.
 pub(crate) type NamedCount = (String, u64);

@@ -209,7 +209,7 @@ async fn assert_start_timestamps_are_flushed(bucket: &std::path::Path, t: i64) {
     let table = tables.latest(&TableDir::new(&TenantId::anonymous(), DirEncoding::At)).await.unwrap();
     let mut starts = Vec::new();
     for block in table.blocks() {
-        let file = |f: &store::catalog::snapshot::BlockFile| FileRef {
+        let file = |f: &store::catalog::BlockFile| FileRef {
             kind: FileKind::parse(&f.kind).unwrap(),
             path: f.key.clone(),
             size: f.size,

@@ -21,7 +21,7 @@ use crate::config::Feature;
 use crate::promql::signature::FUNCTIONS;
 use crate::query::statistics::NamedCount;
 use crate::query::{JobOutput, QueryJob, QueryKind};
-use crate::store::catalog::snapshot::Block;
+use crate::store::catalog::Block;
 
 /// Default number of entries per list in `status/tsdb`.
 const DEFAULT_LIMIT: usize = 10;

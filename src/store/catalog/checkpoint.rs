@@ -5,6 +5,7 @@
 //!
 //! *Not here:* scheduling checkpoints (`meta::copier`), deleting them (`store::gc`).
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -34,6 +35,9 @@ use crate::store::layout::{self, TableDir};
 
 /// A checkpoint is written each time a table's version is a multiple of this.
 pub(crate) const VERSION_INTERVAL: u64 = 50;
+
+/// The number of actions that are rendered at once. All actions of a large table would take a gigabyte.
+const BATCH_ROWS: usize = 1024;
 
 /// The content of `_last_checkpoint`.
 #[derive(Serialize, Deserialize)]
@@ -152,41 +156,44 @@ enum ActionRow<'a> {
     Protocol(&'a Protocol),
     MetaData(&'a MetaData),
     Txn(&'a String, u64),
-    Add(&'a Add),
+    Add(Box<Cow<'a, Add>>),
     Remove(&'a Remove),
 }
 
-fn encode(snapshot: &TableSnapshot, version: u64) -> Result<(Bytes, u64), String> {
-    let mut rows: Vec<ActionRow> =
-        Vec::with_capacity(2 + snapshot.txns.len() + snapshot.files.len() + snapshot.removed.len());
-    rows.extend(snapshot.protocol.iter().map(ActionRow::Protocol));
-    rows.extend(snapshot.meta_data.iter().map(ActionRow::MetaData));
-    rows.extend(snapshot.txns.iter().map(|(app, version)| ActionRow::Txn(app, *version)));
-    rows.extend(snapshot.removed.values().map(|remove| ActionRow::Remove(remove)));
-    rows.extend(snapshot.files.values().map(|add| ActionRow::Add(add)));
+fn encode(snapshot: &TableSnapshot, version: u64) -> Result<(Bytes, u64), Box<dyn std::error::Error + Send + Sync>> {
+    let mut rows = (snapshot.protocol.iter().map(ActionRow::Protocol))
+        .chain(snapshot.meta_data.iter().map(ActionRow::MetaData))
+        .chain(snapshot.txns.iter().map(|(app, version)| ActionRow::Txn(app, *version)))
+        .chain(snapshot.removed.values().map(|remove| ActionRow::Remove(remove)))
+        .chain(snapshot.files.actions().map(|add| ActionRow::Add(Box::new(add))));
+    let properties = WriterProperties::builder()
+        .set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?))
+        .set_key_value_metadata(Some(vec![checksum::placeholder()]))
+        .build();
+    let (mut out, mut size) = (Vec::new(), 0);
+    let mut writer = ArrowWriter::try_new(&mut out, record_batch(&[])?.schema(), Some(properties))?;
+    loop {
+        let batch: Vec<ActionRow> = rows.by_ref().take(BATCH_ROWS).collect();
+        if batch.is_empty() {
+            break;
+        }
+        writer.write(&record_batch(&batch)?)?;
+        size += batch.len() as u64;
+    }
+    writer.close()?;
+    checksum::fill(&mut out, version)?;
+    Ok((out.into(), size))
+}
+
+fn record_batch(rows: &[ActionRow]) -> Result<RecordBatch, ArrowError> {
     let columns = [
-        ("txn", txn_column(&rows)),
-        ("add", add_column(&rows)),
-        ("remove", remove_column(&rows)),
-        ("metaData", meta_data_column(&rows)),
-        ("protocol", protocol_column(&rows)),
+        ("txn", txn_column(rows)?),
+        ("add", add_column(rows)?),
+        ("remove", remove_column(rows)?),
+        ("metaData", meta_data_column(rows)?),
+        ("protocol", protocol_column(rows)?),
     ];
-    let build = || -> Result<Bytes, Box<dyn std::error::Error>> {
-        let columns: Result<Vec<(&str, ArrayRef)>, ArrowError> =
-            columns.into_iter().map(|(name, column)| Ok((name, Arc::new(column?) as ArrayRef))).collect();
-        let batch = RecordBatch::try_from_iter_with_nullable(columns?.into_iter().map(|(name, c)| (name, c, true)))?;
-        let properties = WriterProperties::builder()
-            .set_compression(Compression::ZSTD(ZstdLevel::try_new(3)?))
-            .set_key_value_metadata(Some(vec![checksum::placeholder()]))
-            .build();
-        let mut out = Vec::new();
-        let mut writer = ArrowWriter::try_new(&mut out, batch.schema(), Some(properties))?;
-        writer.write(&batch)?;
-        writer.close()?;
-        checksum::fill(&mut out, version)?;
-        Ok(out.into())
-    };
-    build().map(|bytes| (bytes, rows.len() as u64)).map_err(|e| e.to_string())
+    RecordBatch::try_from_iter_with_nullable(columns.map(|(name, column)| (name, Arc::new(column) as ArrayRef, true)))
 }
 
 /// Builds a struct column that is null in the rows where `present` is false.
@@ -255,7 +262,7 @@ fn txn_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
 }
 
 fn add_column(rows: &[ActionRow]) -> Result<StructArray, ArrowError> {
-    let adds = || rows.iter().map(|row| if let ActionRow::Add(add) = row { Some(*add) } else { None });
+    let adds = || rows.iter().map(|row| if let ActionRow::Add(add) = row { Some(&***add) } else { None });
     struct_column(
         adds().map(|a| a.is_some()).collect(),
         vec![

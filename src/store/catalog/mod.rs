@@ -21,9 +21,11 @@
 
 pub mod actions;
 mod base;
+mod block_entry;
 pub(crate) mod checkpoint;
 mod checksum;
 pub mod delete;
+mod files;
 pub(crate) mod foreign;
 pub(crate) mod horizon;
 pub(crate) mod horizon_file;
@@ -32,12 +34,13 @@ pub mod snapshot;
 pub(crate) mod tables;
 
 pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableChange, TableRules, TableSchema};
+pub use block_entry::{Block, BlockFile};
 pub use delete::Delete;
 pub use foreign::ForeignCommit;
 pub use horizon::{Horizon, Horizons};
 pub use horizon_file::HorizonFile;
 pub use log::{VersionWrite, write_version};
-pub use snapshot::{Block, BlockFile, TableSnapshot};
+pub use snapshot::TableSnapshot;
 pub use tables::Tables;
 
 #[cfg(test)]

@@ -9,99 +9,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use object_store::ObjectStore;
-use object_store::path::Path;
-
-use super::actions::{ActionLine, Add, BlockTags, MetaData, Protocol, Remove, parse_row_count};
+use super::actions::{ActionLine, Add, BlockTags, MetaData, Protocol, Remove};
+use super::block_entry::Block;
 use super::delete::Delete;
+use super::files::LiveFiles;
 use super::foreign::ForeignCommit;
-use crate::block::{self, BlockReader, FileRef};
-use crate::model::{BlockName, TenantId, TimeRange};
-use crate::store::layout::{self, DataFile, TableDir};
+use crate::model::{TenantId, TimeRange};
+use crate::store::layout::{self, TableDir};
 
 /// How long the tombstone (`remove` action) of a file is kept, in milliseconds. The sweep reads the removal time from
 /// the tombstone, so this must be at least the largest allowed `store.gc_age`.
 pub const TOMBSTONE_RETENTION_MS: i64 = 48 * 3600 * 1000;
-
-/// One Parquet file of a block.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BlockFile {
-    /// See [`layout::kind_name`].
-    pub kind: String,
-    /// Object key in the bucket.
-    pub key: Path,
-    /// File size in bytes.
-    pub size: u64,
-    pub rows: u64,
-}
-
-/// A block's catalog metadata, used for planning.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Block {
-    pub name: BlockName,
-    /// [`layout::RAW`] or [`layout::HOURLY`].
-    pub resolution: String,
-    /// Time range, origin and sample count, as recorded by the writer.
-    pub tags: BlockTags,
-    /// One file per kind.
-    pub files: Vec<BlockFile>,
-    /// All live deletes of the table, oldest first; see [`Block::pending_deletes`].
-    pub deletes: Arc<[Arc<Delete>]>,
-}
-
-impl Block {
-    /// The deletes that a reader of this block must apply, oldest first.
-    pub fn pending_deletes(&self) -> impl Iterator<Item = &Delete> {
-        self.deletes.iter().map(|delete| &**delete).filter(|delete| delete.hides_in(&self.tags))
-    }
-
-    pub fn is_rollup(&self) -> bool {
-        self.resolution == layout::HOURLY
-    }
-
-    pub fn has_pending_deletes(&self) -> bool {
-        self.pending_deletes().next().is_some()
-    }
-
-    /// Opens the block with its pending deletes applied.
-    pub async fn open(&self, store: Arc<dyn ObjectStore>) -> Result<BlockReader, block::Error> {
-        let reader = BlockReader::open(store, self.file_refs()?).await?;
-        let deletes = self.pending_deletes();
-        Ok(reader.hiding(deletes.flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))))
-    }
-
-    /// The block's precedence: the epoch (0 for a compacted block) and sequence number of its commit. If blocks share a
-    /// timestamp of a series, the block with the lowest rank wins. A rollup holds copies, so it has the highest rank.
-    pub fn rank(&self) -> (u64, u64) {
-        if self.is_rollup() {
-            return (u64::MAX, u64::MAX);
-        }
-        (self.tags.epoch.map_or(0, |epoch| epoch.0), self.tags.sequence)
-    }
-
-    /// The file of `kind`, if the block has one.
-    pub fn file(&self, kind: &str) -> Option<&BlockFile> {
-        self.files.iter().find(|file| file.kind == kind)
-    }
-
-    /// Returns the files in the form that the block reader takes.
-    pub fn file_refs(&self) -> Result<Vec<FileRef>, block::Error> {
-        let unknown = |file: &BlockFile| block::Error::Corrupt {
-            path: file.key.to_string(),
-            reason: format!("unknown kind of file {:?}", file.kind),
-        };
-        let file_ref = |file: &BlockFile| {
-            let kind = layout::parse_kind(&file.kind).ok_or_else(|| unknown(file))?;
-            Ok(FileRef { kind, path: file.key.clone(), size: file.size })
-        };
-        self.files.iter().map(file_ref).collect()
-    }
-
-    /// Total size of the block's files.
-    pub fn bytes(&self) -> u64 {
-        self.files.iter().map(|file| file.size).sum()
-    }
-}
 
 /// A tenant's table at one version.
 #[derive(Debug, Clone)]
@@ -114,8 +32,7 @@ pub struct TableSnapshot {
     foreign: Option<Arc<ForeignCommit>>,
     pub(crate) protocol: Option<Protocol>,
     pub(crate) meta_data: Option<MetaData>,
-    /// Live files, by path relative to the table.
-    pub(crate) files: BTreeMap<String, Arc<Add>>,
+    pub(super) files: LiveFiles,
     /// Tombstones, by path relative to the table.
     pub(crate) removed: BTreeMap<String, Arc<Remove>>,
     pub(crate) txns: BTreeMap<String, u64>,
@@ -133,7 +50,7 @@ impl TableSnapshot {
             foreign: None,
             protocol: None,
             meta_data: None,
-            files: BTreeMap::new(),
+            files: LiveFiles::new(dir),
             removed: BTreeMap::new(),
             txns: BTreeMap::new(),
             blocks: Vec::new(),
@@ -179,9 +96,8 @@ impl TableSnapshot {
 
     /// Builds the actions that give a block of this version new tags. Its files stay as they are.
     pub(crate) fn retag(&self, block: &Block, tags: &BlockTags) -> Vec<Add> {
-        let adds =
-            block.files.iter().filter_map(|file| self.files.get(&layout::relative_to_table(&self.dir, &file.key)?));
-        adds.map(|add| Add { tags: Some(tags.to_map(&block.name)), data_change: false, ..(**add).clone() }).collect()
+        let retagged = |add: Add| Add { tags: Some(tags.to_map(&block.name)), data_change: false, ..add };
+        self.files.actions_of(block).map(|add| retagged(add.into_owned())).collect()
     }
 
     /// The blocks of `resolution` that may hold a sample in `range`.
@@ -205,15 +121,9 @@ impl TableSnapshot {
         &self.txns
     }
 
-    /// Modification time of the block's newest file, in milliseconds; `None` if the block is not in this version.
-    pub fn written_ms(&self, block: &Block) -> Option<i64> {
-        let add = |file: &BlockFile| self.files.get(&layout::relative_to_table(&self.dir, &file.key)?);
-        block.files.iter().filter_map(|file| Some(add(file)?.modification_time)).max()
-    }
-
     /// Whether a file (given relative to the table) is part of this version.
     pub fn has_file(&self, relative: &str) -> bool {
-        self.files.contains_key(relative)
+        self.files.contains(relative)
     }
 
     /// Removal time of a file (given relative to the table), in milliseconds; `None` if the file was not removed or its
@@ -270,7 +180,7 @@ impl TableSnapshot {
         }
         if let Some(add) = line.add {
             self.removed.remove(&add.path);
-            self.files.insert(add.path.clone(), Arc::new(add));
+            self.files.insert(add);
         }
         Ok(())
     }
@@ -280,7 +190,7 @@ impl TableSnapshot {
     pub(crate) fn finish_checkpoint_load(&mut self, version: u64) {
         (self.version, self.history) = (Some(version), Some(version));
         let is_block = |add: &Add| add.tags.as_ref().and_then(BlockTags::from_map).is_some();
-        let untagged = self.files.values().find(|add| !is_block(add) && !Delete::is_added_by(add));
+        let untagged = self.files.verbatim().find(|add| !is_block(add) && !Delete::is_added_by(add));
         self.foreign = untagged.map(|add| {
             let (writer, file) = ("another tool (in this or an earlier version)".to_owned(), Some(add.path.clone()));
             Arc::new(ForeignCommit { version, writer, file })
@@ -290,43 +200,24 @@ impl TableSnapshot {
     fn rebuild_deletes(&mut self) -> Result<(), String> {
         // Reuse parsed deletes, because compiling their regular expressions is slow.
         let known: BTreeMap<String, &Arc<Delete>> = self.deletes.iter().map(|d| (d.file.relative(), d)).collect();
-        let load = |add: &Arc<Add>| match known.get(&add.path) {
+        let load = |add: &Add| match known.get(&add.path) {
             Some(delete) => Ok(Arc::clone(delete)),
             None => Delete::from_action(add).map(Arc::new),
         };
-        let adds = self.files.values().filter(|add| Delete::is_added_by(add));
+        let adds = self.files.verbatim().filter(|add| Delete::is_added_by(add));
         let mut deletes = adds.map(load).collect::<Result<Vec<_>, _>>()?;
         deletes.sort_by_key(|delete| delete.version);
-        self.deletes = deletes.into();
+        // Blocks refer to this list, so replacing it copies all of them.
+        if !deletes.iter().map(Arc::as_ptr).eq(self.deletes.iter().map(Arc::as_ptr)) {
+            self.deletes = deletes.into();
+        }
         Ok(())
     }
 
-    /// Groups the files into blocks and deletes. Call once after the last change.
+    /// Lists the blocks and deletes. Call once after the last change.
     pub(crate) fn rebuild_blocks(&mut self) -> Result<(), String> {
         self.rebuild_deletes()?;
-        let mut blocks: BTreeMap<(String, BlockName), Block> = BTreeMap::new();
-        for add in self.files.values() {
-            // A file without a Metrolith name and tags is a delete, or was added by another tool.
-            let Some((file, tags)) = DataFile::parse(&add.path).zip(add.tags.as_ref().and_then(BlockTags::from_map))
-            else {
-                continue;
-            };
-            let block_file = BlockFile {
-                key: layout::table_file(&self.dir, &add.path),
-                size: add.size.max(0) as u64,
-                rows: add.stats.as_deref().and_then(parse_row_count).unwrap_or(0),
-                kind: file.kind,
-            };
-            let block = blocks.entry((file.resolution.clone(), file.block.clone())).or_insert_with(|| Block {
-                name: file.block,
-                resolution: file.resolution,
-                tags,
-                files: Vec::new(),
-                deletes: Arc::clone(&self.deletes),
-            });
-            block.files.push(block_file);
-        }
-        self.blocks = blocks.into_values().map(Arc::new).collect();
+        self.blocks = self.files.blocks_with(&self.deletes);
         self.blocks.sort_by_key(|block| block.tags.range.start);
         Ok(())
     }

@@ -29,7 +29,7 @@ use crate::store::metrics::Metrics;
 const MAX_CONCURRENT_FETCHES: usize = 16;
 
 /// Estimated memory per live or removed file in a snapshot.
-const BYTES_PER_FILE: usize = 1500;
+const BYTES_PER_FILE: usize = 1000;
 /// Estimated memory of a snapshot without files.
 const EMPTY_TABLE_BYTES: usize = 8 << 10;
 /// The memory that all small tables share.

@@ -330,3 +330,52 @@ proptest! {
         }
     }
 }
+
+/// The `add` actions of the flushes in `sequences`, as a checkpoint holds them.
+fn actions_of_flushes(sequences: std::ops::Range<u64>) -> Vec<actions::Add> {
+    let lines = |n| actions::parse_lines(&actions::commit_lines("shard-1-0", n, 0, &files_of_flush(n), &[])).unwrap();
+    sequences
+        .flat_map(lines)
+        .filter_map(|line| line.add)
+        .map(|add| actions::Add { data_change: false, ..add })
+        .collect()
+}
+
+fn sorted_actions(snapshot: &TableSnapshot) -> Vec<actions::Add> {
+    let mut all: Vec<_> = snapshot.files.actions().map(std::borrow::Cow::into_owned).collect();
+    all.sort_by(|a, b| a.path.cmp(&b.path));
+    all
+}
+
+#[tokio::test]
+async fn a_checkpoint_keeps_every_action_even_with_unknown_tags() {
+    let mut added = actions_of_flushes(1..700);
+    added[0].tags.as_mut().unwrap().insert("metrolith.ofALaterRelease".into(), Some("1".into()));
+    added[3].partition_values.clear();
+    added.push(actions::Add { path: "foreign.parquet".into(), tags: None, ..added[5].clone() });
+    let mut snapshot = TableSnapshot::empty(&dir());
+    snapshot.apply(0, actions::parse_lines(&entry_bytes(0)).unwrap()).unwrap();
+    files_of_flush(0).iter().for_each(|add| snapshot.files.remove(&add.file.relative()));
+    added.iter().for_each(|add| snapshot.files.insert(add.clone()));
+    assert_eq!(snapshot.files.verbatim().count(), 3, "ordinary actions are not kept");
+    let bucket = Bucket::open("memory://").unwrap();
+    checkpoint::write(&bucket, &snapshot).await.unwrap();
+    let mut loaded = checkpoint::read(&bucket, &dir(), 0).await.unwrap().snapshot;
+    added.sort_by(|a, b| a.path.cmp(&b.path));
+    assert_eq!((loaded.blocks().len(), loaded.files.len()), (699, added.len()));
+    assert_eq!(sorted_actions(&loaded), added);
+    added.iter().for_each(|add| loaded.files.remove(&add.path));
+    assert_eq!((loaded.files.len(), sorted_actions(&loaded)), (0, Vec::new()));
+}
+
+#[test]
+fn a_commit_does_not_copy_the_blocks_that_it_leaves_alone() {
+    let mut before = TableSnapshot::empty(&dir());
+    before.apply(0, actions::parse_lines(&entry_bytes(0)).unwrap()).unwrap();
+    before.rebuild_blocks().unwrap();
+    let mut after = before.clone();
+    after.apply(1, actions::parse_lines(&entry_bytes(1)).unwrap()).unwrap();
+    after.rebuild_blocks().unwrap();
+    assert_eq!((before.blocks().len(), after.blocks().len()), (1, 2));
+    assert!(Arc::ptr_eq(&before.blocks()[0], &after.blocks()[0]));
+}

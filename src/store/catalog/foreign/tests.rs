@@ -138,7 +138,7 @@ async fn foreign_checkpoint_is_used_only_if_log_entries_are_missing() {
     let intact = latest(&bucket).await;
     // A foreign checkpoint that lacks one flush, at a version that Metrolith wrote.
     let mut foreign_table = (*intact).clone();
-    foreign_table.files.retain(|path, _| files_of_flush(0).iter().all(|add| add.file.relative() != *path));
+    files_of_flush(0).iter().for_each(|add| foreign_table.files.remove(&add.file.relative()));
     write_foreign_checkpoint(&bucket, &foreign_table).await;
     assert_eq!(latest(&bucket).await.blocks(), intact.blocks());
     for version in 0..3 {
@@ -159,7 +159,7 @@ async fn checkpoint_of_a_pending_version_is_ignored() {
     write_flushes(&bucket, 0..3).await;
     let mut foreign_table = (*latest(&bucket).await).clone();
     write_foreign_commit(&bucket, 3, 0).await;
-    foreign_table.files.clear();
+    (0..3).flat_map(files_of_flush).for_each(|add| foreign_table.files.remove(&add.file.relative()));
     foreign_table.finish_checkpoint_load(3);
     checkpoint::write(&bucket, &foreign_table).await.unwrap();
     let pending = |version| (version == 3).then(|| commit_lines("shard-1-3", 3, 1000, &files_of_flush(3), &[]));

@@ -25,7 +25,7 @@ use crate::meta::shard_group;
 use crate::model::{BlockName, TimeRange};
 use crate::raft::GroupId;
 use crate::store::TableSnapshot;
-use crate::store::catalog::snapshot::Block;
+use crate::store::catalog::Block;
 use crate::store::layout::RAW;
 
 /// Group, window start and generation.

@@ -1,0 +1,101 @@
+//! A block and its files, as the catalog describes them.
+
+use std::sync::Arc;
+
+use object_store::ObjectStore;
+use object_store::path::Path;
+
+use super::actions::BlockTags;
+use super::delete::Delete;
+use crate::block::{self, BlockReader, FileRef};
+use crate::model::BlockName;
+use crate::store::layout;
+
+/// One Parquet file of a block.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BlockFile {
+    /// See [`layout::kind_name`].
+    pub kind: String,
+    /// Object key in the bucket.
+    pub key: Path,
+    /// File size in bytes.
+    pub size: u64,
+    pub rows: u64,
+    /// Modification time, in Unix milliseconds.
+    pub modified_ms: i64,
+    /// Delta's statistics as JSON, kept only to write checkpoints.
+    pub stats: Option<Box<str>>,
+}
+
+/// A block's catalog metadata, used for planning.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Block {
+    pub name: BlockName,
+    /// [`layout::RAW`] or [`layout::HOURLY`].
+    pub resolution: String,
+    /// Time range, origin and sample count, as recorded by the writer.
+    pub tags: BlockTags,
+    /// One file per kind.
+    pub files: Vec<BlockFile>,
+    /// All live deletes of the table, oldest first; see [`Block::pending_deletes`].
+    pub deletes: Arc<[Arc<Delete>]>,
+}
+
+impl Block {
+    /// The deletes that a reader of this block must apply, oldest first.
+    pub fn pending_deletes(&self) -> impl Iterator<Item = &Delete> {
+        self.deletes.iter().map(|delete| &**delete).filter(|delete| delete.hides_in(&self.tags))
+    }
+
+    pub fn is_rollup(&self) -> bool {
+        self.resolution == layout::HOURLY
+    }
+
+    pub fn has_pending_deletes(&self) -> bool {
+        self.pending_deletes().next().is_some()
+    }
+
+    /// Opens the block with its pending deletes applied.
+    pub async fn open(&self, store: Arc<dyn ObjectStore>) -> Result<BlockReader, block::Error> {
+        let reader = BlockReader::open(store, self.file_refs()?).await?;
+        let deletes = self.pending_deletes();
+        Ok(reader.hiding(deletes.flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))))
+    }
+
+    /// The block's precedence: the epoch (0 for a compacted block) and sequence number of its commit. If blocks share a
+    /// timestamp of a series, the block with the lowest rank wins. A rollup holds copies, so it has the highest rank.
+    pub fn rank(&self) -> (u64, u64) {
+        if self.is_rollup() {
+            return (u64::MAX, u64::MAX);
+        }
+        (self.tags.epoch.map_or(0, |epoch| epoch.0), self.tags.sequence)
+    }
+
+    /// The file of `kind`, if the block has one.
+    pub fn file(&self, kind: &str) -> Option<&BlockFile> {
+        self.files.iter().find(|file| file.kind == kind)
+    }
+
+    /// Returns the files in the form that the block reader takes.
+    pub fn file_refs(&self) -> Result<Vec<FileRef>, block::Error> {
+        let unknown = |file: &BlockFile| block::Error::Corrupt {
+            path: file.key.to_string(),
+            reason: format!("unknown kind of file {:?}", file.kind),
+        };
+        let file_ref = |file: &BlockFile| {
+            let kind = layout::parse_kind(&file.kind).ok_or_else(|| unknown(file))?;
+            Ok(FileRef { kind, path: file.key.clone(), size: file.size })
+        };
+        self.files.iter().map(file_ref).collect()
+    }
+
+    /// Total size of the block's files.
+    pub fn bytes(&self) -> u64 {
+        self.files.iter().map(|file| file.size).sum()
+    }
+
+    /// Modification time of the block's newest file, in milliseconds.
+    pub fn written_ms(&self) -> i64 {
+        self.files.iter().map(|file| file.modified_ms).max().unwrap_or(i64::MIN)
+    }
+}
