@@ -8,7 +8,6 @@
 //!
 //! *Not here:* the cache itself (`store::cache`).
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -16,10 +15,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use object_store::path::Path;
-use parking_lot::Mutex;
 use tonic::{Code, Status};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::avoided::AvoidedNodes;
 use crate::meta::{self, protocol};
 use crate::model::NodeId;
 use crate::proto::v1::{ReadFileReply, ReadFileRequest};
@@ -37,23 +36,21 @@ const AVOID_DURATION: Duration = Duration::from_secs(30);
 pub(crate) struct CacheClient {
     me: NodeId,
     meta: meta::Client,
-    /// The time of each node's last failure.
-    failures: Mutex<BTreeMap<NodeId, Duration>>,
+    /// Separate from the list of head reads: a node with a slow bucket still reads its heads quickly.
+    avoided: AvoidedNodes,
 }
 
 impl CacheClient {
     pub(crate) fn new(me: NodeId, meta: meta::Client) -> Self {
-        Self { me, meta, failures: Mutex::default() }
+        Self { me, meta, avoided: AvoidedNodes::new(AVOID_DURATION) }
     }
 
     fn owner(&self, file: &Path) -> Option<NodeId> {
         let (state, probes, now) = (self.meta.views.current(), self.meta.peers.probes(), self.meta.clock.monotonic());
         let zone = &state.nodes.get(&self.me).filter(|_| state.protocol_level() >= protocol::SHARED_CACHE)?.zone;
-        let mut failures = self.failures.lock();
-        failures.retain(|_, failed_at| now.saturating_sub(*failed_at) < AVOID_DURATION);
-        let is_usable = |node: &NodeId| {
-            *node == self.me || (probes.is_alive(*node, now, MAX_PROBE_AGE) && !failures.contains_key(node))
-        };
+        let avoided = self.avoided.at(now);
+        let is_usable =
+            |node: &NodeId| *node == self.me || (probes.is_alive(*node, now, MAX_PROBE_AGE) && !avoided.contains(node));
         let in_zone = state.nodes.values().filter(|node| node.zone == *zone).map(|node| node.id);
         in_zone.filter(is_usable).max_by_key(|node| xxh3_64_with_seed(file.as_ref().as_bytes(), node.0))
     }
@@ -83,7 +80,7 @@ impl RemoteCaches for CacheClient {
             Err(status) => {
                 let error = status.message();
                 tracing::debug!(node = %owner, %file, error, "cannot read from another node's cache, using the bucket");
-                self.failures.lock().insert(owner, self.meta.clock.monotonic());
+                self.avoided.record_failure(owner, self.meta.clock.monotonic());
                 None
             }
         }

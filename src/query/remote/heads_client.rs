@@ -9,15 +9,15 @@
 //!
 //! *Not here:* extracting parts (`query::remote::heads_server`), connections (`peers`), reading parts (`query::heads`).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::BoxStream;
-use parking_lot::Mutex;
 
+use super::avoided::AvoidedNodes;
 use super::quorum::QuorumWatcher;
 use super::wire::{self, HeadQuery, encode_request};
 use crate::env::Clock;
@@ -55,8 +55,7 @@ pub struct RemoteHeads {
     clock: Arc<dyn Clock>,
     /// If `None`, reads also wait for shards without a majority.
     quorum: Option<QuorumWatcher>,
-    /// Time of each node's last failure.
-    avoided: Mutex<HashMap<NodeId, Duration>>,
+    avoided: AvoidedNodes,
 }
 
 /// A part of a shard's head.
@@ -83,7 +82,7 @@ pub(crate) enum RemoteReadError {
 
 impl RemoteHeads {
     pub fn new(read_head: ReadHeadRpc, clock: Arc<dyn Clock>) -> Self {
-        Self { read_head, backoff_ms: &BACKOFF_MS, clock, quorum: None, avoided: Mutex::default() }
+        Self { read_head, backoff_ms: &BACKOFF_MS, clock, quorum: None, avoided: AvoidedNodes::new(AVOID_DURATION) }
     }
 
     /// Enables failing early on shards without a majority, probing nodes through `meta`.
@@ -122,14 +121,12 @@ impl RemoteHeads {
 
     /// Marks a node to be tried last for a while.
     pub(crate) fn avoid(&self, node: NodeId) {
-        self.avoided.lock().insert(node, self.clock.monotonic());
+        self.avoided.record_failure(node, self.clock.monotonic());
     }
 
     /// The nodes that are currently tried last.
     pub(crate) fn avoided(&self) -> BTreeSet<NodeId> {
-        let (now, mut avoided) = (self.clock.monotonic(), self.avoided.lock());
-        avoided.retain(|_, since| now.saturating_sub(*since) < AVOID_DURATION);
-        avoided.keys().copied().collect()
+        self.avoided.at(self.clock.monotonic())
     }
 
     /// Like [`nodes_of`], with avoided nodes last.
