@@ -44,7 +44,7 @@ const BLOCKS_IN_FLIGHT: usize = 8;
 const MIN_TAIL_SPAN_MS: i64 = 7 * DAY_MS;
 
 /// The data that a selector may read.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum ReadMode {
     /// Raw blocks only. Expired raw samples are left out without an error.
     Raw,

@@ -10,22 +10,23 @@
 
 use parking_lot::Mutex;
 
+use super::rollups::ReadMode;
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
 
-/// Selected series by request.
+/// Selected series by request and read mode.
 #[derive(Default)]
-pub(super) struct Selections(Mutex<Vec<(SelectRequest, SeriesSet)>>);
+pub(super) struct Selections(Mutex<Vec<(SelectRequest, ReadMode, SeriesSet)>>);
 
 impl Selections {
     /// Returns a fork of the series cached for an equal request.
-    pub(super) fn find(&self, request: &SelectRequest) -> Option<SeriesSet> {
-        self.0.lock().iter().find(|(cached_request, _)| cached_request == request).map(|(_, found)| fork(found))
+    pub(super) fn find(&self, request: (&SelectRequest, ReadMode)) -> Option<SeriesSet> {
+        self.0.lock().iter().find(|(cached, mode, _)| (cached, *mode) == request).map(|(.., found)| fork(found))
     }
 
     /// Caches `found` and returns a fork of it.
-    pub(super) fn insert(&self, request: &SelectRequest, found: SeriesSet) -> SeriesSet {
+    pub(super) fn insert(&self, (request, mode): (&SelectRequest, ReadMode), found: SeriesSet) -> SeriesSet {
         let copy = fork(&found);
-        self.0.lock().push((request.clone(), found));
+        self.0.lock().push((request.clone(), mode, found));
         copy
     }
 }

@@ -195,10 +195,10 @@ impl TenantSource {
         Self { mode: if allowed { ReadMode::Samples } else { ReadMode::Raw }, ..self }
     }
 
-    /// The read mode of a selector that hourly summaries can answer; `None` if it should read samples anyway.
-    fn hours_mode(&self, hours: HoursRequest) -> Option<ReadMode> {
-        let limits = self.querier.config.limits_of(&self.tenant);
-        (limits.rollups && !self.is_federated()).then_some(ReadMode::Hours(hours))
+    /// The read mode of a selector that hourly summaries can answer.
+    fn hours_mode(&self, hours: HoursRequest) -> ReadMode {
+        let has_rollups = self.querier.config.limits_of(&self.tenant).rollups;
+        if has_rollups && !self.is_federated() { ReadMode::Hours(hours) } else { self.mode }
     }
 
     /// Selects from the shards of `subset`, or from all.
@@ -208,11 +208,23 @@ impl TenantSource {
         request: (&'a SelectRequest, ReadMode),
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         let future = async move {
-            let local = match subset {
-                Some(subset) => subset,
-                None => self.local().await,
+            let selections = self.selections.as_ref().filter(|_| subset.is_none());
+            if let Some(cached) = selections.and_then(|selections| selections.find(request)) {
+                return Ok(cached);
+            }
+            let (querier, budget) = (&self.querier, &self.budget);
+            let found = match subset {
+                Some(subset) => querier.select(subset, &self.tenant, request, budget).await?,
+                None if self.is_federated() => {
+                    Box::pin(querier.select_federated(self.local().await, &self.source_tenants, request, budget))
+                        .await?
+                }
+                None => querier.select(self.local().await, &self.tenant, request, budget).await?,
             };
-            self.querier.select(local, &self.tenant, request, &self.budget).await
+            Ok(match selections {
+                Some(selections) => selections.insert(request, found),
+                None => found,
+            })
         };
         Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(future)))
     }
@@ -270,29 +282,7 @@ pub(super) async fn unless_cancelled<T>(
 
 impl Source for TenantSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let future = async {
-            if let Some(cached) = self.selections.as_ref().and_then(|selections| selections.find(request)) {
-                return Ok(cached);
-            }
-            let local = self.local().await;
-            let found = match self.is_federated() {
-                true => {
-                    Box::pin(self.querier.select_federated(
-                        local,
-                        &self.source_tenants,
-                        (request, self.mode),
-                        &self.budget,
-                    ))
-                    .await?
-                }
-                false => self.querier.select(local, &self.tenant, (request, self.mode), &self.budget).await?,
-            };
-            Ok(match &self.selections {
-                Some(selections) => selections.insert(request, found),
-                None => found,
-            })
-        };
-        Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(future)))
+        self.select_in(None, (request, self.mode))
     }
 
     fn select_hours<'a>(
@@ -300,10 +290,7 @@ impl Source for TenantSource {
         request: &'a SelectRequest,
         hours: HoursRequest,
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        match self.hours_mode(hours) {
-            Some(mode) => self.select_in(None, (request, mode)),
-            None => self.select(request),
-        }
+        self.select_in(None, (request, self.hours_mode(hours)))
     }
 }
 
@@ -341,7 +328,7 @@ impl Source for RestrictedSource<'_> {
         request: &'a SelectRequest,
         hours: HoursRequest,
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        let mode = self.source.hours_mode(hours).unwrap_or(self.source.mode);
+        let mode = self.source.hours_mode(hours);
         self.restricted(request, mode).unwrap_or_else(|| self.source.select_hours(request, hours))
     }
 }
