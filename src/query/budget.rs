@@ -99,6 +99,10 @@ impl QueryBudget {
         (range.end >= oldest).then(|| TimeRange { start: range.start.max(oldest), ..range })
     }
 
+    pub fn has_series_limit(&self) -> bool {
+        self.scope.max_series != u64::MAX
+    }
+
     /// Fails if `series` exceeds the query's series limit.
     pub fn check_series(&self, series: u64) -> Result<(), Error> {
         let max = self.scope.max_series;

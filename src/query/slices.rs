@@ -53,6 +53,12 @@ impl QueryEvaluator<'_> {
     /// if slices do not help.
     fn run_slices(&mut self, grid: StepGrid, held: u64, overflow: QueryError) -> Result<QueryResult, QueryError> {
         let (budget, mut results, mut rest) = (&self.active.budget, SliceResults::default(), grid);
+        // Each slice may be within the series limit although the whole range is not.
+        if budget.has_series_limit() {
+            budget.set_held(held);
+            let plan = self.engine.plan(&self.ast, Times::Range(grid))?;
+            self.runtime.block_on(self.source.check_series_limit(&plan.requests)).map_err(EvalError::Storage)?;
+        }
         let mut failed = grid;
         for length in SLICE_LENGTHS_MS {
             while let Some(slice) = Some(first_slice(rest, length)).filter(|slice| *slice != failed) {

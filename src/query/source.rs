@@ -229,6 +229,22 @@ impl TenantSource {
         Box::pin(with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(future)))
     }
 
+    /// Fails if `requests` together match more series than the tenant's limit allows. Reads no samples.
+    pub(super) async fn check_series_limit(&self, requests: &[SelectRequest]) -> Result<(), Error> {
+        let tenants = if self.is_federated() { &self.source_tenants[..] } else { std::slice::from_ref(&self.tenant) };
+        let mut series = 0;
+        for tenant in tenants {
+            for request in requests {
+                let selectors = [request.matchers.to_vec()];
+                let found = self.querier.series(tenant, &selectors, request.sight.range, &self.budget);
+                let found = with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(Box::pin(found)));
+                series += found.await?.len() as u64;
+                self.budget.check_series(series)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Whether the source reads other tenants and labels each series with its tenant.
     pub(super) fn is_federated(&self) -> bool {
         !self.source_tenants.is_empty()

@@ -294,6 +294,29 @@ async fn a_range_whose_blocks_exceed_the_memory_budget_is_read_in_slices() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_series_limit_applies_to_all_slices_together() {
+    let (dir, origin, rng) = (tempfile::tempdir().unwrap(), origin(), SeededRng::new(3));
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    for day in 0..DAYS {
+        let sample = |i| (origin + day * DAY + i * MINUTE, f64::from_bits(rng.next_u64() >> 12));
+        let new_series =
+            |n| series(&[("__name__", "x"), ("n", &format!("{day}-{n}"))], &Vec::from_iter((0..1440).map(sample)));
+        assert_eq!(node.write_as("anonymous", (0..8).map(new_series).collect()).await.status, 204);
+    }
+    node.stop().await;
+    let query = ("sum(max_over_time(x[7h]))".to_owned(), [origin + 1000, origin + DAYS * DAY, 5 * HOUR]);
+    for (limit, status) in [(8 * DAYS, 200), (8 * DAYS - 1, 422)] {
+        let limit = limit.to_string();
+        let limits = [("query.max_bytes", "1MiB"), ("limits.max_fetched_series_per_query", &limit)];
+        let node = TestNode::start_with(dir.path(), &[&SETTINGS[..], &limits].concat(), &[]).await;
+        let response = node.range_at("raw", &query).await;
+        assert_eq!(response.status, status, "{response:?}");
+        assert_eq!(response.body.contains("max_fetched_series_per_query"), status == 422, "{response:?}");
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_missing_raw_block_under_a_pending_delete_does_not_stall_the_compactor() {
     let (dir, monday) = (tempfile::tempdir().unwrap(), origin() + DAY);
     let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
