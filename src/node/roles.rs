@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 
 use super::background;
 use super::components::Components;
-use super::eraser::LogEraser;
+use super::eraser::Eraser;
 use crate::api::grpc;
 use crate::compact::{CompactOptions, Compactor};
 use crate::env::SystemRng;
@@ -52,8 +52,9 @@ impl Components {
         if let Some(cache) = &shared_cache {
             cache.share(CacheClient::new(self.me.node(), self.meta.clone()));
         }
-        let store =
-            cache.map_or_else(|| Arc::clone(self.bucket.store()), |cache| Arc::new(cache) as Arc<dyn ObjectStore>);
+        let store = cache
+            .clone()
+            .map_or_else(|| Arc::clone(self.bucket.store()), |cache| Arc::new(cache) as Arc<dyn ObjectStore>);
         let queries = Arc::new(self.queries(shards.clone(), heads.clone(), store));
         // The write path reads stored samples through the read path, so it gets its reader only now.
         let is_first_call = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
@@ -68,8 +69,9 @@ impl Components {
         ensure!(is_first_call && self.roles.set(roles).is_ok(), "BUG: the roles of a node are built twice");
         self.host.set_accepts_leadership(true);
         tasks.spawn_boxed(self.sweeper().run());
-        // The eraser removes deleted samples from this node's log and snapshots.
-        let eraser = LogEraser { host: self.host.clone(), views: self.meta.views.clone(), shards: shards.clone() };
+        // The eraser removes deleted samples from this node's disk.
+        let (host, query_timeout) = (self.host.clone(), self.config.query.timeout);
+        let eraser = Eraser { host, editor: self.editor(), shards: shards.clone(), cache, query_timeout };
         tasks.spawn_boxed(eraser.run(self.config.store.gc_interval));
         let compactor = Arc::new(self.compactor(deleter));
         if self.config.compaction.enabled {

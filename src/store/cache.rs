@@ -13,7 +13,7 @@
 //!
 //! *Terms:*
 //! - *part*: an aligned 64 KiB range of a file, the unit of caching.
-//! - *owner*: the node that keeps a file on its disk. Other nodes keep its parts only in memory.
+//! - *owner*: the node that keeps a file on its disk. Other nodes keep its parts in memory, until they stop.
 //! - *fetch*: one range request for consecutive parts, shared by all readers that need them.
 //!
 //! *Flow:*
@@ -24,6 +24,8 @@
 //!
 //! *Not here:* choosing the ranges to read (`block`), retries (`bucket`), choosing and calling owners
 //! (`query::remote::cache`).
+
+mod disk;
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -50,6 +52,9 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::error::Error;
 use super::fetch_stats::{self, FetchStats};
 use super::metrics::Metrics;
+use crate::env::work;
+use disk::CacheDirectory;
+pub(crate) use disk::ErasedDeletes;
 
 /// The unit of caching.
 pub(crate) const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
@@ -59,8 +64,10 @@ const MAX_PARTS_PER_FETCH: u64 = 64;
 pub(crate) const MAX_FETCH_BYTES: u64 = MAX_PARTS_PER_FETCH * CACHE_PART_BYTES;
 /// Largest gap, in parts, that is fetched to avoid a separate request.
 const MAX_GAP_PARTS: u64 = 4;
-/// Size of each of the two disk write buffers. Both stay in memory.
-const DISK_BUFFER_BYTES: usize = 4 << 20;
+/// Size of each of the two disk write buffers. Both stay in memory. One holds the largest fetch with its headers.
+const DISK_BUFFER_BYTES: usize = 5 << 20;
+/// A fetch of at least this many parts waits for room in the disk write buffer.
+const MIN_PACED_PARTS: usize = 4;
 /// Memory overhead per entry, in bytes.
 const ENTRY_OVERHEAD: usize = 160;
 
@@ -123,6 +130,7 @@ type InflightKey = (CachePartKey, Requester);
 struct CachedStoreInner {
     store: Arc<dyn ObjectStore>,
     cache: HybridCache<CachePartKey, Bytes>,
+    directory: Option<CacheDirectory>,
     namespace: String,
     metrics: Metrics,
     /// Maps each part being fetched to its request and the index of that request's first part.
@@ -173,7 +181,8 @@ impl CachedStore {
         };
         let cache = builder.build().await.map_err(cache_error)?;
         let (namespace, inflight, remote) = (config.namespace, Mutex::default(), OnceLock::new());
-        let inner = CachedStoreInner { store, cache, namespace, metrics, inflight, remote };
+        let directory = config.disk.map(|(path, _)| CacheDirectory::new(path));
+        let inner = CachedStoreInner { store, cache, directory, namespace, metrics, inflight, remote };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -191,6 +200,23 @@ impl CachedStore {
     pub async fn close(&self) -> Result<(), Error> {
         let cache_error = |e: foyer::Error| Error::Cache { path: String::new(), reason: e.to_string() };
         self.inner.cache.close().await.map_err(cache_error)
+    }
+
+    /// The argument of the last [`CachedStore::erase`]; `None` if there is no disk cache.
+    pub(crate) fn erased_deletes(&self) -> Option<ErasedDeletes> {
+        self.inner.directory.as_ref().map(CacheDirectory::erased_deletes)
+    }
+
+    /// Empties the cache and removes its bytes from the disk. Removing single entries would leave their bytes there.
+    pub(crate) async fn erase(&self, erased: ErasedDeletes) -> Result<(), Error> {
+        let Some(directory) = &self.inner.directory else { return Ok(()) };
+        let error = |reason: String| Error::Cache { path: directory.path.display().to_string(), reason };
+        // `clear` would forget the entries in memory but still count their bytes against the capacity.
+        self.inner.cache.flush_if(|_, _| true).await;
+        self.inner.cache.storage().destroy().await.map_err(|e| error(e.to_string()))?;
+        let inner = Arc::clone(&self.inner);
+        let erase = async move { inner.directory.iter().try_for_each(|directory| directory.erase(&erased)) };
+        work::offload(erase).await.map_err(|e| error(e.to_string()))?.map_err(|e| error(e.to_string()))
     }
 
     fn add_to_query_stats(&self, counter: fn(&FetchStats) -> &AtomicU64, n: usize) {
@@ -312,6 +338,11 @@ impl CachedStore {
             };
             // Copy the parts: a slice would keep the entire response alive as long as any part is cached.
             let copies: Vec<Bytes> = bytes.chunks(CACHE_PART_BYTES as usize).map(Bytes::copy_from_slice).collect();
+            // Inserting evicts as many bytes to the disk. Short queries should not wait behind a long one.
+            let _turn = match inner.directory.as_ref().filter(|_| copies.len() >= MIN_PACED_PARTS) {
+                Some(directory) => directory.wait_for_turn(inner.cache.storage().wait()).await,
+                None => None,
+            };
             for (part, bytes) in parts.zip(&copies) {
                 let properties = HybridCacheProperties::default().with_location(tier);
                 inner.cache.insert_with_properties(CachePartKey { file, part }, bytes.clone(), properties);

@@ -281,8 +281,11 @@ pub fn compaction_app_id(tenant: &TenantId) -> String {
 
 /// The transaction id under which deletes of a tenant are committed. The sequence number is the delete's version.
 pub fn delete_app_id(tenant: &TenantId) -> String {
-    format!("delete-{tenant}")
+    format!("{DELETE_APP_PREFIX}{tenant}")
 }
+
+/// Prefix of the transaction ids of deletes.
+pub const DELETE_APP_PREFIX: &str = "delete-";
 
 /// Prefix of the transaction ids of imports.
 pub const IMPORT_APP_PREFIX: &str = "import-";

@@ -198,9 +198,10 @@ fn files_containing(dir: &Path, text: &str) -> Vec<std::path::PathBuf> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deleted_series_leaves_the_raft_log_of_an_idle_node() {
+async fn a_deleted_series_leaves_the_raft_log_and_the_cache_of_an_idle_node() {
     let (dir, t, secret) = (tempfile::tempdir().unwrap(), now_ms(), "Xq7vZ2kPw9");
-    let node = TestNode::start_with(dir.path(), &[("store.gc_interval", "10s")], &[]).await;
+    let settings = [("store.gc_interval", "10s"), ("store.cache_disk_bytes", "64MiB"), ("query.timeout", "1s")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
     let deleted = super::requests::series(&[("__name__", "logins"), ("user", secret)], &[(t, 1.0)]);
     assert_eq!(node.write_as("anonymous", vec![deleted, metric("kept", &[(t, 2.0)])]).await.status, 204);
     let raft = dir.path().join("data/raft");
@@ -213,6 +214,14 @@ async fn a_deleted_series_leaves_the_raft_log_of_an_idle_node() {
     };
     let timeout = tokio::time::timeout(std::time::Duration::from_secs(120), erased).await;
     assert!(timeout.is_ok(), "{:?}", files_containing(&raft, secret));
+    let record = dir.path().join("data/cache/erased.json");
+    assert_eq!(node.post_form("admin/tsdb/clean_tombstones", &[]).await.status, 204);
+    let erased = async {
+        while !std::fs::read_to_string(&record).is_ok_and(|text| text.contains("anonymous")) {
+            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(120), erased).await.expect("the cache is not erased");
     node.stop().await;
     let node = TestNode::start(dir.path()).await;
     assert_eq!(node.values("kept").await, [2.0]);

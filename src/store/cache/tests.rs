@@ -146,6 +146,46 @@ async fn disk_cache_survives_restart() {
     assert_eq!(metrics.cache_hits.get(), 0);
 }
 
+/// A cache with a disk over one file that is much larger than the cache's memory. It waits for its disk without a limit.
+async fn cache_on_disk(dir: &std::path::Path, len: usize) -> (CachedStore, Metrics, Path) {
+    let (mut store, metrics, key) = cache_with_file(len, config(1 << 20, Some((dir.to_owned(), 256 << 20)))).await;
+    Arc::get_mut(&mut store.inner).unwrap().directory.as_mut().unwrap().max_wait = std::time::Duration::from_secs(3600);
+    (store, metrics, key)
+}
+
+#[tokio::test]
+async fn a_burst_of_fetches_reaches_the_disk() {
+    let (dir, len) = (tempfile::tempdir().unwrap(), 32 << 20);
+    let (store, metrics, key) = cache_on_disk(dir.path(), len).await;
+    for _ in 0..2 {
+        assert_eq!(store.get_range(&key, 0..len as u64).await.unwrap().len(), len);
+        store.inner.cache.storage().wait().await;
+    }
+    assert_eq!(metrics.fetch_bytes.get(), len as u64);
+}
+
+#[tokio::test]
+async fn erasing_removes_the_bytes_from_the_disk_and_the_cache_keeps_working() {
+    let (dir, len) = (tempfile::tempdir().unwrap(), 3 << 20);
+    let (store, metrics, key) = cache_on_disk(dir.path(), len).await;
+    let expected = content(len);
+    let is_on_disk = || {
+        let mut files = std::fs::read_dir(dir.path()).unwrap().map(|file| std::fs::read(file.unwrap().path()).unwrap());
+        files.any(|bytes| memchr::memmem::find(&bytes, &expected[..200]).is_some())
+    };
+    for round in 1..=2 {
+        for _ in 0..2 {
+            assert_eq!(store.get_range(&key, 0..len as u64).await.unwrap(), expected);
+            store.inner.cache.storage().wait().await;
+        }
+        assert_eq!((is_on_disk(), metrics.fetch_bytes.get()), (true, round * len as u64));
+        let erased = ErasedDeletes::from([("tenant".to_owned(), round)]);
+        store.erase(erased.clone()).await.unwrap();
+        assert_eq!((is_on_disk(), store.erased_deletes()), (false, Some(erased)));
+        assert_eq!(store.inner.cache.memory().usage(), 0);
+    }
+}
+
 /// Takes another cache for the owner of all files.
 struct Owner(CachedStore);
 
