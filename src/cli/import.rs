@@ -161,7 +161,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         weight_done += source.weight();
     }
     println!("total: {total}");
-    Ok(())
+    total.check()
 }
 
 fn find_sources<'a>(args: &Args, runtime: &'a Runtime) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {

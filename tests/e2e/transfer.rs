@@ -274,6 +274,23 @@ async fn added_and_dropped_labels_lose_no_series() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_that_leaves_samples_out_stores_the_rest_and_fails() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), origin());
+    let node = start(&dir.path().join("node")).await;
+    for (lines, message) in [
+        (format!("x 1 {0}\nx{{ 2 {0}\n", t), "invalid lines were left out"),
+        (format!("x 1 {}\n", t + 400 * DAY), "all samples were left out"),
+    ] {
+        let file = dir.path().join("samples.txt");
+        std::fs::write(&file, lines).unwrap();
+        let output = run(&["import", "--url", &node.api.url, "--format", "prometheus", text(&file)]);
+        let is_reported = String::from_utf8_lossy(&output.stderr).contains(message);
+        assert!(output.status.code() == Some(1) && is_reported, "{output:?}");
+        assert_eq!(count(&node.api, "x", "1h", t).await, 1);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_import_goes_on_and_a_delete_meanwhile_holds() {
     let dir = tempfile::tempdir().unwrap();
     let (node, midnight) = (start(dir.path()).await, now_ms() / DAY * DAY);

@@ -35,6 +35,8 @@ pub(super) struct ImportCounts {
     too_new: u64,
     /// Warnings about the source.
     pub problems: Vec<String>,
+    /// Whether damaged chunks or invalid lines were left out.
+    pub is_incomplete: bool,
 }
 
 impl ImportCounts {
@@ -42,6 +44,21 @@ impl ImportCounts {
         (self.samples, self.bytes) = (self.samples + other.samples, self.bytes + other.bytes);
         (self.too_old, self.too_new) = (self.too_old + other.too_old, self.too_new + other.too_new);
         self.problems.extend_from_slice(&other.problems);
+        self.is_incomplete |= other.is_incomplete;
+    }
+
+    /// Fails if the result is not what a script that goes on to remove the sources would expect.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        ensure!(
+            !self.is_incomplete,
+            "damaged chunks or invalid lines were left out (see the warnings); the rest is stored"
+        );
+        let is_all_rejected = self.samples == 0 && self.too_old + self.too_new > 0;
+        ensure!(
+            !is_all_rejected,
+            "all samples were left out; correct the retention or the unit of times, then use --again"
+        );
+        Ok(())
     }
 }
 

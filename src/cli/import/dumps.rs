@@ -172,6 +172,7 @@ impl ImportSource for DumpFile {
             report(done);
             Ok(())
         })?;
+        uploader.counts.is_incomplete |= !problems.is_empty();
         uploader.counts.problems.extend(problems);
         write(buffer, uploader)
     }

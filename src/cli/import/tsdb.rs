@@ -239,6 +239,7 @@ impl BlockSource<'_> {
                 })?;
                 failure.map_or_else(|| uploader.end_block(), Err)?;
                 if damage.chunks > 0 {
+                    uploader.counts.is_incomplete = true;
                     let (ulid, examples) = (&self.meta.ulid, damage.examples.join("; "));
                     uploader.counts.problems.push(format!(
                         "{ulid}: {} damaged chunks are left out (import an intact copy with --again): {examples}",
