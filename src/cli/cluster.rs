@@ -54,7 +54,7 @@ pub(super) struct Args {
     #[command(subcommand)]
     command: Command,
     /// URL of any node. To authenticate, use https://user:password@host or set METROLITH_AUTHORIZATION='Bearer TOKEN'
-    #[arg(long, global = true, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
+    #[arg(long, global = true, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = server::first_address)]
     url: String,
 }
 

@@ -63,7 +63,7 @@ pub(super) struct Args {
     expr: String,
     /// Server URL, optionally with a path prefix before /api/v1. To authenticate, use https://user:password@host or set
     /// METROLITH_AUTHORIZATION='Bearer TOKEN'
-    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
+    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = server::first_address)]
     url: String,
     /// Tenant to query as (header X-Scope-OrgID)
     #[arg(long, env = "METROLITH_TENANT")]
@@ -83,7 +83,7 @@ pub(super) struct Args {
     /// Output format
     #[arg(long, value_enum, default_value = "table")]
     format: QueryFormat,
-    /// Give up after this long
+    /// Give up on the server after this long. A query with --bucket runs until it is interrupted
     #[arg(long, default_value = "2m")]
     timeout: String,
     /// Answer from this bucket alone, without a node. It lacks the last three hours unless they were flushed

@@ -51,7 +51,7 @@ enum Command {
 #[derive(Debug, clap::Args)]
 struct ServerArgs {
     /// URL of any node of the cluster
-    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = super::server::addresses)]
+    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = super::server::first_address)]
     url: String,
     /// Tenant to act as (header X-Scope-OrgID)
     #[arg(long, env = "METROLITH_TENANT")]

@@ -43,6 +43,11 @@ pub(super) fn addresses(text: &str) -> Result<String, String> {
     Ok(text.split(',').map(address).collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
+/// The first of [`addresses`], for commands that need one node. `METROLITH_URL` may list several for `load`.
+pub(super) fn first_address(text: &str) -> Result<String, String> {
+    Ok(addresses(text)?.split(',').next().unwrap_or_default().to_owned())
+}
+
 /// Environment variable holding the `Authorization` header. Credentials may also be given in the URL.
 const AUTHORIZATION_VARIABLE: &str = "METROLITH_AUTHORIZATION";
 
@@ -90,7 +95,7 @@ pub(super) fn client(urls: &str) -> anyhow::Result<ClientBuilder> {
 #[derive(Debug, clap::Args)]
 pub(super) struct ServerArgs {
     /// URL of any node. To authenticate, use https://user:password@host or set METROLITH_AUTHORIZATION='Bearer TOKEN'
-    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = addresses)]
+    #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = first_address)]
     pub url: String,
     /// Tenant (header X-Scope-OrgID) [default: anonymous, or the only tenant of the credentials]
     #[arg(long, env = "METROLITH_TENANT")]
@@ -194,6 +199,7 @@ mod tests {
 
     #[test]
     fn shorthand_addresses_are_normalised() {
+        assert_eq!(first_address("a:1, b:2").as_deref(), Ok("http://a:1"));
         for (text, expected) in [
             ("localhost:9009", "http://localhost:9009"),
             ("127.0.0.1:9009/", "http://127.0.0.1:9009"),
