@@ -6,7 +6,7 @@ Single-node and cluster runs alternate PAIRS times, and medians are reported bec
 between nodes comes from the kernel's connection counters (ss, from iproute2).
 
 Environment: NODES (3), SERIES (50000), SCRAPES (90), SHARDS (12), CONCURRENCY (32 concurrent requests, to mimic many
-senders), ROUNDS (10), PAIRS (3), SETTLE seconds (5), METROLITH (path of a release build).
+senders), ROUNDS (10), PAIRS (3), SETTLE seconds (5), METROLITH or METROLITH_BINS (see peers.py; the builds alternate too).
 """
 
 import json
@@ -34,7 +34,8 @@ SETTLE = float(os.environ.get("SETTLE", "5"))
 
 
 class Cluster:
-    def __init__(self, directory: str, nodes: int) -> None:
+    def __init__(self, directory: str, nodes: int, program: str = peers.METROLITH) -> None:
+        self.program = program
         self.children: list[subprocess.Popen[bytes]] = []
         self.urls: list[str] = []
         self.peer_ports: list[int] = []
@@ -48,7 +49,7 @@ class Cluster:
         first = None
         for n in range(nodes):
             port, grpc = peers.free_port(), peers.free_port()
-            command = [peers.METROLITH, "serve", "--data-dir", f"{directory}/{n}", "--node-name", f"n{n}"]
+            command = [self.program, "serve", "--data-dir", f"{directory}/{n}", "--node-name", f"n{n}"]
             command += ["--http", f"127.0.0.1:{port}", "--grpc", f"127.0.0.1:{grpc}", "--shards", SHARDS]
             command += ["--bucket", f"file://{directory}/bucket", "--self-monitoring-enabled", "false"]
             command += ["--enable-admin-api", "true"]
@@ -94,9 +95,9 @@ class Cluster:
             child.wait()
 
 
-def measure(nodes: int) -> dict[str, float]:
+def measure(build: peers.Server, nodes: int) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="cluster-", dir=peers.ROOT / "target") as directory:
-        cluster = Cluster(directory, nodes)
+        cluster = Cluster(directory, nodes, build.program)
         try:
             end = int(time.time())
             start = end - (SCRAPES - 1) * INTERVAL
@@ -107,7 +108,7 @@ def measure(nodes: int) -> dict[str, float]:
             report = subprocess.run([*load, "--max-speed", "--json"], stdout=subprocess.PIPE, check=True).stdout
             samples = json.loads(report)["samples_acked"]
             if nodes > 1:
-                print(f"bytes between {nodes} nodes per sample: {(cluster.peer_bytes() - sent) / samples:.1f}", flush=True)
+                print(f"{build.name}: {(cluster.peer_bytes() - sent) / samples:.1f} bytes between nodes per sample", flush=True)
             time.sleep(SETTLE)
             rows = {"writes, per million samples": 1e6 * (cluster.cpu_seconds() - before) / samples}
             for name, query, ranged in query_peers.QUERIES:
@@ -122,14 +123,20 @@ def measure(nodes: int) -> dict[str, float]:
             cluster.stop()
 
 
+def report(name: str, runs: list[tuple[dict[str, float], dict[str, float]]]) -> None:
+    one, many = ({row: statistics.median(run[row] for run in side) for row in side[0]} for side in zip(*runs))
+    print(f"\n| {name}, CPU ms | one node | {NODES} nodes | ratio |\n|---|---|---|---|")
+    for row, cpu in one.items():
+        ratio = f"{many[row] / cpu:.2f}" if cpu else "-"
+        print(f"| {row} | {1000 * cpu:.1f} | {1000 * many[row]:.1f} | {ratio} |")
+
+
 def main() -> None:
-    runs = [(measure(1), measure(NODES)) for _ in range(PAIRS)]
-    one, many = ({name: statistics.median(run[name] for run in side) for name in side[0]} for side in zip(*runs))
-    print(f"{SERIES} series x {SCRAPES} scrapes, {SHARDS} shards, {os.cpu_count()} cores\n")
-    print(f"| CPU ms | one node | {NODES} nodes | ratio |\n|---|---|---|---|")
-    for name, cpu in one.items():
-        ratio = f"{many[name] / cpu:.2f}" if cpu else "-"
-        print(f"| {name} | {1000 * cpu:.1f} | {1000 * many[name]:.1f} | {ratio} |")
+    builds = peers.builds()
+    rounds = [[(measure(build, 1), measure(build, NODES)) for build in builds] for _ in range(PAIRS)]
+    print(f"{SERIES} series x {SCRAPES} scrapes, {SHARDS} shards, {os.cpu_count()} cores")
+    for build, runs in zip(builds, zip(*rounds)):
+        report(build.name, list(runs))
 
 
 if __name__ == "__main__":

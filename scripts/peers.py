@@ -171,8 +171,9 @@ def wait_ready(url: str, child: subprocess.Popen[bytes], log: str) -> None:
                 with urllib.request.urlopen(url + page, timeout=2) as answer:
                     if answer.status == 200:
                         return
-            except OSError:
-                pass
+            except OSError as error:
+                if getattr(error, "code", None) == 503:
+                    break
         time.sleep(0.1)
     sys.exit(f"{url} was not ready within 60 s")
 
