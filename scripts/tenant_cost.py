@@ -9,6 +9,7 @@ import http.client
 import json
 import os
 import pathlib
+import re
 import tempfile
 import time
 
@@ -52,10 +53,13 @@ def main() -> None:
     port = peers.free_port()
     with tempfile.TemporaryDirectory(prefix="tenants-", dir=peers.ROOT / "target") as directory:
         flags = ["--enable-admin-api", "true", "--flush-check-interval", "1s"]
+        flags += ["--log-level", "info,metrolith::meta::client=debug"]
         command = [*peers.builds()[-1].command(port, directory), *flags]
         child = peers.start(command, f"http://127.0.0.1:{port}", f"{directory}/log")
         try:
             measure(http.client.HTTPConnection("127.0.0.1", port), child.pid, pathlib.Path(directory, "data/bucket"))
+            sizes = re.findall(r"proposing a command to meta.*bytes\W+(\d+)", pathlib.Path(directory, "log").read_text())
+            print(f"largest commit: {max(map(int, sizes)) / 2**20:.2f} MiB")
         finally:
             child.kill()
             child.wait()

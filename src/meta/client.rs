@@ -51,7 +51,9 @@ pub struct Client {
 impl Client {
     /// Proposes a command and returns meta's reply.
     pub async fn propose(&self, command: Command) -> Result<MetaReply, Error> {
-        let reply = self.propose_entry(command.encode()).await.map_err(|e| Error::new(e.kind(), e.to_string()))?;
+        let entry = command.encode();
+        tracing::debug!(bytes = entry.len(), "proposing a command to meta");
+        let reply = self.propose_entry(entry).await.map_err(|e| Error::new(e.kind(), e.to_string()))?;
         MetaReply::decode(&reply).map_err(|e| Error::new(Kind::Internal, format!("decode meta's reply: {e}")))
     }
 
