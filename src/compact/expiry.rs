@@ -3,7 +3,8 @@
 //! *Invariants:*
 //! - A single wrong clock cannot expire data. Expiry uses the earlier of the cluster's and the bucket's time, and
 //!   pauses if that time has jumped recently (`meta::RecordedTime`).
-//! - A single wrong configuration file cannot expire data. Every reachable node must have the same retention.
+//! - A single wrong configuration file cannot expire data. At least half of the nodes must answer, and all that
+//!   answer must have the same retention.
 //! - All samples of a series in one block expire together, once the block's newest sample is older than the series'
 //!   retention.
 //!
@@ -108,16 +109,20 @@ impl Compactor {
         Ok(blocks.len() as u64)
     }
 
-    /// Whether all reachable nodes have the same retention for a tenant as this node.
+    /// Whether at least half of the nodes answer, all with this node's retention for a tenant.
     pub(super) async fn peers_agree_on_retention(&self, tenant: &TenantId, limits: &Limits) -> bool {
         let mine = (limits.retention_ms(), limits.retention_fingerprint());
         let others: Vec<NodeId> = self.views.current().nodes.keys().copied().filter(|node| *node != self.me).collect();
+        let nodes = others.len() + 1;
         let requests = others.into_iter().map(|node| async move {
-            let retention = self.meta.peers.retention_of(node, tenant, PEER_TIMEOUT).await;
-            // A node that does not answer does not count as a mismatch.
-            retention.ok().filter(|retention| *retention != mine).map(|retention| (node, retention))
+            self.meta.peers.retention_of(node, tenant, PEER_TIMEOUT).await.ok().map(|retention| (node, retention))
         });
-        let mismatch = join_all(requests).await.into_iter().flatten().next();
+        let answers: Vec<_> = join_all(requests).await.into_iter().flatten().collect();
+        if 2 * (answers.len() + 1) < nodes {
+            tracing::debug!(%tenant, answers = answers.len(), "too few nodes confirm the retention, so nothing expires");
+            return false;
+        }
+        let mismatch = answers.into_iter().find(|(_, retention)| *retention != mine);
         let (now, mut mismatches) = (self.clock.monotonic(), self.retention_mismatches.lock());
         let Some((node, theirs)) = mismatch else {
             mismatches.remove(tenant);
