@@ -217,6 +217,12 @@ async fn rollups_outlive_raw_samples() {
     assert_eq!(results(&node).await, before);
     assert_eq!(node.api_get("label/n/values", &[]).await.json()["data"].as_array().unwrap().len(), 5);
 
+    for (start, is_warned) in [(origin + DAY + MINUTE, true), (origin - 9 * DAY, false)] {
+        let (start, end) = (seconds(start), seconds(start + MINUTE));
+        let delete = [("match[]", "x"), ("start", &start), ("end", &end), ("dry_run", "true")];
+        assert_eq!(node.post_form("admin/tsdb/delete_series", &delete).await.json()["data"]["wholeHours"], is_warned);
+    }
+
     let off_the_hour = ("rate(x[30m])".to_owned(), [origin + DAY + 1, origin + 2 * DAY, 10 * MINUTE]);
     let reply = node.range_at("auto", &off_the_hour).await;
     assert!(reply.status == 422 && reply.body.contains("raw samples, which have expired"), "{reply:?}");

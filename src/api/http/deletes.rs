@@ -22,6 +22,7 @@ use crate::error::Kind;
 use crate::ingest::delete::DeleteRequest;
 use crate::ingest::limits::admit::format_time;
 use crate::model::{Matcher, TenantId, TimeRange};
+use crate::query::rollups::TableBlocks;
 use crate::query::{QueryJob, QueryKind};
 use crate::store::catalog::{Block, Delete, TableSnapshot, delete};
 use crate::store::layout::{BlockOrigin, DataFile};
@@ -109,8 +110,13 @@ async fn preview(
     let (blocks, bytes) = count(blocks);
     let examples: Vec<String> = series.iter().take(EXAMPLE_SERIES).map(ToString::to_string).collect();
     let (start, end) = (time(range.start), time(range.end));
+    // Without raw samples, the summary of an hour that the range cuts cannot be computed again.
+    let loses_hour =
+        |t| table.as_ref().is_some_and(|table| TableBlocks::of(table, TimeRange::new(t, t), true).expired.is_some());
+    let whole_hours = loses_hour(range.start) || loses_hour(range.end);
     Ok(success(&json!({
         "start": start, "end": end, "series": series.len(), "examples": examples, "blocks": blocks, "bytes": bytes,
+        "wholeHours": whole_hours,
     })))
 }
 
