@@ -43,8 +43,8 @@ fn origin() -> i64 {
 }
 
 /// Series with gaps, jitter, resets, special values and samples exactly on the hour; and one that turns into histograms.
-fn data(origin: i64) -> Vec<TimeSeries> {
-    let rng = SeededRng::new(7);
+fn data(origin: i64, seed: u64) -> Vec<TimeSeries> {
+    let rng = SeededRng::new(seed);
     let mut all: Vec<TimeSeries> = (0..5)
         .map(|n| {
             let (mut t, mut v, mut samples) = (origin, 0.0, Vec::new());
@@ -112,17 +112,22 @@ impl TestNode {
         self.api_get("query_range", &[&parameters[..], &[("resolution", resolution)]].concat()).await
     }
 
+    /// Checks a query against raw samples, and returns its result.
+    async fn compare_with_raw(&self, query: &Query, is_exact: bool, stage: &str) -> Value {
+        let (auto, raw) = (self.range_at("auto", query).await.json(), self.range_at("raw", query).await.json());
+        assert_eq!(auto["status"], "success", "{stage}: {query:?}: {auto}");
+        let counted = |reply: &Value| reply["data"]["stats"]["samples"]["totalQueryableSamples"].clone();
+        assert_eq!(counted(&auto), counted(&raw), "{stage}: {query:?}");
+        assert_eq!((&auto["infos"], &auto["warnings"]), (&raw["infos"], &raw["warnings"]), "{stage}: {query:?}");
+        assert_close(&auto["data"]["result"], &raw["data"]["result"], is_exact, &format!("{stage}: {query:?}"));
+        auto["data"]["result"].clone()
+    }
+
     /// Checks all queries against raw samples, and returns their results.
     async fn check_against_raw(&self, origin: i64, stage: &str) -> Vec<Value> {
         let mut results = Vec::new();
         for (query, is_exact) in queries(origin) {
-            let (auto, raw) = (self.range_at("auto", &query).await.json(), self.range_at("raw", &query).await.json());
-            assert_eq!(auto["status"], "success", "{stage}: {query:?}: {auto}");
-            let counted = |reply: &Value| reply["data"]["stats"]["samples"]["totalQueryableSamples"].clone();
-            assert_eq!(counted(&auto), counted(&raw), "{stage}: {query:?}");
-            assert_eq!((&auto["infos"], &auto["warnings"]), (&raw["infos"], &raw["warnings"]), "{stage}: {query:?}");
-            assert_close(&auto["data"]["result"], &raw["data"]["result"], is_exact, &format!("{stage}: {query:?}"));
-            results.push(auto["data"]["result"].clone());
+            results.push(self.compare_with_raw(&query, is_exact, stage).await);
         }
         results
     }
@@ -155,11 +160,11 @@ fn assert_close(found: &Value, expected: &Value, is_exact: bool, context: &str) 
     }
 }
 
-async fn node_with_history(dir: &Path, origin: i64) -> TestNode {
+async fn node_with_history(dir: &Path, origin: i64, seed: u64) -> TestNode {
     let node = TestNode::start_with(dir, &SETTINGS, &[]).await;
     // Records the time before there is data, without which retention would pause.
     node.compact().await;
-    let reply = node.write_as("anonymous", data(origin)).await;
+    let reply = node.write_as("anonymous", data(origin, seed)).await;
     assert_eq!(reply.status, 204, "{}", reply.body);
     node
 }
@@ -167,7 +172,7 @@ async fn node_with_history(dir: &Path, origin: i64) -> TestNode {
 #[tokio::test(flavor = "multi_thread")]
 async fn answers_equal_those_from_raw_samples_at_every_stage() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), origin());
-    let node = node_with_history(dir.path(), origin).await;
+    let node = node_with_history(dir.path(), origin, 7).await;
     let hourly = ("rate(x[1h])".to_owned(), [origin, origin + DAYS * DAY, 6 * HOUR]);
     let before = node.check_against_raw(origin, "without rollups").await;
     assert_eq!(node.cost(&hourly).await[..2], [0, 0]);
@@ -198,9 +203,33 @@ async fn answers_equal_those_from_raw_samples_at_every_stage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn random_queries_read_hours_only_on_the_hour_and_equal_raw() {
+    for seed in 1..=3 {
+        let (dir, origin, rng) = (tempfile::tempdir().unwrap(), origin(), SeededRng::new(!seed));
+        let node = node_with_history(dir.path(), origin, seed).await;
+        node.compact().await;
+        let below = |n| rng.below(n) as i64;
+        for (function, is_exact) in FUNCTIONS {
+            let range = (1 + below(30)) * HOUR + below(2) * below(5 * MINUTE as u64 + 1);
+            let (offset, start, step) = (below(3) * HOUR, origin + below(12) * HOUR, (2 + below(11)) * HOUR);
+            let query = |[offset, start, step]: [i64; 3]| {
+                (format!("{function}(x[{range}ms] offset {offset}ms)"), [start, origin + DAYS * DAY, step])
+            };
+            let on_the_hour = query([offset, start, step]);
+            node.compare_with_raw(&on_the_hour, is_exact, &format!("seed {seed}")).await;
+            assert_ne!(node.cost(&on_the_hour).await[0], 0, "seed {seed}: {on_the_hour:?}");
+            let mut moved = [offset, start, step];
+            moved[below(3) as usize] += 1;
+            assert_eq!(node.cost(&query(moved)).await[..2], [0, 0], "seed {seed}: {:?}", query(moved));
+        }
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rollups_outlive_raw_samples() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), origin());
-    let node = node_with_history(dir.path(), origin).await;
+    let node = node_with_history(dir.path(), origin, 7).await;
     let on_the_hour = ["rate(x[1h15s])", "x", "max_over_time(x[1d])"]
         .map(|query| (query.to_owned(), [origin, origin + DAYS * DAY, 6 * HOUR]));
     let results = async |node: &TestNode| {
