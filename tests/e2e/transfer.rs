@@ -373,7 +373,13 @@ async fn the_sql_of_the_manual_gives_the_right_answers() {
         "Series by metric": [["latency_seconds_bucket", 6], ["build_info", 2], ["queue_length", 2], ["requests_total", 2]],
         "Cost by label": [["api", SAMPLES as f64]],
         "Gaps": [["b", at(100), 660.0]],
+        // Twelve series in five hours, the first of which has only the sample of 22:00.
+        "Hours, and those that differ from raw samples": [[60, 0]],
     });
-    assert_eq!(python::run(&python, "sql/documented.py", &[text(&table), text(&page)], &[]), expected);
+    let comparison = root().join("tests/sql/hours_match_raw.md");
+    assert_eq!(
+        python::run(&python, "sql/documented.py", &[text(&table), text(&page), text(&comparison)], &[]),
+        expected
+    );
     node.stop().await;
 }

@@ -1,4 +1,4 @@
-"""documented.py TABLE PAGE: runs the SQL of a page of the manual. Prints {heading: rows}, with times as Unix seconds."""
+"""documented.py TABLE PAGE...: runs the SQL of Markdown pages. Prints {heading: rows}, with times as Unix seconds."""
 
 import json
 import os
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import duckdb
 
-table, page = sys.argv[1], Path(sys.argv[2]).read_text()
+table, page = sys.argv[1], "\n".join(Path(path).read_text() for path in sys.argv[2:])
 duckdb.sql("SET TimeZone = 'UTC'")
 results = {}
 for section in re.split(r"^#+ ", page, flags=re.MULTILINE):
