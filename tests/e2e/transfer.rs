@@ -319,9 +319,14 @@ async fn a_bucket_is_read_verified_and_taken_over_without_its_cluster() {
     import(&node, &[text(&write_samples(dir.path(), origin))]);
     node.api.compact().await;
     node.api.flush().await;
-    node.stop().await;
     let (path, end) = (dir.path().join("lost/data/bucket"), ((origin + 4 * HOUR) / 1000).to_string());
     let (bucket, query) = (text(&path), "sum(max_over_time(queue_length[1d]))");
+    for source in [["--url", &node.api.url], ["--bucket", bucket]] {
+        let cost =
+            String::from_utf8(run(&["query", source[0], source[1], "--stats", "--time", &end, query]).stderr).unwrap();
+        assert!(cost.contains("2 series") && cost.contains("KiB from the bucket in"), "{cost}");
+    }
+    node.stop().await;
     assert!(metrolith(&["query", "--bucket", bucket, "--time", &end, "--format", "json", query]).contains("\"717\""));
     let csv = metrolith(&["export", "--bucket", bucket, "--start", "-9d", "--format", "csv", ALL]);
     assert_eq!(csv.lines().count() as u64, SAMPLES + 1);
