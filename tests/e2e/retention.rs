@@ -117,39 +117,90 @@ async fn a_crash_at_any_commit_of_a_retention_pass_removes_only_expired_samples(
     assert_eq!(seen, ["dev 3, prod 3", "dev 2, prod 2", "dev 1, prod 2"]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_compactor_that_wakes_after_losing_its_lease_brings_nothing_back() {
-    let dir = tempfile::tempdir().unwrap();
-    let flags = [("shards", "1"), ("compaction-enabled", "false"), ("limits-out-of-order-time-window", "30d")];
-    let mut cluster = Cluster::start(dir.path(), 3, &flags).await;
+/// Starts three nodes that compact only on request.
+async fn cluster_with_idle_compactors(dir: &Path) -> Cluster {
+    let flags = [("shards", "1"), ("compaction-enabled", "false"), ("limits-out-of-order-time-window", "100d")];
+    let cluster = Cluster::start(dir, 3, &flags).await;
+    // Records the time before there is data, without which retention would pause.
+    cluster.apis()[0].compact().await;
+    cluster
+}
+
+async fn post_until_done(api: &Api, call: &str) {
+    let path = format!("/api/v1/admin/{call}");
+    let is_done = |reply: &(u16, String)| matches!(reply.0, 200 | 204);
+    until(call, TIMEOUT, || async { api.post(&path, &[], Vec::new()).await.ok().filter(is_done) }).await;
+}
+
+/// Node 2 begins `call` and is paused between the check of its lease and its first commit. Meanwhile node 0 deletes
+/// `env="dev"`, takes the lease, rewrites the blocks and compacts. Node 2 then wakes, fails to commit, and is killed.
+async fn pause_a_compactor_and_overtake_it(mut cluster: Cluster, call: &'static str, expected: &str) {
     cluster.stop(2).await;
     cluster.set_env(2, "METROLITH_CRASH_AT", "compact-uploaded:stop");
     cluster.restart(2).await;
     let apis = cluster.apis();
-    write_days(&apis[0], &["dev", "prod"], &[9, 8]).await;
-    write_days(&apis[0], &["dev", "prod"], &[9, 8]).await;
     let (paused, pid) = (apis[2].clone(), cluster.node(2).program.pid().to_string());
     // The request may time out while the node is stopped.
-    let pass = tokio::spawn(async move { drop(paused.post("/api/v1/admin/compact", &[], Vec::new()).await) });
+    let pass = tokio::spawn(async move { paused.post(&format!("/api/v1/admin/{call}"), &[], Vec::new()).await.ok() });
     let program = &cluster.node(2).program;
     let has_logged = async |text: &str| program.log().contains(text).then_some(());
     until("the pause between the check of the lease and the commit", TIMEOUT, || has_logged("crash point")).await;
 
-    for call in ["delete_series?match[]={env='dev'}", "clean_tombstones"] {
-        let path = format!("/api/v1/admin/tsdb/{call}");
-        until(call, TIMEOUT, || async {
-            apis[0].post(&path, &[], Vec::new()).await.ok().filter(|reply| reply.0 == 204)
-        })
-        .await;
+    for call in ["tsdb/delete_series?match[]={env='dev'}", "tsdb/clean_tombstones", "compact"] {
+        post_until_done(&apis[0], call).await;
     }
     let (_, deletes) = apis[0].get("/api/v1/admin/tsdb/deletes").await.unwrap();
     assert!(deletes.contains("finished") && !deletes.contains("hidden"), "{deletes}");
     assert!(std::process::Command::new("kill").args(["-CONT", &pid]).status().unwrap().success());
-    until("the refusal of the stale commit", TIMEOUT, || has_logged("compaction failed")).await;
+    if call == "compact" {
+        until("the refusal of the stale commit", TIMEOUT, || has_logged("compaction failed")).await;
+    }
     pass.await.unwrap();
+    cluster.kill9(2);
+    cluster.restart(2).await;
     cluster.wait_until_converged().await;
-    for api in &apis {
-        assert_eq!(counts(api).await, ["prod 4"]);
+    for api in &cluster.apis() {
+        assert_eq!(counts(api).await, [expected]);
     }
     cluster.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_merge_that_has_lost_its_lease_brings_nothing_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster_with_idle_compactors(dir.path()).await;
+    write_days(&cluster.apis()[0], &["dev", "prod"], &[9, 8]).await;
+    write_days(&cluster.apis()[0], &["dev", "prod"], &[9, 8]).await;
+    pause_a_compactor_and_overtake_it(cluster, "compact", "prod 4").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollup_that_has_lost_its_lease_brings_nothing_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster_with_idle_compactors(dir.path()).await;
+    write_days(&cluster.apis()[0], &["dev", "prod"], &[9]).await;
+    pause_a_compactor_and_overtake_it(cluster, "compact", "prod 1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rewrite_that_has_lost_its_lease_brings_nothing_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = cluster_with_idle_compactors(dir.path()).await;
+    write_days(&cluster.apis()[0], &["dev", "prod", "test"], &[9, 8]).await;
+    post_until_done(&cluster.apis()[0], "tsdb/delete_series?match[]={env='test'}").await;
+    pause_a_compactor_and_overtake_it(cluster, "tsdb/clean_tombstones", "prod 2").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_expiry_that_has_lost_its_lease_removes_only_expired_samples() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = cluster_with_idle_compactors(dir.path()).await;
+    write_days(&cluster.apis()[0], &["dev", "prod"], &[90, 8]).await;
+    for n in 0..3 {
+        cluster.stop(n).await;
+        cluster.set(n, "limits-retention", "50d");
+        cluster.set(n, "limits-out-of-order-time-window", "30d");
+        cluster.restart(n).await;
+    }
+    pause_a_compactor_and_overtake_it(cluster, "compact", "prod 1").await;
 }
