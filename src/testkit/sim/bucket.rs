@@ -80,10 +80,19 @@ pub(super) fn for_process(world: &Arc<World>, alive: Arc<AtomicBool>) -> Bucket 
     FaultyStore::with_modified_times(Arc::clone(&world.bucket.store), plan, latency, modified_at)
 }
 
+/// A data file must be older than `store.gc_age` by the bucket's clock, whatever the nodes' clocks show.
+fn check_removal(world: &World, key: &Path) {
+    world.count("object removed");
+    let age_ms = world.bucket.modified_at.lock().get(key).map(|modified_ms| world.now_ms() - modified_ms);
+    if key.as_ref().contains("/kind=") && age_ms.is_some_and(|age| age < world.config.store.gc_age.as_millis() as i64) {
+        world.record_violation("files_outlive_gc_age", format!("{key} is deleted after {age_ms:?} ms"));
+    }
+}
+
 fn choose_fault(world: &World, op: StoreOp, key: &Path) -> Fault {
     match op {
         StoreOp::Put | StoreOp::Create => drop(world.bucket.modified_at.lock().insert(key.clone(), world.now_ms())),
-        StoreOp::Delete => world.count("object removed"),
+        StoreOp::Delete => check_removal(world, key),
         StoreOp::Get | StoreOp::List => {}
     }
     if world.rng.below(1000) < world.bucket.failures_per_mille.load(Ordering::Relaxed) {

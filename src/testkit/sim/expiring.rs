@@ -1,4 +1,5 @@
-//! A client with two hours of retention. It checks that no sample expires early, whatever the nodes' clocks show.
+//! A client with two hours of retention. It checks that no sample expires early, whatever the nodes' clocks show,
+//! and although a minority of them may have a shorter retention.
 //!
 //! *Invariants:* this client runs for about one seed in four. A separate random generator makes that choice, so the
 //! simulations of the other seeds are unaffected.

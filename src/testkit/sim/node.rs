@@ -202,7 +202,8 @@ impl World {
             NodeIdentity::new(bootstrap::CLUSTER.to_string(), NodeId(id), bootstrap::meta_replica(id), String::new());
         let (bucket, quiesced) = (bucket::for_process(self, alive.clone()), metrics.raft.quiesced_groups.clone());
         let mut tasks = JoinSet::new();
-        let mut components = Components::new(self.config.clone(), identity, service, bucket, metrics, &mut tasks);
+        let config = self.config_of(id, port.incarnation);
+        let mut components = Components::new(config, identity, service, bucket, metrics, &mut tasks);
         components.copy_backoff = COPIER_BACKOFF;
         // Give each tenant a piece of its own, so that leaders die between the pieces of a commit.
         if self.options.planted.is_none() {

@@ -57,7 +57,7 @@ pub(super) struct World {
     pub(super) bucket: SimBucket,
     /// Fault-free access to the tables.
     tables: Tables,
-    /// Settings of all nodes.
+    /// Settings of all nodes, except those that [`World::config_of`] gives a wrong file.
     pub(super) config: LiveConfig,
     /// Whether nodes compare their clocks; if so, the wall clock runs at normal speed.
     pub(super) compares_clocks: bool,
@@ -300,6 +300,18 @@ impl World {
     pub(super) async fn table_in_bucket(&self) -> Option<Arc<TableSnapshot>> {
         let read = self.bucket.tables().latest(&dir()).await;
         read.map_err(|e| self.record_violation("catalog_and_heads_cover_once", e.to_string())).ok()
+    }
+
+    /// The settings of a process. Every second process of a minority of nodes has too short a retention, as during a
+    /// rollout of a wrong file.
+    pub(super) fn config_of(&self, node: u64, incarnation: u64) -> LiveConfig {
+        if !self.has_expiring_client || node > NODES / 2 || incarnation.is_multiple_of(2) {
+            return self.config.clone();
+        }
+        self.count("started with a short retention");
+        let mut config = config(self.options.seed, self.compares_clocks, true);
+        config.overrides.values_mut().for_each(|limits| limits.retention /= 8);
+        config.into()
     }
 
     /// The true wall time in milliseconds.
