@@ -1,5 +1,5 @@
 # verify writes nothing in the tree; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -113,6 +113,9 @@ storage-cost: ## bytes per sample of real scrapes over four weeks, compared with
 
 tenant-cost: ## the flush and the memory of 2,000 small tenants
 	./scripts/peers.sh tenant_cost
+
+catalog-cost: ## the takeover of a bucket with 100,000 blocks, and the memory of their catalog
+	./scripts/peers.sh catalog_cost
 
 memory: ## resident memory of a node: idle, loaded, after its series were replaced, flushed
 	./scripts/memory.sh
