@@ -1,7 +1,8 @@
 //! Many seeds of the simulated cluster, each in a process of its own.
 //!
 //! - `METROLITH_SEED=K` runs one seed and prints its trace; `RUST_LOG=metrolith=debug` adds the nodes' logs.
-//! - `METROLITH_SEEDS=N` runs N seeds, starting at `METROLITH_FIRST_SEED`.
+//! - `METROLITH_SEEDS=N` runs N seeds, starting at `METROLITH_FIRST_SEED`, and the seeds that once failed.
+//!   `make verify` sets it.
 //! - `METROLITH_SIM_SECONDS` sets the length of the fault phase.
 //!
 //! The default is a short run plus the regression seeds in `chaos/seeds.txt`.
@@ -144,8 +145,9 @@ fn invariants_hold_for_every_seed() {
     }
     let first: u64 = number("METROLITH_FIRST_SEED").unwrap_or(1);
     let requested = (first..first + number("METROLITH_SEEDS").unwrap_or(SEEDS)).map(|seed| (seed, seconds()));
-    // Run the regression seeds first, because they take longest.
-    let verdicts = run_seeds(&regression_seeds().into_iter().chain(requested).collect::<Vec<_>>(), "");
+    // The regression seeds go first, because they take longest: half an hour in the unoptimised build of `cargo test`.
+    let regressions = if number::<u64>("METROLITH_SEEDS").is_some() { regression_seeds() } else { Vec::new() };
+    let verdicts = run_seeds(&regressions.into_iter().chain(requested).collect::<Vec<_>>(), "");
     let (acked, blocks) = verdicts.iter().fold((0, 0), |(acked, blocks), v| (acked + v.acked, blocks + v.blocks));
     println!("{} seeds, {acked} samples acknowledged, {blocks} blocks written", verdicts.len());
     let failed: Vec<String> = verdicts
