@@ -5,10 +5,10 @@
  * *Not here:* the judgement itself (health.js).
  */
 
-import { Fragment, h, useEffect } from '../vendor/libs.js';
+import { Fragment, h, useEffect, useRef } from '../vendor/libs.js';
 import { call, session, useLoad } from '../core/api.js';
 import { formatCount, shellQuote } from '../core/format.js';
-import { param } from '../core/state.js';
+import { minute, param } from '../core/state.js';
 import { Restricted } from '../parts/actions.js';
 import { loaded, Sign, Snippet, When } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
@@ -21,6 +21,8 @@ import { GroupDetails, Moves, ShardGrid } from './shards.js';
 
 /** The progress of a move causes no event. */
 const MOVE_REFRESH_MS = 3000;
+/** The status is loaded at least once a minute. */
+const MAX_AGE_SECONDS = 90;
 /** @type {import('./health.js').Verdict} */
 const UNKNOWN = {
   level: 'unknown', sentence: 'The state of the cluster is unknown', reason: 'Open this page on another node.',
@@ -45,9 +47,20 @@ function Growth({ node }) {
         + 'addresses that the others can reach, and a bucket that all of them share.')));
 }
 
+/** @param {AbortSignal} signal @returns {Promise<Cluster>} with its nodes sorted by zone and name */
+async function loadCluster(signal) {
+  /** @type {Cluster} */
+  const cluster = await call('cluster', { members: 'all' }, { signal });
+  cluster.nodes.sort((a, b) => a.zone.localeCompare(b.zone) || a.name.localeCompare(b.name, 'en', { numeric: true }));
+  return cluster;
+}
+
 function Status() {
-  /** @type {import('../core/api.js').Load<Cluster>} */
-  const load = useLoad((signal) => call('cluster', { members: 'all' }, { signal }), [], { live: 'cluster' });
+  const load = useLoad(loadCluster, [], { live: 'cluster' });
+  // The error is gone during the next attempt, and a frozen node causes none.
+  const lastBeforeError = useRef(load.data);
+  if (load.error) lastBeforeError.current = load.data;
+  const isOutdated = load.data === lastBeforeError.current || minute.value - load.loadedAt > MAX_AGE_SECONDS;
   useEffect(() => {
     const timer = load.data?.moves.length && !load.loading ? setTimeout(load.reload, MOVE_REFRESH_MS) : undefined;
     return () => clearTimeout(timer);
@@ -59,7 +72,7 @@ function Status() {
     const time = h(When, { time: load.loadedAt });
     const remark = [`${formatCount(nodes.length, 'node')}, seen from ${observer} at `, time];
     return h(Fragment, null,
-      h(Verdict, { cluster, isOutdated: Boolean(load.error) }),
+      h(Verdict, { cluster, isOutdated }),
       h('div', { class: classes((node || shard) && 'split') },
         h('div', { class: 'stack' },
           h(Card, { title: 'Nodes', remark }, h(NodeTable, { cluster, compact: Boolean(node || shard) })),

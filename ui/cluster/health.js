@@ -78,10 +78,22 @@ function listGroups(cluster, groups) {
   return conjunction.format([...shards > 0 ? [formatCount(shards, 'shard')] : [], ...others]);
 }
 
+/**
+ * The shards without a majority. `unavailable` cannot decide that, since it counts planned replicas, but it tells that
+ * the shards of an old epoch are flushed and need none.
+ * @param {Cluster} cluster
+ */
+function lostShards(cluster) {
+  return cluster.groups.filter((group) => group.shard !== null && spareVoters(cluster, group) < 0
+    && (group.epoch === cluster.epoch || cluster.unavailable));
+}
+
 /** @param {Cluster} cluster @returns {Verdict | undefined} */
 function outage(cluster) {
-  if (cluster.unavailable) {
-    return { level: 'critical', sentence: 'Writes and queries fail', reason: `Unavailable: ${cluster.unavailable}.` };
+  const shards = lostShards(cluster);
+  if (shards.length > 0) {
+    const reason = `No majority answers for ${listGroups(cluster, shards)}, so requests for those series fail.`;
+    return { level: 'critical', sentence: 'Writes and queries fail', reason };
   }
   const lost = cluster.groups.filter((group) => group.shard === null && spareVoters(cluster, group) < 0);
   if (lost.length === 0) return undefined;
@@ -109,7 +121,7 @@ function fragility(cluster, fragile) {
       : `${listNames(needed)} must not fail now`,
     reason: isUnreplicated
       ? `There is only one replica of ${listGroups(cluster, fragile)}.${remedy}`
-      : `Another failure would leave up to ${listGroups(cluster, fragile)} without a majority.`,
+      : `No spare replica answers for ${listGroups(cluster, fragile)}.`,
   };
 }
 
@@ -182,13 +194,14 @@ export function allowedActions(cluster, node) {
   const { others } = withoutNode(cluster, node);
   const canTakeOver = others.length > 0 && others.every(({ answers }) => answers);
   const votes = cluster.groups.some((group) => votersOf(cluster, group).includes(node.id));
+  const isAvailable = lostShards(cluster).length === 0;
   const isDraining = node.status === 'draining';
   /** @type {Record<Action, boolean>} */
   const allowed = {
     drain: !isDraining && node.answers && canTakeOver,
     activate: isDraining,
-    remove: !votes && (isDraining || !node.answers) && !cluster.unavailable,
-    force: votes && !node.answers && canTakeOver && !cluster.unavailable,
+    remove: !votes && (isDraining || !node.answers) && isAvailable,
+    force: votes && !node.answers && canTakeOver && isAvailable,
   };
   return /** @type {Action[]} */ (Object.keys(allowed)).filter((action) => allowed[action]);
 }

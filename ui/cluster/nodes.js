@@ -63,8 +63,7 @@ function uptime({ resources }) {
 
 /** @param {{cluster: Cluster, compact: boolean}} props */
 export function NodeTable({ cluster, compact }) {
-  const rows = cluster.nodes.toSorted((a, b) =>
-    a.zone.localeCompare(b.zone) || a.name.localeCompare(b.name, 'en', { numeric: true }));
+  const rows = cluster.nodes;
   /** @type {(import('../parts/content.js').Column<Node> | false)[]} */
   const columns = [
     { title: 'Node', cell: ({ name }) => h(RowLink, { href: hrefWith({ node: name, shard: null }) }, name) },

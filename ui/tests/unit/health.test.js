@@ -44,6 +44,10 @@ test('a replica that is only planned does not count', () => {
   const progress = { bytesDone: null, bytesTotal: null, secondsLeft: null };
   growing.moves = [{ ...growing.groups[1], from: [], to: [2, 3], ...progress }];
   assert.equal(verdict(growing).sentence, 'n1 must not fail now');
+  // The node reports planned replicas on nodes that are still starting as unavailable.
+  Object.assign(growing, { nodes: cluster(3, [[1], [1]], [2, 3]).nodes, unavailable: 'shard 0: no majority' });
+  growing.groups[0].replicas = [{ node: 1 }];
+  assert.equal(verdict(growing).sentence, 'No further node may fail');
 });
 
 test('nothing is promised without a leader or with a full disk', () => {
