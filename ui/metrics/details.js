@@ -24,7 +24,7 @@ import { suggest } from './suggest.js';
 /**
  * @typedef {{name: string, type?: string, help?: string, unit?: string, series: number, newest_sample: string | null,
  *   last_queried: string | null, rules: number, rule_names: string[]}} Metric
- * @typedef {{total: number, sum: {series: number}, rows: {name: string, series: number}[]}} LabelUsage
+ * @typedef {{total: number, rows: {name: string, series: number}[]}} LabelUsage
  * @typedef {import('../core/time.js').Range} Range
  */
 
@@ -49,8 +49,9 @@ function usageLink(view) {
   return href('storage', { ...view, match: [...params('match'), metric] });
 }
 
-/** @param {{label: string, match: string, range: Range}} props */
-function LabelValues({ label, match, range }) {
+/** @param {{label: string, metric: Metric, narrowing: import('../core/promql.js').Matcher[], range: Range}} props */
+function LabelValues({ label, metric, narrowing, range }) {
+  const match = selector(metric.name, [...narrowing, { name: label, op: '!=', value: '' }]);
   const query = {
     by: 'label', label, selector: match, start: range.from, end: range.to, sort: 'series', limit: MAX_VALUES,
   };
@@ -64,8 +65,8 @@ function LabelValues({ label, match, range }) {
       data && h('a', { class: 'small', href: usage }, formatCount(data.total, 'value'))),
     error && h('p', { class: 'critical small' }, error.message),
     h('ul', null, data?.rows.map(({ name, series }) => h('li', null,
-      h('a', { class: 'cut', href: narrowed(name), title: name }, name || h('i', null, 'not set')),
-      h(Meter, { share: series / data.sum.series }),
+      h('a', { class: 'cut', href: narrowed(name), title: name }, name),
+      h(Meter, { share: series / metric.series }),
       h('span', { class: 'num muted' }, formatNumber(series))))));
 }
 
@@ -135,7 +136,7 @@ function describe({ metric, queriedSince, labels, match, narrowing, range }) {
     h(Preview, { metric, suggestion: preview, range }),
     labels.length > 0 && h(Section, { title: 'Series by label' },
       h('ul', { class: 'stack' }, labels.slice(0, MAX_LABELS).map((label) =>
-        h(LabelValues, { key: label, label, match, range }))),
+        h(LabelValues, { key: label, label, metric, narrowing, range }))),
       labels.length > MAX_LABELS
         && h('p', { class: 'muted small' }, `Further labels: ${labels.slice(MAX_LABELS).join(', ')}`)),
     h(Section, { title: 'More queries' }, others.map((other) => h('div', null,

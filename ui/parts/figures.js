@@ -58,7 +58,8 @@ export function Facts({ facts }) {
 export function Card({ title, remark, controls, children }) {
   return h('section', { class: 'card titled' },
     h('header', null,
-      h('div', { class: 'grow' }, h('h2', null, title), remark && h('span', { class: 'muted' }, remark)), controls),
+      h('div', { class: 'grow' }, h('h2', null, title), ' ', remark && h('span', { class: 'muted' }, remark)),
+      controls),
     children);
 }
 
