@@ -71,7 +71,7 @@ pageTest('blocks are on a time axis, and name their files', async (page) => {
   await page.goto('storage?view=blocks');
   await page.getByRole('group', { name: 'Blocks on a time axis' }).getByRole('link').first().waitFor();
   await page.getByRole('table', { name: 'Blocks' }).getByRole('link').first().click();
-  await page.getByRole('region', { name: 'Details of Block' }).getByText('.parquet').waitFor();
+  await page.getByRole('region', { name: 'Details of Block' }).getByText(/series.*\.parquet/).waitFor();
   await checkScreen(page, 'blocks');
 });
 
