@@ -7,7 +7,7 @@
  */
 
 import { effect, Fragment, h, render, signal, useEffect, useErrorBoundary } from './vendor/libs.js';
-import { call, pendingLoads, session, startLiveUpdates, tenant, useLoad } from './core/api.js';
+import { call, lateFailure, pendingLoads, session, startLiveUpdates, tenant, useLoad } from './core/api.js';
 import { formatCount, formatNumber } from './core/format.js';
 import { useKeys } from './core/keys.js';
 import { defaultZone, href, minute, navigate, orReload, screenName, theme, zone } from './core/state.js';
@@ -199,6 +199,8 @@ function App() {
     h(Progress, null), h(Side, { firing }), h(Top, { title }),
     h('main', { class: 'stack', tabIndex: -1 },
       error && h(Failure, { error, onRetry: reload }),
+      lateFailure.value && h(Failure, { error: lateFailure.value },
+        h(Button, { kind: 'link', onClick: () => { lateFailure.value = undefined; } }, 'Dismiss')),
       screen
         ? h(Outlet, { screen, key: `${screen.name} ${tenant.value}` })
         : h(Empty, { title: `There is no screen called “${screenName.value}”` },

@@ -91,13 +91,14 @@ async function loadList(view, signal) {
   return { view: JSON.stringify(view), firing, pending, ended, single };
 }
 
-/** Saves all pages of the list without groups. */
-async function saveCsv() {
+/** Saves all pages of the list without groups. @param {import('../core/api.js').CallOptions} options */
+async function saveCsv(options) {
   const { filter, flat } = readView(readFilter().filter);
   /** @type {import('./model.js').Alert[]} */
   const alerts = [];
   for (let [start, total] = [0, 1]; start < total; start += PAGE_SIZES.csv) {
-    const page = await call('alerting/instances', { ...filter, ...flat, offset: start, limit: PAGE_SIZES.csv });
+    const query = { ...filter, ...flat, offset: start, limit: PAGE_SIZES.csv };
+    const page = await call('alerting/instances', query, options);
     alerts.push(...page.alerts);
     total = page.total;
   }
@@ -164,7 +165,7 @@ function Filters({ list }) {
   const count = list ? chosenCount(list.firing.counts.firing) : 0;
   // A silence has only matchers: with any other filter it would cover more than the list shows.
   const canSilence = count > 0 && match.length > 0 && !search && params('severity').length === 0;
-  const saving = useAction();
+  const saving = useAction('Save the alerts as CSV');
   return h('div', { class: 'bar alert-filters' },
     h(MatcherField, {
       label: 'Filter alerts', matchers: match, search,

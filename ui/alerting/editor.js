@@ -20,6 +20,7 @@ import { durationError, findDefinition, fromFields, replaceRule, toFields } from
 import { rangeAround } from './history.js';
 import { Trial } from './trial.js';
 
+/** @typedef {import('../core/api.js').CallOptions} CallOptions */
 /** @typedef {import('./definition.js').Definition} Definition */
 /** @typedef {import('./definition.js').Group} Group */
 /** @typedef {import('./definition.js').Fields & Record<'file' | 'group' | 'interval', string>} Fields */
@@ -35,27 +36,31 @@ function pathOf(...names) {
 
 /**
  * A group; one without rules if it does not exist.
- * @param {string} file @param {string} name @returns {Promise<Group>}
+ * @param {string} file @param {string} name @param {CallOptions} options @returns {Promise<Group>}
  */
-async function readGroup(file, name) {
+async function readGroup(file, name, options) {
   try {
-    return await call(pathOf(file, name), { format: 'json' });
+    return await call(pathOf(file, name), { format: 'json' }, options);
   } catch (error) {
     if (error instanceof ApiError && error.status === 404) return { name, rules: [] };
     throw error;
   }
 }
 
-/** The API accepts no group without rules, so such a group is deleted. @param {string} file @param {Group} group */
-function writeGroup(file, group) {
-  if (group.rules.length === 0) return request(pathOf(file, group.name), {}, { method: 'DELETE' });
+/**
+ * The API accepts no group without rules, so such a group is deleted.
+ * @param {string} file @param {Group} group @param {CallOptions} options
+ */
+function writeGroup(file, group, options) {
+  if (group.rules.length === 0) return request(pathOf(file, group.name), {}, { ...options, method: 'DELETE' });
   // JSON is YAML.
-  return request(pathOf(file), {}, { method: 'POST', body: JSON.stringify(group), contentType: 'application/yaml' });
+  const body = JSON.stringify(group);
+  return request(pathOf(file), {}, { ...options, method: 'POST', body, contentType: 'application/yaml' });
 }
 
-/** @param {import('./model.js').Rule | undefined} rule @returns {Promise<Stored>} */
-async function readStored(rule) {
-  const group = rule && await readGroup(rule.file, rule.group);
+/** @param {import('./model.js').Rule | undefined} rule @param {CallOptions} options @returns {Promise<Stored>} */
+async function readStored(rule, options) {
+  const group = rule && await readGroup(rule.file, rule.group, options);
   const definition = group && findDefinition(group, rule);
   if (!definition) throw new Error('The rule cannot be edited here: it has changed, or comes from a file.');
   return { file: rule.file, group, definition };
@@ -89,27 +94,26 @@ async function findErrors(fields, isSaving) {
 
 /**
  * The group as it will be after saving, without the change of the rule.
- * @param {Fields} fields @param {Stored} [stored]
+ * @param {Fields} fields @param {Stored | undefined} stored @param {CallOptions} options
  */
-async function targetGroup({ file, group: name, interval }, stored) {
-  const group = await readGroup(file, name);
+async function targetGroup({ file, group: name, interval }, stored, options) {
+  const group = await readGroup(file, name, options);
   return interval === (stored?.group.interval ?? '') ? group : { ...group, interval: interval || undefined };
 }
 
-/** @param {Fields} fields @param {Stored} [stored] */
-async function save(fields, stored) {
-  const group = replaceRule(await targetGroup(fields, stored), stored?.definition, fromFields(fields).definition);
-  await writeGroup(fields.file, group);
-  navigate(href('rules', { file: fields.file, group: fields.group }));
+/** @param {Fields} fields @param {Stored | undefined} stored @param {CallOptions} options */
+async function save(fields, stored, options) {
+  const group = await targetGroup(fields, stored, options);
+  return writeGroup(fields.file, replaceRule(group, stored?.definition, fromFields(fields).definition), options);
 }
 
 /**
  * The rule with the labels and times that its group gives it.
- * @param {Fields} fields @param {Stored} [stored] @returns {Promise<Attempt>}
+ * @param {Fields} fields @param {Stored | undefined} stored @param {CallOptions} options @returns {Promise<Attempt>}
  */
-async function toAttempt(fields, stored) {
+async function toAttempt(fields, stored, options) {
   const { definition } = fromFields(fields);
-  const group = fields.file && fields.group ? await targetGroup(fields, stored) : undefined;
+  const group = fields.file && fields.group ? await targetGroup(fields, stored, options) : undefined;
   const interval = parseDuration(group?.interval ?? fields.interval) || undefined;
   return {
     definition: { ...definition, labels: { ...group?.labels, ...definition.labels } },
@@ -159,26 +163,29 @@ function RuleForm({ stored }) {
   }));
   const [errors, setErrors] = useState(/** @type {Partial<Fields>} */ ({}));
   const [tried, setTried] = useState(/** @type {{attempt: Attempt, fields: Fields} | undefined} */ (undefined));
-  const { busy, error, run } = useAction();
-  const checked = (/** @type {boolean} */ isSaving) => () => run(async () => {
+  const { busy, error, run } = useAction(`Save or try the rule ${fields.name}`);
+  const isValid = async (/** @type {boolean} */ isSaving) => {
     const found = await findErrors(fields, isSaving);
     setErrors(found);
-    if (Object.values(found).some(Boolean)) return;
-    if (isSaving) await save(fields, stored);
-    else setTried({ attempt: await toAttempt(fields, stored), fields });
+    return !Object.values(found).some(Boolean);
+  };
+  const onTry = () => run(async (options) => {
+    if (await isValid(false)) setTried({ attempt: await toAttempt(fields, stored, options), fields });
   });
+  const onSave = () => run(async (options) => await isValid(true) && save(fields, stored, options),
+    (saved) => saved && navigate(href('rules', { file: fields.file, group: fields.group })));
   const onChange = (/** @type {Partial<Fields>} */ change) => {
     setFields((current) => ({ ...current, ...change }));
     setErrors((current) => ({ ...current, ...Object.fromEntries(Object.keys(change).map((name) => [name, ''])) }));
   };
   // Enter tries the rule: saving it may wake somebody.
   return h('div', { class: 'rule-editor' },
-    h(Form, { class: 'card padded stack', onSubmit: checked(false) },
+    h(Form, { class: 'card padded stack', onSubmit: onTry },
       h('h2', null, stored ? `Edit a rule of ${stored.file} / ${stored.group.name}` : 'New rule'),
-      h(RuleFields, { fields, errors, isNew: !stored, onChange, onEnter: checked(false) }),
+      h(RuleFields, { fields, errors, isNew: !stored, onChange, onEnter: onTry }),
       error && h(Failure, { error }),
       h('div', { class: 'bar', 'aria-busy': busy },
-        h(Button, { submit: true }, 'Try'), h(Button, { kind: 'primary', onClick: checked(true) }, 'Save'),
+        h(Button, { submit: true }, 'Try'), h(Button, { kind: 'primary', onClick: onSave }, 'Save'),
         h(Button, { kind: 'bare', href: hrefWith({ new: null, edit: null, q: null }) }, 'Cancel'))),
     h('section', { class: 'card padded stack', 'aria-label': 'Trial' }, h('h2', null, 'On past data'),
       tried && tried.fields !== fields
@@ -192,19 +199,18 @@ export function Editor({ id }) {
   const load = useLoad(async (signal) => {
     if (!id) return {};
     const { rules } = await call('alerting/rules', { rule: id }, { signal });
-    return { stored: await readStored(rules.at(0)) };
+    return { stored: await readStored(rules.at(0), { signal }) };
   }, [id]);
   return loaded(load, (props) => h(RuleForm, props));
 }
 
 /** @param {{rule: import('./model.js').Rule, onClose: () => void, onDeleted: () => void}} props */
 export function DeleteDialog({ rule, onClose, onDeleted }) {
-  const run = async () => {
-    const { file, group, definition } = await readStored(rule);
-    await writeGroup(file, replaceRule(group, definition, undefined));
-    onDeleted();
+  const run = async (/** @type {CallOptions} */ options) => {
+    const { file, group, definition } = await readStored(rule, options);
+    await writeGroup(file, replaceRule(group, definition, undefined), options);
   };
   const effect = rule.type === 'alerting' ? 'Its alerts end at once.' : 'Its series get no new samples.';
-  return h(Confirm, { title: `Delete ${rule.name}`, verb: 'Delete the rule', run, onClose },
+  return h(Confirm, { title: `Delete ${rule.name}`, verb: 'Delete the rule', run, onClose, onDone: onDeleted },
     h('p', null, `${effect} Stored samples stay.`));
 }

@@ -48,6 +48,8 @@ export const session = signal(/** @type {Session | undefined} */ (undefined));
 export const tenant = computed(() => param('t'));
 /** The number of loads that somebody waits for. */
 export const pendingLoads = signal(0);
+/** The error of an action whose dialog or form was closed before it ended. The frame shows it. */
+export const lateFailure = signal(/** @type {Error | undefined} */ (undefined));
 
 export class ApiError extends Error {
   /** @param {string} message @param {number} status 0 without an answer @param {number} retryAt Unix seconds */

@@ -2,9 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { join } from 'node:path';
-import { checkScreen, suite } from '../support/browser.js';
+import { checkScreen, settled, suite } from '../support/browser.js';
 import { evaluateOnce, steady } from '../support/incident.js';
-import { samples } from '../support/node.js';
+import { eventually, samples } from '../support/node.js';
 
 const QUEUES = {
   name: 'queues', interval: '1m', query_offset: '5s', limit: 100, labels: { team: 'mail' },
@@ -110,6 +110,33 @@ pageTest('an edit keeps the rest of the group, and does not overwrite that of so
   assert.equal(await page.getByLabel('For', { exact: true }).inputValue(), '20m');
   assert.deepEqual(await storedGroup('mail/queues', 'edits'), QUEUES);
 });
+
+pageTest('a slow save stays in its tenant, and reports a refusal after the form has gone', async (page) => {
+  await node.setRules('mail', QUEUES, 'slow');
+  /** Saves a rule, and goes to another tenant before the group has been read. @param {string} labels */
+  const saveAndLeave = async (labels) => {
+    /** @type {import('playwright-core').Route[]} */
+    const held = [];
+    await page.goto('rules?t=slow&new=1&file=mail&group=queues&q=up');
+    await page.route('**/mail/queues?*', (route) => { held.push(route); }, { times: 1 });
+    await page.getByLabel('Name', { exact: true }).fill('Added');
+    await page.getByLabel('Labels').fill(labels);
+    await page.getByRole('button', { name: 'Save' }).click();
+    await eventually('the page reads the group', () => held.length > 0);
+    await page.getByRole('button', { name: 'Tenant: slow' }).click();
+    await page.getByRole('link', { name: 'anonymous' }).click();
+    await page.getByRole('button', { name: 'Tenant: anonymous' }).waitFor();
+    await Promise.all([page.waitForResponse('**/rules/mail'), held[0].continue()]);
+  };
+  await saveAndLeave('a: b');
+  assert.equal((await storedGroup('mail/queues', 'slow')).rules.at(-1).alert, 'Added');
+  assert.deepEqual(await storedGroup('mail/queues'), QUEUES);
+  await settled(page);
+  assert.match(await page.evaluate(() => location.search), /new=1/);
+
+  await saveAndLeave('a: {{ nothing }}');
+  await page.getByRole('alert').filter({ hasText: /the rule Added” failed: .*"nothing" not defined/s }).waitFor();
+}, { allow: [/status of 400.*config\/v1/] });
 
 pageTest('a rule from a file can be tried, but not changed', async (page) => {
   await page.goto('rules?t=files&search=TargetDown');
