@@ -5,6 +5,7 @@
  * *Not here:* calls and the form itself (editor.js).
  */
 
+import { labelValue } from '../core/promql.js';
 import { parseDuration } from '../core/time.js';
 
 /** @typedef {import('../core/promql.js').Labels} Labels */
@@ -83,11 +84,13 @@ export function fromFields({ type, name, query, hold, keep, ...texts }) {
 /** The definition of a rule within its group. @param {Group} group @param {import('./model.js').Rule} rule */
 export function findDefinition(group, rule) {
   const same = (/** @type {Labels} */ a, /** @type {Labels} */ b) =>
-    Object.keys({ ...a, ...b }).every((name) => a[name] === b[name]);
+    Object.keys({ ...a, ...b }).every((name) => labelValue(a, name) === labelValue(b, name));
   return group.rules.find((definition) =>
     definition[rule.type === 'alerting' ? 'alert' : 'record'] === rule.name && definition.expr === rule.query
     && parseDuration(definition.for ?? '0') === (rule.duration ?? 0)
-    && same({ ...group.labels, ...definition.labels }, rule.labels));
+    && parseDuration(definition.keep_firing_for ?? '0') === (rule.keepFiringFor ?? 0)
+    && same({ ...group.labels, ...definition.labels }, rule.labels)
+    && same(definition.annotations ?? {}, rule.annotations ?? {}));
 }
 
 /**

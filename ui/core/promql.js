@@ -80,6 +80,14 @@ export function parseMatchers(text) {
   return matchers;
 }
 
+/**
+ * Empty if there is no such label, even one called `constructor`.
+ * @param {Labels} labels @param {string} name
+ */
+export function labelValue(labels, name) {
+  return Object.hasOwn(labels, name) ? labels[name] : '';
+}
+
 /** The labels that all sets have in common. @param {Labels[]} sets @returns {Labels} */
 export function sharedLabels(sets) {
   return Object.fromEntries(Object.entries(sets[0] ?? {}).filter(([name, value]) =>

@@ -94,8 +94,9 @@ export function parseDuration(text) {
   if (/^\d+(\.\d+)?$/.test(text)) return Number(text);
   if (!/^(\d+(ms|[ywdhms]))+$/.test(text)) return undefined;
   const parts = [...text.matchAll(/(\d+)(ms|[ywdhms])/g)];
+  // Whole milliseconds add up without a rounding error.
   return parts.reduce((sum, [, count, unit]) =>
-    sum + Number(count) * UNITS[/** @type {keyof typeof UNITS} */ (unit)], 0);
+    sum + Number(count) * (UNITS[/** @type {keyof typeof UNITS} */ (unit)] * 1000), 0) / 1000;
 }
 
 /** `1h30m`, as PromQL reads it. @param {number} seconds */

@@ -92,3 +92,13 @@ test('a change touches one rule, and fails if that has changed meanwhile', () =>
   assert.deepEqual(replaceRule(group, warning, undefined).rules, [page]);
   assert.throws(() => replaceRule(group, changed, page), /changed or removed in the meantime/);
 });
+
+test('rules that differ only in annotations or times are told apart', () => {
+  const plain = { alert: 'A', expr: 'x' };
+  const rules = [
+    plain, { ...plain, annotations: { a: 'b' } }, { ...plain, keep_firing_for: '1m' }, { ...plain, for: '350ms' },
+  ];
+  const found = [{}, { annotations: { a: 'b' } }, { keepFiringFor: 60 }, { duration: 0.35 }]
+    .map((fields) => findDefinition({ name: 'g', rules }, rule({ name: 'A', query: 'x', ...fields })));
+  assert.deepEqual(found, rules);
+});
