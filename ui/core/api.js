@@ -6,7 +6,7 @@
  * *Not here:* range queries, which a worker parses (graph/data.js).
  */
 
-import { computed, effect, signal, useEffect, useRef, useState } from '../vendor/libs.js';
+import { computed, effect, signal, useEffect, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
 import { followClock, now, param, toQuery } from './state.js';
 
 /** @typedef {import('./state.js').Params} Params */
@@ -169,7 +169,7 @@ export function startLiveUpdates() {
 /**
  * @template T
  * @typedef {object} Load
- * @property {T | undefined} data the last answer; it stays while the next one loads, and if that fails
+ * @property {T | undefined} data the last answer; it stays while the next one loads, and if a refresh fails
  * @property {Error | undefined} error
  * @property {boolean} loading
  * @property {number} loadedAt Unix seconds
@@ -180,41 +180,42 @@ export function startLiveUpdates() {
 /**
  * Runs `load` when the component appears and whenever one of `inputs` changes, and aborts it when its answer is no
  * longer needed. `live` repeats it when the node reports a change of that topic; `'poll'` repeats it every 15 s.
- * `delayMs` waits for a pause in typing.
+ * `delayMs` waits for a pause in typing. After a failure, only `keepsData` keeps the answer to other inputs.
  * @template T @param {(signal: AbortSignal) => Promise<T>} load @param {unknown[]} inputs compared as JSON
- * @param {{live?: Topic | 'poll', delayMs?: number}} [options] @returns {Load<T>}
+ * @param {{live?: Topic | 'poll', delayMs?: number, keepsData?: boolean}} [options] @returns {Load<T>}
  */
-export function useLoad(load, inputs, { live, delayMs = 0 } = {}) {
+export function useLoad(load, inputs, { live, delayMs = 0, keepsData } = {}) {
   const [attempt, setAttempt] = useState(0);
-  const [state, setState] = useState(/** @type {Partial<Load<T>> & {key?: string}} */ ({}));
-  const key = JSON.stringify([inputs, tenant.value, attempt]);
+  const [state, setState] = useState(/** @type {Partial<Load<T>> & {key?: string, subject?: string}} */ ({}));
+  const subject = JSON.stringify([inputs, tenant.value]);
+  const key = `${attempt} ${subject}`;
   const latest = useRef(load);
   latest.current = load;
   const stop = useRef(() => {});
   useEffect(() => {
     const controller = new AbortController();
     let [running, outdated] = [true, false];
-    const run = async (/** @type {number} */ weight) => {
+    const finish = (/** @type {Partial<Load<T>>} */ outcome) => setState((previous) =>
+      ({ ...((keepsData || previous.subject === subject) && previous), ...outcome, key, subject }));
+    const run = async () => {
       [running, outdated] = [true, false];
-      pendingLoads.value += weight;
       const outcome = await (async () => latest.current(controller.signal))().then(
         (data) => ({ data, error: undefined, loadedAt: now() }), (error) => ({ error }));
-      pendingLoads.value -= weight;
       [running, subscriber.lastAt] = [false, Date.now()];
       if (controller.signal.aborted) return;
-      setState((previous) => ({ ...previous, ...outcome, key }));
-      if (outdated) run(0);
+      finish(outcome);
+      if (outdated) run();
     };
     // A refresh waits for the running call: aborting it would starve a slow call on a busy node.
-    const refresh = () => { running ? (outdated = true) : run(0); };
+    const refresh = () => { running ? (outdated = true) : run(); };
     const subscriber = { topic: live ?? 'poll', refresh, lastAt: Date.now() };
     if (live) subscribers.add(subscriber);
     stop.current = () => {
       if (!running) return;
       controller.abort();
-      setState((previous) => ({ ...previous, error: new ApiError('Stopped.'), key }));
+      finish({ error: new ApiError('Stopped.') });
     };
-    const timer = setTimeout(run, state.key === undefined ? 0 : delayMs, 1);
+    const timer = setTimeout(run, state.key === undefined ? 0 : delayMs);
     return () => {
       clearTimeout(timer);
       controller.abort();
@@ -222,6 +223,12 @@ export function useLoad(load, inputs, { live, delayMs = 0 } = {}) {
     };
   }, [key, live]);
   const loading = state.key !== key;
+  // Counting from the render on leaves no gap before a call, or between a load and those of its children.
+  useLayoutEffect(() => {
+    const count = (/** @type {number} */ change) => { pendingLoads.value = pendingLoads.peek() + change; };
+    count(Number(loading));
+    return () => count(-loading);
+  }, [loading]);
   const { data, error, loadedAt = 0 } = state;
   const reload = () => setAttempt((count) => count + 1);
   return { data, error: loading ? undefined : error, loading, loadedAt, reload, stop: () => stop.current() };

@@ -6,7 +6,7 @@
  * *Not here:* the shortcuts themselves, which each component declares.
  */
 
-import { useEffect, useRef } from '../vendor/libs.js';
+import { useLayoutEffect, useRef } from '../vendor/libs.js';
 import { preference } from './state.js';
 
 /**
@@ -30,7 +30,7 @@ export function activeBindings() {
 export function useKeys(bindings) {
   const latest = useRef(bindings);
   latest.current = bindings;
-  useEffect(() => {
+  useLayoutEffect(() => {
     registered.add(latest);
     return () => { registered.delete(latest); };
   }, []);

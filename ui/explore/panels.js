@@ -170,7 +170,7 @@ function Panel({ group, alerts, height, fullWidth }) {
   // Exemplars are observations, which lie on the axis of a heatmap or a quantile but not on that of a rate.
   const observed = results.filter(({ query }) => isHeatmap || /histogram_(quantile|avg)/.test(query));
   const examples = useLoad((signal) => loadExemplars(observed, signal), [observed.map(({ query }) => query), range]);
-  const exemplars = examples.data?.length && !examples.error ? examples.data : undefined;
+  const exemplars = examples.data?.length && !examples.loading ? examples.data : undefined;
   const shown = useMemo(() => shownLines(lines), [lines, param('only'), params('off').join()]);
   const bands = useMemo(() => bandsOf(group, alerts), [group, alerts]);
   const by = useMemo(() => distinguishingLabels(lines), [lines]);

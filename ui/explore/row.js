@@ -99,7 +99,12 @@ function ErrorRemark({ error, keptSince }) {
 
 /** @param {RowProps & {onError: (error: Error) => void}} props */
 function RowMenu({ letter, text, job, hidden, onReplace, onHide, onDuplicate, onRemove, onError }) {
-  const format = () => call('format_query', { query: text }, { method: 'POST' }).then(onReplace, onError);
+  const format = () => {
+    // The URL holds the rows, so a late answer must not replace what was typed or opened since.
+    const startedAt = location.href;
+    call('format_query', { query: text }, { method: 'POST' })
+      .then((formatted) => location.href === startedAt && onReplace(formatted), onError);
+  };
   const withText = [
     { text: 'Format', run: format },
     { text: 'Explain', href: hrefWith({ view: 'explain' }) },
@@ -120,9 +125,11 @@ function useResult({ query, job, runs, hidden, onState }) {
   const load = useLoad(async (signal) => {
     if (!isActive || !job) return undefined;
     const result = await runQuery(query, job, signal);
+    // The tenant may have changed while the answer was parsed.
+    signal.throwIfAborted();
     remember(query);
     return result;
-  }, [query, runs, hidden]);
+  }, [query, runs, hidden], { keepsData: true });
   // After an error, only a result of the same query is worth keeping.
   const isShown = isActive && load.data?.job.kind === job?.kind && (!load.error || load.data?.query === query);
   const result = isShown ? load.data : undefined;

@@ -1,7 +1,7 @@
 /** The frame: navigation, keys, tenant, zone, theme, live updates and rolling upgrades. */
 
 import assert from 'node:assert/strict';
-import { checkScreen, suite } from '../support/browser.js';
+import { checkScreen, settled, suite } from '../support/browser.js';
 import { eventually, samples } from '../support/node.js';
 
 const { node, pageTest } = suite(async (node) => {
@@ -82,6 +82,8 @@ pageTest('without events the page polls', async (page) => {
   await page.route('**/events', (route) => route.fulfill({ status: 429 }));
   await page.clock.setFixedTime(Date.now());
   await Promise.all([page.waitForResponse('**/alerting/alerts?*'), page.goto('silences?t=polled')]);
+  // The page notes the time of an answer, so it must have this one before the clock moves.
+  await settled(page);
   await fire('polled');
   await eventually('the alert fires', async () => (await node.get('alerts', 'polled')).alerts.length > 0);
   await page.clock.setFixedTime(Date.now() + 16_000);

@@ -1,7 +1,7 @@
 /** The Metrics screen. */
 
 import assert from 'node:assert/strict';
-import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
+import { checkScreen, HOSTILE, settled, suite, tableRows } from '../support/browser.js';
 import { samples } from '../support/node.js';
 import { ODD_NAME, shop } from '../support/metrics.js';
 
@@ -47,9 +47,13 @@ pageTest('an empty or cut list says what to do', async (page) => {
   assert.deepEqual(await namesOf(page, '1 metric'), ['retired']);
   await page.goto('metrics?t=many');
   await page.getByText('100 of 120 metrics').waitFor();
+  await page.getByLabel('Search metrics').fill('job=~"("');
+  await page.keyboard.press('Enter');
+  await page.getByRole('alert').waitFor();
+  assert.equal(await page.getByRole('table').count(), 0, 'the answer to another filter stays');
   await page.goto('metrics?match=job');
   await page.getByRole('alert').getByText('“job” is not a matcher').waitFor();
-});
+}, { allow: [/status of 400/] });
 
 pageTest('an opened metric shows its graph and labels, and a value narrows it', async (page) => {
   await page.goto('metrics');
@@ -74,6 +78,7 @@ pageTest('foreign text stays text, and looking at a metric is not a use of it', 
   await details.getByRole('link', { name: HOSTILE }).click();
   await page.getByText('1 metric', { exact: true }).waitFor();
   await details.getByRole('group', { name: 'Values' }).waitFor();
+  await settled(page);
   assert.equal(await details.getByText('no result').count(), 0);
   const found = await node.fetch('/api/v1/search/metric_names?include_stats=true&search[]=queue.');
   assert.match(await found.text(), /"last_queried":null/);
