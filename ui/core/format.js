@@ -43,6 +43,14 @@ export function parseValue(text) {
   return text === '+Inf' ? Infinity : text === '-Inf' ? -Infinity : Number(text);
 }
 
+/**
+ * Sorts the highest value first, and NaN and missing values last. A subtraction would leave them in no order.
+ * @param {number | undefined} a @param {number | undefined} b
+ */
+export function descending(a = NaN, b = NaN) {
+  return Number(Number.isNaN(a)) - Number(Number.isNaN(b)) || b - a || 0;
+}
+
 /** `1 node`, `1,448 nodes`. @param {number} count @param {string} singular */
 export function formatCount(count, singular, plural = `${singular}s`) {
   return `${whole.format(count)} ${count === 1 ? singular : plural}`;

@@ -7,7 +7,7 @@
 
 import { h, useMemo, useState } from '../vendor/libs.js';
 import { useLoad } from '../core/api.js';
-import { formatCount, formatExact, formatValue } from '../core/format.js';
+import { descending, formatCount, formatExact, formatValue } from '../core/format.js';
 import { fits } from '../core/meaning.js';
 import { formatLabels, sharedLabels } from '../core/promql.js';
 import { isPhone, now, param, params, setParams, zone } from '../core/state.js';
@@ -38,7 +38,7 @@ const MAX_ALERTS = 200;
 function linesOf(results, avoid) {
   const seriesOf = (/** @type {'matrix' | 'earlier'} */ part) => results.flatMap((result) =>
     (result[part]?.series ?? []).map((series) => ({ ...series, source: result.letter, faint: part === 'earlier' })));
-  const current = seriesOf('matrix').sort((a, b) => Number(b.last) - Number(a.last) || 0);
+  const current = seriesOf('matrix').sort((a, b) => descending(a.last, b.last));
   const shift = `${toDuration(results[0].job.compare)} earlier`;
   return toLines([...current, ...seriesOf('earlier')], avoid)
     .map((line) => (line.faint ? { ...line, name: `${line.name}, ${shift}`, key: `${line.key} earlier` } : line));
@@ -122,7 +122,7 @@ function Legend({ lines, shown, title, label, unit }) {
   const offset = wanted < lines.length ? wanted : 0;
   const figures = /** @type {const} */ (['last', 'mean', 'max']);
   const figure = figures.find((name) => name === sort);
-  const rows = figure ? lines.toSorted((a, b) => (b[figure] ?? -Infinity) - (a[figure] ?? -Infinity) || 0) : lines;
+  const rows = figure ? lines.toSorted((a, b) => descending(a[figure], b[figure])) : lines;
   /** @type {import('../parts/content.js').Column<Line>[]} */
   const columns = [
     { title, cell: (line) => h(LegendName, { line, isShown: shown.includes(line) }) },

@@ -7,8 +7,10 @@
 
 import { h, useState } from '../vendor/libs.js';
 import { call, request, search, session, tenant, useLoad } from '../core/api.js';
-import { formatBytes, formatCount, formatDuration, formatNumber, formatValue, parseValue } from '../core/format.js';
-import { selector, sharedLabels, withoutLabels } from '../core/promql.js';
+import {
+  descending, formatBytes, formatCount, formatDuration, formatNumber, formatValue, parseValue,
+} from '../core/format.js';
+import { labelValue, selector, sharedLabels, withoutLabels } from '../core/promql.js';
 import { href, hrefWith, isPhone, param, rangeParams, zone } from '../core/state.js';
 import { formatMoment, toRfc3339 } from '../core/time.js';
 import { CsvButton, Empty, LabelChips, loaded, Pager, Query, Sign, Snippet, table, When } from '../parts/content.js';
@@ -93,7 +95,7 @@ function csvRows(samples) {
     return Number.isNaN(parseValue(value)) ? value : parseValue(value);
   };
   return [[...names, 'time', 'value'], ...samples.flatMap((sample) => pointsOf(sample).map(([time, value]) =>
-    [...names.map((name) => sample.metric[name]), toRfc3339(time), cell(value)]))];
+    [...names.map((name) => labelValue(sample.metric, name)), toRfc3339(time), cell(value)]))];
 }
 
 /** @param {{result: Lettered}} props */
@@ -108,13 +110,13 @@ export function ResultTable({ result }) {
   const inColumns = names.length <= MAX_LABEL_COLUMNS && !isPhone.value;
   /** @type {Column<Sample>[]} */
   const labelColumns = inColumns
-    ? names.map((name) => ({ title: name, sort: `label ${name}`, cell: ({ metric }) => metric[name] }))
+    ? names.map((name) => ({ title: name, sort: `label ${name}`, cell: ({ metric }) => labelValue(metric, name) }))
     : [{ title: 'labels', cell: ({ metric }) => h(LabelChips, { labels: withoutLabels(metric, shared) }) }];
-  const last = (/** @type {Sample} */ { value, values }) => parseValue((value ?? values?.at(-1))?.[1] ?? '');
-  const label = (/** @type {Sample} */ { metric }) => String(metric[sort.replace('label ', '')] ?? '');
+  const last = (/** @type {Sample} */ { value, values }) => parseValue((value ?? values?.at(-1))?.[1] ?? 'NaN');
+  const label = (/** @type {Sample} */ { metric }) => labelValue(metric, sort.replace('label ', ''));
   const collator = new Intl.Collator('en', { numeric: true });
   const rows = samples.toSorted((a, b) =>
-    (sort === 'value' ? last(b) - last(a) || 0 : collator.compare(label(a), label(b))));
+    (sort === 'value' ? descending(last(a), last(b)) : collator.compare(label(a), label(b))));
   const saveJson = () => download(`query-${letter}.json`, JSON.stringify(samples));
   return h('section', { class: 'card', 'aria-label': `Result of ${letter}` },
     h('header', { class: 'bar' }, h('h2', null, `${letter}\u2002${title}`),

@@ -7,7 +7,7 @@
 
 import { effect, h, signal, useEffect, useLayoutEffect, useMemo, useRef, useState } from '../vendor/libs.js';
 import { useLoad } from '../core/api.js';
-import { formatNumber, formatValue } from '../core/format.js';
+import { descending, formatNumber, formatValue } from '../core/format.js';
 import { media, theme, zone } from '../core/state.js';
 import { formatMoment, roundStep } from '../core/time.js';
 import { loaded } from '../parts/content.js';
@@ -129,7 +129,7 @@ function tooltipRows(scene, { time, row, exemplar }) {
     const [low, high] = [row, row + 1].map((index) => formatValue(heatmap.bounds[index], unit));
     return [[name(`${low} to ${high}`), formatNumber(heatmap.counts[row * grid.steps + step])]];
   }
-  const sorted = lines.filter((line) => line.present[step]).sort((a, b) => b.values[step] - a.values[step] || 0);
+  const sorted = lines.filter((line) => line.present[step]).sort((a, b) => descending(a.values[step], b.values[step]));
   const first = Math.max(0, Math.min(sorted.indexOf(lines[row]) - 3, sorted.length - MAX_TOOLTIP_LINES));
   return sorted.slice(first, first + MAX_TOOLTIP_LINES).map((line) =>
     [[h(Swatch, { line }), name(line.name, line === lines[row])], formatValue(line.values[step], unit)]);

@@ -2,8 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { formatDuration, formatNumber, formatValue, shellQuote, toCsv } from '../../core/format.js';
-import { formatLabels, parseMatchers, quote, selector, tokenize, unquote } from '../../core/promql.js';
+import { descending, formatDuration, formatNumber, formatValue, shellQuote, toCsv } from '../../core/format.js';
+import { formatLabels, labelValue, parseMatchers, quote, selector, tokenize, unquote } from '../../core/promql.js';
 import {
   formatMoment, formatWhen, isZone, parseDuration, parseRange, parseTime, roundStep, toDuration,
 } from '../../core/time.js';
@@ -22,6 +22,14 @@ test('numbers have three significant digits', () => {
   assertTexts([undefined, NaN, Infinity, -Infinity].map((value) => formatValue(value, 'bytes')), '–|NaN|+Inf|-Inf');
   assertTexts([formatValue(1023.9, 'bytes'), formatValue(2.5e6, 'bytes/s'), formatValue(0.125, 'ratio')],
     '1 KiB|2.5 MB/s|12.5 %');
+});
+
+test('NaN sorts last, and leaves the other values in order', () => {
+  assert.deepEqual([1, NaN, 3, -Infinity, NaN, Infinity, 2].sort(descending), [Infinity, 3, 2, 1, -Infinity, NaN, NaN]);
+});
+
+test('a missing label is empty, whatever its name', () => {
+  assert.deepEqual(['a', 'b', 'constructor'].map((name) => labelValue({ a: 'x' }, name)), ['x', '', '']);
 });
 
 test('durations carry over into the next unit', () => {
