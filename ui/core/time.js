@@ -129,6 +129,16 @@ export function parseTime(text, now, zone) {
 }
 
 /**
+ * A moment as `parseTime` reads it: on the wall clock, or in UTC if the clocks show that time twice.
+ * @param {number} time @param {string} zone
+ */
+export function toEditable(time, zone) {
+  const wall = wallClock(time, zone);
+  const isExact = Math.abs(fromWallClock(wall.getTime() / 1000, zone) - time) < 1;
+  return isExact ? wall.toISOString().slice(0, 19).replace('T', ' ') : toRfc3339(time);
+}
+
+/**
  * Reads both ends of a range, or says why it cannot.
  * @param {string} fromText @param {string} toText @param {number} now @param {string} zone @returns {Range | string}
  */

@@ -23,7 +23,7 @@ function translateGraph(old, query) {
   // Prometheus writes these times in UTC.
   const end = parseTime((isTable && option('moment_input')) || option('end_input'), 0, 'UTC');
   if (end) {
-    query.set('from', toRfc3339(end - (span || 3600)));
+    query.set('from', toRfc3339(Math.max(0, end - (span || 3600))));
     query.set('to', toRfc3339(end));
   } else if (span) {
     query.set('from', `now-${option('range_input')}`);

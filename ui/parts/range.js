@@ -8,7 +8,7 @@
 import { Fragment, h, useState } from '../vendor/libs.js';
 import { useKeys } from '../core/keys.js';
 import { currentRange, now, param, rangeParams, setParams, zone } from '../core/state.js';
-import { formatOffset, formatWhen, parseRange, parseTime, toRfc3339, wallClock } from '../core/time.js';
+import { formatWhen, parseRange, parseTime, toEditable, toRfc3339 } from '../core/time.js';
 import { Button, Form, Items, Popover, TextField } from './controls.js';
 
 /** @typedef {import('../core/time.js').Range} Range */
@@ -32,7 +32,7 @@ export function zoomOut({ from, to }) {
 /** An end of the range as it is typed: relative, or on the wall clock. @param {string} text */
 function editable(text) {
   const time = text.startsWith('now') ? undefined : parseTime(text, now(), zone.value);
-  return time === undefined ? text : wallClock(time, zone.value).toISOString().slice(0, 19).replace('T', ' ');
+  return time === undefined ? text : toEditable(time, zone.value);
 }
 
 /** @param {{from: string, to: string, close: () => void}} props */
@@ -49,7 +49,7 @@ function RangeForm({ close, ...current }) {
     close();
   };
   return h(Form, { onSubmit },
-    h(TextField, { label: `From (${formatOffset(now(), zone.value)})`, value: from, onInput: setFrom }),
+    h(TextField, { label: `From (${zone.value})`, value: from, onInput: setFrom }),
     h(TextField, { label: 'To', value: to, onInput: setTo, error }),
     h(Button, { submit: true }, 'Apply'));
 }

@@ -5,7 +5,7 @@ import { test } from 'node:test';
 import { descending, formatDuration, formatNumber, formatValue, shellQuote, toCsv } from '../../core/format.js';
 import { formatLabels, labelValue, parseMatchers, quote, selector, tokenize, unquote } from '../../core/promql.js';
 import {
-  formatMoment, formatWhen, isZone, parseDuration, parseRange, parseTime, roundStep, toDuration,
+  formatMoment, formatWhen, isZone, parseDuration, parseRange, parseTime, roundStep, toDuration, toEditable,
 } from '../../core/time.js';
 import { translateLink } from '../../frame/links.js';
 
@@ -62,6 +62,14 @@ test('typed times follow the zone across a change of clocks', () => {
   assert.equal(parseRange('now', 'now-1h', NOON, 'UTC'), 'The range must start before it ends.');
 });
 
+test('a moment survives its field in the hour that the clocks repeat', () => {
+  for (const text of ['2026-10-25T00:30:00Z', '2026-10-25T01:30:00Z']) {
+    const time = Date.parse(text) / 1000;
+    assert.equal(parseTime(toEditable(time, 'Europe/Berlin'), NOON, 'Europe/Berlin'), time, text);
+  }
+  assert.equal(toEditable(NOON, 'Europe/Berlin'), '2026-12-22 12:54:30');
+});
+
 test('steps are round, and durations survive a round trip', () => {
   assert.deepEqual([60, 3600, 21_600, 3650 * 86_400].map((span) => roundStep(span, 400)), [1, 10, 60, 864_000]);
   for (const text of ['0s', '250ms', '1h30m', '8d1s']) assert.equal(toDuration(Number(parseDuration(text))), text);
@@ -92,6 +100,7 @@ test('links of Prometheus and Alertmanager are translated', () => {
     './explore?t=shop&q=a&q=b&view=table&from=now-2d');
   assert.equal(translate('?g0.expr=a&g0.display_mode=heatmap&g0.end_input=2026-12-22+12:00:00&g0.res_step=30'),
     './explore?q=a&view=heatmap&from=2026-12-22T11:00:00Z&to=2026-12-22T12:00:00Z&step=30');
+  assert.match(translate('?g0.expr=a&g0.range_input=999999y&g0.end_input=2026-12-22'), /from=1970-01-01T/);
   assert.equal(translate('#/alerts?receiver=team'), './alerts');
   assert.equal(translate('#/alerts?filter={job%3D"a"}'), './alerts?match=job="a"');
   assert.equal(translate('#/alerts?filter={job'), './alerts?match={job');
