@@ -7,7 +7,9 @@
  */
 
 import { effect, Fragment, h, render, signal, useEffect, useErrorBoundary } from './vendor/libs.js';
-import { call, lateFailure, pendingLoads, session, startLiveUpdates, tenant, useLoad } from './core/api.js';
+import {
+  call, effectiveTenant, lateFailure, pendingLoads, session, startLiveUpdates, tenant, useLoad,
+} from './core/api.js';
 import { formatCount, formatNumber } from './core/format.js';
 import { useKeys } from './core/keys.js';
 import { defaultZone, href, minute, navigate, orReload, screenName, theme, zone } from './core/state.js';
@@ -78,7 +80,7 @@ function useFrameKeys() {
 }
 
 function hasTenant() {
-  return Boolean(tenant.value || session.value?.defaultTenant);
+  return Boolean(effectiveTenant.value);
 }
 
 /** The number of firing alerts; undefined while it is unknown. */
@@ -145,7 +147,7 @@ function Tabs({ firing }) {
 /** @param {{title: string}} props */
 function Top({ title }) {
   const choice = (/** @type {string} */ text) => [h('span', { class: 'cut' }, text), h(Icon, { name: 'down' })];
-  const tenantName = tenant.value || session.value?.defaultTenant || 'Choose a tenant';
+  const tenantName = effectiveTenant.value || 'Choose a tenant';
   const city = zone.value.replace(/.*\//, '').replaceAll('_', ' ');
   const isOnlyTenant = !tenant.value && (session.value?.tenantCount ?? 0) <= 1;
   return h('header', { class: 'top' },

@@ -10,13 +10,14 @@ import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
-import { href, param, params, setParams } from '../core/state.js';
+import { href, param, params, setParams, toggled } from '../core/state.js';
+import { secondsOf } from '../core/time.js';
 import { useAction } from '../parts/actions.js';
 import { Age, Empty, Failure, loaded } from '../parts/content.js';
 import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/controls.js';
 import { matchers as readMatchers, offset, Pages } from '../parts/params.js';
 import { useLastDay } from './history.js';
-import { secondsOf, summaryOf } from './model.js';
+import { summaryOf } from './model.js';
 import { CountButton } from './parts.js';
 import { ActiveGroup, EndedGroup, FailingRule, firesIn, FullRow, SingleAlert } from './rows.js';
 import { StoryPanel } from './story.js';
@@ -40,11 +41,6 @@ const FIRST_PAGES = { firing: null, pending: null, ended: null, instances: null 
 const CLOSED = { rule: null, state: null, alert: null, instances: null };
 /** The mouse counts as gone once it has rested this long, so that a parked one hides no alert. */
 const MOUSE_REST_MS = 5000;
-
-/** Adds a value to a list, or removes it. @param {string[]} list @param {string} value */
-function toggled(list, value) {
-  return list.includes(value) ? list.filter((other) => other !== value) : [...list, value];
-}
 
 /** The unfolded sections. */
 function shownSections() {

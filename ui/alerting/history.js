@@ -12,14 +12,12 @@ import { formatCount, formatDuration, formatValue } from '../core/format.js';
 import { unitOf } from '../core/meaning.js';
 import { formatLabels } from '../core/promql.js';
 import { minute, now, zone } from '../core/state.js';
-import { formatDate, fromWallClock, wallClock } from '../core/time.js';
+import { formatDate, fromWallClock, secondsOf, wallClock } from '../core/time.js';
 import { queryRange } from '../graph/data.js';
 import { QueryGraph, stepOf } from '../graph/graph.js';
 import { spans } from '../graph/matrix.js';
 import { loaded } from '../parts/content.js';
-import {
-  describeComparison, findThreshold, fixedLabels, historyQuery, mergePeriods, secondsOf, valueQueryOf,
-} from './model.js';
+import { describeComparison, findThreshold, fixedLabels, historyQuery, mergePeriods, valueQueryOf } from './model.js';
 
 /** @typedef {import('./model.js').Rule} Rule */
 /** @typedef {import('./model.js').Severity} Severity */

@@ -6,7 +6,7 @@
  */
 
 import { escapeRegex, formatLabels, labelName, selector, tokenize, withoutLabels } from '../core/promql.js';
-import { parseDuration } from '../core/time.js';
+import { parseDuration, secondsOf } from '../core/time.js';
 
 /** @typedef {import('../core/promql.js').Labels} Labels */
 /** @typedef {import('../core/promql.js').Token} Token */
@@ -76,11 +76,6 @@ const COMPARISONS = {
   '>': ['above', '<'], '>=': ['at or above', '<='], '<': ['below', '>'], '<=': ['at or below', '>='],
   '==': ['at', '=='], '!=': ['unless at', '!='],
 };
-
-/** Unix seconds. @param {string} time RFC 3339 */
-export function secondsOf(time) {
-  return Date.parse(time) / 1000;
-}
 
 /** The time at which an alert fired, or became pending if it has not. @param {Alert} alert */
 export function sinceOf({ activeAt, firedAt }) {

@@ -10,11 +10,12 @@ import { call, useLoad } from '../core/api.js';
 import { formatDuration, formatNumber, formatValue, parseValue } from '../core/format.js';
 import { formatLabels, withoutLabels } from '../core/promql.js';
 import { hrefWith, now, param } from '../core/state.js';
+import { secondsOf } from '../core/time.js';
 import { Age, Failure, formatAge, LabelChips, RowLink, Sign, When } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
 import { offset, Pages } from '../parts/params.js';
 import { lastDay, Strip, useUnit } from './history.js';
-import { findThreshold, hostOf, secondsOf, sinceOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
+import { findThreshold, hostOf, sinceOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('../core/state.js').Params} Params */

@@ -9,7 +9,7 @@ import { Fragment, h, useState } from '../vendor/libs.js';
 import { call, session, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber } from '../core/format.js';
 import { href, hrefWith, param, setParams } from '../core/state.js';
-import { toDuration } from '../core/time.js';
+import { secondsOf, toDuration } from '../core/time.js';
 import {
   Age, Empty, loaded, Notice, Query, RowLink, severityLevel, Sign, Snippet, table, When,
 } from '../parts/content.js';
@@ -17,7 +17,7 @@ import { Button, classes, Icon, SearchField, Segments } from '../parts/controls.
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { DeleteDialog, Editor } from './editor.js';
 import { Calendar, rangeAround, RuleGraph } from './history.js';
-import { fixedLabels, secondsOf } from './model.js';
+import { fixedLabels } from './model.js';
 import { CountButton, ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
 import { Trial } from './trial.js';
 

@@ -11,11 +11,11 @@ import { formatCount, formatExact, parseValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { formatLabels, formatMatcher, sharedLabels, withoutLabels } from '../core/promql.js';
 import { href, navigate, zone } from '../core/state.js';
-import { formatMoment } from '../core/time.js';
+import { formatMoment, secondsOf } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
 import { Button, CopyButton } from '../parts/controls.js';
 import { Calendar, rangeAround, RuleGraph } from './history.js';
-import { hostOf, mergeChanges, secondsOf, sinceOf, summaryOf, webLink } from './model.js';
+import { hostOf, mergeChanges, sinceOf, summaryOf, webLink } from './model.js';
 import { ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
 
 /** @typedef {import('./model.js').Change} Change */

@@ -10,12 +10,12 @@ import { call, useLoad } from '../core/api.js';
 import { formatCount, formatDuration } from '../core/format.js';
 import { sharedLabels, withoutLabels } from '../core/promql.js';
 import { now } from '../core/state.js';
-import { roundStep, toDuration } from '../core/time.js';
+import { roundStep, secondsOf, toDuration } from '../core/time.js';
 import { QueryGraph, stepOf } from '../graph/graph.js';
 import { LabelChips, loaded, Notice, severityLevel, table } from '../parts/content.js';
 import { Segments } from '../parts/controls.js';
 import { firingBands, Strip, thresholdLine, useUnit } from './history.js';
-import { findThreshold, secondsOf } from './model.js';
+import { findThreshold } from './model.js';
 
 /** @typedef {import('./definition.js').Definition} Definition */
 /** @typedef {{activeAt: string, firedAt: string | null, endedAt: string | null}} TrialPeriod */

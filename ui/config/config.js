@@ -9,6 +9,7 @@ import { Fragment, h } from '../vendor/libs.js';
 import { call, session, useLoad } from '../core/api.js';
 import { formatCount } from '../core/format.js';
 import { param, setParams } from '../core/state.js';
+import { secondsOf } from '../core/time.js';
 import { isOperator, Restricted } from '../parts/actions.js';
 import { Empty, loaded, Notice, table, When } from '../parts/content.js';
 import { Checkbox, SearchField } from '../parts/controls.js';
@@ -85,7 +86,7 @@ function BuildView() {
   const load = useLoad((signal) =>
     Promise.all([call('status/buildinfo', {}, { signal }), call('features', {}, { signal })]), []);
   const runtime = useRuntime();
-  const when = (/** @type {string} */ time) => h(When, { time: Date.parse(time) / 1000 });
+  const when = (/** @type {string} */ time) => h(When, { time: secondsOf(time) });
   const chips = (/** @type {Record<string, boolean>} */ features, /** @type {boolean} */ enabled) => {
     const names = Object.keys(features).filter((name) => features[name] === enabled);
     return names.length > 0 && h('span', { class: 'labels' }, names.map((name) => h('span', { class: 'chip' }, name)));

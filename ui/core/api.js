@@ -46,6 +46,8 @@ const REFRESH_INTERVAL_MS = 60_000;
 export const session = signal(/** @type {Session | undefined} */ (undefined));
 /** The tenant of the URL; empty for the node's default. */
 export const tenant = computed(() => param('t'));
+/** The tenant that calls reach; empty if the user has to choose one. */
+export const effectiveTenant = computed(() => tenant.value || session.value?.defaultTenant || '');
 /** The number of loads that somebody waits for. */
 export const pendingLoads = signal(0);
 /** The error of an action whose dialog or form was closed before it ended. The frame shows it. */
@@ -150,7 +152,7 @@ export function startLiveUpdates() {
   effect(() => {
     // The stream is opened again whenever one of these changes.
     void [attempt.value, tenant.value];
-    if (!visible.value || !(tenant.value || session.value?.defaultTenant)) return undefined;
+    if (!visible.value || !effectiveTenant.value) return undefined;
     const controller = new AbortController();
     const reconnect = () => {
       streaming = false;

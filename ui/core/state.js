@@ -64,6 +64,11 @@ export function setParams(changes, { push = false } = {}) {
   navigate(hrefWith(changes), { replace: !push });
 }
 
+/** Adds a value to a list, or removes it. @param {string[]} list @param {string} value */
+export function toggled(list, value) {
+  return list.includes(value) ? list.filter((other) => other !== value) : [...list, value];
+}
+
 /** The zone that the node suggests, if the URL and the browser's preferences name none. */
 export const defaultZone = signal('');
 

@@ -89,6 +89,11 @@ export function toRfc3339(time) {
   return new Date(Math.round(time * 1000)).toISOString().replace('.000', '');
 }
 
+/** Unix seconds. @param {string} time RFC 3339 */
+export function secondsOf(time) {
+  return Date.parse(time) / 1000;
+}
+
 /** Reads `1h30m` or plain seconds. @param {string} text @returns {number | undefined} */
 export function parseDuration(text) {
   if (/^\d+(\.\d+)?$/.test(text)) return Number(text);

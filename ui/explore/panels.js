@@ -10,7 +10,7 @@ import { useLoad } from '../core/api.js';
 import { descending, formatCount, formatExact, formatValue } from '../core/format.js';
 import { fits } from '../core/meaning.js';
 import { formatLabels, sharedLabels } from '../core/promql.js';
-import { isPhone, now, param, params, setParams, zone } from '../core/state.js';
+import { isPhone, now, param, params, setParams, toggled, zone } from '../core/state.js';
 import { formatWhen, toDuration } from '../core/time.js';
 import { queryRange, toLines } from '../graph/data.js';
 import { emphasised, Graph, Swatch } from '../graph/graph.js';
@@ -100,9 +100,8 @@ function shownLines(lines) {
 function LegendName({ line, isShown }) {
   const { key, name, labels } = line;
   const onClick = (/** @type {MouseEvent} */ event) => {
-    const off = params('off');
     if (!event.ctrlKey && !event.metaKey && !event.shiftKey) setParams({ only: param('only') === key ? null : key });
-    else setParams({ only: null, off: off.includes(key) ? off.filter((other) => other !== key) : [...off, key] });
+    else setParams({ only: null, off: toggled(params('off'), key) });
   };
   const [emphasise, release] = [key, ''].map((value) => () => { emphasised.value = value; });
   return h('button', {

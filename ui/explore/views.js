@@ -6,14 +6,16 @@
  */
 
 import { h, useState } from '../vendor/libs.js';
-import { call, request, search, session, tenant, useLoad } from '../core/api.js';
+import { call, effectiveTenant, request, search, useLoad } from '../core/api.js';
 import {
   descending, formatBytes, formatCount, formatDuration, formatNumber, formatValue, parseValue,
 } from '../core/format.js';
 import { labelValue, selector, sharedLabels, withoutLabels } from '../core/promql.js';
 import { href, hrefWith, isPhone, param, rangeParams, zone } from '../core/state.js';
 import { formatMoment, toRfc3339 } from '../core/time.js';
-import { CsvButton, Empty, LabelChips, loaded, Pager, Query, Sign, Snippet, table, When } from '../parts/content.js';
+import {
+  CsvButton, Empty, LabelChips, loaded, Pager, Query, RemoteWrite, Sign, table, When,
+} from '../parts/content.js';
 import { Button, CopyButton, download, Icon } from '../parts/controls.js';
 
 /** @typedef {import('./panels.js').Lettered} Lettered */
@@ -206,7 +208,7 @@ export function Facts(props) {
   const peak = Math.max(0, ...results.map(({ stats }) => stats?.storage.peakBytes ?? 0));
   const cached = sum(({ stats }) => stats?.storage.cachedSteps);
   const link = () => new URL(hrefWith({
-    ...rangeParams(results[0].job.range), t: tenant.value || session.value?.defaultTenant, tz: zone.value,
+    ...rangeParams(results[0].job.range), t: effectiveTenant.value, tz: zone.value,
   }), location.href).href;
   return h('div', { class: 'facts' }, h('span', { role: 'status' }, h(Completeness, props)), results.length > 0 && [
     h('span', null, bold(formatNumber(sum((one) => one.seriesCount))), ' series, ',
@@ -235,12 +237,10 @@ async function loadSuggestions(signal) {
 export function Suggestions() {
   const open = (/** @type {string} */ query, /** @type {import('preact').ComponentChildren} */ text) =>
     h('a', { href: hrefWith({ q: [query] }), 'data-row': true }, text);
-  const writeUrl = new URL('../api/v1/write', location.href).href;
-  const header = tenant.value && `\n    headers: {X-Scope-OrgID: ${JSON.stringify(tenant.value)}}`;
   return loaded(useLoad(loadSuggestions, []), ({ metrics, hasOwnMetrics }) => metrics.length === 0
     ? h('div', { class: 'card' }, h(Empty, { title: 'This tenant has no recent samples' },
       h('p', null, 'Add this to the configuration of Prometheus:'),
-      h(Snippet, { text: `remote_write:\n  - url: ${writeUrl}${header}` })))
+      h(RemoteWrite, null)))
     : h('div', { class: 'suggestions' },
       h('section', { class: 'card' },
         h('header', null, h('h2', { class: 'grow' }, 'Metrics with the most series'),

@@ -6,7 +6,7 @@
  */
 
 import { h, useState } from '../vendor/libs.js';
-import { call, search, session, tenant, useLoad } from '../core/api.js';
+import { call, effectiveTenant, search, session, useLoad } from '../core/api.js';
 import { activeBindings, singleKeys } from '../core/keys.js';
 import { quote } from '../core/promql.js';
 import { browserZone, href, hrefWith, now, preferredZone, setParams, theme, zone } from '../core/state.js';
@@ -77,7 +77,7 @@ export function Palette({ onClose }) {
 
 /** @param {Props} props */
 export function Tenants({ onClose }) {
-  const current = tenant.value || session.value?.defaultTenant;
+  const current = effectiveTenant.value;
   const item = (/** @type {string} */ name) => ({ text: name, checked: name === current, href: hrefWith({ t: name }) });
   const all = session.value?.tenants ?? [];
   const known = (/** @type {string} */ text) => all.filter((name) => contains(name, text)).map(item);

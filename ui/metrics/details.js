@@ -12,7 +12,7 @@ import { boundsUnit, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import { dropRule } from '../core/relabel.js';
 import { currentRange, href, hrefWith, param, params } from '../core/state.js';
-import { roundStep, toDuration } from '../core/time.js';
+import { roundStep, secondsOf, toDuration } from '../core/time.js';
 import { QueryGraph } from '../graph/graph.js';
 import { isAdmin } from '../parts/actions.js';
 import { Age, loaded, Query, Snippet, When } from '../parts/content.js';
@@ -40,7 +40,7 @@ export function statsParams() {
 
 /** `4 min ago`. @param {string | null} time RFC 3339 */
 export function ago(time) {
-  return time && h('span', null, h(Age, { time: Date.parse(time) / 1000 }), ' ago');
+  return time && h('span', null, h(Age, { time: secondsOf(time) }), ' ago');
 }
 
 /** The screen Storage and cost for the opened metric. @param {import('../core/state.js').Params} view */
@@ -80,7 +80,7 @@ async function loadMetric(name, signal) {
   ]);
   return {
     metric: /** @type {Metric | undefined} */ (found.results[0]),
-    queriedSince: Date.parse(found.trailer.queried_since) / 1000,
+    queriedSince: secondsOf(found.trailer.queried_since),
     labels: labels.results.map((label) => String(label.name)).filter((label) => label !== '__name__'),
     match, narrowing, range,
   };

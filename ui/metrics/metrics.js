@@ -10,7 +10,8 @@ import { search, session, useLoad } from '../core/api.js';
 import { formatCount, formatNumber } from '../core/format.js';
 import { selector } from '../core/promql.js';
 import { DEFAULT_FROM, hrefWith, param, params, setParams } from '../core/state.js';
-import { Empty, loaded, RowLink, Snippet, table, When } from '../parts/content.js';
+import { secondsOf } from '../core/time.js';
+import { Empty, loaded, RemoteWrite, RowLink, table, When } from '../parts/content.js';
 import { classes, MatcherField, Menu } from '../parts/controls.js';
 import { Footnote } from '../parts/figures.js';
 import { choice, seriesMatchers } from '../parts/params.js';
@@ -37,7 +38,7 @@ async function findMetrics(text, type, sort, signal) {
     metrics: /** @type {Metric[]} */ (results),
     nearest: nearest.map(({ name }) => String(name)),
     total: Number(trailer.total),
-    queriedSince: Date.parse(trailer.queried_since) / 1000,
+    queriedSince: secondsOf(trailer.queried_since),
     isFiltered: Boolean(text || type || matchers.length > 0),
   };
 }
@@ -54,8 +55,7 @@ function NoMetrics({ nearest, isFiltered }) {
   }
   return h(Empty, { title: 'This tenant has no samples in this range' },
     h('p', null, 'To send samples, add this to the configuration of Prometheus:'),
-    h(Snippet, { text: `remote_write:\n  - url: ${new URL('../api/v1/write', location.href)}`
-      + (param('t') ? `\n    headers: {X-Scope-OrgID: ${JSON.stringify(param('t'))}}` : '') }),
+    h(RemoteWrite, null),
     widen);
 }
 

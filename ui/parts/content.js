@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h, useEffect, useState } from '../vendor/libs.js';
-import { ApiError } from '../core/api.js';
+import { ApiError, tenant } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber, toCsv } from '../core/format.js';
 import { tokenize } from '../core/promql.js';
 import { minute, now, zone } from '../core/state.js';
@@ -55,6 +55,12 @@ export function Query({ query, block }) {
 /** Text to paste elsewhere, with a button that copies it. @param {{text: string}} props */
 export function Snippet({ text }) {
   return h('div', { class: 'snippet' }, h('pre', null, text), h(CopyButton, { text, kind: 'bare', label: 'Copy' }));
+}
+
+/** The configuration with which Prometheus writes to this node and tenant. */
+export function RemoteWrite() {
+  const header = tenant.value && `\n    headers: {X-Scope-OrgID: ${JSON.stringify(tenant.value)}}`;
+  return h(Snippet, { text: `remote_write:\n  - url: ${new URL('../api/v1/write', location.href)}${header}` });
 }
 
 /** The time since or until a moment: seconds at first, then whole minutes. @param {number} time */

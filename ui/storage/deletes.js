@@ -6,10 +6,10 @@
  */
 
 import { Fragment, h, useState } from '../vendor/libs.js';
-import { call, request, session, tenant, useLoad } from '../core/api.js';
+import { call, effectiveTenant, request, useLoad } from '../core/api.js';
 import { formatBytes, formatCount } from '../core/format.js';
 import { href, now, param, params, setParams, zone } from '../core/state.js';
-import { formatMoment, parseDuration, parseTime } from '../core/time.js';
+import { formatMoment, parseDuration, parseTime, secondsOf } from '../core/time.js';
 import { adminRequirement, Confirm, isAdmin } from '../parts/actions.js';
 import { Failure, loaded, Notice, Query, Sign, table, When } from '../parts/content.js';
 import { Button, TextField } from '../parts/controls.js';
@@ -28,7 +28,7 @@ const MAX_EXAMPLES = 5;
 
 /** @param {string} time RFC 3339 */
 function when(time) {
-  return h(When, { time: Date.parse(time) / 1000 });
+  return h(When, { time: secondsOf(time) });
 }
 
 function Retention() {
@@ -65,7 +65,7 @@ function boundary(text) {
 /** @param {{dryRun: DryRun, owner: string}} props */
 function Consequence({ dryRun: { start, end, series, examples }, owner }) {
   if (series === 0) return h(Notice, { level: 'info' }, 'No series matches in this range.');
-  const moment = (/** @type {string} */ time) => formatMoment(Date.parse(time) / 1000, zone.value);
+  const moment = (/** @type {string} */ time) => formatMoment(secondsOf(time), zone.value);
   return h(Fragment, null,
     h(Notice, { level: 'warning' },
       'This deletes the samples of ', h('b', null, formatCount(series, 'series', 'series')),
@@ -88,7 +88,7 @@ function DeleteDialog({ onClose }) {
     return { ...await call('admin/tsdb/delete_series', query, { method: 'POST', signal }), match };
   }, [match, from, to], { delayMs: 400 });
   const dryRun = load.loading || load.error ? undefined : load.data;
-  const owner = tenant.value || session.value?.defaultTenant || '';
+  const owner = effectiveTenant.value;
   const run = () => request('admin/tsdb/delete_series',
     { 'match[]': dryRun?.match, start: dryRun?.start, end: dryRun?.end }, { method: 'POST' });
   return h(Confirm, { title: 'Delete series', verb: 'Delete', run, onClose, word: owner, disabled: !dryRun?.series },

@@ -10,7 +10,8 @@ import { call, search, session, useLoad } from '../core/api.js';
 import { formatBytes, formatCount, formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
 import { dropRule } from '../core/relabel.js';
-import { href, now, params, setParams } from '../core/state.js';
+import { href, now, params, setParams, toggled } from '../core/state.js';
+import { secondsOf } from '../core/time.js';
 import { Age, Empty, loaded, Notice, RowLink, Snippet, table } from '../parts/content.js';
 import { Card, Footnote } from '../parts/figures.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
@@ -33,7 +34,7 @@ async function loadUnused(signal) {
     { 'match[]': match, include_stats: 'true', limit: MAX_ROWS }, { signal, method: 'POST' });
   const isUnused = (/** @type {string} */ name) =>
     results.some((metric) => metric.name === name && !metric.last_queried && metric.rules === 0);
-  const since = Date.parse(trailer.queried_since) / 1000;
+  const since = secondsOf(trailer.queried_since);
   return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since };
 }
 
@@ -58,8 +59,7 @@ function unusedTable(rows, estimated) {
   const ticked = params('drop');
   const tick = (/** @type {Row} */ { name }) => h('label', { class: 'checkbox' }, h('input', {
     type: 'checkbox', 'aria-label': `Drop ${name}`, checked: ticked.includes(name),
-    onChange: () =>
-      setParams({ drop: ticked.includes(name) ? ticked.filter((other) => other !== name) : [...ticked, name] }),
+    onChange: () => setParams({ drop: toggled(ticked, name) }),
   }));
   return table({ label: 'Unused metrics', rows, rowKey: ({ name }) => name, columns: [
     { title: 'Metric', cell: (row) =>
