@@ -7,7 +7,7 @@
  */
 
 import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
-import { call, useLoad } from '../core/api.js';
+import { call, callAllPages, useLoad } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
 import { href, param, params, setParams, toggled } from '../core/state.js';
@@ -36,7 +36,7 @@ import { StoryPanel } from './story.js';
  */
 
 const SEVERITIES = /** @type {const} */ (['critical', 'warning', 'info']);
-const PAGE_SIZES = { failing: 5, firing: 50, pending: 25, ended: 10, csv: 500 };
+const PAGE_SIZES = { failing: 5, firing: 50, pending: 25, ended: 10 };
 const FIRST_PAGES = { firing: null, pending: null, ended: null, instances: null };
 const CLOSED = { rule: null, state: null, alert: null, instances: null };
 /** The mouse counts as gone once it has rested this long, so that a parked one hides no alert. */
@@ -91,13 +91,7 @@ async function loadList(view, signal) {
 async function saveCsv(options) {
   const { filter, flat } = readView(readFilter().filter);
   /** @type {import('./model.js').Alert[]} */
-  const alerts = [];
-  for (let [start, total] = [0, 1]; start < total; start += PAGE_SIZES.csv) {
-    const query = { ...filter, ...flat, offset: start, limit: PAGE_SIZES.csv };
-    const page = await call('alerting/instances', query, options);
-    alerts.push(...page.alerts);
-    total = page.total;
-  }
+  const alerts = await callAllPages('alerting/instances', 'alerts', { ...filter, ...flat }, options);
   const rows = alerts.map(({ state, severity, labels, value, activeAt, annotations }) =>
     [state, severity, formatLabels(labels), parseValue(value), activeAt, summaryOf(annotations)]);
   download('alerts.csv', toCsv([['state', 'severity', 'labels', 'value', 'active_at', 'summary'], ...rows]));

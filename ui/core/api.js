@@ -38,6 +38,8 @@ import { followClock, now, param, toQuery } from './state.js';
  * @property {AbortSignal} [signal]
  */
 
+/** The most rows that the node sends at once. */
+export const MAX_ROWS = 500;
 const POLL_INTERVAL_MS = 15_000;
 /** Values such as ages and memory change without an event. */
 const REFRESH_INTERVAL_MS = 60_000;
@@ -95,6 +97,20 @@ export async function request(path, params = {}, options = {}) {
 /** The `data` of an answer. @param {string} path @param {Params} [params] @param {CallOptions} [options] */
 export async function call(path, params, options) {
   return (await (await request(path, params, options)).json()).data;
+}
+
+/**
+ * The rows in `field` of all pages of a list.
+ * @param {string} path @param {string} field @param {Params} params @param {CallOptions} options
+ */
+export async function callAllPages(path, field, params, options) {
+  const rows = [];
+  for (let [offset, total] = [0, 1]; offset < total; offset += MAX_ROWS) {
+    const page = await call(path, { ...params, offset, limit: MAX_ROWS }, options);
+    rows.push(...page[field]);
+    total = page.total;
+  }
+  return rows;
 }
 
 /**

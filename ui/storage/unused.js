@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, search, session, useLoad } from '../core/api.js';
+import { call, MAX_ROWS, search, session, useLoad } from '../core/api.js';
 import { formatBytes, formatCount, formatNumber } from '../core/format.js';
 import { escapeRegex, selector } from '../core/promql.js';
 import { dropRule } from '../core/relabel.js';
@@ -16,7 +16,7 @@ import { Age, Empty, loaded, Notice, RowLink, Snippet, table } from '../parts/co
 import { Card, Footnote } from '../parts/figures.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { WEEK } from './trend.js';
-import { approximately, formatCost, MAX_ROWS } from './usage.js';
+import { approximately, formatCost } from './usage.js';
 
 /** @typedef {import('./usage.js').Row} Row */
 

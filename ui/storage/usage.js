@@ -6,14 +6,14 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { call, session, useLoad } from '../core/api.js';
-import { formatBytes, formatCount, formatNumber, formatValue } from '../core/format.js';
+import { call, callAllPages, MAX_ROWS, session, useLoad } from '../core/api.js';
+import { formatBytes, formatCount, formatNumber, formatValue, toCsv } from '../core/format.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import { href, hrefWith, now, param, params, setParams } from '../core/state.js';
 import { formatDate, parseTime, toRfc3339 } from '../core/time.js';
-import { isOperator } from '../parts/actions.js';
-import { CsvButton, Empty, loaded, RowLink, table } from '../parts/content.js';
-import { Button, Checkbox, MatcherField, SearchField } from '../parts/controls.js';
+import { isOperator, useAction } from '../parts/actions.js';
+import { Empty, Failure, loaded, RowLink, table } from '../parts/content.js';
+import { Button, Checkbox, download, MatcherField, SearchField } from '../parts/controls.js';
 import { Card, Figures, Footnote, Meter } from '../parts/figures.js';
 import { Choice, choice, chosen, offset, PAGE_SIZE, Pages, seriesMatchers } from '../parts/params.js';
 import { dailyMean, DAY, midnight, parseDay, WEEK } from './trend.js';
@@ -27,8 +27,6 @@ import { dailyMean, DAY, midnight, parseDay, WEEK } from './trend.js';
  * @typedef {{by: string, label: string, sort: string, day: number | undefined, compares: boolean}} View
  */
 
-/** The most rows that the node sends at once. */
-export const MAX_ROWS = 500;
 const CHART_DAYS = 28;
 /** @type {import('../parts/params.js').Options} */
 const GROUPINGS = [['metric', 'By metric'], ['label', 'By label'], ['tenant', 'By tenant']];
@@ -103,20 +101,31 @@ function usagePath({ by }) {
   return by === 'tenant' && isOperator() ? 'admin/usage' : 'status/usage';
 }
 
-/** @param {View} view @param {AbortSignal} signal */
-async function loadTable(view, signal) {
-  const { by, label, sort, day, compares } = view;
+/** The parameters that select the rows of the table. @param {View} view */
+function tableQuery({ by, label, sort, day }) {
   const matchers = by === 'tenant' ? [] : seriesMatchers();
   const grouping = by === 'tenant' ? {} : { by, label: by === 'label' && label };
-  const shared = { ...grouping, sort, selector: matchers.length > 0 && selector('', matchers) };
   const start = day ?? midnight(now()) - 6 * DAY;
   const end = (day ?? midnight(now())) + DAY - 0.001;
+  return { ...grouping, sort, selector: matchers.length > 0 && selector('', matchers), start, end };
+}
+
+/** Saves all pages of the table. @param {View} view @param {import('../core/api.js').CallOptions} options */
+async function saveCsv(view, options) {
+  /** @type {Row[]} */
+  const rows = await callAllPages(usagePath(view), 'rows', tableQuery(view), options);
+  download('usage.csv', toCsv([[...CSV_FIELDS], ...rows.map((row) => CSV_FIELDS.map((field) => row[field]))]));
+}
+
+/** @param {View} view @param {AbortSignal} signal */
+async function loadTable(view, signal) {
+  const query = tableQuery(view);
   // Today is not over, so the week before ends at this time of day.
-  const earlier = { start: start - WEEK, end: Math.min(end, now()) - WEEK, limit: MAX_ROWS };
+  const earlier = { start: query.start - WEEK, end: Math.min(query.end, now()) - WEEK, limit: MAX_ROWS };
   /** @type {[Usage, Usage | undefined]} */
   const [usage, before] = await Promise.all([
-    call(usagePath(view), { ...shared, start, end, offset: offset(), limit: PAGE_SIZE }, { signal }),
-    compares ? call(usagePath(view), { ...shared, ...earlier }, { signal }) : undefined,
+    call(usagePath(view), { ...query, offset: offset(), limit: PAGE_SIZE }, { signal }),
+    view.compares ? call(usagePath(view), { ...query, ...earlier }, { signal }) : undefined,
   ]);
   return { usage, before, view };
 }
@@ -166,18 +175,19 @@ function usageTable({ usage: { rows, sum, estimated }, before, view }) {
 /** @param {{view: View}} props */
 function Breakdown({ view }) {
   const load = useLoad((signal) => loadTable(view, signal), [view, params('match'), offset()], { delayMs: 200 });
-  const csv = () =>
-    [[...CSV_FIELDS], ...(load.data?.usage.rows ?? []).map((row) => CSV_FIELDS.map((field) => row[field]))];
+  const saving = useAction('Save the usage as CSV');
   const controls = [
     view.day !== undefined && h(Button, { kind: 'link', href: hrefWith({ day: null }) }, 'Show seven days'),
     h(Checkbox, { label: 'Compare with a week before', checked: view.compares, onChange: (cmp) => setParams({ cmp }) }),
-    h(CsvButton, { name: 'usage', rows: csv }),
+    h(Button, { kind: 'bare', icon: 'download', onClick: () => saving.run((options) => saveCsv(view, options)) },
+      'CSV'),
   ];
   const title = view.day === undefined ? 'Today and the six days before' : formatDate(view.day, 'UTC', true);
   const { sum, estimated } = load.data?.usage ?? {};
   const remark = sum && estimated && `${approximately(formatBytes(sum.bytes), estimated.bytes)} for `
     + approximately(formatCount(sum.samples, 'sample'), estimated.samples);
-  return h(Card, { title, remark, controls }, loaded(load, (data) => data.usage.total === 0
+  const failure = saving.error && h(Failure, { error: saving.error });
+  return h(Card, { title, remark, controls }, failure, loaded(load, (data) => data.usage.total === 0
     ? h(Empty, { title: 'No samples in this period' }, h('p', null, 'Choose another day, or remove a matcher.'))
     : [usageTable(data), h(Pages, { total: data.usage.total }),
       h(Footnote, null, ['Bytes count bucket and heads; ≈ marks an estimate.', ...data.usage.notes].join(' '))]));

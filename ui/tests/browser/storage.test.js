@@ -1,6 +1,7 @@
 /** The screen Storage and cost. */
 
 import assert from 'node:assert/strict';
+import { readFileSync } from 'node:fs';
 import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
 import { ODD_NAME, shop } from '../support/metrics.js';
 
@@ -49,6 +50,13 @@ pageTest('usage by metric, label and tenant adds up to what was written', async 
   await page.getByRole('link', { name: HOSTILE }).click();
   await page.getByRole('link', { name: ODD_NAME }).waitFor();
   assert.deepEqual(numbers(await tableRows(page, 'Usage'), 3), [PER_SERIES]);
+});
+
+pageTest('the CSV has the rows of all pages', async (page) => {
+  await page.goto('storage?offset=3');
+  assert.equal((await tableRows(page, 'Usage')).length, 2);
+  const [csv] = await Promise.all([page.waitForEvent('download'), page.getByRole('button', { name: 'CSV' }).click()]);
+  assert.equal(readFileSync(await csv.path(), 'utf8').trim().split('\r\n').length, 1 + 5);
 });
 
 pageTest('a bar chooses its day', async (page) => {
