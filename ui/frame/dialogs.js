@@ -33,7 +33,9 @@ function contains(name, text) {
 function Chooser({ title, hint, known, find, onClose }) {
   const [text, setText] = useState('');
   const found = useLoad(async (signal) => find?.(text.trim(), signal), [text], { delayMs: 120 });
-  const items = [...known(text), ...(!found.loading && found.data) || []];
+  // Enter on `shop` must not take `eshop`.
+  const items = [...known(text), ...(!found.loading && found.data) || []]
+    .sort((a, b) => Number(b.text === text.trim()) - Number(a.text === text.trim()));
   const onKeyDown = (/** @type {KeyboardEvent} */ event) => {
     moveInList(event);
     if (event.key !== 'Enter' || !(event.target instanceof HTMLInputElement)) return;

@@ -7,6 +7,7 @@ import { eventually, samples } from '../support/node.js';
 const { node, pageTest } = suite(async (node) => {
   await node.write([{ labels: { __name__: 'queue_length' }, samples: samples(5, () => 7) }]);
   await node.write([{ labels: { __name__: 'orders_total' }, samples: samples(5, () => 3) }], 'shop');
+  await node.write([{ labels: { __name__: 'orders_total' }, samples: samples(5, () => 1) }], 'eshop');
 });
 
 pageTest('the frame and its dialogs fit both sizes and themes', async (page) => {
@@ -35,7 +36,8 @@ pageTest('keys go to screens, keep tenant and zone, and can be switched off', as
 pageTest('the palette finds the metrics of the chosen tenant', async (page) => {
   await page.goto('silences');
   await page.getByRole('button', { name: 'Tenant: anonymous' }).click();
-  await page.getByRole('link', { name: 'shop' }).click();
+  await page.getByLabel('Name of a tenant').fill('shop');
+  await page.keyboard.press('Enter');
   await page.getByRole('button', { name: 'Tenant: shop' }).waitFor();
   await page.keyboard.press('Control+k');
   await page.getByLabel('Screen, metric, alert or node').fill('orders');
