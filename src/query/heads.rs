@@ -11,7 +11,7 @@
 //!
 //! *Invariants:*
 //! - A request gets the same answer from its part as from the full head, so shard placement cannot change a result.
-//! - Heads are visited in group order, regardless of arrival order.
+//! - Heads are visited in group order, regardless of arrival order. A sequential read visits the remote ones first.
 //! - Every head includes all writes acknowledged before the query began: local replicas wait for a read index at the
 //!   barrier, remote ones before extracting a part.
 //!
@@ -69,6 +69,22 @@ pub(super) struct HeadRead<T> {
 }
 
 impl<T> HeadRead<T> {
+    /// Visits a part and releases its memory.
+    fn of_part(
+        part: RemotePart<'_>,
+        tenant: &TenantId,
+        from_head: &mut impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
+    ) -> Self {
+        Self {
+            group: part.group,
+            flushed: part.flushed,
+            table_version: part.table_version,
+            last_delete: part.last_delete,
+            sealed: part.sealed,
+            found: from_head(&mut HeadReader::new(&mut &part.head, tenant), &[]),
+        }
+    }
+
     pub(super) fn epoch(&self) -> u64 {
         shard_of_group(self.group).map_or(0, |(epoch, _)| epoch.0)
     }
@@ -86,6 +102,8 @@ pub(super) struct LocalShards {
     pub(super) missing_data: Option<Arc<MissingData>>,
     /// Set if the query is explained.
     pub(super) trace: Option<Arc<ReadTrace>>,
+    /// Whether each part is released before the next is fetched.
+    is_sequential: bool,
 }
 
 /// Warnings about the data missing from a partial response.
@@ -110,7 +128,13 @@ impl LocalShards {
             subset: Some(subset),
             missing_data: None,
             trace: self.trace.clone(),
+            is_sequential: self.is_sequential,
         })
+    }
+
+    /// Fetches one part at a time. This is slower, but a read that keeps no samples needs the memory of only one shard.
+    pub(super) fn sequential(self) -> Self {
+        Self { is_sequential: true, ..self }
     }
 
     /// Allows a partial response if `missing_data` is set.
@@ -172,7 +196,14 @@ impl Querier {
         ready.extend(caught_up.await.into_iter().flatten());
         ready.sort_by_key(|shard| shard.group.id());
         let is_meta_current = is_meta_current == Some(true);
-        LocalShards { shards: ready, is_meta_current, subset: None, missing_data: None, trace: None }
+        LocalShards {
+            shards: ready,
+            is_meta_current,
+            subset: None,
+            missing_data: None,
+            trace: None,
+            is_sequential: false,
+        }
     }
 
     /// Calls `from_head` on every head that may hold the tenant, with the matchers still to apply (none for remote
@@ -190,31 +221,27 @@ impl Querier {
             return Err(Error::new(Kind::Unavailable, "this node has not received the shard map yet"));
         }
         let is_used = |group| may_hold(&state, group, query.tenant);
-        let remote_groups = match local.subset {
+        let mut remote_groups = match local.subset {
             Some(_) => Vec::new(),
             None => live_groups(&state).filter(|group| !local.has(*group) && is_used(*group)).collect(),
         };
         let may_skip = |e: &Error| local.skip_unavailable(e);
+        let mut found = Vec::with_capacity(local.shards.len() + remote_groups.len());
+        if local.is_sequential {
+            for group in std::mem::take(&mut remote_groups) {
+                let parts = Box::pin(self.remote.parts(vec![group], query, budget, &self.meta, may_skip)).await?;
+                found.extend(parts.into_iter().map(|part| HeadRead::of_part(part, query.tenant, &mut from_head)));
+            }
+        }
         let parts = match remote_groups.is_empty() {
             true => Vec::new(),
             false => Box::pin(self.remote.parts(remote_groups, query, budget, &self.meta, may_skip)).await?,
         };
         let mut parts = parts.into_iter().peekable();
-        // Each part's memory is released as soon as it has been visited.
-        let read_part =
-            |part: RemotePart<'_>, from_head: &mut dyn FnMut(&mut HeadReader<'_>, &[Matcher]) -> T| HeadRead {
-                group: part.group,
-                flushed: part.flushed,
-                table_version: part.table_version,
-                last_delete: part.last_delete,
-                sealed: part.sealed,
-                found: from_head(&mut HeadReader::new(&mut &part.head, query.tenant), &[]),
-            };
-        let mut found = Vec::with_capacity(local.shards.len() + parts.len());
         for shard in local.shards.iter().filter(|shard| is_used(shard.group.id())) {
             let group = shard.group.id();
             while let Some(part) = parts.next_if(|part| part.group < group) {
-                found.push(read_part(part, &mut from_head));
+                found.push(HeadRead::of_part(part, query.tenant, &mut from_head));
             }
             let mut locked = LockedShard(shard.state.read());
             let value = from_head(&mut HeadReader::new(&mut locked, query.tenant), query.matchers);
@@ -230,7 +257,7 @@ impl Querier {
                 found: value,
             });
         }
-        found.extend(parts.map(|part| read_part(part, &mut from_head)));
+        found.extend(parts.map(|part| HeadRead::of_part(part, query.tenant, &mut from_head)));
         // If a shard of the newest known epoch is sealed, a later epoch exists whose heads this read has missed.
         let newest_epoch = state.shard_map.epoch.0;
         if !local.is_meta_current && found.iter().any(|head| head.sealed && head.epoch() == newest_epoch) {

@@ -49,7 +49,7 @@ impl Querier {
             metric.newest_ms = metric.newest_ms.max(Some(last_ms));
             charges.charge(if is_new { SERIES_HASH_BYTES } else { 0 })
         };
-        let (local, by_name) = (self.barrier().await, cancellable(name_matcher(names).as_slice(), budget));
+        let (local, by_name) = (self.barrier().await.sequential(), cancellable(name_matcher(names).as_slice(), budget));
         for mut matchers in distinct_selectors(selectors, budget) {
             matchers.extend(by_name.iter().cloned());
             let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };

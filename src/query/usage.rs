@@ -210,7 +210,7 @@ impl Querier {
         budget: &QueryBudget,
     ) -> Result<Usage, Error> {
         let request = &UsageRequest { matchers: cancellable(&request.matchers, budget), ..request.clone() };
-        let (local, mut usage) = (self.barrier().await, Usage::default());
+        let (local, mut usage) = (self.barrier().await.sequential(), Usage::default());
         for tenant in tenants {
             let (seen, charges) = (HashSet::new(), BatchedCharge::new(budget));
             self.count_usage(&local, UsageCounter { usage: &mut usage, tenant, request, seen, charges }, budget)
