@@ -106,6 +106,8 @@ pub(crate) struct Usage {
     pub has_divided_days: bool,
     /// Whether a block still holds deleted samples.
     pub has_pending_deletes: bool,
+    /// The tenants that could not be read. No figure includes them.
+    pub failed: Vec<(TenantId, Error)>,
 }
 
 impl Usage {
@@ -131,7 +133,11 @@ struct UsageCounter<'a> {
     charges: BatchedCharge<'a>,
 }
 
-impl UsageCounter<'_> {
+impl<'a> UsageCounter<'a> {
+    fn new(usage: &'a mut Usage, tenant: &'a TenantId, request: &'a UsageRequest, budget: &'a QueryBudget) -> Self {
+        Self { usage, tenant, request, seen: HashSet::new(), charges: BatchedCharge::new(budget) }
+    }
+
     fn row(&mut self, name: &str) -> Result<&mut UsageRow, Error> {
         // A map that grows briefly holds its entries three times.
         let bytes =
@@ -202,21 +208,40 @@ impl UsageCounter<'_> {
 }
 
 impl Querier {
-    /// Sums the usage of `tenants`. The caller clips the range to what the budget's tenant may read.
+    /// Sums the usage of a tenant. The caller clips the range to what the tenant may read.
     pub(crate) async fn usage(
         &self,
-        tenants: &BTreeSet<TenantId>,
+        tenant: &TenantId,
         request: &UsageRequest,
         budget: &QueryBudget,
     ) -> Result<Usage, Error> {
         let request = &UsageRequest { matchers: cancellable(&request.matchers, budget), ..request.clone() };
         let (local, mut usage) = (self.barrier().await.sequential(), Usage::default());
+        self.count_usage(&local, UsageCounter::new(&mut usage, tenant, request, budget), budget).await?;
+        // A cancelled regex matcher returns unreliable matches.
+        budget.check()?;
+        Ok(usage)
+    }
+
+    /// Sums the usage of `tenants`, one row each. A tenant that cannot be read is listed in [`Usage::failed`].
+    pub(crate) async fn usage_by_tenant(
+        &self,
+        tenants: &BTreeSet<TenantId>,
+        (range, includes_heads): (TimeRange, bool),
+        budget: &QueryBudget,
+    ) -> Result<Usage, Error> {
+        let request = &UsageRequest { label: None, matchers: Vec::new(), range, includes_heads };
+        let (local, mut usage) = (self.barrier().await.sequential(), Usage::default());
         for tenant in tenants {
-            let (seen, charges) = (HashSet::new(), BatchedCharge::new(budget));
-            self.count_usage(&local, UsageCounter { usage: &mut usage, tenant, request, seen, charges }, budget)
-                .await?;
-            // A cancelled regex matcher returns unreliable matches.
+            let days_before = usage.days.clone();
+            let counter = UsageCounter::new(&mut usage, tenant, request, budget);
+            let counted = self.count_usage(&local, counter, budget).await;
             budget.check()?;
+            if let Err(error) = counted {
+                usage.rows.remove(tenant.as_str());
+                usage.days = days_before;
+                usage.failed.push((tenant.clone(), error));
+            }
         }
         Ok(usage)
     }

@@ -1,5 +1,7 @@
 //! Usage by tenant, metric and label, and the statistics of metric names.
 
+use std::path::Path;
+
 use metrolith::proto::prometheus::metric_metadata::MetricType;
 use metrolith::proto::prometheus::{MetricMetadata, WriteRequest};
 use prost::Message;
@@ -70,6 +72,40 @@ async fn usage_adds_up_over_heads_and_blocks() {
     ] {
         node.assert_rejects("status/usage", &[parameter], fragment).await;
     }
+    node.stop().await;
+}
+
+/// Overwrites the commits of a tenant's table, wherever they are below `path`.
+fn damage_commits(path: &Path, tenant: &str) {
+    if path.is_dir() {
+        path.read_dir().unwrap().for_each(|entry| damage_commits(&entry.unwrap().path(), tenant));
+    } else if path.to_str().is_some_and(|path| path.contains(tenant) && path.ends_with(".json")) {
+        std::fs::write(path, "{").unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn usage_of_all_tenants_reports_an_unreadable_tenant_and_counts_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    let start = now_ms() - HOUR / 2;
+    for time in [start, start + 1000, start + 2000] {
+        for tenant in ["damaged", "healthy"] {
+            assert_eq!(node.write_as(tenant, vec![metric("m", &[(time, 1.0)])]).await.status, 204);
+        }
+        node.flush().await;
+    }
+    assert_eq!(node.write_as("damaged", vec![metric("m", &[(start + 3000, 1.0)])]).await.status, 204);
+    node.stop().await;
+    damage_commits(&dir.path().join("data/bucket"), "damaged");
+
+    let node = TestNode::start(dir.path()).await;
+    let all = node.data_of("admin/usage", &[("tenant", "damaged"), ("tenant", "healthy")]).await;
+    assert_eq!(column(&all["failed"], "/tenant"), json!(["damaged"]), "{all}");
+    assert_eq!(column(&all["rows"], "/name"), json!(["healthy"]));
+    let in_days: u64 = all["days"].as_array().unwrap().iter().map(|day| day["samples"].as_u64().unwrap()).sum();
+    assert_eq!(json!([all["sum"]["samples"], in_days]), json!([3, 3]));
+    assert_ne!(node.api_get_as(Some("damaged"), "status/usage", &[]).await.status, 200);
     node.stop().await;
 }
 

@@ -663,7 +663,7 @@ paths:
     get:
       tags: [operators]
       operationId: usage_of_tenants
-      summary: 'Like `status/usage`, with one row per tenant'
+      summary: 'Like `status/usage`, with one row per tenant; `failed` lists the tenants that could not be read'
       parameters: [{name: tenant, in: query, description: Count only these tenants, schema: {type: array, items: {type: string}}}, *p_usage_start, *p_usage_end, *p_usage_sort, *p_usage_heads, *p_offset, *p_page]
       responses: *object_replies
   /api/v1/admin/compact:

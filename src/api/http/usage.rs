@@ -52,8 +52,12 @@ pub(super) async fn of_tenant(
         check_length(&limits, start, end).map_err(|e| ApiError::of(&e))?;
     }
     let text = params.get("selector").unwrap_or_default().to_owned();
-    let job = QueryJob { tenant: tenant.clone(), kind: QueryKind::Statistics, text, times: None };
-    report.run(&app, job, BTreeSet::from([tenant])).await
+    let job = QueryJob { tenant, kind: QueryKind::Statistics, text, times: None };
+    let lookup = app.queries.look_up(job, move |querier, active| {
+        async move { Ok(report.describe(&querier.usage(&active.job.tenant, &report.request, &active.budget).await?)) }
+            .boxed()
+    });
+    Ok(success(&lookup.await.map_err(|e| ApiError::of(&e))?.value))
 }
 
 /// `GET /api/v1/admin/usage`.
@@ -69,7 +73,12 @@ pub(super) async fn of_all_tenants(
         true => TenantSurvey::take(&app, None).await.tenants.into_keys().collect(),
         false => chosen,
     };
-    report.run(&app, QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None }, tenants).await
+    let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
+    let scope = (report.request.range, report.request.includes_heads);
+    let lookup = app.queries.look_up(job, move |querier, active| {
+        async move { Ok(report.describe(&querier.usage_by_tenant(&tenants, scope, &active.budget).await?)) }.boxed()
+    });
+    Ok(success(&lookup.await.map_err(|e| ApiError::of(&e))?.value))
 }
 
 impl UsageReport {
@@ -98,13 +107,6 @@ impl UsageReport {
         Ok(Self { request, by, sort, page })
     }
 
-    async fn run(self, app: &App, job: QueryJob, tenants: BTreeSet<TenantId>) -> Result<Response, ApiError> {
-        let lookup = app.queries.look_up(job, move |querier, active| {
-            async move { Ok(self.describe(&querier.usage(&tenants, &self.request, &active.budget).await?)) }.boxed()
-        });
-        Ok(success(&lookup.await.map_err(|e| ApiError::of(&e))?.value))
-    }
-
     fn describe(&self, usage: &Usage) -> Value {
         let weight = |row: &UsageRow| match self.sort {
             "series" => row.series.max(row.head_series) as f64,
@@ -126,7 +128,9 @@ impl UsageReport {
             (usage.has_divided_days, "Some blocks span several days. They are divided in proportion to time."),
             (usage.has_pending_deletes, "Deleted samples may count until compaction removes them."),
             (sum.head_series > 0, "Head bytes are the compressed samples of one replica, without the index."),
+            (!usage.failed.is_empty(), "Some tenants could not be read and are missing from all figures."),
         ];
+        let failed = usage.failed.iter().map(|(tenant, e)| json!({"tenant": tenant.as_str(), "error": e.message}));
         json!({
             "by": self.by,
             "start": format_timestamp(self.request.range.start),
@@ -135,6 +139,7 @@ impl UsageReport {
             "sum": self.describe_row(json!({}), &sum),
             "rows": rows.collect::<Vec<_>>(),
             "days": days.collect::<Vec<_>>(),
+            "failed": failed.collect::<Vec<_>>(),
             "estimated": {
                 "samples": usage.has_cut_samples || usage.has_pending_deletes,
                 "bytes": usage.has_cut_bytes || has_shares,
