@@ -38,6 +38,11 @@ impl TenantId {
         Self(Arc::from(ANONYMOUS))
     }
 
+    /// The owner of jobs that read all tenants. The name is reserved, so no request can act as this tenant.
+    pub(crate) fn admin() -> Self {
+        Self(Arc::from("__admin"))
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -186,3 +186,13 @@ async fn metric_names_are_found_by_type_and_help() {
     node.assert_rejects("search/metric_names", &[("type", "meter")], "not one of counter").await;
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn usage_of_all_tenants_is_no_query_of_the_callers_tenant() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    node.data_of("admin/usage", &[]).await;
+    assert_eq!(node.data_of("status/top_queries", &[]).await["queries"], json!([]));
+    assert_eq!(column(&node.data_of("admin/top_queries", &[]).await["queries"], "/tenant"), json!(["__admin"]));
+    node.stop().await;
+}

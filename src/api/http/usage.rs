@@ -61,11 +61,7 @@ pub(super) async fn of_tenant(
 }
 
 /// `GET /api/v1/admin/usage`.
-pub(super) async fn of_all_tenants(
-    State(app): State<App>,
-    Tenant(tenant): Tenant,
-    params: Params,
-) -> Result<Response, ApiError> {
+pub(super) async fn of_all_tenants(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let report = UsageReport::of(&app, &params, &["tenant"])?;
     let chosen = params.all("tenant").map(|name| TenantId::new(name).map_err(|e| ApiError::parameter("tenant", e)));
     let chosen: BTreeSet<TenantId> = chosen.collect::<Result<_, _>>()?;
@@ -73,7 +69,7 @@ pub(super) async fn of_all_tenants(
         true => TenantSurvey::take(&app, None).await.tenants.into_keys().collect(),
         false => chosen,
     };
-    let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
+    let job = QueryJob { tenant: TenantId::admin(), kind: QueryKind::Statistics, text: String::new(), times: None };
     let scope = (report.request.range, report.request.includes_heads);
     let lookup = app.queries.look_up(job, move |querier, active| {
         async move { Ok(report.describe(&querier.usage_by_tenant(&tenants, scope, &active.budget).await?)) }.boxed()
