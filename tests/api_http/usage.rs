@@ -59,6 +59,8 @@ async fn usage_adds_up_over_heads_and_blocks() {
     assert_eq!(node.data_of("status/usage", &[("include_heads", "false")]).await["sum"]["headSamples"], 0);
     let cut = node.data_of("status/usage", &[("end", &seconds(noon + 49_500))]).await;
     assert_eq!((&cut["sum"]["samples"], &cut["estimated"]["samples"]), (&json!(150), &json!(true)));
+    let endless = node.data_of("status/usage", &[("end", "9e15")]).await;
+    assert_eq!(json!([endless["end"], endless["sum"]["samples"]]), json!(["9999-12-30T00:00:00.000Z", 330]));
 
     let all = node.data_of("admin/usage", &[("sort", "samples")]).await;
     assert_eq!(column(&all["rows"], "/name"), json!(["anonymous", "other"]));

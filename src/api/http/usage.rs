@@ -29,6 +29,8 @@ use crate::query::{QueryJob, QueryKind};
 
 const COMMON_PARAMETERS: [&str; 4] = ["start", "end", "sort", "include_heads"];
 const DEFAULT_DAYS: i64 = 7;
+/// From 0001-01-01 to 9999-12-30. The answer cannot express other times, so the range is clipped to these.
+const CALENDAR_MS: (i64, i64) = (-62_135_596_800_000, 253_402_128_000_000);
 
 /// A validated request.
 struct UsageReport {
@@ -99,6 +101,8 @@ impl UsageReport {
         if range.is_empty() {
             return Err(ApiError::parameter("end", "end timestamp must not be before start time"));
         }
+        let [start, end] = [range.start, range.end].map(|ms| ms.clamp(CALENDAR_MS.0, CALENDAR_MS.1));
+        let range = TimeRange::new(start, end);
         let request = UsageRequest { label, matchers, range, includes_heads: params.boolean("include_heads", true)? };
         Ok(Self { request, by, sort, page })
     }
