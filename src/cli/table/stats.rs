@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::ls::render;
 use super::{BucketTables, StatsArgs};
-use crate::block::BlockReader;
+use crate::block::{BlockReader, SeriesUsage};
 use crate::cli::progress::Progress;
 use crate::cli::units;
 use crate::model::{METRIC_NAME, TimeRange};
@@ -103,11 +103,10 @@ async fn group(
     };
     let (mut blocks, mut done) = (stream::iter(table.blocks().to_vec()).map(read).buffered(BLOCKS_IN_FLIGHT), 0);
     while let Some((usage, reader, block)) = blocks.try_next().await? {
-        // Bytes outside the value pages (labels, timelines, footers) are divided equally among the block's series.
-        let shared_bytes = block.bytes() as f64 - usage.iter().map(|series| series.value_bytes).sum::<f64>();
+        let shared_bytes = SeriesUsage::shared_bytes(&usage, block.bytes());
         for ((labels, _), series) in reader.series(&[], TimeRange::all()).zip(&usage) {
             let totals = groups.entry(labels.get(label).to_owned()).or_default();
-            totals.add(&block, series.samples, series.value_bytes + shared_bytes / usage.len() as f64);
+            totals.add(&block, series.samples, series.value_bytes + shared_bytes);
         }
         done += 1;
         progress
