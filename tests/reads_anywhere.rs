@@ -271,7 +271,7 @@ async fn look_up(queries: &Arc<Queries>, matchers: &[Matcher], range: TimeRange)
                 out.push(format!("{} {names:?}", counts.series));
             }
             out.push(format!("{:?}", querier.settled(&tenant, budget, i64::MAX / 2).await?));
-            out.push(querier.blocks_of(&tenant, budget).await?.len().to_string());
+            out.push(querier.table_blocks(&tenant, budget).await?.raw.len().to_string());
             Ok(out)
         }
         .boxed()

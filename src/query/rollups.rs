@@ -62,7 +62,7 @@ impl ReadMode {
 
 /// The blocks of a table that overlap a range.
 #[derive(Default)]
-pub(crate) struct TableBlocks {
+pub struct TableBlocks {
     pub raw: Vec<Arc<Block>>,
     pub rollups: Vec<Arc<Block>>,
     /// The times that only rollups cover, because their raw samples have expired.

@@ -7,7 +7,6 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
@@ -20,7 +19,6 @@ use super::rollups::TableBlocks;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
-use crate::store::catalog::Block;
 
 /// A name and its count.
 pub(crate) type NamedCount = (String, u64);
@@ -118,13 +116,8 @@ impl Querier {
         Ok(counts)
     }
 
-    /// The blocks of a tenant's table, by first timestamp.
-    pub async fn blocks_of(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<Vec<Arc<Block>>, Error> {
-        Ok(self.table_blocks(tenant, budget).await?.raw)
-    }
-
-    /// Like [`Querier::blocks_of`], with the rollups too.
-    pub(crate) async fn table_blocks(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<TableBlocks, Error> {
+    /// The raw blocks and the rollups of a tenant's table, each by first timestamp.
+    pub async fn table_blocks(&self, tenant: &TenantId, budget: &QueryBudget) -> Result<TableBlocks, Error> {
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
         Ok(self.read(&local, query, budget, |_, _| ()).await?.1)
     }
