@@ -152,7 +152,7 @@ fn find<'a>(
         let mut stats = HashMap::new();
         if let Some(request) = stats_request {
             trailer["total"] = hits.len().into();
-            trailer["queried_since"] = format_timestamp(request.last_queried.since_ms()).into();
+            trailer["queried_since"] = format_timestamp(request.last_queried.since_ms(tenant)).into();
             (hits, stats) = request.first_hits((querier, active), hits, (&selectors, range), limit).await?;
         }
         Ok(SearchResults { hits, trailer, metadata, stats })
