@@ -199,3 +199,16 @@ async fn a_trial_shows_when_a_rule_would_have_fired() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_of_a_rule_omits_another_rule_of_its_name() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start_with_rules(dir.path()).await;
+    let groups = node.data_of("alerting/alerts", &[]).await["groups"].take();
+    for (at, severities) in [(0, json!(["page"])), (1, json!(["warning", "warning", "warning"]))] {
+        let log = node.data_of("alerting/log", &[("rule", groups[at]["rule"]["id"].as_str().unwrap())]).await;
+        assert_eq!(column(&log["events"], "/labels/severity"), severities);
+    }
+    assert_eq!(node.data_of("alerting/log", &[("alert", "Busy")]).await["events"].as_array().unwrap().len(), 4);
+    node.stop().await;
+}

@@ -5,7 +5,7 @@
 //!
 //! *Not here:* the log (`alerting::log`).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use axum::extract::State;
 use axum::response::Response;
@@ -18,11 +18,13 @@ use super::rule_view::{KeyedGroup, fingerprint, format_id, groups_of, parse_id, 
 use super::rules::label_map;
 use super::tenant::Tenant;
 use crate::alerting::GroupKey;
+use crate::alerting::definition::labels_of;
 use crate::alerting::log::{AlertEvent, Delivery};
 use crate::alerting::notify::format_timestamp;
 use crate::alerting::state::RuleGroup;
 use crate::model::Labels;
 use crate::rules::alert::{ALERT_NAME, AlertState};
+use crate::rules::file::Rule;
 
 /// Number of events returned by default.
 const DEFAULT_LIMIT: usize = 100;
@@ -64,13 +66,18 @@ impl LogFilter<'_> {
     /// Returns a group's matching events, oldest first; `None` if the filter is about another group. A filter by name
     /// or rule keeps all notifications of the group.
     fn events_of<'g>(&self, keyed: &'g KeyedGroup) -> Option<Vec<&'g AlertEvent>> {
-        let (group, mut name) = (&*keyed.1, None);
+        let (group, mut name, mut required) = (&*keyed.1, None, BTreeMap::new());
         if self.alert.is_some() || self.rule.is_some() {
             let mut rules = rules_of(keyed).into_iter().filter(|rule| self.rule.is_none_or(|id| id == rule.id));
-            name = Some(rules.find(|rule| self.alert.is_none_or(|name| name == rule.rule.name()))?.rule.name());
+            let rule = rules.find(|rule| self.alert.is_none_or(|name| name == rule.rule.name()))?.rule;
+            name = Some(rule.name());
+            if self.rule.is_some() {
+                required = distinguishing_labels(group, rule);
+            }
         }
         let is_wanted = |labels: &Labels| {
             name.is_none_or(|name| labels.get(ALERT_NAME) == name)
+                && required.iter().all(|(name, value)| labels.get(name) == value.as_str())
                 && self.fingerprint.is_none_or(|wanted| wanted == fingerprint(labels))
         };
         let mut events: Vec<&AlertEvent> = group.log.iter().collect();
@@ -81,6 +88,16 @@ impl LogFilter<'_> {
         }
         Some(events)
     }
+}
+
+/// The labels that tell a rule's alerts from those of other rules of its name: all that are not templates. A rule with
+/// a unique name needs none, and so keeps its history when its labels are edited.
+fn distinguishing_labels(group: &RuleGroup, rule: &Rule) -> BTreeMap<String, String> {
+    let spec = &group.definition.group;
+    let is_ambiguous = spec.rules.iter().filter(|other| other.name() == rule.name()).count() > 1;
+    let mut labels = if is_ambiguous { labels_of(spec, rule) } else { BTreeMap::new() };
+    labels.retain(|name, value| name.as_str() != ALERT_NAME && !value.contains("{{"));
+    labels
 }
 
 /// The times at which an alert fired or was resolved, as far as the log reaches back. `events` holds the changes of
