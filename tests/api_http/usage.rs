@@ -1,6 +1,7 @@
 //! Usage by tenant, metric and label, and the statistics of metric names.
 
 use std::path::Path;
+use std::time::Duration;
 
 use metrolith::proto::prometheus::metric_metadata::MetricType;
 use metrolith::proto::prometheus::{MetricMetadata, WriteRequest};
@@ -196,5 +197,29 @@ async fn usage_of_all_tenants_is_no_query_of_the_callers_tenant() {
     node.data_of("admin/usage", &[]).await;
     assert_eq!(node.data_of("status/top_queries", &[]).await["queries"], json!([]));
     assert_eq!(column(&node.data_of("admin/top_queries", &[]).await["queries"], "/tenant"), json!(["__admin"]));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_federated_rule_counts_for_the_tenants_that_it_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("rules.yml");
+    let groups = "groups: [{name: g, source_tenants: [anonymous], rules: [{alert: Secret, expr: small < 0}]}]";
+    std::fs::write(&file, groups).unwrap();
+    let settings = [("rule_files", file.to_str().unwrap()), ("rule_files_tenant", "owner")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    write(&node, now_ms() - MINUTE, 1).await;
+    assert_eq!(node.write_as("owner", vec![metric("small", &[(now_ms() - MINUTE, 1.0)])]).await.status, 204);
+    let loaded = async {
+        while node.data_as(Some("owner"), "alerting/rules", &[]).await["total"] == 0 {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), loaded).await.unwrap();
+
+    let (results, _) = search(&node, &[]).await;
+    assert_eq!((column(&results, "/rules"), column(&results, "/rule_names")), (json!([0, 1]), json!([[], []])));
+    let of_owner = node.api_get_as(Some("owner"), "search/metric_names", &[("include_stats", "true")]).await;
+    assert!(of_owner.body.contains(r#""rules":0"#), "{}", of_owner.body);
     node.stop().await;
 }

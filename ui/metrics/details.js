@@ -103,9 +103,10 @@ function Use({ metric, queriedSince }) {
   const unnamed = rules - names.length;
   const links = [...new Set(names)]
     .map((rule, index) => [index > 0 && ', ', h('a', { href: href('rules', { search: rule }) }, rule)]);
+  const more = names.length > 0 ? ` and ${formatNumber(unnamed)} more` : `${formatNumber(unnamed)} of another tenant`;
   return h(Section, { title: 'Use' },
     h(Facts, { facts: [
-      ['Rules', rules === 0 ? 'none' : [links, unnamed > 0 && ` and ${formatNumber(unnamed)} more`]],
+      ['Rules', rules === 0 ? 'none' : [links, unnamed > 0 && more]],
       [`Queried on ${session.value?.node}`, ago(lastQueried) || ['not since ', h(When, { time: queriedSince })]],
     ] }),
     h('details', null, h('summary', null, 'Stop sending this metric'), h('div', { class: 'stack' },

@@ -1,7 +1,8 @@
 //! The statistics that `include_stats` adds to a search of metric names.
 //!
 //! *Invariants:* only the returned metrics are examined, unless the order depends on the statistics. A rule counts for
-//! a metric if one of its selectors has matchers of the name, and they all match.
+//! a metric if one of its selectors has matchers of the name, and they all match. Rules of other tenants that read
+//! this one are counted, but not named.
 //!
 //! *Not here:* counting series (`query::metric_series`), the times of queries (`query::last_queried`), the search
 //! (`api::http::search`).
@@ -13,7 +14,7 @@ use serde::Serialize;
 
 use super::App;
 use super::reply::ApiError;
-use super::rule_view::{KeyedGroup, groups_of};
+use super::rule_view::{KeyedGroup, groups_reading};
 use crate::alerting::notify::format_timestamp;
 use crate::error::Error;
 use crate::model::{Matcher, TenantId, TimeRange};
@@ -98,7 +99,7 @@ pub(super) struct StatsRequest {
 
 impl StatsRequest {
     pub(super) async fn new(app: &App, tenant: &TenantId, order: Option<(StatsKey, bool)>) -> Result<Self, ApiError> {
-        let (groups, last_queried) = (groups_of(app, tenant).await?, Arc::clone(&app.queries.last_queried));
+        let (groups, last_queried) = (groups_reading(app, tenant).await?, Arc::clone(&app.queries.last_queried));
         Ok(Self { groups, parse: app.rules.context.parse, last_queried, order })
     }
 
@@ -126,7 +127,7 @@ impl StatsRequest {
                 ..MetricStats::default()
             })
             .collect();
-        self.count_rules(&names, &mut stats, budget)?;
+        self.count_rules(tenant, &names, &mut stats, budget)?;
         let mut all: Vec<(Hit, MetricStats)> = hits.into_iter().zip(stats).collect();
         if let Some((key, is_descending)) = self.order {
             // The sort is stable, so equal metrics stay sorted by name.
@@ -138,9 +139,19 @@ impl StatsRequest {
         Ok(all.into_iter().take(limit).map(|(hit, stats)| (hit.clone(), (hit.name, stats))).unzip())
     }
 
-    fn count_rules(&self, names: &[&str], stats: &mut [MetricStats], budget: &QueryBudget) -> Result<(), Error> {
+    fn count_rules(
+        &self,
+        tenant: &TenantId,
+        names: &[&str],
+        stats: &mut [MetricStats],
+        budget: &QueryBudget,
+    ) -> Result<(), Error> {
         let positions: HashMap<&str, usize> = names.iter().copied().zip(0..).collect();
-        for rule in self.groups.iter().flat_map(|(_, group)| &group.definition.group.rules) {
+        let rules = self
+            .groups
+            .iter()
+            .flat_map(|(key, group)| group.definition.group.rules.iter().map(move |rule| (key, rule)));
+        for (key, rule) in rules {
             // Only a node that lacks a PromQL feature of the others fails here, and it cannot evaluate the rule either.
             let Ok(ast) = parse(&rule.expr, self.parse) else { continue };
             let mut read = BTreeSet::new();
@@ -155,7 +166,7 @@ impl StatsRequest {
             let name: Arc<str> = rule.name().into();
             for at in read {
                 stats[at].rules += 1;
-                if stats[at].rule_names.len() < MAX_RULE_NAMES {
+                if key.tenant == *tenant && stats[at].rule_names.len() < MAX_RULE_NAMES {
                     budget.charge(2 * size_of_val(&name) as u64)?;
                     stats[at].rule_names.push(Arc::clone(&name));
                 }

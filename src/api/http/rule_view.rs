@@ -30,12 +30,28 @@ pub(super) type KeyedGroup = (GroupKey, Arc<RuleGroup>);
 
 /// The groups of a tenant in this node's replica of the alerting group, sorted by file and name.
 pub(super) async fn groups_of(app: &App, tenant: &TenantId) -> Result<Vec<KeyedGroup>, ApiError> {
+    groups_where(app, |key, _| key.tenant == *tenant).await
+}
+
+/// The groups of any tenant whose queries read `tenant`, sorted by file and name.
+pub(super) async fn groups_reading(app: &App, tenant: &TenantId) -> Result<Vec<KeyedGroup>, ApiError> {
+    groups_where(app, |key, group| {
+        let sources = group.definition.sources();
+        if sources.is_empty() { key.tenant == *tenant } else { sources.contains(tenant) }
+    })
+    .await
+}
+
+async fn groups_where(
+    app: &App,
+    is_wanted: impl Fn(&GroupKey, &RuleGroup) -> bool,
+) -> Result<Vec<KeyedGroup>, ApiError> {
     let client = &app.rules.context.client;
     client.wait_for_replica().await.map_err(|e| ApiError::of(&e))?;
     let mut groups: Vec<KeyedGroup> = {
         let state = client.state.read();
-        let tenant_groups = state.groups.iter().filter(|(key, _)| key.tenant == *tenant);
-        tenant_groups.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
+        let wanted = state.groups.iter().filter(|(key, group)| is_wanted(key, group));
+        wanted.map(|(key, group)| (key.clone(), Arc::clone(group))).collect()
     };
     groups.sort_by(|(a, _), (b, _)| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
     Ok(groups)
