@@ -51,8 +51,9 @@ impl Client {
 
     /// Returns a client of the alerting group. It reuses meta's client type, which forwards to any group's leader.
     fn group_client(&self) -> Result<meta::Client, Error> {
-        let message = "this node has no replica of the alerting group yet: the group is created once all nodes \
-                   run a release that evaluates rules";
+        let message = "this node has no replica of the alerting group yet: retry in a few seconds, as the group \
+                       starts after the node. If the error persists, check that all nodes run a release that \
+                       evaluates rules";
         let group = self.group().ok_or_else(|| Error::new(Kind::Unavailable, message))?;
         Ok(meta::Client { group, ..self.meta.clone() })
     }
