@@ -40,6 +40,8 @@ async fn cross_origin_requests_cannot_modify_state() {
         let reply = send(&node, &Method::POST, &format!("/api/v1/{path}"), "http://evil.example").await;
         assert_eq!((reply.status, reply.header("access-control-allow-origin")), (200, "http://evil.example"), "{path}");
     }
+    let session = send(&node, &Method::GET, "/api/v1/status/session", "http://evil.example").await;
+    assert_eq!((session.status, session.header("access-control-allow-origin")), (200, ""));
     assert_eq!(send(&node, &Method::GET, "/metrics", "http://evil.example").await.status, 200);
     node.stop().await;
 }

@@ -250,7 +250,6 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/active_queries", get(active::list))
         .route("/status/active_queries/{id}", delete(active::cancel))
         .route("/status/top_queries", get(top_queries::list))
-        .route("/status/session", get(session::session))
         .route("/status/tenant", get(tenants::own))
         .route("/events", get(events::events))
         .route("/rules", get(rules::rules))
@@ -279,6 +278,8 @@ fn read_routes(app: &App) -> Router<App> {
         .layer(from_fn_with_state(Arc::clone(app), session::attribute_queries))
         .layer(CompressionLayer::new())
         .layer(from_fn_with_state(Arc::clone(app), cors::cors))
+        // Added after the CORS layer, so that pages of other origins cannot read the names of tenants.
+        .route("/status/session", get(session::session))
 }
 
 /// Mimir's tenant deletion, which counts as part of the admin API.
