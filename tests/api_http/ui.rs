@@ -37,6 +37,11 @@ async fn the_page_names_its_assets_by_their_hash() {
     assert_eq!(page.header("cache-control"), "no-cache");
     assert_protected(&page);
     assert_eq!(node.get("/ui/alerts?t=a").await.body, page.body);
+    assert_eq!(node.get("/prometheus/ui/explore").await.body, page.body);
+    for (prefix, has_admin_api) in [("", true), ("/prometheus", false)] {
+        let session = node.get(&format!("{prefix}/api/v1/status/session")).await.json();
+        assert_eq!(session["data"]["adminApi"], has_admin_api, "{prefix}");
+    }
     let hash = &page.body[source("index.html").find("__HASH__").unwrap()..][..16];
     assert_eq!(page.body, source("index.html").replace("__HASH__", hash));
 
@@ -47,6 +52,7 @@ async fn the_page_names_its_assets_by_their_hash() {
         assert_eq!(asset.header("content-type"), format!("{content_type}; charset=utf-8"));
         assert_eq!(asset.header("cache-control"), "max-age=31536000, immutable");
         assert_protected(&asset);
+        assert_eq!(node.get(&format!("/prometheus{url}")).await.body, asset.body);
         assert_eq!(fetch(&node, &url, &[("Accept-Encoding", "gzip")]).await.header("content-encoding"), "gzip");
     }
     let other_version = node.get("/ui/a/0000000000000000/app.js").await;
@@ -70,7 +76,7 @@ async fn only_browsers_are_redirected_from_the_pages_of_prometheus() {
         ("/", "ui/", 200),
         ("/graph?g0.expr=up{a=%22b+c%22}&g0.tab=1", "ui/explore?g0.expr=up{a=%22b+c%22}&g0.tab=1", 200),
         (&long_link, &long_target, 200),
-        ("/prometheus/graph?g0.expr=up", "../ui/explore?g0.expr=up", 200),
+        ("/prometheus/graph?g0.expr=up", "ui/explore?g0.expr=up", 200),
         ("/alerts?search=a", "ui/alerts?search=a", 404),
         ("/rules", "ui/rules", 404),
         ("/tsdb-status", "ui/storage", 404),

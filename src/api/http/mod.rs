@@ -174,6 +174,8 @@ pub fn router(app: App) -> Router {
         .merge(rule_config_routes())
         .merge(scrape_routes)
         .merge(ui_routes())
+        // For a proxy that forwards only this prefix.
+        .nest("/prometheus", ui_routes())
         .route("/-/ready", get(health::ready))
         .route("/ready", get(health::ready))
         .route("/-/healthy", get(health::healthy))

@@ -751,7 +751,7 @@ paths:
   /ui:
     get: {tags: [operators], operationId: ui_root, summary: 'Redirects to `/ui/`', responses: {'302': {description: The redirect}}}
   /ui/:
-    get: {tags: [operators], operationId: ui, summary: 'The web UI. Requests that accept `text/html` are redirected to it from `/` and from the pages of Prometheus', responses: *page}
+    get: {tags: [operators], operationId: ui, summary: 'The web UI, also served below `/prometheus`. Requests that accept `text/html` are redirected to it from `/` and from the pages of Prometheus', responses: *page}
   /ui/{screen}:
     get: {tags: [operators], operationId: ui_screen, summary: A screen of the web UI, parameters: [{name: screen, in: path, required: true, description: Name of the screen, schema: {type: string}}], responses: *page}
   /ui/a/{hash}/{path}:

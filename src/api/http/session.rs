@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, MatchedPath, Request, State};
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::Response;
@@ -42,12 +42,15 @@ pub(super) async fn session(State(app): State<App>, mut request: Parts, params: 
     };
     tenants.retain(name_filter(&params));
     tenants.sort();
+    // The admin API is not served below the other prefixes of the read API.
+    let has_admin_routes =
+        request.extensions.get::<MatchedPath>().is_some_and(|path| path.as_str().starts_with("/api/v1/"));
     let roles = caller.map_or(&Role::ALL[..], |caller| &caller.roles);
     Ok(success(&json!({
         "user": user_name(&app, &request),
         "roles": roles.iter().map(|role| role.as_str()).collect::<Vec<_>>(),
         "allTenants": allowed.is_empty(),
-        "adminApi": app.admin,
+        "adminApi": app.admin && has_admin_routes,
         "defaultTenant": tenant.as_ref().map(TenantId::as_str),
         "tenants": tenants.iter().take(MAX_TENANTS).map(TenantId::as_str).collect::<Vec<_>>(),
         "tenantCount": tenants.len(),

@@ -27,7 +27,7 @@ const SCREENS: [(&str, &str); 10] = [
     ("/flags", "config"),
 ];
 
-/// Links have this prefix if `external_url` includes it.
+/// Links have this prefix if `external_url` includes it. The UI is served below it too.
 const API_PREFIX: &str = "/prometheus";
 
 /// Characters that would end the query string of a `Location`, or make the header invalid.
@@ -49,8 +49,8 @@ pub(crate) async fn redirect_browsers(request: Request, next: Next) -> Response 
 
 /// The URL of the screen that replaces `path`, relative to `path`.
 fn target_of(path: &str) -> Option<String> {
-    let (to_root, page) = path.strip_prefix(API_PREFIX).map_or(("", path), |page| ("../", page));
-    SCREENS.iter().find(|(old, _)| *old == page).map(|(_, screen)| format!("{to_root}ui/{screen}"))
+    let page = path.strip_prefix(API_PREFIX).unwrap_or(path);
+    SCREENS.iter().find(|(old, _)| *old == page).map(|(_, screen)| format!("ui/{screen}"))
 }
 
 /// Whether `Accept` names HTML itself. Command-line clients send `*/*`.
