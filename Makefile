@@ -1,4 +1,4 @@
-# verify writes nothing in the tree; fix may. Everything else is cargo.
+# verify changes no tracked file; fix may. Everything else is cargo.
 .PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list

@@ -21,14 +21,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 /// Writes the table of the web UI's files.
 fn embed_ui() -> Result<(), Box<dyn std::error::Error>> {
-    // Cargo watches directories recursively, so watching `ui` would rebuild the crate after a change to its tests. A
-    // new file is still noticed, because a watched file must change to refer to it.
-    println!("cargo:rerun-if-changed=ui/index.html");
-    let root = Path::new("ui");
-    let files = if root.exists() { listing::served_files(root)? } else { Vec::new() };
+    let files = listing::served_files(Path::new("ui")).map_err(|e| format!("list the web UI in ui/: {e}"))?;
+    if !files.iter().any(|path| path == "index.html") {
+        return Err("ui/index.html is missing: the binary would have no web UI".into());
+    }
     let mut table = String::new();
     for path in files {
-        println!("cargo:rerun-if-changed=ui/{path}");
+        // Cargo watches directories recursively, so watching `ui` itself would rebuild the crate after a change to its
+        // tests. A new file or directory there is noticed once a watched file refers to it.
+        let watched = path.split_once('/').map_or(path.as_str(), |(directory, _)| directory);
+        println!("cargo:rerun-if-changed=ui/{watched}");
         writeln!(table, r#"({path:?}, include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/ui/", {path:?}))),"#)?;
     }
     Ok(std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("ui_files.rs"), format!("&[\n{table}]\n"))?)

@@ -36,7 +36,7 @@ pub(super) async fn root(request: Request) -> Response {
 /// `GET /ui/` and `/ui/{screen}`. The page itself picks the screen.
 pub(super) async fn page() -> Result<Response, ApiError> {
     let assets = Assets::current().await?;
-    let Some(page) = assets.get(PAGE) else { return Ok(not_found("this binary was built without ui/index.html\n")) };
+    let Some(page) = assets.get(PAGE) else { return Ok(not_found("the web UI has no index.html\n")) };
     let page = String::from_utf8_lossy(&page).replace(HASH_PLACEHOLDER, &assets.hash);
     Ok(file_response("text/html; charset=utf-8", "no-cache", page.into()))
 }
