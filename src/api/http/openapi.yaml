@@ -731,7 +731,7 @@ paths:
       parameters:
       - *p_tenant_search
       - {name: sort, in: query, description: '`utilisation` and `series` put the highest first', schema: {enum: [utilisation, series, name], default: utilisation}}
-      - {name: limit, in: query, description: Maximum number of tenants, schema: {type: integer, minimum: 1, maximum: 1000, default: 100}}
+      - {name: limit, in: query, description: Maximum number of tenants, schema: {type: integer, minimum: 0, maximum: 500, default: 50}}
       - {name: offset, in: query, description: Number of tenants to skip, schema: {type: integer, minimum: 0, default: 0}}
       responses: *object_replies
   /-/ready:

@@ -15,11 +15,12 @@ use serde_json::json;
 
 use super::App;
 use super::access::{Caller, Role};
+use super::listing::TextSearch;
 use super::params::Params;
 use super::reply::{ApiError, success};
 use super::server::ClientAddress;
 use super::tenant::{TENANT_HEADER, Tenant};
-use super::tenant_survey::{TenantSurvey, name_filter};
+use super::tenant_survey::TenantSurvey;
 use crate::model::TenantId;
 use crate::query::with_caller;
 
@@ -40,7 +41,8 @@ pub(super) async fn session(State(app): State<App>, mut request: Parts, params: 
         _ if !allowed.is_empty() => allowed.to_vec(),
         _ => TenantSurvey::take(&app, None).await.tenants.into_keys().collect(),
     };
-    tenants.retain(name_filter(&params));
+    let search = TextSearch::of(&params);
+    tenants.retain(|tenant| search.matches([tenant.as_str()]));
     tenants.sort();
     // The admin API is not served below the other prefixes of the read API.
     let has_admin_routes =

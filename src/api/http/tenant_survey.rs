@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use super::App;
-use super::params::Params;
 use crate::alerting::definition::GroupOrigin;
 use crate::model::{NodeId, TenantId};
 use crate::proto::v1::{TenantLoadReply, TenantLoadRequest};
@@ -94,10 +93,4 @@ async fn load_on(app: &App, node: NodeId, request: TenantLoadRequest) -> Option<
         return None;
     }
     tokio::time::timeout(REPLY_TIMEOUT, peers.tenant_load(node, request, REPLY_TIMEOUT)).await.ok()?.ok()
-}
-
-/// Returns a test for whether a tenant's name contains the parameter `search`, ignoring case.
-pub(super) fn name_filter(params: &Params) -> impl Fn(&TenantId) -> bool + use<> {
-    let search = params.get("search").unwrap_or_default().to_ascii_lowercase();
-    move |tenant| tenant.as_str().to_ascii_lowercase().contains(&search)
 }

@@ -10,15 +10,13 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::App;
+use super::listing::{Page, TextSearch};
 use super::params::Params;
 use super::reply::{ApiError, success};
 use super::tenant::Tenant;
-use super::tenant_survey::{TenantSurvey, TenantUse, name_filter};
+use super::tenant_survey::{TenantSurvey, TenantUse};
 use crate::config::Limits;
 use crate::model::TenantId;
-
-const DEFAULT_LIMIT: usize = 100;
-const MAX_LIMIT: usize = 1000;
 
 #[derive(Clone, Copy)]
 enum Order {
@@ -51,19 +49,18 @@ pub(super) async fn own(State(app): State<App>, Tenant(tenant): Tenant) -> Respo
 /// `GET /api/v1/admin/tenants`.
 pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Response, ApiError> {
     let order = params.choices("sort", &SORT_ORDERS)?.first().copied().unwrap_or(Order::Utilisation);
-    let limit = params.number_within("limit", 1..=MAX_LIMIT)?.unwrap_or(DEFAULT_LIMIT);
-    let offset = params.number_within("offset", 0..=u32::MAX as usize)?.unwrap_or(0);
-    let (survey, is_match) = (TenantSurvey::take(&app, None).await, name_filter(&params));
+    let (page, search) = (Page::of(&params, &["search", "sort"])?, TextSearch::of(&params));
+    let survey = TenantSurvey::take(&app, None).await;
     let sort_key = |tenant: &TenantId, used: &TenantUse| match order {
         Order::Utilisation => utilisation(&usage(&app.ingest.config.limits_of(tenant), used)),
         Order::Series => used.active_series as f64,
         Order::Name => 0.0,
     };
-    let matches = survey.tenants.iter().filter(|(tenant, _)| is_match(tenant));
+    let matches = survey.tenants.iter().filter(|(tenant, _)| search.matches([tenant.as_str()]));
     let mut tenants: Vec<_> = matches.map(|(tenant, used)| (sort_key(tenant, used), tenant, used)).collect();
     // The sort is stable, so equal tenants stay in the order of their names.
     tenants.sort_by(|(a, ..), (b, ..)| b.total_cmp(a));
-    let page = tenants.iter().skip(offset).take(limit).map(|(_, tenant, used)| describe(&app, tenant, used));
+    let page = page.slice(&tenants).iter().map(|(_, tenant, used)| describe(&app, tenant, used));
     Ok(success(&json!({"total": tenants.len(), "complete": survey.is_complete, "tenants": page.collect::<Vec<_>>()})))
 }
 
