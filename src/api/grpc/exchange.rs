@@ -99,7 +99,10 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
             None => ResponsePayload::Refusal("this node is still starting".into()),
         },
         Some(RequestPayload::TenantLoad(request)) => match roles.get() {
-            Some(roles) => ResponsePayload::TenantLoad(roles.ingest.tenant_load(&request)),
+            Some(roles) => match roles.ingest.tenant_load(request).boxed().await {
+                Ok(reply) => ResponsePayload::TenantLoad(reply),
+                Err(e) => ResponsePayload::Refusal(e.to_string()),
+            },
             None => ResponsePayload::Refusal("this node is still starting".into()),
         },
         None => ResponsePayload::Refusal("unknown request type: is the node running an older release?".into()),

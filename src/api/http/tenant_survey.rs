@@ -87,7 +87,7 @@ impl TenantSurvey {
 async fn load_on(app: &App, node: NodeId, request: TenantLoadRequest) -> Option<TenantLoadReply> {
     let peers = &app.cluster.peers;
     if peers.me().is_some_and(|me| me.node == node) {
-        return Some(app.ingest.tenant_load(&request));
+        return app.ingest.tenant_load(request).await.ok();
     }
     if !peers.probes().is_alive(node, app.cluster.clock.monotonic(), SILENT_AFTER) {
         return None;

@@ -4,6 +4,11 @@
 //!
 //! *Not here:* enforcing the limits (`series_quota`, `rates`).
 
+use std::sync::Arc;
+
+use tokio::task::JoinError;
+
+use crate::env::work::run_blocking;
 use crate::head::Head;
 use crate::ingest::Ingest;
 use crate::model::TenantId;
@@ -11,23 +16,36 @@ use crate::proto::v1::{TenantLoadReply, TenantLoadRequest};
 
 impl Ingest {
     /// Reports the requested tenants that have series in a shard that this node leads, or a measured rate.
-    pub fn tenant_load(&self, request: &TenantLoadRequest) -> TenantLoadReply {
-        let is_requested = |tenant: &str| request.tenant.is_empty() || request.tenant == tenant;
+    pub async fn tenant_load(self: &Arc<Self>, request: TenantLoadRequest) -> Result<TenantLoadReply, JoinError> {
+        // A scan of many tenants would hold up the Raft messages that share a task with other nodes' requests.
+        let ingest = Arc::clone(self);
+        run_blocking(move || ingest.measure_load(&request.tenant)).await
+    }
+
+    /// An empty name stands for all tenants.
+    fn measure_load(&self, name: &str) -> TenantLoadReply {
         let (shards, mut rates) = (self.quotas.led_replicas(), self.rates.demands());
-        rates.retain(|rate| is_requested(&rate.tenant));
+        rates.retain(|rate| name.is_empty() || rate.tenant == name);
         let mut reply = TenantLoadReply { led_shards: shards.len() as u32, rates, ..TenantLoadReply::default() };
         for shard in shards {
-            let state = shard.state.read();
-            let tenants = state.head.tenants().map(|(_, tenant)| tenant);
-            for tenant in tenants.filter(|tenant| is_requested(tenant.as_str()) && has_series(&state.head, tenant)) {
-                *reply.active_series.entry(tenant.as_str().to_owned()).or_default() += state.head.active_series(tenant);
+            let counts = active_series(&shard.state.read().head, name);
+            for (tenant, series) in counts {
+                *reply.active_series.entry(tenant.as_str().to_owned()).or_default() += series;
             }
         }
         reply
     }
 }
 
-/// A head remembers a tenant after its series are gone.
-fn has_series(head: &Head, tenant: &TenantId) -> bool {
-    head.active_series(tenant) > 0 || head.tenant_stats(tenant).is_some_and(|stats| stats.series > 0)
+fn active_series(head: &Head, name: &str) -> Vec<(TenantId, u64)> {
+    let count = |tenant: &TenantId| {
+        let active = head.active_series(tenant);
+        // A head remembers a tenant after its series are gone.
+        let has_series = active > 0 || head.tenant_stats(tenant).is_some_and(|stats| stats.series > 0);
+        has_series.then(|| (tenant.clone(), active))
+    };
+    match name {
+        "" => head.tenants().filter_map(|(_, tenant)| count(tenant)).collect(),
+        name => TenantId::new(name).iter().filter_map(count).collect(),
+    }
 }
