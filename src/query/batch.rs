@@ -12,10 +12,12 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::active::{ActiveQuery, QueryJob, QueryKind};
+use super::active::{ActiveQuery, JobOutcome, QueryJob, QueryKind};
 use super::error::QueryError;
 use super::frontend::{Queries, QueryEvaluator, StageTimer};
+use super::job::JobContent;
 use super::querier::Querier;
+use super::top::{Reads, Run};
 use crate::model::TenantId;
 use crate::promql::ast::Ast;
 use crate::promql::exec::Times;
@@ -54,7 +56,7 @@ impl Queries {
         // Default lookback, no sample counts, and a span of 0 ms from the first step to the last.
         let (engine, parser_options, metrics) =
             (self.engine(None, false, Some(0)), self.parse_options(), self.metrics.clone());
-        let clock = Arc::clone(&self.clock);
+        let (clock, top) = (Arc::clone(&self.clock), Arc::clone(&self.top));
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let Some(first) = queries.first().cloned() else { return Ok::<_, QueryError>(Vec::new()) };
             let (source, timer) = (
@@ -64,15 +66,19 @@ impl Queries {
             let mut evaluator =
                 QueryEvaluator { engine, parser_options, ast: first, source, active, runtime, metrics, timer };
             let outcome = |query: &Arc<Ast>| {
-                let started = clock.monotonic();
+                let (started, reads_before) = (clock.monotonic(), Reads::of(active));
                 evaluator.ast = Arc::clone(query);
-                let outcome = definitive_result(evaluator.run(times).map(|result| result.value));
-                outcome.map(|outcome| (outcome, clock.monotonic().saturating_sub(started)))
+                // A query without a definitive result is recorded when it runs alone.
+                let result = definitive_result(evaluator.run(times).map(|result| result.value))?;
+                let elapsed = clock.monotonic().saturating_sub(started);
+                let outcome = result.as_ref().map_or_else(|e| JobOutcome::Failed(e), |_| JobOutcome::Succeeded);
+                top.record(active, Run { text: &query.text, elapsed, outcome, reads_before }, clock.now_ms());
+                Some((result, elapsed))
             };
             Ok(queries.iter().map(outcome).collect())
         };
         let job = QueryJob { tenant, kind: QueryKind::Instant, text, times: Some(times) };
-        match self.job(job, None, work).await {
+        match self.run_job(job, JobContent::Batch, None, work).await {
             Ok(output) => output.value,
             Err(e) => {
                 tracing::debug!(error = %e, "query batch failed, running its queries individually");

@@ -157,7 +157,7 @@ pub struct Queries {
     pub(super) clock: Arc<dyn Clock>,
     pub(super) metrics: Metrics,
     pub(super) slow: SlowLog,
-    pub(crate) top: TopQueries,
+    pub(crate) top: Arc<TopQueries>,
     results_cache: Option<Arc<ResultsCache>>,
     pub(crate) last_queried: Arc<LastQueried>,
 }
@@ -209,7 +209,7 @@ impl Queries {
             clock,
             metrics,
             slow,
-            top: TopQueries::default(),
+            top: Arc::default(),
             results_cache,
         }
     }

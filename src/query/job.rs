@@ -22,9 +22,17 @@ use super::error::Interrupted;
 use super::frontend::Queries;
 use super::querier::Querier;
 use super::source::unless_cancelled;
+use super::top::{Reads, Run};
 use crate::env::work::run_blocking;
 use crate::error::Error;
 use crate::store::fetch_stats::with_fetch_stats;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobContent {
+    OneQuery,
+    /// Several queries, which the work itself adds to the top queries one by one.
+    Batch,
+}
 
 impl Queries {
     /// Runs `work` as a job.
@@ -38,8 +46,23 @@ impl Queries {
         T: Send + 'static,
         E: From<Interrupted> + std::fmt::Display + Send + 'static,
     {
+        self.run_job(job, JobContent::OneQuery, timeout, work).await
+    }
+
+    /// Like [`Self::job`], for any content.
+    pub(super) async fn run_job<T, E>(
+        &self,
+        job: QueryJob,
+        content: JobContent,
+        timeout: Option<Duration>,
+        work: impl FnOnce(&Arc<Querier>, &Arc<ActiveQuery>, &Handle) -> Result<T, E> + Send + 'static,
+    ) -> Result<JobOutput<T>, E>
+    where
+        T: Send + 'static,
+        E: From<Interrupted> + std::fmt::Display + Send + 'static,
+    {
         let active = self.begin(job);
-        let recorder = JobRecorder { queries: self, active: &active, is_pending: true };
+        let recorder = JobRecorder { queries: self, active: &active, content, is_pending: true };
         let outcome = self.run_with_timeout(&active, timeout, work).await;
         match &outcome {
             Ok(_) => recorder.end(JobOutcome::Succeeded),
@@ -135,6 +158,7 @@ impl Queries {
 struct JobRecorder<'a> {
     queries: &'a Queries,
     active: &'a ActiveQuery,
+    content: JobContent,
     /// Whether the job has not been recorded yet.
     is_pending: bool,
 }
@@ -149,7 +173,10 @@ impl JobRecorder<'_> {
         let elapsed = self.queries.clock.monotonic().saturating_sub(self.active.since);
         self.queries.metrics.record_finished(self.active, elapsed, matches!(outcome, JobOutcome::Succeeded));
         self.queries.slow.record(self.active, elapsed, outcome);
-        self.queries.top.record(self.active, elapsed, outcome, self.queries.clock.now_ms());
+        if self.content == JobContent::OneQuery {
+            let run = Run { text: &self.active.job.text, elapsed, outcome, reads_before: Reads::default() };
+            self.queries.top.record(self.active, run, self.queries.clock.now_ms());
+        }
     }
 }
 

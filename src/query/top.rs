@@ -2,8 +2,9 @@
 //!
 //! *Terms:* a *period* is one clock hour.
 //!
-//! *Invariants:* a period holds at most [`PERIOD_BYTES`]. A full period keeps the queries that rank highest within
-//! their tenant by any [`Figure`], so one tenant's flood of queries does not displace those of another.
+//! *Invariants:* a period holds at most [`PERIOD_BYTES`] of queries.
+//! A full period keeps the queries that rank highest within their tenant by any [`Figure`], so
+//! one tenant's flood of queries does not displace those of another.
 //!
 //! *Not here:* running queries (`query::active`), the slow-query log (`query::slow`).
 
@@ -16,7 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::active::{ActiveQuery, JobOutcome, QueryKind};
+use super::active::{ActiveQuery, JobOutcome, QueryId, QueryKind};
 use super::slow::truncate_text;
 use crate::model::TenantId;
 use crate::model::time::{DAY_MS, HOUR_MS};
@@ -28,6 +29,8 @@ const PERIOD_BYTES: usize = 1 << 20;
 /// Upper bound of an entry's memory apart from its text: the map's node, the tenant, the caller and the error.
 const ENTRY_BYTES: usize = 1024;
 const MAX_ERROR_BYTES: usize = 256;
+/// Clients can invent tenants, so a period tells only this many apart.
+const MAX_MARKED_TENANTS: usize = 10_000;
 
 /// A measure of cost.
 #[derive(Debug, Clone, Copy)]
@@ -38,6 +41,22 @@ pub(crate) enum Figure {
     Samples,
     Count,
     Failures,
+}
+
+/// One evaluation of a query: a whole job, or one query of a batch.
+#[derive(Clone, Copy)]
+pub(super) struct Run<'a> {
+    pub text: &'a str,
+    pub elapsed: Duration,
+    pub outcome: JobOutcome<'a>,
+    /// The reads of the job before this run began.
+    pub reads_before: Reads,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(super) struct Reads {
+    samples: u64,
+    bucket_bytes: u64,
 }
 
 /// The runs of one query.
@@ -85,26 +104,37 @@ struct Period {
     start_ms: i64,
     queries: BTreeMap<QueryKey, QueryTotals>,
     bytes: usize,
+    /// By [`tenant_key`]. Tenants beyond [`MAX_MARKED_TENANTS`] share `other_tenants`.
+    tenants: BTreeMap<u64, TenantMarks>,
+    other_tenants: TenantMarks,
+}
+
+/// The state of a tenant that outlives its dropped queries.
+#[derive(Clone, Copy, Default)]
+struct TenantMarks {
+    last_finished: Option<QueryId>,
     has_dropped: bool,
 }
 
 impl TopQueries {
-    /// Adds a query that ended at `now_ms`.
-    pub(super) fn record(&self, active: &ActiveQuery, elapsed: Duration, outcome: JobOutcome<'_>, now_ms: i64) {
+    /// Adds a run of the job `active` that ended at `now_ms`.
+    pub(super) fn record(&self, active: &ActiveQuery, run: Run<'_>, now_ms: i64) {
         let job = &active.job;
         // The node that sent a fragment records the whole query.
         if job.kind == QueryKind::Fragment {
             return;
         }
-        let key = (job.tenant.clone(), job.kind.as_str(), xxh3_64(job.text.as_bytes()));
-        let (run, start_ms) = (QueryTotals::of_run(active, elapsed, outcome), period_start(now_ms));
+        let key = (job.tenant.clone(), job.kind.as_str(), xxh3_64(run.text.as_bytes()));
+        let (run, start_ms) = (QueryTotals::of_run(active, run), period_start(now_ms));
         let mut periods = self.0.lock();
         if periods.back().is_none_or(|newest| newest.start_ms < start_ms) {
             periods.retain(|period| period.start_ms >= start_ms - HISTORY_MS);
             periods.push_back(Arc::new(Period { start_ms, ..Period::default() }));
         }
         if let Some(newest) = periods.back_mut() {
-            Arc::make_mut(newest).add(key, run);
+            let newest = Arc::make_mut(newest);
+            newest.marks_mut(&job.tenant).last_finished = Some(active.id);
+            newest.add(key, run);
         }
     }
 
@@ -117,17 +147,28 @@ impl TopQueries {
         for (key, totals) in all.filter(|(_, totals)| tenant.is_none_or(|tenant| totals.tenant == *tenant)) {
             merged.entry(key).and_modify(|earlier| earlier.add(totals.clone())).or_insert_with(|| totals.clone());
         }
-        let is_complete = periods.iter().all(|period| !period.has_dropped);
+        let is_complete = !periods.iter().any(|period| match tenant {
+            Some(tenant) => period.marks(tenant).has_dropped,
+            None => period.tenants.values().chain([&period.other_tenants]).any(|marks| marks.has_dropped),
+        });
         QueryHistory { start_ms, is_complete, queries: merged.into_values().collect() }
     }
 
-    /// A number that changes when a query of the tenant ends.
-    pub(crate) fn version(&self, tenant: &TenantId) -> u64 {
-        let periods = self.0.lock();
-        let Some(newest) = periods.back() else { return 0 };
-        let from_tenant = newest.queries.range((tenant.clone(), "", 0)..).map(|(_, totals)| totals);
-        from_tenant.take_while(|totals| totals.tenant == *tenant).map(|totals| totals.count).sum()
+    /// The query of the tenant that ended last.
+    pub(crate) fn last_finished(&self, tenant: &TenantId) -> Option<QueryId> {
+        self.0.lock().iter().rev().find_map(|period| period.marks(tenant).last_finished)
     }
+}
+
+impl Reads {
+    /// The reads of a job so far.
+    pub(super) fn of(active: &ActiveQuery) -> Self {
+        Self { samples: active.cost.lock().samples, bucket_bytes: active.fetched.totals().bytes }
+    }
+}
+
+fn tenant_key(tenant: &TenantId) -> u64 {
+    xxh3_64(tenant.as_str().as_bytes())
 }
 
 fn period_start(ms: i64) -> i64 {
@@ -135,6 +176,18 @@ fn period_start(ms: i64) -> i64 {
 }
 
 impl Period {
+    fn marks(&self, tenant: &TenantId) -> TenantMarks {
+        self.tenants.get(&tenant_key(tenant)).copied().unwrap_or(self.other_tenants)
+    }
+
+    fn marks_mut(&mut self, tenant: &TenantId) -> &mut TenantMarks {
+        let key = tenant_key(tenant);
+        match self.tenants.len() < MAX_MARKED_TENANTS || self.tenants.contains_key(&key) {
+            true => self.tenants.entry(key).or_default(),
+            false => &mut self.other_tenants,
+        }
+    }
+
     fn add(&mut self, key: QueryKey, run: QueryTotals) {
         match self.queries.entry(key) {
             Entry::Occupied(entry) => entry.into_mut().add(run),
@@ -156,10 +209,11 @@ impl Period {
             }
         }
         ranked.sort_by_key(|(best, (_, totals))| (*best, Reverse(totals.total_time)));
-        (self.bytes, self.has_dropped) = (0, true);
+        self.bytes = 0;
         for (_, (key, totals)) in ranked {
             if self.bytes >= PERIOD_BYTES / 2 {
-                break;
+                self.marks_mut(&totals.tenant).has_dropped = true;
+                continue;
             }
             self.bytes += totals.bytes();
             self.queries.insert(key, totals);
@@ -173,8 +227,9 @@ impl Figure {
 }
 
 impl QueryTotals {
-    fn of_run(active: &ActiveQuery, elapsed: Duration, outcome: JobOutcome<'_>) -> Self {
-        let (job, text) = (&active.job, truncate_text(&active.job.text));
+    fn of_run(active: &ActiveQuery, run: Run<'_>) -> Self {
+        let Run { elapsed, outcome, reads_before, .. } = run;
+        let (job, text, reads) = (&active.job, truncate_text(run.text), Reads::of(active));
         let error = match outcome {
             JobOutcome::Succeeded => None,
             JobOutcome::Failed(error) => Some(&error[..error.floor_char_boundary(MAX_ERROR_BYTES)]),
@@ -184,14 +239,14 @@ impl QueryTotals {
             tenant: job.tenant.clone(),
             kind: job.kind,
             text: text.into(),
-            is_truncated: text.len() < job.text.len(),
+            is_truncated: text.len() < run.text.len(),
             count: 1,
             failures: u64::from(error.is_some()),
             total_time: elapsed,
             max_time: elapsed,
             peak_bytes: active.peak_bytes(),
-            samples: active.cost.lock().samples,
-            bucket_bytes: active.fetched.totals().bytes,
+            samples: reads.samples.saturating_sub(reads_before.samples),
+            bucket_bytes: reads.bucket_bytes.saturating_sub(reads_before.bucket_bytes),
             last_run_ms: active.since_ms,
             last_caller: active.caller.clone(),
             last_times: job.times,

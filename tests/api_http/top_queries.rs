@@ -66,6 +66,31 @@ async fn a_flood_of_distinct_queries_displaces_neither_other_tenants_nor_frequen
     assert_eq!((&noisy["queries"][0]["query"], &noisy["queries"][0]["count"]), (&json!("2"), &json!(2)));
     let long = &noisy["queries"][1];
     assert_eq!((long["query"].as_str().unwrap().len(), &long["truncated"]), (4096, &json!(true)));
-    assert_eq!(top(&node, "quiet", "count").await["queries"][0]["query"], "1");
+    let quiet = top(&node, "quiet", "count").await;
+    assert_eq!((&quiet["queries"][0]["query"], &quiet["complete"]), (&json!("1"), &json!(true)));
+    assert_eq!(top(&node, "unused", "count").await["complete"], true);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_rule_of_a_batch_is_listed_with_its_own_failures() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    let written = ["1", "2"].map(|n| series(&[("__name__", "m"), ("n", n)], &[(now_ms(), 1.0)]));
+    assert_eq!(node.write_as("a", written.into()).await.status, 204);
+    let rules = "[{alert: A, expr: m > 3}, {alert: B, expr: m > 4}, {alert: C, expr: m + on() m}]";
+    node.set_rule_group("a", &format!("{{name: g, interval: 1s, rules: {rules}}}")).await;
+    let mut listed = Vec::new();
+    for _ in 0..600 {
+        let list = node.data_as(Some("a"), "status/top_queries", &[]).await;
+        let describe = |entry: &Value| (entry["query"].as_str().unwrap().to_owned(), entry["failures"] != 0);
+        listed = list["queries"].as_array().unwrap().iter().map(describe).collect();
+        if listed.iter().any(|(_, has_failed)| *has_failed) && listed.len() >= 3 {
+            break;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    listed.sort();
+    assert_eq!(json!(listed), json!([["m + on() m", true], ["m > 3", false], ["m > 4", false]]));
     node.stop().await;
 }

@@ -121,7 +121,7 @@ fn version_of(topic: Topic, app: &App, tenant: &TenantId) -> u64 {
         Topic::Cluster => hash_cluster(app, &mut hasher),
         Topic::Queries => {
             app.queries.active().list(Some(tenant)).iter().for_each(|query| query.id.hash(&mut hasher));
-            app.queries.top.version(tenant).hash(&mut hasher);
+            app.queries.top.last_finished(tenant).hash(&mut hasher);
         }
     }
     hasher.finish()
