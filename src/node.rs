@@ -190,7 +190,7 @@ impl RunningNode {
             ingest: Arc::clone(&ingest),
             compactor,
             import_permits: Arc::new(tokio::sync::Semaphore::new(http::MAX_CONCURRENT_IMPORTS)),
-            event_permits: Arc::new(tokio::sync::Semaphore::new(http::MAX_EVENT_STREAMS)),
+            event_streams: http::EventStreams::default(),
             queries: Arc::clone(&queries),
             shards,
             host: components.host.clone(),

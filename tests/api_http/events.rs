@@ -89,3 +89,17 @@ async fn a_stream_starts_with_every_topic_and_unknown_topics_are_rejected() {
     assert_eq!((reply.status, reply.json()["error"].as_str()), (400, Some(expected)));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_tenant_cannot_take_all_streams() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    let mut streams = Vec::new();
+    for _ in 0..200 {
+        streams.push(EventStream::open(&node, "a", "topic=rules").await);
+    }
+    let request = node.client.get(format!("{}/api/v1/events", node.url)).header("X-Scope-OrgID", "a");
+    assert_eq!(request.send().await.unwrap().status(), 429);
+    assert!(EventStream::open(&node, "b", "").await.next().await.is_some());
+    node.stop().await;
+}

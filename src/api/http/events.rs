@@ -18,13 +18,13 @@ use axum::http::Extensions;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::App;
 use super::access::check_all_tenants;
+use super::event_streams::SharedVersions;
 use super::params::Params;
-use super::reply::{ApiError, ErrorType};
+use super::reply::ApiError;
 use super::tenant::Tenant;
 use crate::alerting::definition::{GroupKey, GroupOrigin};
 use crate::alerting::log::AlertEvent;
@@ -32,9 +32,9 @@ use crate::alerting::state::RuleGroup;
 use crate::meta::NodeStatus;
 use crate::model::TenantId;
 
-/// Maximum number of open streams per node.
-pub const MAX_EVENT_STREAMS: usize = 1000;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The streams of a tenant share a version this long. A lone stream thus computes a new one at every check.
+const VERSION_MAX_AGE: Duration = Duration::from_millis(900);
 /// A stream ends after this time, so that the client has to authenticate again.
 const STREAM_LIFETIME: Duration = Duration::from_secs(600);
 /// A node that has answered no probe for this long changes the version of the cluster.
@@ -68,15 +68,12 @@ pub(super) async fn events(
     };
     let topics = TOPICS.into_iter().filter(|(_, topic)| is_followed(topic));
     let topics = topics.map(|(name, topic)| FollowedTopic { name, topic, sent_version: None }).collect();
-    let permit = Arc::clone(&app.event_permits).try_acquire_owned().map_err(|_| {
-        let message = format!("this node already serves {MAX_EVENT_STREAMS} event streams: poll, or try again later");
-        ApiError::new(ErrorType::TooManyRequests, message)
-    })?;
+    let versions = app.event_streams.open(&tenant)?;
     let mut checks = tokio::time::interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // An open stream would delay the node's shutdown.
     let end = tokio::time::timeout(STREAM_LIFETIME, app.ready.stopping());
-    let subscription = Subscription { app, tenant, topics, checks, _permit: permit };
+    let subscription = Subscription { app, tenant, topics, checks, versions };
     let batches = stream::unfold(subscription, |mut subscription| async move {
         subscription.checks.tick().await;
         Some((subscription.changes(), subscription))
@@ -92,7 +89,7 @@ struct Subscription {
     tenant: TenantId,
     topics: Vec<FollowedTopic>,
     checks: Interval,
-    _permit: OwnedSemaphorePermit,
+    versions: Arc<SharedVersions>,
 }
 
 struct FollowedTopic {
@@ -104,8 +101,10 @@ struct FollowedTopic {
 impl Subscription {
     /// Returns an event for each topic whose version differs from the one last sent.
     fn changes(&mut self) -> Vec<Event> {
+        let now = self.app.cluster.clock.monotonic();
         let change = |followed: &mut FollowedTopic| {
-            let version = version_of(followed.topic, &self.app, &self.tenant);
+            let compute = || version_of(followed.topic, &self.app, &self.tenant);
+            let version = self.versions.get(followed.name, now, VERSION_MAX_AGE, compute);
             let event = || Event::default().event(followed.name).data(format!("{{\"version\":\"{version:016x}\"}}"));
             (followed.sent_version.replace(version) != Some(version)).then(event)
         };

@@ -30,6 +30,7 @@ mod cluster_reports;
 mod cors;
 mod deletes;
 mod dumps;
+mod event_streams;
 mod events;
 mod exemplars;
 mod explain;
@@ -110,8 +111,7 @@ pub struct AppState {
     pub admin: bool,
     /// Limits the concurrent requests to the import paths to [`MAX_CONCURRENT_IMPORTS`].
     pub import_permits: Arc<tokio::sync::Semaphore>,
-    /// Limits the open event streams to [`MAX_EVENT_STREAMS`].
-    pub event_permits: Arc<tokio::sync::Semaphore>,
+    pub event_streams: EventStreams,
 }
 
 /// Process details for `status/runtimeinfo`.
@@ -128,7 +128,7 @@ pub type App = Arc<AppState>;
 
 pub use access::{WebConfig, WebError};
 pub use dumps::MAX_CONCURRENT_IMPORTS;
-pub use events::MAX_EVENT_STREAMS;
+pub use event_streams::EventStreams;
 pub use health::Readiness;
 pub(crate) use json::query_data;
 pub use ruler::RulerHandles;
