@@ -31,7 +31,7 @@ import { Trial } from './trial.js';
 function pathOf(...names) {
   const dots = names.find((name) => /^\.\.?$/.test(name));
   if (dots) throw new Error(`A browser cannot address “${dots}”. Choose another name.`);
-  return `/prometheus/config/v1/rules/${names.map(encodeURIComponent).join('/')}`;
+  return `/config/v1/rules/${names.map(encodeURIComponent).join('/')}`;
 }
 
 /**
