@@ -77,6 +77,7 @@ async fn only_browsers_are_redirected_from_the_pages_of_prometheus() {
         ("/graph?g0.expr=up{a=%22b+c%22}&g0.tab=1", "ui/explore?g0.expr=up{a=%22b+c%22}&g0.tab=1", 200),
         (&long_link, &long_target, 200),
         ("/prometheus/graph?g0.expr=up", "ui/explore?g0.expr=up", 200),
+        ("/classic/graph?g0.expr=up", "../ui/explore?g0.expr=up", 404),
         ("/alerts?search=a", "ui/alerts?search=a", 404),
         ("/rules", "ui/rules", 404),
         ("/tsdb-status", "ui/storage", 404),

@@ -30,6 +30,9 @@ const SCREENS: [(&str, &str); 10] = [
 /// Links have this prefix if `external_url` includes it. The UI is served below it too.
 const API_PREFIX: &str = "/prometheus";
 
+/// Prometheus 2 has its older pages below this prefix, and Debian's package has only those.
+const CLASSIC_PREFIX: &str = "/classic";
+
 /// Characters that would end the query string of a `Location`, or make the header invalid.
 const INVALID_QUERY_CHARS: &AsciiSet = &CONTROLS.add(b' ').add(b'#');
 
@@ -50,7 +53,8 @@ pub(crate) async fn redirect_browsers(request: Request, next: Next) -> Response 
 /// The URL of the screen that replaces `path`, relative to `path`.
 fn target_of(path: &str) -> Option<String> {
     let page = path.strip_prefix(API_PREFIX).unwrap_or(path);
-    SCREENS.iter().find(|(old, _)| *old == page).map(|(_, screen)| format!("ui/{screen}"))
+    let (page, parent) = page.strip_prefix(CLASSIC_PREFIX).map_or((page, ""), |page| (page, "../"));
+    SCREENS.iter().find(|(old, _)| *old == page).map(|(_, screen)| format!("{parent}ui/{screen}"))
 }
 
 /// Whether `Accept` names HTML itself. Command-line clients send `*/*`.
