@@ -7,6 +7,7 @@
  */
 
 import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
+import { useSilenceLink } from '../core/alertmanager.js';
 import { call, callAllPages, useLoad } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
@@ -155,6 +156,7 @@ function Filters({ list }) {
   const count = list ? chosenCount(list.firing.counts.firing) : 0;
   // A silence has only matchers: with any other filter it would cover more than the list shows.
   const canSilence = count > 0 && match.length > 0 && !search && params('severity').length === 0;
+  const silence = useSilenceLink(match);
   const saving = useAction('Save the alerts as CSV');
   return h('div', { class: 'bar alert-filters' },
     h(MatcherField, {
@@ -162,8 +164,7 @@ function Filters({ list }) {
       onChange: ({ matchers, search: text }) => setParams({ match: matchers, search: text, ...FIRST_PAGES }),
     }),
     h(Menu, { text: items[Number(isFlat)].text, items }),
-    canSilence && h(Button, { icon: 'silenced', href: href('silences', { new: true, match }) },
-      `Silence all ${formatNumber(count)}`),
+    canSilence && h(Button, { icon: 'silenced', href: silence }, `Silence all ${formatNumber(count)}`),
     isFlat && list && h(Button, { kind: 'bare', icon: 'download', onClick: () => saving.run(saveCsv) }, 'CSV'),
     saving.error && h(Failure, { error: saving.error }));
 }
@@ -264,6 +265,8 @@ export function Screen() {
     h(Filters, { list }),
     h('div', { class: classes(story && 'split with-detail') },
       h('div', { class: 'stack' }, loaded({ ...load, data: list }, (shown) =>
-        h('div', { class: 'card clipped', ...handlers }, h(AlertTable, { list: shown, filter, matchers })))),
+        h('div', { class: 'card clipped', ...handlers }, h(AlertTable, { list: shown, filter, matchers }))),
+      h('p', { class: 'muted small' },
+        'This list does not know Alertmanager’s silences: a silenced alert stays in it.')),
       story));
 }

@@ -2,10 +2,11 @@
  * The panel of an opened alert, or of all alerts of a rule: graph, state changes, notifications, rule and labels.
  *
  * *Invariants:* it stays open when its alerts change their state; the alerts of a failing rule are called unknown.
- * *Not here:* the list (alerts.js); silences, which the button passes on to their screen.
+ * *Not here:* the list (alerts.js); silences, which the button leaves to Alertmanager.
  */
 
 import { Fragment, h } from '../vendor/libs.js';
+import { useSilenceLink } from '../core/alertmanager.js';
 import { call, useLoad } from '../core/api.js';
 import { formatCount, formatExact, parseValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
@@ -137,9 +138,10 @@ function Actions(story) {
   const { rule, alerts, commonLabels } = story;
   const match = Object.entries({ ...commonLabels, alertname: rule.name })
     .map(([name, value]) => formatMatcher({ name, op: '=', value }));
-  const silence = href('silences', { new: true, match });
+  const silence = useSilenceLink(match);
   const link = webLink(runbookOf(alerts.at(0)?.annotations ?? {}));
-  useKeys([{ key: 's', help: 'Silence the alert', run: () => navigate(silence) }]);
+  const run = () => (webLink(silence) ? location.assign(silence) : navigate(silence));
+  useKeys([{ key: 's', help: 'Silence the alert', run }]);
   return h('div', { class: 'bar actions' },
     h(Button, { kind: 'primary', icon: 'silenced', href: silence }, 'Silence'),
     h(ExploreButton, { rule, range: rangeAround(alerts) }),

@@ -122,7 +122,10 @@ pageTest('failing rules and notifications show, and foreign text stays text', as
   await panel.getByRole('group', { name: 'Graph of' }).focus();
   assert.equal((await readGraph(page)).length, 1);
   await settled(page);
-  assert.equal(await page.locator('main :is(script, img, a:not([href^="./"]), [role=alert])').count(), 0);
+  const silence = `[href^="http://${alertmanager}/#/silences/new?filter="]`;
+  const { hash } = new URL(await panel.locator(silence).getAttribute('href') ?? '');
+  assert(decodeURIComponent(hash).includes(`alertname=${JSON.stringify(HOSTILE)}`), hash);
+  assert.equal(await page.locator(`main :is(script, img, a:not([href^="./"], ${silence}), [role=alert])`).count(), 0);
 
   await panel.getByRole('link', { name: `${HOSTILE} / ${HOSTILE}` }).click();
   await page.getByRole('table', { name: 'Rules' }).getByRole('link', { name: HOSTILE }).click();
