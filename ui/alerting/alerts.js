@@ -20,7 +20,7 @@ import { matchers as readMatchers, offset, Pages } from '../parts/params.js';
 import { useLastDay } from './history.js';
 import { summaryOf } from './model.js';
 import { CountButton } from './parts.js';
-import { ActiveGroup, EndedGroup, FailingRule, firesIn, FullRow, SingleAlert } from './rows.js';
+import { ActiveGroup, EndedGroup, FailingRule, firesIn, FullRow, SingleAlert, useGroupLogs } from './rows.js';
 import { StoryPanel } from './story.js';
 
 /** @typedef {import('../core/state.js').Params} Params */
@@ -223,16 +223,19 @@ function nextToFire({ groups, total }) {
 function AlertTable({ list: { firing, pending, ended, single }, filter, matchers }) {
   const shownGroups = [...firing.groups, ...(!single && shownSections().includes('pending') ? pending.groups : [])];
   const history = useLastDay(shownGroups.map(({ rule }) => rule), matchers);
-  const active = (/** @type {AlertGroup} */ group) =>
-    h(ActiveGroup, { key: group.rule.id, group, filter, periods: history.data?.(group.rule) ?? [] });
+  const logs = useGroupLogs(firing.groups);
+  const active = (/** @type {AlertGroup} */ group) => h(ActiveGroup, {
+    key: group.rule.id, group, filter, periods: history.data?.(group.rule) ?? [], log: logs.logOf(group),
+  });
   const [pendingCount, endedCount] = [firing.counts.pending, firing.counts.inactive].map(chosenCount);
   const { total } = single ?? firing;
-  const titles = single ? ['Value', 'Labels', 'For', 'Since'] : ['Count', 'Last 24 hours', 'For', 'Notified'];
+  const titles = single ? ['Value', 'Labels', 'For', 'Since'] : ['Count', 'Last 24 hours', 'For', 'Group sent to'];
   const head = h('thead', { class: 'wide' }, h('tr', null,
     h('th', { scope: 'col' }, h('span', { class: 'unseen' }, 'Severity')), h('th', { scope: 'col' }, 'Alert'),
     titles.map((title, index) => h('th', { scope: 'col', class: classes(index % 2 === 0 && 'num') }, title))));
   return h(Fragment, null,
     history.error && h(Failure, { error: history.error, onRetry: history.reload }, 'The last 24 hours are missing.'),
+    logs.error && h(Failure, { error: logs.error, onRetry: logs.reload }, 'Failed notifications may be missing.'),
     h('table', { class: 'table alerts', 'aria-label': 'Alerts' }, head, h(FailingRules, null),
       total === 0 && h('tbody', null, h(FullRow, null, h(NothingFires, { rules: firing.rules }))),
       h(Section, { name: 'firing', total },

@@ -16,6 +16,7 @@ import { parseDuration, secondsOf } from '../core/time.js';
 /** @typedef {{operand: string, operator: string, value: number}} Threshold */
 /** @typedef {{time: string, alertmanager: string, error: string | null}} Delivery */
 /** @typedef {{time: string, state: State, labels: Labels, fingerprint: string}} Change */
+/** @typedef {{events: (Change | Delivery)[], truncated: boolean}} Log newest first */
 
 /**
  * @typedef {object} Rule
@@ -190,9 +191,24 @@ export function webLink(text = '') {
   return /^https?:\/\/\S+$/i.test(text.trim()) && URL.canParse(text) ? new URL(text).href : undefined;
 }
 
-/** The host of an Alertmanager. @param {Delivery} delivery */
+/** The host of an Alertmanager. @param {{alertmanager: string}} delivery */
 export function hostOf({ alertmanager }) {
   return webLink(alertmanager) ? new URL(alertmanager).host : alertmanager;
+}
+
+/**
+ * The last success and the last failure of a rule group since a time, per Alertmanager. The log does not say which
+ * alerts an attempt carried, so a success never cancels a failure. `isPartial` tells that attempts may be missing.
+ * @param {Log} log @param {number} since
+ */
+export function groupAttempts({ events, truncated }, since) {
+  const recent = events.filter(({ time }) => secondsOf(time) >= since);
+  const attempts = recent.filter((event) => 'alertmanager' in event);
+  const outcomes = [...new Set(attempts.map(({ alertmanager }) => alertmanager))].sort().map((alertmanager) => {
+    const own = attempts.filter((attempt) => attempt.alertmanager === alertmanager);
+    return { alertmanager, success: own.find(({ error }) => !error), failure: own.find(({ error }) => error) };
+  });
+  return { outcomes, isPartial: truncated && recent.length === events.length };
 }
 
 /**

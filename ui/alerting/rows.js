@@ -5,8 +5,8 @@
  * *Not here:* filters and pages (alerts.js).
  */
 
-import { Fragment, h } from '../vendor/libs.js';
-import { call, useLoad } from '../core/api.js';
+import { Fragment, h, useRef } from '../vendor/libs.js';
+import { call, tenant, useLoad } from '../core/api.js';
 import { formatDuration, formatNumber, formatValue, parseValue } from '../core/format.js';
 import { formatLabels, withoutLabels } from '../core/promql.js';
 import { hrefWith, now, param } from '../core/state.js';
@@ -15,12 +15,13 @@ import { Age, Failure, formatAge, LabelChips, RowLink, Sign, When } from '../par
 import { classes } from '../parts/controls.js';
 import { offset, Pages } from '../parts/params.js';
 import { lastDay, Strip, useUnit } from './history.js';
-import { findThreshold, hostOf, sinceOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
+import { findThreshold, groupAttempts, hostOf, sinceOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('../core/state.js').Params} Params */
 /** @typedef {import('./model.js').Alert} Alert */
 /** @typedef {import('./model.js').Instances} Instances */
+/** @typedef {import('./model.js').Log} Log */
 /** @typedef {import('./model.js').Rule} Rule */
 
 /**
@@ -36,6 +37,8 @@ import { findThreshold, hostOf, sinceOf, sourceLabels, summaryOf, valueQueryOf }
 
 const COLUMNS = 6;
 const INSTANCES_PER_PAGE = 20;
+/** The number of events that the node keeps for a rule group. */
+const LOG_SIZE = 256;
 
 /** A row that spans the table. @param {{children?: Children}} props */
 export function FullRow({ children }) {
@@ -68,17 +71,45 @@ export function firesIn(activeAt, rule) {
   return time > now() ? `in ${formatAge(time)}` : 'at the next evaluation';
 }
 
-/** @param {AlertGroup} group */
-function Notified({ rule, state, activeAt, notifications }) {
+/**
+ * The changes of a rule's alerts, and the notifications of its whole group.
+ * @param {string} rule @param {AbortSignal} signal @returns {Promise<Log>}
+ */
+export function loadLog(rule, signal) {
+  return call('alerting/log', { rule, limit: LOG_SIZE }, { signal });
+}
+
+/**
+ * The logs of the rule groups of some rows, since a row has only the newest attempt, which may hide a failure. A log
+ * is loaded once per rule group, and again after a new attempt.
+ * @param {AlertGroup[]} groups
+ */
+export function useGroupLogs(groups) {
+  const keyOf = (/** @type {AlertGroup} */ { rule, notifications }) =>
+    JSON.stringify([tenant.value, rule.file, rule.group, notifications]);
+  const rules = new Map(groups.filter(({ notifications }) => notifications.length > 0)
+    .map((group) => [keyOf(group), group.rule.id]));
+  const logs = useRef(/** @type {Map<string, Log>} */ (new Map())).current;
+  const load = useLoad((signal) => {
+    for (const key of logs.keys()) if (!rules.has(key)) logs.delete(key);
+    return Promise.all([...rules].map(async ([key, id]) => logs.has(key) || logs.set(key, await loadLog(id, signal))));
+  }, [...rules.keys()]);
+  return { ...load, logOf: (/** @type {AlertGroup} */ group) => logs.get(keyOf(group)) };
+}
+
+/** @param {{group: AlertGroup, log?: Log}} props */
+function Notified({ group: { rule, state, activeAt, notifications }, log }) {
   if (state === 'pending') return h('span', { class: 'muted' }, `fires ${firesIn(activeAt, rule)}`);
-  // An earlier attempt was about another alert of the rule's group.
-  const attempts = notifications.filter(({ time }) => secondsOf(time) >= secondsOf(activeAt));
-  if (attempts.length === 0) return h('span', { class: 'muted' }, 'none recorded');
-  return h(Fragment, null, attempts.map((attempt, index) => [
-    index > 0 && ', ',
-    h('span', { class: classes('host', attempt.error && 'critical'), title: attempt.error ?? attempt.alertmanager },
-      hostOf(attempt), attempt.error && ' failed'),
-  ]));
+  const { outcomes, isPartial } =
+    groupAttempts(log ?? { events: notifications, truncated: false }, secondsOf(activeAt));
+  if (outcomes.length === 0) return h('span', { class: 'muted' }, 'none recorded');
+  return h(Fragment, null, h('span', { class: 'narrow' }, 'group sent to '), outcomes.map((outcome, index) => {
+    const { alertmanager, success, failure } = outcome;
+    const tone = failure ? (success ? 'warning' : 'critical') : '';
+    return [index > 0 && ', ', h('span', { class: tone, title: failure?.error ?? alertmanager },
+      h('span', { class: 'host cut' }, hostOf(outcome)),
+      failure ? ' with failures' : (isPartial || !log) && h('span', { class: 'muted' }, ' (partial log)'))];
+  }));
 }
 
 /** @param {{alert: Alert, unit?: import('../core/format.js').Unit}} props */
@@ -138,9 +169,9 @@ function GroupBody({ group, filter, cells, ...lead }) {
 
 /**
  * A rule with firing or pending alerts.
- * @param {{group: AlertGroup, filter: Params, periods: import('./model.js').Period[]}} props
+ * @param {{group: AlertGroup, filter: Params, periods: import('./model.js').Period[], log?: Log}} props
  */
-export function ActiveGroup({ group, filter, periods }) {
+export function ActiveGroup({ group, filter, periods, log }) {
   const { rule, state, severity, annotations } = group;
   const isFiring = state === 'firing';
   const count = formatNumber(group.alerts[state]);
@@ -152,13 +183,13 @@ export function ActiveGroup({ group, filter, periods }) {
     h('td', { class: 'wide num' }, count),
     h('td', { class: 'wide' }, h(Strip, { periods: all, range: lastDay(), level: severity })),
     h('td', { class: 'wide num' }, h(Age, { time })),
-    h('td', { class: 'wide' }, h(Notified, group)),
+    h('td', { class: 'wide' }, h(Notified, { group, log })),
   ];
   return h(GroupBody, {
     group, filter, cells,
     sign: h(Sign, { level: isUnknown ? 'unknown' : isFiring ? severity : 'pending' }),
     summary: [isUnknown && 'Last known state. ', summaryOf(annotations)],
-    facts: [`${count} ${state} · `, h(Age, { time }), ' · ', h(Notified, group)],
+    facts: [`${count} ${state} · `, h(Age, { time }), ' · ', h(Notified, { group, log })],
   });
 }
 

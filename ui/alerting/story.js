@@ -1,7 +1,8 @@
 /**
  * The panel of an opened alert, or of all alerts of a rule: graph, state changes, notifications, rule and labels.
  *
- * *Invariants:* it stays open when its alerts change their state; the alerts of a failing rule are called unknown.
+ * *Invariants:* it stays open when its alerts change their state; the alerts of a failing rule are called unknown;
+ * a notification is said to be of the rule group, never of an alert.
  * *Not here:* the list (alerts.js); silences, which the button leaves to Alertmanager.
  */
 
@@ -16,11 +17,10 @@ import { formatMoment, secondsOf } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
 import { Button, CopyButton } from '../parts/controls.js';
 import { Calendar, rangeAround, RuleGraph } from './history.js';
-import { hostOf, mergeChanges, sinceOf, summaryOf, webLink } from './model.js';
+import { groupAttempts, hostOf, mergeChanges, sinceOf, summaryOf, webLink } from './model.js';
 import { ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
+import { loadLog } from './rows.js';
 
-/** @typedef {import('./model.js').Change} Change */
-/** @typedef {import('./model.js').Delivery} Delivery */
 /** @typedef {import('./model.js').Instances} Instances */
 /** @typedef {import('./model.js').Rule} Rule */
 /**
@@ -31,8 +31,6 @@ import { ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js
 const ALL_STATES = ['firing', 'pending', 'inactive'];
 const MAX_ALERTS = 20;
 const MAX_EVENTS = 8;
-/** The number of events that the node keeps for a rule group. */
-const LOG_SIZE = 256;
 
 /**
  * The selected alerts; those in any state if none is left in the selected one.
@@ -52,18 +50,21 @@ async function loadStory(selection, signal) {
   const first = instances.alerts.at(0);
   const id = first?.rule ?? selection.rule;
   if (!id) return null;
-  /** @type {(fingerprint: string) => Promise<{events: (Change | Delivery)[], truncated: boolean}>} */
-  const loadLog = (fingerprint) => call('alerting/log', { rule: id, fingerprint, limit: LOG_SIZE }, { signal });
   /** @type {[{rules: Rule[]}, {groups: import('./model.js').RuleGroup[]}]} */
   const [{ rules }, { groups }] = await Promise.all([
     call('alerting/rules', { rule: id }, { signal }), call('alerting/groups', { rule: id }, { signal }),
   ]);
   if (rules.length === 0) return null;
-  // The log of a rule has the notifications of its whole group; that of an alert has only its own.
-  const [log, own] = await Promise.all([loadLog(selection.fingerprint), first && loadLog(first.fingerprint)]);
-  const changes = mergeChanges(log.events.filter((event) => 'state' in event), instances.alerts);
-  const deliveries = own?.events.filter((event) => 'alertmanager' in event) ?? [];
-  return { ...instances, rule: rules[0], node: groups.at(0)?.node, changes, deliveries, truncated: log.truncated };
+  const log = await loadLog(id, signal);
+  const logged = log.events.filter((event) => 'state' in event)
+    .filter(({ fingerprint }) => !selection.fingerprint || fingerprint === selection.fingerprint);
+  const changes = mergeChanges(logged, instances.alerts);
+  // An alert beyond the loaded ones may have fired earlier.
+  const fired = instances.total > instances.alerts.length
+    ? changes.filter(({ state }) => state === 'firing').map(({ time }) => time)
+    : instances.alerts.flatMap(({ firedAt }) => firedAt ?? []);
+  const attempts = first?.firedAt ? groupAttempts(log, Math.min(...fired.map(secondsOf))) : undefined;
+  return { ...instances, rule: rules[0], node: groups.at(0)?.node, changes, attempts, truncated: log.truncated };
 }
 
 /** @param {Story} story */
@@ -81,35 +82,56 @@ function Status({ rule, alerts }) {
 }
 
 /** @param {Story} story */
-function Events({ changes, deliveries, truncated, alerts, total }) {
+function Events({ changes, truncated, total }) {
   const shared = sharedLabels(changes.flatMap((change) => [...change.alerts.values()]));
-  const changeRows = changes.map(({ time, state, alerts: changed }) => {
+  const rows = changes.map(({ time, state, alerts: changed }) => {
     const [labels] = changed.values();
     const which = changed.size > 1
       ? `${truncated && total > changed.size ? 'at least ' : ''}${formatCount(changed.size, 'alert')}`
       : Object.entries(withoutLabels(labels, shared)).map((pair) => pair.join('=')).join(', ');
     const word = { pending: 'Pending', firing: 'Firing', inactive: 'Ended' }[state];
     const tone = state === 'firing' ? severityLevel(labels.severity) : 'muted';
-    return { time, tone, text: [which ? `${word}: ${which}` : word] };
+    return { time, tone, text: which ? `${word}: ${which}` : word };
   });
-  const deliveryRows = deliveries.map((delivery) => {
-    const host = h('b', { title: delivery.alertmanager }, hostOf(delivery));
-    const text = delivery.error ? ['Sending to ', host, ` failed: ${delivery.error}`]
-      : ['Alertmanager ', host, ' took it'];
-    return { time: delivery.time, tone: delivery.error ? 'critical' : 'info', text };
-  });
-  const rows = [...changeRows, ...deliveryRows.reverse()].sort((a, b) => secondsOf(a.time) - secondsOf(b.time));
   if (rows.length === 0) return null;
   return h(Fragment, null, h('h3', null, 'What happened'),
     (truncated || rows.length > MAX_EVENTS) && h('p', { class: 'muted small' }, 'Earlier events are left out.'),
-    h('ol', { class: 'events small' }, rows.slice(-MAX_EVENTS).map(({ time, tone, text }) => h('li', null,
-      h(When, { time: secondsOf(time), seconds: true }), h('span', { class: `dot ${tone}` }), h('div', null, text)))),
-    alerts.at(0)?.firedAt && deliveries.length === 0 && h('p', { class: 'warning small' },
-      'No notification is recorded. ', h('a', { href: href('notifications') }, 'See the Alertmanagers')));
+    h(Timeline, { rows: rows.slice(-MAX_EVENTS) }));
+}
+
+/** @param {{rows: {time: string, tone: string, text: string}[]}} props */
+function Timeline({ rows }) {
+  return h('ol', { class: 'events small' }, rows.map(({ time, tone, text }) => h('li', null,
+    h(When, { time: secondsOf(time), seconds: true }), h('span', { class: `dot ${tone}` }), h('div', null, text))));
+}
+
+/** The group's attempts in words, and what they leave open. @param {NonNullable<Story['attempts']>} attempts */
+function describeAttempts({ outcomes, isPartial }) {
+  const rows = outcomes.flatMap(({ success, failure }) => [success ?? [], failure ?? []].flat()).map((attempt) => ({
+    time: attempt.time, tone: attempt.error ? 'critical' : 'info',
+    text: attempt.error ? `Sending alerts of the group to ${hostOf(attempt)} failed: ${attempt.error}`
+      : `Alertmanager ${hostOf(attempt)} took alerts of the group`,
+  })).sort((a, b) => secondsOf(a.time) - secondsOf(b.time));
+  const hasFailed = outcomes.some(({ failure }) => failure);
+  const note = [
+    hasFailed && 'This alert may not have arrived.',
+    rows.length > 0 ? 'The log does not say which alerts an attempt carried.' : 'No notification is recorded.',
+    isPartial && 'Earlier attempts may have left the log.',
+  ].filter(Boolean).join(' ');
+  return { rows, note, isInDoubt: hasFailed || rows.length === 0 };
+}
+
+/** @param {NonNullable<Story['attempts']>} attempts */
+function Notifications(attempts) {
+  const { rows, note, isInDoubt } = describeAttempts(attempts);
+  return h(Fragment, null, h('h3', null, 'Notifications of the rule group'), rows.length > 0 && h(Timeline, { rows }),
+    h('p', { class: `small ${isInDoubt ? 'warning' : 'muted'}` }, note,
+      isInDoubt && [' ', h('a', { href: href('notifications') }, 'See the Alertmanagers')]));
 }
 
 /** The story as text for a ticket. @param {Story} story */
-function toTicket({ rule, alerts, total, commonLabels, deliveries }) {
+function toTicket({ rule, alerts, total, commonLabels, attempts }) {
+  const sent = attempts && describeAttempts(attempts);
   const moment = (/** @type {string} */ time) => formatMoment(secondsOf(time), zone.value);
   const describe = (/** @type {import('./model.js').Alert} */ { labels, state, value, activeAt, resolvedAt }) =>
     `- ${total > 1 ? formatLabels(withoutLabels(labels, commonLabels)) : 'value'} = ${formatExact(parseValue(value))}, `
@@ -121,8 +143,8 @@ function toTicket({ rule, alerts, total, commonLabels, deliveries }) {
     total > 0 && `Labels: ${formatLabels(commonLabels)}`,
     ...alerts.map(describe),
     total > alerts.length && `- and ${total - alerts.length} more`,
-    ...deliveries.map((delivery) =>
-      `${delivery.error ? 'Not sent' : 'Sent'} to ${hostOf(delivery)}, ${moment(delivery.time)}`),
+    ...sent?.rows.map(({ time, text }) => `${moment(time)}: ${text}`) ?? [],
+    sent?.note,
     `Query: ${rule.query.trim()}`,
     location.href,
   ].filter(Boolean).join('\n');
@@ -170,6 +192,7 @@ export function StoryPanel({ onClose, ...selection }) {
         && h('p', { class: 'muted small' },
           `The graph has the first ${alerts.length} of ${formatCount(total, 'alert')}.`),
       h(Events, story),
+      story.attempts && h(Notifications, story.attempts),
       h(RuleText, { rule, node: story.node }),
       h(LabelsAndAnnotations, {
         labels: withoutLabels(labels, { alertname: '' }),

@@ -37,7 +37,7 @@ pageTest('the list and an alert fit both sizes and themes', async (page) => {
   await page.getByRole('link', { name: 'CheckoutLatencyHigh' }).click();
   const panel = page.getByRole('region', { name: 'CheckoutLatencyHigh' });
   await panel.getByText('Firing: 3 alerts').waitFor();
-  await panel.getByText(`Alertmanager ${alertmanager} took it`).waitFor();
+  await panel.getByText(`Alertmanager ${alertmanager} took alerts of the group`).waitFor();
   await panel.getByText(/It fired on [12] days?/).waitFor();
   await row(page, 'handler=/cart').getByText(/^1\.\d+\ss$/).waitFor();
   assert.equal(await panel.getByRole('link', { name: 'Runbook' }).getAttribute('href'),
@@ -76,7 +76,7 @@ pageTest('a link opens one alert, which is copied as text', async (page) => {
   await page.getByRole('button', { name: 'Copy as text' }).click();
   const text = await page.evaluate(() => navigator.clipboard.readText());
   assert.match(text, /^CheckoutLatencyHigh\n.*handler="\/cart".* = 1\.\d+, firing, active since .*\(UTC\+\d\)/s);
-  assert(text.includes(`Sent to ${alertmanager}`) && text.endsWith(page.url()), text);
+  assert(text.includes(`${alertmanager} took alerts of the group`) && text.endsWith(page.url()), text);
   await page.getByRole('group', { name: 'Graph of' }).focus();
   assert.equal((await readGraph(page)).length, 1);
   await page.getByRole('button', { name: 'Close' }).click();
@@ -113,11 +113,11 @@ pageTest('failing rules and notifications show, and foreign text stays text', as
 
   await row(page, 'The rule fails, so its alerts are unknown: found duplicate')
     .getByRole('img', { name: 'unknown' }).waitFor();
-  await page.getByRole('cell', { name: `${alertmanager} failed`, exact: true }).waitFor();
+  await page.getByRole('cell', { name: `${alertmanager} with failures`, exact: true }).waitFor();
   await page.getByRole('link', { name: HOSTILE }).click();
   const panel = page.getByRole('region', { name: HOSTILE });
   await panel.getByText(`${HOSTILE}=${HOSTILE}`).waitFor();
-  await panel.getByText(`Sending to ${alertmanager} failed`).first().waitFor();
+  await panel.getByText(`Sending alerts of the group to ${alertmanager} failed`).first().waitFor();
   await panel.getByText(annotations.runbook_url).waitFor();
   await panel.getByRole('group', { name: 'Graph of' }).focus();
   assert.equal((await readGraph(page)).length, 1);
@@ -131,6 +131,21 @@ pageTest('failing rules and notifications show, and foreign text stays text', as
   await page.getByRole('table', { name: 'Rules' }).getByRole('link', { name: HOSTILE }).click();
   await panel.getByText(annotations.runbook_url).waitFor();
   assert.equal(await page.locator('main :is(script, img, a:not([href^="./"]))').count(), 0);
+});
+
+pageTest('a rejected alert stays in doubt after a success of its group', async (page) => {
+  const rules = [
+    { alert: 'Rejected', expr: 'vector(1)', labels: { severity: 'emergency' } }, { alert: 'Taken', expr: 'later > 0' },
+  ];
+  await node.setRules('a', { name: 'both', interval: '1s', rules }, 'mixed');
+  await page.goto('alerts?t=mixed');
+  await page.getByRole('link', { name: 'Rejected' }).click();
+  const panel = page.getByRole('region', { name: 'Rejected' });
+  await panel.getByText(/^Sending alerts of the group to .* failed: .*400/).waitFor();
+  await node.write([steady('later', {}, 1)], 'mixed');
+  await panel.getByText('took alerts of the group').waitFor();
+  await panel.getByText('This alert may not have arrived').waitFor();
+  await row(page, 'Rejected').locator('.wide .warning').getByText('with failures').waitFor();
 });
 
 pageTest('a new alert waits while the mouse moves over the list', async (page) => {

@@ -2,6 +2,7 @@
 
 import { once } from 'node:events';
 import { createServer } from 'node:http';
+import { text } from 'node:stream/consumers';
 import { eventually, samples } from './node.js';
 
 /** @typedef {import('./write.js').TestSeries} TestSeries */
@@ -25,10 +26,12 @@ const ALERTS = [
 const LATENCY = 'max by (job, region, handler) (\n  request_p99_seconds\n) > 1';
 const HANDLERS = { '/checkout': 2.4, '/payment': 2.1, '/cart': 1.2, '/search': 0.3 };
 
-/** An Alertmanager that takes the alerts of all tenants but one. @param {string} refused */
+/** An Alertmanager that takes the alerts of all tenants but one, and none named `Rejected`. @param {string} refused */
 export async function fakeAlertmanager(refused) {
-  const server = createServer((request, response) => request.resume().on('end', () =>
-    response.writeHead(request.headers['x-scope-orgid'] === refused ? 500 : 200).end()));
+  const server = createServer(async (request, response) => {
+    const status = (await text(request)).includes('"Rejected"') ? 400 : 200;
+    response.writeHead(request.headers['x-scope-orgid'] === refused ? 500 : status).end();
+  });
   await once(server.listen(0, '127.0.0.1').unref(), 'listening');
   server.on('connection', (socket) => socket.unref());
   return `127.0.0.1:${/** @type {import('node:net').AddressInfo} */ (server.address()).port}`;
