@@ -93,8 +93,8 @@ async function saveCsv(options) {
   const { filter, flat } = readView(readFilter().filter);
   /** @type {import('./model.js').Alert[]} */
   const alerts = await callAllPages('alerting/instances', 'alerts', { ...filter, ...flat }, options);
-  const rows = alerts.map(({ state, severity, labels, value, activeAt, annotations }) =>
-    [state, severity, formatLabels(labels), parseValue(value), activeAt, summaryOf(annotations)]);
+  const rows = alerts.map(({ state, labels, value, activeAt, annotations }) =>
+    [state, labels.severity, formatLabels(labels), parseValue(value), activeAt, summaryOf(annotations)]);
   download('alerts.csv', toCsv([['state', 'severity', 'labels', 'value', 'active_at', 'summary'], ...rows]));
 }
 
@@ -137,7 +137,7 @@ function Counts({ counts, waiting }) {
   const chosen = params('severity');
   return h('div', { class: 'bar tallies' },
     SEVERITIES.map((level) => h(CountButton, {
-      level, count: counts.firing[level], text: level, pressed: chosen.includes(level),
+      level, count: counts.firing[level], text: level === 'info' ? 'other' : level, pressed: chosen.includes(level),
       onClick: () => setParams({ severity: toggled(chosen, level), ...FIRST_PAGES }),
     })),
     h(CountButton, {

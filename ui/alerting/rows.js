@@ -31,6 +31,7 @@ import { findThreshold, groupAttempts, hostOf, sinceOf, sourceLabels, summaryOf,
  * @property {import('./model.js').Severity} severity
  * @property {Record<import('./model.js').State, number>} alerts
  * @property {string} activeAt
+ * @property {import('./model.js').Labels} commonLabels
  * @property {import('./model.js').Labels} annotations
  * @property {import('./model.js').Delivery[]} notifications the newest of the rule's group, per Alertmanager
  */
@@ -63,6 +64,11 @@ function Lead({ sign, name, link, summary, facts }) {
   return h(Fragment, null, h('td', null, sign),
     h('td', { class: 'lead' }, h(RowLink, { href: link }, name), h('div', { class: 'muted summary' }, summary),
       facts && h('div', { class: 'muted narrow' }, facts)));
+}
+
+/** The label `severity`, where the sign of its class does not say it. @param {string} level @param {string} [word] */
+function severityChip(level, word) {
+  return word && word.toLowerCase() !== level && [h('span', { class: 'chip' }, word), ' '];
 }
 
 /** The time until a pending alert fires. @param {string} activeAt @param {Rule} rule */
@@ -172,7 +178,7 @@ function GroupBody({ group, filter, cells, ...lead }) {
  * @param {{group: AlertGroup, filter: Params, periods: import('./model.js').Period[], log?: Log}} props
  */
 export function ActiveGroup({ group, filter, periods, log }) {
-  const { rule, state, severity, annotations } = group;
+  const { rule, state, severity, annotations, commonLabels } = group;
   const isFiring = state === 'firing';
   const count = formatNumber(group.alerts[state]);
   const time = secondsOf(group.activeAt) + (isFiring ? rule.duration ?? 0 : 0);
@@ -187,8 +193,9 @@ export function ActiveGroup({ group, filter, periods, log }) {
   ];
   return h(GroupBody, {
     group, filter, cells,
-    sign: h(Sign, { level: isUnknown ? 'unknown' : isFiring ? severity : 'pending' }),
-    summary: [isUnknown && 'Last known state. ', summaryOf(annotations)],
+    sign: h(Sign, isFiring && !isUnknown
+      ? { level: severity, label: commonLabels.severity } : { level: isUnknown ? 'unknown' : 'pending' }),
+    summary: [severityChip(severity, commonLabels.severity), isUnknown && 'Last known state. ', summaryOf(annotations)],
     facts: [`${count} ${state} · `, h(Age, { time }), ' · ', h(Notified, { group, log })],
   });
 }
@@ -241,8 +248,9 @@ export function SingleAlert({ alert }) {
   const age = h(Age, { time: sinceOf(alert) });
   return h('tbody', { class: classes(opened && 'opened') }, h('tr', { class: classes(opened && 'selected') },
     h(Lead, {
-      sign: h(Sign, { level: alert.state === 'pending' ? 'pending' : alert.severity }),
-      name: alertname, summary: summaryOf(alert.annotations),
+      sign: h(Sign, alert.state === 'pending'
+        ? { level: 'pending' } : { level: alert.severity, label: labels.severity }),
+      name: alertname, summary: [severityChip(alert.severity, labels.severity), summaryOf(alert.annotations)],
       link: openLink('', 'firing', { alert: alert.fingerprint }), facts: [h(Value, { alert }), ' · ', age],
     }),
     h('td', { class: 'wide num' }, h(Value, { alert })), h('td', { class: 'wide' }, h(LabelChips, { labels })),

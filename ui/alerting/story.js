@@ -76,9 +76,9 @@ function Status({ rule, alerts }) {
     return h('span', { class: 'muted' }, 'Ended at ', h(When, { time: secondsOf(first.resolvedAt) }));
   }
   const time = Math.min(...alerts.filter(({ state }) => state === first.state).map(sinceOf));
-  const severity = first.severity[0].toUpperCase() + first.severity.slice(1);
+  const words = [first.labels.severity, first.state].filter(Boolean).join(', ');
   return h(Sign, { level: first.state === 'pending' ? 'pending' : first.severity },
-    h('span', null, `${severity}, ${first.state} for `, h(Age, { time })));
+    h('span', null, `${words[0].toUpperCase()}${words.slice(1)} for `, h(Age, { time })));
 }
 
 /** @param {Story} story */

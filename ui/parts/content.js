@@ -34,10 +34,13 @@ export function severityLevel(severity = '') {
   return /^(warning|warn|p2|p3)$/i.test(severity) ? 'warning' : 'info';
 }
 
-/** A level as colour and shape, with the children as its word. @param {{level: Level, children?: Children}} props */
-export function Sign({ level, children }) {
+/**
+ * A level as colour and shape, with the children as its word. Without them, a screen reader says `label`.
+ * @param {{level: Level, label?: string, children?: Children}} props
+ */
+export function Sign({ level, label = level, children }) {
   const [name, colour] = SIGNS[level];
-  return h('span', { class: `sign ${colour}` }, h(Icon, { name, label: children ? undefined : level }), children);
+  return h('span', { class: `sign ${colour}` }, h(Icon, { name, label: children ? undefined : label }), children);
 }
 
 /** Labels as chips. @param {{labels: import('../core/promql.js').Labels}} props */

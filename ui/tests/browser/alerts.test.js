@@ -142,6 +142,8 @@ pageTest('a rejected alert stays in doubt after a success of its group', async (
   await page.getByRole('link', { name: 'Rejected' }).click();
   const panel = page.getByRole('region', { name: 'Rejected' });
   await panel.getByText(/^Sending alerts of the group to .* failed: .*400/).waitFor();
+  await panel.getByText('Emergency, firing for').waitFor();
+  await row(page, 'Rejected').getByRole('img', { name: 'emergency' }).waitFor();
   await node.write([steady('later', {}, 1)], 'mixed');
   await panel.getByText('took alerts of the group').waitFor();
   await panel.getByText('This alert may not have arrived').waitFor();
@@ -179,7 +181,7 @@ pageTest('with 10,000 rules and 7,000 alerts the node pages and filters', async 
   };
 
   await page.goto('alerts?t=big&show=pending');
-  await page.getByRole('button', { name: '7,000 info' }).waitFor();
+  await page.getByRole('button', { name: '7,000 other' }).waitFor();
   await page.getByRole('link', { name: 'Firing_000' }).click();
   await page.getByRole('button', { name: 'Next alerts of Firing_000' }).click();
   await page.getByRole('link', { name: 'id=039' }).waitFor();
