@@ -122,7 +122,7 @@ export function RuleGraph({ rule, alerts, labels, level }) {
   const bands = firingBands(history.data?.(rule) ?? [], level);
   return h('div', null,
     h(QueryGraph, {
-      label: `Graph of ${rule.name}`, query: valueQueryOf(rule, alerts), range, height: 136, bands,
+      label: `Graph of ${rule.name}`, query: valueQueryOf(rule, alerts), range, height: 136, bands, zero: false,
       unit, threshold: isAlerting ? thresholdLine(rule.query, unit) : undefined,
     }),
     history.error && h('p', { class: 'warning small' }, `The times of firing are missing: ${history.error.message}`));

@@ -78,6 +78,13 @@ const COMPARISONS = {
   '==': ['at', '=='], '!=': ['unless at', '!='],
 };
 
+/** @type {Record<string, (a: number, b: number) => number>} */
+const ARITHMETIC = {
+  '+': (a, b) => a + b, '-': (a, b) => a - b, '*': (a, b) => a * b, '/': (a, b) => a / b, '%': (a, b) => a % b,
+  // NaN stands for a series here, and NaN ** 0 is 1.
+  '^': (a, b) => (Number.isNaN(a) ? a : a ** b),
+};
+
 /** The time at which an alert fired, or became pending if it has not. @param {Alert} alert */
 export function sinceOf({ activeAt, firedAt }) {
   return secondsOf(firedAt ?? activeAt);
@@ -100,13 +107,22 @@ function unwrap(query) {
   return isWrapped ? unwrap(text.slice(1, -1)) : text;
 }
 
-/** The value of a number, a duration, or a product of them such as `14.4 * 0.001`; else NaN. @param {string} text */
-function constant(text) {
-  return unwrap(text).split(/(?=[*/])/).reduce((product, part) => {
-    const literal = part.replace(/^[*/]/, '').trim();
-    const factor = parseDuration(literal) ?? (literal ? Number(literal) : NaN);
-    return part.startsWith('/') ? product / factor : product * factor;
-  }, 1);
+/**
+ * The value of arithmetic on numbers and durations, such as `6 * 1024^3`; else NaN.
+ * @param {string} expression @returns {number}
+ */
+function constant(expression) {
+  const text = unwrap(expression);
+  // A sign at the start, after an operator or in `1e-3` has no left operand.
+  const operators = outerTokens(text).filter((token, index, all) =>
+    Object.hasOwn(ARITHMETIC, token.text) && index > 0 && !/^([-+*/%^]|[\d.]+e)$/i.test(all[index - 1].text));
+  const last = (/** @type {string} */ signs) => operators.findLast((token) => signs.includes(token.text));
+  const isSigned = /^[-+]/.test(text);
+  // A sign binds less tightly than `^`, which groups from the right.
+  const split = last('+-') ?? last('*/%') ?? (isSigned ? undefined : operators.at(0));
+  if (split) return ARITHMETIC[split.text](constant(text.slice(0, split.from)), constant(text.slice(split.from + 1)));
+  if (isSigned) return ARITHMETIC[text[0]](0, constant(text.slice(1)));
+  return /^[\d.]/.test(text) ? parseDuration(text) ?? Number(text.replaceAll('_', '')) : NaN;
 }
 
 /** Splits `x > 5` and `x > 5 and y` into `x`, `>` and 5. @param {string} query @returns {Threshold | undefined} */

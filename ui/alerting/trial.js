@@ -94,7 +94,7 @@ function Result({ outcome, span, definition: { expr: query, labels }, interval =
     outcome.interval > interval && h('p', { class: 'muted small' },
       `The trial evaluated it every ${formatDuration(outcome.interval)} instead of every ${formatDuration(interval)}.`),
     h(QueryGraph, {
-      label: 'Graph of the trial', query: peakQuery(query, outcome, range), range, bands, height: 160,
+      label: 'Graph of the trial', query: peakQuery(query, outcome, range), range, bands, height: 160, zero: false,
       unit, threshold: thresholdLine(query, unit),
     }),
     total > 0 && table({ label: 'Alerts of the trial', rows: alerts, columns }),

@@ -20,6 +20,9 @@ test('a comparison with a constant is a threshold', () => {
     ['x{a!="b>", c=~"or"}>=1e-3', 'x{a!="b>", c=~"or"}', '>=', 0.001],
     ['((a / b) < -2) # or > 7', 'a / b', '<', -2],
     ['(a) / (b) > (14.4 * 10 / 2)', '(a) / (b)', '>', 72],
+    ['sum by (service) (x) > 6 * 1024^3', 'sum by (service) (x)', '>', 6 * 2 ** 30],
+    ['x > (1 - 0.5) * 2^3^2 - 10 - 7 % 4', 'x', '>', 243],
+    ['x > -2^2 * 2^-1 + 1_000', 'x', '>', 998],
     ['5 < x', 'x', '>', 5],
     ['time() - x > 1h', 'time() - x', '>', 3600],
     ['sum(x > 1) != 3 and on () y < 2', 'sum(x > 1)', '!=', 3],
@@ -31,6 +34,7 @@ test('a comparison with a constant is a threshold', () => {
 
 test('a query that can fire without passing a constant has no threshold', () => {
   const queries = ['absent(up)', 'a > b', 'a > 1 or b > 2', 'a > bool 1', 'a > 2 * b', 'sum(a > 1)', 'a and b > 1', ''];
+  queries.push('a > b^0', 'a > 1 + b', 'a > 1 +');
   for (const query of queries) {
     assert.equal(findThreshold(query), undefined, query);
   }
