@@ -160,7 +160,7 @@ function Filters({ list }) {
   const saving = useAction('Save the alerts as CSV');
   return h('div', { class: 'bar alert-filters' },
     h(MatcherField, {
-      label: 'Filter alerts', matchers: match, search,
+      label: 'Filter alerts', placeholder: 'alert name, label value, or matcher', matchers: match, search,
       onChange: ({ matchers, search: text }) => setParams({ match: matchers, search: text, ...FIRST_PAGES }),
     }),
     h(Menu, { text: items[Number(isFlat)].text, items }),

@@ -6,13 +6,17 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
+import { useLoad } from '../core/api.js';
 import { formatDuration, formatNumber } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { href, navigate, rangeParams } from '../core/state.js';
+import { queryRange, toLines } from '../graph/data.js';
+import { stepOf } from '../graph/graph.js';
 import { LabelChips, Query, Sign } from '../parts/content.js';
 import { Button, classes } from '../parts/controls.js';
 import { usePanel } from '../parts/figures.js';
-import { valueQuery, webLink } from './model.js';
+import { rangeAround } from './history.js';
+import { valueQuery, valueQueryOf, webLink } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('../parts/content.js').Level} Level */
@@ -38,11 +42,18 @@ export function Panel({ title, status, onClose, children }) {
 }
 
 /**
- * Opens a rule's values in Explore, as does the key `e`.
- * @param {{rule: Rule, range: import('../core/time.js').Range}} props
+ * Opens a rule's values in Explore, as does the key `e`. The series of a single alert is singled out.
+ * @param {{rule: Rule, alerts?: import('./model.js').Alert[]}} props
  */
-export function ExploreButton({ rule, range }) {
-  const link = href('explore', { q: [valueQuery(rule)], ...rangeParams(range), view: 'graph' });
+export function ExploreButton({ rule, alerts = [] }) {
+  const [range, query] = [rangeAround(alerts), alerts.length === 1 && valueQueryOf(rule, alerts)];
+  // An alert lacks the metric's name and the labels that its rule replaced, so the node is asked for the series.
+  const { data: only } = useLoad(async (signal) => {
+    if (!query) return null;
+    const { series } = await queryRange(query, range, stepOf(range), { signal, limit: 2, params: { track: 'false' } });
+    return series.length === 1 ? toLines([{ ...series[0], source: 'A' }])[0].key : null;
+  }, [query]);
+  const link = href('explore', { q: [valueQuery(rule)], ...rangeParams(range), view: 'graph', only });
   useKeys([{ key: 'e', help: 'Open the query in Explore', run: () => navigate(link) }]);
   return h(Button, { icon: 'explore', href: link }, 'Explore');
 }

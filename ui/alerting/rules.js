@@ -16,7 +16,7 @@ import {
 import { Button, classes, Icon, SearchField, Segments } from '../parts/controls.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { DeleteDialog, Editor } from './editor.js';
-import { Calendar, rangeAround, RuleGraph } from './history.js';
+import { Calendar, RuleGraph } from './history.js';
 import { fixedLabels } from './model.js';
 import { CountButton, ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
 import { Trial } from './trial.js';
@@ -159,7 +159,7 @@ function RuleDetail({ rule, group, onChange }) {
   return h(Fragment, null,
     h('div', { class: 'bar actions' },
       isEditable && h(Button, { kind: 'primary', href: hrefWith({ edit: true }) }, 'Edit'),
-      h(ExploreButton, { rule, range: rangeAround([]) }),
+      h(ExploreButton, { rule }),
       isAlerting && h(Button, { pressed: action === 'try', onClick: () => setAction(action ? '' : 'try') }, 'Try'),
       isEditable && h(Button, { kind: 'bare', onClick: () => setAction('delete') }, 'Delete')),
     action === 'delete' && h(DeleteDialog, { rule, onClose: () => setAction(''), onDeleted: onChange }),

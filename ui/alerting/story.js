@@ -16,7 +16,7 @@ import { href, navigate, zone } from '../core/state.js';
 import { formatMoment, secondsOf } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
 import { Button, CopyButton } from '../parts/controls.js';
-import { Calendar, rangeAround, RuleGraph } from './history.js';
+import { Calendar, RuleGraph } from './history.js';
 import { groupAttempts, hostOf, mergeChanges, sinceOf, summaryOf, webLink } from './model.js';
 import { ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
 import { loadLog } from './rows.js';
@@ -166,7 +166,7 @@ function Actions(story) {
   useKeys([{ key: 's', help: 'Silence the alert', run }]);
   return h('div', { class: 'bar actions' },
     h(Button, { kind: 'primary', icon: 'silenced', href: silence }, 'Silence'),
-    h(ExploreButton, { rule, range: rangeAround(alerts) }),
+    h(ExploreButton, { rule, alerts }),
     link && h(Button, { href: link }, 'Runbook'),
     h(CopyButton, { kind: 'bare', label: 'Copy as text', text: () => toTicket(story) }));
 }

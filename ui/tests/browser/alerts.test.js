@@ -79,6 +79,10 @@ pageTest('a link opens one alert, which is copied as text', async (page) => {
   assert(text.includes(`${alertmanager} took alerts of the group`) && text.endsWith(page.url()), text);
   await page.getByRole('group', { name: 'Graph of' }).focus();
   assert.equal((await readGraph(page)).length, 1);
+  await page.locator('.actions a[href*="only="]').click();
+  await page.getByRole('button', { name: '/checkout, hidden' }).waitFor();
+  await page.getByRole('button', { name: '/cart', exact: true }).waitFor();
+  await page.goBack();
   await page.getByRole('button', { name: 'Close' }).click();
   await page.getByRole('link', { name: 'KafkaConsumerLag' }).waitFor();
 }, { viewport: PHONE, permissions: ['clipboard-read'] });
