@@ -12,7 +12,7 @@ import { formatCount, formatDuration, formatValue } from '../core/format.js';
 import { unitOf } from '../core/meaning.js';
 import { formatLabels } from '../core/promql.js';
 import { minute, now, zone } from '../core/state.js';
-import { formatDate, fromWallClock, secondsOf, wallClock } from '../core/time.js';
+import { dayRuns, formatDate, secondsOf, wallClock } from '../core/time.js';
 import { queryRange } from '../graph/data.js';
 import { QueryGraph, stepOf } from '../graph/graph.js';
 import { spans } from '../graph/matrix.js';
@@ -135,15 +135,16 @@ export function RuleGraph({ rule, alerts, labels, level }) {
 async function loadYear(rule, selected, signal) {
   const today = wallClock(now(), zone.value);
   const count = 7 * (WEEKS - 1) + ((today.getUTCDay() + 6) % 7) + 1;
-  const end = fromWallClock((Math.floor(today.getTime() / 1000 / DAY) + 1) * DAY, zone.value);
-  const params = { query: `max(count_over_time(${selected}[1d]))`, start: end - (count - 1) * DAY, end, step: DAY };
-  /** @type {{result: {values: [number, string][]}[]}} */
-  const { result } = await call('query_range', { ...params, track: 'false' }, { method: 'POST', signal });
-  const samples = new Map(result[0]?.values);
-  return Array.from({ length: count }, (_, index) => {
-    const dayEnd = params.start + index * DAY;
-    return { noon: dayEnd - DAY / 2, seconds: Math.min(DAY, Number(samples.get(dayEnd) ?? 0) * rule.interval) };
-  });
+  const runs = await Promise.all(dayRuns(count, now(), zone.value).map(async ({ length, ends }) => {
+    const query = `max(count_over_time(${selected}[${length}s]))`;
+    /** @type {{result: {values: [number, string][]}[]}} */
+    const { result } = await call('query_range',
+      { query, start: ends[0], end: ends.at(-1), step: length, track: 'false' }, { method: 'POST', signal });
+    const samples = new Map(result[0]?.values);
+    return ends.map((end) =>
+      ({ noon: end - length / 2, seconds: Math.min(length, Number(samples.get(end) ?? 0) * rule.interval) }));
+  }));
+  return runs.flat();
 }
 
 /**

@@ -51,6 +51,24 @@ export function fromWallClock(wall, zone) {
   return wall - zoneOffset(wall - zoneOffset(wall, zone), zone);
 }
 
+/**
+ * The last `count` days of a zone, up to the end of today, as runs of days of one length. A change of the clocks
+ * makes a day longer or shorter.
+ * @param {number} count @param {number} now @param {string} zone
+ */
+export function dayRuns(count, now, zone) {
+  const tomorrow = Math.floor(wallClock(now, zone).getTime() / 1000 / DAY) + 1;
+  const midnights = Array.from({ length: count + 1 }, (_, day) => fromWallClock((tomorrow - count + day) * DAY, zone));
+  /** @type {{length: number, ends: number[]}[]} */
+  const runs = [];
+  midnights.slice(1).forEach((end, day) => {
+    const [last, length] = [runs.at(-1), end - midnights[day]];
+    if (last?.length === length) last.ends.push(end);
+    else runs.push({ length, ends: [end] });
+  });
+  return runs;
+}
+
 /** `UTC+5:30`. @param {number} time @param {string} zone */
 export function formatOffset(time, zone) {
   const minutes = zoneOffset(time, zone) / 60;

@@ -8,6 +8,7 @@ import {
 import {
   findThreshold, groupAttempts, historyQuery, mergeChanges, mergePeriods, sinceOf, valueQueryOf, webLink,
 } from '../../alerting/model.js';
+import { dayRuns, secondsOf } from '../../core/time.js';
 
 /** @param {Partial<import('../../alerting/model.js').Rule>} fields */
 const rule = (fields) =>
@@ -80,6 +81,12 @@ test('a success of the group does not cancel a failure since the alert fired', (
 test('the time of a firing alert does not include the time for which it was pending', () => {
   const pending = /** @type {any} */ ({ activeAt: '1970-01-01T00:01:00.000Z', firedAt: null });
   assert.deepEqual([pending, { ...pending, firedAt: '1970-01-01T00:06:00.000Z' }].map(sinceOf), [60, 360]);
+});
+
+test('the days of the calendar follow a change of the clocks', () => {
+  const runs = dayRuns(4, secondsOf('2026-10-26T12:00:00Z'), 'Europe/Berlin');
+  assert.deepEqual(runs.map(({ length, ends }) => [length / 3600, ends.length]), [[24, 2], [25, 1], [24, 1]]);
+  assert.equal(runs[0].ends[1], secondsOf('2026-10-25T00:00:00+02:00'));
 });
 
 test('periods join only if they touch and have one state', () => {
