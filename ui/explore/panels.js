@@ -178,7 +178,8 @@ function Panel({ group, alerts, height, fullWidth }) {
   const title = isHeatmap
     ? `Distribution of ${selectors[0]?.metric}`
     : [...new Set(results.map((one) => one.title))].join('; ');
-  const note = kind === 'heatmap' && !isHeatmap ? 'as lines, since the result has no histograms' : by && `by ${by}`;
+  const reason = results.some(({ truncated }) => truncated) ? 'is cut' : 'has no histograms';
+  const note = kind === 'heatmap' && !isHeatmap ? `as lines, since the result ${reason}` : by && `by ${by}`;
   return h('section', { class: classes('card panel', fullWidth && 'full-width'), 'aria-label': `Graph of ${letters}` },
     h('header', null, h('h2', { class: 'cut' }, `${letters}\u2002${title}`),
       h('span', { class: 'muted grow cut' }, note),

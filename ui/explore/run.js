@@ -6,7 +6,7 @@
  */
 
 import { call, metricMetadata, request, search, session } from '../core/api.js';
-import { parseValue } from '../core/format.js';
+import { formatNumber, parseValue } from '../core/format.js';
 import { boundsUnit, histogramQuery, selectors, titleOf, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import { queryRange } from '../graph/data.js';
@@ -87,6 +87,25 @@ async function overRange(query, job, signal) {
 }
 
 /**
+ * Lets the node add up histograms that are too many to fetch. Fewer are fetched singly, since `sum by (le)` is right
+ * only for classic histograms with the same bounds.
+ * @param {string} query @param {Job} job @param {AbortSignal} signal @returns {Promise<Answer>}
+ */
+async function overRangeOrSummed(query, job, signal) {
+  const answer = await overRange(query, job, signal);
+  if (!answer.matrix?.truncated || job.kind === 'explain') return answer;
+  const { series, seriesCount } = answer.matrix;
+  const isClassic = series.some(({ labels }) => labels.le);
+  const isHeatmap = job.kind === 'heatmap' ? isClassic || series.length < seriesCount : series.length === 0;
+  if (!isHeatmap) return answer;
+  // The line break ends a comment.
+  const summed = await overRange(`sum by (le) (${query}\n)`, job, signal);
+  const note = `The node added up more than ${formatNumber(MAX_SERIES)} series with sum by (le).`
+    + (isClassic ? ' This requires that all histograms have the same bucket bounds.' : '');
+  return summed.matrix?.heatmap ? { ...summed, infos: [...summed.infos, note] } : answer;
+}
+
+/**
  * The units that metadata gives. Without them a result is still right, so a failure is only a note.
  * @param {Selector[]} used @param {AbortSignal} signal
  */
@@ -107,7 +126,7 @@ export async function runQuery(query, job, signal) {
   const used = selectors(tree);
   const evaluated = job.kind === 'heatmap' ? histogramQuery(query, tree) : query;
   const [answer, { units, notes }] = await Promise.all([
-    (job.kind === 'table' ? instant : overRange)(evaluated, job, signal), loadUnits(used, signal),
+    (job.kind === 'table' ? instant : overRangeOrSummed)(evaluated, job, signal), loadUnits(used, signal),
   ]);
   const unit = unitOf(tree, units);
   return {

@@ -16,7 +16,7 @@ import { orReload } from '../core/state.js';
  * @typedef {object} Matrix
  * @property {import('./matrix.js').Grid} grid
  * @property {Series[]} series those with floats
- * @property {import('./matrix.js').Heatmap} [heatmap] if the result has native histograms or `le` labels
+ * @property {import('./matrix.js').Heatmap} [heatmap] if the result is whole and has native histograms or `le` labels
  * @property {number} seriesCount including those with only histograms
  * @property {number} points
  * @property {boolean} truncated there are more series than the limit

@@ -9,13 +9,14 @@ self.onmessage = ({ data: { body, grid, limit }, ports: [port] }) => {
     /** @type {import('./matrix.js').ApiSeries[]} */
     const result = data.result.slice(0, limit);
     const series = toSeries(result, grid);
+    const truncated = data.result.length > limit;
     /** @type {import('./data.js').Matrix} */
     const matrix = {
-      grid, series, warnings, infos,
-      heatmap: toHeatmap(result, series, grid),
+      grid, series, warnings, infos, truncated,
+      // A sum of some of the buckets would look like a true distribution.
+      heatmap: truncated ? undefined : toHeatmap(result, series, grid),
       seriesCount: result.length,
       points: result.reduce((sum, { values = [], histograms = [] }) => sum + values.length + histograms.length, 0),
-      truncated: data.result.length > limit,
       stats: data.stats,
       explain: data.explain,
     };

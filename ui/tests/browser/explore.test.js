@@ -139,6 +139,20 @@ pageTest('draws heatmaps of classic and native histograms', async (page) => {
   await checkScreen(page, 'explore heatmap');
 });
 
+pageTest('a heatmap counts every bucket of more than 1,000 series', async (page) => {
+  const bounds = [...Array.from({ length: 10 }, (_, index) => String(index + 1)), '+Inf'];
+  await node.write(Array.from({ length: 130 }, (_, pod) => bounds.map((le, index) => ({
+    labels: { __name__: 'size_bucket', pod: `pod-${pod}`, le },
+    samples: samples(6, (minute) => 60 * minute * (index + 1), { end: END }),
+  }))).flat(), 'buckets');
+  for (const query of ['rate(size_bucket[5m]) # all', 'histogram_quantile(0.99, rate(size_bucket[5m]))']) {
+    await open(page, [query], { t: 'buckets', view: 'heatmap' });
+    await page.getByText('Complete').waitFor();
+    assert.match(await readGraph(page, 'ArrowDown'), /10 to \+Inf 130$/);
+    assert.match(await readGraph(page, 'ArrowDown'), /9 to 10 130$/);
+  }
+});
+
 pageTest('dragging zooms, the legend chooses series, and Back undoes a run', async (page) => {
   await open(page, [REQUESTS]);
   await page.getByRole('button', { name: '/cart' }).click();
