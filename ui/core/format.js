@@ -1,7 +1,8 @@
 /**
  * Numbers and tables as text.
  *
- * *Invariants:* pure; a number shows three significant digits; NaN, infinities and a missing sample look different.
+ * *Invariants:* pure; a number shows three significant digits, and more if it would pass for a round one; NaN,
+ * infinities and a missing sample look different.
  * *Not here:* moments and time zones (time.js).
  */
 
@@ -10,13 +11,24 @@
 /** A narrow no-break space, which separates a number from its unit. */
 const SPACE = '\u202f';
 const whole = new Intl.NumberFormat('en-US', { maximumFractionDigits: 0 });
+const grouped = new Intl.NumberFormat('en-US', { maximumSignificantDigits: 17 });
 
-/** @param {number} value */
+/** Tells whether two numbers differ by more than the noise of arithmetic. @param {number} a @param {number} b */
+function differ(a, b) {
+  return Math.abs(a - b) > Math.abs(a) * 1e-13;
+}
+
+/**
+ * Rounds to three digits or a whole number. It keeps more digits rather than arrive at a number that serves as a
+ * threshold: 1, 100, 0.5, 99.9, 99.95.
+ * @param {number} value
+ */
 function threeDigits(value) {
   const size = Math.abs(value);
-  if (size >= 999.5) return whole.format(value);
-  if (size !== 0 && size < 1e-4) return Number(value.toPrecision(3)).toExponential();
-  return String(Number(value.toPrecision(3)));
+  let digits = Math.max(3, Math.floor(Math.log10(size)) + 1);
+  const rounded = () => Number(value.toPrecision(digits));
+  while (/^-?(\d|9\.9+5?)e/.test(rounded().toExponential()) && differ(value, rounded())) digits += 1;
+  return size !== 0 && size < 1e-4 ? rounded().toExponential() : grouped.format(rounded());
 }
 
 /** @param {number} value @param {number} base @param {string[]} units */
@@ -76,6 +88,14 @@ export function formatDuration(seconds) {
   return rest === 0 ? first : `${first} ${rest}${SPACE}${smallName}`;
 }
 
+/** A duration that passes for `1 h` or `2 min` only if it is that. @param {number} seconds */
+function measuredDuration(seconds) {
+  const text = formatDuration(seconds);
+  const name = /^-?\d+\u202f(min|h|d)$/.exec(text)?.[1];
+  if (!name) return text;
+  return `${threeDigits(seconds / (name === 'min' ? 60 : name === 'h' ? 3600 : 86_400))}${SPACE}${name}`;
+}
+
 /** A sample in its unit; a dash if there is none. @param {number | null | undefined} value @param {Unit} [unit] */
 export function formatValue(value, unit = '') {
   if (value === null || value === undefined) return '–';
@@ -84,7 +104,7 @@ export function formatValue(value, unit = '') {
   switch (unit) {
     case 'bytes': return formatBytes(value);
     case 'bytes/s': return scaled(value, 1000, ['B/s', 'kB/s', 'MB/s', 'GB/s', 'TB/s', 'PB/s']);
-    case 'seconds': return formatDuration(value);
+    case 'seconds': return measuredDuration(value);
     case 'ratio': return `${formatNumber(value * 100)}${SPACE}%`;
     case 'timestamp': return whole.format(value);
     default: return formatNumber(value);

@@ -1,14 +1,14 @@
 /**
  * The views of Explore that are no graphs: the table, the explanation, the statistics and the empty screen.
  *
- * *Invariants:* a table shows one page, while its files hold the whole result with every digit.
+ * *Invariants:* a table shows one page, while its files hold the whole result; both have every digit.
  * *Not here:* graphs (panels.js).
  */
 
 import { h, useState } from '../vendor/libs.js';
 import { call, effectiveTenant, request, search, useLoad } from '../core/api.js';
 import {
-  descending, formatBytes, formatCount, formatDuration, formatNumber, formatValue, parseValue,
+  descending, formatBytes, formatCount, formatDuration, formatExact, formatNumber, formatValue, parseValue,
 } from '../core/format.js';
 import { labelValue, selector, sharedLabels, withoutLabels } from '../core/promql.js';
 import { href, hrefWith, isPhone, param, rangeParams, zone } from '../core/state.js';
@@ -63,13 +63,17 @@ function pointsOf({ value, histogram, values = [], histograms = [] }) {
 function Value({ value, result: { unit, boundsUnit } }) {
   if (typeof value === 'string') {
     const isText = Number.isNaN(parseValue(value)) || value === '';
-    return h('b', { title: value }, isText ? value : formatValue(parseValue(value), unit));
+    if (isText) return h('b', null, value);
+    const number = parseValue(value);
+    const [exact, short] = [formatExact(number), formatValue(number, unit)];
+    // Only a unit or a prefix tells something that the digits do not.
+    return h('span', null, /\s/.test(short) && h('span', { class: 'muted' }, `${short}\u2003`), h('b', null, exact));
   }
-  const [count, sum] = [value.count, value.sum].map((text) => formatNumber(parseValue(text)));
+  const [count, sum] = [value.count, value.sum].map((text) => formatExact(parseValue(text)));
   return h('details', null, h('summary', null, `count ${count}, sum ${sum}`),
     value.buckets?.map(([, low, high, inside]) => h('div', null,
       `${formatValue(parseValue(low), boundsUnit)} to ${formatValue(parseValue(high), boundsUnit)}: `,
-      h('b', { title: inside }, formatNumber(parseValue(inside))))));
+      h('b', null, formatExact(parseValue(inside))))));
 }
 
 /** @param {{sample: Sample, result: Lettered}} props */

@@ -113,6 +113,7 @@ pageTest('foreign text stays text', async (page) => {
   await page.mouse.move(0, 0);
   await page.getByRole('button', { name: 'Table' }).click();
   await page.getByRole('cell', { name: HOSTILE }).waitFor();
+  await page.getByRole('cell', { name: /KiB\s1536\.5$/ }).waitFor();
   await checkScreen(page, 'explore table');
   assert.equal(await page.locator('main script, main img[src=x]').count(), 0);
 

@@ -18,10 +18,19 @@ function assertTexts(texts, expected) {
 
 test('numbers have three significant digits', () => {
   assertTexts([0, 0.012, 4.271, 67.64, 999.6, 1448, 2_100_000, -3e9, 1e-7, 1e30].map(formatNumber),
-    '0|0.012|4.27|67.6|1,000|1,448|2.1 M|-3 G|1e-7|1.00e+30');
+    '0|0.012|4.27|67.6|999.6|1,448|2.1 M|-3 G|1e-7|1.00e+30');
   assertTexts([undefined, NaN, Infinity, -Infinity].map((value) => formatValue(value, 'bytes')), '–|NaN|+Inf|-Inf');
   assertTexts([formatValue(1023.9, 'bytes'), formatValue(2.5e6, 'bytes/s'), formatValue(0.125, 'ratio')],
-    '1 KiB|2.5 MB/s|12.5 %');
+    '0.999902 KiB|2.5 MB/s|12.5 %');
+});
+
+test('no value passes for a round number that it is not', () => {
+  assertTexts([0.9996, 99.96, 100.04, -0.99999, 0.99896, 99.949, 1000.2, 2_000_300].map(formatNumber),
+    '0.9996|99.96|100.04|-0.99999|0.99896|99.949|1,000.2|2.0003 M');
+  assertTexts([1, 100, 99.9, 0.1 + 0.2, 5e-324].map(formatNumber), '1|100|99.9|0.3|5e-324');
+  assertTexts([0.9996, 0.999, 1].map((value) => formatValue(value, 'ratio')), '99.96 %|99.9 %|100 %');
+  assertTexts([0.5002, 60.3, 3600, 3590].map((value) => formatValue(value, 'seconds')),
+    '500.2 ms|1.005 min|1 h|59 min 50 s');
 });
 
 test('NaN sorts last, and leaves the other values in order', () => {
@@ -34,7 +43,7 @@ test('a missing label is empty, whatever its name', () => {
 
 test('durations carry over into the next unit', () => {
   assertTexts([0.038, 0.9999, 2.59, 59.99, 200, 3599.9, 4860, 86_399, 352_800, -90].map(formatDuration),
-    '38 ms|1 s|2.59 s|1 min|3 min 20 s|1 h|1 h 21 min|1 d|4 d 2 h|-1 min 30 s');
+    '38 ms|0.9999 s|2.59 s|1 min|3 min 20 s|1 h|1 h 21 min|1 d|4 d 2 h|-1 min 30 s');
 });
 
 test('foreign text stays text in CSV and in a shell', () => {
