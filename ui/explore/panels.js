@@ -14,7 +14,7 @@ import { isPhone, now, param, params, setParams, toggled, zone } from '../core/s
 import { formatWhen, toDuration } from '../core/time.js';
 import { queryRange, toLines } from '../graph/data.js';
 import { emphasised, Graph, Swatch } from '../graph/graph.js';
-import { spans } from '../graph/matrix.js';
+import { hasEnded, spans } from '../graph/matrix.js';
 import { Pager, severityLevel, table } from '../parts/content.js';
 import { classes, copyText, Menu } from '../parts/controls.js';
 import { setRange, zoomOut } from '../parts/range.js';
@@ -32,12 +32,15 @@ const MENU_EXEMPLARS = 10;
 const MAX_ALERTS = 200;
 
 /**
- * The lines of some results, highest first, then those of the comparison.
+ * The lines of some results, highest first and ended ones last, then those of the comparison.
  * @param {Lettered[]} results @param {Set<number>} avoid
  */
 function linesOf(results, avoid) {
-  const seriesOf = (/** @type {'matrix' | 'earlier'} */ part) => results.flatMap((result) =>
-    (result[part]?.series ?? []).map((series) => ({ ...series, source: result.letter, faint: part === 'earlier' })));
+  const seriesOf = (/** @type {'matrix' | 'earlier'} */ part) => results.flatMap(({ [part]: matrix, letter }) =>
+    matrix?.series.map((series) => ({
+      ...series, source: letter, faint: part === 'earlier',
+      last: hasEnded(series, matrix.grid, now()) ? undefined : series.last,
+    })) ?? []);
   const current = seriesOf('matrix').sort((a, b) => descending(a.last, b.last));
   const shift = `${toDuration(results[0].job.compare)} earlier`;
   return toLines([...current, ...seriesOf('earlier')], avoid)
@@ -127,8 +130,9 @@ function Legend({ lines, shown, title, label, unit }) {
     { title, cell: (line) => h(LegendName, { line, isShown: shown.includes(line) }) },
     ...figures.map((name) => ({
       title: name, sort: name, numeric: true,
-      cell: (/** @type {Line} */ line) =>
-        h(name === 'last' ? 'b' : 'span', { title: formatExact(line[name] ?? NaN) }, formatValue(line[name], unit)),
+      cell: (/** @type {Line} */ line) => name === 'last' && line.last === undefined
+        ? h('span', { class: 'muted', title: 'The series has no sample at the end of the range.' }, 'ended')
+        : h(name === 'last' ? 'b' : 'span', { title: formatExact(line[name] ?? NaN) }, formatValue(line[name], unit)),
     })),
   ];
   const onSort = (/** @type {string} */ name) => {
@@ -197,9 +201,8 @@ function Panel({ group, alerts, height, fullWidth }) {
 /** @param {{results: Lettered[], job: import('./run.js').Job}} props */
 export function Panels({ results, job: { range, step } }) {
   const groups = useMemo(() => toGroups(results), [results]);
-  const alerts = useLoad((signal) =>
-    queryRange('ALERTS{alertstate="firing"}', range, step, { signal, limit: MAX_ALERTS, params: { track: 'false' } }),
-  [range, step]);
+  const alerts = useLoad((signal) => queryRange('ALERTS{alertstate="firing"}', range, step,
+    { signal, limit: MAX_ALERTS, toEnd: true, params: { track: 'false' } }), [range, step]);
   const missing = alerts.error?.message ?? (alerts.data?.truncated && `more than ${MAX_ALERTS} fired in this range`);
   const height = isPhone.value ? 200 : groups.length === 1 ? 420 : 256;
   // All graphs have the same width, so that their time axes line up.

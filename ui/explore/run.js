@@ -6,7 +6,7 @@
  */
 
 import { call, metricMetadata, request, search, session } from '../core/api.js';
-import { formatNumber, parseValue } from '../core/format.js';
+import { formatDuration, formatNumber, parseValue } from '../core/format.js';
 import { boundsUnit, histogramQuery, selectors, titleOf, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import { queryRange } from '../graph/data.js';
@@ -47,6 +47,8 @@ import { queryRange } from '../graph/data.js';
 
 export const MAX_SERIES = 1000;
 const MAX_EXEMPLARS = 100;
+/** The time for which a step sees a sample, unless the node is configured otherwise. */
+const LOOKBACK_SECONDS = 300;
 /** The metrics of a query whose metadata or existence is looked up. */
 const MAX_LOOK_UPS = 4;
 
@@ -74,7 +76,8 @@ async function instant(query, job, signal) {
 async function overRange(query, job, signal) {
   const { range: { from, to }, step, kind, compare } = job;
   const options = {
-    signal, limit: MAX_SERIES, params: { ...commonParams(job), explain: kind === 'explain' && 'true' },
+    signal, limit: MAX_SERIES, toEnd: kind !== 'explain',
+    params: { ...commonParams(job), explain: kind === 'explain' && 'true' },
   };
   // A shift by whole steps puts both results on one grid.
   const shift = Math.round(compare / step) * step;
@@ -143,7 +146,7 @@ export async function runQuery(query, job, signal) {
  * Says why a query has no result: the first metric or matcher that selects nothing.
  * @param {Result} result @param {AbortSignal} signal
  */
-export async function explainAbsence({ selectors: used, job: { range } }, signal) {
+export async function explainAbsence({ selectors: used, job: { range, step, kind } }, signal) {
   const span = { start: range.from.toFixed(3), end: range.to.toFixed(3) };
   /** @param {Parameters<typeof search>[0]} kind @param {import('../core/state.js').Params} params */
   const names = async (kind, params) => {
@@ -164,6 +167,10 @@ export async function explainAbsence({ selectors: used, job: { range } }, signal
       return `${metric} exists, but not with ${formatMatcher(matcher)}. ${instead}`;
     }
     return `${metric} exists, but no series satisfies all of these matchers together.`;
+  }
+  if (kind !== 'table' && step > LOOKBACK_SECONDS && used.length > 0) {
+    return `The samples may lie between the steps, which are ${formatDuration(step)} apart, or a filter may remove `
+      + 'them. Choose a shorter range or step.';
   }
   return 'The query returns no series for this time. A filter may remove them, or a range may hold too few samples.';
 }

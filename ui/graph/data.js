@@ -30,6 +30,8 @@ import { orReload } from '../core/state.js';
 
 export const COLOURS = 8;
 const MAX_REMEMBERED_STYLES = 20_000;
+/** A shorter time after the last whole step is not worth a second query. */
+const MIN_REST_SECONDS = 60;
 
 /** @type {Map<string, number>} */
 const styles = new Map();
@@ -52,12 +54,12 @@ function startParser() {
 }
 
 /**
- * @param {ArrayBuffer} body
+ * @param {ArrayBuffer[]} bodies
  * @param {Matrix['grid']} grid
  * @param {number} limit
  * @returns {Promise<{matrix: Matrix, error?: string}>}
  */
-function parse(body, grid, limit) {
+function parse(bodies, grid, limit) {
   return new Promise((resolve, reject) => {
     if (!(parser instanceof Worker)) throw parser;
     const { port1, port2 } = new MessageChannel();
@@ -67,26 +69,34 @@ function parse(body, grid, limit) {
       port1.close();
       resolve(data);
     };
-    parser.postMessage({ body, grid, limit }, [body, port2]);
+    parser.postMessage({ bodies, grid, limit }, [...bodies, port2]);
   });
 }
 
 /**
- * Runs a range query. `params` are further parameters of `query_range`.
+ * Runs a range query. `params` are further parameters of `query_range`. `toEnd` adds a shorter step at the end of
+ * the range, while the others stay on the multiples that the node caches.
  * @param {string} query @param {import('../core/time.js').Range} range @param {number} step seconds
- * @param {{signal?: AbortSignal, limit?: number, params?: import('../core/state.js').Params}} [options]
+ * @param {{signal?: AbortSignal, limit?: number, toEnd?: boolean,
+ *   params?: import('../core/state.js').Params}} [options]
  * @returns {Promise<Matrix>}
  */
-export async function queryRange(query, { from, to }, step, { signal, limit = 1000, params } = {}) {
+export async function queryRange(query, { from, to }, step, { signal, limit = 1000, toEnd, params } = {}) {
   // The worker loads while the node evaluates the query.
   parser ??= startParser();
   const last = Math.floor(to / step);
   const first = Math.min(Math.ceil(from / step), last);
-  const grid = { start: first * step, step, steps: last - first + 1 };
-  const [start, end] = [first, last].map((index) => (index * step).toFixed(3));
-  const response = await request('query_range', { query, start, end, step, limit: limit + 1, ...params },
-    { method: 'POST', signal });
-  const { matrix, error } = await orReload(parse(await response.arrayBuffer(), grid, limit));
+  // These functions would have another value in a query of a single step.
+  const hasRest = toEnd && to - last * step >= MIN_REST_SECONDS && !/\b(start|end|range|step)\s*\(/i.test(query);
+  const grid = { start: first * step, step, steps: last - first + (hasRest ? 2 : 1), end: hasRest ? to : undefined };
+  const parts = [[first * step, last * step], ...(hasRest ? [[to, to]] : [])];
+  const bodies = await Promise.all(parts.map(async (part) => {
+    const [start, end] = part.map((time) => time.toFixed(3));
+    const response = await request('query_range', { query, start, end, step, limit: limit + 1, ...params },
+      { method: 'POST', signal });
+    return response.arrayBuffer();
+  }));
+  const { matrix, error } = await orReload(parse(bodies, grid, limit));
   if (error) throw new Error(error);
   return matrix;
 }

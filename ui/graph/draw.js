@@ -10,7 +10,7 @@ import { uPlot } from '../vendor/libs.js';
 import { formatValue } from '../core/format.js';
 import { formatClock, formatDate } from '../core/time.js';
 import { COLOURS } from './data.js';
-import { extent } from './matrix.js';
+import { extent, timeAt } from './matrix.js';
 
 /** @typedef {import('uplot')} Plot */
 /** @typedef {import('./graph.js').GraphProps & {edges: Float64Array[], zone: string, colours: Colours}} Scene */
@@ -115,6 +115,8 @@ export function drawLine(context, plot, { grid, lines = [], edges, colours, stac
   const [{ style, faint, values }, edge] = [lines[index], edges[index]];
   const left = xOf(plot, grid.start);
   const stride = xOf(plot, grid.start + grid.step) - left;
+  const right = xOf(plot, timeAt(grid.steps - 1, grid));
+  const x = (/** @type {number} */ step) => Math.min(left + step * stride, right);
   const { min = 0, max = 1 } = /** @type {{min?: number, max?: number}} */ (plot.scales.y);
   const [bottom, scale] = [plot.bbox.top + plot.bbox.height, plot.bbox.height / (max - min)];
   const y = log
@@ -127,16 +129,16 @@ export function drawLine(context, plot, { grid, lines = [], edges, colours, stac
   context.setLineDash(DASHES[faint ? 1 : pattern(style)].map((length) => length * devicePixelRatio));
   for (let first = 0, end = 0; first < edge.length; first = end + 1) {
     context.beginPath();
-    for (end = first; isDrawn(end); end += 1) context.lineTo(left + end * stride, y(edge[end]));
+    for (end = first; isDrawn(end); end += 1) context.lineTo(x(end), y(edge[end]));
     if (end === first) continue;
     context.globalAlpha = faint ? 0.55 : 1;
     if (end === first + 1) {
-      context.fillRect(left + first * stride - width, y(edge[first]) - width, 2 * width, 2 * width);
+      context.fillRect(x(first) - width, y(edge[first]) - width, 2 * width, 2 * width);
     }
     context.stroke();
     if (!stacked) continue;
     for (let step = end - 1; step >= first; step -= 1) {
-      context.lineTo(left + step * stride, y(edge[step] - values[step]));
+      context.lineTo(x(step), y(edge[step] - values[step]));
     }
     context.globalAlpha = 0.3;
     context.fill();
@@ -168,6 +170,12 @@ function drawHeatmap(plot, { heatmap, grid, colours }) {
   const [left, right] = [-0.5, grid.steps - 0.5].map((step) => xOf(plot, grid.start + step * grid.step));
   plot.ctx.imageSmoothingEnabled = rows > plot.bbox.height;
   plot.ctx.drawImage(cells, left, plot.bbox.top, right - left, plot.bbox.height);
+  if (grid.end === undefined) return;
+  // The shorter last step would lie beyond the axis.
+  const [before, end] = [grid.steps - 2, grid.steps - 1].map((step) => xOf(plot, timeAt(step, grid)));
+  const width = Math.max(2 * devicePixelRatio, (end - before) / 2);
+  plot.ctx.clearRect(end - width, plot.bbox.top, width, plot.bbox.height);
+  plot.ctx.drawImage(cells, grid.steps - 1, 0, 1, rows, end - width, plot.bbox.top, width, plot.bbox.height);
 }
 
 /** @param {Plot} plot @param {Scene} scene */

@@ -13,7 +13,7 @@ import { formatMoment, roundStep } from '../core/time.js';
 import { loaded } from '../parts/content.js';
 import { COLOURS, queryRange, toLines } from './data.js';
 import { createPlot, drawLine, exemplarPosition, pattern, readColours, xOf, yOf } from './draw.js';
-import { stack, stepAt } from './matrix.js';
+import { stack, stepAt, timeAt } from './matrix.js';
 
 /** @typedef {import('../core/time.js').Range} Range */
 /** @typedef {import('./draw.js').Scene} Scene */
@@ -98,7 +98,7 @@ function drawCursor(canvas, { plot, scene }) {
   if (lines.length > 1 && lines[row]) drawLine(context, plot, scene, row, 2.6 * devicePixelRatio);
   if (!current) return;
   const step = nearestStep(current.time, scene);
-  const x = xOf(plot, grid.start + step * grid.step);
+  const x = xOf(plot, timeAt(step, grid));
   context.fillStyle = colours.muted;
   for (let y = top; y < top + height; y += 6 * devicePixelRatio) {
     context.fillRect(x, y, devicePixelRatio, 3 * devicePixelRatio);
@@ -139,7 +139,7 @@ function tooltipRows(scene, { time, row, exemplar }) {
 function Tooltip({ drawing: { plot, scene }, owner }) {
   const at = cursor.value;
   if (!at || at.owner !== owner) return null;
-  const time = at.exemplar?.time ?? scene.grid.start + nearestStep(at.time, scene) * scene.grid.step;
+  const time = at.exemplar?.time ?? timeAt(nearestStep(at.time, scene), scene.grid);
   const x = xOf(plot, time) / devicePixelRatio;
   const [side, distance] = x > plot.width / 2 ? ['right', plot.width - x] : ['left', x];
   const offset = plot.width > 480 ? distance + 14 : 8;
@@ -200,7 +200,7 @@ function moveCursor(event, scene, owner) {
   const { grid, heatmap, edges } = scene;
   const rows = Math.max(1, heatmap ? heatmap.bounds.length - 1 : edges.length);
   const at = cursor.value?.owner === owner ? cursor.value : { time: Infinity, row: 0 };
-  const time = grid.start + (nearestStep(at.time, scene) + across * (event.shiftKey ? 10 : 1)) * grid.step;
+  const time = timeAt(nearestStep(at.time, scene) + across * (event.shiftKey ? 10 : 1), grid);
   cursor.value = { time, owner, row: (at.row + along + rows) % rows };
 }
 
@@ -256,7 +256,7 @@ export function stepOf({ from, to }) {
 export function QueryGraph({ query, asHeatmap, limit = 20, ...props }) {
   const { range } = props;
   const load = useLoad(async (abort) => {
-    const options = { signal: abort, limit: asHeatmap ? undefined : limit, params: { track: 'false' } };
+    const options = { signal: abort, limit: asHeatmap ? undefined : limit, toEnd: true, params: { track: 'false' } };
     return { range, ...await queryRange(query, range, stepOf(range), options) };
   }, [query, range, limit, asHeatmap]);
   const lines = useMemo(() => toLines(load.data?.series ?? []), [load.data]);

@@ -10,7 +10,10 @@ import { parseValue } from '../core/format.js';
 import { formatLabels } from '../core/promql.js';
 
 /** @typedef {import('../core/promql.js').Labels} Labels */
-/** @typedef {{start: number, step: number, steps: number}} Grid step `i` is at `start + i * step` */
+/**
+ * @typedef {{start: number, step: number, steps: number, end?: number}} Grid step `i` is at `start + i * step`; with
+ *   `end`, the last step is shorter and lies there
+ */
 /**
  * @typedef {{count: string, sum: string, buckets?: [rule: number, low: string, high: string, count: string][]}}
  *   Histogram
@@ -22,8 +25,38 @@ import { formatLabels } from '../core/promql.js';
 /** @typedef {(step: number, low: number, high: number, count: number) => void} BucketVisitor */
 
 /** @param {number} time @param {Grid} grid */
-export function stepAt(time, { start, step }) {
-  return Math.round((time - start) / step);
+export function stepAt(time, { start, step, steps, end = Infinity }) {
+  return time > (start + (steps - 2) * step + end) / 2 ? steps - 1 : Math.round((time - start) / step);
+}
+
+/** @param {number} index @param {Grid} grid */
+export function timeAt(index, { start, step, end = Infinity }) {
+  return Math.min(start + index * step, end);
+}
+
+/** Joins the results of consecutive spans of time. @param {ApiSeries[][]} results */
+export function joinResults(results) {
+  /** @type {Map<string, ApiSeries>} */
+  const joined = new Map();
+  for (const series of results.flat()) {
+    const key = formatLabels(series.metric);
+    const before = joined.get(key);
+    joined.set(key, {
+      metric: series.metric,
+      values: before?.values?.concat(series.values ?? []) ?? series.values,
+      histograms: before?.histograms?.concat(series.histograms ?? []) ?? series.histograms,
+    });
+  }
+  return [...joined.values()];
+}
+
+/**
+ * Tells whether a series lacks the newest step that is not in the future.
+ * @param {Series} series @param {Grid} grid @param {number} now
+ */
+export function hasEnded({ present }, grid, now) {
+  const newest = present.findLastIndex((_, index) => timeAt(index, grid) <= now);
+  return !present.includes(1, Math.max(0, newest));
 }
 
 /** The series that have floats. Their arrays share two buffers. @param {ApiSeries[]} result @param {Grid} grid */
@@ -141,12 +174,12 @@ export function extent(lines, floor = -Infinity) {
 }
 
 /** The spans of time in which a series has samples. @param {Series} series @param {Grid} grid */
-export function spans({ present }, { start, step }) {
+export function spans({ present }, grid) {
   const found = [];
   for (let first = present.indexOf(1); first >= 0;) {
     const gap = present.indexOf(0, first);
     const end = gap < 0 ? present.length : gap;
-    found.push({ from: start + first * step, to: start + end * step });
+    found.push({ from: timeAt(first, grid), to: timeAt(end, grid) });
     first = present.indexOf(1, end);
   }
   return found;

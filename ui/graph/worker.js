@@ -1,15 +1,18 @@
 /** Parses the answer of a range query off the main thread: a million samples take a second. */
 
-import { toHeatmap, toSeries } from './matrix.js';
+import { joinResults, toHeatmap, toSeries } from './matrix.js';
 
-/** @param {MessageEvent<{body: ArrayBuffer, grid: import('./matrix.js').Grid, limit: number}>} event */
-self.onmessage = ({ data: { body, grid, limit }, ports: [port] }) => {
+/** @param {MessageEvent<{bodies: ArrayBuffer[], grid: import('./matrix.js').Grid, limit: number}>} event */
+self.onmessage = ({ data: { bodies, grid, limit }, ports: [port] }) => {
   try {
-    const { data, warnings = [], infos = [] } = JSON.parse(new TextDecoder().decode(body));
-    /** @type {import('./matrix.js').ApiSeries[]} */
-    const result = data.result.slice(0, limit);
+    const answers = bodies.map((body) => JSON.parse(new TextDecoder().decode(body)));
+    const [{ data }] = answers;
+    const [warnings, infos] = ['warnings', 'infos']
+      .map((kind) => [...new Set(answers.flatMap((answer) => answer[kind] ?? []))]);
+    const all = joinResults(answers.map((answer) => answer.data.result));
+    const result = all.slice(0, limit);
     const series = toSeries(result, grid);
-    const truncated = data.result.length > limit;
+    const truncated = all.length > limit;
     /** @type {import('./data.js').Matrix} */
     const matrix = {
       grid, series, warnings, infos, truncated,

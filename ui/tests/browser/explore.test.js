@@ -154,6 +154,18 @@ pageTest('a heatmap counts every bucket of more than 1,000 series', async (page)
   }
 });
 
+pageTest('a long range reaches its end, and the legend marks series that ended', async (page) => {
+  const end = Math.floor(END / 21_600) * 21_600 - 1200;
+  await node.write([
+    { labels: { __name__: 'load', pod: 'old' }, samples: samples(400, () => 9, { end: end - 7200 }) },
+    { labels: { __name__: 'load', pod: 'new' }, samples: samples(6, () => 2, { end }) },
+  ], 'young');
+  await open(page, ['load'], { t: 'young', from: String(end - 30 * 86_400), to: String(end), step: '2h' });
+  assert.match(await readGraph(page, 'ArrowRight'), /:40:00 .* new 2$/);
+  const rows = await page.locator('.legend tbody tr').allInnerTexts();
+  assert.deepEqual(rows.map((row) => row.trim().replace(/\s+/g, ' ')), ['new 2 2 2', 'old ended 9 9']);
+});
+
 pageTest('dragging zooms, the legend chooses series, and Back undoes a run', async (page) => {
   await open(page, [REQUESTS]);
   await page.getByRole('button', { name: '/cart' }).click();
