@@ -25,6 +25,13 @@ export function quote(text) {
   return JSON.stringify(text);
 }
 
+/** Text as it stands between two quotation marks of a kind. @param {string} text @param {string} mark */
+export function escapeWithin(text, mark) {
+  if (mark === '`') return text;
+  const escaped = quote(text).slice(1, -1);
+  return mark === '"' ? escaped : escaped.replaceAll('\\"', '"').replaceAll("'", "\\'");
+}
+
 /** The value of a string literal; other text is returned as it is. @param {string} text */
 export function unquote(text) {
   if (text.startsWith('`')) return text.slice(1, -1);

@@ -12,7 +12,7 @@ import {
 } from '../vendor/editor.js';
 import { call, metricMetadata, search } from '../core/api.js';
 import { formatCount } from '../core/format.js';
-import { labelName, selector } from '../core/promql.js';
+import { escapeWithin, labelName, selector, tokenize } from '../core/promql.js';
 
 /** @typedef {import('@codemirror/autocomplete').CompletionContext} Context */
 /** @typedef {import('./field.js').QueryFieldProps} Props */
@@ -91,6 +91,19 @@ function withQuotes(option, isLabel) {
 }
 
 /**
+ * Completes a name such as `http.ser`, which the grammar does not take for one before it has its quotes.
+ * @param {Context} context @param {string} prefix @param {ReturnType<typeof searchingClient>} client
+ */
+async function completeUnquoted({ state, pos }, prefix, client) {
+  const from = pos - prefix.length;
+  const last = tokenize(`${state.sliceDoc(0, from)}name`).at(-1);
+  if (last?.kind === 'comment') return null;
+  const isLabel = last?.kind === 'label';
+  const names = await (isLabel ? client.labelNames() : client.metricNames());
+  return { from, options: names.map((label) => withQuotes({ label, type: 'constant' }, isLabel)) };
+}
+
+/**
  * @param {Context} context
  * @param {Props} props
  * @returns {Promise<import('@codemirror/autocomplete').CompletionResult | null>}
@@ -100,13 +113,17 @@ export async function complete(context, props) {
   context.addEventListener('abort', () => controller.abort(), { onDocChange: true });
   const node = syntaxTree(context.state).resolveInner(context.pos, -1);
   const inString = node.name === 'StringLiteral';
-  const prefix = context.matchBefore(inString ? /[^"'`|]*/ : /[\w:]*/)?.text ?? '';
+  const prefix = context.matchBefore(inString ? /[^"'`|]*/ : /[\p{L}\p{M}\d_:.]*/u)?.text ?? '';
   try {
-    const strategy = newCompleteStrategy({ remote: searchingClient(prefix, props, controller.signal) });
-    const result = await strategy.promQL(context);
+    const remote = searchingClient(prefix, props, controller.signal);
+    if (!inString && /^(?![\d.]).*[^\w:]/.test(prefix)) return await completeUnquoted(context, prefix, remote);
+    const result = await newCompleteStrategy({ remote }).promQL(context);
     if (!result) return null;
     const isLabel = /Label/.test(`${node.name} ${node.parent?.name}`);
-    const options = inString ? result.options : result.options.map((option) => withQuotes(option, isLabel));
+    const mark = context.state.sliceDoc(node.from, node.from + 1);
+    const options = result.options.map((option) => (inString && option.type === 'text'
+      ? { ...option, apply: escapeWithin(option.label, mark) }
+      : inString ? option : withQuotes(option, isLabel)));
     const recent = prefix.length < context.state.doc.length ? [] : (props.recent?.() ?? [])
       .filter((query) => query !== prefix).map((label) => ({ label, detail: 'recent', boost: prefix ? -99 : 99 }));
     // Without `validFor`, the node is searched again as the prefix grows.

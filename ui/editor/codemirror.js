@@ -8,7 +8,7 @@
 import {
   acceptCompletion, autocompletion, bracketMatching, closeBrackets, closeBracketsKeymap, closeCompletion, EditorView,
   forEachDiagnostic, HighlightStyle, history, historyKeymap, hoverTooltip, insertNewlineAndIndent, keymap, placeholder,
-  PromQLExtension, setDiagnosticsEffect, standardKeymap, syntaxHighlighting, tags,
+  Prec, PromQLExtension, selectedCompletion, setDiagnosticsEffect, standardKeymap, syntaxHighlighting, tags,
 } from '../vendor/editor.js';
 import { complete, hover } from './assist.js';
 
@@ -76,6 +76,13 @@ function typeOverSelection({ inputType, data: text }, view) {
   return true;
 }
 
+/** Tells whether the selected completion adds nothing. @param {import('@codemirror/state').EditorState} state */
+function isTypedOut(state) {
+  const option = selectedCompletion(state);
+  const text = option?.apply ?? option?.label;
+  return typeof text === 'string' && state.sliceDoc(0, state.selection.main.head).endsWith(text);
+}
+
 /** @param {Props} props */
 function extensions(props) {
   const run = (/** @type {import('@codemirror/view').EditorView} */ view) => {
@@ -86,6 +93,7 @@ function extensions(props) {
   return [
     theme, syntaxHighlighting(highlighting), EditorView.lineWrapping, history(), bracketMatching(), closeBrackets(),
     new PromQLExtension().activateCompletion(false).asExtension(),
+    Prec.highest(keymap.of([{ key: 'Enter', run: (view) => isTypedOut(view.state) && run(view) }])),
     autocompletion({ override: [(context) => complete(context, props())], icons: false }),
     hoverTooltip(hover, { hideOnChange: true }),
     keymap.of([

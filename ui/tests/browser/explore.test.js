@@ -166,6 +166,30 @@ pageTest('a long range reaches its end, and the legend marks series that ended',
   assert.deepEqual(rows.map((row) => row.trim().replace(/\s+/g, ' ')), ['new 2 2 2', 'old ended 9 9']);
 });
 
+pageTest('Enter runs a name that is typed out, and completion quotes and escapes', async (page) => {
+  const series = (/** @type {Record<string, string>} */ labels) =>
+    ({ labels, samples: samples(5, () => 1, { end: END }) });
+  await node.write([series({ __name__: 'up', note: 'two\n"lines\'' }), series({ __name__: 'http.server.größe' })],
+    'names');
+  await open(page, [], { t: 'names' });
+  await retype(page, 'up');
+  await page.getByRole('option', { name: 'up', exact: true, selected: true }).waitFor();
+  // The editor ignores keys for a moment after its list changes, and would then run the query in any case.
+  await page.waitForTimeout(200);
+  await page.keyboard.press('Enter');
+  await page.getByText('1 series ·').waitFor();
+  for (const [typed, option, expected] of [
+    ['http.ser', 'größe', '{"http.server.größe"}'],
+    ['up{note="tw', 'lines', 'up{note="two\\n\\"lines\'"}'],
+    ["up{note='tw", 'lines', "up{note='two\\n\"lines\\''}"],
+  ]) {
+    await page.locator('.cm-content').clear();
+    await page.keyboard.type(typed);
+    await page.getByRole('option', { name: option }).click();
+    assert.equal(await page.locator('.cm-content').innerText(), expected);
+  }
+});
+
 pageTest('dragging zooms, the legend chooses series, and Back undoes a run', async (page) => {
   await open(page, [REQUESTS]);
   await page.getByRole('button', { name: '/cart' }).click();
