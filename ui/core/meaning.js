@@ -5,7 +5,7 @@
  * *Not here:* parsing, which the node does (`parse_query`).
  */
 
-import { tokenize } from './promql.js';
+import { tokenize, unquote } from './promql.js';
 
 /** @typedef {import('./format.js').Unit} Unit */
 /** @typedef {import('./promql.js').Labels} Labels */
@@ -124,13 +124,29 @@ export function histogramQuery(query, node) {
   return comma && end ? query.slice(comma.from + 1, end.from).trim() : query;
 }
 
+/** The metrics that a query may read; the parts of a histogram count as one. @param {string} query */
+function metricFamilies(query) {
+  return tokenize(query).filter(({ kind, from }) =>
+    kind === 'metric' || (kind === 'string' && /([{,]|__name__\s*=)\s*$/.test(query.slice(0, from))))
+    .map(({ text }) => unquote(text).replace(/_(bucket|sum|count)$/, ''));
+}
+
 /**
- * Tells whether an alert is about a series: they share a label, and contradict in none.
- * @param {Labels} alert @param {Labels} series
+ * A test of whether an alert is about a series of a query. They must contradict in no label, and the alert's rule must
+ * read a metric of the query. If the rule is unknown, as for alerts that Prometheus wrote, they must instead share a
+ * label that the query names. `job` and `instance` do not count, since all metrics of a target have them.
+ * @param {string} query @param {string[]} rules the queries of the rules with the alert's name
+ * @returns {(alert: Labels, series: Labels) => boolean}
  */
-export function fits(alert, series) {
-  const shared = Object.keys(series).filter((name) => name !== '__name__' && Object.hasOwn(alert, name));
-  return shared.length > 0 && shared.every((name) => alert[name] === series[name]);
+export function alertFilter(query, rules) {
+  const read = metricFamilies(query);
+  const isRead = rules.flatMap(metricFamilies).some((metric) => read.includes(metric));
+  const named = tokenize(query).filter(({ kind, text }) => kind === 'label' && !/^(job|instance)$/.test(text));
+  return (alert, series) => {
+    const shared = Object.keys(series).filter((name) => name !== '__name__' && Object.hasOwn(alert, name));
+    return (rules.length > 0 ? isRead : named.some(({ text }) => shared.includes(text)))
+      && shared.every((name) => alert[name] === series[name]);
+  };
 }
 
 /** @param {number} line @param {number | string} column */

@@ -8,28 +8,28 @@
 import { h, useMemo, useState } from '../vendor/libs.js';
 import { useLoad } from '../core/api.js';
 import { descending, formatCount, formatExact, formatValue } from '../core/format.js';
-import { fits } from '../core/meaning.js';
+import { alertFilter } from '../core/meaning.js';
 import { formatLabels, sharedLabels } from '../core/promql.js';
 import { isPhone, now, param, params, setParams, toggled, zone } from '../core/state.js';
 import { formatWhen, toDuration } from '../core/time.js';
-import { queryRange, toLines } from '../graph/data.js';
+import { toLines } from '../graph/data.js';
 import { emphasised, Graph, Swatch } from '../graph/graph.js';
 import { hasEnded, spans } from '../graph/matrix.js';
 import { Pager, severityLevel, table } from '../parts/content.js';
 import { classes, copyText, Menu } from '../parts/controls.js';
 import { setRange, zoomOut } from '../parts/range.js';
-import { loadExemplars } from './run.js';
+import { loadAlerts, loadExemplars, MAX_ALERTS } from './run.js';
 
 /** @typedef {import('../graph/data.js').Line} Line */
 /** @typedef {import('../graph/data.js').Matrix} Matrix */
 /** @typedef {import('./run.js').Result & {letter: string}} Lettered */
 /** @typedef {{results: Lettered[], matrix: Matrix, isHeatmap: boolean, lines: Line[]}} Group */
+/** @typedef {Awaited<ReturnType<typeof loadAlerts>>} Alerts */
 
 const LEGEND_ROWS = 8;
 /** A legend with a longer name stands below its graph. */
 const MAX_NAME_BESIDE = 20;
 const MENU_EXEMPLARS = 10;
-const MAX_ALERTS = 200;
 
 /**
  * The lines of some results, highest first and ended ones last, then those of the comparison.
@@ -73,18 +73,23 @@ function toGroups(results) {
 
 /**
  * The times at which alerts fired that fit a group's series.
- * @param {Group} group @param {Matrix | undefined} alerts
+ * @param {Group} group @param {Alerts | undefined} alerts
  */
 function bandsOf({ results }, alerts) {
   if (!alerts) return [];
-  const labelSets = results.flatMap(({ selectors, matrix }) => {
+  const related = results.flatMap(({ query, selectors, matrix }) => {
     const equal = selectors.flatMap(({ matchers }) => matchers).filter(({ op }) => op === '=');
     const fixed = Object.fromEntries(equal.map(({ name, value }) => [name, value]));
-    return matrix?.series.length ? matrix.series.map(({ labels }) => ({ ...fixed, ...labels })) : [fixed];
+    const labelSets = matrix?.series.length ? matrix.series.map(({ labels }) => ({ ...fixed, ...labels })) : [fixed];
+    return [...alerts.rules].flatMap(([name, rules]) => {
+      const fits = alertFilter(query, rules);
+      return alerts.series
+        .filter(({ labels }) => labels.alertname === name && labelSets.some((set) => fits(labels, set)));
+    });
   });
   /** @type {Map<string, import('../graph/matrix.js').Series>} */
   const byName = new Map();
-  for (const alert of alerts.series.filter(({ labels }) => labelSets.some((set) => fits(labels, set)))) {
+  for (const alert of related) {
     const other = byName.get(alert.labels.alertname)?.present;
     byName.set(alert.labels.alertname,
       { ...alert, present: alert.present.map((set, step) => set | (other?.[step] ?? 0)) });
@@ -165,7 +170,7 @@ function distinguishingLabels(lines) {
   return [...names].filter((name) => name !== '__name__' && !Object.hasOwn(shared, name)).join(', ');
 }
 
-/** @param {{group: Group, alerts?: Matrix, height: number, fullWidth: boolean}} props */
+/** @param {{group: Group, alerts?: Alerts, height: number, fullWidth: boolean}} props */
 function Panel({ group, alerts, height, fullWidth }) {
   const { results, matrix, isHeatmap, lines } = group;
   const [{ job: { range, kind }, boundsUnit, selectors }] = results;
@@ -201,8 +206,7 @@ function Panel({ group, alerts, height, fullWidth }) {
 /** @param {{results: Lettered[], job: import('./run.js').Job}} props */
 export function Panels({ results, job: { range, step } }) {
   const groups = useMemo(() => toGroups(results), [results]);
-  const alerts = useLoad((signal) => queryRange('ALERTS{alertstate="firing"}', range, step,
-    { signal, limit: MAX_ALERTS, toEnd: true, params: { track: 'false' } }), [range, step]);
+  const alerts = useLoad((signal) => loadAlerts(range, step, signal), [range, step]);
   const missing = alerts.error?.message ?? (alerts.data?.truncated && `more than ${MAX_ALERTS} fired in this range`);
   const height = isPhone.value ? 200 : groups.length === 1 ? 420 : 256;
   // All graphs have the same width, so that their time axes line up.

@@ -46,6 +46,7 @@ import { queryRange } from '../graph/data.js';
 /** @typedef {Answer & Meaning} Result */
 
 export const MAX_SERIES = 1000;
+export const MAX_ALERTS = 200;
 const MAX_EXEMPLARS = 100;
 /** The time for which a step sees a sample, unless the node is configured otherwise. */
 const LOOKBACK_SECONDS = 300;
@@ -173,6 +174,24 @@ export async function explainAbsence({ selectors: used, job: { range, step, kind
       + 'them. Choose a shorter range or step.';
   }
   return 'The query returns no series for this time. A filter may remove them, or a range may hold too few samples.';
+}
+
+/**
+ * The alerts that fired, and the queries of their rules by name.
+ * @param {Range} range @param {number} step @param {AbortSignal} signal
+ */
+export async function loadAlerts(range, step, signal) {
+  const matrix = await queryRange('ALERTS{alertstate="firing"}', range, step,
+    { signal, limit: MAX_ALERTS, toEnd: true, params: { track: 'false' } });
+  const names = [...new Set(matrix.series.map(({ labels }) => labels.alertname))];
+  /** @type {{groups: {rules: {name: string, query: string}[]}[]}} */
+  const { groups } = names.length === 0
+    ? { groups: [] }
+    : await call('rules', { type: 'alert', exclude_alerts: 'true', 'rule_name[]': names }, { signal });
+  const rules = groups.flatMap((group) => group.rules);
+  const queriesOf = (/** @type {string} */ name) =>
+    rules.filter((rule) => rule.name === name).map(({ query }) => query);
+  return { ...matrix, rules: new Map(names.map((name) => [name, queriesOf(name)])) };
 }
 
 /**

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { fits, histogramQuery, missingBracket, syntaxProblem, titleOf, unitOf } from '../../core/meaning.js';
+import { alertFilter, histogramQuery, missingBracket, syntaxProblem, titleOf, unitOf } from '../../core/meaning.js';
 import { extent, spans, stack, toHeatmap, toSeries } from '../../graph/matrix.js';
 
 /** @typedef {import('../../core/meaning.js').Expression} Expression */
@@ -55,11 +55,20 @@ test('a missing bracket is found and inserted', () => {
   assert.equal(syntaxProblem('sum(', 'the query timed out'), undefined);
 });
 
-test('an alert fits a series that shares a label and contradicts none', () => {
-  const alert = { __name__: 'ALERTS', job: 'api', zone: 'a' };
-  assert.ok(fits(alert, { __name__: 'up', job: 'api', pod: 'x' }));
-  assert.ok(!fits(alert, { job: 'api', zone: 'b' }));
-  assert.ok(!fits(alert, { pod: 'x' }));
+test('an alert fits the metrics that its rule reads, if no label contradicts', () => {
+  const alert = { __name__: 'ALERTS', instance: 'x', zone: 'a' };
+  const rules = ['rate(wait_bucket{job="load"}[5m]) > 1 and {"a.b"}'];
+  assert.ok(alertFilter('wait_count', rules)(alert, { __name__: 'wait_count', instance: 'x' }));
+  assert.ok(alertFilter('sum({"a.b"})', rules)(alert, {}));
+  assert.ok(!alertFilter('wait_count', rules)(alert, { instance: 'x', zone: 'b' }));
+  assert.ok(!alertFilter('load{zone="a"}', rules)(alert, { instance: 'x', zone: 'a' }));
+});
+
+test('an alert without a rule fits by a label that the query names, but not by its target', () => {
+  const alert = { instance: 'x', zone: 'a' };
+  assert.ok(alertFilter('sum by (zone) (load)', [])(alert, { zone: 'a' }));
+  assert.ok(!alertFilter('sum by (zone) (load)', [])(alert, { zone: 'b' }));
+  assert.ok(!alertFilter('load{instance="x"}', [])(alert, alert));
 });
 
 test('a gap differs from NaN, and neither counts in a summary', () => {
