@@ -20,6 +20,7 @@ import { tokenize, unquote } from './promql.js';
  * @property {Expression} [expr]
  * @property {Expression} [lhs]
  * @property {Expression} [rhs]
+ * @property {Expression} [param]
  * @property {string} [op]
  * @property {boolean} [bool]
  * @property {string} [val]
@@ -105,13 +106,22 @@ export function unitOf(node, units) {
   return base === 'bytes' ? 'bytes/s' : '/s';
 }
 
-/** `99th percentile of x`, `x per second`. @param {Expression} node @param {Unit} unit */
-export function titleOf(node, unit) {
-  const metrics = [...new Set(selectors(node).map(({ metric }) => metric).filter(Boolean))].join(', ') || 'Result';
-  const percent = Number((Number(node.args?.[0]?.val) * 100).toPrecision(6));
-  if (node.func?.name !== 'histogram_quantile' || Number.isNaN(percent)) {
-    return unit.endsWith('/s') ? `${metrics} per second` : metrics;
-  }
+/** `count of x`, `x per second / y`, `99th percentile of x`. @param {Expression} node @returns {string} */
+export function titleOf(node) {
+  const { type, func, args = [], expr, lhs, rhs, op = '', param, val } = node;
+  if (node.matchers) return selectors(node)[0].metric || 'series';
+  if (lhs && rhs) return `${titleOf(lhs)} ${op}${node.bool ? ' bool' : ''} ${titleOf(rhs)}`;
+  const operand = (/** @type {Expression} */ inner) => (inner.lhs ? `(${titleOf(inner)})` : titleOf(inner));
+  if (expr && type === 'aggregation') return `${op}${param?.val ? ` ${param.val}` : ''} of ${operand(expr)}`;
+  if (expr) return `${op}${operand(expr)}`;
+  // The node writes 1e30 with all its zeros.
+  if (!func) return Number(val) ? String(Number(val)) : val ?? 'Result';
+  const operands = args.filter((argument) => selectors(argument).length > 0).map(operand).join(', ');
+  if (!operands) return `${func.name}(${args.map(titleOf).join(', ')})`;
+  if (/^i?rate$/.test(func.name)) return `${operands} per second`;
+  const percent = Number((Number(args[0].val) * 100).toPrecision(6));
+  if (func.name !== 'histogram_quantile' || Number.isNaN(percent)) return `${func.name} of ${operands}`;
+  const metrics = [...new Set(selectors(node).map(({ metric }) => metric || 'series'))].join(', ');
   const rule = new Intl.PluralRules('en', { type: 'ordinal' }).select(percent);
   return `${percent}${{ one: 'st', two: 'nd', few: 'rd' }[String(rule)] ?? 'th'} percentile of ${metrics}`;
 }

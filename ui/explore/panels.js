@@ -14,7 +14,7 @@ import { isPhone, now, param, params, setParams, toggled, zone } from '../core/s
 import { formatWhen, toDuration } from '../core/time.js';
 import { toLines } from '../graph/data.js';
 import { emphasised, Graph, Swatch } from '../graph/graph.js';
-import { hasEnded, spans } from '../graph/matrix.js';
+import { extent, hasEnded, spans } from '../graph/matrix.js';
 import { Pager, severityLevel, table } from '../parts/content.js';
 import { classes, copyText, Menu } from '../parts/controls.js';
 import { setRange, zoomOut } from '../parts/range.js';
@@ -26,7 +26,8 @@ import { loadAlerts, loadExemplars, MAX_ALERTS } from './run.js';
 /** @typedef {{results: Lettered[], matrix: Matrix, isHeatmap: boolean, lines: Line[]}} Group */
 /** @typedef {Awaited<ReturnType<typeof loadAlerts>>} Alerts */
 
-const LEGEND_ROWS = 8;
+/** The rows of a legend among several graphs, and beside and below a single one. */
+const LEGEND_ROWS = { several: 8, beside: 15, below: 25 };
 /** A legend with a longer name stands below its graph. */
 const MAX_NAME_BESIDE = 20;
 const MENU_EXEMPLARS = 10;
@@ -121,9 +122,10 @@ function LegendName({ line, isShown }) {
 }
 
 /**
- * @param {{lines: Line[], shown: Line[], title: string, label: string, unit: import('../core/format.js').Unit}} props
+ * @param {{lines: Line[], shown: Line[], title: string, label: string, size: number,
+ *   unit: import('../core/format.js').Unit}} props
  */
-function Legend({ lines, shown, title, label, unit }) {
+function Legend({ lines, shown, title, label, size, unit }) {
   const [sort, setSort] = useState('');
   const [wanted, setOffset] = useState(0);
   const offset = wanted < lines.length ? wanted : 0;
@@ -145,8 +147,8 @@ function Legend({ lines, shown, title, label, unit }) {
     setOffset(0);
   };
   return h('div', { class: 'legend' },
-    table({ label: `Series of ${label}`, columns, rows: rows.slice(offset, offset + LEGEND_ROWS), sort, onSort }),
-    h(Pager, { offset, size: LEGEND_ROWS, total: lines.length, onChange: setOffset, label: `series of ${label}` }));
+    table({ label: `Series of ${label}`, columns, rows: rows.slice(offset, offset + size), sort, onSort }),
+    h(Pager, { offset, size, total: lines.length, onChange: setOffset, label: `series of ${label}` }));
 }
 
 /**
@@ -170,8 +172,15 @@ function distinguishingLabels(lines) {
   return [...names].filter((name) => name !== '__name__' && !Object.hasOwn(shared, name)).join(', ');
 }
 
-/** @param {{group: Group, alerts?: Alerts, height: number, fullWidth: boolean}} props */
-function Panel({ group, alerts, height, fullWidth }) {
+/** Says how many lines have no point on the axis. @param {Line[]} lines @param {boolean} log */
+function undrawnNote(lines, log) {
+  const count = lines.filter(({ values }) => extent([values], log ? 0 : -Infinity)[0] === Infinity).length;
+  const values = log ? 'NaN, infinite, zero or negative' : 'NaN or infinite';
+  return count > 0 && `Not drawn: ${formatCount(count, 'series', 'series')} with only ${values} values.`;
+}
+
+/** @param {{group: Group, alerts?: Alerts, height: number, fullWidth: boolean, legendRows: number}} props */
+function Panel({ group, alerts, height, fullWidth, legendRows }) {
   const { results, matrix, isHeatmap, lines } = group;
   const [{ job: { range, kind }, boundsUnit, selectors }] = results;
   const unit = isHeatmap ? boundsUnit : results[0].unit;
@@ -183,6 +192,8 @@ function Panel({ group, alerts, height, fullWidth }) {
   const bands = useMemo(() => bandsOf(group, alerts), [group, alerts]);
   const by = useMemo(() => distinguishingLabels(lines), [lines]);
   const stacked = param('view') === 'stacked';
+  const log = Boolean(param('log')) && !stacked;
+  const undrawn = useMemo(() => undrawnNote(shown, log), [shown, log]);
   const letters = results.map(({ letter }) => letter).join(', ');
   const title = isHeatmap
     ? `Distribution of ${selectors[0]?.metric}`
@@ -196,10 +207,11 @@ function Panel({ group, alerts, height, fullWidth }) {
     h(Graph, {
       label: title, range, grid: matrix.grid, unit, bands, exemplars, height,
       ...(isHeatmap ? { heatmap: matrix.heatmap } : { lines: shown }),
-      stacked, log: Boolean(param('log')) && !stacked, zero: param('y') !== 'fit',
+      stacked, log, zero: param('y') !== 'fit',
       onZoom: setRange, onZoomOut: () => zoomOut(range),
     }),
-    !isHeatmap && h(Legend, { lines, shown, unit, title: by || 'series', label: letters }),
+    !isHeatmap && h(Legend, { lines, shown, unit, title: by || 'series', label: letters, size: legendRows }),
+    undrawn && h('p', { class: 'small muted' }, undrawn),
     examples.error && h('p', { class: 'small warning' }, `Exemplars are not shown: ${examples.error.message}`));
 }
 
@@ -212,9 +224,10 @@ export function Panels({ results, job: { range, step } }) {
   // All graphs have the same width, so that their time axes line up.
   const fullWidth = groups.every(({ isHeatmap }) => isHeatmap)
     || groups.some(({ lines }) => lines.some(({ name }) => name.length > MAX_NAME_BESIDE));
+  const legendRows = LEGEND_ROWS[groups.length > 1 || isPhone.value ? 'several' : fullWidth ? 'below' : 'beside'];
   return [
     groups.map((group) => h(Panel, {
-      key: `${group.results[0].letter}${group.isHeatmap}`, group, alerts: alerts.data, height, fullWidth,
+      key: `${group.results[0].letter}${group.isHeatmap}`, group, alerts: alerts.data, height, fullWidth, legendRows,
     })),
     groups.length > 0 && missing && h('p', { class: 'muted small' }, `Not all firing alerts are marked: ${missing}`),
   ];

@@ -137,7 +137,7 @@ export async function runQuery(query, job, signal) {
     ...answer, query, job, unit,
     warnings: answer.warnings.filter((warning) => !answer.truncated || warning !== 'results truncated due to limit'),
     infos: [...answer.infos, ...notes],
-    title: titleOf(tree, unit),
+    title: titleOf(tree),
     boundsUnit: boundsUnit(tree, units),
     selectors: used,
   };

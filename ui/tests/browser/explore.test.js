@@ -281,6 +281,7 @@ pageTest('bad parameters and extreme values get a message or a graph', async (pa
     await page.getByText('Complete').waitFor();
     assert.match(await readGraph(page, 'ArrowLeft'), /1\.70e\+308.* -Inf/);
     await page.getByRole('cell', { name: 'NaN' }).first().waitFor();
+    await page.getByText(`Not drawn: ${log ? 5 : 2} series with only NaN`).waitFor();
   }
 }, REFUSED);
 

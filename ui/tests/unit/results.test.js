@@ -41,8 +41,17 @@ test('a unit is given only where it follows from the query', () => {
 
 test('a quantile has a title, and its histograms can be drawn', () => {
   const tree = apply('histogram_quantile', number('0.91'), rate('wait'));
-  assert.equal(titleOf(tree, ''), '91st percentile of wait');
+  assert.equal(titleOf(tree), '91st percentile of wait');
   assert.equal(histogramQuery('histogram_quantile(0.91, rate(wait{a=")"}[5m])) # (x)', tree), 'rate(wait{a=")"}[5m])');
+});
+
+test('a title names the operations', () => {
+  const trees = [
+    { type: 'aggregation', op: 'count', expr: metric('a') },
+    { type: 'aggregation', op: 'topk', param: number('5'), expr: binary(rate('a'), '/', metric('b')) },
+    binary(apply('time'), '-', apply('max_over_time', metric('a'))),
+  ];
+  assert.deepEqual(trees.map(titleOf), ['count of a', 'topk 5 of (a per second / b)', 'time() - max_over_time of a']);
 });
 
 test('a missing bracket is found and inserted', () => {
