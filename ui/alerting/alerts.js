@@ -7,8 +7,7 @@
  */
 
 import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
-import { useSilenceLink } from '../core/alertmanager.js';
-import { call, callAllPages, useLoad } from '../core/api.js';
+import { call, callAllPages, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
 import { href, param, params, setParams, toggled } from '../core/state.js';

@@ -86,8 +86,7 @@ export function loadLog(rule, signal) {
 }
 
 /**
- * The logs of the rule groups of some rows, since a row has only the newest attempt, which may hide a failure. A log
- * is loaded once per rule group, and again after a new attempt.
+ * Loads each rule group's log after a new attempt, since a row has only the newest, which may hide a failure.
  * @param {AlertGroup[]} groups
  */
 export function useGroupLogs(groups) {

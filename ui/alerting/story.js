@@ -7,8 +7,7 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { useSilenceLink } from '../core/alertmanager.js';
-import { call, useLoad } from '../core/api.js';
+import { call, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatExact, parseValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { formatLabels, formatMatcher, sharedLabels, withoutLabels } from '../core/promql.js';

@@ -7,7 +7,7 @@
  */
 
 import { computed, effect, signal, useEffect, useLayoutEffect, useRef, useState } from '../vendor/libs.js';
-import { followClock, now, param, toQuery } from './state.js';
+import { followClock, href, now, param, toQuery } from './state.js';
 
 /** @typedef {import('./state.js').Params} Params */
 /** @typedef {'alerts' | 'rules' | 'cluster' | 'queries'} Topic */
@@ -250,4 +250,25 @@ export function useLoad(load, inputs, { live, delayMs = 0, keepsData } = {}) {
   const { data, error, loadedAt = 0 } = state;
   const reload = () => setAttempt((count) => count + 1);
   return { data, error: loading ? undefined : error, loading, loadedAt, reload, stop: () => stop.current() };
+}
+
+/** The addresses of the Alertmanagers' own pages. */
+export function useAlertmanagers() {
+  return useLoad(async (signal) => {
+    /** @type {{activeAlertmanagers: {url: string}[]}} */
+    const { activeAlertmanagers } = await call('alertmanagers', {}, { signal });
+    return activeAlertmanagers.map(({ url }) => url.replace(/api\/v\d\/alerts$/, ''))
+      .filter((url) => /^https?:/.test(url));
+  }, []);
+}
+
+/** An Alertmanager's form for a new silence. @param {string} page @param {string[]} match */
+export function silenceForm(page, match) {
+  return `${page}#/silences/new?filter=${encodeURIComponent(`{${match.join(',')}}`)}`;
+}
+
+/** The form of the only Alertmanager, or else the screen that lists them all. @param {string[]} match */
+export function useSilenceLink(match) {
+  const { data } = useAlertmanagers();
+  return data?.length === 1 ? silenceForm(data[0], match) : href('silences', { new: true, match });
 }

@@ -52,8 +52,7 @@ export function fromWallClock(wall, zone) {
 }
 
 /**
- * The last `count` days of a zone, up to the end of today, as runs of days of one length. A change of the clocks
- * makes a day longer or shorter.
+ * The last `count` days of a zone, with today, as runs of days of one length.
  * @param {number} count @param {number} now @param {string} zone
  */
 export function dayRuns(count, now, zone) {

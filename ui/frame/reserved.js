@@ -1,7 +1,7 @@
 /** The place of Silences and Notifications, which an external Alertmanager handles. */
 
 import { h } from '../vendor/libs.js';
-import { silenceForm, useAlertmanagers } from '../core/alertmanager.js';
+import { silenceForm, useAlertmanagers } from '../core/api.js';
 import { params, screenName } from '../core/state.js';
 import { Empty, loaded, Snippet } from '../parts/content.js';
 

@@ -12,7 +12,7 @@
  * @property {boolean} [tab] it is in the bar at the bottom of a phone
  */
 
-const RESERVED = ['frame/reserved.js', 'core/alertmanager.js'];
+const RESERVED = ['frame/reserved.js'];
 const FIGURES = ['parts/figures.css', 'parts/figures.js', 'parts/params.js', 'parts/actions.js'];
 const ALERTING = [
   'alerting/alerting.css', 'alerting/history.js', 'alerting/model.js', 'alerting/parts.js', 'core/meaning.js',
@@ -39,7 +39,7 @@ export const SCREENS = [
   },
   {
     name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true,
-    files: ['alerting/alerts.js', 'alerting/rows.js', 'alerting/story.js', 'core/alertmanager.js', ...ALERTING],
+    files: ['alerting/alerts.js', 'alerting/rows.js', 'alerting/story.js', ...ALERTING],
   },
   {
     name: 'silences', title: 'Silences', section: 'Alerting', icon: 'silenced', key: 's',

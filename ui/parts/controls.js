@@ -224,10 +224,10 @@ export function SearchField({ label, value, onInput, placeholder = label, childr
 /**
  * A filter of label matchers, shown as chips, and plain words. Enter turns `job=api` into a chip; text without an
  * operator is passed on as `search` while it is typed. Matchers are strings such as `job="api"`, as the URL holds them.
- * @param {{label: string, matchers: string[], search?: string, placeholder?: string,
+ * @param {{label: string, matchers: string[], search?: string, placeholder: string,
  *   onChange: (filter: {matchers: string[], search: string}) => void}} props
  */
-export function MatcherField({ label, matchers, search = '', placeholder = 'add a matcher, or any word', onChange }) {
+export function MatcherField({ label, matchers, search = '', placeholder, onChange }) {
   const [draft, setDraft] = useState('');
   const [error, setError] = useState('');
   const change = (/** @type {string[]} */ next) => onChange({ matchers: next, search });
