@@ -15,13 +15,15 @@ import { Failure, loaded, Notice, Query, Sign, table, When } from '../parts/cont
 import { Button, TextField } from '../parts/controls.js';
 import { Card, Footnote } from '../parts/figures.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
+import { rollupHour } from './trend.js';
 
 /**
  * @typedef {{version: number, state: 'finished', finished: string, filesDeletedBy: string}
  *   | {version: number, state: 'hidden', selectors: string[], start: string | null, end: string, requested: string,
  *   blocksLeft: number, bytesLeft: number, unreadableBlocks: string[]}} Delete
  * @typedef {{match: string, keep: string, keep_1h: string}} RetentionRule
- * @typedef {{match: string, start: string | null, end: string, series: number, examples: string[]}} DryRun
+ * @typedef {{match: string, start: string | null, end: string, series: number, examples: string[],
+ *   wholeHours: boolean, widensEnd: boolean}} DryRun
  */
 
 const MAX_EXAMPLES = 5;
@@ -63,13 +65,17 @@ function boundary(text) {
 }
 
 /** @param {{dryRun: DryRun, owner: string}} props */
-function Consequence({ dryRun: { start, end, series, examples }, owner }) {
+function Consequence({ dryRun: { start, end, series, examples, wholeHours, widensEnd }, owner }) {
   if (series === 0) return h(Notice, { level: 'info' }, 'No series matches in this range.');
-  const moment = (/** @type {string} */ time) => formatMoment(secondsOf(time), zone.value);
+  const moment = (/** @type {string} */ time, /** @type {false | 'from' | 'to'} */ edge) =>
+    formatMoment(edge ? rollupHour(secondsOf(time))[edge] : secondsOf(time), zone.value);
   return h(Fragment, null,
+    wholeHours && h(Notice, { level: 'critical' },
+      'Only rollups are left here, so every hour that the range touches is deleted whole. The real range follows.'),
     h(Notice, { level: 'warning' },
       'This deletes the samples of ', h('b', null, formatCount(series, 'series', 'series')),
-      ` of ${owner} from ${start ? moment(start) : 'the beginning'} to ${moment(end)}. It cannot be undone. `,
+      ` of ${owner} from ${start ? moment(start, wholeHours && 'from') : 'the beginning'} `,
+      `to ${moment(end, widensEnd && 'to')}. It cannot be undone. `,
       'Stop the sender first: later samples are stored again.'),
     h('ul', { 'aria-label': 'Examples' },
       examples.slice(0, MAX_EXAMPLES).map((query) => h('li', null, h(Query, { query }))),
@@ -84,8 +90,12 @@ function DeleteDialog({ onClose }) {
   /** @type {import('../core/api.js').Load<DryRun | undefined>} */
   const load = useLoad(async (signal) => {
     if (!match.trim()) return undefined;
-    const query = { 'match[]': match, start: boundary(from), end: boundary(to), dry_run: 'true' };
-    return { ...await call('admin/tsdb/delete_series', query, { method: 'POST', signal }), match };
+    const preview = (/** @type {import('../core/state.js').Params} */ range) =>
+      call('admin/tsdb/delete_series', { 'match[]': match, ...range, dry_run: 'true' }, { method: 'POST', signal });
+    const found = await preview({ start: boundary(from), end: boundary(to) });
+    // The flag stands for either end, and the later one may still have its raw samples.
+    const widensEnd = found.wholeHours && (await preview({ start: found.end, end: found.end })).wholeHours;
+    return { ...found, match, widensEnd };
   }, [match, from, to], { delayMs: 400 });
   const dryRun = load.loading || load.error ? undefined : load.data;
   const owner = effectiveTenant.value;

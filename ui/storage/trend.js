@@ -40,6 +40,15 @@ export function dailyMean(days, now) {
   return { bytes: recent / count, days: count, ...(before > 0 && { change: recent / before - 1 }) };
 }
 
+/**
+ * The hour of a rollup that holds a time. An hour is open on the left; midnight stands alone.
+ * @param {number} time
+ */
+export function rollupHour(time) {
+  const to = Math.ceil(time / 3600) * 3600;
+  return { from: time % DAY === 0 ? time : to - 3600, to };
+}
+
 /** Joins spans that overlap, as the blocks of several shards do. @param {Span[]} spans */
 export function joinOverlaps(spans) {
   /** @type {(Span & {count: number})[]} */

@@ -106,3 +106,20 @@ pageTest('a delete says what it removes, and waits for the name of the tenant', 
   assert.equal(await remaining(), 1);
   await checkScreen(page, 'retention');
 });
+
+pageTest('a delete among rollups names the whole hours that it removes', async (page) => {
+  const expiredUpTo = start + 14 * 3600;
+  await page.route('**/delete_series', async (route) => {
+    const json = await (await route.fetch()).json();
+    json.data.wholeHours = Date.parse(json.data.start) / 1000 < expiredUpTo;
+    await route.fulfill({ json });
+  });
+  await page.goto('storage?view=retention&delete=up&tz=UTC');
+  await page.getByLabel('From').fill(String(start + 13.25 * 3600));
+  await page.getByLabel('To', { exact: true }).fill(String(start + 15.5 * 3600));
+  await page.getByText(/from .* 13:00:00 .* to .* 15:30:00/).waitFor();
+  await page.getByLabel('From').fill(String(start + 0.25 * 3600));
+  await page.getByLabel('To', { exact: true }).fill(String(start + 13.95 * 3600));
+  await page.getByText(/from .* 00:00:00 .* to .* 14:00:00/).waitFor();
+  await page.getByRole('alert').getByText('is deleted whole').waitFor();
+});

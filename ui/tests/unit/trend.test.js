@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { dailyMean, joinOverlaps, parseDay } from '../../storage/trend.js';
+import { dailyMean, joinOverlaps, parseDay, rollupHour } from '../../storage/trend.js';
 
 const NOW = parseDay('2026-12-26') + 3600;
 
@@ -29,4 +29,9 @@ test('blocks that overlap are joined, and blocks that touch are not', () => {
     { from: 0, to: 10, bytes: 2, quarantined: true, count: 2 },
     { from: 10, to: 20, bytes: 1, quarantined: false, count: 1 },
   ]);
+});
+
+test('a full hour belongs to the hour that it ends, except at midnight', () => {
+  assert.deepEqual([3601, 7200, 86_400].map(rollupHour),
+    [{ from: 3600, to: 7200 }, { from: 3600, to: 7200 }, { from: 86_400, to: 86_400 }]);
 });
