@@ -8,7 +8,7 @@
 
 import { effect, Fragment, h, render, signal, useEffect, useErrorBoundary } from './vendor/libs.js';
 import {
-  call, effectiveTenant, lateFailure, pendingLoads, session, startLiveUpdates, tenant, useLoad,
+  ApiError, call, effectiveTenant, lateFailure, pendingLoads, session, startLiveUpdates, tenant, useLoad,
 } from './core/api.js';
 import { formatCount, formatNumber } from './core/format.js';
 import { useKeys } from './core/keys.js';
@@ -114,6 +114,7 @@ function Health() {
   if (silent > 0) [level, text] = ['warning', `${size}, ${silent} silent`];
   if (unavailable) [level, text] = ['critical', 'Data is unavailable'];
   if (error) [level, text] = ['unknown', 'State unknown'];
+  if (error instanceof ApiError && !error.status) [level, text] = ['critical', 'Node does not answer'];
   return h('a', { class: 'health', href: href('cluster') }, h('b', null, h(Sign, { level }), text),
     moves.length > 0
       ? `${formatCount(moves.length, 'shard is', 'shards are')} on the move`

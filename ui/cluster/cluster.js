@@ -57,7 +57,7 @@ async function loadCluster(signal) {
 
 function Status() {
   const load = useLoad(loadCluster, [], { live: 'cluster' });
-  // The error is gone during the next attempt, and a frozen node causes none.
+  // The error is gone during the next attempt, and a hidden page makes none.
   const lastBeforeError = useRef(load.data);
   if (load.error) lastBeforeError.current = load.data;
   const isOutdated = load.data === lastBeforeError.current || minute.value - load.loadedAt > MAX_AGE_SECONDS;

@@ -43,6 +43,8 @@ export const MAX_ROWS = 500;
 const POLL_INTERVAL_MS = 15_000;
 /** Values such as ages and memory change without an event. */
 const REFRESH_INTERVAL_MS = 60_000;
+const LIVE_TIMEOUT_MS = 10_000;
+const NO_ANSWER = 'The node does not answer. Check that it runs and can be reached.';
 
 /** The frame loads it before it shows a screen. */
 export const session = signal(/** @type {Session | undefined} */ (undefined));
@@ -87,7 +89,7 @@ export async function request(path, params = {}, options = {}) {
   const asForm = method === 'POST' && body === undefined;
   const url = `..${path.startsWith('/') ? '' : '/api/v1/'}${path}${asForm || query.size === 0 ? '' : `?${query}`}`;
   const response = await fetch(url, { method, headers, signal, body: asForm ? query : body }).catch((error) => {
-    throw signal?.aborted ? error : new ApiError('The node does not answer. Check that it runs and can be reached.');
+    throw signal?.aborted ? error : new ApiError(NO_ANSWER);
   });
   followClock(response.headers.get('date') ?? '');
   if (!response.ok) throw await toApiError(response);
@@ -217,8 +219,12 @@ export function useLoad(load, inputs, { live, delayMs = 0, keepsData } = {}) {
       ({ ...((keepsData || previous.subject === subject) && previous), ...outcome, key, subject }));
     const run = async () => {
       [running, outdated] = [true, false];
+      // A frozen node causes no error. The call goes on, so that a late answer still replaces the message.
+      const giveUp = () => controller.signal.aborted || finish({ error: new ApiError(NO_ANSWER) });
+      const timeout = live && setTimeout(giveUp, LIVE_TIMEOUT_MS);
       const outcome = await (async () => latest.current(controller.signal))().then(
         (data) => ({ data, error: undefined, loadedAt: now() }), (error) => ({ error }));
+      clearTimeout(timeout);
       [running, subscriber.lastAt] = [false, Date.now()];
       if (controller.signal.aborted) return;
       finish(outcome);

@@ -101,3 +101,17 @@ pageTest('a file that the node does not have reloads the page once', async (page
     performance.getEntriesByType('navigation')[0].toJSON().type === 'reload' && document.querySelector('[role=alert]'));
   assert.equal(documents, 2);
 }, { allow: [/status of 404/] });
+
+pageTest('a frozen node is reported until it answers again', async (page) => {
+  await page.clock.install();
+  await page.goto('silences');
+  await page.getByText('1 node, well').waitFor();
+  node.signal('SIGSTOP');
+  try {
+    await page.clock.runFor(75_000);
+    await page.getByText('Node does not answer').waitFor();
+  } finally {
+    node.signal('SIGCONT');
+  }
+  await page.getByText('1 node, well').waitFor();
+});

@@ -76,6 +76,11 @@ export class Node {
     return this;
   }
 
+  /** Freezes the node, or lets it continue. @param {'SIGSTOP' | 'SIGCONT'} name */
+  signal(name) {
+    this.#process?.kill(name);
+  }
+
   /** Kills the node and removes its data. */
   async stop() {
     if (this.#process?.kill('SIGKILL')) await once(this.#process, 'exit');
