@@ -18,7 +18,7 @@ import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/co
 import { matchers as readMatchers, offset, Pages } from '../parts/params.js';
 import { useLastDay } from './history.js';
 import { summaryOf } from './model.js';
-import { CountButton } from './parts.js';
+import { CountButton, useStaleNotice } from './parts.js';
 import { ActiveGroup, EndedGroup, FailingRule, firesIn, FullRow, SingleAlert, useGroupLogs } from './rows.js';
 import { StoryPanel } from './story.js';
 
@@ -262,7 +262,8 @@ export function Screen() {
   const story = (rule || fingerprint) && h(StoryPanel, {
     key: rule + fingerprint + state, rule, fingerprint, state, filter, onClose: () => setParams(CLOSED, { push: true }),
   });
-  return h(Fragment, null,
+  const staleNotice = useStaleNotice();
+  return h(Fragment, null, staleNotice,
     list && load.data && h(Counts, { counts: load.data.firing.counts, waiting }),
     h(Filters, { list }),
     h('div', { class: classes(story && 'split with-detail') },

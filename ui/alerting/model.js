@@ -90,6 +90,14 @@ export function sinceOf({ activeAt, firedAt }) {
   return secondsOf(firedAt ?? activeAt);
 }
 
+/**
+ * Whether a group's next evaluation is later than a slow query or a change of node explains.
+ * @param {Pick<RuleGroup, 'nextEvaluation' | 'evaluationTime'>} group @param {number} now
+ */
+export function isOverdue({ nextEvaluation, evaluationTime }, now) {
+  return nextEvaluation !== null && now - secondsOf(nextEvaluation) > 60 + 2 * evaluationTime;
+}
+
 /** The tokens outside all brackets; a pair of brackets is represented by its first. @param {string} query */
 function outerTokens(query) {
   let depth = 0;

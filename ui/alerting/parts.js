@@ -6,17 +6,18 @@
  */
 
 import { Fragment, h } from '../vendor/libs.js';
-import { useLoad } from '../core/api.js';
+import { callAllPages, useLoad } from '../core/api.js';
 import { formatDuration, formatNumber } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { href, navigate, rangeParams } from '../core/state.js';
+import { secondsOf } from '../core/time.js';
 import { queryRange, toLines } from '../graph/data.js';
 import { stepOf } from '../graph/graph.js';
-import { LabelChips, Query, Sign } from '../parts/content.js';
+import { LabelChips, Notice, Query, Sign, When } from '../parts/content.js';
 import { Button, classes } from '../parts/controls.js';
 import { usePanel } from '../parts/figures.js';
 import { rangeAround } from './history.js';
-import { valueQuery, valueQueryOf, webLink } from './model.js';
+import { isOverdue, valueQuery, valueQueryOf, webLink } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('../parts/content.js').Level} Level */
@@ -27,6 +28,19 @@ export function CountButton({ level, count, text, pressed, onClick, ...rest }) {
   const tone = count > 0 ? `tally-${level}` : 'tally-none';
   return h('button', { type: 'button', class: classes('tally', tone, rest.class), 'aria-pressed': pressed, onClick },
     h(Sign, { level }, h('b', null, formatNumber(count))), ' ', h('span', { class: 'muted small' }, text));
+}
+
+/** A notice if the evaluation of rule groups has stopped. The screen's own list reports a failure of the node. */
+export function useStaleNotice() {
+  /** @type {import('../core/api.js').Load<import('./model.js').RuleGroup[]>} */
+  const { data = [], loadedAt } =
+    useLoad((signal) => callAllPages('alerting/groups', 'groups', {}, { signal }), [], { live: 'poll' });
+  const times = data.filter((group) => isOverdue(group, loadedAt))
+    .map((group) => secondsOf(group.lastEvaluation ?? ''));
+  return times.length > 0 && h(Notice, { level: 'critical' },
+    times.length < data.length ? `The rules in ${times.length} of ${data.length} groups` : 'Rules',
+    ' have not been evaluated since ', h(When, { time: Math.max(...times) }), ', so their alerts are stale. ',
+    h('a', { href: href('cluster') }, 'Check the cluster'));
 }
 
 /**

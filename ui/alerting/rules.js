@@ -18,7 +18,7 @@ import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { DeleteDialog, Editor } from './editor.js';
 import { Calendar, RuleGraph } from './history.js';
 import { fixedLabels } from './model.js';
-import { CountButton, ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
+import { CountButton, ExploreButton, LabelsAndAnnotations, Panel, RuleText, useStaleNotice } from './parts.js';
 import { Trial } from './trial.js';
 
 /** @typedef {import('./model.js').Rule} Rule */
@@ -192,12 +192,12 @@ function RulePanel({ id, onChange }) {
   }));
 }
 
-/** @param {{counts: Counts}} props */
-function RuleCounts({ counts: { rules, groups, health, state } }) {
+/** @param {{counts: Counts, isStale: boolean}} props */
+function RuleCounts({ counts: { rules, groups, health, state }, isStale }) {
   /** @type {[import('../parts/content.js').Level, number, text: string, name: string, value: string][]} */
   const buttons = [
     ['critical', health.err, 'failing', 'health', 'err'], ['warning', state.firing, 'firing', 'state', 'firing'],
-    ['well', health.ok, 'healthy', 'health', 'ok'],
+    [isStale ? 'unknown' : 'well', health.ok, isStale ? 'healthy when last evaluated' : 'healthy', 'health', 'ok'],
   ];
   return h('div', { class: 'bar tallies' },
     buttons.map(([level, count, text, name, value]) => h(CountButton, {
@@ -239,8 +239,9 @@ function Overview() {
   const load = useLoad((signal) => call(listsRules ? 'alerting/rules' : 'alerting/groups', query, { signal }),
     [query], { live: 'poll', delayMs: 100 });
   const id = param('rule');
-  return h(Fragment, null,
-    load.data && h(RuleCounts, { counts: load.data.counts }),
+  const staleNotice = useStaleNotice();
+  return h(Fragment, null, staleNotice,
+    load.data && h(RuleCounts, { counts: load.data.counts, isStale: Boolean(staleNotice) }),
     h('div', { class: 'bar' },
       h(SearchField, {
         label: 'Search rules', placeholder: 'name, query, group or file', value: search,

@@ -146,3 +146,21 @@ pageTest('a rule from a file can be tried, but not changed', async (page) => {
   await page.getByText('In the last 7 days it would not have fired').waitFor();
   assert.equal(await page.locator('.actions').getByText(/Edit|Delete/).count(), 0);
 });
+
+pageTest('Rules and Alerts say when evaluation has stopped', async (page) => {
+  const notice = page.getByText(/Rules have not been evaluated since .*2020.* alerts are stale/);
+  await page.goto('rules');
+  await page.getByRole('button', { name: /healthy$/ }).waitFor();
+  await page.route('**/alerting/groups?*', async (route) => {
+    const json = await (await route.fetch()).json();
+    const times = { lastEvaluation: '2020-06-01T10:00:00Z', nextEvaluation: '2020-06-01T10:01:00Z' };
+    for (const group of json.data.groups) Object.assign(group, times);
+    await route.fulfill({ json });
+  });
+  await page.reload();
+  await notice.waitFor();
+  await page.getByText('healthy when last evaluated').waitFor();
+  await page.goto('alerts');
+  await notice.waitFor();
+  await settled(page);
+});
