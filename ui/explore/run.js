@@ -26,6 +26,7 @@ import { queryRange } from '../graph/data.js';
  * @property {number} step
  * @property {number} compare the seconds by which the comparison lies earlier; 0 for none
  * @property {boolean} partial
+ * @property {boolean} hourly whether the node moves the query onto whole hours, where rollups can answer
  */
 
 /**
@@ -54,8 +55,8 @@ const LOOKBACK_SECONDS = 300;
 const MAX_LOOK_UPS = 4;
 
 /** @param {Job} job */
-function commonParams({ partial }) {
-  return { stats: 'storage', partial_response: partial && 'true' };
+function commonParams({ partial, hourly }) {
+  return { stats: 'storage', partial_response: partial && 'true', resolution: hourly && '1h' };
 }
 
 /** @param {string} query @param {Job} job @param {AbortSignal} signal @returns {Promise<Answer>} */

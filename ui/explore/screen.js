@@ -52,7 +52,11 @@ function currentJob() {
   const step = param('step') ? parseDuration(param('step')) : roundStep(range.to - range.from, points);
   if (!step) return `“${param('step')}” is not a step. Write a duration such as 30s or 5m.`;
   const compare = view === 'graph' ? parseDuration(param('cmp')) ?? 0 : 0;
-  return { kind, range, step, compare, partial: Boolean(param('partial')) };
+  const job = { kind, range, step, compare, partial: Boolean(param('partial')), hourly: param('resolution') === '1h' };
+  if (!job.hourly || kind === 'table') return job;
+  // The graph must expect the steps that the node will use.
+  const hours = (/** @type {number} */ seconds, round = Math.ceil) => round(seconds / 3600) * 3600;
+  return { ...job, range: { from: hours(range.from, Math.floor), to: hours(range.to) }, step: hours(step) };
 }
 
 /** The rows in the URL, and the last run of them. */
@@ -62,7 +66,8 @@ function useRows() {
   const typed = useRef('');
   const last = useRef({ settings: '', queries: texts, job: /** @type {Job | string} */ (''), runs: 0 });
   const view = currentView() === 'stacked' && !param('cmp') ? 'graph' : currentView();
-  const settings = JSON.stringify([clicks, view, ['from', 'to', 'step', 'cmp', 'partial'].map((name) => param(name))]);
+  const names = ['from', 'to', 'step', 'cmp', 'partial', 'resolution'];
+  const settings = JSON.stringify([clicks, view, names.map((name) => param(name))]);
   if (JSON.stringify(texts) !== typed.current) typed.current = '';
   const isNew = typed.current === '' && JSON.stringify(texts) !== JSON.stringify(last.current.queries);
   if (isNew || settings !== last.current.settings) {
@@ -100,6 +105,10 @@ function Options({ close }) {
       label: 'Start the axis at zero', checked: param('y') !== 'fit', onChange: (on) => setParams({ y: !on && 'fit' }),
     }),
     h(Checkbox, { label: 'Logarithmic axis', checked: Boolean(param('log')), onChange: (log) => setParams({ log }) }),
+    h(Checkbox, {
+      label: 'Use whole hours', checked: param('resolution') === '1h',
+      onChange: (on) => setParams({ resolution: on && '1h' }, { push: true }),
+    }),
     [['1d', 'day'], ['1w', 'week']].map(([shift, name]) => h(Checkbox, {
       label: `Compare with the ${name} before`, checked: param('cmp') === shift,
       onChange: (on) => setParams({ cmp: on && shift }, { push: true }),

@@ -333,3 +333,13 @@ pageTest('draws 1,000 series of 1,000 points, and says that there are more', asy
   assert.ok(await strokes() < 1100, `${await strokes()} strokes`);
   assert.ok(await page.getByRole('row').count() < 20);
 });
+
+pageTest('a query that only rollups can answer is offered whole hours', async (page) => {
+  await page.route('**/query_range*', (route) => (route.request().postData()?.includes('resolution=1h')
+    ? route.continue()
+    : route.fulfill({ status: 422, json: { error: 'raw samples have expired (resolution=1h moves a query there)' } })));
+  await open(page, ['vector(7)'], { from: '1700000100', to: '1700000400' });
+  await page.getByRole('link', { name: 'Use whole hours' }).click();
+  await page.getByText('moved steps and windows onto whole hours').waitFor();
+  await page.getByText('1 series, 2 points').waitFor();
+}, { allow: [/status of 422/] });
