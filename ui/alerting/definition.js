@@ -24,10 +24,18 @@ import { parseDuration } from '../core/time.js';
 
 /** @typedef {Record<'type' | 'name' | 'query' | 'hold' | 'keep' | 'labels' | 'annotations', string>} Fields */
 
+/** Removes YAML's quotes if they enclose the whole text. @param {string} text @returns {string} */
+function unquote(text) {
+  const quoted = text.trim();
+  if (/^'([^']|'')*'$/.test(quoted)) return quoted.slice(1, -1).replaceAll("''", "'");
+  return /^"([^"\\\0-\x1f]|\\["\\/bfnrt]|\\u[\da-fA-F]{4})*"$/.test(quoted) ? JSON.parse(quoted) : text;
+}
+
 /** One `name: value` per line; further lines of a value are indented. @param {Labels} pairs */
 export function formatPairs(pairs) {
   const plain = (/** @type {string} */ name) => (/^[^\s:"]+$/.test(name) ? name : JSON.stringify(name));
-  return Object.entries(pairs).map(([name, value]) => `${plain(name)}: ${value.replaceAll('\n', '\n  ')}`).join('\n');
+  return Object.entries(pairs).map(([name, value]) =>
+    `${plain(name)}: ${unquote(value) === value ? value.replaceAll('\n', '\n  ') : JSON.stringify(value)}`).join('\n');
 }
 
 /** Reads what `formatPairs` writes, or says why it cannot. @param {string} text @returns {Labels | string} */
@@ -39,7 +47,7 @@ export function parsePairs(text) {
     if (name === undefined) return `“${entry}” has no name. Write one name: value per line.`;
     const key = name.startsWith('"') ? JSON.parse(name) : name;
     if (pairs.has(key)) return `“${key}” is there twice. Remove one of them.`;
-    pairs.set(key, value.replaceAll('\n  ', '\n'));
+    pairs.set(key, unquote(value.replaceAll('\n  ', '\n')));
   }
   return Object.fromEntries(pairs);
 }

@@ -127,3 +127,10 @@ test('rules that differ only in annotations or times are told apart', () => {
     .map((fields) => findDefinition({ name: 'g', rules }, rule({ name: 'A', query: 'x', ...fields })));
   assert.deepEqual(found, rules);
 });
+
+test('quotes around a value are removed, and quotes of a stored value survive the form', () => {
+  assert.deepEqual(parsePairs(`a: "warning" \nb: 'it''s'\nc: "x" or "y"`),
+    { a: 'warning', b: "it's", c: '"x" or "y"' });
+  const pairs = { a: '"warning"', b: "'x\ny'", c: ' "" ', d: '"\\d"', e: '"\x7f"\n' };
+  assert.deepEqual(parsePairs(formatPairs(pairs)), pairs);
+});
