@@ -10,7 +10,7 @@ import { call, useLoad } from '../core/api.js';
 import { formatCount, formatDuration } from '../core/format.js';
 import { sharedLabels, withoutLabels } from '../core/promql.js';
 import { now } from '../core/state.js';
-import { roundStep, secondsOf, toDuration } from '../core/time.js';
+import { parseDuration, roundStep, secondsOf, toDuration } from '../core/time.js';
 import { QueryGraph, stepOf } from '../graph/graph.js';
 import { LabelChips, loaded, Notice, severityLevel, table } from '../parts/content.js';
 import { Segments } from '../parts/controls.js';
@@ -110,14 +110,20 @@ export function Trial({ definition, interval, offset }) {
   const [days, setDays] = useState('7');
   const load = useLoad(async (signal) => {
     const length = Number(days) * 86_400;
-    /** @type {Outcome} */
-    const outcome = await call('alerting/try', {
+    /** @type {(every?: number) => Promise<{outcome: Outcome, interval?: number}>} */
+    const run = async (every) => ({ interval: every, outcome: await call('alerting/try', {
       query: definition.expr, alert: definition.alert, for: definition.for, keep_firing_for: definition.keep_firing_for,
       label: Object.entries(definition.labels ?? {}).map((pair) => pair.join('=')),
       start: Math.floor(now()) - length, query_offset: offset, limit: MAX_ALERTS,
-      interval: interval && toDuration(Math.max(interval, roundStep(length, MAX_EVALUATIONS))),
-    }, { method: 'POST', signal });
-    return { outcome, definition, interval, span: new Map(SPANS).get(days) ?? '' };
+      interval: every && toDuration(Math.max(every, roundStep(length, MAX_EVALUATIONS))),
+    }, { method: 'POST', signal }) });
+    const result = await run(interval).catch((error) => {
+      // The node names its default interval only in this refusal.
+      const [, usual] = /every (\S+) exceed the maximum/.exec(error.message) ?? [];
+      if (interval || !usual) throw error;
+      return run(parseDuration(usual));
+    });
+    return { ...result, definition, span: new Map(SPANS).get(days) ?? '' };
   }, [definition, interval, offset, days]);
   // The verdict on another rule or range would mislead, so it does not stay.
   const current = load.loading || load.error ? { ...load, data: undefined } : load;

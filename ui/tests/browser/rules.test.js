@@ -164,3 +164,13 @@ pageTest('Rules and Alerts say when evaluation has stopped', async (page) => {
   await notice.waitFor();
   await settled(page);
 });
+
+pageTest('a trial coarsens a default interval that is too short', async (page) => {
+  await page.route('**/alerting/try', (route) => {
+    const form = route.request().postData() ?? '';
+    return route.continue({ postData: form.includes('interval=') ? form : `${form}&interval=5s` });
+  });
+  await page.goto('rules?new=1&q=wait_seconds>1');
+  await page.getByRole('button', { name: 'Try', exact: true }).click();
+  await page.getByText(/instead of every 5.s/).waitFor();
+}, { allow: [/status of 400/] });
