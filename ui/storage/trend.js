@@ -22,22 +22,18 @@ export function parseDay(day) {
 }
 
 /**
- * The mean bytes per day of the last seven whole days, or of as many as there are, and its change against the week
- * before. The first day with data is not whole, and neither is today.
+ * The mean bytes per day of the last seven whole days, or of as many as there are.
+ * The first day with data is not whole, and neither is today.
  * @param {Day[]} days oldest first @param {number} now
- * @returns {{bytes: number, days: number, change?: number} | undefined}
+ * @returns {{bytes: number, days: number} | undefined}
  */
 export function dailyMean(days, now) {
   if (days.length === 0) return undefined;
   const [first, today] = [parseDay(days[0].day) + DAY, midnight(now)];
-  const sum = (/** @type {number} */ from, /** @type {number} */ to) =>
-    days.filter(({ day }) => parseDay(day) >= from && parseDay(day) < to)
-      .reduce((total, { bytes }) => total + bytes, 0);
   const count = Math.min(WEEK, today - first) / DAY;
   if (count <= 0) return undefined;
-  const recent = sum(today - count * DAY, today);
-  const before = first <= today - 2 * WEEK ? sum(today - 2 * WEEK, today - WEEK) : 0;
-  return { bytes: recent / count, days: count, ...(before > 0 && { change: recent / before - 1 }) };
+  const recent = days.filter(({ day }) => parseDay(day) >= today - count * DAY && parseDay(day) < today);
+  return { bytes: recent.reduce((total, { bytes }) => total + bytes, 0) / count, days: count };
 }
 
 /**

@@ -57,13 +57,12 @@ function formatChange(change) {
 /** @param {{usage: Usage, owner: string}} props */
 function Totals({ usage: { sum, days, estimated }, owner }) {
   const mean = dailyMean(days, now());
-  const trend = mean?.change === undefined ? '' : `, ${formatChange(mean.change)} on the week before`;
   const rollups = sum.rollupBytes > 0 ? `, of which ${formatBytes(sum.rollupBytes)} are rollups` : '';
   /** @type {[string, string, string][]} */
   const figures = [
     mean
       ? ['Added per day', approximately(formatBytes(mean.bytes), estimated.days),
-        `mean of the last ${formatCount(mean.days, 'whole day')}${trend}`]
+        `mean of the last ${formatCount(mean.days, 'whole day')}`]
       : ['Added per day', '–', 'known after the first whole day'],
     ['In the bucket', approximately(formatBytes(sum.bucketBytes), estimated.bytes),
       `all history of ${owner}${rollups}`],

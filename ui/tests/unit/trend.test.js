@@ -17,9 +17,9 @@ test('the mean leaves out the first day and today, and counts a day without data
   assert.deepEqual(dailyMean(days([5, 100, 0, 1]).filter(({ bytes }) => bytes > 0), NOW), { bytes: 50, days: 2 });
 });
 
-test('the trend needs two whole weeks', () => {
+test('the mean covers at most a week', () => {
   const weeks = [...Array(7).fill(100), ...Array(7).fill(150), 1];
-  assert.deepEqual(dailyMean(days([5, ...weeks]), NOW), { bytes: 150, days: 7, change: 0.5 });
+  assert.deepEqual(dailyMean(days([5, ...weeks]), NOW), { bytes: 150, days: 7 });
   assert.deepEqual(dailyMean(days(weeks), NOW), { bytes: 150, days: 7 });
 });
 
