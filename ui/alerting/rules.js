@@ -6,7 +6,7 @@
  */
 
 import { Fragment, h, useState } from '../vendor/libs.js';
-import { call, session, useLoad } from '../core/api.js';
+import { call, effectiveTenant, session, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber } from '../core/format.js';
 import { href, hrefWith, param, setParams } from '../core/state.js';
 import { secondsOf, toDuration } from '../core/time.js';
@@ -212,6 +212,11 @@ function RuleList({ total, rules, groups = [], isFiltered }) {
   if (total === 0 && isFiltered) {
     return h(Empty, { title: 'No rule passes the filter' },
       h('p', null, h('a', { href: href('rules') }, 'Show all groups')));
+  }
+  if (total === 0 && effectiveTenant.value !== 'anonymous') {
+    return h(Empty, { title: 'There are no rules' },
+      h('p', null, 'Add one with New rule or the configuration API. Rule files go to the tenant in ',
+        h('code', null, 'rule_files_tenant'), '.'));
   }
   if (total === 0) {
     return h(Empty, { title: 'There are no rules' },

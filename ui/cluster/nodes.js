@@ -74,7 +74,7 @@ export function NodeTable({ cluster, compact }) {
     { title: 'Replicas', numeric: true, cell: ({ replicas }) => formatNumber(replicas) },
     { title: 'Leads', numeric: true, cell: leads },
     { title: 'Memory', wide: true, cell: memory },
-    { title: 'Disk', wide: true, cell: disk },
+    { title: 'Disk (size − available)', wide: true, cell: disk },
     !compact && { title: 'Log', wide: true, numeric: true,
       cell: (node) => formatValue(node.resources?.logBytes, 'bytes') },
     !compact && { title: 'Clock offset', wide: true, numeric: true, cell: clock },
@@ -97,7 +97,7 @@ function consequence(action, cluster, node) {
     case 'activate':
       return `${node.name} accepts replicas again, and the cluster moves its share to it.`;
     case 'remove':
-      return `${node.name} holds no replicas. It leaves the cluster and exits. ${RETURNING}`;
+      return `${node.name} holds no replicas. It leaves the cluster but keeps running: stop it. ${RETURNING}`;
     default:
       return `${node.name} leaves the cluster for good, and its ${replicas} are discarded`
         + `${isReplaced ? ` and rebuilt on ${listNames(others)}` : ''}. ${RETURNING}`;

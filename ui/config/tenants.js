@@ -84,7 +84,8 @@ function tenantTable(rows, sort) {
   const measure = (/** @type {Tenant} */ { usage }, /** @type {string} */ name) =>
     utilisation(usage.find((use) => use.name === name));
   const highest = (/** @type {Tenant} */ tenant) => {
-    const text = formatValue(tenant.utilisation, 'ratio');
+    const isTiny = tenant.utilisation > 0 && tenant.utilisation < 1e-4;
+    const text = isTiny ? `<\u202f${formatValue(1e-4, 'ratio')}` : formatValue(tenant.utilisation, 'ratio');
     return [
       tenant.utilisation >= NEAR_LIMIT ? h(Sign, { level: 'warning' }, text) : text,
       tenant.utilisation > 0 && h('p', { class: 'muted small' }, MEASURES[tightestLimit(tenant).name]),

@@ -27,6 +27,11 @@ export const DEFAULT_FROM = 'now-1y';
 const PERIODS = { '2 hours': 7200, '8 hours': 28_800, 'a day': DAY, 'a week': WEEK, '4 weeks': Infinity };
 const AXIS_LABELS = 5;
 
+/** The node does not count the series of a rollup. @param {Block} block */
+function seriesOf({ rollup, stats }) {
+  return rollup ? '–' : formatNumber(stats.numSeries);
+}
+
 /** @param {AbortSignal} signal @returns {Promise<Block[]>} newest first */
 async function loadBlocks(signal) {
   /** @type {{blocks: ApiBlock[]}} */
@@ -81,7 +86,7 @@ function BlockDetails({ block }) {
         ['Name', h('code', null, block.ulid)],
         ['From', formatMoment(block.from, zone.value)],
         ['To', formatMoment(block.to, zone.value)],
-        ['Series', formatNumber(block.stats.numSeries)],
+        ['Series', seriesOf(block)],
         ['Samples', formatNumber(block.stats.numSamples)],
         ['Size', formatBytes(block.bytes)],
       ] }),
@@ -99,7 +104,7 @@ function blockTable(rows) {
       quarantined && h(Sign, { level: 'critical' }, 'quarantined')) },
     { title: 'Name', wide: true, cell: ({ ulid }) => h('code', { class: 'muted' }, ulid) },
     { title: 'Span', numeric: true, cell: ({ from, to }) => formatDuration(Math.round(to - from)) },
-    { title: 'Series', numeric: true, wide: true, cell: ({ stats }) => formatNumber(stats.numSeries) },
+    { title: 'Series', numeric: true, wide: true, cell: seriesOf },
     { title: 'Samples', numeric: true, wide: true, cell: ({ stats }) => formatNumber(stats.numSamples) },
     { title: 'Size', numeric: true, cell: ({ bytes }) => formatBytes(bytes) },
   ] });

@@ -114,7 +114,7 @@ function DeleteDialog({ onClose }) {
 function progress(row) {
   if (row.state === 'finished') {
     const erasure = h('p', { class: 'muted' }, 'The files are gone by ', when(row.filesDeletedBy));
-    return [h(Sign, { level: 'well' }, 'Finished'), erasure];
+    return [h(Sign, { level: 'well' }, 'Finished ', when(row.finished)), erasure];
   }
   const { blocksLeft, bytesLeft, unreadableBlocks } = row;
   return [

@@ -28,7 +28,9 @@ async function loadUnused(signal) {
   /** @type {import('./usage.js').Usage} */
   const usage = await call('status/usage', { by: 'metric', start: now() - WEEK, limit: MAX_ROWS }, { signal });
   const names = usage.rows.map(({ name }) => escapeRegex(name)).join('|');
-  const match = names && selector('', [{ name: '__name__', op: '=~', value: names }]);
+  // No sender can drop what a node ingests about itself.
+  const match = names
+    && selector('', [{ name: '__name__', op: '=~', value: names }, { name: 'job', op: '!=', value: 'metrolith' }]);
   // The search covers the last hour, and so leaves out metrics that are no longer sent.
   const { results, trailer } = await search('metric_names',
     { 'match[]': match, include_stats: 'true', limit: MAX_ROWS }, { signal, method: 'POST' });

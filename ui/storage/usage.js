@@ -38,12 +38,15 @@ export function approximately(text, isEstimate) {
   return isEstimate ? `≈\u202f${text}` : text;
 }
 
-/** The price of keeping bytes for a month; undefined if no price is set. @param {number} bytes */
-export function formatCost(bytes) {
+/**
+ * The price of keeping bytes for a month; undefined if no price is set.
+ * @param {number} bytes @param {number} [maximumFractionDigits] by default those of the currency
+ */
+export function formatCost(bytes, maximumFractionDigits) {
   const { costPerGibMonth: price, currency } = session.value ?? {};
   if (!price) return undefined;
   const cost = (bytes / 2 ** 30) * price;
-  const money = new Intl.NumberFormat('en-US', { style: 'currency', currency });
+  const money = new Intl.NumberFormat('en-US', { style: 'currency', currency, maximumFractionDigits });
   const smallest = 10 ** -(money.resolvedOptions().maximumFractionDigits ?? 2);
   return cost > 0 && cost < smallest ? `<\u202f${money.format(smallest)}` : money.format(cost);
 }
@@ -72,7 +75,8 @@ function Totals({ usage: { sum, days, estimated }, owner }) {
       `${formatCount(sum.headSeries, 'series', 'series')} in the heads, one replica`],
   ];
   const cost = formatCost(sum.bucketBytes);
-  if (cost) figures.push(['Cost per month', cost, `the bucket at ${formatCost(2 ** 30)} per GiB, without requests`]);
+  const price = formatCost(2 ** 30, 6);
+  if (cost) figures.push(['Cost per month', cost, `the bucket at ${price} per GiB, without requests`]);
   return h(Figures, { figures });
 }
 

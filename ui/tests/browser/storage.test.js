@@ -14,7 +14,7 @@ const start = Math.floor(Date.now() / 1000 / DAY) * DAY - HISTORY.length * DAY;
 
 const config = {
   enable_admin_api: true,
-  ui: { cost_per_gib_month: 0.02 },
+  ui: { cost_per_gib_month: 0.023 },
   limits: {
     out_of_order_time_window: '30d', retention: '400d', retention_rules: [{ match: '{env="dev"}', keep: '30d' }],
   },
@@ -37,7 +37,7 @@ pageTest('usage by metric, label and tenant adds up to what was written', async 
   await page.goto('storage?sort=samples');
   assert.deepEqual(numbers(await tableRows(page, 'Usage'), 3), [12, 5, 4, 2, 1].map((series) => series * PER_SERIES));
   await page.getByText(`for ${(24 * PER_SERIES).toLocaleString('en')} samples`).waitFor();
-  await page.getByText('the bucket at $0.02 per GiB').waitFor();
+  await page.getByText('the bucket at $0.023 per GiB').waitFor();
   await page.getByRole('columnheader', { name: /≈.Bytes/ }).waitFor();
   await page.getByLabel('Compare with a week before').check();
   await page.getByRole('cell', { name: 'new' }).first().waitFor();
