@@ -51,10 +51,11 @@ function remember(query) {
 }
 
 /** The same query for `metrolith query`. @param {string} query @param {import('./run.js').Job} job */
-function commandLine(query, { kind, range, step }) {
+function commandLine(query, { kind, range, step, hourly }) {
   const times = kind === 'table'
     ? ['--time', toRfc3339(range.to)]
     : ['--start', toRfc3339(range.from), '--end', toRfc3339(range.to), '--step', toDuration(step)];
+  if (hourly) times.push('--resolution', '1h');
   const target = ['--url', new URL('..', location.href).href, ...(tenant.value ? ['--tenant', tenant.value] : [])];
   return ['metrolith', 'query', ...target, ...times, '--', query].map(shellQuote).join(' ');
 }
