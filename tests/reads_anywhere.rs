@@ -14,6 +14,7 @@ mod data;
 #[path = "random/query.rs"]
 mod query;
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -804,13 +805,12 @@ async fn a_partial_result_is_returned_only_on_request() {
 async fn a_read_is_retried_after_an_internal_error() {
     let world = filled_world(10).await;
     let want = run_query(&world.full_node(), COUNT, NOW).await;
-    let (healthy_rpc, failures_left) = (world.read_head_rpc(), AtomicUsize::new(SHARDS as usize));
+    let (healthy_rpc, failed_groups) = (world.read_head_rpc(), parking_lot::Mutex::new(HashSet::new()));
     let kind = metrolith::proto::v1::failure::Kind::Internal.into();
     let failure = Failure { kind, message: "raft stopped: the disk failed".into(), ..Failure::default() };
-    let read_head: ReadHeadRpc = Arc::new(move |node, request| match failures_left.load(Ordering::Relaxed) {
-        0 => healthy_rpc(node, request),
-        left => {
-            failures_left.store(left - 1, Ordering::Relaxed);
+    let read_head: ReadHeadRpc = Arc::new(move |node, request| match failed_groups.lock().insert(request.group) {
+        false => healthy_rpc(node, request),
+        true => {
             stream::iter([Ok(ReadHeadReply { failure: Some(failure.clone()), ..ReadHeadReply::default() })]).boxed()
         }
     });
