@@ -9,7 +9,6 @@ import { escapeRegex, formatLabels, labelName, selector, tokenize, withoutLabels
 import { parseDuration, secondsOf } from '../core/time.js';
 
 /** @typedef {import('../core/promql.js').Labels} Labels */
-/** @typedef {import('../core/promql.js').Token} Token */
 /** @typedef {'firing' | 'pending' | 'inactive'} State */
 /** @typedef {'critical' | 'warning' | 'info'} Severity */
 /** @typedef {{from: number, to: number, isFiring: boolean}} Period */

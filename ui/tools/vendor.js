@@ -12,14 +12,14 @@ import { build } from 'esbuild';
 
 const root = join(import.meta.dirname, '..');
 
-/** @param {string} name */
+/** The heading and the terms of a package. @param {string} name */
 function licence(name) {
   const directory = join(root, 'node_modules', name);
   const { version, license } = JSON.parse(readFileSync(join(directory, 'package.json'), 'utf8'));
   const files = readdirSync(directory).filter((file) => /^(licen[cs]e|notice)/i.test(file)).sort();
   if (files.length === 0) throw new Error(`${name} has no licence file: check its terms before bundling it`);
   const texts = files.map((file) => readFileSync(join(directory, file), 'utf8').trim());
-  return [`==== ${name} ${version} (${license})`, ...texts].join('\n\n');
+  return [`==== ${name} ${version} (${license})`, texts.join('\n\n')];
 }
 
 const { outputFiles, metafile } = await build({
@@ -38,7 +38,12 @@ const { outputFiles, metafile } = await build({
 
 const bundled = Object.values(metafile.outputs).flatMap((output) => Object.keys(output.inputs));
 const packages = new Set(bundled.flatMap((path) => path.match(/(?<=node_modules\/)(@[^/]+\/)?[^/]+/)?.[0] ?? []));
-const licences = `${[...packages].sort().map(licence).join('\n\n')}\n`;
+/** Packages with the same terms, word for word, share one copy of them. @type {Map<string, string>} */
+const headings = new Map();
+for (const [heading, terms] of [...packages].sort().map(licence)) {
+  headings.set(terms, `${headings.get(terms) ?? ''}${heading}\n`);
+}
+const licences = [...headings].map(([terms, heading]) => `${heading}\n${terms}\n`).join('\n');
 
 for (const { path, text } of [...outputFiles, { path: join(root, 'vendor/LICENSES.txt'), text: licences }]) {
   if (!process.argv.includes('--check')) {
