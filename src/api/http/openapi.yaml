@@ -675,7 +675,7 @@ paths:
       summary: Deletes samples by selector and time range
       parameters: &delete [{$ref: '#/components/parameters/tenant'}, {$ref: '#/components/parameters/match'}, {$ref: '#/components/parameters/start'}, {$ref: '#/components/parameters/end'}, {name: dry_run, in: query, description: Only count what would be deleted, schema: {type: boolean}}]
       responses: &deleted
-        '200': {description: The result of a dry run, content: {application/json: {schema: {$ref: '#/components/schemas/Success'}}}}
+        '200': {description: 'The result of a dry run; wholeHours warns that the range cuts an hour of which only the rollup is left', content: {application/json: {schema: {$ref: '#/components/schemas/Success'}}}}
         '204': {description: No later query returns the samples}
         default: {$ref: '#/components/responses/Error'}
     put: {tags: [operators], operationId: delete_series_put, summary: Same as POST, parameters: *delete, responses: *deleted}
