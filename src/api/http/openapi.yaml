@@ -402,6 +402,29 @@ paths:
     get: {tags: [status], operationId: status_flags, summary: The configuration in effect as flags, responses: *object_replies}
   /api/v1/status/settings:
     get: {tags: [status], operationId: status_settings, summary: 'Each setting in effect with its default, origin and explanation', responses: *object_replies}
+  /api/v1/status/settings/differences:
+    get:
+      tags: [status]
+      operationId: status_settings_differences
+      summary: The settings in effect that differ between nodes
+      description: |
+        Compares the settings of `status/settings`, and `overrides` by a checksum. A node is `compared`, `silent`, or
+        `outdated` if its release cannot report settings. `values` lists the compared nodes; `value` is null if a node
+        lacks the setting. `expected` marks settings that name a node, such as its addresses.
+      responses:
+        '200':
+          description: The nodes and their differences
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Success'}
+              example:
+                status: success
+                data:
+                  nodes: [{id: 1, name: a, state: compared}, {id: 2, name: b, state: compared}, {id: 3, name: c, state: silent}]
+                  differences:
+                  - {key: node_name, expected: true, values: [{node: 1, value: a, origin: flag}, {node: 2, value: b, origin: flag}]}
+                  - {key: query.timeout, expected: false, values: [{node: 1, value: 2m, origin: null}, {node: 2, value: 30s, origin: 'metrolith.yaml:4'}]}
+        default: {$ref: '#/components/responses/Error'}
   /api/v1/status/runtimeinfo:
     get: {tags: [status], operationId: status_runtimeinfo, summary: Runtime information, responses: *object_replies}
   /api/v1/status/ha_tracker:
@@ -684,6 +707,9 @@ paths:
     post: {tags: [operators], operationId: clean_tombstones, summary: Rewrites the blocks that hold deleted samples, parameters: *tenant, responses: *done}
   /api/v1/admin/tsdb/deletes:
     get: {tags: [operators], operationId: deletes, summary: The progress of deletes, parameters: *tenant, responses: *list_replies}
+  /api/v1/admin/deletes:
+    get: {tags: [operators], operationId: list_deletes, summary: 'Same as `/api/v1/admin/tsdb/deletes`', parameters: *tenant, responses: *list_replies}
+    post: {tags: [operators], operationId: create_delete, summary: 'Same as `/api/v1/admin/tsdb/delete_series`', parameters: *delete, responses: *deleted}
   /compactor/delete_tenant:
     post: {tags: [operators], operationId: delete_tenant, summary: Deletes all samples of a tenant, parameters: *tenant, responses: &mimir_deletion {'200': {description: Done}, default: {$ref: '#/components/responses/Error'}}}
   /compactor/delete_tenant_status:
@@ -734,6 +760,50 @@ paths:
       - {name: limit, in: query, description: Maximum number of tenants, schema: {type: integer, minimum: 0, maximum: 500, default: 50}}
       - {name: offset, in: query, description: Number of tenants to skip, schema: {type: integer, minimum: 0, default: 0}}
       responses: *object_replies
+  /api/v1/admin/tenants/{tenant}/limits:
+    get:
+      tags: [operators]
+      operationId: tenant_limits
+      summary: The limits of a tenant and their origins
+      description: |
+        `limits` are in effect. `apiLimits` were set by PUT, and `configuredLimits` has the values that they replace.
+        `origins` is `api` or `overrides` for each limit that does not come from the section `limits`. PUT rejects the
+        limits in `fileOnlyLimits`. Each tenant of `admin/tenants` and `status/tenant` has these fields too.
+      parameters: &limited_tenant [{name: tenant, in: path, required: true, description: The tenant; it need not have data yet, schema: {type: string}}]
+      responses: &tenant_limits
+        '200':
+          description: The limits now in effect
+          content:
+            application/json:
+              schema: {$ref: '#/components/schemas/Success'}
+              example:
+                status: success
+                data:
+                  tenant: team-a
+                  limits: {ingestion_rate: '5000', max_global_series_per_user: '500000', request_rate: '0', retention: 30d}
+                  overridden: [ingestion_rate, max_global_series_per_user, retention]
+                  origins: {ingestion_rate: api, max_global_series_per_user: api, retention: overrides}
+                  apiLimits: {ingestion_rate: '5000', max_global_series_per_user: '500000'}
+                  configuredLimits: {ingestion_rate: '0', max_global_series_per_user: '2000000'}
+                  fileOnlyLimits: [out_of_order_time_window, retention, retention_1h, retention_rules, rollups]
+        default: {$ref: '#/components/responses/Error'}
+    put:
+      tags: [operators]
+      operationId: set_tenant_limits
+      summary: Sets limits of a tenant on all nodes, above those of the configuration file
+      description: |
+        Replaces all `apiLimits` of the tenant: a limit that the body omits returns to its configured value. An unknown,
+        invalid or file-only limit gets 400 with its name in `details.limit`, and nothing changes. While the cluster has
+        nodes of an earlier release, the answer is 503 with their names.
+      parameters: *limited_tenant
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {type: object, additionalProperties: {type: [string, number, boolean]}}
+            example: {max_global_series_per_user: 500000, ingestion_rate: '5000'}
+      responses: *tenant_limits
+    delete: {tags: [operators], operationId: clear_tenant_limits, summary: Removes the limits that PUT has set, parameters: *limited_tenant, responses: *tenant_limits}
   /-/ready:
     get:
       tags: [operators]
@@ -847,6 +917,16 @@ components:
         status: {const: error}
         errorType: {enum: [bad_data, execution, canceled, timeout, internal, unavailable, not_found, forbidden]}
         error: {type: string}
+        details:
+          description: Present in errors that a client can react to
+          type: object
+          required: [reason]
+          properties:
+            reason: {enum: [raw_samples_expired, too_many_evaluations, invalid_limit]}
+            interval: {description: 'For `too_many_evaluations`, the interval of the trial in seconds', type: number}
+            maxEvaluations: {description: 'For `too_many_evaluations`', type: integer}
+            limit: {description: 'For `invalid_limit`, its name', type: string}
+          examples: [{reason: raw_samples_expired}, {reason: too_many_evaluations, interval: 15, maxEvaluations: 50000}, {reason: invalid_limit, limit: ingestion_rate}]
     QueryData:
       type: object
       required: [resultType, result]
