@@ -21,7 +21,7 @@ mod tsdb;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
 use reqwest::Method;
 use tokio::runtime::Runtime;
@@ -197,16 +197,18 @@ fn import(
     uploader.commit()
 }
 
-/// Prints each source with the data that the tenant already has in its time range.
+/// Prints each source with the data that the tenant already has in its time range. Fails on invalid lines, as the
+/// import would.
 fn print_plan(
     client: &RetryingClient<'_>,
     sources: &[(Box<dyn ImportSource + '_>, Registration)],
 ) -> anyhow::Result<()> {
     let mut rows = vec![["SOURCE", "FROM", "TO", "SERIES", "SAMPLES", "SIZE", "CLASHES"].map(str::to_owned).to_vec()];
-    let mut notes = BTreeSet::new();
+    let (mut notes, mut has_invalid_lines) = (BTreeSet::new(), false);
     for (source, state) in sources {
         let SourceSummary { range, series, samples, bytes, metrics, problems } =
             source.summary().with_context(|| source.name())?;
+        has_invalid_lines |= !problems.is_empty();
         notes.extend(problems);
         if !range.is_empty() && range.start < state.oldest_ms {
             notes.insert(format!(
@@ -221,6 +223,7 @@ fn print_plan(
     }
     print!("{}", aligned(&rows));
     notes.iter().for_each(|note| eprintln!("warning: {}", printable(note)));
+    ensure!(!has_invalid_lines, "invalid lines would be left out (see the warnings)");
     Ok(())
 }
 

@@ -277,6 +277,13 @@ async fn added_and_dropped_labels_lose_no_series() {
 async fn an_import_that_leaves_samples_out_stores_the_rest_and_fails() {
     let (dir, t) = (tempfile::tempdir().unwrap(), origin());
     let node = start(&dir.path().join("node")).await;
+    let file = dir.path().join("planned.txt");
+    for (lines, code) in [(format!("x 1 {t}\n"), 0), (format!("x 1 {t}\nx{{ 2 {t}\n"), 1)] {
+        std::fs::write(&file, lines).unwrap();
+        let output = run(&["import", "--url", &node.api.url, "--dry-run", "--format", "prometheus", text(&file)]);
+        let has_plan = String::from_utf8_lossy(&output.stdout).contains("planned.txt");
+        assert!(output.status.code() == Some(code) && has_plan, "{output:?}");
+    }
     for (lines, message) in [
         (format!("x 1 {0}\nx{{ 2 {0}\n", t), "invalid lines were left out"),
         (format!("x 1 {}\n", t + 400 * DAY), "all samples were left out"),
