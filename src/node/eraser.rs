@@ -47,9 +47,8 @@ impl Eraser {
     }
 
     async fn erase_cache(&self) {
-        let Some((cache, before)) = self.cache.as_ref().and_then(|cache| Some((cache, cache.erased_deletes()?))) else {
-            return;
-        };
+        let Some(cache) = &self.cache else { return };
+        let Some(before) = cache.erased_deletes().await else { return };
         let mut erased = before.clone();
         for (tenant, version) in self.newest_deletes() {
             if before.get(tenant.as_str()) == Some(&version) {

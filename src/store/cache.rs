@@ -202,9 +202,10 @@ impl CachedStore {
         self.inner.cache.close().await.map_err(cache_error)
     }
 
-    /// The argument of the last [`CachedStore::erase`]; `None` if there is no disk cache.
-    pub(crate) fn erased_deletes(&self) -> Option<ErasedDeletes> {
-        self.inner.directory.as_ref().map(CacheDirectory::erased_deletes)
+    /// The argument of the last [`CachedStore::erase`]; `None` if there is no disk cache, or during shutdown.
+    pub(crate) async fn erased_deletes(&self) -> Option<ErasedDeletes> {
+        let inner = Arc::clone(&self.inner);
+        work::offload(async move { inner.directory.as_ref().map(CacheDirectory::erased_deletes) }).await.ok()?
     }
 
     /// Empties the cache and removes its bytes from the disk. Removing single entries would leave their bytes there.

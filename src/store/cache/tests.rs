@@ -181,9 +181,26 @@ async fn erasing_removes_the_bytes_from_the_disk_and_the_cache_keeps_working() {
         assert_eq!((is_on_disk(), metrics.fetch_bytes.get()), (true, round * len as u64));
         let erased = ErasedDeletes::from([("tenant".to_owned(), round)]);
         store.erase(erased.clone()).await.unwrap();
-        assert_eq!((is_on_disk(), store.erased_deletes()), (false, Some(erased)));
+        assert_eq!((is_on_disk(), store.erased_deletes().await), (false, Some(erased)));
         assert_eq!(store.inner.cache.memory().usage(), 0);
     }
+}
+
+#[tokio::test]
+async fn reading_the_erased_deletes_does_not_block_the_runtime() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, ..) = cache_on_disk(dir.path(), 1).await;
+    // Reading a pipe blocks until it is written.
+    let pipe = dir.path().join("erased.json");
+    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    let (has_run, wait_for_runtime) = std::sync::mpsc::channel();
+    let writer = work::run_blocking(move || {
+        let is_responsive = wait_for_runtime.recv_timeout(std::time::Duration::from_secs(60)).is_ok();
+        std::fs::write(pipe, if is_responsive { r#"{"tenant":7}"# } else { "{}" }).unwrap();
+    });
+    let (written, erased, ()) = futures::join!(writer, store.erased_deletes(), async { has_run.send(()).unwrap() });
+    written.unwrap();
+    assert_eq!(erased, Some(ErasedDeletes::from([("tenant".to_owned(), 7)])));
 }
 
 /// Takes another cache for the owner of all files.
