@@ -36,14 +36,17 @@ impl Client {
     }
 
     /// Waits briefly for the local replica. A node that has just started or joined does not have one yet. Returns `Ok`
-    /// at once if meta does not list the alerting group.
+    /// if meta does not list the alerting group, and at once if it cannot create one because of outdated nodes.
     pub async fn wait_for_replica(&self) -> Result<(), Error> {
         let started_at = self.meta.clock.monotonic();
         loop {
-            let group_exists = self.meta.views.current().groups.contains_key(&GroupId::ALERTING);
+            let state = self.meta.views.current();
+            let group_exists = state.groups.contains_key(&GroupId::ALERTING);
+            let is_expected = group_exists || state.protocol_level() >= meta::protocol::ALERTING;
+            let has_timed_out = self.meta.clock.monotonic() - started_at >= START_TIMEOUT;
             match self.group_client() {
-                Err(e) if group_exists && self.meta.clock.monotonic() - started_at >= START_TIMEOUT => return Err(e),
-                Err(_) if group_exists => tokio::time::sleep(START_POLL_INTERVAL).await,
+                Err(e) if group_exists && has_timed_out => return Err(e),
+                Err(_) if is_expected && !has_timed_out => tokio::time::sleep(START_POLL_INTERVAL).await,
                 _ => return Ok(()),
             }
         }

@@ -536,3 +536,13 @@ async fn the_log_of_one_alert_shows_where_it_was_sent() {
     assert_eq!(events_of("Early").await.unwrap().iter().filter(is_success).count(), 1);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_node_accepts_rules_as_soon_as_it_is_ready() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Setup::new(dir.path()).start().await;
+    let group = b"{name: g, rules: [{alert: A, expr: none}]}".to_vec();
+    let reply = node.api.post("/config/v1/rules/tests", &[], group).await.unwrap();
+    assert_eq!(reply.0, 202, "{reply:?}");
+    node.stop().await;
+}

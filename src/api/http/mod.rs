@@ -171,7 +171,7 @@ pub fn router(app: App) -> Router {
         .nest("/compactor", if_enabled(tenant_deletion_routes()))
         .route("/-/reload", post(ruler::reload).put(ruler::reload).layer(from_fn(access::require_admin)))
         .merge(write_routes)
-        .merge(rule_config_routes())
+        .merge(rule_config_routes(&app))
         .merge(scrape_routes)
         .merge(ui_routes())
         // For a proxy that forwards only this prefix.
@@ -204,7 +204,7 @@ fn ui_routes() -> Router<App> {
 }
 
 /// The rule configuration API, at Mimir's and Cortex's paths.
-fn rule_config_routes() -> Router<App> {
+fn rule_config_routes(app: &App) -> Router<App> {
     Router::new()
         .route("/prometheus/config/v1/rules", get(ruler::list))
         .route("/config/v1/rules", get(ruler::list))
@@ -219,6 +219,7 @@ fn rule_config_routes() -> Router<App> {
         .route("/api/prom/rules/{namespace}/{group}", get(ruler::group).delete(ruler::delete_group))
         .route("/api/v1/backfills", get(backfills::list).post(backfills::create))
         .route("/api/v1/backfills/{id}", delete(backfills::stop))
+        .layer(from_fn_with_state(Arc::clone(app), ruler::wait_for_replica))
         .layer(from_fn(access::require_role_by_method))
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
 }

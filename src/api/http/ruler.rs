@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::extract::{Path, State};
+use axum::extract::{Path, Request, State};
 use axum::http::{StatusCode, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
@@ -58,6 +59,15 @@ fn yaml(data: &impl Serialize) -> Response {
 
 fn not_found(message: &str) -> Response {
     read_error(&Error::new(Kind::NotFound, message))
+}
+
+/// Middleware that holds a request while a new node starts its replica of the alerting group. Readiness does not wait
+/// for that replica, because writes and queries need none.
+pub(super) async fn wait_for_replica(State(app): State<App>, request: Request, next: Next) -> Response {
+    match app.rules.context.client.wait_for_replica().await {
+        Ok(()) => next.run(request).await,
+        Err(e) => ApiError::of(&e).into_response(),
+    }
 }
 
 /// The groups of a tenant by namespace.
