@@ -105,6 +105,11 @@ async fn roles_and_tenants_restrict_access() {
         );
         assert_eq!(reply.header("www-authenticate"), if status == 401 { "Basic" } else { "" }, "{path}");
     }
+    let browser = node.client.get(format!("{}/ui/explore", node.url)).header("Accept", "text/html");
+    let page = Reply::of(browser.header(AUTHORIZATION, &pusher).send().await.unwrap()).await;
+    assert_eq!((page.status, page.header("content-type")), (403, "text/html; charset=utf-8"));
+    assert!(page.body.contains("needs the role <code>read</code>"), "{page:?}");
+    assert_eq!(request_as(&node, &pusher, "", "GET", "/ui/explore").await.json()["errorType"], "forbidden");
     // A write-only user gets 403 on all documented GET routes but the public ones, so no new route is left open.
     let api: serde_json::Value = serde_saphyr::from_str(include_str!("../../src/api/http/openapi.yaml")).unwrap();
     let pages = api["paths"].as_object().unwrap().iter().filter(|(_, methods)| methods.get("get").is_some());

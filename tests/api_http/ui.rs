@@ -90,6 +90,10 @@ async fn only_browsers_are_redirected_from_the_pages_of_prometheus() {
         }
     }
     assert_eq!(fetch(&node, "/ui?t=a", &[]).await.header("location"), "ui/?t=a");
+    for path in ["/ui/explore/?q=up", "/prometheus/ui/explore/?q=up"] {
+        assert_eq!(fetch(&node, path, &[]).await.header("location"), "../explore?q=up");
+        assert_eq!(node.get(path).await.body, node.get("/ui/").await.body);
+    }
     for path in ["/metrics", "/api/v1/rules", "/prometheus/api/v1/alerts"] {
         assert_eq!(fetch(&node, path, &[("Accept", BROWSER_ACCEPT)]).await.status, 200, "{path}");
     }

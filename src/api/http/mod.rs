@@ -198,9 +198,11 @@ fn ui_routes() -> Router<App> {
         .route("/ui", get(ui::root))
         .route("/ui/", get(ui::page))
         .route("/ui/{screen}", get(ui::page))
+        .route("/ui/{screen}/", get(ui::without_trailing_slash))
         .route("/ui/a/{hash}/{*path}", get(ui::asset))
         .layer(CompressionLayer::new())
         .layer(from_fn(access::require_read))
+        .layer(from_fn(ui::explain_missing_role))
 }
 
 /// The rule configuration API, at Mimir's and Cortex's paths.

@@ -824,6 +824,8 @@ paths:
     get: {tags: [operators], operationId: ui, summary: 'The web UI, also served below `/prometheus`. Requests that accept `text/html` are redirected to it from `/` and from the pages of Prometheus', responses: *page}
   /ui/{screen}:
     get: {tags: [operators], operationId: ui_screen, summary: A screen of the web UI, parameters: [{name: screen, in: path, required: true, description: Name of the screen, schema: {type: string}}], responses: *page}
+  /ui/{screen}/:
+    get: {tags: [operators], operationId: ui_screen_slash, summary: Redirects to the screen, parameters: [{name: screen, in: path, required: true, description: The name of a screen, schema: {type: string}}], responses: {'302': {description: The path without the trailing slash}}}
   /ui/a/{hash}/{path}:
     get: {tags: [operators], operationId: ui_asset, summary: 'A script, style sheet or image of the web UI', parameters: [{name: hash, in: path, required: true, description: Hash of all assets, schema: {type: string}}, {name: path, in: path, required: true, description: Path of the file, schema: {type: string}}], responses: {'200': {description: The file}, '404': {description: This node has no such file with this hash}}}
   /-/healthy:

@@ -13,6 +13,7 @@ mod old_links;
 use axum::body::Body;
 use axum::extract::{Path, Request};
 use axum::http::{StatusCode, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
 use super::reply::ApiError;
@@ -27,6 +28,30 @@ const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src '
 const PAGE: &str = "index.html";
 /// Stands for the hash of the assets in [`PAGE`].
 const HASH_PLACEHOLDER: &str = "__HASH__";
+
+/// Has no style, because a login without the role cannot load the assets either.
+const MISSING_ROLE_PAGE: &str = "<!doctype html><html lang=\"en\"><meta name=\"color-scheme\" content=\"light dark\">\
+    <meta name=\"viewport\" content=\"width=device-width\"><title>No access · Metrolith</title>\
+    <main><h1>This login cannot use the web UI</h1>\
+    <p>The web UI needs the role <code>read</code>. Ask an operator to add it to your entry under <code>access</code> \
+    in the web configuration file.<p>To log in as another user, open this page in a private window.</main></html>\n";
+
+/// Middleware that shows a browser a page instead of the JSON error for a missing role.
+pub(super) async fn explain_missing_role(request: Request, next: Next) -> Response {
+    let is_browser = old_links::accepts_html(request.headers());
+    let response = next.run(request).await;
+    if !is_browser || response.status() != StatusCode::FORBIDDEN {
+        return response;
+    }
+    let page = file_response("text/html; charset=utf-8", "no-store", MISSING_ROLE_PAGE.into());
+    (StatusCode::FORBIDDEN, page).into_response()
+}
+
+/// `GET /ui/{screen}/`. The page's relative URLs would resolve below the screen.
+pub(super) async fn without_trailing_slash(request: Request) -> Response {
+    let screen = request.uri().path().trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    old_links::redirect(&format!("../{screen}"), &request)
+}
 
 /// `GET /ui`. The page's relative URLs need the trailing slash.
 pub(super) async fn root(request: Request) -> Response {

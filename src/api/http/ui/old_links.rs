@@ -58,7 +58,7 @@ fn target_of(path: &str) -> Option<String> {
 }
 
 /// Whether `Accept` names HTML itself. Command-line clients send `*/*`.
-fn accepts_html(headers: &HeaderMap) -> bool {
+pub(super) fn accepts_html(headers: &HeaderMap) -> bool {
     let lists = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     lists.flat_map(|list| list.split(',')).any(|range| {
         let mut parts = range.split(';').map(str::trim);
