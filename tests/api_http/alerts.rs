@@ -80,6 +80,11 @@ async fn alerts_are_grouped_by_rule_and_filtered_and_paged() {
     let page = node.data_of("alerting/alerts", &[("offset", "1"), ("limit", "1")]).await;
     assert_eq!((&page["total"], column(&page["groups"], "/severity")), (&json!(3), json!(["warning"])));
 
+    let by_host = node.data_of("alerting/alerts", &[("by", "host")]).await;
+    assert_eq!(column(&by_host["groups"], "/value"), json!(["h4", "h4", "h4", "h2", "h3", "h3"]));
+    assert_eq!(column(&by_host["groups"], "/rule/name"), json!(["Busy", "Busy", "Slow", "Busy", "Busy", "Slow"]));
+    assert_eq!((&by_host["total"], warning.get("value")), (&json!(6), None));
+
     let rule = warning["rule"]["id"].as_str().unwrap();
     let page = node.data_of("alerting/instances", &[("rule", rule), ("offset", "1")]).await;
     assert_eq!(column(&page["alerts"], "/annotations/summary"), json!(["h3 at 3", "h4 at 4"]));

@@ -8,6 +8,7 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
+use std::hash::Hash;
 
 use axum::extract::State;
 use axum::response::Response;
@@ -36,15 +37,18 @@ const PARAMETERS: [&str; 6] = ["match[]", "state", "severity", "search", "rule",
 enum Severity {
     Critical,
     Warning,
+    /// An unknown word or no label. Reported as `info`, but it may mean more, so it sorts first.
+    Unknown,
     Info,
 }
 
 impl Severity {
     fn of(labels: &Labels) -> Self {
         match labels.get("severity").to_ascii_lowercase().as_str() {
-            "critical" | "page" | "error" | "p1" => Self::Critical,
+            "critical" | "page" | "error" | "emergency" | "fatal" | "p0" | "p1" => Self::Critical,
             "warning" | "warn" | "p2" | "p3" => Self::Warning,
-            _ => Self::Info,
+            "info" | "none" | "debug" => Self::Info,
+            _ => Self::Unknown,
         }
     }
 
@@ -52,7 +56,7 @@ impl Severity {
         match self {
             Self::Critical => "critical",
             Self::Warning => "warning",
-            Self::Info => "info",
+            Self::Unknown | Self::Info => "info",
         }
     }
 }
@@ -69,7 +73,7 @@ impl SeverityCounts {
         match severity {
             Severity::Critical => self.critical += 1,
             Severity::Warning => self.warning += 1,
-            Severity::Info => self.info += 1,
+            Severity::Unknown | Severity::Info => self.info += 1,
         }
     }
 }
@@ -140,16 +144,22 @@ pub(super) async fn by_rule(
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let (page, filter) = (Page::of(&params, &PARAMETERS)?, AlertFilter::of(&params)?);
+    let (page, filter) = (Page::of(&params, &[&PARAMETERS[..], &["by"]].concat())?, AlertFilter::of(&params)?);
     let rule_groups = groups_of(&app, &tenant).await?;
     let rules = alerting_rules(&rule_groups);
     let (counts, alerts) = filter.apply(&rules);
-    let all = group_by_rule(alerts);
+    let label = params.get("by");
+    let by_value = group_by(alerts, |alert| label.map(|label| alert.labels.get(label)));
+    let all: Vec<_> = by_value.into_iter().flat_map(|alerts| group_by(alerts, |alert| alert.rule.id)).collect();
     let mut groups = Vec::new();
     for alerts in page.slice(&all) {
         let Some(first) = alerts.first() else { continue };
         let annotations = annotations(&app, first).await?;
-        groups.push(describe_group(first, alerts, &annotations));
+        let mut group = describe_group(first, alerts, &annotations);
+        if let Some(label) = label {
+            group["value"] = first.labels.get(label).into();
+        }
+        groups.push(group);
     }
     let summary = json!({
         "total": rules.len(),
@@ -159,11 +169,14 @@ pub(super) async fn by_rule(
     Ok(success(&json!({"total": all.len(), "counts": counts, "rules": summary, "groups": groups})))
 }
 
-/// Groups alerts by rule. The groups are in the order of their first alerts.
-fn group_by_rule(alerts: Vec<AlertView<'_>>) -> Vec<Vec<AlertView<'_>>> {
+/// Groups alerts by `key`. The groups are in the order of their first alerts.
+fn group_by<'a, K: Eq + Hash>(
+    alerts: Vec<AlertView<'a>>,
+    key: impl Fn(&AlertView<'a>) -> K,
+) -> Vec<Vec<AlertView<'a>>> {
     let (mut groups, mut positions) = (Vec::new(), HashMap::new());
     for alert in alerts {
-        let at = *positions.entry(alert.rule.id).or_insert(groups.len());
+        let at = *positions.entry(key(&alert)).or_insert(groups.len());
         if at == groups.len() {
             groups.push(Vec::new());
         }
@@ -247,4 +260,21 @@ async fn annotations(app: &App, view: &AlertView<'_>) -> Result<BTreeMap<String,
     let alert_and_slot = (view.alert, state.evaluated_at.unwrap_or(0));
     let description = context.evaluator.describe(&key.tenant, &group.definition, &compiled, alert_and_slot).await;
     Ok(description.map_err(|e| ApiError::of(&e))?.annotations)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::LabelsBuilder;
+
+    #[test]
+    fn an_unknown_severity_counts_as_info_but_sorts_before_it() {
+        let severities = ["Fatal", "warn", "sev1", "none"].map(|word| {
+            let mut labels = LabelsBuilder::new();
+            labels.set("severity", word);
+            Severity::of(&labels.build())
+        });
+        assert_eq!(severities.map(Severity::as_str), ["critical", "warning", "info", "info"]);
+        assert!(severities.is_sorted_by(|a, b| a < b));
+    }
 }
