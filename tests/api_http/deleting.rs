@@ -227,3 +227,18 @@ async fn a_deleted_series_leaves_the_raft_log_and_the_cache_of_an_idle_node() {
     assert_eq!(node.values("kept").await, [2.0]);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletes_are_created_and_listed_under_one_path() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    assert_eq!(node.write(vec![metric("m", &[(now_ms() - MINUTE, 1.0)])]).await.status, 204);
+    node.flush().await;
+    let preview = node.post_form("admin/deletes", &[("match[]", "m"), ("dry_run", "true")]).await;
+    assert_eq!((&preview.json()["data"]["series"], node.values("m").await), (&json!(1), vec![1.0]));
+    assert_eq!(node.post_form("admin/deletes", &[("match[]", "m")]).await.status, 204);
+    assert!(node.values("m").await.is_empty());
+    let listed = node.data_of("admin/deletes", &[]).await;
+    assert_eq!((&listed[0]["selectors"], &listed), (&json!(["m"]), &node.deletes().await));
+    node.stop().await;
+}

@@ -37,7 +37,7 @@ const MILLISECONDS_AS_SECONDS: std::ops::Range<i64> = 400_000_000_000_000..10_00
 /// The selector of a tenant deletion, which `delete_series` does not accept.
 const EVERYTHING: &str = "{}";
 
-/// `POST|PUT /api/v1/admin/tsdb/delete_series`.
+/// `POST|PUT /api/v1/admin/tsdb/delete_series` and `POST /api/v1/admin/deletes`.
 pub(super) async fn delete_series(
     State(app): State<App>,
     Tenant(tenant): Tenant,
@@ -128,7 +128,8 @@ pub(super) async fn clean_tombstones(State(app): State<App>, Tenant(tenant): Ten
     }
 }
 
-/// `GET /api/v1/admin/tsdb/deletes`: lists the deletes that finished in the last two days, then the unfinished ones.
+/// `GET /api/v1/admin/tsdb/deletes` and `/api/v1/admin/deletes`: lists the deletes that finished in the last two days,
+/// then the unfinished ones.
 pub(super) async fn status(State(app): State<App>, Tenant(tenant): Tenant) -> Result<Response, ApiError> {
     let Some(table) = table_of(&app, &tenant).await? else { return Ok(success(&json!([]))) };
     let store = &app.compactor.config.store;

@@ -305,6 +305,7 @@ fn admin_routes() -> Router<App> {
         .route("/tsdb/delete_series", post(deletes::delete_series).put(deletes::delete_series))
         .route("/tsdb/clean_tombstones", post(deletes::clean_tombstones).put(deletes::clean_tombstones))
         .route("/tsdb/deletes", get(deletes::status))
+        .route("/deletes", get(deletes::status).post(deletes::delete_series))
         .route("/imports/{id}", get(imports::status).post(imports::register))
         .route("/imports/{id}/files/{block}/{kind}/{min_ts}", put(imports::upload).layer(large_body))
         .route("/imports/{id}/commit", post(imports::commit).layer(large_body))
