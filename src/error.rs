@@ -18,6 +18,8 @@ pub enum Kind {
     NotFound,
     /// A tenant or node limit was reached: slow down or raise the limit (429, or 422 for queries).
     Limited,
+    /// A query needs raw samples of which only rollups are left: move it onto whole hours, or start later (422).
+    Expired,
     /// A transient failure: retry later, possibly on another node (503).
     Unavailable,
     /// Stored data is corrupt: an operator must investigate (500).

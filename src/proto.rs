@@ -49,7 +49,7 @@ impl From<Kind> for v1::failure::Kind {
         match kind {
             Kind::Unavailable | Kind::Cancelled => Self::Unavailable,
             Kind::NotFound => Self::NotFound,
-            Kind::Limited => Self::Limited,
+            Kind::Limited | Kind::Expired => Self::Limited,
             Kind::Invalid => Self::Invalid,
             Kind::Corrupt | Kind::Internal => Self::Internal,
         }

@@ -62,7 +62,7 @@ impl Ingest {
                 Ok(found) if std::ptr::eq(part, samples) => return Ok(Some(found)),
                 Ok(_) => {}
                 // The lookup exceeds the query limits.
-                Err(e) if e.kind == Kind::Limited => return Ok(None),
+                Err(e) if matches!(e.kind, Kind::Limited | Kind::Expired) => return Ok(None),
                 Err(e) => return Err(e),
             }
         }

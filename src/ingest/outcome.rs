@@ -203,7 +203,7 @@ impl Rejections {
         let samples = self.iter().filter(|(reason, _)| *reason != Reason::ExemplarInvalid);
         samples.map(|(reason, _)| reason.kind()).max_by_key(|kind| match kind {
             Kind::Unavailable => 2,
-            Kind::Limited => 1,
+            Kind::Limited | Kind::Expired => 1,
             _ => 0,
         })
     }

@@ -202,6 +202,12 @@ async fn a_trial_shows_when_a_rule_would_have_fired() {
     ] {
         node.assert_rejects("alerting/try", &[parameter, ("query", "bad > 0"), ("start", &start)], fragment).await;
     }
+    let too_long = node.api_get("alerting/try", &[("query", "bad > 0"), ("start", "0")]).await.json();
+    assert_eq!(
+        too_long["details"],
+        json!({"reason": "too_many_evaluations", "interval": 60.0, "maxEvaluations": 50_000})
+    );
+    assert_eq!(node.api_get("alerting/try", &[]).await.json().get("details"), None);
     node.stop().await;
 }
 

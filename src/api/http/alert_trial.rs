@@ -21,7 +21,7 @@ use super::App;
 use super::listing::Page;
 use super::params::Params;
 use super::query::{parse_query_parameter, query_error};
-use super::reply::{ApiError, ErrorType, success};
+use super::reply::{ApiError, ErrorDetails, ErrorType, success};
 use super::rules::label_map;
 use super::tenant::Tenant;
 use crate::alerting::notify::format_timestamp;
@@ -119,7 +119,9 @@ fn parse_slots(app: &App, params: &Params) -> Result<StepGrid, ApiError> {
     }
     if slots.len() > MAX_SLOTS {
         let problem = format!("{} evaluations every {interval} exceed the maximum of {MAX_SLOTS}", slots.len());
-        return Err(ApiError::parameter("interval", format!("{problem}: raise it or shorten the range")));
+        let error = ApiError::parameter("interval", format!("{problem}: raise it or shorten the range"));
+        let details = ErrorDetails::TooManyEvaluations { interval: step as f64 / 1e3, max_evaluations: MAX_SLOTS };
+        return Err(error.with_details(details));
     }
     Ok(slots)
 }

@@ -239,6 +239,7 @@ pub(super) fn query_error(error: &QueryError) -> ApiError {
             EvalError::Storage(e) => match e.kind() {
                 Kind::Unavailable => ErrorType::Unavailable,
                 Kind::Limited => ErrorType::Execution,
+                Kind::Expired => return ApiError::of(error),
                 _ => ErrorType::Internal,
             },
             _ => ErrorType::Execution,
@@ -250,6 +251,20 @@ pub(super) fn query_error(error: &QueryError) -> ApiError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn only_expired_samples_add_details_to_a_failed_query() {
+        use axum::response::IntoResponse;
+        for (kind, details) in [(Kind::Expired, r#","details":{"reason":"raw_samples_expired"}"#), (Kind::Limited, "")]
+        {
+            let error = QueryError::Eval(EvalError::Storage(crate::error::Error::new(kind, "no")));
+            let body = axum::body::to_bytes(query_error(&error).into_response().into_body(), usize::MAX).await.unwrap();
+            assert_eq!(
+                body,
+                format!(r#"{{"status":"error","errorType":"execution","error":"expanding series: no"{details}}}"#)
+            );
+        }
+    }
 
     #[test]
     fn a_panic_is_an_internal_error() {

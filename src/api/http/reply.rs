@@ -61,16 +61,36 @@ impl ErrorType {
     }
 }
 
+/// The field `details` of an error that a client can react to without reading its message.
+#[derive(Debug, Clone, Serialize)]
+#[serde(tag = "reason", rename_all = "snake_case", rename_all_fields = "camelCase")]
+pub(super) enum ErrorDetails {
+    RawSamplesExpired,
+    TooManyEvaluations {
+        /// In seconds.
+        interval: f64,
+        max_evaluations: usize,
+    },
+    InvalidLimit {
+        limit: String,
+    },
+}
+
 /// An error response of the JSON API.
 #[derive(Debug, Clone)]
 pub(super) struct ApiError {
     pub error_type: ErrorType,
     pub message: String,
+    details: Option<ErrorDetails>,
 }
 
 impl ApiError {
     pub(super) fn new(error_type: ErrorType, message: impl Into<String>) -> Self {
-        Self { error_type, message: message.into() }
+        Self { error_type, message: message.into(), details: None }
+    }
+
+    pub(super) fn with_details(self, details: ErrorDetails) -> Self {
+        Self { details: Some(details), ..self }
     }
 
     /// An error for an invalid parameter.
@@ -83,21 +103,24 @@ impl ApiError {
         let error_type = match error.kind() {
             Kind::Invalid => ErrorType::BadData,
             Kind::NotFound => ErrorType::NotFound,
-            Kind::Limited => ErrorType::Execution,
+            Kind::Limited | Kind::Expired => ErrorType::Execution,
             Kind::Unavailable => ErrorType::Unavailable,
             Kind::Cancelled => ErrorType::Canceled,
             Kind::Corrupt | Kind::Internal => ErrorType::Internal,
         };
-        Self::new(error_type, error.to_string())
+        let details = (error.kind() == Kind::Expired).then_some(ErrorDetails::RawSamplesExpired);
+        Self { error_type, message: error.to_string(), details }
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (type_name, status) = self.error_type.parts();
-        // Serialising a string cannot fail.
+        // Serialising a string or the details cannot fail.
+        let details = self.details.and_then(|details| html_safe(&details).ok());
+        let details = details.map_or_else(String::new, |details| format!(",\"details\":{details}"));
         let message = html_safe(&self.message).unwrap_or_default();
-        let body = format!("{{\"status\":\"error\",\"errorType\":\"{type_name}\",\"error\":{message}}}");
+        let body = format!("{{\"status\":\"error\",\"errorType\":\"{type_name}\",\"error\":{message}{details}}}");
         let mut response = json_response(status, body.into());
         if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_SECONDS));
@@ -110,7 +133,7 @@ impl IntoResponse for ApiError {
 pub(super) fn write_error(kind: Kind, message: String) -> Response {
     let status = match kind {
         Kind::Invalid => StatusCode::BAD_REQUEST,
-        Kind::Limited => StatusCode::TOO_MANY_REQUESTS,
+        Kind::Limited | Kind::Expired => StatusCode::TOO_MANY_REQUESTS,
         Kind::Unavailable | Kind::Cancelled => StatusCode::SERVICE_UNAVAILABLE,
         Kind::NotFound => StatusCode::NOT_FOUND,
         Kind::Corrupt | Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
