@@ -21,6 +21,7 @@
 //! *Not here:* the effect of settings (each component), flag parsing (`cli`).
 
 pub(crate) mod alerting;
+pub(crate) mod api_limits;
 pub(crate) mod container;
 pub mod docs;
 pub(crate) mod environment;
@@ -39,6 +40,7 @@ use std::path::{Path, PathBuf};
 use crate::error::{HasKind, Kind};
 use crate::model::TenantId;
 pub use alerting::Alerting;
+pub use api_limits::{ApiLimits, LimitValues};
 use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
 pub use live::LiveConfig;

@@ -1,14 +1,14 @@
-//! The report of a node about itself, for its own cluster status and for that of other nodes.
+//! The reports of a node about itself, for its own status pages and for those of other nodes.
 //!
 //! *Invariants:* a value that cannot be read is absent, never zero.
 //!
-//! *Not here:* collecting the reports (`http::cluster_reports`).
+//! *Not here:* collecting the reports (`http::cluster_reports`, `http::setting_differences`).
 
-use crate::config::container;
+use crate::config::{LiveConfig, container};
 use crate::env::disk::DiskSpace;
 use crate::env::work::run_blocking;
 use crate::ingest::Ingest;
-use crate::proto::v1::{LedGroup, NodeReport};
+use crate::proto::v1::{LedGroup, NodeReport, ReportedSetting, SettingsReport};
 use crate::raft::{Group, Host};
 use crate::telemetry::ProcessUsage;
 
@@ -43,4 +43,16 @@ pub(super) async fn node_report(host: &Host, ingest: &Ingest) -> NodeReport {
         snapshots: host.snapshots_in_transit(),
         ..system
     }
+}
+
+/// The settings that `status/settings` shows, and a summary of `overrides`; `None` if the runtime is shutting down.
+pub(super) async fn settings_report(config: LiveConfig) -> Option<SettingsReport> {
+    // The summary reads the limits of every tenant with overrides.
+    let report = move || {
+        let settings =
+            config.describe().into_iter().map(|s| (s.key, ReportedSetting { value: s.value, origin: s.origin }));
+        let overrides = ("overrides".to_owned(), ReportedSetting { value: config.overrides_summary(), origin: None });
+        SettingsReport { settings: settings.chain([overrides]).collect() }
+    };
+    run_blocking(report).await.ok()
 }

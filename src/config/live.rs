@@ -3,7 +3,8 @@
 //! *Invariants:* a reload is atomic. A setting that needs a restart keeps its startup value.
 //!
 //! *Terms:*
-//! - *effective configuration*: the startup configuration with all reloads applied.
+//! - *effective configuration*: the startup configuration with all reloads applied, and above it the limits from the
+//!   admin API.
 //!
 //! *Flow:*
 //! 1. [`LiveConfig::prepare_reload`] loads and validates the configuration.
@@ -17,7 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use xxhash_rust::xxh3::xxh3_64;
 
+use super::api_limits::{self, ApiLimits, LimitValues};
 use super::docs::{self, SettingDescription};
 use super::yaml::scalar;
 use super::{Config, Error, Limits, LoadedConfig, LogLevel, values_of};
@@ -36,14 +40,29 @@ pub struct LiveConfig(Arc<LiveConfigState>);
 struct LiveConfigState {
     startup: Config,
     current: ArcSwap<EffectiveConfig>,
+    /// Held while `current` is replaced, so that a reload and a change of API limits cannot undo each other.
+    update_lock: Mutex<()>,
     loader: ConfigLoader,
     set_log_level: SetLogLevel,
 }
 
 struct EffectiveConfig {
-    loaded: LoadedConfig,
+    loaded: Arc<LoadedConfig>,
     limits: Arc<Limits>,
-    overrides: BTreeMap<TenantId, Arc<Limits>>,
+    overrides: Arc<BTreeMap<TenantId, Arc<Limits>>>,
+    api_limits: Arc<ApiLimits>,
+    /// The limits in effect for the tenants in `api_limits`.
+    api_overrides: BTreeMap<TenantId, Arc<Limits>>,
+}
+
+/// The limits of a tenant by origin, each above the one before.
+pub(crate) struct LimitLayers {
+    /// The section `limits`.
+    pub default: Arc<Limits>,
+    /// With the tenant's `overrides`.
+    pub configured: Arc<Limits>,
+    pub api: Arc<LimitValues>,
+    pub effective: Arc<Limits>,
 }
 
 /// A reloaded and validated configuration that has not been applied yet.
@@ -56,23 +75,38 @@ impl LiveConfig {
     /// Wraps the startup configuration.
     pub fn new(loaded: LoadedConfig, loader: ConfigLoader, set_log_level: SetLogLevel) -> Self {
         let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded)));
-        Self(Arc::new(LiveConfigState { startup, current, loader, set_log_level }))
+        Self(Arc::new(LiveConfigState { startup, current, update_lock: Mutex::new(()), loader, set_log_level }))
     }
 
     /// The limits of one tenant.
     pub fn limits_of(&self, tenant: &TenantId) -> Arc<Limits> {
+        Arc::clone(self.0.current.load().limits_of(tenant))
+    }
+
+    pub(crate) fn limit_layers(&self, tenant: &TenantId) -> LimitLayers {
         let current = self.0.current.load();
-        Arc::clone(current.overrides.get(tenant).unwrap_or(&current.limits))
+        LimitLayers {
+            default: Arc::clone(&current.limits),
+            configured: Arc::clone(current.configured_limits(tenant)),
+            api: current.api_limits.get(tenant).cloned().unwrap_or_default(),
+            effective: Arc::clone(current.limits_of(tenant)),
+        }
     }
 
-    /// The limits of tenants without overrides.
-    pub fn default_limits(&self) -> Arc<Limits> {
-        Arc::clone(&self.0.current.load().limits)
+    /// Replaces the limits from the admin API. Calls `newest` under a lock, so that a slow caller cannot restore older
+    /// ones.
+    pub(crate) fn set_api_limits(&self, newest: impl FnOnce() -> Arc<ApiLimits>) {
+        let _updating = self.0.update_lock.lock();
+        let (current, api_limits) = (self.0.current.load_full(), newest());
+        if !Arc::ptr_eq(&current.api_limits, &api_limits) {
+            self.0.current.store(Arc::new(current.with_api_limits(api_limits)));
+        }
     }
 
-    /// The tenants that have overrides.
-    pub fn overridden_tenants(&self) -> Vec<TenantId> {
-        self.0.current.load().overrides.keys().cloned().collect()
+    /// The tenants that have overrides or limits from the admin API.
+    pub fn overridden_tenants(&self) -> BTreeSet<TenantId> {
+        let current = self.0.current.load();
+        current.overrides.keys().chain(current.api_limits.keys()).cloned().collect()
     }
 
     /// Whether samples of any tenant expire.
@@ -91,18 +125,19 @@ impl LiveConfig {
         self.0.current.load().loaded.to_yaml()
     }
 
-    /// Like [`Self::to_yaml`], plus the tenant limits that differ from the `limits` section.
+    /// Like [`Self::to_yaml`], plus the file's tenant limits that differ from the `limits` section.
     pub fn to_yaml_with_overrides(&self) -> String {
         let current = self.0.current.load();
-        let (mut yaml, default) = (current.loaded.to_yaml(), current.limits.values());
-        for (at, (tenant, limits)) in current.overrides.iter().enumerate() {
-            yaml.push_str(if at == 0 { "overrides:\n" } else { "" });
-            yaml.push_str(&format!("  {}:\n", scalar(tenant.as_str())));
-            for (name, value) in limits.values().iter().filter(|(name, value)| default.get(*name) != Some(*value)) {
-                yaml.push_str(&format!("    {name}: {}\n", scalar(value)));
-            }
+        current.loaded.to_yaml() + &current.overrides_yaml()
+    }
+
+    /// A short text that is equal on nodes with equal `overrides`.
+    pub(crate) fn overrides_summary(&self) -> String {
+        let current = self.0.current.load_full();
+        match current.overrides.len() {
+            0 => String::new(),
+            tenants => format!("tenants: {tenants}, checksum: {:016x}", xxh3_64(current.overrides_yaml().as_bytes())),
         }
-        yaml
     }
 
     /// Describes the effective settings, with their defaults and origins.
@@ -154,7 +189,51 @@ impl EffectiveConfig {
     fn of(loaded: LoadedConfig) -> Self {
         let Config { limits, overrides, .. } = &loaded.config;
         let overrides = overrides.iter().map(|(tenant, limits)| (tenant.clone(), Arc::new(limits.clone()))).collect();
-        Self { limits: Arc::new(limits.clone()), overrides, loaded }
+        Self {
+            limits: Arc::new(limits.clone()),
+            overrides: Arc::new(overrides),
+            loaded: Arc::new(loaded),
+            api_limits: Arc::default(),
+            api_overrides: BTreeMap::new(),
+        }
+    }
+
+    /// Parses only the values of tenants that have changed.
+    fn with_api_limits(&self, api_limits: Arc<ApiLimits>) -> Self {
+        let resolve = |(tenant, values): (&TenantId, &Arc<LimitValues>)| {
+            let limits = match self.api_limits.get(tenant) == Some(values) {
+                true => Arc::clone(self.limits_of(tenant)),
+                false => Arc::new(api_limits::apply(tenant, self.configured_limits(tenant), values)),
+            };
+            (tenant.clone(), limits)
+        };
+        Self {
+            loaded: Arc::clone(&self.loaded),
+            limits: Arc::clone(&self.limits),
+            overrides: Arc::clone(&self.overrides),
+            api_overrides: api_limits.iter().map(resolve).collect(),
+            api_limits,
+        }
+    }
+
+    fn configured_limits(&self, tenant: &TenantId) -> &Arc<Limits> {
+        self.overrides.get(tenant).unwrap_or(&self.limits)
+    }
+
+    fn limits_of(&self, tenant: &TenantId) -> &Arc<Limits> {
+        self.api_overrides.get(tenant).unwrap_or_else(|| self.configured_limits(tenant))
+    }
+
+    fn overrides_yaml(&self) -> String {
+        let (mut yaml, default) = (String::new(), self.limits.values());
+        for (at, (tenant, limits)) in self.overrides.iter().enumerate() {
+            yaml.push_str(if at == 0 { "overrides:\n" } else { "" });
+            yaml.push_str(&format!("  {}:\n", scalar(tenant.as_str())));
+            for (name, value) in limits.values().iter().filter(|(name, value)| default.get(*name) != Some(*value)) {
+                yaml.push_str(&format!("    {name}: {}\n", scalar(value)));
+            }
+        }
+        yaml
     }
 }
 
@@ -170,6 +249,7 @@ impl Reload {
         for warning in &loaded.warnings {
             tracing::warn!("configuration: {warning}");
         }
+        let _updating = inner.update_lock.lock();
         let previous = inner.current.load_full();
         let (old, new) = (&previous.loaded.config, &loaded.config);
         let mut effective = old.clone();
@@ -211,7 +291,8 @@ impl Reload {
                 None => origins.remove(key),
             };
         }
-        inner.current.store(Arc::new(EffectiveConfig::of(LoadedConfig { config: effective, origins, ..loaded })));
+        let reloaded = EffectiveConfig::of(LoadedConfig { config: effective, origins, ..loaded });
+        inner.current.store(Arc::new(reloaded.with_api_limits(Arc::clone(&previous.api_limits))));
     }
 }
 
@@ -244,5 +325,23 @@ mod tests {
         assert_eq!((live.slow_log_threshold(), levels.lock().unwrap().len()), (Duration::from_secs(1), 1));
         assert!(live.to_yaml().contains("max_label_value_length: 77") && live.to_yaml().contains("max_bytes: 1GiB"));
         assert_eq!(live.query.max_bytes, ByteSize::gib(1));
+    }
+
+    #[test]
+    fn api_limits_stay_above_a_reloaded_file() {
+        let (tenant, mut next) = (TenantId::anonymous(), LoadedConfig::default());
+        next.config
+            .overrides
+            .insert(tenant.clone(), Limits { request_rate: 1.0, ingestion_rate: 2.0, ..Limits::default() });
+        let live = LiveConfig::new(LoadedConfig::default(), Box::new(move || Ok(next.clone())), Box::new(|_| {}));
+        let rates = || (live.limits_of(&tenant).request_rate, live.limits_of(&tenant).ingestion_rate);
+        let values = LimitValues::from([("request_rate".to_owned(), "5".to_owned())]);
+        live.set_api_limits(|| Arc::new([(tenant.clone(), Arc::new(values))].into()));
+        assert_eq!((rates(), live.overrides_summary().as_str()), ((5.0, 0.0), ""));
+        live.prepare_reload().unwrap().apply();
+        assert_eq!(rates(), (5.0, 2.0));
+        assert!(live.overrides_summary().starts_with("tenants: 1, checksum: "));
+        live.set_api_limits(Arc::default);
+        assert_eq!(rates(), (1.0, 2.0));
     }
 }

@@ -225,7 +225,7 @@ impl<'de> Visitor<'de> for ConfigVisitor<'_> {
 }
 
 /// Maps Mimir's name for a limit to Metrolith's.
-fn canonical_name(key: &str) -> &str {
+pub(super) fn canonical_name(key: &str) -> &str {
     if key == "compactor_blocks_retention_period" { "retention" } else { key }
 }
 

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::{Buf, Bytes};
 
+use crate::config::LimitValues;
 use crate::model::TenantId;
 
 /// A decoding error.
@@ -39,6 +40,11 @@ impl FieldWriter {
     pub(super) fn tenants(&mut self, tenants: &BTreeSet<TenantId>) -> &mut Self {
         self.number(tenants.len() as u64);
         tenants.iter().fold(self, |w, tenant| w.text(tenant.as_str()))
+    }
+
+    pub(super) fn limits(&mut self, values: &LimitValues) -> &mut Self {
+        self.number(values.len() as u64);
+        values.iter().fold(self, |w, (name, value)| w.text(name).text(value))
     }
 
     /// Writes an unsigned number as LEB128.
@@ -81,6 +87,10 @@ pub(crate) struct FieldReader(pub Bytes);
 impl FieldReader {
     pub(super) fn tenants(&mut self) -> Result<BTreeSet<TenantId>, MetaDecodeError> {
         (0..self.count()?).map(|_| self.tenant()).collect()
+    }
+
+    pub(super) fn limits(&mut self) -> Result<LimitValues, MetaDecodeError> {
+        (0..self.count()?).map(|_| Ok((self.text()?, self.text()?))).collect()
     }
 
     /// See [`FieldWriter::number`].

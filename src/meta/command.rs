@@ -7,7 +7,7 @@
 //!          15 bootstrapped, 16 commit with rules for other Delta tools (level 1), 17 create alerting group (level 3),
 //!          18 record time (level 6), 19 move bucket (level 6), 20 conditional commit (level 7),
 //!          21 reshard with spread tenants (level 7), 22 piece of a commit (level 7),
-//!          23 forget retired flushes (level 8)
+//!          23 forget retired flushes (level 8), 24 set limits (level 9)
 //! ```
 //!
 //! A new kind needs a [protocol level](super::protocol) and may be proposed only once all nodes have that level,
@@ -25,6 +25,7 @@ use bytes::Bytes;
 use super::cluster::{DEFAULT_REPLICATION, Node, NodeStatus, Placement};
 use super::codec::{FieldReader, FieldWriter, MetaDecodeError};
 use super::state::ClusterId;
+use crate::config::LimitValues;
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::{self, AddFile, RemoveFile, TableChange, TableRules, TableSchema};
@@ -111,6 +112,8 @@ pub enum Command {
     /// Drops from all tables the last flush sequences of shards whose epoch has been removed. Meta then refuses further
     /// commits from those shards.
     ForgetRetiredFlushes,
+    /// Replaces a tenant's limits from the admin API; an empty map removes them.
+    SetLimits(TenantId, LimitValues),
 }
 
 /// The parameters for bootstrapping a cluster.
@@ -294,6 +297,9 @@ impl Command {
             Self::ForgetRetiredFlushes => {
                 w.number(23);
             }
+            Self::SetLimits(tenant, values) => {
+                w.number(24).text(tenant.as_str()).limits(values);
+            }
         }
         w.0.into()
     }
@@ -340,6 +346,7 @@ impl Command {
             }
             22 => Self::CommitPiece(decode_nested_commit(&mut r)?),
             23 => Self::ForgetRetiredFlushes,
+            24 => Self::SetLimits(r.tenant()?, r.limits()?),
             kind => return Err(MetaDecodeError::Unknown(kind)),
         };
         r.end()?;

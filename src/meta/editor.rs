@@ -63,7 +63,8 @@ impl TableEditor {
         for _ in 0..MAX_ATTEMPTS {
             let view = self.read(tenant).await?;
             let state = self.meta.views.current();
-            check_level(&state)?;
+            // Conditional commits came with the same protocol level as deletes.
+            state.require_level(protocol::DELETES)?;
             if let Some(view) = view {
                 return Ok(view);
             }
@@ -115,14 +116,4 @@ impl TableEditor {
 /// The error for a conditional commit that lost to other commits [`MAX_ATTEMPTS`] times.
 pub(crate) fn overtaken(tenant: &TenantId) -> Error {
     Error::new(Kind::Unavailable, format!("other commits to the table of tenant {tenant} keep coming first: retry"))
-}
-
-/// Fails unless all nodes support conditional commits, which came with the same protocol level as deletes.
-fn check_level(state: &State) -> Result<(), Error> {
-    if state.protocol_level() >= protocol::DELETES {
-        return Ok(());
-    }
-    let outdated = state.nodes.values().filter(|node| protocol::level_of(&node.version) < protocol::DELETES);
-    let names: Vec<&str> = outdated.map(|node| node.name.as_str()).collect();
-    Err(Error::new(Kind::Unavailable, format!("not all nodes support this request: upgrade {}", names.join(", "))))
 }

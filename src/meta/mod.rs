@@ -1,4 +1,4 @@
-//! Meta: the small replicated state that tracks nodes, placements, leases and table versions.
+//! Meta: the small replicated state that tracks nodes, placements, leases, table versions and tenant limits.
 //!
 //! *Terms:*
 //! - placement: the desired replicas of a group and their nodes.
@@ -42,6 +42,7 @@ pub(crate) mod shard_map;
 mod snapshot;
 pub(crate) mod state;
 pub(crate) mod sweep;
+pub(crate) mod tenant_limits;
 pub(crate) mod upgrade;
 
 pub use barrier::MetaBarrier;

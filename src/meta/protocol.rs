@@ -11,7 +11,7 @@
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice.
 
 /// The level of this build.
-pub(crate) const CURRENT: u32 = 8;
+pub(crate) const CURRENT: u32 = 9;
 
 /// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
@@ -57,6 +57,12 @@ pub(crate) const FORGOTTEN_FLUSHES: u32 = 8;
 
 /// Nodes read data files from each other's caches.
 pub(crate) const SHARED_CACHE: u32 = 8;
+
+/// Meta may hold limits of tenants.
+pub(crate) const API_LIMITS: u32 = 9;
+
+/// Nodes report their settings to each other.
+pub(crate) const SETTINGS_REPORTS: u32 = 9;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

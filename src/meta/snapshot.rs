@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! snapshot      "MTLM" | version | applied | cluster? | topology | applications | tables | crc32 (4, LE)
+//! v6 topology   as v5 | limits by tenant
 //! v5 topology   as v3 | recorded time as in v4? | spread tenants by epoch
 //! v4 topology   as v3 | last recorded time | time after the last clock jump?
 //! v3 topology   as v2 | leases | lease renewals
@@ -16,8 +17,8 @@
 //! - `?` marks an optional field.
 //!
 //! *Invariants:* every version stays readable. The encoder writes the lowest version from 3 upwards that can hold the
-//! state. The state gets a recorded time (v4) or spread tenants (v5) only once every node supports them, so every node
-//! can read the snapshot. A corrupt snapshot is rejected entirely.
+//! state. The state gets a recorded time (v4), spread tenants (v5) or limits (v6) only once every node supports them,
+//! so every node can read the snapshot. A corrupt snapshot is rejected entirely.
 //!
 //! *Not here:* when snapshots are taken (`raft`), the meaning of the fields (`state`).
 
@@ -40,10 +41,12 @@ const MAGIC: &[u8; 4] = b"MTLM";
 const VERSION_WITHOUT_TIME: u64 = 3;
 const VERSION_WITH_TIME: u64 = 4;
 const VERSION_WITH_SPREAD: u64 = 5;
+const VERSION_WITH_LIMITS: u64 = 6;
 
 pub(super) fn encode(state: &State) -> Vec<u8> {
     let mut w = FieldWriter(MAGIC.to_vec());
     let version = match (state.spread.is_empty(), state.time) {
+        _ if !state.limits.is_empty() => VERSION_WITH_LIMITS,
         (false, _) => VERSION_WITH_SPREAD,
         (true, Some(_)) => VERSION_WITH_TIME,
         (true, None) => VERSION_WITHOUT_TIME,
@@ -77,6 +80,12 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
         w.number(node.0).number(*renewal);
     }
     encode_time_and_spread(&mut w, state, version);
+    if version >= VERSION_WITH_LIMITS {
+        w.number(state.limits.len() as u64);
+        for (tenant, values) in state.limits.iter() {
+            w.text(tenant.as_str()).limits(values);
+        }
+    }
     w.number(state.applications.len() as u64);
     for (app, sequence) in &state.applications {
         w.text(app).number(*sequence);
@@ -99,13 +108,13 @@ pub(super) fn encode(state: &State) -> Vec<u8> {
 }
 
 fn encode_time_and_spread(w: &mut FieldWriter, state: &State, version: u64) {
-    if version == VERSION_WITH_SPREAD {
+    if version >= VERSION_WITH_SPREAD {
         w.number(u64::from(state.time.is_some()));
     }
     if let Some(RecordedTime { last_ms, jumped_ms }) = state.time {
         w.signed(last_ms).number(u64::from(jumped_ms.is_some())).signed(jumped_ms.unwrap_or_default());
     }
-    if version == VERSION_WITH_SPREAD {
+    if version >= VERSION_WITH_SPREAD {
         w.number(state.spread.len() as u64);
         for (epoch, tenants) in &state.spread {
             w.number(epoch.0).tenants(tenants);
@@ -128,12 +137,16 @@ pub(super) fn decode(mut bytes: Bytes) -> Result<State, MetaDecodeError> {
     match version {
         1 => decode_topology_v1(&mut r, &mut state)?,
         2 => decode_topology(&mut r, &mut state)?,
-        VERSION_WITHOUT_TIME..=VERSION_WITH_SPREAD => {
+        VERSION_WITHOUT_TIME..=VERSION_WITH_LIMITS => {
             decode_topology(&mut r, &mut state)?;
             decode_leases(&mut r, &mut state)?;
             decode_time_and_spread(&mut r, &mut state, version)?;
         }
         version => return Err(MetaDecodeError::Unknown(version)),
+    }
+    if version >= VERSION_WITH_LIMITS {
+        let limits = (0..r.count()?).map(|_| Ok((r.tenant()?, Arc::new(r.limits()?))));
+        state.limits = Arc::new(limits.collect::<Result<_, MetaDecodeError>>()?);
     }
     for _ in 0..r.count()? {
         state.applications.insert(r.text()?, r.number()?);
@@ -182,11 +195,11 @@ fn decode_leases(r: &mut FieldReader, state: &mut State) -> Result<(), MetaDecod
 }
 
 fn decode_time_and_spread(r: &mut FieldReader, state: &mut State, version: u64) -> Result<(), MetaDecodeError> {
-    if version == VERSION_WITH_TIME || (version == VERSION_WITH_SPREAD && r.number()? != 0) {
+    if version == VERSION_WITH_TIME || (version >= VERSION_WITH_SPREAD && r.number()? != 0) {
         let (last_ms, has_jumped, jumped_ms) = (r.signed()?, r.number()? != 0, r.signed()?);
         state.time = Some(RecordedTime { last_ms, jumped_ms: has_jumped.then_some(jumped_ms) });
     }
-    if version == VERSION_WITH_SPREAD {
+    if version >= VERSION_WITH_SPREAD {
         for _ in 0..r.count()? {
             state.spread.insert(Epoch(r.number()?), Arc::new(r.tenants()?));
         }

@@ -35,6 +35,7 @@ use super::command::{Command, Commit, Init, TableCommit};
 use super::recorded_time::RecordedTime;
 use super::reply::{Committed, MetaReply, Refusal};
 use super::shard_map::{ShardMap, TenantMap};
+use crate::config::{ApiLimits, LimitValues};
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::table_lines;
@@ -101,6 +102,8 @@ pub struct State {
     pub applications: BTreeMap<String, u64>,
     /// The reference time for retention, once recorded.
     pub time: Option<RecordedTime>,
+    /// The limits that the admin API has set.
+    pub limits: Arc<ApiLimits>,
 }
 
 /// Meta's record of a table.
@@ -198,6 +201,7 @@ impl State {
                 Ok(MetaReply::Done)
             }
             Command::ForgetRetiredFlushes => Ok(self.forget_retired_flushes()),
+            Command::SetLimits(tenant, values) => Ok(self.set_limits(tenant, values)),
             Command::Bootstrapped(groups) => {
                 self.initial_members.retain(|group, _| !groups.contains(group));
                 Ok(MetaReply::Done)
@@ -373,6 +377,15 @@ impl State {
             Arc::make_mut(table).transactions.retain(|app, _| !retired.contains(app));
         }
         self.applications.extend(retired.into_iter().map(|app| (app, RETIRED_SEQUENCE)));
+        MetaReply::Done
+    }
+
+    fn set_limits(&mut self, tenant: TenantId, values: LimitValues) -> MetaReply {
+        let limits = Arc::make_mut(&mut self.limits);
+        match values.is_empty() {
+            true => limits.remove(&tenant),
+            false => limits.insert(tenant, Arc::new(values)),
+        };
         MetaReply::Done
     }
 

@@ -221,6 +221,8 @@ impl Components {
             reason = rejection.wait() => return Err(PermanentFailure(reason.clone()).into()),
         }
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
+        meta::tenant_limits::publish(&meta.views, &config);
+        background.spawn_boxed(meta::tenant_limits::follow(meta.views.clone(), config.clone()));
         Ok(Self::new(config, me, service, bucket, metrics, background))
     }
 

@@ -84,6 +84,7 @@ fn compressible_payload(payload: &mut RequestPayload) -> Option<(&mut Bytes, &mu
         | RequestPayload::Rates(_)
         | RequestPayload::NodeReport(_)
         | RequestPayload::TenantLoad(_)
+        | RequestPayload::Settings(_)
         | RequestPayload::Flush(_) => None,
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::{PeerError, Peers, unexpected_response};
 use crate::model::NodeId;
 use crate::proto::v1::{
-    NodeReport, NodeReportRequest, RequestPayload, ResponsePayload, TenantLoadReply, TenantLoadRequest,
+    NodeReport, NodeReportRequest, RequestPayload, ResponsePayload, SettingsReport, SettingsRequest, TenantLoadReply,
+    TenantLoadRequest,
 };
 
 impl Peers {
@@ -13,6 +14,14 @@ impl Peers {
     pub async fn node_report(&self, node: NodeId, timeout: Duration) -> Result<NodeReport, PeerError> {
         match self.call(node, RequestPayload::NodeReport(NodeReportRequest {}), timeout).await?.payload {
             Some(ResponsePayload::NodeReport(report)) => Ok(report),
+            _ => Err(unexpected_response(node)),
+        }
+    }
+
+    /// Fetches the settings in effect on `node`.
+    pub async fn settings_report(&self, node: NodeId, timeout: Duration) -> Result<SettingsReport, PeerError> {
+        match self.call(node, RequestPayload::Settings(SettingsRequest {}), timeout).await?.payload {
+            Some(ResponsePayload::Settings(report)) => Ok(report),
             _ => Err(unexpected_response(node)),
         }
     }

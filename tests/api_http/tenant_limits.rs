@@ -1,10 +1,20 @@
-//! Tenants with their limits and their use of them.
+//! Tenants with their limits and their use of them, and limits set through the admin API.
 
 use metrolith::config::Limits;
 use serde_json::{Value, json};
 
 use crate::requests::series;
-use crate::{TestNode, now_ms};
+use crate::{Reply, TestNode, now_ms};
+
+async fn send(node: &TestNode, method: &str, path: &str, body: &str) -> Reply {
+    let request = node.client.request(method.parse().unwrap(), format!("{}/api/v1/admin/tenants/{path}", node.url));
+    Reply::of(request.body(body.to_owned()).send().await.unwrap()).await
+}
+
+/// The status of a write with a label value of ten bytes.
+async fn write_status(node: &TestNode, tenant: &str) -> u16 {
+    node.write_as(tenant, vec![series(&[("__name__", "m"), ("a", "0123456789")], &[(now_ms(), 1.0)])]).await.status
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenants_are_listed_by_their_use_of_limits() {
@@ -41,5 +51,70 @@ async fn tenants_are_listed_by_their_use_of_limits() {
         let reply = node.api_get("admin/tenants", &[(name, value)]).await;
         assert!(reply.status == 400 && reply.body.contains(name) && reply.body.contains(value), "{reply:?}");
     }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn api_limits_lie_above_the_file_until_they_are_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let overrides = [("a", Limits { max_label_value_length: 50, ha_max_clusters: 3, ..Limits::default() })];
+    let node = TestNode::start_with(dir.path(), &[], &overrides).await;
+    let body = r#"{"max_label_value_length": 5, "max_query_lookback": "120m"}"#;
+    let set = send(&node, "PUT", "a/limits", body).await.json()["data"].take();
+    assert_eq!(set["apiLimits"], json!({"max_label_value_length": "5", "max_query_lookback": "2h"}));
+    assert_eq!(set["configuredLimits"], json!({"max_label_value_length": "50", "max_query_lookback": "0s"}));
+    let origins = json!({"ha_max_clusters": "overrides", "max_label_value_length": "api", "max_query_lookback": "api"});
+    assert_eq!((&set["origins"], &set["limits"]["ha_max_clusters"]), (&origins, &json!("3")));
+    assert_eq!(send(&node, "PUT", "new/limits", r#"{"accept_ha_samples": true}"#).await.status, 200);
+    let listed = node.data_of("admin/tenants", &[("sort", "name")]).await["tenants"].take();
+    assert_eq!((&listed[0]["origins"], &listed[1]["tenant"]), (&origins, &json!("new")));
+    assert_eq!([write_status(&node, "a").await, write_status(&node, "b").await], [400, 204]);
+
+    node.stop().await;
+    let node = TestNode::start_with(dir.path(), &[], &overrides).await;
+    assert_eq!(node.data_of("admin/tenants/a/limits", &[]).await, set);
+    assert_eq!(write_status(&node, "a").await, 400);
+
+    let replaced = send(&node, "PUT", "a/limits", r#"{"request_rate": 1000}"#).await.json()["data"].take();
+    assert_eq!(replaced["apiLimits"], json!({"request_rate": "1000"}));
+    assert_eq!(write_status(&node, "a").await, 204);
+    let cleared = send(&node, "DELETE", "a/limits", "").await.json()["data"].take();
+    assert_eq!((&cleared["apiLimits"], &cleared["limits"]["request_rate"]), (&json!({}), &json!("0")));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_invalid_limit_is_named_and_changes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    let before = send(&node, "PUT", "a/limits", r#"{"request_rate": 5}"#).await.json()["data"].take();
+    for (name, value, fragment) in [
+        ("ingestion_rat", json!(1), "did you mean \"ingestion_rate\""),
+        ("ingestion_rate", json!("NaN"), "NaN"),
+        ("max_global_series_per_user", json!(-1), "got \"-1\""),
+        ("max_label_names_per_series", json!(0), "must be from 1 to 1024"),
+        ("request_rate", json!(null), "omit the limit"),
+        ("ha_cluster_label", json!(["a"]), "expected a string"),
+        ("ha_cluster_label", json!("a".repeat(257)), "256 bytes"),
+        ("retention", json!("30d"), "would delete samples"),
+        ("compactor_blocks_retention_period", json!("30d"), "would delete samples"),
+        ("retention_rules", json!([{"match": "{a='b'}", "keep": "1d"}]), "would delete samples"),
+        ("rollups", json!(false), "only the configuration file"),
+    ] {
+        let reply = send(&node, "PUT", "a/limits", &json!({"ha_max_clusters": 1, name: value}).to_string()).await;
+        assert_eq!((reply.status, &reply.json()["details"]), (400, &json!({"reason": "invalid_limit", "limit": name})));
+        let message = reply.json()["error"].as_str().unwrap().to_owned();
+        assert!(message.contains(name) && message.contains(fragment), "{message}");
+    }
+    for (method, path, body, fragment) in [
+        ("PUT", "a/limits", "", "expected a JSON object"),
+        ("PUT", "a/limits", "request_rate: 1", "expected a JSON object"),
+        ("PUT", "a%20b/limits", "{}", "tenant id contains"),
+        ("DELETE", "a/limits?name=ingestion_rate", "", "unknown parameter"),
+    ] {
+        let reply = send(&node, method, path, body).await;
+        assert!(reply.status == 400 && reply.body.contains(fragment), "{reply:?}");
+    }
+    assert_eq!(node.data_of("admin/tenants/a/limits", &[]).await, before);
     node.stop().await;
 }

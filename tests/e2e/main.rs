@@ -25,5 +25,6 @@ mod reports;
 mod retention;
 mod rules;
 mod table;
+mod tenant_limits;
 mod tls;
 mod transfer;

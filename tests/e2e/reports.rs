@@ -85,3 +85,22 @@ async fn the_figures_of_a_silent_node_are_unknown_rather_than_zero() {
     wait_for(api, "status/tenant", "an incomplete count", |tenant| tenant["complete"] == false).await;
     cluster.stop_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settings_are_compared_between_the_nodes_that_answer() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cluster = Cluster::start(dir.path(), 3, &[("shards", "1")]).await;
+    cluster.stop(1).await;
+    cluster.set(1, "query-timeout", "7s");
+    cluster.restart(1).await;
+    cluster.kill9(2);
+    let states = |data: &Value| (0..3).map(|n| data["nodes"][n]["state"].clone()).collect::<Value>();
+    let has_two_reports = |data: &Value| states(data) == json!(["compared", "compared", "silent"]);
+    let data = wait_for(&cluster.apis()[0], "status/settings/differences", "two reports", has_two_reports).await;
+    let (expected, unexpected): (Vec<_>, Vec<_>) =
+        data["differences"].as_array().unwrap().iter().partition(|difference| difference["expected"] == true);
+    let values = json!([{"node": 1, "value": "2m", "origin": null}, {"node": 2, "value": "7s", "origin": "flag"}]);
+    assert_eq!(json!(unexpected), json!([{"key": "query.timeout", "expected": false, "values": values}]));
+    assert!(expected.iter().any(|difference| difference["key"] == "node_name"), "{data}");
+    cluster.stop_all().await;
+}

@@ -12,13 +12,13 @@ use futures::{FutureExt, StreamExt, TryStreamExt};
 use tonic::{Status, Streaming};
 
 use super::Roles;
-use crate::api::report::node_report;
+use crate::api::report::{node_report, settings_report};
 use crate::env::work::spawn;
 use crate::model::TenantId;
 use crate::peers::decompress_request;
 use crate::proto::v1::{
     AppendRequest, ExchangeRequest, ExchangeResponse, FlushReply, FlushRequest, NodeReportRequest, RatesReply,
-    RatesRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, StatusRequest,
+    RatesRequest, RequestPayload, ResponsePayload, RetentionReply, RetentionRequest, SettingsRequest, StatusRequest,
 };
 use crate::raft::{GroupId, Host};
 
@@ -105,6 +105,7 @@ async fn respond(host: &Host, roles: Arc<OnceLock<Roles>>, payload: Option<Reque
             },
             None => ResponsePayload::Refusal("this node is still starting".into()),
         },
+        Some(RequestPayload::Settings(SettingsRequest {})) => settings(roles).boxed().await,
         None => ResponsePayload::Refusal("unknown request type: is the node running an older release?".into()),
     }
 }
@@ -119,6 +120,12 @@ async fn flush(roles: Arc<OnceLock<Roles>>) -> ResponsePayload {
         Ok(groups) => ResponsePayload::Flush(FlushReply { groups: groups.into_iter().map(|group| group.0).collect() }),
         Err(reason) => ResponsePayload::Refusal(reason),
     }
+}
+
+async fn settings(roles: Arc<OnceLock<Roles>>) -> ResponsePayload {
+    let Some(roles) = roles.get() else { return ResponsePayload::Refusal("this node is still starting".into()) };
+    let report = settings_report(roles.ingest.config.clone()).await;
+    report.map_or_else(|| ResponsePayload::Refusal("this node is stopping".into()), ResponsePayload::Settings)
 }
 
 async fn append(roles: Arc<OnceLock<Roles>>, request: AppendRequest) -> ResponsePayload {

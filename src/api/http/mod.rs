@@ -58,11 +58,13 @@ mod search;
 mod self_metrics;
 mod server;
 mod session;
+mod setting_differences;
 mod startup;
 mod stats;
 mod status;
 mod stubs;
 mod tenant;
+mod tenant_limits;
 mod tenant_survey;
 mod tenants;
 mod times;
@@ -228,6 +230,7 @@ fn rule_config_routes(app: &App) -> Router<App> {
 
 /// Prometheus' read API.
 fn read_routes(app: &App) -> Router<App> {
+    let all_tenants = from_fn(access::require_all_tenants);
     Router::new()
         .route("/query", get(query::instant).post(query::instant))
         .route("/query_range", get(query::range).post(query::range))
@@ -240,11 +243,12 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/parse_query", get(query::parse).post(query::parse))
         .route("/openapi.yaml", get(openapi::openapi))
         .route("/features", get(status::features))
-        .route("/cluster", get(cluster::status).layer(from_fn(access::require_all_tenants)))
+        .route("/cluster", get(cluster::status).layer(all_tenants.clone()))
         .route("/status/buildinfo", get(status::buildinfo))
-        .route("/status/config", get(status::config).layer(from_fn(access::require_all_tenants)))
-        .route("/status/flags", get(status::flags).layer(from_fn(access::require_all_tenants)))
-        .route("/status/settings", get(status::settings).layer(from_fn(access::require_all_tenants)))
+        .route("/status/config", get(status::config).layer(all_tenants.clone()))
+        .route("/status/flags", get(status::flags).layer(all_tenants.clone()))
+        .route("/status/settings", get(status::settings).layer(all_tenants.clone()))
+        .route("/status/settings/differences", get(setting_differences::list).layer(all_tenants))
         .route("/status/runtimeinfo", get(status::runtimeinfo))
         .route("/status/walreplay", get(status::walreplay))
         .route("/status/ha_tracker", get(status::ha_tracker))
@@ -318,5 +322,14 @@ fn admin_routes() -> Router<App> {
         .route("/active_queries/{id}", delete(active::cancel_any).layer(from_fn(access::require_all_tenants)))
         .route("/top_queries", get(top_queries::list_all).layer(from_fn(access::require_all_tenants)))
         .route("/tenants", get(tenants::list).layer(from_fn(access::require_all_tenants)))
+        .merge(tenant_limit_routes())
         .layer(from_fn(access::require_admin))
+}
+
+/// Part of the admin API. A caller that is restricted to tenants must not raise their limits.
+fn tenant_limit_routes() -> Router<App> {
+    Router::new()
+        .route("/tenants/{tenant}/limits", get(tenant_limits::get).put(tenant_limits::set).delete(tenant_limits::clear))
+        .layer(DefaultBodyLimit::max(tenant_limits::MAX_BODY_BYTES))
+        .layer(from_fn(access::require_all_tenants))
 }

@@ -58,7 +58,7 @@ mod tests {
             match line.split_once("fn ").map(|(_, name)| name.split_once('(').map_or(name, |(name, _)| name)) {
                 Some("router" | "ui_routes" | "rule_config_routes") => prefix = "",
                 Some("read_routes") => prefix = "/api/v1",
-                Some("admin_routes") => prefix = "/api/v1/admin",
+                Some("admin_routes" | "tenant_limit_routes") => prefix = "/api/v1/admin",
                 Some("tenant_deletion_routes") => prefix = "/compactor",
                 _ => {}
             }

@@ -2,19 +2,19 @@
 //!
 //! *Invariants:* the limits are those of the node that responds; the use is that of the whole cluster.
 //!
-//! *Not here:* measuring the use (`tenant_survey`), changing limits (`overrides` in the configuration file).
+//! *Not here:* measuring the use (`tenant_survey`), origins and changes of limits (`tenant_limits`).
 
 use axum::extract::State;
 use axum::response::Response;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::App;
 use super::listing::{Page, TextSearch};
 use super::params::Params;
 use super::reply::{ApiError, success};
 use super::tenant::Tenant;
 use super::tenant_survey::{TenantSurvey, TenantUse};
+use super::{App, tenant_limits};
 use crate::config::Limits;
 use crate::model::TenantId;
 
@@ -65,17 +65,11 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
 }
 
 fn describe(app: &App, tenant: &TenantId, used: &TenantUse) -> Value {
-    let limits = app.ingest.config.limits_of(tenant);
-    let (usage, values, defaults) =
-        (usage(&limits, used), limits.values(), app.ingest.config.default_limits().values());
-    let overridden = values.iter().filter(|(name, value)| defaults.get(*name) != Some(*value)).map(|(name, _)| name);
-    json!({
-        "tenant": tenant.as_str(),
-        "utilisation": utilisation(&usage),
-        "usage": usage,
-        "limits": values,
-        "overridden": overridden.collect::<Vec<_>>(),
-    })
+    let usage = usage(&app.ingest.config.limits_of(tenant), used);
+    let mut description = tenant_limits::describe(app, tenant);
+    description["utilisation"] = utilisation(&usage).into();
+    description["usage"] = json!(usage);
+    description
 }
 
 fn usage(limits: &Limits, used: &TenantUse) -> [LimitUse; 5] {

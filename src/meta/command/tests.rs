@@ -100,6 +100,8 @@ fn command() -> impl Strategy<Value = Command> {
         any::<i64>().prop_map(Command::RecordTime),
         ".{0,9}".prop_map(Command::MoveBucket),
         Just(Command::ForgetRetiredFlushes),
+        (tenant(), prop::collection::btree_map(".{0,9}", ".{0,9}", 0..3))
+            .prop_map(|(tenant, values)| Command::SetLimits(tenant, values)),
         commit,
         vec((tenant(), any::<u64>()), 0..5).prop_map(Command::Copied),
     ]

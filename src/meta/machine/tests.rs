@@ -164,6 +164,23 @@ fn recorded_time_survives_a_snapshot() {
     assert_eq!(*restored.current(), *views.current());
 }
 
+#[test]
+fn limits_survive_a_snapshot_and_need_its_new_version_only_while_they_exist() {
+    let (mut machine, views) = applied();
+    let values = [("request_rate".to_owned(), "5".to_owned())].into();
+    let commands = [values, [].into()].map(|values| Command::SetLimits(TenantId::anonymous(), values).encode());
+    let entries = golden_list("meta_limits_1.bin", &commands);
+    let without_limits = snapshot(&mut machine);
+    machine.apply(9, &entries[0]);
+    let (mut other, restored) = MetaMachine::new();
+    other.restore(&mut &golden("meta_snapshot_6.bin", &snapshot(&mut machine))[..]).unwrap();
+    assert_eq!(*restored.current(), *views.current());
+    assert_eq!(restored.current().limits[&TenantId::anonymous()]["request_rate"], "5");
+    // The snapshot holds the index of the last entry, so repeat the one from before the limits.
+    machine.apply(8, &entries[1]);
+    assert_eq!(snapshot(&mut machine), without_limits);
+}
+
 /// Snapshots of the first release must stay readable.
 #[test]
 fn reads_snapshots_of_the_first_release() {
@@ -236,7 +253,7 @@ const SNAPSHOT_V1_HEX: &str = "4d544c4d01ac0210000000000000000000000000000000070
 
 proptest! {
     #[test]
-    fn restoring_arbitrary_bytes_never_panics(version in 1u8..5, mut body in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn restoring_arbitrary_bytes_never_panics(version in 1u8..7, mut body in prop::collection::vec(any::<u8>(), 0..200)) {
         let mut bytes = b"MTLM".to_vec();
         bytes.push(version);
         bytes.append(&mut body);

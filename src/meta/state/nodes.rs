@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::State;
+use crate::error::{Error, Kind};
 use crate::meta::cluster::{META, Node, NodeStatus, Placement, shard_group, shard_of_group};
 use crate::meta::command::{Init, JoinDetails};
 use crate::meta::protocol;
@@ -43,6 +44,16 @@ impl State {
     pub fn protocol_level(&self) -> u32 {
         let nodes = self.nodes.values().filter(|node| !node.is_lost());
         nodes.map(|node| protocol::level_of(&node.version)).min().unwrap_or(0)
+    }
+
+    /// Fails with the names of the outdated nodes unless the cluster has reached `level`.
+    pub(crate) fn require_level(&self, level: u32) -> Result<(), Error> {
+        if self.protocol_level() >= level {
+            return Ok(());
+        }
+        let outdated = self.nodes.values().filter(|node| !node.is_lost() && protocol::level_of(&node.version) < level);
+        let names: Vec<&str> = outdated.map(|node| node.name.as_str()).collect();
+        Err(Error::new(Kind::Unavailable, format!("not all nodes support this request: upgrade {}", names.join(", "))))
     }
 
     /// Whether the group currently exists.

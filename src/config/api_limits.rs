@@ -1,0 +1,88 @@
+//! Limits that operators set through the admin API, above those of the configuration file.
+//!
+//! *Invariants:* the API sets no limit that decides which stored samples are kept. Samples expire only while the files
+//! of all nodes agree, and one call that reaches all nodes would defeat that safeguard.
+//!
+//! *Not here:* storing and replicating the values (`meta::tenant_limits`), the limits in effect (`live`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::yaml::canonical_name;
+use super::{Error, Limits, check_bounds, set_in};
+use crate::model::TenantId;
+
+/// Limits by name, written as in a configuration file.
+pub type LimitValues = BTreeMap<String, String>;
+
+/// The limits that the API has set, by tenant. No tenant has an empty entry.
+pub type ApiLimits = BTreeMap<TenantId, Arc<LimitValues>>;
+
+const MAX_VALUE_BYTES: usize = 256;
+const DELETES_SAMPLES: &str = "a wrong value would delete samples";
+
+/// The limits that the API rejects, each with the reason.
+pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 5] = [
+    ("out_of_order_time_window", "nodes also read it at start-up, to decide when they flush"),
+    ("retention", DELETES_SAMPLES),
+    ("retention_1h", DELETES_SAMPLES),
+    ("retention_rules", DELETES_SAMPLES),
+    ("rollups", "it decides what is left once raw samples expire"),
+];
+
+/// Validates the value of a limit like one in a file, and returns its usual spelling.
+pub(crate) fn validate(name: &str, text: &str) -> Result<String, String> {
+    let mut limits = Limits::default();
+    set(&mut limits, name, text)?;
+    Ok(limits.values().remove(name).unwrap_or_else(|| text.to_owned()))
+}
+
+/// Returns `configured` with `values` applied. Skips an invalid value, which only another release can have accepted.
+pub(super) fn apply(tenant: &TenantId, configured: &Limits, values: &LimitValues) -> Limits {
+    let mut limits = configured.clone();
+    for (name, text) in values {
+        let mut changed = limits.clone();
+        match set(&mut changed, name, text) {
+            Ok(()) => limits = changed,
+            Err(reason) => tracing::warn!(%tenant, limit = name, reason, "ignoring a limit from the admin API"),
+        }
+    }
+    limits
+}
+
+fn set(limits: &mut Limits, name: &str, text: &str) -> Result<(), String> {
+    if let Some((_, reason)) = FILE_ONLY_LIMITS.iter().find(|(limit, _)| *limit == canonical_name(name)) {
+        return Err(format!("only the configuration file can set it, because {reason}: use overrides on every node"));
+    }
+    if text.len() > MAX_VALUE_BYTES {
+        return Err(format!("the value has more than {MAX_VALUE_BYTES} bytes"));
+    }
+    set_in(limits, name, text)?;
+    check_bounds(limits, "").map_err(|error| match error {
+        Error::InvalidSetting { message, .. } => message,
+        other => other.to_string(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_that_this_release_rejects_are_skipped() {
+        let values =
+            [("from_the_future", "1"), ("max_label_name_length", "0"), ("request_rate", "7"), ("retention", "1d")];
+        let values = values.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
+        let limits = apply(&TenantId::anonymous(), &Limits::default(), &values);
+        assert_eq!(limits, Limits { request_rate: 7.0, ..Limits::default() });
+    }
+
+    #[test]
+    fn every_limit_of_retention_is_file_only() {
+        for (name, default) in Limits::default().values() {
+            let is_file_only = FILE_ONLY_LIMITS.iter().any(|(limit, _)| *limit == name);
+            assert!(is_file_only || !name.contains("retention"), "{name}");
+            assert_eq!(validate(&name, &default).ok(), (!is_file_only).then_some(default), "{name}");
+        }
+    }
+}
