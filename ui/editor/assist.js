@@ -7,7 +7,7 @@
  */
 
 import {
-  aggregateOpTerms, EqlRegex, EqlSingle, functionIdentifierTerms, getFunction, Neq, NeqRegex, newCompleteStrategy,
+  aggregateOpTerms, EqlRegex, EqlSingle, functionIdentifierTerms, getFunction, HybridComplete, Neq, NeqRegex,
   syntaxTree,
 } from '../vendor/editor.js';
 import { call, metricMetadata, search } from '../core/api.js';
@@ -117,7 +117,7 @@ export async function complete(context, props) {
   try {
     const remote = searchingClient(prefix, props, controller.signal);
     if (!inString && /^(?![\d.]).*[^\w:]/.test(prefix)) return await completeUnquoted(context, prefix, remote);
-    const result = await newCompleteStrategy({ remote }).promQL(context);
+    const result = await new HybridComplete(remote).promQL(context);
     if (!result) return null;
     const isLabel = /Label/.test(`${node.name} ${node.parent?.name}`);
     const mark = context.state.sliceDoc(node.from, node.from + 1);

@@ -7,13 +7,19 @@
 
 import {
   acceptCompletion, autocompletion, bracketMatching, closeBrackets, closeBracketsKeymap, closeCompletion, EditorView,
-  forEachDiagnostic, HighlightStyle, history, historyKeymap, hoverTooltip, insertNewlineAndIndent, keymap, placeholder,
-  Prec, PromQLExtension, selectedCompletion, setDiagnosticsEffect, standardKeymap, syntaxHighlighting, tags,
+  forEachDiagnostic, HighlightStyle, history, historyKeymap, hoverTooltip, HybridLint, insertNewlineAndIndent, keymap,
+  linter, LRLanguage, parser, placeholder, Prec, selectedCompletion, setDiagnosticsEffect, standardKeymap,
+  syntaxHighlighting, tags,
 } from '../vendor/editor.js';
 import { complete, hover } from './assist.js';
 
 /** @typedef {{setText: (text: string) => void, destroy: () => void}} Editor */
 /** @typedef {() => import('./field.js').QueryFieldProps} Props */
+
+const language = LRLanguage.define({
+  parser: parser.configure({ top: 'PromQL' }),
+  languageData: { closeBrackets: { brackets: ['(', '[', '{', "'", '"', '`'] } },
+});
 
 const highlighting = HighlightStyle.define([
   { tag: tags.function(tags.variableName), color: 'var(--token-function)' },
@@ -92,7 +98,7 @@ function extensions(props) {
   };
   return [
     theme, syntaxHighlighting(highlighting), EditorView.lineWrapping, history(), bracketMatching(), closeBrackets(),
-    new PromQLExtension().activateCompletion(false).asExtension(),
+    language, linter(new HybridLint().promQL()),
     Prec.highest(keymap.of([{ key: 'Enter', run: (view) => isTypedOut(view.state) && run(view) }])),
     autocompletion({ override: [(context) => complete(context, props())], icons: false }),
     hoverTooltip(hover, { hideOnChange: true }),
