@@ -6,7 +6,7 @@
  * *Not here:* the screens (frame/screens.js lists them) and the dialogs (frame/dialogs.js).
  */
 
-import { effect, Fragment, h, render, signal, useEffect, useErrorBoundary } from './vendor/libs.js';
+import { effect, Fragment, h, render, signal, useEffect, useErrorBoundary, useLayoutEffect } from './vendor/libs.js';
 import {
   ApiError, call, effectiveTenant, lateFailure, pendingLoads, session, startLiveUpdates, tenant, useLoad,
 } from './core/api.js';
@@ -171,6 +171,8 @@ function Top({ title }) {
 function Outlet({ screen }) {
   const [error, retry] = useErrorBoundary((cause) => console.error(cause));
   const load = useLoad(() => Promise.all(screen.files.map(loadFile)), []);
+  // The part that needs one of these modules reports a failure to load it.
+  useLayoutEffect(() => { if (load.data) Promise.allSettled(screen.later?.map(loadFile) ?? []); }, [load.data]);
   if (error) return h(Failure, { error, onRetry: retry });
   if (!session.value) return null;
   if (!hasTenant()) {
@@ -189,10 +191,15 @@ async function loadSession() {
   defaultZone.value = session.value?.timeZone ?? '';
 }
 
-function App() {
-  const screen = SCREENS.find(({ name }) => name === screenName.value);
+function currentScreen() {
+  return SCREENS.find(({ name }) => name === screenName.value);
+}
+
+/** @param {{firstSession: Promise<void>}} props */
+function App({ firstSession }) {
+  const screen = currentScreen();
   const title = screen?.title ?? 'No such screen';
-  const { error, reload } = useLoad(loadSession, []);
+  const { error, reload } = useLoad(() => firstSession.catch(loadSession), []);
   const firing = useFiringCount();
   useFrameKeys();
   useEffect(() => { document.title = `${firing ? `(${firing}) ` : ''}${title} · Metrolith`; }, [title, firing]);
@@ -231,6 +238,9 @@ if (location.hash.startsWith('#/') || /[?&]g\d+\.expr=/.test(location.search)) {
 }
 effect(() => { document.documentElement.dataset.theme = theme.value; });
 addEventListener('click', followLink);
+// These load while the frame is drawn. The components that need them report their failures.
+const firstSession = loadSession();
+Promise.allSettled([firstSession, ...currentScreen()?.files.map(loadFile) ?? []]);
 startLiveUpdates();
 document.getElementById('starting')?.remove();
-render(h(App, null), document.body);
+render(h(App, { firstSession }), document.body);

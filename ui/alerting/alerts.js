@@ -13,14 +13,13 @@ import { formatLabels, selector } from '../core/promql.js';
 import { href, param, params, setParams, toggled } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { useAction } from '../parts/actions.js';
-import { Age, Empty, Failure, loaded } from '../parts/content.js';
+import { Age, Empty, Failure, lazy, loaded } from '../parts/content.js';
 import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/controls.js';
 import { matchers as readMatchers, offset, Pages } from '../parts/params.js';
 import { useLastDay } from './history.js';
 import { summaryOf } from './model.js';
 import { CountButton, useStaleNotice } from './parts.js';
 import { ActiveGroup, EndedGroup, FailingRule, firesIn, FullRow, SingleAlert, useGroupLogs } from './rows.js';
-import { StoryPanel } from './story.js';
 
 /** @typedef {import('../core/state.js').Params} Params */
 /** @typedef {import('./model.js').Severity} Severity */
@@ -41,6 +40,8 @@ const FIRST_PAGES = { firing: null, pending: null, ended: null, instances: null 
 const CLOSED = { rule: null, state: null, alert: null, instances: null };
 /** The mouse counts as gone once it has rested this long, so that a parked one hides no alert. */
 const MOUSE_REST_MS = 5000;
+
+const StoryPanel = lazy(async () => (await import('./story.js')).StoryPanel);
 
 /** The unfolded sections. */
 function shownSections() {

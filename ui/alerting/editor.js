@@ -8,7 +8,7 @@
 
 import { Fragment, h, useState } from '../vendor/libs.js';
 import { ApiError, call, request, useLoad } from '../core/api.js';
-import { syntaxProblem } from '../core/meaning.js';
+import { syntaxProblem } from '../core/promql.js';
 import { href, hrefWith, navigate, param } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
 import { QueryField } from '../editor/field.js';
@@ -17,7 +17,7 @@ import { Confirm, useAction } from '../parts/actions.js';
 import { Failure, loaded } from '../parts/content.js';
 import { Button, Form, Segments, TextField } from '../parts/controls.js';
 import { durationError, findDefinition, fromFields, replaceRule, toFields } from './definition.js';
-import { rangeAround } from './history.js';
+import { rangeAround } from './panel.js';
 import { Trial } from './trial.js';
 
 /** @typedef {import('../core/api.js').CallOptions} CallOptions */

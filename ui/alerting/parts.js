@@ -1,27 +1,15 @@
-/**
- * The parts that Alerts and Rules share: counts that filter and the panel beside the list.
- *
- * *Invariants:* an annotation becomes a link only if it is an http or https URL.
- * *Not here:* graphs (history.js).
- */
+/** The parts above the lists of Alerts and Rules: counts that filter, and the notice of stale rules. */
 
-import { Fragment, h } from '../vendor/libs.js';
+import { h } from '../vendor/libs.js';
 import { callAllPages, useLoad } from '../core/api.js';
-import { formatDuration, formatNumber } from '../core/format.js';
-import { useKeys } from '../core/keys.js';
-import { href, navigate, rangeParams } from '../core/state.js';
+import { formatNumber } from '../core/format.js';
+import { href } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
-import { queryRange, toLines } from '../graph/data.js';
-import { stepOf } from '../graph/graph.js';
-import { LabelChips, Notice, Query, Sign, When } from '../parts/content.js';
-import { Button, classes } from '../parts/controls.js';
-import { usePanel } from '../parts/figures.js';
-import { rangeAround } from './history.js';
-import { isOverdue, valueQuery, valueQueryOf, webLink } from './model.js';
+import { Notice, Sign, When } from '../parts/content.js';
+import { classes } from '../parts/controls.js';
+import { isOverdue } from './model.js';
 
-/** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('../parts/content.js').Level} Level */
-/** @typedef {import('./model.js').Rule} Rule */
 
 /** @param {{level: Level, count: number, text: string, pressed: boolean, onClick: () => void, class?: string}} props */
 export function CountButton({ level, count, text, pressed, onClick, ...rest }) {
@@ -41,55 +29,4 @@ export function useStaleNotice() {
     times.length < data.length ? `The rules in ${times.length} of ${data.length} groups` : 'Rules',
     ' have not been evaluated since ', h(When, { time: Math.max(...times) }), ', so their alerts are stale. ',
     h('a', { href: href('cluster') }, 'Check the cluster'));
-}
-
-/**
- * The panel of the opened row, with its state above the title.
- * @param {{title: string, status: Children, onClose: () => void, children?: Children}} props
- */
-export function Panel({ title, status, onClose, children }) {
-  const { heading, close } = usePanel(title, onClose);
-  return h('section', { class: 'card padded detail', 'aria-label': title },
-    h('div', { class: 'bar' }, h('div', { class: 'grow' }, status),
-      h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: close })),
-    h('h2', { ref: heading, tabIndex: -1 }, title), children);
-}
-
-/**
- * Opens a rule's values in Explore, as does the key `e`. The series of a single alert is singled out.
- * @param {{rule: Rule, alerts?: import('./model.js').Alert[]}} props
- */
-export function ExploreButton({ rule, alerts = [] }) {
-  const [range, query] = [rangeAround(alerts), alerts.length === 1 && valueQueryOf(rule, alerts)];
-  // An alert lacks the metric's name and the labels that its rule replaced, so the node is asked for the series.
-  const { data: only } = useLoad(async (signal) => {
-    if (!query) return null;
-    const { series } = await queryRange(query, range, stepOf(range), { signal, limit: 2, params: { track: 'false' } });
-    return series.length === 1 ? toLines([{ ...series[0], source: 'A' }])[0].key : null;
-  }, [query]);
-  const link = href('explore', { q: [valueQuery(rule)], ...rangeParams(range), view: 'graph', only });
-  useKeys([{ key: 'e', help: 'Open the query in Explore', run: () => navigate(link) }]);
-  return h(Button, { icon: 'explore', href: link }, 'Explore');
-}
-
-/** A rule's query, times and group. @param {{rule: Rule, node?: string | null}} props */
-export function RuleText({ rule: { query, duration, keepFiringFor, interval, file, group }, node }) {
-  return h(Fragment, null, h('h3', null, 'Rule'), h(Query, { query: query.trim(), block: true }),
-    h('p', { class: 'muted small fine' },
-      duration ? `for ${formatDuration(duration)} · ` : '',
-      keepFiringFor ? `keeps firing for ${formatDuration(keepFiringFor)} · ` : '',
-      h('a', { href: href('rules', { file, group }) }, `${file} / ${group}`),
-      ` · every ${formatDuration(interval)}`, node && ` on ${node}`));
-}
-
-/** @param {{labels: import('./model.js').Labels, annotations: import('./model.js').Labels}} props */
-export function LabelsAndAnnotations({ labels, annotations }) {
-  const entries = Object.entries(annotations).map(([name, text]) => {
-    const link = text.includes('{{') ? undefined : webLink(text);
-    return [h('dt', { class: 'muted' }, name),
-      h('dd', null, link ? h('a', { href: link, rel: 'noreferrer' }, text) : text)];
-  });
-  return h(Fragment, null,
-    Object.keys(labels).length > 0 && [h('h3', null, 'Labels'), h(LabelChips, { labels })],
-    entries.length > 0 && [h('h3', null, 'Annotations'), h('dl', { class: 'annotations small' }, entries)]);
 }

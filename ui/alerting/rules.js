@@ -16,9 +16,9 @@ import {
 import { Button, classes, Icon, SearchField, Segments } from '../parts/controls.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
 import { DeleteDialog, Editor } from './editor.js';
-import { Calendar, RuleGraph } from './history.js';
 import { fixedLabels } from './model.js';
-import { CountButton, ExploreButton, LabelsAndAnnotations, Panel, RuleText, useStaleNotice } from './parts.js';
+import { Calendar, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText } from './panel.js';
+import { CountButton, useStaleNotice } from './parts.js';
 import { Trial } from './trial.js';
 
 /** @typedef {import('./model.js').Rule} Rule */

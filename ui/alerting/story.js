@@ -15,9 +15,8 @@ import { href, navigate, zone } from '../core/state.js';
 import { formatMoment, secondsOf } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
 import { Button, CopyButton } from '../parts/controls.js';
-import { Calendar, RuleGraph } from './history.js';
 import { groupAttempts, hostOf, mergeChanges, sinceOf, summaryOf, webLink } from './model.js';
-import { ExploreButton, LabelsAndAnnotations, Panel, RuleText } from './parts.js';
+import { Calendar, ExploreButton, LabelsAndAnnotations, Panel, RuleGraph, RuleText } from './panel.js';
 import { loadLog } from './rows.js';
 
 /** @typedef {import('./model.js').Instances} Instances */

@@ -11,11 +11,13 @@ import { formatCount, formatDuration } from '../core/format.js';
 import { sharedLabels, withoutLabels } from '../core/promql.js';
 import { now } from '../core/state.js';
 import { parseDuration, roundStep, secondsOf, toDuration } from '../core/time.js';
-import { QueryGraph, stepOf } from '../graph/graph.js';
+import { stepOf } from '../graph/data.js';
+import { QueryGraph } from '../graph/graph.js';
 import { LabelChips, loaded, Notice, severityLevel, table } from '../parts/content.js';
 import { Segments } from '../parts/controls.js';
-import { firingBands, Strip, thresholdLine, useUnit } from './history.js';
+import { Strip, useUnit } from './history.js';
 import { findThreshold } from './model.js';
+import { firingBands, thresholdLine } from './panel.js';
 
 /** @typedef {import('./definition.js').Definition} Definition */
 /** @typedef {{activeAt: string, firedAt: string | null, endedAt: string | null}} TrialPeriod */

@@ -1,5 +1,5 @@
 /**
- * Reads a query: its unit, a title, its selectors, and the place and remedy of a syntax error.
+ * Reads a query: its unit, a title and its selectors.
  *
  * *Invariants:* pure; a unit is given only if it follows from the query, since a wrong one is worse than none.
  * *Not here:* parsing, which the node does (`parse_query`).
@@ -28,14 +28,11 @@ import { tokenize, unquote } from './promql.js';
 
 /** @typedef {{metric: string, matchers: import('./promql.js').Matcher[]}} Selector */
 /** @typedef {{base: '' | 'bytes' | 'seconds' | 'ratio' | 'timestamp', perSecond: boolean}} Dimension */
-/** @typedef {{message: string, fixed?: string}} Problem `fixed` is the query with the remedy applied */
 
 /** @type {Dimension} */
 const PLAIN = { base: '', perSecond: false };
 const KEEPS_UNIT = new RegExp('^(abs|ceil|floor|round|clamp.*|label_.*|sort.*|increase|i?delta|predict_linear|scalar'
   + '|vector|histogram_sum|(avg|min|max|sum|first|last|quantile|stddev|mad)_over_time)$');
-/** @type {Record<string, string>} */
-const CLOSERS = { '(': ')', '{': '}', '[': ']' };
 
 /** The selectors of an expression, from left to right. @param {Expression} node @returns {Selector[]} */
 export function selectors({ name, matchers, args = [], expr, lhs, rhs }) {
@@ -157,49 +154,4 @@ export function alertFilter(query, rules) {
     return (rules.length > 0 ? isRead : named.some(({ text }) => shared.includes(text)))
       && shared.every((name) => alert[name] === series[name]);
   };
-}
-
-/** @param {number} line @param {number | string} column */
-function place(line, column) {
-  return line > 1 ? `Line ${line}, column ${column}` : `Column ${column}`;
-}
-
-/** `Column 5` or `Line 2, column 5`. @param {string} query @param {number} offset */
-export function placeAt(query, offset) {
-  const lines = query.slice(0, offset).split('\n');
-  return place(lines.length, [...lines[lines.length - 1]].length + 1);
-}
-
-/** The first bracket that is not closed in time. @param {string} query @returns {Problem | undefined} */
-export function missingBracket(query) {
-  /** @type {string[]} */
-  const expected = [];
-  const tokens = tokenize(query).filter(({ kind, text }) => kind !== 'comment' && text.trim());
-  const missing = (/** @type {string} */ closers, /** @type {number} */ at, /** @type {string} */ where) => ({
-    message: `${placeAt(query, at)}: ${closers} is missing ${where}`,
-    fixed: query.slice(0, at) + closers + query.slice(at),
-  });
-  for (const { kind, text, from } of tokens) {
-    if (kind !== 'other') continue;
-    // After a lone quotation mark, brackets may be part of a string.
-    if (/["'`]/.test(text)) return undefined;
-    const closer = expected.at(-1);
-    if (text === closer) expected.pop();
-    else if (closer && (')]}'.includes(text) || (closer === '}' && text in CLOSERS))) {
-      return text in CLOSERS || expected.includes(text) ? missing(closer, from, `before ${text}`) : undefined;
-    } else if (text in CLOSERS) expected.push(CLOSERS[text]);
-  }
-  const last = tokens.at(-1);
-  return last && expected.length > 0
-    ? missing(expected.reverse().join(''), last.from + last.text.length, 'at the end')
-    : undefined;
-}
-
-/**
- * The node's syntax error in plain words; undefined for other errors.
- * @param {string} query @param {string} error @returns {Problem | undefined}
- */
-export function syntaxProblem(query, error) {
-  const match = /(\d+):(\d+): parse error: (.*)/s.exec(error);
-  return match ? missingBracket(query) ?? { message: `${place(Number(match[1]), match[2])}: ${match[3]}` } : undefined;
 }

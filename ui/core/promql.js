@@ -1,5 +1,5 @@
 /**
- * PromQL as text: quoting, matchers, selectors and tokens.
+ * PromQL as text: quoting, matchers, selectors, tokens, and the place and remedy of a syntax error.
  *
  * *Invariants:* pure; any name or value, once quoted here, is exactly one token of a query.
  * *Not here:* parsing of whole queries, which the node and the editor's grammar do.
@@ -9,12 +9,15 @@
 /** @typedef {{name: string, op: string, value: string}} Matcher */
 /** @typedef {'string' | 'number' | 'keyword' | 'function' | 'label' | 'metric' | 'comment' | 'other'} TokenKind */
 /** @typedef {{kind: TokenKind, text: string, from: number}} Token */
+/** @typedef {{message: string, fixed?: string}} Problem `fixed` is the query with the remedy applied */
 
 const GROUPINGS = new Set(['by', 'without', 'on', 'ignoring', 'group_left', 'group_right']);
 const KEYWORDS = new Set([
   ...GROUPINGS, 'and', 'or', 'unless', 'atan2', 'bool', 'offset', 'sum', 'avg', 'min', 'max', 'count', 'group',
   'stddev', 'stdvar', 'topk', 'bottomk', 'quantile', 'count_values', 'limitk', 'limit_ratio', 'inf', 'nan',
 ]);
+/** @type {Record<string, string>} */
+const CLOSERS = { '(': ')', '{': '}', '[': ']' };
 const STRING = /"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|`[^`]*`/.source;
 const TOKEN = new RegExp(`(${STRING})|(#.*)|(\\.?\\d[\\w.]*)|([a-zA-Z_][\\w:]*)|\\s+|[^]`, 'g');
 const MATCHER = new RegExp(
@@ -121,4 +124,49 @@ export function tokenize(query) {
     }
     return { kind, text, from };
   });
+}
+
+/** @param {number} line @param {number | string} column */
+function place(line, column) {
+  return line > 1 ? `Line ${line}, column ${column}` : `Column ${column}`;
+}
+
+/** `Column 5` or `Line 2, column 5`. @param {string} query @param {number} offset */
+export function placeAt(query, offset) {
+  const lines = query.slice(0, offset).split('\n');
+  return place(lines.length, [...lines[lines.length - 1]].length + 1);
+}
+
+/** The first bracket that is not closed in time. @param {string} query @returns {Problem | undefined} */
+export function missingBracket(query) {
+  /** @type {string[]} */
+  const expected = [];
+  const tokens = tokenize(query).filter(({ kind, text }) => kind !== 'comment' && text.trim());
+  const missing = (/** @type {string} */ closers, /** @type {number} */ at, /** @type {string} */ where) => ({
+    message: `${placeAt(query, at)}: ${closers} is missing ${where}`,
+    fixed: query.slice(0, at) + closers + query.slice(at),
+  });
+  for (const { kind, text, from } of tokens) {
+    if (kind !== 'other') continue;
+    // After a lone quotation mark, brackets may be part of a string.
+    if (/["'`]/.test(text)) return undefined;
+    const closer = expected.at(-1);
+    if (text === closer) expected.pop();
+    else if (closer && (')]}'.includes(text) || (closer === '}' && text in CLOSERS))) {
+      return text in CLOSERS || expected.includes(text) ? missing(closer, from, `before ${text}`) : undefined;
+    } else if (text in CLOSERS) expected.push(CLOSERS[text]);
+  }
+  const last = tokens.at(-1);
+  return last && expected.length > 0
+    ? missing(expected.reverse().join(''), last.from + last.text.length, 'at the end')
+    : undefined;
+}
+
+/**
+ * The node's syntax error in plain words; undefined for other errors.
+ * @param {string} query @param {string} error @returns {Problem | undefined}
+ */
+export function syntaxProblem(query, error) {
+  const match = /(\d+):(\d+): parse error: (.*)/s.exec(error);
+  return match ? missingBracket(query) ?? { message: `${place(Number(match[1]), match[2])}: ${match[3]}` } : undefined;
 }

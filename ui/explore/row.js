@@ -8,13 +8,12 @@
 import { h, useLayoutEffect, useState } from '../vendor/libs.js';
 import { ApiError, call, tenant, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber, shellQuote } from '../core/format.js';
-import { missingBracket, placeAt, syntaxProblem } from '../core/meaning.js';
-import { currentRange, href, hrefWith, param, preference } from '../core/state.js';
+import { missingBracket, placeAt, syntaxProblem } from '../core/promql.js';
+import { currentRange, href, hrefWith, orReload, param, preference } from '../core/state.js';
 import { toDuration, toRfc3339 } from '../core/time.js';
 import { QueryField } from '../editor/field.js';
 import { Countdown, formatAge, Sign } from '../parts/content.js';
 import { Button, copyText, Menu } from '../parts/controls.js';
-import { explainAbsence, MAX_SERIES, runQuery } from './run.js';
 
 /** @typedef {import('./run.js').Result} Result */
 /** @typedef {{result?: Result, loading: boolean, failed: boolean, stop: () => void}} RowState */
@@ -38,6 +37,10 @@ import { explainAbsence, MAX_SERIES, runQuery } from './run.js';
 
 const MAX_RECENT = 30;
 const recent = preference('recentQueries', '[]');
+
+function loadRunner() {
+  return orReload(import('./run.js'));
+}
 
 /** @returns {[tenant: string, query: string][]} */
 function recentEntries() {
@@ -69,7 +72,8 @@ function Remark({ level, children }) {
 
 /** @param {{result: Result}} props */
 function Absence({ result }) {
-  const { data, error, loading } = useLoad((signal) => explainAbsence(result, signal), [result.query, result.job]);
+  const { data, error, loading } =
+    useLoad(async (signal) => (await loadRunner()).explainAbsence(result, signal), [result.query, result.job]);
   return h(Remark, { level: 'unknown' }, 'No result. ', !loading && (error?.message ?? data));
 }
 
@@ -77,14 +81,14 @@ function Absence({ result }) {
 function Notes({ result }) {
   return [
     result.truncated && h(Remark, { level: 'warning' },
-      `Only the first ${formatNumber(MAX_SERIES)} series are shown. Add matchers, aggregate, or use topk.`),
+      `Only the first ${formatNumber(result.maxSeries)} series are shown. Add matchers, aggregate, or use topk.`),
     result.warnings.map((warning) => h(Remark, { level: 'warning' }, warning)),
     result.infos.map((info) => h(Remark, { level: 'info' }, info)),
     result.seriesCount === 0 && h(Absence, { result }),
   ];
 }
 
-/** @param {{problem: import('../core/meaning.js').Problem, onReplace: (text: string) => void}} props */
+/** @param {{problem: import('../core/promql.js').Problem, onReplace: (text: string) => void}} props */
 function SyntaxRemark({ problem: { message, fixed }, onReplace }) {
   return h(Remark, { level: 'critical' }, message, ' ',
     fixed && h(Button, { kind: 'link', onClick: () => onReplace(fixed) }, 'Insert it'));
@@ -127,7 +131,7 @@ function useResult({ query, job, runs, hidden, onState }) {
   const isActive = Boolean(query.trim()) && !hidden;
   const load = useLoad(async (signal) => {
     if (!isActive || !job) return undefined;
-    const result = await runQuery(query, job, signal);
+    const result = await (await loadRunner()).runQuery(query, job, signal);
     // The tenant may have changed while the answer was parsed.
     signal.throwIfAborted();
     remember(query);

@@ -38,6 +38,7 @@ import { queryRange } from '../graph/data.js';
  * @typedef {object} Meaning
  * @property {string} query
  * @property {Job} job
+ * @property {number} maxSeries
  * @property {string} title
  * @property {import('../core/format.js').Unit} unit
  * @property {import('../core/format.js').Unit} boundsUnit
@@ -46,7 +47,7 @@ import { queryRange } from '../graph/data.js';
 
 /** @typedef {Answer & Meaning} Result */
 
-export const MAX_SERIES = 1000;
+const MAX_SERIES = 1000;
 export const MAX_ALERTS = 200;
 const MAX_EXEMPLARS = 100;
 /** The time for which a step sees a sample, unless the node is configured otherwise. */
@@ -135,7 +136,7 @@ export async function runQuery(query, job, signal) {
   ]);
   const unit = unitOf(tree, units);
   return {
-    ...answer, query, job, unit,
+    ...answer, query, job, unit, maxSeries: MAX_SERIES,
     warnings: answer.warnings.filter((warning) => !answer.truncated || warning !== 'results truncated due to limit'),
     infos: [...answer.infos, ...notes],
     title: titleOf(tree),

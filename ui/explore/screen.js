@@ -6,18 +6,16 @@
  * *Not here:* a row (row.js) and the results (panels.js, views.js).
  */
 
-import { Fragment, h, useEffect, useMemo, useRef, useState } from '../vendor/libs.js';
+import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
 import { formatDuration } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { currentRange, DEFAULT_FROM, param, params, setParams } from '../core/state.js';
 import { parseDuration, roundStep } from '../core/time.js';
 import { focusField } from '../editor/field.js';
-import { Notice } from '../parts/content.js';
+import { lazy, Notice } from '../parts/content.js';
 import { Button, Checkbox, Form, Popover, Segments, TextField } from '../parts/controls.js';
 import { RangePicker } from '../parts/range.js';
-import { Panels } from './panels.js';
 import { Row } from './row.js';
-import { Explanation, Facts, ResultTable, Suggestions } from './views.js';
 
 /** @typedef {import('./run.js').Job} Job */
 /** @typedef {import('./row.js').RowState} RowState */
@@ -31,6 +29,9 @@ const VIEWS = [
 const BESIDE_GRAPH_PX = 630;
 /** Run turns into Stop only after this time, so that a second click on Run does not stop a quick query. */
 const STOP_AFTER_MS = 400;
+
+const Results = lazy(async () => (await import('./views.js')).Results);
+const Suggestions = lazy(async () => (await import('./views.js')).Suggestions);
 
 function currentView() {
   return VIEWS.find(([name]) => name === param('view'))?.[0] ?? 'graph';
@@ -137,24 +138,6 @@ function Toolbar({ job, running, onAdd, onRun, onStop }) {
         isStop ? 'Stop' : ['Run ', h('kbd', { class: 'wide', 'aria-hidden': true }, 'Ctrl ⏎')])));
 }
 
-/** @param {{states: (RowState | undefined)[], job: Job}} props */
-function Results({ states, job }) {
-  // The graphs are drawn again only if a result changes, not when a row starts to run.
-  const results = useMemo(
-    () => states.flatMap((state, index) => (state?.result ? [{ ...state.result, letter: LETTERS[index] }] : [])),
-    LETTERS.map((_, index) => states[index]?.result));
-  const failures = states.filter((state) => state?.failed).length;
-  const running = states.some((state) => state?.loading);
-  const List = job.kind === 'table' ? ResultTable : Explanation;
-  return h(Fragment, null,
-    (results.length > 0 || failures > 0 || running) && h(Facts, { results, failures, running }),
-    running && results.length === 0 && h('div', { class: 'skeleton' }),
-    job.kind === 'table' || job.kind === 'explain'
-      ? results.filter((result) => result.job.kind === job.kind)
-        .map((result) => h(List, { key: result.letter, result }))
-      : h(Panels, { results, job }));
-}
-
 /** @param {(index: number) => number} choose gets the row that has the focus, or -1 */
 function focusRow(choose) {
   const rows = [...document.querySelectorAll('.query')];
@@ -194,5 +177,7 @@ export function Screen() {
       onStop: () => states.forEach((state) => state?.stop()),
     })),
     typeof job === 'string' && h(Notice, { level: 'critical' }, job),
-    queries.some((query) => query.trim()) ? validJob && h(Results, { states, job: validJob }) : h(Suggestions, null));
+    queries.some((query) => query.trim())
+      ? validJob && h(Results, { states, letters: LETTERS, job: validJob })
+      : h(Suggestions, null));
 }

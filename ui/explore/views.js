@@ -1,11 +1,11 @@
 /**
- * The views of Explore that are no graphs: the table, the explanation, the statistics and the empty screen.
+ * The results of Explore: the statistics, the table, the explanation and the empty screen.
  *
  * *Invariants:* a table shows one page, while its files hold the whole result; both have every digit.
  * *Not here:* graphs (panels.js).
  */
 
-import { h, useState } from '../vendor/libs.js';
+import { Fragment, h, useMemo, useState } from '../vendor/libs.js';
 import { call, effectiveTenant, request, search, useLoad } from '../core/api.js';
 import {
   descending, formatBytes, formatCount, formatDuration, formatExact, formatNumber, formatValue, parseValue,
@@ -17,6 +17,7 @@ import {
   CsvButton, Empty, LabelChips, loaded, Pager, Query, RemoteWrite, Sign, table, When,
 } from '../parts/content.js';
 import { Button, CopyButton, download, Icon } from '../parts/controls.js';
+import { Panels } from './panels.js';
 
 /** @typedef {import('./panels.js').Lettered} Lettered */
 /** @typedef {import('./run.js').Sample} Sample */
@@ -105,7 +106,7 @@ function csvRows(samples) {
 }
 
 /** @param {{result: Lettered}} props */
-export function ResultTable({ result }) {
+function ResultTable({ result }) {
   const { letter, title, samples = [], job } = result;
   const [sort, setSort] = useState('');
   const [wanted, setOffset] = useState(0);
@@ -155,7 +156,7 @@ function Sources({ read: { seconds, totals, sources, sourcesOmitted } }) {
 }
 
 /** The meaning and the cost of each expression, as a tree. @param {{result: Lettered}} props */
-export function Explanation({ result: { letter, title, matrix } }) {
+function Explanation({ result: { letter, title, matrix } }) {
   /** @type {{nodes: Step[], reads: Read[], notes: string[], evaluationSeconds: number} | undefined} */
   const explain = matrix?.explain;
   const [offset, setOffset] = useState(0);
@@ -202,7 +203,7 @@ function Completeness({ results, failures, running }) {
  * Whether the results are complete, and what they cost.
  * @param {{results: Lettered[], failures: number, running: boolean}} props
  */
-export function Facts(props) {
+function Facts(props) {
   const { results } = props;
   const limits = useLoad(async (signal) => (await request('user_limits', {}, { signal })).json(), []);
   const budget = limits.data?.max_fetched_chunk_bytes_per_query;
@@ -225,6 +226,27 @@ export function Facts(props) {
     h(CopyButton, { kind: 'link', text: link }, 'Copy link'),
     param('partial') && h('a', { href: hrefWith({ partial: null }) }, 'Require complete results'),
   ]);
+}
+
+/**
+ * The results of the rows, in the chosen view.
+ * @param {{states: (import('./row.js').RowState | undefined)[], letters: string[], job: import('./run.js').Job}} props
+ */
+export function Results({ states, letters, job }) {
+  // The graphs are drawn again only if a result changes, not when a row starts to run.
+  const results = useMemo(
+    () => states.flatMap((state, index) => (state?.result ? [{ ...state.result, letter: letters[index] }] : [])),
+    letters.map((_, index) => states[index]?.result));
+  const failures = states.filter((state) => state?.failed).length;
+  const running = states.some((state) => state?.loading);
+  const List = job.kind === 'table' ? ResultTable : Explanation;
+  return h(Fragment, null,
+    (results.length > 0 || failures > 0 || running) && h(Facts, { results, failures, running }),
+    running && results.length === 0 && h('div', { class: 'skeleton' }),
+    job.kind === 'table' || job.kind === 'explain'
+      ? results.filter((result) => result.job.kind === job.kind)
+        .map((result) => h(List, { key: result.letter, result }))
+      : h(Panels, { results, job }));
 }
 
 /** @param {AbortSignal} signal */

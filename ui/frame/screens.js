@@ -8,38 +8,40 @@
  * @property {import('../parts/controls.js').IconName} icon
  * @property {string[]} files the module that exports `Screen`, then its style sheet and every module that it imports
  *   and index.html does not name: all of them load side by side
+ * @property {string[]} [later] the modules that it does not need for its first paint; they load side by side after it
  * @property {string} [key] the key that follows `g`
  * @property {boolean} [tab] it is in the bar at the bottom of a phone
  */
 
 const RESERVED = ['frame/reserved.js'];
 const FIGURES = ['parts/figures.css', 'parts/figures.js', 'parts/params.js', 'parts/actions.js'];
+const RANGE_QUERIES = ['core/meaning.js', 'graph/data.js', 'graph/matrix.js'];
+const GRAPHS = ['graph/graph.js', 'graph/draw.js', 'vendor/plot.js'];
 const ALERTING = [
-  'alerting/alerting.css', 'alerting/history.js', 'alerting/model.js', 'alerting/parts.js', 'core/meaning.js',
-  'graph/data.js', 'graph/draw.js', 'graph/graph.js', 'graph/matrix.js', ...FIGURES,
+  'alerting/alerting.css', 'alerting/history.js', 'alerting/model.js', 'alerting/parts.js', ...RANGE_QUERIES,
 ];
 
 /** @type {Screen[]} */
 export const SCREENS = [
   {
     name: 'explore', title: 'Explore', section: 'Ask', icon: 'explore', key: 'e', tab: true,
-    files: [
-      'explore/screen.js', 'explore/explore.css', 'core/meaning.js', 'explore/panels.js', 'explore/row.js',
-      'explore/run.js', 'explore/views.js', 'editor/field.js', 'parts/range.js',
-      'graph/data.js', 'graph/draw.js', 'graph/graph.js', 'graph/matrix.js',
+    files: ['explore/screen.js', 'explore/explore.css', 'explore/row.js', 'editor/field.js', 'parts/range.js'],
+    later: [
+      'explore/run.js', ...RANGE_QUERIES, 'explore/views.js', 'explore/panels.js', ...GRAPHS,
+      'editor/codemirror.js', 'editor/assist.js', 'vendor/editor.js',
     ],
   },
   {
     name: 'metrics', title: 'Metrics', section: 'Ask', icon: 'metrics', key: 'm',
     files: [
       'metrics/metrics.js', 'metrics/metrics.css', 'metrics/details.js', 'metrics/suggest.js', 'core/relabel.js',
-      'core/meaning.js', 'parts/range.js', 'graph/graph.js', 'graph/data.js', 'graph/draw.js', 'graph/matrix.js',
-      ...FIGURES,
+      'parts/range.js', ...RANGE_QUERIES, ...GRAPHS, ...FIGURES,
     ],
   },
   {
     name: 'alerts', title: 'Alerts', section: 'Alerting', icon: 'bell', key: 'a', tab: true,
-    files: ['alerting/alerts.js', 'alerting/rows.js', 'alerting/story.js', ...ALERTING],
+    files: ['alerting/alerts.js', 'alerting/rows.js', 'parts/params.js', 'parts/actions.js', ...ALERTING],
+    later: ['alerting/story.js', 'alerting/panel.js', 'parts/figures.js', ...GRAPHS],
   },
   {
     name: 'silences', title: 'Silences', section: 'Alerting', icon: 'silenced', key: 's',
@@ -48,8 +50,8 @@ export const SCREENS = [
   {
     name: 'rules', title: 'Rules', section: 'Alerting', icon: 'rules', key: 'r', tab: true,
     files: [
-      'alerting/rules.js', 'alerting/definition.js', 'alerting/editor.js', 'alerting/trial.js', 'editor/field.js',
-      ...ALERTING,
+      'alerting/rules.js', 'alerting/definition.js', 'alerting/editor.js', 'alerting/trial.js', 'alerting/panel.js',
+      'editor/field.js', ...ALERTING, ...GRAPHS, ...FIGURES,
     ],
   },
   {

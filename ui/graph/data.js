@@ -9,6 +9,7 @@
 import { request } from '../core/api.js';
 import { formatLabels, sharedLabels, withoutLabels } from '../core/promql.js';
 import { orReload } from '../core/state.js';
+import { roundStep } from '../core/time.js';
 
 /** @typedef {import('./matrix.js').Series} Series */
 
@@ -71,6 +72,11 @@ function parse(bodies, grid, limit) {
     };
     parser.postMessage({ bodies, grid, limit }, [...bodies, port2]);
   });
+}
+
+/** The step of a `QueryGraph`. @param {import('../core/time.js').Range} range */
+export function stepOf({ from, to }) {
+  return roundStep(to - from, 240);
 }
 
 /**

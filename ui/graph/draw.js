@@ -6,7 +6,7 @@
  * *Not here:* the mouse, the keys and the tooltip (graph.js).
  */
 
-import { uPlot } from '../vendor/libs.js';
+import { uPlot } from '../vendor/plot.js';
 import { formatValue } from '../core/format.js';
 import { formatClock, formatDate } from '../core/time.js';
 import { COLOURS } from './data.js';

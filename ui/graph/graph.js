@@ -9,9 +9,9 @@ import { effect, h, signal, useEffect, useLayoutEffect, useMemo, useRef, useStat
 import { useLoad } from '../core/api.js';
 import { descending, formatNumber, formatValue } from '../core/format.js';
 import { media, theme, zone } from '../core/state.js';
-import { formatMoment, roundStep } from '../core/time.js';
+import { formatMoment } from '../core/time.js';
 import { loaded } from '../parts/content.js';
-import { COLOURS, queryRange, toLines } from './data.js';
+import { COLOURS, queryRange, stepOf, toLines } from './data.js';
 import { createPlot, drawLine, exemplarPosition, pattern, readColours, xOf, yOf } from './draw.js';
 import { stack, stepAt, timeAt } from './matrix.js';
 
@@ -241,11 +241,6 @@ export function Graph(props) {
   h('div', { 'aria-live': 'polite' }, drawing && h(Tooltip, { drawing, owner: overlay.current })));
   return h('div', null, graph,
     heatmap && h('p', { class: 'scale muted' }, '0', h('span', null), `${formatNumber(heatmap.max)} per bucket`));
-}
-
-/** The step of a `QueryGraph`. @param {Range} range */
-export function stepOf({ from, to }) {
-  return roundStep(to - from, 240);
 }
 
 /**

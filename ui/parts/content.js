@@ -6,10 +6,10 @@
  */
 
 import { Fragment, h, useEffect, useState } from '../vendor/libs.js';
-import { ApiError, tenant } from '../core/api.js';
+import { ApiError, tenant, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber, toCsv } from '../core/format.js';
 import { tokenize } from '../core/promql.js';
-import { minute, now, zone } from '../core/state.js';
+import { minute, now, orReload, zone } from '../core/state.js';
 import { formatMoment, formatWhen, toRfc3339 } from '../core/time.js';
 import { Button, classes, CopyButton, download, Icon } from './controls.js';
 
@@ -197,4 +197,17 @@ export function loaded({ data, error, loadedAt, reload }, show) {
   return h(Fragment, null,
     error && h(Failure, { error, onRetry: reload }, age),
     data === undefined ? placeholder : show(data));
+}
+
+/**
+ * A component whose module is not needed for the first paint. Its screen names the module in `later`.
+ * @template {object} Props @param {() => Promise<(props: Props) => Children>} load
+ */
+export function lazy(load) {
+  /** @type {((props: Props) => Children) | undefined} */
+  let component;
+  return (/** @type {Props} */ props) => {
+    const module = useLoad(async () => { component = await orReload(load()); }, []);
+    return component ? h(component, props) : loaded(module, () => null);
+  };
 }

@@ -3,4 +3,3 @@
 export { Fragment, h, render } from 'preact';
 export { useEffect, useErrorBoundary, useId, useLayoutEffect, useMemo, useRef, useState } from 'preact/hooks';
 export { computed, effect, signal } from '@preact/signals';
-export { default as uPlot } from 'uplot';

@@ -24,7 +24,7 @@ function licence(name) {
 
 const { outputFiles, metafile } = await build({
   absWorkingDir: root,
-  entryPoints: ['tools/libs.js', 'tools/editor.js'],
+  entryPoints: ['tools/libs.js', 'tools/plot.js', 'tools/editor.js'],
   outdir: 'vendor',
   bundle: true,
   minify: true,

@@ -42,7 +42,8 @@ const preloaded = [...read('index.html').matchAll(/__HASH__\/([^"]+)/g)].map(([,
 test('the page stays within its size budgets', (context) => {
   const compressed = (/** @type {string[]} */ files) =>
     files.reduce((sum, file) => sum + gzipSync(read(file), { level: 9 }).length, 0);
-  const explore = withImports(['index.html', ...preloaded, ...SCREENS[0].files, 'graph/worker.js']);
+  const later = SCREENS[0].later?.filter((file) => !file.includes('editor')) ?? [];
+  const explore = withImports(['index.html', ...preloaded, ...SCREENS[0].files, ...later, 'graph/worker.js']);
   const editor = withImports(['editor/codemirror.js']).filter((file) => !explore.includes(file));
   /** @type {[string, number, number][]} */
   const budgets = [
@@ -64,6 +65,24 @@ test('the frame loads in one round trip, and each screen in one more', () => {
     const needed = withImports([files[0]]).filter((file) => !preloaded.includes(file));
     assert.deepEqual(files.filter((file) => file.endsWith('.js')).sort(), needed, `the files of ${name}`);
   }
+});
+
+test('the modules that a screen imports later load in one round trip', () => {
+  for (const { name, files, later } of SCREENS.filter((screen) => screen.later)) {
+    const deferred = files.flatMap((file) => [...read(file).matchAll(/(?:await |orReload\()import\('([^']+)'\)/g)]
+      .map(([, path]) => join(dirname(file), path)));
+    const needed = withImports(deferred).filter((file) => !preloaded.includes(file) && !files.includes(file));
+    assert.deepEqual(later?.toSorted(), needed, `the later files of ${name}`);
+  }
+});
+
+test('the first paint needs as many scripts as decision 14 says', () => {
+  const scripts = (/** @type {string[]} */ files) => files.filter((file) => file.endsWith('.js')).length;
+  const counts = Object.fromEntries(SCREENS.map(({ name, files }) => [name, scripts(files)]));
+  assert.deepEqual({ frame: scripts(preloaded), ...counts }, {
+    frame: 11, explore: 4, metrics: 14, alerts: 10, silences: 1, rules: 18, notifications: 1, cluster: 7, storage: 11,
+    queries: 4, config: 5,
+  });
 });
 
 test('modules import downwards', () => {

@@ -2,7 +2,8 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { alertFilter, histogramQuery, missingBracket, syntaxProblem, titleOf, unitOf } from '../../core/meaning.js';
+import { alertFilter, histogramQuery, titleOf, unitOf } from '../../core/meaning.js';
+import { missingBracket, syntaxProblem } from '../../core/promql.js';
 import { extent, spans, stack, toHeatmap, toSeries } from '../../graph/matrix.js';
 
 /** @typedef {import('../../core/meaning.js').Expression} Expression */

@@ -1,0 +1,172 @@
+/**
+ * The panel beside the lists of Alerts and Rules, and its parts: graph, calendar, rule, labels and annotations.
+ *
+ * *Invariants:* an annotation becomes a link only if it is an http or https URL; no query counts as a use of a metric.
+ * *Not here:* the log of state changes and notifications (story.js).
+ */
+
+import { Fragment, h } from '../vendor/libs.js';
+import { call, useLoad } from '../core/api.js';
+import { formatCount, formatDuration, formatValue } from '../core/format.js';
+import { useKeys } from '../core/keys.js';
+import { formatLabels } from '../core/promql.js';
+import { href, minute, navigate, now, rangeParams, zone } from '../core/state.js';
+import { dayRuns, formatDate, secondsOf, wallClock } from '../core/time.js';
+import { queryRange, stepOf, toLines } from '../graph/data.js';
+import { QueryGraph } from '../graph/graph.js';
+import { LabelChips, loaded, Query } from '../parts/content.js';
+import { Button } from '../parts/controls.js';
+import { usePanel } from '../parts/figures.js';
+import { DAY, loadPeriods, useUnit } from './history.js';
+import {
+  describeComparison, findThreshold, fixedLabels, mergePeriods, valueQuery, valueQueryOf, webLink,
+} from './model.js';
+
+/** @typedef {import('../parts/controls.js').Children} Children */
+/** @typedef {import('./model.js').Period} Period */
+/** @typedef {import('./model.js').Rule} Rule */
+/** @typedef {import('./model.js').Severity} Severity */
+
+const WEEKS = 53;
+
+/**
+ * The panel of the opened row, with its state above the title.
+ * @param {{title: string, status: Children, onClose: () => void, children?: Children}} props
+ */
+export function Panel({ title, status, onClose, children }) {
+  const { heading, close } = usePanel(title, onClose);
+  return h('section', { class: 'card padded detail', 'aria-label': title },
+    h('div', { class: 'bar' }, h('div', { class: 'grow' }, status),
+      h(Button, { kind: 'bare', icon: 'close', label: 'Close', onClick: close })),
+    h('h2', { ref: heading, tabIndex: -1 }, title), children);
+}
+
+/**
+ * Opens a rule's values in Explore, as does the key `e`. The series of a single alert is singled out.
+ * @param {{rule: Rule, alerts?: import('./model.js').Alert[]}} props
+ */
+export function ExploreButton({ rule, alerts = [] }) {
+  const [range, query] = [rangeAround(alerts), alerts.length === 1 && valueQueryOf(rule, alerts)];
+  // An alert lacks the metric's name and the labels that its rule replaced, so the node is asked for the series.
+  const { data: only } = useLoad(async (signal) => {
+    if (!query) return null;
+    const { series } = await queryRange(query, range, stepOf(range), { signal, limit: 2, params: { track: 'false' } });
+    return series.length === 1 ? toLines([{ ...series[0], source: 'A' }])[0].key : null;
+  }, [query]);
+  const link = href('explore', { q: [valueQuery(rule)], ...rangeParams(range), view: 'graph', only });
+  useKeys([{ key: 'e', help: 'Open the query in Explore', run: () => navigate(link) }]);
+  return h(Button, { icon: 'explore', href: link }, 'Explore');
+}
+
+/** A rule's query, times and group. @param {{rule: Rule, node?: string | null}} props */
+export function RuleText({ rule: { query, duration, keepFiringFor, interval, file, group }, node }) {
+  return h(Fragment, null, h('h3', null, 'Rule'), h(Query, { query: query.trim(), block: true }),
+    h('p', { class: 'muted small fine' },
+      duration ? `for ${formatDuration(duration)} · ` : '',
+      keepFiringFor ? `keeps firing for ${formatDuration(keepFiringFor)} · ` : '',
+      h('a', { href: href('rules', { file, group }) }, `${file} / ${group}`),
+      ` · every ${formatDuration(interval)}`, node && ` on ${node}`));
+}
+
+/** @param {{labels: import('./model.js').Labels, annotations: import('./model.js').Labels}} props */
+export function LabelsAndAnnotations({ labels, annotations }) {
+  const entries = Object.entries(annotations).map(([name, text]) => {
+    const link = text.includes('{{') ? undefined : webLink(text);
+    return [h('dt', { class: 'muted' }, name),
+      h('dd', null, link ? h('a', { href: link, rel: 'noreferrer' }, text) : text)];
+  });
+  return h(Fragment, null,
+    Object.keys(labels).length > 0 && [h('h3', null, 'Labels'), h(LabelChips, { labels })],
+    entries.length > 0 && [h('h3', null, 'Annotations'), h('dl', { class: 'annotations small' }, entries)]);
+}
+
+/** The shaded spans of a graph. @param {Period[]} periods @param {Severity} level */
+export function firingBands(periods, level) {
+  return mergePeriods(periods).filter(({ isFiring }) => isFiring).map(({ from, to }) => ({ from, to, level }));
+}
+
+/** A range up to now that shows what came before some alerts, too. @param {import('./model.js').Alert[]} alerts */
+export function rangeAround(alerts) {
+  const to = Math.ceil(Math.max(minute.value, now()) / 60) * 60;
+  const age = to - Math.min(to, ...alerts.map(({ activeAt }) => secondsOf(activeAt)));
+  return { from: to - Math.min(30 * DAY, Math.max(3600, Math.ceil((2 * age) / 600) * 600)), to };
+}
+
+/** The dashed line of an alerting rule's graph. @param {string} query @param {import('../core/format.js').Unit} unit */
+export function thresholdLine(query, unit) {
+  const threshold = findThreshold(query);
+  return threshold && {
+    value: threshold.value, label: `${describeComparison(threshold)} ${formatValue(threshold.value, unit)}`,
+  };
+}
+
+/**
+ * The values of a rule, or of some of its alerts, with the threshold and the times at which they fired.
+ * @param {{rule: Rule, alerts: import('./model.js').Alert[], labels: import('./model.js').Labels,
+ *   level: Severity}} props
+ */
+export function RuleGraph({ rule, alerts, labels, level }) {
+  const range = rangeAround(alerts);
+  const unit = useUnit(rule.query);
+  const isAlerting = rule.type === 'alerting';
+  const matchers = Object.entries(labels).map(([name, value]) => ({ name, op: '=', value }));
+  const history = useLoad(async (signal) =>
+    isAlerting ? loadPeriods([rule.name], matchers, range, stepOf(range), signal) : null,
+  [rule.name, isAlerting, matchers, range]);
+  const bands = firingBands(history.data?.(rule) ?? [], level);
+  return h('div', null,
+    h(QueryGraph, {
+      label: `Graph of ${rule.name}`, query: valueQueryOf(rule, alerts), range, height: 136, bands, zero: false,
+      unit, threshold: isAlerting ? thresholdLine(rule.query, unit) : undefined,
+    }),
+    history.error && h('p', { class: 'warning small' }, `The times of firing are missing: ${history.error.message}`));
+}
+
+/**
+ * The seconds of firing by day, from a Monday a year ago.
+ * @param {Rule} rule @param {string} selected @param {AbortSignal} signal
+ */
+async function loadYear(rule, selected, signal) {
+  const today = wallClock(now(), zone.value);
+  const count = 7 * (WEEKS - 1) + ((today.getUTCDay() + 6) % 7) + 1;
+  const runs = await Promise.all(dayRuns(count, now(), zone.value).map(async ({ length, ends }) => {
+    const query = `max(count_over_time(${selected}[${length}s]))`;
+    /** @type {{result: {values: [number, string][]}[]}} */
+    const { result } = await call('query_range',
+      { query, start: ends[0], end: ends.at(-1), step: length, track: 'false' }, { method: 'POST', signal });
+    const samples = new Map(result[0]?.values);
+    return ends.map((end) =>
+      ({ noon: end - length / 2, seconds: Math.min(length, Number(samples.get(end) ?? 0) * rule.interval) }));
+  }));
+  return runs.flat();
+}
+
+/**
+ * A year of days, shaded by the time for which the longest alert of the day fired.
+ * @param {{rule: Rule, labels: import('./model.js').Labels, level: Severity}} props
+ */
+export function Calendar({ rule, labels, level }) {
+  const selected = formatLabels({ ...fixedLabels(rule), ...labels, __name__: 'ALERTS', alertstate: 'firing' });
+  const load = useLoad((signal) => loadYear(rule, selected, signal), [selected, zone.value]);
+  return loaded(load, (days) => {
+    const date = (/** @type {number} */ time) => formatDate(time, zone.value, true);
+    const fired = days.filter(({ seconds }) => seconds > 0);
+    const longest = Math.max(0, ...fired.map(({ seconds }) => seconds));
+    const text = fired.length === 0
+      ? 'It has not fired in the last year.'
+      : `It fired on ${formatCount(fired.length, 'day')}, for up to ${formatDuration(longest)} a day.`;
+    const cells = days.map(({ noon, seconds }, index) => {
+      const cell = { x: 7 * Math.floor(index / 7), y: 7 * (index % 7), width: 6, height: 6, rx: 1 };
+      return seconds === 0 ? h('rect', cell)
+        : h('rect', { ...cell, class: level, opacity: 0.4 + 0.6 * Math.sqrt(seconds / longest) },
+          h('title', null, `${date(noon)}: ${formatDuration(seconds)}`));
+    });
+    const months = days.map(({ noon }, index) => {
+      const [day, month] = index % 7 === 0 && index < days.length - 21 ? date(noon).split(' ') : [];
+      return Number(day) <= 7 && h('text', { x: index, y: 60 }, month);
+    });
+    return h('figure', null,
+      h('svg', { class: 'calendar', viewBox: `0 0 ${7 * WEEKS} 63`, 'aria-hidden': true }, cells, months),
+      h('figcaption', { class: 'muted small' }, text));
+  });
+}

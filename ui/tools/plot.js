@@ -1,0 +1,3 @@
+/** The contents of vendor/plot.js: the library for the axes of graphs. */
+
+export { default as uPlot } from 'uplot';
