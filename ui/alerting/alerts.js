@@ -6,14 +6,14 @@
  * *Not here:* the rows (rows.js) and the panel beside them (story.js).
  */
 
-import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
+import { Fragment, h } from '../vendor/libs.js';
 import { call, callAllPages, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
 import { href, param, params, setParams, toggled } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { useAction } from '../parts/actions.js';
-import { Age, Empty, Failure, lazy, loaded } from '../parts/content.js';
+import { Age, Empty, Failure, lazy, useSteadyList } from '../parts/content.js';
 import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/controls.js';
 import { matchers as readMatchers, offset, Pages } from '../parts/params.js';
 import { useLastDay } from './history.js';
@@ -38,8 +38,6 @@ const SEVERITIES = /** @type {const} */ (['critical', 'warning', 'info']);
 const PAGE_SIZES = { failing: 5, firing: 50, pending: 25, ended: 10 };
 const FIRST_PAGES = { firing: null, pending: null, ended: null, instances: null };
 const CLOSED = { rule: null, state: null, alert: null, instances: null };
-/** The mouse counts as gone once it has rested this long, so that a parked one hides no alert. */
-const MOUSE_REST_MS = 5000;
 
 const StoryPanel = lazy(async () => (await import('./story.js')).StoryPanel);
 
@@ -85,7 +83,7 @@ async function loadList(view, signal) {
     groups('firing', flat ? { limit: 0 } : view.firing), groups('pending', view.pending),
     view.ended ? groups('inactive', view.ended) : undefined, flat ? instances() : undefined,
   ]);
-  return { view: JSON.stringify(view), firing, pending, ended, single };
+  return { firing, pending, ended, single };
 }
 
 /** Saves all pages of the list without groups. @param {import('../core/api.js').CallOptions} options */
@@ -105,26 +103,6 @@ function rowKeys({ firing, pending, ended, single }) {
     ...single?.alerts.map((alert) => alert.fingerprint) ?? []];
 }
 
-/**
- * Keeps the rows that are shown while the mouse moves over them, and counts those that wait.
- * @param {List | undefined} latest
- */
-function useSteadyList(latest) {
-  const [isPointing, setPointing] = useState(false);
-  const [shown, timer] = [useRef(latest), useRef(0)];
-  useEffect(() => () => clearTimeout(timer.current), []);
-  const onPointerMove = (/** @type {PointerEvent} */ event) => {
-    clearTimeout(timer.current);
-    timer.current = window.setTimeout(setPointing, MOUSE_REST_MS, false);
-    setPointing(event.pointerType === 'mouse');
-  };
-  const [before, after] = [shown.current, latest].map((list) => (list ? rowKeys(list) : []));
-  const isHeld = isPointing && shown.current?.view === latest?.view && before.join() !== after.join();
-  if (!isHeld) shown.current = latest;
-  const waiting = isHeld ? after.filter((key) => !before.includes(key)).length : 0;
-  return { list: shown.current, waiting, handlers: { onPointerMove, onPointerLeave: () => setPointing(false) } };
-}
-
 /** The alerts in a state that have one of the chosen severities. @param {Record<Severity, number>} counts */
 function chosenCount(counts) {
   const chosen = params('severity');
@@ -132,8 +110,8 @@ function chosenCount(counts) {
     sum + (chosen.length === 0 || chosen.includes(level) ? counts[level] : 0), 0);
 }
 
-/** @param {{counts: GroupPage['counts'], waiting: number}} props */
-function Counts({ counts, waiting }) {
+/** @param {{counts: GroupPage['counts']}} props */
+function Counts({ counts }) {
   const chosen = params('severity');
   return h('div', { class: 'bar tallies' },
     SEVERITIES.map((level) => h(CountButton, {
@@ -143,8 +121,7 @@ function Counts({ counts, waiting }) {
     h(CountButton, {
       level: 'pending', count: chosenCount(counts.pending), text: 'pending', class: 'wide',
       pressed: shownSections().includes('pending'), onClick: () => toggleSection('pending'),
-    }),
-    h('b', { class: 'wide grow num', role: 'status' }, waiting > 0 && `${waiting} new`));
+    }));
 }
 
 /** @param {{list?: List}} props */
@@ -257,7 +234,9 @@ export function Screen() {
     if (unreadable) throw new Error(unreadable);
     return loadList(view, signal);
   }, [view, unreadable], { live: 'alerts', delayMs: 100 });
-  const { list, waiting, handlers } = useSteadyList(unreadable ? undefined : load.data);
+  const list = unreadable ? undefined : load.data;
+  const rows = useSteadyList({ ...load, data: list }, rowKeys,
+    (shown) => h('div', { class: 'card clipped' }, h(AlertTable, { list: shown, filter, matchers })));
   const [rule, fingerprint] = [param('rule'), param('alert')];
   const state = param('state').match(/^(pending|inactive)$/)?.[0] ?? 'firing';
   const story = (rule || fingerprint) && h(StoryPanel, {
@@ -265,12 +244,10 @@ export function Screen() {
   });
   const staleNotice = useStaleNotice();
   return h(Fragment, null, staleNotice,
-    list && load.data && h(Counts, { counts: load.data.firing.counts, waiting }),
+    list && h(Counts, { counts: list.firing.counts }),
     h(Filters, { list }),
     h('div', { class: classes(story && 'split with-detail') },
-      h('div', { class: 'stack' }, loaded({ ...load, data: list }, (shown) =>
-        h('div', { class: 'card clipped', ...handlers }, h(AlertTable, { list: shown, filter, matchers }))),
-      h('p', { class: 'muted small' },
+      h('div', { class: 'stack' }, rows, h('p', { class: 'muted small' },
         'This list does not know Alertmanager’s silences: a silenced alert stays in it.')),
       story));
 }

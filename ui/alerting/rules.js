@@ -11,7 +11,7 @@ import { formatCount, formatDuration, formatNumber } from '../core/format.js';
 import { href, hrefWith, param, setParams } from '../core/state.js';
 import { secondsOf, toDuration } from '../core/time.js';
 import {
-  Age, Empty, loaded, Notice, Query, RowLink, severityLevel, Sign, Snippet, table, When,
+  Age, Empty, loaded, Notice, Query, RowLink, severityLevel, Sign, Snippet, table, useSteadyList, When,
 } from '../parts/content.js';
 import { Button, classes, Icon, SearchField, Segments } from '../parts/controls.js';
 import { offset, PAGE_SIZE, Pages } from '../parts/params.js';
@@ -234,6 +234,11 @@ function RuleList({ total, rules, groups = [], isFiltered }) {
     h(Pages, { total }));
 }
 
+/** @param {Page} page */
+function rowKeys({ rules, groups = [] }) {
+  return rules?.map(({ id }) => id) ?? groups.map(({ file, name }) => `${file} ${name}`);
+}
+
 function Overview() {
   const filter = Object.fromEntries(FILTERS.map((name) => [name, param(name)]));
   const { file, group, search, type } = filter;
@@ -259,7 +264,8 @@ function Overview() {
       mayWrite() && h(Button, { icon: 'plus', href: href('rules', { new: true, file, group }) }, 'New rule')),
     h('div', { class: classes(id && 'split with-detail') },
       h('div', { class: 'stack rule-list' }, (file || group) && h(GroupHeader, { file, group }),
-        loaded(load, (page) => h('div', { class: 'card clipped' }, h(RuleList, { ...page, isFiltered })))),
+        useSteadyList(load, rowKeys, (page) =>
+          h('div', { class: 'card clipped' }, h(RuleList, { ...page, isFiltered })))),
       id && h(RulePanel, { key: id, id, onChange: load.reload })));
 }
 

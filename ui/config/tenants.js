@@ -5,13 +5,13 @@
  * *Not here:* changing limits, which the configuration file does.
  */
 
-import { Fragment, h } from '../vendor/libs.js';
+import { h } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatValue } from '../core/format.js';
 import { href, hrefWith, param, setParams } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
 import { adminRequirement, isAdmin, isOperator } from '../parts/actions.js';
-import { Empty, loaded, Notice, RowLink, Sign, Snippet, table } from '../parts/content.js';
+import { Empty, loaded, Notice, RowLink, Sign, Snippet, table, useSteadyList } from '../parts/content.js';
 import { Button, classes } from '../parts/controls.js';
 import { Facts, Footnote, Inspector, NEAR_LIMIT, Section, Utilisation } from '../parts/figures.js';
 import { choice, offset, PAGE_SIZE, Pages } from '../parts/params.js';
@@ -115,8 +115,9 @@ export function TenantsView() {
     const own = await call('status/tenant', {}, { signal });
     return { total: 1, complete: own.complete, tenants: [own] };
   }, [search, sort, offset()], { live: 'poll', delayMs: 150 });
+  const keysOf = (/** @type {{tenants: Tenant[]}} */ { tenants }) => tenants.map(({ tenant }) => tenant);
   return h('div', { class: classes(opened && 'split') },
-    h('div', { class: 'stack' }, loaded(load, ({ total, complete, tenants }) => h(Fragment, null,
+    h('div', null, useSteadyList(load, keysOf, ({ total, complete, tenants }) => h('div', { class: 'stack' },
       !complete
         && h(Notice, { level: 'warning' }, 'The leader of a shard has not reported, so the use may be too low.'),
       h('div', { class: 'card' },

@@ -193,6 +193,7 @@ export function startLiveUpdates() {
  * @property {Error | undefined} error
  * @property {boolean} loading
  * @property {number} loadedAt Unix seconds
+ * @property {string} key changes when the answer to other inputs or to `reload` arrives, but not with a refresh
  * @property {() => void} reload
  * @property {() => void} stop aborts the call, which then counts as failed
  */
@@ -206,7 +207,7 @@ export function startLiveUpdates() {
  */
 export function useLoad(load, inputs, { live, delayMs = 0, keepsData } = {}) {
   const [attempt, setAttempt] = useState(0);
-  const [state, setState] = useState(/** @type {Partial<Load<T>> & {key?: string, subject?: string}} */ ({}));
+  const [state, setState] = useState(/** @type {Partial<Load<T>> & {subject?: string}} */ ({}));
   const subject = JSON.stringify([inputs, tenant.value]);
   const key = `${attempt} ${subject}`;
   const latest = useRef(load);
@@ -255,7 +256,10 @@ export function useLoad(load, inputs, { live, delayMs = 0, keepsData } = {}) {
   }, [loading]);
   const { data, error, loadedAt = 0 } = state;
   const reload = () => setAttempt((count) => count + 1);
-  return { data, error: loading ? undefined : error, loading, loadedAt, reload, stop: () => stop.current() };
+  return {
+    data, error: loading ? undefined : error, loading, loadedAt, key: state.key ?? '', reload,
+    stop: () => stop.current(),
+  };
 }
 
 /** The addresses of the Alertmanagers' own pages. */

@@ -5,7 +5,7 @@
  * *Not here:* buttons and fields (controls.js); graphs (graph/).
  */
 
-import { Fragment, h, useEffect, useState } from '../vendor/libs.js';
+import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
 import { ApiError, tenant, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatNumber, toCsv } from '../core/format.js';
 import { tokenize } from '../core/promql.js';
@@ -15,6 +15,9 @@ import { Button, classes, CopyButton, download, Icon } from './controls.js';
 
 /** @typedef {import('./controls.js').Children} Children */
 /** @typedef {keyof typeof SIGNS} Level */
+
+/** The mouse counts as gone once it has rested this long, so that a parked one hides no row. */
+const MOUSE_REST_MS = 5000;
 
 /** The icon and the colour class of each level. */
 const SIGNS = /** @type {const} */ ({
@@ -197,6 +200,31 @@ export function loaded({ data, error, loadedAt, reload }, show) {
   return h(Fragment, null,
     error && h(Failure, { error, onRetry: reload }, age),
     data === undefined ? placeholder : show(data));
+}
+
+/**
+ * Like `loaded`, for a live list: while the mouse moves over it, a refresh that would move its rows waits, and "3 new"
+ * says so. `show` also gets the time of its data.
+ * @template T @param {import('../core/api.js').Load<T>} load @param {(data: T) => string[]} keysOf of the rows
+ * @param {(data: T, loadedAt: number) => Children} show
+ */
+export function useSteadyList(load, keysOf, show) {
+  const [isPointing, setPointing] = useState(false);
+  const [shown, timer] = [useRef(load), useRef(0)];
+  useEffect(() => () => clearTimeout(timer.current), []);
+  const onPointerMove = (/** @type {PointerEvent} */ event) => {
+    clearTimeout(timer.current);
+    timer.current = window.setTimeout(setPointing, MOUSE_REST_MS, false);
+    setPointing(event.pointerType === 'mouse');
+  };
+  const [before, after] = [shown.current, load].map(({ data }) => (data === undefined ? [] : keysOf(data)));
+  const isHeld = isPointing && shown.current.key === load.key && before.length > 0 && before.join() !== after.join();
+  if (!isHeld) shown.current = load;
+  const waiting = isHeld ? after.filter((key) => !before.includes(key)).length : 0;
+  const { data, loadedAt } = shown.current;
+  return loaded({ ...load, data, loadedAt }, (list) =>
+    h('div', { onPointerMove, onPointerLeave: () => setPointing(false) }, show(list, loadedAt),
+      h('div', { role: 'status' }, waiting > 0 && h('b', { class: 'waiting' }, `${formatNumber(waiting)} new`))));
 }
 
 /**

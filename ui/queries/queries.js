@@ -12,7 +12,7 @@ import { formatCount, formatDuration, formatNumber, formatValue } from '../core/
 import { href, now, rangeParams, setParams } from '../core/state.js';
 import { toDuration } from '../core/time.js';
 import { Confirm, isOperator } from '../parts/actions.js';
-import { CsvButton, Empty, loaded, Query, RowLink, Sign, table, When } from '../parts/content.js';
+import { CsvButton, Empty, Query, RowLink, Sign, table, useSteadyList, When } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
 import { Card, Footnote } from '../parts/figures.js';
 import { Choice, choice, chosen, PAGE_SIZE } from '../parts/params.js';
@@ -103,12 +103,12 @@ function RunningQueries({ prefix, onStop }) {
   const total = load.data?.length ?? 0;
   const remark = total > PAGE_SIZE ? `the ${PAGE_SIZE} oldest of ${formatNumber(total)}` : total > 0 && 'oldest first';
   const refresh = h(Button, { kind: 'bare', onClick: load.reload }, 'Refresh');
-  const list = (/** @type {Running[]} */ queries) => table({
+  const list = (/** @type {Running[]} */ queries, /** @type {number} */ reportedAt) => table({
     label: 'Running queries',
     rows: queries.toSorted((a, b) => b.age - a.age).slice(0, PAGE_SIZE), rowKey: ({ id }) => id,
     columns: [
       { title: 'Query', cell: (query) => queryCell(query, prefix === 'admin') },
-      { title: 'Running for', numeric: true, cell: ({ age }) => h(Elapsed, { age, reportedAt: load.loadedAt }) },
+      { title: 'Running for', numeric: true, cell: ({ age }) => h(Elapsed, { age, reportedAt }) },
       { title: 'Memory held', numeric: true, wide: true, cell: ({ heldBytes }) => formatValue(heldBytes, 'bytes') },
       { title: 'Read from the bucket', numeric: true, wide: true,
         cell: (query) => formatValue(query.bucketBytes, 'bytes') },
@@ -116,10 +116,15 @@ function RunningQueries({ prefix, onStop }) {
         cell: (query) => h(Button, { onClick: () => setStopping(query) }, 'Stop…') },
     ],
   });
-  return h(Card, { title: 'Running', remark, controls: refresh },
-    h('div', { class: 'running' }, loaded(load, (queries) =>
-      queries.length > 0 ? list(queries) : h('p', { class: 'idle muted' }, 'No query is running.'))),
+  const rows = useSteadyList(load, (queries) => queries.map(({ id }) => id).sort(), (queries, loadedAt) =>
+    (queries.length > 0 ? list(queries, loadedAt) : h('p', { class: 'idle muted' }, 'No query is running.')));
+  return h(Card, { title: 'Running', remark, controls: refresh }, h('div', { class: 'running' }, rows),
     stopping && h(Stop, { query: stopping, prefix, onClose }));
+}
+
+/** @param {Finished} query */
+function keyOf(query) {
+  return JSON.stringify([query.tenant, query.kind, query.query]);
 }
 
 /** @param {Top} top @param {string} sort @param {boolean} withTenant */
@@ -142,7 +147,7 @@ function finishedTable({ queries }, sort, withTenant) {
   ];
   return table({
     label: 'Finished queries', rows: queries, sort, onSort: (next) => setParams({ sort: next }, { push: true }),
-    rowKey: (query) => JSON.stringify([query.tenant, query.kind, query.query]),
+    rowKey: keyOf,
     columns: [
       { title: 'Query', cell: describe },
       ...figures.map((column) => ({ ...column, numeric: true, wide: column.sort !== sort })),
@@ -162,13 +167,14 @@ export function Screen() {
   const controls = [
     h(CsvButton, { name: 'queries', rows: csv }), h(Choice, { name: 'since', label: 'Period', options: PERIODS }),
   ];
+  const keysOf = (/** @type {Top} */ top) => top.queries.map(keyOf);
   const remark = load.data && ['finished since ', h(When, { time: load.data.start })];
   return h(Fragment, null,
     h('div', { class: 'bar' },
       isOperator() && h(Choice, { name: 'scope', label: 'Tenants', options: SCOPES }),
       h('p', { class: 'muted' }, `Queries sent to ${session.value?.node}. Each node keeps its own lists.`)),
     h(RunningQueries, { prefix, onStop: load.reload }),
-    h(Card, { title: 'Most expensive', remark, controls }, loaded(load, (top) => top.total === 0
+    h(Card, { title: 'Most expensive', remark, controls }, useSteadyList(load, keysOf, (top) => top.total === 0
       ? h(Empty, { title: 'No query has finished in this period' },
         h('p', null, h('a', { href: href('explore') }, 'Run one in Explore')))
       : [finishedTable(top, sort, prefix === 'admin'), h(Footnote, null,

@@ -174,3 +174,19 @@ pageTest('a trial coarsens a default interval that is too short', async (page) =
   await page.getByRole('button', { name: 'Try', exact: true }).click();
   await page.getByText(/instead of every 5.s/).waitFor();
 }, { allow: [/status of 400/] });
+
+pageTest('a new group waits while the mouse is over the list', async (page) => {
+  await node.setRules('mail', QUEUES, 'calm');
+  await page.clock.install();
+  await page.goto('rules?t=calm');
+  const link = page.getByRole('link', { name: 'mail / queues' });
+  await link.waitFor();
+  await node.setRules('chat', QUEUES, 'calm');
+  await link.evaluate((element) => setInterval(() =>
+    element.dispatchEvent(new PointerEvent('pointermove', { bubbles: true, pointerType: 'mouse' })), 500));
+  await page.clock.runFor(16_000);
+  await page.getByRole('status').getByText('1 new').waitFor();
+  assert.equal(await page.locator('.row-link').count(), 1);
+  await page.getByRole('button', { name: 'Alerting' }).dispatchEvent('click');
+  await page.getByRole('link', { name: 'QueueLong' }).nth(1).waitFor();
+});
