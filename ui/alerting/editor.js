@@ -2,19 +2,19 @@
  * Adds, changes and deletes one rule through the configuration API.
  *
  * *Invariants:* the API replaces whole groups, so a group is read again just before it is written, and a rule that has
- * changed since it was opened is not overwritten; after an error the form keeps what was typed.
+ * changed since it was opened is not overwritten; what was typed stays until it is saved or cancelled.
  * *Not here:* the conversion between fields and rules (definition.js); trials (trial.js).
  */
 
 import { Fragment, h, useState } from '../vendor/libs.js';
-import { ApiError, call, request, useLoad } from '../core/api.js';
+import { ApiError, call, effectiveTenant, request, useLoad } from '../core/api.js';
 import { syntaxProblem } from '../core/promql.js';
-import { href, hrefWith, navigate, param } from '../core/state.js';
+import { href, hrefWith, navigate, param, preference } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
 import { QueryField } from '../editor/field.js';
 import { QueryGraph } from '../graph/graph.js';
 import { Confirm, useAction } from '../parts/actions.js';
-import { Failure, loaded } from '../parts/content.js';
+import { Failure, loaded, Notice } from '../parts/content.js';
 import { Button, Form, Segments, TextField } from '../parts/controls.js';
 import { durationError, findDefinition, fromFields, replaceRule, toFields } from './definition.js';
 import { rangeAround } from './panel.js';
@@ -26,6 +26,9 @@ import { Trial } from './trial.js';
 /** @typedef {import('./definition.js').Fields & Record<'file' | 'group' | 'interval', string>} Fields */
 /** @typedef {{file: string, group: Group, definition: Definition}} Stored */
 /** @typedef {{definition: Definition, interval?: number, offset?: string}} Attempt */
+
+/** The form that was last changed: how it began, and its fields. */
+const draft = preference('ruleDraft', '{}');
 
 /** @param {string[]} names a namespace, and perhaps a group */
 function pathOf(...names) {
@@ -155,12 +158,34 @@ function Preview(attempt) {
     : h(QueryGraph, { label: 'Graph of the query', query, range: rangeAround([]) });
 }
 
+/**
+ * The fields of the form. They outlast it, and return to a form that begins alike, so never to a rule that has changed.
+ * @param {Fields} initial
+ */
+function useDraft(initial) {
+  const [origin] = useState(JSON.stringify([effectiveTenant.value, initial]));
+  /** @type {() => Fields | undefined} */
+  const kept = () => JSON.parse(draft.value)[origin];
+  const [state, setState] = useState(() => ({ fields: kept() ?? initial, isRestored: Boolean(kept()) }));
+  const forget = () => { if (kept()) draft.value = '{}'; };
+  const change = (/** @type {Partial<Fields>} */ changes) => {
+    const fields = { ...kept() ?? state.fields, ...changes };
+    draft.value = JSON.stringify({ [origin]: fields });
+    setState({ ...state, fields });
+  };
+  const discard = () => {
+    forget();
+    setState({ fields: initial, isRestored: false });
+  };
+  return { ...state, change, forget, discard };
+}
+
 /** @param {{stored?: Stored}} props */
 function RuleForm({ stored }) {
-  const [fields, setFields] = useState(/** @type {Fields} */ ({
+  const { fields, isRestored, change, forget, discard } = useDraft({
     ...toFields(stored?.definition ?? { expr: param('q') }), file: stored?.file ?? param('file'),
     group: stored?.group.name ?? param('group'), interval: stored?.group.interval ?? '',
-  }));
+  });
   const [errors, setErrors] = useState(/** @type {Partial<Fields>} */ ({}));
   const [tried, setTried] = useState(/** @type {{attempt: Attempt, fields: Fields} | undefined} */ (undefined));
   const { busy, error, run } = useAction(`Save or try the rule ${fields.name}`);
@@ -172,21 +197,26 @@ function RuleForm({ stored }) {
   const onTry = () => run(async (options) => {
     if (await isValid(false)) setTried({ attempt: await toAttempt(fields, stored, options), fields });
   });
-  const onSave = () => run(async (options) => await isValid(true) && save(fields, stored, options),
-    (saved) => saved && navigate(href('rules', { file: fields.file, group: fields.group })));
-  const onChange = (/** @type {Partial<Fields>} */ change) => {
-    setFields((current) => ({ ...current, ...change }));
-    setErrors((current) => ({ ...current, ...Object.fromEntries(Object.keys(change).map((name) => [name, ''])) }));
+  const onSave = () => run(async (options) => {
+    const saved = await isValid(true) && await save(fields, stored, options);
+    if (saved) forget();
+    return saved;
+  }, (saved) => saved && navigate(href('rules', { file: fields.file, group: fields.group })));
+  const onChange = (/** @type {Partial<Fields>} */ changes) => {
+    change(changes);
+    setErrors((current) => ({ ...current, ...Object.fromEntries(Object.keys(changes).map((name) => [name, ''])) }));
   };
   // Enter tries the rule: saving it may wake somebody.
   return h('div', { class: 'rule-editor' },
     h(Form, { class: 'card padded stack', onSubmit: onTry },
       h('h2', null, stored ? `Edit a rule of ${stored.file} / ${stored.group.name}` : 'New rule'),
+      isRestored && h(Notice, { level: 'info' }, 'Your unsaved changes are restored. ',
+        h(Button, { kind: 'link', onClick: discard }, 'Discard them')),
       h(RuleFields, { fields, errors, isNew: !stored, onChange, onEnter: onTry }),
       error && h(Failure, { error }),
       h('div', { class: 'bar', 'aria-busy': busy },
         h(Button, { submit: true }, 'Try'), h(Button, { kind: 'primary', onClick: onSave }, 'Save'),
-        h(Button, { kind: 'bare', href: hrefWith({ new: null, edit: null, q: null }) }, 'Cancel'))),
+        h(Button, { kind: 'bare', href: hrefWith({ new: null, edit: null, q: null }), onClick: forget }, 'Cancel'))),
     h('section', { class: 'card padded stack', 'aria-label': 'Trial' }, h('h2', null, 'On past data'),
       tried && tried.fields !== fields
         && h('p', { class: 'warning small' }, 'The rule has changed since. Try it again.'),

@@ -190,3 +190,19 @@ pageTest('a new group waits while the mouse is over the list', async (page) => {
   await page.getByRole('button', { name: 'Alerting' }).dispatchEvent('click');
   await page.getByRole('link', { name: 'QueueLong' }).nth(1).waitFor();
 });
+
+pageTest('a draft outlasts its form, in its own tenant, until it is cancelled', async (page) => {
+  const name = page.getByLabel('Name', { exact: true });
+  await page.goto('rules?new=1');
+  await name.fill('Unsaved');
+  await page.getByRole('link', { name: 'Queries' }).click();
+  await page.goBack();
+  await page.getByText('Your unsaved changes are restored').waitFor();
+  await page.goto('rules?new=1&t=files');
+  assert.equal(await name.inputValue(), '');
+  await page.goto('rules?new=1');
+  assert.equal(await name.inputValue(), 'Unsaved');
+  await page.getByRole('link', { name: 'Cancel' }).click();
+  await page.getByRole('link', { name: 'New rule' }).click();
+  assert.equal(await name.inputValue(), '');
+});
