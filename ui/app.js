@@ -102,17 +102,27 @@ function ScreenLink({ screen: { name, icon, title }, firing, ...rest }) {
     name === 'alerts' && firing ? h('span', { class: 'count', title: 'firing' }, formatNumber(firing)) : null);
 }
 
+/** @param {AbortSignal} signal */
+async function loadHealth(signal) {
+  /** @type {import('./cluster/health.js').Cluster} */
+  const cluster = await call('cluster', {}, { signal });
+  if (cluster.nodes.every(({ answers }) => answers)) return { ...cluster, isUnavailable: false };
+  // Only the members of all groups tell the replicas that vote from those that are planned.
+  const [{ lostShards }, members] =
+    await Promise.all([orReload(import('./cluster/health.js')), call('cluster', { members: 'all' }, { signal })]);
+  return { ...cluster, isUnavailable: lostShards(members).length > 0 };
+}
+
 function Health() {
-  /** @type {import('./core/api.js').Load<{nodes: {answers: boolean}[], moves?: unknown[], unavailable: unknown}>} */
-  const { data, error } = useLoad((signal) => call('cluster', {}, { signal }), [], { live: 'cluster' });
+  const { data, error } = useLoad(loadHealth, [], { live: 'cluster' });
   if (!data && !error) return null;
-  const { nodes = [], moves = [], unavailable } = data ?? {};
+  const { nodes = [], moves = [], isUnavailable } = data ?? {};
   const silent = nodes.filter((node) => !node.answers).length;
   const size = formatCount(nodes.length, 'node');
   /** @type {[import('./parts/content.js').Level, string]} */
   let [level, text] = ['well', nodes.length === 1 ? `${size}, well` : `${size}, all well`];
   if (silent > 0) [level, text] = ['warning', `${size}, ${silent} silent`];
-  if (unavailable) [level, text] = ['critical', 'Data is unavailable'];
+  if (isUnavailable) [level, text] = ['critical', 'Data is unavailable'];
   if (error) [level, text] = ['unknown', 'State unknown'];
   if (error instanceof ApiError && !error.status) [level, text] = ['critical', 'Node does not answer'];
   return h('a', { class: 'health', href: href('cluster') }, h('b', null, h(Sign, { level }), text),

@@ -83,7 +83,7 @@ function listGroups(cluster, groups) {
  * the shards of an old epoch are flushed and need none.
  * @param {Cluster} cluster
  */
-function lostShards(cluster) {
+export function lostShards(cluster) {
   return cluster.groups.filter((group) => group.shard !== null && spareVoters(cluster, group) < 0
     && (group.epoch === cluster.epoch || cluster.unavailable));
 }

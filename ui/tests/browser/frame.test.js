@@ -115,3 +115,24 @@ pageTest('a frozen node is reported until it answers again', async (page) => {
   }
   await page.getByText('1 node, well').waitFor();
 });
+
+pageTest('data counts as unavailable by the replicas that vote, not by those that are planned', async (page) => {
+  let isMoving = true;
+  // All replicas are placed on a silent node, and are moving there or have arrived.
+  await page.route(/\/api\/v1\/cluster/, async (route) => {
+    /** @type {import('../../cluster/health.js').Cluster} */
+    const { nodes: [own], groups, ...rest } = await node.get('cluster?members=all');
+    const silent = { ...own, id: own.id + 1, answers: false };
+    const data = {
+      ...rest, nodes: [own, silent], unavailable: 'shard 0: no majority of its replicas answers',
+      groups: groups.map((group) => ({ ...group, replicas: [{ node: silent.id }] })),
+      moves: isMoving ? groups.map(({ group }) => ({ group, from: [own.id], to: [silent.id] })) : [],
+    };
+    await route.fulfill({ json: { data } });
+  });
+  await page.goto('silences');
+  await page.getByText('2 nodes, 1 silent').waitFor();
+  isMoving = false;
+  await page.reload();
+  await page.getByText('Data is unavailable').waitFor();
+});
