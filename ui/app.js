@@ -161,8 +161,8 @@ function Top({ title }) {
   const tenantName = effectiveTenant.value || 'Choose a tenant';
   const city = zone.value.replace(/.*\//, '').replaceAll('_', ' ');
   const isOnlyTenant = !tenant.value && (session.value?.tenantCount ?? 0) <= 1;
-  return h('header', { class: 'top' },
-    h('div', { class: 'narrow bar' }, h(Logo, null)), h('h1', null, title),
+  return h('header', { class: isOnlyTenant ? 'top' : 'top crowded' },
+    h('div', { class: 'narrow bar' }, h(Logo, null)), h('h1', { class: 'cut' }, title),
     h(Button, { kind: 'bare', class: 'wide', icon: 'search', onClick: () => openDialog('Palette') },
       'Go to ', h('kbd', null, 'Ctrl K')),
     h(Button,

@@ -1,7 +1,7 @@
 /** The frame: navigation, keys, tenant, zone, theme, live updates and rolling upgrades. */
 
 import assert from 'node:assert/strict';
-import { checkScreen, settled, suite } from '../support/browser.js';
+import { checkScreen, PHONE, settled, suite } from '../support/browser.js';
 import { eventually, samples } from '../support/node.js';
 
 const { node, pageTest } = suite(async (node) => {
@@ -136,3 +136,9 @@ pageTest('data counts as unavailable by the replicas that vote, not by those tha
   await page.reload();
   await page.getByText('Data is unavailable').waitFor();
 });
+
+pageTest('a phone shows the whole name of the tenant', async (page) => {
+  await page.goto('storage?t=shop-production-europe');
+  const name = page.getByRole('banner').getByText('shop-production-europe');
+  assert.equal(await name.evaluate((element) => element.scrollWidth - element.clientWidth), 0);
+}, { viewport: PHONE });
