@@ -77,6 +77,16 @@ function Absence({ result }) {
   return h(Remark, { level: 'unknown' }, 'No result. ', !loading && (error?.message ?? data));
 }
 
+/** The link in a notification opens a table, so this leads on to its alert. @param {{result: Result}} props */
+function Origin({ result }) {
+  const { data = [], error, loading } =
+    useLoad(async (signal) => (await loadRunner()).rulesOf(result, signal), [result.query]);
+  if (error) return h(Remark, { level: 'unknown' }, `The alerts of this query are unknown: ${error.message}`);
+  return !loading && data.length > 0 && h(Remark, { level: 'info' }, 'An alerting rule has this query. ',
+    data.map(({ id, name }) => [h('a', { href: href('alerts', { rule: id }) }, `Open the alert ${name}`), ' · ']),
+    h('a', { href: hrefWith({ view: null }) }, 'Show the graph'));
+}
+
 /** @param {{result: Result}} props */
 function Notes({ result }) {
   return [
@@ -85,6 +95,7 @@ function Notes({ result }) {
     result.warnings.map((warning) => h(Remark, { level: 'warning' }, warning)),
     result.infos.map((info) => h(Remark, { level: 'info' }, info)),
     result.seriesCount === 0 && h(Absence, { result }),
+    result.job.kind === 'table' && h(Origin, { result }),
   ];
 }
 

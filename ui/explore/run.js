@@ -5,7 +5,7 @@
  * *Not here:* the state of the screen (screen.js).
  */
 
-import { call, metricMetadata, request, search, session } from '../core/api.js';
+import { call, MAX_ROWS, metricMetadata, request, search, session } from '../core/api.js';
 import { formatDuration, formatNumber, parseValue } from '../core/format.js';
 import { boundsUnit, histogramQuery, selectors, titleOf, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
@@ -50,9 +50,10 @@ import { queryRange } from '../graph/data.js';
 const MAX_SERIES = 1000;
 export const MAX_ALERTS = 200;
 const MAX_EXEMPLARS = 100;
+const MAX_SEARCH_LENGTH = 200;
 /** The time for which a step sees a sample, unless the node is configured otherwise. */
 const LOOKBACK_SECONDS = 300;
-/** The metrics of a query whose metadata or existence is looked up. */
+/** The metrics of a query whose metadata or existence is looked up, and the rules that are named for it. */
 const MAX_LOOK_UPS = 4;
 
 /** @param {Job} job */
@@ -194,6 +195,18 @@ export async function loadAlerts(range, step, signal) {
   const queriesOf = (/** @type {string} */ name) =>
     rules.filter((rule) => rule.name === name).map(({ query }) => query);
   return { ...matrix, rules: new Map(names.map((name) => [name, queriesOf(name)])) };
+}
+
+/**
+ * The alerting rules that have exactly this query, as does the link in their notifications.
+ * @param {Result} result @param {AbortSignal} signal @returns {Promise<{id: string, name: string}[]>}
+ */
+export async function rulesOf({ query }, signal) {
+  // A part of the text finds them too, and keeps the URL short.
+  const params = { type: 'alert', search: [...query.trim()].slice(0, MAX_SEARCH_LENGTH).join(''), limit: MAX_ROWS };
+  /** @type {{rules: {id: string, name: string, query: string}[]}} */
+  const { rules } = await call('alerting/rules', params, { signal });
+  return rules.filter((rule) => rule.query.trim() === query.trim()).slice(0, MAX_LOOK_UPS);
 }
 
 /**

@@ -87,6 +87,15 @@ pageTest('a link opens one alert, which is copied as text', async (page) => {
   await page.getByRole('link', { name: 'KafkaConsumerLag' }).waitFor();
 }, { viewport: PHONE, permissions: ['clipboard-read'] });
 
+pageTest('the link in a notification leads on to the graph and to its alert', async (page) => {
+  await page.goto(`${node.url}/graph?g0.expr=${encodeURIComponent('lag_seconds > 600')}&g0.tab=1`);
+  await page.getByRole('link', { name: 'Show the graph' }).click();
+  await page.getByRole('region', { name: 'Graph of A' }).waitFor();
+  await page.goBack();
+  await page.getByRole('link', { name: 'Open the alert PostgresReplicationLag' }).click();
+  await page.getByRole('group', { name: 'Graph of PostgresReplicationLag' }).waitFor();
+});
+
 pageTest('counts, matchers and words filter, and a bad matcher shows no alerts', async (page) => {
   await page.goto('alerts');
   await page.getByRole('button', { name: '11 warning' }).click();
