@@ -1,11 +1,11 @@
 /**
- * Reads a query: its unit, a title and its selectors.
+ * Reads a query: its unit, a title, its selectors, and the queries that follow from it.
  *
  * *Invariants:* pure; a unit is given only if it follows from the query, since a wrong one is worse than none.
  * *Not here:* parsing, which the node does (`parse_query`).
  */
 
-import { tokenize, unquote } from './promql.js';
+import { labelName, tokenize, unquote } from './promql.js';
 
 /** @typedef {import('./format.js').Unit} Unit */
 /** @typedef {import('./promql.js').Labels} Labels */
@@ -31,6 +31,7 @@ import { tokenize, unquote } from './promql.js';
 
 /** @type {Dimension} */
 const PLAIN = { base: '', perSecond: false };
+const MERGES = /^(sum|avg|min|max|count|group|stddev|stdvar|quantile)$/i;
 const KEEPS_UNIT = new RegExp('^(abs|ceil|floor|round|clamp.*|label_.*|sort.*|increase|i?delta|predict_linear|scalar'
   + '|vector|histogram_sum|(avg|min|max|sum|first|last|quantile|stddev|mad)_over_time)$');
 
@@ -129,6 +130,36 @@ export function histogramQuery(query, node) {
   const tokens = tokenize(query);
   const [comma, end] = [tokens.find(({ text }) => text === ','), tokens.findLast(({ text }) => text === ')')];
   return comma && end ? query.slice(comma.from + 1, end.from).trim() : query;
+}
+
+/**
+ * The query with `label` kept by every aggregation that merges series. It is unchanged if there is none, or if `on`
+ * or `ignoring` would then match other series.
+ * @param {string} query valid @param {string} label
+ */
+export function splitBy(query, label) {
+  const tokens = tokenize(query).filter(({ kind, text }) => kind !== 'comment' && text.trim());
+  const is = (/** @type {number} */ index, /** @type {RegExp} */ word) =>
+    tokens[index]?.kind === 'keyword' && word.test(tokens[index].text);
+  if (tokens.some((_, index) => is(index, /^(on|ignoring)$/i))) return query;
+  const closing = (/** @type {number} */ open, depth = 0) => tokens.findIndex(({ text }, index) =>
+    index >= open && (depth += Number(text === '(') - Number(text === ')')) === 0);
+  const edits = tokens.flatMap(({ text, from }, index) => {
+    if (!is(index, MERGES)) return [];
+    const clause = tokens[index + 1]?.text === '(' ? closing(index + 1) + 1 : index + 1;
+    const end = from + text.length;
+    if (!is(clause, /^(by|without)$/i)) {
+      return clause > index + 1 ? [{ from: end, to: tokens[index + 1].from, text: ` by (${labelName(label)}) ` }] : [];
+    }
+    const close = closing(clause + 1);
+    const names = tokens.slice(clause + 2, close).filter((token) => token.text !== ',').map((token) => token.text);
+    const others = names.filter((name) => unquote(name) !== label);
+    const list = is(clause, /^by$/i) ? [...others, labelName(label)] : others;
+    if (list.length === names.length) return [];
+    return [{ from: tokens[clause + 1].from + 1, to: tokens[close].from, text: list.join(', ') }];
+  });
+  return edits.sort((a, b) => b.from - a.from)
+    .reduce((edited, { from, to, text }) => edited.slice(0, from) + text + edited.slice(to), query);
 }
 
 /** The metrics that a query may read; the parts of a histogram count as one. @param {string} query */

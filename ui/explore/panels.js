@@ -8,17 +8,17 @@
 import { h, useMemo, useState } from '../vendor/libs.js';
 import { useLoad } from '../core/api.js';
 import { descending, formatCount, formatExact, formatValue } from '../core/format.js';
-import { alertFilter } from '../core/meaning.js';
+import { alertFilter, splitBy } from '../core/meaning.js';
 import { formatLabels, sharedLabels } from '../core/promql.js';
-import { isPhone, now, param, params, setParams, toggled, zone } from '../core/state.js';
+import { hrefWith, isPhone, now, param, params, setParams, toggled, zone } from '../core/state.js';
 import { formatWhen, toDuration } from '../core/time.js';
 import { toLines } from '../graph/data.js';
 import { emphasised, Graph, Swatch } from '../graph/graph.js';
 import { extent, hasEnded, spans } from '../graph/matrix.js';
-import { Pager, severityLevel, table } from '../parts/content.js';
-import { classes, copyText, Menu } from '../parts/controls.js';
+import { loaded, Pager, severityLevel, table } from '../parts/content.js';
+import { classes, copyText, Items, Menu, Popover } from '../parts/controls.js';
 import { setRange, zoomOut } from '../parts/range.js';
-import { loadAlerts, loadExemplars, MAX_ALERTS } from './run.js';
+import { droppedLabels, loadAlerts, loadExemplars, MAX_ALERTS } from './run.js';
 
 /** @typedef {import('../graph/data.js').Line} Line */
 /** @typedef {import('../graph/data.js').Matrix} Matrix */
@@ -162,7 +162,26 @@ function ExemplarMenu({ exemplars, unit }) {
     note: href ? 'open trace' : 'copy labels',
     ...(href ? { href } : { run: () => copyText(formatLabels(labels)) }),
   }));
-  return h(Menu, { kind: 'bare', class: 'exemplars', text: `◇ ${formatCount(exemplars.length, 'exemplar')}`, items });
+  return h(Menu, { kind: 'bare', class: 'in-header', text: `◇ ${formatCount(exemplars.length, 'exemplar')}`, items });
+}
+
+/** @param {{result: Lettered, close: () => void}} props */
+function SplitItems({ result, close }) {
+  const [queries, row] = [params('q'), result.letter.charCodeAt(0) - 'A'.charCodeAt(0)];
+  const link = (/** @type {string} */ label) =>
+    hrefWith({ q: queries.with(row, splitBy(result.query, label)), only: null, off: null });
+  return loaded(useLoad((signal) => droppedLabels(result, signal), [result.query]), (labels) => labels.length > 0
+    ? h(Items, { items: labels.map((text) => ({ text, href: link(text) })), close })
+    : h('p', { class: 'padded muted' }, 'The series have no further label.'));
+}
+
+/** Adds a label to the aggregations of a query. @param {{result: Lettered}} props */
+export function SplitMenu({ result }) {
+  const { query, letter } = result;
+  // No query names the empty label, so it changes every aggregation but those with `without`.
+  const canSplit = /\bwithout\b/i.test(query) || splitBy(query, '') !== query;
+  const content = (/** @type {() => void} */ close) => h(SplitItems, { result, close });
+  return canSplit && h(Popover, { kind: 'bare', class: 'in-header', text: `Split ${letter} by`, content });
 }
 
 /** The names of the labels in which lines differ. @param {Line[]} lines */
@@ -203,7 +222,8 @@ function Panel({ group, alerts, height, fullWidth, legendRows }) {
   return h('section', { class: classes('card panel', fullWidth && 'full-width'), 'aria-label': `Graph of ${letters}` },
     h('header', null, h('h2', { class: 'cut' }, `${letters}\u2002${title}`),
       h('span', { class: 'muted grow cut' }, note),
-      exemplars && h(ExemplarMenu, { exemplars, unit })),
+      exemplars && h(ExemplarMenu, { exemplars, unit }),
+      !isHeatmap && results.map((result) => h(SplitMenu, { result }))),
     h(Graph, {
       label: title, range, grid: matrix.grid, unit, bands, exemplars, height,
       ...(isHeatmap ? { heatmap: matrix.heatmap } : { lines: shown }),

@@ -7,7 +7,7 @@
 
 import { call, MAX_ROWS, metricMetadata, request, search, session } from '../core/api.js';
 import { formatDuration, formatNumber, parseValue } from '../core/format.js';
-import { boundsUnit, histogramQuery, selectors, titleOf, unitOf } from '../core/meaning.js';
+import { boundsUnit, histogramQuery, selectors, splitBy, titleOf, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
 import { queryRange } from '../graph/data.js';
 
@@ -207,6 +207,18 @@ export async function rulesOf({ query }, signal) {
   /** @type {{rules: {id: string, name: string, query: string}[]}} */
   const { rules } = await call('alerting/rules', params, { signal });
   return rules.filter((rule) => rule.query.trim() === query.trim()).slice(0, MAX_LOOK_UPS);
+}
+
+/**
+ * The labels that all selectors of a result have, and that its aggregations drop.
+ * @param {Result} result @param {AbortSignal} signal @returns {Promise<string[]>}
+ */
+export async function droppedLabels({ query, selectors: used, job: { range } }, signal) {
+  const [first = [], ...others] = await Promise.all(used.slice(0, MAX_LOOK_UPS).map(({ metric, matchers }) => call(
+    'labels', { 'match[]': selector(metric, matchers), start: range.from.toFixed(3), end: range.to.toFixed(3) },
+    { method: 'POST', signal })));
+  return first.filter((/** @type {string} */ label) =>
+    label !== '__name__' && others.every((labels) => labels.includes(label)) && splitBy(query, label) !== query);
 }
 
 /**

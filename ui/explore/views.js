@@ -17,7 +17,7 @@ import {
   CsvButton, Empty, LabelChips, loaded, Pager, Query, RemoteWrite, Sign, table, When,
 } from '../parts/content.js';
 import { Button, CopyButton, download, Icon } from '../parts/controls.js';
-import { Panels } from './panels.js';
+import { Panels, SplitMenu } from './panels.js';
 
 /** @typedef {import('./panels.js').Lettered} Lettered */
 /** @typedef {import('./run.js').Sample} Sample */
@@ -128,7 +128,7 @@ function ResultTable({ result }) {
   return h('section', { class: 'card', 'aria-label': `Result of ${letter}` },
     h('header', { class: 'bar' }, h('h2', null, `${letter}\u2002${title}`),
       h('span', { class: 'muted grow cut' }, `at ${formatMoment(job.range.to, zone.value)}`),
-      h(CsvButton, { name: `query-${letter}`, rows: () => csvRows(samples) }),
+      h(SplitMenu, { result }), h(CsvButton, { name: `query-${letter}`, rows: () => csvRows(samples) }),
       h(Button, { kind: 'bare', icon: 'download', onClick: saveJson }, 'JSON')),
     Object.keys(shared).length > 0 && h('p', { class: 'shared' }, h(LabelChips, { labels: shared })),
     table({

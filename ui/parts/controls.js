@@ -125,9 +125,18 @@ export function Popover({ text, content, title, icon, label, kind, ...rest }) {
   const panel = useRef(/** @type {HTMLDivElement | null} */ (null));
   const [open, setOpen] = useState(false);
   useLayoutEffect(() => {
-    if (!open || !panel.current || !button.current) return;
-    place(panel.current, button.current);
-    /** @type {HTMLElement | null} */ (panel.current.querySelector('input, button, a'))?.focus();
+    if (!open || !panel.current || !button.current) return undefined;
+    const [element, anchor] = [panel.current, button.current];
+    const show = () => {
+      place(element, anchor);
+      if (element.contains(document.activeElement)) return;
+      /** @type {HTMLElement | null} */ (element.querySelector('input, button, a'))?.focus();
+    };
+    show();
+    // The content may still be loading.
+    const observer = new MutationObserver(show);
+    observer.observe(element, { childList: true });
+    return () => observer.disconnect();
   }, [open]);
   const trigger = { class: classes('btn', kind, rest.class), 'aria-label': label, title: title ?? label };
   const onBeforeToggle = (/** @type {ToggleEvent} */ event) => setTimeout(setOpen, 0, event.newState === 'open');

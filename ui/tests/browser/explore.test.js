@@ -343,3 +343,14 @@ pageTest('a query that only rollups can answer is offered whole hours', async (p
   await page.getByText('moved steps and windows onto whole hours').waitFor();
   await page.getByText('1 series, 2 points').waitFor();
 }, { allow: [/status of 422/] });
+
+pageTest('an aggregated result is split by a label of its series', async (page) => {
+  await open(page, ['vector(1)', 'sum by (job) (rate(http_requests_total[5m]))']);
+  await page.getByRole('button', { name: 'Split B by' }).press('Enter');
+  await page.locator('.popover a:focus').waitFor();
+  assert.deepEqual(await page.locator('.popover a').allInnerTexts(), ['handler']);
+  await page.keyboard.press('Enter');
+  await page.getByRole('button', { name: '/cart' }).waitFor();
+  assert.deepEqual(await inUrl(page, 'q'), ['vector(1)', 'sum by (job, handler) (rate(http_requests_total[5m]))']);
+  assert.equal(await page.getByRole('button', { name: 'Split A by' }).count(), 0);
+});

@@ -2,7 +2,7 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { alertFilter, histogramQuery, titleOf, unitOf } from '../../core/meaning.js';
+import { alertFilter, histogramQuery, splitBy, titleOf, unitOf } from '../../core/meaning.js';
 import { missingBracket, syntaxProblem } from '../../core/promql.js';
 import { extent, spans, stack, toHeatmap, toSeries } from '../../graph/matrix.js';
 
@@ -107,4 +107,15 @@ test('a heatmap adds up histograms with different bounds', () => {
   assert.deepEqual(toHeatmap(result, toSeries(result, grid), grid),
     { bounds: [0, 1, 2, Infinity], counts: Float64Array.of(5, 28, 1), max: 28 });
   assert.equal(toHeatmap([], [], grid), undefined);
+});
+
+test('a split keeps a label through every aggregation that merges series', () => {
+  for (const [query, expected = query] of [
+    ['sum(rate(a[5m])) / SUM (b)', 'sum by (pod) (rate(a[5m])) / SUM by (pod) (b)'],
+    ['max(sum by (job,) (a{x=")"})) by (le)', 'max(sum by (job, pod) (a{x=")"})) by (le, pod)'],
+    ['avg without (cpu, "pod") (a) # sum(b)', 'avg without (cpu) (a) # sum(b)'],
+    ['topk(3, sum by () (a))', 'topk(3, sum by (pod) (a))'],
+    ['sum by (pod, job) (a)'], ['sum without (job) (a)'], ['a{sum="1"} + sum'], ['sum(a) / on () sum(b)'],
+  ]) assert.equal(splitBy(query, 'pod'), expected);
+  assert.equal(splitBy('sum(a)', 'k8s.pod'), 'sum by ("k8s.pod") (a)');
 });
