@@ -10,7 +10,7 @@ import { call, useLoad } from '../core/api.js';
 import { formatCount, formatDuration } from '../core/format.js';
 import { sharedLabels, withoutLabels } from '../core/promql.js';
 import { now } from '../core/state.js';
-import { parseDuration, roundStep, secondsOf, toDuration } from '../core/time.js';
+import { roundStep, secondsOf, toDuration } from '../core/time.js';
 import { stepOf } from '../graph/data.js';
 import { QueryGraph } from '../graph/graph.js';
 import { LabelChips, loaded, Notice, severityLevel, table } from '../parts/content.js';
@@ -121,9 +121,8 @@ export function Trial({ definition, interval, offset }) {
     }, { method: 'POST', signal }) });
     const result = await run(interval).catch((error) => {
       // The node names its default interval only in this refusal.
-      const [, usual] = /every (\S+) exceed the maximum/.exec(error.message) ?? [];
-      if (interval || !usual) throw error;
-      return run(parseDuration(usual));
+      if (interval || error.details?.reason !== 'too_many_evaluations') throw error;
+      return run(error.details.interval);
     });
     return { ...result, definition, span: new Map(SPANS).get(days) ?? '' };
   }, [definition, interval, offset, days]);

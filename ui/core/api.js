@@ -58,6 +58,9 @@ export const pendingLoads = signal(0);
 export const lateFailure = signal(/** @type {Error | undefined} */ (undefined));
 
 export class ApiError extends Error {
+  /** The facts that a page can react to. @type {{reason?: string, interval?: number}} */
+  details = {};
+
   /** @param {string} message @param {number} status 0 without an answer @param {number} retryAt Unix seconds */
   constructor(message, status = 0, retryAt = 0) {
     super(message);
@@ -71,10 +74,12 @@ async function toApiError(response) {
   const text = (await response.text()).trim();
   const type = response.headers.get('content-type') ?? '';
   // A proxy's HTML page says no more than its status.
-  const message = type.includes('json') ? JSON.parse(text).error : type.includes('html') ? '' : text.slice(0, 2000);
+  const { error: message, details = {} } =
+    type.includes('json') ? JSON.parse(text) : { error: type.includes('html') ? '' : text.slice(0, 2000) };
   const retryAt = now() + (Number(response.headers.get('retry-after')) || 0);
   const { status, statusText } = response;
-  return new ApiError(message || `The node answered ${status} ${statusText}.`, status, retryAt);
+  const error = new ApiError(message || `The node answered ${status} ${statusText}.`, status, retryAt);
+  return Object.assign(error, { details });
 }
 
 /**

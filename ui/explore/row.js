@@ -108,7 +108,8 @@ function SyntaxRemark({ problem: { message, fixed }, onReplace }) {
 /** @param {{error: Error, keptSince?: number}} props */
 function ErrorRemark({ error, keptSince }) {
   const isUnavailable = error instanceof ApiError && error.status === 503 && !param('partial');
-  const needsHours = error.message.includes('resolution=1h') && param('resolution') !== '1h';
+  const needsHours =
+    error instanceof ApiError && error.details.reason === 'raw_samples_expired' && param('resolution') !== '1h';
   return h(Remark, { level: 'critical' }, error.message, error instanceof ApiError && h(Countdown, { error }),
     keptSince && ` The result below is ${formatAge(keptSince)} old.`, ' ',
     needsHours && h(Button, { href: hrefWith({ resolution: '1h' }) }, 'Use whole hours'),

@@ -337,7 +337,7 @@ pageTest('draws 1,000 series of 1,000 points, and says that there are more', asy
 pageTest('a query that only rollups can answer is offered whole hours', async (page) => {
   await page.route('**/query_range*', (route) => (route.request().postData()?.includes('resolution=1h')
     ? route.continue()
-    : route.fulfill({ status: 422, json: { error: 'raw samples have expired (resolution=1h moves a query there)' } })));
+    : route.fulfill({ status: 422, json: { error: 'Expired.', details: { reason: 'raw_samples_expired' } } })));
   await open(page, ['vector(7)'], { from: '1700000100', to: '1700000400' });
   await page.getByRole('link', { name: 'Use whole hours' }).click();
   await page.getByText('moved steps and windows onto whole hours').waitFor();
