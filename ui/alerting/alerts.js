@@ -16,11 +16,14 @@ import { useAction } from '../parts/actions.js';
 import { Age, Empty, Failure, lazy, useSteadyList } from '../parts/content.js';
 import { Button, classes, download, Icon, MatcherField, Menu } from '../parts/controls.js';
 import { matchers as readMatchers, offset, Pages } from '../parts/params.js';
-import { useLastDay } from './history.js';
+import { useEndings, useLastDay } from './history.js';
 import { summaryOf } from './model.js';
 import { CountButton, useStaleNotice } from './parts.js';
-import { ActiveGroup, EndedGroup, FailingRule, firesIn, FullRow, SingleAlert, useGroupLogs } from './rows.js';
+import {
+  ActiveGroup, EndedGroup, FailingRule, firesIn, ForgottenGroup, FullRow, SingleAlert, useGroupLogs,
+} from './rows.js';
 
+/** @typedef {import('../core/promql.js').Matcher} Matcher */
 /** @typedef {import('../core/state.js').Params} Params */
 /** @typedef {import('./model.js').Severity} Severity */
 /** @typedef {import('./rows.js').AlertGroup} AlertGroup */
@@ -196,7 +199,25 @@ function nextToFire({ groups, total }) {
   return next && groups.length === total ? `next to fire: ${next.rule.name}, ${firesIn(next.activeAt, next.rule)}` : '';
 }
 
-/** @param {{list: List, filter: Params, matchers: import('../core/promql.js').Matcher[]}} props */
+/**
+ * The alerts that ended in the last hour: first the `count` that the ruler knows, then those in `ALERTS`.
+ * @param {{page?: GroupPage, count: number, filter: Params, matchers: Matcher[]}} props
+ */
+function Ended({ page, count, filter, matchers }) {
+  const forgotten = useEndings(matchers, param('search'), params('severity'));
+  const [all, known] = [count + forgotten.count, page?.total ?? 0];
+  const [first, end] = [0, PAGE_SIZES.ended].map((row) => Math.max(0, offset('ended') + row - known));
+  const failure = forgotten.error && h(Failure, { error: forgotten.error, onRetry: forgotten.reload },
+    'Alerts that ended more than 15 minutes ago are missing.');
+  return h(Fragment, null, all > 0 && h(Section, {
+    name: 'ended', total: known + forgotten.groups.length,
+    title: `${forgotten.isCut ? 'At least ' : ''}${formatNumber(all)} ended in the last hour`,
+  }, page?.groups.map((group) => h(EndedGroup, { key: group.rule.id, group, filter })),
+  forgotten.groups.slice(first, end).map((alerts) => h(ForgottenGroup, { key: alerts[0].labels.alertname, alerts }))),
+  failure && h('tbody', null, h(FullRow, null, failure)));
+}
+
+/** @param {{list: List, filter: Params, matchers: Matcher[]}} props */
 function AlertTable({ list: { firing, pending, ended, single }, filter, matchers }) {
   const shownGroups = [...firing.groups, ...(!single && shownSections().includes('pending') ? pending.groups : [])];
   const history = useLastDay(shownGroups.map(({ rule }) => rule), matchers);
@@ -204,7 +225,7 @@ function AlertTable({ list: { firing, pending, ended, single }, filter, matchers
   const active = (/** @type {AlertGroup} */ group) => h(ActiveGroup, {
     key: group.rule.id, group, filter, periods: history.data?.(group.rule) ?? [], log: logs.logOf(group),
   });
-  const [pendingCount, endedCount] = [firing.counts.pending, firing.counts.inactive].map(chosenCount);
+  const pendingCount = chosenCount(firing.counts.pending);
   const { total } = single ?? firing;
   const titles = single ? ['Value', 'Labels', 'For', 'Since'] : ['Count', 'Last 24 hours', 'For', 'Group sent to'];
   const head = h('thead', { class: 'wide' }, h('tr', null,
@@ -222,9 +243,7 @@ function AlertTable({ list: { firing, pending, ended, single }, filter, matchers
         name: 'pending', total: pending.total, title: `${formatNumber(pendingCount)} pending`,
         note: nextToFire(pending),
       }, pending.groups.map(active)),
-      !single && endedCount > 0 && h(Section, {
-        name: 'ended', total: ended?.total ?? 0, title: `${formatNumber(endedCount)} ended in the last 15 minutes`,
-      }, ended?.groups.map((group) => h(EndedGroup, { key: group.rule.id, group, filter })))));
+      !single && h(Ended, { page: ended, count: chosenCount(firing.counts.inactive), filter, matchers })));
 }
 
 export function Screen() {

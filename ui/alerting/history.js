@@ -13,8 +13,10 @@ import { unitOf } from '../core/meaning.js';
 import { minute, now } from '../core/state.js';
 import { queryRange } from '../graph/data.js';
 import { spans } from '../graph/matrix.js';
-import { fixedLabels, historyQuery, mergePeriods } from './model.js';
+import { severityLevel } from '../parts/content.js';
+import { endingsQuery, fixedLabels, historyQuery, mergePeriods } from './model.js';
 
+/** @typedef {import('./model.js').Labels} Labels */
 /** @typedef {import('./model.js').Rule} Rule */
 /** @typedef {import('./model.js').Severity} Severity */
 /** @typedef {import('../core/time.js').Range} Range */
@@ -23,6 +25,7 @@ import { fixedLabels, historyQuery, mergePeriods } from './model.js';
 
 export const DAY = 86_400;
 const STRIP_STEP = 600;
+const MAX_ENDINGS = 1000;
 
 /** The last 24 hours. */
 export function lastDay() {
@@ -53,6 +56,25 @@ export function useLastDay(rules, matchers) {
   return useLoad(
     async (signal) => (names.length > 0 ? loadPeriods(names, matchers, lastDay(), STRIP_STEP, signal) : null),
     [names, matchers, Math.floor(minute.value / STRIP_STEP)]);
+}
+
+/**
+ * The alerts that ended in the last hour and that the ruler has forgotten, by name, the latest first.
+ * @param {Matcher[]} matchers @param {string} search @param {string[]} severities
+ */
+export function useEndings(matchers, search, severities) {
+  const query = endingsQuery(matchers);
+  /** @type {import('../core/api.js').Load<{result: {metric: Labels, value: [number, string]}[]}>} */
+  const load = useLoad((signal) =>
+    call('query', { query, limit: MAX_ENDINGS, track: 'false' }, { method: 'POST', signal }), [query, minute.value]);
+  const all = load.data?.result ?? [];
+  const alerts = all.map(({ metric: { alertstate: _, ...labels }, value }) => ({ labels, endedAt: Number(value[1]) }))
+    .filter(({ labels }) => Object.values(labels).some((text) => text.toLowerCase().includes(search.toLowerCase()))
+      && (severities.length === 0 || severities.includes(severityLevel(labels.severity))))
+    .sort((a, b) => b.endedAt - a.endedAt);
+  const groups = [...new Set(alerts.map(({ labels }) => labels.alertname))]
+    .map((name) => alerts.filter(({ labels }) => labels.alertname === name));
+  return { ...load, groups, count: alerts.length, isCut: all.length === MAX_ENDINGS };
 }
 
 /**

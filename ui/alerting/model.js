@@ -192,6 +192,17 @@ export function historyQuery(names, matchers, step) {
   return `group by (alertname, severity, alertstate) (count_over_time(${alerts}[${step}s]))`;
 }
 
+/**
+ * A query for the times at which alerts ended that the ruler has forgotten: 15 to 60 minutes ago. An alert that ends is
+ * marked as stale. A series that only fades out belongs to a rule that is evaluated rarely or no longer, and may fire.
+ * @param {import('../core/promql.js').Matcher[]} matchers
+ */
+export function endingsQuery(matchers) {
+  const alerts = selector('ALERTS', [{ name: 'alertstate', op: '=', value: 'firing' }, ...matchers]);
+  return `max_over_time((${alerts} * time())[1h:1m]) < time() - 900`
+    + ` unless max_over_time((time() - timestamp(${alerts}))[1h:1m]) >= 240`;
+}
+
 /** Joins the periods of one state that touch or overlap; the pending ones come first. @param {Period[]} periods */
 export function mergePeriods(periods) {
   /** @type {Period[]} */

@@ -6,16 +6,18 @@
  */
 
 import { Fragment, h, useRef } from '../vendor/libs.js';
-import { call, tenant, useLoad } from '../core/api.js';
+import { call, MAX_ROWS, tenant, useLoad } from '../core/api.js';
 import { formatDuration, formatNumber, formatValue, parseValue } from '../core/format.js';
-import { formatLabels, withoutLabels } from '../core/promql.js';
-import { hrefWith, now, param } from '../core/state.js';
+import { formatLabels, labelValue, withoutLabels } from '../core/promql.js';
+import { href, hrefWith, now, param } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { Age, Failure, formatAge, LabelChips, RowLink, Sign, When } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
 import { offset, Pages } from '../parts/params.js';
 import { lastDay, Strip, useUnit } from './history.js';
-import { findThreshold, groupAttempts, hostOf, sinceOf, sourceLabels, summaryOf, valueQueryOf } from './model.js';
+import {
+  findThreshold, fixedLabels, groupAttempts, hostOf, sinceOf, sourceLabels, summaryOf, valueQueryOf,
+} from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('../core/state.js').Params} Params */
@@ -40,6 +42,10 @@ const COLUMNS = 6;
 const INSTANCES_PER_PAGE = 20;
 /** The number of events that the node keeps for a rule group. */
 const LOG_SIZE = 256;
+const OUTCOMES = /** @type {const} */ ({
+  well: { level: 'well', text: 'The condition no longer holds' },
+  stopped: { level: 'unknown', text: 'The query has no data now, so the state is unknown' },
+});
 
 /** A row that spans the table. @param {{children?: Children}} props */
 export function FullRow({ children }) {
@@ -200,44 +206,76 @@ export function ActiveGroup({ group, filter, periods, log }) {
 }
 
 /**
- * The end of a rule's alerts, and whether their data goes on.
- * @param {Rule} rule @param {Params} filter @param {AbortSignal} signal
+ * Whether the data of some of `total` ended alerts goes on; undefined if that cannot be told.
+ * @param {Rule} rule @param {Pick<Alert, 'labels'>[]} alerts @param {number} total @param {AbortSignal} signal
  */
-async function loadEnding(rule, filter, signal) {
-  /** @type {Instances} */
-  const { alerts, total } =
-    await call('alerting/instances',
-      { ...filter, rule: rule.id, state: 'inactive', limit: INSTANCES_PER_PAGE }, { signal });
-  const last = alerts.map((alert) => ({ from: sinceOf(alert), to: secondsOf(alert.resolvedAt ?? '') }))
-    .sort((a, b) => a.to - b.to).at(-1);
+async function loadOutcome(rule, alerts, total, signal) {
   // Without a threshold, no data and no problem are the same empty result.
-  if (!findThreshold(rule.query) || total === 0) return { last };
+  if (!findThreshold(rule.query) || total === 0) return undefined;
   /** @type {{result: {metric: import('./model.js').Labels}[]}} */
   const { result } =
     await call('query', { query: valueQueryOf(rule, alerts), track: 'false' }, { method: 'POST', signal });
   const key = (/** @type {import('./model.js').Labels} */ labels) =>
     formatLabels(Object.fromEntries(Object.entries(sourceLabels(rule, labels)).sort()));
   const present = new Set(result.map(({ metric }) => key(metric)));
-  const hasStopped = alerts.some(({ labels }) => !present.has(key(labels)));
-  return { last, hasStopped, isWell: !hasStopped && total === alerts.length };
+  if (alerts.some(({ labels }) => !present.has(key(labels)))) return OUTCOMES.stopped;
+  return total === alerts.length ? OUTCOMES.well : undefined;
+}
+
+/**
+ * The parts of the row of ended alerts.
+ * @param {import('../core/api.js').Load<{outcome?: Awaited<ReturnType<typeof loadOutcome>>}>} load
+ * @param {string} summary unless the outcome is known @param {Children} facts
+ */
+function endedParts({ data, error }, summary, facts) {
+  return {
+    facts, summary: error?.message ?? data?.outcome?.text ?? summary,
+    sign: h(Sign, { level: error ? 'unknown' : data?.outcome?.level ?? 'info' }),
+    cells: h('td', { class: 'wide num muted', colSpan: COLUMNS - 2 }, facts),
+  };
 }
 
 /** A rule with alerts that have ended. @param {{group: AlertGroup, filter: Params}} props */
 export function EndedGroup({ group, filter }) {
-  const { rule, alerts, annotations } = group;
-  const { data, error } = useLoad((signal) => loadEnding(rule, filter, signal), [filter, alerts.inactive]);
-  let summary = summaryOf(annotations);
-  if (data?.isWell) summary = 'The condition no longer holds';
-  if (data?.hasStopped) summary = 'The query has no data now, so the state is unknown';
-  const facts = data?.last && [
-    alerts.inactive > 1 && `${formatNumber(alerts.inactive)} alerts, the last `,
-    `after ${formatDuration(Math.round(data.last.to - data.last.from))}, at `, h(When, { time: data.last.to }),
+  const { rule, alerts: { inactive: count }, annotations } = group;
+  const load = useLoad(async (signal) => {
+    /** @type {Instances} */
+    const { alerts, total } = await call('alerting/instances',
+      { ...filter, rule: rule.id, state: 'inactive', limit: INSTANCES_PER_PAGE }, { signal });
+    const last = alerts.map((alert) => ({ from: sinceOf(alert), to: secondsOf(alert.resolvedAt ?? '') }))
+      .sort((a, b) => a.to - b.to).at(-1);
+    return { last, outcome: await loadOutcome(rule, alerts, total, signal) };
+  }, [filter, count]);
+  const last = load.data?.last;
+  const facts = last && [
+    count > 1 && `${formatNumber(count)} alerts, the last `,
+    `after ${formatDuration(Math.round(last.to - last.from))}, at `, h(When, { time: last.to }),
   ];
-  return h(GroupBody, {
-    group, filter, facts, summary: error?.message ?? summary,
-    sign: h(Sign, { level: data?.isWell ? 'well' : data?.hasStopped || error ? 'unknown' : 'info' }),
-    cells: h('td', { class: 'wide num muted', colSpan: COLUMNS - 2 }, facts),
-  });
+  return h(GroupBody, { group, filter, ...endedParts(load, summaryOf(annotations), facts) });
+}
+
+/**
+ * Ended alerts of one name that only `ALERTS` still knows. They open their rule, or else their samples.
+ * @param {{alerts: (Pick<Alert, 'labels'> & {endedAt: number})[]}} props the latest first
+ */
+export function ForgottenGroup({ alerts }) {
+  const [{ labels: { alertname: name }, endedAt }] = alerts;
+  const load = useLoad(async (signal) => {
+    /** @type {{rules: Rule[]}} */
+    const { rules } = await call('alerting/rules', { type: 'alert', search: name, limit: MAX_ROWS }, { signal });
+    const rule = rules.find((candidate) => Object.entries(fixedLabels(candidate))
+      .every(([label, value]) => alerts.every(({ labels }) => labelValue(labels, label) === value)));
+    const outcome = rule && await loadOutcome(rule, alerts.slice(0, INSTANCES_PER_PAGE), alerts.length, signal);
+    return { rule, outcome };
+  }, [alerts]);
+  const rule = load.data?.rule;
+  const facts =
+    [alerts.length > 1 && `${formatNumber(alerts.length)} alerts, the last `, 'at ', h(When, { time: endedAt })];
+  const { cells, ...lead } = endedParts(load, '', facts);
+  const link = rule
+    ? href('rules', { search: name, rule: rule.id })
+    : href('explore', { q: formatLabels({ __name__: 'ALERTS', alertname: name }) });
+  return h('tbody', null, h('tr', null, h(Lead, { ...lead, name, link }), cells));
 }
 
 /** An alert in the list without groups. @param {{alert: Alert}} props */

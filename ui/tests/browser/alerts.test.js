@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { checkScreen, HOSTILE, PHONE, settled, suite } from '../support/browser.js';
 import { evaluateOnce, fakeAlertmanager, incidentConfig, startIncident, steady } from '../support/incident.js';
+import { samples } from '../support/node.js';
 
 /** @typedef {import('playwright-core').Page} Page */
 
@@ -161,6 +162,33 @@ pageTest('a rejected alert stays in doubt after a success of its group', async (
   await panel.getByText('took alerts of the group').waitFor();
   await panel.getByText('This alert may not have arrived').waitFor();
   await row(page, 'Rejected').locator('.wide .warning').getByText('with failures').waitFor();
+});
+
+pageTest('alerts that ended in the last hour are listed after the ruler has forgotten them', async (page) => {
+  /** @param {string} alertname @param {number} minutes ago @returns {import('../support/write.js').TestSeries} */
+  const ended = (alertname, minutes, isMarked = true) => {
+    const end = Math.floor(Date.now() / 1000) - 60 * minutes;
+    const marker = samples(Number(isMarked), () => /** @type {const} */ ('stale'), { end: end + 60 });
+    return {
+      labels: { __name__: 'ALERTS', alertstate: 'firing', alertname, queue: 'mail' },
+      samples: [...samples(9, () => 1, { end }), ...marker],
+    };
+  };
+  await node.write([
+    ended('Recovered', 30), ended('Lost', 50), ended('Old', 70), ended('Rare', 30, false),
+    steady('queue_length', { queue: 'mail' }, 1),
+  ], 'past');
+  const rules = [{ alert: 'Recovered', expr: 'queue_length > 5' }, { alert: 'Lost', expr: 'gone > 5' }];
+  await node.setRules('a', { name: 'past', interval: '1h', rules }, 'past');
+  await page.goto('alerts?t=past');
+  await page.getByRole('button', { name: '2 ended in the last hour' }).click();
+  await row(page, 'Recovered').getByRole('img', { name: 'well' }).waitFor();
+  await row(page, 'Lost').getByText('The query has no data now').waitFor();
+  assert.deepEqual(await names(page), ['Recovered', 'Lost']);
+  await page.getByLabel('Filter alerts').fill('LOST');
+  await page.getByRole('button', { name: '1 ended in the last hour' }).waitFor();
+  await page.getByRole('link', { name: 'Lost' }).click();
+  await page.getByRole('group', { name: 'Graph of Lost' }).waitFor();
 });
 
 pageTest('a new alert waits while the mouse moves over the list', async (page) => {

@@ -3,7 +3,7 @@
 /**
  * @typedef {object} TestSeries times are Unix seconds
  * @property {Record<string, string>} labels
- * @property {[time: number, value: number][]} [samples]
+ * @property {[time: number, value: number | 'stale'][]} [samples]
  * @property {[time: number, counts: number[]][]} [histograms] bucket `i` counts the values in (2^(i-4), 2^(i-3)]
  * @property {[time: number, value: number, labels: Record<string, string>][]} [exemplars]
  * @property {keyof typeof TYPES} [type]
@@ -13,6 +13,8 @@
 
 const TYPES = { counter: 1, gauge: 2, histogram: 3, summary: 5 };
 const FIRST_BUCKET = -3;
+/** Field 1 with the NaN that marks a series as stale, whose bits a JavaScript number need not keep. */
+const STALE_VALUE = [9, 2, 0, 0, 0, 0, 0, 0xf0, 0x7f];
 
 /** @param {number} value */
 function varint(value) {
@@ -51,7 +53,8 @@ export function encodeWrite(series) {
     nested(1, Object.keys(labels).sort().flatMap((name) => [...varint(symbol(name)), ...varint(symbol(labels[name]))]));
   const rows = series.map(({ labels, samples = [], histograms = [], exemplars = [], type, help = '', unit = '' }) => [
     references(labels),
-    ...samples.map(([time, value]) => nested(2, double(1, value).concat(timestamp(2, time)))),
+    ...samples.map(([time, value]) =>
+      nested(2, (value === 'stale' ? STALE_VALUE : double(1, value)).concat(timestamp(2, time)))),
     ...histograms.map((histogram) => nested(3, encodeHistogram(histogram))),
     ...exemplars.map(([time, value, own]) => nested(4, [references(own), double(2, value), timestamp(3, time)].flat())),
     type ? nested(5, [integer(1, TYPES[type]), integer(3, symbol(help)), integer(4, symbol(unit))].flat()) : [],
