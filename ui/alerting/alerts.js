@@ -10,7 +10,7 @@ import { Fragment, h } from '../vendor/libs.js';
 import { call, callAllPages, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatNumber, parseValue, toCsv } from '../core/format.js';
 import { formatLabels, selector } from '../core/promql.js';
-import { href, param, params, setParams, toggled } from '../core/state.js';
+import { href, now, param, params, setParams, toggled } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { useAction } from '../parts/actions.js';
 import { Age, Empty, Failure, lazy, useSteadyList } from '../parts/content.js';
@@ -40,7 +40,8 @@ import {
 const SEVERITIES = /** @type {const} */ (['critical', 'warning', 'info']);
 const PAGE_SIZES = { failing: 5, firing: 50, pending: 25, ended: 10 };
 const FIRST_PAGES = { firing: null, pending: null, ended: null, instances: null };
-const CLOSED = { rule: null, state: null, alert: null, instances: null };
+const NO_GROUPINGS = ['', 'none', '__name__', 'alertname', 'alertstate'];
+const CLOSED = { rule: null, state: null, value: null, alert: null, instances: null };
 
 const StoryPanel = lazy(async () => (await import('./story.js')).StoryPanel);
 
@@ -54,10 +55,19 @@ function toggleSection(section) {
   setParams({ show: toggled(shownSections(), section).join(',') });
 }
 
-/** The filter of the URL as matchers and as parameters for the node, or the reason why it cannot be read. */
-function readFilter() {
+/** The label by which the rules are grouped; empty for none. */
+function groupingLabel() {
+  return param('by') === 'none' ? '' : param('by');
+}
+
+/**
+ * The filter of the URL as matchers and as parameters for the node, or the reason why it cannot be read.
+ * @param {string} [value] narrows it to this value of the grouping label
+ */
+function readFilter(value) {
   try {
-    const matchers = readMatchers();
+    const name = groupingLabel();
+    const matchers = [...readMatchers(), ...name && value !== undefined ? [{ name, op: '=', value }] : []];
     const match = matchers.length > 0 && selector('', matchers);
     return { matchers, filter: { 'match[]': match, search: param('search'), severity: params('severity') } };
   } catch (error) {
@@ -72,21 +82,21 @@ function readView(filter) {
   const ended = shownSections().includes('ended') && page('ended');
   const flat = param('by') === 'none'
     && { state: shownSections().includes('pending') ? ['firing', 'pending'] : 'firing' };
-  return { filter, flat, firing: page('firing'), pending: page('pending'), ended };
+  return { filter, flat, by: groupingLabel(), firing: page('firing'), pending: page('pending'), ended };
 }
 
 /** @param {ReturnType<typeof readView>} view @param {AbortSignal} signal */
 async function loadList(view, signal) {
-  const { filter, flat } = view;
+  const { filter, flat, by } = view;
   /** @type {(state: string, page: Params) => Promise<GroupPage>} */
-  const groups = (state, page) => call('alerting/alerts', { ...filter, state, ...page }, { signal });
+  const groups = (state, page) => call('alerting/alerts', { ...filter, by, state, ...page }, { signal });
   /** @type {() => Promise<import('./model.js').Instances>} */
   const instances = () => call('alerting/instances', { ...filter, ...flat, ...view.firing }, { signal });
   const [firing, pending, ended, single] = await Promise.all([
     groups('firing', flat ? { limit: 0 } : view.firing), groups('pending', view.pending),
     view.ended ? groups('inactive', view.ended) : undefined, flat ? instances() : undefined,
   ]);
-  return { firing, pending, ended, single };
+  return { by, firing, pending, ended, single };
 }
 
 /** Saves all pages of the list without groups. @param {import('../core/api.js').CallOptions} options */
@@ -102,7 +112,7 @@ async function saveCsv(options) {
 /** @param {List} list */
 function rowKeys({ firing, pending, ended, single }) {
   const groups = [...firing.groups, ...pending.groups, ...ended?.groups ?? []];
-  return [...groups.map(({ rule, state }) => rule.id + state),
+  return [...groups.map(({ rule, state, value }) => rule.id + state + value),
     ...single?.alerts.map((alert) => alert.fingerprint) ?? []];
 }
 
@@ -132,7 +142,14 @@ function Filters({ list }) {
   const [match, search, isFlat] = [params('match'), param('search'), param('by') === 'none'];
   const grouping = (/** @type {string} */ text, /** @type {string} */ by) =>
     ({ text, checked: param('by') === by, run: () => setParams({ by, ...FIRST_PAGES, ...CLOSED }) });
-  const items = [grouping('Group by rule', ''), grouping('No grouping', 'none')];
+  const names = useLoad((signal) =>
+    call('labels', { 'match[]': 'ALERTS', start: Math.floor(now()) - 3600 }, { signal }), [], { live: 'alerts' });
+  const labels = new Set([groupingLabel(), ...names.data ?? []].filter((name) => !NO_GROUPINGS.includes(name)).sort());
+  const items = [
+    grouping('Group by rule', ''), grouping('No grouping', 'none'),
+    ...[...labels].map((name) => grouping(`Group by ${name}`, name)),
+    ...names.error ? [{ text: 'Load the labels again', checked: false, run: names.reload }] : [],
+  ];
   const count = list ? chosenCount(list.firing.counts.firing) : 0;
   // A silence has only matchers: with any other filter it would cover more than the list shows.
   const canSilence = count > 0 && match.length > 0 && !search && params('severity').length === 0;
@@ -143,7 +160,7 @@ function Filters({ list }) {
       label: 'Filter alerts', placeholder: 'alert name, label value, or matcher', matchers: match, search,
       onChange: ({ matchers, search: text }) => setParams({ match: matchers, search: text, ...FIRST_PAGES }),
     }),
-    h(Menu, { text: items[Number(isFlat)].text, items }),
+    h(Menu, { text: (items.find(({ checked }) => checked) ?? items[0]).text, items }),
     canSilence && h(Button, { icon: 'silenced', href: silence }, `Silence all ${formatNumber(count)}`),
     isFlat && list && h(Button, { kind: 'bare', icon: 'download', onClick: () => saving.run(saveCsv) }, 'CSV'),
     saving.error && h(Failure, { error: saving.error }));
@@ -199,11 +216,30 @@ function nextToFire({ groups, total }) {
   return next && groups.length === total ? `next to fire: ${next.rule.name}, ${firesIn(next.activeAt, next.rule)}` : '';
 }
 
+/** @param {{text: string}} props */
+function Heading({ text }) {
+  return h('tbody', null, h(FullRow, null, h('h2', { class: 'fold grouping' }, text)));
+}
+
+/**
+ * The rows of some groups, below a heading for each value of the label `by`.
+ * @param {AlertGroup[]} groups @param {string} by
+ * @param {(props: {key: string, group: AlertGroup, filter: Params}) => import('preact').VNode<any>} row
+ */
+function groupRows(groups, by, row) {
+  return groups.flatMap((group, index) => {
+    const { rule, value = '' } = group;
+    const heading = by && value !== groups[index - 1]?.value
+      && h(Heading, { key: `=${value}`, text: value ? `${by}=${value}` : `Without ${by}` });
+    return [heading, row({ key: rule.id + value, group, filter: readFilter(value).filter })];
+  });
+}
+
 /**
  * The alerts that ended in the last hour: first the `count` that the ruler knows, then those in `ALERTS`.
- * @param {{page?: GroupPage, count: number, filter: Params, matchers: Matcher[]}} props
+ * @param {{page?: GroupPage, count: number, by: string, matchers: Matcher[]}} props
  */
-function Ended({ page, count, filter, matchers }) {
+function Ended({ page, count, by, matchers }) {
   const forgotten = useEndings(matchers, param('search'), params('severity'));
   const [all, known] = [count + forgotten.count, page?.total ?? 0];
   const [first, end] = [0, PAGE_SIZES.ended].map((row) => Math.max(0, offset('ended') + row - known));
@@ -212,19 +248,19 @@ function Ended({ page, count, filter, matchers }) {
   return h(Fragment, null, all > 0 && h(Section, {
     name: 'ended', total: known + forgotten.groups.length,
     title: `${forgotten.isCut ? 'At least ' : ''}${formatNumber(all)} ended in the last hour`,
-  }, page?.groups.map((group) => h(EndedGroup, { key: group.rule.id, group, filter })),
+  }, groupRows(page?.groups ?? [], by, (props) => h(EndedGroup, props)),
+  by && end > 0 && forgotten.count > 0 && h(Heading, { text: 'Earlier' }),
   forgotten.groups.slice(first, end).map((alerts) => h(ForgottenGroup, { key: alerts[0].labels.alertname, alerts }))),
   failure && h('tbody', null, h(FullRow, null, failure)));
 }
 
-/** @param {{list: List, filter: Params, matchers: Matcher[]}} props */
-function AlertTable({ list: { firing, pending, ended, single }, filter, matchers }) {
+/** @param {{list: List, matchers: Matcher[]}} props */
+function AlertTable({ list: { by, firing, pending, ended, single }, matchers }) {
   const shownGroups = [...firing.groups, ...(!single && shownSections().includes('pending') ? pending.groups : [])];
-  const history = useLastDay(shownGroups.map(({ rule }) => rule), matchers);
+  const history = useLastDay(shownGroups, matchers, by);
   const logs = useGroupLogs(firing.groups);
-  const active = (/** @type {AlertGroup} */ group) => h(ActiveGroup, {
-    key: group.rule.id, group, filter, periods: history.data?.(group.rule) ?? [], log: logs.logOf(group),
-  });
+  const active = (/** @type {GroupPage} */ { groups }) => groupRows(groups, by, ({ group, ...props }) => h(ActiveGroup,
+    { ...props, group, periods: history.data?.(group.rule, group.value) ?? [], log: logs.logOf(group) }));
   const pendingCount = chosenCount(firing.counts.pending);
   const { total } = single ?? firing;
   const titles = single ? ['Value', 'Labels', 'For', 'Since'] : ['Count', 'Last 24 hours', 'For', 'Group sent to'];
@@ -238,12 +274,12 @@ function AlertTable({ list: { firing, pending, ended, single }, filter, matchers
       total === 0 && h('tbody', null, h(FullRow, null, h(NothingFires, { rules: firing.rules }))),
       h(Section, { name: 'firing', total },
         single?.alerts.map((alert) => h(SingleAlert, { key: alert.rule + alert.fingerprint, alert }))
-          ?? firing.groups.map(active)),
+          ?? active(firing)),
       !single && pendingCount > 0 && h(Section, {
         name: 'pending', total: pending.total, title: `${formatNumber(pendingCount)} pending`,
         note: nextToFire(pending),
-      }, pending.groups.map(active)),
-      !single && h(Ended, { page: ended, count: chosenCount(firing.counts.inactive), filter, matchers })));
+      }, active(pending)),
+      !single && h(Ended, { page: ended, count: chosenCount(firing.counts.inactive), by, matchers })));
 }
 
 export function Screen() {
@@ -255,11 +291,12 @@ export function Screen() {
   }, [view, unreadable], { live: 'alerts', delayMs: 100 });
   const list = unreadable ? undefined : load.data;
   const rows = useSteadyList({ ...load, data: list }, rowKeys,
-    (shown) => h('div', { class: 'card clipped' }, h(AlertTable, { list: shown, filter, matchers })));
+    (shown) => h('div', { class: 'card clipped' }, h(AlertTable, { list: shown, matchers })));
   const [rule, fingerprint] = [param('rule'), param('alert')];
   const state = param('state').match(/^(pending|inactive)$/)?.[0] ?? 'firing';
   const story = (rule || fingerprint) && h(StoryPanel, {
-    key: rule + fingerprint + state, rule, fingerprint, state, filter, onClose: () => setParams(CLOSED, { push: true }),
+    key: rule + fingerprint + state + param('value'), rule, fingerprint, state,
+    filter: readFilter(param('value')).filter, onClose: () => setParams(CLOSED, { push: true }),
   });
   const staleNotice = useStaleNotice();
   return h(Fragment, null, staleNotice,

@@ -10,6 +10,7 @@ import { h } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatCount } from '../core/format.js';
 import { unitOf } from '../core/meaning.js';
+import { escapeRegex, labelValue } from '../core/promql.js';
 import { minute, now } from '../core/state.js';
 import { queryRange } from '../graph/data.js';
 import { spans } from '../graph/matrix.js';
@@ -33,29 +34,36 @@ export function lastDay() {
 }
 
 /**
- * Loads the periods in which rules had alerts, and returns a function that gives those of one rule.
+ * Loads the periods in which rules had alerts, and returns a function that gives those of one rule and one
+ * value of the label `by`.
  * @param {string[]} names @param {Matcher[]} matchers @param {Range} range
  * @param {number} step @param {AbortSignal} signal
  */
-export async function loadPeriods(names, matchers, { from, to }, step, signal) {
-  const { series, grid } = await queryRange(historyQuery(names, matchers, step), { from, to: to + step }, step,
+export async function loadPeriods(names, matchers, { from, to }, step, signal, by = '') {
+  const { series, grid } = await queryRange(historyQuery(names, matchers, step, by), { from, to: to + step }, step,
     { signal, params: { track: 'false' } });
-  return (/** @type {Rule} */ rule) => {
+  return (/** @type {Rule} */ rule, value = '') => {
     const { severity } = fixedLabels(rule);
     // A step covers the time before it, and a sample stands for the interval after it.
     const overhang = Math.max(0, rule.interval - step);
     return series.filter(({ labels }) => labels.alertname === rule.name && (!severity || labels.severity === severity))
+      .filter(({ labels }) => labelValue(labels, by) === value)
       .flatMap((one) => spans(one, grid).map((span) =>
         ({ from: span.from - step, to: span.to - step + overhang, isFiring: one.labels.alertstate === 'firing' })));
   };
 }
 
-/** The periods of the last day, in one query for all rules. @param {Rule[]} rules @param {Matcher[]} matchers */
-export function useLastDay(rules, matchers) {
-  const names = rules.map(({ name }) => name).sort();
+/**
+ * The periods of the last day, in one query for all rows.
+ * @param {{rule: Rule, value?: string}[]} rows @param {Matcher[]} matchers @param {string} by
+ */
+export function useLastDay(rows, matchers, by) {
+  const names = rows.map(({ rule }) => rule.name).sort();
+  const values = [...new Set(rows.map(({ value = '' }) => escapeRegex(value)))].sort().join('|');
+  const shown = by ? [...matchers, { name: by, op: '=~', value: values }] : matchers;
   return useLoad(
-    async (signal) => (names.length > 0 ? loadPeriods(names, matchers, lastDay(), STRIP_STEP, signal) : null),
-    [names, matchers, Math.floor(minute.value / STRIP_STEP)]);
+    async (signal) => (names.length > 0 ? loadPeriods(names, shown, lastDay(), STRIP_STEP, signal, by) : null),
+    [names, shown, Math.floor(minute.value / STRIP_STEP)]);
 }
 
 /**

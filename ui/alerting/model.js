@@ -183,13 +183,14 @@ export function fixedLabels({ name, labels }) {
 }
 
 /**
- * A query for the steps in which some rules had alerts, by name, severity and state.
+ * A query for the steps in which some rules had alerts, by name, severity, state and the label `by`.
  * @param {string[]} names @param {import('../core/promql.js').Matcher[]} matchers @param {number} step seconds
  */
-export function historyQuery(names, matchers, step) {
+export function historyQuery(names, matchers, step, by = '') {
   const byName = { name: 'alertname', op: '=~', value: [...new Set(names)].map(escapeRegex).join('|') };
   const alerts = selector('ALERTS', [byName, ...matchers]);
-  return `group by (alertname, severity, alertstate) (count_over_time(${alerts}[${step}s]))`;
+  const labels = ['alertname', 'severity', 'alertstate', ...by ? [labelName(by)] : []];
+  return `group by (${labels.join(', ')}) (count_over_time(${alerts}[${step}s]))`;
 }
 
 /**

@@ -29,6 +29,7 @@ import {
 /**
  * @typedef {object} AlertGroup the alerts of one rule in one state
  * @property {Rule} rule
+ * @property {string} [value] that of the label by which the list is grouped
  * @property {import('./model.js').State} state
  * @property {import('./model.js').Severity} severity
  * @property {Record<import('./model.js').State, number>} alerts
@@ -53,13 +54,13 @@ export function FullRow({ children }) {
 }
 
 /** @param {string} rule @param {string} state */
-function isOpened(rule, state) {
-  return param('rule') === rule && param('state', 'firing') === state;
+function isOpened(rule, state, value = '') {
+  return param('rule') === rule && param('state', 'firing') === state && param('value') === value;
 }
 
 /** @param {string} rule @param {string} state @param {Params} [more] */
 function openLink(rule, state, more) {
-  return hrefWith({ rule, state: state !== 'firing' && state, alert: null, instances: null, ...more });
+  return hrefWith({ rule, state: state !== 'firing' && state, value: null, alert: null, instances: null, ...more });
 }
 
 /**
@@ -140,7 +141,7 @@ function Since(alert) {
  * The alerts of the opened rule, by the labels in which they differ.
  * @param {{group: AlertGroup, filter: Params}} props
  */
-function InstanceRows({ group: { rule, state }, filter }) {
+function InstanceRows({ group: { rule, state, value }, filter }) {
   const query = { ...filter, rule: rule.id, state, offset: offset('instances'), limit: INSTANCES_PER_PAGE };
   /** @type {import('../core/api.js').Load<Instances>} */
   const { data, error, reload } =
@@ -148,7 +149,7 @@ function InstanceRows({ group: { rule, state }, filter }) {
   const unit = useUnit(rule.query);
   const rows = data?.alerts.map((alert) => {
     const labels = data.total > 1 ? withoutLabels(alert.labels, data.commonLabels) : sourceLabels(rule, alert.labels);
-    const link = openLink(rule.id, state, { alert: alert.fingerprint, instances: param('instances') });
+    const link = openLink(rule.id, state, { value, alert: alert.fingerprint, instances: param('instances') });
     const selected = param('alert') === alert.fingerprint;
     return h('tr', { key: alert.fingerprint, class: classes('instance small', selected && 'selected') },
       h('td', null),
@@ -168,11 +169,11 @@ function InstanceRows({ group: { rule, state }, filter }) {
  *   facts: Children}} props
  */
 function GroupBody({ group, filter, cells, ...lead }) {
-  const { rule, state } = group;
-  const opened = isOpened(rule.id, state);
+  const { rule, state, value } = group;
+  const opened = isOpened(rule.id, state, value);
   return h('tbody', { class: classes(opened && 'opened') },
     h('tr', { class: classes(opened && !param('alert') && 'selected') },
-      h(Lead, { ...lead, name: rule.name, link: openLink(rule.id, state) }), cells,
+      h(Lead, { ...lead, name: rule.name, link: openLink(rule.id, state, { value }) }), cells,
       // On a phone the values of the opened row's alerts have a column of their own.
       opened && h('td', { class: 'narrow' })),
     opened && h(InstanceRows, { group, filter }));

@@ -33,7 +33,7 @@ const SIGNS = /** @type {const} */ ({
 
 /** The level of a `severity` label. @param {string | undefined} severity @returns {'critical' | 'warning' | 'info'} */
 export function severityLevel(severity = '') {
-  if (/^(critical|page|error|p1)$/i.test(severity)) return 'critical';
+  if (/^(critical|page|error|emergency|fatal|p0|p1)$/i.test(severity)) return 'critical';
   return /^(warning|warn|p2|p3)$/i.test(severity) ? 'warning' : 'info';
 }
 

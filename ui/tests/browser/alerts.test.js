@@ -116,6 +116,24 @@ pageTest('counts, matchers and words filter, and a bad matcher shows no alerts',
   assert.deepEqual(await names(page), []);
 });
 
+pageTest('rules are grouped by a label, and an opened row keeps to its value', async (page) => {
+  await page.goto('alerts');
+  await page.getByRole('button', { name: 'Group by rule' }).click();
+  await page.getByRole('button', { name: 'Group by instance' }).click();
+  await page.getByRole('heading', { name: 'instance=web-04' }).waitFor();
+  const texts = await page.locator('.alerts :is(h2, .lead .row-link)').allTextContents();
+  assert.deepEqual(texts.slice(0, 4),
+    ['Without instance', 'CheckoutLatencyHigh', 'instance=web-00', 'PostgresReplicationLag']);
+  assert.deepEqual(texts.slice(-2), ['instance=web-04', 'PodRestartsOften']);
+  // Only web-00 has a past.
+  await row(page, 'PodRestartsOften').first().getByRole('img', { name: 'Fired in 4 periods' }).waitFor();
+  await row(page, 'PodRestartsOften').last().getByRole('img', { name: 'Fired in 1 period' }).waitFor();
+  await page.getByRole('link', { name: 'PodRestartsOften' }).last().click();
+  await page.getByRole('region', { name: 'PodRestartsOften' }).getByText('instance=web-04').waitFor();
+  await checkScreen(page, 'alerts by label');
+  assert.deepEqual(await page.locator('.instance .row-link').allTextContents(), ['instance=web-04']);
+});
+
 pageTest('failing rules and notifications show, and foreign text stays text', async (page) => {
   await page.goto('alerts?t=odd');
   await page.getByText('There is no alerting rule').waitFor();
