@@ -1,7 +1,7 @@
 /**
- * The Configuration screen: the settings of this node, the tenants, and the build.
+ * The Configuration screen: the settings of this node and how others differ, the tenants, and the build.
  *
- * *Invariants:* settings that differ from their default stand first; nothing is changed from here.
+ * *Invariants:* settings that differ from their default stand first; no setting is changed from here.
  * *Not here:* tenants (tenants.js); hiding secrets, which the node does.
  */
 
@@ -11,13 +11,15 @@ import { formatCount } from '../core/format.js';
 import { param, setParams } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { isOperator, Restricted } from '../parts/actions.js';
-import { Empty, loaded, Notice, table, When } from '../parts/content.js';
+import { Empty, loaded, Notice, Sign, table, When } from '../parts/content.js';
 import { Checkbox, SearchField } from '../parts/controls.js';
-import { Card, Facts } from '../parts/figures.js';
+import { Card, Facts, Footnote } from '../parts/figures.js';
 import { chosen, Views } from '../parts/params.js';
 import { TenantsView } from './tenants.js';
 
 /** @typedef {{key: string, value: string, default: string, origin: string | null, help: string}} Setting */
+/** @typedef {{key: string, expected: boolean, values: {node: number, value: string | null}[]}} Difference */
+/** @typedef {{nodes: {id: number, name: string, state: string}[], differences: Difference[]}} Comparison */
 /** @typedef {{startTime: string, lastConfigTime: string, reloadConfigSuccess: boolean}} Runtime */
 
 /** @type {import('../parts/params.js').Options} */
@@ -33,10 +35,13 @@ function renderHelp(help) {
   return help.replaceAll('**', '').split('`').map((part, index) => (index % 2 === 1 ? h('code', null, part) : part));
 }
 
+/** @param {string} text */
+function code(text) {
+  return text ? h('code', null, text) : h('span', { class: 'muted' }, 'not set');
+}
+
 /** @param {string} title @param {string} remark @param {Setting[]} rows */
 function settingCard(title, remark, rows) {
-  const code = (/** @type {string} */ text) =>
-    (text ? h('code', null, text) : h('span', { class: 'muted' }, 'not set'));
   const describe = (/** @type {Setting} */ { key, help }) =>
     [h('code', null, h('b', null, key)), h('p', { class: 'muted' }, renderHelp(help))];
   const value = (/** @type {Setting} */ setting) => {
@@ -60,6 +65,29 @@ function useRuntime() {
   return useLoad((signal) => call('status/runtimeinfo', {}, { signal }), []);
 }
 
+/** The settings in which nodes differ, except those that name a node. @param {{words: string[]}} props */
+function Differences({ words }) {
+  /** @type {import('../core/api.js').Load<Comparison>} */
+  const load = useLoad((signal) => call('status/settings/differences', {}, { signal }), [], { live: 'cluster' });
+  // A single node has nothing to show, so it needs no placeholder either.
+  return (load.data || load.error) && loaded(load, ({ nodes, differences }) => {
+    const others = nodes.filter(({ state }) => state !== 'compared').map(({ name, state }) => `${name} (${state})`);
+    const unexpected = differences.filter(({ expected }) => !expected);
+    const rows = unexpected.filter(({ key }) => words.every((word) => normalise(key).includes(word)));
+    const byValue = (/** @type {Difference} */ { values }) => [...new Set(values.map(({ value }) => value))]
+      .map((value) => h('p', null, code(value ?? ''), h('span', { class: 'muted' }, ' on ',
+        nodes.filter(({ id }) => values.some((one) => one.node === id && one.value === value))
+          .map(({ name }) => name).join(', '))));
+    const remark = `${formatCount(unexpected.length, 'setting')}, apart from names and addresses`;
+    return nodes.length > 1 && h(Card, { title: 'Different between nodes', remark },
+      rows.length > 0 && h('div', { class: 'settings' }, table({
+        label: 'Different between nodes', rows,
+        columns: [{ title: 'Setting', cell: ({ key }) => code(key) }, { title: 'Values', cell: byValue }],
+      })),
+      others.length > 0 && h(Footnote, null, h(Sign, { level: 'warning' }, `Not compared: ${others.join(', ')}`)));
+  });
+}
+
 function SettingsView() {
   /** @type {import('../core/api.js').Load<{settings: Setting[]}>} */
   const load = useLoad((signal) => call('status/settings', {}, { signal }), []);
@@ -75,7 +103,8 @@ function SettingsView() {
     return h(Fragment, null,
       runtime.data?.reloadConfigSuccess === false && h(Notice, { level: 'critical' },
         'The last reload failed, so the files differ from the settings below. The node’s log says why.'),
-      settingCard('Changed', `in effect on ${session.value?.node}; other nodes may differ`, changed),
+      h(Differences, { words }),
+      settingCard('Changed', `in effect on ${session.value?.node}`, changed),
       settingCard('Unchanged', 'at the default', others),
       changed.length + others.length === 0 && h('div', { class: 'card' }, h(Empty, { title: 'No setting matches' })));
   });

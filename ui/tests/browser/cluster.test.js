@@ -57,13 +57,20 @@ pageTest('a node is drained, activated and removed', async (page) => {
 
 pageTest('with three nodes, any one may fail', async (page) => {
   await second.start({ config: { ...config, node_name: 'n2', join: node.grpc } });
-  await third.start({ config: { ...config, node_name: 'n3', join: node.grpc } });
+  await third.start({ config: { ...config, node_name: 'n3', join: node.grpc, query: { timeout: '45s' } } });
   await eventually('all replicas are in place', async () => (await node.get('cluster?members=all')).settled);
   await page.goto('cluster');
   await sentence(page, 'Any one node may fail now');
   assert.deepEqual((await tableRows(page, 'Nodes')).map(([name, state, , , count]) => [name, state, count]),
     [['n1', 'Active', '4'], ['n2', 'Active', '4'], ['n3', 'Active', '4']]);
   await checkScreen(page, 'cluster');
+});
+
+pageTest('Configuration names the settings in which nodes differ', async (page) => {
+  await page.goto('config');
+  const rows = await tableRows(page, 'Different between nodes');
+  assert.deepEqual(rows.map((cells) => cells.join(': ').replace(/\n+/g, '; ')).sort(),
+    ['enable_admin_api: true on n1; false on n2, n3', 'query.timeout: 2m on n1, n2; 45s on n3']);
 });
 
 pageTest('a drain warns of fewer replicas, and does nothing before it is confirmed', async (page) => {
