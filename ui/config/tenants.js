@@ -1,25 +1,27 @@
 /**
  * Tenants with their limits beside their use.
  *
- * *Invariants:* an operator sees all tenants, paged by the node; any other user sees the current one.
- * *Not here:* changing limits, which the configuration file does.
+ * *Invariants:* an operator sees all tenants, paged by the node, and any other user the current one; a change of one
+ * limit keeps the others, as they are at that moment.
+ * *Not here:* checking a new limit, which the node does.
  */
 
-import { h } from '../vendor/libs.js';
+import { h, useState } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatValue } from '../core/format.js';
 import { href, hrefWith, param, setParams } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
-import { adminRequirement, isAdmin, isOperator } from '../parts/actions.js';
+import { adminRequirement, Confirm, isAdmin, isOperator } from '../parts/actions.js';
 import { Empty, loaded, Notice, RowLink, Sign, Snippet, table, useSteadyList } from '../parts/content.js';
-import { Button, classes } from '../parts/controls.js';
+import { Button, classes, TextField } from '../parts/controls.js';
 import { Facts, Footnote, Inspector, NEAR_LIMIT, Section, Utilisation } from '../parts/figures.js';
 import { choice, offset, PAGE_SIZE, Pages } from '../parts/params.js';
 
 /**
  * @typedef {{name: string, used: number | null, limit: number | null}} LimitUse
  * @typedef {{tenant: string, utilisation: number, usage: LimitUse[], limits: Record<string, string>,
- *   overridden: string[]}} Tenant
+ *   origins: Record<string, 'api' | 'overrides'>, configuredLimits: Record<string, string>,
+ *   fileOnlyLimits: string[]}} Tenant
  */
 
 const SERIES_LIMIT = 'max_global_series_per_user';
@@ -47,20 +49,49 @@ function tightestLimit({ usage }) {
 
 /** The tenant's overrides, or an example, as YAML. @param {Tenant} tenant */
 function overrides(tenant) {
-  const names = new Set([...tenant.overridden, tightestLimit(tenant).name]);
+  const inFile = Object.keys(tenant.origins).filter((name) => tenant.origins[name] === 'overrides');
+  const names = new Set([...inFile, tightestLimit(tenant).name]);
   const value = (/** @type {string} */ text) => (/^(\w+|\[\{.*\}\])$/.test(text) ? text : JSON.stringify(text));
   const lines = [...names].map((name) => `    ${name}: ${value(tenant.limits[name])}`);
   return ['overrides:', `  ${JSON.stringify(tenant.tenant)}:`, ...lines].join('\n');
 }
 
-/** @param {Tenant} tenant */
-function allLimits({ limits, overridden }) {
-  return h('dl', { class: 'limits mono' }, Object.entries(limits).map(([name, value]) => h('div', null,
-    h('dt', null, name, overridden.includes(name) && h('b', null, ' (overridden)')), h('dd', null, value || '–'))));
+/** @param {{tenant: Tenant, name: string, onClose: () => void}} props */
+function LimitDialog({ tenant: { tenant, limits, configuredLimits }, name, onClose }) {
+  const [value, setValue] = useState(limits[name]);
+  const path = `admin/tenants/${encodeURIComponent(tenant)}/limits`;
+  const run = async () => {
+    const { apiLimits } = await call(path, {}, { tenant });
+    const body = JSON.stringify({ ...apiLimits, [name]: value.trim() || undefined });
+    await call(path, {}, { method: 'PUT', body, contentType: 'application/json', tenant });
+  };
+  const configured = (configuredLimits[name] ?? limits[name]) || 'not set';
+  return h(Confirm, { title: `Change a limit of ${tenant}`, verb: 'Save', run, onClose, harmless: true },
+    h(TextField, { label: name, value, onInput: setValue }),
+    h('p', { class: 'muted' },
+      `It applies to all nodes at once. Leave the field empty to return to the configured value, ${configured}.`));
 }
 
-/** @param {{name: string}} props */
-function TenantDetails({ name }) {
+/** @param {{tenant: Tenant, onChange: () => void}} props */
+function Limits({ tenant, onChange }) {
+  const [edited, setEdited] = useState('');
+  const onClose = () => {
+    setEdited('');
+    onChange();
+  };
+  const rows = Object.entries(tenant.limits).map(([name, value]) => h('div', null,
+    h('dt', null, name, tenant.origins[name] && h('b', null, ` (from ${tenant.origins[name]})`)),
+    h('dd', null, isOperator() && !tenant.fileOnlyLimits.includes(name)
+      ? h(Button, { kind: 'link', label: `Change ${name}: ${value}`, onClick: () => setEdited(name) }, value || '–')
+      : value || '–')));
+  return h(Section, { title: 'All limits' },
+    h('p', { class: 'muted' },
+      isOperator() ? 'Click a value to change it.' : !isAdmin() && adminRequirement('Changing them here')),
+    h('dl', { class: 'limits mono' }, rows), edited && h(LimitDialog, { tenant, name: edited, onClose }));
+}
+
+/** @param {{name: string, onChange: () => void}} props */
+function TenantDetails({ name, onChange }) {
   /** @type {import('../core/api.js').Load<Tenant>} */
   const load = useLoad((signal) => call('status/tenant', {}, { signal, tenant: name }), [name], { live: 'poll' });
   return h(Inspector, { title: name, param: 'tenant' }, loaded(load, (tenant) => [
@@ -71,11 +102,11 @@ function TenantDetails({ name }) {
       facts: tenant.usage.map(/** @returns {[string, import('preact').ComponentChildren]} */ (use) =>
         [MEASURES[use.name] ?? use.name, utilisation(use)]),
     })),
-    h(Section, { title: 'Change a limit' },
+    h(Limits, { tenant, onChange: () => { load.reload(); onChange(); } }),
+    h(Section, { title: 'Limits in the configuration file' },
       h('p', { class: 'muted' },
         'Edit this in the configuration file of every node, then send each a POST to /-/reload.'),
       h(Snippet, { text: overrides(tenant) })),
-    h(Section, { title: 'All limits' }, allLimits(tenant)),
   ]));
 }
 
@@ -125,5 +156,5 @@ export function TenantsView() {
           : [tenantTable(tenants, sort), h(Pages, { total })],
         h(Footnote, null, 'The use is that of the whole cluster; the limits are those of this node. ',
           !isAdmin() && adminRequirement('Listing all tenants')))))),
-    opened && h(TenantDetails, { name: opened, key: opened }));
+    opened && h(TenantDetails, { name: opened, key: opened, onChange: load.reload }));
 }

@@ -41,6 +41,29 @@ pageTest('the tenant nearest to a limit stands first', async (page) => {
   await checkScreen(page, 'tenants');
 });
 
+pageTest('a limit is changed, refused and reset, and the others stay', async (page) => {
+  const apiLimits = async () => (await node.get('admin/tenants/trial/limits')).apiLimits;
+  const save = async (/** @type {string} */ text) => {
+    await page.getByRole('dialog').getByLabel('max_global_series_per_user').fill(text);
+    await page.getByRole('button', { name: 'Save' }).click();
+  };
+  await page.goto('config?view=tenants&tenant=trial');
+  await page.getByRole('button', { name: 'Change max_global_series_per_user: 25' }).click();
+  assert.equal(await page.getByRole('button', { name: 'Change retention' }).count(), 0);
+  await node.fetch('/api/v1/admin/tenants/trial/limits',
+    { method: 'PUT', headers: { 'Content-Type': 'application/json' }, body: '{"request_rate": 70}' });
+  await save('many');
+  await page.getByRole('dialog').getByRole('alert').getByText('max_global_series_per_user').waitFor();
+  await save('500');
+  await page.getByRole('table', { name: 'Tenants' }).getByText('of 500').waitFor();
+  assert.deepEqual(await apiLimits(), { max_global_series_per_user: '500', request_rate: '70' });
+  await page.getByRole('button', { name: 'Change max_global_series_per_user: 500' }).click();
+  await page.getByText('return to the configured value, 25.').waitFor();
+  await save('');
+  await page.getByRole('button', { name: 'Change max_global_series_per_user: 25' }).waitFor();
+  assert.deepEqual(await apiLimits(), { request_rate: '70' });
+}, { allow: [/status of 400/] });
+
 pageTest('the build names its version and the functions that are off', async (page) => {
   await page.goto('config?view=build');
   const { applicationVersion } = await node.get('status/buildinfo');
