@@ -160,7 +160,7 @@ export async function orReload(loading) {
     return await loading;
   } catch (error) {
     // The history entry survives the reload, and so prevents a loop. Without a node, a reload would lose the page.
-    if (!history.state?.reloaded && await fetch('./').then((response) => response.ok, () => false)) {
+    if (await fetch('./').then((response) => response.ok, () => false) && !history.state?.reloaded) {
       history.replaceState({ reloaded: true }, '');
       location.reload();
     }
