@@ -157,7 +157,7 @@ function Filters({ list }) {
   const saving = useAction('Save the alerts as CSV');
   return h('div', { class: 'bar alert-filters' },
     h(MatcherField, {
-      label: 'Filter alerts', placeholder: 'alert name, label value, or matcher', matchers: match, search,
+      label: 'Filter alerts', placeholder: 'add a matcher, or any word', matchers: match, search,
       onChange: ({ matchers, search: text }) => setParams({ match: matchers, search: text, ...FIRST_PAGES }),
     }),
     h(Menu, { text: (items.find(({ checked }) => checked) ?? items[0]).text, items }),
@@ -263,7 +263,7 @@ function AlertTable({ list: { by, firing, pending, ended, single }, matchers }) 
     { ...props, group, periods: history.data?.(group.rule, group.value) ?? [], log: logs.logOf(group) }));
   const pendingCount = chosenCount(firing.counts.pending);
   const { total } = single ?? firing;
-  const titles = single ? ['Value', 'Labels', 'For', 'Since'] : ['Count', 'Last 24 hours', 'For', 'Group sent to'];
+  const titles = single ? ['Value', 'Labels', 'For', 'Since'] : ['Firing', 'Last 24 hours', 'For', 'Group sent to'];
   const head = h('thead', { class: 'wide' }, h('tr', null,
     h('th', { scope: 'col' }, h('span', { class: 'unseen' }, 'Severity')), h('th', { scope: 'col' }, 'Alert'),
     titles.map((title, index) => h('th', { scope: 'col', class: classes(index % 2 === 0 && 'num') }, title))));

@@ -1,5 +1,5 @@
 /**
- * The past of rules: the periods in which they had alerts, and the strip that shows them.
+ * The past of rules: the periods in which they had alerts, the strip that shows them, and their extreme values.
  *
  * *Invariants:* the times at which alerts were active come from `ALERTS`, so they reach as far back as the samples do;
  * none of these queries counts as a use of a metric.
@@ -8,15 +8,19 @@
 
 import { h } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
-import { formatCount } from '../core/format.js';
+import { formatCount, formatValue, parseValue } from '../core/format.js';
 import { unitOf } from '../core/meaning.js';
 import { escapeRegex, labelValue } from '../core/promql.js';
 import { minute, now } from '../core/state.js';
+import { secondsOf } from '../core/time.js';
 import { queryRange } from '../graph/data.js';
-import { spans } from '../graph/matrix.js';
+import { extent, spans, timeAt } from '../graph/matrix.js';
 import { severityLevel } from '../parts/content.js';
-import { endingsQuery, fixedLabels, historyQuery, mergePeriods } from './model.js';
+import {
+  endingsQuery, findThreshold, fixedLabels, historyQuery, mergePeriods, sourceKey, valueQueryOf,
+} from './model.js';
 
+/** @typedef {import('./model.js').Alert} Alert */
 /** @typedef {import('./model.js').Labels} Labels */
 /** @typedef {import('./model.js').Rule} Rule */
 /** @typedef {import('./model.js').Severity} Severity */
@@ -27,6 +31,7 @@ import { endingsQuery, fixedLabels, historyQuery, mergePeriods } from './model.j
 export const DAY = 86_400;
 const STRIP_STEP = 600;
 const MAX_ENDINGS = 1000;
+const MAX_STEPS = 2000;
 
 /** The last 24 hours. */
 export function lastDay() {
@@ -109,4 +114,26 @@ export function Strip({ periods, range: { from, to }, level }) {
 export function useUnit(query) {
   const { data } = useLoad((signal) => call('parse_query', { query }, { method: 'POST', signal }), [query]);
   return data ? unitOf(data, new Map()) : '';
+}
+
+/**
+ * Describes the value furthest beyond the threshold since an alert became active. It says nothing of older alerts, for
+ * which coarser steps would miss that value. The graph has the same query, and reports its failure.
+ * @param {Rule} rule @param {Alert[]} alerts @param {import('../core/format.js').Unit} unit
+ */
+export function useExtremes(rule, alerts, unit) {
+  const side = findThreshold(rule.query)?.operator[0] ?? '';
+  const recent = alerts.filter(({ activeAt }) => now() - secondsOf(activeAt) < MAX_STEPS * rule.interval);
+  const query = /[<>]/.test(side) && recent.length > 0 && valueQueryOf(rule, recent);
+  const { data } = useLoad(async (signal) => {
+    const range = { from: Math.min(...recent.map(({ activeAt }) => secondsOf(activeAt))), to: now() };
+    return query ? queryRange(query, range, rule.interval, { signal, params: { track: 'false' } }) : undefined;
+  }, [query, minute.value]);
+  return (/** @type {Alert} */ alert) => {
+    const series = data?.series.find(({ labels }) => sourceKey(rule, labels) === sourceKey(rule, alert.labels));
+    if (!data || !series) return '';
+    const since = series.values.filter((_, step) => timeAt(step, data.grid) >= secondsOf(alert.activeAt));
+    const [min, max] = extent([since, [parseValue(alert.value)]]);
+    return min > max ? '' : `, at ${side === '>' ? 'most' : 'least'} ${formatValue(side === '>' ? max : min, unit)}`;
+  };
 }

@@ -167,6 +167,11 @@ export function sourceLabels(rule, labels) {
   return withoutLabels(labels, { ...rule.labels, alertname: '', __name__: '' });
 }
 
+/** The same text for an alert and for the result that gave rise to it. @param {Rule} rule @param {Labels} labels */
+export function sourceKey(rule, labels) {
+  return JSON.stringify(Object.entries(sourceLabels(rule, labels)).sort());
+}
+
 /** Narrows `valueQuery` to the series of some alerts. @param {Rule} rule @param {Pick<Alert, 'labels'>[]} alerts */
 export function valueQueryOf(rule, alerts) {
   if (alerts.length === 0) return valueQuery(rule);

@@ -14,9 +14,9 @@ import { secondsOf } from '../core/time.js';
 import { Age, Failure, formatAge, LabelChips, RowLink, Sign, When } from '../parts/content.js';
 import { classes } from '../parts/controls.js';
 import { offset, Pages } from '../parts/params.js';
-import { lastDay, Strip, useUnit } from './history.js';
+import { lastDay, Strip, useExtremes, useUnit } from './history.js';
 import {
-  findThreshold, fixedLabels, groupAttempts, hostOf, sinceOf, sourceLabels, summaryOf, valueQueryOf,
+  findThreshold, fixedLabels, groupAttempts, hostOf, sinceOf, sourceKey, sourceLabels, summaryOf, valueQueryOf,
 } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
@@ -147,6 +147,7 @@ function InstanceRows({ group: { rule, state, value }, filter }) {
   const { data, error, reload } =
     useLoad((signal) => call('alerting/instances', query, { signal }), [query], { live: 'alerts' });
   const unit = useUnit(rule.query);
+  const extremes = useExtremes(rule, state === 'inactive' ? [] : data?.alerts ?? [], unit);
   const rows = data?.alerts.map((alert) => {
     const labels = data.total > 1 ? withoutLabels(alert.labels, data.commonLabels) : sourceLabels(rule, alert.labels);
     const link = openLink(rule.id, state, { value, alert: alert.fingerprint, instances: param('instances') });
@@ -155,7 +156,7 @@ function InstanceRows({ group: { rule, state, value }, filter }) {
       h('td', null),
       h('td', null, h(RowLink, { href: link }, Object.keys(labels).length > 0 ? h(LabelChips, { labels }) : rule.name)),
       h('td', { class: 'num' }, h(Value, { alert, unit })),
-      h('td', { class: 'wide muted', colSpan: COLUMNS - 3 }, h(Since, alert)));
+      h('td', { class: 'wide muted', colSpan: COLUMNS - 3 }, h(Since, alert), extremes(alert)));
   });
   const pager = {
     name: 'instances', size: INSTANCES_PER_PAGE, total: data?.total ?? 0, label: `alerts of ${rule.name}`,
@@ -192,7 +193,7 @@ export function ActiveGroup({ group, filter, periods, log }) {
   const all = [...periods, { from: time, to: Infinity, isFiring }];
   const isUnknown = rule.health === 'err';
   const cells = [
-    h('td', { class: 'wide num' }, count),
+    h('td', { class: classes('wide num', !isFiring && 'muted') }, isFiring ? count : `${count} pending`),
     h('td', { class: 'wide' }, h(Strip, { periods: all, range: lastDay(), level: severity })),
     h('td', { class: 'wide num' }, h(Age, { time })),
     h('td', { class: 'wide' }, h(Notified, { group, log })),
@@ -216,10 +217,8 @@ async function loadOutcome(rule, alerts, total, signal) {
   /** @type {{result: {metric: import('./model.js').Labels}[]}} */
   const { result } =
     await call('query', { query: valueQueryOf(rule, alerts), track: 'false' }, { method: 'POST', signal });
-  const key = (/** @type {import('./model.js').Labels} */ labels) =>
-    formatLabels(Object.fromEntries(Object.entries(sourceLabels(rule, labels)).sort()));
-  const present = new Set(result.map(({ metric }) => key(metric)));
-  if (alerts.some(({ labels }) => !present.has(key(labels)))) return OUTCOMES.stopped;
+  const present = new Set(result.map(({ metric }) => sourceKey(rule, metric)));
+  if (alerts.some(({ labels }) => !present.has(sourceKey(rule, labels)))) return OUTCOMES.stopped;
   return total === alerts.length ? OUTCOMES.well : undefined;
 }
 

@@ -181,7 +181,9 @@ export function SplitMenu({ result }) {
   // No query names the empty label, so it changes every aggregation but those with `without`.
   const canSplit = /\bwithout\b/i.test(query) || splitBy(query, '') !== query;
   const content = (/** @type {() => void} */ close) => h(SplitItems, { result, close });
-  return canSplit && h(Popover, { kind: 'bare', class: 'in-header', text: `Split ${letter} by`, content });
+  const text = `Split ${letter} by`;
+  const face = isPhone.value ? { icon: /** @type {const} */ ('fork'), label: text } : { text };
+  return canSplit && h(Popover, { ...face, kind: 'bare', class: 'in-header', content });
 }
 
 /** The names of the labels in which lines differ. @param {Line[]} lines */

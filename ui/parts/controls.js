@@ -12,6 +12,7 @@ import { formatMatcher, parseMatchers } from '../core/promql.js';
 /** @typedef {keyof typeof ICONS} IconName */
 
 const CIRCLE = 'M2 8a6 6 0 1 0 12 0A6 6 0 1 0 2 8';
+const DASHED_CIRCLE = 'M6.5 2.2h3M6.5 13.8h3M12.2 3.8l1.6 2.6M3.8 3.8 2.2 6.4M12.2 12.2l1.6-2.6M3.8 12.2 2.2 9.6';
 const EYE = 'M1.75 8C3.25 5.25 5.5 4 8 4s4.75 1.25 6.25 4C12.75 10.75 10.5 12 8 12S3.25 10.75 1.75 8';
 
 /** Outlines on a grid of 16. */
@@ -32,7 +33,7 @@ const ICONS = {
   theme: `${CIRCLE}M8 2v12M8 5l4 0M8 8h5.5M8 11h4`,
   info: `${CIRCLE}M8 7.5V11M8 5h.01`,
   well: `${CIRCLE}M5.5 8.25l1.75 1.75 3.5-3.75`,
-  unknown: `${CIRCLE}M6.25 6.5C6.25 4.25 9.75 4.25 9.75 6.5 9.75 7.75 8 7.75 8 9M8 11.25h.01`,
+  unknown: `${DASHED_CIRCLE}M6.25 6.5C6.25 4.25 9.75 4.25 9.75 6.5 9.75 7.75 8 7.75 8 9M8 11.25h.01`,
   critical: 'M5.25 1.75h5.5l3.5 3.5v5.5l-3.5 3.5h-5.5l-3.5-3.5v-5.5z',
   warning: 'M8 2l6.5 11.5h-13z',
   eye: `${EYE}M6.25 8a1.75 1.75 0 1 0 0-.01`,

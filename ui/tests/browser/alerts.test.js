@@ -41,6 +41,7 @@ pageTest('the list and an alert fit both sizes and themes', async (page) => {
   await panel.getByText(`Alertmanager ${alertmanager} took alerts of the group`).waitFor();
   await panel.getByText(/It fired on [12] days?/).waitFor();
   await row(page, 'handler=/cart').getByText(/^1\.\d+\ss$/).waitFor();
+  await row(page, 'handler=/payment').getByText(/, at most (1\.9|2)[\d.]*\ss$/).waitFor();
   assert.equal(await panel.getByRole('link', { name: 'Runbook' }).getAttribute('href'),
     'https://wiki.example/checkout');
   await checkScreen(page, 'alert');
