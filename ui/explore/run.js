@@ -217,8 +217,10 @@ export async function droppedLabels({ query, selectors: used, job: { range } }, 
   const [first = [], ...others] = await Promise.all(used.slice(0, MAX_LOOK_UPS).map(({ metric, matchers }) => call(
     'labels', { 'match[]': selector(metric, matchers), start: range.from.toFixed(3), end: range.to.toFixed(3) },
     { method: 'POST', signal })));
-  return first.filter((/** @type {string} */ label) =>
-    label !== '__name__' && others.every((labels) => labels.includes(label)) && splitBy(query, label) !== query);
+  const isFixed = (/** @type {string} */ label) =>
+    used.every(({ matchers }) => matchers.some(({ name, op }) => name === label && op === '='));
+  return first.filter((/** @type {string} */ label) => label !== '__name__' && !isFixed(label)
+    && others.every((labels) => labels.includes(label)) && splitBy(query, label) !== query);
 }
 
 /**
