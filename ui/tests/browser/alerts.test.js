@@ -166,6 +166,16 @@ pageTest('failing rules and notifications show, and foreign text stays text', as
   assert.equal(await page.locator('main :is(script, img, a:not([href^="./"]))').count(), 0);
 });
 
+pageTest('an unknown severity stands before info, and an emergency first', async (page) => {
+  const rules = [['A', 'info'], ['B', 'major'], ['C', 'warning'], ['D', 'emergency']]
+    .map(([alert, severity]) => ({ alert, expr: 'vector(1)', labels: { severity } }));
+  await evaluateOnce(node, [['a', { name: 'words', interval: '1h', rules }]], ({ firing }) => firing === 4, 'words');
+  await page.goto('alerts?t=words');
+  await page.getByRole('link', { name: 'D', exact: true }).click();
+  await page.locator('.events .dot.critical').waitFor();
+  assert.deepEqual(await names(page), ['D', 'C', 'B', 'A']);
+});
+
 pageTest('a rejected alert stays in doubt after a success of its group', async (page) => {
   const rules = [
     { alert: 'Rejected', expr: 'vector(1)', labels: { severity: 'emergency' } }, { alert: 'Taken', expr: 'later > 0' },
