@@ -38,7 +38,7 @@ import {
  */
 
 const SEVERITIES = /** @type {const} */ (['critical', 'warning', 'info']);
-const PAGE_SIZES = { failing: 5, firing: 50, pending: 25, ended: 10 };
+const PAGE_SIZES = { failing: 5, firing: 50, pending: 15, ended: 10 };
 const FIRST_PAGES = { firing: null, pending: null, ended: null, instances: null };
 const NO_GROUPINGS = ['', 'none', '__name__', 'alertname', 'alertstate'];
 const CLOSED = { rule: null, state: null, value: null, alert: null, instances: null };
