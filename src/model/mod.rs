@@ -28,6 +28,7 @@ pub mod ranges;
 pub mod regexp;
 pub mod sample;
 pub mod selection;
+pub mod simd;
 pub mod time;
 
 pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, SampleRow, SeriesRow};

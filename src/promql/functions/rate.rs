@@ -10,6 +10,7 @@
 //! *Not here:* native histograms (`functions::histogram_range`).
 
 use super::window::{ABSENT, Kernel, Points, Window, Windows};
+use crate::model::simd::vectorised;
 
 /// Whether start timestamps indicate a counter reset between two samples.
 ///
@@ -58,10 +59,8 @@ impl Resets {
     fn scan(&mut self, points: Points<'_>) {
         self.at.clear();
         self.from = 0;
-        let drops = points.vs.windows(2).enumerate().filter(|(_, w)| w[1] < w[0]).map(|(i, _)| i as u32 + 1);
         if points.starts.is_empty() {
-            self.at.extend(drops);
-            return;
+            return self.scan_values(points.vs);
         }
         let (ts, starts) = (points.ts, points.starts);
         self.at.extend(
@@ -70,6 +69,27 @@ impl Resets {
                     points.vs[*i] < points.vs[i - 1] || is_start_reset(starts[i - 1], ts[i - 1], starts[*i], ts[*i])
                 })
                 .map(|i| i as u32),
+        );
+    }
+
+    /// Resets are rare, so each run of values is first tested as a whole, without a branch per value.
+    fn scan_values(&mut self, values: &[f64]) {
+        const RUN: usize = 256;
+        let later = values.get(1..).unwrap_or_default();
+        vectorised(
+            #[inline(always)]
+            || {
+                for (run, (earlier, later)) in values.chunks(RUN).zip(later.chunks(RUN)).enumerate() {
+                    let mut has_drop = false;
+                    for (earlier, later) in earlier.iter().zip(later) {
+                        has_drop |= later < earlier;
+                    }
+                    if has_drop {
+                        let drops = (0..later.len()).filter(|i| later[*i] < earlier[*i]);
+                        self.at.extend(drops.map(|i| (run * RUN + i + 1) as u32));
+                    }
+                }
+            },
         );
     }
 
@@ -423,6 +443,19 @@ mod tests {
         let got = eval_window(ExtrapolatedRate::increase(), &samples, 180_000, 180_000);
         assert_eq!(got, 8.0 * (120.0 + 60.0) / 120.0);
         assert_eq!(eval_window(Transitions::new(true, false), &samples, 180_000, 240_000), 1.0);
+    }
+
+    #[test]
+    fn a_reset_is_found_at_every_position() {
+        for at in 1..600 {
+            let vs: Vec<f64> = (0..600).map(|i| f64::from(if i < at { i + 5 } else { i - at })).collect();
+            let scan = || {
+                let mut resets = Resets::default();
+                resets.scan_values(&vs);
+                resets.at
+            };
+            assert_eq!((scan(), crate::model::simd::plain(scan)), (vec![at], vec![at]));
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //!
 //! *Not here:* grouping and merge order (`aggregation::aggregate`), native histograms (`aggregation::histogram_cell`).
 
+use crate::model::simd::vectorised;
 use crate::promql::functions::kahan::{self, Mean};
 use crate::promql::functions::window::{ABSENT, is_absent};
 use crate::promql::operator::AggregateOp;
@@ -213,16 +214,17 @@ impl Cells {
 
 /// Adds a series to the sums of its group: the hottest loop of most dashboards.
 fn push_sum(sum: &mut [f64], c: &mut [f64], values: &[f64]) {
-    for ((sum, c), &v) in sum.iter_mut().zip(c).zip(values) {
-        if is_absent(v) {
-            continue;
-        }
-        if is_absent(*sum) {
-            *sum = v;
-        } else {
-            (*sum, *c) = kahan::add(v, *sum, *c);
-        }
-    }
+    vectorised(
+        #[inline(always)]
+        || {
+            for ((sum, c), &v) in sum.iter_mut().zip(c).zip(values) {
+                // The addition comes first, even if it is not used, so that the loop has no branch.
+                let added = kahan::add(v, *sum, *c);
+                let with_v = if is_absent(*sum) { (v, *c) } else { added };
+                (*sum, *c) = if is_absent(v) { (*sum, *c) } else { with_v };
+            }
+        },
+    );
 }
 
 #[inline(always)]
@@ -240,6 +242,41 @@ fn fold(cells: &mut [f64], values: &[f64], f: impl Fn(f64, f64) -> f64) {
     for (cell, &v) in cells.iter_mut().zip(values) {
         if !is_absent(v) {
             *cell = if is_absent(*cell) { v } else { f(*cell, v) };
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn value() -> impl Strategy<Value = f64> {
+        prop_oneof![4 => -1e17..1e17f64, 2 => Just(ABSENT), 1 => Just(-0.0), 1 => any::<f64>(), 1 => Just(f64::MAX)]
+    }
+
+    proptest! {
+        #[test]
+        fn sums_have_the_same_bits_with_and_without_vector_instructions(
+            series in prop::collection::vec(prop::collection::vec(value(), 19), 1..6),
+        ) {
+            // The payload of a NaN may depend on the order of the operands, and is never shown.
+            let bits = |v: f64| if v.is_nan() && !is_absent(v) { f64::NAN.to_bits() } else { v.to_bits() };
+            let sums = || {
+                let mut cells = Cells::new(AggregateOp::Sum, 19);
+                series.iter().for_each(|values| cells.push(values));
+                cells.finish(false).into_iter().map(bits).collect::<Vec<_>>()
+            };
+            let sum_at = |step: usize| {
+                let mut present = series.iter().map(|values| values[step]).filter(|v| !is_absent(*v));
+                let Some(first) = present.next() else { return ABSENT };
+                let (sum, c) = present.fold((first, 0.0), |(sum, c), v| kahan::add(v, sum, c));
+                sum + c
+            };
+            let expected: Vec<u64> = (0..19).map(sum_at).map(bits).collect();
+            prop_assert_eq!(&sums(), &expected);
+            prop_assert_eq!(&crate::model::simd::plain(sums), &expected);
         }
     }
 }

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use crate::model::hours::{self, Summary};
-use crate::model::{Columns, Histogram, ResetHint, StepGrid, is_stale};
+use crate::model::{Columns, Histogram, ResetHint, StepGrid, is_stale, simd};
 use crate::promql::exec::column::{Column, Sample};
 use crate::promql::exec::error::Error;
 use crate::promql::functions::histogram_range::HistogramPoints;
@@ -99,9 +99,7 @@ impl RangeSamples {
     /// Takes the samples of a stored series, leaving `columns` unspecified; `with_starts` keeps start timestamps.
     pub fn take(&mut self, columns: &mut Columns, with_starts: bool) {
         self.clear();
-        // Scanning 256 values at a time, without a branch per value, is four times as fast.
-        let has_stale = |values: &[f64]| values.iter().fold(false, |found, v| found | is_stale(*v));
-        let only_floats = columns.histograms.is_empty() && !columns.values.chunks(256).any(has_stale);
+        let only_floats = columns.histograms.is_empty() && !simd::any(&columns.values, is_stale);
         if only_floats {
             std::mem::swap(&mut self.ts, &mut columns.timestamps);
             std::mem::swap(&mut self.vs, &mut columns.values);
