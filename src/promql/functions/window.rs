@@ -96,6 +96,30 @@ impl Edges {
     }
 }
 
+/// One edge of a sliding window. With regular scrapes, it passes the same number of samples at every step, so trying
+/// that number first saves the search.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct EdgeCursor {
+    at: usize,
+    stride: usize,
+}
+
+impl EdgeCursor {
+    /// Returns the first index whose timestamp is greater than `t`, which must not decrease from call to call.
+    #[inline(always)]
+    pub(crate) fn advance(&mut self, ts: &[i64], t: i64) -> usize {
+        let guess = self.at + self.stride;
+        match ts.get(guess.wrapping_sub(1)..guess + 1) {
+            Some([before, after]) if *before <= t && t < *after => self.at = guess,
+            _ => {
+                let found = seek(ts, self.at, t);
+                (self.at, self.stride) = (found, found - self.at);
+            }
+        }
+        self.at
+    }
+}
+
 /// First index at or after `from` whose timestamp is greater than `t`. Scans a few samples, then gallops, so that
 /// advancing by one scrape interval and by a day are both fast.
 #[inline(always)]
@@ -134,12 +158,13 @@ pub fn run_until<K: Kernel>(
     stopped: &dyn Fn() -> bool,
 ) {
     kernel.begin(points);
-    let (mut edges, mut samples_since_check) = (Edges::default(), 0);
+    let (mut left, mut right, mut samples_since_check) = (EdgeCursor::default(), EdgeCursor::default(), 0);
     for (step, slot) in out.iter_mut().enumerate() {
         let window = windows.window(step);
-        edges.advance(points.ts, window.start - windows.before, window.end + windows.after);
-        *slot = if edges.lo < edges.hi { kernel.eval(points, edges.lo, edges.hi, window) } else { ABSENT };
-        samples_since_check += edges.hi - edges.lo;
+        let lo = left.advance(points.ts, window.start - windows.before);
+        let hi = right.advance(points.ts, window.end + windows.after).max(lo);
+        *slot = if lo < hi { kernel.eval(points, lo, hi, window) } else { ABSENT };
+        samples_since_check += hi - lo;
         if samples_since_check >= SAMPLES_PER_CANCEL_CHECK {
             samples_since_check = 0;
             if stopped() {

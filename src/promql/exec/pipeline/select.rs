@@ -11,7 +11,7 @@ use std::sync::Arc;
 use crate::model::{Columns, ResetHint, is_stale};
 use crate::promql::exec::column::{Column, Sample};
 use crate::promql::functions::histogram_range::{Finding, Findings};
-use crate::promql::functions::window::{Windows, seek};
+use crate::promql::functions::window::{EdgeCursor, Windows};
 use crate::promql::functions::{histogram_extended, rate};
 use crate::promql::histogram::detect_reset;
 use crate::promql::plan::SelectorOutput;
@@ -25,11 +25,10 @@ pub fn select(samples: &Columns, windows: &Windows, pick: SelectorOutput, out: &
     }
     let ts = &samples.timestamps;
     let mut histograms = samples.histograms.as_slice();
-    let mut next = 0;
+    let mut end = EdgeCursor::default();
     for step in 0..out.values.len() {
         let window = windows.window(step);
-        next = seek(ts, next, window.end);
-        let Some(at) = next.checked_sub(1) else { continue };
+        let Some(at) = end.advance(ts, window.end).checked_sub(1) else { continue };
         let v = samples.values[at];
         if ts[at] <= window.start || is_stale(v) {
             continue;
