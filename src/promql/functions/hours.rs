@@ -14,7 +14,7 @@
 use super::kahan;
 use super::over_time::{Edge, Extreme};
 use super::rate::{ExtrapolatedRate, SampleTiming};
-use super::window::{ABSENT, Edges, Kernel, Points, Window, Windows};
+use super::window::{ABSENT, EdgeCursor, Edges, Kernel, Points, Window, Windows};
 use crate::model::hours::{Aggregates, Summary, ceil_hour, floor_hour, higher, lower};
 use crate::model::time::HOUR_MS;
 use crate::promql::signature::FunctionName;
@@ -98,10 +98,17 @@ impl HourKernel {
     /// raw samples that a window has before and after its full hours.
     pub fn run(&mut self, hours: &[Summary], points: Points<'_>, windows: &Windows, out: &mut [f64]) {
         self.has_reset_index = windows.range > MAX_UNINDEXED_RANGE_MS;
-        self.begin(hours);
         // At steps of whole hours, all windows are equally far from the hours, which saves two divisions each.
         let margins = |window: Window| (ceil_hour(window.start) - window.start, window.end - floor_hour(window.end));
         let fixed_margins = (windows.grid.step % HOUR_MS == 0).then(|| margins(windows.window(0)));
+        if let (HourFunction::Rate(rate), Some((0, 0)), false) =
+            (&mut self.function, fixed_margins, self.has_reset_index)
+        {
+            self.ends.clear();
+            self.ends.extend(hours.iter().map(|hour| hour.last_t));
+            return short_rates(rate, hours, &self.ends, windows, out);
+        }
+        self.begin(hours);
         let (mut full, mut leading, mut trailing) = (Edges::default(), Edges::default(), Edges::default());
         let summarise = |edges: &mut Edges, start, end| {
             edges.advance(points.ts, start, end);
@@ -151,7 +158,7 @@ impl HourKernel {
                 self.extremes.extend(hours.iter().map(|hour| hour.max));
             }
             HourFunction::Rate(rate) if rate.is_counter() && self.has_reset_index => {
-                resets_of(hours).for_each(|reset| self.resets.push(reset));
+                for_each_reset(hours, |at, lost| self.resets.push((at, lost)));
             }
             _ => {}
         }
@@ -186,30 +193,69 @@ impl HourKernel {
             HourFunction::Rate(rate) => {
                 let mut change = last.last - first.first;
                 if rate.is_counter() && !self.has_reset_index {
-                    change = with_resets(change, pieces, resets_of(pieces.hours).map(|(_, lost)| lost));
+                    change =
+                        with_resets(change, pieces, |change| for_each_reset(pieces.hours, |_, lost| *change += lost));
                 } else if rate.is_counter() {
                     self.next_reset +=
                         self.resets[self.next_reset..].iter().take_while(|(at, _)| *at <= 2 * lo).count();
                     let inside = self.resets[self.next_reset..].iter().take_while(|(at, _)| *at < 2 * hi);
-                    change = with_resets(change, pieces, inside.map(|(_, lost)| *lost));
+                    change = with_resets(change, pieces, |change| inside.for_each(|(_, lost)| *change += lost));
                 }
-                let (to_start, to_end) = (first.first_t - window.start, window.end - last.last_t);
-                let (covered, intervals) = (last.last_t - first.first_t, count as usize - 1);
-                let timing = SampleTiming { to_start, first_to_last: covered, covered, to_end, intervals };
-                Some(rate.extrapolate(change, first.first, timing))
+                Some(rate.extrapolate(change, first.first, timing(first, last, count, window)))
             }
         }
     }
 }
 
-/// The counter resets between and within `hours`, in the form of `HourKernel::resets`.
+/// Evaluates `rate`, `increase` or `delta` over windows of one or two whole hours, which graphs of long ranges use. The
+/// general loop gives the same bits, and takes twice as long.
+#[inline(never)]
+fn short_rates(rate: &mut ExtrapolatedRate, hours: &[Summary], ends: &[i64], windows: &Windows, out: &mut [f64]) {
+    let (mut left, mut right) = (EdgeCursor::default(), EdgeCursor::default());
+    for (step, slot) in out.iter_mut().enumerate() {
+        let window = windows.window(step);
+        // The hours of corrupt rollups may be out of order.
+        let inside = hours.get(left.advance(ends, window.start)..right.advance(ends, window.end)).unwrap_or_default();
+        // With the length known, the loops over a single hour disappear.
+        *slot = match inside {
+            [hour] => rate_over(rate, std::slice::from_ref(hour), window),
+            _ => rate_over(rate, inside, window),
+        };
+    }
+}
+
 #[inline(always)]
-fn resets_of(hours: &[Summary]) -> impl Iterator<Item = (usize, f64)> + '_ {
-    hours.iter().enumerate().flat_map(|(i, hour)| {
-        let before =
-            hours[..i].last().filter(|previous| hour.first < previous.last).map(|previous| (2 * i, previous.last));
-        before.into_iter().chain((hour.lost != 0.0).then_some((2 * i + 1, hour.lost)))
-    })
+fn rate_over(rate: &mut ExtrapolatedRate, hours: &[Summary], window: Window) -> f64 {
+    let count: u64 = hours.iter().map(|hour| u64::from(hour.count)).sum();
+    let (Some(first), Some(last), 2..) = (hours.first(), hours.last(), count) else { return ABSENT };
+    let mut change = last.last - first.first;
+    if rate.is_counter() {
+        for_each_reset(hours, |_, lost| change += lost);
+    }
+    rate.extrapolate(change, first.first, timing(first, last, count, window))
+}
+
+/// The timing of a window that has `count` samples, from the piece `first` to the piece `last`.
+#[inline(always)]
+fn timing(first: &Summary, last: &Summary, count: u64, window: Window) -> SampleTiming {
+    let (to_start, to_end) = (first.first_t - window.start, window.end - last.last_t);
+    let (covered, intervals) = (last.last_t - first.first_t, count as usize - 1);
+    SampleTiming { to_start, first_to_last: covered, covered, to_end, intervals }
+}
+
+/// Calls `each` with the counter resets between and within `hours`, in the form of `HourKernel::resets`.
+#[inline(always)]
+fn for_each_reset(hours: &[Summary], mut each: impl FnMut(usize, f64)) {
+    let mut previous = f64::NAN;
+    for (i, hour) in hours.iter().enumerate() {
+        if hour.first < previous {
+            each(2 * i, previous);
+        }
+        if hour.lost != 0.0 {
+            each(2 * i + 1, hour.lost);
+        }
+        previous = hour.last;
+    }
 }
 
 fn sum(pieces: &Pieces<'_>) -> f64 {
@@ -218,19 +264,35 @@ fn sum(pieces: &Pieces<'_>) -> f64 {
     if sum.is_infinite() { sum } else { sum + compensation }
 }
 
-/// Adds the corrections for counter resets to `change`, in time order. `inside` yields the corrections for the resets
+/// Adds the corrections for counter resets to `change`, in time order. `add_inside` adds the corrections for the resets
 /// within and between the full hours.
 #[inline(always)]
-fn with_resets(mut change: f64, pieces: &Pieces<'_>, inside: impl Iterator<Item = f64>) -> f64 {
+fn with_resets(mut change: f64, pieces: &Pieces<'_>, add_inside: impl FnOnce(&mut f64)) -> f64 {
     let between = |earlier: &Summary, later: &Summary| if later.first < earlier.last { earlier.last } else { 0.0 };
     if let Some(before) = pieces.before {
         change += before.lost;
         change += pieces.hours.first().map_or(0.0, |hour| between(before, hour));
     }
-    inside.for_each(|lost| change += lost);
+    add_inside(&mut change);
     if let Some(after) = pieces.after {
         change += pieces.hours.last().or(pieces.before).map_or(0.0, |earlier| between(earlier, after));
         change += after.lost;
     }
     change
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hours_out_of_order_cause_no_panic() {
+        let hour =
+            |end: i64| Summary { first_t: end * HOUR_MS - 9, last_t: end * HOUR_MS, count: 2, ..Summary::default() };
+        let grid = crate::model::StepGrid { start: 3 * HOUR_MS, end: 9 * HOUR_MS, step: 2 * HOUR_MS };
+        let windows = Windows { grid, offset: 0, range: HOUR_MS, at: None, before: 0, after: 0 };
+        let (mut kernel, mut out) = (HourKernel::new(FunctionName::Rate, HOUR_MS).unwrap(), [1.0; 4]);
+        kernel.run(&[1, 2, 3, 4, 9, 6, 7, 8].map(hour), Points { ts: &[], vs: &[], starts: &[] }, &windows, &mut out);
+        assert_eq!(out[0], 0.0);
+    }
 }
