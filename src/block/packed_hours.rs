@@ -264,17 +264,24 @@ impl FetchedHours {
         let Some(timeline) = self.timelines.get(&hit.timeline).filter(|timeline| !timeline.hours.is_empty()) else {
             return;
         };
-        let (start, mut lists) = (out.len(), lists.chunks_exact(timeline.hours.len()));
-        let empty =
-            |&(first_t, last_t, count): &(i64, i64, u32)| Summary { first_t, last_t, count, ..Summary::default() };
-        out.extend(timeline.hours.iter().map(empty));
-        for field in self.fields.iter().copied() {
+        let mut lists = lists.chunks_exact(timeline.hours.len());
+        let stored = Field::ALL.map(|field| {
+            let is_stored = self.fields.contains(&field) && field.form_in(hit.forms) != Form::Implied;
+            if is_stored { lists.next().unwrap_or_default() } else { &[] }
+        });
+        // One pass sets the fields that rates need, because a second one would read all summaries again.
+        let [first, last, .., lost] = stored;
+        let start = out.len();
+        out.extend(timeline.hours.iter().enumerate().map(|(i, &(first_t, last_t, count))| {
+            let first = first.get(i).copied().unwrap_or(0.0);
+            let (last, lost) = (last.get(i).copied().unwrap_or(first), lost.get(i).copied().unwrap_or(0.0));
+            Summary { first_t, last_t, count, first, last, lost, ..Summary::default() }
+        }));
+        for field in [Field::Min, Field::Max, Field::Sum].into_iter().filter(|field| self.fields.contains(field)) {
             let hours = out[start..].iter_mut();
-            match field.form_in(hit.forms) {
-                // The implied value of `lost` is 0, which `Summary::default` has already set.
-                Form::Implied if field == Field::Lost => {}
-                Form::Implied => hours.for_each(|hour| *field.of(hour) = field.implied(hour)),
-                _ => hours.zip(lists.next().unwrap_or_default()).for_each(|(hour, v)| *field.of(hour) = *v),
+            match stored[field as usize] {
+                [] => hours.for_each(|hour| *field.of(hour) = field.implied(hour)),
+                values => hours.zip(values).for_each(|(hour, v)| *field.of(hour) = *v),
             }
         }
     }
