@@ -22,8 +22,6 @@ pub(super) struct DeltaReader<'a> {
     widths: &'a [u8],
     min_delta: i64,
     last: i64,
-    /// Whether all deltas of the current miniblock are zero.
-    is_constant: bool,
     decoded: Vec<i64>,
     /// Index of the next unread value in `decoded`.
     at: usize,
@@ -40,7 +38,6 @@ impl<'a> DeltaReader<'a> {
             widths: &[],
             min_delta: 0,
             last: 0,
-            is_constant: false,
             decoded: Vec::new(),
             at: 0,
         };
@@ -77,25 +74,8 @@ impl<'a> DeltaReader<'a> {
         Ok(())
     }
 
-    pub(super) fn skip(&mut self, mut n: usize) -> Result<(), String> {
-        self.consume(n)?;
-        let buffered = n.min(self.decoded.len() - self.at);
-        (self.at, n) = (self.at + buffered, n - buffered);
-        while n > 0 {
-            self.unpack(self.left + n)?;
-            let deltas = &self.decoded;
-            if n < deltas.len() {
-                self.prefix_sum();
-                self.at = n;
-                return Ok(());
-            }
-            // Only the miniblock's last value is needed, and a plain sum is several times faster than a prefix sum.
-            let sum = deltas.iter().fold(0i64, |sum, delta| sum.wrapping_add(*delta));
-            let min_sum = self.min_delta.wrapping_mul(deltas.len() as i64);
-            self.last = self.last.wrapping_add(min_sum).wrapping_add(sum);
-            (self.at, n) = (deltas.len(), n - deltas.len());
-        }
-        Ok(())
+    pub(super) fn skip(&mut self, n: usize) -> Result<(), String> {
+        self.take(n, |_| ())
     }
 
     fn consume(&mut self, n: usize) -> Result<(), String> {
@@ -104,30 +84,8 @@ impl<'a> DeltaReader<'a> {
         Ok(())
     }
 
-    /// Decodes the next miniblock; `left` is the number of values remaining in the page.
+    /// Decodes the next miniblock; `left` values remain in the page.
     fn decode(&mut self, left: usize) -> Result<(), String> {
-        self.unpack(left)?;
-        self.prefix_sum();
-        Ok(())
-    }
-
-    /// Converts the deltas of a miniblock to values, in place.
-    fn prefix_sum(&mut self) {
-        if self.is_constant {
-            self.decoded.fill(self.last);
-            return;
-        }
-        // Two sums of one addition each run side by side. A single sum would wait for two additions per value.
-        let (mut deltas, mut base) = (0i64, self.last);
-        for value in &mut self.decoded {
-            (deltas, base) = (deltas.wrapping_add(*value), base.wrapping_add(self.min_delta));
-            *value = base.wrapping_add(deltas);
-        }
-        self.last = base.wrapping_add(deltas);
-    }
-
-    /// Unpacks the next miniblock's deltas, relative to `min_delta`; `left` values remain in the page.
-    fn unpack(&mut self, left: usize) -> Result<(), String> {
         let width = match self.widths.split_first() {
             Some((width, rest)) => {
                 self.widths = rest;
@@ -153,9 +111,10 @@ impl<'a> DeltaReader<'a> {
             return Err("truncated delta block".into());
         }
         self.decoded.resize(value_count, 0);
-        (self.at, self.is_constant) = (0, width == 0 && self.min_delta == 0);
+        self.at = 0;
         // Pass the following bytes too, because values are loaded a word at a time.
-        unpack(self.bytes, usize::from(width), &mut self.decoded);
+        unpack(self.bytes, usize::from(width), Sums::new(self.last, self.min_delta), &mut self.decoded);
+        self.last = self.decoded.last().copied().unwrap_or(self.last);
         self.bytes = &self.bytes[padded_len.min(self.bytes.len())..];
         Ok(())
     }
@@ -179,27 +138,48 @@ impl<'a> DeltaReader<'a> {
     }
 }
 
-/// Unpacks values of `width` bits, the lowest bits of a byte first.
-fn unpack(packed: &[u8], width: usize, out: &mut [i64]) {
+/// Turns the deltas of a miniblock into values. Two sums of one addition each run side by side; a single sum would wait
+/// for two additions per value.
+struct Sums {
+    deltas: i64,
+    base: i64,
+    min_delta: i64,
+}
+
+impl Sums {
+    fn new(last: i64, min_delta: i64) -> Self {
+        Self { deltas: 0, base: last, min_delta }
+    }
+
+    /// The next value, given its delta relative to `min_delta`.
+    #[inline(always)]
+    fn next(&mut self, delta: u64) -> i64 {
+        (self.deltas, self.base) = (self.deltas.wrapping_add(delta as i64), self.base.wrapping_add(self.min_delta));
+        self.base.wrapping_add(self.deltas)
+    }
+}
+
+/// Unpacks deltas of `width` bits, the lowest bits of a byte first, and writes their running sums.
+fn unpack(packed: &[u8], width: usize, mut sums: Sums, out: &mut [i64]) {
     // With a compile-time width, every shift within a group of eight is a constant, which doubles the speed.
     macro_rules! widths {
         ($($w:literal)*) => {
             match width {
-                0 => out.fill(0),
-                $($w => unpack_narrow::<$w>(packed, out),)*
-                _ => unpack_wide(packed, width, out),
+                0 => out.fill_with(|| sums.next(0)),
+                $($w => unpack_narrow::<$w>(packed, sums, out),)*
+                _ => unpack_wide(packed, width, sums, out),
             }
         };
     }
     widths!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32);
 }
 
-fn unpack_narrow<const W: usize>(packed: &[u8], out: &mut [i64]) {
+fn unpack_narrow<const W: usize>(packed: &[u8], mut sums: Sums, out: &mut [i64]) {
     // Eight values take W bytes; loading the last one reads up to seven bytes beyond them.
     let groups = (out.len() / 8).min(packed.len().saturating_sub(8) / W);
     let (fast, rest) = out.split_at_mut(8 * groups);
     for (g, out) in fast.as_chunks_mut::<8>().0.iter_mut().enumerate() {
-        *out = unpack_eight::<W>(&packed[g * W..g * W + W + 8]);
+        *out = unpack_eight::<W>(&packed[g * W..g * W + W + 8], &mut sums);
     }
     // The last group may be incomplete or too near the end of the page for such loads, so copy to a padded buffer.
     for (g, out) in rest.chunks_mut(8).enumerate() {
@@ -207,21 +187,21 @@ fn unpack_narrow<const W: usize>(packed: &[u8], out: &mut [i64]) {
         let mut bytes = [0; 40];
         let n = left.len().min(W);
         bytes[..n].copy_from_slice(&left[..n]);
-        out.copy_from_slice(&unpack_eight::<W>(&bytes[..W + 8])[..out.len()]);
+        out.copy_from_slice(&unpack_eight::<W>(&bytes[..W + 8], &mut sums)[..out.len()]);
     }
 }
 
 #[inline(always)]
-fn unpack_eight<const W: usize>(bytes: &[u8]) -> [i64; 8] {
+fn unpack_eight<const W: usize>(bytes: &[u8], sums: &mut Sums) -> [i64; 8] {
     let mask = (1u64 << W) - 1;
     std::array::from_fn(|k| {
         let word = bytes[k * W / 8..].first_chunk().map_or(0, |b| u64::from_le_bytes(*b));
-        (word >> (k * W % 8) & mask) as i64
+        sums.next(word >> (k * W % 8) & mask)
     })
 }
 
 /// Unpacks any width up to 64, one value at a time.
-fn unpack_wide(packed: &[u8], width: usize, out: &mut [i64]) {
+fn unpack_wide(packed: &[u8], width: usize, mut sums: Sums, out: &mut [i64]) {
     let mask = if width == 64 { u64::MAX } else { (1 << width) - 1 };
     for (i, value) in out.iter_mut().enumerate() {
         let bit = i * width;
@@ -229,7 +209,7 @@ fn unpack_wide(packed: &[u8], width: usize, out: &mut [i64]) {
         let mut word = [0; 16];
         let n = rest.len().min(9);
         word[..n].copy_from_slice(&rest[..n]);
-        *value = ((u128::from_le_bytes(word) >> (bit % 8)) as u64 & mask) as i64;
+        *value = sums.next((u128::from_le_bytes(word) >> (bit % 8)) as u64 & mask);
     }
 }
 
