@@ -4,6 +4,8 @@
 //!
 //! *Not here:* stale markers, which are stored as nulls (`samples`).
 
+use crate::model::simd::vectorised;
+
 /// Highest exponent of ten. The power must be exact as a double; powers up to 10²² are.
 const MAX_SCALE: usize = 18;
 
@@ -29,6 +31,9 @@ pub(crate) struct Decimal {
 }
 
 impl Decimal {
+    /// The parameters of plain integers.
+    pub(crate) const INTEGER: Self = Self { scale: 0, mul: 1 };
+
     /// Validates stored parameters; returns `None` if they are out of range.
     pub(crate) fn from_stored(scale: i64, mul: i64) -> Option<Self> {
         let scale = u8::try_from(scale).ok().filter(|s| usize::from(*s) <= MAX_SCALE)?;
@@ -39,6 +44,40 @@ impl Decimal {
     #[inline]
     pub(crate) fn value(self, integer: i64) -> f64 {
         integer.wrapping_mul(self.mul) as f64 / POW10[usize::from(self.scale)]
+    }
+
+    /// Appends the values of stored integers to `out`.
+    pub(crate) fn append_values(self, integers: &[i64], out: &mut Vec<f64>) {
+        let start = out.len();
+        out.resize(start + integers.len(), 0.0);
+        let values = &mut out[start..];
+        let is_exact = vectorised(
+            #[inline(always)]
+            || self.convert_small(integers, values),
+        );
+        if !is_exact {
+            values.iter_mut().zip(integers).for_each(|(v, n)| *v = self.value(*n));
+        }
+    }
+
+    /// Like [`Decimal::value`], without converting or multiplying 64-bit integers, for which AVX2 has no instructions.
+    /// Returns `false`, and leaves `values` unspecified, unless all products with `mul` are below 2⁵¹ and so exact.
+    #[inline(always)]
+    fn convert_small(self, integers: &[i64], values: &mut [f64]) -> bool {
+        let limit = (1u64 << 51) >> (u64::BITS - (self.mul as u64 - 1).leading_zeros());
+        let mut offsets = 0;
+        for (v, n) in values.iter_mut().zip(integers) {
+            offsets |= (*n as u64).wrapping_add(limit);
+            // The last bit of the bias' mantissa is worth 1, so adding to its bits adds to its value.
+            *v = f64::from_bits(ROUNDING_BIAS.to_bits().wrapping_add(*n as u64)) - ROUNDING_BIAS;
+        }
+        if self != Self::INTEGER {
+            let (mul, divisor) = (self.mul as f64, POW10[usize::from(self.scale)]);
+            for v in values {
+                *v = *v * mul / divisor;
+            }
+        }
+        offsets < 2 * limit
     }
 
     /// The integer whose value is `v`, if there is one.
@@ -173,6 +212,25 @@ mod tests {
         fn finds_short_decimals(n in proptest::collection::vec(-1_000_000i64..1_000_000, 1..20), s in 0i32..6) {
             let values: Vec<f64> = n.iter().map(|n| *n as f64 / 10f64.powi(s)).collect();
             prop_assert!(round_trip(&values).is_some());
+        }
+    }
+
+    #[test]
+    fn lists_convert_like_single_integers() {
+        let edges = [0, 1, 7, 1 << 20, 1 << 38, 1 << 39, 1 << 50, 1 << 51, 1 << 53, i64::MAX];
+        let integers = edges.into_iter().flat_map(|n| [n, n - 1, -n, -n - 1]);
+        for (scale, mul) in [(0, 1), (2, 1), (0, 4096), (3, 4097), (18, 5), (1, 1 << 51), (0, i64::MAX)] {
+            let decimal = Decimal { scale, mul };
+            for list in integers.clone().map(|n| [3, -4, 5, 6, 0, n, 8, 9, 10]) {
+                let convert = || {
+                    let mut values = vec![0.5];
+                    decimal.append_values(&list, &mut values);
+                    values[1..].iter().map(|v| v.to_bits()).collect::<Vec<_>>()
+                };
+                let expected = list.map(|n| decimal.value(n).to_bits());
+                assert_eq!(convert(), expected, "{decimal:?} of {list:?}");
+                assert_eq!(crate::model::simd::plain(convert), expected, "{decimal:?} of {list:?}");
+            }
         }
     }
 }

@@ -14,6 +14,7 @@ use parquet::basic::Compression;
 use parquet::file::page_index::offset_index::PageLocation;
 use zstd::bulk::Decompressor;
 
+use super::decimal::Decimal;
 use super::delta::DeltaReader;
 use super::fetch::OpenFile;
 use super::levels::{ListRow, ListRows, ListShape};
@@ -105,11 +106,11 @@ impl RowValues<'_, '_> {
         self.skip(self.left)
     }
 
-    /// Appends the next `n` non-null values to `out`, mapping integers through `convert`.
-    pub(super) fn take(&mut self, n: usize, out: &mut Vec<f64>, convert: impl Fn(i64) -> f64) -> Result<(), String> {
+    /// Appends the next `n` non-null values to `out`. `decimal` converts integers.
+    pub(super) fn take(&mut self, n: usize, out: &mut Vec<f64>, decimal: Decimal) -> Result<(), String> {
         self.consume(n)?;
         match self.values {
-            PageValues::Integers(reader) => reader.take(n, |integers| out.extend(integers.iter().map(|i| convert(*i)))),
+            PageValues::Integers(reader) => reader.take(n, |integers| decimal.append_values(integers, out)),
             PageValues::Doubles(bytes) => {
                 let bytes = take_double_bytes(bytes, n)?.as_chunks::<8>().0;
                 out.extend(bytes.iter().map(|b| f64::from_le_bytes(*b)));

@@ -216,12 +216,7 @@ fn push_values(
     decoded.timelines.push(Arc::clone(&timeline.timestamps));
     let out = &mut decoded.columns;
     out.values.reserve(timeline.timestamps.len());
-    match decimal {
-        Some(Decimal { scale: 0, mul: 1 }) | None => {
-            take_runs(&mut row, &timeline.runs, &mut out.values, |n| n as f64)?
-        }
-        Some(decimal) => take_runs(&mut row, &timeline.runs, &mut out.values, |n| decimal.value(n))?,
-    }
+    take_runs(&mut row, &timeline.runs, &mut out.values, decimal.unwrap_or(Decimal::INTEGER))?;
     if !out.starts.is_empty() {
         out.starts.resize(out.values.len(), 0);
     }
@@ -233,7 +228,7 @@ fn take_runs(
     row: &mut RowValues<'_, '_>,
     runs: &[Range<usize>],
     out: &mut Vec<f64>,
-    convert: impl Fn(i64) -> f64,
+    decimal: Decimal,
 ) -> std::result::Result<(), String> {
     let (mut at, mut nulls) = (0, row.nulls);
     for run in runs {
@@ -251,7 +246,7 @@ fn take_runs(
                 nulls = if end <= run.end { &nulls[1..] } else { nulls };
             } else {
                 row.skip(from - at)?;
-                row.take(to - from, out, &convert)?;
+                row.take(to - from, out, decimal)?;
             }
             at = to;
         }
