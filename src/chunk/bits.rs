@@ -60,21 +60,14 @@ impl<'a> BitReader<'a> {
     }
 
     /// Returns the next bits, left-aligned. At least 57 are valid, and bits past the end are zero.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn peek(&self) -> u64 {
         let byte = self.position >> 3;
-        let word = match self.data.get(byte..).and_then(|rest| rest.first_chunk::<8>()) {
+        let word = match self.data.get(byte..byte + 8).and_then(<[u8]>::first_chunk) {
             Some(eight) => u64::from_be_bytes(*eight),
-            None => self.tail(byte),
+            None => tail(self.data, byte),
         };
         word << (self.position & 7)
-    }
-
-    fn tail(&self, byte: usize) -> u64 {
-        let rest = self.data.get(byte..).unwrap_or_default();
-        let mut eight = [0u8; 8];
-        eight[..rest.len()].copy_from_slice(rest);
-        u64::from_be_bytes(eight)
     }
 
     /// Advances by `n` bits.
@@ -84,14 +77,14 @@ impl<'a> BitReader<'a> {
     }
 
     /// Reads `n` bits, 1..=64.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn read(&mut self, n: u32) -> u64 {
+        let (mut value, mut n) = (0, n);
         if n > 56 {
-            let high = self.read(32);
-            let low = self.read(n - 32);
-            return (high << (n - 32)) | low;
+            (value, n) = (self.peek() >> 32 << (n - 32), n - 32);
+            self.skip(32);
         }
-        let value = self.peek() >> (64 - n);
+        value |= self.peek() >> (64 - n);
         self.skip(n);
         value
     }
@@ -114,6 +107,13 @@ impl<'a> BitReader<'a> {
         }
         Ok(())
     }
+}
+
+/// The last bytes of `data` from `byte` on, left-aligned. As a method, it would keep the reader out of registers.
+#[cold]
+fn tail(data: &[u8], byte: usize) -> u64 {
+    let rest = data.get(byte..).unwrap_or_default();
+    rest.iter().zip((0..64).step_by(8).rev()).fold(0, |word, (byte, shift)| word | u64::from(*byte) << shift)
 }
 
 /// The bit widths that [`push_signed`] chooses from. A number's *class* is the index of its width.
@@ -162,7 +162,7 @@ pub(crate) fn push_dod(buf: &mut Vec<u8>, free: &mut FreeBits, dod: i64) {
 }
 
 /// Reads a delta-of-delta written by [`push_dod`]. `word` must be the current result of `r.peek()`.
-#[inline]
+#[inline(always)]
 pub(crate) fn read_dod(r: &mut BitReader<'_>, word: u64) -> i64 {
     let (prefix, bits) = match word.leading_ones() {
         0 => {

@@ -16,17 +16,16 @@
 //! *Invariants:* every value round-trips bit for bit, including NaN payloads: the encoder verifies each decimal step
 //! before writing it. A chunk spans less than 2³² ms.
 //!
-//! *Not here:* the header (`packed`), when to cut a new chunk (`head`).
+//! *Not here:* decoding (`float_decoder`), the header (`packed`), when to cut a new chunk (`head`).
 
-use super::bits::{BitReader, FreeBits, fits, push_bits, push_dod, read_dod, sign_extend};
+use super::bits::{FreeBits, fits, push_bits, push_dod};
 use super::packed::HEADER_LEN;
-use super::{Chunk, ChunkKind, Error, StartRuns};
-use crate::model::Columns;
+use super::{Chunk, ChunkKind, StartRuns};
 
 /// The scales available for decimal steps.
-const SCALES: [f64; 8] = [1.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6, 1e9];
+pub(super) const SCALES: [f64; 8] = [1.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6, 1e9];
 /// The possible bit widths of a decimal step. A step's *class* is its index in this array.
-const STEP_BITS: [u32; 4] = [5, 10, 18, 34];
+pub(super) const STEP_BITS: [u32; 4] = [5, 10, 18, 34];
 /// 2⁵², above which a double has no fractional bits. This limit keeps scaled values exact.
 const DECIMAL_MAX: f64 = 4_503_599_627_370_496.0;
 
@@ -225,7 +224,7 @@ impl FloatEncoder {
 
 /// Rounds `v * scale` to the nearest integer. An inexact result is harmless, because the encoder verifies each step.
 #[inline]
-fn scaled(v: f64, scale: f64) -> i64 {
+pub(super) fn scaled(v: f64, scale: f64) -> i64 {
     let x = v * scale;
     (x + f64::copysign(0.5, x)) as i64
 }
@@ -249,114 +248,4 @@ fn decimal_step(last: f64, v: f64, scale: u8) -> Option<i64> {
     let step = scaled(v, scale).wrapping_sub(scaled(last, scale));
     let is_exact = fits(step, STEP_BITS[3]) && apply_step(last, step, scale).to_bits() == v.to_bits();
     is_exact.then_some(step)
-}
-
-struct FloatDecoder<'a> {
-    r: BitReader<'a>,
-    t: i64,
-    delta: i64,
-    v: f64,
-    /// Leading zeros of the current XOR window.
-    leading: u32,
-    /// Width of the current XOR window; 0 if there is no window yet.
-    bits: u32,
-    scale: f64,
-}
-
-/// Appends the samples of a float payload to `out`. Stops once it has decoded a sample at or after `until`.
-pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out: &mut Columns) -> Result<(), Error> {
-    let Some((first, rest)) = payload.split_first_chunk::<8>() else {
-        return Err(Error::Truncated { len: payload.len(), part: "the first value" });
-    };
-    let v = f64::from_bits(u64::from_le_bytes(*first));
-    let r = BitReader::new(rest);
-    if count - 1 > r.remaining() / 2 {
-        return Err(Error::Truncated { len: payload.len(), part: "the samples" });
-    }
-    out.timestamps.reserve(count);
-    out.values.reserve(count);
-    out.timestamps.push(first_t);
-    out.values.push(v);
-    let mut d = FloatDecoder { r, t: first_t, delta: 0, v, leading: 0, bits: 0, scale: SCALES[0] };
-    let mut remaining = count - 1;
-    while remaining > 0 && d.t < until {
-        remaining -= d.next(remaining, out)?;
-    }
-    d.r.check_overrun("the samples")
-}
-
-impl FloatDecoder<'_> {
-    /// Reads one sample, or a run with unchanged timestamp delta and value. Returns the number of samples read.
-    #[inline]
-    fn next(&mut self, remaining: usize, out: &mut Columns) -> Result<usize, Error> {
-        let word = self.r.peek();
-        if word >> 62 == 0 {
-            // Each pair of zero bits is a sample with unchanged delta and value. Only 56 bits of the word are used,
-            // because the rest may be invalid.
-            let run = (word.leading_zeros().min(56) as usize / 2).min(remaining);
-            self.r.skip(2 * run as u32);
-            if self.delta <= 0 {
-                return Err(Error::Malformed("timestamps are not strictly increasing"));
-            }
-            let (t, delta) = (self.t, self.delta);
-            out.timestamps.extend((1..=run as i64).map(|i| t.wrapping_add(delta.wrapping_mul(i))));
-            out.values.extend(std::iter::repeat_n(self.v, run));
-            self.t = t.wrapping_add(delta.wrapping_mul(run as i64));
-            return Ok(run);
-        }
-        self.delta += read_dod(&mut self.r, word);
-        if self.delta <= 0 {
-            return Err(Error::Malformed("timestamps are not strictly increasing"));
-        }
-        self.t = self.t.wrapping_add(self.delta);
-        self.read_value()?;
-        out.timestamps.push(self.t);
-        out.values.push(self.v);
-        Ok(1)
-    }
-
-    #[inline]
-    fn read_value(&mut self) -> Result<(), Error> {
-        let word = self.r.peek();
-        match word.leading_ones() {
-            0 => self.r.skip(1),
-            1 => self.read_step(word << 2, 2),
-            2 => {
-                if self.bits == 0 {
-                    return Err(Error::Malformed("a value uses an undefined XOR window"));
-                }
-                self.r.skip(3);
-                self.read_xor();
-            }
-            3 => {
-                self.leading = (word << 4 >> 59) as u32;
-                self.bits = (word << 9 >> 58) as u32 + 1;
-                if self.leading + self.bits > 64 {
-                    return Err(Error::Malformed("an XOR window has more than 64 bits"));
-                }
-                self.r.skip(15);
-                self.read_xor();
-            }
-            _ => {
-                self.scale = SCALES[(word << 4 >> 61) as usize];
-                self.read_step(word << 7, 7);
-            }
-        }
-        Ok(())
-    }
-
-    /// Reads class and step from the high bits of `word`, which starts `skipped` bits after the reader's position.
-    #[inline]
-    fn read_step(&mut self, word: u64, skipped: u32) {
-        let bits = STEP_BITS[(word >> 62) as usize];
-        let step = sign_extend(word << 2 >> (64 - bits), bits);
-        self.v = apply_step(self.v, step, self.scale);
-        self.r.skip(skipped + 2 + bits);
-    }
-
-    #[inline]
-    fn read_xor(&mut self) {
-        let xor = self.r.read(self.bits) << (64 - self.leading - self.bits);
-        self.v = f64::from_bits(self.v.to_bits() ^ xor);
-    }
 }

@@ -21,6 +21,7 @@
 pub(crate) mod bits;
 pub mod error;
 pub(crate) mod float;
+mod float_decoder;
 pub(crate) mod histogram;
 pub(crate) mod iter;
 pub(crate) mod packed;

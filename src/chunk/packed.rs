@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::bits::{push_varint, take_varint};
-use super::{Error, StartRuns, float, histogram};
+use super::{Error, StartRuns, float_decoder, histogram};
 use crate::model::{Columns, TimeRange};
 
 /// The header holds the kind (byte 0), the sample count (2..4), the time from the first to the last sample (4..8) and
@@ -125,7 +125,7 @@ impl Chunk {
         let (payload, starts) = self.split()?;
         let before = out.len();
         match self.kind() {
-            ChunkKind::Float => float::decode(payload, self.first_t(), self.len(), i64::MAX, out)?,
+            ChunkKind::Float => float_decoder::decode(payload, self.first_t(), self.len(), i64::MAX, out)?,
             kind => histogram::decode(kind, payload, self.first_t(), self.len(), out)?,
         }
         if out.timestamps.last() != Some(&self.last_t()) {
@@ -144,7 +144,7 @@ impl Chunk {
         if self.kind() != ChunkKind::Float {
             return self.decode(out);
         }
-        float::decode(self.split()?.0, self.first_t(), self.len(), until, out)
+        float_decoder::decode(self.split()?.0, self.first_t(), self.len(), until, out)
     }
 
     /// Splits the body into the payload and the optional start timestamps.

@@ -54,7 +54,34 @@ fn samples() -> impl Strategy<Value = Vec<(i64, f64, i64)>> {
     })
 }
 
+/// Generates a counter or a gauge with regular scrapes: steps of every class, runs of repeats, and rare disturbances.
+fn decimal_walk() -> impl Strategy<Value = Vec<(i64, f64, i64)>> {
+    let start = prop::sample::select(vec![0i64, -40, (1 << 48) - 9, -(1 << 48), (1 << 50) + 3, (1 << 52) - (1 << 42)]);
+    let step = prop_oneof![-16i64..16, -600i64..600, -140_000i64..140_000, -(1i64 << 33)..1 << 33];
+    let part = (step, prop_oneof![8 => 1usize..3, 1 => 20usize..70], 0u8..40);
+    (start, 0i32..7, prop::collection::vec(part, 1..120)).prop_map(|(mut integer, digits, parts)| {
+        let (mut t, mut samples) = (0, Vec::new());
+        for (step, repeats, disturbance) in parts {
+            (t, integer) = (t + i64::from(disturbance == 0), integer + step);
+            let v = if disturbance == 1 { -0.0 } else { integer as f64 / 10f64.powi(digits) };
+            samples.extend((1..=repeats as i64).map(|i| (t + 15_000 * i, v, 0)));
+            t += 15_000 * repeats as i64;
+        }
+        samples
+    })
+}
+
 proptest! {
+    #[test]
+    fn regular_samples_round_trip_with_and_without_vector_instructions(samples in decimal_walk()) {
+        let chunk = pack(&samples);
+        let expected: Vec<(i64, u64)> = samples.iter().map(|(t, v, _)| (*t, v.to_bits())).collect();
+        for out in [unpack(&chunk), crate::model::simd::plain(|| unpack(&chunk))] {
+            let found: Vec<(i64, u64)> = out.timestamps.into_iter().zip(out.values.iter().map(|v| v.to_bits())).collect();
+            prop_assert_eq!(&found, &expected);
+        }
+    }
+
     #[test]
     fn floats_round_trip_bit_for_bit(samples in samples()) {
         let chunk = pack(&samples);

@@ -1,0 +1,187 @@
+//! Decodes the samples that `float` encodes.
+//!
+//! *Terms:* a *regular* sample has the same timestamp delta as its predecessor. Its value is a repeat, or a decimal
+//! step at the current scale. Nearly all samples of counters are regular.
+//!
+//! *Invariants:* the loop for regular samples returns the same bits as the general one, for any input.
+//!
+//! *Not here:* the header and start timestamps (`packed`).
+
+use super::Error;
+use super::bits::{BitReader, read_dod, sign_extend};
+use super::float::{SCALES, STEP_BITS, scaled};
+use crate::model::Columns;
+use crate::model::simd::vectorised;
+
+/// Below 2⁵⁰, `scaled` restores the integer that a value was divided from. All steps of a chunk add less than 2⁴⁹.
+const MAX_TRACKED_INTEGER: u64 = 1 << 48;
+
+/// The length in bits of a regular sample, by its first five bits; 0 if the sample is not regular.
+const REGULAR_LENGTHS: [u8; 32] = {
+    let mut lengths = [0; 32];
+    let mut code = 0;
+    while code < 12 {
+        lengths[code] = if code < 8 { 2 } else { 5 + STEP_BITS[code - 8] as u8 };
+        code += 1;
+    }
+    lengths
+};
+
+/// The number of repeats that fill the valid bits of a word.
+const REPEATS_PER_WORD: usize = 28;
+
+struct FloatDecoder<'a> {
+    r: BitReader<'a>,
+    t: i64,
+    delta: i64,
+    v: f64,
+    /// `v` times `scale`, if `v` came from a step. Adding to it saves a multiplication and two conversions, for which
+    /// the next sample would have to wait.
+    integer: Option<i64>,
+    /// Leading zeros of the current XOR window.
+    leading: u32,
+    /// Width of the current XOR window; 0 if there is no window yet.
+    bits: u32,
+    scale: f64,
+}
+
+/// Appends the samples of a float payload to `out`. May stop once it has decoded a sample at or after `until`.
+pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out: &mut Columns) -> Result<(), Error> {
+    let Some((first, rest)) = payload.split_first_chunk::<8>() else {
+        return Err(Error::Truncated { len: payload.len(), part: "the first value" });
+    };
+    let v = f64::from_bits(u64::from_le_bytes(*first));
+    let r = BitReader::new(rest);
+    if count - 1 > r.remaining() / 2 {
+        return Err(Error::Truncated { len: payload.len(), part: "the samples" });
+    }
+    let start = out.len();
+    out.timestamps.resize(start + count, 0);
+    out.values.resize(start + count, 0.0);
+    let (timestamps, values) = (&mut out.timestamps[start..], &mut out.values[start..]);
+    let decoder = FloatDecoder { r, t: first_t, delta: 0, v, integer: None, leading: 0, bits: 0, scale: SCALES[0] };
+    let decoded = vectorised(
+        #[inline(always)]
+        || decoder.read_all(timestamps, values, until),
+    )?;
+    out.timestamps.truncate(start + decoded);
+    out.values.truncate(start + decoded);
+    Ok(())
+}
+
+impl FloatDecoder<'_> {
+    /// Fills both slices, unless it reaches `until` first. Returns the number of samples.
+    #[inline(always)]
+    fn read_all(mut self, timestamps: &mut [i64], values: &mut [f64], until: i64) -> Result<usize, Error> {
+        (timestamps[0], values[0]) = (self.t, self.v);
+        let mut at = 1;
+        while at < values.len() && self.t < until {
+            let word = self.r.peek();
+            let run = match self.integer {
+                Some(integer) if word >> 61 == 0b010 => self.read_regular(integer, &mut values[at..]),
+                _ if word >> 62 == 0 => self.read_repeats(word, &mut values[at..]),
+                _ => {
+                    self.delta += read_dod(&mut self.r, word);
+                    self.read_value()?;
+                    values[at] = self.v;
+                    1
+                }
+            };
+            if self.delta <= 0 {
+                return Err(Error::Malformed("timestamps are not strictly increasing"));
+            }
+            for t in &mut timestamps[at..at + run] {
+                self.t = self.t.wrapping_add(self.delta);
+                *t = self.t;
+            }
+            at += run;
+        }
+        self.r.check_overrun("the samples").map(|()| at)
+    }
+
+    /// Reads the repeats at the start of `word`, each a pair of zero bits. Returns their number.
+    #[inline(always)]
+    fn read_repeats(&mut self, word: u64, values: &mut [f64]) -> usize {
+        let run = (word.leading_zeros() as usize / 2).min(REPEATS_PER_WORD).min(values.len());
+        self.r.skip(2 * run as u32);
+        values[..run].fill(self.v);
+        run
+    }
+
+    /// Reads regular samples, the first of which is a step, up to a long run of repeats. Returns their number. The loop
+    /// does not branch on the kind of a sample, because a processor cannot predict when a counter changes.
+    #[inline(always)]
+    fn read_regular(&mut self, mut integer: i64, values: &mut [f64]) -> usize {
+        let (mut run, mut word) = (0, self.r.peek());
+        let mut length = u32::from(REGULAR_LENGTHS[(word >> 59) as usize]);
+        while run < values.len() && length != 0 && word >> 8 != 0 {
+            // The second bit is set for a step and clear for a repeat.
+            let step_mask = (word << 1) as i64 >> 63;
+            integer += ((word << 5) as i64).wrapping_shr(69 - length) & step_mask;
+            values[run] = integer as f64;
+            run += 1;
+            self.r.skip(length);
+            // This word still has the start of the next sample, so its length need not wait for the next load.
+            length = u32::from(REGULAR_LENGTHS[(word << length >> 59) as usize]);
+            word = self.r.peek();
+        }
+        if self.scale != 1.0 {
+            for v in &mut values[..run] {
+                *v /= self.scale;
+            }
+        }
+        self.set_integer(integer);
+        run
+    }
+
+    #[inline(always)]
+    fn set_integer(&mut self, integer: i64) {
+        self.v = integer as f64 / self.scale;
+        self.integer = Some(integer).filter(|integer| integer.unsigned_abs() < MAX_TRACKED_INTEGER);
+    }
+
+    #[inline(always)]
+    fn read_value(&mut self) -> Result<(), Error> {
+        let word = self.r.peek();
+        match word.leading_ones() {
+            0 => self.r.skip(1),
+            1 => self.read_step(word << 2, 2),
+            2 => {
+                if self.bits == 0 {
+                    return Err(Error::Malformed("a value uses an undefined XOR window"));
+                }
+                self.r.skip(3);
+                self.read_xor();
+            }
+            3 => {
+                self.leading = (word << 4 >> 59) as u32;
+                self.bits = (word << 9 >> 58) as u32 + 1;
+                if self.leading + self.bits > 64 {
+                    return Err(Error::Malformed("an XOR window has more than 64 bits"));
+                }
+                self.r.skip(15);
+                self.read_xor();
+            }
+            _ => {
+                (self.scale, self.integer) = (SCALES[(word << 4 >> 61) as usize], None);
+                self.read_step(word << 7, 7);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads class and step from the high bits of `word`, which starts `skipped` bits after the reader's position.
+    #[inline(always)]
+    fn read_step(&mut self, word: u64, skipped: u32) {
+        let bits = STEP_BITS[(word >> 62) as usize];
+        let step = sign_extend(word << 2 >> (64 - bits), bits);
+        self.set_integer(self.integer.unwrap_or_else(|| scaled(self.v, self.scale)).wrapping_add(step));
+        self.r.skip(skipped + 2 + bits);
+    }
+
+    #[inline(always)]
+    fn read_xor(&mut self) {
+        let xor = self.r.read(self.bits) << (64 - self.leading - self.bits);
+        (self.v, self.integer) = (f64::from_bits(self.v.to_bits() ^ xor), None);
+    }
+}
