@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use super::{Chunk, Error};
 use crate::model::{Columns, ResetHint, TimeRange};
 
@@ -14,14 +16,14 @@ use crate::model::{Columns, ResetHint, TimeRange};
 #[derive(Debug, Clone)]
 pub struct ChunkCursor {
     /// Unread chunks with their indexes in the input. Sorted by descending first timestamp, so `pop` returns the next.
-    remaining: Vec<(usize, Chunk)>,
+    remaining: SmallVec<[(usize, Chunk); 1]>,
     range: TimeRange,
 }
 
 impl ChunkCursor {
     /// Creates a cursor. `chunks` must be in the order of their writes, because the first wins a duplicate timestamp.
     pub fn new(chunks: impl IntoIterator<Item = Chunk>, range: TimeRange) -> Self {
-        let mut remaining: Vec<_> =
+        let mut remaining: SmallVec<[(usize, Chunk); 1]> =
             chunks.into_iter().enumerate().filter(|(_, c)| c.range().overlaps(&range)).collect();
         remaining.sort_by_key(|(input_index, chunk)| std::cmp::Reverse((chunk.first_t(), *input_index)));
         Self { remaining, range }
@@ -34,28 +36,39 @@ impl ChunkCursor {
 
     /// Replaces the contents of `out` with the next samples. Returns `false` at the end.
     pub fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {
-        while let Some((input_index, chunk)) = self.remaining.pop() {
-            out.clear();
-            let mut end = chunk.last_t();
-            let overlaps = |(_, next): &mut (usize, Chunk), end: i64| next.first_t() <= end;
-            if self.remaining.last_mut().is_some_and(|next| overlaps(next, end)) {
-                let mut group = vec![(input_index, chunk)];
-                while let Some(next) = self.remaining.pop_if(|next| overlaps(next, end)) {
-                    end = end.max(next.1.last_t());
-                    group.push(next);
-                }
-                group.sort_by_key(|(input_index, _)| *input_index);
-                *out = merge_chunks(&group)?;
-            } else {
-                chunk.decode(out)?;
-            }
-            trim_to_range(out, self.range);
-            if !out.is_empty() {
-                return Ok(true);
-            }
-        }
         out.clear();
-        Ok(false)
+        while out.is_empty() && !self.is_empty() {
+            self.append_next(out)?;
+        }
+        Ok(!out.is_empty())
+    }
+
+    /// Appends all remaining samples to `out`, which must end before them.
+    pub fn read_into(&mut self, out: &mut Columns) -> Result<(), Error> {
+        while !self.is_empty() {
+            self.append_next(out)?;
+        }
+        Ok(())
+    }
+
+    /// Appends the samples of the next chunk, and of all chunks that overlap it.
+    fn append_next(&mut self, out: &mut Columns) -> Result<(), Error> {
+        let Some((input_index, chunk)) = self.remaining.pop() else { return Ok(()) };
+        let (start, mut end, mut group) = (out.len(), chunk.last_t(), Vec::new());
+        while self.remaining.last().is_some_and(|(_, next)| next.first_t() <= end) {
+            group.extend(self.remaining.pop().inspect(|(_, next)| end = end.max(next.last_t())));
+        }
+        if group.is_empty() {
+            chunk.decode(out)?;
+        } else {
+            group.push((input_index, chunk));
+            group.sort_by_key(|(input_index, _)| *input_index);
+            out.append(&merge_chunks(&group)?);
+        }
+        if end > self.range.end || out.timestamps.get(start).is_some_and(|t| *t < self.range.start) {
+            trim_to_range(out, start, self.range);
+        }
+        Ok(())
     }
 }
 
@@ -100,26 +113,23 @@ pub fn merge(sources: &[Columns]) -> Columns {
     }
 }
 
-/// Drops the samples outside of `range`.
-fn trim_to_range(out: &mut Columns, range: TimeRange) {
-    let from = out.timestamps.partition_point(|t| *t < range.start);
-    let to = out.timestamps.partition_point(|t| *t <= range.end);
+/// Drops the samples from index `start` on that are outside of `range`.
+fn trim_to_range(out: &mut Columns, start: usize, range: TimeRange) {
+    let from = start + out.timestamps[start..].partition_point(|t| *t < range.start);
+    let to = from + out.timestamps[from..].partition_point(|t| *t <= range.end);
     if to < out.len() {
         out.timestamps.truncate(to);
         out.values.truncate(to);
         out.starts.truncate(to);
         out.histograms.retain(|(i, _)| (*i as usize) < to);
     }
-    if from > 0 {
-        out.timestamps.drain(..from);
-        out.values.drain(..from);
+    if from > start {
+        out.timestamps.drain(start..from);
+        out.values.drain(start..from);
         if !out.starts.is_empty() {
-            out.starts.drain(..from);
+            out.starts.drain(start..from);
         }
-        out.histograms.retain_mut(|(i, _)| {
-            let keep = *i as usize >= from;
-            *i = i.wrapping_sub(from as u32);
-            keep
-        });
+        out.histograms.retain(|(i, _)| !(start..from).contains(&(*i as usize)));
+        out.histograms.iter_mut().filter(|(i, _)| *i as usize >= from).for_each(|(i, _)| *i -= (from - start) as u32);
     }
 }

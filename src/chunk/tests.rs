@@ -262,6 +262,20 @@ fn merging_overlapping_chunks_prefers_the_first_and_clears_invalid_hints() {
 }
 
 #[test]
+fn a_cursor_appends_only_its_range_and_keeps_earlier_samples() {
+    let mut encoder = HistogramEncoder::default();
+    for t in [10, 20, 30, 40] {
+        encoder.push(t, Arc::new(counter_histogram(&[1])));
+    }
+    let chunks = [encoder.finish(None).unwrap(), pack(&[(50, 5.0, 45), (60, 6.0, 45)])];
+    let mut out = Columns::default();
+    out.push_histogram(1, Arc::new(counter_histogram(&[1])));
+    ChunkCursor::new(chunks, TimeRange::new(25, 55)).read_into(&mut out).unwrap();
+    assert_eq!((out.timestamps, out.starts, out.values.len()), (vec![1, 30, 40, 50], vec![0, 0, 0, 45], 4));
+    assert_eq!(out.histograms.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [0, 1, 2]);
+}
+
+#[test]
 fn slowly_changing_values_compress_well() {
     let constant: Vec<_> = (0..480).map(|i| (i * 15_000, 42.0, 0)).collect();
     let counter: Vec<_> = (0..480).map(|i| (i * 15_000, (i * 3) as f64 / 100.0, 0)).collect();

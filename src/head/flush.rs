@@ -52,15 +52,7 @@ impl WindowSeries {
     /// Clears `out` and fills it with all samples, merged and ascending.
     pub fn decode(&self, out: &mut Columns) -> Result<(), Error> {
         out.clear();
-        if let [chunk] = &self.chunks[..] {
-            return chunk.decode(out);
-        }
-        let mut cursor = ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all());
-        let mut decoded = Columns::default();
-        while cursor.next(&mut decoded)? {
-            append(out, &mut decoded);
-        }
-        Ok(())
+        ChunkCursor::new(self.chunks.iter().cloned(), TimeRange::all()).read_into(out)
     }
 
     pub fn samples(&self) -> usize {
@@ -70,20 +62,6 @@ impl WindowSeries {
     pub fn bytes(&self) -> usize {
         self.chunks.iter().map(Chunk::heap_bytes).sum()
     }
-}
-
-fn append(out: &mut Columns, decoded: &mut Columns) {
-    let base = out.len() as u32;
-    if !out.starts.is_empty() || !decoded.starts.is_empty() {
-        out.starts.resize(out.timestamps.len(), 0);
-        out.starts.append(&mut decoded.starts);
-    }
-    out.timestamps.append(&mut decoded.timestamps);
-    out.values.append(&mut decoded.values);
-    if !out.starts.is_empty() {
-        out.starts.resize(out.timestamps.len(), 0);
-    }
-    out.histograms.extend(decoded.histograms.drain(..).map(|(i, h)| (base + i, h)));
 }
 
 impl MemSeries {

@@ -159,6 +159,10 @@ impl SampleCursor for HeadSampleCursor {
         self.0.next(out).map_err(|e| Error::new(e.kind(), e.to_string()))
     }
 
+    fn read_into(&mut self, out: &mut Columns, _: &mut Columns) -> Result<(), Error> {
+        self.0.read_into(out).map_err(|e| Error::new(e.kind(), e.to_string()))
+    }
+
     fn fork(&self) -> Box<dyn SampleCursor> {
         Box::new(Self(self.0.clone()))
     }
