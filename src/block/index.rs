@@ -11,7 +11,7 @@ use hashbrown::HashTable;
 use std::hash::BuildHasher;
 
 use super::series::SeriesBatch;
-use crate::model::labels::{push_canonical, series_hash};
+use crate::model::labels::series_hash;
 use crate::model::{Labels, METRIC_NAME, Matcher, TimeRange};
 
 /// A table of interned strings.
@@ -23,6 +23,7 @@ struct BlockSymbols {
 }
 
 impl BlockSymbols {
+    #[inline(always)]
     fn get(&self, symbol: u32) -> &str {
         let i = symbol as usize;
         let start = if i == 0 { 0 } else { self.ends[i - 1] as usize };
@@ -91,7 +92,7 @@ impl SeriesIndex {
             self.check_row(from)?;
             self.ends.push(u32::try_from(self.pairs.len()).map_err(|_| "more than 2^32 labels")?);
             let row = self.ends.len() as u32 - 1;
-            let derived = || tenant.map(|tenant| series_hash(tenant, &self.canonical(row)));
+            let derived = || tenant.map(|tenant| series_hash(tenant, self.labels(row).canonical()));
             self.hashes.push(hash.or_else(derived).ok_or("file has neither series_hash nor a tenant name")?);
             self.times.push((min_ts, max_ts));
             self.extend_runs();
@@ -125,15 +126,10 @@ impl SeriesIndex {
     }
 
     pub(crate) fn labels(&self, row: u32) -> Labels {
-        Labels::from_canonical(&self.canonical(row)).unwrap_or_else(|| unreachable!("BUG: rows are checked when read"))
-    }
-
-    fn canonical(&self, row: u32) -> String {
-        let mut text = String::new();
-        for (name, value) in self.row(row) {
-            push_canonical(&mut text, self.symbols.get(*name), self.symbols.get(*value));
-        }
-        text
+        // `check_row` has validated the row.
+        Labels::from_sorted(
+            self.row(row).iter().map(|(name, value)| (self.symbols.get(*name), self.symbols.get(*value))),
+        )
     }
 
     /// Returns, in ascending order, the rows that match all matchers and may have a sample in `range`.

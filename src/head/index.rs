@@ -107,16 +107,18 @@ impl InvertedIndex {
 
     /// Appends the canonical form of a label list.
     pub(super) fn write_canonical(&self, list: &[u32], out: &mut String) {
-        for id in list {
-            let pair = &self.pairs[*id as usize];
-            push_canonical(out, &self.names[pair.name as usize].text, &pair.value);
-        }
+        self.pairs_in(list).for_each(|(name, value)| push_canonical(out, name, value));
+    }
+
+    /// The names and values of a label list.
+    pub(super) fn pairs_in<'a>(&'a self, list: &[u32]) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let pairs = list.iter().map(|id| &self.pairs[*id as usize]);
+        pairs.map(|pair| (&*self.names[pair.name as usize].text, &*pair.value))
     }
 
     /// The value of a label in a label list, `""` when absent.
     pub(super) fn value_in(&self, list: &[u32], name: &str) -> &str {
-        let pairs = list.iter().map(|id| &self.pairs[*id as usize]);
-        pairs.into_iter().find(|p| *self.names[p.name as usize].text == *name).map_or("", |p| &p.value)
+        self.pairs_in(list).find(|(found, _)| *found == name).map_or("", |(_, value)| value)
     }
 
     /// Interns the labels of a new series and writes their pair ids to `list`. `id` must be the highest so far.

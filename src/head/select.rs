@@ -47,6 +47,11 @@ impl HeadSeries {
         ChunkCursor::new(self.chunks, self.range)
     }
 
+    /// Like [`HeadSeries::into_cursor`], and returns the labels too.
+    pub(crate) fn into_parts(self) -> (Labels, ChunkCursor) {
+        (self.labels, ChunkCursor::new(self.chunks, self.range))
+    }
+
     /// First and last timestamp of the chunks, regardless of the selected range.
     pub fn bounds(&self) -> TimeRange {
         let ranges = self.chunks.iter().map(Chunk::range);
@@ -306,10 +311,8 @@ impl Head {
     }
 
     pub(super) fn labels_of(&self, series: &MemSeries) -> Labels {
-        let mut canonical = String::with_capacity(256);
         let list = self.labels.get(series.labels_at, series.label_count);
-        self.tenants[series.tenant as usize].index.write_canonical(list, &mut canonical);
-        Labels::from_canonical(&canonical).unwrap_or_default()
+        Labels::from_sorted(self.tenants[series.tenant as usize].index.pairs_in(list))
     }
 
     pub fn labels(&self, id: crate::model::SeriesId) -> Option<Labels> {

@@ -15,6 +15,7 @@
 //!
 //! *Not here:* label limits (`ingest::limits::admit`), interning (`head`).
 
+use std::cell::RefCell;
 use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
@@ -59,6 +60,20 @@ impl Labels {
     /// Returns `None` when lengths do not add up, names are not strictly ascending or a part is empty.
     pub fn from_canonical(bytes: &str) -> Option<Self> {
         is_canonical(bytes).then(|| Self(Arc::from(bytes)))
+    }
+
+    /// Builds a label set from pairs that are known to be sorted, distinct and not empty, with a single allocation.
+    pub(crate) fn from_sorted<'a>(pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Self {
+        thread_local! {
+            static BUFFER: RefCell<String> = const { RefCell::new(String::new()) };
+        }
+        BUFFER.with_borrow_mut(|buffer| {
+            buffer.clear();
+            pairs.for_each(|(name, value)| push_canonical(buffer, name, value));
+            #[cfg(feature = "testkit")]
+            assert!(is_canonical(buffer), "BUG: labels are not sorted: {buffer:?}");
+            Self(Arc::from(buffer.as_str()))
+        })
     }
 
     pub fn canonical(&self) -> &str {
@@ -130,11 +145,13 @@ pub fn series_hash_seeded(seed: u64, canonical: &str) -> u64 {
 }
 
 /// Appends one label in canonical form. The caller must append labels in order of name.
+#[inline]
 pub fn push_canonical(buf: &mut String, name: &str, value: &str) {
     push_part(buf, name);
     push_part(buf, value);
 }
 
+#[inline(always)]
 fn push_part(buf: &mut String, part: &str) {
     if part.len() < LONG_LENGTH_MARKER as usize {
         buf.push(part.len() as u8 as char);
@@ -192,6 +209,11 @@ impl<'a> LabelIter<'a> {
     /// Iterates over a canonical form that is not (yet) a [`Labels`].
     pub fn over(canonical: &'a str) -> Self {
         Self { rest: canonical }
+    }
+
+    /// The canonical form of the remaining labels.
+    pub(crate) fn rest(&self) -> &'a str {
+        self.rest
     }
 }
 

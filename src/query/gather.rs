@@ -8,10 +8,14 @@
 //!
 //! *Not here:* which heads and blocks are read (`query::source`), resolving duplicate timestamps (`query::merge`).
 
-use std::collections::HashMap;
+use std::hash::BuildHasher;
+
+use foldhash::fast::RandomState;
+use hashbrown::HashTable;
+use smallvec::smallvec;
 
 use super::error::storage_error;
-use super::merge::{CommitOrder, IN_HEAD, SampleRun, merge};
+use super::merge::{CommitOrder, IN_HEAD, SampleRun, SampleRuns, merge};
 use crate::block::{PackedHours, PackedSeries, order};
 use crate::chunk::ChunkCursor;
 use crate::error::{Error, HasKind};
@@ -33,8 +37,9 @@ pub struct SeriesCollector {
     series: Vec<CollectedSeries>,
     /// Epoch of the first head added.
     epoch: Option<u64>,
-    /// Index into `series` by label set, built only once duplicates become possible.
-    index: Option<HashMap<Labels, usize>>,
+    /// The hash of each label set and its index into `series`, built only once duplicates become possible.
+    index: Option<HashTable<(u64, usize)>>,
+    hasher: RandomState,
     /// Number of blocks added.
     blocks: u32,
     /// Whether any added block may have native histograms of a selected series.
@@ -45,7 +50,7 @@ pub struct SeriesCollector {
 
 struct CollectedSeries {
     labels: Labels,
-    runs: Vec<SampleRun>,
+    runs: SampleRuns,
     /// Decode batch of the series in its first block.
     batch: u32,
 }
@@ -55,12 +60,12 @@ impl SeriesCollector {
     pub fn add_head(&mut self, epoch: u64, head_series: Vec<HeadSeries>) {
         let runs = head_series.into_iter().map(|series| {
             // Head samples were committed after all of the shard's samples in blocks.
-            let (labels, rank, range) = (series.labels.clone(), (epoch, IN_HEAD), series.bounds());
-            (labels, SampleRun { rank, range, cursor: Box::new(HeadSampleCursor(series.into_cursor())) })
+            let (rank, range, (labels, cursor)) = ((epoch, IN_HEAD), series.bounds(), series.into_parts());
+            (labels, SampleRun { rank, range, cursor: Box::new(HeadSampleCursor(cursor)) })
         });
         if self.index.is_none() && *self.epoch.get_or_insert(epoch) == epoch {
             // No series is in two heads of an epoch.
-            self.series.extend(runs.map(|(labels, run)| CollectedSeries { labels, runs: vec![run], batch: 0 }));
+            self.series.extend(runs.map(|(labels, run)| CollectedSeries { labels, runs: smallvec![run], batch: 0 }));
         } else {
             runs.for_each(|(labels, run)| self.entry_for(&labels).runs.push(run));
         }
@@ -73,22 +78,32 @@ impl SeriesCollector {
     }
 
     fn position_of(&mut self, labels: &Labels) -> usize {
-        let series = &mut self.series;
+        let (series, hasher) = (&mut self.series, &self.hasher);
         let index = self.index.get_or_insert_with(|| {
-            series.iter().enumerate().map(|(i, collected)| (collected.labels.clone(), i)).collect()
+            let mut index = HashTable::with_capacity(series.len());
+            for (at, collected) in series.iter().enumerate() {
+                let hash = hasher.hash_one(&collected.labels);
+                index.insert_unique(hash, (hash, at), |(hash, _)| *hash);
+            }
+            index
         });
-        *index.entry(labels.clone()).or_insert_with(|| {
-            series.push(CollectedSeries { labels: labels.clone(), runs: Vec::new(), batch: 0 });
-            series.len() - 1
-        })
+        let hash = hasher.hash_one(labels);
+        let entry = index.entry(hash, |(_, at)| series[*at].labels == *labels, |(hash, _)| *hash);
+        let (_, position) = *entry.or_insert((hash, series.len())).get();
+        if position == series.len() {
+            series.push(CollectedSeries { labels: labels.clone(), runs: SampleRuns::new(), batch: 0 });
+        }
+        position
     }
 
     pub fn add_block(&mut self, rank: CommitOrder, series: Vec<PackedSeries>) {
         self.blocks += 1;
         self.has_histograms |= series.first().is_some_and(PackedSeries::selection_has_histograms);
         let blocks = self.blocks;
-        for packed in series {
+        for mut packed in series {
             let series = self.entry_for(&packed.labels);
+            // Free this block's copy of the labels.
+            packed.labels = series.labels.clone();
             if series.batch == 0 {
                 // Batch numbers are only compared for equality. They differ between blocks until the high bits wrap.
                 series.batch = (blocks << BLOCK_SHIFT).wrapping_add(packed.batch() as u32).max(1);

@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
+
 use crate::error::Error;
 use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 use crate::promql::source::SampleCursor;
@@ -28,14 +30,21 @@ pub(crate) struct SampleRun {
     pub cursor: Box<dyn SampleCursor>,
 }
 
+/// The runs of one series. Queries over many series mostly have one.
+pub(crate) type SampleRuns = SmallVec<[SampleRun; 1]>;
+
 /// Returns one cursor over all runs.
-pub(crate) fn merge(mut runs: Vec<SampleRun>) -> Box<dyn SampleCursor> {
+pub(crate) fn merge(runs: impl Into<SampleRuns>) -> Box<dyn SampleCursor> {
+    let mut runs = runs.into();
     if runs.len() == 1
         && let Some(only) = runs.pop()
     {
         return only.cursor;
     }
     runs.sort_by_key(|p| (p.range.start, p.rank));
+    if runs.is_sorted_by(|earlier, later| earlier.range.end < later.range.start) {
+        return Box::new(Chain { rest: runs.into_iter().rev().map(|run| run.cursor).collect() });
+    }
     let mut groups: Vec<(TimeRange, Vec<SampleRun>)> = Vec::new();
     for run in runs {
         match groups.last_mut() {

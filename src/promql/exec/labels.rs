@@ -24,21 +24,12 @@ pub fn is_reserved(name: &str) -> bool {
     matches!(name, METRIC_NAME | TYPE_LABEL | UNIT_LABEL)
 }
 
-/// Builds a label set from pairs sorted by name.
-fn rebuild<'a>(buf: &mut String, pairs: impl Iterator<Item = (&'a str, &'a str)>) -> Labels {
-    buf.clear();
-    for (name, value) in pairs {
-        push_canonical(buf, name, value);
-    }
-    Labels::from_canonical(buf).unwrap_or_default()
-}
-
 /// The label set without name, type and unit.
 pub fn drop_reserved(labels: &Labels) -> Labels {
     if !labels.iter().any(|(n, _)| is_reserved(n)) {
         return labels.clone();
     }
-    rebuild(&mut String::new(), labels.iter().filter(|(n, _)| !is_reserved(n)))
+    Labels::from_sorted(labels.iter().filter(|(n, _)| !is_reserved(n)))
 }
 
 /// The label set without the name.
@@ -46,7 +37,7 @@ pub fn drop_name(labels: &Labels) -> Labels {
     if !labels.has(METRIC_NAME) {
         return labels.clone();
     }
-    rebuild(&mut String::new(), labels.iter().filter(|(n, _)| *n != METRIC_NAME))
+    Labels::from_sorted(labels.iter().filter(|(n, _)| *n != METRIC_NAME))
 }
 
 /// The labels that form a group key or a join signature.
@@ -75,7 +66,12 @@ impl KeyLabels {
     }
 
     fn keeps(&self, name: &str) -> bool {
-        self.names.binary_search_by(|n| (**n).cmp(name)).is_ok() == self.only
+        // Most names differ in length, which `==` checks first, so a short list is scanned faster than bisected.
+        let is_listed = match self.names.len() {
+            0..=8 => self.names.iter().any(|n| **n == *name),
+            _ => self.names.binary_search_by(|n| (**n).cmp(name)).is_ok(),
+        };
+        is_listed == self.only
     }
 
     /// Writes the canonical key of `labels` to `buf`; `nameless` omits name, type and unit.
@@ -84,9 +80,15 @@ impl KeyLabels {
         if self.only && self.names.is_empty() {
             return;
         }
-        for (name, value) in labels.iter() {
-            if self.keeps(name) && !(nameless && is_reserved(name)) {
+        // `by` and `on` are done once they have found all their names.
+        let mut missing = if self.only { self.names.len() } else { usize::MAX };
+        for (name, value) in labels.iter().filter(|(name, _)| self.keeps(name)) {
+            if !(nameless && is_reserved(name)) {
                 push_canonical(buf, name, value);
+            }
+            missing -= 1;
+            if missing == 0 {
+                break;
             }
         }
     }
