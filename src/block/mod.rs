@@ -20,6 +20,7 @@
 pub(crate) mod decimal;
 pub(crate) mod deletes;
 pub mod order;
+pub(crate) mod ranks;
 pub mod schema;
 
 mod delta;

@@ -4,14 +4,22 @@
 //! instance, the remaining labels by name, and `le` last and by number, so that the buckets of one histogram are
 //! neighbours.
 //!
-//! *Not here:* sorting (`ingest::flush::flusher`).
+//! *Not here:* sorting many series (`ranks`).
 
 use std::cmp::Ordering;
 
 use crate::model::{Labels, METRIC_NAME};
 
 /// Labels compared before all others, most significant first.
-const LEADING: [&str; 6] = [METRIC_NAME, "cluster", "namespace", "job", "pod", "instance"];
+pub(super) const LEADING: [&str; 6] = [METRIC_NAME, "cluster", "namespace", "job", "pod", "instance"];
+
+/// The label that is compared last.
+pub(super) const BOUND_LABEL: &str = "le";
+
+/// A bucket bound as a number; +∞ if it is not numeric.
+pub(super) fn bound_of(text: &str) -> f64 {
+    text.parse().ok().filter(|bound: &f64| !bound.is_nan()).unwrap_or(f64::INFINITY)
+}
 
 /// A precomputed sort key for a label set. When sorting many series, build one key per series.
 #[derive(Debug, Clone)]
@@ -29,16 +37,16 @@ impl<'a> Key<'a> {
         for (name, value) in labels.iter() {
             if let Some(at) = LEADING.iter().position(|l| *l == name) {
                 key.leading[at] = value;
-            } else if name == "le" {
+            } else if name == BOUND_LABEL {
                 key.le = value;
-                key.bound = value.parse().ok().filter(|b: &f64| !b.is_nan()).unwrap_or(f64::INFINITY);
+                key.bound = bound_of(value);
             }
         }
         key
     }
 
     fn others(&self) -> impl Iterator<Item = (&'a str, &'a str)> {
-        self.labels.iter().filter(|(name, _)| *name != "le" && !LEADING.contains(name))
+        self.labels.iter().filter(|(name, _)| *name != BOUND_LABEL && !LEADING.contains(name))
     }
 }
 

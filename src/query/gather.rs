@@ -16,7 +16,8 @@ use smallvec::smallvec;
 
 use super::error::storage_error;
 use super::merge::{CommitOrder, IN_HEAD, SampleRun, SampleRuns, merge};
-use crate::block::{PackedHours, PackedSeries, order};
+use crate::block::ranks::{RankedLabels, arrange};
+use crate::block::{PackedHours, PackedSeries};
 use crate::chunk::ChunkCursor;
 use crate::error::{Error, HasKind};
 use crate::head::HeadSeries;
@@ -134,6 +135,10 @@ impl SeriesCollector {
 
     /// Returns all series, each with one cursor over its runs and the partition assigned by `partition`.
     pub fn into_series(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
+        sorted(self.into_unsorted(partition))
+    }
+
+    fn into_unsorted(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
         let mut hours = self.hours.map(Vec::into_iter);
         let to_selected = |collected: CollectedSeries| SelectedSeries {
             partition: partition(&collected.labels),
@@ -147,23 +152,23 @@ impl SeriesCollector {
                 None => merge(collected.runs),
             },
         };
-        let mut series: Vec<SelectedSeries> = self.series.into_iter().map(to_selected).collect();
-        series.sort_unstable_by(|a, b| a.labels.cmp(&b.labels));
-        assign_block_order(&mut series);
-        series
+        self.series.into_iter().map(to_selected).collect()
     }
 }
 
-/// Sets each series' `place` to its position in the sort order of blocks, even if no block is read. Floats are summed
-/// in this order, and their rounding must not depend on flushes or on the length of the range.
-fn assign_block_order(series: &mut [SelectedSeries]) {
-    let keys: Vec<order::Key<'_>> = series.iter().map(|s| order::Key::new(&s.labels)).collect();
-    let mut by_place: Vec<u32> = (0..series.len() as u32).collect();
-    // Label order leaves long sorted runs, which the stable sort exploits: half the time, 0.5 µs per series.
-    by_place.sort_by(|a, b| keys[*a as usize].cmp(&keys[*b as usize]));
-    for (place, at) in (0u32..).zip(by_place) {
+/// Sorts series by labels, and sets each one's `place` to its position in the sort order of blocks, even if no block is
+/// read. Floats are summed in this order, and their rounding must not depend on flushes or on the length of the range.
+fn sorted(mut series: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
+    if series.len() < 2 {
+        return series;
+    }
+    let ranked = RankedLabels::new(series.iter().map(|s| &s.labels));
+    let (label_order, block_order) = (ranked.label_order(), ranked.block_order());
+    drop(ranked);
+    for (place, at) in (0u32..).zip(block_order) {
         series[at as usize].place = place;
     }
+    arrange(series, &label_order)
 }
 
 /// Adapts a head cursor to the engine's error type.

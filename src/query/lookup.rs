@@ -15,6 +15,7 @@ use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::TableBlocks;
 use crate::block::BlockReader;
+use crate::block::ranks::{RankedLabels, arrange};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange};
@@ -93,7 +94,11 @@ impl Querier {
         let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, Labels>| {
             found.extend(block.series(matchers, range).map(|(labels, _)| labels))
         };
-        self.look_up(tenant, selectors, (range, HeadPartKind::Labels), budget, from_head, from_block).await
+        let found = self.look_up(tenant, selectors, (range, HeadPartKind::Labels), budget, from_head, from_block);
+        let found: Vec<Labels> = found.await?;
+        // A set is built from sorted items with one comparison each.
+        let order = RankedLabels::new(found.iter()).label_order();
+        Ok(arrange(found, &order).into_iter().collect())
     }
 
     /// Label names of the matching series, or of all series if there are no selectors.
@@ -137,7 +142,7 @@ impl Querier {
     }
 
     /// Returns the union of the head and block results of all selectors. Without selectors, every series matches.
-    async fn look_up<T: Ord + Hash + LookupSize>(
+    async fn look_up<T: Eq + Hash + LookupSize, C: FromIterator<T>>(
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
@@ -145,7 +150,7 @@ impl Querier {
         budget: &QueryBudget,
         from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
         from_block: impl Fn(&BlockReader, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
-    ) -> Result<BTreeSet<T>, Error> {
+    ) -> Result<C, Error> {
         let local = self.barrier().await;
         let mut found = LookupResults { all: hashbrown::HashSet::new(), charges: BatchedCharge::new(budget) };
         for matchers in &distinct_selectors(selectors, budget) {

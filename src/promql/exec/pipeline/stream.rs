@@ -44,6 +44,9 @@ pub fn in_reading_order(series: Vec<SelectedSeries>) -> Vec<(u32, SelectedSeries
 
 /// Converts stored series into pipeline input, in read order.
 pub fn stored_input(series: Vec<SelectedSeries>) -> Vec<RankedSeries> {
+    if series.is_sorted_by_key(|s| s.place) {
+        return (0u32..).zip(series.into_iter().map(InputSeries::Stored)).collect();
+    }
     in_reading_order(series).into_iter().map(|(rank, series)| (rank, InputSeries::Stored(series))).collect()
 }
 
