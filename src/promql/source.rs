@@ -1,7 +1,7 @@
 //! The engine's only interface to storage.
 //!
-//! *Invariants:* the series of a [`SeriesSet`] are distinct and sorted by labels. The samples of a series have strictly
-//! increasing timestamps within the requested range.
+//! *Invariants:* the series of a [`SeriesSet`] are distinct. The samples of a series have strictly increasing
+//! timestamps within the requested range.
 //!
 //! *Not here:* any storage. Implementations: `query::source` (heads and blocks), `promql::memory`.
 
@@ -72,7 +72,7 @@ impl SelectedSeries {
 /// The series that match a request.
 #[derive(Default)]
 pub struct SeriesSet {
-    /// Sorted by labels.
+    /// Sorted by labels, unless they come from [`Source::select_unsorted`].
     pub series: Vec<SelectedSeries>,
     /// Non-fatal errors; only present if a partial response was requested.
     pub warnings: Vec<String>,
@@ -82,6 +82,11 @@ pub struct SeriesSet {
 pub trait Source: Send + Sync {
     /// Returns all matching series with their samples in the range. Series without such samples may be omitted.
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>>;
+
+    /// Like [`Source::select`], but may return the series in any order.
+    fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        self.select(request)
+    }
 
     /// Like [`Source::select`], but may return cursors that have hourly summaries; see [`SampleCursor::read_hours`].
     fn select_hours<'a>(

@@ -9,6 +9,7 @@ use super::budget::QueryBudget;
 use super::heads::LocalShards;
 use super::querier::Querier;
 use super::rollups::ReadMode;
+use super::source::SeriesOrder;
 use crate::error::Error;
 use crate::model::{Matcher, TENANT_LABEL, TenantId};
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
@@ -32,7 +33,7 @@ impl Querier {
         for tenant in
             tenants.iter().filter(|tenant| tenant_matchers.iter().all(|matcher| matcher.matches(tenant.as_str())))
         {
-            let found = self.select(local, tenant, (&request, mode), budget).await?;
+            let found = self.select(local, tenant, (&request, mode), SeriesOrder::Labels, budget).await?;
             all.series.extend(found.series.into_iter().map(|series| with_tenant_label(series, tenant)));
             all.warnings.extend(found.warnings);
         }

@@ -4,7 +4,7 @@
 //! *rank* is its epoch and flush sequence number, which give the order in which runs were committed.
 //!
 //! *Invariants:* each label set appears once, with all its runs. A *run* is the samples of one series in one head or
-//! block. Series are returned sorted by labels.
+//! block. Series are returned sorted by labels, unless the caller needs no order.
 //!
 //! *Not here:* which heads and blocks are read (`query::source`), resolving duplicate timestamps (`query::merge`).
 
@@ -136,6 +136,11 @@ impl SeriesCollector {
     /// Returns all series, each with one cursor over its runs and the partition assigned by `partition`.
     pub fn into_series(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
         sorted(self.into_unsorted(partition))
+    }
+
+    /// Like [`SeriesCollector::into_series`], but saves the sort if no block needs to be read in order.
+    pub(crate) fn into_series_in_any_order(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
+        if self.blocks == 0 { self.into_unsorted(partition) } else { self.into_series(partition) }
     }
 
     fn into_unsorted(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {

@@ -46,6 +46,13 @@ use crate::store::FetchStats;
 use crate::store::catalog::Block;
 use crate::store::fetch_stats::with_fetch_stats;
 
+/// The order in which a selection returns its series.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SeriesOrder {
+    Labels,
+    Any,
+}
+
 impl Querier {
     /// Creates the source for one query. Fetches and memory are accounted to `active`.
     pub fn source(self: &Arc<Self>, active: &ActiveQuery) -> TenantSource {
@@ -70,6 +77,7 @@ impl Querier {
         local: &LocalShards,
         tenant: &TenantId,
         (request, mode): (&SelectRequest, ReadMode),
+        order: SeriesOrder,
         budget: &QueryBudget,
     ) -> Result<SeriesSet, Error> {
         // `sight` is the samples that the selector needs. The budget clips it to the tenant's `max_query_lookback`.
@@ -117,7 +125,10 @@ impl Querier {
         let map =
             local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));
         let partitioner = Partitioner::new(map, tenant);
-        let series = collector.into_series(|labels| partitioner.of(labels));
+        let series = match order {
+            SeriesOrder::Labels => collector.into_series(|labels| partitioner.of(labels)),
+            SeriesOrder::Any => collector.into_series_in_any_order(|labels| partitioner.of(labels)),
+        };
         budget.check_series(series.len() as u64)?;
         Ok(SeriesSet { series, warnings: local.warnings() })
     }
@@ -206,20 +217,23 @@ impl TenantSource {
         &'a self,
         subset: Option<&'a LocalShards>,
         request: (&'a SelectRequest, ReadMode),
+        order: SeriesOrder,
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         let future = async move {
             let selections = self.selections.as_ref().filter(|_| subset.is_none());
             if let Some(cached) = selections.and_then(|selections| selections.find(request)) {
                 return Ok(cached);
             }
+            // A later query may need the cached series in order.
+            let order = if selections.is_some() { SeriesOrder::Labels } else { order };
             let (querier, budget) = (&self.querier, &self.budget);
             let found = match subset {
-                Some(subset) => querier.select(subset, &self.tenant, request, budget).await?,
+                Some(subset) => querier.select(subset, &self.tenant, request, order, budget).await?,
                 None if self.is_federated() => {
                     Box::pin(querier.select_federated(self.local().await, &self.source_tenants, request, budget))
                         .await?
                 }
-                None => querier.select(self.local().await, &self.tenant, request, budget).await?,
+                None => querier.select(self.local().await, &self.tenant, request, order, budget).await?,
             };
             Ok(match selections {
                 Some(selections) => selections.insert(request, found),
@@ -298,7 +312,11 @@ pub(super) async fn unless_cancelled<T>(
 
 impl Source for TenantSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.select_in(None, (request, self.mode))
+        self.select_in(None, (request, self.mode), SeriesOrder::Labels)
+    }
+
+    fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        self.select_in(None, (request, self.mode), SeriesOrder::Any)
     }
 
     fn select_hours<'a>(
@@ -306,7 +324,7 @@ impl Source for TenantSource {
         request: &'a SelectRequest,
         hours: HoursRequest,
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.select_in(None, (request, self.hours_mode(hours)))
+        self.select_in(None, (request, self.hours_mode(hours)), SeriesOrder::Labels)
     }
 }
 
@@ -325,18 +343,24 @@ impl RestrictedSource<'_> {
         &'a self,
         request: &'a SelectRequest,
         mode: ReadMode,
+        order: SeriesOrder,
     ) -> Option<BoxFuture<'a, Result<SeriesSet, Error>>> {
         self.requests.iter().find(|r| std::ptr::eq(**r, request))?;
         if self.local.subset.as_ref().is_some_and(ShardSubset::is_empty) {
             return Some(Box::pin(async { Ok(SeriesSet::default()) }));
         }
-        Some(self.source.select_in(Some(&self.local), (request, mode)))
+        Some(self.source.select_in(Some(&self.local), (request, mode), order))
     }
 }
 
 impl Source for RestrictedSource<'_> {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
-        self.restricted(request, self.source.mode).unwrap_or_else(|| self.source.select(request))
+        self.restricted(request, self.source.mode, SeriesOrder::Labels).unwrap_or_else(|| self.source.select(request))
+    }
+
+    fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        self.restricted(request, self.source.mode, SeriesOrder::Any)
+            .unwrap_or_else(|| self.source.select_unsorted(request))
     }
 
     fn select_hours<'a>(
@@ -345,6 +369,6 @@ impl Source for RestrictedSource<'_> {
         hours: HoursRequest,
     ) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         let mode = self.source.hours_mode(hours);
-        self.restricted(request, mode).unwrap_or_else(|| self.source.select_hours(request, hours))
+        self.restricted(request, mode, SeriesOrder::Labels).unwrap_or_else(|| self.source.select_hours(request, hours))
     }
 }

@@ -13,6 +13,7 @@ use super::budget::{NodeBudget, QueryBudget};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::ReadMode;
+use super::source::SeriesOrder;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::stored::{StoredSamples, StoredValues};
@@ -89,7 +90,9 @@ impl Querier {
         };
         for matchers in selectors {
             let request = SelectRequest { matchers, sight: TimeRange::new(first, last).into() };
-            for mut series in self.select(&local, tenant, (&request, ReadMode::Raw), budget).await?.series {
+            for mut series in
+                self.select(&local, tenant, (&request, ReadMode::Raw), SeriesOrder::Labels, budget).await?.series
+            {
                 // Read each series once: if its labels are a superset of another's, it matches both selectors.
                 if let Some(hash) = hash_by_labels.get(&series.labels).filter(|hash| !stored.0.contains_key(hash)) {
                     series.cursor.read_into(stored.0.entry(*hash).or_default(), &mut scratch)?;

@@ -160,17 +160,29 @@ impl Storage for StoredSource {
     }
 }
 
+impl StoredSource {
+    async fn collect(&self, request: &SelectRequest) -> Result<SeriesCollector, Error> {
+        let mut collector = SeriesCollector::default();
+        collector.add_head(EPOCH.0, self.head.select(&self.tenant, &request.matchers, request.sight));
+        for (sequence, block) in &self.blocks {
+            let found = block.select_packed(&request.matchers, request.sight).await;
+            let found = found.map_err(|e| Error::new(error::Kind::Internal, e.to_string()))?;
+            collector.add_block((EPOCH.0, *sequence), found);
+        }
+        Ok(collector)
+    }
+}
+
 impl Source for StoredSource {
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         Box::pin(async move {
-            let mut collector = SeriesCollector::default();
-            collector.add_head(EPOCH.0, self.head.select(&self.tenant, &request.matchers, request.sight));
-            for (sequence, block) in &self.blocks {
-                let found = block.select_packed(&request.matchers, request.sight).await;
-                let found = found.map_err(|e| Error::new(error::Kind::Internal, e.to_string()))?;
-                collector.add_block((EPOCH.0, *sequence), found);
-            }
-            Ok(SeriesSet { series: collector.into_series(|_| 0), warnings: Vec::new() })
+            Ok(SeriesSet { series: self.collect(request).await?.into_series(|_| 0), warnings: Vec::new() })
+        })
+    }
+
+    fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        Box::pin(async move {
+            Ok(SeriesSet { series: self.collect(request).await?.into_series_in_any_order(|_| 0), warnings: Vec::new() })
         })
     }
 }

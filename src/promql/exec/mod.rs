@@ -212,7 +212,7 @@ impl Engine {
         wanted: impl Fn(usize) -> bool,
         cancel: &CancelToken,
     ) -> Result<Vec<SeriesSet>, Error> {
-        let (wanted, hours) = (&wanted, &self.hours_requests(plan));
+        let (wanted, hours, counted) = (&wanted, &self.hours_requests(plan), &plan.counted_requests());
         let selects = plan.requests.iter().enumerate().map(|(number, request)| async move {
             cancel.check()?;
             // `sight` describes the samples that the request reads.
@@ -221,6 +221,7 @@ impl Engine {
             }
             let selected = match hours.get(number).copied().flatten() {
                 Some(hours) => source.select_hours(request, hours),
+                None if counted[number] => source.select_unsorted(request),
                 None => source.select(request),
             };
             selected.await.map_err(Error::Storage)

@@ -23,6 +23,7 @@
 //! *Not here:* evaluation (`exec`), distribution across the cluster (`query::remote::fragments_client`).
 
 mod build;
+mod counted;
 mod fragment;
 mod hours;
 mod inputs;
