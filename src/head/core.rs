@@ -165,17 +165,13 @@ impl Head {
     }
 
     /// Like [`Head::lookup`], for many label sets of one tenant. Preserves their order.
-    ///
-    /// The hash table is far larger than the CPU caches. Hashing all labels first makes the lookup loop so short that
-    /// several cache misses overlap.
     pub fn lookup_all<'a>(
         &self,
         tenant: TenantIdx,
         keys: impl Iterator<Item = (u64, &'a str)>,
     ) -> impl Iterator<Item = Option<SeriesId>> {
         let hashed = keys.map(|(hash, canonical)| (hash, self.by_labels.fingerprint(tenant.0, canonical)));
-        let hashed: Vec<(u64, u64)> = hashed.collect();
-        hashed.into_iter().map(|(hash, fingerprint)| self.by_labels.find(hash, fingerprint).map(SeriesId))
+        self.by_labels.find_all(hashed.collect()).into_iter().map(|id| id.map(SeriesId))
     }
 
     /// Like [`Head::lookup`], but compares the labels themselves, so that every replica gets the same result.
