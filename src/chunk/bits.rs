@@ -7,9 +7,10 @@
 
 use super::Error;
 
-/// The number of unused bits in the last byte of a buffer. A bit writer needs no other state.
+/// The number of unused bits in the last byte of a buffer, and a copy of that byte. With the copy, appending only
+/// writes to the buffer, and so does not wait if the buffer is not in the CPU's cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct FreeBits(pub u8);
+pub(crate) struct FreeBits(pub u8, u8);
 
 /// Appends the low `n` bits of `value` (the others must be zero), highest first; `n` is 1..=64.
 #[inline]
@@ -21,8 +22,9 @@ pub(crate) fn push_bits(buf: &mut Vec<u8>, free: &mut FreeBits, value: u64, n: u
     if available > 0 {
         let take = available.min(remaining);
         remaining -= take;
+        free.1 |= ((value >> remaining) << (available - take)) as u8;
         if let Some(last) = buf.last_mut() {
-            *last |= ((value >> remaining) << (available - take)) as u8;
+            *last = free.1;
         }
         free.0 = (available - take) as u8;
         if remaining == 0 {
@@ -33,9 +35,16 @@ pub(crate) fn push_bits(buf: &mut Vec<u8>, free: &mut FreeBits, value: u64, n: u
     if buf.capacity() - buf.len() < bytes {
         grow(buf, bytes);
     }
-    let aligned = value << (64 - remaining);
-    buf.extend_from_slice(&aligned.to_be_bytes()[..bytes]);
-    free.0 = (bytes as u32 * 8 - remaining) as u8;
+    let aligned = (value << (64 - remaining)).to_be_bytes();
+    // A copy of fixed size is a single store.
+    if buf.capacity() - buf.len() >= aligned.len() {
+        let len = buf.len() + bytes;
+        buf.extend_from_slice(&aligned);
+        buf.truncate(len);
+    } else {
+        buf.extend_from_slice(&aligned[..bytes]);
+    }
+    *free = FreeBits((bytes as u32 * 8 - remaining) as u8, aligned[bytes - 1]);
 }
 
 /// Reserves `additional` bytes, rounded up to the allocator's next size class. This wastes at most a quarter of a large

@@ -230,7 +230,7 @@ impl BitWriter {
     fn with_header(bytes: usize) -> Self {
         let mut buf = Vec::with_capacity(128);
         buf.resize(bytes, 0);
-        Self { buf, free: FreeBits(0) }
+        Self { buf, free: FreeBits::default() }
     }
 
     fn bits(&mut self, value: u64, n: u32) {
