@@ -2,9 +2,11 @@
 //!
 //! *Invariants:* malformed input never causes an out-of-bounds read; memory use is one miniblock.
 //!
-//! *Not here:* writing (the `parquet` crate does), nulls and rows (`levels`).
+//! *Not here:* writing (the `parquet` crate does), bits (`unpack`), nulls and rows (`levels`).
 //!
 //! Spec: parquet-format, Encodings.md, "Delta Encoding". The crate's generic decoder is three times slower.
+
+use super::unpack::{Sums, unpack};
 
 /// Largest miniblock accepted; the `parquet` crate writes 64 values.
 const MAX_MINIBLOCK: usize = 1024;
@@ -135,81 +137,6 @@ impl<'a> DeltaReader<'a> {
     fn zigzag(&mut self) -> Result<i64, String> {
         let n = self.varint()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
-    }
-}
-
-/// Turns the deltas of a miniblock into values. Two sums of one addition each run side by side; a single sum would wait
-/// for two additions per value.
-struct Sums {
-    deltas: i64,
-    base: i64,
-    min_delta: i64,
-}
-
-impl Sums {
-    fn new(last: i64, min_delta: i64) -> Self {
-        Self { deltas: 0, base: last, min_delta }
-    }
-
-    /// The next value, given its delta relative to `min_delta`.
-    #[inline(always)]
-    fn next(&mut self, delta: u64) -> i64 {
-        (self.deltas, self.base) = (self.deltas.wrapping_add(delta as i64), self.base.wrapping_add(self.min_delta));
-        self.base.wrapping_add(self.deltas)
-    }
-}
-
-/// Unpacks deltas of `width` bits, the lowest bits of a byte first, and writes their running sums.
-fn unpack(packed: &[u8], width: usize, mut sums: Sums, out: &mut [i64]) {
-    // With a compile-time width, every shift within a group of eight is a constant, which doubles the speed.
-    macro_rules! widths {
-        ($($w:literal)*) => {
-            match width {
-                0 => out.fill_with(|| sums.next(0)),
-                $($w => unpack_narrow::<$w>(packed, sums, out),)*
-                _ => unpack_wide(packed, width, sums, out),
-            }
-        };
-    }
-    widths!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20 21 22 23 24 25 26 27 28 29 30 31 32);
-}
-
-fn unpack_narrow<const W: usize>(packed: &[u8], mut sums: Sums, out: &mut [i64]) {
-    // Eight values take W bytes; loading the last one reads up to seven bytes beyond them.
-    let groups = (out.len() / 8).min(packed.len().saturating_sub(8) / W);
-    let (fast, rest) = out.split_at_mut(8 * groups);
-    for (g, out) in fast.as_chunks_mut::<8>().0.iter_mut().enumerate() {
-        *out = unpack_eight::<W>(&packed[g * W..g * W + W + 8], &mut sums);
-    }
-    // The last group may be incomplete or too near the end of the page for such loads, so copy to a padded buffer.
-    for (g, out) in rest.chunks_mut(8).enumerate() {
-        let left = &packed[((groups + g) * W).min(packed.len())..];
-        let mut bytes = [0; 40];
-        let n = left.len().min(W);
-        bytes[..n].copy_from_slice(&left[..n]);
-        out.copy_from_slice(&unpack_eight::<W>(&bytes[..W + 8], &mut sums)[..out.len()]);
-    }
-}
-
-#[inline(always)]
-fn unpack_eight<const W: usize>(bytes: &[u8], sums: &mut Sums) -> [i64; 8] {
-    let mask = (1u64 << W) - 1;
-    std::array::from_fn(|k| {
-        let word = bytes[k * W / 8..].first_chunk().map_or(0, |b| u64::from_le_bytes(*b));
-        sums.next(word >> (k * W % 8) & mask)
-    })
-}
-
-/// Unpacks any width up to 64, one value at a time.
-fn unpack_wide(packed: &[u8], width: usize, mut sums: Sums, out: &mut [i64]) {
-    let mask = if width == 64 { u64::MAX } else { (1 << width) - 1 };
-    for (i, value) in out.iter_mut().enumerate() {
-        let bit = i * width;
-        let rest = &packed[(bit / 8).min(packed.len())..];
-        let mut word = [0; 16];
-        let n = rest.len().min(9);
-        word[..n].copy_from_slice(&rest[..n]);
-        *value = sums.next((u128::from_le_bytes(word) >> (bit % 8)) as u64 & mask);
     }
 }
 

@@ -50,6 +50,7 @@ mod thrift;
 mod timeline_view;
 mod timelines;
 mod tombstones;
+mod unpack;
 mod usage;
 mod writer;
 

@@ -10,25 +10,29 @@
 #[inline(always)]
 pub(crate) fn vectorised<R>(kernel: impl FnOnce() -> R) -> R {
     #[cfg(target_arch = "x86_64")]
-    if x86::is_supported() && !is_plain_forced() {
-        // SAFETY: `is_supported` has checked every feature that `run` enables.
+    if has_avx2() {
+        // SAFETY: `has_avx2` has checked every feature that `with_avx2` enables.
         #[allow(unsafe_code, reason = "release builds must run on any x86-64; docs/performance.md has the gain")]
-        return unsafe { x86::run(kernel) };
+        return unsafe { with_avx2(kernel) };
     }
     kernel()
 }
 
+/// Whether the processor has AVX2, and the bit instructions that were introduced with it.
 #[cfg(target_arch = "x86_64")]
-mod x86 {
-    #[inline(always)]
-    pub(super) fn is_supported() -> bool {
-        is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi2")
+#[inline(always)]
+pub(crate) fn has_avx2() -> bool {
+    #[cfg(any(test, feature = "testkit"))]
+    if IS_PLAIN_FORCED.get() {
+        return false;
     }
+    is_x86_feature_detected!("avx2") && is_x86_feature_detected!("bmi2")
+}
 
-    #[target_feature(enable = "avx2,bmi2")]
-    pub(super) fn run<R>(kernel: impl FnOnce() -> R) -> R {
-        kernel()
-    }
+#[cfg(target_arch = "x86_64")]
+#[target_feature(enable = "avx2,bmi2")]
+fn with_avx2<R>(kernel: impl FnOnce() -> R) -> R {
+    kernel()
 }
 
 /// Whether any value passes `test`. Testing a run of values without a branch is several times as fast as `any`.
@@ -44,17 +48,6 @@ pub(crate) fn any(values: &[f64], test: impl Fn(f64) -> bool) -> bool {
             found
         },
     )
-}
-
-#[cfg(all(target_arch = "x86_64", not(any(test, feature = "testkit"))))]
-#[inline(always)]
-fn is_plain_forced() -> bool {
-    false
-}
-
-#[cfg(all(target_arch = "x86_64", any(test, feature = "testkit")))]
-fn is_plain_forced() -> bool {
-    IS_PLAIN_FORCED.get()
 }
 
 #[cfg(any(test, feature = "testkit"))]
