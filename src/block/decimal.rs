@@ -4,7 +4,7 @@
 //!
 //! *Not here:* stale markers, which are stored as nulls (`samples`).
 
-use crate::model::simd::vectorised;
+use crate::model::simd::{INTEGER_BIAS, vectorised};
 
 /// Highest exponent of ten. The power must be exact as a double; powers up to 10²² are.
 const MAX_SCALE: usize = 18;
@@ -16,7 +16,7 @@ const MAX_SCALED: f64 = 9_007_199_254_740_992.0;
 const MAX_INTEGER: i64 = 1 << 62;
 
 /// Adding and then subtracting this rounds a double below 2⁵¹ to an integer, without a call into libm.
-const ROUNDING_BIAS: f64 = 6_755_399_441_055_744.0;
+const ROUNDING_BIAS: f64 = INTEGER_BIAS;
 
 const POW10: [f64; MAX_SCALE + 1] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18];
@@ -68,8 +68,7 @@ impl Decimal {
         let mut offsets = 0;
         for (v, n) in values.iter_mut().zip(integers) {
             offsets |= (*n as u64).wrapping_add(limit);
-            // The last bit of the bias' mantissa is worth 1, so adding to its bits adds to its value.
-            *v = f64::from_bits(ROUNDING_BIAS.to_bits().wrapping_add(*n as u64)) - ROUNDING_BIAS;
+            *v = f64::from_bits(INTEGER_BIAS.to_bits().wrapping_add(*n as u64)) - INTEGER_BIAS;
         }
         if self != Self::INTEGER {
             let (mul, divisor) = (self.mul as f64, POW10[usize::from(self.scale)]);

@@ -103,6 +103,12 @@ impl<'a> BitReader<'a> {
         self.read(1) == 1
     }
 
+    /// The number of bits read so far.
+    #[inline]
+    pub(crate) fn position(&self) -> usize {
+        self.position
+    }
+
     /// The number of unread bits; 0 past the end.
     pub(crate) fn remaining(&self) -> usize {
         (self.data.len() * 8).saturating_sub(self.position)

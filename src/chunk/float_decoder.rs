@@ -11,7 +11,7 @@ use super::Error;
 use super::bits::{BitReader, read_dod, sign_extend};
 use super::float::{SCALES, STEP_BITS, scaled};
 use crate::model::Columns;
-use crate::model::simd::vectorised;
+use crate::model::simd::{INTEGER_BIAS, vectorised};
 
 /// Below 2⁵⁰, `scaled` restores the integer that a value was divided from. All steps of a chunk add less than 2⁴⁹.
 const MAX_TRACKED_INTEGER: u64 = 1 << 48;
@@ -108,27 +108,13 @@ impl FloatDecoder<'_> {
         run
     }
 
-    /// Reads regular samples, the first of which is a step, up to a long run of repeats. Returns their number. The loop
-    /// does not branch on the kind of a sample, because a processor cannot predict when a counter changes.
+    /// Reads regular samples, the first of which is a step, up to a long run of repeats. Returns their number.
     #[inline(always)]
-    fn read_regular(&mut self, mut integer: i64, values: &mut [f64]) -> usize {
-        let (mut run, mut word) = (0, self.r.peek());
-        let mut length = u32::from(REGULAR_LENGTHS[(word >> 59) as usize]);
-        while run < values.len() && length != 0 && word >> 8 != 0 {
-            // The second bit is set for a step and clear for a repeat.
-            let step_mask = (word << 1) as i64 >> 63;
-            integer += ((word << 5) as i64).wrapping_shr(69 - length) & step_mask;
-            values[run] = integer as f64;
-            run += 1;
-            self.r.skip(length);
-            // This word still has the start of the next sample, so its length need not wait for the next load.
-            length = u32::from(REGULAR_LENGTHS[(word << length >> 59) as usize]);
-            word = self.r.peek();
-        }
-        if self.scale != 1.0 {
-            for v in &mut values[..run] {
-                *v /= self.scale;
-            }
+    fn read_regular(&mut self, integer: i64, values: &mut [f64]) -> usize {
+        let (run, bits, integer) = read_integers(self.r.clone(), integer, values);
+        self.r.skip(bits);
+        for v in &mut values[..run] {
+            *v = (*v - INTEGER_BIAS) / self.scale;
         }
         self.set_integer(integer);
         run
@@ -184,4 +170,31 @@ impl FloatDecoder<'_> {
         let xor = self.r.read(self.bits) << (64 - self.leading - self.bits);
         (self.v, self.integer) = (f64::from_bits(self.v.to_bits() ^ xor), None);
     }
+}
+
+/// Reads regular samples, and stores each one's integer plus [`INTEGER_BIAS`]. Returns the number of samples, their
+/// length in bits, and the last integer. The loop does not branch on the kind of a sample, because a processor cannot
+/// predict when a counter changes. Inlined, it would not get enough registers.
+#[inline(never)]
+fn read_integers(mut r: BitReader<'_>, integer: i64, values: &mut [f64]) -> (usize, u32, i64) {
+    vectorised(
+        #[inline(always)]
+        move || {
+            let (start, mut biased) = (r.position(), INTEGER_BIAS.to_bits() as i64 + integer);
+            let (mut run, mut word) = (0, r.peek());
+            let mut length = u32::from(REGULAR_LENGTHS[(word >> 59) as usize]);
+            while run < values.len() && length != 0 && word >> 8 != 0 {
+                // The second bit is set for a step and clear for a repeat.
+                let step_mask = (word << 1) as i64 >> 63;
+                biased += ((word << 5) as i64).wrapping_shr(69 - length) & step_mask;
+                values[run] = f64::from_bits(biased as u64);
+                run += 1;
+                r.skip(length);
+                // This word still has the start of the next sample, so its length need not wait for the next load.
+                length = u32::from(REGULAR_LENGTHS[(word << length >> 59) as usize]);
+                word = r.peek();
+            }
+            (run, (r.position() - start) as u32, biased - INTEGER_BIAS.to_bits() as i64)
+        },
+    )
 }

@@ -5,6 +5,10 @@
 //!
 //! *Not here:* the loops. Each must be written so that the compiler can vectorise it: over slices, without branches.
 
+/// 2⁵² + 2⁵¹. The last bit of its mantissa is worth 1, so adding an integer below 2⁵¹ to its bits adds that integer to
+/// its value. This converts integers to doubles, for which AVX2 has no instruction.
+pub(crate) const INTEGER_BIAS: f64 = 6_755_399_441_055_744.0;
+
 /// Calls `kernel`, compiled for AVX2 if the processor has it. Only inlined code is compiled that way, so mark the
 /// closure and the functions that it calls `#[inline(always)]`.
 #[inline(always)]
