@@ -21,11 +21,16 @@ const REGULAR_LENGTHS: [u8; 32] = {
     let mut lengths = [0; 32];
     let mut code = 0;
     while code < 12 {
-        lengths[code] = if code < 8 { 2 } else { 5 + STEP_BITS[code - 8] as u8 };
+        lengths[code] = if code < 8 { REPEAT_LENGTH as u8 } else { 5 + STEP_BITS[code - 8] as u8 };
         code += 1;
     }
     lengths
 };
+
+const REPEAT_LENGTH: u32 = 2;
+
+/// The number of samples between two attempts to read equal steps. A failed attempt costs a mispredicted branch.
+const MIXED_SAMPLES: usize = 16;
 
 /// The number of repeats that fill the valid bits of a word.
 const REPEATS_PER_WORD: usize = 28;
@@ -173,28 +178,66 @@ impl FloatDecoder<'_> {
 }
 
 /// Reads regular samples, and stores each one's integer plus [`INTEGER_BIAS`]. Returns the number of samples, their
-/// length in bits, and the last integer. The loop does not branch on the kind of a sample, because a processor cannot
-/// predict when a counter changes. Inlined, it would not get enough registers.
+/// length in bits, and the last integer. Inlined, its loops would not get enough registers.
 #[inline(never)]
 fn read_integers(mut r: BitReader<'_>, integer: i64, values: &mut [f64]) -> (usize, u32, i64) {
     vectorised(
         #[inline(always)]
         move || {
             let (start, mut biased) = (r.position(), INTEGER_BIAS.to_bits() as i64 + integer);
-            let (mut run, mut word) = (0, r.peek());
-            let mut length = u32::from(REGULAR_LENGTHS[(word >> 59) as usize]);
-            while run < values.len() && length != 0 && word >> 8 != 0 {
-                // The second bit is set for a step and clear for a repeat.
-                let step_mask = (word << 1) as i64 >> 63;
-                biased += ((word << 5) as i64).wrapping_shr(69 - length) & step_mask;
-                values[run] = f64::from_bits(biased as u64);
-                run += 1;
-                r.skip(length);
-                // This word still has the start of the next sample, so its length need not wait for the next load.
-                length = u32::from(REGULAR_LENGTHS[(word << length >> 59) as usize]);
-                word = r.peek();
+            let mut run = 0;
+            loop {
+                run += read_equal_steps(&mut r, &mut biased, &mut values[run..]);
+                let end = values.len().min(run + MIXED_SAMPLES);
+                let mixed = read_mixed(&mut r, &mut biased, &mut values[run..end]);
+                run += mixed;
+                if mixed < MIXED_SAMPLES {
+                    return (run, (r.position() - start) as u32, biased - INTEGER_BIAS.to_bits() as i64);
+                }
             }
-            (run, (r.position() - start) as u32, biased - INTEGER_BIAS.to_bits() as i64)
         },
     )
+}
+
+/// Reads steps while they have the same class, as those of a busy counter do. Their positions are then known in
+/// advance, so the processor reads several at once.
+#[inline(always)]
+fn read_equal_steps(r: &mut BitReader<'_>, biased: &mut i64, values: &mut [f64]) -> usize {
+    let code = r.peek() >> 59;
+    let length = u32::from(REGULAR_LENGTHS[code as usize]);
+    if length <= REPEAT_LENGTH {
+        return 0;
+    }
+    for (run, value) in values.iter_mut().enumerate() {
+        let word = r.peek();
+        if word >> 59 != code {
+            return run;
+        }
+        *biased += (word << 5) as i64 >> (69 - length);
+        *value = f64::from_bits(*biased as u64);
+        r.skip(length);
+    }
+    values.len()
+}
+
+/// Reads any regular samples, up to a long run of repeats. The loop does not branch on the kind of a sample, because a
+/// processor cannot predict when a slow counter changes.
+#[inline(always)]
+fn read_mixed(r: &mut BitReader<'_>, biased: &mut i64, values: &mut [f64]) -> usize {
+    let mut word = r.peek();
+    let mut length = u32::from(REGULAR_LENGTHS[(word >> 59) as usize]);
+    for (run, value) in values.iter_mut().enumerate() {
+        if length == 0 || word >> 8 == 0 {
+            return run;
+        }
+        // The second bit is set for a step and clear for a repeat.
+        let step_mask = (word << 1) as i64 >> 63;
+        *biased += ((word << 5) as i64).wrapping_shr(69 - length) & step_mask;
+        *value = f64::from_bits(*biased as u64);
+        r.skip(length);
+        // This word still has the start of the next sample, so its length need not wait for the next load.
+        length = u32::from(REGULAR_LENGTHS[(word << length >> 59) as usize]);
+        word = r.peek();
+    }
+    values.len()
 }
