@@ -27,7 +27,7 @@ use super::timeline_view::{TimelineView, TimelineViews};
 use crate::model::{Columns, Labels, TimeRange, TimeRanges};
 
 /// Minimum number of series per batch: setting up a decoder takes longer than decoding a small page.
-const MIN_BATCH_SERIES: usize = 16;
+const MIN_BATCH_SERIES: usize = 8;
 
 /// Maximum number of series per batch; a batch of this size ends even within a page.
 const MAX_BATCH_SERIES: usize = 64;

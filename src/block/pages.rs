@@ -11,6 +11,7 @@
 use std::cell::RefCell;
 
 use parquet::basic::Compression;
+use parquet::file::metadata::page_index::RowGroupPageIndex;
 use parquet::file::page_index::offset_index::PageLocation;
 use zstd::bulk::Decompressor;
 
@@ -170,7 +171,9 @@ fn take_double_bytes<'p>(bytes: &mut &'p [u8], n: usize) -> Result<&'p [u8], Str
 pub(super) struct ListColumn {
     name: &'static str,
     kind: ListKind,
-    pages: Vec<PageLocation>,
+    index: RowGroupPageIndex,
+    /// The position of the column in `index`.
+    at: usize,
     rows: u32,
     compressed: bool,
 }
@@ -188,15 +191,14 @@ impl ListColumn {
         let at = found.ok_or_else(|| format!("no column {name}"))?;
         let chunk = row_group.column(at);
         let index = footer.page_index_for_row_group(group);
-        let pages = index.offset_index(at).ok_or_else(|| format!("no offset index of column {name}"))?;
-        let pages = pages.page_locations().clone();
+        index.offset_index(at).ok_or_else(|| format!("no offset index of column {name}"))?;
         let compressed = match chunk.compression() {
             Compression::ZSTD(_) => true,
             Compression::UNCOMPRESSED => false,
             other => return Err(format!("column {name} is compressed with {other}")),
         };
         let rows = u32::try_from(file.rows(group)).unwrap_or(u32::MAX);
-        Ok(Self { name, kind, pages, rows, compressed })
+        Ok(Self { name, kind, index, at, rows, compressed })
     }
 
     /// Calls `each` for every row in `wanted` (ascending), with the row's index in `wanted`.
@@ -206,17 +208,18 @@ impl ListColumn {
         wanted: &[u32],
         mut each: impl FnMut(usize, RowValues<'_, '_>) -> Result<(), String>,
     ) -> Result<(), String> {
+        let pages = self.index.offset_index(self.at).map_or(&[][..], |index| index.page_locations());
         SCRATCH.with_borrow_mut(|scratch| {
             let mut at = 0;
             while at < wanted.len() {
-                let page = self.pages.partition_point(|p| p.first_row_index <= i64::from(wanted[at])).checked_sub(1);
+                let page = pages.partition_point(|p| p.first_row_index <= i64::from(wanted[at])).checked_sub(1);
                 let page = page.ok_or_else(|| format!("row {} of {} is in no page", wanted[at], self.name))?;
-                let end = self.pages.get(page + 1).map_or(i64::from(self.rows), |next| next.first_row_index);
+                let end = pages.get(page + 1).map_or(i64::from(self.rows), |next| next.first_row_index);
                 let rows_in_page = wanted[at..].partition_point(|row| i64::from(*row) < end);
                 if rows_in_page == 0 {
                     return Err(format!("row {} of {} is in no page", wanted[at], self.name));
                 }
-                let location = &self.pages[page];
+                let location = &pages[page];
                 let page_error =
                     |reason: String| format!("column {}, page at {}: {reason}", self.name, location.offset);
                 let header = scratch.load(bytes, location, self.compressed).map_err(page_error)?;
