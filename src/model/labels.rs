@@ -87,12 +87,14 @@ impl Labels {
 
     /// The value of `name`, or `""` if the label is absent, as in PromQL.
     pub fn get(&self, name: &str) -> &str {
-        self.iter().find(|(n, _)| *n == name).map_or("", |(_, v)| v)
+        // Names are sorted, so the search ends at the first greater initial.
+        let mut candidates = self.iter().take_while(|(n, _)| n.bytes().next() <= name.bytes().next());
+        candidates.find(|(n, _)| *n == name).map_or("", |(_, v)| v)
     }
 
     /// Whether the label `name` is present.
     pub fn has(&self, name: &str) -> bool {
-        self.iter().any(|(n, _)| n == name)
+        !self.get(name).is_empty()
     }
 
     /// The metric name, or `""`.

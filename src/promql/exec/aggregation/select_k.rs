@@ -156,7 +156,11 @@ impl SelectK<'_> {
         for step in 0..self.steps {
             budget.check()?;
             heaps.iter_mut().for_each(TopKHeap::clear);
+            let k = self.k(step, input.len());
             for (i, s) in input.iter().enumerate() {
+                if heaps[groups[i]].rejects(self.op, s.column.values[step], k) {
+                    continue;
+                }
                 let Some(sample) = s.column.sample(step) else { continue };
                 let offset = offsets.get(i).copied().unwrap_or(0.0);
                 self.offer(&mut heaps[groups[i]], i, &sample, offset, step, input.len(), notes);
@@ -191,6 +195,11 @@ impl SelectK<'_> {
         Ok((Vector { series, ordered: matches!(self.op, AggregateOp::Topk | AggregateOp::Bottomk) }, has_tie))
     }
 
+    /// The number of series to select at a step.
+    fn k(&self, step: usize, input_len: usize) -> usize {
+        (self.param.at(step) as i64).min(input_len as i64).max(0) as usize
+    }
+
     /// Offers the sample of input series `i` to its group. `offset` is the series' `ratio_offset`, for `limit_ratio`.
     #[allow(clippy::too_many_arguments, reason = "selecting a sample depends on all of these")]
     fn offer(
@@ -204,7 +213,7 @@ impl SelectK<'_> {
         notes: &mut Annotations,
     ) {
         let param = self.param.at(step);
-        let k = (param as i64).min(input_len as i64).max(0) as usize;
+        let k = self.k(step, input_len);
         match (self.op, sample) {
             (AggregateOp::LimitRatio, _) => {
                 let r = param.clamp(-1.0, 1.0);
@@ -241,6 +250,16 @@ impl TopKHeap {
     fn less(&self, a: usize, b: usize) -> bool {
         let (a, b) = (self.heap[a].0, self.heap[b].0);
         a.is_nan() || a < b
+    }
+
+    /// Whether the heap is full and `v` is worse than all its values, as it is for most series. False for any NaN.
+    #[inline(always)]
+    fn rejects(&self, op: AggregateOp, v: f64, k: usize) -> bool {
+        match (op, self.heap.first()) {
+            (AggregateOp::Topk, Some((worst, _))) => self.heap.len() >= k && v < *worst,
+            (AggregateOp::Bottomk, Some((worst, _))) => self.heap.len() >= k && -v < *worst,
+            _ => false,
+        }
     }
 
     fn offer(&mut self, v: f64, i: usize, k: usize) {

@@ -250,7 +250,10 @@ impl Worker {
                 }
                 let mut found = Findings::default();
                 select(&self.columns, windows, *pick, &mut out.column, &mut found);
-                range_histogram::note(found, out.labels.metric(), *span, notes);
+                // Reading the labels would be a cache miss for every series.
+                if !found.is_empty() {
+                    range_histogram::note(found, out.labels.metric(), *span, notes);
+                }
             }
             Leaf::Range(function) => {
                 if function.totals {
