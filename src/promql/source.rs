@@ -83,7 +83,7 @@ pub trait Source: Send + Sync {
     /// Returns all matching series with their samples in the range. Series without such samples may be omitted.
     fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>>;
 
-    /// Like [`Source::select`], but may return the series in any order.
+    /// Like [`Source::select`], for series that are only counted. Their order and partitions are unspecified.
     fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         self.select(request)
     }

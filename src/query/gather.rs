@@ -138,9 +138,10 @@ impl SeriesCollector {
         sorted(self.into_unsorted(partition))
     }
 
-    /// Like [`SeriesCollector::into_series`], but saves the sort if no block needs to be read in order.
+    /// Like [`SeriesCollector::into_series`], for series that are only counted: they need neither an order nor
+    /// partitions, unless blocks must be read in order.
     pub(crate) fn into_series_in_any_order(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {
-        if self.blocks == 0 { self.into_unsorted(partition) } else { self.into_series(partition) }
+        if self.blocks == 0 { self.into_unsorted(|_| 0) } else { self.into_series(partition) }
     }
 
     fn into_unsorted(self, partition: impl Fn(&Labels) -> u32) -> Vec<SelectedSeries> {

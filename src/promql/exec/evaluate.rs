@@ -45,6 +45,8 @@ pub struct Evaluation<'a> {
     options: EngineOptions,
     values: ValueStore,
     fetched: FetchedSeries,
+    /// Whether each request of the plan may have been fetched unsorted.
+    pub(super) counted_requests: Vec<bool>,
     pub(super) budget: Budget,
     /// Samples and bytes held in `values`.
     retained: (usize, usize),
@@ -82,6 +84,7 @@ impl<'a> Evaluation<'a> {
             options,
             values,
             fetched,
+            counted_requests: plan.counted_requests(),
             budget,
             retained,
             cancel,

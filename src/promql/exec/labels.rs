@@ -65,6 +65,11 @@ impl KeyLabels {
         Self { names, only: false }
     }
 
+    /// Whether every key is empty.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.only && self.names.is_empty()
+    }
+
     fn keeps(&self, name: &str) -> bool {
         // Most names differ in length, which `==` checks first, so a short list is scanned faster than bisected.
         let is_listed = match self.names.len() {
@@ -77,7 +82,7 @@ impl KeyLabels {
     /// Writes the canonical key of `labels` to `buf`; `nameless` omits name, type and unit.
     pub fn write(&self, buf: &mut String, labels: &Labels, nameless: bool) {
         buf.clear();
-        if self.only && self.names.is_empty() {
+        if self.is_empty() {
             return;
         }
         // `by` and `on` are done once they have found all their names.

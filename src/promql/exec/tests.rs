@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use futures::executor::block_on;
+use futures::future::BoxFuture;
 
 use super::column::Sample;
 use super::control::{CancelToken, Limits, Meter};
@@ -40,10 +41,7 @@ fn eval_instant(query: &str) -> QueryValue {
 struct ReversedSource(MemorySource);
 
 impl Source for ReversedSource {
-    fn select<'a>(
-        &'a self,
-        request: &'a SelectRequest,
-    ) -> futures::future::BoxFuture<'a, Result<SeriesSet, crate::error::Error>> {
+    fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, crate::error::Error>> {
         Box::pin(async {
             let mut set = self.0.select(request).await?;
             set.series.iter_mut().rev().zip(0..).for_each(|(series, place)| series.place = place);
@@ -69,6 +67,48 @@ fn read_order_does_not_affect_results() {
             };
             assert_eq!(run_query(&ReversedSource(source())), run_query(&source()), "{query} {times:?}");
         }
+    }
+}
+
+/// A source that returns unsorted series in reverse label order, and counts those selections.
+struct UnsortedSource(MemorySource, AtomicUsize);
+
+impl Source for UnsortedSource {
+    fn select<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, crate::error::Error>> {
+        self.0.select(request)
+    }
+
+    fn select_unsorted<'a>(
+        &'a self,
+        request: &'a SelectRequest,
+    ) -> BoxFuture<'a, Result<SeriesSet, crate::error::Error>> {
+        self.1.fetch_add(1, Relaxed);
+        Box::pin(async {
+            let mut set = self.0.select(request).await?;
+            set.series.reverse();
+            Ok(set)
+        })
+    }
+}
+
+#[test]
+fn groups_of_unsorted_series_are_in_the_order_of_their_first_series() {
+    let mut source = UnsortedSource(MemorySource::new(), AtomicUsize::new(0));
+    for (name, job) in [("a", "y"), ("b", "x"), ("b", "z"), ("c", "x"), ("c", "y"), ("d", "z")] {
+        source.0.append(&Labels::from_pairs([("__name__", name), ("job", job)]), 0, 0, &Point::Float(7.0)).unwrap();
+    }
+    for (query, expected) in [
+        // All groups tie, so the first one wins.
+        ("topk(1, count by (job) ({job=~'.+'}))", &[("y", 2.0)][..]),
+        ("topk(1, group without () ({job=~'.+'}))", &[("y", 1.0)]),
+        ("count({job=~'.+'})", &[("", 6.0)]),
+    ] {
+        let (ast, cancel) = (parse(query, ParseOptions::all()).unwrap(), CancelToken::default());
+        let result = block_on(Engine::default().query(&source, &ast, Times::Instant(0), &cancel)).unwrap();
+        let QueryValue::Vector(vector) = result.value else { panic!("{query} returned no vector") };
+        let found: Vec<_> = vector.iter().map(|s| (s.labels.get("job"), s.sample.clone())).collect();
+        assert_eq!(found, expected.iter().map(|(job, v)| (*job, Sample::Float(*v))).collect::<Vec<_>>(), "{query}");
+        assert_eq!(source.1.swap(0, Relaxed), 1, "{query}");
     }
 }
 

@@ -4,13 +4,12 @@ use super::{Op, Plan, SelectorOutput};
 use crate::promql::operator::AggregateOp;
 
 impl Plan {
-    /// Returns one entry per storage request: whether only `count` or `group` without grouping read it. With grouping,
-    /// the order of the input decides that of the groups.
+    /// Returns one entry per storage request: whether it is read only by plain selectors that feed `count` or `group`.
     pub(crate) fn counted_requests(&self) -> Vec<bool> {
         let mut is_counted = vec![false; self.nodes.len()];
         let mut has_other_reader = vec![false; self.nodes.len()];
         for op in self.nodes.iter().map(|node| &node.op) {
-            let counts = matches!(op, Op::Aggregate { op: AggregateOp::Count | AggregateOp::Group, grouping, without: false, .. } if grouping.is_empty());
+            let counts = matches!(op, Op::Aggregate { op: AggregateOp::Count | AggregateOp::Group, .. });
             op.inputs(|input, _| {
                 (if counts { &mut is_counted } else { &mut has_other_reader })[input.0 as usize] = true
             });
@@ -42,8 +41,8 @@ mod tests {
             ("count(a) + sum(a)", &[false]),
             ("sum(a) + count(a)", &[false]),
             ("count(a) + sum(sum_over_time(a[5m]))", &[false]),
-            ("count by (job) (a)", &[false]),
-            ("count without () (a)", &[false]),
+            ("count by (job) (a)", &[true]),
+            ("count without () (a)", &[true]),
             ("count(-a)", &[false]),
             ("count(rate(a[5m]))", &[false]),
         ] {

@@ -43,9 +43,13 @@ pub struct Aggregation {
     /// The aggregation's own annotations, emitted after those of its input.
     notes: Annotations,
     buf: String,
-    /// The labels of each group's first series in label order. Set only if partial results of other nodes can be
-    /// merged in: their series have no rank, so the groups are sorted by these labels instead.
+    /// The labels of each group's first series in label order. Set if some series have no rank: those of other nodes,
+    /// and unsorted ones. The groups are then sorted by these labels.
     first_labels: Option<Vec<Labels>>,
+    /// Whether partial results of other nodes can be merged in.
+    is_mergeable: bool,
+    /// Whether the ranks of the input series tell their label order.
+    is_ranked: bool,
 }
 
 /// The rank and partition of a series.
@@ -84,16 +88,24 @@ impl Aggregation {
             notes: Annotations::default(),
             buf: String::new(),
             first_labels: None,
+            is_mergeable: false,
+            is_ranked: true,
         }
     }
 
     /// Enables merging with partial results of other partitions. A mergeable aggregation rejects native histograms.
     pub fn mergeable(self) -> Self {
-        Self { first_labels: Some(Vec::new()), ..self }
+        Self { first_labels: Some(Vec::new()), is_mergeable: true, ..self }
     }
 
     pub fn is_mergeable(&self) -> bool {
-        self.first_labels.is_some()
+        self.is_mergeable
+    }
+
+    /// Ignores the ranks of the input, which is unsorted. Only for operators that do not depend on the order.
+    pub(crate) fn ignore_ranks(&mut self) {
+        self.first_labels.get_or_insert_default();
+        self.is_ranked = false;
     }
 
     /// Adds one series and charges the retained memory to `budget`. If `nameless`, its metric name is treated as
@@ -118,13 +130,18 @@ impl Aggregation {
         }
         let group = &mut self.groups[n];
         group.dropped |= series.dropped;
-        if rank < group.first {
+        let is_first = match &self.first_labels {
+            // A single group needs no order.
+            Some(first_labels) if !self.is_ranked => !self.keys.is_empty() && series.labels < first_labels[n],
+            _ => rank < group.first,
+        };
+        if is_first {
             group.first = rank;
             if let Some(first_labels) = &mut self.first_labels {
                 first_labels[n] = series.labels.clone();
             }
         }
-        if self.first_labels.is_some() && !series.column.histograms.is_empty() {
+        if self.is_mergeable && !series.column.histograms.is_empty() {
             return Err(Error::NotMergeable("native histograms are aggregated"));
         }
         let partition = if self.op.depends_on_order() { position.partition } else { 0 };

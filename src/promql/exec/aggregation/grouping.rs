@@ -80,6 +80,9 @@ impl Evaluation<'_> {
     /// Feeds the series of `input` to an aggregation. If the aggregation is mergeable and `input` drops metric names
     /// without delay, all series must have the same name, which is returned.
     fn feed(&mut self, input: NodeId, aggregation: &mut Aggregation) -> Result<Option<Box<str>>, Error> {
+        if self.plan.node(input).op.request().is_some_and(|request| self.counted_requests[request]) {
+            aggregation.ignore_ranks();
+        }
         let mut pipeline = self.pipeline(input)?;
         let removes_at_once = self.removal == NameRemoval::AtOnce;
         let mut metric = None;
