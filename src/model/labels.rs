@@ -186,6 +186,18 @@ fn read_long_length(rest: &str) -> Option<usize> {
     (digits.is_ascii() && len >= LONG_LENGTH_MARKER as usize).then_some(len)
 }
 
+/// Counts the labels of a canonical form by its length bytes alone. Returns `None` if a name or value is long.
+pub(crate) fn count_if_short(canonical: &str) -> Option<usize> {
+    let (mut at, mut parts) = (0, 0);
+    while let Some(len) = canonical.as_bytes().get(at) {
+        if *len >= LONG_LENGTH_MARKER {
+            return None;
+        }
+        (at, parts) = (at + 1 + usize::from(*len), parts + 1);
+    }
+    Some(parts / 2)
+}
+
 /// Whether a string is a label set in canonical form.
 pub fn is_canonical(mut rest: &str) -> bool {
     let mut last = "";

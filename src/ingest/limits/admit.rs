@@ -10,7 +10,7 @@ use std::ops::{Range, RangeInclusive};
 
 use crate::config::Limits;
 use crate::ingest::outcome::{Reason, Rejections};
-use crate::model::labels::LabelIter;
+use crate::model::labels::{LabelIter, count_if_short};
 use crate::model::{Batch, Labels, METRIC_NAME, MetadataRow, SeriesRow};
 
 /// The start of the year 1. Readers of the tables cannot represent earlier times.
@@ -117,6 +117,13 @@ fn retain_in_range<T>(
 
 /// Checks a label set in canonical form.
 fn check_labels(canonical: &str, limits: &Limits) -> Result<(), Reason> {
+    // Nearly every set starts with its metric name, and is shorter as a whole than a name or value may be.
+    if canonical.len() <= limits.max_label_name_length.min(limits.max_label_value_length)
+        && LabelIter::over(canonical).next().is_some_and(|(name, _)| name == METRIC_NAME)
+        && count_if_short(canonical).is_some_and(|count| count <= limits.max_label_names_per_series)
+    {
+        return Ok(());
+    }
     let (mut count, mut has_metric_name) = (0, false);
     for (name, value) in LabelIter::over(canonical) {
         count += 1;
