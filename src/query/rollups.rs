@@ -132,7 +132,7 @@ fn expired_error(end_ms: i64) -> Error {
          increase, delta and the simple _over_time functions",
         format_time(end_ms)
     );
-    Error::new(Kind::Limited, message)
+    Error::new(Kind::Expired, message)
 }
 
 /// A block and the samples to read from it.

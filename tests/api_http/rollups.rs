@@ -256,6 +256,7 @@ async fn rollups_outlive_raw_samples() {
     let reply = node.range_at("auto", &off_the_hour).await;
     assert!(reply.status == 422 && reply.body.contains("raw samples, which have expired"), "{reply:?}");
     assert!(reply.body.contains("resolution=1h"), "the web UI offers whole hours if it finds these words: {reply:?}");
+    assert_eq!(reply.json()["details"]["reason"], "raw_samples_expired", "{reply:?}");
     assert_eq!(node.range_at("raw", &off_the_hour).await.json()["data"]["result"], serde_json::json!([]));
     let aligned = node.range_at("1h", &off_the_hour).await.json();
     assert_eq!(aligned["data"]["result"][0]["values"].as_array().unwrap().len(), 25, "{aligned}");
