@@ -34,7 +34,6 @@ ROOT = pathlib.Path(__file__).resolve().parent.parent
 SERIES = int(os.environ.get("SERIES", "200000"))
 SCRAPES = int(os.environ.get("SCRAPES", "20"))
 SETTLE = float(os.environ.get("SETTLE", "15"))
-TICKS = os.sysconf("SC_CLK_TCK")
 
 
 def free_port() -> int:
@@ -152,8 +151,8 @@ METROLITH = builds()[-1].program
 
 
 def cpu_seconds(pid: int) -> float:
-    fields = pathlib.Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS
+    """The CPU time of a process, to the nanosecond. The id of its clock is built as by Linux's clock_getcpuclockid."""
+    return time.clock_gettime(~pid << 3 | 2)
 
 
 def resident_bytes(pid: int) -> int:

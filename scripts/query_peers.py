@@ -1,12 +1,14 @@
 """Compares the CPU and memory cost of queries over the same data across Metrolith builds and other servers.
 
 The servers run one at a time, each with an empty directory and a free loopback port. Each receives the same `metrolith
-load`, settles (Metrolith compacts every finished period) and restarts, so that memory from the load is not reused. Each
-query then runs ROUNDS times after one warm-up. Its cost is the server's CPU time and the peak growth of its memory; the
-peak includes the warm-up. Results are compared only by their numbers of series and points, because the servers
-extrapolate rates differently; the tests check values.
+load`, settles (Metrolith compacts every finished period) and restarts, so that memory from the load is not reused.
+Metrolith does not flush after that restart, so it has the last hours in its heads; with FLUSHED=1, it first flushes all
+that is due. Each query then runs ROUNDS times after one warm-up. Its cost is the server's CPU time and the peak growth
+of its memory; the peak includes the warm-up. Results are compared only by their numbers of series and points, because
+the servers extrapolate rates differently; the tests check values.
 
-Environment: SERIES (2000), SCRAPES (960: 4 h), INTERVAL (15s), ROUNDS (10), SETTLE seconds (10), STEP seconds (60).
+Environment: SERIES (2000), SCRAPES (960: 4 h), INTERVAL (15s), ROUNDS (10), SETTLE seconds (10), STEP seconds (60),
+FLUSHED (0), and QUERIES: a text that the names of the measured queries must contain.
 METROLITH_BINS, PEERS and ONLY select the servers, as in scripts/peers.py.
 """
 
@@ -29,6 +31,8 @@ INTERVAL = int(os.environ.get("INTERVAL", "15s").removesuffix("s"))
 ROUNDS = int(os.environ.get("ROUNDS", "10"))
 SETTLE = float(os.environ.get("SETTLE", "10"))
 STEP = int(os.environ.get("STEP", "60"))
+FLUSHED = os.environ.get("FLUSHED") == "1"
+NAME_FILTER = os.environ.get("QUERIES", "")
 
 # Covers as many metrics as possible without two series that differ only in their metric name.
 ALL_RATES = 'sum(rate({__name__=~"http_request_duration_seconds_bucket|http_requests_total|node_cpu_seconds_total|go_gc_duration_seconds"}[5m]))'
@@ -53,8 +57,10 @@ QUERIES = [
     ("one series", 'node_load1{instance="10.0.0.0:9100"}', True),
     ("rate of all, sum", ALL_RATES, True),
     ("instant sum of all", 'count({__name__=~".+"})', False),
+    ("instant count by", 'count by (job) ({__name__=~".+"})', False),
     ("instant rate", "sum by (mode) (rate(node_cpu_seconds_total[5m]))", False),
 ]
+QUERIES = [query for query in QUERIES if NAME_FILTER in query[0]]
 
 
 def run_query(url: str, query: str, ranged: bool, start: int, end: int) -> tuple[int, int]:
@@ -74,12 +80,13 @@ def peak_bytes(pid: int) -> int:
     return int(next(line for line in status.splitlines() if line.startswith("VmHWM")).split()[1]) * 1024
 
 
-def start_server(server: peers.Server, port: int, directory: str) -> subprocess.Popen[bytes]:
+def start_server(server: peers.Server, port: int, directory: str, flush_interval: str) -> subprocess.Popen[bytes]:
     command = server.command(port, directory)
     if server.kind == "prometheus":
         command += ["--query.timeout=10m"]
     if server.kind == "metrolith":
         command += ["--compaction-check-interval", "1s", "--compaction-quiet-period", "0s"]
+        command += ["--flush-check-interval", flush_interval]
     return peers.start(command, f"http://127.0.0.1:{port}", f"{directory}/log")
 
 
@@ -97,7 +104,7 @@ class Cost:
     found: tuple[int, int]
 
     def __str__(self) -> str:
-        return f"{1000 * self.cpu:.0f}, {self.peak / 1e6:.1f}, {self.found[0]}, {self.found[1]}"
+        return f"{1000 * self.cpu:.1f}, {self.peak / 1e6:.1f}, {self.found[0]}, {self.found[1]}"
 
 
 def measure_queries(pid: int, url: str, start: int, end: int) -> dict[str, Cost]:
@@ -117,7 +124,7 @@ def measure_queries(pid: int, url: str, start: int, end: int) -> dict[str, Cost]
 def measure(server: peers.Server, start: int, end: int) -> dict[str, Cost]:
     port = peers.free_port()
     with tempfile.TemporaryDirectory(prefix="queries-", dir=peers.ROOT / "target") as directory:
-        child = start_server(server, port, directory)
+        child = start_server(server, port, directory, "15s")
         try:
             url = f"http://127.0.0.1:{port}"
             load = [peers.METROLITH, "load", "--url", url, "--series", str(SERIES), "--scrapes", str(SCRAPES)]
@@ -127,7 +134,11 @@ def measure(server: peers.Server, start: int, end: int) -> dict[str, Cost]:
             subprocess.run(load, stdout=subprocess.PIPE, check=True)
             time.sleep(SETTLE)
             stop_server(child)
-            child = start_server(server, port, directory)
+            if FLUSHED and server.kind == "metrolith":
+                child = start_server(server, port, directory, "1s")
+                time.sleep(2 * SETTLE)
+                stop_server(child)
+            child = start_server(server, port, directory, "1h")
             return measure_queries(child.pid, url, start, end)
         finally:
             child.kill()
@@ -143,7 +154,7 @@ def main() -> None:
         print(f"queries: {server.name}: {SERIES} series x {SCRAPES} scrapes", file=sys.stderr)
         measured.append(measure(server, start, end))
         for query, cost in measured[-1].items():
-            print(f"  {query}: {1000 * cost.cpu:.0f} ms, {cost.peak / 1e6:.1f} MB", file=sys.stderr)
+            print(f"  {query}: {1000 * cost.cpu:.1f} ms, {cost.peak / 1e6:.1f} MB", file=sys.stderr)
     print(f"{SERIES} series x {SCRAPES} scrapes of {INTERVAL} s, step {STEP} s, {ROUNDS} rounds, {os.cpu_count()} cores\n")
     rows = [(name, [str(costs[name]) for costs in measured]) for name, _, _ in QUERIES]
     peers.show("query: CPU ms, peak MB, series, points", servers, rows)
