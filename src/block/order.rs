@@ -4,7 +4,7 @@
 //! instance, the remaining labels by name, and `le` last and by number, so that the buckets of one histogram are
 //! neighbours.
 //!
-//! *Not here:* sorting many series (`ranks`).
+//! *Not here:* sorting the series of a query (`ranks`).
 
 use std::cmp::Ordering;
 

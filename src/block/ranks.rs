@@ -13,12 +13,31 @@ use std::ops::Range;
 
 use hashbrown::HashMap;
 
-use super::order::{BOUND_LABEL, LEADING, bound_of};
+use super::order::{BOUND_LABEL, Key, LEADING, bound_of};
 use crate::model::Labels;
 use crate::model::labels::LabelIter;
 
+/// Returns the indexes of `sets` in label order.
+pub(crate) fn label_order(sets: &[&Labels]) -> Vec<u32> {
+    RankedLabels::new(sets).map_or_else(|| sorted_indexes(sets), |ranked| ranked.label_order())
+}
+
+/// Returns the indexes of `sets` in label order, and in block order.
+pub(crate) fn label_and_block_order(sets: &[&Labels]) -> (Vec<u32>, Vec<u32>) {
+    match RankedLabels::new(sets) {
+        Some(ranked) => (ranked.label_order(), ranked.block_order()),
+        None => (sorted_indexes(sets), sorted_indexes(&sets.iter().map(|labels| Key::new(labels)).collect::<Vec<_>>())),
+    }
+}
+
+fn sorted_indexes(keys: &[impl Ord]) -> Vec<u32> {
+    let mut indexes: Vec<u32> = (0..keys.len() as u32).collect();
+    indexes.sort_by_key(|at| &keys[*at as usize]);
+    indexes
+}
+
 /// Label sets, each reduced to the ranks of its pairs.
-pub(crate) struct RankedLabels<'a> {
+struct RankedLabels<'a> {
     rows: Rows,
     /// The distinct pairs in ascending order.
     pairs: Vec<(&'a str, &'a str)>,
@@ -35,7 +54,10 @@ enum Role {
 }
 
 impl<'a> RankedLabels<'a> {
-    pub(crate) fn new(sets: impl Iterator<Item = &'a Labels>) -> Self {
+    /// Returns `None` if the sets share too few pairs. Sorting the pairs would then take more time and memory than
+    /// sorting the sets.
+    fn new(sets: &[&'a Labels]) -> Option<Self> {
+        let max_pairs = sets.len() + 1024;
         let (mut rows, mut numbers, mut pairs) = (Rows::default(), HashMap::<&str, u32>::new(), Vec::new());
         // The canonical form and number of the pair last seen at each position. Neighbours share most of their pairs.
         let mut recent: Vec<(&str, u32)> = Vec::new();
@@ -58,21 +80,24 @@ impl<'a> RankedLabels<'a> {
                 rest = &rest[text.len()..];
             }
             rows.end_row();
+            if pairs.len() > max_pairs {
+                return None;
+            }
         }
         pairs.sort_unstable();
         let mut ranks = vec![0; pairs.len()];
         (1..).zip(&pairs).for_each(|(rank, (_, number))| ranks[*number] = rank);
         rows.ranks.iter_mut().for_each(|number| *number = ranks[*number as usize]);
-        Self { rows, pairs: pairs.into_iter().map(|(pair, _)| pair).collect() }
+        Some(Self { rows, pairs: pairs.into_iter().map(|(pair, _)| pair).collect() })
     }
 
     /// The indexes of the sets, in label order.
-    pub(crate) fn label_order(&self) -> Vec<u32> {
+    fn label_order(&self) -> Vec<u32> {
         self.rows.sorted(self.pairs.len())
     }
 
     /// The indexes of the sets, in block order.
-    pub(crate) fn block_order(&self) -> Vec<u32> {
+    fn block_order(&self) -> Vec<u32> {
         let (roles, mut rows) = (self.roles(), Rows::default());
         for row in 0..self.rows.ends.len() {
             let (start, mut bound) = (rows.ranks.len(), 0);
@@ -179,14 +204,31 @@ mod tests {
         })
     }
 
+    fn assert_sorts_like_text(sets: &[Labels]) {
+        let (references, mut expected): (Vec<&Labels>, _) = (sets.iter().collect(), sets.to_vec());
+        let (by_labels, by_block) = label_and_block_order(&references);
+        expected.sort();
+        assert_eq!(arrange(sets.to_vec(), &by_labels), expected);
+        assert_eq!(arrange(sets.to_vec(), &label_order(&references)), expected);
+        expected.sort_by(order::compare);
+        assert_eq!(arrange(sets.to_vec(), &by_block), expected);
+    }
+
+    #[test]
+    fn sets_that_share_no_pairs_are_sorted_as_text() {
+        let set = |i: usize| {
+            Labels::from_pairs([("a", i * 7 % 900), ("b", i), ("job", i * 11 % 900)].map(|(n, v)| (n, v.to_string())))
+        };
+        let sets: Vec<Labels> = (0..900).map(set).collect();
+        assert!(RankedLabels::new(&sets.iter().collect::<Vec<_>>()).is_none());
+        assert_sorts_like_text(&sets);
+    }
+
     proptest! {
         #[test]
         fn ranks_sort_like_text(sets in label_sets()) {
-            let (ranked, mut expected) = (RankedLabels::new(sets.iter()), sets.clone());
-            expected.sort();
-            prop_assert_eq!(&arrange(sets.clone(), &ranked.label_order()), &expected);
-            expected.sort_by(order::compare);
-            prop_assert_eq!(&arrange(sets.clone(), &ranked.block_order()), &expected);
+            prop_assert!(RankedLabels::new(&sets.iter().collect::<Vec<_>>()).is_some());
+            assert_sorts_like_text(&sets);
         }
     }
 }

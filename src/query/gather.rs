@@ -16,7 +16,7 @@ use smallvec::smallvec;
 
 use super::error::storage_error;
 use super::merge::{CommitOrder, IN_HEAD, SampleRun, SampleRuns, merge};
-use crate::block::ranks::{RankedLabels, arrange};
+use crate::block::ranks::{arrange, label_and_block_order};
 use crate::block::{PackedHours, PackedSeries};
 use crate::chunk::ChunkCursor;
 use crate::error::{Error, HasKind};
@@ -25,9 +25,8 @@ use crate::model::hours::Summary;
 use crate::model::{Columns, Labels};
 use crate::promql::source::{SampleCursor, SelectedSeries};
 
-/// Worst-case overhead of a series with one run, excluding the run's data: an entry in each of two lists.
-pub const SERIES_BYTES: usize =
-    2 * (size_of::<(Labels, Vec<SampleRun>)>() + size_of::<SelectedSeries>()) + size_of::<SampleRun>();
+/// Overhead of a series with one run, excluding the run's data: its entries in the lists that collect and sort it.
+pub const SERIES_BYTES: usize = size_of::<CollectedSeries>() + 3 * size_of::<SelectedSeries>();
 
 /// Number of low bits in a decode batch number that identify the batch within its block.
 const BLOCK_SHIFT: u32 = 20;
@@ -168,9 +167,7 @@ fn sorted(mut series: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
     if series.len() < 2 {
         return series;
     }
-    let ranked = RankedLabels::new(series.iter().map(|s| &s.labels));
-    let (label_order, block_order) = (ranked.label_order(), ranked.block_order());
-    drop(ranked);
+    let (label_order, block_order) = label_and_block_order(&series.iter().map(|s| &s.labels).collect::<Vec<_>>());
     for (place, at) in (0u32..).zip(block_order) {
         series[at as usize].place = place;
     }

@@ -15,7 +15,7 @@ use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::TableBlocks;
 use crate::block::BlockReader;
-use crate::block::ranks::{RankedLabels, arrange};
+use crate::block::ranks::{arrange, label_order};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange};
@@ -97,7 +97,7 @@ impl Querier {
         let found = self.look_up(tenant, selectors, (range, HeadPartKind::Labels), budget, from_head, from_block);
         let found: Vec<Labels> = found.await?;
         // A set is built from sorted items with one comparison each.
-        let order = RankedLabels::new(found.iter()).label_order();
+        let order = label_order(&found.iter().collect::<Vec<_>>());
         Ok(arrange(found, &order).into_iter().collect())
     }
 
