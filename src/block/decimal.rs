@@ -15,9 +15,6 @@ const MAX_SCALED: f64 = 9_007_199_254_740_992.0;
 /// Largest unscaled integer accepted, so that multiplying by the common divisor never overflows.
 const MAX_INTEGER: i64 = 1 << 62;
 
-/// Adding and then subtracting this rounds a double below 2⁵¹ to an integer, without a call into libm.
-const ROUNDING_BIAS: f64 = INTEGER_BIAS;
-
 const POW10: [f64; MAX_SCALE + 1] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18];
 
@@ -131,7 +128,8 @@ fn try_scaled(values: &[f64], out: &mut Vec<i64>, from: usize) -> Option<usize> 
 #[inline]
 fn to_scaled_integer(v: f64, scale: usize) -> Option<i64> {
     let x = v * POW10[scale];
-    let n = if x.abs() < ROUNDING_BIAS / 4.0 { ((x + ROUNDING_BIAS) - ROUNDING_BIAS) as i64 } else { x.round() as i64 };
+    // Adding and then subtracting the bias rounds to an integer without a call into libm.
+    let n = if x.abs() < INTEGER_BIAS / 4.0 { ((x + INTEGER_BIAS) - INTEGER_BIAS) as i64 } else { x.round() as i64 };
     let exact = (n as f64 / POW10[scale]).to_bits() == v.to_bits() && x.abs() <= MAX_SCALED;
     exact.then_some(n)
 }

@@ -17,6 +17,7 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 
 use super::Result;
+use super::decimal::Decimal;
 use super::directory::RowHit;
 use super::fetch::{OpenFile, RowSet};
 use super::hours::{Field, Form, PAGE_ROWS};
@@ -298,7 +299,7 @@ fn gather(
         return Err(format!("a row has {} values for {} hours", row.len, timeline.len));
     }
     // A decimal is stored as the integer `n` and means `n * mul / 10^scale`. Plain integers need no scaling.
-    match hit.decimal.filter(|decimal| (decimal.scale, decimal.mul) != (0, 1)) {
+    match hit.decimal.filter(|decimal| *decimal != Decimal::INTEGER) {
         Some(decimal) => row.gather(&timeline.positions, out, |n| decimal.value(n)),
         None => row.gather(&timeline.positions, out, |n| n as f64),
     }

@@ -3,7 +3,7 @@
 //! *Invariants:* output timestamps increase strictly. For duplicate timestamps, the chunk listed first wins. A
 //! histogram loses its `NotReset` hint if merging gives it a different predecessor.
 //!
-//! *Not here:* decoding one chunk (`float`, `histogram`).
+//! *Not here:* decoding one chunk (`float_decoder`, `histogram`).
 
 use std::sync::Arc;
 

@@ -131,7 +131,7 @@ impl LiveConfig {
         current.loaded.to_yaml() + &current.overrides_yaml()
     }
 
-    /// A short text that is equal on nodes with equal `overrides`.
+    /// A short text that is equal on nodes with equal `limits` and `overrides`.
     pub(crate) fn overrides_summary(&self) -> String {
         let current = self.0.current.load_full();
         match current.overrides.len() {

@@ -44,7 +44,7 @@ impl HeadSeries {
 
     /// Like [`HeadSeries::cursor`], without copying.
     pub fn into_cursor(self) -> ChunkCursor {
-        ChunkCursor::new(self.chunks, self.range)
+        self.into_parts().1
     }
 
     /// Like [`HeadSeries::into_cursor`], and returns the labels too.

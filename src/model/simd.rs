@@ -16,7 +16,7 @@ pub(crate) fn vectorised<R>(kernel: impl FnOnce() -> R) -> R {
     #[cfg(target_arch = "x86_64")]
     if has_avx2() {
         // SAFETY: `has_avx2` has checked every feature that `with_avx2` enables.
-        #[allow(unsafe_code, reason = "release builds must run on any x86-64; docs/performance.md has the gain")]
+        #[allow(unsafe_code, reason = "builds must run on any x86-64, and the scans are bound by their instructions")]
         return unsafe { with_avx2(kernel) };
     }
     kernel()

@@ -5,7 +5,7 @@
 //!   on their labels (for stored series, the order in which they are read). Other series in the time range therefore
 //!   cannot change a sum. The exception is a variance over computed series, which uses input order.
 //! - Sums are compensated, as in Prometheus.
-//! - A group stores a few numbers per step, and no series.
+//! - A group stores a few numbers per step, and at most the labels of one series.
 //! - For `sum avg min max`, each partition has its own cells (per-step accumulators). They are merged in partition
 //!   order at the end, so the result does not depend on which cluster node computes a partition.
 //!
@@ -125,6 +125,7 @@ impl Aggregation {
             budget.hold(0, size_of::<AggregationGroup>() + labels.heap_bytes())?;
             self.groups.push(AggregationGroup::new(labels, rank));
             if let Some(first_labels) = &mut self.first_labels {
+                budget.hold(0, size_of::<Labels>())?;
                 first_labels.push(series.labels.clone());
             }
         }
