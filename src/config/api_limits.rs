@@ -34,7 +34,9 @@ pub(crate) const FILE_ONLY_LIMITS: [(&str, &str); 5] = [
 pub(crate) fn validate(name: &str, text: &str) -> Result<String, String> {
     let mut limits = Limits::default();
     set(&mut limits, name, text)?;
-    Ok(limits.values().remove(name).unwrap_or_else(|| text.to_owned()))
+    let usual = limits.values().remove(name).unwrap_or_else(|| text.to_owned());
+    // Nodes apply the usual spelling, which can be far longer: `1e-300` has 302 digits.
+    set(&mut limits, name, &usual).map(|()| usual)
 }
 
 /// Returns `configured` with `values` applied. Skips an invalid value, which only another release can have accepted.
@@ -75,6 +77,11 @@ mod tests {
         let values = values.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
         let limits = apply(&TenantId::anonymous(), &Limits::default(), &values);
         assert_eq!(limits, Limits { request_rate: 7.0, ..Limits::default() });
+    }
+
+    #[test]
+    fn a_value_is_rejected_if_its_usual_spelling_is_too_long() {
+        assert_eq!(validate("request_rate", "1e-300"), Err("the value has more than 256 bytes".to_owned()));
     }
 
     #[test]
