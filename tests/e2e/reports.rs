@@ -92,6 +92,7 @@ async fn settings_are_compared_between_the_nodes_that_answer() {
     let mut cluster = Cluster::start(dir.path(), 3, &[("shards", "1")]).await;
     cluster.stop(1).await;
     cluster.set(1, "query-timeout", "7s");
+    cluster.set(1, "replication", "5");
     cluster.restart(1).await;
     cluster.kill9(2);
     let states = |data: &Value| (0..3).map(|n| data["nodes"][n]["state"].clone()).collect::<Value>();
@@ -101,6 +102,8 @@ async fn settings_are_compared_between_the_nodes_that_answer() {
         data["differences"].as_array().unwrap().iter().partition(|difference| difference["expected"] == true);
     let values = json!([{"node": 1, "value": "2m", "origin": null}, {"node": 2, "value": "7s", "origin": "flag"}]);
     assert_eq!(json!(unexpected), json!([{"key": "query.timeout", "expected": false, "values": values}]));
-    assert!(expected.iter().any(|difference| difference["key"] == "node_name"), "{data}");
+    for key in ["node_name", "replication"] {
+        assert!(expected.iter().any(|difference| difference["key"] == key), "{key} in {data}");
+    }
     cluster.stop_all().await;
 }

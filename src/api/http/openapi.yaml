@@ -410,7 +410,8 @@ paths:
       description: |
         Compares the settings of `status/settings`, and `overrides` by a checksum. A node is `compared`, `silent`, or
         `outdated` if its release cannot report settings. `values` lists the compared nodes; `value` is null if a node
-        lacks the setting. `expected` marks settings that name a node, such as its addresses.
+        lacks the setting. `expected` marks settings that name a node, such as its addresses, and those that only the
+        founding node needs.
       responses:
         '200':
           description: The nodes and their differences

@@ -24,6 +24,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Settings that identify or locate a node, and therefore differ in a healthy cluster.
 const PER_NODE_SETTINGS: [&str; 7] = ["data_dir", "grpc", "grpc_advertise", "http", "join", "node_name", "zone"];
 
+/// Settings that only the founding node needs, because the others take them from the cluster.
+const FOUNDING_SETTINGS: [&str; 3] = ["bucket", "replication", "shards"];
+
 /// `GET /api/v1/status/settings/differences`.
 pub(super) async fn list(State(app): State<App>) -> Response {
     let state = app.cluster.views.current();
@@ -59,7 +62,7 @@ fn differences(reports: &[(NodeId, SettingsReport)]) -> Vec<Value> {
         let values = settings().map(|(node, setting)| {
             json!({"node": node, "value": setting.map(|s| &s.value), "origin": setting.and_then(|s| s.origin.as_ref())})
         });
-        let is_expected = PER_NODE_SETTINGS.contains(&key);
+        let is_expected = PER_NODE_SETTINGS.contains(&key) || FOUNDING_SETTINGS.contains(&key);
         (distinct.len() > 1).then(|| json!({"key": key, "expected": is_expected, "values": values.collect::<Vec<_>>()}))
     };
     keys.into_iter().filter_map(compare).collect()
