@@ -186,6 +186,7 @@ impl RunningNode {
         components.start_self_monitoring(&ingest, &telemetry, &mut background);
         let ready = Arc::new(Readiness::default());
         let notifier = Arc::clone(&rules.context.notifier);
+        components.refresh_limits().await;
         startup_router.open(http::router(Arc::new(AppState {
             ingest: Arc::clone(&ingest),
             compactor,

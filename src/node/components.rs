@@ -70,6 +70,8 @@ const SCHEMA_VERSION: u32 = 3;
 const READER_CACHE_DIVISOR: u64 = 2;
 /// How long a starting node waits for all its groups to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a starting node waits for current limits before it accepts writes. Meta may have no leader yet.
+const LIMITS_TIMEOUT: Duration = Duration::from_secs(2);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum time that a window stays in memory waiting for late samples.
 const MAX_LATE_WAIT_MS: i64 = WINDOW_MS / 2;
@@ -271,6 +273,14 @@ impl Components {
         }
         background.spawn_boxed(Reconciler { host, meta, clock, replace_after }.run());
         Ok(shards)
+    }
+
+    /// Applies the limits that were set while this node was down. Stale ones could reject samples for good.
+    pub(crate) async fn refresh_limits(&self) {
+        match tokio::time::timeout(LIMITS_TIMEOUT, wait_caught_up(&self.meta.group)).await {
+            Ok(()) => meta::tenant_limits::publish(&self.meta.views, &self.config),
+            Err(_) => tracing::info!("meta has no leader yet; using the tenant limits that this node last saw"),
+        }
     }
 
     /// Waits until the local groups have applied all acknowledged entries. Skips leaderless groups after a timeout.
