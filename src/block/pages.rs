@@ -133,9 +133,12 @@ impl RowValues<'_, '_> {
             PageValues::Integers(reader) => reader.take(len, |integers| {
                 let start = end;
                 end += integers.len();
-                let (here, later) = positions.split_at(positions.iter().take_while(|at| (**at as usize) < end).count());
-                out.extend(here.iter().map(|at| convert(integers[*at as usize - start])));
-                positions = later;
+                while let [at, later @ ..] = positions
+                    && let Some(integer) = integers.get((*at as usize).wrapping_sub(start))
+                {
+                    out.push(convert(*integer));
+                    positions = later;
+                }
             }),
             PageValues::Doubles(bytes) => {
                 let doubles = take_double_bytes(bytes, len)?.as_chunks::<8>().0;
