@@ -35,7 +35,7 @@ use super::relabel::{LabelMap, RelabelRule, relabel};
 use super::state::{Alert, RuleGroup};
 use crate::config::Alerting;
 use crate::env::Clock;
-use crate::model::{Labels, TENANT_LABEL};
+use crate::model::{Labels, TENANT_LABEL, TenantId};
 use crate::promql::ParseOptions;
 use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
@@ -355,20 +355,23 @@ impl Notifier {
             labels.remove(TENANT_LABEL);
         }
         let valid_until = queued_at + VALIDITY_MS.max(VALIDITY_INTERVALS * definition.interval_ms);
-        let expr = percent_encoding::utf8_percent_encode(
-            &definition.group.rules[key.rule].expr,
-            percent_encoding::NON_ALPHANUMERIC,
-        );
         let transitions = (alert.times.fired_at, alert.times.resolved_at);
         let body = json!({
             "labels": labels,
             "annotations": annotations,
             "startsAt": format_timestamp(alert.times.fired_at.unwrap_or(slot)),
             "endsAt": format_timestamp(alert.times.resolved_at.unwrap_or(valid_until)),
-            "generatorURL": format!("{}/graph?g0.expr={expr}&g0.tab=1", self.external_url),
+            "generatorURL": generator_url(&self.external_url, &definition.group.rules[key.rule].expr, &key.group.tenant),
         });
         Some((transitions, body))
     }
+}
+
+/// The link of a notification, in the form of Prometheus. A browser sends no tenant, so the link names it for the page.
+fn generator_url(external_url: &str, expr: &str, tenant: &TenantId) -> String {
+    let encode = |text| percent_encoding::utf8_percent_encode(text, percent_encoding::NON_ALPHANUMERIC);
+    let url = format!("{external_url}/graph?g0.expr={}&g0.tab=1", encode(expr));
+    if *tenant == TenantId::anonymous() { url } else { format!("{url}&t={}", encode(tenant.as_str())) }
 }
 
 /// Alerts that have only ever been pending are not sent.
@@ -394,6 +397,13 @@ mod tests {
     use super::*;
     use crate::promql::exec::column::Sample;
     use crate::rules::alert::AlertTimes;
+
+    #[test]
+    fn a_link_names_its_tenant_unless_that_is_the_default() {
+        let link = |tenant| generator_url("http://m", "a+1", &TenantId::new(tenant).unwrap());
+        assert_eq!(link("anonymous"), "http://m/graph?g0.expr=a%2B1&g0.tab=1");
+        assert_eq!(link("team-a"), "http://m/graph?g0.expr=a%2B1&g0.tab=1&t=team%2Da");
+    }
 
     #[test]
     fn changes_are_sent_at_once_and_resent_every_minute() {
