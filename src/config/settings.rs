@@ -305,7 +305,8 @@ section! {
         accept_ha_samples: bool = false;
         /// Label that identifies an HA cluster.
         ha_cluster_label: String = "cluster".to_owned();
-        /// Label that identifies a replica within an HA cluster. It is not stored.
+        /// Label that identifies a replica within an HA cluster. It is not stored. With `__name__` or the cluster
+        /// label, nothing is deduplicated.
         ha_replica_label: String = "__replica__".to_owned();
         /// Maximum number of HA clusters per tenant; 0 means no limit.
         ha_max_clusters: u64 = 100;

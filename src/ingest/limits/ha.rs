@@ -20,7 +20,7 @@ use crate::error::{Error, Kind};
 use crate::ingest::outcome::{Reason, Rejections};
 use crate::ingest::{Ingest, IngestError};
 use crate::model::labels::{LabelIter, push_canonical, series_hash_seeded, tenant_seed};
-use crate::model::{Batch, TenantId};
+use crate::model::{Batch, METRIC_NAME, TenantId};
 
 /// A request fails as a whole if more replicas than this are rejected, for example by `limits.ha_max_clusters`,
 /// because each rejection costs a Raft proposal. Replicas that are merely not elected do not count.
@@ -101,6 +101,10 @@ impl Ingest {
 
 /// Cluster and replica of a series, if it has both labels.
 fn replica_of<'a>(canonical: &'a str, limits: &Limits) -> Option<(&'a str, &'a str)> {
+    // Stripping such a replica label would merge different series, and all but one would be dropped as standbys.
+    if limits.ha_replica_label == limits.ha_cluster_label || limits.ha_replica_label == METRIC_NAME {
+        return None;
+    }
     let value = |name: &str| LabelIter::over(canonical).find(|(n, _)| *n == name).map(|(_, value)| value);
     Some((value(&limits.ha_cluster_label)?, value(&limits.ha_replica_label)?))
 }
@@ -139,6 +143,15 @@ mod tests {
     use super::*;
     use crate::model::labels::series_hash;
     use crate::model::{Labels, SampleRow, SeriesRow};
+
+    #[test]
+    fn the_cluster_label_and_the_metric_name_identify_no_replica() {
+        let labels = Labels::from_pairs([("__name__", "up"), ("cluster", "c"), ("pod", "a")]);
+        for (label, expected) in [("pod", Some(("c", "a"))), ("cluster", None), ("__name__", None)] {
+            let limits = Limits { ha_replica_label: label.to_owned(), ..Limits::default() };
+            assert_eq!(replica_of(labels.canonical(), &limits), expected, "{label}");
+        }
+    }
 
     #[test]
     fn series_of_the_elected_replica_are_kept_without_the_replica_label() {
