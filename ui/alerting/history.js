@@ -9,16 +9,14 @@
 import { h } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatCount, formatValue, parseValue } from '../core/format.js';
-import { unitOf } from '../core/meaning.js';
+import { findThreshold, unitOf } from '../core/meaning.js';
 import { escapeRegex, labelValue } from '../core/promql.js';
 import { minute, now } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
 import { queryRange } from '../graph/data.js';
 import { extent, spans, timeAt } from '../graph/matrix.js';
 import { severityLevel } from '../parts/content.js';
-import {
-  endingsQuery, findThreshold, fixedLabels, historyQuery, mergePeriods, sourceKey, valueQueryOf,
-} from './model.js';
+import { endingsQuery, fixedLabels, historyQuery, mergePeriods, sourceKey, valueQueryOf } from './model.js';
 
 /** @typedef {import('./model.js').Alert} Alert */
 /** @typedef {import('./model.js').Labels} Labels */

@@ -1,18 +1,18 @@
 /**
  * Rules and alerts as the node describes them, and the queries and texts that are derived from them.
  *
- * *Invariants:* pure; a threshold is reported only if the query cannot fire without passing it.
+ * *Invariants:* pure.
  * *Not here:* rule groups as the configuration API stores them (definition.js).
  */
 
-import { escapeRegex, formatLabels, labelName, selector, tokenize, withoutLabels } from '../core/promql.js';
-import { parseDuration, secondsOf } from '../core/time.js';
+import { findThreshold, unwrap } from '../core/meaning.js';
+import { escapeRegex, formatLabels, labelName, selector, withoutLabels } from '../core/promql.js';
+import { secondsOf } from '../core/time.js';
 
 /** @typedef {import('../core/promql.js').Labels} Labels */
 /** @typedef {'firing' | 'pending' | 'inactive'} State */
 /** @typedef {'critical' | 'warning' | 'info'} Severity */
 /** @typedef {{from: number, to: number, isFiring: boolean}} Period */
-/** @typedef {{operand: string, operator: string, value: number}} Threshold */
 /** @typedef {{time: string, alertmanager: string, error: string | null}} Delivery */
 /** @typedef {{time: string, state: State, labels: Labels, fingerprint: string}} Change */
 /** @typedef {{events: (Change | Delivery)[], truncated: boolean}} Log newest first */
@@ -71,19 +71,6 @@ import { parseDuration, secondsOf } from '../core/time.js';
 
 /** @typedef {{total: number, commonLabels: Labels, alerts: Alert[]}} Instances */
 
-/** Each comparison in words, and with its operands swapped. @type {Record<string, [string, string]>} */
-const COMPARISONS = {
-  '>': ['above', '<'], '>=': ['at or above', '<='], '<': ['below', '>'], '<=': ['at or below', '>='],
-  '==': ['at', '=='], '!=': ['unless at', '!='],
-};
-
-/** @type {Record<string, (a: number, b: number) => number>} */
-const ARITHMETIC = {
-  '+': (a, b) => a + b, '-': (a, b) => a - b, '*': (a, b) => a * b, '/': (a, b) => a / b, '%': (a, b) => a % b,
-  // NaN stands for a series here, and NaN ** 0 is 1.
-  '^': (a, b) => (Number.isNaN(a) ? a : a ** b),
-};
-
 /** The time at which an alert fired, or became pending if it has not. @param {Alert} alert */
 export function sinceOf({ activeAt, firedAt }) {
   return secondsOf(firedAt ?? activeAt);
@@ -95,66 +82,6 @@ export function sinceOf({ activeAt, firedAt }) {
  */
 export function isOverdue({ nextEvaluation, evaluationTime }, now) {
   return nextEvaluation !== null && now - secondsOf(nextEvaluation) > 60 + 2 * evaluationTime;
-}
-
-/** The tokens outside all brackets; a pair of brackets is represented by its first. @param {string} query */
-function outerTokens(query) {
-  let depth = 0;
-  return tokenize(query).filter(({ text }) => {
-    const isOuter = depth === 0;
-    depth += Number(/^[([{]$/.test(text)) - Number(/^[)\]}]$/.test(text));
-    return isOuter && text.trim() !== '';
-  });
-}
-
-/** Removes comments, and parentheses around the whole. @param {string} query @returns {string} */
-function unwrap(query) {
-  const text = tokenize(query).filter(({ kind }) => kind !== 'comment').map((token) => token.text).join('').trim();
-  const isWrapped = outerTokens(text).map((token) => token.text).join('') === '(' && text.endsWith(')');
-  return isWrapped ? unwrap(text.slice(1, -1)) : text;
-}
-
-/**
- * The value of arithmetic on numbers and durations, such as `6 * 1024^3`; else NaN.
- * @param {string} expression @returns {number}
- */
-function constant(expression) {
-  const text = unwrap(expression);
-  // A sign at the start, after an operator or in `1e-3` has no left operand.
-  const operators = outerTokens(text).filter((token, index, all) =>
-    Object.hasOwn(ARITHMETIC, token.text) && index > 0 && !/^([-+*/%^]|[\d.]+e)$/i.test(all[index - 1].text));
-  const last = (/** @type {string} */ signs) => operators.findLast((token) => signs.includes(token.text));
-  const isSigned = /^[-+]/.test(text);
-  // A sign binds less tightly than `^`, which groups from the right.
-  const split = last('+-') ?? last('*/%') ?? (isSigned ? undefined : operators.at(0));
-  if (split) return ARITHMETIC[split.text](constant(text.slice(0, split.from)), constant(text.slice(split.from + 1)));
-  if (isSigned) return ARITHMETIC[text[0]](0, constant(text.slice(1)));
-  return /^[\d.]/.test(text) ? parseDuration(text) ?? Number(text.replaceAll('_', '')) : NaN;
-}
-
-/** Splits `x > 5` and `x > 5 and y` into `x`, `>` and 5. @param {string} query @returns {Threshold | undefined} */
-export function findThreshold(query) {
-  const text = unwrap(query);
-  const tokens = outerTokens(text);
-  const keyword = (/** @type {RegExp} */ name) => tokens.find((token) => name.test(token.text));
-  if (keyword(/^or$/i)) return undefined;
-  const condition = keyword(/^(and|unless)$/i);
-  if (condition) return findThreshold(text.slice(0, condition.from));
-  // The tokenizer splits `>=` in two.
-  const last = tokens.findLast(({ text: sign, from }) => /^[<>=!]$/.test(sign) && !/[<>=!]/.test(text[from - 1]));
-  if (!last) return undefined;
-  const operator = text.slice(last.from, last.from + (text[last.from + 1] === '=' ? 2 : 1));
-  if (!Object.hasOwn(COMPARISONS, operator) || keyword(/^bool$/i)) return undefined;
-  const sides = [text.slice(0, last.from), text.slice(last.from + operator.length)];
-  const [left, right] = sides.map(constant);
-  if (Number.isFinite(right)) return { operand: unwrap(sides[0]), operator, value: right };
-  if (Number.isFinite(left)) return { operand: unwrap(sides[1]), operator: COMPARISONS[operator][1], value: left };
-  return undefined;
-}
-
-/** `fires above`. @param {Threshold} threshold */
-export function describeComparison({ operator }) {
-  return `fires ${COMPARISONS[operator][0]}`;
 }
 
 /** The query that shows a rule's values on both sides of its threshold. @param {Pick<Rule, 'query' | 'type'>} rule */

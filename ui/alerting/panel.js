@@ -9,6 +9,7 @@ import { Fragment, h } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
+import { describeComparison, findThreshold } from '../core/meaning.js';
 import { formatLabels } from '../core/promql.js';
 import { href, minute, navigate, now, rangeParams, zone } from '../core/state.js';
 import { dayRuns, formatDate, secondsOf, wallClock } from '../core/time.js';
@@ -18,9 +19,7 @@ import { LabelChips, loaded, Query } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
 import { usePanel } from '../parts/figures.js';
 import { DAY, loadPeriods, useUnit } from './history.js';
-import {
-  describeComparison, findThreshold, fixedLabels, mergePeriods, valueQuery, valueQueryOf, webLink,
-} from './model.js';
+import { fixedLabels, mergePeriods, valueQuery, valueQueryOf, webLink } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('./model.js').Period} Period */

@@ -8,6 +8,7 @@
 import { Fragment, h, useRef } from '../vendor/libs.js';
 import { call, MAX_ROWS, tenant, useLoad } from '../core/api.js';
 import { formatDuration, formatNumber, formatValue, parseValue } from '../core/format.js';
+import { findThreshold } from '../core/meaning.js';
 import { formatLabels, labelValue, withoutLabels } from '../core/promql.js';
 import { href, hrefWith, now, param } from '../core/state.js';
 import { secondsOf } from '../core/time.js';
@@ -16,7 +17,7 @@ import { classes } from '../parts/controls.js';
 import { offset, Pages } from '../parts/params.js';
 import { lastDay, Strip, useExtremes, useUnit } from './history.js';
 import {
-  findThreshold, fixedLabels, groupAttempts, hostOf, sinceOf, sourceKey, sourceLabels, summaryOf, valueQueryOf,
+  fixedLabels, groupAttempts, hostOf, sinceOf, sourceKey, sourceLabels, summaryOf, valueQueryOf,
 } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */

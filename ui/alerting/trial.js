@@ -8,6 +8,7 @@
 import { h, useState } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatCount, formatDuration } from '../core/format.js';
+import { findThreshold } from '../core/meaning.js';
 import { sharedLabels, withoutLabels } from '../core/promql.js';
 import { now } from '../core/state.js';
 import { roundStep, secondsOf, toDuration } from '../core/time.js';
@@ -16,7 +17,7 @@ import { QueryGraph } from '../graph/graph.js';
 import { LabelChips, loaded, Notice, severityLevel, table } from '../parts/content.js';
 import { Segments } from '../parts/controls.js';
 import { Strip, useUnit } from './history.js';
-import { findThreshold } from './model.js';
+import {  } from './model.js';
 import { firingBands, thresholdLine } from './panel.js';
 
 /** @typedef {import('./definition.js').Definition} Definition */

@@ -1,11 +1,13 @@
 /**
- * Reads a query: its unit, a title, its selectors, and the queries that follow from it.
+ * Reads a query: its unit, a title, its selectors, its threshold, and the queries that follow from it.
  *
- * *Invariants:* pure; a unit is given only if it follows from the query, since a wrong one is worse than none.
+ * *Invariants:* pure; a unit is given only if it follows from the query, since a wrong one is worse than none; a
+ * threshold is reported only if the query has no result without passing it.
  * *Not here:* parsing, which the node does (`parse_query`).
  */
 
 import { labelName, tokenize, unquote } from './promql.js';
+import { parseDuration } from './time.js';
 
 /** @typedef {import('./format.js').Unit} Unit */
 /** @typedef {import('./promql.js').Labels} Labels */
@@ -27,6 +29,7 @@ import { labelName, tokenize, unquote } from './promql.js';
  */
 
 /** @typedef {{metric: string, matchers: import('./promql.js').Matcher[]}} Selector */
+/** @typedef {{operand: string, operator: string, value: number}} Threshold */
 /** @typedef {{base: '' | 'bytes' | 'seconds' | 'ratio' | 'timestamp', perSecond: boolean}} Dimension */
 
 /** @type {Dimension} */
@@ -34,6 +37,19 @@ const PLAIN = { base: '', perSecond: false };
 const MERGES = /^(sum|avg|min|max|count|group|stddev|stdvar|quantile)$/i;
 const KEEPS_UNIT = new RegExp('^(abs|ceil|floor|round|clamp.*|label_.*|sort.*|increase|i?delta|predict_linear|scalar'
   + '|vector|histogram_sum|(avg|min|max|sum|first|last|quantile|stddev|mad)_over_time)$');
+
+/** Each comparison in words, and with its operands swapped. @type {Record<string, [string, string]>} */
+const COMPARISONS = {
+  '>': ['above', '<'], '>=': ['at or above', '<='], '<': ['below', '>'], '<=': ['at or below', '>='],
+  '==': ['at', '=='], '!=': ['unless at', '!='],
+};
+
+/** @type {Record<string, (a: number, b: number) => number>} */
+const ARITHMETIC = {
+  '+': (a, b) => a + b, '-': (a, b) => a - b, '*': (a, b) => a * b, '/': (a, b) => a / b, '%': (a, b) => a % b,
+  // NaN stands for a series here, and NaN ** 0 is 1.
+  '^': (a, b) => (Number.isNaN(a) ? a : a ** b),
+};
 
 /** The selectors of an expression, from left to right. @param {Expression} node @returns {Selector[]} */
 export function selectors({ name, matchers, args = [], expr, lhs, rhs }) {
@@ -132,12 +148,72 @@ export function histogramQuery(query, node) {
   return comma && end ? query.slice(comma.from + 1, end.from).trim() : query;
 }
 
+/** The tokens outside all brackets; a pair of brackets is represented by its first. @param {string} query */
+function outerTokens(query) {
+  let depth = 0;
+  return tokenize(query).filter(({ text }) => {
+    const isOuter = depth === 0;
+    depth += Number(/^[([{]$/.test(text)) - Number(/^[)\]}]$/.test(text));
+    return isOuter && text.trim() !== '';
+  });
+}
+
+/** Removes comments, and parentheses around the whole. @param {string} query @returns {string} */
+export function unwrap(query) {
+  const text = tokenize(query).filter(({ kind }) => kind !== 'comment').map((token) => token.text).join('').trim();
+  const isWrapped = outerTokens(text).map((token) => token.text).join('') === '(' && text.endsWith(')');
+  return isWrapped ? unwrap(text.slice(1, -1)) : text;
+}
+
+/**
+ * The value of arithmetic on numbers and durations, such as `6 * 1024^3`; else NaN.
+ * @param {string} expression @returns {number}
+ */
+function constant(expression) {
+  const text = unwrap(expression);
+  // A sign at the start, after an operator or in `1e-3` has no left operand.
+  const operators = outerTokens(text).filter((token, index, all) =>
+    Object.hasOwn(ARITHMETIC, token.text) && index > 0 && !/^([-+*/%^]|[\d.]+e)$/i.test(all[index - 1].text));
+  const last = (/** @type {string} */ signs) => operators.findLast((token) => signs.includes(token.text));
+  const isSigned = /^[-+]/.test(text);
+  // A sign binds less tightly than `^`, which groups from the right.
+  const split = last('+-') ?? last('*/%') ?? (isSigned ? undefined : operators.at(0));
+  if (split) return ARITHMETIC[split.text](constant(text.slice(0, split.from)), constant(text.slice(split.from + 1)));
+  if (isSigned) return ARITHMETIC[text[0]](0, constant(text.slice(1)));
+  return /^[\d.]/.test(text) ? parseDuration(text) ?? Number(text.replaceAll('_', '')) : NaN;
+}
+
+/** Splits `x > 5` and `x > 5 and y` into `x`, `>` and 5. @param {string} query @returns {Threshold | undefined} */
+export function findThreshold(query) {
+  const text = unwrap(query);
+  const tokens = outerTokens(text);
+  const keyword = (/** @type {RegExp} */ name) => tokens.find((token) => name.test(token.text));
+  if (keyword(/^or$/i)) return undefined;
+  const condition = keyword(/^(and|unless)$/i);
+  if (condition) return findThreshold(text.slice(0, condition.from));
+  // The tokenizer splits `>=` in two.
+  const last = tokens.findLast(({ text: sign, from }) => /^[<>=!]$/.test(sign) && !/[<>=!]/.test(text[from - 1]));
+  if (!last) return undefined;
+  const operator = text.slice(last.from, last.from + (text[last.from + 1] === '=' ? 2 : 1));
+  if (!Object.hasOwn(COMPARISONS, operator) || keyword(/^bool$/i)) return undefined;
+  const sides = [text.slice(0, last.from), text.slice(last.from + operator.length)];
+  const [left, right] = sides.map(constant);
+  if (Number.isFinite(right)) return { operand: unwrap(sides[0]), operator, value: right };
+  if (Number.isFinite(left)) return { operand: unwrap(sides[1]), operator: COMPARISONS[operator][1], value: left };
+  return undefined;
+}
+
+/** `fires above`. @param {Threshold} threshold */
+export function describeComparison({ operator }) {
+  return `fires ${COMPARISONS[operator][0]}`;
+}
+
 /**
  * The query with `label` kept by every aggregation that merges series. It is unchanged if there is none, or if `on`
  * or `ignoring` would then match other series.
  * @param {string} query valid @param {string} label
  */
-export function splitBy(query, label) {
+function keepLabel(query, label) {
   const tokens = tokenize(query).filter(({ kind, text }) => kind !== 'comment' && text.trim());
   const is = (/** @type {number} */ index, /** @type {RegExp} */ word) =>
     tokens[index]?.kind === 'keyword' && word.test(tokens[index].text);
@@ -160,6 +236,23 @@ export function splitBy(query, label) {
   });
   return edits.sort((a, b) => b.from - a.from)
     .reduce((edited, { from, to, text }) => edited.slice(0, from) + text + edited.slice(to), query);
+}
+
+/** @param {string} query @returns {string} */
+function withoutThresholds(query) {
+  const threshold = findThreshold(query);
+  return threshold ? withoutThresholds(threshold.operand) : query;
+}
+
+/**
+ * The values of a query by `label`; the query itself if they cannot be split. A threshold is dropped, since the parts
+ * may all stay below one that their sum passes.
+ * @param {string} query valid @param {string} label
+ */
+export function splitBy(query, label) {
+  const values = withoutThresholds(query);
+  const split = keepLabel(values, label);
+  return split === values ? query : split;
 }
 
 /** The metrics that a query may read; the parts of a histogram count as one. @param {string} query */

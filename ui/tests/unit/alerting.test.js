@@ -6,8 +6,9 @@ import {
   findDefinition, formatPairs, fromFields, parsePairs, replaceRule, toFields,
 } from '../../alerting/definition.js';
 import {
-  findThreshold, groupAttempts, historyQuery, mergeChanges, mergePeriods, sinceOf, valueQueryOf, webLink,
+  groupAttempts, historyQuery, mergeChanges, mergePeriods, sinceOf, valueQueryOf, webLink,
 } from '../../alerting/model.js';
+import { findThreshold } from '../../core/meaning.js';
 import { dayRuns, secondsOf } from '../../core/time.js';
 
 /** @param {Partial<import('../../alerting/model.js').Rule>} fields */

@@ -119,3 +119,13 @@ test('a split keeps a label through every aggregation that merges series', () =>
   ]) assert.equal(splitBy(query, 'pod'), expected);
   assert.equal(splitBy('sum(a)', 'k8s.pod'), 'sum by ("k8s.pod") (a)');
 });
+
+test('a split drops the threshold, which was chosen for the whole', () => {
+  for (const [query, expected = query] of [
+    ['sum by (job) (a{job="app"}) > 31e9', 'sum by (job, pod) (a{job="app"})'],
+    ['(1 < sum(a) < 5) and on () b', 'sum by (pod) (a)'],
+    ['count(up == 0) > 3', 'count by (pod) (up == 0)'],
+    ['sum(a) > sum(b)', 'sum by (pod) (a) > sum by (pod) (b)'],
+    ['a > 5'], ['sum by (pod) (a) > 5'],
+  ]) assert.equal(splitBy(query, 'pod'), expected);
+});
