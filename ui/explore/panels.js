@@ -28,8 +28,9 @@ import { droppedLabels, loadAlerts, loadExemplars, MAX_ALERTS } from './run.js';
 
 /** The rows of a legend among several graphs, and beside and below a single one. */
 const LEGEND_ROWS = { several: 8, beside: 15, below: 25 };
-/** A legend with a longer name stands below its graph. */
+/** A legend with a longer name or figure stands below its graph. */
 const MAX_NAME_BESIDE = 20;
+const MAX_FIGURE_BESIDE = 10;
 const MENU_EXEMPLARS = 10;
 
 /**
@@ -237,6 +238,12 @@ function Panel({ group, alerts, height, fullWidth, legendRows }) {
     examples.error && h('p', { class: 'small warning' }, `Exemplars are not shown: ${examples.error.message}`));
 }
 
+/** @param {Group} group */
+function hasWideLegend({ lines, results: [{ unit }] }) {
+  return lines.some(({ name, last, mean, max }) => name.length > MAX_NAME_BESIDE
+    || [last, mean, max].some((value) => formatValue(value, unit).length > MAX_FIGURE_BESIDE));
+}
+
 /** @param {{results: Lettered[], job: import('./run.js').Job}} props */
 export function Panels({ results, job: { range, step } }) {
   const groups = useMemo(() => toGroups(results), [results]);
@@ -244,8 +251,7 @@ export function Panels({ results, job: { range, step } }) {
   const missing = alerts.error?.message ?? (alerts.data?.truncated && `more than ${MAX_ALERTS} fired in this range`);
   const height = isPhone.value ? 200 : groups.length === 1 ? 420 : 256;
   // All graphs have the same width, so that their time axes line up.
-  const fullWidth = groups.every(({ isHeatmap }) => isHeatmap)
-    || groups.some(({ lines }) => lines.some(({ name }) => name.length > MAX_NAME_BESIDE));
+  const fullWidth = useMemo(() => groups.every(({ isHeatmap }) => isHeatmap) || groups.some(hasWideLegend), [groups]);
   const legendRows = LEGEND_ROWS[groups.length > 1 || isPhone.value ? 'several' : fullWidth ? 'below' : 'beside'];
   return [
     groups.map((group) => h(Panel, {

@@ -10,9 +10,9 @@ import { uPlot } from '../vendor/plot.js';
 import { formatValue } from '../core/format.js';
 import { formatClock, formatDate } from '../core/time.js';
 import { COLOURS } from './data.js';
-import { extent, timeAt } from './matrix.js';
+import { timeAt, valueAxis } from './matrix.js';
 
-/** @typedef {import('uplot')} Plot */
+/** @typedef {import('uplot') & {position: (value: number) => number}} Plot */
 /** @typedef {import('./graph.js').GraphProps & {edges: Float64Array[], zone: string, colours: Colours}} Scene */
 /** @typedef {ReturnType<typeof readColours>} Colours */
 
@@ -49,49 +49,33 @@ export function xOf(plot, time) {
 
 /** @param {Plot} plot @param {number} value */
 export function yOf(plot, value) {
-  return plot.valToPos(value, 'y', true);
+  return plot.bbox.top + plot.bbox.height * (1 - plot.position(value));
 }
 
-/** Round values that enclose the data, in steps of the unit's own base. @param {Scene} scene @param {number} count */
-function valueTicks({ edges, threshold, log, zero = true, stacked, unit }, count) {
-  let [min, max] = extent([...edges, threshold ? [threshold.value] : []], log ? 0 : -Infinity);
-  // Ticks must stay clear of both ends of the floating-point range.
-  const bounded = (/** @type {number} */ value) =>
-    Math.sign(value) * Math.min(Math.max(Math.abs(value), 1e-100), 1e100);
-  [min, max] = min > max ? [1, 1] : [bounded(min), bounded(max)];
-  if (log) {
-    const low = Math.floor(Math.log10(min));
-    const decades = Math.max(1, Math.ceil(Math.log10(max)) - low);
-    const stride = Math.ceil(decades / count);
-    return Array.from({ length: Math.ceil(decades / stride) + 1 }, (_, index) => 10 ** (low + index * stride));
-  }
-  if (zero || stacked) [min, max] = [Math.min(0, min), Math.max(0, max)];
-  if (max - min <= Math.abs(max) * 1e-12) {
-    [min, max] = max === 0 ? [0, 1] : [min - Math.abs(min) / 10, max + Math.abs(max) / 10];
-  }
-  const rough = max / count - min / count;
-  let base = unit === 'bytes' ? 1024 ** Math.max(0, Math.floor(Math.log2(rough) / 10)) : 1;
-  if (unit === 'seconds') base = [86_400, 3600, 60].find((size) => size <= rough) ?? 1;
-  const decade = base * 10 ** Math.floor(Math.log10(rough / base));
-  const step = decade * ([1, 2, 2.5, 5].find((factor) => factor * decade >= rough) ?? 10);
-  const first = Math.floor(min / step);
-  return Array.from({ length: Math.ceil(max / step) - first + 1 }, (_, index) => (first + index) * step);
-}
-
-/** The positions and texts of the value axis. @param {Scene} scene @param {number} height */
-function valueAxis(scene, height) {
+/** The vertical axis: values, or the rows of a heatmap. @param {Scene} scene @param {number} height */
+function verticalAxis({ heatmap, edges, threshold, log, zero = true, stacked, unit }, height) {
   const count = Math.max(3, Math.round(height / 60));
-  if (scene.heatmap) {
-    const { bounds } = scene.heatmap;
-    const stride = Math.ceil(bounds.length / (2 * count));
-    const ticks = bounds.map((_, row) => row).filter((row) => row % stride === 0);
-    return { ticks, texts: ticks.map((row) => formatValue(bounds[row], scene.unit)), min: 0, max: bounds.length - 1 };
+  if (!heatmap) {
+    return valueAxis([...edges, threshold ? [threshold.value] : []], count, { log, unit, zero: zero || !!stacked });
   }
-  const ticks = valueTicks(scene, count);
-  let texts = ticks.map((tick) => formatValue(tick, scene.unit));
-  // Three digits do not tell close ticks apart.
-  if (new Set(texts).size < texts.length) texts = ticks.map((tick) => String(Number(tick.toPrecision(13))));
-  return { ticks, texts, min: ticks[0], max: ticks[ticks.length - 1] };
+  const { bounds } = heatmap;
+  const stride = Math.ceil(bounds.length / (2 * count));
+  const ticks = bounds.map((_, row) => row).filter((row) => row % stride === 0);
+  const position = (/** @type {number} */ row) => row / (bounds.length - 1);
+  return { ticks, texts: ticks.map((row) => formatValue(bounds[row], unit)), position };
+}
+
+/**
+ * The width of the longest label in CSS pixels. A canvas inherits the features of the font, so it must be in the page.
+ * @param {HTMLElement} element @param {string[]} texts
+ */
+function textWidth(element, texts) {
+  const probe = element.appendChild(document.createElement('canvas'));
+  const context = /** @type {CanvasRenderingContext2D} */ (probe.getContext('2d'));
+  context.font = FONT;
+  const width = Math.max(...texts.map((text) => context.measureText(text).width));
+  probe.remove();
+  return Math.ceil(width);
 }
 
 /**
@@ -117,11 +101,6 @@ export function drawLine(context, plot, { grid, lines = [], edges, colours, stac
   const stride = xOf(plot, grid.start + grid.step) - left;
   const right = xOf(plot, timeAt(grid.steps - 1, grid));
   const x = (/** @type {number} */ step) => Math.min(left + step * stride, right);
-  const { min = 0, max = 1 } = /** @type {{min?: number, max?: number}} */ (plot.scales.y);
-  const [bottom, scale] = [plot.bbox.top + plot.bbox.height, plot.bbox.height / (max - min)];
-  const y = log
-    ? (/** @type {number} */ value) => yOf(plot, Math.max(value, min))
-    : (/** @type {number} */ value) => bottom - (value - min) * scale;
   const isDrawn = (/** @type {number} */ step) => Number.isFinite(edge[step]) && (!log || edge[step] > 0);
   context.strokeStyle = context.fillStyle = colours.series[style % COLOURS];
   context.lineWidth = width;
@@ -129,16 +108,16 @@ export function drawLine(context, plot, { grid, lines = [], edges, colours, stac
   context.setLineDash(DASHES[faint ? 1 : pattern(style)].map((length) => length * devicePixelRatio));
   for (let first = 0, end = 0; first < edge.length; first = end + 1) {
     context.beginPath();
-    for (end = first; isDrawn(end); end += 1) context.lineTo(x(end), y(edge[end]));
+    for (end = first; isDrawn(end); end += 1) context.lineTo(x(end), yOf(plot, edge[end]));
     if (end === first) continue;
     context.globalAlpha = faint ? 0.55 : 1;
     if (end === first + 1) {
-      context.fillRect(x(first) - width, y(edge[first]) - width, 2 * width, 2 * width);
+      context.fillRect(x(first) - width, yOf(plot, edge[first]) - width, 2 * width, 2 * width);
     }
     context.stroke();
     if (!stacked) continue;
     for (let step = end - 1; step >= first; step -= 1) {
-      context.lineTo(x(step), y(edge[step] - values[step]));
+      context.lineTo(x(step), yOf(plot, edge[step] - values[step]));
     }
     context.globalAlpha = 0.3;
     context.fill();
@@ -267,13 +246,14 @@ function drawScene(plot, scene) {
 
 /** Fills an element with a graph. @param {HTMLElement} element @param {Scene} scene @returns {Plot} */
 export function createPlot(element, scene) {
-  const { range, zone, colours, log, heatmap } = scene;
+  const { range, zone, colours } = scene;
   const { clientWidth: width, clientHeight: height } = element;
-  const { ticks, texts, min, max } = valueAxis(scene, height);
+  const { ticks, texts, position } = verticalAxis(scene, height);
   const axis = { font: FONT, stroke: colours.muted, grid: { stroke: colours.line, width: 1 }, ticks: { show: false } };
   // Graphs above each other share a time axis as long as their labels are not unusually long.
-  const labelWidth = Math.max(width > 480 ? 64 : 40, 10 + 6.5 * Math.max(...texts.map((text) => text.length)));
-  return new uPlot({
+  const labelWidth = Math.max(width > 480 ? 64 : 40, 10 + textWidth(element, texts));
+  /** @type {Plot} */
+  const plot = Object.assign(new uPlot({
     width, height,
     padding: [12, 16, 0, 0],
     cursor: { show: false },
@@ -282,15 +262,17 @@ export function createPlot(element, scene) {
     series: [{}, {}],
     scales: {
       x: { range: () => [range.from, range.to] },
-      y: { range: () => [min, max], distr: log && !heatmap ? 3 : 1 },
+      // uPlot gets positions, since it draws no axis for very large values.
+      y: { range: () => [0, 1] },
     },
     axes: [
       {
         ...axis, size: 24, gap: 6, space: 90,
         values: (_plot, times, _axis, _space, step) => timeTexts(times, step, zone),
       },
-      { ...axis, size: labelWidth, gap: 7, splits: () => ticks, filter: (_plot, all) => all, values: () => texts },
+      { ...axis, size: labelWidth, gap: 7, splits: () => ticks.map(position), values: () => texts },
     ],
-    hooks: { draw: [(plot) => drawScene(plot, scene)] },
-  }, [[range.from, range.to], [null, null]], element);
+    hooks: { draw: [() => drawScene(plot, scene)] },
+  }, [[range.from, range.to], [null, null]], element), { position });
+  return plot;
 }

@@ -75,7 +75,8 @@ function cursorAt({ plot, scene }, event, owner) {
     if (candidate < distance) [row, distance] = [index, candidate];
   });
   if (scene.heatmap) {
-    row = Math.max(0, Math.min(scene.heatmap.bounds.length - 2, Math.floor(plot.posToVal(y, 'y', true))));
+    const rows = scene.heatmap.bounds.length - 1;
+    row = Math.max(0, Math.min(rows - 1, Math.floor(rows * plot.posToVal(y, 'y', true))));
   }
   const exemplar = scene.exemplars?.find((candidate) => {
     const [left, top] = exemplarPosition(plot, scene, candidate);

@@ -1,12 +1,12 @@
 /**
- * Turns the result of a range query into arrays with one entry per step.
+ * Turns the result of a range query into arrays with one entry per step, and finds the axis that encloses them.
  *
  * *Invariants:* pure; a step without a sample is NaN in `values` and 0 in `present`, which tells it from a sample that
  * is NaN; the buckets of a heatmap do not overlap.
  * *Not here:* calls (data.js) and pixels (draw.js).
  */
 
-import { parseValue } from '../core/format.js';
+import { formatValue, parseValue } from '../core/format.js';
 import { formatLabels } from '../core/promql.js';
 
 /** @typedef {import('../core/promql.js').Labels} Labels */
@@ -22,6 +22,7 @@ import { formatLabels } from '../core/promql.js';
 /** @typedef {{points: number, last?: number, mean?: number, max?: number}} Summary */
 /** @typedef {{labels: Labels, values: Float64Array, present: Uint8Array} & Summary} Series */
 /** @typedef {{bounds: number[], counts: Float64Array, max: number}} Heatmap `counts[row * steps + step]` */
+/** @typedef {{log?: boolean, zero?: boolean, unit?: import('../core/format.js').Unit}} AxisOptions */
 /** @typedef {(step: number, low: number, high: number, count: number) => void} BucketVisitor */
 
 /** @param {number} time @param {Grid} grid */
@@ -67,7 +68,7 @@ export function toSeries(result, grid) {
   return withFloats.map(/** @returns {Series} */ ({ metric, values: samples = [] }, index) => {
     const values = allValues.subarray(index * grid.steps, (index + 1) * grid.steps);
     const present = allPresent.subarray(index * grid.steps, (index + 1) * grid.steps);
-    let [sum, count, max, last] = [0, 0, -Infinity, NaN];
+    let [sum, shares, count, max, last] = [0, 0, 0, -Infinity, NaN];
     for (const sample of samples) {
       const step = stepAt(sample[0], grid);
       last = parseValue(sample[1]);
@@ -75,12 +76,13 @@ export function toSeries(result, grid) {
       present[step] = 1;
       if (Number.isNaN(last)) continue;
       sum += last;
+      shares += last / samples.length;
       count += 1;
       max = Math.max(max, last);
     }
-    return {
-      labels: metric, values, present, points: samples.length, last, ...(count > 0 && { mean: sum / count, max }),
-    };
+    // The sum is more exact, but may overflow.
+    const mean = Number.isFinite(sum) ? sum / count : shares * (samples.length / count);
+    return { labels: metric, values, present, points: samples.length, last, ...(count > 0 && { mean, max }) };
   });
 }
 
@@ -171,6 +173,52 @@ export function extent(lines, floor = -Infinity) {
     }
   }
   return [min, max];
+}
+
+/** Keeps a value clear of both ends of the floating-point range. @param {number} value */
+function bounded(value) {
+  return Math.sign(value) * Math.min(Math.max(Math.abs(value), 1e-300), Number.MAX_VALUE);
+}
+
+/**
+ * Round values that enclose the data, in steps of the unit's own base.
+ * @param {ArrayLike<number>[]} lines @param {number} count @param {AxisOptions} options
+ */
+function valueTicks(lines, count, { log, zero = true, unit }) {
+  let [min, max] = extent(lines, log ? 0 : -Infinity);
+  [min, max] = min > max ? [1, 1] : [bounded(min), bounded(max)];
+  if (log) {
+    const low = Math.floor(Math.log10(min));
+    const decades = Math.max(1, Math.ceil(Math.log10(max)) - low);
+    const stride = Math.ceil(decades / count);
+    return Array.from({ length: Math.ceil(decades / stride) + 1 }, (_, index) => 10 ** (low + index * stride));
+  }
+  if (zero) [min, max] = [Math.min(0, min), Math.max(0, max)];
+  if (max - min <= Math.abs(max) * 1e-12) {
+    [min, max] = max === 0 ? [0, 1] : [bounded(min - Math.abs(min) / 10), bounded(max + Math.abs(max) / 10)];
+  }
+  const rough = max / count - min / count;
+  let base = unit === 'bytes' ? 1024 ** Math.max(0, Math.floor(Math.log2(rough) / 10)) : 1;
+  if (unit === 'seconds') base = [86_400, 3600, 60].find((size) => size <= rough) ?? 1;
+  const decade = base * 10 ** Math.floor(Math.log10(rough / base));
+  const step = bounded(decade * ([1, 2, 2.5, 5].find((factor) => factor * decade >= rough) ?? 10));
+  const first = Math.floor(min / step);
+  return Array.from({ length: Math.ceil(max / step) - first + 1 }, (_, index) => (first + index) * step);
+}
+
+/**
+ * About `count` ticks, their texts, and the position of a value from 0 at the bottom to 1 at the top.
+ * @param {ArrayLike<number>[]} lines @param {number} count @param {AxisOptions} options
+ */
+export function valueAxis(lines, count, options) {
+  const ticks = valueTicks(lines, count, options).map(bounded);
+  let texts = ticks.map((tick) => formatValue(tick, options.unit));
+  // Three digits do not tell close ticks apart.
+  if (new Set(texts).size < texts.length) texts = ticks.map((tick) => String(bounded(Number(tick.toPrecision(15)))));
+  // The difference of two halves cannot overflow.
+  const scale = (/** @type {number} */ value) => (options.log ? Math.log10(Math.max(value, ticks[0])) : value / 2);
+  const [bottom, top] = [scale(ticks[0]), scale(ticks[ticks.length - 1])];
+  return { ticks, texts, position: (/** @type {number} */ value) => (scale(value) - bottom) / (top - bottom) };
 }
 
 /** The spans of time in which a series has samples. @param {Series} series @param {Grid} grid */

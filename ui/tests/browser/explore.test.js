@@ -354,3 +354,21 @@ pageTest('an aggregated result is split by a label of its series', async (page) 
   assert.deepEqual(await inUrl(page, 'q'), ['vector(1)', 'sum by (job, handler) (rate(http_requests_total[5m]))']);
   assert.equal(await page.getByRole('button', { name: 'Split A by' }).count(), 0);
 });
+
+pageTest('long numbers fit the axis and the legend', async (page) => {
+  await page.addInitScript(() => {
+    const { fillText } = CanvasRenderingContext2D.prototype;
+    CanvasRenderingContext2D.prototype.fillText = function (text, x, y) {
+      const excess = this.measureText(text).width - x;
+      if (this.textAlign === 'right' && excess > 0) console.error(`${text} in ${this.font} lacks ${excess} pixels`);
+      fillText.call(this, text, x, y);
+    };
+  });
+  await open(page, ['vector(1e12 + (time() % 600) / 60)'], { y: 'fit' });
+  await page.locator('.graph .uplot').waitFor({ state: 'attached' });
+  await checkScreen(page, 'explore long numbers');
+  await open(page, ['1.7e308 * sin(vector(time() / 300))']);
+  await page.locator('.graph .uplot').waitFor({ state: 'attached' });
+  assert.doesNotMatch(await page.locator('.legend').innerText(), /Inf|NaN/);
+  await checkScreen(page, 'explore huge numbers');
+});

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { test } from 'node:test';
 import { alertFilter, histogramQuery, splitBy, titleOf, unitOf } from '../../core/meaning.js';
 import { missingBracket, syntaxProblem } from '../../core/promql.js';
-import { extent, spans, stack, toHeatmap, toSeries } from '../../graph/matrix.js';
+import { extent, spans, stack, toHeatmap, toSeries, valueAxis } from '../../graph/matrix.js';
 
 /** @typedef {import('../../core/meaning.js').Expression} Expression */
 /** @typedef {import('../../graph/matrix.js').ApiSeries} ApiSeries */
@@ -128,4 +128,19 @@ test('a split drops the threshold, which was chosen for the whole', () => {
     ['sum(a) > sum(b)', 'sum by (pod) (a) > sum by (pod) (b)'],
     ['a > 5'], ['sum by (pod) (a) > 5'],
   ]) assert.equal(splitBy(query, 'pod'), expected);
+});
+
+test('a mean does not overflow', () => {
+  const values = [-1.5e308, -1.5e308, 1.5e308, 1.5e308].map((value, step) => [100 + 10 * step, String(value)]);
+  assert.equal(toSeries([/** @type {ApiSeries} */ ({ metric: {}, values })], GRID)[0].mean, 0);
+});
+
+test('an axis encloses any finite values, and its labels differ', () => {
+  for (const [low, high, log] of [[-1.7e308, 1.7e308], [1.7e308, 1.7e308], [1e12, 1e12 + 9], [1, 1.7e308, 1]]) {
+    const { ticks, texts, position } = valueAxis([[low, high]], 5, { zero: false, log: Boolean(log) });
+    assert.ok(position(low) >= 0 && position(high) <= 1 && position(high) > 0.4, `${low} to ${high}`);
+    assert.equal(new Set(texts).size, ticks.length);
+    assert.doesNotMatch(texts.join(), /Inf|NaN/);
+  }
+  assert.equal(valueAxis([[1e12, 1e12 + 10]], 4, { zero: false }).texts[1], '1000000000002.5');
 });
