@@ -9,7 +9,7 @@
 import { Fragment, h, useState } from '../vendor/libs.js';
 import { ApiError, call, effectiveTenant, request, useLoad } from '../core/api.js';
 import { syntaxProblem } from '../core/promql.js';
-import { href, hrefWith, navigate, param, preference } from '../core/state.js';
+import { href, hrefWith, minute, navigate, param, preference } from '../core/state.js';
 import { parseDuration } from '../core/time.js';
 import { QueryField } from '../editor/field.js';
 import { QueryGraph } from '../graph/graph.js';
@@ -17,7 +17,7 @@ import { Confirm, useAction } from '../parts/actions.js';
 import { Failure, loaded, Notice } from '../parts/content.js';
 import { Button, Form, Segments, TextField } from '../parts/controls.js';
 import { durationError, findDefinition, fromFields, replaceRule, toFields } from './definition.js';
-import { rangeAround } from './panel.js';
+import { rangeAround } from './model.js';
 import { Trial } from './trial.js';
 
 /** @typedef {import('../core/api.js').CallOptions} CallOptions */
@@ -155,7 +155,7 @@ function RuleFields({ fields, errors, isNew, onChange, onEnter }) {
 function Preview(attempt) {
   const { expr: query, record } = attempt.definition;
   return record === undefined ? h(Trial, attempt)
-    : h(QueryGraph, { label: 'Graph of the query', query, range: rangeAround([]) });
+    : h(QueryGraph, { label: 'Graph of the query', query, range: rangeAround([], minute.value) });
 }
 
 /**

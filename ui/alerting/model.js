@@ -77,6 +77,17 @@ export function sinceOf({ activeAt, firedAt }) {
 }
 
 /**
+ * A range that also shows what came before some alerts. It ends no later than `now`, since later steps would repeat
+ * the last sample.
+ * @param {Pick<Alert, 'activeAt'>[]} alerts @param {number} now
+ */
+export function rangeAround(alerts, now) {
+  const to = Math.floor(now);
+  const age = to - Math.min(to, ...alerts.map(({ activeAt }) => secondsOf(activeAt)));
+  return { from: to - Math.min(30 * 86_400, Math.max(3600, Math.ceil((2 * age) / 600) * 600)), to };
+}
+
+/**
  * Whether a group's next evaluation is later than a slow query or a change of node explains.
  * @param {Pick<RuleGroup, 'nextEvaluation' | 'evaluationTime'>} group @param {number} now
  */

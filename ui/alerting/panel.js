@@ -5,21 +5,21 @@
  * *Not here:* the log of state changes and notifications (story.js).
  */
 
-import { Fragment, h } from '../vendor/libs.js';
+import { Fragment, h, useMemo } from '../vendor/libs.js';
 import { call, useLoad } from '../core/api.js';
 import { formatCount, formatDuration, formatValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
 import { describeComparison, findThreshold } from '../core/meaning.js';
 import { formatLabels } from '../core/promql.js';
 import { href, minute, navigate, now, rangeParams, zone } from '../core/state.js';
-import { dayRuns, formatDate, secondsOf, wallClock } from '../core/time.js';
+import { dayRuns, formatDate, wallClock } from '../core/time.js';
 import { queryRange, stepOf, toLines } from '../graph/data.js';
 import { QueryGraph } from '../graph/graph.js';
 import { LabelChips, loaded, Query } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
 import { usePanel } from '../parts/figures.js';
 import { DAY, loadPeriods, useUnit } from './history.js';
-import { fixedLabels, mergePeriods, valueQuery, valueQueryOf, webLink } from './model.js';
+import { fixedLabels, mergePeriods, rangeAround, valueQuery, valueQueryOf, webLink } from './model.js';
 
 /** @typedef {import('../parts/controls.js').Children} Children */
 /** @typedef {import('./model.js').Period} Period */
@@ -45,7 +45,7 @@ export function Panel({ title, status, onClose, children }) {
  * @param {{rule: Rule, alerts?: import('./model.js').Alert[]}} props
  */
 export function ExploreButton({ rule, alerts = [] }) {
-  const [range, query] = [rangeAround(alerts), alerts.length === 1 && valueQueryOf(rule, alerts)];
+  const [range, query] = [rangeAround(alerts, now()), alerts.length === 1 && valueQueryOf(rule, alerts)];
   // An alert lacks the metric's name and the labels that its rule replaced, so the node is asked for the series.
   const { data: only } = useLoad(async (signal) => {
     if (!query) return null;
@@ -84,13 +84,6 @@ export function firingBands(periods, level) {
   return mergePeriods(periods).filter(({ isFiring }) => isFiring).map(({ from, to }) => ({ from, to, level }));
 }
 
-/** A range up to now that shows what came before some alerts, too. @param {import('./model.js').Alert[]} alerts */
-export function rangeAround(alerts) {
-  const to = Math.ceil(Math.max(minute.value, now()) / 60) * 60;
-  const age = to - Math.min(to, ...alerts.map(({ activeAt }) => secondsOf(activeAt)));
-  return { from: to - Math.min(30 * DAY, Math.max(3600, Math.ceil((2 * age) / 600) * 600)), to };
-}
-
 /** The dashed line of an alerting rule's graph. @param {string} query @param {import('../core/format.js').Unit} unit */
 export function thresholdLine(query, unit) {
   const threshold = findThreshold(query);
@@ -105,7 +98,9 @@ export function thresholdLine(query, unit) {
  *   level: Severity}} props
  */
 export function RuleGraph({ rule, alerts, labels, level }) {
-  const range = rangeAround(alerts);
+  // The graph is loaded again each minute and when its alerts change, but not with each rendering.
+  const range = useMemo(() => rangeAround(alerts, now()),
+    [minute.value, rule.id, alerts.map(({ fingerprint, state }) => fingerprint + state).join()]);
   const unit = useUnit(rule.query);
   const isAlerting = rule.type === 'alerting';
   const matchers = Object.entries(labels).map(([name, value]) => ({ name, op: '=', value }));

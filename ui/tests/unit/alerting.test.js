@@ -6,7 +6,7 @@ import {
   findDefinition, formatPairs, fromFields, parsePairs, replaceRule, toFields,
 } from '../../alerting/definition.js';
 import {
-  groupAttempts, historyQuery, mergeChanges, mergePeriods, sinceOf, valueQueryOf, webLink,
+  groupAttempts, historyQuery, mergeChanges, mergePeriods, rangeAround, sinceOf, valueQueryOf, webLink,
 } from '../../alerting/model.js';
 import { findThreshold } from '../../core/meaning.js';
 import { dayRuns, secondsOf } from '../../core/time.js';
@@ -134,4 +134,10 @@ test('quotes around a value are removed, and quotes of a stored value survive th
     { a: 'warning', b: "it's", c: '"x" or "y"' });
   const pairs = { a: '"warning"', b: "'x\ny'", c: ' "" ', d: '"\\d"', e: '"\x7f"\n' };
   assert.deepEqual(parsePairs(formatPairs(pairs)), pairs);
+});
+
+test('the range around an alert does not end in the future', () => {
+  const activeAt = '2026-12-22T11:00:00Z';
+  const start = secondsOf(activeAt);
+  assert.deepEqual(rangeAround([{ activeAt }], start + 10.5), { from: start - 3590, to: start + 10 });
 });
