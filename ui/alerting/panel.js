@@ -12,8 +12,8 @@ import { useKeys } from '../core/keys.js';
 import { describeComparison, findThreshold } from '../core/meaning.js';
 import { formatLabels } from '../core/promql.js';
 import { href, minute, navigate, now, rangeParams, zone } from '../core/state.js';
-import { dayRuns, formatDate, wallClock } from '../core/time.js';
-import { queryRange, stepOf, toLines } from '../graph/data.js';
+import { dayRuns, formatDate, toDuration, wallClock } from '../core/time.js';
+import { loadTimeLimits, queryRange, stepOf, toLines } from '../graph/data.js';
 import { QueryGraph } from '../graph/graph.js';
 import { LabelChips, loaded, Query } from '../parts/content.js';
 import { Button } from '../parts/controls.js';
@@ -117,13 +117,17 @@ export function RuleGraph({ rule, alerts, labels, level }) {
 }
 
 /**
- * The seconds of firing by day, from a Monday a year ago.
+ * The seconds of firing by day, from a Monday a year ago, without the first `hidden` days, which a limit excludes.
  * @param {Rule} rule @param {string} selected @param {AbortSignal} signal
  */
 async function loadYear(rule, selected, signal) {
   const today = wallClock(now(), zone.value);
   const count = 7 * (WEEKS - 1) + ((today.getUTCDay() + 6) % 7) + 1;
-  const runs = await Promise.all(dayRuns(count, now(), zone.value).map(async ({ length, ends }) => {
+  const limits = await loadTimeLimits(signal);
+  const allowed = Math.min(limits.lookback, limits.length);
+  const hidden = Math.max(0, count - Math.ceil(allowed / DAY));
+  const name = allowed === limits.lookback ? 'max_query_lookback' : 'max_total_query_length';
+  const runs = await Promise.all(dayRuns(count - hidden, now(), zone.value).map(async ({ length, ends }) => {
     const query = `max(count_over_time(${selected}[${length}s]))`;
     /** @type {{result: {values: [number, string][]}[]}} */
     const { result } = await call('query_range',
@@ -132,7 +136,7 @@ async function loadYear(rule, selected, signal) {
     return ends.map((end) =>
       ({ noon: end - length / 2, seconds: Math.min(length, Number(samples.get(end) ?? 0) * rule.interval) }));
   }));
-  return runs.flat();
+  return { days: runs.flat(), hidden, limit: hidden > 0 && `${toDuration(allowed)} (the limit ${name})` };
 }
 
 /**
@@ -142,25 +146,26 @@ async function loadYear(rule, selected, signal) {
 export function Calendar({ rule, labels, level }) {
   const selected = formatLabels({ ...fixedLabels(rule), ...labels, __name__: 'ALERTS', alertstate: 'firing' });
   const load = useLoad((signal) => loadYear(rule, selected, signal), [selected, zone.value]);
-  return loaded(load, (days) => {
+  return loaded(load, ({ days, hidden, limit }) => {
     const date = (/** @type {number} */ time) => formatDate(time, zone.value, true);
     const fired = days.filter(({ seconds }) => seconds > 0);
     const longest = Math.max(0, ...fired.map(({ seconds }) => seconds));
     const text = fired.length === 0
-      ? 'It has not fired in the last year.'
+      ? `It has not fired in ${limit ? 'this time' : 'the last year'}.`
       : `It fired on ${formatCount(fired.length, 'day')}, for up to ${formatDuration(longest)} a day.`;
     const cells = days.map(({ noon, seconds }, index) => {
-      const cell = { x: 7 * Math.floor(index / 7), y: 7 * (index % 7), width: 6, height: 6, rx: 1 };
+      const place = hidden + index;
+      const cell = { x: 7 * Math.floor(place / 7), y: 7 * (place % 7), width: 6, height: 6, rx: 1 };
       return seconds === 0 ? h('rect', cell)
         : h('rect', { ...cell, class: level, opacity: 0.4 + 0.6 * Math.sqrt(seconds / longest) },
           h('title', null, `${date(noon)}: ${formatDuration(seconds)}`));
     });
     const months = days.map(({ noon }, index) => {
-      const [day, month] = index % 7 === 0 && index < days.length - 21 ? date(noon).split(' ') : [];
-      return Number(day) <= 7 && h('text', { x: index, y: 60 }, month);
+      const [day, month] = (hidden + index) % 7 === 0 && index < days.length - 21 ? date(noon).split(' ') : [];
+      return Number(day) <= 7 && h('text', { x: hidden + index, y: 60 }, month);
     });
     return h('figure', null,
       h('svg', { class: 'calendar', viewBox: `0 0 ${7 * WEEKS} 63`, 'aria-hidden': true }, cells, months),
-      h('figcaption', { class: 'muted small' }, text));
+      h('figcaption', { class: 'muted small' }, limit && `The calendar covers only ${limit}. `, text));
   });
 }

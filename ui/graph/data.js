@@ -6,10 +6,10 @@
  * *Not here:* drawing (graph.js).
  */
 
-import { request } from '../core/api.js';
+import { call, request } from '../core/api.js';
 import { formatLabels, sharedLabels, withoutLabels } from '../core/promql.js';
 import { orReload } from '../core/state.js';
-import { roundStep } from '../core/time.js';
+import { parseDuration, roundStep } from '../core/time.js';
 
 /** @typedef {import('./matrix.js').Series} Series */
 
@@ -72,6 +72,13 @@ function parse(bodies, grid, limit) {
     };
     parser.postMessage({ bodies, grid, limit }, [...bodies, port2]);
   });
+}
+
+/** The tenant's limits on the times of a query, in seconds; infinite if unset. @param {AbortSignal} signal */
+export async function loadTimeLimits(signal) {
+  const { limits } = await call('status/tenant', {}, { signal });
+  const seconds = (/** @type {string} */ name) => parseDuration(limits[name]) || Infinity;
+  return { lookback: seconds('max_query_lookback'), length: seconds('max_total_query_length') };
 }
 
 /** The step of a `QueryGraph`. @param {import('../core/time.js').Range} range */
