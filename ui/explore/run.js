@@ -9,7 +9,9 @@ import { call, MAX_ROWS, metricMetadata, request, search, session } from '../cor
 import { formatDuration, formatNumber, parseValue } from '../core/format.js';
 import { boundsUnit, histogramQuery, selectors, splitBy, titleOf, unitOf } from '../core/meaning.js';
 import { formatMatcher, selector } from '../core/promql.js';
-import { queryRange } from '../graph/data.js';
+import { now } from '../core/state.js';
+import { toDuration } from '../core/time.js';
+import { loadTimeLimits, queryRange } from '../graph/data.js';
 
 /** @typedef {import('../core/time.js').Range} Range */
 /** @typedef {import('../graph/data.js').Matrix} Matrix */
@@ -38,6 +40,7 @@ import { queryRange } from '../graph/data.js';
  * @typedef {object} Meaning
  * @property {string} query
  * @property {Job} job
+ * @property {number} reach the seconds from the earliest step to the start of the run
  * @property {number} maxSeries
  * @property {string} title
  * @property {import('../core/format.js').Unit} unit
@@ -53,6 +56,8 @@ const MAX_EXEMPLARS = 100;
 const MAX_SEARCH_LENGTH = 200;
 /** The time for which a step sees a sample, unless the node is configured otherwise. */
 const LOOKBACK_SECONDS = 300;
+/** The last hour still fits a limit of one hour when the query starts a moment later. */
+const REACH_SLACK_SECONDS = 60;
 /** The metrics of a query whose metadata or existence is looked up, and the rules that are named for it. */
 const MAX_LOOK_UPS = 4;
 
@@ -128,6 +133,7 @@ async function loadUnits(used, signal) {
 
 /** @param {string} query @param {Job} job @param {AbortSignal} signal @returns {Promise<Result>} */
 export async function runQuery(query, job, signal) {
+  const reach = now() - (job.kind === 'table' ? job.range.to : job.range.from - job.compare);
   /** @type {import('../core/meaning.js').Expression} */
   const tree = await call('parse_query', { query }, { method: 'POST', signal });
   const used = selectors(tree);
@@ -137,7 +143,7 @@ export async function runQuery(query, job, signal) {
   ]);
   const unit = unitOf(tree, units);
   return {
-    ...answer, query, job, unit, maxSeries: MAX_SERIES,
+    ...answer, query, job, unit, reach, maxSeries: MAX_SERIES,
     warnings: answer.warnings.filter((warning) => !answer.truncated || warning !== 'results truncated due to limit'),
     infos: [...answer.infos, ...notes],
     title: titleOf(tree),
@@ -146,11 +152,25 @@ export async function runQuery(query, job, signal) {
   };
 }
 
+/** Names the limit if it hides a part of a result. @param {Result} result @param {number} lookback seconds */
+export function lookbackNote({ reach, selectors: used }, lookback) {
+  return used.length > 0 && reach > lookback + REACH_SLACK_SECONDS
+    ? `The limit max_query_lookback hides samples older than ${toDuration(lookback)}.`
+    : '';
+}
+
+/** Says why a query has no result. @param {Result} result @param {AbortSignal} signal */
+export async function explainAbsence(result, signal) {
+  const { lookback } = await loadTimeLimits(signal);
+  // The look-ups cannot see the hidden samples either, and would deny that they exist.
+  return lookbackNote(result, lookback) || findAbsent(result, signal);
+}
+
 /**
- * Says why a query has no result: the first metric or matcher that selects nothing.
+ * Names the first metric or matcher that selects nothing.
  * @param {Result} result @param {AbortSignal} signal
  */
-export async function explainAbsence({ selectors: used, job: { range, step, kind } }, signal) {
+async function findAbsent({ selectors: used, job: { range, step, kind } }, signal) {
   const span = { start: range.from.toFixed(3), end: range.to.toFixed(3) };
   /** @param {Parameters<typeof search>[0]} kind @param {import('../core/state.js').Params} params */
   const names = async (kind, params) => {

@@ -13,11 +13,13 @@ import {
 import { labelValue, selector, sharedLabels, withoutLabels } from '../core/promql.js';
 import { href, hrefWith, isPhone, param, rangeParams, zone } from '../core/state.js';
 import { formatMoment, toRfc3339 } from '../core/time.js';
+import { loadTimeLimits } from '../graph/data.js';
 import {
   CsvButton, Empty, LabelChips, loaded, Pager, Query, RemoteWrite, Sign, table, When,
 } from '../parts/content.js';
 import { Button, CopyButton, download, Icon } from '../parts/controls.js';
 import { Panels, SplitMenu } from './panels.js';
+import { lookbackNote } from './run.js';
 
 /** @typedef {import('./panels.js').Lettered} Lettered */
 /** @typedef {import('./run.js').Sample} Sample */
@@ -190,11 +192,15 @@ function Explanation({ result: { letter, title, matrix } }) {
 
 /** @param {{results: Lettered[], failures: number, running: boolean}} props */
 function Completeness({ results, failures, running }) {
+  // If the limits cannot be loaded, the answers' own word stands.
+  const { lookback = Infinity } = useLoad(loadTimeLimits, []).data ?? {};
   if (running) return h(Sign, { level: 'pending' }, 'Running');
   if (failures > 0) return h(Sign, { level: 'critical' }, `${formatCount(failures, 'query', 'queries')} failed`);
   if (results.some(({ job, warnings }) => job.partial && warnings.length > 0)) {
     return h(Sign, { level: 'warning' }, 'Partial');
   }
+  const hidden = results.map((result) => lookbackNote(result, lookback)).find(Boolean);
+  if (hidden) return h(Sign, { level: 'warning' }, hidden);
   if (results.some(({ truncated }) => truncated)) return h(Sign, { level: 'warning' }, 'Cut');
   return h('span', { class: 'sign well' }, h(Icon, { name: 'check' }), 'Complete');
 }

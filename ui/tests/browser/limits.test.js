@@ -1,6 +1,6 @@
 /** The screens of a tenant whose queries are limited in time. */
 
-import { suite } from '../support/browser.js';
+import { checkScreen, suite } from '../support/browser.js';
 import { samples } from '../support/node.js';
 
 const overrides = { short: { max_total_query_length: '30d' }, recent: { max_query_lookback: '1h' } };
@@ -17,4 +17,16 @@ pageTest('the calendar shows the days that the limits allow', async (page) => {
     await page.getByRole('link', { name: 'Down', exact: true }).click();
     await page.getByText(`The calendar covers only ${limit}`).waitFor();
   }
+});
+
+pageTest('Explore names the limit that hides a part of the range', async (page) => {
+  const note = 'The limit max_query_lookback hides samples older than 1h.';
+  await page.goto('explore?t=recent&q=up&from=now-6h&to=now');
+  await page.locator('.facts').getByText(note).waitFor();
+  await checkScreen(page, 'explore lookback');
+  await page.goto('explore?t=recent&q=up&from=now-6h&to=now-3h');
+  await page.getByText(`No result. ${note}`).waitFor();
+  await page.goto('explore?t=recent&q=absent_metric&from=now-30m&to=now');
+  await page.getByText('No metric is called absent_metric').waitFor();
+  await page.getByText('Complete', { exact: true }).waitFor();
 });
