@@ -216,6 +216,8 @@ function Facts(props) {
   const sum = (/** @type {(result: Lettered) => number | undefined} */ figure) =>
     results.reduce((total, result) => total + (figure(result) ?? 0), 0);
   const bold = (/** @type {string} */ text) => h('b', null, text);
+  const counted = (/** @type {number} */ count, /** @type {string} */ noun) =>
+    [bold(formatNumber(count)), ` ${noun}${count === 1 ? '' : 's'}`];
   const peak = Math.max(0, ...results.map(({ stats }) => stats?.storage.peakBytes ?? 0));
   const cached = sum(({ stats }) => stats?.storage.cachedSteps);
   const link = () => new URL(hrefWith({
@@ -223,12 +225,12 @@ function Facts(props) {
   }), location.href).href;
   return h('div', { class: 'facts' }, h('span', { role: 'status' }, h(Completeness, props)), results.length > 0 && [
     h('span', null, bold(formatNumber(sum((one) => one.seriesCount))), ' series, ',
-      bold(formatNumber(sum((one) => one.points))), ' points'),
-    h('span', null, bold(formatNumber(sum(({ stats }) => stats?.storage.samplesRead))), ' samples read in ',
+      counted(sum((one) => one.points), 'point')),
+    h('span', null, counted(sum(({ stats }) => stats?.storage.samplesRead), 'sample'), ' read in ',
       bold(formatDuration(sum(({ stats }) => stats?.timings.execTotalTime)))),
     h('span', { class: 'wide' }, 'peak ', bold(formatBytes(peak)), budget > 0 && ` of ${formatBytes(budget)}`),
     cached > 0 && h('span', { class: 'wide' },
-      `${formatNumber(cached)} of ${formatNumber(sum(({ matrix }) => matrix?.grid.steps))} steps from the cache`),
+      `${formatNumber(cached)} of ${formatCount(sum(({ matrix }) => matrix?.grid.steps), 'step')} from the cache`),
     h(CopyButton, { kind: 'link', text: link }, 'Copy link'),
     param('partial') && h('a', { href: hrefWith({ partial: null }) }, 'Require complete results'),
   ]);

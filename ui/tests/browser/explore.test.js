@@ -372,3 +372,8 @@ pageTest('long numbers fit the axis and the legend', async (page) => {
   assert.doesNotMatch(await page.locator('.legend').innerText(), /Inf|NaN/);
   await checkScreen(page, 'explore huge numbers');
 });
+
+pageTest('a single point is counted in the singular', async (page) => {
+  await open(page, ['vector(1)'], { view: 'table' });
+  await page.getByText('1 series, 1 point', { exact: true }).waitFor();
+});
