@@ -188,10 +188,11 @@ function valueTicks(lines, count, { log, zero = true, unit }) {
   let [min, max] = extent(lines, log ? 0 : -Infinity);
   [min, max] = min > max ? [1, 1] : [bounded(min), bounded(max)];
   if (log) {
-    const low = Math.floor(Math.log10(min));
-    const decades = Math.max(1, Math.ceil(Math.log10(max)) - low);
-    const stride = Math.ceil(decades / count);
-    return Array.from({ length: Math.ceil(decades / stride) + 1 }, (_, index) => 10 ** (low + index * stride));
+    const radix = unit === 'bytes' ? 4 : 10;
+    const low = Math.floor(Math.log10(min) / Math.log10(radix));
+    const powers = Math.max(1, Math.ceil(Math.log10(max) / Math.log10(radix)) - low);
+    const stride = Math.ceil(powers / count);
+    return Array.from({ length: Math.ceil(powers / stride) + 1 }, (_, index) => radix ** (low + index * stride));
   }
   if (zero) [min, max] = [Math.min(0, min), Math.max(0, max)];
   if (max - min <= Math.abs(max) * 1e-12) {
@@ -201,7 +202,9 @@ function valueTicks(lines, count, { log, zero = true, unit }) {
   let base = unit === 'bytes' ? 1024 ** Math.max(0, Math.floor(Math.log2(rough) / 10)) : 1;
   if (unit === 'seconds') base = [86_400, 3600, 60].find((size) => size <= rough) ?? 1;
   const decade = base * 10 ** Math.floor(Math.log10(rough / base));
-  const step = bounded(decade * ([1, 2, 2.5, 5].find((factor) => factor * decade >= rough) ?? 10));
+  let step = bounded(decade * ([1, 2, 2.5, 5].find((factor) => factor * decade >= rough) ?? 10));
+  // Only powers of two stay round in the next larger unit.
+  if (unit === 'bytes' && Math.max(-min, max) > 1000 * base) step = bounded(2 ** Math.ceil(Math.log2(rough)));
   const first = Math.floor(min / step);
   return Array.from({ length: Math.ceil(max / step) - first + 1 }, (_, index) => (first + index) * step);
 }

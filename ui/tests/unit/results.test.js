@@ -144,3 +144,12 @@ test('an axis encloses any finite values, and its labels differ', () => {
   }
   assert.equal(valueAxis([[1e12, 1e12 + 10]], 4, { zero: false }).texts[1], '1000000000002.5');
 });
+
+test('the ticks of bytes are round in each unit that they pass', () => {
+  const texts = (/** @type {number[]} */ values, log = false) =>
+    valueAxis([values], 4, { unit: 'bytes', log }).texts.join('|').replaceAll('\u202f', ' ');
+  assert.equal(texts([3e9]), '0|1 GiB|2 GiB|3 GiB');
+  assert.equal(texts([1.5e9]), '0|512 MiB|1 GiB|1.5 GiB');
+  assert.equal(texts([3e8]), '0|100 MiB|200 MiB|300 MiB');
+  assert.equal(texts([2000, 2e5], true), '1 KiB|4 KiB|16 KiB|64 KiB|256 KiB');
+});
