@@ -119,6 +119,12 @@ impl QuotaCoordinator {
         self.nodes.values().map(|count| count.active + granted(count)).sum()
     }
 
+    /// Like [`QuotaCoordinator::total`], with expired grants too. Until the next poll, they are the only sign of the
+    /// series that were created with them.
+    fn upper_bound(&self) -> u64 {
+        self.nodes.values().map(|count| count.active + count.granted.map_or(0, |(grant, _)| grant.series)).sum()
+    }
+
     /// Records a node's series count, which includes its grants up to sequence number `usage.accounted`.
     fn record(&mut self, node: NodeId, usage: QuotaReply, now: Duration) {
         let count = self.nodes.entry(node).or_default();
@@ -234,6 +240,9 @@ impl SeriesQuotas {
         };
         coordinator.record(NodeId(request.node), usage, now);
         let age = age(coordinator)?;
+        if age >= REFRESH_INTERVAL && coordinator.upper_bound().saturating_add(request.wanted) > request.limit {
+            return None;
+        }
         let has_stable_leaders = coordinator.leader_changed_at.is_none_or(|at| now.saturating_sub(at) >= GRANT_TTL);
         coordinator.grant(request, now, has_stable_leaders && age < REFRESH_INTERVAL)
     }
@@ -329,6 +338,23 @@ mod tests {
         assert_eq!(*contacted_nodes.lock(), coordinators[..2]);
         assert_eq!(quotas.grant(&tenant, 10, 20).await.series, 10, "the limit holds without other nodes");
         assert_eq!(*contacted_nodes.lock(), [&coordinators[..2], &coordinators[..2]].concat());
+    }
+
+    #[tokio::test]
+    async fn series_of_an_expired_grant_still_count_after_a_pause() {
+        let on_node_two = Arc::new(AtomicU64::default());
+        let series = Arc::clone(&on_node_two);
+        let quotas = first_of_three_nodes(Arc::new(move |node, _| {
+            let active = if node == NodeId(2) { series.load(Ordering::Relaxed) } else { 0 };
+            Box::pin(async move { Some(QuotaReply { active, accounted: 1, ..QuotaReply::default() }) })
+        }));
+        let clock = Arc::new(ManualClock::at(0));
+        let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
+        let request = |node, wanted| QuotaRequest { node, wanted, sequence: 1, limit: 10, ..QuotaRequest::default() };
+        assert_eq!(quotas.decide(&tenant, &request(2, 7)).await, 7);
+        on_node_two.store(7, Ordering::Relaxed);
+        clock.set(60_000);
+        assert_eq!(quotas.decide(&tenant, &request(3, 5)).await, 3);
     }
 
     #[tokio::test]
