@@ -208,13 +208,24 @@ export function describeComparison({ operator }) {
   return `fires ${COMPARISONS[operator][0]}`;
 }
 
+/** The tokens outside the arguments of `scalar`, which is NaN for several series. @param {string} query */
+function vectorTokens(query) {
+  let depth = 0;
+  const tokens = tokenize(query).filter(({ kind, text }) => kind !== 'comment' && text.trim());
+  return tokens.filter(({ text }, index) => {
+    const isInside = depth > 0 || (tokens[index - 1]?.text === 'scalar' && text === '(');
+    if (isInside) depth += Number(text === '(') - Number(text === ')');
+    return !isInside;
+  });
+}
+
 /**
  * The query with `label` kept by every aggregation that merges series. It is unchanged if there is none, or if `on`
  * or `ignoring` would then match other series.
  * @param {string} query valid @param {string} label
  */
 function keepLabel(query, label) {
-  const tokens = tokenize(query).filter(({ kind, text }) => kind !== 'comment' && text.trim());
+  const tokens = vectorTokens(query);
   const is = (/** @type {number} */ index, /** @type {RegExp} */ word) =>
     tokens[index]?.kind === 'keyword' && word.test(tokens[index].text);
   if (tokens.some((_, index) => is(index, /^(on|ignoring)$/i))) return query;

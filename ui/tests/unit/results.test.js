@@ -120,6 +120,16 @@ test('a split keeps a label through every aggregation that merges series', () =>
   assert.equal(splitBy('sum(a)', 'k8s.pod'), 'sum by ("k8s.pod") (a)');
 });
 
+test('a split leaves the aggregations in a scalar as they are', () => {
+  for (const [query, expected = query] of [
+    ['sum(a) / scalar(sum(a))', 'sum by (pod) (a) / scalar(sum(a))'],
+    ['topk(scalar (count(b) / on () max(b)), sum(a))', 'topk(scalar (count(b) / on () max(b)), sum by (pod) (a))'],
+    ['scalar(scalar(sum(b)) + sum(c)) * sum(d)', 'scalar(scalar(sum(b)) + sum(c)) * sum by (pod) (d)'],
+    ['max(scalar + sum(a))', 'max by (pod) (scalar + sum by (pod) (a))'],
+    ['a / scalar(sum(a))'],
+  ]) assert.equal(splitBy(query, 'pod'), expected);
+});
+
 test('a split drops the threshold, which was chosen for the whole', () => {
   for (const [query, expected = query] of [
     ['sum by (job) (a{job="app"}) > 31e9', 'sum by (job, pod) (a{job="app"})'],
