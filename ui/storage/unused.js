@@ -27,15 +27,18 @@ const RELIABLE_SECONDS = 30 * 86_400;
 async function loadUnused(signal) {
   /** @type {import('./usage.js').Usage} */
   const usage = await call('status/usage', { by: 'metric', start: now() - WEEK, limit: MAX_ROWS }, { signal });
+  /** @type {{groups: {rules: {name: string}[]}[]}} */
+  const { groups } = await call('rules', { type: 'record' }, { signal });
+  // No sender can drop what the rules write, or what a node ingests about itself.
+  const written = ['ALERTS', 'ALERTS_FOR_STATE', ...groups.flatMap(({ rules }) => rules.map(({ name }) => name))];
   const names = usage.rows.map(({ name }) => escapeRegex(name)).join('|');
-  // No sender can drop what a node ingests about itself.
   const match = names
     && selector('', [{ name: '__name__', op: '=~', value: names }, { name: 'job', op: '!=', value: 'metrolith' }]);
   // The search covers the last hour, and so leaves out metrics that are no longer sent.
   const { results, trailer } = await search('metric_names',
     { 'match[]': match, include_stats: 'true', limit: MAX_ROWS }, { signal, method: 'POST' });
-  const isUnused = (/** @type {string} */ name) =>
-    results.some((metric) => metric.name === name && !metric.last_queried && metric.rules === 0);
+  const isUnused = (/** @type {string} */ name) => !written.includes(name)
+    && results.some((metric) => metric.name === name && !metric.last_queried && metric.rules === 0);
   const since = secondsOf(trailer.queried_since);
   return { usage, rows: usage.rows.filter(({ name }) => isUnused(name)), since };
 }
@@ -80,7 +83,7 @@ export function UnusedView() {
       `Only the queries that ${session.value?.node} answered in the last `, h(Age, { time: since }),
       ' are known, and only if they name the metric. Check the other nodes before you drop a metric.'),
     h('div', { class: 'split' },
-      h(Card, { title: 'Sent, but not read', remark: 'by no rule and no known query; figures of the last 7 days' },
+      h(Card, { title: 'Sent, but not read', remark: 'No rule and no known query reads them; last 7 days' },
         rows.length === 0
           ? h(Empty, { title: 'No unused metric was found' })
           : unusedTable(rows.slice(offset(), offset() + PAGE_SIZE), usage.estimated),

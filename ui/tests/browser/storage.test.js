@@ -4,6 +4,7 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { checkScreen, HOSTILE, suite, tableRows } from '../support/browser.js';
 import { ODD_NAME, shop } from '../support/metrics.js';
+import { eventually, samples } from '../support/node.js';
 
 const DAY = 86_400;
 /** The number of samples per series on each of the last four days. */
@@ -73,6 +74,16 @@ pageTest('unused metrics are those without a rule or a query, and a tick drops o
   await page.getByLabel(`Drop ${ODD_NAME}`).check();
   await page.getByText(String.raw`regex: "queue\\.length\\+\"ü\""`).waitFor();
   await checkScreen(page, 'unused');
+});
+
+pageTest('the metrics that rules write are not called unused', async (page) => {
+  const names = ['ALERTS', 'ALERTS_FOR_STATE', 'job:sent:sum', 'sent'];
+  await node.write(names.map((name) => ({ labels: { __name__: name }, samples: samples(2, () => 1) })), 'ruled');
+  await node.setRules('sums', { name: 'sums', rules: [{ record: 'job:sent:sum', expr: 'vector(1)' }] }, 'ruled');
+  await eventually('the rule is loaded', async () => (await node.get('alerting/rules', 'ruled')).total === 1);
+  await page.goto('storage?view=unused&t=ruled');
+  assert.deepEqual((await tableRows(page, 'Unused metrics')).map(([name]) => name), ['sent']);
+  await page.getByText('No rule and no known query reads them').waitFor();
 });
 
 pageTest('blocks are on a time axis, and name their files', async (page) => {
