@@ -69,6 +69,13 @@ async function readStored(rule, options) {
   return { file: rule.file, group, definition };
 }
 
+/** Whether only rule files define a namespace, or a group in it. @param {string} file @param {string} group */
+async function isFromFile(file, group) {
+  /** @type {{groups: import('./model.js').RuleGroup[]}} */
+  const { groups } = file || group ? await call('alerting/groups', { file, group }) : { groups: [] };
+  return groups.length > 0 && groups.every(({ origin }) => origin === 'file');
+}
+
 /** The node's objection to a query; empty if there is none. @param {string} query */
 async function queryError(query) {
   try {
@@ -88,10 +95,11 @@ async function findErrors(fields, isSaving) {
   const { errors } = fromFields(fields);
   const missing = (/** @type {string} */ text, /** @type {string} */ what) =>
     (isSaving && !text.trim() ? `The rule needs a ${what}.` : '');
+  const isTaken = isSaving && fields.file && fields.group && await isFromFile(fields.file, fields.group);
   return {
     ...errors, name: isSaving ? errors.name : '', query: errors.query || await queryError(fields.query),
-    file: missing(fields.file, 'namespace'), group: missing(fields.group, 'group'),
-    interval: durationError(fields.interval),
+    file: missing(fields.file, 'namespace'), interval: durationError(fields.interval),
+    group: isTaken ? 'This group comes from a file. Edit that, or choose another.' : missing(fields.group, 'group'),
   };
 }
 
@@ -180,11 +188,11 @@ function useDraft(initial) {
   return { ...state, change, forget, discard };
 }
 
-/** @param {{stored?: Stored}} props */
-function RuleForm({ stored }) {
+/** @param {{stored?: Stored, file?: string, group?: string}} props */
+function RuleForm({ stored, file = '', group = '' }) {
   const { fields, isRestored, change, forget, discard } = useDraft({
-    ...toFields(stored?.definition ?? { expr: param('q') }), file: stored?.file ?? param('file'),
-    group: stored?.group.name ?? param('group'), interval: stored?.group.interval ?? '',
+    ...toFields(stored?.definition ?? { expr: param('q') }), file: stored?.file ?? file,
+    group: stored?.group.name ?? group, interval: stored?.group.interval ?? '',
   });
   const [errors, setErrors] = useState(/** @type {Partial<Fields>} */ ({}));
   const [tried, setTried] = useState(/** @type {{attempt: Attempt, fields: Fields} | undefined} */ (undefined));
@@ -227,7 +235,8 @@ function RuleForm({ stored }) {
 /** The form for the rule with an id, or for a new one if it is empty. @param {{id: string}} props */
 export function Editor({ id }) {
   const load = useLoad(async (signal) => {
-    if (!id) return {};
+    const [file, group] = [param('file'), param('group')];
+    if (!id) return await isFromFile(file, group) ? {} : { file, group };
     const { rules } = await call('alerting/rules', { rule: id }, { signal });
     return { stored: await readStored(rules.at(0), { signal }) };
   }, [id]);

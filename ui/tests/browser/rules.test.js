@@ -147,6 +147,21 @@ pageTest('a rule from a file can be tried, but not changed', async (page) => {
   assert.equal(await page.locator('.actions').getByText(/Edit|Delete/).count(), 0);
 });
 
+pageTest('a new rule cannot join a group from a file', async (page) => {
+  const { groups: [{ file, name }] } = await node.get('alerting/groups', 'files');
+  const [namespace, group] = [page.getByLabel('Namespace'), page.getByLabel('Group', { exact: true })];
+  await page.goto('rules?new=1&file=mail&group=queues');
+  assert.deepEqual([await namespace.inputValue(), await group.inputValue()], ['mail', 'queues']);
+  await page.goto(`rules?${new URLSearchParams({ t: 'files', new: '1', q: 'up', file, group: name })}`);
+  assert.deepEqual([await namespace.inputValue(), await group.inputValue()], ['', '']);
+  await page.getByLabel('Name', { exact: true }).fill('Twin');
+  await namespace.fill(file);
+  await group.fill(name);
+  await page.getByRole('button', { name: 'Save' }).click();
+  await page.getByRole('alert').filter({ hasText: 'This group comes from a file' }).waitFor();
+  await assert.rejects(storedGroup(`${encodeURIComponent(file)}/${name}`, 'files'), /404/);
+});
+
 pageTest('Rules and Alerts say when evaluation has stopped', async (page) => {
   const notice = page.getByText(/Rules have not been evaluated since .*2020.* alerts are stale/);
   await page.goto('rules');
