@@ -47,12 +47,11 @@ function tightestLimit({ usage }) {
   return usage.reduce((tightest, use) => (share(use) > share(tightest) ? use : tightest));
 }
 
-/** The tenant's overrides, or an example, as YAML. @param {Tenant} tenant */
+/** The configured values of the tenant's own limits, or an example, as YAML. @param {Tenant} tenant */
 function overrides(tenant) {
-  const inFile = Object.keys(tenant.origins).filter((name) => tenant.origins[name] === 'overrides');
-  const names = new Set([...inFile, tightestLimit(tenant).name]);
+  const names = new Set([...Object.keys(tenant.origins), tightestLimit(tenant).name]);
   const value = (/** @type {string} */ text) => (/^(\w+|\[\{.*\}\])$/.test(text) ? text : JSON.stringify(text));
-  const lines = [...names].map((name) => `    ${name}: ${value(tenant.limits[name])}`);
+  const lines = [...names].map((name) => `    ${name}: ${value(tenant.configuredLimits[name] ?? tenant.limits[name])}`);
   return ['overrides:', `  ${JSON.stringify(tenant.tenant)}:`, ...lines].join('\n');
 }
 
@@ -103,9 +102,10 @@ function TenantDetails({ name, onChange }) {
         [MEASURES[use.name] ?? use.name, utilisation(use)]),
     })),
     h(Limits, { tenant, onChange: () => { load.reload(); onChange(); } }),
-    h(Section, { title: 'Limits in the configuration file' },
+    h(Section, { title: 'Example for the configuration file' },
       h('p', { class: 'muted' },
-        'Edit this in the configuration file of every node, then send each a POST to /-/reload.'),
+        'Edit this in the configuration file of every node, then send each a POST to /-/reload. ',
+        'A value from the API wins over the file.'),
       h(Snippet, { text: overrides(tenant) })),
   ]));
 }
