@@ -296,6 +296,7 @@ export function Screen() {
   const state = param('state').match(/^(pending|inactive)$/)?.[0] ?? 'firing';
   const story = (rule || fingerprint) && h(StoryPanel, {
     key: rule + fingerprint + state + param('value'), rule, fingerprint, state,
+    grouping: view.by ? { [view.by]: param('value') } : {},
     filter: readFilter(param('value')).filter, onClose: () => setParams(CLOSED, { push: true }),
   });
   const staleNotice = useStaleNotice();

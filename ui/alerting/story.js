@@ -10,7 +10,7 @@ import { Fragment, h } from '../vendor/libs.js';
 import { call, useLoad, useSilenceLink } from '../core/api.js';
 import { formatCount, formatExact, parseValue } from '../core/format.js';
 import { useKeys } from '../core/keys.js';
-import { formatLabels, formatMatcher, sharedLabels, withoutLabels } from '../core/promql.js';
+import { formatLabels, formatMatcher, labelValue, sharedLabels, withoutLabels } from '../core/promql.js';
 import { href, navigate, zone } from '../core/state.js';
 import { formatMoment, secondsOf } from '../core/time.js';
 import { Age, loaded, Notice, severityLevel, Sign, When } from '../parts/content.js';
@@ -22,7 +22,8 @@ import { loadLog } from './rows.js';
 /** @typedef {import('./model.js').Instances} Instances */
 /** @typedef {import('./model.js').Rule} Rule */
 /**
- * @typedef {{rule: string, fingerprint: string, state: string, filter: import('../core/state.js').Params}} Selection
+ * @typedef {{rule: string, fingerprint: string, state: string, filter: import('../core/state.js').Params,
+ *   grouping: import('./model.js').Labels}} Selection `grouping` has the opened value of the grouping label
  */
 /** @typedef {NonNullable<Awaited<ReturnType<typeof loadStory>>>} Story */
 
@@ -55,7 +56,8 @@ async function loadStory(selection, signal) {
   if (rules.length === 0) return null;
   const log = await loadLog(id, signal);
   const logged = log.events.filter((event) => 'state' in event)
-    .filter(({ fingerprint }) => !selection.fingerprint || fingerprint === selection.fingerprint);
+    .filter(({ fingerprint, labels }) => (selection.fingerprint ? fingerprint === selection.fingerprint
+      : Object.entries(selection.grouping).every(([name, value]) => labelValue(labels, name) === value)));
   const changes = mergeChanges(logged, instances.alerts);
   // An alert beyond the loaded ones may have fired earlier.
   const fired = instances.total > instances.alerts.length
@@ -79,8 +81,14 @@ function Status({ rule, alerts }) {
     h('span', null, `${words[0].toUpperCase()}${words.slice(1)} for `, h(Age, { time })));
 }
 
-/** @param {Story} story */
-function Events({ changes, truncated, total }) {
+/** The list's other filters do not apply to the past. @param {Selection} selection */
+function Scope({ fingerprint, grouping }) {
+  const which = Object.keys(grouping).length > 0 ? `with ${formatLabels(grouping)}` : 'of the rule';
+  return !fingerprint && h('p', { class: 'muted small' }, `This covers all alerts ${which}.`);
+}
+
+/** @param {Story & {selection: Selection}} props */
+function Events({ changes, truncated, total, selection }) {
   const shared = sharedLabels(changes.flatMap((change) => [...change.alerts.values()]));
   const rows = changes.map(({ time, state, alerts: changed }) => {
     const [labels] = changed.values();
@@ -92,7 +100,7 @@ function Events({ changes, truncated, total }) {
     return { time, tone, text: which ? `${word}: ${which}` : word };
   });
   if (rows.length === 0) return null;
-  return h(Fragment, null, h('h3', null, 'What happened'),
+  return h(Fragment, null, h('h3', null, 'What happened'), h(Scope, selection),
     (truncated || rows.length > MAX_EVENTS) && h('p', { class: 'muted small' }, 'Earlier events are left out.'),
     h(Timeline, { rows: rows.slice(-MAX_EVENTS) }));
 }
@@ -189,13 +197,14 @@ export function StoryPanel({ onClose, ...selection }) {
       total > alerts.length
         && h('p', { class: 'muted small' },
           `The graph has the first ${alerts.length} of ${formatCount(total, 'alert')}.`),
-      h(Events, story),
+      h(Events, { ...story, selection }),
       story.attempts && h(Notifications, story.attempts),
       h(RuleText, { rule, node: story.node }),
       h(LabelsAndAnnotations, {
         labels: withoutLabels(labels, { alertname: '' }),
         annotations: Object.fromEntries(Object.entries(annotations).filter(([, text]) => !shown.includes(text))),
       }),
-      h('h3', null, 'Last year'), h(Calendar, { rule, labels: selection.fingerprint ? labels : {}, level }));
+      h('h3', null, 'Last year'), h(Scope, selection),
+      h(Calendar, { rule, labels: selection.fingerprint ? labels : selection.grouping, level }));
   }));
 }

@@ -129,8 +129,12 @@ pageTest('rules are grouped by a label, and an opened row keeps to its value', a
   // Only web-00 has a past.
   await row(page, 'PodRestartsOften').first().getByRole('img', { name: 'Fired in 4 periods' }).waitFor();
   await row(page, 'PodRestartsOften').last().getByRole('img', { name: 'Fired in 1 period' }).waitFor();
+  const calendar = page.waitForRequest((request) => /count_over_time.*86400s/.test(request.postData() ?? ''));
   await page.getByRole('link', { name: 'PodRestartsOften' }).last().click();
   await page.getByRole('region', { name: 'PodRestartsOften' }).getByText('instance=web-04').waitFor();
+  await page.getByText('This covers all alerts with {instance="web-04"}.').last().waitFor();
+  assert.doesNotMatch(await page.locator('.events').first().innerText(), /\d alerts|web-0[0-3]/);
+  assert.match(decodeURIComponent((await calendar).postData() ?? ''), /instance="web-04"/);
   await checkScreen(page, 'alerts by label');
   assert.deepEqual(await page.locator('.instance .row-link').allTextContents(), ['instance=web-04']);
 });
