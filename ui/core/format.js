@@ -125,3 +125,8 @@ export function toCsv(rows) {
 export function shellQuote(text) {
   return /^[\w.:/-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
 }
+
+/** Adds the full stop that the node's messages lack. @param {string} text */
+export function toSentence(text) {
+  return text.trimEnd().replace(/[^.!?]$/, '$&.');
+}

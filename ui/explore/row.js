@@ -12,7 +12,7 @@ import { missingBracket, placeAt, syntaxProblem } from '../core/promql.js';
 import { currentRange, href, hrefWith, orReload, param, preference } from '../core/state.js';
 import { toDuration, toRfc3339 } from '../core/time.js';
 import { QueryField } from '../editor/field.js';
-import { Countdown, formatAge, Sign } from '../parts/content.js';
+import { errorText, formatAge, Sign } from '../parts/content.js';
 import { Button, copyText, Menu } from '../parts/controls.js';
 
 /** @typedef {import('./run.js').Result} Result */
@@ -110,7 +110,7 @@ function ErrorRemark({ error, keptSince }) {
   const isUnavailable = error instanceof ApiError && error.status === 503 && !param('partial');
   const needsHours =
     error instanceof ApiError && error.details.reason === 'raw_samples_expired' && param('resolution') !== '1h';
-  return h(Remark, { level: 'critical' }, error.message, error instanceof ApiError && h(Countdown, { error }),
+  return h(Remark, { level: 'critical' }, errorText(error, Boolean(keptSince)),
     keptSince && ` The result below is ${formatAge(keptSince)} old.`, ' ',
     needsHours && h(Button, { href: hrefWith({ resolution: '1h' }) }, 'Use whole hours'),
     isUnavailable && h('a', { href: hrefWith({ partial: true }) }, 'Ask for what is there'));

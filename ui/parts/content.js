@@ -7,7 +7,7 @@
 
 import { Fragment, h, useEffect, useRef, useState } from '../vendor/libs.js';
 import { ApiError, tenant, useLoad } from '../core/api.js';
-import { formatCount, formatDuration, formatNumber, toCsv } from '../core/format.js';
+import { formatCount, formatDuration, formatNumber, toCsv, toSentence } from '../core/format.js';
 import { tokenize } from '../core/promql.js';
 import { minute, now, orReload, zone } from '../core/state.js';
 import { formatMoment, formatWhen, toRfc3339 } from '../core/time.js';
@@ -174,7 +174,7 @@ export function Notice({ level, children }) {
 }
 
 /** Counts down the seconds that the node asked to wait. @param {{error: ApiError}} props */
-export function Countdown({ error }) {
+function Countdown({ error }) {
   const [, tick] = useState(0);
   const left = Math.ceil(error.retryAt - now());
   useEffect(() => {
@@ -184,9 +184,15 @@ export function Countdown({ error }) {
   return left > 0 ? h('span', { 'aria-hidden': true }, ` The node asks to wait ${formatCount(left, 'second')}.`) : null;
 }
 
+/** An error's message and the wait that it asks for. @param {Error} error */
+export function errorText(error, isFollowed = false) {
+  const isWaiting = error instanceof ApiError && error.retryAt > now();
+  return [isFollowed || isWaiting ? toSentence(error.message) : error.message, isWaiting && h(Countdown, { error })];
+}
+
 /** An error in the node's own words. @param {{error: Error, onRetry?: () => void, children?: Children}} props */
 export function Failure({ error, onRetry, children }) {
-  return h(Notice, { level: 'critical' }, error.message, error instanceof ApiError && h(Countdown, { error }), ' ',
+  return h(Notice, { level: 'critical' }, errorText(error, Boolean(children)), ' ',
     children, ' ', onRetry && h(Button, { kind: 'link', onClick: onRetry }, 'Try again'));
 }
 

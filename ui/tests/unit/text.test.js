@@ -2,7 +2,9 @@
 
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
-import { descending, formatDuration, formatNumber, formatValue, shellQuote, toCsv } from '../../core/format.js';
+import {
+  descending, formatDuration, formatNumber, formatValue, shellQuote, toCsv, toSentence,
+} from '../../core/format.js';
 import { formatLabels, labelValue, parseMatchers, quote, selector, tokenize, unquote } from '../../core/promql.js';
 import {
   formatMoment, formatWhen, isZone, parseDuration, parseRange, parseTime, roundStep, toDuration, toEditable,
@@ -114,4 +116,9 @@ test('links of Prometheus and Alertmanager are translated', () => {
   assert.equal(translate('#/alerts?filter={job%3D"a"}'), './alerts?match=job="a"');
   assert.equal(translate('#/alerts?filter={job'), './alerts?match={job');
   assert.equal(translate('#/silences/42'), './silences');
+});
+
+test('a sentence ends with one full stop', () => {
+  assert.deepEqual(['the limit is 12h', 'it failed\n', 'It failed.', 'Is it up?', ''].map(toSentence),
+    ['the limit is 12h.', 'it failed.', 'It failed.', 'Is it up?', '']);
 });
