@@ -161,7 +161,8 @@ export function NodeDetails({ cluster, name, onChange }) {
     ] }),
     resources && h(Section, { title: 'Resources' }, h(Facts, { facts: [
       ['Uptime', uptime(node)],
-      ['Load', `${formatValue(resources.load1)} on ${formatValue(resources.cores)} cores`],
+      ['Load', `${formatValue(resources.load1)} on ${formatValue(resources.cores)} `
+        + (resources.cores === 1 ? 'core' : 'cores')],
       ['Memory', memory(node)],
       ['Heads', h(Utilisation, { used: resources.headBytes, limit: resources.headLimitBytes, unit: 'bytes' })],
       ['File system', disk(node)],

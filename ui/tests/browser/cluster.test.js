@@ -36,6 +36,16 @@ pageTest('one or two nodes survive no failure', async (page) => {
   await page.getByText('There is only one replica of').waitFor();
 });
 
+pageTest('one core is counted in the singular', async (page) => {
+  await page.route('**/api/v1/cluster?*', async (route) => {
+    const response = await route.fetch();
+    await route.fulfill({ response, body: (await response.text()).replace(/"cores":[\d.]+/g, '"cores":1') });
+  });
+  await page.goto('cluster?node=n1');
+  await page.getByText(/ on 1 core$/).waitFor();
+  await page.unrouteAll({ behavior: 'wait' });
+});
+
 pageTest('a node is drained, activated and removed', async (page) => {
   const change = async (/** @type {string} */ verb) => {
     await page.getByRole('button', { name: `${verb}…` }).click();
