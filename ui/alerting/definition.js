@@ -68,6 +68,17 @@ export function durationError(text) {
 }
 
 /**
+ * Says why a rule cannot have this result; else empty.
+ * @param {import('../core/meaning.js').Expression} node @returns {string}
+ */
+export function resultError({ type, expr }) {
+  if (type === 'parenExpr' && expr) return resultError(expr);
+  if (type === 'stringLiteral') return 'A rule needs an instant vector, not a string.';
+  return /^(matrixSelector|subquery)$/.test(type)
+    ? 'A rule needs an instant vector. Remove the range, or apply a function such as rate.' : '';
+}
+
+/**
  * The rule that the fields describe. It is complete only if there are no errors.
  * @param {Fields} fields @returns {{definition: Definition, errors: Partial<Fields>}}
  */

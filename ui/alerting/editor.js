@@ -16,7 +16,7 @@ import { QueryGraph } from '../graph/graph.js';
 import { Confirm, useAction } from '../parts/actions.js';
 import { Failure, loaded, Notice } from '../parts/content.js';
 import { Button, Form, Segments, TextField } from '../parts/controls.js';
-import { durationError, findDefinition, fromFields, replaceRule, toFields } from './definition.js';
+import { durationError, findDefinition, fromFields, replaceRule, resultError, toFields } from './definition.js';
 import { rangeAround } from './model.js';
 import { Trial } from './trial.js';
 
@@ -79,8 +79,7 @@ async function isFromFile(file, group) {
 /** The node's objection to a query; empty if there is none. @param {string} query */
 async function queryError(query) {
   try {
-    await request('format_query', { query }, { method: 'POST' });
-    return '';
+    return resultError(await call('parse_query', { query }, { method: 'POST' }));
   } catch (error) {
     if (!(error instanceof ApiError && error.status === 400)) throw error;
     return syntaxProblem(query, error.message)?.message ?? error.message;

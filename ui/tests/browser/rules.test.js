@@ -57,6 +57,12 @@ pageTest('a new rule is checked, tried on past data and saved', async (page) => 
   for (const text of ['needs a name.', 'needs a group', '} is missing', '“5 minutes” is not a duration']) {
     await page.getByRole('alert').filter({ hasText: text }).waitFor();
   }
+  for (const [query, text] of [['x[5m]', 'the range'], ['"a"', 'not a string'], ['(x[5m:])', 'the range']]) {
+    await page.getByRole('textbox', { name: 'Query' }).press('Control+a');
+    await page.keyboard.insertText(query);
+    await page.getByRole('button', { name: 'Save' }).click();
+    await page.getByRole('alert').filter({ hasText: text }).waitFor();
+  }
   await page.getByRole('textbox', { name: 'Query' }).press('Control+a');
   await page.keyboard.insertText('wait_seconds > 1');
   await page.getByLabel('For', { exact: true }).fill('5m');
@@ -85,7 +91,7 @@ pageTest('a new rule is checked, tried on past data and saved', async (page) => 
   await page.getByRole('button', { name: 'Delete the rule' }).click();
   await page.getByText('No rule passes the filter').waitFor();
   await assert.rejects(storedGroup('a%2Fb/waits'), /404/);
-}, { allow: [/status of 400.*(format_query|config\/v1)/, /status of 404.*waits/] });
+}, { allow: [/status of 400.*(parse_query|config\/v1)/, /status of 404.*waits/] });
 
 pageTest('an edit keeps the rest of the group, and does not overwrite that of somebody else', async (page) => {
   const [long, sum, share] = QUEUES.rules;
