@@ -34,5 +34,7 @@ pub fn point(name: &str) {
         if !plan.stops || kill_process(getpid(), Signal::STOP).is_err() {
             std::process::abort();
         }
+        // Another thread may receive the signal, and this one runs on until that thread is scheduled.
+        std::thread::sleep(std::time::Duration::from_secs(1));
     }
 }
