@@ -28,7 +28,7 @@ import { droppedLabels, loadAlerts, loadExemplars, MAX_ALERTS } from './run.js';
 
 /** The rows of a legend among several graphs, and beside and below a single one. */
 const LEGEND_ROWS = { several: 8, beside: 15, below: 25 };
-/** A legend with a longer name or figure stands below its graph. */
+/** A legend with a longer name, or longer figures in every row, stands below its graph. */
 const MAX_NAME_BESIDE = 20;
 const MAX_FIGURE_BESIDE = 10;
 const MENU_EXEMPLARS = 10;
@@ -240,8 +240,8 @@ function Panel({ group, alerts, height, fullWidth, legendRows }) {
 
 /** @param {Group} group */
 function hasWideLegend({ lines, results: [{ unit }] }) {
-  return lines.some(({ name, last, mean, max }) => name.length > MAX_NAME_BESIDE
-    || [last, mean, max].some((value) => formatValue(value, unit).length > MAX_FIGURE_BESIDE));
+  return lines.some(({ name }) => name.length > MAX_NAME_BESIDE) || (lines.length > 0 && lines.every(
+    ({ last, mean, max }) => [last, mean, max].some((value) => formatValue(value, unit).length > MAX_FIGURE_BESIDE)));
 }
 
 /** @param {{results: Lettered[], job: import('./run.js').Job}} props */
