@@ -6,6 +6,13 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+/// jemalloc's options; the environment variable `_RJEM_MALLOC_CONF` overrides them. An arena cannot reuse the memory
+/// that another has freed, so with the default of four arenas per core, repeating a query multiplies its peak.
+// SAFETY: jemalloc reads this symbol as a pointer to a C string. Its own definition is weak, and there is no other.
+#[allow(unsafe_code, reason = "jemalloc reads its options before `main`, and only from this symbol")]
+#[unsafe(export_name = "_rjem_malloc_conf")]
+static ALLOCATOR_OPTIONS: &[u8; 18] = b"narenas_ratio:0.5\0";
+
 fn main() -> ExitCode {
     metrolith::cli::run()
 }
