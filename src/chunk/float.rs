@@ -20,6 +20,7 @@
 
 use super::bits::{FreeBits, fits, push_bits, push_dod};
 use super::packed::HEADER_LEN;
+use super::resume::{ResumePoint, ResumePoints};
 use super::{Chunk, ChunkKind, StartRuns};
 
 /// The scales available for decimal steps.
@@ -28,6 +29,9 @@ pub(super) const SCALES: [f64; 8] = [1.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6, 1e9];
 pub(super) const STEP_BITS: [u32; 4] = [5, 10, 18, 34];
 /// 2⁵², above which a double has no fractional bits. This limit keeps scaled values exact.
 const DECIMAL_MAX: f64 = 4_503_599_627_370_496.0;
+
+/// The offset of the bit stream, which follows the header and the first value.
+const BITS_AT: usize = HEADER_LEN + 8;
 
 /// An open float chunk, with the state needed to append the next sample.
 #[derive(Debug, Clone)]
@@ -43,6 +47,7 @@ pub struct FloatEncoder {
     leading: u8,
     trailing: u8,
     scale: u8,
+    resume_points: ResumePoints,
 }
 
 impl Default for FloatEncoder {
@@ -57,6 +62,7 @@ impl Default for FloatEncoder {
             leading: u8::MAX,
             trailing: 0,
             scale: 0,
+            resume_points: ResumePoints::default(),
         }
     }
 }
@@ -99,7 +105,7 @@ impl FloatEncoder {
     }
 
     pub fn heap_bytes(&self) -> usize {
-        self.buf.capacity()
+        self.buf.capacity() + self.resume_points.heap_bytes()
     }
 
     /// Appends a sample. The caller must keep `t` above [`FloatEncoder::last_t`], the chunk's span below 2³² ms and the
@@ -108,6 +114,9 @@ impl FloatEncoder {
     pub fn push(&mut self, t: i64, v: f64) {
         if self.count == 0 {
             return self.push_first(t, v);
+        }
+        if ResumePoint::is_due(self.count, self.t, t) {
+            self.add_resume_point();
         }
         let delta = (t - self.t) as u32;
         let dod = i64::from(delta) - i64::from(self.delta);
@@ -137,6 +146,28 @@ impl FloatEncoder {
         self.buf.extend_from_slice(&t.to_le_bytes());
         self.buf.extend_from_slice(&v.to_bits().to_le_bytes());
         *self = Self { buf: std::mem::take(&mut self.buf), t, v, count: 1, ..Self::default() };
+    }
+
+    #[cold]
+    fn add_resume_point(&mut self) {
+        // Heads cut their chunks long before the position overflows.
+        let Ok(position) = u16::try_from(8 * (self.buf.len() - BITS_AT) - usize::from(self.free.0)) else { return };
+        let Self { v, delta, count, leading, trailing, scale, .. } = *self;
+        self.resume_points.push(ResumePoint {
+            v,
+            low_t: self.t as u32,
+            delta,
+            position,
+            count,
+            leading,
+            trailing,
+            scale,
+        });
+    }
+
+    /// The newest resume point at or before `t`, and the whole bit stream.
+    pub(super) fn resume_point(&self, t: i64) -> Option<(&ResumePoint, &[u8])> {
+        self.resume_points.at_or_before(t, self.t).zip(self.buf.get(BITS_AT..))
     }
 
     fn push_value(&mut self, v: f64) {
@@ -206,7 +237,7 @@ impl FloatEncoder {
 
     /// Returns a chunk with only the newest sample. `starts` covers all samples of the open chunk.
     pub fn newest(&self, starts: Option<&StartRuns>) -> Option<Chunk> {
-        let mut payload = [0; HEADER_LEN + 8];
+        let mut payload = [0; BITS_AT];
         payload[8..HEADER_LEN].copy_from_slice(&self.t.to_le_bytes());
         payload[HEADER_LEN..].copy_from_slice(&self.v.to_bits().to_le_bytes());
         let mut start = StartRuns::default();

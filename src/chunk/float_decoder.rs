@@ -9,7 +9,7 @@
 
 use super::Error;
 use super::bits::{BitReader, read_dod, sign_extend};
-use super::float::{SCALES, STEP_BITS, scaled};
+use super::float::{FloatEncoder, SCALES, STEP_BITS, scaled};
 use crate::model::Columns;
 use crate::model::simd::{INTEGER_BIAS, vectorised};
 
@@ -60,21 +60,39 @@ pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out
     if count - 1 > r.remaining() / 2 {
         return Err(Error::Truncated { len: payload.len(), part: "the samples" });
     }
-    let start = out.len();
-    out.timestamps.resize(start + count, 0);
-    out.values.resize(start + count, 0.0);
-    let (timestamps, values) = (&mut out.timestamps[start..], &mut out.values[start..]);
     let decoder = FloatDecoder { r, t: first_t, delta: 0, v, integer: None, leading: 0, bits: 0, scale: SCALES[0] };
-    let decoded = vectorised(
-        #[inline(always)]
-        || decoder.read_all(timestamps, values, until),
-    )?;
-    out.timestamps.truncate(start + decoded);
-    out.values.truncate(start + decoded);
-    Ok(())
+    decoder.append_to(count, until, out)
+}
+
+/// Like [`decode`], for an open chunk, from its last resume point at or before `from`. Returns `false` without one.
+pub(crate) fn decode_recent(encoder: &FloatEncoder, from: i64, until: i64, out: &mut Columns) -> Result<bool, Error> {
+    let Some((point, stream)) = encoder.resume_point(from) else { return Ok(false) };
+    let mut r = BitReader::new(stream);
+    r.skip(point.position.into());
+    let (t, delta, v) = (point.t(encoder.last_t()), point.delta.into(), point.v);
+    let (leading, scale) = (u32::from(point.leading), SCALES[usize::from(point.scale)]);
+    // Without an XOR window, `leading` is above 64.
+    let bits = 64u32.saturating_sub(leading + u32::from(point.trailing));
+    let decoder = FloatDecoder { r, t, delta, v, integer: None, leading, bits, scale };
+    decoder.append_to(encoder.len() - usize::from(point.count) + 1, until, out).map(|()| true)
 }
 
 impl FloatDecoder<'_> {
+    /// Appends `count` samples, of which the first is the decoder's current one, unless it reaches `until` first.
+    fn append_to(self, count: usize, until: i64, out: &mut Columns) -> Result<(), Error> {
+        let start = out.len();
+        out.timestamps.resize(start + count, 0);
+        out.values.resize(start + count, 0.0);
+        let (timestamps, values) = (&mut out.timestamps[start..], &mut out.values[start..]);
+        let decoded = vectorised(
+            #[inline(always)]
+            || self.read_all(timestamps, values, until),
+        )?;
+        out.timestamps.truncate(start + decoded);
+        out.values.truncate(start + decoded);
+        Ok(())
+    }
+
     /// Fills both slices, unless it reaches `until` first. Returns the number of samples.
     #[inline(always)]
     fn read_all(mut self, timestamps: &mut [i64], values: &mut [f64], until: i64) -> Result<usize, Error> {

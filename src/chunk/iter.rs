@@ -14,10 +14,15 @@ use crate::model::{Columns, ResetHint, TimeRange};
 
 /// Yields the samples within a time range, one chunk (or group of overlapping chunks) at a time.
 #[derive(Debug, Clone)]
-pub struct ChunkCursor {
-    /// Unread chunks with their indexes in the input. Sorted by descending first timestamp, so `pop` returns the next.
-    remaining: SmallVec<[(usize, Chunk); 1]>,
-    range: TimeRange,
+pub struct ChunkCursor(Unread);
+
+#[derive(Debug, Clone)]
+enum Unread {
+    /// Chunks with their indexes in the input, and the range to read. Sorted by descending first timestamp, so `pop`
+    /// returns the next.
+    Chunks(SmallVec<[(usize, Chunk); 1]>, TimeRange),
+    /// A few floats, which take less time to copy than their chunk.
+    Floats(SmallVec<[(i64, f64); 2]>),
 }
 
 impl ChunkCursor {
@@ -26,12 +31,49 @@ impl ChunkCursor {
         let mut remaining: SmallVec<[(usize, Chunk); 1]> =
             chunks.into_iter().enumerate().filter(|(_, c)| c.range().overlaps(&range)).collect();
         remaining.sort_by_key(|(input_index, chunk)| std::cmp::Reverse((chunk.first_t(), *input_index)));
-        Self { remaining, range }
+        Self(Unread::Chunks(remaining, range))
+    }
+
+    /// Creates a cursor over decoded floats, whose timestamps must increase strictly.
+    pub(crate) fn of_floats(timestamps: &[i64], values: &[f64]) -> Self {
+        // `collect` would round the capacity up to a power of two.
+        let mut floats = SmallVec::with_capacity(values.len());
+        floats.extend(timestamps.iter().copied().zip(values.iter().copied()));
+        Self(Unread::Floats(floats))
     }
 
     /// Whether all chunks have been read. `false` does not guarantee more samples in the range.
     pub fn is_empty(&self) -> bool {
-        self.remaining.is_empty()
+        self.chunks().next().is_none() && self.floats().is_empty()
+    }
+
+    /// The unread chunks, last first. They may have samples outside the range.
+    pub(crate) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        let chunks: &[(usize, Chunk)] = if let Unread::Chunks(chunks, _) = &self.0 { chunks } else { &[] };
+        chunks.iter().map(|(_, chunk)| chunk)
+    }
+
+    fn floats(&self) -> &[(i64, f64)] {
+        if let Unread::Floats(floats) = &self.0 { floats } else { &[] }
+    }
+
+    /// First and last timestamp of the unread chunks or floats.
+    pub(crate) fn bounds(&self) -> Option<TimeRange> {
+        if let Some((first, last)) = self.floats().first().zip(self.floats().last()) {
+            return Some(TimeRange::new(first.0, last.0));
+        }
+        self.chunks().map(Chunk::range).reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end)))
+    }
+
+    /// Upper bound on the number of unread samples.
+    pub(crate) fn samples(&self) -> usize {
+        self.chunks().map(Chunk::len).sum::<usize>() + self.floats().len()
+    }
+
+    /// Upper bound on the heap bytes held, including shared chunks.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let chunks: usize = self.chunks().map(|chunk| chunk.heap_bytes() + size_of::<(usize, Chunk)>()).sum();
+        chunks + size_of_val(self.floats())
     }
 
     /// Replaces the contents of `out` with the next samples. Returns `false` at the end.
@@ -53,10 +95,22 @@ impl ChunkCursor {
 
     /// Appends the samples of the next chunk, and of all chunks that overlap it.
     fn append_next(&mut self, out: &mut Columns) -> Result<(), Error> {
-        let Some((input_index, chunk)) = self.remaining.pop() else { return Ok(()) };
+        let (remaining, range) = match &mut self.0 {
+            Unread::Chunks(remaining, range) => (remaining, *range),
+            Unread::Floats(floats) => {
+                out.timestamps.extend(floats.iter().map(|(t, _)| t));
+                out.values.extend(floats.iter().map(|(_, v)| v));
+                floats.clear();
+                if !out.starts.is_empty() {
+                    out.starts.resize(out.len(), 0);
+                }
+                return Ok(());
+            }
+        };
+        let Some((input_index, chunk)) = remaining.pop() else { return Ok(()) };
         let (start, mut end, mut group) = (out.len(), chunk.last_t(), Vec::new());
-        while self.remaining.last().is_some_and(|(_, next)| next.first_t() <= end) {
-            group.extend(self.remaining.pop().inspect(|(_, next)| end = end.max(next.last_t())));
+        while remaining.last().is_some_and(|(_, next)| next.first_t() <= end) {
+            group.extend(remaining.pop().inspect(|(_, next)| end = end.max(next.last_t())));
         }
         if group.is_empty() {
             chunk.decode(out)?;
@@ -65,8 +119,8 @@ impl ChunkCursor {
             group.sort_by_key(|(input_index, _)| *input_index);
             out.append(&merge_chunks(&group)?);
         }
-        if end > self.range.end || out.timestamps.get(start).is_some_and(|t| *t < self.range.start) {
-            trim_to_range(out, start, self.range);
+        if end > range.end || out.timestamps.get(start).is_some_and(|t| *t < range.start) {
+            trim_to_range(out, start, range);
         }
         Ok(())
     }

@@ -26,10 +26,12 @@ pub(crate) mod histogram;
 pub(crate) mod iter;
 pub(crate) mod packed;
 pub(crate) mod prometheus;
+mod resume;
 pub(crate) mod starts;
 
 pub use error::Error;
 pub use float::FloatEncoder;
+pub(crate) use float_decoder::decode_recent;
 pub use histogram::HistogramEncoder;
 pub use iter::{ChunkCursor, merge};
 pub use packed::{Chunk, ChunkKind};

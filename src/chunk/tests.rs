@@ -83,6 +83,21 @@ proptest! {
     }
 
     #[test]
+    fn decoding_from_a_resume_point_gives_the_last_samples(samples in prop_oneof![samples(), decimal_walk()]) {
+        let mut encoder = FloatEncoder::default();
+        for (at, (t, v, _)) in samples.iter().enumerate() {
+            encoder.push(*t, *v);
+            let (from, mut out) = (t - 500_000, Columns::default());
+            if at % 7 == 0 && decode_recent(&encoder, from, i64::MAX, &mut out).unwrap() {
+                prop_assert!(out.timestamps[0] <= from);
+                let found: Vec<_> = out.timestamps.into_iter().zip(out.values.iter().map(|v| v.to_bits())).collect();
+                let expected = samples[at + 1 - found.len()..=at].iter().map(|(t, v, _)| (*t, v.to_bits()));
+                prop_assert_eq!(found, expected.collect::<Vec<_>>());
+            }
+        }
+    }
+
+    #[test]
     fn floats_round_trip_bit_for_bit(samples in samples()) {
         let chunk = pack(&samples);
         let out = unpack(&chunk);
@@ -281,4 +296,17 @@ fn slowly_changing_values_compress_well() {
     let counter: Vec<_> = (0..480).map(|i| (i * 15_000, (i * 3) as f64 / 100.0, 0)).collect();
     assert!(pack(&constant).bytes().len() < 160, "{}", pack(&constant).bytes().len());
     assert!(pack(&counter).bytes().len() < 720, "{}", pack(&counter).bytes().len());
+}
+
+#[test]
+fn the_last_five_minutes_are_decoded_without_the_rest_of_the_chunk() {
+    let mut encoder = FloatEncoder::default();
+    for i in 0..480 {
+        let (t, mut out) = ((1 << 32) + (i - 240) * 15_000, Columns::default());
+        encoder.push(t, i as f64);
+        let has_resume_point = decode_recent(&encoder, t - 300_000, t, &mut out).unwrap();
+        // The first resume point comes after at most 24 samples and a period of 35.
+        assert!(has_resume_point || i < 24 + 35 + 20, "sample {i}");
+        assert!(out.len() <= 35 + 21, "sample {i}: {}", out.len());
+    }
 }

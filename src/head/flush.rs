@@ -163,9 +163,7 @@ impl Head {
         for (slot, series) in self.slab.iter_mut() {
             let before = series.heap_bytes();
             series.sealed.retain(|c| c.generation != generation || window_of(c.chunk.first_t()) != Some(window));
-            if series.sealed.len() <= 1 {
-                series.sealed.shrink_to_fit();
-            }
+            series.sealed.shrink_to_fit();
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
             if series.is_empty() {
                 empty_slots.push(slot);

@@ -9,7 +9,7 @@
 //!
 //! *Flow:*
 //! 1. `append` and `late` store the samples of committed entries.
-//! 2. `matching`, `select` and `part` serve queries.
+//! 2. `matching`, `select`, `selected` and `part` serve queries.
 //! 3. `flush` closes a window, exports it and drops it. `delete` removes samples on request.
 //! 4. `snapshot` and `restore` save and load the head.
 //!
@@ -45,6 +45,7 @@ mod reader;
 mod restore;
 mod retired;
 mod select;
+mod selected;
 mod series;
 mod shrink;
 mod snapshot;
@@ -59,7 +60,7 @@ pub use late::LateSamples;
 pub use part::{HeadPart, HeadPartKind, PartReader};
 pub use reader::{HeadReader, SharedHead};
 pub use restore::RestoreError;
-pub use select::HeadSeries;
+pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
 pub use window::{WindowInfo, WindowState};
 

@@ -1,150 +1,27 @@
 //! Selects samples, labels and exemplars by matchers and time range.
 //!
 //! *Terms:* a *pair* is an interned label name and value, with the postings of its series. A long read works in
-//! *slices* and yields to writers between them; `SERIES_WORK` is the share of a slice that one series uses. `ooo` means
-//! out of order. A series' `floats` encoder tracks its newest timestamp, even for histograms.
+//! *slices* and yields to writers between them; `SERIES_WORK` is the share of a slice that one series uses.
 //!
-//! *Invariants:* results own their memory (sealed chunks are shared, open ones copied), so decoding happens outside the
-//! lock.
+//! *Invariants:* results own their memory, so they outlive the lock.
 //!
-//! *Not here:* evaluating matchers (`matching`), merging with blocks (`query::querier`).
+//! *Not here:* evaluating matchers (`matching`), copying samples (`selected`), merging with blocks (`query::querier`).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use roaring::RoaringBitmap;
-use smallvec::SmallVec;
 
 use super::core::{Head, HeadTenant};
 use super::exemplars::{ExemplarEntry, SeriesExemplars};
 use super::index::InternedName;
 use super::matching::infallible;
-use super::ooo::OooBuffer;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, LayoutChanged, SERIES_WORK};
+use super::selected::HeadSeries;
 use super::series::MemSeries;
-use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
+use crate::chunk::Chunk;
 use crate::model::{Columns, Exemplar, Labels, Matcher, SampleSelection, TenantId, TimeRange};
-
-/// A selected series with its chunks that overlap the range.
-#[derive(Debug, Clone)]
-pub struct HeadSeries {
-    pub labels: Labels,
-    /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
-    pub hash: u64,
-    chunks: SmallVec<[Chunk; 2]>,
-    range: TimeRange,
-}
-
-impl HeadSeries {
-    /// Reads the samples in the range, chunk by chunk, ascending.
-    pub fn cursor(&self) -> ChunkCursor {
-        ChunkCursor::new(self.chunks.iter().cloned(), self.range)
-    }
-
-    /// Like [`HeadSeries::cursor`], without copying.
-    pub fn into_cursor(self) -> ChunkCursor {
-        self.into_parts().1
-    }
-
-    /// Like [`HeadSeries::into_cursor`], and returns the labels too.
-    pub(crate) fn into_parts(self) -> (Labels, ChunkCursor) {
-        (self.labels, ChunkCursor::new(self.chunks, self.range))
-    }
-
-    /// First and last timestamp of the chunks, regardless of the selected range.
-    pub fn bounds(&self) -> TimeRange {
-        let ranges = self.chunks.iter().map(Chunk::range);
-        ranges.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end))).unwrap_or(TimeRange::new(0, -1))
-    }
-
-    /// The chunks that overlap the range. They may have samples outside it.
-    pub(crate) fn chunks(&self) -> &[Chunk] {
-        &self.chunks
-    }
-
-    pub fn has_histograms(&self) -> bool {
-        self.chunks.iter().any(|chunk| chunk.kind() != ChunkKind::Float)
-    }
-
-    /// Upper bound on the number of samples in the range.
-    pub fn samples(&self) -> usize {
-        self.chunks.iter().map(Chunk::len).sum()
-    }
-
-    /// Memory use in bytes, including the chunks and a cursor.
-    pub fn bytes(&self) -> usize {
-        let chunks: usize = self.chunks.iter().map(|c| c.heap_bytes() + size_of::<(usize, Chunk)>()).sum();
-        size_of::<Self>() + size_of::<ChunkCursor>() + self.labels.heap_bytes() + chunks
-    }
-}
-
-impl MemSeries {
-    /// Chunks that overlap a range: sealed chunks, then the open chunk, then out-of-order samples.
-    pub(super) fn chunks_in(&self, range: TimeRange) -> SmallVec<[Chunk; 2]> {
-        let mut out = SmallVec::new();
-        out.extend(self.sealed_in(range).cloned());
-        if self.is_open_in(range) {
-            out.extend(self.open_chunk());
-        }
-        for buffer in self.ooo_buffers_in(range) {
-            out.extend(buffer.pack().into_iter().filter(|c| c.range().overlaps(&range)));
-        }
-        out
-    }
-
-    /// Whether a chunk or an out-of-order buffer overlaps the range. It may have no sample inside the range.
-    pub(super) fn has_chunks_in(&self, range: TimeRange) -> bool {
-        self.is_open_in(range) || self.sealed_in(range).next().is_some() || self.ooo_buffers_in(range).next().is_some()
-    }
-
-    /// Like [`MemSeries::chunks_in`], but returns only the newest sample if all samples are floats.
-    fn newest_in(&self, range: TimeRange) -> SmallVec<[Chunk; 2]> {
-        let has_histograms = (self.histograms().is_some() && self.is_open_in(range))
-            || self.ooo_buffers_in(range).any(OooBuffer::has_histograms)
-            || self.sealed_in(range).any(|chunk| chunk.kind() != ChunkKind::Float);
-        if has_histograms {
-            return self.chunks_in(range);
-        }
-        if range.contains(self.floats.last_t())
-            && let Some(newest) = self.floats.newest(self.extra.as_ref().map(|e| &e.starts))
-        {
-            return SmallVec::from_iter([newest]);
-        }
-        // The newest sample in the range is not older than the last chunk start in the range, so skip earlier chunks.
-        let chunk_starts = self.sealed_in(range).map(Chunk::first_t).chain(self.floats.first_t());
-        let from = chunk_starts.filter(|t| range.contains(*t)).max().unwrap_or(range.start);
-        let chunks = self.chunks_in(TimeRange::new(from, range.end));
-        newest_float(&chunks, range).map_or(chunks, |newest| SmallVec::from_iter([newest]))
-    }
-
-    fn sealed_in(&self, range: TimeRange) -> impl Iterator<Item = &Chunk> {
-        self.sealed.iter().map(|c| &c.chunk).filter(move |c| c.range().overlaps(&range))
-    }
-
-    fn is_open_in(&self, range: TimeRange) -> bool {
-        let from = self.floats.first_t().or_else(|| self.histograms()?.first_t());
-        from.is_some_and(|from| from <= range.end && range.start <= self.floats.last_t())
-    }
-
-    fn ooo_buffers_in(&self, range: TimeRange) -> impl Iterator<Item = &OooBuffer> {
-        self.extra.iter().flat_map(|e| &e.ooo).filter(move |buffer| buffer.range().overlaps(&range))
-    }
-}
-
-/// The newest float in the range, as a chunk. Returns `None` if there is none or decoding fails; the error then
-/// surfaces when the original chunks are read.
-fn newest_float(chunks: &[Chunk], range: TimeRange) -> Option<Chunk> {
-    let (mut cursor, mut part, mut newest) =
-        (ChunkCursor::new(chunks.iter().cloned(), range), Columns::default(), None);
-    while cursor.next(&mut part).ok()? {
-        newest = part.len().checked_sub(1).map(|at| (part.timestamps[at], part.values[at], part.start(at))).or(newest);
-    }
-    let ((t, v, start), mut encoder, mut starts) = (newest?, FloatEncoder::default(), StartRuns::default());
-    encoder.push(t, v);
-    starts.push(0, start);
-    encoder.finish(Some(&starts))
-}
 
 impl HeadReader<'_> {
     /// Returns the matching series that may have samples the query needs, in id order.
@@ -159,24 +36,33 @@ impl HeadReader<'_> {
         selection: SampleSelection,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
-        let mut out = Vec::new();
-        self.for_each_selected(matchers, selection, |found| admit(&found).map(|()| out.push(found)))?;
+        let ids = self.matching(matchers);
+        let (mut out, mut scratch) = (Vec::new(), Columns::default());
+        self.for_each_series(&ids, |head, _, series| {
+            let cursor = series.cursor(selection, &mut scratch);
+            if !cursor.is_empty() {
+                let found = HeadSeries { labels: head.labels_of(series), hash: series.hash, cursor };
+                admit(&found)?;
+                out.push(found);
+            }
+            Ok(SERIES_WORK)
+        })?;
         Ok(out)
     }
 
-    /// Calls `visit` with every series that `select` would return. An error from `visit` aborts.
-    pub(crate) fn for_each_selected<E>(
+    /// Calls `visit` with the labels and hash of every series that `select` would return, and with its chunks that
+    /// overlap the range. An error from `visit` aborts.
+    pub(crate) fn for_each_with_chunks<E>(
         &mut self,
         matchers: &[Matcher],
-        selection: SampleSelection,
-        mut visit: impl FnMut(HeadSeries) -> Result<(), E>,
+        range: TimeRange,
+        mut visit: impl FnMut(&Labels, u64, &[Chunk]) -> Result<(), E>,
     ) -> Result<(), E> {
         let ids = self.matching(matchers);
-        let (range, newest_only) = (selection.range, selection.is_newest_only());
         self.for_each_series(&ids, |head, _, series| {
-            let chunks = if newest_only { series.newest_in(range) } else { series.chunks_in(range) };
+            let chunks = series.chunks_in(range);
             if !chunks.is_empty() {
-                visit(HeadSeries { labels: head.labels_of(series), hash: series.hash, chunks, range })?;
+                visit(&head.labels_of(series), series.hash, &chunks)?;
             }
             Ok(SERIES_WORK)
         })

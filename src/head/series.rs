@@ -5,8 +5,6 @@
 //!
 //! *Not here:* labels as text (`index`), deciding whether to accept a sample (`append`).
 
-use smallvec::SmallVec;
-
 use super::ooo::OooBuffer;
 use crate::chunk::{Chunk, FloatEncoder, HistogramEncoder, StartRuns};
 use crate::model::TimeRange;
@@ -16,12 +14,23 @@ use crate::model::TimeRange;
 pub(super) struct HeadChunk {
     pub(super) chunk: Chunk,
     pub(super) generation: u32,
+    /// [`coarse_time`] of the last sample. With it, a read of recent samples skips the chunk without a cache miss.
+    coarse_end: i32,
+}
+
+/// A timestamp in units of about a minute. Preserves the order of timestamps, but may make them equal.
+fn coarse_time(t: i64) -> i32 {
+    (t >> 16).clamp(i32::MIN.into(), i32::MAX.into()) as i32
 }
 
 impl HeadChunk {
+    pub(super) fn is_in(&self, range: TimeRange) -> bool {
+        self.coarse_end >= coarse_time(range.start) && self.chunk.range().overlaps(&range)
+    }
+
     /// Whether the chunk belongs to `generation` and overlaps `range`, which must lie within one window.
     pub(super) fn overlaps(&self, range: TimeRange, generation: u32) -> bool {
-        self.generation == generation && self.chunk.range().overlaps(&range)
+        self.generation == generation && self.is_in(range)
     }
 }
 
@@ -39,7 +48,7 @@ pub(super) struct SeriesExtra {
 pub(super) struct MemSeries {
     pub(super) hash: u64,
     pub(super) floats: FloatEncoder,
-    pub(super) sealed: SmallVec<[HeadChunk; 1]>,
+    pub(super) sealed: Vec<HeadChunk>,
     pub(super) extra: Option<Box<SeriesExtra>>,
     pub(super) id: u32,
     pub(super) tenant: u32,
@@ -54,12 +63,15 @@ pub(super) struct MemSeries {
     pub(super) generation: u32,
 }
 
+// Every write touches its series, which should not take a third cache line.
+const _: () = assert!(size_of::<Option<MemSeries>>() <= 128);
+
 impl MemSeries {
     pub(super) fn new(id: u32, tenant: u32, hash: u64, labels_at: u32, label_count: u16) -> Self {
         Self {
             hash,
             floats: FloatEncoder::default(),
-            sealed: SmallVec::new(),
+            sealed: Vec::new(),
             extra: None,
             id,
             tenant,
@@ -123,10 +135,8 @@ impl MemSeries {
     }
 
     pub(super) fn push_sealed(&mut self, chunk: Chunk, generation: u32) {
-        if self.sealed.len() == self.sealed.capacity() {
-            self.sealed.reserve_exact(1);
-        }
-        self.sealed.push(HeadChunk { chunk, generation });
+        self.sealed.reserve_exact(1);
+        self.sealed.push(HeadChunk { coarse_end: coarse_time(chunk.last_t()), chunk, generation });
     }
 
     /// Frees `extra` if it is unused.
@@ -137,7 +147,6 @@ impl MemSeries {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        let spilled = if self.sealed.spilled() { self.sealed.capacity() * size_of::<HeadChunk>() } else { 0 };
         let sealed: usize = self.sealed.iter().map(|c| c.chunk.heap_bytes()).sum();
         let extra = self.extra.as_ref().map_or(0, |e| {
             size_of::<SeriesExtra>()
@@ -145,6 +154,6 @@ impl MemSeries {
                 + e.histograms.as_ref().map_or(0, |h| size_of::<HistogramEncoder>() + h.heap_bytes())
                 + e.ooo.iter().map(OooBuffer::heap_bytes).sum::<usize>()
         });
-        self.floats.heap_bytes() + spilled + sealed + extra
+        self.floats.heap_bytes() + self.sealed.capacity() * size_of::<HeadChunk>() + sealed + extra
     }
 }

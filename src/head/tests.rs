@@ -543,3 +543,27 @@ fn reads_snapshots_and_parts_of_the_previous_release() {
     reader.read(&golden("head_part_1.bin", &frames)).unwrap();
     assert_eq!(all_rows(&reader.finish().unwrap()), all_rows(&head));
 }
+
+#[test]
+fn short_ranges_find_the_same_samples_with_sealed_chunks_late_samples_and_gaps() {
+    let (mut head, mut model, start) = (Head::new(HeadOptions::default(), 0), Model::default(), 100 * WINDOW_MS);
+    let id = create(&mut head, &tenant(), &numbered_labels(0));
+    for i in (0..700i64).filter(|i| !(200..240).contains(i)) {
+        let now = start + i * 15_000;
+        let late = (i == 600).then_some(now - 100_001);
+        for t in [now].into_iter().chain(late) {
+            let v = (t % 1013) as f64 / 100.0;
+            assert_eq!(head.append_float(id, t, v, 0, OOO_LIMIT_MS), model.append(0, t, v.to_bits(), false, 0));
+        }
+        let all = model.samples_of(0, None);
+        for (age, length) in [(0, 300_000), (1, 300_000), (45_000, 60_000), (7_000, 1_000), (-400_000, 300_000)] {
+            let range = TimeRange::new(now - age - length, now - age);
+            let select = |selection| head.select(&tenant(), &[equal("n", "0")], selection).pop().map(read);
+            let want: Vec<_> = all.iter().copied().filter(|(t, ..)| range.contains(*t)).collect();
+            assert_eq!(rows(&select(SampleSelection::from(range)).unwrap_or_default()), want, "{range:?}");
+            let newest = select(SampleSelection::newest(range)).unwrap_or_default();
+            assert_eq!(rows(&newest).last(), want.last(), "{range:?}");
+        }
+    }
+    head.check_invariants();
+}

@@ -11,6 +11,7 @@ use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::lookup::distinct_selectors;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
+use crate::chunk::Chunk;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::{Labels, METRIC_NAME, MatchOp, Matcher, TenantId, TimeRange};
@@ -54,7 +55,9 @@ impl Querier {
             matchers.extend(by_name.iter().cloned());
             let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-                head.for_each_selected(matchers, range.into(), |s| add(&s.labels, s.hash, s.bounds().end))
+                head.for_each_with_chunks(matchers, range, |labels, hash, chunks| {
+                    add(labels, hash, chunks.iter().map(Chunk::last_t).fold(i64::MIN, i64::max))
+                })
             };
             let (heads, blocks) = self.read(&local, query, budget, read_head).await?;
             heads.into_iter().try_for_each(|head| head.found)?;

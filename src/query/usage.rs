@@ -24,8 +24,9 @@ use super::metric_series::SERIES_HASH_BYTES;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use crate::block::{BlockReader, SeriesUsage};
+use crate::chunk::Chunk;
 use crate::error::Error;
-use crate::head::{HeadPartKind, HeadReader, HeadSeries};
+use crate::head::{HeadPartKind, HeadReader};
 use crate::model::time::DAY_MS;
 use crate::model::{Labels, Matcher, TenantId, TimeRange};
 use crate::store::catalog::Block;
@@ -176,13 +177,13 @@ impl<'a> UsageCounter<'a> {
         Ok(in_range)
     }
 
-    fn add_head_series(&mut self, series: &HeadSeries) -> Result<(), Error> {
+    fn add_head_series(&mut self, labels: &Labels, hash: u64, chunks: &[Chunk]) -> Result<(), Error> {
         let mut total = Volume::default();
-        for chunk in series.chunks() {
+        for chunk in chunks {
             let (head_samples, head_bytes) = (chunk.len() as f64, chunk.bytes().len() as f64);
             total.add(&self.add_to_days(chunk.range(), Volume { head_samples, head_bytes, ..Volume::default() })?, 1.0);
         }
-        let row = self.series_row(&series.labels, series.hash)?;
+        let row = self.series_row(labels, hash)?;
         row.head_series += 1;
         row.volume.add(&total, 1.0);
         Ok(())
@@ -255,7 +256,9 @@ impl Querier {
         let (tenant, request, range) = (counter.tenant, counter.request, counter.request.range);
         let kind = if request.includes_heads { HeadPartKind::Samples } else { HeadPartKind::Tenant };
         let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| match request.includes_heads {
-            true => head.for_each_selected(matchers, range.into(), |series| counter.add_head_series(&series)),
+            true => head.for_each_with_chunks(matchers, range, |labels, hash, chunks| {
+                counter.add_head_series(labels, hash, chunks)
+            }),
             false => Ok(()),
         };
         let query = HeadQuery { tenant, kind, matchers: &request.matchers, range };
