@@ -34,6 +34,17 @@ impl HeadReader<'_> {
         &mut self,
         matchers: &[Matcher],
         selection: SampleSelection,
+        admit: impl FnMut(&HeadSeries) -> Result<(), E>,
+    ) -> Result<Vec<HeadSeries>, E> {
+        self.select_series(matchers, selection, true, admit)
+    }
+
+    /// Like [`HeadReader::select_within`]. Leaves the label sets empty unless `with_labels`.
+    pub(crate) fn select_series<E>(
+        &mut self,
+        matchers: &[Matcher],
+        selection: SampleSelection,
+        with_labels: bool,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
         let ids = self.matching(matchers);
@@ -41,8 +52,13 @@ impl HeadReader<'_> {
         self.for_each_series(&ids, |head, _, series| {
             let cursor = series.cursor(selection, &mut scratch);
             if !cursor.is_empty() {
-                let found = HeadSeries { labels: head.labels_of(series), hash: series.hash, cursor };
+                let labels = if with_labels { head.labels_of(series) } else { Labels::empty() };
+                let found = HeadSeries { labels, hash: series.hash, cursor };
                 admit(&found)?;
+                if out.is_empty() {
+                    // Usually all series are in the range. Pages that stay unused take no memory.
+                    out.reserve_exact(ids.len() as usize);
+                }
                 out.push(found);
             }
             Ok(SERIES_WORK)

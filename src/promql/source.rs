@@ -88,6 +88,11 @@ pub trait Source: Send + Sync {
         self.select(request)
     }
 
+    /// Like [`Source::select_unsorted`], for series that are counted in one group. Their labels are unspecified too.
+    fn select_unlabelled<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        self.select_unsorted(request)
+    }
+
     /// Like [`Source::select`], but may return cursors that have hourly summaries; see [`SampleCursor::read_hours`].
     fn select_hours<'a>(
         &'a self,

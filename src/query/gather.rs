@@ -56,6 +56,14 @@ struct CollectedSeries {
 }
 
 impl SeriesCollector {
+    /// Creates a collector with the series of each head, given with its epoch.
+    pub(crate) fn with_heads(heads: Vec<(u64, Vec<HeadSeries>)>) -> Self {
+        let series = Vec::with_capacity(heads.iter().map(|(_, series)| series.len()).sum());
+        let mut collector = Self { series, ..Self::default() };
+        heads.into_iter().for_each(|(epoch, series)| collector.add_head(epoch, series));
+        collector
+    }
+
     /// Adds the series of a shard's head. All heads must be added before any block.
     pub fn add_head(&mut self, epoch: u64, head_series: Vec<HeadSeries>) {
         let runs = head_series.into_iter().map(|series| {

@@ -175,24 +175,19 @@ impl BlockSelector<'_> {
         heads: Vec<(u64, Vec<HeadSeries>)>,
         mode: ReadMode,
     ) -> Result<SeriesCollector, Error> {
-        let with_heads = |heads: Vec<(u64, Vec<HeadSeries>)>| {
-            let mut collector = SeriesCollector::default();
-            heads.into_iter().for_each(|(epoch, series)| collector.add_head(epoch, series));
-            collector
-        };
         // The heads' time span only serves to find stale rollups, so a query without rollups skips this scan.
         let in_heads = if self.blocks.rollups.is_empty() { None } else { span_of(&heads) };
         // The futures are boxed, like other rare paths, to keep the future of every select small.
         if let ReadMode::Hours(request) = mode
             && !heads.iter().any(|(_, series)| series.iter().any(HeadSeries::has_histograms))
         {
-            let mut collector = with_heads(heads.clone());
+            let mut collector = SeriesCollector::with_heads(heads.clone());
             Box::pin(self.add_hours(&mut collector, request, in_heads)).await?;
             if !collector.has_histograms {
                 return Ok(collector);
             }
         }
-        let mut collector = with_heads(heads);
+        let mut collector = SeriesCollector::with_heads(heads);
         match mode {
             _ if self.blocks.raw.is_empty() && self.blocks.rollups.is_empty() => {}
             ReadMode::Raw => Box::pin(self.add_raw(&mut collector)).await?,

@@ -36,7 +36,7 @@ use super::remote::wire::HeadQuery;
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
 use super::selections::Selections;
 use crate::error::{Error, Kind};
-use crate::head::{HeadPartKind, HeadReader};
+use crate::head::{HeadPartKind, HeadReader, HeadSeries};
 use crate::meta::shard_group;
 use crate::model::{Matcher, SampleSelection, TenantId};
 use crate::promql::plan::HoursRequest;
@@ -51,7 +51,12 @@ use crate::store::fetch_stats::with_fetch_stats;
 pub(super) enum SeriesOrder {
     Labels,
     Any,
+    /// Any order, and the labels may be left out.
+    Unlabelled,
 }
+
+/// The series selected from one head, unless they exceeded the query's budget.
+type SelectedHead = HeadRead<Result<Vec<HeadSeries>, Error>>;
 
 impl Querier {
     /// Creates the source for one query. Fetches and memory are accounted to `active`.
@@ -85,14 +90,10 @@ impl Querier {
         let selection = SampleSelection { range, ..request.sight };
         let matchers = cancellable(&request.matchers, budget);
         let trace = local.trace.as_ref().map(|trace| trace.begin(&request.matchers));
-        let mut charges = BatchedCharge::new(budget);
-        let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-            head.select_within(matchers, selection, |head_series| {
-                charges.charge((head_series.bytes() + SERIES_BYTES) as u64)
-            })
-        };
         let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
-        let (heads, blocks) = self.read(local, query, budget, from_head).await?;
+        // An instant query rarely overlaps a block.
+        let with_labels = !(matches!(order, SeriesOrder::Unlabelled) && selection.is_newest_only());
+        let (heads, blocks) = self.select_heads(local, query, selection, with_labels, budget).await?;
         if let Some(trace) = &trace {
             for head in &heads {
                 trace.record_head(head.group, local.has(head.group), head.found.as_ref().map_or(0, Vec::len));
@@ -127,10 +128,42 @@ impl Querier {
         let partitioner = Partitioner::new(map, tenant);
         let series = match order {
             SeriesOrder::Labels => collector.into_series(|labels| partitioner.of(labels)),
-            SeriesOrder::Any => collector.into_series_in_any_order(|labels| partitioner.of(labels)),
+            SeriesOrder::Any | SeriesOrder::Unlabelled => {
+                collector.into_series_in_any_order(|labels| partitioner.of(labels))
+            }
         };
         budget.check_series(series.len() as u64)?;
         Ok(SeriesSet { series, warnings: local.warnings() })
+    }
+
+    /// Like [`Querier::read`], for the samples of `selection`. Unless `with_labels`, the series have no labels if each
+    /// is known to be in one head only.
+    async fn select_heads(
+        &self,
+        local: &LocalShards,
+        query: HeadQuery<'_>,
+        selection: SampleSelection,
+        mut with_labels: bool,
+        budget: &QueryBudget,
+    ) -> Result<(Vec<SelectedHead>, TableBlocks), Error> {
+        loop {
+            let (mut charges, mut charged_bytes) = (BatchedCharge::new(budget), 0);
+            let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
+                head.select_series(matchers, selection, with_labels, |series| {
+                    let bytes = (series.bytes() + SERIES_BYTES) as u64;
+                    charges.charge(bytes).map(|()| charged_bytes += bytes)
+                })
+            };
+            let (heads, blocks) = self.read(local, query, budget, from_head).await?;
+            let has_one_epoch = heads.iter().all(|head| head.epoch() == heads[0].epoch());
+            if with_labels || (has_one_epoch && blocks.raw.is_empty() && blocks.rollups.is_empty()) {
+                return Ok((heads, blocks));
+            }
+            // Only its labels tell that a series in several places is the same.
+            drop(heads);
+            budget.release(charged_bytes);
+            with_labels = true;
+        }
     }
 
     /// Reads all heads, and lists the blocks that hold the rest of the range.
@@ -319,6 +352,10 @@ impl Source for TenantSource {
         self.select_in(None, (request, self.mode), SeriesOrder::Any)
     }
 
+    fn select_unlabelled<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        self.select_in(None, (request, self.mode), SeriesOrder::Unlabelled)
+    }
+
     fn select_hours<'a>(
         &'a self,
         request: &'a SelectRequest,
@@ -361,6 +398,11 @@ impl Source for RestrictedSource<'_> {
     fn select_unsorted<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
         self.restricted(request, self.source.mode, SeriesOrder::Any)
             .unwrap_or_else(|| self.source.select_unsorted(request))
+    }
+
+    fn select_unlabelled<'a>(&'a self, request: &'a SelectRequest) -> BoxFuture<'a, Result<SeriesSet, Error>> {
+        self.restricted(request, self.source.mode, SeriesOrder::Unlabelled)
+            .unwrap_or_else(|| self.source.select_unlabelled(request))
     }
 
     fn select_hours<'a>(

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::requests::{metric, series};
-use super::{Reply, TestNode};
+use super::{Reply, TestNode, now_ms, seconds};
 
 /// A node with a few recent series.
 struct Fixture {
@@ -24,7 +24,7 @@ impl Fixture {
     async fn with_settings(settings: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let node = TestNode::start_with(dir.path(), settings, &[]).await;
-        let t = super::now_ms() / 10_000 * 10_000 - 600_000;
+        let t = now_ms() / 10_000 * 10_000 - 600_000;
         let up = |job: &str, value: f64| {
             series(&[("__name__", "up"), ("job", job)], &[(t, value), (t + 10_000, value + 1.0)])
         };
@@ -431,4 +431,25 @@ async fn health_and_metrics_pages_respond() {
     let reply = node.get("/nothing").await;
     assert_eq!((reply.status, reply.body.as_str()), (404, "404 page not found\n"));
     fixture.node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_series_in_a_head_and_in_a_block_is_counted_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, now) = (TestNode::start(dir.path()).await, now_ms());
+    let write = async |names: std::ops::Range<u32>, t, v| {
+        let all = names.map(|n| series(&[("__name__", "m"), ("n", &n.to_string())], &[(t, v)]));
+        assert_eq!(node.write(all.collect()).await.status, 204);
+    };
+    let count = async || {
+        let data = node.data_as(None, "query", &[("query", "count(m)"), ("time", &seconds(now))]).await;
+        data["result"][0]["value"][1].clone()
+    };
+    write(0..40, now - 3000, 1.0).await;
+    write(0..2, now - 2000, metrolith::model::stale_nan()).await;
+    assert_eq!(count().await, "38");
+    node.flush().await;
+    write(30..50, now - 1000, 2.0).await;
+    assert_eq!(count().await, "48");
+    node.stop().await;
 }

@@ -213,6 +213,7 @@ impl Engine {
         cancel: &CancelToken,
     ) -> Result<Vec<SeriesSet>, Error> {
         let (wanted, hours, counted) = (&wanted, &self.hours_requests(plan), &plan.counted_requests());
+        let unlabelled = &plan.unlabelled_requests();
         let selects = plan.requests.iter().enumerate().map(|(number, request)| async move {
             cancel.check()?;
             // `sight` describes the samples that the request reads.
@@ -221,6 +222,7 @@ impl Engine {
             }
             let selected = match hours.get(number).copied().flatten() {
                 Some(hours) => source.select_hours(request, hours),
+                None if unlabelled[number] => source.select_unlabelled(request),
                 None if counted[number] => source.select_unsorted(request),
                 None => source.select(request),
             };

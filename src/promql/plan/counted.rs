@@ -1,4 +1,4 @@
-//! Finds the storage requests whose series are only counted, so that their order does not matter.
+//! Finds the storage requests whose series are only counted, so that their order or even their labels do not matter.
 
 use super::{Op, Plan, SelectorOutput};
 use crate::promql::operator::AggregateOp;
@@ -6,10 +6,22 @@ use crate::promql::operator::AggregateOp;
 impl Plan {
     /// Returns one entry per storage request: whether it is read only by plain selectors that feed `count` or `group`.
     pub(crate) fn counted_requests(&self) -> Vec<bool> {
+        self.requests_counted_by(|_| true)
+    }
+
+    /// Like [`Plan::counted_requests`], if these aggregations have no grouping, and so read no label.
+    pub(crate) fn unlabelled_requests(&self) -> Vec<bool> {
+        self.requests_counted_by(
+            |op| matches!(op, Op::Aggregate { grouping, without: false, .. } if grouping.is_empty()),
+        )
+    }
+
+    fn requests_counted_by(&self, is_eligible: fn(&Op) -> bool) -> Vec<bool> {
         let mut is_counted = vec![false; self.nodes.len()];
         let mut has_other_reader = vec![false; self.nodes.len()];
         for op in self.nodes.iter().map(|node| &node.op) {
-            let counts = matches!(op, Op::Aggregate { op: AggregateOp::Count | AggregateOp::Group, .. });
+            let counts =
+                matches!(op, Op::Aggregate { op: AggregateOp::Count | AggregateOp::Group, .. }) && is_eligible(op);
             op.inputs(|input, _| {
                 (if counts { &mut is_counted } else { &mut has_other_reader })[input.0 as usize] = true
             });
@@ -51,6 +63,23 @@ mod tests {
                 let plan = build(&parse(query, ParseOptions::all()).unwrap(), StepGrid::instant(0), options);
                 assert_eq!(plan.counted_requests(), expected, "{query}, share {share}");
             }
+        }
+    }
+
+    #[test]
+    fn a_request_needs_no_labels_if_no_reader_groups() {
+        for (query, expected) in [
+            ("count(a) + group by () (a)", &[true][..]),
+            ("count(a) + count by (job) (b)", &[true, false]),
+            ("count(a) + count by (job) (a)", &[false]),
+            ("count without () (a)", &[false]),
+            ("count(a) + a", &[false]),
+            ("count(a > 1)", &[false]),
+            ("sum(a)", &[false]),
+        ] {
+            let options = PlanOptions { lookback: 300_000, subquery_step: 60_000, share: true };
+            let plan = build(&parse(query, ParseOptions::all()).unwrap(), StepGrid::instant(0), options);
+            assert_eq!(plan.unlabelled_requests(), expected, "{query}");
         }
     }
 }
