@@ -227,10 +227,14 @@ fn encode_timestamped(t: i64, value: impl FnOnce(&mut Vec<u8>)) -> String {
 pub(super) fn push_number(out: &mut Vec<u8>, v: f64) {
     const MAX_EXACT_INTEGER: f64 = (1u64 << 53) as f64;
     let whole = v as i64;
-    let _ = match whole as f64 == v && v.abs() < MAX_EXACT_INTEGER && (whole != 0 || v.is_sign_positive()) {
-        true => write!(out, "{whole}"),
-        false => out.write_all(format_json(v).as_bytes()),
-    };
+    if whole as f64 == v && v.abs() < MAX_EXACT_INTEGER && (whole != 0 || v.is_sign_positive()) {
+        out.extend_from_slice(itoa::Buffer::new().format(whole).as_bytes());
+    } else if (1e-4..1e15).contains(&v.abs()) {
+        // Outside this range, zmij and Go choose different notations.
+        out.extend_from_slice(zmij::Buffer::new().format_finite(v).as_bytes());
+    } else {
+        out.extend_from_slice(format_json(v).as_bytes());
+    }
 }
 
 /// Appends a time in seconds, omitting a zero fraction.
@@ -239,10 +243,11 @@ pub(super) fn push_time(out: &mut Vec<u8>, ms: i64) {
     if ms < 0 && seconds == 0 {
         out.push(b'-');
     }
-    let _ = write!(out, "{seconds}");
+    out.extend_from_slice(itoa::Buffer::new().format(seconds).as_bytes());
     if fraction != 0 {
-        let digits = format!("{fraction:03}");
-        let _ = write!(out, ".{}", digits.trim_end_matches('0'));
+        let digits = [fraction / 100, fraction / 10 % 10, fraction % 10].map(|digit| b'0' + digit as u8);
+        out.push(b'.');
+        out.extend_from_slice(&digits[..3 - usize::from(fraction % 10 == 0) - usize::from(fraction % 100 == 0)]);
     }
 }
 
@@ -269,6 +274,7 @@ fn push_string(out: &mut Vec<u8>, text: &str) {
 mod tests {
     use super::*;
     use crate::model::Span;
+    use proptest::prelude::*;
     use std::sync::Arc;
 
     fn json(value: QueryValue) -> String {
@@ -279,6 +285,26 @@ mod tests {
             out.extend(chunk);
         }
         String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn times_have_no_trailing_zeros() {
+        for (ms, text) in [(0, "0"), (1, "0.001"), (1_020, "1.02"), (-300, "-0.3"), (-2_405, "-2.405"), (7_000, "7")] {
+            let mut out = Vec::new();
+            push_time(&mut out, ms);
+            assert_eq!(String::from_utf8(out).unwrap(), text);
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(20_000))]
+        /// Short binary fractions include the floats that lie midway between two shortest decimals.
+        #[test]
+        fn numbers_have_the_digits_that_go_writes(mantissa in any::<i64>(), shift in 0..64, exponent in -80..12) {
+            let (v, mut out) = ((mantissa >> shift) as f64 * 2f64.powi(exponent), Vec::new());
+            push_number(&mut out, v);
+            prop_assert_eq!(String::from_utf8(out).unwrap(), format_json(v));
+        }
     }
 
     #[test]
