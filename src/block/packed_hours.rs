@@ -306,7 +306,8 @@ fn gather(
 }
 
 impl PackedHours {
-    /// Appends the hours to `out`. The rest of the batch is decoded too, and cached until it is consumed.
+    /// Appends the hours to `out`, which must end before them. The rest of the batch is decoded too, and cached until
+    /// it is consumed.
     pub fn append_to(&self, out: &mut Vec<Summary>) -> Result<()> {
         let batch = &self.fetched.batches[self.batch];
         let (mut decoded, at) = (batch.decoded.lock(), self.at - batch.hits.start);
@@ -316,6 +317,9 @@ impl PackedHours {
         }
         let start = out.len();
         self.fetched.assemble(&self.fetched.hits[self.at], &decoded[at].take().unwrap_or_default(), out);
+        if start > 0 && out.get(start).is_some_and(|first| first.first_t <= out[start - 1].last_t) {
+            return Err(self.fetched.rows.file.corrupt("its hours overlap those of another rollup"));
+        }
         if let Some(hidden) = &self.hidden {
             let hours = out.split_off(start);
             out.extend(hours.iter().filter(|hour| !hidden.overlaps(hour.span())));

@@ -499,3 +499,21 @@ proptest! {
         check_round_trip(options, &series);
     }
 }
+
+#[test]
+fn hours_that_overlap_earlier_ones_are_corrupt() {
+    use crate::model::hours::{Aggregates, Summary};
+    let (labels, samples) = (Labels::from_pairs([("__name__", "a")]), Columns::default());
+    let hour = |n: i64| Summary::of([(START + n * HOUR + 1, 1.0)].into_iter()).unwrap();
+    let mut writer = BlockWriter::new(options().for_rollup(24 * HOUR)).unwrap();
+    let input = SeriesInput { labels: &labels, hash: 0, samples: &samples, exemplars: &[] };
+    writer.push_with_hours(input, &[hour(1), hour(2)]).unwrap();
+    let found = run(async {
+        let selection = HourSelection { samples: TimeRange::all().into(), aggregates: Aggregates::ALL };
+        open(&writer.finish().unwrap()).await.select_hours(&[], selection, |_| true, &|_| Ok(())).await.unwrap()
+    });
+    for (earlier, expected) in [(0, Ok(3)), (1, Err(ErrorKind::Corrupt)), (3, Err(ErrorKind::Corrupt))] {
+        let mut hours = vec![hour(earlier)];
+        assert_eq!(found[0].append_to(&mut hours).map(|()| hours.len()).map_err(|e| e.kind()), expected);
+    }
+}

@@ -214,7 +214,6 @@ fn short_rates(rate: &mut ExtrapolatedRate, hours: &[Summary], ends: &[i64], win
     let (mut left, mut right) = (EdgeCursor::default(), EdgeCursor::default());
     for (step, slot) in out.iter_mut().enumerate() {
         let window = windows.window(step);
-        // The hours of corrupt rollups may be out of order.
         let inside = hours.get(left.advance(ends, window.start)..right.advance(ends, window.end)).unwrap_or_default();
         // With the length known, the loops over a single hour disappear.
         *slot = match inside {
