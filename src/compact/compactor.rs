@@ -298,7 +298,10 @@ impl Compactor {
         let Some(job) = self.next_job(&view.table, eligibility) else { return Ok(0) };
         let started = self.clock.monotonic();
         let (output, inputs) = (self.output(&view), self.open(&job.blocks).await?);
-        let tags = BlockTags { is_rolled_up: job.blocks.iter().all(|b| b.tags.is_rolled_up), ..view.tags(job.start) };
+        // Queries must still see that series have expired. No rule has the mark 0, so the rules are applied again.
+        let expiry_mark = job.blocks.iter().any(|b| b.tags.expiry_mark.is_some()).then_some(0);
+        let is_rolled_up = job.blocks.iter().all(|b| b.tags.is_rolled_up);
+        let tags = BlockTags { is_rolled_up, expiry_mark, ..view.tags(job.start) };
         let output = write_raw(output, inputs, OutputSpec { tags, length: job.length }).await?;
         let bytes_out: u64 = output.adds.iter().map(|add| add.size).sum();
         let deletes_samples = job.blocks.iter().any(|block| block.has_pending_deletes());

@@ -74,7 +74,7 @@ impl SelectedSeries {
 pub struct SeriesSet {
     /// Sorted by labels, unless they come from [`Source::select_unsorted`].
     pub series: Vec<SelectedSeries>,
-    /// Non-fatal errors; only present if a partial response was requested.
+    /// Notes on data that is missing, as in a partial response.
     pub warnings: Vec<String>,
 }
 

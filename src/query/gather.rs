@@ -44,6 +44,8 @@ pub struct SeriesCollector {
     blocks: u32,
     /// Whether any added block may have native histograms of a selected series.
     pub has_histograms: bool,
+    /// The last time for which raw samples were needed, but only rollups are left.
+    pub(crate) expired_until: Option<i64>,
     /// The stored hourly summaries of each series in time order, indexed like `series`. `None` without summaries.
     hours: Option<Vec<Vec<PackedHours>>>,
 }

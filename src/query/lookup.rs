@@ -18,7 +18,7 @@ use crate::block::BlockReader;
 use crate::block::ranks::{arrange, label_order};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
-use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange};
+use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange, TimeRanges};
 use crate::store::catalog::Block;
 
 /// Approximate overhead per entry of a sorted set or map.
@@ -181,8 +181,11 @@ impl Querier {
         let shortest_keep_ms = limits.keeps(false).into_iter().next().filter(|_| limits.rollups_outlive_raw());
         let complete_from_ms = shortest_keep_ms.map_or(i64::MIN, |keep| budget.now_ms().saturating_sub(keep));
         let TableBlocks { mut raw, rollups, expired, .. } = blocks;
+        // These blocks have lost series, possibly under earlier settings.
+        let reduced: TimeRanges = raw.iter().filter(|b| b.tags.expiry_mark.is_some()).map(|b| b.tags.range).collect();
         let outlives_raw = |block: &Arc<Block>| {
             block.tags.range.start < complete_from_ms
+                || reduced.overlaps(block.tags.range)
                 || expired.is_some_and(|expired| expired.overlaps(&block.tags.range))
         };
         raw.extend(rollups.into_iter().filter(outlives_raw));

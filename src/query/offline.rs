@@ -42,7 +42,7 @@ impl TableSource {
         // Read hourly summaries if they are faster (`is_preferred`), or if raw samples in the range have expired.
         let mode = match (self.resolution, hours) {
             (Resolution::Raw, _) => ReadMode::Raw,
-            (Resolution::Auto, Some(hours)) if hours.is_preferred || blocks.expired.is_some() => ReadMode::Hours(hours),
+            (Resolution::Auto, Some(hours)) if hours.is_preferred || blocks.needs_rollups() => ReadMode::Hours(hours),
             (Resolution::Auto, _) => ReadMode::Samples,
         };
         let selector = BlockSelector {

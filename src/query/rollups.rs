@@ -67,8 +67,10 @@ pub struct TableBlocks {
     pub rollups: Vec<Arc<Block>>,
     /// The times that only rollups cover, because their raw samples have expired.
     pub expired: Option<TimeRange>,
+    /// Whether retention rules may have removed series from the raw blocks, whatever today's settings are.
+    pub(crate) has_expired_series: bool,
     /// Whether the tenant keeps rollups longer than raw samples. Only then does a query fail if it needs raw samples in
-    /// `expired`. Otherwise those rollups are left over from an earlier setting, or are about to expire too.
+    /// `expired`. Otherwise those rollups are about to expire too, or are left from an earlier setting.
     pub outlive_raw: bool,
 }
 
@@ -82,7 +84,15 @@ impl TableBlocks {
             parts.reduce(|a, b| TimeRange::new(a.start.min(b.start), a.end.max(b.end)))
         };
         let expired = rollups.iter().any(is_affected).then(all_expired).flatten();
-        Self { raw: table.blocks_in(RAW, range).cloned().collect(), rollups, expired, outlive_raw }
+        let raw: Vec<Arc<Block>> = table.blocks_in(RAW, range).cloned().collect();
+        let has_expired_series = raw.iter().any(|block| block.tags.expiry_mark.is_some());
+        Self { raw, rollups, expired, has_expired_series, outlive_raw }
+    }
+
+    /// Whether the rollups may have samples that the raw blocks have lost. They must then be read wherever they can
+    /// answer, even if they are not faster.
+    pub(crate) fn needs_rollups(&self) -> bool {
+        self.expired.is_some() || self.has_expired_series
     }
 
     /// The reads of `times` from raw blocks.
@@ -133,6 +143,15 @@ fn expired_error(end_ms: i64) -> Error {
         format_time(end_ms)
     );
     Error::new(Kind::Expired, message)
+}
+
+/// The warning for a query that needed expired raw samples up to `until_ms`, unless the rollups of that time are due to
+/// expire as well. An error would break the dashboards of everybody who has ever raised a retention.
+pub(crate) fn expired_warning(until_ms: i64, limits: &Limits, now_ms: i64) -> Option<String> {
+    let is_kept = limits.retention_ms().is_none_or(|keep_ms| until_ms >= now_ms.saturating_sub(keep_ms));
+    let text = "raw samples in this range expired under an earlier retention, so the result lacks them. Their rollups \
+                answer on whole hours (resolution=1h moves a query there)";
+    is_kept.then(|| text.to_owned())
 }
 
 /// A block and the samples to read from it.
@@ -196,11 +215,13 @@ impl BlockSelector<'_> {
         Ok(collector)
     }
 
-    /// Fails if raw samples at the `needed` times have expired while their rollups remain.
-    async fn check_raw(&self, needed: &TimeRanges) -> Result<(), Error> {
+    /// Fails if raw samples at the `needed` times have expired while their rollups are meant to remain. If they remain
+    /// from an earlier setting, records those times in the collector.
+    async fn check_raw(&self, needed: &TimeRanges, collector: &mut SeriesCollector) -> Result<(), Error> {
         let Some(limits) = self.retention else {
-            let expired = self.blocks.expired.filter(|expired| self.blocks.outlive_raw && needed.overlaps(*expired));
-            return expired.map_or(Ok(()), |expired| Err(expired_error(expired.end)));
+            let Some(expired) = self.blocks.expired.filter(|expired| needed.overlaps(*expired)) else { return Ok(()) };
+            collector.expired_until = needed.within(expired).last().map(|missing| missing.end);
+            return if self.blocks.outlive_raw { Err(expired_error(expired.end)) } else { Ok(()) };
         };
         // Retention rules expire some series earlier than others, so check each retention period, longest first.
         for keep_ms in limits.keeps(false).into_iter().rev() {
@@ -232,11 +253,11 @@ impl BlockSelector<'_> {
     /// Adds the selected samples, from rollups if they have them all.
     async fn add_samples(&self, collector: &mut SeriesCollector, in_heads: Option<TimeRange>) -> Result<(), Error> {
         let (blocks, range) = (self.blocks, self.selection.range);
-        let is_worthwhile = blocks.expired.is_some()
+        let is_worthwhile = blocks.needs_rollups()
             || self.retention.is_some()
             || range.end.saturating_sub(range.start) >= MIN_TAIL_SPAN_MS;
         if blocks.rollups.is_empty() || !is_worthwhile || !is_short(&self.selection) {
-            self.check_raw(&[range].into_iter().collect()).await?;
+            self.check_raw(&[range].into_iter().collect(), collector).await?;
             return self.add_raw(collector).await;
         }
         let mut reads = blocks.raw_reads(&blocks.stale(in_heads.into_iter()), self.selection);
@@ -254,7 +275,7 @@ impl BlockSelector<'_> {
     ) -> Result<(), Error> {
         // The cut hours are those partial hours. Only raw samples can answer them.
         let (blocks, cut_hours) = (self.blocks, request.cut_hours());
-        self.check_raw(&cut_hours).await?;
+        self.check_raw(&cut_hours, collector).await?;
         let selection = HourSelection { samples: self.selection, aggregates: request.aggregates };
         let read = |block: Arc<Block>| async move {
             let reader = self.readers.open(&block).await?;

@@ -33,7 +33,7 @@ use super::partitions::{Partitioner, ShardSubset, sole_shard_map};
 use super::querier::Querier;
 use super::read_trace::ReadTrace;
 use super::remote::wire::HeadQuery;
-use super::rollups::{BlockSelector, ReadMode, TableBlocks};
+use super::rollups::{BlockSelector, ReadMode, TableBlocks, expired_warning};
 use super::selections::Selections;
 use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader, HeadSeries};
@@ -114,7 +114,7 @@ impl Querier {
             trace: trace.as_ref(),
         };
         // Where raw samples may have expired, only hourly summaries can answer, even if they are not faster.
-        let needs_hours = blocks.outlive_raw || blocks.expired.is_some();
+        let needs_hours = blocks.outlive_raw || blocks.needs_rollups();
         let mode = match mode {
             // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples.
             ReadMode::Hours(hours) if range == request.sight.range && (hours.is_preferred || needs_hours) => mode,
@@ -125,6 +125,8 @@ impl Querier {
         budget.check()?;
         let map =
             local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));
+        let mut warnings = local.warnings();
+        warnings.extend(collector.expired_until.and_then(|until| expired_warning(until, &limits, budget.now_ms())));
         let partitioner = Partitioner::new(map, tenant);
         let series = match order {
             SeriesOrder::Labels => collector.into_series(|labels| partitioner.of(labels)),
@@ -133,7 +135,7 @@ impl Querier {
             }
         };
         budget.check_series(series.len() as u64)?;
-        Ok(SeriesSet { series, warnings: local.warnings() })
+        Ok(SeriesSet { series, warnings })
     }
 
     /// Like [`Querier::read`], for the samples of `selection`. Unless `with_labels`, the series have no labels if each

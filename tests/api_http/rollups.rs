@@ -275,6 +275,9 @@ async fn rollups_outlive_raw_samples() {
     let old = series(&[("__name__", "old")], &[(origin - 30 * DAY, 1.0)]);
     assert_eq!(node.write_as("anonymous", vec![old]).await.status, 204);
     assert_eq!(short_results(&node).await, expected, "after the retention is lifted");
+    let incomplete = node.range_at("auto", &off_the_hour).await.json();
+    assert!(incomplete["warnings"].to_string().contains("expired under an earlier retention"), "{incomplete}");
+    assert_eq!(node.range_at("auto", &short[1]).await.json()["warnings"], Value::Null);
     assert_eq!(node.api_get("label/n/values", &[]).await.json()["data"].as_array().unwrap().len(), 5);
     node.stop().await;
     let node = TestNode::start_with(dir.path(), &[&SETTINGS[..], &retention].concat(), &[]).await;
@@ -299,6 +302,20 @@ async fn look_ups_find_a_series_of_which_a_rule_has_left_only_rollups() {
     assert_eq!(node.api_get("label/__name__/values", &[]).await.json()["data"], serde_json::json!(["dev", "prod"]));
     let off_the_hour = async |name: &str| node.range_at("auto", &(name.to_owned(), [t + 7, t + 7, 1])).await.status;
     assert_eq!([off_the_hour("dev").await, off_the_hour("prod").await], [422, 200]);
+    let answers = async |node: &TestNode| {
+        let mut answers = vec![node.api_get("label/__name__/values", &[]).await.json()["data"].clone()];
+        for query in ["dev", "count_over_time(dev[1h])"] {
+            let reply = node.range_at("auto", &(query.to_owned(), [t, t + HOUR, HOUR])).await.json();
+            assert_eq!(reply["data"]["result"].as_array().unwrap().len(), 1, "{query}: {reply}");
+            answers.push(reply["data"]["result"].clone());
+        }
+        answers
+    };
+    let expected = answers(&node).await;
+    node.stop().await;
+
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    assert_eq!(answers(&node).await, expected, "after the rule is removed");
     node.stop().await;
 }
 
