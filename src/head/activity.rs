@@ -94,6 +94,12 @@ impl Head {
         self.tenant(tenant).is_some_and(|n| self.tenants[n.0 as usize].activity.retired.contains(hash))
     }
 
+    /// Whether the head has a series with this hash, or has recently retired one.
+    pub(crate) fn knows_hash(&self, tenant: &TenantId, hash: u64) -> bool {
+        let has_hash = |slot| self.slab.get(slot).is_some_and(|series| series.hash == hash);
+        self.by_labels.find_exact(hash, has_hash).is_some() || self.is_recently_retired(tenant, hash)
+    }
+
     /// Number of series being written, over all tenants. A flush does not free them: their next sample
     /// recreates them.
     pub fn written_series(&self) -> u64 {

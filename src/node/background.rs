@@ -50,7 +50,9 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
             let timeout = ingest.config.limits_of(tenant).active_series_idle_timeout;
             u16::try_from(timeout.as_secs() / 60).unwrap_or(u16::MAX)
         };
-        for shard in ingest.distributor.context.shards.all().iter() {
+        let context = &ingest.distributor.context;
+        context.shards.age(&context.views.current().epochs);
+        for shard in context.shards.all().iter() {
             shard.state.write().head.count_active(idle_minutes);
             // Let other tasks run between shards.
             tokio::task::yield_now().await;

@@ -91,3 +91,28 @@ async fn query_limits_are_enforced() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn known_series_above_the_series_limit_survive_a_reshard() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms());
+    let node = TestNode::start_with(dir.path(), &[("flush.check_interval", "100ms")], &[]).await;
+    let write = async |node: &TestNode, prefix: &str, t| {
+        node.write((0..40).map(|n| metric(&format!("{prefix}{n}"), &[(t, 1.0)])).collect()).await.status
+    };
+    assert_eq!(write(&node, "known", t).await, STORED);
+    node.stop().await;
+
+    let settings = [("flush.check_interval", "100ms"), ("limits.max_global_series_per_user", "10")];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    assert_eq!(write(&node, "new", t).await, 400);
+    assert_eq!(node.post_form("admin/cluster/reshard?shards=3", &[]).await.status, 204);
+    let moved = async {
+        while node.api_get("cluster", &[]).await.json()["data"]["epochs"].as_array().unwrap().len() > 1 {
+            tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(120), moved).await.expect("the first epoch is retired");
+    assert_eq!(write(&node, "known", t + 1).await, STORED);
+    assert_eq!(write(&node, "new", t + 1).await, 400);
+    node.stop().await;
+}

@@ -26,7 +26,9 @@ impl Ingest {
     fn measure_load(&self, name: &str) -> TenantLoadReply {
         let (shards, mut rates) = (self.quotas.led_replicas(), self.rates.demands());
         rates.retain(|rate| name.is_empty() || rate.tenant == name);
-        let mut reply = TenantLoadReply { led_shards: shards.len() as u32, rates, ..TenantLoadReply::default() };
+        let newest = self.quotas.views.current().shard_map.epoch;
+        let led_shards = shards.iter().filter(|shard| shard.epoch == newest).count() as u32;
+        let mut reply = TenantLoadReply { led_shards, rates, ..TenantLoadReply::default() };
         for shard in shards {
             let counts = active_series(&shard.state.read().head, name);
             for (tenant, series) in counts {

@@ -4,6 +4,7 @@ pub(crate) mod admit;
 pub(crate) mod gate;
 pub(crate) mod ha;
 mod load;
+mod moved_series;
 pub(crate) mod rates;
 pub(crate) mod sender_clocks;
 pub mod series_budget;

@@ -10,7 +10,7 @@
 //! - The coordinator denies a request only on counts that it polled from all nodes within [`REFRESH_INTERVAL`].
 //! - If the coordinator does not respond, the next node in rank takes over, and finally the requesting node itself. The
 //!   loss of a coordinator therefore never blocks new series.
-//! - Existing series need no quota.
+//! - Existing series need no quota, even if they move to a new epoch (`moved_series`).
 //!
 //! *Not here:* identifying new series (`shard::ingester`), counting series that are granted but not applied yet
 //! (`limits::series_budget`).
@@ -36,7 +36,7 @@ use crate::proto::v1::{QuotaReply, QuotaRequest};
 /// Timeout of a request to the coordinator.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of the coordinator's poll of another node.
-const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum interval between polls of all nodes' series counts, while leaders are stable.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// The coordinator stops counting a grant after this time, even if the node has not yet reported a count that includes
@@ -143,7 +143,7 @@ impl QuotaCoordinator {
         self.nodes.retain(|node, count| *node == except || !is_older(count) || responded(node));
         for (node, reply) in responses {
             if self.nodes.get(node).is_none_or(is_older) {
-                self.record(*node, *reply, now);
+                self.record(*node, reply.clone(), now);
             }
         }
         self.refreshed_at = Some(now);
@@ -180,6 +180,7 @@ impl SeriesQuotas {
             wanted,
             limit,
             led_shards,
+            hashes: Vec::new(),
         };
         for coordinator in self.coordinators_of(tenant).into_iter().take_while(|coordinator| *coordinator != self.me) {
             let response =
@@ -197,12 +198,12 @@ impl SeriesQuotas {
         if request.node != 0 {
             return QuotaReply { granted: self.decide(&tenant, &request).await, ..QuotaReply::default() };
         }
-        self.local_usage(&tenant)
+        QuotaReply { moved: self.shards.in_sealed_shards(&tenant, &request.hashes), ..self.local_usage(&tenant) }
     }
 
     /// The tenant's candidate coordinators: this node and all reachable ones, ranked by a hash of tenant and node id.
     /// Every node computes the same ranking and uses the first candidate that responds.
-    fn coordinators_of(&self, tenant: &TenantId) -> Vec<NodeId> {
+    pub(super) fn coordinators_of(&self, tenant: &TenantId) -> Vec<NodeId> {
         let (state, now) = (self.views.current(), self.clock.monotonic());
         let rank = |node: &NodeId| xxh3_64_with_seed(tenant.as_str().as_bytes(), node.0);
         let is_reachable = |node: &NodeId| *node == self.me || self.probes.is_alive(*node, now, UNREACHABLE_AFTER);
@@ -233,10 +234,10 @@ impl SeriesQuotas {
         }
         let coordinator = coordinators.entry(tenant.clone()).or_default();
         let usage = QuotaReply {
-            granted: 0,
             active: request.active,
             accounted: request.sequence,
             led_shards: request.led_shards,
+            ..QuotaReply::default()
         };
         coordinator.record(NodeId(request.node), usage, now);
         let age = age(coordinator)?;
@@ -264,10 +265,11 @@ impl SeriesQuotas {
         join_all(polls).await.into_iter().flatten().collect()
     }
 
-    /// The replicas whose series this node counts: the leaders of the newest epoch.
+    /// The replicas whose series this node counts: the leaders that accept writes. A series moves to the next epoch
+    /// only once its shard is sealed, so it counts once.
     pub(super) fn led_replicas(&self) -> Vec<Arc<Shard>> {
-        let newest = self.views.current().shard_map.epoch;
-        self.shards.all().iter().filter(|shard| shard.epoch == newest && shard.group.is_leader()).cloned().collect()
+        let is_counted = |shard: &&Arc<Shard>| shard.group.is_leader() && !shard.state.read().ledger.sealed;
+        self.shards.all().iter().filter(is_counted).cloned().collect()
     }
 
     fn local_usage(&self, tenant: &TenantId) -> QuotaReply {
@@ -275,8 +277,8 @@ impl SeriesQuotas {
         let in_heads = || led_replicas.iter().map(|shard| shard.state.read().head.active_series(tenant)).sum();
         let (active, accounted) = self.budgets.of(tenant).count(in_heads);
         let led_shards =
-            led_replicas.iter().fold(0, |led_shards, shard| led_shards ^ xxh3_64(&shard.id.0.to_le_bytes()));
-        QuotaReply { granted: 0, active, accounted, led_shards }
+            led_replicas.iter().fold(0, |led_shards, shard| led_shards ^ xxh3_64(&shard.group.id().0.to_le_bytes()));
+        QuotaReply { active, accounted, led_shards, ..QuotaReply::default() }
     }
 }
 
@@ -377,8 +379,23 @@ mod tests {
         assert_eq!(polls, [1, 2, 3, 3]);
     }
 
+    #[tokio::test]
+    async fn other_nodes_are_asked_for_moved_series_only_after_a_new_epoch() {
+        let quotas = first_of_three_nodes(Arc::new(|node, request| {
+            let moved = request.hashes.into_iter().filter(|hash| *hash == node.0).collect();
+            Box::pin(async move { Some(QuotaReply { moved, ..QuotaReply::default() }) })
+        }));
+        let (tenant, state) = (TenantId::anonymous(), quotas.views.current());
+        let other = state.nodes.keys().find(|node| **node != quotas.me).unwrap().0;
+        for minute in 0..10 {
+            let expected = if minute < 8 { vec![other] } else { Vec::new() };
+            assert_eq!(quotas.moved_series(&tenant, vec![0, other]).await, expected, "minute {minute}");
+            quotas.shards.age(&state.epochs);
+        }
+    }
+
     fn quota_request(node: u64, sequence: u64, wanted: u64) -> QuotaRequest {
-        QuotaRequest { tenant: "t".into(), node, sequence, active: 0, wanted, limit: 1000, led_shards: 0 }
+        QuotaRequest { tenant: "t".into(), node, sequence, active: 0, wanted, limit: 1000, ..QuotaRequest::default() }
     }
 
     fn usage(active: u64, accounted: u64) -> QuotaReply {
@@ -405,15 +422,14 @@ mod tests {
         let at = Duration::from_millis;
         // A poll for node 1 starts at 10, and node 2 obtains quota before it completes.
         coordinator.record(NodeId(1), usage(0, 1), at(10));
-        let empty_reply = QuotaReply::default();
         for (sequence, active) in [(1, 0), (2, 300)] {
             coordinator.record(NodeId(2), usage(active, sequence), at(11));
             assert_eq!(coordinator.grant(&quota_request(2, sequence, 300), at(11), true), Some(300));
         }
-        coordinator.refresh(&[(NodeId(2), empty_reply)], NodeId(1), at(10), at(12));
+        coordinator.refresh(&[(NodeId(2), usage(0, 0))], NodeId(1), at(10), at(12));
         assert_eq!(coordinator.grant(&quota_request(1, 1, 600), at(12), true), Some(400));
         // Later node 2 reports no series, and node 1 counts as empty because it does not respond.
-        coordinator.refresh(&[(NodeId(2), QuotaReply { accounted: 2, ..empty_reply })], NodeId(3), at(20), at(21));
+        coordinator.refresh(&[(NodeId(2), usage(0, 2))], NodeId(3), at(20), at(21));
         assert_eq!(coordinator.total(at(21)), 0);
     }
 

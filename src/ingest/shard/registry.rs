@@ -1,36 +1,64 @@
 //! The shards with a replica on this node.
 //!
-//! *Invariants:* the list is sorted by group and copied on write, so a returned list never changes.
+//! *Invariants:* the list is sorted by group and copied on write, so a returned list never changes. The state of a
+//! removed replica is kept for some minutes if it is sealed and flushed, because it remembers its recent series.
 //!
 //! *Not here:* which shards belong on this node (`meta::placement`), starting and stopping them (`node`).
 
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 
 use super::ingester::Shard;
+use super::machine::SharedShard;
+use crate::meta::ShardMap;
+use crate::model::{Epoch, TenantId};
 use crate::raft::GroupId;
+
+/// How many calls of [`Shards::age`] an earlier epoch is remembered for: at least the five minutes for which a head
+/// remembers a flushed series.
+const REMEMBERED_MINUTES: u8 = 7;
 
 /// The shards of this node; clones share them.
 #[derive(Clone, Default)]
-pub struct Shards(Arc<ArcSwap<Vec<Arc<Shard>>>>);
+pub struct Shards {
+    list: Arc<ArcSwap<Vec<Arc<Shard>>>>,
+    earlier: Arc<Mutex<EarlierEpochs>>,
+}
+
+#[derive(Default)]
+struct EarlierEpochs {
+    /// The removed replicas of sealed shards.
+    removed: Vec<SharedShard>,
+    /// The newest epoch at the last call of [`Shards::age`].
+    newest: Option<Epoch>,
+    minutes_left: u8,
+}
+
+impl EarlierEpochs {
+    /// Whether the live epochs are other than the single one that was last seen.
+    fn has_changed(&self, live: &[ShardMap]) -> bool {
+        !live.iter().map(|map| map.epoch).eq(self.newest)
+    }
+}
 
 impl Shards {
     /// The current list of shards.
     pub fn all(&self) -> Arc<Vec<Arc<Shard>>> {
-        self.0.load_full()
+        self.list.load_full()
     }
 
     /// The replica of one group.
     pub fn get(&self, group: GroupId) -> Option<Arc<Shard>> {
-        let all = self.0.load();
+        let all = self.list.load();
         let at = all.binary_search_by_key(&group, |shard| shard.group.id()).ok()?;
         Some(Arc::clone(&all[at]))
     }
 
     /// Adds a replica, or replaces the one of the same group.
     pub fn add(&self, shard: Arc<Shard>) {
-        self.0.rcu(|all| {
+        self.list.rcu(|all| {
             let mut all = Vec::clone(all);
             match all.binary_search_by_key(&shard.group.id(), |shard| shard.group.id()) {
                 Ok(at) => all[at] = Arc::clone(&shard),
@@ -42,6 +70,41 @@ impl Shards {
 
     /// Removes the replica of a group.
     pub fn remove(&self, group: GroupId) {
-        self.0.rcu(|all| all.iter().filter(|shard| shard.group.id() != group).cloned().collect::<Vec<_>>());
+        let is_worth_keeping = |state: &SharedShard| {
+            let state = state.read();
+            state.ledger.sealed && state.head.stats().series == 0
+        };
+        let state = self.get(group).map(|shard| Arc::clone(&shard.state)).filter(is_worth_keeping);
+        self.earlier.lock().removed.extend(state);
+        self.list.rcu(|all| all.iter().filter(|shard| shard.group.id() != group).cloned().collect::<Vec<_>>());
+    }
+
+    /// Those of `hashes` that belong to series of a tenant in sealed shards, which may have been removed.
+    pub(crate) fn in_sealed_shards(&self, tenant: &TenantId, hashes: &[u64]) -> Vec<u64> {
+        // A removed replica is added to `removed` first, so this order misses none.
+        let mut states: Vec<SharedShard> = self.all().iter().map(|shard| Arc::clone(&shard.state)).collect();
+        states.extend_from_slice(&self.earlier.lock().removed);
+        let mut found = Vec::new();
+        for state in states.iter().map(|state| state.read()).filter(|state| state.ledger.sealed) {
+            found.extend(hashes.iter().filter(|hash| state.head.knows_hash(tenant, **hash)));
+        }
+        found
+    }
+
+    /// Whether an earlier epoch than the newest of the `live` ones may have existed in the last minutes.
+    pub(crate) fn is_epoch_recent(&self, live: &[ShardMap]) -> bool {
+        let earlier = self.earlier.lock();
+        earlier.minutes_left > 0 || earlier.has_changed(live)
+    }
+
+    /// Forgets earlier epochs some minutes after they ended. Call it once a minute.
+    pub(crate) fn age(&self, live: &[ShardMap]) {
+        let mut earlier = self.earlier.lock();
+        earlier.minutes_left =
+            if earlier.has_changed(live) { REMEMBERED_MINUTES } else { earlier.minutes_left.saturating_sub(1) };
+        earlier.newest = live.last().map(|map| map.epoch);
+        if earlier.minutes_left == 0 {
+            earlier.removed = Vec::new();
+        }
     }
 }
