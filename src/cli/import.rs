@@ -216,6 +216,9 @@ fn print_plan(
                 units::time(state.oldest_ms)
             ));
         }
+        if !range.is_empty() && range.end > state.newest_ms {
+            notes.insert(format!("{} has samples in the future, which are left out", source.name()));
+        }
         let [from, to] =
             [range.start, range.end].map(|t| if range.is_empty() { "–".to_owned() } else { units::time(t) });
         let clashes = clashes(client, range, metrics.as_ref())?;

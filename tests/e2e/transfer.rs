@@ -284,6 +284,14 @@ async fn an_import_that_leaves_samples_out_stores_the_rest_and_fails() {
         let has_plan = String::from_utf8_lossy(&output.stdout).contains("planned.txt");
         assert!(output.status.code() == Some(code) && has_plan, "{output:?}");
     }
+    for (content, message) in [
+        (format!("x 1 {}\n", t + 400 * DAY), "has samples in the future"),
+        ("PAR1…PAR1".to_owned(), "Parquet cannot be imported"),
+    ] {
+        std::fs::write(&file, content).unwrap();
+        let output = run(&["import", "--url", &node.api.url, "--dry-run", "--format", "prometheus", text(&file)]);
+        assert!(String::from_utf8_lossy(&output.stderr).contains(message), "{output:?}");
+    }
     for (lines, message) in [
         (format!("x 1 {0}\nx{{ 2 {0}\n", t), "invalid lines were left out"),
         (format!("x 1 {}\n", t + 400 * DAY), "all samples were left out"),

@@ -70,6 +70,10 @@ impl DumpFile {
         ensure!(metadata.is_file(), "a source is read twice, so it must be a file; pipe to /api/v1/import instead");
         let (hash, start, end) = scan(path).context("read the file")?;
         ensure!(!start.is_empty(), "the file is empty");
+        ensure!(
+            !(start.starts_with(b"PAR1") && end.ends_with(b"PAR1")),
+            "Parquet cannot be imported; export as tsdb or openmetrics instead"
+        );
         let name = path.to_string_lossy();
         let format = match (&args.csv_format, args.format) {
             (Some(columns), _) => Format::Csv(CsvFormat::parse(columns).context("--csv-format")?),
