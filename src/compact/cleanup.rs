@@ -186,10 +186,12 @@ impl Compactor {
                 retagged.push((block, tags));
             } else if block.is_rollup() {
                 let unit = RollupUnit::at(&view.table, block.tags.range.start);
+                self.verify(&unit.stored).await?;
                 let stored = self.open_without(view, &unit.stored, removal).await?;
                 output = self.write_rollup(view, output, &unit, stored).await?;
                 replaced.extend(unit.stored);
             } else {
+                self.verify(std::slice::from_ref(&block)).await?;
                 // Clear the `shard` tag. A query skips a shard's block while that shard's head still holds the same
                 // window, and it must not skip the rewritten block.
                 let spec = OutputSpec { tags: BlockTags { shard: None, ..tags }, length: period_length(&block) };
@@ -219,7 +221,7 @@ impl Compactor {
         blocks: &[Arc<Block>],
         removal: &Removal,
     ) -> Result<Vec<MergeInput>, CompactError> {
-        let mut inputs = self.open(blocks).await?;
+        let mut inputs = self.open_unverified(blocks).await?;
         if let Removal::Expired { limits, now } = removal {
             for (input, block) in
                 inputs.iter_mut().zip(blocks).filter(|(_, block)| may_expire(&view.table, block, limits))

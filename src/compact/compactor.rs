@@ -321,8 +321,24 @@ impl Compactor {
         Output::new(view.table.dir().clone(), self.editor.bucket.clone(), view.sequence, self.clock.now_ms())
     }
 
-    /// Opens blocks with their pending deletes applied.
+    /// Opens blocks to write new ones from them, with their pending deletes applied.
     pub(super) async fn open(&self, blocks: &[Arc<Block>]) -> Result<Vec<MergeInput>, CompactError> {
+        self.verify(blocks).await?;
+        self.open_unverified(blocks).await
+    }
+
+    /// Checks the hashes of blocks. A rewrite would give damaged samples a valid hash, and remove the evidence.
+    pub(super) async fn verify(&self, blocks: &[Arc<Block>]) -> Result<(), CompactError> {
+        let blocks = blocks.to_vec();
+        let checks = blocks.into_iter().map(|block| async move {
+            let checked = block.verify_hash(&**self.editor.bucket.store()).await;
+            checked.map_err(|source| CompactError::Block { block: block.name.clone(), source })
+        });
+        stream::iter(checks).buffered(OPEN_CONCURRENCY).try_collect().await
+    }
+
+    /// Like [`Compactor::open`], but reads only the indexes and footers.
+    pub(super) async fn open_unverified(&self, blocks: &[Arc<Block>]) -> Result<Vec<MergeInput>, CompactError> {
         let blocks = blocks.to_vec();
         let inputs = blocks.into_iter().map(|block| async move {
             let reader = block.open(Arc::clone(self.editor.bucket.store())).await;

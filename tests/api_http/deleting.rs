@@ -242,3 +242,24 @@ async fn deletes_are_created_and_listed_under_one_path() {
     assert_eq!((&listed[0]["selectors"], &listed), (&json!(["m"]), &node.deletes().await));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_block_is_not_rewritten() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms());
+    let node = TestNode::start_with(dir.path(), &[("shards", "1")], &[]).await;
+    let all = ["kept", "deleted"].map(|name| metric(name, &[(t, 1.0)]));
+    assert_eq!(node.write(all.to_vec()).await.status, 204);
+    node.flush().await;
+    let first_in = |dir: std::path::PathBuf| std::fs::read_dir(dir).unwrap().next().unwrap().unwrap().path();
+    let file = first_in(first_in(dir.path().join("data/bucket/tables/anonymous/resolution=raw/kind=samples")));
+    let mut bytes = std::fs::read(&file).unwrap();
+    // No decoder reads the magic bytes at the start, so only the hash can reveal this damage.
+    bytes[0] ^= 4;
+    std::fs::write(&file, bytes).unwrap();
+
+    assert_eq!(node.post_form("admin/tsdb/delete_series", &[("match[]", "deleted")]).await.status, 204);
+    node.post_form("admin/tsdb/clean_tombstones", &[]).await;
+    let delete = node.api_get("admin/tsdb/deletes", &[]).await.json()["data"][0].clone();
+    assert_eq!(delete["unreadableBlocks"].as_array().map(Vec::len), Some(1), "{delete}");
+    node.stop().await;
+}

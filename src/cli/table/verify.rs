@@ -6,7 +6,6 @@ use anyhow::{bail, ensure};
 use object_store::memory::InMemory;
 use object_store::{ObjectStore, ObjectStoreExt};
 use serde_json::json;
-use xxhash_rust::xxh3::Xxh3;
 
 use super::{BucketTables, TableFormat, VerifyArgs};
 use crate::block::BlockReader;
@@ -71,8 +70,7 @@ pub(super) async fn run(args: &VerifyArgs) -> anyhow::Result<String> {
 }
 
 async fn verify(bucket: &Bucket, block: &Block) -> anyhow::Result<()> {
-    let (mut files, mut hash) = (block.file_refs()?, Xxh3::new());
-    files.sort_by_key(|file| file.kind);
+    let files = block.file_refs()?;
     let copy: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
     for file in &files {
         let bytes = bucket.get(&file.path).await?;
@@ -83,14 +81,9 @@ async fn verify(bucket: &Bucket, block: &Block) -> anyhow::Result<()> {
             bytes.len(),
             file.size
         );
-        hash.update(&bytes);
         copy.put(&file.path, bytes.into()).await?;
     }
-    let hash = format!("{:016x}", hash.digest());
-    ensure!(
-        block.name.0.ends_with(&hash),
-        "its files have changed: their hash is {hash}, not that in the block's name"
-    );
+    block.verify_hash(&*copy).await?;
     let (samples, span) = read_everything(&BlockReader::open(copy, files).await?).await?;
     ensure!(samples == block.tags.samples, "it has {samples} samples, the catalog says {}", block.tags.samples);
     let is_inside = span.is_empty() || block.tags.range.intersection(span) == Some(span);

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use object_store::ObjectStore;
 use object_store::path::Path;
+use object_store::{ObjectStore, ObjectStoreExt};
+use xxhash_rust::xxh3::Xxh3;
 
 use super::actions::BlockTags;
 use super::delete::Delete;
@@ -60,6 +61,26 @@ impl Block {
         let reader = BlockReader::open(store, self.file_refs()?).await?;
         let deletes = self.pending_deletes();
         Ok(reader.hiding(deletes.flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))))
+    }
+
+    /// Reads the files, and fails unless they have the hash that the block's name ends with. Pages have no checksums,
+    /// so a damaged one may decode to wrong values.
+    pub(crate) async fn verify_hash(&self, store: &dyn ObjectStore) -> block::Result<()> {
+        const PART_BYTES: u64 = 4 << 20;
+        let (mut files, mut hash) = (self.file_refs()?, Xxh3::new());
+        files.sort_by_key(|file| file.kind);
+        for file in &files {
+            for start in (0..file.size).step_by(PART_BYTES as usize) {
+                let part = store.get_range(&file.path, start..file.size.min(start + PART_BYTES)).await;
+                hash.update(&part.map_err(|source| block::Error::Store { path: file.path.to_string(), source })?);
+            }
+        }
+        let hash = format!("{:016x}", hash.digest());
+        if self.name.0.ends_with(&hash) {
+            return Ok(());
+        }
+        let reason = format!("its files have changed: their hash is {hash}, not that in the block's name");
+        Err(block::Error::Corrupt { path: self.name.to_string(), reason })
     }
 
     /// The block's precedence: the epoch (0 for a compacted block) and sequence number of its commit. If blocks share a
