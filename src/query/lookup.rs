@@ -18,8 +18,9 @@ use crate::block::BlockReader;
 use crate::block::ranks::{arrange, label_order};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
+use crate::model::hours::whole_hours;
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange, TimeRanges};
-use crate::store::catalog::Block;
+use crate::store::catalog::{Block, TableSnapshot};
 
 /// Approximate overhead per entry of a sorted set or map.
 const ENTRY_OVERHEAD_BYTES: usize = 32;
@@ -190,6 +191,31 @@ impl Querier {
         };
         raw.extend(rollups.into_iter().filter(outlives_raw));
         raw
+    }
+
+    /// Whether only a rollup is left at time `t` of any series that matches one of the selectors.
+    pub(crate) async fn has_only_rollups(
+        &self,
+        table: &TableSnapshot,
+        selectors: &[Vec<Matcher>],
+        t: i64,
+    ) -> Result<bool, Error> {
+        let blocks = TableBlocks::of(table, TimeRange::new(t, t), true);
+        if !blocks.has_expired_series || blocks.expired.is_some() {
+            return Ok(blocks.expired.is_some());
+        }
+        let mut missing = HashSet::new();
+        for rollup in &blocks.rollups {
+            let (reader, hour) = (self.blocks.open(rollup).await?, whole_hours(TimeRange::new(t, t)));
+            missing.extend(selectors.iter().flat_map(|matchers| reader.series(matchers, hour)).map(|(_, hash)| hash));
+        }
+        for block in &blocks.raw {
+            let reader = self.blocks.open(block).await?;
+            for (_, hash) in selectors.iter().flat_map(|matchers| reader.series(matchers, TimeRange::all())) {
+                missing.remove(&hash);
+            }
+        }
+        Ok(!missing.is_empty())
     }
 
     /// Distinct metadata rows of one metric, or of all metrics.

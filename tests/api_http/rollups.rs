@@ -302,6 +302,11 @@ async fn look_ups_find_a_series_of_which_a_rule_has_left_only_rollups() {
     assert_eq!(node.api_get("label/__name__/values", &[]).await.json()["data"], serde_json::json!(["dev", "prod"]));
     let off_the_hour = async |name: &str| node.range_at("auto", &(name.to_owned(), [t + 7, t + 7, 1])).await.status;
     assert_eq!([off_the_hour("dev").await, off_the_hour("prod").await], [422, 200]);
+    for (name, is_warned) in [("dev", true), ("prod", false)] {
+        let (start, end) = (seconds(t - 5), seconds(t));
+        let delete = [("match[]", name), ("start", &start), ("end", &end), ("dry_run", "true")];
+        assert_eq!(node.post_form("admin/tsdb/delete_series", &delete).await.json()["data"]["wholeHours"], is_warned);
+    }
     let answers = async |node: &TestNode| {
         let mut answers = vec![node.api_get("label/__name__/values", &[]).await.json()["data"].clone()];
         for query in ["dev", "count_over_time(dev[1h])"] {

@@ -22,7 +22,6 @@ use crate::error::Kind;
 use crate::ingest::delete::DeleteRequest;
 use crate::ingest::limits::admit::format_time;
 use crate::model::{Matcher, TenantId, TimeRange};
-use crate::query::rollups::TableBlocks;
 use crate::query::{QueryJob, QueryKind};
 use crate::store::catalog::{Block, Delete, TableSnapshot, delete};
 use crate::store::layout::{BlockOrigin, DataFile};
@@ -100,20 +99,22 @@ async fn preview(
     let range = app.compactor.deleter.effective_range(request.range);
     let table = table_of(app, &tenant).await?;
     let job = QueryJob { tenant, kind: QueryKind::Series, text: request.selectors.join(" "), times: None };
+    let snapshot = table.clone();
     let found = app.queries.look_up(job, move |querier, active| {
-        Box::pin(
-            async move { querier.series_ignoring_lookback(&active.job.tenant, &matchers, range, &active.budget).await },
-        )
+        Box::pin(async move {
+            let series = querier.series_ignoring_lookback(&active.job.tenant, &matchers, range, &active.budget).await?;
+            // Without raw samples, the summary of an hour that the range cuts cannot be computed again.
+            let Some(table) = snapshot else { return Ok((series, false)) };
+            let whole_hours = querier.has_only_rollups(&table, &matchers, range.start).await?
+                || querier.has_only_rollups(&table, &matchers, range.end).await?;
+            Ok((series, whole_hours))
+        })
     });
-    let series = found.await.map_err(|e| ApiError::of(&e))?.value;
+    let (series, whole_hours) = found.await.map_err(|e| ApiError::of(&e))?.value;
     let blocks = table.iter().flat_map(|table| table.blocks()).filter(|block| block.tags.range.overlaps(&range));
     let (blocks, bytes) = count(blocks);
     let examples: Vec<String> = series.iter().take(EXAMPLE_SERIES).map(ToString::to_string).collect();
     let (start, end) = (time(range.start), time(range.end));
-    // Without raw samples, the summary of an hour that the range cuts cannot be computed again.
-    let loses_hour =
-        |t| table.as_ref().is_some_and(|table| TableBlocks::of(table, TimeRange::new(t, t), true).expired.is_some());
-    let whole_hours = loses_hour(range.start) || loses_hour(range.end);
     Ok(success(&json!({
         "start": start, "end": end, "series": series.len(), "examples": examples, "blocks": blocks, "bytes": bytes,
         "wholeHours": whole_hours,
