@@ -160,8 +160,7 @@ impl Head {
 
     /// The series of a tenant with this label set. `hash` is the series hash of tenant and labels.
     pub fn lookup(&self, tenant: &TenantId, hash: u64, canonical: &str) -> Option<SeriesId> {
-        let fingerprint = self.by_labels.fingerprint(self.tenant(tenant)?.0, canonical);
-        self.by_labels.find(hash, fingerprint).map(SeriesId)
+        self.lookup_all(self.tenant(tenant)?, std::iter::once((hash, canonical))).next()?
     }
 
     /// Like [`Head::lookup`], for many label sets of one tenant. Preserves their order.
@@ -170,15 +169,14 @@ impl Head {
         tenant: TenantIdx,
         keys: impl Iterator<Item = (u64, &'a str)>,
     ) -> impl Iterator<Item = Option<SeriesId>> {
-        let hashed = keys.map(|(hash, canonical)| (hash, self.by_labels.fingerprint(tenant.0, canonical)));
-        self.by_labels.find_all(hashed.collect()).into_iter().map(|id| id.map(SeriesId))
+        self.by_labels.find_all(tenant.0, keys).map(|id| id.map(SeriesId))
     }
 
     /// Like [`Head::lookup`], but compares the labels themselves, so that every replica gets the same result.
     fn lookup_exact(&self, tenant: TenantIdx, hash: u64, canonical: &str) -> Option<SeriesId> {
         let index = &self.tenants.get(tenant.0 as usize)?.index;
-        let is_match = |slot| {
-            self.slab.get(slot).is_some_and(|s| {
+        let is_match = |id| {
+            self.series_by_id(id).is_some_and(|s| {
                 s.tenant == tenant.0 && index.equals_canonical(self.labels.get(s.labels_at, s.label_count), canonical)
             })
         };
@@ -213,8 +211,7 @@ impl Head {
         let slot = self.slab.insert(series);
         self.scratch = list;
         self.ids.insert(id, slot);
-        let slab = &self.slab;
-        self.by_labels.insert((tenant.0, hash, canonical), (id, slot), |slot| slab.get(slot).map_or(0, |s| s.hash));
+        self.by_labels.insert((tenant.0, hash, canonical), id);
         self.series += 1;
         slot
     }

@@ -29,8 +29,7 @@ impl Head {
             let id = series.id;
             self.ids.insert(id, self.slab.insert(series));
         }
-        let hash_of = |slot| self.slab.get(slot).map_or(0, |series| series.hash);
-        self.by_labels.move_slots(|id| self.ids.get(id), hash_of);
+        self.by_labels.resize();
     }
 
     /// Copies the label lists of all series into a new arena, and rebuilds the index of each tenant marked in `sparse`.

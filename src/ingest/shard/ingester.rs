@@ -26,7 +26,7 @@ use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::meta::shard_of_group;
 use crate::model::time::format_duration_ms;
-use crate::model::{Batch, Epoch, SeriesRow, ShardId, TenantId};
+use crate::model::{Batch, Epoch, SeriesRow, ShardId, TenantId, prefetch};
 use crate::raft::Group;
 
 /// Maximum attempts for rows whose series is retired between resolving and applying.
@@ -260,6 +260,7 @@ impl Shard {
     /// lookup and returns all rows as unknown.
     fn resolve(&self, request: IngestRequest<'_>, rows: &[u32], by_labels: bool) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
         let (mut resolved, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
+        prefetch_rows(request.batch, rows);
         let state = self.state.read();
         let Some(tenant) = state.head.tenant(request.tenant).filter(|_| !by_labels) else {
             return (resolved, rows.to_vec());
@@ -275,6 +276,15 @@ impl Shard {
             }
         }
         (resolved, unknown)
+    }
+}
+
+/// A shard's rows are scattered over the batch, so the processor does not predict them.
+fn prefetch_rows(batch: &Batch, rows: &[u32]) {
+    rows.iter().for_each(|row| prefetch(&batch.series[*row as usize]));
+    for row in rows.iter().map(|row| &batch.series[*row as usize]) {
+        prefetch(&batch.labels.as_bytes()[row.labels.start as usize..row.labels.end as usize]);
+        batch.samples_of(row).iter().take(1).for_each(prefetch);
     }
 }
 
