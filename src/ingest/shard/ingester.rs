@@ -1,7 +1,7 @@
 //! Appends to one shard: resolves label sets against the head, proposes a section and interprets the reply.
 //!
 //! *Terms:* a flush *retires* a series that has no samples left: it removes the series and its id from the head. A
-//! *row* of a batch is an index into `batch.series`; a row of a section is one sample.
+//! *row* of a batch is an index into `batch.series`.
 //!
 //! *Invariants:* nothing is acknowledged before its entry is applied, and an entry is applied only after a majority has
 //! synced it. A tenant's series limit is checked before the append and never exceeded: series are reserved first, and
@@ -18,7 +18,8 @@ use bytes::Bytes;
 use super::entry::{SectionBuilder, SeriesRef, with_out_of_order_limit};
 use super::machine::SharedShard;
 use super::queue::AppendQueue;
-use super::reply::{RowRejection, SectionReply};
+use super::reply::SectionReply;
+use super::tally::{SentRows, describe_too_old};
 use crate::ingest::IngestError;
 use crate::ingest::limits::admit::describe;
 use crate::ingest::limits::series_budget::{ReserveGuard, SeriesBudget, SeriesReservation};
@@ -26,7 +27,7 @@ use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::meta::shard_of_group;
 use crate::model::time::format_duration_ms;
-use crate::model::{Batch, Epoch, SeriesRow, ShardId, TenantId, prefetch};
+use crate::model::{Batch, Epoch, ShardId, TenantId, prefetch};
 use crate::raft::Group;
 
 /// Maximum attempts for rows whose series is retired between resolving and applying.
@@ -59,13 +60,6 @@ pub struct IngestRequest<'a> {
     pub accepts_new_series: bool,
     /// A stricter `out_of_order_ms` for samples whose own series already has a newer sample, milliseconds.
     pub series_out_of_order_ms: Option<i64>,
-}
-
-/// Maps a section row back to its series and sample in the batch.
-struct RowOrigin {
-    series: u32,
-    histogram: bool,
-    t: i64,
 }
 
 impl Shard {
@@ -113,12 +107,12 @@ impl Shard {
     pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(KnownRows, Vec<u32>)> {
         let (resolved, unknown) = self.resolve(request, rows, false);
         let mut section = SectionBuilder::for_floats(resolved.len());
-        put_rows(request, &resolved, &mut section);
+        let sent = SentRows::put(request.batch, resolved, &mut section);
         if section.is_empty() {
             return None;
         }
         let section = section.finish(request.tenant.as_str(), request.out_of_order_ms).into();
-        Some((KnownRows { section, resolved }, unknown))
+        Some((KnownRows { section, sent }, unknown))
     }
 
     /// Appends a section that another node built with [`Shard::known_rows`].
@@ -203,7 +197,7 @@ impl Shard {
             true => None,
             false => Some(reserve_new_series(self, request, &unknown, &mut section, &mut resolved, outcome).await),
         };
-        put_rows(request, &resolved, &mut section);
+        let sent = SentRows::put(request.batch, resolved, &mut section);
         metadata.iter().for_each(|m| section.metadata(&request.batch.metadata[*m as usize]));
         if section.is_empty() {
             return Ok(Vec::new());
@@ -213,7 +207,7 @@ impl Shard {
         if let Some(reservation) = reservation {
             reservation.record_applied();
         }
-        Ok(tally_reply(request, &resolved, &reply, outcome))
+        Ok(sent.tally((request.batch, request.out_of_order_ms), &reply, outcome))
     }
 
     /// Rejects new series whose samples are all too old, because empty series would only use up quota. A row with only
@@ -238,7 +232,9 @@ impl Shard {
             let first = times.clone().next().unwrap_or_default();
             let is_late = samples > 0 && times.all(|t| t < oldest_allowed);
             if is_late {
-                outcome.rejected.add(Reason::SampleTooOld, samples, || describe_too_old(request, row, first));
+                outcome.rejected.add(Reason::SampleTooOld, samples, || {
+                    describe_too_old((request.batch, request.out_of_order_ms), row, first)
+                });
             }
             if samples > 0 && !is_late {
                 with_samples.insert(row.hash);
@@ -292,26 +288,13 @@ fn prefetch_rows(batch: &Batch, rows: &[u32]) {
 pub struct KnownRows {
     /// The rows in log format.
     pub section: Bytes,
-    resolved: Vec<(u32, SeriesRef)>,
+    sent: SentRows,
 }
 
 impl KnownRows {
     /// Adds the leader's reply to `outcome`. Returns the rows of retired series, which must be resent with labels.
     pub fn tally_reply(self, request: IngestRequest<'_>, reply: &SectionReply, outcome: &mut WriteOutcome) -> Vec<u32> {
-        tally_reply(request, &self.resolved, reply, outcome)
-    }
-}
-
-/// Adds the rows' data to the section: floats first, then histograms and exemplars. [`origins`] assumes this order.
-fn put_rows(request: IngestRequest<'_>, resolved: &[(u32, SeriesRef)], section: &mut SectionBuilder) {
-    for (row, series) in resolved {
-        let row = &request.batch.series[*row as usize];
-        request.batch.samples_of(row).iter().for_each(|s| section.float(*series, s));
-    }
-    for (index, series) in resolved {
-        let row = &request.batch.series[*index as usize];
-        request.batch.histograms_of(row).iter().for_each(|h| section.histogram(*series, h));
-        request.batch.exemplars_of(row).iter().for_each(|e| section.exemplar(*series, e));
+        self.sent.tally((request.batch, request.out_of_order_ms), reply, outcome)
     }
 }
 
@@ -396,85 +379,4 @@ fn declare_new_series(
         }
     }
     guard.finish()
-}
-
-/// Adds the stored and rejected rows to `outcome`. Returns the series to propose again.
-fn tally_reply(
-    request: IngestRequest<'_>,
-    resolved: &[(u32, SeriesRef)],
-    reply: &SectionReply,
-    outcome: &mut WriteOutcome,
-) -> Vec<u32> {
-    let retry = tally_samples(request, resolved, &reply.refused, outcome);
-    let stored = resolved.iter().filter(|(series, _)| retry.binary_search(series).is_err());
-    let sent_exemplars: u64 =
-        stored.map(|(series, _)| request.batch.series[*series as usize].exemplars.len() as u64).sum();
-    outcome.exemplars += sent_exemplars.saturating_sub(reply.dropped_exemplars);
-    retry
-}
-
-/// Like [`tally_reply`], without the exemplars.
-fn tally_samples(
-    request: IngestRequest<'_>,
-    resolved: &[(u32, SeriesRef)],
-    refused: &[(u32, RowRejection)],
-    outcome: &mut WriteOutcome,
-) -> Vec<u32> {
-    let batch = request.batch;
-    let count = |of: fn(&SeriesRow) -> usize| -> u64 {
-        resolved.iter().map(|(i, _)| of(&batch.series[*i as usize]) as u64).sum()
-    };
-    outcome.samples += count(|r| r.samples.len());
-    outcome.histograms += count(|r| r.histograms.len());
-    if refused.is_empty() {
-        return Vec::new();
-    }
-    let origins = origins(batch, resolved);
-    let mut retry = Vec::new();
-    for (row, rejection) in refused {
-        let Some(origin) = origins.get(*row as usize) else { continue };
-        let stored = if origin.histogram { &mut outcome.histograms } else { &mut outcome.samples };
-        *stored -= 1;
-        let reason = match rejection {
-            RowRejection::UnknownSeries => {
-                retry.push(origin.series);
-                continue;
-            }
-            RowRejection::Conflict => Reason::NewValueForTimestamp,
-            RowRejection::TooOld => Reason::SampleTooOld,
-            RowRejection::TooManyWindows => Reason::TooManyWindows,
-        };
-        outcome.rejected.add(reason, 1, || {
-            let labels = describe(batch.labels_of(&batch.series[origin.series as usize]));
-            match rejection {
-                RowRejection::Conflict => {
-                    format!("another value is stored for this timestamp of {labels}: {}", origin.t)
-                }
-                RowRejection::TooManyWindows => format!("too many unflushed windows to accept {labels}, retry later"),
-                _ => describe_too_old(request, &batch.series[origin.series as usize], origin.t),
-            }
-        });
-    }
-    retry.sort_unstable();
-    retry.dedup();
-    retry
-}
-
-/// Rows in the order of the section: all floats, then all histograms.
-fn origins(batch: &Batch, resolved: &[(u32, SeriesRef)]) -> Vec<RowOrigin> {
-    let rows_of_kind = |histogram: bool| {
-        resolved.iter().flat_map(move |(series, _)| {
-            let row = &batch.series[*series as usize];
-            let floats = batch.samples_of(row).iter().map(|sample| sample.t).filter(move |_| !histogram);
-            let histograms = batch.histograms_of(row).iter().map(|sample| sample.t).filter(move |_| histogram);
-            floats.chain(histograms).map(move |t| RowOrigin { series: *series, histogram, t })
-        })
-    };
-    rows_of_kind(false).chain(rows_of_kind(true)).collect()
-}
-
-fn describe_too_old(request: IngestRequest<'_>, row: &SeriesRow, t: i64) -> String {
-    let labels = describe(request.batch.labels_of(row));
-    let window = format_duration_ms(request.out_of_order_ms);
-    format!("{labels} at {t} is {window} or more behind newly stored samples (limits.out_of_order_time_window)")
 }

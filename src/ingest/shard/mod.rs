@@ -8,3 +8,4 @@ pub mod machine;
 pub(crate) mod queue;
 pub mod registry;
 pub mod reply;
+mod tally;
