@@ -11,7 +11,7 @@ use hashbrown::HashTable;
 use roaring::RoaringBitmap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::postings::Postings;
+use super::postings::{Postings, push_id};
 use crate::model::labels::{LabelIter, push_canonical};
 
 /// A label name and the pairs that have it.
@@ -121,17 +121,31 @@ impl InvertedIndex {
         self.pairs_in(list).find(|(found, _)| *found == name).map_or("", |(_, value)| value)
     }
 
-    /// Interns the labels of a new series and writes their pair ids to `list`. `id` must be the highest so far.
+    /// Interns the labels of a new series and writes their pair ids to `list`. `id` must be the highest so far. The
+    /// earlier contents of `list` serve as guesses, because series that arrive together share most of their labels.
     pub(super) fn add_series(&mut self, id: u32, canonical: &str, list: &mut Vec<u32>) {
-        list.clear();
-        self.all.insert(id);
+        push_id(&mut self.all, id);
         // A roaring bitmap takes about two bytes per id.
         self.bytes += 2;
+        let mut len = 0;
         for (name, value) in LabelIter::over(canonical) {
-            let pair = self.intern(name, value);
-            self.bytes += self.pairs[pair as usize].postings.push(id);
-            list.push(pair);
+            if len == list.len() {
+                list.push(self.intern(name, value));
+            } else if !self.is_pair(list[len], name, value) {
+                list[len] = self.intern(name, value);
+            }
+            self.bytes += self.pairs[list[len] as usize].postings.push(id);
+            len += 1;
         }
+        list.truncate(len);
+    }
+
+    /// Whether `id`, which may be any number, is that of a pair in use with this name and value.
+    fn is_pair(&self, id: u32, name: &str, value: &str) -> bool {
+        // A removed pair has an empty value.
+        self.pairs
+            .get(id as usize)
+            .is_some_and(|pair| !value.is_empty() && *pair.value == *value && self.name_text(pair.name) == name)
     }
 
     fn intern(&mut self, name: &str, value: &str) -> u32 {

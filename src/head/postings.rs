@@ -41,7 +41,7 @@ impl Postings {
                 BITMAP_BYTES + 2 * (INLINE + 1)
             }
             Self::Bitmap(bitmap) => {
-                bitmap.insert(id);
+                push_id(bitmap, id);
                 2
             }
         }
@@ -161,6 +161,16 @@ impl Postings {
         }
     }
 }
+
+/// Adds an id to a bitmap. Appending saves the search of an array, but in a dense container it scans for the maximum.
+pub(super) fn push_id(bitmap: &mut RoaringBitmap, id: u32) {
+    if bitmap.len() >= MAX_ARRAY_IDS || bitmap.try_push(id).is_err() {
+        bitmap.insert(id);
+    }
+}
+
+/// A bitmap's container stores up to this many ids in an array.
+const MAX_ARRAY_IDS: u64 = 4096;
 
 /// Fixed heap overhead of a bitmap: the struct, one container and their allocations.
 const BITMAP_BYTES: usize = 96;

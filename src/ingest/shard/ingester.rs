@@ -10,10 +10,10 @@
 //! *Not here:* which rows belong to which shard (`ingest::forward::distributor`), what `apply` decides
 //! (`ingest::shard::machine`).
 
-use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hashbrown::{HashMap, HashSet};
 
 use super::entry::{SectionBuilder, SeriesRef, with_out_of_order_limit};
 use super::machine::SharedShard;
@@ -340,10 +340,12 @@ async fn reserve_new_series(
     let shared = request.budget.share_reserved(unknown.iter().map(hash));
     already_counted.extend(shared.hashes());
     already_counted.extend(shard.resolve(request, unknown, false).0.iter().map(|(index, _)| hash(index)));
-    let wanted: BTreeSet<u64> = unknown.iter().map(hash).filter(|hash| !already_counted.contains(hash)).collect();
+    let mut wanted: Vec<u64> = unknown.iter().map(hash).filter(|hash| !already_counted.contains(hash)).collect();
+    wanted.sort_unstable();
+    wanted.dedup();
     let grant = quotas.grant(request.tenant, request.series_limit, wanted.len() as u64).await;
     if grant.series < wanted.len() as u64 {
-        already_counted.extend(Box::pin(quotas.moved_series(request.tenant, wanted.into_iter().collect())).await);
+        already_counted.extend(Box::pin(quotas.moved_series(request.tenant, wanted)).await);
     }
     let guard = request.budget.reserve_granted(grant);
     declare_new_series(request, guard, (unknown, already_counted), section, resolved, outcome).merge(shared)
