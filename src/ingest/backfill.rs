@@ -17,6 +17,7 @@ use super::limits::admit::{admit, format_time};
 use super::outcome::{Reason, Rejections, WriteOutcome};
 use super::{Ingest, IngestError};
 use crate::config::Limits;
+use crate::model::labels::LabelBounds;
 use crate::model::time::{WINDOW_MS, format_duration_ms, window_start};
 use crate::model::{Batch, Labels, TenantId};
 
@@ -142,7 +143,7 @@ impl Ingest {
         let (mut history, mut live) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
         let mut outcome = WriteOutcome::default();
         admit(
-            &mut history,
+            (&mut history, LabelBounds::UNKNOWN),
             &limits,
             (self.clock.latest_ms(), self.retention_start_ms(&limits, now)),
             &mut outcome.rejected,

@@ -38,6 +38,7 @@ use crate::config::{Limits, LiveConfig};
 use crate::env::Clock;
 use crate::head::WindowState;
 use crate::meta::protocol;
+use crate::model::labels::LabelBounds;
 use crate::model::{Batch, TenantId};
 use crate::raft::GroupId;
 
@@ -107,7 +108,9 @@ impl Ingest {
         // Count by series: the samples of dropped series are still in the batch.
         let sample_count = decoder.batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
         self.rates.admit_samples(tenant, &limits, sample_count).inspect_err(record_rate_limited)?;
-        let mut outcome = self.store(tenant, &mut decoder.batch, rejected).await?;
+        // The bounds still hold: deduplication only removes labels, and never the metric name.
+        let bounds = decoder.bounds;
+        let mut outcome = self.store_bounded(tenant, (&mut decoder.batch, bounds), rejected).await?;
         // Report dropped HA samples as written, so that their sender sees no error.
         outcome.samples += dropped.samples;
         outcome.histograms += dropped.histograms;
@@ -146,12 +149,21 @@ impl Ingest {
         &self,
         tenant: &TenantId,
         batch: &mut Batch,
+        rejected: Rejections,
+    ) -> Result<WriteOutcome, IngestError> {
+        self.store_bounded(tenant, (batch, LabelBounds::UNKNOWN), rejected).await
+    }
+
+    async fn store_bounded(
+        &self,
+        tenant: &TenantId,
+        (batch, bounds): (&mut Batch, LabelBounds),
         mut rejected: Rejections,
     ) -> Result<WriteOutcome, IngestError> {
         let limits = &*self.config.limits_of(tenant);
         let (now, earlier_future_rejections) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
         let times = (self.clock.latest_ms(), self.retention_start_ms(limits, now));
-        let oldest = admit(batch, limits, times, &mut rejected);
+        let oldest = admit((batch, bounds), limits, times, &mut rejected);
         if rejected.count(Reason::TooFarInFuture) > earlier_future_rejections && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }

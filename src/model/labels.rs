@@ -186,16 +186,26 @@ fn read_long_length(rest: &str) -> Option<usize> {
     (digits.is_ascii() && len >= LONG_LENGTH_MARKER as usize).then_some(len)
 }
 
-/// Counts the labels of a canonical form by its length bytes alone. Returns `None` if a name or value is long.
-pub(crate) fn count_if_short(canonical: &str) -> Option<usize> {
-    let (mut at, mut parts) = (0, 0);
-    while let Some(len) = canonical.as_bytes().get(at) {
-        if *len >= LONG_LENGTH_MARKER {
-            return None;
-        }
-        (at, parts) = (at + 1 + usize::from(*len), parts + 1);
+/// Upper bounds on several label sets, which let a caller check limits without reading each set.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LabelBounds {
+    /// Length of the longest canonical form.
+    pub(crate) max_bytes: usize,
+    pub(crate) max_labels: usize,
+    pub(crate) may_lack_metric_name: bool,
+}
+
+impl LabelBounds {
+    /// Bounds that hold for any label sets.
+    pub(crate) const UNKNOWN: Self = Self { max_bytes: usize::MAX, max_labels: usize::MAX, may_lack_metric_name: true };
+
+    /// Widens the bounds for a canonical form with `count` labels.
+    #[inline]
+    pub(crate) fn include(&mut self, canonical: &str, count: usize) {
+        self.max_bytes = self.max_bytes.max(canonical.len());
+        self.max_labels = self.max_labels.max(count);
+        self.may_lack_metric_name |= !canonical.starts_with("\x08__name__");
     }
-    Some(parts / 2)
 }
 
 /// Whether a string is a label set in canonical form.

@@ -12,7 +12,7 @@ use super::histogram::{BucketBudget, HistogramReader};
 use super::labels::LabelWriter;
 use super::wire::{ProtoReader, WireErrorKind, WireResult};
 use crate::ingest::outcome::{Reason, Rejections};
-use crate::model::labels::series_hash_seeded;
+use crate::model::labels::{LabelBounds, series_hash_seeded};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
 /// Maximum total characters in the label names and values of one exemplar (OpenMetrics 1.0, "Exemplars").
@@ -31,6 +31,7 @@ pub(super) struct SeriesOffsets {
 pub(super) struct BatchAssembler<'a> {
     pub(super) batch: &'a mut Batch,
     pub(super) rejected: &'a mut Rejections,
+    pub(super) bounds: &'a mut LabelBounds,
     pub(super) labels: &'a mut LabelWriter,
     pub(super) exemplar_labels: &'a mut LabelWriter,
     pub(super) histogram: &'a mut HistogramReader,
@@ -117,6 +118,7 @@ impl BatchAssembler<'_> {
         if samples == 0 && self.batch.exemplars.len() == offsets.exemplars {
             return Ok(());
         }
+        let label_count = self.labels.count();
         let canonical = match self.labels.finish() {
             Ok(canonical) => canonical,
             Err(reason) => {
@@ -126,6 +128,7 @@ impl BatchAssembler<'_> {
         };
         let from = self.batch.labels.len();
         charge_text_budget(&mut self.text_left, self.limits, r, canonical.len())?;
+        self.bounds.include(canonical, label_count);
         self.batch.labels.push_str(canonical);
         self.batch.series.push(SeriesRow {
             labels: from as u32..self.batch.labels.len() as u32,

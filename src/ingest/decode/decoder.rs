@@ -11,7 +11,7 @@ use super::v2::Symbols;
 use super::wire::{ProtoReader, WireError};
 use super::{DecodeError, WriteProtocol, snappy, v1, v2};
 use crate::ingest::outcome::Rejections;
-use crate::model::labels::tenant_seed;
+use crate::model::labels::{LabelBounds, tenant_seed};
 use crate::model::{Batch, TenantId};
 
 /// Limits on the contents of one request. They protect memory against messages made of empty elements. They derive from
@@ -69,6 +69,8 @@ pub struct Decoder {
     pub batch: Batch,
     /// Counts and examples of the last request's rejected rows.
     pub rejected: Rejections,
+    /// Bounds on the last request's series labels.
+    pub(crate) bounds: LabelBounds,
     buffer: Vec<u8>,
     labels: LabelWriter,
     exemplar_labels: LabelWriter,
@@ -105,6 +107,7 @@ impl Decoder {
         let mut assembler = BatchAssembler {
             batch: &mut self.batch,
             rejected: &mut self.rejected,
+            bounds: &mut self.bounds,
             labels: &mut self.labels,
             exemplar_labels: &mut self.exemplar_labels,
             histogram: &mut self.histogram,
@@ -137,6 +140,7 @@ impl Decoder {
     pub fn clear(&mut self) {
         self.batch.clear();
         self.rejected.clear();
+        self.bounds = LabelBounds::default();
     }
 
     /// Approximate heap usage in bytes.

@@ -190,6 +190,11 @@ impl LabelWriter {
         Ok(())
     }
 
+    /// Number of labels so far.
+    pub(super) fn count(&self) -> usize {
+        self.count
+    }
+
     /// Size of the set so far, valid or not.
     pub(super) fn written_bytes(&self) -> usize {
         self.len

@@ -27,6 +27,10 @@ fn decode_with_limits(protocol: WriteProtocol, message: &[u8], limits: &DecodeLi
         let canonical = decoder.batch.labels_of(row);
         assert!(Labels::from_canonical(canonical).is_some(), "{canonical:?}");
         assert_eq!(row.hash, series_hash("team-1", canonical));
+        let labels = Labels::from_canonical(canonical).unwrap();
+        let bounds = decoder.bounds;
+        assert!(canonical.len() <= bounds.max_bytes && labels.len() <= bounds.max_labels, "{labels}: {bounds:?}");
+        assert!(bounds.may_lack_metric_name || !labels.metric().is_empty(), "{labels}");
         decoder.batch.samples_of(row);
         decoder.batch.histograms_of(row);
         decoder.batch.exemplars_of(row);

@@ -10,7 +10,7 @@ use std::ops::{Range, RangeInclusive};
 
 use crate::config::Limits;
 use crate::ingest::outcome::{Reason, Rejections};
-use crate::model::labels::{LabelIter, count_if_short};
+use crate::model::labels::{LabelBounds, LabelIter};
 use crate::model::{Batch, Labels, METRIC_NAME, MetadataRow, SeriesRow};
 
 /// The start of the year 1. Readers of the tables cannot represent earlier times.
@@ -20,7 +20,7 @@ pub(crate) const EARLIEST_MS: i64 = -62_135_596_800_000;
 /// `rejected`. Removed samples stay in the batch's vectors, outside every series' range. Returns the oldest timestamp
 /// that remains, or `i64::MAX` if there is none.
 pub(crate) fn admit(
-    batch: &mut Batch,
+    (batch, bounds): (&mut Batch, LabelBounds),
     limits: &Limits,
     (now_ms, retention_start_ms): (i64, i64),
     rejected: &mut Rejections,
@@ -29,17 +29,22 @@ pub(crate) fn admit(
     let latest = now_ms.saturating_add(grace);
     let Batch { labels, series, samples, histograms, exemplars, metadata } = batch;
     admit_metadata(metadata, limits, rejected);
+    // Nearly every label set starts with its metric name, and is shorter as a whole than a name or value may be.
+    let are_labels_valid = !bounds.may_lack_metric_name
+        && bounds.max_labels <= limits.max_label_names_per_series
+        && bounds.max_bytes <= limits.max_label_name_length.min(limits.max_label_value_length);
     series.retain_mut(|row| {
-        let canonical = &labels[row.labels.start as usize..row.labels.end as usize];
-        if let Err(reason) = check_labels(canonical, limits) {
+        let label_range = row.labels.start as usize..row.labels.end as usize;
+        let canonical = || &labels[label_range.clone()];
+        if !are_labels_valid && let Err(reason) = check_labels(canonical(), limits) {
             let count = (row.samples.len() + row.histograms.len()).max(1);
-            rejected.add(reason, count as u64, || describe_violation(reason, canonical, limits));
+            rejected.add(reason, count as u64, || describe_violation(reason, canonical(), limits));
             return false;
         }
         let accepted_times = retention_start_ms.max(EARLIEST_MS)..=latest;
         let mut reject = |t: i64| {
             if t < EARLIEST_MS {
-                let text = || format!("{} at {t} ms is before the year 1", describe(canonical));
+                let text = || format!("{} at {t} ms is before the year 1", describe(canonical()));
                 return rejected.add(Reason::SampleTooOld, 1, text);
             }
             if t < retention_start_ms {
@@ -47,7 +52,7 @@ pub(crate) fn admit(
                     let retention = Limits::format_retention(limits.longest_keep_ms(false));
                     format!(
                         "{} at {} is older than {retention} (limits.retention)",
-                        describe(canonical),
+                        describe(canonical()),
                         format_time(t)
                     )
                 };
@@ -56,7 +61,7 @@ pub(crate) fn admit(
             rejected.add(Reason::TooFarInFuture, 1, || {
                 // Include this node's time, so that the sender can see when this node's clock is wrong.
                 let local_time = format_time(now_ms);
-                let (series, grace) = (describe(canonical), grace / 1000);
+                let (series, grace) = (describe(canonical()), grace / 1000);
                 let limit = "limits.creation_grace_period";
                 format!("{series} at {t} is more than {grace} s ahead of {local_time}, this node's time ({limit})")
             });
@@ -64,7 +69,7 @@ pub(crate) fn admit(
         row.samples = retain_in_range(samples, &row.samples, |s| s.t, &accepted_times, &mut reject);
         row.histograms = retain_in_range(histograms, &row.histograms, |h| h.t, &accepted_times, &mut reject);
         let mut drop_exemplar = |t: i64| {
-            let text = || format!("an exemplar of {} at {t} ms is too old or too far ahead", describe(canonical));
+            let text = || format!("an exemplar of {} at {t} ms is too old or too far ahead", describe(canonical()));
             rejected.add(Reason::ExemplarInvalid, 1, text);
         };
         row.exemplars = retain_in_range(exemplars, &row.exemplars, |e| e.t, &accepted_times, &mut drop_exemplar);
@@ -117,13 +122,6 @@ fn retain_in_range<T>(
 
 /// Checks a label set in canonical form.
 fn check_labels(canonical: &str, limits: &Limits) -> Result<(), Reason> {
-    // Nearly every set starts with its metric name, and is shorter as a whole than a name or value may be.
-    if canonical.len() <= limits.max_label_name_length.min(limits.max_label_value_length)
-        && LabelIter::over(canonical).next().is_some_and(|(name, _)| name == METRIC_NAME)
-        && count_if_short(canonical).is_some_and(|count| count <= limits.max_label_names_per_series)
-    {
-        return Ok(());
-    }
     let (mut count, mut has_metric_name) = (0, false);
     for (name, value) in LabelIter::over(canonical) {
         count += 1;
@@ -228,7 +226,7 @@ mod tests {
 
     fn run_admit(b: &mut Batch) -> Rejections {
         let mut rejected = Rejections::default();
-        admit(b, &limits(), (NOW, i64::MIN), &mut rejected);
+        admit((b, LabelBounds::UNKNOWN), &limits(), (NOW, i64::MIN), &mut rejected);
         rejected
     }
 
@@ -264,7 +262,7 @@ mod tests {
         let exemplar = |t| ExemplarRow { t, v: 1.0, labels: Labels::empty() };
         b.exemplars.extend([0, NOW, NOW + 600_001].map(exemplar));
         b.series[0].exemplars = 0..3;
-        admit(&mut b, &limits(), (NOW, NOW - 7_200_000), &mut rejected);
+        admit((&mut b, LabelBounds::UNKNOWN), &limits(), (NOW, NOW - 7_200_000), &mut rejected);
         assert_eq!(
             (b.series[0].exemplars.len(), rejected.count(Reason::ExemplarInvalid), rejected.kind()),
             (1, 2, None)
@@ -276,7 +274,10 @@ mod tests {
         let (mut b, mut rejected) =
             (batch(&[(&[("__name__", "a")], &[1, NOW - 7_200_000, NOW])]), Rejections::default());
         let limits = Limits { retention: Duration::from_secs(7200), ..limits() };
-        assert_eq!(admit(&mut b, &limits, (NOW, NOW - 7_200_000), &mut rejected), NOW - 7_200_000);
+        assert_eq!(
+            admit((&mut b, LabelBounds::UNKNOWN), &limits, (NOW, NOW - 7_200_000), &mut rejected),
+            NOW - 7_200_000
+        );
         let kept = b.samples_of(&b.series[0]).iter().map(|sample| sample.t);
         assert_eq!(kept.collect::<Vec<_>>(), [NOW - 7_200_000, NOW]);
         assert_eq!(rejected.count(Reason::SampleTooOld), 1);
