@@ -58,6 +58,7 @@ pub use exemplars::SeriesExemplars;
 pub use flush::{TenantWindow, WindowSeries, WindowSnapshot};
 pub use late::LateSamples;
 pub use part::{HeadPart, HeadPartKind, PartReader};
+pub(crate) use reader::HeadToken;
 pub use reader::{HeadReader, SharedHead};
 pub use restore::RestoreError;
 pub use selected::HeadSeries;

@@ -59,6 +59,16 @@ pub struct HeadReader<'a> {
 /// The error of a read during which label names or values moved to other positions in the index.
 pub(super) struct LayoutChanged;
 
+/// Identifies a head. Wherever two tokens are equal, equal series ids stand for equal labels.
+#[derive(Debug, Clone)]
+pub(crate) struct HeadToken(Arc<()>);
+
+impl PartialEq for HeadToken {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
 impl<'a> HeadReader<'a> {
     pub fn new(shared: &'a mut dyn SharedHead, tenant: &'a TenantId) -> Self {
         Self { shared, tenant }
@@ -66,6 +76,11 @@ impl<'a> HeadReader<'a> {
 
     pub fn head(&self) -> &Head {
         self.shared.head()
+    }
+
+    /// The head's token. It changes when the head removes series or is restored.
+    pub(crate) fn token(&self) -> HeadToken {
+        HeadToken(Arc::clone(&self.head().layout_token))
     }
 
     /// The current state of head and tenant; `None` if the tenant was never written to.

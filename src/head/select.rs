@@ -36,15 +36,15 @@ impl HeadReader<'_> {
         selection: SampleSelection,
         admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
-        self.select_series(matchers, selection, true, admit)
+        self.select_series(matchers, selection, |_| None, admit)
     }
 
-    /// Like [`HeadReader::select_within`]. Leaves the label sets empty unless `with_labels`.
+    /// Like [`HeadReader::select_within`]. A series gets the labels that `known_labels` returns for its id, if any.
     pub(crate) fn select_series<E>(
         &mut self,
         matchers: &[Matcher],
         selection: SampleSelection,
-        with_labels: bool,
+        mut known_labels: impl FnMut(u32) -> Option<Labels>,
         mut admit: impl FnMut(&HeadSeries) -> Result<(), E>,
     ) -> Result<Vec<HeadSeries>, E> {
         let ids = self.matching(matchers);
@@ -52,8 +52,8 @@ impl HeadReader<'_> {
         self.for_each_series(&ids, |head, _, series| {
             let cursor = series.cursor(selection, &mut scratch);
             if !cursor.is_empty() {
-                let labels = if with_labels { head.labels_of(series) } else { Labels::empty() };
-                let found = HeadSeries { labels, hash: series.hash, cursor };
+                let labels = known_labels(series.id).unwrap_or_else(|| head.labels_of(series));
+                let found = HeadSeries { labels, hash: series.hash, id: series.id, cursor };
                 admit(&found)?;
                 if out.is_empty() {
                     // Usually all series are in the range. Pages that stay unused take no memory.

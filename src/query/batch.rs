@@ -56,13 +56,11 @@ impl Queries {
         // Default lookback, no sample counts, and a span of 0 ms from the first step to the last.
         let (engine, parser_options, metrics) =
             (self.engine(None, false, Some(0)), self.parse_options(), self.metrics.clone());
-        let (clock, top) = (Arc::clone(&self.clock), Arc::clone(&self.top));
+        let (clock, top, label_cache) = (Arc::clone(&self.clock), Arc::clone(&self.top), Arc::clone(&self.label_cache));
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let Some(first) = queries.first().cloned() else { return Ok::<_, QueryError>(Vec::new()) };
-            let (source, timer) = (
-                querier.source(active).with_source_tenants(&sources).with_selection_cache().with_rollups(true),
-                StageTimer::new(&clock),
-            );
+            let source = querier.source(active).with_source_tenants(&sources).with_label_cache(label_cache);
+            let (source, timer) = (source.with_selection_cache().with_rollups(true), StageTimer::new(&clock));
             let mut evaluator =
                 QueryEvaluator { engine, parser_options, ast: first, source, active, runtime, metrics, timer };
             let outcome = |query: &Arc<Ast>| {

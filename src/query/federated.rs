@@ -9,7 +9,7 @@ use super::budget::QueryBudget;
 use super::heads::LocalShards;
 use super::querier::Querier;
 use super::rollups::ReadMode;
-use super::source::SeriesOrder;
+use super::select::SeriesOrder;
 use crate::error::Error;
 use crate::model::{Matcher, TENANT_LABEL, TenantId};
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};

@@ -27,6 +27,7 @@ use tokio::runtime::Handle;
 use super::active::{ActiveQueries, ActiveQuery, JobOutput, QueryJob, QueryKind};
 use super::budget::{NodeBudget, QueryBudget, QueryScope};
 use super::error::QueryError;
+use super::label_cache::LabelCache;
 use super::last_queried::LastQueried;
 use super::metrics::{BypassReason, Metrics};
 use super::observers::QueryObservers;
@@ -159,6 +160,7 @@ pub struct Queries {
     pub(super) slow: SlowLog,
     pub(crate) top: Arc<TopQueries>,
     results_cache: Option<Arc<ResultsCache>>,
+    pub(super) label_cache: Arc<LabelCache>,
     pub(crate) last_queried: Arc<LastQueried>,
 }
 
@@ -211,6 +213,7 @@ impl Queries {
             slow,
             top: Arc::default(),
             results_cache,
+            label_cache: Arc::default(),
         }
     }
 
@@ -271,7 +274,7 @@ impl Queries {
         ast = ast.filter(|ast| ast.heap_bytes() <= MAX_QUEUED_AST_BYTES);
         let job = QueryJob { tenant, kind, text, times: Some(times) };
         let timer = StageTimer::new(&self.clock);
-        let (metrics, now) = (self.metrics.clone(), self.clock.now_ms());
+        let (metrics, now, label_cache) = (self.metrics.clone(), self.clock.now_ms(), Arc::clone(&self.label_cache));
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let budget = &active.budget;
             let ast = match ast.take() {
@@ -286,7 +289,8 @@ impl Queries {
             charge(budget, ast.heap_bytes())?;
             last_queried.inspect(|last_queried| last_queried.record(&active.job.tenant, &ast, now));
             let source = querier.source(active).with_source_tenants(&sources).partial(partial).with_trace(trace);
-            let (ast, source) = (Arc::new(ast), source.with_rollups(resolution == Resolution::Auto));
+            let source = source.with_label_cache(label_cache).with_rollups(resolution == Resolution::Auto);
+            let ast = Arc::new(ast);
             let mut evaluator =
                 QueryEvaluator { engine, parser_options: options, ast, source, active, runtime, metrics, timer };
             let result = match cache_lookup {

@@ -6,7 +6,7 @@
 //! *Invariants:* each label set appears once, with all its runs. A *run* is the samples of one series in one head or
 //! block. Series are returned sorted by labels, unless the caller needs no order.
 //!
-//! *Not here:* which heads and blocks are read (`query::source`), resolving duplicate timestamps (`query::merge`).
+//! *Not here:* which heads and blocks are read (`query::select`), resolving duplicate timestamps (`query::merge`).
 
 use std::hash::BuildHasher;
 
@@ -185,7 +185,7 @@ fn sorted(mut series: Vec<SelectedSeries>) -> Vec<SelectedSeries> {
 }
 
 /// Adapts a head cursor to the engine's error type.
-struct HeadSampleCursor(ChunkCursor);
+pub(super) struct HeadSampleCursor(pub(super) ChunkCursor);
 
 impl SampleCursor for HeadSampleCursor {
     fn next(&mut self, out: &mut Columns) -> Result<bool, Error> {

@@ -15,7 +15,7 @@
 //! - Every head includes all writes acknowledged before the query began: local replicas wait for a read index at the
 //!   barrier, remote ones before extracting a part.
 //!
-//! *Not here:* reading blocks (`query::source`), fetching parts (`query::remote::heads_client`).
+//! *Not here:* reading blocks (`query::select`), fetching parts (`query::remote::heads_client`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 
 use super::budget::QueryBudget;
 use super::error::storage_error;
+use super::label_cache::LabelCache;
 use super::partitions::ShardSubset;
 use super::querier::Querier;
 use super::read_trace::ReadTrace;
@@ -102,6 +103,8 @@ pub(super) struct LocalShards {
     pub(super) missing_data: Option<Arc<MissingData>>,
     /// Set if the query is explained.
     pub(super) trace: Option<Arc<ReadTrace>>,
+    /// Set if selections may use the node's cache.
+    pub(super) label_cache: Option<Arc<LabelCache>>,
     /// Whether each part is released before the next is fetched.
     is_sequential: bool,
 }
@@ -116,6 +119,10 @@ impl LocalShards {
         self.shards.binary_search_by_key(&group, |shard| shard.group.id()).is_ok()
     }
 
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        self.shards.iter().map(|shard| shard.group.id()).collect()
+    }
+
     /// Restricts reads to some partitions; `None` unless all of them are local.
     pub(super) fn restricted(&self, subset: ShardSubset) -> Option<Self> {
         let is_all_local = subset.shards().all(|shard| self.has(subset.group(shard)));
@@ -128,6 +135,7 @@ impl LocalShards {
             subset: Some(subset),
             missing_data: None,
             trace: self.trace.clone(),
+            label_cache: self.label_cache.clone(),
             is_sequential: self.is_sequential,
         })
     }
@@ -145,6 +153,11 @@ impl LocalShards {
     /// Records all reads in `trace`, if it is set.
     pub(super) fn with_trace(self, trace: Option<Arc<ReadTrace>>) -> Self {
         Self { trace, ..self }
+    }
+
+    /// Lets selections use `label_cache`, if it is set.
+    pub(super) fn with_label_cache(self, label_cache: Option<Arc<LabelCache>>) -> Self {
+        Self { label_cache, ..self }
     }
 
     /// Whether a partial response may skip the data that `e` reports as unavailable. If so, records a warning.
@@ -202,6 +215,7 @@ impl Querier {
             subset: None,
             missing_data: None,
             trace: None,
+            label_cache: None,
             is_sequential: false,
         }
     }

@@ -3,7 +3,7 @@
 //! *Invariants:* each result is charged to the query's budget before the search continues. Lists are sorted and have no
 //! duplicates.
 //!
-//! *Not here:* samples (`query::source`), response limits (`api`).
+//! *Not here:* samples (`query::select`), response limits (`api`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::Hash;

@@ -3,7 +3,7 @@
 //! *Invariants:* for equal timestamps the sample committed first wins; `rank` carries the commit order. Runs that do
 //! not overlap in time are passed through without copying.
 //!
-//! *Not here:* finding the runs (`query::source`).
+//! *Not here:* finding the runs (`query::select`).
 
 use std::sync::Arc;
 

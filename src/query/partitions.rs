@@ -72,6 +72,11 @@ impl Partitioner {
 
     /// Returns the partition of a series.
     pub(super) fn of(&self, labels: &Labels) -> u32 {
-        self.map.map_or(0, |map| map.shard_of(series_hash_seeded(self.seed, labels.canonical())).0)
+        self.of_hash(series_hash_seeded(self.seed, labels.canonical()))
+    }
+
+    /// Returns the partition of the series with this series hash.
+    pub(super) fn of_hash(&self, hash: u64) -> u32 {
+        self.map.map_or(0, |map| map.shard_of(hash).0)
     }
 }

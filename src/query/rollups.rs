@@ -10,7 +10,7 @@
 //! *Invariants:* stale times are also read from raw blocks, and raw samples take precedence. A query therefore has the
 //! same result whichever rollups exist.
 //!
-//! *Not here:* deciding whether hours can answer a selector (`promql::plan`), heads (`query::source`).
+//! *Not here:* deciding whether hours can answer a selector (`promql::plan`), heads (`query::select`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,24 +1,13 @@
 //! Presents a tenant's heads and blocks as one source.
 //!
-//! *Terms:*
-//! - *flush floor*: the sequence number of a shard's last completed flush.
-//! - *partition*: the series of one shard.
+//! *Terms:* a *partition* is the series of one shard.
 //!
-//! *Flow:*
-//! 1. Pass the read barrier, once per query: wait until local replicas have applied all acknowledged writes.
-//! 2. For each selector, read all heads, then the blocks up to each shard's flush floor.
-//! 3. Group the samples by series and return one cursor per series.
+//! *Invariants:* a query passes the read barrier once, before its first selection. It gets one read index per shard
+//! there, so it sees every write acknowledged before it.
 //!
-//! *Invariants:*
-//! - A read starts with one read index per shard, so it sees every write acknowledged before it.
-//! - A shard's flush floor is read after its head, and the table is read at a version that includes all those flushes.
-//!   Blocks of later flushes are skipped, because the head still held their samples.
-//! - Samples flushed during a head read may appear in both head and block; `query::merge` keeps one copy.
-//!
-//! *Not here:* local and remote heads (`query::heads`), look-ups without samples (`query::lookup`), assembling series
-//! (`query::gather`, `query::merge`), evaluation (`promql`).
+//! *Not here:* reading a selector's series (`query::select`), look-ups without samples (`query::lookup`), evaluation
+//! (`promql`).
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -26,37 +15,21 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
 use super::active::ActiveQuery;
-use super::budget::{BatchedCharge, QueryBudget, cancellable};
-use super::gather::SERIES_BYTES;
-use super::heads::{HeadRead, LocalShards, MissingData};
-use super::partitions::{Partitioner, ShardSubset, sole_shard_map};
+use super::budget::QueryBudget;
+use super::heads::{LocalShards, MissingData};
+use super::label_cache::LabelCache;
+use super::partitions::ShardSubset;
 use super::querier::Querier;
 use super::read_trace::ReadTrace;
-use super::remote::wire::HeadQuery;
-use super::rollups::{BlockSelector, ReadMode, TableBlocks, expired_warning};
+use super::rollups::ReadMode;
+use super::select::SeriesOrder;
 use super::selections::Selections;
 use crate::error::{Error, Kind};
-use crate::head::{HeadPartKind, HeadReader, HeadSeries};
-use crate::meta::shard_group;
-use crate::model::{Matcher, SampleSelection, TenantId};
+use crate::model::TenantId;
 use crate::promql::plan::HoursRequest;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
-use crate::raft::GroupId;
 use crate::store::FetchStats;
-use crate::store::catalog::Block;
 use crate::store::fetch_stats::with_fetch_stats;
-
-/// The order in which a selection returns its series.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum SeriesOrder {
-    Labels,
-    Any,
-    /// Any order, and the labels may be left out.
-    Unlabelled,
-}
-
-/// The series selected from one head, unless they exceeded the query's budget.
-type SelectedHead = HeadRead<Result<Vec<HeadSeries>, Error>>;
 
 impl Querier {
     /// Creates the source for one query. Fetches and memory are accounted to `active`.
@@ -72,129 +45,9 @@ impl Querier {
             trace: None,
             source_tenants: Vec::new(),
             selections: None,
+            label_cache: None,
             mode: ReadMode::Raw,
         }
-    }
-
-    /// Selects the matching series with their samples or hourly summaries.
-    pub(super) async fn select(
-        &self,
-        local: &LocalShards,
-        tenant: &TenantId,
-        (request, mode): (&SelectRequest, ReadMode),
-        order: SeriesOrder,
-        budget: &QueryBudget,
-    ) -> Result<SeriesSet, Error> {
-        // `sight` is the samples that the selector needs. The budget clips it to the tenant's `max_query_lookback`.
-        let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
-        let selection = SampleSelection { range, ..request.sight };
-        let matchers = cancellable(&request.matchers, budget);
-        let trace = local.trace.as_ref().map(|trace| trace.begin(&request.matchers));
-        let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
-        // An instant query rarely overlaps a block.
-        let with_labels = !(matches!(order, SeriesOrder::Unlabelled) && selection.is_newest_only());
-        let (heads, blocks) = self.select_heads(local, query, selection, with_labels, budget).await?;
-        if let Some(trace) = &trace {
-            for head in &heads {
-                trace.record_head(head.group, local.has(head.group), head.found.as_ref().map_or(0, Vec::len));
-            }
-        }
-        let heads = heads.into_iter().map(|head| Ok((head.epoch(), head.found?))).collect::<Result<Vec<_>, Error>>()?;
-        let is_wanted = |hash| local.subset.as_ref().is_none_or(|subset| subset.has_hash(hash));
-        let limits = self.config.limits_of(tenant);
-        let selector = BlockSelector {
-            retention: Some(&*limits).filter(|limits| limits.has_retention_rules() && limits.rollups_outlive_raw()),
-            readers: &self.blocks,
-            budget,
-            matchers: &matchers,
-            selection,
-            blocks: &blocks,
-            is_wanted: &is_wanted,
-            may_skip: &|e| local.skip_unavailable(e),
-            trace: trace.as_ref(),
-        };
-        // Where raw samples may have expired, only hourly summaries can answer, even if they are not faster.
-        let needs_hours = blocks.outlive_raw || blocks.needs_rollups();
-        let mode = match mode {
-            // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples.
-            ReadMode::Hours(hours) if range == request.sight.range && (hours.is_preferred || needs_hours) => mode,
-            mode => mode.without_hours(),
-        };
-        let collector = selector.collect(heads, mode).await?;
-        // A cancelled regex matcher returns unreliable matches.
-        budget.check()?;
-        let map =
-            local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));
-        let mut warnings = local.warnings();
-        warnings.extend(collector.expired_until.and_then(|until| expired_warning(until, &limits, budget.now_ms())));
-        let partitioner = Partitioner::new(map, tenant);
-        let series = match order {
-            SeriesOrder::Labels => collector.into_series(|labels| partitioner.of(labels)),
-            SeriesOrder::Any | SeriesOrder::Unlabelled => {
-                collector.into_series_in_any_order(|labels| partitioner.of(labels))
-            }
-        };
-        budget.check_series(series.len() as u64)?;
-        Ok(SeriesSet { series, warnings })
-    }
-
-    /// Like [`Querier::read`], for the samples of `selection`. Unless `with_labels`, the series have no labels if each
-    /// is known to be in one head only.
-    async fn select_heads(
-        &self,
-        local: &LocalShards,
-        query: HeadQuery<'_>,
-        selection: SampleSelection,
-        mut with_labels: bool,
-        budget: &QueryBudget,
-    ) -> Result<(Vec<SelectedHead>, TableBlocks), Error> {
-        loop {
-            let (mut charges, mut charged_bytes) = (BatchedCharge::new(budget), 0);
-            let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-                head.select_series(matchers, selection, with_labels, |series| {
-                    let bytes = (series.bytes() + SERIES_BYTES) as u64;
-                    charges.charge(bytes).map(|()| charged_bytes += bytes)
-                })
-            };
-            let (heads, blocks) = self.read(local, query, budget, from_head).await?;
-            let has_one_epoch = heads.iter().all(|head| head.epoch() == heads[0].epoch());
-            if with_labels || (has_one_epoch && blocks.raw.is_empty() && blocks.rollups.is_empty()) {
-                return Ok((heads, blocks));
-            }
-            // Only its labels tell that a series in several places is the same.
-            drop(heads);
-            budget.release(charged_bytes);
-            with_labels = true;
-        }
-    }
-
-    /// Reads all heads, and lists the blocks that hold the rest of the range.
-    pub(super) async fn read<T>(
-        &self,
-        local: &LocalShards,
-        query: HeadQuery<'_>,
-        budget: &QueryBudget,
-        from_head: impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
-    ) -> Result<(Vec<HeadRead<T>>, TableBlocks), Error> {
-        let heads = self.read_heads(local, query, budget, from_head).await?;
-        let table = match self.table_for(query.tenant, &heads, query.range).await {
-            Err(e) if local.skip_unavailable(&e) => None,
-            table => table?,
-        };
-        let Some(table) = table else { return Ok((heads, TableBlocks::default())) };
-        let mut blocks =
-            TableBlocks::of(&table, query.range, self.config.limits_of(query.tenant).rollups_outlive_raw());
-        let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
-        let is_needed = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
-            // Skip shards outside the requested partitions; their flush floors were not read.
-            Some((epoch, shard)) if local.subset.as_ref().is_some_and(|o| o.epoch() == epoch && !o.has(shard)) => false,
-            Some((epoch, shard)) => {
-                floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
-            }
-            None => true,
-        };
-        blocks.raw.retain(is_needed);
-        Ok((heads, blocks))
     }
 }
 
@@ -215,6 +68,7 @@ pub struct TenantSource {
     source_tenants: Vec<TenantId>,
     /// The cached results of selectors. Set if several queries share this source.
     selections: Option<Selections>,
+    label_cache: Option<Arc<LabelCache>>,
     /// The read mode of selectors that do not ask for hourly summaries.
     mode: ReadMode,
 }
@@ -233,6 +87,11 @@ impl TenantSource {
     /// Caches the results of selectors, so that queries that share this source read identical selectors once.
     pub(super) fn with_selection_cache(self) -> Self {
         Self { selections: Some(Selections::default()), ..self }
+    }
+
+    /// Reuses the labels and order of series that earlier queries selected.
+    pub(super) fn with_label_cache(self, cache: Arc<LabelCache>) -> Self {
+        Self { label_cache: Some(cache), ..self }
     }
 
     /// If `allowed`, reads rollups where they give the same result as raw samples. A query then fails if it needs raw
@@ -321,6 +180,7 @@ impl TenantSource {
                         .await
                         .with_missing_data(self.missing_data.clone())
                         .with_trace(self.trace.clone())
+                        .with_label_cache(self.label_cache.clone())
                 };
                 Box::pin(self.barrier.get_or_init(begin)).await
             }

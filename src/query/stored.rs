@@ -13,7 +13,7 @@ use super::budget::{NodeBudget, QueryBudget};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::ReadMode;
-use super::source::SeriesOrder;
+use super::select::SeriesOrder;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::stored::{StoredSamples, StoredValues};

@@ -35,7 +35,7 @@ use crate::query::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
 use crate::query::partitions::{ShardSubset, sole_shard_map};
 use crate::query::querier::Querier;
-use crate::query::source::RestrictedSource;
+use crate::query::source::{RestrictedSource, TenantSource};
 
 /// Interval between empty messages while a fragment is being evaluated.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -63,9 +63,11 @@ impl Queries {
         let (tenant, text, times) =
             (fragment_request.tenant.clone(), fragment_request.text.clone(), Some(Times::Range(fragment_request.grid)));
         let job = QueryJob { tenant, kind: QueryKind::Fragment, text, times };
+        let label_cache = Arc::clone(&self.label_cache);
         let work = move |querier: &Arc<Querier>, active: &Arc<ActiveQuery>, runtime: &Handle| {
             let before = active.budget.held();
-            let frames = fragment_request.evaluate(&engine, querier, active, runtime)?;
+            let source = querier.source(active).with_label_cache(label_cache);
+            let frames = fragment_request.evaluate(&engine, source, active, runtime)?;
             active.budget.set_held(before + frames.iter().map(|p| p.len() as u64).sum::<u64>());
             Ok(frames)
         };
@@ -159,17 +161,17 @@ impl FragmentRequest {
     fn evaluate(
         &self,
         engine: &Engine,
-        querier: &Arc<Querier>,
+        source: TenantSource,
         active: &Arc<ActiveQuery>,
         runtime: &Handle,
     ) -> Result<Vec<Vec<u8>>, Error> {
         let to_error = |e: crate::promql::exec::error::Error| Error::new(e.kind(), e.to_string());
         let (plan, fragments) = self.plan(engine, active)?;
         // `hours_span` is `None` if the query must not use hourly summaries.
-        let source = querier.source(active).with_rollups(self.options.hours_span.is_some());
+        let source = source.with_rollups(self.options.hours_span.is_some());
         let local = runtime.block_on(source.local());
         // The caller's shard ids are valid only if this node has the same shard map and no resharding is under way.
-        let map = sole_shard_map(&querier.meta.current(), &self.tenant).filter(|sole| sole.map == self.map);
+        let map = sole_shard_map(&source.querier.meta.current(), &self.tenant).filter(|sole| sole.map == self.map);
         let subset = map.map(|map| ShardSubset::of(map, |shard| self.shard_ids.contains(&shard.0)));
         let subset = subset.filter(|subset| self.shard_ids.iter().all(|n| subset.has(ShardId(*n))));
         let no_replica = || Error::new(Kind::Unavailable, "not all of the shards have a caught-up replica here");

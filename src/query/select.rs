@@ -1,0 +1,215 @@
+//! Reads the series of one selector from heads and blocks.
+//!
+//! *Terms:* a shard's *flush floor* is the sequence number of its last completed flush.
+//!
+//! *Flow:*
+//! 1. Read all heads, then the blocks up to each shard's flush floor.
+//! 2. Group the samples by series and return one cursor per series.
+//!
+//! *Invariants:*
+//! - A shard's flush floor is read after its head, and the table is read at a version that includes all those flushes.
+//!   Blocks of later flushes are skipped, because the head still held their samples.
+//! - Samples flushed during a head read may appear in both head and block; `query::merge` keeps one copy.
+//!
+//! *Not here:* local and remote heads (`query::heads`), assembling series (`query::gather`, `query::merge`,
+//! `query::label_cache`).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::budget::{BatchedCharge, QueryBudget, cancellable};
+use super::gather::{SERIES_BYTES, SeriesCollector};
+use super::heads::{HeadRead, LocalShards};
+use super::label_cache::{HeadSelection, SelectorKey, SeriesList};
+use super::partitions::{Partitioner, sole_shard_map};
+use super::querier::Querier;
+use super::read_trace::SelectorTrace;
+use super::remote::wire::HeadQuery;
+use super::rollups::{BlockSelector, ReadMode, TableBlocks, expired_warning};
+use crate::error::Error;
+use crate::head::{HeadPartKind, HeadReader, HeadSeries};
+use crate::meta::shard_group;
+use crate::model::{Labels, Matcher, SampleSelection, TenantId};
+use crate::promql::source::{SelectRequest, SeriesSet};
+use crate::raft::GroupId;
+use crate::store::catalog::Block;
+
+/// The order in which a selection returns its series.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum SeriesOrder {
+    Labels,
+    Any,
+    /// Any order, and the labels may be left out.
+    Unlabelled,
+}
+
+/// The series selected from one head, unless they exceeded the query's budget.
+type SelectedHead = HeadRead<Result<HeadSelection, Error>>;
+
+/// One selector's read.
+#[derive(Clone, Copy)]
+struct SelectorRead<'a> {
+    local: &'a LocalShards,
+    query: HeadQuery<'a>,
+    selection: SampleSelection,
+    budget: &'a QueryBudget,
+}
+
+impl Querier {
+    /// Selects the matching series with their samples or hourly summaries.
+    pub(super) async fn select(
+        &self,
+        local: &LocalShards,
+        tenant: &TenantId,
+        (request, mode): (&SelectRequest, ReadMode),
+        order: SeriesOrder,
+        budget: &QueryBudget,
+    ) -> Result<SeriesSet, Error> {
+        // `sight` is the samples that the selector needs. The budget clips it to the tenant's `max_query_lookback`.
+        let Some(range) = budget.visible(request.sight.range) else { return Ok(SeriesSet::default()) };
+        let matchers = cancellable(&request.matchers, budget);
+        let trace = local.trace.as_ref().map(|trace| trace.begin(&request.matchers));
+        let query = HeadQuery { tenant, kind: HeadPartKind::Samples, matchers: &matchers, range };
+        let read = SelectorRead { local, query, selection: SampleSelection { range, ..request.sight }, budget };
+        let cache = local.label_cache.as_ref().filter(|_| matches!(order, SeriesOrder::Labels));
+        let cached = cache.map(|cache| cache.entry(SelectorKey::new(tenant, &request.matchers, local.groups())));
+        let (heads, blocks) = self.select_heads(read, order, cached.as_ref().map(|cached| &*cached.list)).await?;
+        if let Some(trace) = &trace {
+            for head in &heads {
+                let series = head.found.as_ref().map_or(0, |found| found.series.len());
+                trace.record_head(head.group, local.has(head.group), series);
+            }
+        }
+        let mode = match mode {
+            // A range that `max_query_lookback` has clipped may begin within an hour, so it is read as samples. Where
+            // raw samples may have expired, only hourly summaries can answer, even if they are not faster.
+            ReadMode::Hours(hours)
+                if range == request.sight.range
+                    && (hours.is_preferred || blocks.outlive_raw || blocks.needs_rollups()) =>
+            {
+                mode
+            }
+            mode => mode.without_hours(),
+        };
+        let map =
+            local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));
+        let partitioner = Partitioner::new(map, tenant);
+        // The series of a remote head have other ids in each read.
+        let is_cacheable = has_distinct_series(&heads, &blocks)
+            && !matches!(mode, ReadMode::Hours(_))
+            && heads.iter().all(|head| local.has(head.group));
+        let (series, expired_until) = if let Some(cached) = cached.filter(|_| is_cacheable) {
+            let heads = heads.into_iter().map(|head| head.found).collect::<Result<_, _>>()?;
+            // A cancelled regex matcher returns unreliable matches.
+            budget.check()?;
+            (cached.into_sorted(heads, |hash| partitioner.of_hash(hash)), None)
+        } else {
+            let collector = self.collect(read, (heads, &blocks), mode, trace.as_ref()).await?;
+            budget.check()?;
+            let (expired_until, partition) = (collector.expired_until, |labels: &Labels| partitioner.of(labels));
+            match order {
+                SeriesOrder::Labels => (collector.into_series(partition), expired_until),
+                _ => (collector.into_series_in_any_order(partition), expired_until),
+            }
+        };
+        let mut warnings = local.warnings();
+        warnings.extend(
+            expired_until.and_then(|until| expired_warning(until, &self.config.limits_of(tenant), budget.now_ms())),
+        );
+        budget.check_series(series.len() as u64)?;
+        Ok(SeriesSet { series, warnings })
+    }
+
+    /// Groups the series of `heads` with those that it selects from `blocks`.
+    async fn collect(
+        &self,
+        SelectorRead { local, query, selection, budget }: SelectorRead<'_>,
+        (heads, blocks): (Vec<SelectedHead>, &TableBlocks),
+        mode: ReadMode,
+        trace: Option<&SelectorTrace<'_>>,
+    ) -> Result<SeriesCollector, Error> {
+        let heads = heads.into_iter().map(|head| Ok((head.epoch(), head.found?.series)));
+        let heads = heads.collect::<Result<Vec<_>, Error>>()?;
+        let limits = self.config.limits_of(query.tenant);
+        let selector = BlockSelector {
+            retention: Some(&*limits).filter(|limits| limits.has_retention_rules() && limits.rollups_outlive_raw()),
+            readers: &self.blocks,
+            budget,
+            matchers: query.matchers,
+            selection,
+            blocks,
+            is_wanted: &|hash| local.subset.as_ref().is_none_or(|subset| subset.has_hash(hash)),
+            may_skip: &|e| local.skip_unavailable(e),
+            trace,
+        };
+        selector.collect(heads, mode).await
+    }
+
+    /// Like [`Querier::read`], for samples. Series in `cached` take their labels from there.
+    async fn select_heads(
+        &self,
+        SelectorRead { local, query, selection, budget }: SelectorRead<'_>,
+        order: SeriesOrder,
+        cached: Option<&SeriesList>,
+    ) -> Result<(Vec<SelectedHead>, TableBlocks), Error> {
+        // An instant query rarely overlaps a block.
+        let mut no_labels =
+            (matches!(order, SeriesOrder::Unlabelled) && selection.is_newest_only()).then(Labels::empty);
+        loop {
+            let (mut charges, mut charged_bytes, mut position) = (BatchedCharge::new(budget), 0, 0);
+            let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
+                let token = head.token();
+                let mut listed = cached.map(|list| list.cursor(position, &token));
+                position += 1;
+                let known_labels = |id| no_labels.clone().or_else(|| listed.as_mut()?.labels_of(id));
+                let admit = |series: &HeadSeries| {
+                    let bytes = (series.bytes() + SERIES_BYTES) as u64;
+                    charges.charge(bytes).map(|()| charged_bytes += bytes)
+                };
+                let series = head.select_series(matchers, selection, known_labels, admit)?;
+                Ok(HeadSelection { token, series })
+            };
+            let (heads, blocks) = self.read(local, query, budget, from_head).await?;
+            if no_labels.take().is_none() || has_distinct_series(&heads, &blocks) {
+                return Ok((heads, blocks));
+            }
+            // Only its labels tell that a series in several places is the same.
+            drop(heads);
+            budget.release(charged_bytes);
+        }
+    }
+
+    /// Reads all heads, and lists the blocks that hold the rest of the range.
+    pub(super) async fn read<T>(
+        &self,
+        local: &LocalShards,
+        query: HeadQuery<'_>,
+        budget: &QueryBudget,
+        from_head: impl FnMut(&mut HeadReader<'_>, &[Matcher]) -> T,
+    ) -> Result<(Vec<HeadRead<T>>, TableBlocks), Error> {
+        let heads = self.read_heads(local, query, budget, from_head).await?;
+        let table = match self.table_for(query.tenant, &heads, query.range).await {
+            Err(e) if local.skip_unavailable(&e) => None,
+            table => table?,
+        };
+        let Some(table) = table else { return Ok((heads, TableBlocks::default())) };
+        let mut blocks =
+            TableBlocks::of(&table, query.range, self.config.limits_of(query.tenant).rollups_outlive_raw());
+        let floors: HashMap<GroupId, u64> = heads.iter().map(|h| (h.group, h.flushed)).collect();
+        let is_needed = |block: &Arc<Block>| match block.tags.epoch.zip(block.tags.shard) {
+            // Skip shards outside the requested partitions; their flush floors were not read.
+            Some((epoch, shard)) if local.subset.as_ref().is_some_and(|o| o.epoch() == epoch && !o.has(shard)) => false,
+            Some((epoch, shard)) => {
+                floors.get(&shard_group(epoch, shard)).is_none_or(|floor| block.tags.sequence <= *floor)
+            }
+            None => true,
+        };
+        blocks.raw.retain(is_needed);
+        Ok((heads, blocks))
+    }
+}
+
+/// Whether each series is known to be in one head, and nowhere else.
+fn has_distinct_series(heads: &[SelectedHead], blocks: &TableBlocks) -> bool {
+    blocks.raw.is_empty() && blocks.rollups.is_empty() && heads.iter().all(|head| head.epoch() == heads[0].epoch())
+}
