@@ -22,6 +22,7 @@ use super::bits::{FreeBits, fits, push_bits, push_dod};
 use super::packed::HEADER_LEN;
 use super::resume::{ResumePoint, ResumePoints};
 use super::{Chunk, ChunkKind, StartRuns};
+use crate::model::prefetch;
 
 /// The scales available for decimal steps.
 pub(super) const SCALES: [f64; 8] = [1.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6, 1e9];
@@ -32,6 +33,9 @@ const DECIMAL_MAX: f64 = 4_503_599_627_370_496.0;
 
 /// The offset of the bit stream, which follows the header and the first value.
 const BITS_AT: usize = HEADER_LEN + 8;
+
+/// The size of a few minutes of a busy counter.
+const RECENT_BYTES: usize = 96;
 
 /// An open float chunk, with the state needed to append the next sample.
 #[derive(Debug, Clone)]
@@ -163,6 +167,13 @@ impl FloatEncoder {
             trailing,
             scale,
         });
+    }
+
+    /// Prefetches the memory that decoding the last few minutes reads.
+    #[inline]
+    pub(crate) fn prefetch_end(&self) {
+        self.resume_points.prefetch();
+        prefetch(&self.buf[self.buf.len().saturating_sub(RECENT_BYTES)..]);
     }
 
     /// The newest resume point at or before `t`, and the whole bit stream.

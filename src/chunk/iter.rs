@@ -10,7 +10,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::{Chunk, Error};
-use crate::model::{Columns, ResetHint, TimeRange};
+use crate::model::{Columns, ResetHint, TimeRange, prefetch};
 
 /// Yields the samples within a time range, one chunk (or group of overlapping chunks) at a time.
 #[derive(Debug, Clone)]
@@ -112,6 +112,9 @@ impl ChunkCursor {
         while remaining.last().is_some_and(|(_, next)| next.first_t() <= end) {
             group.extend(remaining.pop().inspect(|(_, next)| end = end.max(next.last_t())));
         }
+        // A chunk ends before the processor recognises the sequential read.
+        prefetch(chunk.bytes());
+        remaining.last().inspect(|(_, next)| prefetch(next.bytes()));
         if group.is_empty() {
             chunk.decode(out)?;
         } else {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::bits::{push_varint, take_varint};
 use super::{Error, StartRuns, float_decoder, histogram};
-use crate::model::{Columns, TimeRange};
+use crate::model::{Columns, TimeRange, prefetch};
 
 /// The header holds the kind (byte 0), the sample count (2..4), the time from the first to the last sample (4..8) and
 /// the first timestamp (8..16). See `format.md`.
@@ -81,6 +81,11 @@ impl Chunk {
 
     pub fn bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    #[inline]
+    pub(crate) fn prefetch_header(&self) {
+        prefetch(&self.0[..HEADER_LEN]);
     }
 
     pub fn kind(&self) -> ChunkKind {

@@ -6,6 +6,8 @@
 //!
 //! *Not here:* decoding (`float_decoder`).
 
+use crate::model::prefetch;
+
 /// Samples with equal timestamps above this bit belong to one period. A resume point is taken at the end of each.
 const PERIOD_BITS: u32 = 19;
 
@@ -54,6 +56,11 @@ impl ResumePoints {
     /// The newest resume point at or before `t`. `last_t` is the timestamp of the chunk's newest sample.
     pub(super) fn at_or_before(&self, t: i64, last_t: i64) -> Option<&ResumePoint> {
         self.0.as_deref()?.iter().find(|point| point.t(last_t) <= t)
+    }
+
+    #[inline]
+    pub(super) fn prefetch(&self) {
+        self.0.as_deref().inspect(|points| prefetch(*points));
     }
 
     pub(super) fn heap_bytes(&self) -> usize {

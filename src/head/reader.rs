@@ -15,10 +15,11 @@
 use std::sync::Arc;
 
 use roaring::RoaringBitmap;
+use smallvec::SmallVec;
 
 use super::core::{Head, HeadTenant};
 use super::series::MemSeries;
-use crate::model::TenantId;
+use crate::model::{TenantId, TimeRange};
 
 /// Work budget of a slice. The unit is one byte scanned by a slow regular expression: up to 0.4 µs.
 pub(super) const SLICE_WORK: usize = 4096;
@@ -29,6 +30,9 @@ pub(super) const SERIES_WORK: usize = 32;
 /// The number of items that a scan of an index list visits per slice. A slice with fewer items is the last one: if the
 /// scan paused and looked for more, writers could keep it running forever.
 pub(super) const ITEMS_PER_SLICE: usize = SLICE_WORK / SERIES_WORK;
+
+/// The number of series whose memory is requested together. A processor has about as many misses outstanding.
+const PREFETCHED_SERIES: usize = 16;
 
 /// Cost of examining a label value, in addition to its bytes.
 pub(super) const VALUE_WORK: usize = 4;
@@ -111,6 +115,31 @@ impl<'a> HeadReader<'a> {
                     Some(series) => visit(head, tenant, series)?,
                     None => VALUE_WORK,
                 };
+            }
+            self.pause();
+        }
+    }
+
+    /// Like [`HeadReader::for_each_series`], for copying each series' samples in `range`. Works on a few series at a
+    /// time, so that their cache misses overlap.
+    pub(super) fn for_each_series_in<E>(
+        &mut self,
+        ids: &RoaringBitmap,
+        range: TimeRange,
+        mut visit: impl FnMut(&Head, &MemSeries) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut ids = ids.iter();
+        loop {
+            let Some((head, _)) = self.current() else { return Ok(()) };
+            for _ in 0..ITEMS_PER_SLICE / PREFETCHED_SERIES {
+                let mut group = SmallVec::<[&MemSeries; PREFETCHED_SERIES]>::new();
+                group.extend(ids.by_ref().take(PREFETCHED_SERIES).filter_map(|id| head.series_by_id(id)));
+                group.iter().for_each(|series| series.prefetch_recent());
+                group.iter().for_each(|series| series.prefetch_sealed(range));
+                group.iter().try_for_each(|series| visit(head, series))?;
+                if ids.len() == 0 {
+                    return Ok(());
+                }
             }
             self.pause();
         }

@@ -12,7 +12,7 @@ use smallvec::SmallVec;
 use super::ooo::OooBuffer;
 use super::series::MemSeries;
 use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns, decode_recent};
-use crate::model::{Columns, Labels, SampleSelection, TimeRange};
+use crate::model::{Columns, Labels, SampleSelection, TimeRange, prefetch};
 
 /// A selected series with its samples.
 #[derive(Debug, Clone)]
@@ -62,6 +62,19 @@ impl HeadSeries {
 }
 
 impl MemSeries {
+    /// Prefetches the end of the open chunk and the list of sealed chunks.
+    #[inline]
+    pub(super) fn prefetch_recent(&self) {
+        self.floats.prefetch_end();
+        prefetch(self.sealed.as_slice());
+    }
+
+    /// Prefetches the headers of the sealed chunks that may be in the range.
+    #[inline]
+    pub(super) fn prefetch_sealed(&self, range: TimeRange) {
+        self.sealed.iter().filter(|sealed| sealed.may_be_in(range)).for_each(|sealed| sealed.chunk.prefetch_header());
+    }
+
     /// A cursor over the samples that `selection` may read. `scratch` is a buffer for decoding.
     pub(super) fn cursor(&self, selection: SampleSelection, scratch: &mut Columns) -> ChunkCursor {
         let (range, is_newest_only) = (selection.range, selection.is_newest_only());

@@ -24,8 +24,13 @@ fn coarse_time(t: i64) -> i32 {
 }
 
 impl HeadChunk {
+    /// Like [`HeadChunk::is_in`], but does not read the chunk, and so has false positives.
+    pub(super) fn may_be_in(&self, range: TimeRange) -> bool {
+        self.coarse_end >= coarse_time(range.start)
+    }
+
     pub(super) fn is_in(&self, range: TimeRange) -> bool {
-        self.coarse_end >= coarse_time(range.start) && self.chunk.range().overlaps(&range)
+        self.may_be_in(range) && self.chunk.range().overlaps(&range)
     }
 
     /// Whether the chunk belongs to `generation` and overlaps `range`, which must lie within one window.
