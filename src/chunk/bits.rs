@@ -128,6 +128,9 @@ impl<'a> BitReader<'a> {
 #[cold]
 fn tail(data: &[u8], byte: usize) -> u64 {
     let rest = data.get(byte..).unwrap_or_default();
+    if let Some(last) = data.last_chunk() {
+        return u64::from_be_bytes(*last).unbounded_shl(64 - 8 * rest.len() as u32);
+    }
     rest.iter().zip((0..64).step_by(8).rev()).fold(0, |word, (byte, shift)| word | u64::from(*byte) << shift)
 }
 
