@@ -47,7 +47,14 @@ pub fn stored_input(series: Vec<SelectedSeries>) -> Vec<RankedSeries> {
     if series.is_sorted_by_key(|s| s.place) {
         return (0u32..).zip(series.into_iter().map(InputSeries::Stored)).collect();
     }
-    in_reading_order(series).into_iter().map(|(rank, series)| (rank, InputSeries::Stored(series))).collect()
+    // Sorting integers is several times as fast as moving the series around.
+    let mut order: Vec<u64> = (0..).zip(&series).map(|(rank, s)| u64::from(s.place) << 32 | rank).collect();
+    order.sort_unstable();
+    let mut series: Vec<Option<SelectedSeries>> = series.into_iter().map(Some).collect();
+    let mut input = Vec::with_capacity(series.len());
+    let ranks = order.into_iter().map(|key| key as u32);
+    input.extend(ranks.filter_map(|rank| Some((rank, InputSeries::Stored(series[rank as usize].take()?)))));
+    input
 }
 
 /// Converts the output of another plan node into pipeline input, preserving its order.
@@ -162,7 +169,9 @@ impl Pipeline {
     pub fn mixes_names(&self) -> bool {
         let mut labels = self.series.as_slice().iter().map(|(_, input)| input.labels());
         let Some(first) = labels.next() else { return false };
-        has_metadata(first) || labels.any(|l| l.metric() != first.metric() || has_metadata(l))
+        let name = leading_name(first);
+        let is_plainly_same = |l: &Labels| name.is_some() && leading_name(l) == name;
+        has_metadata(first) || labels.any(|l| !is_plainly_same(l) && (l.metric() != first.metric() || has_metadata(l)))
     }
 
     /// The metric name of the first series.
@@ -282,6 +291,15 @@ pub fn one(
         take(out, rank, context.budget)?;
     }
     Ok(read)
+}
+
+/// The metric name, if it is the first label and no other label starts with an underscore. This is the usual case, and
+/// takes one pass.
+#[inline]
+fn leading_name(labels: &Labels) -> Option<&str> {
+    let mut pairs = labels.iter();
+    let (_, metric) = pairs.next().filter(|(name, _)| *name == METRIC_NAME)?;
+    pairs.next().is_none_or(|(name, _)| !name.starts_with('_')).then_some(metric)
 }
 
 fn has_metadata(labels: &Labels) -> bool {
