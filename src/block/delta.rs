@@ -2,11 +2,11 @@
 //!
 //! *Invariants:* malformed input never causes an out-of-bounds read; memory use is one miniblock.
 //!
-//! *Not here:* writing (the `parquet` crate does), bits (`unpack`), nulls and rows (`levels`).
+//! *Not here:* writing (the `parquet` crate does), bits (`model::unpack`), nulls and rows (`levels`).
 //!
 //! Spec: parquet-format, Encodings.md, "Delta Encoding". The crate's generic decoder is three times slower.
 
-use super::unpack::{Sums, unpack};
+use crate::model::unpack::{Sums, unpack};
 
 /// Largest miniblock accepted; the `parquet` crate writes 64 values.
 const MAX_MINIBLOCK: usize = 1024;

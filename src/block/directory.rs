@@ -14,8 +14,8 @@ use arrow_array::cast::AsArray;
 use arrow_array::types::{Int8Type, Int32Type, Int64Type, TimestampMillisecondType};
 use arrow_array::{Array, ArrayRef, RecordBatch};
 
-use super::decimal::Decimal;
 use crate::model::TimeRange;
+use crate::model::decimal::Decimal;
 
 /// The columns of a samples file that form its directory.
 pub(crate) const SAMPLE_COLUMNS: [&str; 6] = ["series_id", "min_ts", "max_ts", "timeline_id", "scale", "mul"];

@@ -13,11 +13,11 @@
 use parquet::data_type::{ByteArray, DataType, DoubleType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
-use super::decimal::{self, Decimal};
 use super::encoding::{self, File, Levels, RowGroup};
 use super::samples::{VALUE, write_decimals};
 use super::slices::SliceRows;
 use crate::model::TimeRange;
+use crate::model::decimal::{self, Decimal};
 use crate::model::hours::{Summary, higher, lower};
 
 /// Rows per page, which are decoded together.

@@ -17,7 +17,6 @@
 //!
 //! *Not here:* names and paths of files, the catalog, caching, retries (`store`); merging blocks (`compact`).
 
-pub(crate) mod decimal;
 pub(crate) mod deletes;
 pub mod order;
 pub(crate) mod ranks;
@@ -50,7 +49,6 @@ mod thrift;
 mod timeline_view;
 mod timelines;
 mod tombstones;
-mod unpack;
 mod usage;
 mod writer;
 

@@ -17,7 +17,6 @@ use hashbrown::HashMap;
 use parking_lot::Mutex;
 
 use super::Result;
-use super::decimal::Decimal;
 use super::directory::RowHit;
 use super::fetch::{OpenFile, RowSet};
 use super::hours::{Field, Form, PAGE_ROWS};
@@ -28,6 +27,7 @@ use super::schema::{HOUR_COLUMNS, HOUR_TIMELINE_COLUMNS};
 use super::select::AllocationCheck;
 use super::size_checks::MAX_VALUES;
 use super::sparse::SparseFile;
+use crate::model::decimal::Decimal;
 use crate::model::hours::{Aggregates, Summary};
 use crate::model::{Columns, Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
 

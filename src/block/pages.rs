@@ -15,13 +15,13 @@ use parquet::file::metadata::page_index::RowGroupPageIndex;
 use parquet::file::page_index::offset_index::PageLocation;
 use zstd::bulk::Decompressor;
 
-use super::decimal::Decimal;
 use super::delta::DeltaReader;
 use super::fetch::OpenFile;
 use super::levels::{ListRow, ListRows, ListShape};
 use super::size_checks::{MAX_PAGE_BYTES, MAX_VALUES};
 use super::sparse::SparseFile;
 use super::thrift::PageHeader;
+use crate::model::decimal::Decimal;
 
 /// Encoding ids from the Parquet specification.
 const PLAIN: u64 = 0;

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use parquet::file::statistics::Statistics;
 use smallvec::SmallVec;
 
-use super::decimal::Decimal;
 use super::directory::RowHit;
 use super::fetch::{OpenFile, RowSet};
 use super::pages::{ListColumn, ListKind, RowValues};
@@ -25,6 +24,7 @@ use super::schema::FileKind;
 use super::sparse::SparseFile;
 use super::timeline_view::{TimelineView, TimelineViews};
 use super::{Result, histograms};
+use crate::model::decimal::Decimal;
 use crate::model::{Columns, Histogram, STALE_NAN_BITS};
 
 /// The decoded samples of a series. Float rows keep a reference to their shared timeline, so that timestamps are

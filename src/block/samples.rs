@@ -10,9 +10,9 @@
 use parquet::data_type::{ByteArray, DoubleType, Int32Type, Int64Type};
 use parquet::errors::Result;
 
-use super::decimal::{self, Decimal};
 use super::encoding::{self, File, Levels, RowGroup};
 use super::slices::SliceRows;
+use crate::model::decimal::{self, Decimal};
 use crate::model::is_stale;
 
 /// Parquet's definition level of a null element, in an optional list of optional elements.

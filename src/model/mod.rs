@@ -14,10 +14,12 @@
 //! - A query selects series with [`Matcher`]s and samples with a [`SampleSelection`], and receives [`Labels`] and
 //!   [`Columns`].
 //!
-//! *Not here:* how samples are compressed (`chunk`), stored (`head`, `block`) or evaluated (`promql`).
+//! *Not here:* the formats that samples are compressed in (`chunk`), how they are stored (`head`, `block`) or evaluated
+//! (`promql`).
 
 pub mod batch;
 pub mod buckets;
+pub(crate) mod decimal;
 pub mod histogram;
 pub mod hours;
 pub mod ids;
@@ -31,6 +33,7 @@ pub mod sample;
 pub mod selection;
 pub mod simd;
 pub mod time;
+pub(crate) mod unpack;
 
 pub use batch::{Batch, ExemplarRow, HistogramRow, MetadataRow, MetricType, SampleRow, SeriesRow};
 pub use histogram::{Histogram, ResetHint, Span};

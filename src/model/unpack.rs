@@ -2,19 +2,19 @@
 //!
 //! *Invariants:* the vector path and the plain one return the same values. Missing bytes are read as zeros.
 //!
-//! *Not here:* the blocks and headers of the encoding (`delta`).
+//! *Not here:* the blocks and headers of the encodings (`block::delta`, `chunk::columnar`).
 
 /// Turns the deltas of a miniblock into values. Two sums of one addition each run side by side; a single sum would wait
 /// for two additions per value.
 #[derive(Clone, Copy)]
-pub(super) struct Sums {
+pub(crate) struct Sums {
     deltas: i64,
     base: i64,
     min_delta: i64,
 }
 
 impl Sums {
-    pub(super) fn new(last: i64, min_delta: i64) -> Self {
+    pub(crate) fn new(last: i64, min_delta: i64) -> Self {
         Self { deltas: 0, base: last, min_delta }
     }
 
@@ -27,7 +27,7 @@ impl Sums {
 }
 
 /// Unpacks deltas of `width` bits, the lowest bits of a byte first, and writes their running sums.
-pub(super) fn unpack(packed: &[u8], width: usize, sums: Sums, out: &mut [i64]) {
+pub(crate) fn unpack(packed: &[u8], width: usize, sums: Sums, out: &mut [i64]) {
     #[cfg(target_arch = "x86_64")]
     if avx2::applies(packed, width, out.len()) && crate::model::simd::has_avx2() {
         // SAFETY: the processor has AVX2, which is the function's only requirement.

@@ -2,9 +2,9 @@
 //!
 //! *Invariants:* [`split`] succeeds only if [`Decimal::value`] restores every value bit for bit.
 //!
-//! *Not here:* stale markers, which are stored as nulls (`samples`).
+//! *Not here:* stale markers, which blocks store as nulls (`block::samples`).
 
-use crate::model::simd::{INTEGER_BIAS, vectorised};
+use super::simd::{INTEGER_BIAS, vectorised};
 
 /// Highest exponent of ten. The power must be exact as a double; powers up to 10²² are.
 const MAX_SCALE: usize = 18;
