@@ -8,17 +8,19 @@
 //! *Flow:*
 //! 1. [`FloatEncoder`] or [`HistogramEncoder`] appends samples, and [`StartRuns`] records their start timestamps.
 //! 2. The encoder's `finish` or `snapshot` produces a [`Chunk`].
-//! 3. [`ChunkCursor`] decodes the chunks of a series and merges overlaps.
+//! 3. A finished float chunk may be converted to the smaller columnar encoding.
+//! 4. [`ChunkCursor`] decodes the chunks of a series and merges overlaps.
 //!
 //! *Invariants:* a chunk is a self-describing byte string (`format.md`) with strictly increasing timestamps. Decoding
-//! arbitrary bytes returns samples or an [`Error`]. Decoded floats take memory proportional to the input; decoded
-//! histograms have a fixed size limit.
+//! arbitrary bytes returns samples or an [`Error`]. The decoded size of a chunk is proportional to its length, or
+//! has a fixed limit.
 //!
 //! *Not here:* assigning samples to chunks, windows, duplicates (`head`); long-term storage (`block`).
 #![doc = ""]
 #![doc = include_str!("format.md")]
 
 pub(crate) mod bits;
+mod columnar;
 pub mod error;
 pub(crate) mod float;
 mod float_decoder;

@@ -3,12 +3,12 @@
 //! *Invariants:* construction checks that the header has a known kind, at least one sample and a valid time range.
 //! Decoding validates the payload against the header.
 //!
-//! *Not here:* writing payloads (`float`, `histogram`), reading several chunks in order (`iter`).
+//! *Not here:* writing payloads (`float`, `columnar`, `histogram`), reading several chunks in order (`iter`).
 
 use std::sync::Arc;
 
 use super::bits::{push_varint, take_varint};
-use super::{Error, StartRuns, float_decoder, histogram};
+use super::{Error, StartRuns, columnar, float_decoder, histogram};
 use crate::model::{Columns, TimeRange, prefetch};
 
 /// The header holds the kind (byte 0), the sample count (2..4), the time from the first to the last sample (4..8) and
@@ -16,8 +16,10 @@ use crate::model::{Columns, TimeRange, prefetch};
 pub(super) const HEADER_LEN: usize = 16;
 /// Flag in the kind byte: start timestamps follow the payload.
 const HAS_STARTS: u8 = 0x80;
+/// The kind byte of floats in the columnar encoding. Their [`ChunkKind`] is `Float` too.
+const COLUMNAR_FLOATS: u8 = 4;
 
-/// The sample type and encoding of a chunk.
+/// The sample type of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ChunkKind {
@@ -38,7 +40,7 @@ impl Chunk {
         let Some(header) = bytes.first_chunk::<HEADER_LEN>() else {
             return Err(Error::Truncated { len: bytes.len(), part: "the header" });
         };
-        if !(1..=3).contains(&(header[0] & !HAS_STARTS)) {
+        if !(1..=COLUMNAR_FLOATS).contains(&(header[0] & !HAS_STARTS)) {
             return Err(Error::UnknownKind(header[0]));
         }
         let chunk = Self(Arc::from(bytes));
@@ -130,7 +132,7 @@ impl Chunk {
         let (payload, starts) = self.split()?;
         let before = out.len();
         match self.kind() {
-            ChunkKind::Float => float_decoder::decode(payload, self.first_t(), self.len(), i64::MAX, out)?,
+            ChunkKind::Float => self.decode_floats(payload, i64::MAX, out)?,
             kind => histogram::decode(kind, payload, self.first_t(), self.len(), out)?,
         }
         if out.timestamps.last() != Some(&self.last_t()) {
@@ -149,7 +151,40 @@ impl Chunk {
         if self.kind() != ChunkKind::Float {
             return self.decode(out);
         }
-        float_decoder::decode(self.split()?.0, self.first_t(), self.len(), until, out)
+        self.decode_floats(self.split()?.0, until, out)
+    }
+
+    fn decode_floats(&self, payload: &[u8], until: i64, out: &mut Columns) -> Result<(), Error> {
+        match self.0[0] & !HAS_STARTS {
+            COLUMNAR_FLOATS => columnar::decode(payload, self.first_t(), self.len(), out),
+            _ => float_decoder::decode(payload, self.first_t(), self.len(), until, out),
+        }
+    }
+
+    /// Whether [`Chunk::to_columnar`] may return a chunk.
+    pub(crate) fn may_become_columnar(&self) -> bool {
+        self.0[0] & !HAS_STARTS == ChunkKind::Float as u8 && (2..=columnar::MAX_SAMPLES).contains(&self.len())
+    }
+
+    /// Returns the same samples in the columnar encoding, if that is smaller. `scratch` is a buffer for decoding.
+    pub(crate) fn to_columnar(&self, scratch: &mut Columns) -> Result<Option<Self>, Error> {
+        if !self.may_become_columnar() {
+            return Ok(None);
+        }
+        scratch.clear();
+        self.decode(scratch)?;
+        let mut bytes = Vec::with_capacity(self.0.len());
+        bytes.extend_from_slice(&self.0[..HEADER_LEN]);
+        bytes[0] = COLUMNAR_FLOATS | (bytes[0] & HAS_STARTS);
+        columnar::encode(&scratch.timestamps, &scratch.values, &mut bytes);
+        // The start timestamps follow the payload.
+        bytes.extend_from_slice(&self.0[HEADER_LEN + self.split()?.0.len()..]);
+        Ok((bytes.len() < self.0.len()).then(|| Self(Arc::from(bytes))))
+    }
+
+    /// Whether both are clones of one chunk.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// Splits the body into the payload and the optional start timestamps.

@@ -71,6 +71,22 @@ fn decimal_walk() -> impl Strategy<Value = Vec<(i64, f64, i64)>> {
     })
 }
 
+/// Generates a counter as Prometheus scrapes it: mostly on time, sometimes late, rarely not at all.
+fn scrapes() -> impl Strategy<Value = Vec<(i64, f64, i64)>> {
+    let delay = prop_oneof![20 => Just(0i64), 2 => 3i64..90];
+    let scrapes = prop::collection::vec((delay, prop::bool::weighted(0.01), 0i64..50), 200..500);
+    (scrapes, 0i64..2, 0i64..2).prop_map(|(scrapes, rate, start)| {
+        let sample = |(i, (delay, is_missed, noise)): (i64, (i64, bool, i64))| {
+            (!is_missed).then_some((15_000 * i + delay, (rate * (100 * i + noise) + i / 90) as f64, start))
+        };
+        (0..).zip(scrapes).filter_map(sample).collect()
+    })
+}
+
+fn bits_of(columns: &Columns) -> Vec<(i64, u64)> {
+    columns.timestamps.iter().zip(&columns.values).map(|(t, v)| (*t, v.to_bits())).collect()
+}
+
 proptest! {
     #[test]
     fn regular_samples_round_trip_with_and_without_vector_instructions(samples in decimal_walk()) {
@@ -79,6 +95,42 @@ proptest! {
         for out in [unpack(&chunk), crate::model::simd::plain(|| unpack(&chunk))] {
             let found: Vec<(i64, u64)> = out.timestamps.into_iter().zip(out.values.iter().map(|v| v.to_bits())).collect();
             prop_assert_eq!(&found, &expected);
+        }
+    }
+
+    #[test]
+    fn any_floats_round_trip_in_columns(samples in prop_oneof![samples(), decimal_walk()]) {
+        prop_assume!((2..=columnar::MAX_SAMPLES).contains(&samples.len()));
+        let (expected, mut payload) = (unpack(&pack(&samples)), Vec::new());
+        columnar::encode(&expected.timestamps, &expected.values, &mut payload);
+        let decode = || {
+            let mut out = Columns::default();
+            columnar::decode(&payload, samples[0].0, samples.len(), &mut out).unwrap();
+            out
+        };
+        for out in [decode(), crate::model::simd::plain(decode)] {
+            prop_assert_eq!(bits_of(&out), bits_of(&expected));
+        }
+    }
+
+    #[test]
+    fn a_damaged_columnar_chunk_gives_an_error_or_ascending_samples(
+        samples in scrapes(),
+        at in any::<prop::sample::Index>(),
+        byte in any::<u8>(),
+        is_cut in any::<bool>(),
+    ) {
+        let chunk = pack(&samples).to_columnar(&mut Columns::default()).unwrap().unwrap();
+        prop_assert_eq!(bits_of(&unpack(&chunk)), bits_of(&unpack(&pack(&samples))));
+        prop_assert_eq!(unpack(&chunk).starts, unpack(&pack(&samples)).starts);
+        let mut bytes = chunk.bytes().to_vec();
+        let at = at.index(bytes.len());
+        bytes[at] = byte;
+        bytes.truncate(if is_cut { at } else { usize::MAX });
+        let mut out = Columns::default();
+        if let Ok(chunk) = Chunk::from_bytes(&bytes) && chunk.decode(&mut out).is_ok() {
+            prop_assert!(!is_cut && out.timestamps.is_sorted_by(|a, b| a < b));
+            prop_assert_eq!((out.len(), out.values.len()), (chunk.len(), chunk.len()));
         }
     }
 
@@ -115,7 +167,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_decode_to_an_error_or_bounded_samples(
         mut bytes in prop::collection::vec(any::<u8>(), 16..400),
-        kind in 0u8..4,
+        kind in 0u8..6,
         count in 0u16..2000,
         first in any::<i32>(),
     ) {
@@ -309,4 +361,31 @@ fn the_last_five_minutes_are_decoded_without_the_rest_of_the_chunk() {
         assert!(has_resume_point || i < 24 + 35 + 20, "sample {i}");
         assert!(out.len() <= 35 + 21, "sample {i}: {}", out.len());
     }
+}
+
+#[test]
+fn the_columnar_format_is_stable() {
+    // A late scrape and a missed one. The values have two decimals and the factor 5.
+    let times = [1000, 1010, 1020, 1033, 1040, 1050, 1070, 1080, 1090, 1100];
+    let values = [0.1, 0.15, 0.3, 0.4, 0.6, 0.65, 0.8, 0.9, 1.1, 1.15];
+    let header = [4, 0, 10, 0, 100, 0, 0, 0, 0xe8, 3, 0, 0, 0, 0, 0, 0];
+    let value_column = [2, 5, 4, 0, 2, 2, 0b11_01_10_00, 0b11_01_10_00, 0];
+    let time_column = [3, 20, 2 << 1, 6, 2 << 1 | 1, 20];
+    let bytes = [&header[..], &value_column, &time_column].concat();
+    let stored = unpack(&Chunk::from_bytes(&bytes).unwrap());
+    assert_eq!((stored.timestamps, stored.values), (times.to_vec(), values.to_vec()));
+    let samples: Vec<_> = times.into_iter().zip(values).map(|(t, v)| (t, v, 0)).collect();
+    assert_eq!(pack(&samples).to_columnar(&mut Columns::default()).unwrap().unwrap().bytes(), bytes);
+}
+
+#[test]
+fn a_chunk_becomes_columnar_only_if_that_is_smaller() {
+    let length_of = |value: fn(i64) -> f64| {
+        let samples: Vec<_> = (0..480).map(|i| (15_000 * i, value(i), 0)).collect();
+        pack(&samples).to_columnar(&mut Columns::default()).unwrap().map(|chunk| chunk.bytes().len())
+    };
+    assert_eq!(length_of(|_| 1.0), Some(25));
+    assert_eq!(length_of(|_| f64::NAN), Some(33));
+    // XOR stores only the three bits that change.
+    assert_eq!(length_of(|i| f64::from_bits(1e-30f64.to_bits() ^ ((i * i % 7) as u64) << 40)), None);
 }

@@ -1,0 +1,189 @@
+//! The columnar encoding of finished float chunks: a column of values and one of timestamps, both as integers.
+//!
+//! It needs all samples in advance, so open chunks cannot use it. It is smaller than `float`'s encoding for most
+//! series, and decodes without a branch per sample.
+//!
+//! *Terms:* a column has the shorter of two layouts (`format.md`).
+//! - *grid*: a constant step, with a list of *exceptions*. It suits the times of scrapes and values that rarely change.
+//! - *groups*: bit-packed deltas, with one width per group. It suits busy counters and gauges.
+//!
+//! *Invariants:* every value round-trips bit for bit. Values that are not exact decimals are stored by their bits. The
+//! arithmetic wraps, so any integers can be stored.
+//!
+//! *Not here:* the header and start timestamps (`packed`), when a chunk is converted (`head::repack`).
+
+use super::Error;
+use super::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
+use crate::model::Columns;
+use crate::model::decimal::{self, Decimal};
+use crate::model::simd::vectorised;
+use crate::model::unpack::{Sums, unpack};
+
+/// The number of deltas that share a width.
+const GROUP_LEN: usize = 64;
+
+/// In place of a scale, says that the integers are the bits of the values.
+const RAW_BITS: u8 = u8::MAX;
+
+/// The number of samples that a columnar chunk may have. A few bytes can stand for any number, so their length cannot
+/// limit the memory of decoding.
+pub(super) const MAX_SAMPLES: usize = 4096;
+
+/// Appends the payload of 2 to [`MAX_SAMPLES`] samples.
+pub(super) fn encode(timestamps: &[i64], values: &[f64], out: &mut Vec<u8>) {
+    let mut integers = Vec::with_capacity(values.len());
+    match decimal::split(values, &mut integers) {
+        Some(Decimal { scale, mul }) => {
+            out.push(scale);
+            push_varint(out, mul as u64);
+        }
+        None => {
+            out.push(RAW_BITS);
+            integers.extend(values.iter().map(|v| v.to_bits() as i64));
+        }
+    }
+    push_zigzag(out, integers[0]);
+    push_column(&integers, out);
+    push_column(timestamps, out);
+}
+
+/// Appends all integers but the first.
+fn push_column(integers: &[i64], out: &mut Vec<u8>) {
+    let deltas: Vec<i64> = integers.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])).collect();
+    let start = out.len();
+    push_grid(&deltas, out);
+    // The groups take at least two bytes each.
+    if out.len() - start > 2 * deltas.len().div_ceil(GROUP_LEN) {
+        let mut groups = vec![0];
+        deltas.chunks(GROUP_LEN).for_each(|group| push_group(group, &mut groups));
+        if groups.len() < out.len() - start {
+            out.truncate(start);
+            out.append(&mut groups);
+        }
+    }
+}
+
+fn push_grid(deltas: &[i64], out: &mut Vec<u8>) {
+    // Boyer and Moore's majority vote. Without a majority, a grid is long whatever its step.
+    let vote = |(candidate, lead): (i64, u32), delta: &i64| match lead {
+        0 => (*delta, 1),
+        _ if *delta == candidate => (candidate, lead + 1),
+        _ => (candidate, lead - 1),
+    };
+    let (step, _) = deltas.iter().fold((0, 0), vote);
+    let (mut exceptions, mut count, mut offset, mut regular) = (Vec::new(), 0, 0i64, 0);
+    for (at, delta) in deltas.iter().enumerate() {
+        offset = offset.wrapping_add(delta.wrapping_sub(step));
+        if offset == 0 {
+            regular += 1;
+            continue;
+        }
+        let moves_grid = deltas.get(at + 1) == Some(&step);
+        push_varint(&mut exceptions, regular << 1 | u64::from(moves_grid));
+        push_zigzag(&mut exceptions, offset);
+        (count, regular, offset) = (count + 1, 0, if moves_grid { 0 } else { offset });
+    }
+    push_varint(out, count + 1);
+    push_zigzag(out, step);
+    out.append(&mut exceptions);
+}
+
+fn push_group(deltas: &[i64], out: &mut Vec<u8>) {
+    let min = deltas.iter().copied().min().unwrap_or_default();
+    let offsets = deltas.iter().map(|delta| delta.wrapping_sub(min) as u64);
+    let width = u64::BITS - offsets.clone().fold(0, |all, offset| all | offset).leading_zeros();
+    out.push(width as u8);
+    push_zigzag(out, min);
+    let (mut pending, mut pending_bits) = (0u128, 0);
+    for offset in offsets {
+        pending |= u128::from(offset) << pending_bits;
+        pending_bits += width;
+        if pending_bits >= u64::BITS {
+            out.extend_from_slice(&(pending as u64).to_le_bytes());
+            (pending, pending_bits) = (pending >> u64::BITS, pending_bits - u64::BITS);
+        }
+    }
+    out.extend_from_slice(&pending.to_le_bytes()[..pending_bits.div_ceil(8) as usize]);
+}
+
+/// Appends the `count` samples of a payload to `out`; `count` is at least 1.
+pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, out: &mut Columns) -> Result<(), Error> {
+    if count > MAX_SAMPLES {
+        return Err(Error::Malformed("a columnar chunk has too many samples"));
+    }
+    let (scale, mut rest) = payload.split_first().ok_or(Error::Truncated { len: 0, part: "the scale" })?;
+    let decimal = match *scale {
+        RAW_BITS => None,
+        scale => {
+            let decimal = Decimal::from_stored(scale.into(), take_varint(&mut rest)? as i64);
+            Some(decimal.ok_or(Error::Malformed("the scale or the factor of the values is out of range"))?)
+        }
+    };
+    let start = out.len();
+    out.timestamps.resize(start + count, 0);
+    // The integers of the values borrow the space of the timestamps.
+    let column = &mut out.timestamps[start..];
+    read_column(take_zigzag(&mut rest)?, &mut rest, column)?;
+    match decimal {
+        Some(decimal) => decimal.append_values(column, &mut out.values),
+        None => out.values.extend(column.iter().map(|bits| f64::from_bits(*bits as u64))),
+    }
+    read_column(first_t, &mut rest, column)?;
+    let is_increasing = vectorised(
+        #[inline(always)]
+        || column.iter().zip(&column[1..]).fold(true, |is_increasing, (a, b)| is_increasing & (a < b)),
+    );
+    if is_increasing { Ok(()) } else { Err(Error::Malformed("timestamps are not strictly increasing")) }
+}
+
+fn read_column(first: i64, data: &mut &[u8], column: &mut [i64]) -> Result<(), Error> {
+    column[0] = first;
+    match take_varint(data)?.checked_sub(1) {
+        Some(exceptions) => vectorised(
+            #[inline(always)]
+            || read_grid(first, exceptions, data, &mut column[1..]),
+        ),
+        None => read_groups(first, data, &mut column[1..]),
+    }
+}
+
+#[inline(always)]
+fn read_grid(mut last: i64, exceptions: u64, data: &mut &[u8], mut rest: &mut [i64]) -> Result<(), Error> {
+    let step = take_zigzag(data)?;
+    for _ in 0..exceptions {
+        let (position, offset) = (take_varint(data)?, take_zigzag(data)?);
+        let len = usize::try_from((position >> 1) + 1).unwrap_or(usize::MAX);
+        let (run, later) = rest.split_at_mut_checked(len).ok_or(Error::Malformed("an exception is past the end"))?;
+        last = fill_steps(last, step, run);
+        run[len - 1] = last.wrapping_add(offset);
+        (last, rest) = (if position & 1 == 1 { run[len - 1] } else { last }, later);
+    }
+    fill_steps(last, step, rest);
+    Ok(())
+}
+
+/// Continues from `last` in equal steps, and returns the last integer.
+#[inline(always)]
+fn fill_steps(mut last: i64, step: i64, run: &mut [i64]) -> i64 {
+    for integer in run {
+        last = last.wrapping_add(step);
+        *integer = last;
+    }
+    last
+}
+
+fn read_groups(mut last: i64, data: &mut &[u8], rest: &mut [i64]) -> Result<(), Error> {
+    for group in rest.chunks_mut(GROUP_LEN) {
+        let truncated = Error::Truncated { len: data.len(), part: "a group of deltas" };
+        let Some((width, mut packed)) = data.split_first() else { return Err(truncated) };
+        let (width, min) = (usize::from(*width), take_zigzag(&mut packed)?);
+        if width > 64 {
+            return Err(Error::Malformed("a delta has more than 64 bits"));
+        }
+        *data = packed.get((group.len() * width).div_ceil(8)..).ok_or(truncated)?;
+        // Pass the following bytes too, because deltas are loaded a word at a time.
+        unpack(packed, width, Sums::new(last, min), group);
+        last = group[group.len() - 1];
+    }
+    Ok(())
+}
