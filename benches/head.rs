@@ -69,6 +69,10 @@ fn filled(series: usize, scrapes: i64) -> (Head, Vec<SeriesId>) {
             head.append_float(*id, START + i * STEP, value(n, i), 0, OUT_OF_ORDER_MS);
         }
     }
+    while head.needs_repacking() {
+        let repacked = head.take_repack_batch().convert().unwrap_or_else(|e| panic!("{e}"));
+        head.put_repacked(&repacked);
+    }
     (head, ids)
 }
 

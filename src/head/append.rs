@@ -111,6 +111,9 @@ impl Head {
                 return Some(Verdict::TooManyWindows);
             }
             start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
+            if !series.sealed.is_empty() {
+                self.to_repack.insert(id.0);
+            }
         }
         // `extra` holds the rarely used parts of a series: start timestamps, histograms and out-of-order samples.
         if start != 0 || series.extra.is_some() {

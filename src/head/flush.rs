@@ -195,6 +195,7 @@ impl Head {
             self.series -= 1;
         }
         for (tenant, (ids, pairs)) in self.tenants.iter_mut().zip(&per_tenant).filter(|(_, (ids, _))| !ids.is_empty()) {
+            self.to_repack -= ids;
             tenant.index.remove_series(ids, pairs);
             tenant.exemplars.retain(|entry| !ids.contains(entry.series));
             tenant.activity.finish_retiring();

@@ -273,6 +273,9 @@ impl Restorer {
             buffer.sort();
             series.extra().ooo.push(buffer);
         }
+        if !self.is_part && series.sealed.iter().any(|sealed| sealed.chunk.may_become_columnar()) {
+            self.head.to_repack.insert(id);
+        }
         self.head.series_bytes += series.heap_bytes();
         Ok(())
     }

@@ -75,11 +75,26 @@ fn simple_histogram(n: u32) -> Histogram {
 
 #[derive(Debug, Clone)]
 enum Op {
-    Append { series: usize, dt: i64, v: u8, start: bool },
-    Histogram { series: usize, dt: i64, n: u32 },
-    Close { back: i64 },
-    Flush { nth: usize },
+    Append {
+        series: usize,
+        dt: i64,
+        v: u8,
+        start: bool,
+    },
+    Histogram {
+        series: usize,
+        dt: i64,
+        n: u32,
+    },
+    Close {
+        back: i64,
+    },
+    Flush {
+        nth: usize,
+    },
     Restore,
+    /// Puts back the chunks that the previous `Repack` took, and takes the next.
+    Repack,
 }
 
 fn op() -> impl Strategy<Value = Op> {
@@ -92,6 +107,7 @@ fn op() -> impl Strategy<Value = Op> {
         2 => (0i64..3).prop_map(|back| Op::Close { back }),
         2 => (0usize..3).prop_map(|nth| Op::Flush { nth }),
         1 => Just(Op::Restore),
+        3 => Just(Op::Repack),
     ]
 }
 
@@ -191,8 +207,13 @@ proptest! {
         let mut head = Head::new(HeadOptions::default(), 0);
         let mut model = Model::default();
         let mut now = 1_700_000_000_000i64;
+        let mut taken = head.take_repack_batch();
         for op in ops {
             match op {
+                Op::Repack => {
+                    let previous = std::mem::replace(&mut taken, head.take_repack_batch());
+                    head.put_repacked(&previous.convert().unwrap());
+                }
                 Op::Append { series, dt, v, start } => {
                     let (t, start) = (now + dt, if start { now - 5000 } else { 0 });
                     let id = create(&mut head, &tenant(), &numbered_labels(series));
@@ -566,4 +587,37 @@ fn short_ranges_find_the_same_samples_with_sealed_chunks_late_samples_and_gaps()
         }
     }
     head.check_invariants();
+}
+
+#[test]
+fn repacking_shrinks_sealed_chunks_and_keeps_their_samples() {
+    let mut head = Head::new(HeadOptions::default(), 0);
+    // More series than fit into one batch.
+    let ids: Vec<SeriesId> = (0..1100).map(|n| create(&mut head, &tenant(), &numbered_labels(n))).collect();
+    for i in 0..=120 {
+        assert!(!head.needs_repacking());
+        for id in &ids {
+            head.append_float(*id, i * 60_000, (i * 1000 + i % 3) as f64, 0, OOO_LIMIT_MS);
+        }
+    }
+    let all_rows = |head: &Head| -> Vec<_> {
+        head.select(&tenant(), &[], TimeRange::all()).into_iter().map(|series| rows(&read(series))).collect()
+    };
+    let expected = all_rows(&head);
+    for mut head in [snapshot_and_restore(&head), head] {
+        let before = head.bytes();
+        while head.needs_repacking() {
+            let batch = head.take_repack_batch();
+            head.put_repacked(&batch.convert().unwrap());
+        }
+        head.check_invariants();
+        assert!(before - head.bytes() > 1100 * 250, "{before} bytes became {}", head.bytes());
+        assert_eq!(all_rows(&head), expected);
+        let restored = snapshot_and_restore(&head);
+        assert!(!restored.needs_repacking());
+        assert_eq!(all_rows(&restored), expected);
+        // Late samples are compared with the converted chunk.
+        assert_eq!(head.append_float(ids[0], 99 * 60_000, 99_000.0, 0, OOO_LIMIT_MS), Verdict::Duplicate);
+        assert_eq!(head.append_float(ids[0], 99 * 60_000, 1.0, 0, OOO_LIMIT_MS), Verdict::Conflict);
+    }
 }

@@ -1,4 +1,5 @@
-//! Background tasks of a node: head monitoring, self-monitoring, readiness, bucket sweeps and signal handling.
+//! Background tasks of a node: monitoring and repacking heads, self-monitoring, readiness, bucket sweeps and signal
+//! handling.
 //!
 //! *Invariants:* these tasks may be dropped at any moment.
 //!
@@ -28,6 +29,8 @@ use crate::telemetry::{Exposition, Metrics};
 
 /// How often head statistics are read.
 const HEAD_STATS_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the heads are checked for newly sealed chunks.
+const REPACK_INTERVAL: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Reads head statistics for limits and metrics, and requests a flush under memory pressure.
@@ -58,6 +61,30 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
             tokio::task::yield_now().await;
         }
         tokio::time::sleep(MINUTE).await;
+    }
+}
+
+/// Converts newly sealed chunks of the heads to columns, once all nodes can read those.
+pub(super) async fn repack_heads(ingest: Arc<Ingest>) {
+    let context = &ingest.distributor.context;
+    loop {
+        for shard in Vec::clone(&context.shards.all()) {
+            while context.views.current().protocol_level() >= protocol::COLUMNAR_CHUNKS
+                && shard.state.read().head.needs_repacking()
+            {
+                let state = Arc::clone(&shard.state);
+                let repack = move || {
+                    let batch = state.write().head.take_repack_batch();
+                    batch.convert().map(|repacked| state.write().head.put_repacked(&repacked))
+                };
+                match run_blocking(repack).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(e)) => tracing::error!(shard = %shard.id, error = %e, "a chunk of a head cannot be decoded"),
+                    Err(e) => return tracing::error!(error = %e, "stopped repacking the chunks of the heads"),
+                }
+            }
+        }
+        tokio::time::sleep(REPACK_INTERVAL).await;
     }
 }
 

@@ -80,13 +80,14 @@ impl Components {
         Ok(RunningRoles { ingest, queries, compactor })
     }
 
-    /// Starts tracking head memory, write rates and active series, and deciding which tenants are spread over all
-    /// shards. Simulated nodes run without this.
+    /// Starts tracking head memory, write rates and active series, repacking chunks, and deciding which tenants are
+    /// spread over all shards. Simulated nodes run without this.
     pub(crate) fn monitor_ingest(&self, ingest: &Arc<Ingest>, tasks: &mut JoinSet<()>) {
         let (me, views, peers) = (self.me.node(), self.meta.views.clone(), self.meta.peers.clone());
         tasks.spawn_boxed(background::monitor_heads(Arc::clone(ingest)));
         tasks.spawn_boxed(Arc::clone(&ingest.rates).poll_peers(me, views, peers));
         tasks.spawn_boxed(background::count_active(Arc::clone(ingest)));
+        tasks.spawn_boxed(background::repack_heads(Arc::clone(ingest)));
         let (meta, shards) = (self.meta.clone(), ingest.flusher.shards.clone());
         tasks.spawn_boxed(SpreadPlanner { meta, shards, config: self.config.clone() }.run(SystemRng));
     }
