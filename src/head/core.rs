@@ -22,7 +22,7 @@ use roaring::RoaringBitmap;
 
 use super::activity::ActiveSeriesCounts;
 use super::arena::{IdMap, LabelArena, Slab};
-use super::by_labels::SeriesLookup;
+use super::by_labels::{SeriesKey, SeriesLookup};
 use super::exemplars::ExemplarRing;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
@@ -107,7 +107,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// Creates an empty head. `seed` keys a hash of label sets in [`SeriesLookup`]. It must be random and private to
+    /// Creates an empty head. `seed` keys the hash table of [`SeriesLookup`]. It must be random and private to
     /// this process, so that clients cannot craft collisions.
     pub fn new(options: HeadOptions, seed: u64) -> Self {
         Self {
@@ -164,7 +164,7 @@ impl Head {
 
     /// The series of a tenant with this label set. `hash` is the series hash of tenant and labels.
     pub fn lookup(&self, tenant: &TenantId, hash: u64, canonical: &str) -> Option<SeriesId> {
-        self.lookup_all(self.tenant(tenant)?, std::iter::once((hash, canonical))).next()?
+        self.lookup_keys(self.tenant(tenant)?, &[SeriesKey::new(hash, canonical)]).next()?
     }
 
     /// Like [`Head::lookup`], for many label sets of one tenant. Preserves their order.
@@ -173,6 +173,12 @@ impl Head {
         tenant: TenantIdx,
         keys: impl Iterator<Item = (u64, &'a str)>,
     ) -> impl Iterator<Item = Option<SeriesId>> {
+        let keys: Vec<SeriesKey> = keys.map(|(hash, canonical)| SeriesKey::new(hash, canonical)).collect();
+        self.lookup_keys(tenant, &keys).collect::<Vec<_>>().into_iter()
+    }
+
+    /// Like [`Head::lookup_all`], for label sets that are already hashed.
+    pub(crate) fn lookup_keys(&self, tenant: TenantIdx, keys: &[SeriesKey]) -> impl Iterator<Item = Option<SeriesId>> {
         self.by_labels.find_all(tenant.0, keys).map(|id| id.map(SeriesId))
     }
 
@@ -215,7 +221,7 @@ impl Head {
         let slot = self.slab.insert(series);
         self.scratch = list;
         self.ids.insert(id, slot);
-        self.by_labels.insert((tenant.0, hash, canonical), id);
+        self.by_labels.insert(tenant.0, &SeriesKey::new(hash, canonical), id);
         self.series += 1;
         slot
     }

@@ -54,6 +54,7 @@ mod snapshot;
 mod window;
 
 pub use append::Verdict;
+pub(crate) use by_labels::SeriesKey;
 pub use cardinality::LabelPairs;
 pub use core::{Head, HeadOptions, HeadUsage, TenantIdx, TenantStats};
 pub use exemplars::SeriesExemplars;

@@ -14,6 +14,7 @@ use super::core::Head;
 impl Head {
     /// Rebuilds the slab, label arena and indexes if they are mostly empty. The cost grows with the remaining series.
     pub(super) fn shrink(&mut self) {
+        self.by_labels.shrink();
         if self.slab.is_sparse() {
             self.compact_slab();
         }
@@ -29,7 +30,6 @@ impl Head {
             let id = series.id;
             self.ids.insert(id, self.slab.insert(series));
         }
-        self.by_labels.resize();
     }
 
     /// Copies the label lists of all series into a new arena, and rebuilds the index of each tenant marked in `sparse`.

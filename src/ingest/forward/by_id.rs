@@ -27,14 +27,14 @@ impl PartById {
         if request.series_out_of_order_ms.is_some() {
             return None;
         }
-        let (known, rows) = local.known_rows(request, &part.rows)?;
-        Some(Self { known, unknown: ShardRows { rows, metadata: part.metadata.clone() } })
+        let (known, rows) = local.known_keyed_rows(request, part.keyed())?;
+        Some(Self { known, unknown: ShardRows { rows, keys: Vec::new(), metadata: part.metadata.clone() } })
     }
 
     /// Encodes the message. If the attachment does not fit, it is left out, and [`Self::read_reply`] returns its rows.
     pub(super) fn message(&self, request: IngestRequest<'_>, local: &Shard, shards: u32) -> AppendRequest {
         let (group, section) = (local.group.id(), self.known.section.clone());
-        let ShardRows { rows, metadata } = &self.unknown;
+        let ShardRows { rows, metadata, .. } = &self.unknown;
         let packed = (!self.unknown.is_empty()).then(|| pack(request, group, rows, metadata).ok()).flatten();
         let attached = packed
             .filter(|packed| section.len() + packed.bytes.len() <= MAX_PAYLOAD_BYTES)

@@ -30,6 +30,7 @@ use super::by_id::PartById;
 use super::route::{DeliveryAttempts, LeaderCandidates, LeaderHints, RouteStep};
 use super::rows::{PackedRows, ShardRows, pack};
 use crate::env::{Clock, Rng};
+use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::metrics::{Metrics, RetryReason};
 use crate::ingest::outcome::WriteOutcome;
@@ -395,7 +396,10 @@ impl Distributor {
         }
         let mut parts = self.parts(map.map);
         for (i, row) in request.batch.series.iter().enumerate() {
-            parts[map.shard_of(row.hash).0 as usize].rows.push(i as u32);
+            let part = &mut parts[map.shard_of(row.hash).0 as usize];
+            part.rows.push(i as u32);
+            // Here the labels are read in order. A shard's rows are scattered, so it would wait for each.
+            part.keys.push(SeriesKey::new(row.hash, request.batch.labels_of(row)));
         }
         for (i, row) in request.batch.metadata.iter().enumerate() {
             let shard = map.shard_of(series_hash(request.tenant.as_str(), &row.metric));
@@ -421,6 +425,7 @@ impl Distributor {
     fn recycle_parts(&self, mut parts: Vec<ShardRows>) {
         parts.iter_mut().for_each(|part| {
             part.rows.clear();
+            part.keys.clear();
             part.metadata.clear();
         });
         let mut spare_parts = self.spare_parts.lock();
@@ -437,7 +442,7 @@ async fn append_local(
     part: &ShardRows,
     remaining: Duration,
 ) -> AttemptResult {
-    let append = local.append(request, &part.rows, &part.metadata);
+    let append = local.append_keyed(request, part.keyed(), &part.metadata);
     tokio::time::timeout(remaining, append).await.map_or_else(|_| timed_out(remaining), AttemptResult::from_local)
 }
 

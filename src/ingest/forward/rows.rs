@@ -14,10 +14,11 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::codec::{ByteReader, Malformed, put_varint};
 use crate::ingest::shard::entry::{Section, SectionBuilder, SeriesRef};
-use crate::ingest::shard::ingester::IngestRequest;
+use crate::ingest::shard::ingester::{IngestRequest, KeyedRows};
 use crate::model::labels::{is_canonical, series_hash_seeded, tenant_seed};
 use crate::model::{Batch, HistogramRow, SampleRow, SeriesRow};
 use crate::peers::{MESSAGE_BYTES, compress_zstd, decompress_zstd};
@@ -35,10 +36,16 @@ pub(super) const MAX_PAYLOAD_BYTES: usize = MESSAGE_BYTES - (1 << 10);
 #[derive(Default)]
 pub(super) struct ShardRows {
     pub rows: Vec<u32>,
+    /// Empty, or one per row.
+    pub keys: Vec<SeriesKey>,
     pub metadata: Vec<u32>,
 }
 
 impl ShardRows {
+    pub(super) fn keyed(&self) -> KeyedRows<'_> {
+        KeyedRows { rows: &self.rows, keys: &self.keys }
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.rows.is_empty() && self.metadata.is_empty()
     }

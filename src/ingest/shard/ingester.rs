@@ -10,6 +10,7 @@
 //! *Not here:* which rows belong to which shard (`ingest::forward::distributor`), what `apply` decides
 //! (`ingest::shard::machine`).
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use super::machine::SharedShard;
 use super::queue::AppendQueue;
 use super::reply::SectionReply;
 use super::tally::{SentRows, describe_too_old};
+use crate::head::SeriesKey;
 use crate::ingest::IngestError;
 use crate::ingest::limits::admit::describe;
 use crate::ingest::limits::series_budget::{ReserveGuard, SeriesBudget, SeriesReservation};
@@ -27,7 +29,7 @@ use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{Reason, WriteOutcome};
 use crate::meta::shard_of_group;
 use crate::model::time::format_duration_ms;
-use crate::model::{Batch, Epoch, ShardId, TenantId, prefetch};
+use crate::model::{Batch, Epoch, ShardId, TenantId};
 use crate::raft::Group;
 
 /// Maximum attempts for rows whose series is retired between resolving and applying.
@@ -62,6 +64,20 @@ pub struct IngestRequest<'a> {
     pub series_out_of_order_ms: Option<i64>,
 }
 
+/// Rows of a batch, with their keys if those have been computed.
+#[derive(Clone, Copy)]
+pub(crate) struct KeyedRows<'a> {
+    pub(crate) rows: &'a [u32],
+    /// Empty, or one per row.
+    pub(crate) keys: &'a [SeriesKey],
+}
+
+impl<'a> From<&'a [u32]> for KeyedRows<'a> {
+    fn from(rows: &'a [u32]) -> Self {
+        Self { rows, keys: &[] }
+    }
+}
+
 impl Shard {
     /// `group` must already be running.
     pub fn new(id: ShardId, state: SharedShard, group: Group) -> Self {
@@ -77,7 +93,17 @@ impl Shard {
         rows: &[u32],
         metadata: &[u32],
     ) -> Result<WriteOutcome, IngestError> {
-        if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows) {
+        self.append_keyed(request, rows.into(), metadata).await
+    }
+
+    /// Like [`Shard::append`], for rows that may have their keys.
+    pub(crate) async fn append_keyed(
+        &self,
+        request: IngestRequest<'_>,
+        rows: KeyedRows<'_>,
+        metadata: &[u32],
+    ) -> Result<WriteOutcome, IngestError> {
+        if let Some((batch, mut outcome)) = self.reject_out_of_order(request, rows.rows) {
             let request = IngestRequest { series_out_of_order_ms: None, ..request };
             let rows: Vec<u32> = (0..batch.series.len() as u32).collect();
             outcome.merge(&Box::pin(self.append(IngestRequest { batch: &batch, ..request }, &rows, &[])).await?);
@@ -90,22 +116,33 @@ impl Shard {
         let out_of_order_ms = self.adjusted_out_of_order_ms(request.tenant, request.out_of_order_ms);
         let request = IngestRequest { out_of_order_ms, ..request };
         let mut outcome = WriteOutcome::default();
-        let mut pending: Vec<u32> = rows.to_vec();
-        let mut metadata = metadata;
-        for attempt in 0..MAX_ATTEMPTS {
-            pending = self.attempt(request, &pending, metadata, attempt > 0, &mut outcome).await?;
-            metadata = &[];
+        let mut pending = self.attempt(request, self.resolve(request, rows), metadata, &mut outcome).await?;
+        for _ in 1..MAX_ATTEMPTS {
             if pending.is_empty() {
-                return Ok(outcome);
+                break;
             }
+            // Boxed to keep the future of every append small.
+            pending = Box::pin(self.attempt(request, (Vec::new(), pending), &[], &mut outcome)).await?;
         }
-        Err(IngestError::SeriesRetired { shard: self.id, series: pending.len() })
+        match pending.len() {
+            0 => Ok(outcome),
+            series => Err(IngestError::SeriesRetired { shard: self.id, series }),
+        }
     }
 
     /// Encodes the rows of series that exist in this replica as a log section, and also returns the other rows.
     /// Returns `None` if the section would be empty.
     pub fn known_rows(&self, request: IngestRequest<'_>, rows: &[u32]) -> Option<(KnownRows, Vec<u32>)> {
-        let (resolved, unknown) = self.resolve(request, rows, false);
+        self.known_keyed_rows(request, rows.into())
+    }
+
+    /// Like [`Shard::known_rows`], for rows that may have their keys.
+    pub(crate) fn known_keyed_rows(
+        &self,
+        request: IngestRequest<'_>,
+        rows: KeyedRows<'_>,
+    ) -> Option<(KnownRows, Vec<u32>)> {
+        let (resolved, unknown) = self.resolve(request, rows);
         let mut section = SectionBuilder::for_floats(resolved.len());
         let sent = SentRows::put(request.batch, resolved, &mut section);
         if section.is_empty() {
@@ -181,21 +218,21 @@ impl Shard {
         limit_ms.saturating_add(ahead.max(0))
     }
 
-    /// Proposes once. Returns the series that must be proposed again with their labels.
+    /// Proposes once; `unknown` rows are sent with their labels. Returns the rows to propose again.
     async fn attempt(
         &self,
         request: IngestRequest<'_>,
-        rows: &[u32],
+        (mut resolved, unknown): (Vec<(u32, SeriesRef)>, Vec<u32>),
         metadata: &[u32],
-        by_labels: bool,
         outcome: &mut WriteOutcome,
     ) -> Result<Vec<u32>, IngestError> {
-        let (mut resolved, unknown) = self.resolve(request, rows, by_labels);
         let mut section = SectionBuilder::for_floats(resolved.len());
         let unknown = self.filter_new_series(request, unknown, outcome);
         let reservation = match unknown.is_empty() {
             true => None,
-            false => Some(reserve_new_series(self, request, &unknown, &mut section, &mut resolved, outcome).await),
+            false => {
+                Some(Box::pin(reserve_new_series(self, request, &unknown, &mut section, &mut resolved, outcome)).await)
+            }
         };
         let sent = SentRows::put(request.batch, resolved, &mut section);
         metadata.iter().for_each(|m| section.metadata(&request.batch.metadata[*m as usize]));
@@ -252,35 +289,28 @@ impl Shard {
         hashes.filter(|hash| state.head.is_recently_retired(request.tenant, *hash)).collect()
     }
 
-    /// Looks up series ids in the head. Returns the resolved rows and the unknown rows. With `by_labels`, it skips the
-    /// lookup and returns all rows as unknown.
-    fn resolve(&self, request: IngestRequest<'_>, rows: &[u32], by_labels: bool) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
-        let (mut resolved, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
-        prefetch_rows(request.batch, rows);
-        let state = self.state.read();
-        let Some(tenant) = state.head.tenant(request.tenant).filter(|_| !by_labels) else {
-            return (resolved, rows.to_vec());
-        };
-        let keys = rows.iter().map(|index| {
+    /// Looks up series ids in the head. Returns the resolved rows and the unknown rows.
+    fn resolve(
+        &self,
+        request: IngestRequest<'_>,
+        KeyedRows { rows, keys }: KeyedRows<'_>,
+    ) -> (Vec<(u32, SeriesRef)>, Vec<u32>) {
+        let key_of = |index: &u32| {
             let row = &request.batch.series[*index as usize];
-            (row.hash, request.batch.labels_of(row))
-        });
-        for (index, known) in rows.iter().zip(state.head.lookup_all(tenant, keys)) {
+            SeriesKey::new(row.hash, request.batch.labels_of(row))
+        };
+        let keys: Cow<'_, [SeriesKey]> =
+            if keys.len() == rows.len() { keys.into() } else { rows.iter().map(key_of).collect() };
+        let (mut resolved, mut unknown) = (Vec::with_capacity(rows.len()), Vec::new());
+        let state = self.state.read();
+        let Some(tenant) = state.head.tenant(request.tenant) else { return (resolved, rows.to_vec()) };
+        for (index, known) in rows.iter().zip(state.head.lookup_keys(tenant, &keys)) {
             match known {
                 Some(id) => resolved.push((*index, SeriesRef::Known(id.0))),
                 None => unknown.push(*index),
             }
         }
         (resolved, unknown)
-    }
-}
-
-/// A shard's rows are scattered over the batch, so the processor does not predict them.
-fn prefetch_rows(batch: &Batch, rows: &[u32]) {
-    rows.iter().for_each(|row| prefetch(&batch.series[*row as usize]));
-    for row in rows.iter().map(|row| &batch.series[*row as usize]) {
-        prefetch(&batch.labels.as_bytes()[row.labels.start as usize..row.labels.end as usize]);
-        batch.samples_of(row).iter().take(1).for_each(prefetch);
     }
 }
 
@@ -339,7 +369,7 @@ async fn reserve_new_series(
     let hash = |index: &u32| request.batch.series[*index as usize].hash;
     let shared = request.budget.share_reserved(unknown.iter().map(hash));
     already_counted.extend(shared.hashes());
-    already_counted.extend(shard.resolve(request, unknown, false).0.iter().map(|(index, _)| hash(index)));
+    already_counted.extend(shard.resolve(request, unknown.into()).0.iter().map(|(index, _)| hash(index)));
     let mut wanted: Vec<u64> = unknown.iter().map(hash).filter(|hash| !already_counted.contains(hash)).collect();
     wanted.sort_unstable();
     wanted.dedup();

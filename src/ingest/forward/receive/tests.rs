@@ -191,7 +191,7 @@ async fn send_known_and_new_series(alter: fn(&mut AppendRequest)) -> Option<(u64
     let (map, shard) = (leader.views.current().shard_map, leader.ingest.distributor.context.shards.all()[0].clone());
     let rows: Vec<u32> = (0..32).filter(|n| map.shard_of(batch.series[*n as usize].hash) == shard.id).take(4).collect();
     assert_eq!(shard.append(request, &rows[..2], &[]).await.unwrap().samples, 2);
-    let part = PartById::split(request, &shard, &ShardRows { rows, metadata: Vec::new() }).unwrap();
+    let part = PartById::split(request, &shard, &ShardRows { rows, ..ShardRows::default() }).unwrap();
     let mut message = part.message(request, &shard, SHARDS);
     alter(&mut message);
     let reply = leader.ingest.append_rows(message).await;
