@@ -22,6 +22,8 @@ const MIN_LONG_LEN: usize = 127;
 /// Strings up to this length are copied with one or two fixed-size moves of half this length. Such a move costs a tenth
 /// of a `memcpy` call.
 const COPY_BLOCK: usize = 64;
+/// The space that the fast path makes for one run of labels.
+const FAST_PATH_BYTES: usize = 2048;
 
 /// A label set being written.
 #[derive(Default)]
@@ -91,41 +93,39 @@ impl LabelWriter {
         const LOOKAHEAD: usize = 2 * (2 + MIN_LONG_LEN) + 2 + COPY_BLOCK + COPY_BLOCK;
         const TAG_1: u8 = 0x0a;
         const TAG_2: u8 = 0x12;
-        while let Some(ahead) = data[pos..].first_chunk::<LOOKAHEAD>() {
-            let name_len = ahead[3] as usize;
-            if ahead[0] != TAG_1
-                // The length continues in the next byte, which must not be taken for a tag.
-                || ahead[1] >= 0x80
-                || ahead[2] != TAG_1
-                || name_len == 0
-                || name_len >= MIN_LONG_LEN
-                || ahead[4 + name_len] != TAG_2
-            {
+        if self.out.len() < self.len + FAST_PATH_BYTES {
+            self.out.resize((self.len + FAST_PATH_BYTES).next_power_of_two(), 0);
+        }
+        // Work on copies, which stay in registers.
+        let (out, mut len, mut count, mut last_prefix) = (&mut self.out[..], self.len, self.count, self.last_prefix);
+        let (mut last_name, mut is_sorted) = (self.last_name.clone(), self.is_sorted);
+        while count < limit
+            && let Some(ahead) = data.get(pos..).and_then(<[u8]>::first_chunk::<LOOKAHEAD>)
+            && let Some(room) = out.get_mut(len..).and_then(<[u8]>::first_chunk_mut::<LOOKAHEAD>)
+        {
+            let name_len = usize::from(ahead[3]);
+            // A length of 0x80 or more continues in the next byte, which must not be taken for a tag.
+            let has_name = ahead[0] == TAG_1 && ahead[1] < 0x80 && ahead[2] == TAG_1;
+            if !has_name || !(1..MIN_LONG_LEN).contains(&name_len) || ahead[4 + name_len] != TAG_2 {
                 break;
             }
-            let value_len = ahead[5 + name_len] as usize;
-            let next = pos + 6 + name_len + value_len;
-            if value_len == 0
-                || value_len >= MIN_LONG_LEN
-                || ahead[1] as usize != 4 + name_len + value_len
+            // The label's length says where the next one begins, without waiting for the lengths inside it.
+            let (value_len, next) = (usize::from(ahead[5 + name_len]), pos + 2 + usize::from(ahead[1]));
+            if !(1..MIN_LONG_LEN).contains(&value_len)
+                || usize::from(ahead[1]) != 4 + name_len + value_len
                 || next > end
             {
                 break;
             }
-            if self.count >= limit {
-                break;
-            }
-            if self.out.len() < self.len + LOOKAHEAD {
-                self.out.resize((self.len + LOOKAHEAD).next_power_of_two(), 0);
-            }
-            let at = self.len;
-            copy(&mut self.out, at, ahead, 3, 1 + name_len);
-            copy(&mut self.out, at + 1 + name_len, ahead, 5 + name_len, 1 + value_len);
-            self.check_order(prefix(ahead, 4, name_len), at + 1..at + 1 + name_len);
-            self.len = at + 2 + name_len + value_len;
-            self.count += 1;
-            pos = next;
+            copy(room, 0, ahead, 3, 1 + name_len);
+            copy(room, 1 + name_len, ahead, 5 + name_len, 1 + value_len);
+            let (prefix, name) = (prefix(ahead, 4, name_len), len + 1..len + 1 + name_len);
+            is_sorted &= is_ascending(out, (last_prefix, &last_name), (prefix, &name));
+            (last_prefix, last_name) = (prefix, name);
+            (len, count, pos) = (len + 2 + name_len + value_len, count + 1, next);
         }
+        (self.len, self.count, self.last_prefix, self.last_name) = (len, count, last_prefix, last_name);
+        self.is_sorted = is_sorted;
         pos
     }
 
@@ -144,10 +144,7 @@ impl LabelWriter {
 
     #[inline(always)]
     fn check_order(&mut self, prefix: u64, name: Range<usize>) {
-        // Names with equal first eight bytes (zero-padded) are compared in full.
-        let is_ascending = prefix > self.last_prefix
-            || (prefix == self.last_prefix && self.out[self.last_name.clone()] < self.out[name.clone()]);
-        self.is_sorted &= is_ascending;
+        self.is_sorted &= is_ascending(&self.out, (self.last_prefix, &self.last_name), (prefix, &name));
         self.last_prefix = prefix;
         self.last_name = name;
     }
@@ -223,6 +220,12 @@ impl LabelWriter {
         text.push_str(if at < out.len() { ", …}" } else { "}" });
         text
     }
+}
+
+/// Compares two names in `out`, each given by its [`prefix`] and its range.
+#[inline(always)]
+fn is_ascending(out: &[u8], first: (u64, &Range<usize>), second: (u64, &Range<usize>)) -> bool {
+    first.0 < second.0 || (first.0 == second.0 && out[first.1.clone()] < out[second.1.clone()])
 }
 
 /// Copies `len` bytes. Uses fixed-size moves for up to [`COPY_BLOCK`] bytes if both slices are long enough.
