@@ -20,7 +20,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
-use xxhash_rust::xxh3;
+use xxhash_rust::{const_xxh3, xxh3};
 
 /// The label that holds the metric name.
 pub const METRIC_NAME: &str = "__name__";
@@ -144,6 +144,28 @@ pub fn tenant_seed(tenant: &str) -> u64 {
 /// [`series_hash`] with a precomputed [`tenant_seed`], for hashing many series of one tenant.
 pub fn series_hash_seeded(seed: u64, canonical: &str) -> u64 {
     xxh3::xxh3_64_with_seed(canonical.as_bytes(), seed)
+}
+
+/// Computes [`series_hash`] for many series of one tenant. For input above 240 bytes, XXH3 derives a secret from its
+/// seed; this type does so only once.
+pub(crate) struct SeriesHasher {
+    seed: u64,
+    secret: [u8; 192],
+}
+
+impl SeriesHasher {
+    pub(crate) fn new(tenant: &str) -> Self {
+        let seed = tenant_seed(tenant);
+        Self { seed, secret: const_xxh3::const_custom_default_secret(seed) }
+    }
+
+    #[inline]
+    pub(crate) fn hash(&self, canonical: &str) -> u64 {
+        match canonical.len() {
+            ..=240 => series_hash_seeded(self.seed, canonical),
+            _ => xxh3::xxh3_64_with_secret(canonical.as_bytes(), &self.secret),
+        }
+    }
 }
 
 /// Appends one label in canonical form. The caller must append labels in order of name.
@@ -478,5 +500,13 @@ mod tests {
     fn series_hash_is_pinned() {
         let l = Labels::from_pairs([("__name__", "up"), ("job", "node")]);
         assert_eq!(series_hash("anonymous", l.canonical()), 0x3b70_265c_fc22_c5ab, "stored in blocks: never changes");
+    }
+
+    #[test]
+    fn the_series_hasher_gives_the_stable_hash_at_every_length() {
+        let (hasher, text) = (SeriesHasher::new("team-1"), "abcdefg".repeat(200));
+        for len in 0..text.len() {
+            assert_eq!(hasher.hash(&text[..len]), series_hash("team-1", &text[..len]), "{len} bytes");
+        }
     }
 }

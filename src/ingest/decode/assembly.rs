@@ -12,7 +12,7 @@ use super::histogram::{BucketBudget, HistogramReader};
 use super::labels::LabelWriter;
 use super::wire::{ProtoReader, WireErrorKind, WireResult};
 use crate::ingest::outcome::{Reason, Rejections};
-use crate::model::labels::{LabelBounds, series_hash_seeded};
+use crate::model::labels::{LabelBounds, SeriesHasher};
 use crate::model::{Batch, ExemplarRow, HistogramRow, Labels, MetadataRow, MetricType, SampleRow, SeriesRow};
 
 /// Maximum total characters in the label names and values of one exemplar (OpenMetrics 1.0, "Exemplars").
@@ -38,8 +38,7 @@ pub(super) struct BatchAssembler<'a> {
     pub(super) limits: &'a DecodeLimits,
     /// Limits the histogram buckets, spans and custom bounds of the whole request.
     pub(super) buckets: BucketBudget,
-    /// Seed of the tenant's series hashes.
-    pub(super) seed: u64,
+    pub(super) hasher: SeriesHasher,
     /// Series begun so far.
     pub(super) series: usize,
     /// Remaining budget for label and metadata bytes. The body size is no bound, because remote write 2.0 refers to
@@ -132,7 +131,7 @@ impl BatchAssembler<'_> {
         self.batch.labels.push_str(canonical);
         self.batch.series.push(SeriesRow {
             labels: from as u32..self.batch.labels.len() as u32,
-            hash: series_hash_seeded(self.seed, canonical),
+            hash: self.hasher.hash(canonical),
             samples: offsets.samples as u32..self.batch.samples.len() as u32,
             histograms: offsets.histograms as u32..self.batch.histograms.len() as u32,
             exemplars: offsets.exemplars as u32..self.batch.exemplars.len() as u32,

@@ -11,7 +11,7 @@ use super::v2::Symbols;
 use super::wire::{ProtoReader, WireError};
 use super::{DecodeError, WriteProtocol, snappy, v1, v2};
 use crate::ingest::outcome::Rejections;
-use crate::model::labels::{LabelBounds, tenant_seed};
+use crate::model::labels::{LabelBounds, SeriesHasher};
 use crate::model::{Batch, TenantId};
 
 /// Limits on the contents of one request. They protect memory against messages made of empty elements. They derive from
@@ -113,7 +113,7 @@ impl Decoder {
             histogram: &mut self.histogram,
             limits,
             buckets: BucketBudget { limit: limits.histogram_buckets, left: limits.histogram_buckets },
-            seed: tenant_seed(tenant.as_str()),
+            hasher: SeriesHasher::new(tenant.as_str()),
             series: 0,
             text_left: limits.text_bytes,
             // Limits the bytes of resolved symbols, including text that is then dropped. The factor leaves room for
