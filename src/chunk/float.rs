@@ -169,6 +169,12 @@ impl FloatEncoder {
         });
     }
 
+    /// Prefetches the memory that the next sample is written to.
+    #[inline]
+    pub(crate) fn prefetch_last_byte(&self) {
+        self.buf.last().inspect(|byte| prefetch(*byte));
+    }
+
     /// Prefetches the memory that decoding the last few minutes reads.
     #[inline]
     pub(crate) fn prefetch_end(&self) {

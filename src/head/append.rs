@@ -30,6 +30,9 @@ pub(super) const MAX_CHUNK_SAMPLES: usize = 1024;
 /// A float chunk is full at this many bytes, a histogram chunk at twice as many.
 pub(super) const MAX_CHUNK_BYTES: usize = 2048;
 
+/// How many series ahead the open chunk is prefetched.
+const PREFETCH_DISTANCE: u32 = 3;
+
 /// The result of appending a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -82,6 +85,9 @@ impl Head {
     ) -> Option<Verdict> {
         let SampleRow { t, v, start } = *sample;
         let Some(slot) = self.ids.get(id.0) else { return Some(Verdict::UnknownSeries) };
+        // Senders mostly repeat the order in which their series were created.
+        self.slab.get(slot + PREFETCH_DISTANCE).inspect(|later| later.floats.prefetch_last_byte());
+        self.slab.prefetch(slot + 3 * PREFETCH_DISTANCE);
         let Some(series) = self.slab.get_mut(slot) else { return Some(Verdict::UnknownSeries) };
         let tenant = &mut self.tenants[series.tenant as usize];
         let Some(window) = window_of(t).filter(|_| t >= tenant.newest.saturating_sub(ooo_limit_ms)) else {

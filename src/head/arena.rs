@@ -6,6 +6,7 @@
 //! *Not here:* the contents of a series (`series`).
 
 use super::series::MemSeries;
+use crate::model::prefetch;
 
 const SLOTS_PER_PAGE: usize = 512;
 const IDS_PER_PAGE: usize = 1024;
@@ -42,6 +43,12 @@ impl Slab {
     #[inline]
     pub(super) fn get_mut(&mut self, slot: u32) -> Option<&mut MemSeries> {
         self.pages.get_mut(slot as usize / SLOTS_PER_PAGE)?.get_mut(slot as usize % SLOTS_PER_PAGE)?.as_mut()
+    }
+
+    #[inline]
+    pub(super) fn prefetch(&self, slot: u32) {
+        let page = self.pages.get(slot as usize / SLOTS_PER_PAGE);
+        page.and_then(|page| page.get(slot as usize % SLOTS_PER_PAGE)).inspect(|series| prefetch(*series));
     }
 
     pub(super) fn remove(&mut self, slot: u32) -> Option<MemSeries> {
