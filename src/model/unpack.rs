@@ -118,13 +118,32 @@ mod avx2 {
         shifts
     };
 
-    /// Whether there are whole groups of eight narrow deltas, and enough bytes after them.
+    /// The number of deltas that are copied to a padded buffer, if they are not whole groups with enough bytes after
+    /// them.
+    const MAX_PADDED: usize = 64;
+
     pub(super) fn applies(packed: &[u8], width: usize, count: usize) -> bool {
-        (1..=MAX_WIDTH).contains(&width) && count.is_multiple_of(8) && packed.len() >= count / 8 * width + GROUP_BYTES
+        width <= MAX_WIDTH && (count <= MAX_PADDED || is_padded(packed, width, count))
+    }
+
+    fn is_padded(packed: &[u8], width: usize, count: usize) -> bool {
+        count.is_multiple_of(8) && packed.len() >= count / 8 * width + GROUP_BYTES
     }
 
     #[target_feature(enable = "avx2")]
     pub(super) fn unpack(packed: &[u8], width: usize, sums: Sums, out: &mut [i64]) {
+        if is_padded(packed, width, out.len()) {
+            return unpack_groups(packed, width, sums, out);
+        }
+        let (mut padded, mut values) = ([0; MAX_PADDED / 8 * MAX_WIDTH + GROUP_BYTES], [0; MAX_PADDED]);
+        let len = packed.len().min(MAX_PADDED / 8 * width);
+        padded[..len].copy_from_slice(&packed[..len]);
+        unpack_groups(&padded, width, sums, &mut values[..out.len().next_multiple_of(8)]);
+        out.copy_from_slice(&values[..out.len()]);
+    }
+
+    #[target_feature(enable = "avx2")]
+    fn unpack_groups(packed: &[u8], width: usize, sums: Sums, out: &mut [i64]) {
         let offsets = [0, width / 4, width / 2, 3 * width / 4];
         let [a, b, c, d, e, f, g, h] = SHIFTS[width];
         let shifts = [_mm256_setr_epi64x(a, b, c, d), _mm256_setr_epi64x(e, f, g, h)];
