@@ -57,6 +57,12 @@ impl ChunkCursor {
         if let Unread::Floats(floats) = &self.0 { floats } else { &[] }
     }
 
+    /// Prefetches the next samples.
+    pub(crate) fn prefetch(&self) {
+        prefetch(self.floats());
+        self.chunks().last().inspect(|chunk| prefetch(chunk.bytes()));
+    }
+
     /// First and last timestamp of the unread chunks or floats.
     pub(crate) fn bounds(&self) -> Option<TimeRange> {
         if let Some((first, last)) = self.floats().first().zip(self.floats().last()) {

@@ -43,6 +43,9 @@ pub trait SampleCursor: Send {
         Ok(false)
     }
 
+    /// Asks the processor to load the first samples, which are about to be read.
+    fn prefetch(&self) {}
+
     /// Creates a second cursor over the same samples, sharing the encoded data. Only called before the first read.
     fn fork(&self) -> Box<dyn SampleCursor>;
 }

@@ -196,6 +196,10 @@ impl SampleCursor for HeadSampleCursor {
         self.0.read_into(out).map_err(|e| Error::new(e.kind(), e.to_string()))
     }
 
+    fn prefetch(&self) {
+        self.0.prefetch();
+    }
+
     fn fork(&self) -> Box<dyn SampleCursor> {
         Box::new(Self(self.0.clone()))
     }

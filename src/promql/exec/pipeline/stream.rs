@@ -21,7 +21,7 @@ use super::helpers::Helpers;
 use super::parallel::{self, Seen, Take};
 use super::stage::Stage;
 use super::work::{InputSeries, Leaf, NameRemoval, ReadAmount, SeriesOptions, Worker};
-use crate::model::{Labels, METRIC_NAME};
+use crate::model::{Labels, METRIC_NAME, prefetch};
 use crate::promql::annotations::Annotations;
 use crate::promql::exec::column::{ScalarColumn, Series};
 use crate::promql::exec::control::{Budget, CancelToken};
@@ -229,6 +229,7 @@ impl Pipeline {
                 return parallel::run(series, &mut self.worker, share, context, &mut take);
             }
             let Some(next) = self.series.next() else { return Ok(()) };
+            prefetch_later(self.series.as_slice());
             // Compute this series on the query thread.
             let read = one(&mut self.worker, next, &mut out, context, &mut take)?;
             stats.add(read, &out);
@@ -266,6 +267,18 @@ impl Pipeline {
             }
         }
         Ok(all)
+    }
+}
+
+/// Series are read in another order than they were selected in, so the processor does not predict their addresses. A
+/// cursor must arrive before the address of its samples is known.
+fn prefetch_later(remaining: &[RankedSeries]) {
+    if let Some((_, InputSeries::Stored(series))) = remaining.get(3) {
+        prefetch(&*series.cursor);
+        prefetch(series.labels.canonical());
+    }
+    if let Some((_, InputSeries::Stored(series))) = remaining.get(1) {
+        series.cursor.prefetch();
     }
 }
 
