@@ -24,6 +24,9 @@ pub(crate) fn label_order(sets: &[&Labels]) -> Vec<u32> {
 
 /// Returns the indexes of `sets` in label order, and in block order.
 pub(crate) fn label_and_block_order(sets: &[&Labels]) -> (Vec<u32>, Vec<u32>) {
+    if let [_] = sets {
+        return (vec![0], vec![0]);
+    }
     match RankedLabels::new(sets) {
         Some(ranked) => (ranked.label_order(), ranked.block_order()),
         None => (sorted_indexes(sets), sorted_indexes(&sets.iter().map(|labels| Key::new(labels)).collect::<Vec<_>>())),
