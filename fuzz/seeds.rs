@@ -53,6 +53,7 @@ pub fn write(corpus: &FilePath) {
     }
     save("head_snapshot", "everything", [vec![1], head_snapshot()].concat());
     save("head_snapshot", "checked", [vec![0], head_snapshot()].concat());
+    save("head_snapshot", "columnar", [vec![1], columnar_head_snapshot()].concat());
     for (name, entry) in entries() {
         save("shard_entry", name, entry.into());
     }
@@ -209,6 +210,24 @@ fn head_snapshot() -> Vec<u8> {
         head.put_metadata(&tenant, metadata());
     }
     head.close(START);
+    let mut bytes = Vec::new();
+    head.snapshot().write(&mut bytes).unwrap();
+    bytes
+}
+
+/// Sealed chunks with grids and groups, of decimals and of raw bits.
+fn columnar_head_snapshot() -> Vec<u8> {
+    let (mut head, tenant) = (Head::new(Default::default(), 0), TenantId::anonymous());
+    let values: [fn(i64) -> f64; 3] = [|i| (i / 30) as f64, |i| (900 * i + i % 7) as f64 / 100.0, |_| f64::NAN];
+    for (n, value) in values.into_iter().enumerate() {
+        let labels = Labels::from_pairs([("n", n.to_string())]);
+        let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
+        for i in 0..=80 {
+            head.append_float(id, START + i * 90_000 + i64::from(i % 25 == 24), value(i), 0, i64::MAX);
+        }
+    }
+    let repacked = head.take_repack_batch().convert().unwrap();
+    head.put_repacked(&repacked);
     let mut bytes = Vec::new();
     head.snapshot().write(&mut bytes).unwrap();
     bytes

@@ -1,5 +1,5 @@
-//! Real scrapes written as blocks: every sample reads back bit for bit, and the size per sample stays within its
-//! target.
+//! Real scrapes written as blocks and to a head: every sample reads back bit for bit, and the sizes stay within their
+//! targets.
 
 #![allow(clippy::unwrap_used, reason = "test code, helpers included")]
 
@@ -12,9 +12,10 @@ use arrow_array::cast::AsArray;
 use arrow_array::types::{Float64Type, Int32Type, Int64Type};
 use arrow_array::{Array, RecordBatch};
 use metrolith::block::{BlockReader, BlockWriter, EncodedBlock, FileRef, SeriesInput, WriterOptions, order};
+use metrolith::head::{Head, HeadOptions};
 use metrolith::model::labels::series_hash;
 use metrolith::model::time::window_start;
-use metrolith::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId};
+use metrolith::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
 use metrolith::testkit;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -23,6 +24,9 @@ use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 
 /// The maximum bytes per sample of a 2 h flush, labels included.
 const MAX_BYTES_PER_SAMPLE: f64 = 0.33;
+
+/// The maximum memory of a series with three hours of samples at 15 s.
+const MAX_BYTES_PER_SERIES: usize = 1050;
 
 fn batches(path: &FsPath) -> impl Iterator<Item = RecordBatch> {
     let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(path).unwrap()).unwrap();
@@ -125,4 +129,40 @@ async fn flushes_of_real_scrapes_are_exact_and_small() {
     let per_sample = bytes as f64 / samples as f64;
     println!("{} windows, {samples} samples, {bytes} bytes, {per_sample:.4} bytes per sample", windows.len());
     assert!(per_sample <= MAX_BYTES_PER_SAMPLE, "{per_sample} bytes per sample");
+}
+
+#[test]
+fn a_head_holds_three_hours_of_real_scrapes_exactly_and_in_little_memory() {
+    let Some(dir) = testkit::shared().map(|dir| dir.join("data")) else { return };
+    let (labels, windows, tenant) = (labels_by_id(&dir), windows(&dir), TenantId::anonymous());
+    // Only the series that were scraped throughout: short ones would flatter the average.
+    let mut windows = windows.values().skip(1);
+    let (first, second) = (windows.next().unwrap(), windows.next().unwrap());
+    let whole = first.iter().filter_map(|(id, samples)| {
+        let mut all: Vec<(i64, u64)> = [bits(samples), bits(second.get(id)?)].concat();
+        all.truncate(720);
+        (all.len() == 720).then_some((&labels[id], all))
+    });
+    let (expected, mut head): (Vec<_>, _) = (whole.collect(), Head::new(HeadOptions::default(), 0));
+    for (labels, samples) in &expected {
+        let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
+        for (t, v) in samples {
+            head.append_float(id, *t, f64::from_bits(*v), 0, i64::MAX);
+        }
+    }
+    let as_appended = head.bytes() / expected.len();
+    while head.needs_repacking() {
+        let repacked = head.take_repack_batch().convert().unwrap();
+        head.put_repacked(&repacked);
+    }
+    let found = head.select(&tenant, &[], TimeRange::all());
+    assert_eq!(found.len(), expected.len());
+    for (series, (labels, samples)) in found.into_iter().zip(&expected) {
+        let mut read = Columns::default();
+        series.into_cursor().read_into(&mut read).unwrap();
+        assert!(bits(&read) == *samples, "samples of {labels} differ");
+    }
+    let per_series = head.bytes() / expected.len();
+    println!("{} series of 720 samples: {per_series} bytes each, {as_appended} as appended", expected.len());
+    assert!(per_series <= MAX_BYTES_PER_SERIES && per_series < as_appended, "{per_series} bytes per series");
 }

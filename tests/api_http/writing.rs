@@ -407,3 +407,37 @@ async fn import_paths_behave_as_clients_of_victoriametrics_expect() {
     assert!(node.instant("sum_over_time(m{a='b'}[1m])", 1_700_000_001_000).await.contains("\"3\""));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_heads_shrink_their_sealed_chunks_and_give_the_same_results() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[("flush.check_interval", "1h")], &[]).await;
+    let head_bytes = || async {
+        let metrics = node.get("/metrics").await.body;
+        metrics.lines().find_map(|line| line.strip_prefix("metrolith_head_bytes ")?.parse::<u64>().ok()).unwrap()
+    };
+    // A busy counter takes three bytes per sample as it is appended, and less than one in columns.
+    let window_end = now_ms() / 7_200_000 * 7_200_000;
+    let samples: Vec<(i64, f64)> =
+        (0..=500).map(|i| (window_end - (500 - i) * 1000, (1000 * i + i % 3) as f64)).collect();
+    let write = async |samples: &[(i64, f64)]| {
+        let series = (0..50).map(|n| series(&[("__name__", "m"), ("n", &n.to_string())], samples));
+        assert_eq!(node.write(series.collect()).await.status, STORED);
+    };
+    write(&samples[..500]).await;
+    let query = "sum(changes(m[10m])) + sum(sum_over_time(m[10m]))";
+    let (bytes, result) = (head_bytes().await, node.instant(query, window_end - 1).await);
+    // The first sample of the next window seals the chunks.
+    write(&samples[500..]).await;
+    let has_shrunk = async {
+        while head_bytes().await > bytes - 50 * 1000 {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(60), has_shrunk).await.unwrap();
+    assert_eq!(node.instant(query, window_end - 1).await, result);
+    node.stop().await;
+    let node = TestNode::start(dir.path()).await;
+    assert_eq!(node.instant(query, window_end - 1).await, result);
+    node.stop().await;
+}
