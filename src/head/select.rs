@@ -39,7 +39,8 @@ impl HeadReader<'_> {
         self.select_series(matchers, selection, |_| None, admit)
     }
 
-    /// Like [`HeadReader::select_within`]. A series gets the labels that `known_labels` returns for its id, if any.
+    /// Like [`HeadReader::select_within`]. `known_labels` receives the id of each returned series, and may supply its
+    /// labels.
     pub(crate) fn select_series<E>(
         &mut self,
         matchers: &[Matcher],
@@ -53,7 +54,7 @@ impl HeadReader<'_> {
             let cursor = series.cursor(selection, &mut scratch);
             if !cursor.is_empty() {
                 let labels = known_labels(series.id).unwrap_or_else(|| head.labels_of(series));
-                let found = HeadSeries { labels, hash: series.hash, id: series.id, cursor };
+                let found = HeadSeries { labels, hash: series.hash, cursor };
                 admit(&found)?;
                 if out.is_empty() {
                     // Usually all series are in the range. Pages that stay unused take no memory.

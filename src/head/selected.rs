@@ -20,8 +20,6 @@ pub struct HeadSeries {
     pub labels: Labels,
     /// [`series_hash`](crate::model::labels::series_hash) of tenant and labels.
     pub hash: u64,
-    /// The series' id in its head.
-    pub(crate) id: u32,
     pub(super) cursor: ChunkCursor,
 }
 

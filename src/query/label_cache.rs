@@ -23,8 +23,8 @@ use parking_lot::Mutex;
 use super::gather::HeadSampleCursor;
 use super::results_cache::lru::Lru;
 use crate::block::ranks::label_and_block_order;
-use crate::head::{HeadSeries, HeadToken};
-use crate::model::{Labels, MatchOp, Matcher, TenantId, prefetch};
+use crate::head::{HeadReader, HeadSeries, HeadToken};
+use crate::model::{Labels, MatchOp, Matcher, SampleSelection, TenantId, prefetch};
 use crate::promql::source::SelectedSeries;
 use crate::raft::GroupId;
 
@@ -57,10 +57,30 @@ impl SelectorKey {
     }
 }
 
-/// The series that one head returned, by ascending id.
+/// The series that one head returned.
 pub(super) struct HeadSelection {
-    pub(super) token: HeadToken,
+    token: HeadToken,
+    /// The ids of `series`, ascending.
+    ids: Vec<u32>,
     pub(super) series: Vec<HeadSeries>,
+}
+
+impl HeadSelection {
+    /// Like [`HeadReader::select_series`].
+    pub(super) fn read<E>(
+        head: &mut HeadReader<'_>,
+        (matchers, selection): (&[Matcher], SampleSelection),
+        mut known_labels: impl FnMut(u32) -> Option<Labels>,
+        admit: impl FnMut(&HeadSeries) -> Result<(), E>,
+    ) -> Result<Self, E> {
+        let (token, mut ids) = (head.token(), Vec::new());
+        let note_id = |id| {
+            ids.push(id);
+            known_labels(id)
+        };
+        let series = head.select_series(matchers, selection, note_id, admit)?;
+        Ok(Self { token, ids, series })
+    }
 }
 
 struct ListedSeries {
@@ -86,9 +106,10 @@ impl SeriesList {
         (0..).zip(block_order).for_each(|(place, at)| positions[at as usize].1 = place);
         let mut positions = positions.into_iter();
         let list_head = |head: &HeadSelection| {
-            let listed = head.series.iter().zip(&mut positions).map(|(series, (rank, place))| ListedSeries {
+            let listed = head.series.iter().zip(&head.ids).zip(&mut positions);
+            let listed = listed.map(|((series, id), (rank, place))| ListedSeries {
                 labels: series.labels.clone(),
-                id: series.id,
+                id: *id,
                 rank,
                 place,
             });
@@ -106,7 +127,7 @@ impl SeriesList {
     fn has_exactly(&self, heads: &[HeadSelection]) -> bool {
         self.heads.len() == heads.len()
             && self.heads.iter().zip(heads).all(|((token, listed), head)| {
-                *token == head.token && listed.iter().map(|s| s.id).eq(head.series.iter().map(|s| s.id))
+                *token == head.token && listed.iter().map(|series| &series.id).eq(&head.ids)
             })
     }
 
@@ -203,7 +224,7 @@ mod tests {
     use std::convert::Infallible;
 
     use super::*;
-    use crate::head::{Head, HeadOptions, HeadReader};
+    use crate::head::{Head, HeadOptions};
     use crate::model::labels::series_hash;
     use crate::model::{Columns, TimeRange};
     use crate::query::gather::SeriesCollector;
@@ -237,11 +258,9 @@ mod tests {
         let entry = cache.entry(SelectorKey::new(&tenant, &[], Vec::new()));
         let select_head = |(position, mut head): (usize, &Head)| {
             let mut reader = HeadReader::new(&mut head, &tenant);
-            let token = reader.token();
-            let mut listed = entry.list.cursor(position, &token);
+            let mut listed = entry.list.cursor(position, &reader.token());
             let known_labels = |id| listed.labels_of(id).inspect(|_| hits += 1);
-            let Ok(series) = reader.select_series(&[], range.into(), known_labels, |_| Ok::<_, Infallible>(()));
-            HeadSelection { token, series }
+            HeadSelection::read(&mut reader, (&[], range.into()), known_labels, |_| Ok::<_, Infallible>(())).unwrap()
         };
         let selected = heads.iter().enumerate().map(select_head).collect();
         let uncached = heads.iter().map(|head| (1, head.select(&tenant, &[], range))).collect();

@@ -158,16 +158,14 @@ impl Querier {
         loop {
             let (mut charges, mut charged_bytes, mut position) = (BatchedCharge::new(budget), 0, 0);
             let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| {
-                let token = head.token();
-                let mut listed = cached.map(|list| list.cursor(position, &token));
+                let mut listed = cached.map(|list| list.cursor(position, &head.token()));
                 position += 1;
                 let known_labels = |id| no_labels.clone().or_else(|| listed.as_mut()?.labels_of(id));
                 let admit = |series: &HeadSeries| {
                     let bytes = (series.bytes() + SERIES_BYTES) as u64;
                     charges.charge(bytes).map(|()| charged_bytes += bytes)
                 };
-                let series = head.select_series(matchers, selection, known_labels, admit)?;
-                Ok(HeadSelection { token, series })
+                HeadSelection::read(head, (matchers, selection), known_labels, admit)
             };
             let (heads, blocks) = self.read(local, query, budget, from_head).await?;
             if no_labels.take().is_none() || has_distinct_series(&heads, &blocks) {
