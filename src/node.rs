@@ -202,10 +202,7 @@ impl RunningNode {
             process_info: components.process_info(),
             admin: components.config.enable_admin_api,
         })));
-        tokio::select! {
-            () = components.catch_up() => {}
-            reason = rejection_reason.wait() => return Err(PermanentFailure(reason.clone()).into()),
-        }
+        startup::unless_failed(&components.host, &rejection_reason, components.catch_up()).await?;
         let elapsed = components.clock.monotonic().saturating_sub(started_at);
         tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms = elapsed.as_millis() as u64, "started");
         components.report_readiness(&ready, &mut background);

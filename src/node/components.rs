@@ -28,7 +28,7 @@ use super::reconciler::Reconciler;
 use super::replacement::ReplacementNode;
 use super::replicas::ReplicaManager;
 use super::startup::{self, GrpcSocket};
-use super::{PermanentFailure, background, bucket};
+use super::{background, bucket};
 use crate::alerting;
 use crate::api::grpc;
 use crate::api::http::{ProcessInfo, Readiness};
@@ -205,7 +205,7 @@ impl Components {
         };
         startup::set_peer_identity(&peers, &me);
         let meta = meta::Client { group, views, peers: peers.clone(), clock: Arc::clone(&clock) };
-        let service = grpc::PeerService::new(host, meta.clone());
+        let service = grpc::PeerService::new(host.clone(), meta.clone());
         let (address, server) = (socket.address.clone(), peers::server().add_service(service.clone().server()));
         background.spawn_boxed(async move {
             if let Err(e) = socket.serve(server, false).await {
@@ -218,10 +218,7 @@ impl Components {
             Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), rejection_reason };
         // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
         background.spawn_boxed(announcer.run());
-        tokio::select! {
-            result = startup::wait_until_member(&meta, &me, &clock) => result?,
-            reason = rejection.wait() => return Err(PermanentFailure(reason.clone()).into()),
-        }
+        startup::unless_failed(&host, &rejection, startup::wait_until_member(&meta, &me, &clock)).await??;
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
         meta::tenant_limits::publish(&meta.views, &config);
         background.spawn_boxed(meta::tenant_limits::follow(meta.views.clone(), config.clone()));

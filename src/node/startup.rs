@@ -25,6 +25,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::net::TcpListener;
+use tokio::sync::SetOnce;
 use tonic::transport::server::{Router, TcpIncoming};
 
 use super::announce::REJOIN_HINT;
@@ -288,6 +289,20 @@ pub(super) async fn sync_addresses(peers: Peers, mut views: Views) {
         if views.changed().await.is_none() {
             return;
         }
+    }
+}
+
+/// Awaits a step of start-up that waits for the cluster. Fails if the cluster rejects the node, or if the node's log or
+/// one of its groups fails, because the step would then never end.
+pub(super) async fn unless_failed<T>(
+    host: &Host,
+    rejection_reason: &SetOnce<String>,
+    step: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    tokio::select! {
+        output = step => Ok(output),
+        reason = rejection_reason.wait() => Err(PermanentFailure(reason.clone()).into()),
+        reason = host.fatal() => Err(anyhow!("catch up with the cluster: {reason}")),
     }
 }
 
