@@ -15,7 +15,7 @@ pub enum Error {
         part: &'static str,
     },
     /// The first byte names no chunk kind that this release knows.
-    #[error("read chunk: unknown kind byte {0:#04x}")]
+    #[error("read chunk: unknown kind byte {0:#04x}; if a newer release wrote it, upgrade this node")]
     UnknownKind(u8),
     /// The content violates the format.
     #[error("read chunk: {0}")]

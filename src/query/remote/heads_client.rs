@@ -10,6 +10,7 @@
 //! *Not here:* extracting parts (`query::remote::heads_server`), connections (`peers`), reading parts (`query::heads`).
 
 use std::collections::BTreeSet;
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -213,7 +214,8 @@ impl RemoteHeads {
             charge_guard.charge(wire::memory_bytes(&reply)).map_err(RemoteReadError::Fatal)?;
             let result = wire::unpack(&reply).and_then(|data| reader.read(&data).map_err(wire::MalformedReply::Part));
             result.map_err(|e| {
-                let message = format!("node {node} sent a part of {} that cannot be read: {e}", group.name());
+                let cause = e.source().map_or_else(String::new, |source| format!(": {source}"));
+                let message = format!("node {node} sent a part of {} that cannot be read: {e}{cause}", group.name());
                 RemoteReadError::Fatal(Error::new(Kind::Corrupt, message))
             })?;
             // A decoded head is larger than its wire form; the difference is known only now.

@@ -55,7 +55,7 @@ pub(crate) enum MalformedReply {
     #[error("a reply of {0} bytes has {1} after decompression")]
     Length(u32, usize),
     /// The data is not a valid head part.
-    #[error("{0}")]
+    #[error(transparent)]
     Part(#[from] RestoreError),
 }
 
