@@ -33,6 +33,11 @@ pub(crate) fn admit(
     let are_labels_valid = !bounds.may_lack_metric_name
         && bounds.max_labels <= limits.max_label_names_per_series
         && bounds.max_bytes <= limits.max_label_name_length.min(limits.max_label_value_length);
+    let accepted_times = retention_start_ms.max(EARLIEST_MS)..=latest;
+    let has_only_floats = histograms.is_empty() && exemplars.is_empty();
+    if are_labels_valid && has_only_floats && samples.iter().all(|sample| accepted_times.contains(&sample.t)) {
+        return batch.times().fold(i64::MAX, i64::min);
+    }
     series.retain_mut(|row| {
         let label_range = row.labels.start as usize..row.labels.end as usize;
         let canonical = || &labels[label_range.clone()];
@@ -41,7 +46,6 @@ pub(crate) fn admit(
             rejected.add(reason, count as u64, || describe_violation(reason, canonical(), limits));
             return false;
         }
-        let accepted_times = retention_start_ms.max(EARLIEST_MS)..=latest;
         let mut reject = |t: i64| {
             if t < EARLIEST_MS {
                 let text = || format!("{} at {t} ms is before the year 1", describe(canonical()));
