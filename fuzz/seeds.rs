@@ -145,14 +145,15 @@ fn uncompressed(file: &Bytes) -> Vec<u8> {
     let metadata = reader.metadata().file_metadata().key_value_metadata().cloned();
     let mut properties = WriterProperties::builder().set_key_value_metadata(metadata).set_data_page_row_count_limit(2);
     // The reader accepts number lists only in the encodings that the block writer uses.
-    for column in reader.parquet_schema().columns() {
-        let encoding = match column.path().parts()[0].as_str() {
-            "ts" | "value_i" => Encoding::DELTA_BINARY_PACKED,
-            "value_f" => Encoding::PLAIN,
-            _ => continue,
-        };
-        properties = properties.set_column_dictionary_enabled(column.path().clone(), false);
-        properties = properties.set_column_encoding(column.path().clone(), encoding);
+    for column in reader.metadata().row_group(0).columns() {
+        let uses = |wanted| column.encodings().any(|encoding| encoding == wanted);
+        if uses(Encoding::RLE_DICTIONARY) {
+            continue;
+        }
+        properties = properties.set_column_dictionary_enabled(column.column_path().clone(), false);
+        if uses(Encoding::DELTA_BINARY_PACKED) {
+            properties = properties.set_column_encoding(column.column_path().clone(), Encoding::DELTA_BINARY_PACKED);
+        }
     }
     let properties = properties.set_write_batch_size(2).build();
     let mut writer = ArrowWriter::try_new(Vec::new(), reader.schema().clone(), Some(properties)).unwrap();
