@@ -116,10 +116,10 @@ impl Head {
             if !self.windows.admits(window) {
                 return Some(Verdict::TooManyWindows);
             }
-            start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
-            if !series.sealed.is_empty() {
-                self.to_repack.insert(id.0);
+            if let Some(first_t) = series.floats.first_t() {
+                self.to_repack.entry(id.0).or_insert(first_t);
             }
+            start_chunk(series, &mut self.windows, &mut self.series_bytes, window);
         }
         // `extra` holds the rarely used parts of a series: start timestamps, histograms and out-of-order samples.
         if start != 0 || series.extra.is_some() {

@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
-use roaring::RoaringBitmap;
 
 use super::activity::ActiveSeriesCounts;
 use super::arena::{IdMap, LabelArena, Slab};
@@ -99,8 +98,8 @@ pub struct Head {
     pub(super) series: usize,
     /// Heap bytes of all series, excluding their slots.
     pub(super) series_bytes: usize,
-    /// Ids of the series that have sealed a chunk since they were last repacked.
-    pub(super) to_repack: RoaringBitmap,
+    /// The series that have sealed chunks since they were last repacked: by id, the first timestamp of those chunks.
+    pub(super) to_repack: BTreeMap<u32, i64>,
     pub(super) scratch: Vec<u32>,
     /// Minute counter, advanced by `count_active`. It may differ between replicas, so no append result depends on it.
     pub(super) minute: u16,
@@ -123,7 +122,7 @@ impl Head {
             layout_token: Arc::default(),
             series: 0,
             series_bytes: 0,
-            to_repack: RoaringBitmap::new(),
+            to_repack: BTreeMap::new(),
             scratch: Vec::new(),
             minute: 0,
         }

@@ -187,6 +187,7 @@ impl Head {
             let idle_minutes = self.minute.wrapping_sub(series.last_sample_minute);
             self.tenants[series.tenant as usize].activity.retire(series.hash, series.last_sample_minute, idle_minutes);
             self.ids.remove(series.id);
+            self.to_repack.remove(&series.id);
             self.by_labels.remove(series.hash, series.id);
             let (ids, pairs) = &mut per_tenant[series.tenant as usize];
             ids.insert(series.id);
@@ -195,7 +196,6 @@ impl Head {
             self.series -= 1;
         }
         for (tenant, (ids, pairs)) in self.tenants.iter_mut().zip(&per_tenant).filter(|(_, (ids, _))| !ids.is_empty()) {
-            self.to_repack -= ids;
             tenant.index.remove_series(ids, pairs);
             tenant.exemplars.retain(|entry| !ids.contains(entry.series));
             tenant.activity.finish_retiring();

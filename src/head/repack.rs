@@ -40,16 +40,17 @@ impl Head {
     }
 
     pub fn take_repack_batch(&mut self) -> RepackBatch {
-        let (mut chunks, mut taken) = (Vec::new(), 0);
-        for id in self.to_repack.iter().take(BATCH_CHUNKS) {
-            let sealed = self.series_by_id(id).into_iter().flat_map(|series| &series.sealed);
-            chunks.extend(sealed.filter(|s| s.chunk.may_become_columnar()).map(|s| (id, s.chunk.clone())));
-            taken += 1;
+        let mut chunks = Vec::new();
+        for _ in 0..BATCH_CHUNKS {
+            let Some((id, from)) = self.to_repack.pop_first() else { break };
+            let sealed = self.series_by_id(id).into_iter().flat_map(|series| &series.sealed).map(|s| &s.chunk);
+            // Earlier chunks were in an earlier batch. Those that did not become smaller are not tried again.
+            let new = sealed.filter(|chunk| chunk.first_t() >= from && chunk.may_become_columnar());
+            chunks.extend(new.map(|chunk| (id, chunk.clone())));
             if chunks.len() >= BATCH_CHUNKS {
                 break;
             }
         }
-        self.to_repack.remove_smallest(taken);
         RepackBatch(chunks)
     }
 
@@ -62,5 +63,28 @@ impl Head {
                 self.series_bytes = self.series_bytes + new.heap_bytes() - old.heap_bytes();
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::head::HeadOptions;
+    use crate::model::time::WINDOW_MS;
+    use crate::model::{Labels, TenantId};
+
+    #[test]
+    fn a_chunk_that_stays_as_it_is_is_in_one_batch_only() {
+        let mut head = Head::new(HeadOptions::default(), 0);
+        let id = head.get_or_create(&TenantId::anonymous(), 1, Labels::from_pairs([("a", "b")]).canonical());
+        let mut batches = Vec::new();
+        for windows in [0..2, 2..5, 5..6] {
+            for t in windows.flat_map(|window| [window * WINDOW_MS, window * WINDOW_MS + 1]) {
+                head.append_float(id, t, 1.0, 0, i64::MAX);
+            }
+            let RepackBatch(chunks) = head.take_repack_batch();
+            batches.push(chunks.iter().map(|(_, chunk)| chunk.first_t() / WINDOW_MS).collect::<Vec<_>>());
+        }
+        assert_eq!(batches, [vec![0], vec![1, 2, 3], vec![4]]);
     }
 }

@@ -274,7 +274,7 @@ impl Restorer {
             series.extra().ooo.push(buffer);
         }
         if !self.is_part && series.sealed.iter().any(|sealed| sealed.chunk.may_become_columnar()) {
-            self.head.to_repack.insert(id);
+            self.head.to_repack.insert(id, i64::MIN);
         }
         self.head.series_bytes += series.heap_bytes();
         Ok(())
