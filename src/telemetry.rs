@@ -57,9 +57,9 @@ impl HasKind for Error {
 }
 
 /// Default levels for libraries that are verbose at `info`; a directive for the same target in `log.level` overrides
-/// them. Two openraft modules are off because they log an error whenever a group stops. Actual failures in those
-/// modules are also returned to the caller, which logs them.
-const LIBRARY_LOG_LEVELS: &str = "openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off,\
+/// them. Some openraft modules are off because they log an error whenever a group stops, or loses its leader during a
+/// membership change. They also return each failure to the caller, which retries it or logs it.
+const LIBRARY_LOG_LEVELS: &str = "openraft=error,openraft::raft=off,openraft::core::heartbeat=off,\
                      object_store=warn,foyer=warn,foyer_storage=warn,foyer_memory=warn";
 
 /// A handle for changing the log level at run time.
@@ -165,6 +165,16 @@ mod tests {
     use prometheus_client::metrics::counter::Counter;
 
     use super::*;
+
+    #[test]
+    fn errors_that_openraft_returns_to_its_caller_are_not_logged() {
+        let subscriber = tracing_subscriber::registry().with(filter_of(&LogLevel::default()));
+        tracing::subscriber::with_default(subscriber, || {
+            assert!(!tracing::enabled!(target: "openraft::raft::api::management", tracing::Level::ERROR));
+            assert!(!tracing::enabled!(target: "openraft::raft::raft_inner", tracing::Level::ERROR));
+            assert!(tracing::enabled!(target: "openraft::core::raft_core", tracing::Level::ERROR));
+        });
+    }
 
     #[test]
     fn module_metrics_are_prefixed_and_process_metrics_are_not() {
