@@ -7,13 +7,13 @@
 //! - *grid*: a constant step, with a list of *exceptions*. It suits the times of scrapes and values that rarely change.
 //! - *groups*: bit-packed deltas, with one width per group. It suits busy counters and gauges.
 //!
-//! *Invariants:* every value round-trips bit for bit. Values that are not exact decimals are stored by their bits. The
-//! arithmetic wraps, so any integers can be stored.
+//! *Invariants:* every value round-trips bit for bit. Values that are neither exact decimals nor quotients of one divisor
+//! are stored by their bits. The arithmetic wraps, so any integers can be stored.
 //!
 //! *Not here:* the header and start timestamps (`packed`), when a chunk is converted (`head::repack`).
 
-use super::Error;
 use super::bits::{push_varint, push_zigzag, take_varint, take_zigzag};
+use super::{Error, quotient};
 use crate::model::Columns;
 use crate::model::decimal::{self, Decimal};
 use crate::model::simd::vectorised;
@@ -25,6 +25,58 @@ const GROUP_LEN: usize = 64;
 /// In place of a scale, says that the integers are the bits of the values.
 const RAW_BITS: u8 = u8::MAX;
 
+/// In place of a scale, says that the values are the integers divided by the number that follows.
+const QUOTIENTS: u8 = u8::MAX - 1;
+
+/// The meaning of the integers in a column of values.
+#[derive(Clone, Copy)]
+enum ValueForm {
+    Decimal(Decimal),
+    Quotient { divisor: u64 },
+    RawBits,
+}
+
+impl ValueForm {
+    /// Chooses the form of `values`, and appends their integers to `out`.
+    fn split(values: &[f64], out: &mut Vec<i64>) -> Self {
+        if let Some(decimal) = decimal::split(values, out) {
+            Self::Decimal(decimal)
+        } else if let Some(divisor) = quotient::split(values, out) {
+            Self::Quotient { divisor }
+        } else {
+            out.extend(values.iter().map(|v| v.to_bits() as i64));
+            Self::RawBits
+        }
+    }
+
+    fn append_values(self, integers: &[i64], out: &mut Vec<f64>) {
+        match self {
+            Self::Decimal(decimal) => decimal.append_values(integers, out),
+            Self::Quotient { divisor } => decimal::append_quotients(integers, 1, divisor as f64, out),
+            Self::RawBits => out.extend(integers.iter().map(|bits| f64::from_bits(*bits as u64))),
+        }
+    }
+
+    fn write(self, out: &mut Vec<u8>) {
+        let (tag, parameter) = match self {
+            Self::Decimal(Decimal { scale, mul }) => (scale, mul as u64),
+            Self::Quotient { divisor } => (QUOTIENTS, divisor),
+            Self::RawBits => return out.push(RAW_BITS),
+        };
+        out.push(tag);
+        push_varint(out, parameter);
+    }
+
+    fn take(data: &mut &[u8]) -> Result<Self, Error> {
+        let form = match *data.split_off_first().ok_or(Error::Truncated { len: 0, part: "the scale" })? {
+            RAW_BITS => Some(Self::RawBits),
+            QUOTIENTS => Some(take_varint(data)?).filter(quotient::is_valid).map(|divisor| Self::Quotient { divisor }),
+            scale => Decimal::from_stored(scale.into(), take_varint(data)? as i64).map(Self::Decimal),
+        };
+        form.ok_or(Error::Malformed("the scale, factor or divisor of the values is out of range"))
+    }
+}
+
 /// The number of samples that a columnar chunk may have. A few bytes can stand for any number, so their length cannot
 /// limit the memory of decoding.
 pub(super) const MAX_SAMPLES: usize = 4096;
@@ -32,16 +84,7 @@ pub(super) const MAX_SAMPLES: usize = 4096;
 /// Appends the payload of 2 to [`MAX_SAMPLES`] samples.
 pub(super) fn encode(timestamps: &[i64], values: &[f64], out: &mut Vec<u8>) {
     let mut integers = Vec::with_capacity(values.len());
-    match decimal::split(values, &mut integers) {
-        Some(Decimal { scale, mul }) => {
-            out.push(scale);
-            push_varint(out, mul as u64);
-        }
-        None => {
-            out.push(RAW_BITS);
-            integers.extend(values.iter().map(|v| v.to_bits() as i64));
-        }
-    }
+    ValueForm::split(values, &mut integers).write(out);
     push_zigzag(out, integers[0]);
     push_column(&integers, out);
     push_column(timestamps, out);
@@ -111,23 +154,14 @@ pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, out: &mut Colum
     if count > MAX_SAMPLES {
         return Err(Error::Malformed("a columnar chunk has too many samples"));
     }
-    let (scale, mut rest) = payload.split_first().ok_or(Error::Truncated { len: 0, part: "the scale" })?;
-    let decimal = match *scale {
-        RAW_BITS => None,
-        scale => {
-            let decimal = Decimal::from_stored(scale.into(), take_varint(&mut rest)? as i64);
-            Some(decimal.ok_or(Error::Malformed("the scale or the factor of the values is out of range"))?)
-        }
-    };
+    let mut rest = payload;
+    let form = ValueForm::take(&mut rest)?;
     let start = out.len();
     out.timestamps.resize(start + count, 0);
     // The integers of the values borrow the space of the timestamps.
     let column = &mut out.timestamps[start..];
     read_column(take_zigzag(&mut rest)?, &mut rest, column)?;
-    match decimal {
-        Some(decimal) => decimal.append_values(column, &mut out.values),
-        None => out.values.extend(column.iter().map(|bits| f64::from_bits(*bits as u64))),
-    }
+    form.append_values(column, &mut out.values);
     read_column(first_t, &mut rest, column)?;
     let is_increasing = vectorised(
         #[inline(always)]

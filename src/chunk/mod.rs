@@ -28,6 +28,7 @@ pub(crate) mod histogram;
 pub(crate) mod iter;
 pub(crate) mod packed;
 pub(crate) mod prometheus;
+mod quotient;
 mod resume;
 pub(crate) mod starts;
 

@@ -386,6 +386,8 @@ fn a_chunk_becomes_columnar_only_if_that_is_smaller() {
     };
     assert_eq!(length_of(|_| 1.0), Some(25));
     assert_eq!(length_of(|_| f64::NAN), Some(33));
+    // A ratio takes as little as its dividend.
+    assert_eq!(length_of(|i| i as f64 / 7.0), Some(25));
     // XOR stores only the three bits that change.
     assert_eq!(length_of(|i| f64::from_bits(1e-30f64.to_bits() ^ ((i * i % 7) as u64) << 40)), None);
 }

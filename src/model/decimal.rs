@@ -45,35 +45,7 @@ impl Decimal {
 
     /// Appends the values of stored integers to `out`.
     pub(crate) fn append_values(self, integers: &[i64], out: &mut Vec<f64>) {
-        let start = out.len();
-        out.resize(start + integers.len(), 0.0);
-        let values = &mut out[start..];
-        let is_exact = vectorised(
-            #[inline(always)]
-            || self.convert_small(integers, values),
-        );
-        if !is_exact {
-            values.iter_mut().zip(integers).for_each(|(v, n)| *v = self.value(*n));
-        }
-    }
-
-    /// Like [`Decimal::value`], without converting or multiplying 64-bit integers, for which AVX2 has no instructions.
-    /// Returns `false`, and leaves `values` unspecified, unless all products with `mul` are below 2⁵¹ and so exact.
-    #[inline(always)]
-    fn convert_small(self, integers: &[i64], values: &mut [f64]) -> bool {
-        let limit = (1u64 << 51) >> (u64::BITS - (self.mul as u64 - 1).leading_zeros());
-        let mut offsets = 0;
-        for (v, n) in values.iter_mut().zip(integers) {
-            offsets |= (*n as u64).wrapping_add(limit);
-            *v = f64::from_bits(INTEGER_BIAS.to_bits().wrapping_add(*n as u64)) - INTEGER_BIAS;
-        }
-        if self != Self::INTEGER {
-            let (mul, divisor) = (self.mul as f64, POW10[usize::from(self.scale)]);
-            for v in values {
-                *v = *v * mul / divisor;
-            }
-        }
-        offsets < 2 * limit
+        append_quotients(integers, self.mul, POW10[usize::from(self.scale)], out);
     }
 
     /// The integer whose value is `v`, if there is one.
@@ -81,6 +53,38 @@ impl Decimal {
         let scaled = to_scaled_integer(v, usize::from(self.scale))?;
         (scaled % self.mul == 0).then_some(scaled / self.mul)
     }
+}
+
+/// Appends `integer × mul ÷ divisor` of each integer to `out`. `mul` is at least 1.
+pub(crate) fn append_quotients(integers: &[i64], mul: i64, divisor: f64, out: &mut Vec<f64>) {
+    let start = out.len();
+    out.resize(start + integers.len(), 0.0);
+    let values = &mut out[start..];
+    let is_exact = vectorised(
+        #[inline(always)]
+        || convert_small(integers, mul, divisor, values),
+    );
+    if !is_exact {
+        values.iter_mut().zip(integers).for_each(|(v, n)| *v = n.wrapping_mul(mul) as f64 / divisor);
+    }
+}
+
+/// Computes quotients without converting or multiplying 64-bit integers, for which AVX2 has no instructions. Returns
+/// `false`, and leaves `values` unspecified, unless all products with `mul` are below 2⁵¹ and so exact.
+#[inline(always)]
+fn convert_small(integers: &[i64], mul: i64, divisor: f64, values: &mut [f64]) -> bool {
+    let limit = (1u64 << 51) >> (u64::BITS - (mul as u64 - 1).leading_zeros());
+    let mut offsets = 0;
+    for (v, n) in values.iter_mut().zip(integers) {
+        offsets |= (*n as u64).wrapping_add(limit);
+        *v = f64::from_bits(INTEGER_BIAS.to_bits().wrapping_add(*n as u64)) - INTEGER_BIAS;
+    }
+    if mul != 1 || divisor != 1.0 {
+        for v in values {
+            *v = *v * mul as f64 / divisor;
+        }
+    }
+    offsets < 2 * limit
 }
 
 /// Appends the integer form of `values` to `out`. Returns `None`, with `out` unchanged, if any value has no exact form.
@@ -153,7 +157,7 @@ fn divide_by_gcd(integers: &mut [i64]) -> i64 {
     common
 }
 
-fn gcd(mut a: u64, mut b: u64) -> u64 {
+pub(crate) fn gcd(mut a: u64, mut b: u64) -> u64 {
     while b != 0 {
         (a, b) = (b, a % b);
     }
