@@ -22,6 +22,9 @@ use crate::model::unpack::{Sums, unpack};
 /// The number of deltas that share a width.
 const GROUP_LEN: usize = 64;
 
+/// About this many deltas choose the step of a grid.
+const VOTERS: usize = 32;
+
 /// In place of a scale, says that the integers are the bits of the values.
 const RAW_BITS: u8 = u8::MAX;
 
@@ -92,28 +95,45 @@ pub(super) fn encode(timestamps: &[i64], values: &[f64], out: &mut Vec<u8>) {
 
 /// Appends all integers but the first.
 fn push_column(integers: &[i64], out: &mut Vec<u8>) {
-    let deltas: Vec<i64> = integers.windows(2).map(|pair| pair[1].wrapping_sub(pair[0])).collect();
+    let mut deltas = vec![0; integers.len() - 1];
+    let (step, irregular) = vectorised(
+        #[inline(always)]
+        || {
+            for (delta, (earlier, later)) in deltas.iter_mut().zip(integers.iter().zip(&integers[1..])) {
+                *delta = later.wrapping_sub(*earlier);
+            }
+            let step = usual_delta(&deltas);
+            (step, deltas.iter().map(|delta| usize::from(*delta != step)).sum::<usize>())
+        },
+    );
+    if irregular == 0 {
+        return push_grid(&[], step, out);
+    }
     let start = out.len();
-    push_grid(&deltas, out);
-    // The groups take at least two bytes each.
-    if out.len() - start > 2 * deltas.len().div_ceil(GROUP_LEN) {
-        let mut groups = vec![0];
-        deltas.chunks(GROUP_LEN).for_each(|group| push_group(group, &mut groups));
-        if groups.len() < out.len() - start {
-            out.truncate(start);
-            out.append(&mut groups);
-        }
+    out.push(0);
+    deltas.chunks(GROUP_LEN).for_each(|group| push_group(group, out));
+    let end = out.len();
+    // A grid takes at least a byte per irregular delta, and hardly ever wins if three quarters are irregular.
+    if irregular < (end - start).min(deltas.len() - deltas.len() / 4) {
+        push_grid(&deltas, step, out);
+        let longer = if out.len() - end <= end - start { start..end } else { end..out.len() };
+        out.drain(longer);
     }
 }
 
-fn push_grid(deltas: &[i64], out: &mut Vec<u8>) {
-    // Boyer and Moore's majority vote. Without a majority, a grid is long whatever its step.
+/// Boyer and Moore's majority vote among some of the deltas. Without a majority, a grid is long whatever its step.
+#[inline(always)]
+fn usual_delta(deltas: &[i64]) -> i64 {
     let vote = |(candidate, lead): (i64, u32), delta: &i64| match lead {
         0 => (*delta, 1),
         _ if *delta == candidate => (candidate, lead + 1),
         _ => (candidate, lead - 1),
     };
-    let (step, _) = deltas.iter().fold((0, 0), vote);
+    // An odd distance does not fall into step with a value that changes every second or fourth time.
+    deltas.iter().step_by((deltas.len() / VOTERS) | 1).fold((0, 0), vote).0
+}
+
+fn push_grid(deltas: &[i64], step: i64, out: &mut Vec<u8>) {
     let (mut exceptions, mut count, mut offset, mut regular) = (Vec::new(), 0, 0i64, 0);
     for (at, delta) in deltas.iter().enumerate() {
         offset = offset.wrapping_add(delta.wrapping_sub(step));
@@ -132,21 +152,24 @@ fn push_grid(deltas: &[i64], out: &mut Vec<u8>) {
 }
 
 fn push_group(deltas: &[i64], out: &mut Vec<u8>) {
-    let min = deltas.iter().copied().min().unwrap_or_default();
-    let offsets = deltas.iter().map(|delta| delta.wrapping_sub(min) as u64);
-    let width = u64::BITS - offsets.clone().fold(0, |all, offset| all | offset).leading_zeros();
+    let (min, max) = vectorised(
+        #[inline(always)]
+        || deltas.iter().fold((i64::MAX, i64::MIN), |(min, max), delta| (min.min(*delta), max.max(*delta))),
+    );
+    let width = u64::BITS - max.abs_diff(min).leading_zeros();
     out.push(width as u8);
     push_zigzag(out, min);
-    let (mut pending, mut pending_bits) = (0u128, 0);
-    for offset in offsets {
-        pending |= u128::from(offset) << pending_bits;
-        pending_bits += width;
-        if pending_bits >= u64::BITS {
-            out.extend_from_slice(&(pending as u64).to_le_bytes());
-            (pending, pending_bits) = (pending >> u64::BITS, pending_bits - u64::BITS);
-        }
+    // Every delta stores the current word, which saves a branch that the processor cannot predict.
+    let (mut words, mut word, mut position) = ([[0; 8]; GROUP_LEN + 1], 0u64, 0);
+    for offset in deltas.iter().map(|delta| delta.abs_diff(min)) {
+        let shift = position % u64::BITS;
+        word |= offset << shift;
+        words[(position / u64::BITS) as usize] = word.to_le_bytes();
+        word = if shift + width >= u64::BITS { offset >> 1 >> (u64::BITS - 1 - shift) } else { word };
+        position += width;
     }
-    out.extend_from_slice(&pending.to_le_bytes()[..pending_bits.div_ceil(8) as usize]);
+    words[(position / u64::BITS) as usize] = word.to_le_bytes();
+    out.extend_from_slice(&words.as_flattened()[..position.div_ceil(8) as usize]);
 }
 
 /// Appends the `count` samples of a payload to `out`; `count` is at least 1.

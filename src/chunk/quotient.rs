@@ -6,46 +6,30 @@
 //!
 //! *Not here:* powers of ten (`model::decimal`), storing the integers (`columnar`).
 
-use crate::model::decimal::gcd;
-use crate::model::simd::INTEGER_BIAS;
+use crate::model::decimal::{append_dividends, dividend, gcd};
 
 /// Any single double is some quotient. Above this, the divisor is a coincidence or saves little.
 const MAX_DIVISOR: u64 = 1 << 32;
-
-/// Below this, [`INTEGER_BIAS`] rounds to an integer.
-const MAX_DIVIDEND: f64 = (1u64 << 50) as f64;
 
 /// Appends the dividends of `values` to `out` and returns their divisor. Returns `None`, with `out` unchanged, if they
 /// have no common one.
 pub(super) fn split(values: &[f64], out: &mut Vec<i64>) -> Option<u64> {
     let mut divisor = 1;
-    for &v in values {
-        if dividend(v, divisor).is_none() {
-            let own = divisor_of(v)?;
-            divisor = Some(divisor / gcd(divisor, own)).and_then(|d| d.checked_mul(own)).filter(is_valid)?;
-        }
+    // Each round at least doubles the divisor.
+    while !append_dividends(values, divisor as f64, out) {
+        let own = divisor_of(*values.iter().find(|v| !restores(divisor, **v))?)?;
+        let common = (divisor / gcd(divisor, own)).checked_mul(own);
+        divisor = common.filter(|common| *common > divisor && is_valid(common))?;
     }
-    let (from, mut is_exact) = (out.len(), true);
-    out.extend(values.iter().map(|v| {
-        let dividend = dividend(*v, divisor);
-        is_exact &= dividend.is_some();
-        dividend.unwrap_or_default()
-    }));
-    if !is_exact {
-        out.truncate(from);
-    }
-    is_exact.then_some(divisor)
+    Some(divisor)
 }
 
 pub(super) fn is_valid(divisor: &u64) -> bool {
     (1..=MAX_DIVISOR).contains(divisor)
 }
 
-#[inline]
-fn dividend(v: f64, divisor: u64) -> Option<i64> {
-    let divisor = divisor as i64 as f64;
-    let rounded = (v * divisor + INTEGER_BIAS) - INTEGER_BIAS;
-    (rounded.abs() < MAX_DIVIDEND && (rounded / divisor).to_bits() == v.to_bits()).then_some(rounded as i64)
+fn restores(divisor: u64, v: f64) -> bool {
+    dividend(v, divisor as f64).1
 }
 
 /// The first denominator in the continued fraction of `v` that restores it.
@@ -54,7 +38,7 @@ fn divisor_of(v: f64) -> Option<u64> {
     const ONE: u128 = 1 << 96;
     let (mut numerator, mut denominator) = ((v.abs().fract() * ONE as f64) as u128, ONE);
     let (mut previous, mut divisor) = (0u64, 1u64);
-    while dividend(v, divisor).is_none() {
+    while !restores(divisor, v) {
         let term = denominator.checked_div(numerator)?;
         (numerator, denominator) = (denominator - term * numerator, numerator);
         let next = u64::try_from(term).ok()?.checked_mul(divisor)?.checked_add(previous);

@@ -15,6 +15,9 @@ const MAX_SCALED: f64 = 9_007_199_254_740_992.0;
 /// Largest unscaled integer accepted, so that multiplying by the common divisor never overflows.
 const MAX_INTEGER: i64 = 1 << 62;
 
+/// The number of values from which the scale of all is guessed.
+const SCALE_PROBES: usize = 8;
+
 const POW10: [f64; MAX_SCALE + 1] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15, 1e16, 1e17, 1e18];
 
@@ -90,7 +93,8 @@ fn convert_small(integers: &[i64], mul: i64, divisor: f64, values: &mut [f64]) -
 /// Appends the integer form of `values` to `out`. Returns `None`, with `out` unchanged, if any value has no exact form.
 pub(crate) fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
     let from = out.len();
-    let scale = if try_integers(values, out) { Some(0) } else { try_scaled(values, out, from) };
+    let is_integers = append_dividends(values, 1.0, out) || try_integers(values, out);
+    let scale = if is_integers { Some(0) } else { try_scaled(values, out, from) };
     let Some(scale) = scale else {
         out.truncate(from);
         return None;
@@ -99,7 +103,42 @@ pub(crate) fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
     Some(Decimal { scale: scale as u8, mul })
 }
 
-/// Handles the common case, in which all values are integers. Leaves partial output in `out` on failure.
+/// Appends for each value the integer, below 2⁵⁰, that restores it when divided by `divisor`. Returns `false`, with
+/// `out` unchanged, if one has none.
+pub(crate) fn append_dividends(values: &[f64], divisor: f64, out: &mut Vec<i64>) -> bool {
+    if values.first().is_some_and(|first| !dividend(*first, divisor).1) {
+        return false;
+    }
+    let from = out.len();
+    out.resize(from + values.len(), 0);
+    let integers = &mut out[from..];
+    let are_exact = vectorised(
+        #[inline(always)]
+        || {
+            let mut are_exact = true;
+            for (integer, v) in integers.iter_mut().zip(values) {
+                let (n, is_exact) = dividend(*v, divisor);
+                (*integer, are_exact) = (n, are_exact & is_exact);
+            }
+            are_exact
+        },
+    );
+    if !are_exact {
+        out.truncate(from);
+    }
+    are_exact
+}
+
+/// The integer nearest to `v × divisor`, and whether it is below 2⁵⁰ and restores `v`.
+#[inline(always)]
+pub(crate) fn dividend(v: f64, divisor: f64) -> (i64, bool) {
+    let biased = v * divisor + INTEGER_BIAS;
+    let rounded = biased - INTEGER_BIAS;
+    let is_exact = (rounded.abs() < (1u64 << 50) as f64) & ((rounded / divisor).to_bits() == v.to_bits());
+    (biased.to_bits().wrapping_sub(INTEGER_BIAS.to_bits()) as i64, is_exact)
+}
+
+/// Handles integers of any size. Leaves partial output in `out` on failure.
 fn try_integers(values: &[f64], out: &mut Vec<i64>) -> bool {
     for &v in values {
         let n = v as i64;
@@ -114,7 +153,12 @@ fn try_integers(values: &[f64], out: &mut Vec<i64>) -> bool {
 /// Finds the smallest scale that makes every value an integer, and writes the integers to `out[from..]`.
 fn try_scaled(values: &[f64], out: &mut Vec<i64>, from: usize) -> Option<usize> {
     let mut scale = 1;
-    for &v in values {
+    out.truncate(from);
+    for (at, &v) in values.iter().enumerate() {
+        // The first few values usually reveal the scale.
+        if at == SCALE_PROBES && append_dividends(values, POW10[scale], out) {
+            return Some(scale);
+        }
         while to_scaled_integer(v, scale).is_none() {
             scale += 1;
             if scale > MAX_SCALE || (v * POW10[scale]).abs() > MAX_SCALED || !v.is_finite() {
@@ -122,7 +166,6 @@ fn try_scaled(values: &[f64], out: &mut Vec<i64>, from: usize) -> Option<usize> 
             }
         }
     }
-    out.truncate(from);
     for &v in values {
         out.push(to_scaled_integer(v, scale)?);
     }
