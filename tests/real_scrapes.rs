@@ -26,7 +26,7 @@ use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 const MAX_BYTES_PER_SAMPLE: f64 = 0.33;
 
 /// The maximum memory of a series with three hours of samples at 15 s.
-const MAX_BYTES_PER_SERIES: usize = 1050;
+const MAX_BYTES_PER_SERIES: usize = 1000;
 
 fn batches(path: &FsPath) -> impl Iterator<Item = RecordBatch> {
     let reader = ParquetRecordBatchReaderBuilder::try_new(File::open(path).unwrap()).unwrap();

@@ -20,9 +20,8 @@
 
 use super::bits::{FreeBits, fits, push_bits, push_dod};
 use super::packed::HEADER_LEN;
-use super::resume::{ResumePoint, ResumePoints};
-use super::{Chunk, ChunkKind, StartRuns};
-use crate::model::prefetch;
+use super::{Chunk, ChunkKind, Error, StartRuns, float_decoder};
+use crate::model::{Columns, prefetch};
 
 /// The scales available for decimal steps.
 pub(super) const SCALES: [f64; 8] = [1.0, 10.0, 100.0, 1e3, 1e4, 1e5, 1e6, 1e9];
@@ -33,9 +32,6 @@ const DECIMAL_MAX: f64 = 4_503_599_627_370_496.0;
 
 /// The offset of the bit stream, which follows the header and the first value.
 const BITS_AT: usize = HEADER_LEN + 8;
-
-/// The size of a few minutes of a busy counter.
-const RECENT_BYTES: usize = 96;
 
 /// An open float chunk, with the state needed to append the next sample.
 #[derive(Debug, Clone)]
@@ -51,7 +47,6 @@ pub struct FloatEncoder {
     leading: u8,
     trailing: u8,
     scale: u8,
-    resume_points: ResumePoints,
 }
 
 impl Default for FloatEncoder {
@@ -66,7 +61,6 @@ impl Default for FloatEncoder {
             leading: u8::MAX,
             trailing: 0,
             scale: 0,
-            resume_points: ResumePoints::default(),
         }
     }
 }
@@ -109,7 +103,7 @@ impl FloatEncoder {
     }
 
     pub fn heap_bytes(&self) -> usize {
-        self.buf.capacity() + self.resume_points.heap_bytes()
+        self.buf.capacity()
     }
 
     /// Appends a sample. The caller must keep `t` above [`FloatEncoder::last_t`], the chunk's span below 2³² ms and the
@@ -118,9 +112,6 @@ impl FloatEncoder {
     pub fn push(&mut self, t: i64, v: f64) {
         if self.count == 0 {
             return self.push_first(t, v);
-        }
-        if ResumePoint::is_due(self.count, self.t, t) {
-            self.add_resume_point();
         }
         let delta = (t - self.t) as u32;
         let dod = i64::from(delta) - i64::from(self.delta);
@@ -152,39 +143,22 @@ impl FloatEncoder {
         *self = Self { buf: std::mem::take(&mut self.buf), t, v, count: 1, ..Self::default() };
     }
 
-    #[cold]
-    fn add_resume_point(&mut self) {
-        // Heads cut their chunks long before the position overflows.
-        let Ok(position) = u16::try_from(8 * (self.buf.len() - BITS_AT) - usize::from(self.free.0)) else { return };
-        let Self { v, delta, count, leading, trailing, scale, .. } = *self;
-        self.resume_points.push(ResumePoint {
-            v,
-            low_t: self.t as u32,
-            delta,
-            position,
-            count,
-            leading,
-            trailing,
-            scale,
-        });
-    }
-
     /// Prefetches the memory that the next sample is written to.
     #[inline]
     pub(crate) fn prefetch_last_byte(&self) {
         self.buf.last().inspect(|byte| prefetch(*byte));
     }
 
-    /// Prefetches the memory that decoding the last few minutes reads.
+    /// Prefetches the memory that [`FloatEncoder::decode_until`] reads.
     #[inline]
-    pub(crate) fn prefetch_end(&self) {
-        self.resume_points.prefetch();
-        prefetch(&self.buf[self.buf.len().saturating_sub(RECENT_BYTES)..]);
+    pub(crate) fn prefetch(&self) {
+        prefetch(self.buf.as_slice());
     }
 
-    /// The newest resume point at or before `t`, and the whole bit stream.
-    pub(super) fn resume_point(&self, t: i64) -> Option<(&ResumePoint, &[u8])> {
-        self.resume_points.at_or_before(t, self.t).zip(self.buf.get(BITS_AT..))
+    /// Appends to `out` the samples up to `until`, and possibly later ones.
+    pub(crate) fn decode_until(&self, until: i64, out: &mut Columns) -> Result<(), Error> {
+        let Some(first_t) = self.first_t() else { return Ok(()) };
+        float_decoder::decode(&self.buf[HEADER_LEN..], first_t, self.len(), until, out)
     }
 
     fn push_value(&mut self, v: f64) {

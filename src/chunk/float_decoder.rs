@@ -9,7 +9,7 @@
 
 use super::Error;
 use super::bits::{BitReader, read_dod, sign_extend};
-use super::float::{FloatEncoder, SCALES, STEP_BITS, scaled};
+use super::float::{SCALES, STEP_BITS, scaled};
 use crate::model::Columns;
 use crate::model::simd::{INTEGER_BIAS, vectorised};
 
@@ -62,19 +62,6 @@ pub(super) fn decode(payload: &[u8], first_t: i64, count: usize, until: i64, out
     }
     let decoder = FloatDecoder { r, t: first_t, delta: 0, v, integer: None, leading: 0, bits: 0, scale: SCALES[0] };
     decoder.append_to(count, until, out)
-}
-
-/// Like [`decode`], for an open chunk, from its last resume point at or before `from`. Returns `false` without one.
-pub(crate) fn decode_recent(encoder: &FloatEncoder, from: i64, until: i64, out: &mut Columns) -> Result<bool, Error> {
-    let Some((point, stream)) = encoder.resume_point(from) else { return Ok(false) };
-    let mut r = BitReader::new(stream);
-    r.skip(point.position.into());
-    let (t, delta, v) = (point.t(encoder.last_t()), point.delta.into(), point.v);
-    let (leading, scale) = (u32::from(point.leading), SCALES[usize::from(point.scale)]);
-    // Without an XOR window, `leading` is above 64.
-    let bits = 64u32.saturating_sub(leading + u32::from(point.trailing));
-    let decoder = FloatDecoder { r, t, delta, v, integer: None, leading, bits, scale };
-    decoder.append_to(encoder.len() - usize::from(point.count) + 1, until, out).map(|()| true)
 }
 
 impl FloatDecoder<'_> {

@@ -8,7 +8,7 @@
 //! *Flow:*
 //! 1. [`FloatEncoder`] or [`HistogramEncoder`] appends samples, and [`StartRuns`] records their start timestamps.
 //! 2. The encoder's `finish` or `snapshot` produces a [`Chunk`].
-//! 3. A finished float chunk may be converted to the smaller columnar encoding.
+//! 3. Finished float chunks may be joined, mostly in the smaller columnar encoding.
 //! 4. [`ChunkCursor`] decodes the chunks of a series and merges overlaps.
 //!
 //! *Invariants:* a chunk is a self-describing byte string (`format.md`) with strictly increasing timestamps. Decoding
@@ -26,17 +26,17 @@ pub(crate) mod float;
 mod float_decoder;
 pub(crate) mod histogram;
 pub(crate) mod iter;
+mod join;
 pub(crate) mod packed;
 pub(crate) mod prometheus;
 mod quotient;
-mod resume;
 pub(crate) mod starts;
 
 pub use error::Error;
 pub use float::FloatEncoder;
-pub(crate) use float_decoder::decode_recent;
 pub use histogram::HistogramEncoder;
 pub use iter::{ChunkCursor, merge};
+pub(crate) use join::join;
 pub use packed::{Chunk, ChunkKind};
 pub use starts::StartRuns;
 

@@ -61,6 +61,15 @@ impl Chunk {
         buf: &[u8],
         starts: Option<&StartRuns>,
     ) -> Self {
+        Self::complete(kind as u8, count, last_t, buf, starts)
+    }
+
+    /// Like [`Chunk::from_encoder`], for floats in the columnar encoding.
+    pub(super) fn from_columns(count: u16, last_t: i64, buf: &[u8], starts: &StartRuns) -> Self {
+        Self::complete(COLUMNAR_FLOATS, count, last_t, buf, Some(starts))
+    }
+
+    fn complete(kind: u8, count: u16, last_t: i64, buf: &[u8], starts: Option<&StartRuns>) -> Self {
         let mut arc: Arc<[u8]> = match starts.filter(|s| !s.is_empty()) {
             None => Arc::from(buf),
             Some(starts) => {
@@ -73,7 +82,7 @@ impl Chunk {
         };
         let flag = if starts.is_some_and(|s| !s.is_empty()) { HAS_STARTS } else { 0 };
         if let Some(bytes) = Arc::get_mut(&mut arc) {
-            bytes[0] = kind as u8 | flag;
+            bytes[0] = kind | flag;
             bytes[2..4].copy_from_slice(&count.to_le_bytes());
             let first = i64::from_le_bytes(bytes[8..16].first_chunk().copied().unwrap_or_default());
             bytes[4..8].copy_from_slice(&((last_t - first) as u32).to_le_bytes());
@@ -161,25 +170,13 @@ impl Chunk {
         }
     }
 
-    /// Whether [`Chunk::to_columnar`] may return a chunk.
-    pub(crate) fn may_become_columnar(&self) -> bool {
-        self.0[0] & !HAS_STARTS == ChunkKind::Float as u8 && (2..=columnar::MAX_SAMPLES).contains(&self.len())
+    /// Whether the chunk holds floats in the encoding of open chunks.
+    pub(crate) fn is_row_floats(&self) -> bool {
+        self.0[0] & !HAS_STARTS == ChunkKind::Float as u8
     }
 
-    /// Returns the same samples in the columnar encoding, if that is smaller. `scratch` is a buffer for decoding.
-    pub(crate) fn to_columnar(&self, scratch: &mut Columns) -> Result<Option<Self>, Error> {
-        if !self.may_become_columnar() {
-            return Ok(None);
-        }
-        scratch.clear();
-        self.decode(scratch)?;
-        let mut bytes = Vec::with_capacity(self.0.len());
-        bytes.extend_from_slice(&self.0[..HEADER_LEN]);
-        bytes[0] = COLUMNAR_FLOATS | (bytes[0] & HAS_STARTS);
-        columnar::encode(&scratch.timestamps, &scratch.values, &mut bytes);
-        // The start timestamps follow the payload.
-        bytes.extend_from_slice(&self.0[HEADER_LEN + self.split()?.0.len()..]);
-        Ok((bytes.len() < self.0.len()).then(|| Self(Arc::from(bytes))))
+    pub(crate) fn has_starts(&self) -> bool {
+        self.0[0] & HAS_STARTS != 0
     }
 
     /// Whether both are clones of one chunk.
@@ -190,7 +187,7 @@ impl Chunk {
     /// Splits the body into the payload and the optional start timestamps.
     fn split(&self) -> Result<(&[u8], Option<&[u8]>), Error> {
         let body = &self.0[HEADER_LEN..];
-        if self.0[0] & HAS_STARTS == 0 {
+        if !self.has_starts() {
             return Ok((body, None));
         }
         let truncated = Error::Truncated { len: self.0.len(), part: "the start timestamps" };

@@ -16,6 +16,10 @@ fn pack(samples: &[(i64, f64, i64)]) -> Chunk {
     encoder.finish(Some(&starts)).unwrap()
 }
 
+fn repack(samples: &[(i64, f64, i64)]) -> Option<Chunk> {
+    join(&[pack(samples)], &mut Columns::default()).unwrap()
+}
+
 fn unpack(chunk: &Chunk) -> Columns {
     let mut out = Columns::default();
     chunk.decode(&mut out).unwrap();
@@ -120,7 +124,7 @@ proptest! {
         byte in any::<u8>(),
         is_cut in any::<bool>(),
     ) {
-        let chunk = pack(&samples).to_columnar(&mut Columns::default()).unwrap().unwrap();
+        let chunk = repack(&samples).unwrap();
         prop_assert_eq!(bits_of(&unpack(&chunk)), bits_of(&unpack(&pack(&samples))));
         prop_assert_eq!(unpack(&chunk).starts, unpack(&pack(&samples)).starts);
         let mut bytes = chunk.bytes().to_vec();
@@ -135,17 +139,17 @@ proptest! {
     }
 
     #[test]
-    fn decoding_from_a_resume_point_gives_the_last_samples(samples in prop_oneof![samples(), decimal_walk()]) {
-        let mut encoder = FloatEncoder::default();
-        for (at, (t, v, _)) in samples.iter().enumerate() {
-            encoder.push(*t, *v);
-            let (from, mut out) = (t - 500_000, Columns::default());
-            if at % 7 == 0 && decode_recent(&encoder, from, i64::MAX, &mut out).unwrap() {
-                prop_assert!(out.timestamps[0] <= from);
-                let found: Vec<_> = out.timestamps.into_iter().zip(out.values.iter().map(|v| v.to_bits())).collect();
-                let expected = samples[at + 1 - found.len()..=at].iter().map(|(t, v, _)| (*t, v.to_bits()));
-                prop_assert_eq!(found, expected.collect::<Vec<_>>());
-            }
+    fn joined_chunks_have_the_samples_of_their_parts(
+        samples in prop_oneof![samples(), scrapes(), decimal_walk()],
+        part_len in 1usize..80,
+    ) {
+        let parts: Vec<Chunk> = samples.chunks(part_len).map(pack).collect();
+        let joined = join(&parts, &mut Columns::default()).unwrap();
+        prop_assert!(joined.is_some() || part_len > 1 || samples.len() == 1, "single samples stay apart");
+        if let Some(joined) = joined {
+            let (found, expected) = (unpack(&joined), unpack(&pack(&samples)));
+            prop_assert_eq!((bits_of(&found), &found.starts), (bits_of(&expected), &expected.starts));
+            prop_assert!(joined.heap_bytes() < parts.iter().map(Chunk::heap_bytes).sum());
         }
     }
 
@@ -351,19 +355,6 @@ fn slowly_changing_values_compress_well() {
 }
 
 #[test]
-fn the_last_five_minutes_are_decoded_without_the_rest_of_the_chunk() {
-    let mut encoder = FloatEncoder::default();
-    for i in 0..480 {
-        let (t, mut out) = ((1 << 32) + (i - 240) * 15_000, Columns::default());
-        encoder.push(t, i as f64);
-        let has_resume_point = decode_recent(&encoder, t - 300_000, t, &mut out).unwrap();
-        // The first resume point comes after at most 24 samples and a period of 35.
-        assert!(has_resume_point || i < 24 + 35 + 20, "sample {i}");
-        assert!(out.len() <= 35 + 21, "sample {i}: {}", out.len());
-    }
-}
-
-#[test]
 fn the_columnar_format_is_stable() {
     // A late scrape and a missed one. The values have two decimals and the factor 5.
     let times = [1000, 1010, 1020, 1033, 1040, 1050, 1070, 1080, 1090, 1100];
@@ -375,14 +366,14 @@ fn the_columnar_format_is_stable() {
     let stored = unpack(&Chunk::from_bytes(&bytes).unwrap());
     assert_eq!((stored.timestamps, stored.values), (times.to_vec(), values.to_vec()));
     let samples: Vec<_> = times.into_iter().zip(values).map(|(t, v)| (t, v, 0)).collect();
-    assert_eq!(pack(&samples).to_columnar(&mut Columns::default()).unwrap().unwrap().bytes(), bytes);
+    assert_eq!(repack(&samples).unwrap().bytes(), bytes);
 }
 
 #[test]
 fn a_chunk_becomes_columnar_only_if_that_is_smaller() {
     let length_of = |value: fn(i64) -> f64| {
         let samples: Vec<_> = (0..480).map(|i| (15_000 * i, value(i), 0)).collect();
-        pack(&samples).to_columnar(&mut Columns::default()).unwrap().map(|chunk| chunk.bytes().len())
+        repack(&samples).map(|chunk| chunk.bytes().len())
     };
     assert_eq!(length_of(|_| 1.0), Some(25));
     assert_eq!(length_of(|_| f64::NAN), Some(33));
@@ -390,4 +381,12 @@ fn a_chunk_becomes_columnar_only_if_that_is_smaller() {
     assert_eq!(length_of(|i| i as f64 / 7.0), Some(25));
     // XOR stores only the three bits that change.
     assert_eq!(length_of(|i| f64::from_bits(1e-30f64.to_bits() ^ ((i * i % 7) as u64) << 40)), None);
+}
+
+#[test]
+fn values_that_suit_xor_are_joined_in_that_encoding() {
+    let value = |i: i64| f64::from_bits(1e-30f64.to_bits() ^ ((i * i % 7) as u64) << 40);
+    let samples: Vec<_> = (0..480).map(|i| (15_000 * i, value(i), 0)).collect();
+    let parts: Vec<Chunk> = samples.chunks(160).map(pack).collect();
+    assert_eq!(join(&parts, &mut Columns::default()).unwrap(), Some(pack(&samples)));
 }

@@ -25,9 +25,11 @@ use super::window::{HeadWindows, window_of};
 use crate::chunk::HistogramEncoder;
 use crate::model::{ExemplarRow, Histogram, HistogramRow, SampleRow, SeriesId};
 
-/// A float chunk is full at this many samples.
+/// An open float chunk is full at this many bytes. Sealed ones are repacked, and then take about half the memory.
+pub(super) const MAX_OPEN_BYTES: usize = 176;
+/// Other float chunks are full at this many samples.
 pub(super) const MAX_CHUNK_SAMPLES: usize = 1024;
-/// A float chunk is full at this many bytes, a histogram chunk at twice as many.
+/// Other float chunks are full at this many bytes, a histogram chunk at twice as many.
 pub(super) const MAX_CHUNK_BYTES: usize = 2048;
 
 /// How many series ahead the open chunk is prefetched.
@@ -103,10 +105,8 @@ impl Head {
             self.defer_late(late, window, LateSample::new((slot, row), (t, start), OooValue::Float(v)));
             return None;
         }
-        let fits_open_chunk = !series.floats.is_empty()
-            && series.window == window
-            && series.floats.len() < MAX_CHUNK_SAMPLES
-            && series.floats.bytes() < MAX_CHUNK_BYTES;
+        let fits_open_chunk =
+            !series.floats.is_empty() && series.window == window && series.floats.bytes() < MAX_OPEN_BYTES;
         if !fits_open_chunk {
             // Deferred samples came first, so they get the remaining windows before this sample may open one.
             if late.may_reach_window_limit(&self.windows) {

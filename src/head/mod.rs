@@ -8,15 +8,15 @@
 //! - *part*: an extract of a head, sent to another node for a query.
 //!
 //! *Flow:*
-//! 1. `append` and `late` store the samples of committed entries. `repack` makes sealed chunks smaller.
+//! 1. `append` and `late` store the samples of committed entries. `repack` joins sealed chunks into smaller ones.
 //! 2. `matching`, `select`, `selected` and `part` serve queries.
 //! 3. `flush` closes a window, exports it and drops it. `delete` removes samples on request.
 //! 4. `snapshot` and `restore` save and load the head.
 //!
 //! *Invariants:*
 //! - Series, samples and verdicts depend only on the sequence of calls (no clock, no randomness), so they are the same
-//!   on replicas that apply the same log. Only activity counts, the memory layout and the encoding of sealed chunks
-//!   may differ.
+//!   on replicas that apply the same log. Only activity counts, the memory layout, and the boundaries and sizes of
+//!   sealed chunks may differ.
 //! - Series ids ascend and are never reused.
 //! - A chunk belongs to one generation of one window. No open chunk belongs to a closed generation.
 //!

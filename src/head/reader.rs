@@ -19,7 +19,7 @@ use smallvec::SmallVec;
 
 use super::core::{Head, HeadTenant};
 use super::series::MemSeries;
-use crate::model::{TenantId, TimeRange};
+use crate::model::{SampleSelection, TenantId};
 
 /// Work budget of a slice. The unit is one byte scanned by a slow regular expression: up to 0.4 µs.
 pub(super) const SLICE_WORK: usize = 4096;
@@ -120,12 +120,12 @@ impl<'a> HeadReader<'a> {
         }
     }
 
-    /// Like [`HeadReader::for_each_series`], for copying each series' samples in `range`. Works on a few series at a
+    /// Like [`HeadReader::for_each_series`], for copying each series' samples in `selection`. Works on a few series at a
     /// time, so that their cache misses overlap.
     pub(super) fn for_each_series_in<E>(
         &mut self,
         ids: &RoaringBitmap,
-        range: TimeRange,
+        selection: SampleSelection,
         mut visit: impl FnMut(&Head, &MemSeries) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut ids = ids.iter();
@@ -134,8 +134,9 @@ impl<'a> HeadReader<'a> {
             for _ in 0..ITEMS_PER_SLICE / PREFETCHED_SERIES {
                 let mut group = SmallVec::<[&MemSeries; PREFETCHED_SERIES]>::new();
                 group.extend(ids.by_ref().take(PREFETCHED_SERIES).filter_map(|id| head.series_by_id(id)));
-                group.iter().for_each(|series| series.prefetch_recent());
-                group.iter().for_each(|series| series.prefetch_sealed(range));
+                let with_chunks = || group.iter().filter(|series| !series.needs_no_chunk(selection));
+                with_chunks().for_each(|series| series.prefetch_recent());
+                with_chunks().for_each(|series| series.prefetch_sealed(selection.range));
                 group.iter().try_for_each(|series| visit(head, series))?;
                 if ids.len() == 0 {
                     return Ok(());

@@ -273,7 +273,7 @@ impl Restorer {
             buffer.sort();
             series.extra().ooo.push(buffer);
         }
-        if !self.is_part && series.sealed.iter().any(|sealed| sealed.chunk.may_become_columnar()) {
+        if !self.is_part && series.sealed.iter().any(|sealed| sealed.chunk.is_row_floats()) {
             self.head.to_repack.insert(id, i64::MIN);
         }
         self.head.series_bytes += series.heap_bytes();

@@ -50,7 +50,7 @@ impl HeadReader<'_> {
     ) -> Result<Vec<HeadSeries>, E> {
         let ids = self.matching(matchers);
         let (mut out, mut scratch) = (Vec::new(), Columns::default());
-        self.for_each_series_in(&ids, selection.range, |head, series| {
+        self.for_each_series_in(&ids, selection, |head, series| {
             let cursor = series.cursor(selection, &mut scratch);
             if !cursor.is_empty() {
                 let labels = known_labels(series.id).unwrap_or_else(|| head.labels_of(series));

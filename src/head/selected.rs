@@ -3,7 +3,7 @@
 //! *Terms:* `ooo` means out of order. A series' `floats` encoder tracks its newest timestamp, even for histograms.
 //!
 //! *Invariants:* results own their memory: sealed chunks are shared and open ones copied, so they are decoded outside
-//! the lock. Only the last minutes of an open chunk are decoded at once, which is faster than copying all of it.
+//! the lock. Only the last minutes of a series are decoded at once, which is faster than copying its open chunk.
 //!
 //! *Not here:* finding the series (`select`).
 
@@ -11,8 +11,11 @@ use smallvec::SmallVec;
 
 use super::ooo::OooBuffer;
 use super::series::MemSeries;
-use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns, decode_recent};
+use crate::chunk::{Chunk, ChunkCursor, ChunkKind, FloatEncoder, StartRuns};
 use crate::model::{Columns, Labels, SampleSelection, TimeRange, prefetch};
+
+/// Reads that start at most this long before the newest sample of a series are decoded at once.
+const RECENT_MS: i64 = 10 * 60_000;
 
 /// A selected series with its samples.
 #[derive(Debug, Clone)]
@@ -60,42 +63,60 @@ impl HeadSeries {
 }
 
 impl MemSeries {
-    /// Prefetches the end of the open chunk and the list of sealed chunks.
+    /// Prefetches the open chunk and the list of sealed chunks.
     #[inline]
     pub(super) fn prefetch_recent(&self) {
-        self.floats.prefetch_end();
+        self.floats.prefetch();
         prefetch(self.sealed.as_slice());
     }
 
-    /// Prefetches the headers of the sealed chunks that may be in the range.
+    /// Prefetches the sealed chunks that may be in the range: their headers, or all that is decoded at once.
     #[inline]
     pub(super) fn prefetch_sealed(&self, range: TimeRange) {
-        self.sealed.iter().filter(|sealed| sealed.may_be_in(range)).for_each(|sealed| sealed.chunk.prefetch_header());
+        for sealed in self.sealed.iter().filter(|sealed| sealed.may_be_in(range)) {
+            if self.is_recent(range.start) { prefetch(sealed.chunk.bytes()) } else { sealed.chunk.prefetch_header() }
+        }
+    }
+
+    /// Whether `selection` reads only the value that the encoder holds.
+    #[inline]
+    pub(super) fn needs_no_chunk(&self, selection: SampleSelection) -> bool {
+        let is_plain = self.extra.is_none() && !self.floats.is_empty();
+        is_plain && selection.is_newest_only() && selection.range.contains(self.floats.last_t())
+    }
+
+    fn is_recent(&self, t: i64) -> bool {
+        (self.floats.last_t().saturating_sub(RECENT_MS)..=self.floats.last_t()).contains(&t)
     }
 
     /// A cursor over the samples that `selection` may read. `scratch` is a buffer for decoding.
     pub(super) fn cursor(&self, selection: SampleSelection, scratch: &mut Columns) -> ChunkCursor {
+        if self.needs_no_chunk(selection) {
+            return ChunkCursor::of_floats(&[self.floats.last_t()], &[self.floats.last_v()]);
+        }
         let (range, is_newest_only) = (selection.range, selection.is_newest_only());
         self.recent_floats(range, is_newest_only, scratch).unwrap_or_else(|| {
             ChunkCursor::new(if is_newest_only { self.newest_in(range) } else { self.chunks_in(range) }, range)
         })
     }
 
-    /// Decodes the samples in the range, if there are any, and all are plain floats near the end of the open chunk.
+    /// Decodes the samples in the range, if there are any, and all are recent, plain floats.
     fn recent_floats(&self, range: TimeRange, is_newest_only: bool, scratch: &mut Columns) -> Option<ChunkCursor> {
-        if self.extra.is_some() || self.floats.is_empty() || self.sealed_in(range).next().is_some() {
+        if self.extra.is_some() || !self.is_recent(range.start) {
             return None;
         }
-        let last_t = self.floats.last_t();
-        if is_newest_only && range.contains(last_t) {
-            return Some(ChunkCursor::of_floats(&[last_t], &[self.floats.last_v()]));
-        }
+        let first_t = self.floats.first_t()?;
         scratch.clear();
-        let from = if is_newest_only { range.end } else { range.start };
-        // A decoding error surfaces when the caller reads the chunk instead.
-        if last_t < range.start || decode_recent(&self.floats, from, range.end, scratch) != Ok(true) {
-            return None;
+        let mut sealed = self.sealed_in(range);
+        if let Some(chunk) = sealed.next() {
+            let is_plain = chunk.kind() == ChunkKind::Float && !chunk.has_starts();
+            if !is_plain || chunk.last_t() >= first_t || sealed.next().is_some() {
+                return None;
+            }
+            // A decoding error surfaces when the caller reads the chunks instead.
+            chunk.decode_until(range.end, scratch).ok()?;
         }
+        self.floats.decode_until(range.end, scratch).ok()?;
         let end = scratch.timestamps.partition_point(|t| *t <= range.end);
         let start = scratch.timestamps.partition_point(|t| *t < range.start);
         let start = if is_newest_only { start.max(end.saturating_sub(1)) } else { start };

@@ -595,7 +595,6 @@ fn repacking_shrinks_sealed_chunks_and_keeps_their_samples() {
     // More series than fit into one batch.
     let ids: Vec<SeriesId> = (0..1100).map(|n| create(&mut head, &tenant(), &numbered_labels(n))).collect();
     for i in 0..=120 {
-        assert!(!head.needs_repacking());
         for id in &ids {
             head.append_float(*id, i * 60_000, (i * 1000 + i % 3) as f64, 0, OOO_LIMIT_MS);
         }

@@ -165,6 +165,14 @@ impl HeadWindows {
         window.max_t = window.max_t.max(t);
     }
 
+    /// Records that the samples of a generation take `bytes` less than before.
+    pub(super) fn subtract_bytes(&mut self, number: i32, generation: u32, bytes: usize) {
+        let key = (start_of(number), generation);
+        if let Ok(at) = self.list.binary_search_by_key(&key, |w| (w.start, w.generation)) {
+            self.list[at].bytes = self.list[at].bytes.saturating_sub(bytes as u64);
+        }
+    }
+
     /// Records that a generation has lost `samples`, and removes it if it has none left.
     pub(super) fn subtract(&mut self, number: i32, generation: u32, samples: u64) {
         let key = (start_of(number), generation);

@@ -64,7 +64,7 @@ pub(super) async fn count_active(ingest: Arc<Ingest>) {
     }
 }
 
-/// Converts newly sealed chunks of the heads to columns, once all nodes can read those.
+/// Repacks the newly sealed chunks of the heads, once all nodes can read columnar ones.
 pub(super) async fn repack_heads(ingest: Arc<Ingest>) {
     let context = &ingest.distributor.context;
     loop {
