@@ -16,6 +16,7 @@ pub mod crash;
 pub(crate) mod descriptors;
 pub(crate) mod disk;
 pub(crate) mod rng;
+pub(crate) mod warm_threads;
 pub(crate) mod work;
 
 pub use clock::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock};

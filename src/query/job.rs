@@ -23,9 +23,12 @@ use super::frontend::Queries;
 use super::querier::Querier;
 use super::source::unless_cancelled;
 use super::top::{Reads, Run};
-use crate::env::work::run_blocking;
+use crate::env::warm_threads::WarmThreads;
 use crate::error::Error;
 use crate::store::fetch_stats::with_fetch_stats;
+
+/// The threads of all jobs. Permits limit their number.
+static THREADS: WarmThreads = WarmThreads::new("query", Duration::from_secs(10));
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum JobContent {
@@ -150,7 +153,10 @@ impl Queries {
             active.record_cost(|s| s.cpu = cpu);
             outcome
         };
-        run_blocking(blocking_task).await.map_err(|_| Interrupted::Lost)?
+        THREADS.run(blocking_task).await.map_err(|e| {
+            tracing::error!(error = %e, "cannot run a query");
+            Interrupted::Lost
+        })?
     }
 }
 
