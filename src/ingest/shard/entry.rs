@@ -93,6 +93,7 @@ impl SectionBuilder {
         self.rows() + self.exemplar_count + self.metadata_count == 0
     }
 
+    #[inline(always)]
     pub fn float(&mut self, series: SeriesRef, row: &SampleRow) {
         let code = series.code();
         put_zigzag(&mut self.refs, code - self.last.0);
@@ -381,13 +382,16 @@ impl<'a> Section<'a> {
         let (mut starts, mut values) = (self.starts.clone(), self.values.clone());
         let has_starts = !starts.is_empty();
         let mut last = (0i64, 0i64);
-        (0..self.floats).map(move |_| {
-            last.0 = last.0.wrapping_add(refs.zigzag("series reference")?);
-            last.1 = last.1.wrapping_add(times.zigzag("timestamp")?);
-            let series = SeriesRef::from_code(last.0).ok_or(refs.malformed("series reference"))?;
-            let start = if has_starts { read_start(&mut starts, last.1)? } else { 0 };
-            Ok((series, SampleRow { t: last.1, v: values.f64("value")?, start }))
-        })
+        (0..self.floats).map(
+            #[inline(always)]
+            move |_| {
+                last.0 = last.0.wrapping_add(refs.zigzag("series reference")?);
+                last.1 = last.1.wrapping_add(times.zigzag("timestamp")?);
+                let series = SeriesRef::from_code(last.0).ok_or(refs.malformed("series reference"))?;
+                let start = if has_starts { read_start(&mut starts, last.1)? } else { 0 };
+                Ok((series, SampleRow { t: last.1, v: values.f64("value")?, start }))
+            },
+        )
     }
 
     /// The native histograms in order.
