@@ -36,25 +36,27 @@ pub type RankedSeries = (u32, InputSeries);
 
 /// Ranks stored series and sorts them into read order.
 pub fn in_reading_order(series: Vec<SelectedSeries>) -> Vec<(u32, SelectedSeries)> {
-    let mut ranked: Vec<(u32, SelectedSeries)> = (0u32..).zip(series).collect();
-    // `place` is the position in storage. The sort is stable, so series with the same position stay in label order.
-    ranked.sort_by_key(|(_, s)| s.place);
-    ranked
+    sort_by_place(series, |series| series)
 }
 
 /// Converts stored series into pipeline input, in read order.
 pub fn stored_input(series: Vec<SelectedSeries>) -> Vec<RankedSeries> {
+    sort_by_place(series, InputSeries::Stored)
+}
+
+/// Ranks series and sorts them by `place`, their position in storage. Those with equal positions stay in label order.
+fn sort_by_place<T>(series: Vec<SelectedSeries>, convert: impl Fn(SelectedSeries) -> T) -> Vec<(u32, T)> {
     if series.is_sorted_by_key(|s| s.place) {
-        return (0u32..).zip(series.into_iter().map(InputSeries::Stored)).collect();
+        return (0u32..).zip(series.into_iter().map(convert)).collect();
     }
     // Sorting integers is several times as fast as moving the series around.
     let mut order: Vec<u64> = (0..).zip(&series).map(|(rank, s)| u64::from(s.place) << 32 | rank).collect();
     order.sort_unstable();
     let mut series: Vec<Option<SelectedSeries>> = series.into_iter().map(Some).collect();
-    let mut input = Vec::with_capacity(series.len());
+    let mut sorted = Vec::with_capacity(series.len());
     let ranks = order.into_iter().map(|key| key as u32);
-    input.extend(ranks.filter_map(|rank| Some((rank, InputSeries::Stored(series[rank as usize].take()?)))));
-    input
+    sorted.extend(ranks.filter_map(|rank| Some((rank, convert(series[rank as usize].take()?)))));
+    sorted
 }
 
 /// Converts the output of another plan node into pipeline input, preserving its order.
