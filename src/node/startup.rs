@@ -309,6 +309,20 @@ pub(super) async fn unless_failed<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::env::SimDisk;
+    use crate::raft::tests::{options, payload, single_replica};
+
+    #[tokio::test]
+    async fn a_failed_log_ends_the_wait_for_the_cluster() {
+        let (disk, no_rejection) = (SimDisk::new(1), SetOnce::new());
+        let (host, group, _) = single_replica(&disk, options(1)).await.unwrap();
+        assert_eq!(unless_failed(&host, &no_rejection, async { 7 }).await.unwrap(), 7);
+        disk.set_failing_syncs(true);
+        group.propose(payload(0)).await.unwrap_err();
+        let error = unless_failed(&host, &no_rejection, std::future::pending::<()>()).await.unwrap_err().to_string();
+        assert_eq!(error, "catch up with the cluster: raft stopped: write log in /node1/log: sync: simulated EIO");
+        host.shutdown().await;
+    }
 
     #[tokio::test]
     async fn a_joining_node_must_advertise_a_reachable_address() {

@@ -55,7 +55,7 @@ mod wire;
 mod writer;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use activity::ReplicaActivity;
 pub use error::RaftError;

@@ -22,7 +22,7 @@ mod single;
 
 /// A state machine that records every applied entry with its index.
 #[derive(Clone, Default)]
-pub(super) struct Journal(pub(super) Arc<Mutex<Vec<(u64, Bytes)>>>);
+pub(crate) struct Journal(pub(super) Arc<Mutex<Vec<(u64, Bytes)>>>);
 
 impl StateMachine for Journal {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
@@ -67,7 +67,7 @@ impl Journal {
 
 pub(super) const GROUP: GroupId = GroupId(7);
 
-pub(super) fn options(node: u64) -> HostOptions {
+pub(crate) fn options(node: u64) -> HostOptions {
     HostOptions {
         segment_bytes: 4 << 10,
         snapshot_log_bytes: 1 << 30,
@@ -91,14 +91,14 @@ pub(super) async fn host(disk: &SimDisk, options: HostOptions) -> Result<Host, R
 }
 
 /// Starts a host with one single-replica group.
-pub(super) async fn single_replica(disk: &SimDisk, options: HostOptions) -> Result<(Host, Group, Journal), RaftError> {
+pub(crate) async fn single_replica(disk: &SimDisk, options: HostOptions) -> Result<(Host, Group, Journal), RaftError> {
     let host = host(disk, options).await?;
     let journal = Journal::default();
     let group = host.start_group(GROUP, Box::new(journal.clone()), Bootstrap::SingleVoter).await?;
     Ok((host, group, journal))
 }
 
-pub(super) fn payload(n: usize) -> Bytes {
+pub(crate) fn payload(n: usize) -> Bytes {
     let mut out = format!("entry {n} ").into_bytes();
     out.resize(40 + n % 300, b'.');
     Bytes::from(out)
