@@ -32,11 +32,26 @@ fn labels(n: usize) -> Labels {
     ])
 }
 
-/// Returns realistic values: constants, counters, slow gauges, values with two decimal places, and full doubles.
-fn value(series: usize, i: i64) -> f64 {
+type Noise = fn(usize, i64) -> i64;
+
+/// Returns 31 bits that move by a constant step from one sample to the next, and wrap around.
+fn stepping_noise(series: usize, i: i64) -> i64 {
     let noise =
         (series as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(i as u64).wrapping_mul(0xd134_2543_de82_ef95);
-    let noise = (noise >> 33) as i64;
+    (noise >> 33) as i64
+}
+
+/// Returns 31 bits without a pattern.
+fn white_noise(series: usize, i: i64) -> i64 {
+    (xxhash_rust::xxh3::xxh3_64_with_seed(&i.to_le_bytes(), series as u64) >> 33) as i64
+}
+
+fn value(series: usize, i: i64) -> f64 {
+    value_with(stepping_noise(series, i), series, i)
+}
+
+/// Returns realistic values: constants, counters, slow gauges, values with two decimal places, and ratios.
+fn value_with(noise: i64, series: usize, i: i64) -> f64 {
     match series % 10 {
         0..=3 => series as f64,
         4..=5 => (1000 * i + noise % 100) as f64,
@@ -57,6 +72,11 @@ fn tenant() -> TenantId {
 }
 
 fn filled(series: usize, scrapes: i64) -> (Head, Vec<SeriesId>) {
+    filled_with(stepping_noise, series, scrapes)
+}
+
+/// Repacks after every scrape, as a node does.
+fn filled_with(noise: Noise, series: usize, scrapes: i64) -> (Head, Vec<SeriesId>) {
     let mut head = Head::new(HeadOptions::default(), 0);
     let ids: Vec<_> = (0..series)
         .map(|n| {
@@ -66,12 +86,12 @@ fn filled(series: usize, scrapes: i64) -> (Head, Vec<SeriesId>) {
         .collect();
     for i in 0..scrapes {
         for (n, id) in ids.iter().enumerate() {
-            head.append_float(*id, START + i * STEP, value(n, i), 0, OUT_OF_ORDER_MS);
+            head.append_float(*id, START + i * STEP, value_with(noise(n, i), n, i), 0, OUT_OF_ORDER_MS);
         }
-    }
-    while head.needs_repacking() {
-        let repacked = head.take_repack_batch().convert().unwrap_or_else(|e| panic!("{e}"));
-        head.put_repacked(&repacked);
+        while head.needs_repacking() {
+            let repacked = head.take_repack_batch().convert().unwrap_or_else(|e| panic!("{e}"));
+            head.put_repacked(&repacked);
+        }
     }
     (head, ids)
 }
@@ -82,12 +102,19 @@ fn allocated() -> usize {
 }
 
 fn memory(_: &mut Criterion) {
-    for (head_count, series, scrapes) in [(1, 200_000, 20), (12, 200_000 / 12, 20), (1, 50_000, 720)] {
+    let (stepping, white): ((&str, Noise), (&str, Noise)) = (("stepping", stepping_noise), ("white", white_noise));
+    let cases = [
+        (1, 200_000, 20, stepping),
+        (12, 200_000 / 12, 20, stepping),
+        (1, 50_000, 720, stepping),
+        (1, 50_000, 720, white),
+    ];
+    for (head_count, series, scrapes, (name, noise)) in cases {
         let before = allocated();
-        let filled: Vec<_> = (0..head_count).map(|_| filled(series, scrapes).0).collect();
+        let filled: Vec<_> = (0..head_count).map(|_| filled_with(noise, series, scrapes).0).collect();
         let total_series = head_count * series;
         println!(
-            "memory: {head_count} heads x {series} series x {scrapes} samples: {} B per series allocated, {} B by the head's accounting",
+            "memory: {head_count} heads x {series} series x {scrapes} samples, {name} noise: {} B per series allocated, {} B by the head's accounting",
             (allocated() - before) / total_series,
             filled.iter().map(Head::bytes).sum::<usize>() / total_series,
         );
