@@ -219,7 +219,8 @@ fn head_snapshot() -> Vec<u8> {
 /// Sealed chunks with grids and groups, of decimals and of raw bits.
 fn columnar_head_snapshot() -> Vec<u8> {
     let (mut head, tenant) = (Head::new(Default::default(), 0), TenantId::anonymous());
-    let values: [fn(i64) -> f64; 3] = [|i| (i / 30) as f64, |i| (900 * i + i % 7) as f64 / 100.0, |_| f64::NAN];
+    let values: [fn(i64) -> f64; 4] =
+        [|i| (i / 30) as f64, |i| (900 * i + i % 7) as f64 / 100.0, |_| f64::NAN, |i| i as f64 / 7.0];
     for (n, value) in values.into_iter().enumerate() {
         let labels = Labels::from_pairs([("n", n.to_string())]);
         let id = head.get_or_create(&tenant, series_hash(tenant.as_str(), labels.canonical()), labels.canonical());
