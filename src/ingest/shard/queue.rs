@@ -5,7 +5,7 @@
 //! *Invariants:*
 //! - Sections keep their queue order. Each gets exactly one result, even when the node stops.
 //! - Few entries of a shard are in flight at once, and those of a replicated shard start [`BATCH_INTERVAL`] apart
-//!   unless they are full. Entries therefore grow under load, while an idle shard proposes immediately.
+//!   unless they are full. Entries therefore grow under load, while an idle shard proposes without a delay.
 //!
 //! *Not here:* building sections (`ingest::shard::ingester`), replication (`raft`).
 
@@ -32,6 +32,10 @@ const MAX_IN_FLIGHT: [usize; 2] = [2, 1];
 /// the previous entry: slow entries indicate busy nodes, and fewer entries mean fewer messages
 /// (`docs/decisions/0004-gathering-under-load.md`).
 const BATCH_INTERVAL: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(60)];
+
+/// How often an unreplicated shard lets other tasks run before it proposes. On a busy node, requests that are being
+/// decoded then join the entry. On an idle one, yielding returns at once.
+const YIELDS_BEFORE_PROPOSAL: usize = 2;
 
 /// Maximum section bytes per entry. A larger section gets an entry of its own.
 const MAX_ENTRY_BYTES: usize = 1 << 20;
@@ -119,6 +123,7 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
     let interval_timer = tokio::time::sleep(Duration::ZERO);
     tokio::pin!(interval_timer);
     let (mut started_at, mut within_interval, mut is_open) = (Instant::now(), false, true);
+    let mut yields = 0;
     loop {
         let is_replicated = group.is_replicated();
         while is_open && !batch.is_full() {
@@ -131,8 +136,13 @@ async fn run(group: Group, mut receiver: mpsc::Receiver<PendingSection>) {
             }
         }
         if batch.is_ready(in_flight.len(), is_replicated, within_interval && is_open) {
+            if !is_replicated && yields < YIELDS_BEFORE_PROPOSAL {
+                yields += 1;
+                tokio::task::yield_now().await;
+                continue;
+            }
             in_flight.push(propose(&group, batch.take()));
-            (started_at, within_interval) = (Instant::now(), is_replicated);
+            (started_at, within_interval, yields) = (Instant::now(), is_replicated, 0);
             interval_timer.as_mut().reset(started_at + BATCH_INTERVAL[0]);
             continue;
         }
