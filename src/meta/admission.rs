@@ -3,24 +3,28 @@
 //! *Invariants:* a member that still responds is never replaced, and an unreachable node is never admitted. A node
 //! retries after `Unavailable`, and gives up after `Invalid`.
 //!
-//! *Not here:* names, buckets and protocol levels, which `state` checks when it applies the join.
+//! *Not here:* names and buckets, which `state` checks when it applies the join.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use super::client::Client;
+use super::protocol;
 use super::state::State;
 use crate::error::{Error, Kind};
 use crate::model::NodeId;
 use crate::peers;
-use crate::proto::v1::PingRequest;
+use crate::proto::v1::{JoinRequest, PingRequest};
 use crate::raft::ReplicaId;
 
 /// Timeout for checking that a node is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Checks that a new node and the cluster can reach each other, because the cluster relies on it once it is admitted.
-pub(crate) async fn check_new_node(meta: &Client, address: &str, meta_replica: ReplicaId) -> Result<(), Error> {
+/// Checks that a new node and the cluster can reach and understand each other, because the cluster relies on it once it
+/// is admitted.
+pub(crate) async fn check_new_node(meta: &Client, request: &JoinRequest) -> Result<(), Error> {
+    check_level(&meta.views.current(), &request.version)?;
+    let (address, meta_replica) = (&request.grpc_address, ReplicaId(request.meta_replica));
     if let Some(node) = live_node_at_address(meta, address, meta_replica).await {
         return Err(Error::new(
             Kind::Invalid,
@@ -32,6 +36,16 @@ pub(crate) async fn check_new_node(meta: &Client, address: &str, meta_replica: R
         let text = format!("cannot connect to the node's advertised address {address} (setting grpc_advertise): {e}");
         Error::new(Kind::Unavailable, text)
     })
+}
+
+/// An older node would fail at the first entry or snapshot that it does not know, and hold back the cluster's level.
+fn check_level(state: &State, version: &str) -> Result<(), Error> {
+    let (node, cluster) = (protocol::level_of(version), state.protocol_level());
+    if node >= cluster {
+        return Ok(());
+    }
+    let text = format!("this node has protocol level {node}, but the cluster has reached {cluster}: upgrade this node");
+    Err(Error::new(Kind::Invalid, text))
 }
 
 fn check_addresses(state: &State, address: &str) -> Result<(), Error> {
@@ -68,6 +82,26 @@ async fn live_node_at_address(meta: &Client, address: &str, meta_replica: Replic
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::meta::Node;
+
+    #[test]
+    fn a_new_node_needs_the_level_of_the_oldest_member() {
+        let refusal = |members: &[&str], joining| {
+            let mut state = State::default();
+            for (id, version) in (1..).zip(members) {
+                let node = Node { grpc: "a.example:1".into(), version: (*version).into(), ..Node::default() };
+                state.nodes.insert(NodeId(id), node);
+            }
+            check_level(&state, joining).err().map(|e| (e.kind, e.message))
+        };
+        let (first, older, newer) = ("0.1.0", "0.1.0+level.9", "0.1.0+level.10");
+        for (members, joining) in [(&[][..], first), (&[older], newer), (&[newer], newer), (&[older, newer], older)] {
+            assert_eq!(refusal(members, joining), None, "{members:?} {joining}");
+        }
+        let text = "this node has protocol level 9, but the cluster has reached 10: upgrade this node";
+        assert_eq!(refusal(&[newer], older), Some((Kind::Invalid, text.into())));
+        assert!(refusal(&[older, newer], first).is_some());
+    }
 
     #[test]
     fn a_node_joins_only_with_addresses_that_both_sides_can_reach() {
@@ -79,7 +113,7 @@ mod tests {
             (Some("0.0.0.0:1"), "b.example:1", Some(Kind::Unavailable)),
         ] {
             let mut state = State::default();
-            let node = member.map(|grpc| crate::meta::Node { grpc: grpc.to_owned(), ..Default::default() });
+            let node = member.map(|grpc| Node { grpc: grpc.to_owned(), ..Default::default() });
             state.nodes.extend(node.map(|node| (NodeId(1), node)));
             assert_eq!(check_addresses(&state, joining).err().map(|e| e.kind), refusal, "{member:?} {joining}");
         }

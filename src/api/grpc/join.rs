@@ -26,7 +26,7 @@ pub(super) async fn join(meta: &meta::Client, request: JoinRequest) -> JoinReply
     let refuse = |kind, message| with_cluster_id(&meta.views.current(), refuse(kind, message));
     // A new node has no id yet and sends 0.
     if request.node == 0
-        && let Err(e) = check_new_node(meta, &request.grpc_address, ReplicaId(request.meta_replica)).await
+        && let Err(e) = check_new_node(meta, &request).await
     {
         return refuse(e.kind.into(), e.message);
     }
