@@ -128,7 +128,8 @@ impl<'a> HeadReader<'a> {
         selection: SampleSelection,
         mut visit: impl FnMut(&Head, &MemSeries) -> Result<(), E>,
     ) -> Result<(), E> {
-        let mut ids = ids.iter();
+        // The iterator's `len` would count the bits of its bitmap on every call.
+        let mut ids = ids.iter().peekable();
         loop {
             let Some((head, _)) = self.current() else { return Ok(()) };
             for _ in 0..ITEMS_PER_SLICE / PREFETCHED_SERIES {
@@ -138,7 +139,7 @@ impl<'a> HeadReader<'a> {
                 with_chunks().for_each(|series| series.prefetch_recent());
                 with_chunks().for_each(|series| series.prefetch_sealed(selection.range));
                 group.iter().try_for_each(|series| visit(head, series))?;
-                if ids.len() == 0 {
+                if ids.peek().is_none() {
                     return Ok(());
                 }
             }
