@@ -128,29 +128,21 @@ impl HeadReader<'_> {
     /// Label names of the given series.
     fn names_of(&mut self, ids: &RoaringBitmap) -> Result<Vec<String>, LayoutChanged> {
         let layout_token = Arc::clone(&self.head().layout_token);
-        let check_layout =
-            |head: &Head| if Arc::ptr_eq(&layout_token, &head.layout_token) { Ok(()) } else { Err(LayoutChanged) };
-        let (mut pairs, mut names) = (RoaringBitmap::new(), RoaringBitmap::new());
-        self.for_each_series(ids, |head, _, series| {
-            check_layout(head)?;
-            pairs.extend(head.labels.get(series.labels_at, series.label_count).iter().copied());
+        let (mut is_found, mut names) = (Vec::new(), Vec::new());
+        self.for_each_series(ids, |head, tenant, series| {
+            if !Arc::ptr_eq(&layout_token, &head.layout_token) {
+                return Err(LayoutChanged);
+            }
+            for pair in head.labels.get(series.labels_at, series.label_count) {
+                let name = tenant.index.pair(*pair).name;
+                is_found.resize(is_found.len().max(name as usize + 1), false);
+                if !std::mem::replace(&mut is_found[name as usize], true) {
+                    names.push(tenant.index.name_text(name).to_owned());
+                }
+            }
             Ok(SERIES_WORK)
         })?;
-        let mut pairs = pairs.into_iter();
-        while pairs.len() > 0 {
-            let Some((head, tenant)) = self.current() else { return Ok(Vec::new()) };
-            check_layout(head)?;
-            names.extend(pairs.by_ref().take(ITEMS_PER_SLICE).map(|pair| tenant.index.pair(pair).name));
-            self.pause();
-        }
-        let (mut names, mut texts) = (names.into_iter(), Vec::new());
-        while names.len() > 0 {
-            let Some((head, tenant)) = self.current() else { return Ok(Vec::new()) };
-            check_layout(head)?;
-            texts.extend(names.by_ref().take(ITEMS_PER_SLICE).map(|name| tenant.index.name_text(name).to_owned()));
-            self.pause();
-        }
-        Ok(texts)
+        Ok(names)
     }
 
     /// Calls `visit` with the values of one label of the matching series in the range, unsorted and possibly repeated.
