@@ -171,6 +171,16 @@ impl SeriesCollector {
     }
 }
 
+/// Like [`SeriesCollector::into_series_in_any_order`], for series that are each in one head and nowhere else.
+pub(super) fn in_any_order(heads: Vec<Vec<HeadSeries>>) -> Vec<SelectedSeries> {
+    let mut all = Vec::with_capacity(heads.iter().map(Vec::len).sum());
+    all.extend(heads.into_iter().flatten().map(|series| {
+        let (labels, cursor) = series.into_parts();
+        SelectedSeries { labels, place: 0, partition: 0, batch: 0, cursor: Box::new(HeadSampleCursor(cursor)) }
+    }));
+    all
+}
+
 /// Sorts series by labels, and sets each one's `place` to its position in the sort order of blocks, even if no block is
 /// read. Floats are summed in this order, and their rounding must not depend on flushes or on the length of the range.
 fn sorted(mut series: Vec<SelectedSeries>) -> Vec<SelectedSeries> {

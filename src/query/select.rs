@@ -18,7 +18,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::budget::{BatchedCharge, QueryBudget, cancellable};
-use super::gather::{SERIES_BYTES, SeriesCollector};
+use super::gather::{SERIES_BYTES, SeriesCollector, in_any_order};
 use super::heads::{HeadRead, LocalShards};
 use super::label_cache::{HeadSelection, SelectorKey, SeriesList};
 use super::partitions::{Partitioner, sole_shard_map};
@@ -94,15 +94,18 @@ impl Querier {
         let map =
             local.subset.as_ref().map(|subset| subset.map).or_else(|| sole_shard_map(&self.meta.current(), tenant));
         let partitioner = Partitioner::new(map, tenant);
+        let needs_no_merge = has_distinct_series(&heads, &blocks) && !matches!(mode, ReadMode::Hours(_));
         // The series of a remote head have other ids in each read.
-        let is_cacheable = has_distinct_series(&heads, &blocks)
-            && !matches!(mode, ReadMode::Hours(_))
-            && heads.iter().all(|head| local.has(head.group));
+        let is_cacheable = needs_no_merge && heads.iter().all(|head| local.has(head.group));
         let (series, expired_until) = if let Some(cached) = cached.filter(|_| is_cacheable) {
             let heads = heads.into_iter().map(|head| head.found).collect::<Result<_, _>>()?;
             // A cancelled regex matcher returns unreliable matches.
             budget.check()?;
             (cached.into_sorted(heads, |hash| partitioner.of_hash(hash)), None)
+        } else if needs_no_merge && !matches!(order, SeriesOrder::Labels) {
+            let heads = heads.into_iter().map(|head| Ok(head.found?.series)).collect::<Result<_, Error>>()?;
+            budget.check()?;
+            (in_any_order(heads), None)
         } else {
             let collector = self.collect(read, (heads, &blocks), mode, trace.as_ref()).await?;
             budget.check()?;
