@@ -3,69 +3,23 @@
 //! *Invariants:* each result is charged to the query's budget before the search continues. Lists are sorted and have no
 //! duplicates.
 //!
-//! *Not here:* samples (`query::select`), response limits (`api`).
+//! *Not here:* samples (`query::select`), removing duplicates (`query::lookup_results`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::hash::Hash;
 use std::sync::Arc;
 
 use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::error::storage_error;
+use super::lookup_results::{LookupItem, LookupResults};
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::TableBlocks;
 use crate::block::BlockReader;
-use crate::block::ranks::{arrange, label_order};
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
 use crate::model::hours::whole_hours;
 use crate::model::{Exemplar, Labels, Matcher, MetadataRow, TenantId, TimeRange, TimeRanges};
 use crate::store::catalog::{Block, TableSnapshot};
-
-/// Approximate overhead per entry of a sorted set or map.
-const ENTRY_OVERHEAD_BYTES: usize = 32;
-
-/// Memory use of a look-up result.
-trait LookupSize {
-    /// Heap bytes, including the overhead of its collection entry.
-    fn bytes(&self) -> usize;
-}
-
-impl LookupSize for Labels {
-    fn bytes(&self) -> usize {
-        ENTRY_OVERHEAD_BYTES + self.heap_bytes()
-    }
-}
-
-impl LookupSize for String {
-    fn bytes(&self) -> usize {
-        ENTRY_OVERHEAD_BYTES + self.capacity()
-    }
-}
-
-/// Accumulates distinct results and charges them to the budget.
-struct LookupResults<'a, T> {
-    /// A hash set, sorted only at the end: many results are duplicates, and sorted insertion of label sets is slow.
-    all: hashbrown::HashSet<T>,
-    charges: BatchedCharge<'a>,
-}
-
-impl<T: Eq + Hash + LookupSize> LookupResults<'_, T> {
-    fn extend(&mut self, items: impl IntoIterator<Item = T>) -> Result<(), Error> {
-        items.into_iter().try_for_each(|item| {
-            let bytes = item.bytes();
-            // Duplicates are charged zero bytes, which still checks for cancellation.
-            let is_new = self.all.insert(item);
-            self.charges.charge(if is_new { bytes as u64 } else { 0 })
-        })
-    }
-}
-
-impl LookupResults<'_, String> {
-    fn extend_from_strs<'t>(&mut self, texts: impl Iterator<Item = &'t str>) -> Result<(), Error> {
-        texts.map(str::to_owned).try_for_each(|text| self.extend([text]))
-    }
-}
 
 impl Querier {
     /// Label sets that match any of the selectors and have a sample in `range`. As in the other look-ups,
@@ -89,17 +43,35 @@ impl Querier {
         range: TimeRange,
         budget: &QueryBudget,
     ) -> Result<BTreeSet<Labels>, Error> {
+        Ok(self.find_series(tenant, selectors, (range, usize::MAX), budget).await?.into_iter().collect())
+    }
+
+    /// The first `limit` label sets of [`Querier::series`].
+    pub(crate) async fn first_series(
+        &self,
+        tenant: &TenantId,
+        selectors: &[Vec<Matcher>],
+        (range, limit): (TimeRange, usize),
+        budget: &QueryBudget,
+    ) -> Result<Vec<Labels>, Error> {
+        let Some(range) = budget.visible(range) else { return Ok(Vec::new()) };
+        self.find_series(tenant, selectors, (range, limit), budget).await
+    }
+
+    async fn find_series(
+        &self,
+        tenant: &TenantId,
+        selectors: &[Vec<Matcher>],
+        (range, limit): (TimeRange, usize),
+        budget: &QueryBudget,
+    ) -> Result<Vec<Labels>, Error> {
         let from_head = |head: &mut HeadReader<'_>, matchers: &[Matcher], found: &mut LookupResults<'_, Labels>| {
             head.series_labels(matchers, range, |labels| found.extend([labels]))
         };
         let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, Labels>| {
             found.extend(block.series(matchers, range).map(|(labels, _)| labels))
         };
-        let found = self.look_up(tenant, selectors, (range, HeadPartKind::Labels), budget, from_head, from_block);
-        let found: Vec<Labels> = found.await?;
-        // A set is built from sorted items with one comparison each.
-        let order = label_order(&found.iter().collect::<Vec<_>>());
-        Ok(arrange(found, &order).into_iter().collect())
+        self.look_up(tenant, selectors, (range, HeadPartKind::Labels, limit), budget, from_head, from_block).await
     }
 
     /// Label names of the matching series, or of all series if there are no selectors.
@@ -120,7 +92,7 @@ impl Querier {
         let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
             found.extend_from_strs(block.label_names(matchers, range))
         };
-        self.look_up(tenant, selectors, (range, HeadPartKind::Names), budget, from_head, from_block).await
+        self.look_up(tenant, selectors, (range, HeadPartKind::Names, usize::MAX), budget, from_head, from_block).await
     }
 
     /// Values of one label among the matching series.
@@ -139,21 +111,22 @@ impl Querier {
         let from_block = |block: &BlockReader, matchers: &[Matcher], found: &mut LookupResults<'_, String>| {
             found.extend_from_strs(block.label_values(name, matchers, range))
         };
-        self.look_up(tenant, selectors, (range, HeadPartKind::Values(name)), budget, from_head, from_block).await
+        let wanted = (range, HeadPartKind::Values(name), usize::MAX);
+        self.look_up(tenant, selectors, wanted, budget, from_head, from_block).await
     }
 
-    /// Returns the union of the head and block results of all selectors. Without selectors, every series matches.
-    async fn look_up<T: Eq + Hash + LookupSize, C: FromIterator<T>>(
+    /// Returns the first `limit` results of all selectors in heads and blocks. Without selectors, every series matches.
+    async fn look_up<T: LookupItem, C: FromIterator<T>>(
         &self,
         tenant: &TenantId,
         selectors: &[Vec<Matcher>],
-        (range, kind): (TimeRange, HeadPartKind<'_>),
+        (range, kind, limit): (TimeRange, HeadPartKind<'_>, usize),
         budget: &QueryBudget,
         from_head: impl Fn(&mut HeadReader<'_>, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
         from_block: impl Fn(&BlockReader, &[Matcher], &mut LookupResults<'_, T>) -> Result<(), Error>,
     ) -> Result<C, Error> {
         let local = self.barrier().await;
-        let mut found = LookupResults { all: hashbrown::HashSet::new(), charges: BatchedCharge::new(budget) };
+        let mut found = LookupResults::new(limit, budget);
         for matchers in &distinct_selectors(selectors, budget) {
             let query = HeadQuery { tenant, kind, matchers, range };
             let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| from_head(head, matchers, &mut found);
@@ -165,7 +138,7 @@ impl Querier {
         }
         // A cancelled regex matcher returns unreliable matches.
         budget.check()?;
-        Ok(found.all.into_iter().collect())
+        Ok(found.into_sorted().into_iter().collect())
     }
 
     /// The blocks that together list all series. A rollup lists the same series as its raw blocks but with coarser time

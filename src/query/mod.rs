@@ -33,6 +33,7 @@ pub(crate) mod job;
 mod label_cache;
 pub(crate) mod last_queried;
 pub(crate) mod lookup;
+mod lookup_results;
 pub(crate) mod merge;
 pub(crate) mod metric_series;
 pub(crate) mod metrics;

@@ -144,7 +144,8 @@ impl TenantSource {
         for tenant in tenants {
             for request in requests {
                 let selectors = [request.matchers.to_vec()];
-                let found = self.querier.series(tenant, &selectors, request.sight.range, &self.budget);
+                let found =
+                    self.querier.first_series(tenant, &selectors, (request.sight.range, usize::MAX), &self.budget);
                 let found = with_fetch_stats(Arc::clone(&self.stats), self.unless_cancelled(Box::pin(found)));
                 series += found.await?.len() as u64;
                 self.budget.check_series(series)?;

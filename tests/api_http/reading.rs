@@ -268,6 +268,8 @@ async fn limits_truncate_results_with_a_warning() {
             "{request}"
         );
     }
+    let both = r#"[{"__name__":"up","job":"a"},{"__name__":"up","job":"b"}]"#;
+    fixture.assert_data("series?match[]=up&limit=2", both).await;
     fixture.assert_data("labels?limit=3", r#"["__name__","http.code","job"]"#).await;
     fixture.assert_data("labels?limit=0", r#"["__name__","http.code","job"]"#).await;
     fixture.assert_data("query?query=1&limit=1&time=0", r#"{"resultType":"scalar","result":[0,"1"]}"#).await;

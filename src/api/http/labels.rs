@@ -4,7 +4,7 @@
 //!
 //! *Not here:* the look-ups (`query::lookup`).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::extract::{FromRequestParts, State};
@@ -39,8 +39,10 @@ pub(super) async fn series(
     }
     let (limit, range) = (params.limit()?, range(&params)?);
     let selectors = params.selectors().map_err(|e| ApiError::parameter("match[]", e))?;
+    // One more than the limit shows whether the list is truncated.
+    let wanted = (range, if limit == 0 { usize::MAX } else { limit.saturating_add(1) });
     let found = app.queries.look_up(job(tenant, QueryKind::Series, &params), move |querier, active| {
-        async move { querier.series(&active.job.tenant, &selectors, range, &active.budget).await }.boxed()
+        async move { querier.first_series(&active.job.tenant, &selectors, wanted, &active.budget).await }.boxed()
     });
     let found = found.await.map_err(|e| ApiError::of(&e))?;
     Ok(list_response(found, limit, |out, labels: Labels| push_labels(out, &labels)))
@@ -189,14 +191,15 @@ fn range(params: &Params) -> Result<TimeRange, ApiError> {
     Ok(TimeRange::new(start.unwrap_or(all.start), end.unwrap_or(all.end)))
 }
 
-fn list_response<T: Send + 'static>(
-    found: JobOutput<BTreeSet<T>>,
+fn list_response<T: 'static>(
+    found: JobOutput<impl IntoIterator<Item = T, IntoIter: ExactSizeIterator + Send + 'static>>,
     limit: usize,
     write: fn(&mut Vec<u8>, T),
 ) -> Response {
-    let is_truncated = limit > 0 && found.value.len() > limit;
+    let items = found.value.into_iter();
+    let is_truncated = limit > 0 && items.len() > limit;
     let warnings = if is_truncated { vec![TRUNCATED.to_owned()] } else { Vec::new() };
-    let items = found.value.into_iter().take(if is_truncated { limit } else { usize::MAX });
+    let items = items.take(if is_truncated { limit } else { usize::MAX });
     enveloped(JsonList::new(items, write), &warnings, &[], found.active)
 }
 
