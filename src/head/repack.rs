@@ -198,6 +198,13 @@ mod tests {
     }
 
     #[test]
+    fn the_chunks_after_a_stale_marker_are_joined_with_each_other() {
+        let head = scraped(15_000, |i| if i == 200 { stale_nan() } else { busy_counter(i) });
+        let chunks = sealed(&head);
+        assert_eq!(chunks[0].len() + chunks[1].len(), 480, "{chunks:?}");
+    }
+
+    #[test]
     fn a_run_that_lost_samples_meanwhile_is_not_put_back() {
         let (mut head, id) = head_with_a_series();
         (0..300).for_each(|i| _ = head.append_float(id, i, busy_counter(i), 0, i64::MAX));
