@@ -36,6 +36,8 @@ pub enum Interrupted {
     TimedOut,
     #[error("cancelled")]
     Cancelled,
+    #[error("the node is shutting down: try again, or on another node")]
+    ShuttingDown,
     #[error("{0}")]
     QueueFull(Error),
     /// The job's thread panicked or was shut down.
@@ -48,7 +50,7 @@ impl From<Interrupted> for QueryError {
         match reason {
             Interrupted::TimedOut => EvalError::TimedOut.into(),
             Interrupted::Cancelled => EvalError::Cancelled.into(),
-            Interrupted::QueueFull(e) => EvalError::Storage(e).into(),
+            Interrupted::ShuttingDown | Interrupted::QueueFull(_) => EvalError::Storage(reason.into()).into(),
             Interrupted::Lost => Self::Lost,
         }
     }
@@ -59,6 +61,7 @@ impl From<Interrupted> for Error {
         match reason {
             Interrupted::TimedOut => Error::new(Kind::Unavailable, "look-up took longer than query.timeout"),
             Interrupted::Cancelled => Error::new(Kind::Cancelled, "look-up was canceled"),
+            Interrupted::ShuttingDown => Error::new(Kind::Unavailable, reason.to_string()),
             Interrupted::QueueFull(e) => e,
             Interrupted::Lost => Error::new(Kind::Internal, "look-up stopped unexpectedly"),
         }

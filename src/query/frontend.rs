@@ -20,6 +20,7 @@
 //! (`query::source`).
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -162,6 +163,7 @@ pub struct Queries {
     results_cache: Option<Arc<ResultsCache>>,
     pub(super) label_cache: Arc<LabelCache>,
     pub(crate) last_queried: Arc<LastQueried>,
+    pub(super) is_shutting_down: AtomicBool,
 }
 
 /// How long shutdown waits for cancelled queries, and how often it polls.
@@ -171,6 +173,7 @@ const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 impl Queries {
     /// Cancels all queries and waits for their threads, which would panic if they outlived the runtime.
     pub async fn shut_down(&self) {
+        self.is_shutting_down.store(true, Ordering::SeqCst);
         let deadline = self.clock.monotonic() + SHUTDOWN_TIMEOUT;
         loop {
             let running = self.active.list(None);
@@ -214,6 +217,7 @@ impl Queries {
             top: Arc::default(),
             results_cache,
             label_cache: Arc::default(),
+            is_shutting_down: AtomicBool::new(false),
         }
     }
 

@@ -11,6 +11,7 @@
 //! *Not here:* the work itself (`query::frontend`, `query::lookup`, `query::read`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -126,7 +127,10 @@ impl Queries {
             () = active.stop.cancelled() => Err(Interrupted::Cancelled.into()),
         };
         guard.disarm();
-        outcome
+        // Clients and proxies do not retry a cancelled query, but another node can answer this one.
+        outcome.map_err(
+            |e| if self.is_shutting_down.load(Ordering::SeqCst) { Interrupted::ShuttingDown.into() } else { e },
+        )
     }
 
     async fn run_with_permit<T, E>(

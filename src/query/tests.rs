@@ -209,7 +209,9 @@ async fn shutdown_cancels_queries_and_waits_for_their_threads() {
     started_rx.await.unwrap();
     queries.shut_down().await;
     assert_eq!(active_texts(&queries), [""; 0]);
-    assert_eq!(task.await.unwrap().unwrap_err().kind, Kind::Cancelled);
+    let error = task.await.unwrap().unwrap_err();
+    assert_eq!(error.kind, Kind::Unavailable);
+    assert_eq!(error.message, "the node is shutting down: try again, or on another node");
 }
 
 /// A querier with one shard in each of three epochs, while meta is at the second.
