@@ -288,7 +288,7 @@ section! {
         /// Whether rate-limited requests fail with 429, as in Mimir, instead of 503. **Prometheus drops samples on
         /// 429** unless its `queue_config` sets `retry_on_http_429`.
         rate_limits_answer_429: bool = false;
-        /// Maximum number of series a query may read; 0 is unlimited. A series counts once per selector that reads it.
+        /// Maximum number of series a query may read; 0 is unlimited. A series counts once per distinct selector.
         max_fetched_series_per_query: u64 = 0;
         /// How far back queries can see samples and labels; 0s is unlimited.
         max_query_lookback: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
