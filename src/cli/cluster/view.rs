@@ -169,12 +169,13 @@ impl ClusterStatus {
         for (reachable, shards) in &shards_by_copies {
             let _ = writeln!(out, "  {reachable} of {desired_copies}: {}", ShardRanges(shards));
         }
-        let eligible_nodes = self.eligible_nodes().count();
-        if !unreachable_holders.is_empty() {
+        let (eligible_nodes, has_unreachable) = (self.eligible_nodes().count(), !unreachable_holders.is_empty());
+        if has_unreachable {
             let unreachable_holders = unreachable_holders.into_iter().collect::<Vec<_>>().join(", ");
             let _ = writeln!(out, "  These nodes hold copies but are unreachable: {unreachable_holders}");
         }
         match desired_copies.saturating_sub(eligible_nodes) {
+            0 if has_unreachable => out.push_str("  Their copies move to other nodes once replace_after has passed\n"),
             0 => out.push_str("  Copies are being added on other nodes, a few shards at a time\n"),
             missing => {
                 let _ =
@@ -273,6 +274,10 @@ Too few copies:
 
 ";
         assert_eq!(message, expected);
+        let mut with_spare = cluster([all; 4], 2);
+        with_spare.nodes.extend(view(json!({"nodes": [{"id": 4, "status": "active", "answers": true}]})).nodes);
+        let expected = "unreachable: n2\n  Their copies move to other nodes once replace_after has passed\n\n";
+        assert!(with_spare.format_shortages().ends_with(expected), "{}", with_spare.format_shortages());
         let status = ClusterStatus { unavailable: Some("shard 0: no majority".into()), ..cluster([all; 4], 0) };
         assert_eq!(status.format_shortages(), "Not available: shard 0: no majority\n\n");
     }
