@@ -20,7 +20,7 @@ use crate::model::Labels;
 const ENTRY_OVERHEAD_BYTES: usize = 32;
 
 /// Results beyond a limit are dropped at least this many at a time, so that a small limit does not mean many sorts.
-const MIN_SURPLUS: usize = 1024;
+const MIN_SURPLUS: usize = 4096;
 
 /// One result of a look-up.
 pub(super) trait LookupItem: Ord + Hash + Sized {
@@ -159,8 +159,8 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
         #[test]
         fn the_results_are_the_first_of_a_sorted_set(
-            numbers in prop::collection::vec(0u32..5000, 0..8000),
-            limit in prop_oneof![0usize..3, 3usize..2000, Just(usize::MAX)],
+            numbers in prop::collection::vec(0u32..20_000, 0..30_000),
+            limit in prop_oneof![0usize..3, 3usize..6000, Just(usize::MAX)],
         ) {
             let expected = numbers.iter().map(series).collect::<BTreeSet<_>>().into_iter().take(limit);
             prop_assert_eq!(first_series(&numbers, limit, u64::MAX).unwrap(), expected.collect::<Vec<_>>());
