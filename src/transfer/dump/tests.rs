@@ -169,7 +169,9 @@ fn text_formats_agree_with_prometheus() {
                 assert_eq!(got, None, "{case}");
                 refused += 1;
             } else {
-                assert_eq!(got, Some(recorded_samples(&case["entries"])), "{case}");
+                // Prometheus leaves this bound alone, because its metric has no `# TYPE` line.
+                let normalised = |sample: &String| sample.replace(r#"h_bucket{le="1"}"#, r#"h_bucket{le="1.0"}"#);
+                assert_eq!(got, Some(recorded_samples(&case["entries"]).iter().map(normalised).collect()), "{case}");
                 accepted += 1;
             }
         }
@@ -227,6 +229,22 @@ fn cached_series_are_not_confused() {
     assert_eq!(samples(&Format::PrometheusText, input), want);
     let format = csv("1:label:a,2:label:b,3:label:__name__,4:metric:m,5:time:unix_ms");
     assert_eq!(samples(&format, "x,,,1,1\n,x,,2,1\n,,x,3,1\n"), ["m{a=\"x\"} 1 1", "m{b=\"x\"} 2 1", "x 3 1"]);
+}
+
+#[test]
+fn bounds_are_normalised_without_a_type_line() {
+    for (types, series, want) in [
+        ("", r#"a_bucket{le="1"}"#, r#"a_bucket{le="1.0"}"#),
+        ("", r#"a{quantile="0"}"#, r#"a{quantile="0.0"}"#),
+        ("# TYPE a gauge\n", r#"ab_bucket{le="1e1"}"#, r#"ab_bucket{le="10.0"}"#),
+        ("# TYPE b histogram\n", r#"a{quantile="0.50"}"#, r#"a{quantile="0.5"}"#),
+        ("# TYPE a_bucket untyped\n", r#"a_bucket{le="inf"}"#, r#"a_bucket{le="+Inf"}"#),
+        ("# TYPE a gauge\n", r#"a{quantile="1"}"#, r#"a{quantile="1"}"#),
+    ] {
+        for format in [Format::PrometheusText, Format::OpenMetrics] {
+            assert_eq!(samples(&format, format!("{types}{series} 1 0\n# EOF\n")), [format!("{want} 1 0")]);
+        }
+    }
 }
 
 #[test]

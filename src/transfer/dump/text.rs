@@ -1,8 +1,9 @@
 //! OpenMetrics and the Prometheus text format.
 //!
-//! *Invariants:* a sample gets the labels, time and value that Prometheus' parser gives it. White space around a line
-//! is ignored. Within an OpenMetrics sample, white space is checked as strictly as in Prometheus. Comments and metadata
-//! are not validated, and only `# TYPE` and `# EOF` have an effect.
+//! *Invariants:* a sample gets the labels, time and value that Prometheus' parser gives it, except that `le` and
+//! `quantile` are also normalised in metrics without a type. White space around a line is ignored. Within an
+//! OpenMetrics sample, white space is checked as strictly as in Prometheus. Comments and metadata are not validated,
+//! and only `# TYPE` and `# EOF` have an effect.
 //!
 //! *Not here:* line endings and encodings (`lines`). The input is split into lines first, so a label value cannot hold
 //! an unescaped line feed.
@@ -23,7 +24,8 @@ pub(super) enum Dialect {
 pub(super) fn decode(dialect: Dialect, mut lines: Lines, options: &Options, sink: &mut Sink) -> Result<(), Error> {
     let is_open_metrics = dialect == Dialect::OpenMetrics;
     let (cache, labels) = (SeriesCache::default(), Labels::empty());
-    let mut parser = Parser { dialect, options, cache, family: Family::Other, key: Vec::new(), labels };
+    let mut parser =
+        Parser { dialect, options, cache, family: Family::Other, typed_name: Vec::new(), key: Vec::new(), labels };
     let mut has_ended = false;
     while let Some(line) = lines.next(sink)? {
         let line = line.trim_ascii_start();
@@ -67,7 +69,9 @@ struct Parser<'a> {
     options: &'a Options,
     cache: SeriesCache,
     family: Family,
-    /// The cache key of `labels`: the family in one byte, then the text of the series.
+    /// The metric name in the last `# TYPE` line; empty if that line leaves the type open.
+    typed_name: Vec<u8>,
+    /// The cache key of `labels`: `family` and whether the series has a type in one byte each, then the text of the series.
     key: Vec<u8>,
     labels: Labels,
 }
@@ -76,12 +80,22 @@ impl Parser<'_> {
     fn comment(&mut self, comment: &[u8]) {
         let mut words = words(comment);
         if comment.first().is_some_and(is_blank) && words.next() == Some(b"TYPE") {
-            self.family = match words.last() {
+            let (name, kind) = (words.next().unwrap_or_default(), words.last());
+            self.typed_name = if matches!(kind, Some(b"untyped" | b"unknown")) { Vec::new() } else { name.to_vec() };
+            self.key.clear();
+            self.family = match kind {
                 Some(b"histogram") => Family::Histogram,
                 Some(b"summary") => Family::Summary,
                 _ => Family::Other,
             };
         }
+    }
+
+    /// Whether the last `# TYPE` line is about this series.
+    fn is_typed(&self, series: &[u8]) -> bool {
+        let rest = series.strip_prefix(b"{").unwrap_or(series).strip_prefix(self.typed_name.as_slice());
+        let suffix = rest.filter(|_| !self.typed_name.is_empty()).map(|rest| &rest[..name_length(rest, true)]);
+        matches!(suffix, Some(b"" | b"_total" | b"_info" | b"_bucket" | b"_count" | b"_sum"))
     }
 
     /// Parses a sample, and leaves its series in `self.labels`.
@@ -98,17 +112,17 @@ impl Parser<'_> {
     fn series<'l>(&mut self, line: &'l [u8]) -> Result<&'l [u8], String> {
         // Reuse the labels if the line starts with the previous series. That series must end with a brace, because a
         // bare metric name could be a prefix of a longer one.
-        if let Some((family, previous @ [.., b'}'])) = self.key.split_first()
-            && *family == self.family as u8
+        if let Some(previous @ [.., b'}']) = self.key.get(2..)
             && let Some(rest) = line.strip_prefix(previous)
         {
             return Ok(rest);
         }
         let (text, rest) = line.split_at(series_length(line)?);
         self.key.clear();
-        self.key.push(self.family as u8);
+        let is_typed = self.is_typed(text);
+        self.key.extend([self.family as u8, u8::from(is_typed)]);
         self.key.extend_from_slice(text);
-        let build = || parse_series(text, self.dialect, self.family, &self.options.extra_labels);
+        let build = || parse_series(text, self.dialect, (self.family, is_typed), &self.options.extra_labels);
         self.labels = self.cache.get_or_build(&self.key, build).inspect_err(|_| self.key.clear())?;
         Ok(rest)
     }
@@ -167,17 +181,26 @@ fn series_length(line: &[u8]) -> Result<usize, String> {
     Err(format!("the closing brace is missing in {}", excerpt(line)))
 }
 
-fn parse_series(text: &[u8], dialect: Dialect, family: Family, extra: &Labels) -> Result<Labels, String> {
+fn parse_series(
+    text: &[u8],
+    dialect: Dialect,
+    (family, is_typed): (Family, bool),
+    extra: &Labels,
+) -> Result<Labels, String> {
     let (name, braces) = text.split_at(name_length(text, true));
     let mut pairs: Pairs = vec![(METRIC_NAME.into(), name.into())];
     if !braces.is_empty() {
         parse_braces(skip_blanks(braces, dialect), dialect, &mut pairs)?;
     }
-    if !pairs.iter().any(|(name, value)| name == METRIC_NAME.as_bytes() && !value.is_empty()) {
+    let Some((_, metric)) = pairs.iter().find(|(name, value)| name == METRIC_NAME.as_bytes() && !value.is_empty())
+    else {
         return Err(format!("the metric name is missing in {}", excerpt(text)));
-    }
+    };
+    // Dumps and federation lose the types, but their series must continue in those that Prometheus scrapes.
+    let has_buckets = matches!(family, Family::Histogram) || !is_typed && metric.ends_with(b"_bucket");
+    let has_quantiles = matches!(family, Family::Summary) || !is_typed;
     for (name, value) in &mut pairs {
-        if matches!((family, name.as_slice()), (Family::Histogram, b"le") | (Family::Summary, b"quantile")) {
+        if has_buckets && name == b"le" || has_quantiles && name == b"quantile" {
             normalise_float(value);
         }
     }
