@@ -194,6 +194,7 @@ impl<'a> Reader<'a> {
     }
 
     fn offset(&mut self, groups: usize, has_colons: bool) -> Option<()> {
+        self.rest = self.rest.trim_ascii_start();
         let (sign, groups) = match self.rest.split_off_first()? {
             b'Z' => (0, 0),
             b'+' => (1, groups),
@@ -202,8 +203,11 @@ impl<'a> Reader<'a> {
         };
         let mut seconds = 0;
         for (group, (unit_s, most)) in [(3600, 24), (60, 60), (1, 60)].into_iter().take(groups).enumerate() {
-            if has_colons && group > 0 {
-                self.rest = self.rest.strip_prefix(b":")?;
+            // For `+01:00`, PostgreSQL writes `+01` and strftime `+0100`.
+            match self.rest {
+                [] if group > 0 => break,
+                [b':', rest @ ..] if has_colons && group > 0 => self.rest = rest,
+                _ => {}
             }
             seconds += unit_s * i64::from(self.number(2, 2).filter(|n| *n <= most)?);
         }

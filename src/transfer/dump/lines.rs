@@ -46,9 +46,29 @@ impl<'a> Lines<'a> {
         Ok(None)
     }
 
+    /// Like [`Self::next`], but keeps blank lines and white space.
+    pub(super) fn next_untrimmed(&mut self, sink: &mut Sink) -> Result<Option<&[u8]>, Error> {
+        if sink.is_stopped() || !self.read()? {
+            return Ok(None);
+        }
+        sink.count_line();
+        let line = self.line.strip_prefix(UTF8_BOM).unwrap_or(&self.line);
+        let ([line @ .., b'\r', b'\n'] | [line @ .., b'\n'] | line) = line;
+        Ok(Some(line))
+    }
+
+    /// The number of the line that was read last.
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+
     /// An error at the line that was read last.
     pub(super) fn error(&self, reason: impl Display) -> Error {
-        Error::invalid(format_args!("{}, line {}", self.name, self.number.max(1)), reason)
+        self.error_at(self.number.max(1), reason)
+    }
+
+    pub(super) fn error_at(&self, line: u64, reason: impl Display) -> Error {
+        Error::invalid(format_args!("{}, line {line}", self.name), reason)
     }
 
     fn read(&mut self) -> Result<bool, Error> {

@@ -1,6 +1,7 @@
 //! Hands runs of consecutive samples of one series to the caller, and keeps the report.
 
 use std::fmt::Display;
+use std::ops::RangeInclusive;
 
 use super::{Report, SampleCallback};
 use crate::model::Labels;
@@ -45,9 +46,14 @@ impl<'a, 'b> Sink<'a, 'b> {
 
     /// Records that the current line is left out. `unit` names it in the report: "line", or "block" in a binary dump.
     pub(super) fn skip(&mut self, unit: &str, reason: impl Display) {
-        self.report.skipped_lines += 1;
+        self.skip_all(unit, self.report.lines..=self.report.lines, reason);
+    }
+
+    /// Like [`Self::skip`], for the lines with these numbers.
+    pub(super) fn skip_all(&mut self, unit: &str, lines: RangeInclusive<u64>, reason: impl Display) {
+        self.report.skipped_lines += lines.end() - lines.start() + 1;
         if self.report.examples.len() < MAX_EXAMPLES {
-            self.report.examples.push(format!("{unit} {}: {reason}", self.report.lines));
+            self.report.examples.push(format!("{unit} {}: {reason}", lines.start()));
         }
     }
 
