@@ -50,7 +50,8 @@ pub(super) enum QueryFormat {
     Table,
     /// The response's `data`, indented; the only format that preserves every label exactly
     Json,
-    /// One line per sample, one column per label; text that looks like a spreadsheet formula is prefixed with '
+    /// One line per sample, one column per label (label_time and label_value for time and value); text
+    /// that looks like a spreadsheet formula is prefixed with '
     Csv,
     /// A terminal graph; covers the last hour by default
     Plot,

@@ -71,13 +71,18 @@ fn ranged(result: &ParsedResult, width: usize) -> String {
     out
 }
 
-/// `time,value,<labels…>`, a line per sample; times are Unix seconds.
+/// `time,value,<labels…>`, a line per sample; times are Unix seconds. A label named `time` or `value` gets the prefix
+/// `label_`, as often as it takes to make its column unique.
 pub(super) fn csv(result: &ParsedResult) -> String {
     let names = result.label_names();
     let mut out = String::from("time,value");
     for name in &names {
+        let mut column = (*name).to_owned();
+        while matches!(*name, "time" | "value") && names.contains(&column.as_str()) {
+            column.insert_str(0, "label_");
+        }
         out.push(',');
-        out.push_str(&csv_field(name));
+        out.push_str(&csv_field(&column));
     }
     out.push('\n');
     for series in &result.series {

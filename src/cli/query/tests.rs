@@ -110,6 +110,13 @@ fn csv_quotes_and_keeps_values_as_written() {
 }
 
 #[test]
+fn csv_repeats_no_column_name() {
+    let metric = json!({"label_value": "a", "time": "b", "value": "c"});
+    let result = parsed_result(json!({"resultType": "vector", "result": [{"metric": metric, "value": [1, "2"]}]}));
+    assert_eq!(grid::csv(&result), "time,value,label_value,label_time,label_label_value\n1,2,a,b,c\n");
+}
+
+#[test]
 fn labels_are_escaped_in_tables_csv_and_plots() {
     let series =
         |labels: serde_json::Value| json!({"metric": labels, "value": [1, "-2.5"], "values": [[1, "-2.5"], [2, "3"]]});
