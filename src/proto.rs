@@ -5,6 +5,9 @@
 //!
 //! *Not here:* decoding of write requests (`ingest::decode`, handwritten and seven times faster than these types).
 
+use prost::Message;
+use prost::encoding::{WireType, double, encode_key, encode_varint, message};
+
 use crate::error::{Error, Kind};
 
 /// The protobuf exposition format.
@@ -29,6 +32,24 @@ pub mod v1 {
 
     pub use exchange_request::Payload as RequestPayload;
     pub use exchange_response::Payload as ResponsePayload;
+}
+
+/// Appends `content` as the field `tag`, keeping the sign of `value`, which is its double field `value_tag`. prost omits
+/// a double that equals 0, and so turns -0 into 0.
+pub(crate) fn encode_signed(tag: u32, content: &impl Message, (value_tag, value): (u32, f64), out: &mut Vec<u8>) {
+    if value != 0.0 || value.is_sign_positive() {
+        return message::encode(tag, content, out);
+    }
+    let mut encoded = content.encode_to_vec();
+    double::encode(value_tag, &value, &mut encoded);
+    encode_nested(tag, &encoded, out);
+}
+
+/// Appends an encoded message as the field `tag`.
+pub(crate) fn encode_nested(tag: u32, encoded: &[u8], out: &mut Vec<u8>) {
+    encode_key(tag, WireType::LengthDelimited, out);
+    encode_varint(encoded.len() as u64, out);
+    out.extend_from_slice(encoded);
 }
 
 impl v1::Failure {

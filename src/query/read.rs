@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, message};
+use prost::encoding::{encode_varint, message};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -24,7 +24,7 @@ use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::model::{Columns, Histogram, Labels, Matcher, TimeRange};
 use crate::promql::source::{SampleCursor, SelectRequest, SeriesSet, Source};
-use crate::proto::prometheus as wire;
+use crate::proto::{encode_nested, encode_signed, prometheus as wire};
 
 /// Maximum samples per query in a `SAMPLES` (not chunked) response.
 const MAX_SAMPLES: u64 = 50_000_000;
@@ -50,9 +50,7 @@ impl Queries {
                 let result = encode_samples(found, active)?;
                 // The copy briefly holds the result twice.
                 active.budget.charge(result.len() as u64)?;
-                encode_key(1, WireType::LengthDelimited, &mut response);
-                encode_varint(result.len() as u64, &mut response);
-                response.extend_from_slice(&result);
+                encode_nested(1, &result, &mut response);
                 active.budget.release(result.len() as u64);
             }
             // Reading is over, so only the response stays charged.
@@ -159,14 +157,23 @@ fn encode_samples(found: SeriesSet, active: &ActiveQuery) -> Result<Vec<u8>, Err
         })?;
         if !encoded_series.samples.is_empty() || !encoded_series.histograms.is_empty() {
             let bytes = encoded_series.encoded_len() as u64;
-            // The output buffer may double too.
-            active.budget.charge(2 * bytes)?;
-            message::encode(1, &encoded_series, &mut out);
-            active.budget.release(bytes);
+            // The series is encoded and then copied, and the output buffer may double too.
+            active.budget.charge(3 * bytes)?;
+            encode_nested(1, &encode_series(&encoded_series, bytes as usize), &mut out);
+            active.budget.release(2 * bytes);
         }
         active.budget.release(charged_bytes);
     }
     Ok(out)
+}
+
+/// Like `encode_to_vec`, but keeps -0.
+fn encode_series(series: &wire::TimeSeries, capacity: usize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(capacity);
+    message::encode_repeated(1, &series.labels, &mut out);
+    series.samples.iter().for_each(|sample| encode_signed(2, sample, (1, sample.value), &mut out));
+    series.histograms.iter().for_each(|histogram| encode_signed(4, histogram, (3, histogram.sum), &mut out));
+    out
 }
 
 fn send_chunks(

@@ -353,6 +353,38 @@ async fn remote_read_returns_samples_and_chunks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn protobuf_answers_keep_the_sign_of_zero() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, t) = (TestNode::start(dir.path()).await, now_ms() - 60_000);
+    // prost would not send -0, so it replaces 7.5 in the encoded request.
+    let histogram = v1::TimeSeries { histograms: vec![native_histogram(t)], ..metric("h", &[]) };
+    let timeseries = vec![metric("f", &[(t, 7.5)]), histogram];
+    let mut body = v1::WriteRequest { timeseries, ..v1::WriteRequest::default() }.encode_to_vec();
+    while let Some(at) = body.windows(8).position(|bytes| bytes == 7.5f64.to_le_bytes()) {
+        body[at..at + 8].copy_from_slice(&(-0.0f64).to_le_bytes());
+    }
+    let post = node.client.post(format!("{}/api/v1/write", node.url)).body(compress(&body));
+    let post = post.header("Content-Type", "application/x-protobuf").header("Content-Encoding", "snappy");
+    assert_eq!(post.send().await.unwrap().status(), 204);
+
+    let body = read(&node, &request(&[(Type::Re, "__name__", "f|h")], (t, t), &[])).await.bytes().await.unwrap();
+    let response = v1::ReadResponse::decode(&snap::raw::Decoder::new().decompress_vec(&body).unwrap()[..]).unwrap();
+    let rows = &response.results[0].timeseries;
+    let accept = "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
+    let get = node.client.get(format!("{}/federate?match[]=f&match[]=h", node.url)).header("Accept", accept);
+    let mut body = get.send().await.unwrap().bytes().await.unwrap();
+    let [f, h] = [(); 2].map(|()| MetricFamily::decode_length_delimited(&mut body).unwrap().metric.remove(0));
+    let values = [
+        rows[0].samples[0].value,
+        rows[1].histograms[0].sum,
+        f.untyped.unwrap().value,
+        h.histogram.unwrap().sample_sum,
+    ];
+    assert_eq!(values.map(|v| v.to_string()), ["-0"; 4]);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remote_read_rejects_invalid_requests_with_the_reason() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start(dir.path()).await;

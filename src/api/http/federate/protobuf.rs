@@ -8,6 +8,7 @@
 use std::iter::Peekable;
 
 use prost::Message;
+use prost::encoding::encode_varint;
 
 use super::{escape_legacy, labels_without_name};
 use crate::api::http::body::{BODY_CHUNK_BYTES, ChunkedBody};
@@ -17,7 +18,15 @@ use crate::model::labels::{is_legacy_label_name, is_legacy_metric_name};
 use crate::model::{Histogram, ResetHint};
 use crate::promql::exec::column::Sample;
 use crate::proto::client::{self, Bucket, BucketSpan, LabelPair, Metric, MetricFamily, MetricType, Untyped};
+use crate::proto::{encode_nested, encode_signed};
 use crate::query::NewestSample;
+
+/// Field numbers of `metrics.proto`.
+const FAMILY_METRIC: u32 = 4;
+const METRIC_UNTYPED: u32 = 5;
+const METRIC_HISTOGRAM: u32 = 7;
+const UNTYPED_VALUE: u32 = 1;
+const HISTOGRAM_SUM: u32 = 2;
 
 /// Incremental encoder for the protobuf format.
 pub(super) struct FederateProtobuf {
@@ -30,32 +39,38 @@ impl FederateProtobuf {
         Self { rest: samples.into_iter().peekable(), allow_utf8 }
     }
 
-    /// Collects the next run of metrics with the same name and type.
-    fn next_family(&mut self) -> Option<MetricFamily> {
+    /// Encodes the next run of metrics with the same name and type as a `MetricFamily`.
+    fn next_family(&mut self) -> Option<Vec<u8>> {
         while self.rest.next_if(|nameless| nameless.labels.metric().is_empty()).is_some() {}
         let first = self.rest.next()?;
         let (name, kind) = (first.labels.metric(), type_of(&first.sample));
-        let mut metric = vec![self.metric(&first)];
+        let escaped = self.name(name, is_legacy_metric_name(name));
+        let mut family = MetricFamily { name: escaped, r#type: kind as i32, ..MetricFamily::default() }.encode_to_vec();
+        encode_nested(FAMILY_METRIC, &self.metric(&first), &mut family);
         while let Some(next) = self.rest.next_if(|n| n.labels.metric() == name && type_of(&n.sample) == kind) {
-            metric.push(self.metric(&next));
+            encode_nested(FAMILY_METRIC, &self.metric(&next), &mut family);
         }
-        let name = self.name(name, is_legacy_metric_name(name));
-        Some(MetricFamily { name, r#type: kind as i32, metric, ..MetricFamily::default() })
+        Some(family)
     }
 
-    fn metric(&self, newest: &NewestSample) -> Metric {
+    fn metric(&self, newest: &NewestSample) -> Vec<u8> {
         let label = labels_without_name(&newest.labels)
             .map(|(name, value)| LabelPair {
                 name: self.name(name, is_legacy_label_name(name)),
                 value: value.to_owned(),
             })
             .collect();
-        let (untyped, histogram) = match &newest.sample {
-            Sample::Float(value) => (Some(Untyped { value: *value }), None),
-            Sample::Histogram(h) if h.is_custom() => (None, Some(to_classic(h))),
-            Sample::Histogram(h) => (None, Some(to_native(h))),
-        };
-        Metric { label, untyped, histogram, timestamp_ms: newest.t, ..Metric::default() }
+        let mut out = Metric { label, timestamp_ms: newest.t, ..Metric::default() }.encode_to_vec();
+        match &newest.sample {
+            &Sample::Float(value) => {
+                encode_signed(METRIC_UNTYPED, &Untyped { value }, (UNTYPED_VALUE, value), &mut out)
+            }
+            Sample::Histogram(h) => {
+                let histogram = if h.is_custom() { to_classic(h) } else { to_native(h) };
+                encode_signed(METRIC_HISTOGRAM, &histogram, (HISTOGRAM_SUM, h.sum), &mut out);
+            }
+        }
+        out
     }
 
     fn name(&self, name: &str, is_legacy: bool) -> String {
@@ -67,7 +82,8 @@ impl ChunkedBody for FederateProtobuf {
     fn fill(&mut self, out: &mut Vec<u8>) -> bool {
         while out.len() < BODY_CHUNK_BYTES {
             let Some(next_family) = self.next_family() else { return false };
-            out.extend_from_slice(&next_family.encode_length_delimited_to_vec());
+            encode_varint(next_family.len() as u64, out);
+            out.extend_from_slice(&next_family);
         }
         true
     }
