@@ -3,8 +3,9 @@
 //! *Terms:* a *job* backfills some rule groups of one tenant. It evaluates each rule over the whole time range before
 //! starting the next, because later rules read the results of earlier ones.
 //!
-//! *Invariants:* results have the timestamps and values that live evaluation would have produced. Stored samples are
-//! never overwritten, so an interrupted job can be restarted. A node runs one job at a time.
+//! *Invariants:* results have the timestamps and values that live evaluation would have produced. A series gets no
+//! sample where it has one from the last interval, so a job can be repeated, even if the group's slots have moved. A
+//! node runs one job at a time.
 //!
 //! *Not here:* live evaluation (`group_task`), converting query results into samples (`recorder`).
 
@@ -19,18 +20,19 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::definition::{Definition, GroupKey};
 use super::group_task::RulerContext;
+use super::notify::format_timestamp;
 use super::state::RuleGroup;
 use super::writer::push;
 use crate::env::work::SpawnBoxed;
 use crate::error::{Error, HasKind, Kind};
-use crate::model::{Batch, StepGrid, TenantId};
+use crate::model::{Batch, StepGrid, TenantId, is_stale};
 use crate::promql::exec::Times;
 use crate::promql::exec::error::Error as EvalError;
 use crate::promql::exec::result::QueryValue;
-use crate::query::{QueryError, QueryRequest};
+use crate::query::{QueryError, QueryRequest, Resolution};
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::RuleKind;
-use recorder::Recorder;
+use recorder::{RecordedSeries, Recorder, remove_existing};
 
 /// Initial and maximum slots per query. A job halves its count after a failed query of several slots, and doubles it
 /// after any other query.
@@ -62,7 +64,7 @@ pub enum JobState {
     /// Queued behind another job.
     Waiting,
     Running,
-    /// The job ran to its end. Evaluations may have failed, and rules may have been abandoned for that reason.
+    /// The job ran to its end. Single evaluations may have failed, but no rule was abandoned.
     Done,
     /// Stopped on request.
     Stopped,
@@ -76,8 +78,12 @@ pub struct BackfillProgress {
     pub rules_done: usize,
     /// The last slot evaluated for the current rule, in milliseconds.
     pub evaluated_to: Option<i64>,
-    /// Number of samples stored.
+    /// Number of samples stored, without stale markers.
     pub samples: u64,
+    /// Number of results that were not stored, because their series has a sample in that interval.
+    pub(crate) existing: u64,
+    /// Number of rules that were abandoned or never succeeded, and the description of the first.
+    abandoned: Option<(usize, String)>,
     /// Samples rejected because a different value is already stored or a series limit is reached.
     pub refused: u64,
     /// Number of failed evaluations. As in live evaluation, they produce no samples.
@@ -169,6 +175,8 @@ impl Backfills {
             rules_done: 0,
             evaluated_to: None,
             samples: 0,
+            existing: 0,
+            abandoned: None,
             refused: 0,
             failed: 0,
             failure: None,
@@ -237,9 +245,12 @@ async fn run(
             break;
         }
     }
-    let (tenant, BackfillProgress { samples, failed, failure, .. }) = (job.spec.tenant.as_str(), job.progress());
-    // Failed evaluations fail the job only if it stored no samples.
-    if let Some(reason) = failure.filter(|_| samples == 0) {
+    let (tenant, BackfillProgress { samples, existing, abandoned, failed, failure, .. }) =
+        (job.spec.tenant.as_str(), job.progress());
+    let abandoned =
+        abandoned.map(|(rules, first)| format!("{rules} of {} rules were abandoned, first {first}", job.rules));
+    // Single failed evaluations fail the job only if it has no results.
+    if let Some(reason) = abandoned.or(failure.filter(|_| samples + existing == 0)) {
         outcome = outcome.and(Err(reason));
     }
     match &outcome {
@@ -281,22 +292,18 @@ impl GroupBackfill<'_> {
         let (grid, interval) = (self.key.grid(self.definition), self.definition.interval_ms);
         let [first, last] = self.job.spec.range.map(|t| grid.slot_at(t));
         let mut slot = if first < self.job.spec.range[0] { grid.after(first) } else { first };
-        let (mut slots_per_query, mut failures) = (SLOTS_PER_QUERY[0], 0);
+        let (mut slots_per_query, mut failures, mut has_succeeded) = (SLOTS_PER_QUERY[0], 0, false);
         let (mut recorder, mut batch) = (Recorder::new(rule), Batch::default());
         while slot <= last {
             let end = slot.saturating_add((slots_per_query - 1) * interval).min(last);
             let offset = self.definition.query_offset_ms;
             let times = StepGrid { start: slot - offset, end: end - offset, step: interval };
-            let result = match self.query(expr, times).await {
-                Ok(found) => recorder.record(found, times),
-                Err(reason) => Err(reason),
-            };
-            match result {
+            match self.evaluate(expr, &mut recorder, times).await {
                 Ok(series) => {
                     series
                         .into_iter()
                         .for_each(|(labels, samples)| push(&mut batch, &self.key.tenant, &labels, samples));
-                    failures = 0;
+                    (failures, has_succeeded) = (0, true);
                 }
                 // A shorter range may stay within the query limits, or isolate the one slot that fails.
                 Err(_) if times.len() > 1 => {
@@ -304,9 +311,10 @@ impl GroupBackfill<'_> {
                     continue;
                 }
                 Err(reason) => {
-                    self.record_failure(rule, reason);
                     failures += 1;
-                    if failures >= MAX_CONSECUTIVE_FAILURES {
+                    let is_abandoned = failures >= MAX_CONSECUTIVE_FAILURES || (end == last && !has_succeeded);
+                    self.record_failure(rule, &reason, is_abandoned.then_some(end));
+                    if is_abandoned {
                         break;
                     }
                 }
@@ -320,17 +328,37 @@ impl GroupBackfill<'_> {
         self.store(batch).await
     }
 
-    fn record_failure(&self, rule: &CompiledRule, reason: String) {
+    /// Returns the results at `times` that are not stored yet.
+    async fn evaluate(
+        &self,
+        expr: &str,
+        recorder: &mut Recorder<'_>,
+        times: StepGrid,
+    ) -> Result<RecordedSeries, String> {
+        let request =
+            |sources, text| QueryRequest::of_rule(self.key.tenant.clone(), sources, text, Times::Range(times));
+        let found = self.query(request(self.definition.sources(), expr.to_owned())).await?;
+        let stored = request(Vec::new(), format!("last_over_time({}[{}ms])", recorder.selector(), times.step));
+        let stored = self.query(QueryRequest { resolution: Resolution::Raw, ..stored }).await?;
+        let mut series = recorder.record(found, times)?;
+        let existing = remove_existing(&mut series, stored);
+        self.job.update_progress(|progress| progress.existing += existing);
+        Ok(series)
+    }
+
+    fn record_failure(&self, rule: &CompiledRule, reason: &str, abandoned_at: Option<i64>) {
+        let rule = format!("group {:?}, rule {:?}", self.key.name, rule.name);
         self.job.update_progress(|progress| {
             progress.failed += 1;
-            progress.failure = Some(format!("group {:?}, rule {:?}: {reason}", self.key.name, rule.name));
+            progress.failure = Some(format!("{rule}: {reason}"));
+            if let Some(slot) = abandoned_at.map(format_timestamp) {
+                progress.abandoned.get_or_insert_with(|| (0, format!("{rule} at {slot}: {reason}"))).0 += 1;
+            }
         });
     }
 
-    /// Runs a range query, retrying while the cluster is unavailable.
-    async fn query(&self, text: &str, times: StepGrid) -> Result<QueryValue, String> {
-        let (tenant, sources) = (self.key.tenant.clone(), self.definition.sources());
-        let request = QueryRequest::of_rule(tenant, sources, text.to_owned(), Times::Range(times));
+    /// Runs a query, retrying while the cluster is unavailable.
+    async fn query(&self, request: QueryRequest) -> Result<QueryValue, String> {
         loop {
             match self.context.evaluator.querier.query_one(request.clone()).await {
                 Ok(value) => return Ok(value),
@@ -342,11 +370,12 @@ impl GroupBackfill<'_> {
 
     /// Stores samples, retrying while the cluster is unavailable.
     async fn store(&self, batch: Batch) -> Result<(), String> {
+        let markers = batch.samples.iter().filter(|sample| is_stale(sample.v)).count() as u64;
         while !batch.series.is_empty() {
             match self.context.writer.ingest.store_computed(&self.key.tenant, &batch).await {
                 Ok(outcome) => {
                     self.job.update_progress(|progress| {
-                        progress.samples += outcome.samples + outcome.histograms;
+                        progress.samples += outcome.samples.saturating_sub(markers) + outcome.histograms;
                         progress.refused += outcome.rejected.total();
                     });
                     break;

@@ -5,6 +5,7 @@
 mod access;
 mod alerts;
 mod answers;
+mod backfills;
 mod caching;
 mod cluster;
 mod connections;

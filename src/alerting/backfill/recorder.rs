@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::model::labels::Quoted;
 use crate::model::{Labels, StepGrid, stale_nan};
 use crate::promql::exec::column::Sample;
 use crate::promql::exec::result::QueryValue;
@@ -14,6 +15,7 @@ use crate::rules::result::RuleSample;
 
 /// Samples of a series by time.
 type RecordedSamples = BTreeMap<i64, Sample>;
+pub(super) type RecordedSeries = BTreeMap<Labels, RecordedSamples>;
 
 /// Tracks the series of a rule across consecutive time ranges.
 pub(super) struct Recorder<'a> {
@@ -27,12 +29,14 @@ impl<'a> Recorder<'a> {
         Self { rule, live_series: BTreeSet::new() }
     }
 
+    /// A selector that matches all series that the rule can record.
+    pub(super) fn selector(&self) -> String {
+        let matchers = self.rule.labels.iter().map(|(name, value)| format!(",{}={}", Quoted(name), Quoted(value)));
+        format!("{{__name__={}{}}}", Quoted(&self.rule.name), matchers.collect::<String>())
+    }
+
     /// Returns the samples of one time range. `steps` must directly follow those of the previous call.
-    pub(super) fn record(
-        &mut self,
-        result: QueryValue,
-        steps: StepGrid,
-    ) -> Result<BTreeMap<Labels, RecordedSamples>, String> {
+    pub(super) fn record(&mut self, result: QueryValue, steps: StepGrid) -> Result<RecordedSeries, String> {
         let mut series = self.apply_rule_labels(result)?;
         self.check_limit(&series)?;
         for labels in &self.live_series {
@@ -55,9 +59,9 @@ impl<'a> Recorder<'a> {
     }
 
     /// Applies the rule's metric name and labels to a query result.
-    fn apply_rule_labels(&self, result: QueryValue) -> Result<BTreeMap<Labels, RecordedSamples>, String> {
+    fn apply_rule_labels(&self, result: QueryValue) -> Result<RecordedSeries, String> {
         let QueryValue::Matrix(result) = result else { return Err("rule result is not a vector or scalar".into()) };
-        let mut series: BTreeMap<Labels, RecordedSamples> = BTreeMap::new();
+        let mut series: RecordedSeries = BTreeMap::new();
         for input in result {
             let floats = input.floats.into_iter().map(|(t, v)| (t, Sample::Float(v)));
             let histograms = input.histograms.into_iter().map(|(t, h)| (t, Sample::Histogram(h)));
@@ -75,7 +79,7 @@ impl<'a> Recorder<'a> {
         Ok(series)
     }
 
-    fn check_limit(&self, series: &BTreeMap<Labels, RecordedSamples>) -> Result<(), String> {
+    fn check_limit(&self, series: &RecordedSeries) -> Result<(), String> {
         let mut counts: BTreeMap<i64, i64> = BTreeMap::new();
         if self.rule.limit > 0 {
             series.values().flat_map(BTreeMap::keys).for_each(|t| *counts.entry(*t).or_default() += 1);
@@ -88,6 +92,20 @@ impl<'a> Recorder<'a> {
             _ => Ok(()),
         }
     }
+}
+
+/// Removes the samples at the steps at which `stored` has a point of the same series, and returns their number.
+pub(super) fn remove_existing(series: &mut RecordedSeries, stored: QueryValue) -> u64 {
+    let QueryValue::Matrix(stored) = stored else { return 0 };
+    let mut removed = 0;
+    for found in stored {
+        let Some(samples) = series.get_mut(&found.labels) else { continue };
+        for t in found.floats.iter().map(|(t, _)| t).chain(found.histograms.iter().map(|(t, _)| t)) {
+            removed += u64::from(samples.remove(t).is_some());
+        }
+    }
+    series.retain(|_, samples| !samples.is_empty());
+    removed
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ pub(super) async fn stop(
 }
 
 /// `error` says why the job as a whole failed. `failed` counts single evaluations that failed, and `failure` is the
-/// last of their errors. `refused` counts the samples that were rejected.
+/// last of their errors. `refused` counts the samples that were rejected, and `existing` those already stored.
 fn to_json(job: &BackfillJob) -> Value {
     let progress = job.progress();
     let (state, error) = match &progress.state {
@@ -71,6 +71,7 @@ fn to_json(job: &BackfillJob) -> Value {
         "rulesDone": progress.rules_done,
         "evaluatedTo": progress.evaluated_to.map(format_timestamp),
         "samples": progress.samples,
+        "existing": progress.existing,
         "refused": progress.refused,
         "failed": progress.failed,
         "failure": progress.failure,

@@ -46,7 +46,14 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
             match text(&job["state"]) {
                 "waiting" | "running" => {}
                 "done" => {
-                    println!("{} samples stored, {} refused", job["samples"], job["refused"]);
+                    let existing =
+                        job["existing"].as_u64().filter(|n| *n > 0).map(|n| format!(", {n} existed already"));
+                    println!(
+                        "{} samples stored, {} refused{}",
+                        job["samples"],
+                        job["refused"],
+                        existing.unwrap_or_default()
+                    );
                     if let Some(reason) = job["failure"].as_str() {
                         eprintln!(
                             "{} evaluations failed and produced no samples; last error: {}",
@@ -56,7 +63,11 @@ pub(super) fn backfill(args: &BackfillArgs) -> ExitCode {
                     }
                     return Ok(ExitCode::SUCCESS);
                 }
-                state => bail!("the job is {state}: {}", printable(text(&job["error"]))),
+                state => bail!(
+                    "the job is {state} with {} samples stored: {}",
+                    job["samples"],
+                    printable(text(&job["error"]))
+                ),
             }
             let (done, rules, evaluated_to) = (&job["rulesDone"], &job["rules"], text(&job["evaluatedTo"]));
             let line =
