@@ -5,6 +5,8 @@
 //!
 //! *Not here:* the formats (`transfer::export`).
 
+mod gaps;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::BufWriter;
@@ -18,13 +20,14 @@ use reqwest::Method;
 use tokio::runtime::Runtime;
 
 use super::bucket::BucketTables;
+use super::loss::LossArgs;
 use super::progress::Progress;
 use super::query::time;
 use super::server::{Refusal, RetryingClient, ServerArgs};
 use super::units;
 use crate::env::{Clock, SystemClock};
 use crate::ingest::decode::{DecodeLimits, Decoder, WriteProtocol};
-use crate::model::time::{DAY_MS, WINDOW_MS};
+use crate::model::time::{DAY_MS, HOUR_MS, WINDOW_MS};
 use crate::model::{Batch, Columns, Labels, MatchOp, Matcher, SeriesRow, TenantId, TimeRange};
 use crate::promql::parse_selector;
 use crate::promql::source::{SelectRequest, Source};
@@ -32,7 +35,8 @@ use crate::proto::prometheus as wire;
 use crate::query::Resolution;
 use crate::query::offline::TableSource;
 use crate::transfer::Series;
-use crate::transfer::export::{self, Exporter, Format};
+use crate::transfer::export::{self, Exporter, Format, Summary};
+use gaps::Gaps;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,14 +45,18 @@ Examples:
   # blocks for Prometheus' data directory, read from the bucket alone
   metrolith export --bucket s3://metrics/prod --start -1y --format tsdb -o blocks '{__name__=~\".+\"}'
 
-Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds. Samples that the format cannot hold are left out
-and counted.";
+Times: now, -1h (before now), 2026-06-01T12:00:00Z, or Unix seconds. If the format cannot hold some samples, or only
+their rollups are left, the rest is written and the exit code is 1.";
 
 /// The time spans that one read may cover, each a multiple of the one before.
 const SLICE_LENGTHS_MS: [i64; 5] = [60_000, 600_000, WINDOW_MS, DAY_MS / 3, DAY_MS];
 /// A slice is the time span of one read. It takes the longest length that is expected to hold at most this many
 /// samples, judging by the previous slice.
 const TARGET_SAMPLES: i64 = 8_000_000;
+/// Days without samples are checked for gaps together, up to this span.
+const EMPTY_CHECK_MS: i64 = 28 * DAY_MS;
+/// Samples younger than this may not have reached the bucket.
+const UNFLUSHED_MS: i64 = 3 * HOUR_MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ExportFormat {
@@ -84,6 +92,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "URL")]
     bucket: Option<String>,
     #[command(flatten)]
+    loss: LossArgs,
+    #[command(flatten)]
     server: ServerArgs,
 }
 
@@ -107,12 +117,20 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         None => Reader::Node(RetryingClient::new(&args.server, &runtime)?),
     };
     let (mut exporter, partial) = open(args)?;
-    copy(&reader, &selectors, range, &mut *exporter)?;
+    let mut losses: Vec<String> = copy(&reader, &selectors, range, &mut *exporter)?.losses().collect();
     let summary = exporter.finish()?;
     partial.map_or(Ok(()), PartialFile::complete)?;
     eprintln!("exported {} samples in {}", summary.samples, units::bytes(summary.bytes));
-    summary.left_out.iter().for_each(|(what, n)| eprintln!("warning: left out {n} {what}"));
-    Ok(())
+    for (what, n) in summary.left_out {
+        match Summary::is_loss(what) {
+            true => losses.push(format!("left out {n} {what}")),
+            false => eprintln!("warning: left out {n} {what}"),
+        }
+    }
+    if args.bucket.is_some() && range.end > now - UNFLUSHED_MS {
+        eprintln!("warning: the bucket lacks the last three hours unless the nodes have flushed them");
+    }
+    args.loss.check(&losses)
 }
 
 /// A file under a temporary name, which is removed unless it is completed.
@@ -167,8 +185,9 @@ fn copy(
     selectors: &[Vec<Matcher>],
     range: TimeRange,
     exporter: &mut dyn Exporter,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Gaps> {
     let (mut progress, mut start, mut longest_ms, mut total) = (Progress::new(), range.start, WINDOW_MS, 0);
+    let (mut gaps, mut unchecked_start, mut checked_total) = (Gaps::default(), range.start, 0);
     while start <= range.end {
         let length = SLICE_LENGTHS_MS.into_iter().rfind(|length| *length <= longest_ms).unwrap_or(SLICE_LENGTHS_MS[0]);
         let slice = TimeRange::new(start, range.end.min(start - start.rem_euclid(length) + length - 1));
@@ -185,10 +204,16 @@ fn copy(
         }
         longest_ms = (slice.end - slice.start + 1) * TARGET_SAMPLES / samples.max(1);
         (start, total) = (slice.end + 1, total + samples);
+        let is_due = start % DAY_MS == 0 && (total > checked_total || start - unchecked_start >= EMPTY_CHECK_MS);
+        if is_due || start > range.end {
+            let unchecked = TimeRange::new(unchecked_start, slice.end);
+            selectors.iter().try_for_each(|matchers| gaps.check(reader, matchers, unchecked))?;
+            (unchecked_start, checked_total) = (start, total);
+        }
         let done = (start - range.start) as f64 / (range.end - range.start + 1) as f64;
         progress.update(Some(done), || format!("{}, {total} samples", units::time(start)));
     }
-    Ok(())
+    Ok(gaps)
 }
 
 /// Whether the node refused a read for exceeding a limit, so that a shorter slice may succeed.

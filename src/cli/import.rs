@@ -1,7 +1,7 @@
 //! `metrolith import`: converts other systems' data to blocks and adds them to a tenant's table.
 //!
 //! *Terms:* a *source* is one TSDB block, one file or one generated day. Each is imported in one commit, and is then
-//! *done*.
+//! *done*. If data of it is left out, an empty import, its *loss mark*, records that for later runs.
 //!
 //! *Flow:*
 //! 1. Find the sources, and ask the node which of them are done.
@@ -21,12 +21,13 @@ mod tsdb;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 use clap::ValueEnum;
 use reqwest::Method;
 use tokio::runtime::Runtime;
 
 use super::columns::{aligned, printable};
+use super::loss::LossArgs;
 use super::progress::Progress;
 use super::query::time;
 use super::server::{RetryingClient, ServerArgs};
@@ -34,7 +35,7 @@ use super::units;
 use crate::ingest::import::Registration;
 use crate::model::{Labels, LabelsBuilder, TimeRange};
 use blocks::{BlockUploader, ImportCounts};
-use source::{ImportSource, SourceSummary};
+use source::{ImportSource, SourceSummary, id_of};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -77,6 +78,8 @@ pub(super) struct Args {
     /// Also import sources that were imported before, for example after their samples were deleted
     #[arg(long)]
     again: bool,
+    #[command(flatten)]
+    loss: LossArgs,
     /// Add a label to every series that lacks it, as Prometheus does with external_labels; repeatable
     #[arg(long = "label", value_name = "NAME=VALUE", value_parser = parse_label)]
     labels: Vec<(String, String)>,
@@ -90,7 +93,7 @@ pub(super) struct Args {
     /// Format of the files [default: detected]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// Read the files as CSV with these columns, in VictoriaMetrics' syntax
+    /// Read the files as CSV with these columns, in VictoriaMetrics' syntax. Separator and decimal mark are detected
     #[arg(long, value_name = "COLUMNS", conflicts_with = "format")]
     csv_format: Option<String>,
     /// Directory for the download of one block from a bucket [default: the system's temporary directory]
@@ -124,24 +127,36 @@ impl Args {
 pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting the runtime")?;
     let client = RetryingClient::new(&args.server, &runtime)?;
-    let (mut pending, mut done) = (Vec::new(), 0);
-    for source in find_sources(args, &runtime)? {
-        let state: Registration = client.data(Method::GET, &format!("admin/imports/{}", source.id()))?;
+    let (mut pending, mut done, mut losses) = (Vec::new(), 0, Vec::new());
+    let state_of = |id: String| client.data::<Registration>(Method::GET, &format!("admin/imports/{id}"));
+    let mut incomplete = Vec::new();
+    for source in find_sources(args, &runtime, &mut losses)? {
+        let state = state_of(source.id())?;
         if state.is_done && !args.again {
             done += 1;
+            // An older mark belongs to an import that `--again` has since repeated.
+            if state_of(loss_mark(&*source))?.sequence > state.sequence {
+                incomplete.push(source.name());
+            }
         } else {
             pending.push((source, state));
         }
     }
+    if let Some(first) = incomplete.first() {
+        let count = incomplete.len();
+        losses
+            .push(format!("an earlier import left out data of {count} sources, such as {first} (--again repeats it)"));
+    }
     let skipped = if done > 0 { format!("; {done} more were imported before") } else { String::new() };
     let Some((_, state)) = pending.first() else {
         println!("nothing to do: all {done} sources were imported before; --again imports them anew");
-        return Ok(());
+        return args.loss.check(&losses);
     };
     let verb = if args.dry_run { "would import" } else { "importing" };
     println!("{verb} {} sources into tenant {}{skipped}", pending.len(), state.tenant);
     if args.dry_run {
-        return print_plan(&client, &pending);
+        losses.extend(print_plan(&client, &pending)?);
+        return args.loss.check(&losses);
     }
     let (mut progress, mut total) = (Progress::new(), ImportCounts::default());
     // The progress bar weighs each source by its approximate number of samples.
@@ -161,17 +176,28 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
         weight_done += source.weight();
     }
     println!("total: {total}");
-    total.check()
+    losses.extend(total.losses());
+    args.loss.check(&losses)
 }
 
-fn find_sources<'a>(args: &Args, runtime: &'a Runtime) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {
+/// The id of a source's loss mark.
+fn loss_mark(source: &dyn ImportSource) -> String {
+    id_of(&["loss", &source.id()])
+}
+
+/// Adds to `losses` the data that belongs to no source.
+fn find_sources<'a>(
+    args: &Args,
+    runtime: &'a Runtime,
+    losses: &mut Vec<String>,
+) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {
     if let Some(series) = args.generate {
         return generated::sources(args, series);
     }
     let mut sources: Vec<Box<dyn ImportSource + 'a>> = Vec::new();
     for location in &args.sources {
         match location.contains("://") || Path::new(location).is_dir() {
-            true => sources.extend(tsdb::sources(args, location, runtime).with_context(|| location.clone())?),
+            true => sources.extend(tsdb::sources(args, location, runtime, losses).with_context(|| location.clone())?),
             false => sources
                 .push(Box::new(dumps::DumpFile::open(args, Path::new(location)).with_context(|| location.clone())?)),
         }
@@ -194,30 +220,36 @@ fn import(
     let registration = client.data(Method::POST, &format!("admin/imports/{id}?again={again}"))?;
     let mut uploader = BlockUploader::new(client, id, registration)?;
     source.read(&mut uploader, report)?;
+    // The mark comes first, so that an interruption cannot leave the source done without it.
+    if !uploader.counts.losses().is_empty() {
+        let path = format!("admin/imports/{}", loss_mark(source));
+        client.data::<Registration>(Method::POST, &format!("{path}?again=true"))?;
+        client.send(Method::POST, &format!("{path}/commit"), "[]".into())?;
+    }
     uploader.commit()
 }
 
-/// Prints each source with the data that the tenant already has in its time range. Fails on invalid lines, as the
-/// import would.
+/// Prints each source with the data that the tenant already has in its time range. Returns what the import would
+/// leave out.
 fn print_plan(
     client: &RetryingClient<'_>,
     sources: &[(Box<dyn ImportSource + '_>, Registration)],
-) -> anyhow::Result<()> {
+) -> anyhow::Result<BTreeSet<String>> {
     let mut rows = vec![["SOURCE", "FROM", "TO", "SERIES", "SAMPLES", "SIZE", "CLASHES"].map(str::to_owned).to_vec()];
-    let (mut notes, mut has_invalid_lines) = (BTreeSet::new(), false);
+    let (mut notes, mut losses) = (BTreeSet::new(), BTreeSet::new());
     for (source, state) in sources {
         let SourceSummary { range, series, samples, bytes, metrics, problems } =
             source.summary().with_context(|| source.name())?;
-        has_invalid_lines |= !problems.is_empty();
+        if !problems.is_empty() {
+            losses.insert("invalid lines would be left out (see the warnings)".to_owned());
+        }
         notes.extend(problems);
         if !range.is_empty() && range.start < state.oldest_ms {
-            notes.insert(format!(
-                "samples before {} are older than the retention, and are left out",
-                units::time(state.oldest_ms)
-            ));
+            losses.insert("samples older than the retention would be left out".to_owned());
+            notes.insert(format!("samples before {} are older than the retention", units::time(state.oldest_ms)));
         }
         if !range.is_empty() && range.end > state.newest_ms {
-            notes.insert(format!("{} has samples in the future, which are left out", source.name()));
+            losses.insert(format!("{} has samples in the future, which are left out", source.name()));
         }
         let [from, to] =
             [range.start, range.end].map(|t| if range.is_empty() { "–".to_owned() } else { units::time(t) });
@@ -226,8 +258,7 @@ fn print_plan(
     }
     print!("{}", aligned(&rows));
     notes.iter().for_each(|note| eprintln!("warning: {}", printable(note)));
-    ensure!(!has_invalid_lines, "invalid lines would be left out (see the warnings)");
-    Ok(())
+    Ok(losses)
 }
 
 /// Describes which of `metrics`, or of all metrics if they are unknown, the tenant already has in `range`.

@@ -24,6 +24,7 @@ mod export;
 mod import;
 pub(crate) mod load;
 mod log;
+mod loss;
 mod progress;
 mod query;
 mod rules;

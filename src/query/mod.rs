@@ -43,6 +43,7 @@ pub(crate) mod offline;
 mod partitions;
 mod permits;
 pub(crate) mod querier;
+pub(crate) mod raw_gaps;
 pub(crate) mod read;
 pub(crate) mod read_trace;
 pub mod remote;

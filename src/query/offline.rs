@@ -12,9 +12,12 @@ use object_store::ObjectStore;
 
 use super::blocks::BlockReaders;
 use super::budget::{NodeBudget, QueryBudget};
+use super::raw_gaps::{GapSearch, RawGaps};
 use super::resolution::Resolution;
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
 use crate::error::Error;
+use crate::model::hours::whole_hours;
+use crate::model::{Matcher, TimeRange};
 use crate::promql::exec::control::CancelToken;
 use crate::promql::plan::HoursRequest;
 use crate::promql::source::{SelectRequest, SeriesSet, Source};
@@ -34,6 +37,13 @@ pub(crate) struct TableSource {
 impl TableSource {
     pub(crate) fn new(store: Arc<dyn ObjectStore>, table: Arc<TableSnapshot>, resolution: Resolution) -> Self {
         Self { table, readers: BlockReaders::new(store, READER_CACHE_BYTES), resolution, stats: Arc::default() }
+    }
+
+    pub(crate) async fn raw_gaps(&self, matchers: &[Matcher], range: TimeRange) -> Result<RawGaps, Error> {
+        let budget = &QueryBudget::new(NodeBudget::new(u64::MAX), u64::MAX, CancelToken::default());
+        let blocks = &TableBlocks::of(&self.table, whole_hours(range), true);
+        let search = GapSearch { readers: &self.readers, budget, blocks, matchers, range, is_kept: &|_, _| true };
+        Ok(RawGaps { exceeds_lookback: false, only_rollups: search.run().await? })
     }
 
     async fn read(&self, request: &SelectRequest, hours: Option<HoursRequest>) -> Result<SeriesSet, Error> {

@@ -1,6 +1,8 @@
 //! History moves in and out: `metrolith import` and `export` against real Prometheus and VictoriaMetrics, and the
 //! commands that read a bucket without a node.
 
+mod losses;
+
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};

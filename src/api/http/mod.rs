@@ -255,6 +255,7 @@ fn read_routes(app: &App) -> Router<App> {
         .route("/status/tsdb", get(status::tsdb))
         .route("/status/tsdb/blocks", get(status::blocks))
         .route("/status/usage", get(usage::of_tenant))
+        .route("/status/raw_gaps", get(read::raw_gaps))
         .route("/status/self_metrics", get(self_metrics::self_metrics))
         .route("/status/active_queries", get(active::list))
         .route("/status/active_queries/{id}", delete(active::cancel))

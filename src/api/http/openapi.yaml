@@ -443,6 +443,17 @@ paths:
       responses: *object_replies
   /api/v1/status/tsdb/blocks:
     get: {tags: [status], operationId: status_tsdb_blocks, summary: 'Blocks of the tenant, with their files; only the node that compacts a block knows that it is `quarantined`', parameters: [*p_tenant, {name: include_rollups, in: query, description: List rollups too, schema: {type: boolean, default: false}}], responses: *object_replies}
+  /api/v1/status/raw_gaps:
+    get:
+      tags: [status]
+      operationId: raw_gaps
+      summary: 'What remote read and `export` miss in a range: `only_rollups` names one series of which only rollups are left, and `exceeds_lookback` is set if `max_query_lookback` shortens the range'
+      parameters:
+      - *p_tenant
+      - {name: 'match[]', in: query, required: true, description: One selector, schema: {type: string}}
+      - {$ref: '#/components/parameters/start'}
+      - {$ref: '#/components/parameters/end'}
+      responses: *object_replies
   /api/v1/status/usage:
     get:
       tags: [status]

@@ -29,10 +29,15 @@ const MAX_BLOCK_VALUES: usize = 1 << 25;
 /// The outcome of an import.
 #[derive(Debug, Default)]
 pub(super) struct ImportCounts {
+    /// Samples uploaded. Whether the tenant has some of them already is not known here.
     samples: u64,
     bytes: u64,
     too_old: u64,
     too_new: u64,
+    /// Samples for whose series and time the source has another value.
+    pub conflicting: u64,
+    /// Series that an added or overwritten label made equal to another.
+    pub merged: u64,
     /// Warnings about the source.
     pub problems: Vec<String>,
     /// Whether damaged chunks or invalid lines were left out.
@@ -43,28 +48,37 @@ impl ImportCounts {
     pub(super) fn add(&mut self, other: &Self) {
         (self.samples, self.bytes) = (self.samples + other.samples, self.bytes + other.bytes);
         (self.too_old, self.too_new) = (self.too_old + other.too_old, self.too_new + other.too_new);
+        (self.conflicting, self.merged) = (self.conflicting + other.conflicting, self.merged + other.merged);
         self.problems.extend_from_slice(&other.problems);
         self.is_incomplete |= other.is_incomplete;
     }
 
-    /// Fails if the result is not what a script that goes on to remove the sources would expect.
-    pub(super) fn check(&self) -> anyhow::Result<()> {
-        ensure!(
-            !self.is_incomplete,
-            "damaged chunks or invalid lines were left out (see the warnings); the rest is stored"
-        );
-        let is_all_rejected = self.samples == 0 && self.too_old + self.too_new > 0;
-        ensure!(
-            !is_all_rejected,
-            "all samples were left out; correct the retention or the unit of times, then use --again"
-        );
-        Ok(())
+    /// Describes each kind of data that was left out.
+    pub(super) fn losses(&self) -> Vec<String> {
+        let counted = [
+            (self.too_old, "samples older than the retention were left out"),
+            (self.too_new, "samples in the future were left out"),
+            (self.conflicting, "samples were left out because the source has another value for their series and time"),
+            (self.merged, "series were merged with others"),
+        ];
+        let mut losses: Vec<_> =
+            counted.iter().filter(|(n, _)| *n > 0).map(|(n, what)| format!("{n} {what}")).collect();
+        if self.is_incomplete {
+            losses.push(
+                "damaged chunks or invalid lines were left out (see the warnings), and the rest is stored".into(),
+            );
+        }
+        if self.samples == 0 && self.too_old + self.too_new > 0 {
+            losses
+                .push("all samples were left out: correct the retention or the unit of times, then use --again".into());
+        }
+        losses
     }
 }
 
 impl fmt::Display for ImportCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} samples stored in {}", self.samples, units::bytes(self.bytes))?;
+        write!(f, "{} samples uploaded in {}", self.samples, units::bytes(self.bytes))?;
         for (n, reason) in [(self.too_old, "older than the retention"), (self.too_new, "in the future")] {
             if n > 0 {
                 write!(f, "; {n} left out because they are {reason}")?;

@@ -19,6 +19,7 @@ use super::blocks::BlockUploader;
 use super::source::{ImportSource, SourceSummary, id_of, with_defaults};
 use super::{Args, FileFormat};
 use crate::block::order;
+use crate::cli::units;
 use crate::model::{Columns, Labels, TimeRange};
 use crate::transfer::decompressed;
 use crate::transfer::dump::{self, CsvFormat, Format, Options};
@@ -186,9 +187,21 @@ impl ImportSource for DumpFile {
 fn write(buffer: HashMap<Labels, Vec<(i64, f64)>>, uploader: &mut BlockUploader<'_>) -> anyhow::Result<()> {
     let mut series: Vec<(Labels, Vec<(i64, f64)>)> = buffer.into_iter().collect();
     series.sort_by(|a, b| order::compare(&a.0, &b.0));
-    for (_, samples) in &mut series {
+    for (labels, samples) in &mut series {
         samples.sort_by_key(|(t, _)| *t);
-        samples.dedup_by_key(|(t, _)| *t);
+        samples.dedup_by(|(t, v), (first_t, first)| {
+            if t == first_t && v.to_bits() != first.to_bits() {
+                if uploader.counts.conflicting == 0 {
+                    let time = units::time(*t);
+                    uploader
+                        .counts
+                        .problems
+                        .push(format!("{labels} is both {first} and {v} at {time}; the first stays"));
+                }
+                uploader.counts.conflicting += 1;
+            }
+            t == first_t
+        });
     }
     let mut periods = BTreeMap::<i64, Vec<_>>::new();
     for (labels, samples) in &series {

@@ -5,6 +5,8 @@
 //!
 //! *Not here:* the block format, and which blocks supersede others (`transfer::tsdb`).
 
+mod replicas;
+
 use std::io::Write;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
@@ -23,7 +25,7 @@ use super::source::{ImportSource, SourceSummary, id_of};
 use crate::cli::columns::printable;
 use crate::model::{Labels, TimeRange};
 use crate::store::Bucket;
-use crate::transfer::tsdb::{BlockMeta, Candidate, TsdbBlock, is_block_name, select};
+use crate::transfer::tsdb::{BlockMeta, Candidate, Selected, Selection, TsdbBlock, is_block_name};
 
 const META: &str = "meta.json";
 const DELETION_MARK: &str = "deletion-mark.json";
@@ -77,11 +79,13 @@ impl Location {
     }
 }
 
-/// Finds the blocks to import at `location`, oldest first, and reports the others.
+/// Finds the blocks to import at `location`, oldest first, and reports the others. Adds to `losses` the data that
+/// these blocks lack.
 pub(super) fn sources<'a>(
     args: &Args,
     location: &str,
     runtime: &'a Runtime,
+    losses: &mut Vec<String>,
 ) -> anyhow::Result<Vec<Box<dyn ImportSource + 'a>>> {
     let location = Rc::new(match location.strip_prefix("file://") {
         None if location.contains("://") => Location::Remote {
@@ -91,33 +95,36 @@ pub(super) fn sources<'a>(
         path => Location::Local(path.unwrap_or(location).into()),
     });
     let (names, candidates): (Vec<String>, Vec<Candidate>) =
-        runtime.block_on(find_candidates(&location))?.into_iter().unzip();
+        runtime.block_on(find_candidates(&location, losses))?.into_iter().unzip();
     for name in args.replica_labels.iter().chain(&args.dropped_labels) {
         let is_known = candidates.iter().any(|block| block.meta.external_labels.has(name));
         ensure!(is_known, "no block has the external label {name:?} (--replica-label, --drop-label)");
     }
-    if !args.replica_labels.is_empty() {
-        eprintln!(
-            "warning: --replica-label takes whole blocks, so a series or a gap within a block is not filled from the other \
-             replica. For Thanos Receive, whose replicas hold different series, use --drop-label"
-        );
+    let Selection { selected, skipped, standbys, only_downsampled } = Selection::new(&candidates, &args.replica_labels);
+    if only_downsampled > 0 {
+        losses.push(format!("{only_downsampled} downsampled blocks are left out, and no raw block has their history"));
     }
-    let (selected, skipped) = select(&candidates, &args.replica_labels);
     for block in skipped {
         eprintln!("skipping block {}: {}", printable(&candidates[block.index].meta.ulid), printable(&block.reason));
     }
-    let sources = selected.into_iter().map(|block| {
+    let source = |block: Selected| {
         let (directory, meta) = (names[block.index].clone(), candidates[block.index].meta.clone());
         let labels =
             block.labels.to_builder().retain(|name| !args.dropped_labels.iter().any(|dropped| dropped == name)).build();
         let (location, defaults) = (Rc::clone(&location), args.default_labels());
-        Box::new(BlockSource { location, directory, meta, labels, defaults, ranges: block.ranges, runtime })
-            as Box<dyn ImportSource>
-    });
-    Ok(sources.collect())
+        BlockSource { location, directory, meta, labels, defaults, ranges: block.ranges, runtime }
+    };
+    let sources: Vec<_> = selected.into_iter().map(&source).collect();
+    // The comparison reads all replicas, so it runs only where it decides the outcome.
+    if !args.dry_run && !args.loss.accept_loss {
+        losses.extend(replicas::compare(&sources, &standbys.into_iter().map(&source).collect::<Vec<_>>())?);
+    } else if !standbys.is_empty() {
+        eprintln!("warning: the replicas are not compared; {}", replicas::ADVICE);
+    }
+    Ok(sources.into_iter().map(|source| Box::new(source) as Box<dyn ImportSource>).collect())
 }
 
-async fn find_candidates(location: &Location) -> anyhow::Result<Vec<(String, Candidate)>> {
+async fn find_candidates(location: &Location, losses: &mut Vec<String>) -> anyhow::Result<Vec<(String, Candidate)>> {
     if let Some(candidate) = location.candidate("").await? {
         return Ok(vec![(String::new(), candidate)]);
     }
@@ -134,11 +141,14 @@ async fn find_candidates(location: &Location) -> anyhow::Result<Vec<(String, Can
                 "there are no TSDB blocks here. For Mimir, Cortex or snapshots, name one of the directories: {examples}"
             )
         }
-        (false, true) => eprintln!("warning: {snapshot}"),
+        (false, true) => losses.push(format!("the write-ahead log is left out. {snapshot}")),
         (false, false) => {}
     }
     let read = |name: String| async move { anyhow::Ok((location.candidate(&name).await?, name)) };
     let found: Vec<_> = stream::iter(blocks).map(read).buffered(REQUESTS_IN_FLIGHT).try_collect().await?;
+    if let incomplete @ 1.. = found.iter().filter(|(candidate, _)| candidate.is_none()).count() {
+        losses.push(format!("{incomplete} blocks without {META} are left out"));
+    }
     let complete = found.into_iter().filter_map(|(candidate, name)| {
         if candidate.is_none() {
             eprintln!("skipping block {name}: it has no {META}, so it is incomplete");
@@ -210,14 +220,27 @@ impl BlockSource<'_> {
         Ok(download)
     }
 
+    /// Opens the block, which stays readable until its download, if any, is dropped.
+    fn open(&self, report: &mut dyn FnMut(f64)) -> anyhow::Result<(TsdbBlock, Option<Download>)> {
+        let (dir, download) = match &*self.location {
+            Location::Local(dir) => (dir.join(&self.directory), None),
+            Location::Remote { bucket, work_dir } => {
+                let download =
+                    self.runtime.block_on(self.download(bucket, work_dir, report)).context("download the block")?;
+                (download.0.clone(), Some(download))
+            }
+        };
+        Ok((TsdbBlock::open(&dir, &self.labels, &self.defaults)?, download))
+    }
+
     fn read_from(
         &self,
-        dir: &Path,
+        block: &TsdbBlock,
         uploader: &mut BlockUploader<'_>,
         report: &mut dyn FnMut(f64),
     ) -> anyhow::Result<()> {
-        let block = TsdbBlock::open(dir, &self.labels, &self.defaults)?;
         if let merged @ 1.. = block.merged_series() {
+            uploader.counts.merged += merged as u64;
             let problem =
                 "series differ from another only in a label that is added or overwritten, and are merged with it";
             uploader.counts.problems.push(format!("{}: {merged} {problem}", self.meta.ulid));
@@ -288,13 +311,7 @@ impl ImportSource for BlockSource<'_> {
     }
 
     fn read(&self, uploader: &mut BlockUploader<'_>, report: &mut dyn FnMut(f64)) -> anyhow::Result<()> {
-        match &*self.location {
-            Location::Local(dir) => self.read_from(&dir.join(&self.directory), uploader, report),
-            Location::Remote { bucket, work_dir } => {
-                let download =
-                    self.runtime.block_on(self.download(bucket, work_dir, report)).context("download the block")?;
-                self.read_from(&download.0, uploader, report)
-            }
-        }
+        let (block, _download) = self.open(report)?;
+        self.read_from(&block, uploader, report)
     }
 }

@@ -65,6 +65,11 @@ const STALE_MARKERS: &str = "stale markers (only TSDB blocks keep them)";
 const START_TIMESTAMPS: &str = "start timestamps of exported samples (only Parquet keeps them)";
 
 impl Summary {
+    /// Whether a key of [`Self::left_out`] counts measured values, and not marks that accompany them.
+    pub(crate) fn is_loss(what: &str) -> bool {
+        ![STALE_MARKERS, START_TIMESTAMPS].contains(&what)
+    }
+
     fn leave_out(&mut self, what: &'static str, count: usize) {
         if count > 0 {
             *self.left_out.entry(what).or_default() += count as u64;

@@ -27,6 +27,7 @@ mod index;
 mod merge;
 mod meta;
 mod ranges;
+mod replicas;
 mod selection;
 mod tombstones;
 
@@ -34,6 +35,8 @@ pub use block::{Damage, TsdbBlock};
 #[cfg(any(test, feature = "testkit"))]
 pub use fuzz::decode_arbitrary;
 pub use meta::{BlockMeta, is_block_name};
+pub(crate) use replicas::Coverage;
+pub(crate) use selection::Selection;
 pub use selection::{Candidate, Selected, Skipped, select};
 
 #[cfg(test)]

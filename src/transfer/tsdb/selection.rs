@@ -44,57 +44,80 @@ pub struct Skipped {
     pub reason: String,
 }
 
+/// The result of [`select`], and the data that it may lose.
+pub(crate) struct Selection {
+    pub selected: Vec<Selected>,
+    pub skipped: Vec<Skipped>,
+    /// Blocks with the times that are taken from another replica instead.
+    pub standbys: Vec<Selected>,
+    /// The number of downsampled blocks with times that no raw block covers.
+    pub only_downsampled: usize,
+}
+
 /// Leaves out marked, deletable, downsampled and superseded blocks. Of blocks that differ only in `replica_labels`,
 /// takes those of the replica whose name sorts first, and fills its gaps from the next. Both lists are oldest first.
 pub fn select(candidates: &[Candidate], replica_labels: &[String]) -> (Vec<Selected>, Vec<Skipped>) {
-    let (mut raw, mut downsampled, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
-    for (index, Candidate { meta, is_marked_for_deletion }) in candidates.iter().enumerate() {
-        let mut skip = |reason: &str| skipped.push(Skipped { index, reason: reason.into() });
-        if *is_marked_for_deletion {
-            skip("marked for deletion");
-        } else if meta.is_deletable {
-            skip("marked as deletable in its meta.json");
-        } else if meta.range.is_empty() {
-            skip("its time range is empty");
-        } else if meta.resolution_ms != 0 {
-            downsampled.push(index);
-        } else {
-            raw.push(index);
-        }
-    }
-    let metas: Vec<&BlockMeta> = raw.iter().map(|index| &candidates[*index].meta).collect();
-    // Replicas are ordered by name, not by the time they cover, so that a later import prefers the same replica even
-    // if the bucket has grown.
-    let mut replicas: BTreeMap<(Labels, Labels), Vec<usize>> = BTreeMap::new();
-    for (&index, successor) in raw.iter().zip(find_superseded(&metas)) {
-        match successor {
-            Some(ulid) => skipped.push(Skipped { index, reason: format!("superseded by block {ulid}") }),
-            None => replicas.entry(split_labels(&candidates[index].meta, replica_labels)).or_default().push(index),
-        }
-    }
-    let (mut selected, mut coverage) = (Vec::new(), HashMap::<Labels, RangeSet>::new());
-    for ((labels, _), blocks) in replicas {
-        let covered = coverage.entry(labels.clone()).or_default();
-        for &index in &blocks {
-            let ranges = covered.gaps(candidates[index].meta.range);
-            if ranges.is_empty() {
-                skipped.push(Skipped { index, reason: "another replica covers its time".into() });
+    let Selection { selected, skipped, .. } = Selection::new(candidates, replica_labels);
+    (selected, skipped)
+}
+
+impl Selection {
+    pub(crate) fn new(candidates: &[Candidate], replica_labels: &[String]) -> Self {
+        let (mut raw, mut downsampled, mut skipped) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, Candidate { meta, is_marked_for_deletion }) in candidates.iter().enumerate() {
+            let mut skip = |reason: &str| skipped.push(Skipped { index, reason: reason.into() });
+            if *is_marked_for_deletion {
+                skip("marked for deletion");
+            } else if meta.is_deletable {
+                skip("marked as deletable in its meta.json");
+            } else if meta.range.is_empty() {
+                skip("its time range is empty");
+            } else if meta.resolution_ms != 0 {
+                downsampled.push(index);
             } else {
-                selected.push(Selected { index, labels: labels.clone(), ranges });
+                raw.push(index);
             }
         }
-        // Add the ranges after the loop: overlapping blocks of one replica hold different samples, so all are needed.
-        covered.add(blocks.iter().map(|index| candidates[*index].meta.range));
+        let metas: Vec<&BlockMeta> = raw.iter().map(|index| &candidates[*index].meta).collect();
+        // Replicas are ordered by name, not by the time they cover, so that a later import prefers the same replica even
+        // if the bucket has grown.
+        let mut replicas: BTreeMap<(Labels, Labels), Vec<usize>> = BTreeMap::new();
+        for (&index, successor) in raw.iter().zip(find_superseded(&metas)) {
+            match successor {
+                Some(ulid) => skipped.push(Skipped { index, reason: format!("superseded by block {ulid}") }),
+                None => replicas.entry(split_labels(&candidates[index].meta, replica_labels)).or_default().push(index),
+            }
+        }
+        let (mut selected, mut coverage) = (Vec::new(), HashMap::<Labels, RangeSet>::new());
+        let (mut standbys, mut only_downsampled) = (Vec::new(), 0);
+        for ((labels, _), blocks) in replicas {
+            let covered = coverage.entry(labels.clone()).or_default();
+            for &index in &blocks {
+                let ranges = covered.gaps(candidates[index].meta.range);
+                let unused = RangeSet::new(ranges.clone()).gaps(candidates[index].meta.range);
+                if !unused.is_empty() {
+                    standbys.push(Selected { index, labels: labels.clone(), ranges: unused });
+                }
+                if ranges.is_empty() {
+                    skipped.push(Skipped { index, reason: "another replica covers its time".into() });
+                } else {
+                    selected.push(Selected { index, labels: labels.clone(), ranges });
+                }
+            }
+            // Add the ranges after the loop: overlapping blocks of one replica hold different samples, so all are needed.
+            covered.add(blocks.iter().map(|index| candidates[*index].meta.range));
+        }
+        for index in downsampled {
+            let meta = &candidates[index].meta;
+            let covered = coverage.get(&split_labels(meta, replica_labels).0).unwrap_or(RangeSet::EMPTY);
+            only_downsampled += usize::from(!covered.covers(meta.range));
+            skipped.push(Skipped { index, reason: downsampled_reason(meta, covered) });
+        }
+        let age = |index: usize| (candidates[index].meta.range.start, &candidates[index].meta.ulid);
+        selected.sort_by_key(|block| (block.ranges.first().map(|range| range.start), age(block.index)));
+        skipped.sort_by_key(|block| age(block.index));
+        Self { selected, skipped, standbys, only_downsampled }
     }
-    for index in downsampled {
-        let meta = &candidates[index].meta;
-        let covered = coverage.get(&split_labels(meta, replica_labels).0).unwrap_or(RangeSet::EMPTY);
-        skipped.push(Skipped { index, reason: downsampled_reason(meta, covered) });
-    }
-    let age = |index: usize| (candidates[index].meta.range.start, &candidates[index].meta.ulid);
-    selected.sort_by_key(|block| (block.ranges.first().map(|range| range.start), age(block.index)));
-    skipped.sort_by_key(|block| age(block.index));
-    (selected, skipped)
 }
 
 /// Splits the external labels into those that the series get and those that name the replica.
