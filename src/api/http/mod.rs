@@ -157,8 +157,7 @@ pub fn router(app: App) -> Router {
         .route("/federate", get(federate::federate))
         .route("/prometheus/federate", get(federate::federate))
         .layer(from_fn_with_state(Arc::clone(&app), session::attribute_queries))
-        // Stronger compression costs more time than it saves on the network.
-        .layer(CompressionLayer::new().quality(CompressionLevel::Fastest))
+        .layer(fast_compression())
         .layer(from_fn(access::require_read));
     let read_routes = read_routes(&app);
     let read_routes = Router::new()
@@ -194,7 +193,12 @@ pub fn router(app: App) -> Router {
     paths::with_path_normalisation(routes, &READ_API_PREFIXES).layer(from_fn(ui::redirect_browsers))
 }
 
-/// The web UI.
+/// Level 1 of gzip, deflate and zstd. At gzip's default level, compressing an answer costs more than computing it.
+fn fast_compression() -> CompressionLayer {
+    CompressionLayer::new().quality(CompressionLevel::Fastest)
+}
+
+/// The web UI. Browsers cache its files, so they are worth the default level of compression.
 fn ui_routes() -> Router<App> {
     Router::new()
         .route("/ui", get(ui::root))
@@ -286,7 +290,7 @@ fn read_routes(app: &App) -> Router<App> {
         .method_not_allowed_fallback(paths::method_not_allowed)
         .layer(DefaultBodyLimit::max(MAX_FORM_BYTES))
         .layer(from_fn_with_state(Arc::clone(app), session::attribute_queries))
-        .layer(CompressionLayer::new())
+        .layer(fast_compression())
         .layer(from_fn_with_state(Arc::clone(app), cors::cors))
         // Added after the CORS layer, so that pages of other origins cannot read the names of tenants.
         .route("/status/session", get(session::session))
