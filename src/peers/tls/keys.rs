@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_rustls::rustls::client::verify_server_name;
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::crypto::aws_lc_rs;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -118,7 +118,7 @@ impl TlsKeys {
         let (provider, roots) = (Arc::new(aws_lc_rs::default_provider()), Arc::new(roots));
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|e| ca.invalid(e))?;
-        let expires = verify_own_certificate(&chain, &*verifier, name, clock)
+        let expires = verify_own_certificate(&chain, &*verifier, &roots, name, clock)
             .map_err(|e| certificate.invalid(describe_error(&e)))?;
 
         let (time, invalid) = (Arc::new(TlsClock(Arc::clone(clock))), |e| files.key.invalid(e));
@@ -137,15 +137,19 @@ impl TlsKeys {
     }
 }
 
-/// Verifies this node's certificate as its peers will, and returns its expiry time.
+/// Verifies this node's certificate as its peers will, as a client's and as a server's, and returns its expiry time.
 fn verify_own_certificate(
     chain: &[CertificateDer<'_>],
     verifier: &dyn ClientCertVerifier,
+    roots: &RootCertStore,
     name: Option<&ServerName<'_>>,
     clock: &Arc<dyn Clock>,
 ) -> Result<i64, rustls::Error> {
     let (own, intermediates) = (&chain[0], &chain[1..]);
     verifier.verify_client_cert(own, intermediates, now(clock))?;
+    let parsed = ParsedCertificate::try_from(own)?;
+    let algorithms = aws_lc_rs::default_provider().signature_verification_algorithms.all;
+    verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now(clock), algorithms)?;
     if let Some(name) = name {
         verify_name(own, name)?;
     }
@@ -195,4 +199,28 @@ impl fmt::Debug for TlsClock {
 
 fn now(clock: &Arc<dyn Clock>) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_millis(clock.now_ms().max(0).unsigned_abs()))
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+    use rcgen::{CertificateParams, KeyPair};
+
+    use super::*;
+    use crate::env::SystemClock;
+
+    #[test]
+    fn a_certificate_must_be_valid_for_both_ends_of_a_connection() {
+        let (clock, key): (Arc<dyn Clock>, _) = (Arc::new(SystemClock::new()), KeyPair::generate().unwrap());
+        let file = |pem: String| PemFile { setting: "file", path: String::new(), pem: pem.into_bytes() };
+        let loads = |usages| {
+            let mut params = CertificateParams::default();
+            params.extended_key_usages = usages;
+            let pem = params.self_signed(&key).unwrap().pem();
+            let files = TlsFiles { certificate: file(pem.clone()), key: file(key.serialize_pem()), ca: file(pem) };
+            TlsKeys::new(files, None, &clock).is_ok()
+        };
+        let usages = [vec![], vec![ClientAuth, ServerAuth], vec![ClientAuth], vec![ServerAuth]];
+        assert_eq!(usages.map(loads), [true, true, false, false]);
+    }
 }
