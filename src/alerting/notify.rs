@@ -9,6 +9,7 @@
 //! *Invariants:*
 //! - Each Alertmanager has its own queue, so an unavailable one delays no other.
 //! - Queues hold only alert keys. The content is read at send time, so it is current even after an outage.
+//! - An alert's `__tenant_id__` is its group's tenant or one of the group's `source_tenants`.
 //! - Withdrawn alerts are sent as resolved.
 //! - An alert is sent only after its state is decided. A request starts only while this node's pulses commit, so a
 //!   partitioned node stops sending.
@@ -342,14 +343,18 @@ impl Notifier {
                 BTreeMap::new()
             }
         };
-        let mut labels: LabelMap = key.labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        // Series and rules can set the tenant label to anything, so it counts only if the group reads that tenant.
+        let (named, owner) = (key.labels.get(TENANT_LABEL), key.group.tenant.as_str());
+        let has_tenant_label = named == owner || definition.group.source_tenants.iter().any(|source| source == named);
+        let labels = match has_tenant_label {
+            true => key.labels.clone(),
+            // The owner is added for relabelling only.
+            false => key.labels.with_tenant_label_renamed().set(TENANT_LABEL, owner).build(),
+        };
+        let mut labels: LabelMap = labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
         for (name, value) in &self.external_labels {
             labels.entry(name.clone()).or_insert_with(|| value.clone());
         }
-        // The tenant label is added for relabelling only. An alert that already has it keeps it: rules that read
-        // several tenants produce one alert per tenant.
-        let has_tenant_label = labels.contains_key(TENANT_LABEL);
-        labels.entry(TENANT_LABEL.to_owned()).or_insert_with(|| key.group.tenant.as_str().to_owned());
         let mut labels = relabel(&set.alert_relabel, relabel(&self.relabel, labels)?)?;
         if !has_tenant_label {
             labels.remove(TENANT_LABEL);

@@ -30,6 +30,7 @@ use super::limits::rates::RateLimiter;
 use super::limits::sender_clocks::{SenderClockSkew, SenderClocks};
 use super::limits::series_budget::SeriesBudgets;
 use super::limits::series_quota::SeriesQuotas;
+use super::limits::tenant_label::rename_foreign_tenant_labels;
 use super::metrics::Metrics;
 use super::outcome::{self, Reason, Rejections, WriteOutcome};
 use super::shard::ingester::IngestRequest;
@@ -97,6 +98,7 @@ impl Ingest {
         permit.grow(decompressed_len.saturating_mul(2))?;
         let mut decoder = self.decoders.take();
         decoder.decode(protocol, body, tenant, &self.decode_limits)?;
+        rename_foreign_tenant_labels(&mut decoder, tenant);
         // The batch can be much larger than the message, because of symbol references or many tiny elements.
         permit.grow(decoder.batch_bytes().saturating_sub(decompressed_len))?;
         let mut rejected = std::mem::take(&mut decoder.rejected);

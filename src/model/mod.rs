@@ -32,6 +32,7 @@ pub mod regexp;
 pub mod sample;
 pub mod selection;
 pub mod simd;
+mod tenant_label;
 pub mod time;
 pub(crate) mod unpack;
 

@@ -14,9 +14,6 @@ use crate::error::Error;
 use crate::model::{Matcher, TENANT_LABEL, TenantId};
 use crate::promql::source::{SelectRequest, SelectedSeries, SeriesSet};
 
-/// A series' own [`TENANT_LABEL`] is renamed to this.
-const ORIGINAL_LABEL: &str = "original___tenant_id__";
-
 impl Querier {
     /// Selects the matching series of several tenants.
     pub(super) async fn select_federated(
@@ -43,11 +40,7 @@ impl Querier {
 }
 
 fn with_tenant_label(series: SelectedSeries, tenant: &TenantId) -> SelectedSeries {
-    let mut labels = series.labels.to_builder();
-    let original = series.labels.get(TENANT_LABEL);
-    if !original.is_empty() {
-        labels.set(ORIGINAL_LABEL, original);
-    }
+    let mut labels = series.labels.with_tenant_label_renamed();
     labels.set(TENANT_LABEL, tenant.as_str());
     // Storage positions (`place`) and decode batch numbers are not comparable across tenants.
     SelectedSeries { labels: labels.build(), place: 0, batch: 0, ..series }

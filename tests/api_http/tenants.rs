@@ -3,7 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::requests::metric;
+use serde_json::json;
+
+use crate::requests::{metric, series};
 use crate::{Reply, TestNode, now_ms};
 
 /// Starts a node that monitors itself every second, with stored samples of two tenants and rejected ones of a third.
@@ -68,5 +70,16 @@ async fn the_operators_tenant_sees_metrics_about_all_tenants() {
     assert!(!self_metrics(&node, "customer").await.body.contains("victim"));
     let anonymous_view = node.instant_as(None, "metrolith_written_samples_total", now_ms()).await;
     assert!(!anonymous_view.contains("metrolith"), "{anonymous_view}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn remote_write_renames_a_label_that_names_another_tenant() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, now) = (TestNode::start(dir.path()).await, now_ms());
+    let labelled = |tenant| series(&[("__name__", "m"), ("__tenant_id__", tenant)], &[(now, 1.0)]);
+    assert_eq!(node.write_as("a", vec![labelled("b"), labelled("a")]).await.status, 204);
+    let expected = json!([{"__name__": "m", "__tenant_id__": "a"}, {"__name__": "m", "original___tenant_id__": "b"}]);
+    assert_eq!(node.data_as(Some("a"), "series", &[("match[]", "m")]).await, expected);
     node.stop().await;
 }

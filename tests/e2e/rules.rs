@@ -417,6 +417,35 @@ async fn a_rule_fails_while_its_results_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_alert_cannot_name_a_tenant_that_its_group_does_not_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let groups = r#"groups:
+      - {name: own, interval: 1s, rules: [
+          {alert: External, expr: vector(1)},
+          {alert: Result, expr: 'label_replace(vector(1), "__tenant_id__", "b", "", "")'}]}
+      - {name: other, interval: 1s, source_tenants: [c], rules: [
+          {alert: Rule, expr: vector(1), labels: {__tenant_id__: b}}]}"#;
+    std::fs::write(dir.path().join("all.yml"), groups).unwrap();
+    let ((received, address), config) = (MockAlertmanager::start().await, dir.path().join("metrolith.yml"));
+    let settings = format!(
+        "rule_files: [all.yml]\nrule_files_tenant: a\nexternal_labels: {{__tenant_id__: b}}\nalerting:\n  \
+         alert_relabel_configs: [{{source_labels: [__tenant_id__], target_label: tenant}}]\n  \
+         alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]\n"
+    );
+    std::fs::write(&config, settings).unwrap();
+    let node = Setup::new(dir.path()).flag("config", config.to_str().unwrap()).start().await;
+    for (name, original) in [("External", None), ("Result", Some("b")), ("Rule", Some("b"))] {
+        let labels = until("the alert", Duration::from_secs(30), || async {
+            received.0.lock().iter().map(|alert| alert["labels"].clone()).find(|labels| labels["alertname"] == name)
+        })
+        .await;
+        let tenants = ["tenant", "__tenant_id__", "original___tenant_id__"].map(|label| labels[label].as_str());
+        assert_eq!(tenants, [Some("a"), None, original], "{name}");
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_groups_from_rule_files_may_read_several_tenants() {
     let dir = tempfile::tempdir().unwrap();
     let (file, data) = (dir.path().join("all.yml"), dir.path().join("node"));

@@ -9,3 +9,4 @@ pub(crate) mod rates;
 pub(crate) mod sender_clocks;
 pub mod series_budget;
 pub(crate) mod series_quota;
+pub(crate) mod tenant_label;
