@@ -14,7 +14,7 @@
 //! - *origin*: the file line, variable or flag that set a value.
 //!
 //! *Flow:*
-//! 1. Parse the file, then apply variables and flags.
+//! 1. Parse the file, then apply variables, flags and the tenants' overrides.
 //! 2. Fill in derived defaults.
 //! 3. Validate, reporting an error at the value's origin.
 //!
@@ -27,6 +27,7 @@ pub mod docs;
 pub(crate) mod environment;
 pub(crate) mod features;
 pub(crate) mod live;
+mod paths;
 pub(crate) mod retention;
 mod section;
 pub(crate) mod settings;
@@ -138,14 +139,6 @@ impl SettingOrigin {
     }
 }
 
-/// Resolves a path or pattern relative to the configuration file, as Prometheus does. If no file matches there but one
-/// matches in the working directory, returns the pattern unchanged.
-fn resolve_path(config: &Path, pattern: &str) -> String {
-    let exists = |pattern: &str| glob::glob(pattern).is_ok_and(|mut found| found.next().is_some());
-    let path = config.parent().unwrap_or(Path::new("")).join(pattern).display().to_string();
-    if exists(pattern) && !exists(&path) { pattern.to_owned() } else { path }
-}
-
 impl Config {
     /// Reads `file` if given, applies environment variables and `flags` (dotted key, value), fills in derived defaults
     /// and validates the result.
@@ -155,18 +148,14 @@ impl Config {
         flags: &[(String, String)],
     ) -> Result<LoadedConfig, Error> {
         let (mut config, mut warnings, mut origins) = (Self::default(), Vec::new(), Origins::new());
+        let file_error = |path: &Path, message| Error::File { path: path.to_owned(), message };
+        let mut rest_of_file = None;
         if let Some(path) = file {
             let text = std::fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
-            let parsed =
-                yaml::read(&text, variables).map_err(|message| Error::File { path: path.to_owned(), message })?;
-            (config, warnings) = (parsed.config, parsed.warnings);
-            config.rule_files.0.iter_mut().for_each(|pattern| *pattern = resolve_path(path, pattern));
-            if !config.web_config_file.is_empty() {
-                config.web_config_file = resolve_path(path, &config.web_config_file);
-            }
-            config.alerting.files_mut().for_each(|file| *file = resolve_path(path, &file.display().to_string()).into());
-            let origin = |(key, line)| (key, SettingOrigin::File { path: path.to_owned(), line });
-            origins.extend(parsed.lines.into_iter().map(origin));
+            let parsed = yaml::read(&text, variables).map_err(|message| file_error(path, message))?;
+            config = parsed.config;
+            config.resolve_paths(path);
+            rest_of_file = Some((path, parsed.overrides, parsed.lines));
         }
         let variables =
             keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
@@ -176,6 +165,13 @@ impl Config {
             config.set(&key, &text).map_err(|message| origin.error(&key, message))?;
             origins.insert(key, origin);
         }
+        if let Some((path, overrides, mut lines)) = rest_of_file {
+            warnings = yaml::apply_overrides(overrides, &mut config, &mut lines).map_err(|e| file_error(path, e))?;
+            warnings.extend(origins.keys().filter_map(|key| config.inherited_retention_warning(key, &lines)));
+            for (key, line) in lines {
+                origins.entry(key).or_insert_with(|| SettingOrigin::File { path: path.to_owned(), line });
+            }
+        }
         if origins.contains_key("roles") {
             warnings.push("the setting roles has no effect and can be removed: every node runs all roles".to_owned());
         }
@@ -183,9 +179,21 @@ impl Config {
             Error::InvalidSetting { key, message } if origins.contains_key(&key) => origins[&key].error(&key, message),
             other => other,
         };
+        config.reject_tildes().map_err(with_origin)?;
         config.fill_defaults().and_then(|()| config.validate()).map_err(with_origin)?;
         let origin_names = origins.into_iter().map(|(key, origin)| (key, origin.to_string())).collect();
         Ok(LoadedConfig { config, warnings, origins: origin_names })
+    }
+
+    /// Names the tenants in `overrides` that inherit a retention from the flag or variable `key`. Their samples expire
+    /// although the file does not say so.
+    fn inherited_retention_warning(&self, key: &str, file_lines: &BTreeMap<String, u64>) -> Option<String> {
+        let limit = key.strip_prefix("limits.").filter(|limit| limit.starts_with("retention"))?;
+        let inherits = |tenant: &&str| !file_lines.contains_key(&format!("overrides.{tenant}.{limit}"));
+        let expiring = self.overrides.iter().filter(|(_, limits)| limits.has_retention());
+        let tenants = expiring.map(|(tenant, _)| tenant.as_str()).filter(inherits).collect::<Vec<_>>().join(", ");
+        let warning = format!("{key} from a flag or variable also applies to these tenants in overrides: {tenants}");
+        (!tenants.is_empty()).then_some(warning)
     }
 
     /// The limits of one tenant.

@@ -21,7 +21,11 @@ the file. An unknown key outside `overrides` is rejected, with the closest known
 with code 2 on invalid settings.
 
 `${NAME}` in a value in the file expands to that environment variable, which must be set; write `$${NAME}` for a literal
-`${NAME}`. In relabelling rules it refers to a capture group, as in Prometheus.
+`${NAME}`. In relabelling rules it refers to a capture group, as in Prometheus. `${NAME:-default}` gives the default if the
+variable is unset or empty.
+
+In the file, `rule_files`, `web_config_file` and the files of `alerting` are relative to that file, as in Prometheus. All other
+paths, and those in flags and variables, are relative to the working directory. A leading `~` is rejected: write `${HOME}`.
 
 In a container with a memory limit the defaults of `head.max_memory_bytes`, `query.max_bytes`, `query.max_total_bytes`,
 `write.max_inflight_bytes` and the caches are scaled down if they do not fit. The resulting values are logged at startup.
@@ -46,6 +50,7 @@ const PAGE_FOOTER: &str = "
 
 Per-tenant overrides of `limits`: a map from tenant to any of the limits above, as in the
 `overrides` of a Mimir runtime file. A limit Metrolith does not have is skipped with a warning in the log.
+A tenant inherits the limits that it does not set, whether they come from the file, a variable or a flag.
 
 ## alerting
 

@@ -18,26 +18,38 @@ pub(crate) fn variable_name(key: &str) -> String {
     format!("METROLITH_{}", key.replace('.', "_").to_uppercase())
 }
 
-/// Expands each `${NAME}` in `text`; `$${NAME}` yields a literal `${NAME}`. Names must start with a letter, so the
-/// capture group reference `${1}` is left alone.
+/// Expands each `${NAME}` and `${NAME:-default}` in `text`; `$${NAME}` yields a literal `${NAME}`. Names must start
+/// with a letter, so the capture group reference `${1}` is left alone.
 pub(super) fn expand(text: &str, variables: Variables<'_>) -> Result<String, String> {
     let (mut out, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once("${") {
         out.push_str(before);
-        let name = after.split_once('}').map(|(name, _)| name).filter(|name| is_name(name));
+        let reference = after.split_once('}').map(|(reference, _)| reference);
+        let reference = reference.filter(|reference| reference.split(':').next().is_some_and(is_name));
         rest = after;
-        match (name, before.ends_with('$')) {
+        match (reference, before.ends_with('$')) {
             (None, _) => out.push_str("${"),
             (Some(_), true) => out.push('{'),
-            (Some(name), false) => {
-                let value = variables(name).ok_or_else(|| format!("environment variable {name} is not set"))?;
-                out.push_str(&value);
-                rest = &after[name.len() + 1..];
+            (Some(reference), false) => {
+                out.push_str(&value_of(reference, variables)?);
+                rest = &after[reference.len() + 1..];
             }
         }
     }
     out.push_str(rest);
     Ok(out)
+}
+
+/// The value of the text between the braces. As in a shell, a default also replaces an empty variable.
+fn value_of(reference: &str, variables: Variables<'_>) -> Result<String, String> {
+    let Some((name, modifier)) = reference.split_once(':') else {
+        return variables(reference).ok_or_else(|| format!("environment variable {reference} is not set"));
+    };
+    match modifier.strip_prefix('-').filter(|default| !default.contains("${")) {
+        Some(default) => Ok(variables(name).filter(|value| !value.is_empty()).unwrap_or_else(|| default.to_owned())),
+        // The rest is not quoted, because it may be a password.
+        None => Err(format!("expected ${{NAME}} or ${{NAME:-default}} with a plain default, got ${{{name}:…}}")),
+    }
 }
 
 fn is_name(text: &str) -> bool {

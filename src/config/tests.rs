@@ -6,7 +6,9 @@ use super::*;
 const NO_VARIABLES: Variables<'_> = &|_| None;
 
 fn read(text: &str) -> Result<(Config, Vec<String>), String> {
-    yaml::read(text, NO_VARIABLES).map(|file| (file.config, file.warnings))
+    let mut file = yaml::read(text, NO_VARIABLES)?;
+    let warnings = yaml::apply_overrides(file.overrides, &mut file.config, &mut file.lines)?;
+    Ok((file.config, warnings))
 }
 
 #[test]
@@ -199,6 +201,51 @@ fn flags_override_variables_which_override_the_file() {
     assert_eq!(alertmanager.basic_auth.as_ref().unwrap().password.0, "a: '#${1}");
     assert_eq!(alertmanager.tls_config.ca_file.as_deref(), Some(Path::new("/5/ca")));
     assert_eq!(alertmanager.alert_relabel_configs[0].replacement, "${PASSWORD}", "a capture group");
+}
+
+fn load(text: &str, variables: Variables<'_>, flags: &[(&str, &str)]) -> Result<LoadedConfig, Error> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, text).unwrap();
+    let flags: Vec<_> = flags.iter().map(|(key, text)| (key.to_string(), text.to_string())).collect();
+    Config::load(Some(file.path()), variables, &flags)
+}
+
+#[test]
+fn overrides_inherit_the_limits_of_flags_and_variables() {
+    let text = "overrides: {a: {request_rate: 1}, b: {retention: 2d}, c: {retenton: 2d}}";
+    let variables = |name: &str| (name == "METROLITH_LIMITS_REQUEST_RATE").then(|| "7".to_owned());
+    let LoadedConfig { config, warnings, .. } = load(text, &variables, &[("limits.retention", "1d")]).unwrap();
+    let limits = config.overrides.values().map(|limits| (limits.request_rate, limits.retention.as_secs() / 86_400));
+    assert_eq!(limits.collect::<Vec<_>>(), [(1.0, 1), (7.0, 2), (7.0, 0)]);
+    assert!(warnings[1].contains("limits.retention") && warnings[1].ends_with(": a"), "{warnings:?}");
+}
+
+#[test]
+fn a_variable_may_have_a_default() {
+    let variables = |name: &str| name.strip_prefix("IS_").map(str::to_owned);
+    let zone = |text: &str| load(&format!("zone: '{text}'"), &variables, &[]).map(|loaded| loaded.config.zone);
+    assert_eq!(zone("${IS_a:-x} ${IS_:-b} ${NONE:-c:1}${NONE:-} $${NONE:-d}").unwrap(), "a b c:1 ${NONE:-d}");
+    for text in ["${NONE:x}", "${IS_a:?x}", "${NONE:-${IS_a}}"] {
+        assert!(zone(text).unwrap_err().to_string().contains("line 1: zone: expected ${NAME}"), "{text}");
+    }
+}
+
+#[test]
+fn a_path_must_not_start_with_a_tilde() {
+    for text in [
+        "data_dir: ~/data",
+        "bucket: ~/bucket",
+        "bucket: file://~/bucket",
+        "web_config_file: ~ada/web.yml",
+        "rule_files: [a.yml, ~/*.yml]",
+        "grpc_tls: {cert_file: a, key_file: ~/b, ca_file: c}",
+        "alerting: {alertmanagers: [{tls_config: {ca_file: ~/ca}}]}",
+    ] {
+        let message = load(text, NO_VARIABLES, &[]).map(drop).unwrap_err().to_string();
+        assert!(message.contains("line 1") && message.contains("~ is not expanded"), "{message}");
+    }
+    assert!(load("", NO_VARIABLES, &[("data_dir", "~/data")]).is_err());
+    assert!(load("data_dir: ./~/data", NO_VARIABLES, &[]).is_ok());
 }
 
 #[test]

@@ -23,11 +23,14 @@ use crate::model::TenantId;
 #[derive(Debug)]
 pub(super) struct ParsedConfig {
     pub config: Config,
-    /// Warnings about skipped keys.
-    pub warnings: Vec<String>,
+    pub overrides: RawOverrides,
     /// The line number of each key.
     pub lines: BTreeMap<String, u64>,
 }
+
+/// The section `overrides`. It is applied last, because tenants inherit `limits` from the file, variables and flags.
+#[derive(Debug)]
+pub(super) struct RawOverrides(Vec<RawSetting>);
 
 /// Reads a whole file; the error names the line.
 pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig, String> {
@@ -44,7 +47,6 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         *text = expand(text, variables).map_err(|reason| format!("line {}: {key}: {reason}", lines[key]))?;
     }
     let mut config = Config { alerting, external_labels, ..Config::default() };
-    let mut warnings = Vec::new();
     let (mut overrides, settings): (Vec<_>, Vec<_>) = entries.into_iter().partition(|e| e.tenant.is_some());
     // The effect of a misspelt key depends on whether the tenant sets `retention`, so read that first.
     overrides.sort_by_key(|setting| setting.key != "retention");
@@ -52,7 +54,16 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         config.set(&key, &text).map_err(|reason| format!("line {line}: {key}: {reason}"))?;
         lines.insert(key, line);
     }
-    // Apply overrides last: they start from the file's `limits`, wherever that section appears.
+    Ok(ParsedConfig { config, overrides: RawOverrides(overrides), lines })
+}
+
+/// Fills in `config.overrides`, adds their keys to `lines`, and returns warnings about skipped keys.
+pub(super) fn apply_overrides(
+    RawOverrides(overrides): RawOverrides,
+    config: &mut Config,
+    lines: &mut BTreeMap<String, u64>,
+) -> Result<Vec<String>, String> {
+    let mut warnings = Vec::new();
     for RawSetting { tenant, key, text, line } in overrides {
         let Some(tenant) = tenant else { continue };
         let name = TenantId::new(&tenant).map_err(|reason| format!("line {line}: overrides: {reason}"))?;
@@ -80,7 +91,7 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
         set_in(limits, &key, &text).map_err(|reason| format!("line {line}: overrides of {tenant}: {key}: {reason}"))?;
         lines.insert(format!("overrides.{tenant}.{key}"), line);
     }
-    Ok(ParsedConfig { config, warnings, lines })
+    Ok(warnings)
 }
 
 fn resembles_retention(key: &str) -> bool {
@@ -99,6 +110,7 @@ struct RawConfig {
 }
 
 /// One scalar of the file.
+#[derive(Debug)]
 struct RawSetting {
     /// The tenant, for a value under `overrides.<tenant>`; `key` is then a limit's name.
     tenant: Option<String>,

@@ -1,0 +1,48 @@
+//! The settings that name files and directories.
+//!
+//! *Invariants:* no path of a loaded configuration starts with `~`.
+//!
+//! *Not here:* turning a bucket's directory into a URL (`config::bucket_url`).
+
+use std::path::Path;
+
+use super::{Config, Error};
+
+impl Config {
+    /// Resolves the paths that Prometheus also takes as relative to the configuration file.
+    pub(super) fn resolve_paths(&mut self, config_file: &Path) {
+        let web_file = Some(&mut self.web_config_file).filter(|file| !file.is_empty());
+        self.rule_files.0.iter_mut().chain(web_file).for_each(|path| *path = resolve(config_file, path));
+        self.alerting.files_mut().for_each(|file| *file = resolve(config_file, &file.display().to_string()).into());
+    }
+
+    /// Rejects a leading `~`. Expanding it would hide the data of a node that has a directory of that name.
+    pub(super) fn reject_tildes(&mut self) -> Result<(), Error> {
+        let single = [
+            ("data_dir", self.data_dir.as_path()),
+            ("bucket", Path::new(self.bucket.trim_start_matches("file://"))),
+            ("web_config_file", Path::new(&self.web_config_file)),
+            ("grpc_tls.cert_file", Path::new(&self.grpc_tls.cert_file)),
+            ("grpc_tls.key_file", Path::new(&self.grpc_tls.key_file)),
+            ("grpc_tls.ca_file", Path::new(&self.grpc_tls.ca_file)),
+        ];
+        let rules = self.rule_files.0.iter().map(|pattern| ("rule_files", Path::new(pattern)));
+        let alerting = self.alerting.files_mut().map(|file| ("alerting", file.as_path()));
+        for (key, path) in single.into_iter().chain(rules).chain(alerting) {
+            let path = path.to_string_lossy();
+            if path.starts_with('~') {
+                let message = format!("~ is not expanded: write ${{HOME}}, or ./{path} for a directory of that name");
+                return Err(Error::InvalidSetting { key: key.to_owned(), message });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Resolves a path or pattern relative to the configuration file. If no file matches there but one matches in the
+/// working directory, returns the pattern unchanged. So it does for a leading `~`, which is rejected later.
+fn resolve(config_file: &Path, pattern: &str) -> String {
+    let exists = |pattern: &str| glob::glob(pattern).is_ok_and(|mut found| found.next().is_some());
+    let path = config_file.parent().unwrap_or(Path::new("")).join(pattern).display().to_string();
+    if pattern.starts_with('~') || (exists(pattern) && !exists(&path)) { pattern.to_owned() } else { path }
+}
