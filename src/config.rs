@@ -265,6 +265,9 @@ impl Config {
             let message = format!("expected a URL such as https://metrics.example.com/, got {:?}", self.external_url);
             return invalid("external_url", &message);
         }
+        if !self.tenant_header.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c)) {
+            return invalid("tenant_header", &format!("expected a header name, got {:?}", self.tenant_header));
+        }
         if let Some((key, message)) = self.ui.validation_error() {
             return invalid(key, &message);
         }

@@ -43,6 +43,9 @@ section! {
         /// File with the HTTP server's authentication and TLS settings, in the format of Prometheus'
         /// `--web.config.file`. Changes take effect within seconds.
         web_config_file: String = String::new();
+        /// A second request header that names the tenant, such as `THANOS-TENANT`. If a request also has
+        /// `X-Scope-OrgID`, the two must agree.
+        tenant_header: String = String::new();
         /// URL at which browsers reach this node when a proxy rewrites the host, for example
         /// `https://metrics.example.com/`. Alerts link to it, or, if it is empty, to the node that evaluated their
         /// rule. Web pages of other origins may read, but their modifying requests are rejected with 403.

@@ -57,3 +57,16 @@ async fn the_session_has_the_settings_and_the_user_named_by_a_proxy() {
     assert_eq!(Reply::of(request.send().await.unwrap()).await.json()["data"], expected);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_tenant_header_counts_like_the_first() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[("tenant_header", "THANOS-TENANT")], &[]).await;
+    let request = || node.client.get(format!("{}/api/v1/status/session", node.url)).header("Thanos-Tenant", "a");
+    let session = Reply::of(request().send().await.unwrap()).await.json()["data"].take();
+    assert_eq!(json!([session["defaultTenant"], session["tenants"]]), json!(["a", ["a"]]));
+    for (first, status) in [("a", 200), ("b", 400)] {
+        assert_eq!(request().header("X-Scope-OrgID", first).send().await.unwrap().status(), status);
+    }
+    node.stop().await;
+}

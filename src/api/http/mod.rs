@@ -79,6 +79,7 @@ use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::{any, delete, get, post, put};
+use tower::util::MapRequestLayer;
 use tower_http::CompressionLevel;
 use tower_http::compression::CompressionLayer;
 
@@ -189,6 +190,7 @@ pub fn router(app: App) -> Router {
         .layer(from_fn_with_state(Arc::clone(&app), cors::guard))
         // Merged after the guard, because these routes allow cross-origin reads.
         .merge(read_routes)
+        .layer(MapRequestLayer::new(tenant::merge_headers(&app.ingest.config.tenant_header)))
         .with_state(app);
     paths::with_path_normalisation(routes, &READ_API_PREFIXES).layer(from_fn(ui::redirect_browsers))
 }

@@ -1,4 +1,4 @@
-//! Extracts the tenant of a request from `X-Scope-OrgID`.
+//! Extracts the tenant of a request from `X-Scope-OrgID` and the header that `tenant_header` names.
 //!
 //! A request has several values if a proxy adds its header to the client's, or joins the two with a comma.
 //!
@@ -10,16 +10,48 @@
 //! *Not here:* tenant limits (`ingest::limits::admit`).
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::extract::FromRequestParts;
+use axum::extract::{FromRequestParts, Request};
+use axum::http::HeaderName;
 use axum::http::request::Parts;
+use parking_lot::Mutex;
 
 use super::access::Caller;
 use super::reply::{ApiError, ErrorType};
+use super::server::{ClientAddress, ThrottledWarning};
 use crate::model::TenantId;
 
 /// The header that names the tenant.
 pub(super) const TENANT_HEADER: &str = "x-scope-orgid";
+
+const THANOS_HEADER: HeaderName = HeaderName::from_static("thanos-tenant");
+/// Minimum interval between warnings about an ignored [`THANOS_HEADER`].
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Returns middleware that copies the header `second`, unless that is empty, to [`TENANT_HEADER`], so that the same
+/// checks apply to both.
+pub(super) fn merge_headers(second: &str) -> impl Fn(Request) -> Request + Clone + use<> {
+    let second = second.parse::<HeaderName>().ok();
+    let warning = Arc::new(Mutex::new(ThrottledWarning::every(WARNING_INTERVAL)));
+    move |mut request| {
+        let client = request.extensions().get::<ClientAddress>().copied();
+        let headers = request.headers_mut();
+        let values: Vec<_> = second.iter().flat_map(|name| headers.get_all(name)).cloned().collect();
+        for value in values {
+            headers.append(TENANT_HEADER, value);
+        }
+        if let Some(tenant) = headers.get(THANOS_HEADER)
+            && headers.get_all(TENANT_HEADER).iter().all(|used| used != tenant)
+        {
+            warning.lock().log(|| {
+                let client = client.map_or_else(|| "a client".to_owned(), |client| client.0.to_string());
+                format!("ignored the header THANOS-TENANT of {client}: set tenant_header to keep its tenants apart")
+            });
+        }
+        request
+    }
+}
 
 /// The tenant of a request.
 pub(super) struct Tenant(pub TenantId);
@@ -52,8 +84,6 @@ impl<S: Send + Sync> FromRequestParts<S> for Tenant {
 
 #[cfg(test)]
 mod tests {
-    use axum::http::Request;
-
     use super::*;
 
     async fn tenant_of(values: &[&str]) -> Result<String, String> {

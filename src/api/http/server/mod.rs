@@ -94,7 +94,7 @@ pub async fn serve(
     let server = Arc::new(Server { routes, web, max_open, open: AtomicUsize::new(0), buffered: Arc::default() });
     let (shutdown_sender, shutdown) = watch::channel(false);
     let connections = TaskTracker::new();
-    let mut warnings = ThrottledWarning::default();
+    let mut warnings = ThrottledWarning::every(LOG_INTERVAL);
     let mut stop = pin!(stop.fuse());
     loop {
         let accepted = tokio::select! {
@@ -131,13 +131,19 @@ fn max_connections(descriptors: u64) -> u64 {
 }
 
 /// Rate-limits a recurring warning.
-#[derive(Default)]
-struct ThrottledWarning(Option<tokio::time::Instant>);
+pub(super) struct ThrottledWarning {
+    interval: Duration,
+    last: Option<tokio::time::Instant>,
+}
 
 impl ThrottledWarning {
-    fn log(&mut self, text: impl FnOnce() -> String) {
-        if self.0.is_none_or(|last| last.elapsed() >= LOG_INTERVAL) {
-            self.0 = Some(tokio::time::Instant::now());
+    pub(super) fn every(interval: Duration) -> Self {
+        Self { interval, last: None }
+    }
+
+    pub(super) fn log(&mut self, text: impl FnOnce() -> String) {
+        if self.last.is_none_or(|last| last.elapsed() >= self.interval) {
+            self.last = Some(tokio::time::Instant::now());
             tracing::warn!("{}", text());
         }
     }
