@@ -14,6 +14,7 @@ mod passwords;
 mod tls;
 
 use std::convert::Infallible;
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +27,13 @@ use axum::response::{IntoResponse, Response};
 use tokio_rustls::TlsAcceptor;
 
 use super::reply::{ApiError, ErrorType};
+use super::server::ClientAddress;
 use crate::env::work::run_blocking;
 use crate::model::TenantId;
 pub(super) use file::Role;
 pub use file::WebError;
 use file::{WebFile, read};
-use passwords::Passwords;
+use passwords::{LoginError, Passwords};
 
 /// How often the web configuration file and its certificates are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -56,7 +58,7 @@ pub struct WebConfig(Arc<WebConfigState>);
 struct WebConfigState {
     path: Option<Box<Path>>,
     current: ArcSwap<WebFile>,
-    passwords: Passwords,
+    passwords: Arc<Passwords>,
 }
 
 /// Warns if `client_ca_file` has no effect. Prometheus rejects such a file, but earlier Metrolith releases accepted it.
@@ -78,7 +80,7 @@ impl WebConfig {
         let path: Box<Path> = Path::new(path).into();
         let current = ArcSwap::from_pointee(read(&path)?);
         warn_of_ignored_client_ca(&current.load());
-        Ok(Self(Arc::new(WebConfigState { path: Some(path), current, passwords: Passwords::default() })))
+        Ok(Self(Arc::new(WebConfigState { path: Some(path), current, passwords: Arc::default() })))
     }
 
     /// Reloads the files when they change, as Prometheus does. Never returns.
@@ -127,32 +129,41 @@ impl WebConfig {
     }
 
     /// Authenticates a request by its `Authorization` header.
-    async fn caller(&self, headers: &HeaderMap) -> Option<Caller> {
-        let current = self.0.current.load_full();
-        let authorization = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
-        let (scheme, credentials) = authorization.split_once(' ')?;
+    async fn caller(&self, headers: &HeaderMap, client: Option<IpAddr>) -> Result<Caller, LoginError> {
+        let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let (scheme, credentials) = authorization.and_then(|text| text.split_once(' ')).ok_or(LoginError::Rejected)?;
+        let mut current = self.0.current.load_full();
         let name = match scheme.to_ascii_lowercase().as_str() {
             "basic" => {
-                let (name, password) = passwords::parse_basic_auth(credentials)?;
+                let (name, password) = passwords::parse_basic_auth(credentials).ok_or(LoginError::Rejected)?;
                 let hash = current.basic_auth_users.get(&name).cloned();
-                self.0.passwords.verify(&name, password, hash).await.then_some(name)?
+                self.0.passwords.verify(client, &name, password, hash.clone()).await?;
+                // The user may have been revoked while the login waited.
+                current = self.0.current.load_full();
+                (current.basic_auth_users.get(&name) == hash.as_ref()).then_some(name)
             }
-            "bearer" => current.token_name(credentials.trim())?.to_owned(),
-            _ => return None,
+            "bearer" => current.token_name(credentials.trim()).map(str::to_owned),
+            _ => None,
         };
-        Some(current.caller(name))
+        name.map(|name| current.caller(name)).ok_or(LoginError::Rejected)
     }
 }
 
 /// Middleware that authenticates the request and adds the configured response headers.
 pub(super) async fn authenticate(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
     let mut response = if web.requires_authentication() && !PUBLIC_PATHS.contains(&request.uri().path()) {
-        match web.caller(request.headers()).await {
-            Some(caller) => {
+        let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
+        match web.caller(request.headers(), client).await {
+            Ok(caller) => {
                 request.extensions_mut().insert(Arc::new(caller));
                 next.run(request).await
             }
-            None => {
+            // Not 429, on which Prometheus drops its samples.
+            Err(LoginError::Busy) => {
+                let message = "too many failed logins with this user name from this address: try again later";
+                ApiError::new(ErrorType::Unavailable, message).into_response()
+            }
+            Err(LoginError::Rejected) => {
                 let challenge = HeaderValue::from_static("Basic");
                 (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, challenge)], "Unauthorized\n").into_response()
             }
