@@ -109,12 +109,11 @@ type HttpServerTask = tokio::task::JoinHandle<std::io::Result<()>>;
 
 /// Binds the HTTP socket early, so that a port conflict fails start-up before any state changes, and clients can see
 /// that the node is starting.
-async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Sender<()>, HttpServerTask, SocketAddr)> {
-    let (address, config_error) = (config.http, |e: http::WebError| config::Error::InvalidSetting {
-        key: "web_config_file".into(),
-        message: e.to_string(),
-    });
-    let web = WebConfig::open(&config.web_config_file).map_err(config_error)?;
+async fn listen(
+    config: &Config,
+    web: WebConfig,
+) -> anyhow::Result<(StartupRouter, oneshot::Sender<()>, HttpServerTask, SocketAddr)> {
+    let address = config.http;
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("listen on {address} (setting http)"))?;
     let (startup_router, bound) = (StartupRouter::default(), listener.local_addr()?);
@@ -134,6 +133,10 @@ async fn listen(config: &Config) -> anyhow::Result<(StartupRouter, oneshot::Send
         }
     };
     Ok((startup_router, stop, spawn(server), bound))
+}
+
+fn invalid_web_config(error: http::WebError) -> config::Error {
+    config::Error::InvalidSetting { key: "web_config_file".into(), message: error.to_string() }
 }
 
 /// A running node.
@@ -163,7 +166,8 @@ impl RunningNode {
         // Without a handler, SIGHUP ends the process. A SIGHUP during start-up triggers a reload afterwards.
         let hangups = signal(SignalKind::hangup()).context("install the SIGHUP handler")?;
         let lock = data_dir::DataDirLock::acquire(&config.data_dir)?;
-        let (startup_router, stop_http, http, address) = listen(&config).await?;
+        let web = WebConfig::start(&config.web_config_file, root.modules()).await.map_err(invalid_web_config)?;
+        let (startup_router, stop_http, http, address) = listen(&config, web.clone()).await?;
         let metrics = Metrics::register(root.modules());
         let mut background = JoinSet::new();
         let tls = Tls::open(&config.grpc_tls, Arc::clone(&clock), root.modules()).await?;
@@ -181,7 +185,7 @@ impl RunningNode {
             components.start_roles(&shards, Some(cache.clone()), &mut background)?;
         components.monitor_ingest(&ingest, &mut background);
         components.metrics.alerting.register_prometheus_names(root.unprefixed());
-        let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, &mut background)?;
+        let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, web, &mut background)?;
         let telemetry = root.finish();
         components.start_self_monitoring(&ingest, &telemetry, &mut background);
         let ready = Arc::new(Readiness::default());

@@ -184,7 +184,7 @@ impl Metrics {
     }
 
     /// Records a reload: its time on success, `None` on failure.
-    pub(super) fn record_reload(&self, at_ms: Option<i64>) {
+    pub(crate) fn record_reload(&self, at_ms: Option<i64>) {
         self.reload_successful.set(i64::from(at_ms.is_some()));
         if let Some(ms) = at_ms {
             self.reload_success_timestamp.set(ms as f64 / 1e3);

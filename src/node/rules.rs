@@ -25,7 +25,7 @@ use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::template_cache::TemplateQueryCache;
 use crate::alerting::writer::RuleResultWriter;
 use crate::alerting::{Client, Ruler};
-use crate::api::http::RulerHandles;
+use crate::api::http::{RulerHandles, WebConfig, reload_all};
 use crate::config::LiveConfig;
 use crate::env::work::SpawnBoxed;
 use crate::error::Kind;
@@ -45,6 +45,7 @@ impl Components {
         queries: &Arc<Queries>,
         shards: Shards,
         hangups: Signal,
+        web: WebConfig,
         background: &mut JoinSet<()>,
     ) -> anyhow::Result<RulerHandles> {
         let files = RuleFiles::from_config(&self.config, self.me.node(), self.metrics.alerting.clone());
@@ -57,6 +58,7 @@ impl Components {
         background.spawn_boxed(Arc::clone(&ruler_context.notifier).run());
         background.spawn_boxed(watch_rule_files(
             hangups,
+            web,
             files.clone(),
             self.config.clone(),
             Arc::clone(&ruler_context),
@@ -112,7 +114,13 @@ impl Components {
 }
 
 /// Loads the rule files at start-up, and reloads them with the configuration on SIGHUP.
-async fn watch_rule_files(mut hangups: Signal, files: RuleFiles, config: LiveConfig, ruler_context: Arc<RulerContext>) {
+async fn watch_rule_files(
+    mut hangups: Signal,
+    web: WebConfig,
+    files: RuleFiles,
+    config: LiveConfig,
+    ruler_context: Arc<RulerContext>,
+) {
     let (client, mut is_reload) = (&ruler_context.client, false);
     loop {
         // At start-up, remember the rule groups that the files may replace, so that their firing alerts can be sent as
@@ -121,7 +129,7 @@ async fn watch_rule_files(mut hangups: Signal, files: RuleFiles, config: LiveCon
         let may_replace = !is_reload && !files.patterns.is_empty() && client.barrier().await.is_ok();
         let previous_groups = if may_replace { client.state.read().groups.clone() } else { BTreeMap::new() };
         let result = match is_reload {
-            true => files.reload(&config, client).await,
+            true => reload_all(&web, &files, &config, client).await,
             false => files.load(client, false).await,
         };
         if result.is_err_and(|e| e.kind != Kind::Invalid) {

@@ -201,3 +201,49 @@ async fn commands_fail_on_a_wrong_path_and_hide_the_password() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_applies_the_web_configuration_or_says_why_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let (hash, root) = (bcrypt::hash("secret", 4).unwrap(), basic("root", "secret"));
+    let users = format!("basic_auth_users: {{root: '{hash}', ada: '{hash}'}}\n");
+    let (node, ada) = (start(dir.path(), &users).await, basic("ada", "secret"));
+    let events = node.client.get(format!("{}/api/v1/events", node.url)).header(AUTHORIZATION, &ada);
+    let events = events.timeout(Duration::from_secs(120)).send().await.unwrap();
+    for (access, status, message, ada_status) in [
+        ("access: {", 500, "web.yml", 200),
+        ("access: {ada: {roles: [write]}}", 200, "Reloaded", 403),
+        ("", 500, "access.ada.roles", 403),
+    ] {
+        std::fs::write(dir.path().join("web.yml"), users.clone() + access).unwrap();
+        let reply = request_as(&node, &root, "", "POST", "/-/reload").await;
+        assert!(reply.status == status && reply.body.contains(message), "{reply:?}");
+        assert_eq!(request_as(&node, &ada, "", "GET", "/api/v1/query?query=1").await.status, ada_status);
+        let metrics = request_as(&node, &root, "", "GET", "/metrics").await.body;
+        for prefix in ["metrolith_web", "prometheus"] {
+            let line = format!("{prefix}_config_last_reload_successful {}", u8::from(status == 200));
+            assert!(metrics.contains(&line), "{line}");
+        }
+    }
+    assert!(events.text().await.is_ok(), "a stream ends when the file changes");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_role_push_only_sends_samples() {
+    let dir = tempfile::tempdir().unwrap();
+    let hash = bcrypt::hash("secret", 4).unwrap();
+    let text = format!("basic_auth_users: {{ada: '{hash}'}}\naccess: {{ada: {{roles: [push]}}}}\n");
+    let (node, login) = (start(dir.path(), &text).await, basic("ada", "secret"));
+    for (path, status) in [
+        // The 400 for the empty body shows that the request was authorised.
+        ("/api/v1/write", 400),
+        ("/api/v1/query", 403),
+        ("/config/v1/rules/n", 403),
+        ("/api/v1/backfills", 403),
+        ("/api/v1/admin/flush", 403),
+    ] {
+        assert_eq!(request_as(&node, &login, "", "POST", path).await.status, status, "{path}");
+    }
+    node.stop().await;
+}

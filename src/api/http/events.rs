@@ -17,11 +17,11 @@ use axum::extract::State;
 use axum::http::Extensions;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, future, stream};
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::App;
-use super::access::check_all_tenants;
+use super::access::{WebConfig, check_all_tenants};
 use super::event_streams::SharedVersions;
 use super::params::Params;
 use super::reply::ApiError;
@@ -79,6 +79,9 @@ pub(super) async fn events(
         Some((subscription.changes(), subscription))
     });
     let events = batches.flat_map(stream::iter).map(Ok::<_, Infallible>).take_until(end);
+    // A new web configuration may have revoked the caller.
+    let replaced = request.get::<WebConfig>().map_or_else(|| future::pending().boxed(), |web| web.replaced().boxed());
+    let events = events.take_until(replaced);
     // nginx would otherwise hold events back until its buffer is full.
     Ok(([("x-accel-buffering", "no")], Sse::new(events).keep_alive(KeepAlive::default())).into_response())
 }

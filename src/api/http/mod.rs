@@ -135,6 +135,7 @@ pub use event_streams::EventStreams;
 pub use health::Readiness;
 pub(crate) use json::query_data;
 pub use ruler::RulerHandles;
+pub(crate) use ruler::reload_all;
 pub use server::serve;
 pub use startup::StartupRouter;
 
@@ -151,7 +152,7 @@ pub fn router(app: App) -> Router {
         .route("/prometheus/api/v1/import", post(dumps::json_lines).put(dumps::json_lines))
         .route("/prometheus/api/v1/import/{format}", post(dumps::import).put(dumps::import))
         .layer(DefaultBodyLimit::disable())
-        .layer(from_fn(access::require_write));
+        .layer(from_fn(access::require_push));
     let scrape_routes = Router::new()
         .route("/metrics", get(health::metrics).layer(from_fn(access::require_all_tenants)))
         .route("/config", get(status::config_file).layer(from_fn(access::require_all_tenants)))

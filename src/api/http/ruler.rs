@@ -8,22 +8,23 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::extract::{Path, Request, State};
+use axum::extract::{Extension, Path, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
-use super::App;
 use super::params::Params;
 use super::reply::{ApiError, ErrorType, read_error, success};
 use super::tenant::Tenant;
+use super::{App, WebConfig};
 use crate::alerting::backfill::Backfills;
 use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
 use crate::alerting::group_task::RulerContext;
 use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::state::{CommandRejection, RuleState};
-use crate::alerting::{Definition, GroupKey, GroupOrigin};
+use crate::alerting::{Client, Definition, GroupKey, GroupOrigin};
+use crate::config::LiveConfig;
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::model::TenantId;
@@ -213,9 +214,11 @@ pub(super) async fn clear(
     remove(&app, command, "group namespace does not exist").await
 }
 
-/// `POST /-/reload`: reloads this node's configuration and rule files. The rules then apply to the whole cluster.
-pub(super) async fn reload(State(app): State<App>) -> Response {
-    match app.rules.files.reload(&app.ingest.config, &app.rules.context.client).await {
+/// `POST /-/reload`: reloads this node's web configuration, settings and rule files. The rules then apply to the whole
+/// cluster.
+pub(super) async fn reload(State(app): State<App>, web: Option<Extension<WebConfig>>) -> Response {
+    let web = web.map(|Extension(web)| web).unwrap_or_default();
+    match reload_all(&web, &app.rules.files, &app.ingest.config, &app.rules.context.client).await {
         Ok(()) => {
             "Reloaded. The log lists the changes, warnings, and the settings that need a restart.\n".into_response()
         }
@@ -228,4 +231,20 @@ pub(super) async fn reload(State(app): State<App>) -> Response {
             (status, format!("failed to reload config: {e}\n")).into_response()
         }
     }
+}
+
+/// The web configuration comes first and stands alone: a revocation needs neither valid rules nor a majority.
+pub(crate) async fn reload_all(
+    web: &WebConfig,
+    files: &RuleFiles,
+    config: &LiveConfig,
+    client: &Client,
+) -> Result<(), Error> {
+    let (web_result, result) = (web.reload().await, files.reload(config, client).await);
+    let Err(web_error) = web_result else { return result };
+    files.metrics.record_reload(None);
+    Err(match result {
+        Ok(()) => Error::new(Kind::Invalid, web_error.to_string()),
+        Err(e) => Error::new(e.kind, format!("{e}\n{web_error}")),
+    })
 }

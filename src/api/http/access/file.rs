@@ -1,8 +1,11 @@
 //! The web configuration file of Prometheus and its exporters, extended with tokens, roles and tenants.
 //!
-//! *Invariants:* an invalid file is rejected entirely, as is one with a Prometheus setting that this server lacks.
+//! *Terms:* an *objection* names a part of a valid file that may allow more than was meant.
 //!
-//! *Not here:* certificates (`tls`), checking passwords (`passwords`).
+//! *Invariants:* an invalid file is rejected entirely, as is one with a Prometheus setting that this server lacks.
+//! Removing lines turns off neither authentication, nor TLS, nor the verification of client certificates.
+//!
+//! *Not here:* certificates (`tls`), checking passwords (`passwords`), roles and tenants (`grants`).
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,11 +13,12 @@ use std::path::{Path, PathBuf};
 use axum::http::{HeaderName, HeaderValue};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use tokio_util::sync::CancellationToken;
 
-use super::Caller;
+use super::grants::{Entry, Grants};
 use super::tls::ServerTls;
+use super::yaml::present;
 use crate::error::{HasKind, Kind};
-use crate::model::TenantId;
 
 /// An invalid or unreadable web configuration file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -30,40 +34,26 @@ impl HasKind for WebError {
     }
 }
 
-/// A permission granted to a caller.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Role {
-    /// Run queries and look-ups.
-    Read,
-    /// Write samples and rules.
-    Write,
-    /// Operate the cluster.
-    Admin,
-}
-
-impl Role {
-    pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
-
-    /// The role's name in the file.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        }
+impl WebError {
+    pub(super) fn new(path: &Path, reason: String) -> Self {
+        Self { path: path.display().to_string(), reason }
     }
 }
+
+/// Hashes by name. A name whose hash was deleted counts as revoked.
+type Credentials = BTreeMap<String, Option<String>>;
 
 /// The file as deserialised, before validation.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct RawWebFile {
     tls_server_config: Option<TlsServer>,
-    http_server_config: HttpServer,
-    basic_auth_users: BTreeMap<String, String>,
-    bearer_tokens: BTreeMap<String, String>,
-    access: BTreeMap<String, Access>,
+    http_server_config: Option<HttpServer>,
+    #[serde(deserialize_with = "present")]
+    basic_auth_users: Option<Credentials>,
+    #[serde(deserialize_with = "present")]
+    bearer_tokens: Option<Credentials>,
+    access: Option<BTreeMap<String, Option<Entry>>>,
 }
 
 /// Server TLS settings, with Prometheus' names.
@@ -93,92 +83,89 @@ impl Default for HttpServer {
     }
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Access {
-    tenants: Option<Vec<String>>,
-    roles: Option<Vec<Role>>,
-}
-
-/// The validated configuration.
+/// The configuration in force.
 #[derive(Default)]
 pub(super) struct WebFile {
     pub(super) server_tls: Option<ServerTls>,
     pub(super) headers: Vec<(HeaderName, HeaderValue)>,
+    pub(super) requires_authentication: bool,
     pub(super) basic_auth_users: BTreeMap<String, String>,
     /// Token names, keyed by the SHA-256 of the token.
     tokens: BTreeMap<[u8; 32], String>,
-    callers: BTreeMap<String, Caller>,
+    pub(super) grants: Grants,
+    pub(super) objections: Vec<String>,
     /// Digest of the file and the certificates it names, used to detect changes.
-    digest: [u8; 32],
-}
-
-impl PartialEq for WebFile {
-    fn eq(&self, other: &Self) -> bool {
-        self.digest == other.digest
-    }
+    pub(super) digest: [u8; 32],
+    /// Cancelled when another version comes into force.
+    pub(super) replaced: CancellationToken,
 }
 
 impl WebFile {
-    pub(super) fn requires_authentication(&self) -> bool {
-        !(self.basic_auth_users.is_empty() && self.tokens.is_empty())
-    }
-
     pub(super) fn token_name(&self, token: &str) -> Option<&str> {
         self.tokens.get(&<[u8; 32]>::from(Sha256::digest(token))).map(String::as_str)
     }
 
-    /// Looks up an authenticated caller. A caller without an `access` entry has all roles and tenants.
-    pub(super) fn caller(&self, name: String) -> Caller {
-        let unrestricted = || Caller { name: name.clone(), roles: Role::ALL.to_vec(), tenants: Vec::new() };
-        self.callers.get(&name).cloned().unwrap_or_else(unrestricted)
+    /// The configuration that follows this one if the file at `path` holds `text`. Reads the certificates.
+    pub(super) fn followed_by(&self, text: &str, path: &Path) -> Result<Self, String> {
+        let raw: Option<RawWebFile> =
+            match text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
+                true => None,
+                false => serde_saphyr::from_str(text).map_err(|e| e.without_snippet().to_string())?,
+            };
+        let (raw, mut file) = (raw.unwrap_or_default(), Self::default());
+        let http = raw.http_server_config.unwrap_or_default();
+        for (name, value) in &http.headers {
+            let header = name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok());
+            file.headers.push(header.ok_or_else(|| format!("http_server_config.headers: {name:?} is invalid"))?);
+        }
+
+        let (tls, dir) = (raw.tls_server_config.as_ref(), path.parent().unwrap_or(Path::new("")));
+        file.server_tls = match self.server_tls.as_ref().and_then(|current| current.objection_to(tls)) {
+            Some(objection) => {
+                file.objections.push(objection.to_owned());
+                self.server_tls.clone()
+            }
+            None => tls.map(|tls| ServerTls::read(tls, dir, http.http2)).transpose()?,
+        };
+        let certificates = file.server_tls.as_ref().map(|tls| tls.digest).unwrap_or_default();
+        file.digest = Sha256::new().chain_update(text).chain_update(certificates).finalize().into();
+
+        file.requires_authentication =
+            self.requires_authentication || raw.basic_auth_users.is_some() || raw.bearer_tokens.is_some();
+        (file.basic_auth_users, file.tokens) = (parse_users(raw.basic_auth_users)?, parse_tokens(raw.bearer_tokens)?);
+        let names = file.basic_auth_users.keys().chain(file.tokens.values()).collect();
+        file.grants = self.grants.updated(&names, &raw.access.unwrap_or_default(), &mut file.objections)?;
+        if file.requires_authentication && names.is_empty() {
+            let objection = "there is no user and no token, so nobody is admitted: add one, or start the node without \
+                             the keys basic_auth_users and bearer_tokens to admit everybody";
+            file.objections.push(objection.to_owned());
+        }
+        Ok(file)
     }
 }
 
-/// Reads the file and its certificates, whose paths are relative to the file.
-pub(super) fn read(path: &Path) -> Result<WebFile, WebError> {
-    let invalid = |reason: String| WebError { path: path.display().to_string(), reason };
-    let text = std::fs::read_to_string(path).map_err(|e| invalid(e.to_string()))?;
-    let raw: RawWebFile = match text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
-        true => RawWebFile::default(),
-        false => serde_saphyr::from_str(&text).map_err(|e| invalid(e.without_snippet().to_string()))?,
+fn hashes(section: Option<Credentials>) -> impl Iterator<Item = (String, String)> {
+    section.into_iter().flatten().filter_map(|(name, hash)| Some((name, hash.filter(|hash| !hash.is_empty())?)))
+}
+
+fn parse_users(section: Option<Credentials>) -> Result<BTreeMap<String, String>, String> {
+    let check = |(name, hash): (String, String)| match hash.parse::<bcrypt::HashParts>() {
+        Ok(_) => Ok((name, hash)),
+        Err(e) => Err(format!("basic_auth_users.{name}: expected a bcrypt hash (htpasswd -nBC 10 \"\"): {e}")),
     };
-    let mut file = WebFile { digest: Sha256::digest(&text).into(), ..WebFile::default() };
-    if let Some(tls) = raw.tls_server_config {
-        let dir = path.parent().unwrap_or(Path::new(""));
-        let server_tls = ServerTls::read(&tls, dir, raw.http_server_config.http2).map_err(invalid)?;
-        file.digest = Sha256::digest([&file.digest[..], &server_tls.digest].concat()).into();
-        file.server_tls = Some(server_tls);
-    }
-    for (name, value) in &raw.http_server_config.headers {
-        let header = name.parse::<HeaderName>().ok().zip(value.parse::<HeaderValue>().ok());
-        file.headers.push(header.ok_or_else(|| invalid(format!("http_server_config.headers: {name:?} is invalid")))?);
-    }
-    for (name, hash) in &raw.basic_auth_users {
-        if let Err(e) = hash.parse::<bcrypt::HashParts>() {
-            return Err(invalid(format!(
-                "basic_auth_users.{name}: expected a bcrypt hash (htpasswd -nBC 10 \"\"): {e}"
-            )));
+    hashes(section).map(check).collect()
+}
+
+fn parse_tokens(section: Option<Credentials>) -> Result<BTreeMap<[u8; 32], String>, String> {
+    let mut tokens = BTreeMap::new();
+    for (name, hash) in hashes(section) {
+        let invalid = || format!("bearer_tokens.{name}: expected the SHA-256 of the token, 64 hexadecimal digits");
+        // Revoking one of two names would leave the token valid, with the rights of the other.
+        if let Some(other) = tokens.insert(parse_sha256_hex(&hash).ok_or_else(invalid)?, name.clone()) {
+            return Err(format!("bearer_tokens: {other} and {name} have the same token: give each its own"));
         }
     }
-    for (name, digest) in &raw.bearer_tokens {
-        let invalid_digest =
-            || invalid(format!("bearer_tokens.{name}: expected the SHA-256 of the token, 64 hexadecimal digits"));
-        file.tokens.insert(parse_sha256_hex(digest).ok_or_else(invalid_digest)?, name.clone());
-    }
-    file.basic_auth_users = raw.basic_auth_users;
-    for (name, Access { tenants, roles }) in raw.access {
-        if !file.basic_auth_users.contains_key(&name) && !raw.bearer_tokens.contains_key(&name) {
-            return Err(invalid(format!("access.{name}: there is no user and no token of this name")));
-        }
-        // An empty `Caller::tenants` means all tenants, so a caller with `tenants: []` in the file gets no roles.
-        let roles = if tenants.as_ref().is_some_and(Vec::is_empty) { Some(Vec::new()) } else { roles };
-        let tenants = tenants.iter().flatten().map(|tenant| TenantId::new(tenant)).collect::<Result<Vec<_>, _>>();
-        let tenants = tenants.map_err(|reason| invalid(format!("access.{name}.tenants: {reason}")))?;
-        let roles = roles.unwrap_or_else(|| vec![Role::Read, Role::Write]);
-        file.callers.insert(name.clone(), Caller { name, roles, tenants });
-    }
-    Ok(file)
+    Ok(tokens)
 }
 
 fn parse_sha256_hex(hex: &str) -> Option<[u8; 32]> {

@@ -1,42 +1,41 @@
 //! Authentication and authorisation of HTTP requests, as set in the web configuration file.
 //!
-//! *Terms:* a *caller* is a user with a password or a named token. Its *roles* are read, write and admin; it may be
-//! restricted to some tenants.
+//! *Terms:* a *caller* is a user with a password or a named token. Its *roles* are read, push, write and admin; it may
+//! be restricted to some tenants.
 //!
-//! *Invariants:* without users or tokens, every request is allowed. With them, only the health and readiness paths are
-//! open. A caller restricted to tenants gets no data of other tenants, and no access to `/metrics`, the configuration
-//! or the cluster status.
+//! *Invariants:* a node that has never had users or tokens allows every request. Otherwise only the health and readiness
+//! paths are open. A caller restricted to tenants gets no data of other tenants, and no access to `/metrics`, the
+//! configuration or the cluster status.
 //!
-//! *Not here:* the file and TLS (`file`, `tls`), other nodes (`peers::tls`).
+//! *Not here:* the file and TLS (`file`, `reload`, `tls`), other nodes (`peers::tls`).
 
 mod file;
+mod grants;
 mod passwords;
+mod reload;
 mod tls;
+mod yaml;
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::extract::{Request, State};
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use prometheus_client::metrics::gauge::Gauge;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use super::reply::{ApiError, ErrorType};
 use super::server::ClientAddress;
-use crate::env::work::run_blocking;
 use crate::model::TenantId;
-pub(super) use file::Role;
 pub use file::WebError;
-use file::{WebFile, read};
+use file::WebFile;
+pub(super) use grants::Role;
 use passwords::{LoginError, Passwords};
-
-/// How often the web configuration file and its certificates are checked for changes.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Paths served without authentication, because health probes have no credentials.
 const PUBLIC_PATHS: [&str; 4] = ["/-/healthy", "/-/ready", "/health", "/ready"];
@@ -48,6 +47,8 @@ pub(super) struct Caller {
     pub roles: Vec<Role>,
     /// Tenants the caller may access; empty means all.
     pub tenants: Vec<TenantId>,
+    /// The tenant of a request that names none, instead of `anonymous`.
+    implied_tenant: Option<TenantId>,
 }
 
 /// The current web configuration, shared between clones.
@@ -56,71 +57,23 @@ pub struct WebConfig(Arc<WebConfigState>);
 
 #[derive(Default)]
 struct WebConfigState {
-    path: Option<Box<Path>>,
+    path: Option<Arc<Path>>,
     current: ArcSwap<WebFile>,
+    /// Held from reading the file to applying it, so that an older text cannot replace a newer one.
+    loading: tokio::sync::Mutex<()>,
+    reload_successful: Gauge,
     passwords: Arc<Passwords>,
 }
 
-/// Warns if `client_ca_file` has no effect. Prometheus rejects such a file, but earlier Metrolith releases accepted it.
-fn warn_of_ignored_client_ca(file: &WebFile) {
-    if file.server_tls.as_ref().is_some_and(|server_tls| server_tls.ignores_client_ca) {
-        tracing::warn!(
-            "tls_server_config.client_ca_file has no effect, and clients without a certificate are accepted: \
-             set client_auth_type to RequireAndVerifyClientCert"
-        );
-    }
-}
-
 impl WebConfig {
-    /// Reads the file. An empty path gives the default configuration.
-    pub fn open(path: &str) -> Result<Self, WebError> {
-        if path.is_empty() {
-            return Ok(Self::default());
-        }
-        let path: Box<Path> = Path::new(path).into();
-        let current = ArcSwap::from_pointee(read(&path)?);
-        warn_of_ignored_client_ca(&current.load());
-        Ok(Self(Arc::new(WebConfigState { path: Some(path), current, passwords: Arc::default() })))
-    }
-
-    /// Reloads the files when they change, as Prometheus does. Never returns.
-    pub async fn watch(self) -> Infallible {
-        let Some(path) = self.0.path.clone() else { return std::future::pending().await };
-        let mut last_error = None;
-        loop {
-            tokio::time::sleep(RELOAD_INTERVAL).await;
-            let path = path.clone();
-            let Ok(reloaded) = run_blocking(move || read(&path)).await else { continue };
-            match reloaded.map_err(|e| e.to_string()).and_then(|reloaded| self.reject_if_emptied(reloaded)) {
-                Ok(reloaded) if reloaded != **self.0.current.load() => {
-                    tracing::info!("reloaded the web configuration file");
-                    warn_of_ignored_client_ca(&reloaded);
-                    self.0.current.store(Arc::new(reloaded));
-                    last_error = None;
-                }
-                Ok(_) => last_error = None,
-                Err(e) if last_error.as_ref() != Some(&e) => {
-                    tracing::error!(error = %e, "invalid web configuration file, keeping the previous configuration");
-                    last_error = Some(e);
-                }
-                Err(_) => {}
-            }
-        }
-    }
-
-    /// Rejects a file without users, tokens, TLS or headers while authentication or TLS is on. A file that is being
-    /// rewritten can be empty for a moment.
-    fn reject_if_emptied(&self, reloaded: WebFile) -> Result<WebFile, String> {
-        let is_unprotected = |file: &WebFile| !file.requires_authentication() && file.server_tls.is_none();
-        if is_unprotected(&reloaded) && reloaded.headers.is_empty() && !is_unprotected(&self.0.current.load()) {
-            return Err("the file is empty: restart the node to turn off authentication and TLS".to_owned());
-        }
-        Ok(reloaded)
+    /// Resolves once another version of the file is in force.
+    pub(super) fn replaced(&self) -> WaitForCancellationFutureOwned {
+        self.0.current.load().replaced.clone().cancelled_owned()
     }
 
     /// Whether requests must authenticate.
     pub fn requires_authentication(&self) -> bool {
-        self.0.current.load().requires_authentication()
+        self.0.current.load().requires_authentication
     }
 
     /// The TLS acceptor for new connections, if TLS is enabled.
@@ -145,12 +98,14 @@ impl WebConfig {
             "bearer" => current.token_name(credentials.trim()).map(str::to_owned),
             _ => None,
         };
-        name.map(|name| current.caller(name)).ok_or(LoginError::Rejected)
+        name.and_then(|name| current.grants.caller(name)).ok_or(LoginError::Rejected)
     }
 }
 
-/// Middleware that authenticates the request and adds the configured response headers.
+/// Middleware that authenticates the request, passes the [`WebConfig`] to its handler and adds the configured
+/// response headers.
 pub(super) async fn authenticate(State(web): State<WebConfig>, mut request: Request, next: Next) -> Response {
+    request.extensions_mut().insert(web.clone());
     let mut response = if web.requires_authentication() && !PUBLIC_PATHS.contains(&request.uri().path()) {
         let client = request.extensions().get::<ClientAddress>().map(|client| client.0);
         match web.caller(request.headers(), client).await {
@@ -179,8 +134,9 @@ pub(super) async fn authenticate(State(web): State<WebConfig>, mut request: Requ
 
 async fn require(role: Role, request: Request, next: Next) -> Response {
     match request.extensions().get::<Arc<Caller>>() {
-        Some(caller) if !caller.roles.contains(&role) => {
-            let message = format!("{:?} has no role {:?} (web configuration file)", caller.name, role.as_str());
+        Some(caller) if !role.is_covered_by(&caller.roles) => {
+            let (name, wider) = (&caller.name, if role == Role::Push { "\"write\" or " } else { "" });
+            let message = format!("{name:?} has no role {wider}{:?} (web configuration file)", role.as_str());
             ApiError::new(ErrorType::Forbidden, message).into_response()
         }
         _ => next.run(request).await,
@@ -191,8 +147,8 @@ pub(super) async fn require_read(request: Request, next: Next) -> Response {
     require(Role::Read, request, next).await
 }
 
-pub(super) async fn require_write(request: Request, next: Next) -> Response {
-    require(Role::Write, request, next).await
+pub(super) async fn require_push(request: Request, next: Next) -> Response {
+    require(Role::Push, request, next).await
 }
 
 /// Requires the read role for GET, HEAD and OPTIONS, and the write role otherwise.
@@ -227,35 +183,15 @@ pub(super) fn check_all_tenants(request: &Extensions) -> Result<(), ApiError> {
 impl Caller {
     /// Resolves and authorises the tenant of a request; `tenant` is the one in its header, if any.
     pub(super) fn tenant(&self, tenant: Option<TenantId>) -> Result<TenantId, ApiError> {
-        match (&self.tenants[..], tenant) {
-            ([], tenant) => Ok(tenant.unwrap_or_else(TenantId::anonymous)),
-            ([only], None) => Ok(only.clone()),
-            (allowed, tenant) => {
-                let tenant = tenant.unwrap_or_else(TenantId::anonymous);
-                let message = || {
-                    format!(
-                        "{:?} may not access tenant {tenant} (web configuration file): check X-Scope-OrgID",
-                        self.name
-                    )
-                };
-                let is_allowed = allowed.contains(&tenant);
-                if is_allowed { Ok(tenant) } else { Err(ApiError::new(ErrorType::Forbidden, message())) }
-            }
+        let tenant = tenant.or_else(|| self.implied_tenant.clone()).unwrap_or_else(TenantId::anonymous);
+        if self.tenants.is_empty() || self.tenants.contains(&tenant) {
+            return Ok(tenant);
         }
+        let message =
+            format!("{:?} may not access tenant {tenant} (web configuration file): check X-Scope-OrgID", self.name);
+        Err(ApiError::new(ErrorType::Forbidden, message))
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_emptied_file_does_not_turn_authentication_off() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let empty = read(file.path()).unwrap();
-        std::fs::write(&file, format!("bearer_tokens: {{a: {}}}", "a".repeat(64))).unwrap();
-        let web = WebConfig::open(file.path().to_str().unwrap()).unwrap();
-        assert!(web.reject_if_emptied(empty).is_err());
-        assert!(web.reject_if_emptied(read(file.path()).unwrap()).is_ok());
-    }
-}
+mod tests;

@@ -1,6 +1,6 @@
 //! TLS configuration of the HTTP server.
 //!
-//! *Invariants:* a key that does not match the certificate is rejected.
+//! *Invariants:* a key that does not match the certificate is rejected, and so is a client CA that would have no effect.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,15 +16,27 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig, SupportedProtocolVersion
 
 use super::file::TlsServer;
 
+#[derive(Clone)]
 pub(super) struct ServerTls {
     pub(super) acceptor: TlsAcceptor,
     /// Digest of the certificate, key and CA files.
     pub(super) digest: [u8; 32],
-    /// `client_ca_file` is set, but `client_auth_type` does not ask for a certificate.
-    pub(super) ignores_client_ca: bool,
+    verifies_clients: bool,
 }
 
 impl ServerTls {
+    /// Why the section `next` must not replace these settings on a running node, if it merely omits a protection.
+    pub(super) fn objection_to(&self, next: Option<&TlsServer>) -> Option<&'static str> {
+        match next {
+            None => Some("tls_server_config is missing, so the previous one stays: restart the node to turn off TLS"),
+            Some(next) if self.verifies_clients && next.client_auth_type.is_empty() => Some(
+                "client_auth_type is missing, so the previous tls_server_config stays: set it to NoClientCert to admit \
+                 clients without a certificate",
+            ),
+            Some(_) => None,
+        }
+    }
+
     /// Reads the certificates and key, resolving paths relative to `dir`.
     pub(super) fn read(tls: &TlsServer, dir: &Path, http2: bool) -> Result<Self, String> {
         let mut digest = Sha256::new();
@@ -39,7 +51,11 @@ impl ServerTls {
         let key = PrivateKeyDer::from_pem_slice(&key).map_err(|e| format!("tls_server_config.key_file: {e}"))?;
         let provider = Arc::new(aws_lc_rs::default_provider());
         let verifier = match (tls.client_auth_type.as_str(), tls.client_ca_file.as_os_str().is_empty()) {
-            ("" | "NoClientCert", _) => WebPkiClientVerifier::no_client_auth(),
+            ("" | "NoClientCert", true) => WebPkiClientVerifier::no_client_auth(),
+            ("" | "NoClientCert", false) => {
+                let advice = "set client_auth_type to RequireAndVerifyClientCert, or remove client_ca_file";
+                return Err(format!("tls_server_config.client_ca_file: no client would be verified: {advice}"));
+            }
             (kind @ ("RequireAndVerifyClientCert" | "VerifyClientCertIfGiven"), false) => {
                 let mut roots = RootCertStore::empty();
                 for root in certificates("client_ca_file", &read("client_ca_file", &tls.client_ca_file)?)? {
@@ -57,14 +73,14 @@ impl ServerTls {
                 return Err(format!("tls_server_config.client_auth_type: expected {known}, got {kind:?}"));
             }
         };
-        let ignores_client_ca = !verifier.offer_client_auth() && !tls.client_ca_file.as_os_str().is_empty();
+        let verifies_clients = verifier.offer_client_auth();
         let invalid = |e| format!("tls_server_config: {e}");
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions(tls)?);
         let server = server.map_err(invalid)?.with_client_cert_verifier(verifier).with_single_cert(chain, key);
         let mut server = server.map_err(invalid)?;
         server.alpn_protocols =
             if http2 { vec![b"h2".to_vec(), b"http/1.1".to_vec()] } else { vec![b"http/1.1".to_vec()] };
-        Ok(Self { acceptor: Arc::new(server).into(), digest: digest.finalize().into(), ignores_client_ca })
+        Ok(Self { acceptor: Arc::new(server).into(), digest: digest.finalize().into(), verifies_clients })
     }
 }
 

@@ -1,0 +1,143 @@
+//! The section `access`: the roles and tenants of each caller.
+//!
+//! *Terms:* an *entry* is what the file says about a caller; a *grant* is what is in force for it.
+//!
+//! *Invariants:* an empty list grants nothing. A missing key or entry stands for a default, which never gives a caller
+//! more than it had before: removing lines cannot widen access on a running node.
+//!
+//! *Not here:* credentials (`file`), checking requests (`access`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Deserialize;
+
+use super::Caller;
+use super::yaml::list;
+use crate::model::TenantId;
+
+/// A permission granted to a caller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Role {
+    /// Run queries and look-ups.
+    Read,
+    /// Send samples.
+    Push,
+    /// Send samples and change rules.
+    Write,
+    /// Operate the cluster.
+    Admin,
+}
+
+impl Role {
+    /// The roles that together allow everything.
+    pub(crate) const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
+
+    /// The role's name in the file.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Push => "push",
+            Self::Write => "write",
+            Self::Admin => "admin",
+        }
+    }
+
+    pub(super) fn is_covered_by(self, roles: &[Self]) -> bool {
+        roles.contains(&self) || (self == Self::Push && roles.contains(&Self::Write))
+    }
+}
+
+/// `None` stands for a missing key.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Entry {
+    #[serde(deserialize_with = "list")]
+    tenants: Option<Vec<String>>,
+    #[serde(deserialize_with = "list")]
+    roles: Option<Vec<Role>>,
+}
+
+#[derive(Clone)]
+struct Grant {
+    roles: Vec<Role>,
+    /// `None` allows all tenants.
+    tenants: Option<Vec<TenantId>>,
+    /// The tenant of a request that names none, instead of `anonymous`.
+    implied_tenant: Option<TenantId>,
+}
+
+/// The grants by name. Those of revoked callers stay, in case their credentials return before their entries do.
+#[derive(Clone, Default)]
+pub(super) struct Grants(BTreeMap<String, Grant>);
+
+impl Grants {
+    /// The grants that follow these for a file with credentials for `names`. Adds to `objections` where it withholds
+    /// something, or suspects a mistake.
+    pub(super) fn updated(
+        &self,
+        names: &BTreeSet<&String>,
+        entries: &BTreeMap<String, Option<Entry>>,
+        objections: &mut Vec<String>,
+    ) -> Result<Self, String> {
+        // An entry without credentials is harmless, unless it is the misspelt entry of a caller that now has none.
+        let may_be_misspelt = names.is_empty() || names.iter().any(|name| !entries.contains_key(*name));
+        let stray = entries.keys().find(|name| may_be_misspelt && !names.contains(name));
+        objections.extend(stray.map(|name| {
+            format!("access.{name}: there is no user and no token of this name: correct or remove the entry")
+        }));
+        let (mut grants, no_keys) = (self.clone(), Entry::default());
+        for &name in names {
+            let previous = self.0.get(name);
+            let (entry, default_roles) = match entries.get(name) {
+                Some(Some(entry)) => (entry, &[Role::Read, Role::Write][..]),
+                Some(None) => (&no_keys, &[][..]),
+                None if stray.is_some() && previous.is_none() => (&no_keys, &[][..]),
+                None => (&no_keys, &Role::ALL[..]),
+            };
+            let mut grant = Grant::of(entry, default_roles).map_err(|e| format!("access.{name}.tenants: {e}"))?;
+            for key in previous.map(|previous| grant.limit_defaults(entry, previous)).unwrap_or_default() {
+                objections.push(format!(
+                    "access.{name}.{key} is missing, so the previous restriction stays: list them, or restart the node"
+                ));
+            }
+            grants.0.insert(name.clone(), grant);
+        }
+        Ok(grants)
+    }
+
+    /// Looks up an authenticated caller.
+    pub(super) fn caller(&self, name: String) -> Option<Caller> {
+        let Grant { roles, tenants, implied_tenant } = self.0.get(&name)?.clone();
+        // An empty `Caller::tenants` means all tenants, so a caller with no tenant gets no roles.
+        let roles = if tenants.as_ref().is_some_and(Vec::is_empty) { Vec::new() } else { roles };
+        Some(Caller { name, roles, tenants: tenants.unwrap_or_default(), implied_tenant })
+    }
+}
+
+impl Grant {
+    fn of(entry: &Entry, default_roles: &[Role]) -> Result<Self, String> {
+        let tenants = entry.tenants.as_ref().map(|names| names.iter().map(|name| TenantId::new(name)).collect());
+        let tenants: Option<Vec<_>> = tenants.transpose()?;
+        let implied_tenant = tenants.as_ref().filter(|tenants| tenants.len() == 1).map(|only| only[0].clone());
+        Ok(Self { roles: entry.roles.clone().unwrap_or_else(|| default_roles.to_vec()), tenants, implied_tenant })
+    }
+
+    /// Limits what `entry` leaves unsaid to what `previous` allowed. Returns the missing keys that this affects.
+    fn limit_defaults(&mut self, entry: &Entry, previous: &Self) -> Vec<&'static str> {
+        let mut limited = Vec::new();
+        if entry.roles.is_none() && !self.roles.iter().all(|role| role.is_covered_by(&previous.roles)) {
+            self.roles = previous.roles.iter().copied().filter(|role| role.is_covered_by(&self.roles)).collect();
+            limited.push("roles");
+        }
+        let Some(previous_tenants) = &previous.tenants else { return limited };
+        if self.tenants.is_none() {
+            (self.tenants, self.implied_tenant) = (previous.tenants.clone(), previous.implied_tenant.clone());
+            limited.extend((!self.roles.is_empty()).then_some("tenants"));
+        } else if self.implied_tenant.as_ref().is_some_and(|only| previous_tenants.contains(only)) {
+            // Removing the other tenants must not redirect requests without a header to the one that is left.
+            self.implied_tenant.clone_from(&previous.implied_tenant);
+        }
+        limited
+    }
+}
