@@ -58,8 +58,9 @@ impl Ingest {
         tenant: &TenantId,
         batch: &mut Batch,
         now: i64,
-    ) -> Result<WriteOutcome, IngestError> {
-        let (mut outcome, limits) = (WriteOutcome::default(), &*self.config.limits_of(tenant));
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let limits = &*self.config.limits_of(tenant);
         let max_lateness = max_lateness_ms(limits);
         let stored = self.stored.get().ok_or(IngestError::NoShards)?;
         let newest = stored.newest(tenant.clone()).await.map_err(IngestError::ReadStored)?;
@@ -72,7 +73,7 @@ impl Ingest {
             Some(newest) if self.is_newest_from_self_monitoring(tenant, newest.saturating_sub(max_lateness)) => {
                 cutoff = cutoff.max(newest.saturating_sub(max_lateness))
             }
-            Some(newest) => self.remove_late(tenant, batch, newest, &mut outcome).await?,
+            Some(newest) => self.remove_late(tenant, batch, newest, outcome).await?,
             None => {}
         }
         let metadata = std::mem::take(&mut batch.metadata);
@@ -91,15 +92,16 @@ impl Ingest {
         while let Some(oldest) = rest.times().min() {
             let end = oldest.saturating_add(max_lateness);
             let part = rest.part(|t| t <= end);
-            let part_outcome = self.append(tenant, &part).await?;
+            let mut part_outcome = WriteOutcome::default();
+            self.append(tenant, &part, &mut part_outcome).await.inspect_err(|_| outcome.merge(&part_outcome))?;
             outcome.merge(&self.correct_for_retry(tenant, &part, part_outcome).await?);
             rest = rest.part(|t| t > end);
         }
         // Store metadata, and exemplars that arrived without a sample.
         if !(metadata.is_empty() && rest.exemplars.is_empty()) {
-            outcome.merge(&self.append(tenant, &Batch { metadata, ..rest }).await?);
+            self.append(tenant, &Batch { metadata, ..rest }, outcome).await?;
         }
-        failure.map_or(Ok(outcome), Err)
+        failure.map_or(Ok(()), Err)
     }
 
     /// Writes samples to the tenant's table, skipping timestamps that it already holds.

@@ -84,12 +84,25 @@ impl Ingest {
     /// Stores an admitted remote-write request. `sender` is the client's address, if known.
     pub async fn write(
         &self,
-        mut permit: WritePermit<'_>,
+        permit: WritePermit<'_>,
         sender: Option<IpAddr>,
         tenant: &TenantId,
         protocol: WriteProtocol,
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
+        let mut outcome = WriteOutcome::default();
+        self.write_counting(permit, (sender, tenant), protocol, body, &mut outcome).await.map(|()| outcome)
+    }
+
+    /// Like [`Self::write`]. After a failure, `outcome` counts the samples that are known to be stored.
+    pub(crate) async fn write_counting(
+        &self,
+        mut permit: WritePermit<'_>,
+        (sender, tenant): (Option<IpAddr>, &TenantId),
+        protocol: WriteProtocol,
+        body: &[u8],
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
         let (started_at, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
         let record_rate_limited = |_: &IngestError| self.outcomes.record_rate_limited(tenant);
         self.rates.admit_request(tenant, &limits).inspect_err(record_rate_limited)?;
@@ -101,10 +114,10 @@ impl Ingest {
         rename_foreign_tenant_labels(&mut decoder, tenant);
         // The batch can be much larger than the message, because of symbol references or many tiny elements.
         permit.grow(decoder.batch_bytes().saturating_sub(decompressed_len))?;
-        let mut rejected = std::mem::take(&mut decoder.rejected);
+        outcome.rejected = std::mem::take(&mut decoder.rejected);
         self.compare_clock(sender, &decoder.batch, &limits)?;
         let dropped = match limits.accept_ha_samples {
-            true => Box::pin(self.deduplicate_ha(tenant, &mut decoder.batch, &limits, &mut rejected)).await?,
+            true => Box::pin(self.deduplicate_ha(tenant, &mut decoder.batch, &limits, &mut outcome.rejected)).await?,
             false => HaDropCounts::default(),
         };
         // Count by series: the samples of dropped series are still in the batch.
@@ -112,13 +125,13 @@ impl Ingest {
         self.rates.admit_samples(tenant, &limits, sample_count).inspect_err(record_rate_limited)?;
         // The bounds still hold: deduplication only removes labels, and never the metric name.
         let bounds = decoder.bounds;
-        let mut outcome = self.store_bounded(tenant, (&mut decoder.batch, bounds), rejected).await?;
+        self.store_bounded(tenant, (&mut decoder.batch, bounds), outcome).await?;
         // Report dropped HA samples as written, so that their sender sees no error.
         outcome.samples += dropped.samples;
         outcome.histograms += dropped.histograms;
         outcome.exemplars += dropped.exemplars;
         self.metrics.write_seconds.observe(self.clock.monotonic().saturating_sub(started_at).as_secs_f64());
-        Ok(outcome)
+        Ok(())
     }
 
     pub(super) fn is_single_node(&self) -> bool {
@@ -153,35 +166,34 @@ impl Ingest {
         batch: &mut Batch,
         rejected: Rejections,
     ) -> Result<WriteOutcome, IngestError> {
-        self.store_bounded(tenant, (batch, LabelBounds::UNKNOWN), rejected).await
+        let mut outcome = WriteOutcome { rejected, ..WriteOutcome::default() };
+        self.store_bounded(tenant, (batch, LabelBounds::UNKNOWN), &mut outcome).await.map(|()| outcome)
     }
 
     async fn store_bounded(
         &self,
         tenant: &TenantId,
         (batch, bounds): (&mut Batch, LabelBounds),
-        mut rejected: Rejections,
-    ) -> Result<WriteOutcome, IngestError> {
-        let limits = &*self.config.limits_of(tenant);
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let (limits, rejected) = (&*self.config.limits_of(tenant), &mut outcome.rejected);
         let (now, earlier_future_rejections) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
         let times = (self.clock.latest_ms(), self.retention_start_ms(limits, now));
-        let oldest = admit((batch, bounds), limits, times, &mut rejected);
+        let oldest = admit((batch, bounds), limits, times, rejected);
         if rejected.count(Reason::TooFarInFuture) > earlier_future_rejections && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
         let exemplars: usize = batch.series.iter().map(|row| row.exemplars.len()).sum();
-        let mut outcome = match self.checks_lateness() && oldest < live_from(now, limits) {
-            true => self.backfill(tenant, batch, now).await?,
-            false => self.append(tenant, batch).await?,
-        };
+        match self.checks_lateness() && oldest < live_from(now, limits) {
+            true => self.backfill(tenant, batch, now, outcome).await?,
+            false => self.append(tenant, batch, outcome).await?,
+        }
         outcome.dropped_exemplars = (exemplars as u64).saturating_sub(outcome.exemplars);
-        rejected.merge(&outcome.rejected);
-        outcome.rejected = rejected;
         if outcome.rejected.count(Reason::HeadFull) > 0 {
             self.metrics.overloaded.inc();
         }
-        self.outcomes.record(tenant, &outcome, || self.budgets.of(tenant).holds_series());
-        Ok(outcome)
+        self.outcomes.record(tenant, outcome, || self.budgets.of(tenant).holds_series());
+        Ok(())
     }
 
     /// The oldest timestamp within retention at `now`. While the clock is not trusted enough to expire data, retention
@@ -213,30 +225,44 @@ impl Ingest {
 
     /// Appends samples to the heads of their shards. A very large request is appended in consecutive parts, so that no
     /// entry blocks its shard for long.
-    pub(super) async fn append(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
+    pub(super) async fn append(
+        &self,
+        tenant: &TenantId,
+        batch: &Batch,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
         // Samples at or before the table's horizon may already be flushed, and must not be stored twice. The check is
         // boxed to keep the future of every append small.
         if self.overlaps_table(tenant, batch)
-            && let Some((rest, mut outcome)) = Box::pin(self.without_flushed(tenant, batch)).await
+            && let Some((rest, flushed)) = Box::pin(self.without_flushed(tenant, batch)).await
         {
-            outcome.merge(&self.append_all(tenant, &rest).await?);
-            return Ok(outcome);
+            outcome.merge(&flushed);
+            return self.append_all(tenant, &rest, outcome).await;
         }
-        self.append_all(tenant, batch).await
+        self.append_all(tenant, batch, outcome).await
     }
 
-    async fn append_all(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
+    async fn append_all(
+        &self,
+        tenant: &TenantId,
+        batch: &Batch,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
         if batch.weight() <= MAX_APPEND_WEIGHT {
-            return self.append_part(tenant, batch).await;
+            return self.append_part(tenant, batch, outcome).await;
         }
-        let mut outcome = WriteOutcome::default();
         for part in batch.parts(MAX_APPEND_WEIGHT) {
-            outcome.merge(&self.append_part(tenant, &part).await?);
+            self.append_part(tenant, &part, outcome).await?;
         }
-        Ok(outcome)
+        Ok(())
     }
 
-    async fn append_part(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
+    async fn append_part(
+        &self,
+        tenant: &TenantId,
+        batch: &Batch,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
         let limits = &*self.config.limits_of(tenant);
         let out_of_order_ms = match self.checks_lateness() {
             true => leader_max_lateness_ms(limits),
@@ -252,7 +278,7 @@ impl Ingest {
             accepts_new_series: self.gate.accepts_new_series(),
             series_out_of_order_ms: self.series_out_of_order_ms(limits),
         };
-        self.distributor.append(request).await
+        self.distributor.append_counting(request, outcome).await
     }
 
     /// Closes and flushes all windows of the shards that this node leads. Returns the flushed shards.

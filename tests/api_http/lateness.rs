@@ -146,6 +146,20 @@ async fn an_unavailable_bucket_blocks_history_but_not_live_samples() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_failed_request_counts_the_samples_that_it_stored() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), recent());
+    let node = TestNode::start_with(dir.path(), &[("limits.out_of_order_time_window", "1y")], &[]).await;
+    let bucket = dir.path().join("data/bucket");
+    std::fs::rename(&bucket, dir.path().join("away")).unwrap();
+    std::fs::write(&bucket, "not a directory").unwrap();
+    let reply = node.write(vec![metric("m", &[(now - 9 * DAY, 1.0), (now - 1, 1.0), (now, 1.0)])]).await;
+    assert_eq!(reply.written(), (503, ["2", "0", "0"]), "{}", reply.body);
+    std::fs::remove_file(&bucket).unwrap();
+    std::fs::rename(dir.path().join("away"), &bucket).unwrap();
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn known_series_keep_their_quota_across_a_flush() {
     let dir = tempfile::tempdir().unwrap();
     let limited = Limits { max_global_series_per_user: 100, ..Limits::default() };

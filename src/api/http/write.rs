@@ -1,7 +1,8 @@
 //! Remote write, 1.0 and 2.0.
 //!
 //! *Invariants:* 2xx means that every sample not reported as rejected is durable. The sender must not retry after 400,
-//! and should retry after 429 or 503. Response headers count the stored samples, histograms and exemplars, if known.
+//! and should retry after 429 or 503. Response headers count the samples, histograms and exemplars that are known to be
+//! stored, also after a failure.
 //!
 //! *Not here:* decoding, limits, durability (`ingest`).
 
@@ -66,12 +67,12 @@ async fn respond(
     // Run in a separate task, so that a client disconnect cannot cancel the write before its accounting is complete.
     let sender = client.map(|Extension(ClientAddress(address))| address);
     let app = Arc::clone(app);
-    let work = spawn(async move { read_and_write(&app, (sender, &tenant), protocol, length, body).await });
-    match work.await {
-        Ok(Ok(outcome)) => reply(&outcome),
-        Ok(Err(failure)) => failure.into_response(),
-        Err(e) => write_error(Kind::Internal, format!("write request failed: {e}")),
-    }
+    let work = spawn(async move {
+        let mut outcome = WriteOutcome::default();
+        let result = read_and_write(&app, (sender, &tenant), protocol, length, body, &mut outcome).await;
+        with_counts(result.map_or_else(IntoResponse::into_response, |()| reply(&outcome)), &outcome)
+    });
+    work.await.unwrap_or_else(|e| write_error(Kind::Internal, format!("write request failed: {e}")))
 }
 
 /// A failed write; some of its samples may still have been stored.
@@ -100,11 +101,7 @@ impl IntoResponse for WriteFailure {
         if let Some(seconds) = self.retry_after_s {
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
         }
-        match self.kind {
-            // Omit the counts: some shards may have stored their part, or may still do so.
-            Kind::Unavailable | Kind::Internal => response,
-            _ => with_counts(response, &WriteOutcome::default()),
-        }
+        response
     }
 }
 
@@ -114,7 +111,8 @@ async fn read_and_write(
     protocol: WriteProtocol,
     length: Option<usize>,
     body: Body,
-) -> Result<WriteOutcome, WriteFailure> {
+    outcome: &mut WriteOutcome,
+) -> Result<(), WriteFailure> {
     let limit = app.ingest.max_body_bytes();
     let too_long =
         || WriteFailure::from((Kind::Invalid, format!("read body: longer than write.max_body_bytes ({limit})")));
@@ -143,23 +141,22 @@ async fn read_and_write(
     let timed_out =
         |_| WriteFailure::from((Kind::Unavailable, format!("read body: timed out after {} s", BODY_TIMEOUT.as_secs())));
     let body = tokio::time::timeout(BODY_TIMEOUT, read_body).await.map_err(timed_out)??;
-    match app.ingest.write(write_permit, sender, tenant, protocol, &body).await {
+    match app.ingest.write_counting(write_permit, (sender, tenant), protocol, &body, outcome).await {
         Err(e @ IngestError::AppendTimeout { .. }) => {
             // The request has already waited for `write.timeout`, so a short delay to diagnose the cause is acceptable.
             let quorum_loss =
                 app.cluster.quorum_loss().await.map_or_else(String::new, |quorum_loss| format!("; {quorum_loss}"));
             Err((e.kind(), format!("{e}{quorum_loss}")).into())
         }
-        outcome => outcome.map_err(WriteFailure::from),
+        result => result.map_err(WriteFailure::from),
     }
 }
 
 fn reply(outcome: &WriteOutcome) -> Response {
-    let response = match outcome.rejected.kind() {
+    match outcome.rejected.kind() {
         None => StatusCode::NO_CONTENT.into_response(),
         Some(kind) => write_error(kind, outcome.rejected.to_string()),
-    };
-    with_counts(response, outcome)
+    }
 }
 
 fn with_counts(mut response: Response, outcome: &WriteOutcome) -> Response {

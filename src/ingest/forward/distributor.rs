@@ -132,8 +132,17 @@ impl Distributor {
 
     /// Stores a request's rows. Returns when they are durable, or with the first error from a shard.
     pub async fn append(&self, request: IngestRequest<'_>) -> Result<WriteOutcome, IngestError> {
-        let deadline = self.context.clock.monotonic() + self.context.timeout;
         let mut outcome = WriteOutcome::default();
+        self.append_counting(request, &mut outcome).await.map(|()| outcome)
+    }
+
+    /// Like [`Self::append`]. Adds the outcome of each shard to `outcome`, even if another shard fails.
+    pub(crate) async fn append_counting(
+        &self,
+        request: IngestRequest<'_>,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let deadline = self.context.clock.monotonic() + self.context.timeout;
         let mut map = self.map_after(None, request.tenant).ok_or(IngestError::NoShards)?;
         let mut parts = self.split(request, map)?;
         loop {
@@ -156,7 +165,7 @@ impl Distributor {
                 return Err(e);
             }
             if moved.is_empty() {
-                return Ok(outcome);
+                return Ok(());
             }
             match self.map_after(Some(map.map.epoch), request.tenant) {
                 Some(next) => map = next,
