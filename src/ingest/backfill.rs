@@ -106,8 +106,7 @@ impl Ingest {
 
     /// Writes samples to the tenant's table, skipping timestamps that it already holds.
     async fn store_history(&self, tenant: &TenantId, history: Batch) -> Result<WriteOutcome, IngestError> {
-        let filtered = self.without_flushed(tenant, &history).await;
-        let (new, mut outcome) = filtered.unwrap_or((history, WriteOutcome::default()));
+        let (new, mut outcome) = self.new_history(tenant, history).await?;
         if !new.series.is_empty() {
             outcome.merge(&self.write_history(tenant, new).await?);
         }
@@ -222,10 +221,9 @@ impl Ingest {
         Ok(outcome)
     }
 
-    /// Returns the samples of `late` that are not stored, or all of them if there are too many to look up.
+    /// Returns the samples of `late` that are not stored.
     async fn find_unstored(&self, tenant: &TenantId, late: &Batch) -> Result<Batch, IngestError> {
-        let stored = self.read_stored_values(tenant, late).await.map_err(IngestError::ReadStored)?;
-        Ok(stored.map_or_else(|| late.clone(), |stored| stored.missing(late)))
+        Ok(self.read_stored_values(tenant, late.clone(), 0, self.config.write.timeout).await?.missing(late))
     }
 }
 

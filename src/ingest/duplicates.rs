@@ -1,24 +1,22 @@
-//! Detects duplicates of, and conflicts with, samples that were already flushed from the heads.
+//! Detects the duplicates and conflicts that heads cannot: those with flushed samples, and those of history.
 //!
-//! *Invariants:* a request whose samples are all after the horizon of the tenant's table is not checked. If the lookup
-//! fails, times out or is too large, only the heads detect duplicates.
+//! *Invariants:* history is never written unchecked. Samples for the heads are looked up only if they are at or before
+//! the horizon of the tenant's table, and are written even if that fails, so that they do not depend on the bucket.
 //!
 //! *Not here:* duplicates of samples that heads still hold (`head::late`), samples that are too old for the heads
 //! (`backfill`).
 
 use std::time::Duration;
 
-use super::Ingest;
 use super::outcome::{Reason, WriteOutcome};
 use super::stored::StoredValues;
+use super::{Ingest, IngestError};
 use crate::error::{Error, Kind};
 use crate::model::{Batch, Labels, SeriesRow, TenantId};
 
-/// Requests with more series are not looked up.
-const MAX_LOOKUP_SERIES: usize = 10_000;
-/// Up to this many series are looked up directly. With more, the oldest sample is looked up first.
-const MAX_DIRECT_LOOKUP_SERIES: usize = 10;
-/// Limits how long live samples wait for a slow or unavailable bucket.
+/// Series per read. A request of Prometheus has at most this many by default.
+const SERIES_PER_READ: usize = 2_000;
+/// Limits how long live samples wait for one read of a slow or unavailable bucket.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Ingest {
@@ -28,45 +26,58 @@ impl Ingest {
         newest.is_some_and(|newest| batch.times().any(|t| t <= newest))
     }
 
-    /// Returns the samples that are not stored yet, and the outcome of the others. Returns `None` if none is known to
-    /// be stored; the caller then writes the entire batch.
+    /// Returns the samples that are not stored yet, and the outcome of the others. Returns `None` if the lookup fails;
+    /// the caller then writes the entire batch.
     pub(super) async fn without_flushed(&self, tenant: &TenantId, batch: &Batch) -> Option<(Batch, WriteOutcome)> {
         let newest = self.stored.get()?.newest_in_table(tenant)?;
-        let old = batch.part(|t| t <= newest);
-        let reason = match tokio::time::timeout(LOOKUP_TIMEOUT, self.read_stored_values(tenant, &old)).await {
-            Ok(Ok(stored)) => return stored.map(|stored| split_stored(batch, &stored)),
-            Ok(Err(e)) => e.to_string(),
-            Err(_) => format!("read timed out after {LOOKUP_TIMEOUT:?}"),
-        };
-        tracing::debug!(tenant = tenant.as_str(), reason, "skipping the duplicate check against stored samples");
-        None
+        match self.read_stored_values(tenant, batch.part(|t| t <= newest), 0, LOOKUP_TIMEOUT).await {
+            Ok(stored) => Some(split_stored(batch, &stored)),
+            Err(e) => {
+                tracing::debug!(%tenant, error = %e, "skipping the duplicate check against stored samples");
+                None
+            }
+        }
     }
 
-    /// Reads the stored values at the timestamps of `samples`. Returns `None` if there are none, or too many to look
-    /// up. With many series, it also returns `None` if the oldest sample is not stored: samples are stored oldest
-    /// first, so the request is then unlikely to be a retry.
+    /// Returns the samples of `history` that have to be written, and the outcome of the others.
+    pub(super) async fn new_history(
+        &self,
+        tenant: &TenantId,
+        history: Batch,
+    ) -> Result<(Batch, WriteOutcome), IngestError> {
+        let stored = self.read_stored_values(tenant, history.clone(), 0, self.config.write.timeout).await?;
+        let (new, mut outcome) = split_stored(&history, &stored);
+        let first = StoredValues::first_of(&new);
+        reject_conflicts(&first.conflicting(&new), &mut outcome);
+        Ok((first.without_conflicting(&new), outcome))
+    }
+
+    /// Like [`super::stored::StoredSamples::read_around`], for any number of series. `timeout` applies to each read.
     pub(super) async fn read_stored_values(
         &self,
         tenant: &TenantId,
-        samples: &Batch,
-    ) -> Result<Option<StoredValues>, Error> {
-        let (Some(stored), Some(oldest)) = (self.stored.get(), oldest_sample(samples)) else { return Ok(None) };
-        if samples.series.len() > MAX_LOOKUP_SERIES {
-            return Ok(None);
-        }
-        let is_small = samples.series.len() <= MAX_DIRECT_LOOKUP_SERIES;
-        // Look up the oldest sample and then all samples; a small request skips the first lookup.
-        for part in [&oldest, samples].into_iter().skip(usize::from(is_small)) {
-            match stored.read(tenant.clone(), part.clone()).await {
-                Ok(found) if found.0.values().all(|columns| columns.timestamps.is_empty()) => return Ok(None),
-                Ok(found) if std::ptr::eq(part, samples) => return Ok(Some(found)),
-                Ok(_) => {}
-                // The lookup exceeds the query limits.
-                Err(e) if matches!(e.kind, Kind::Limited | Kind::Expired) => return Ok(None),
-                Err(e) => return Err(e),
+        mut samples: Batch,
+        margin_ms: i64,
+        timeout: Duration,
+    ) -> Result<StoredValues, IngestError> {
+        let stored = self.stored.get().ok_or(IngestError::NoShards)?;
+        // Series with similar labels make a narrow selector.
+        let mut rows = std::mem::take(&mut samples.series);
+        rows.sort_by_key(|row| samples.labels_of(row));
+        let series: Vec<&[SeriesRow]> = rows.chunk_by(|a, b| a.hash == b.hash).collect();
+        let (mut pending, mut values) = (Vec::from_iter(series.chunks(SERIES_PER_READ)), StoredValues::default());
+        while let Some(part) = pending.pop() {
+            samples.series = part.concat();
+            let read = stored.read_around(tenant.clone(), samples.part(|_| true), margin_ms);
+            let timed_out = |_| Err(Error::new(Kind::Unavailable, format!("timed out after {timeout:?}")));
+            match tokio::time::timeout(timeout, read).await.unwrap_or_else(timed_out) {
+                Ok(found) => values.0.extend(found.0),
+                // The read exceeds the memory of a query.
+                Err(e) if e.kind == Kind::Limited && part.len() > 1 => pending.extend(part.chunks(part.len() / 2)),
+                Err(e) => return Err(IngestError::ReadStored(e)),
             }
         }
-        Ok(None)
+        Ok(values)
     }
 }
 
@@ -79,24 +90,19 @@ fn split_stored(batch: &Batch, stored: &StoredValues) -> (Batch, WriteOutcome) {
     };
     let (samples, histograms) = (duplicates(|row| row.samples.len()), duplicates(|row| row.histograms.len()));
     let mut outcome = WriteOutcome { samples, histograms, ..WriteOutcome::default() };
+    reject_conflicts(&conflicts, &mut outcome);
+    (Batch { metadata: batch.metadata.clone(), ..rest }, outcome)
+}
+
+fn reject_conflicts(conflicts: &Batch, outcome: &mut WriteOutcome) {
     for row in &conflicts.series {
-        let times = conflicts.samples_of(row).iter().map(|sample| sample.t);
-        let first = times.chain(conflicts.histograms_of(row).iter().map(|sample| sample.t)).next();
+        let first = conflicts.times_of(row).next();
         let count = (row.samples.len() + row.histograms.len()) as u64;
         outcome.rejected.add(Reason::NewValueForTimestamp, count, || {
             let labels = Labels::from_canonical(conflicts.labels_of(row)).unwrap_or_default();
             format!("another value is stored for this timestamp of {labels}: {}", first.unwrap_or_default())
         });
     }
-    (Batch { metadata: batch.metadata.clone(), ..rest }, outcome)
-}
-
-/// The oldest sample of a batch.
-fn oldest_sample(samples: &Batch) -> Option<Batch> {
-    let oldest = samples.times().min()?;
-    let at_oldest = samples.part(|t| t == oldest);
-    let hash = at_oldest.series.iter().find(|row| !(row.samples.is_empty() && row.histograms.is_empty()))?.hash;
-    Some(at_oldest.part_of(|row, _| row.hash == hash, |row, _| row.hash == hash, |_, _| false))
 }
 
 #[cfg(test)]

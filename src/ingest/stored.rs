@@ -3,11 +3,12 @@
 //! *Not here:* the implementation (`query::stored`), its uses (`ingest::backfill`, `ingest::duplicates`).
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use futures::future::BoxFuture;
 
 use crate::error::Error;
-use crate::model::{Batch, Columns, HistogramRow, SampleRow, TenantId};
+use crate::model::{Batch, Columns, Histogram, HistogramRow, SampleRow, SeriesRow, TenantId};
 
 /// Reads tenants' stored samples. A read sees every write acknowledged before it.
 pub trait StoredSamples: Send + Sync {
@@ -18,7 +19,18 @@ pub trait StoredSamples: Send + Sync {
     fn newest_in_table(&self, tenant: &TenantId) -> Option<i64>;
 
     /// Reads the stored values at the timestamps of `samples`.
-    fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<StoredValues, Error>>;
+    fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<StoredValues, Error>> {
+        self.read_around(tenant, samples, 0)
+    }
+
+    /// Like [`Self::read`]. Where a timestamp is not stored, the result has the stored samples just before and after
+    /// it, at least if they are within `margin_ms`.
+    fn read_around(
+        &self,
+        tenant: TenantId,
+        samples: Batch,
+        margin_ms: i64,
+    ) -> BoxFuture<'static, Result<StoredValues, Error>>;
 }
 
 /// Stored samples by the hash of their series. The samples of a series are sorted by timestamp.
@@ -34,6 +46,17 @@ enum StoredMatch {
 }
 
 impl StoredValues {
+    /// The values that storing `samples` leaves: the first for each timestamp. As in a head, floats go first.
+    pub(super) fn first_of(samples: &Batch) -> Self {
+        let mut rows: Vec<&SeriesRow> = samples.series.iter().collect();
+        rows.sort_by_key(|row| row.hash);
+        let series = rows.chunk_by(|a, b| a.hash == b.hash).map(|rows| {
+            let floats = rows.iter().flat_map(|row| samples.samples_of(row));
+            (rows[0].hash, first_values(floats, rows.iter().flat_map(|row| samples.histograms_of(row))))
+        });
+        Self(series.collect())
+    }
+
     fn float(&self, hash: u64, sample: &SampleRow) -> StoredMatch {
         self.compare(hash, sample.t, |columns, at| {
             columns.histogram(at).is_none() && columns.values[at].to_bits() == sample.v.to_bits()
@@ -42,7 +65,8 @@ impl StoredValues {
 
     fn histogram(&self, hash: u64, sample: &HistogramRow) -> StoredMatch {
         self.compare(hash, sample.t, |columns, at| {
-            columns.histogram(at).is_some_and(|stored| stored.is_same_observation(&sample.h))
+            // A histogram with a zero threshold of NaN is not even the same observation as itself.
+            columns.histogram(at).is_some_and(|h| Arc::ptr_eq(h, &sample.h) || h.is_same_observation(&sample.h))
         })
     }
 
@@ -73,8 +97,35 @@ impl StoredValues {
         self.part(samples, |stored| stored == StoredMatch::OtherValue, false)
     }
 
+    /// All but the [`Self::conflicting`] samples, plus all exemplars.
+    pub(super) fn without_conflicting(&self, samples: &Batch) -> Batch {
+        self.part(samples, |stored| stored != StoredMatch::OtherValue, true)
+    }
+
     /// The samples whose timestamp is not stored, plus all exemplars.
     pub fn without_stored_timestamps(&self, samples: &Batch) -> Batch {
         self.part(samples, |stored| stored == StoredMatch::NotStored, true)
     }
+}
+
+/// Sorts the samples of a series by time. The first sample wins for a repeated timestamp.
+pub(super) fn first_values<'a>(
+    floats: impl Iterator<Item = &'a SampleRow>,
+    histograms: impl Iterator<Item = &'a HistogramRow>,
+) -> Columns {
+    // `Result` serves as an either type here: `Ok` is a histogram and `Err` is a float.
+    let floats = floats.map(|float| (float.t, float.start, Err(float.v)));
+    let histograms = histograms.map(|row| (row.t, row.start, Ok(Arc::clone(&row.h))));
+    let mut all: Vec<(i64, i64, Result<Arc<Histogram>, f64>)> = floats.chain(histograms).collect();
+    all.sort_by_key(|(t, ..)| *t);
+    all.dedup_by_key(|(t, ..)| *t);
+    let mut columns = Columns::default();
+    for (t, start, value) in all {
+        match value {
+            Ok(histogram) => columns.push_histogram(t, histogram),
+            Err(float) => columns.push_float(t, float),
+        }
+        columns.set_last_start(start);
+    }
+    columns
 }

@@ -220,10 +220,14 @@ impl Batch {
 
     /// Timestamps of the floats and histograms of all series. Samples that no [`SeriesRow`] refers to are skipped.
     pub fn times(&self) -> impl Iterator<Item = i64> {
-        self.series.iter().flat_map(|row| {
-            let floats = self.samples_of(row).iter().map(|sample| sample.t);
-            floats.chain(self.histograms_of(row).iter().map(|sample| sample.t))
-        })
+        self.series.iter().flat_map(|row| self.times_of(row))
+    }
+
+    /// Timestamps of the floats and histograms of a series of this batch.
+    #[inline]
+    pub(crate) fn times_of(&self, row: &SeriesRow) -> impl Iterator<Item = i64> {
+        let floats = self.samples_of(row).iter().map(|sample| sample.t);
+        floats.chain(self.histograms_of(row).iter().map(|sample| sample.t))
     }
 
     /// Removes all rows but keeps the allocations.

@@ -4,7 +4,7 @@
 //!
 //! *Not here:* classifying late samples (`ingest::backfill`).
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -14,15 +14,13 @@ use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::ReadMode;
 use super::select::SeriesOrder;
-use crate::error::Error;
+use crate::error::{Error, Kind};
 use crate::head::{HeadPartKind, HeadReader};
 use crate::ingest::stored::{StoredSamples, StoredValues};
-use crate::model::{Batch, Columns, Labels, METRIC_NAME, Matcher, TenantId, TimeRange};
+use crate::model::labels::LabelIter;
+use crate::model::{Batch, Columns, MatchOp, Matcher, TenantId, TimeRange};
 use crate::promql::exec::control::CancelToken;
 use crate::promql::source::SelectRequest;
-
-/// Up to this many series are selected by their full label sets; more are selected by metric name.
-const MAX_EXACT_SELECTORS: usize = 10;
 
 /// Reads heads and tables.
 pub(crate) struct StoredReader {
@@ -51,9 +49,14 @@ impl StoredSamples for StoredReader {
         Some(horizon.newest_ms).filter(|newest| *newest != i64::MAX)
     }
 
-    fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<StoredValues, Error>> {
+    fn read_around(
+        &self,
+        tenant: TenantId,
+        samples: Batch,
+        margin_ms: i64,
+    ) -> BoxFuture<'static, Result<StoredValues, Error>> {
         let (querier, budget) = (Arc::clone(&self.querier), self.budget());
-        Box::pin(async move { querier.stored_at(&tenant, &samples, &budget).await })
+        Box::pin(async move { querier.stored_at(&tenant, &samples, margin_ms, &budget).await })
     }
 }
 
@@ -71,34 +74,59 @@ impl Querier {
         Ok(found.max())
     }
 
-    /// Reads the stored samples of the series in `samples`, over the time range of that batch.
-    async fn stored_at(&self, tenant: &TenantId, samples: &Batch, budget: &QueryBudget) -> Result<StoredValues, Error> {
+    /// See [`StoredSamples::read_around`].
+    async fn stored_at(
+        &self,
+        tenant: &TenantId,
+        samples: &Batch,
+        margin_ms: i64,
+        budget: &QueryBudget,
+    ) -> Result<StoredValues, Error> {
         let (mut stored, mut scratch) = (StoredValues::default(), Columns::default());
         let (Some(first), Some(last)) = (samples.times().min(), samples.times().max()) else { return Ok(stored) };
+        // The hash and the timestamps of each series, by its labels.
+        let mut wanted: HashMap<&str, (u64, Vec<i64>)> = HashMap::new();
+        for row in &samples.series {
+            wanted.entry(samples.labels_of(row)).or_insert((row.hash, Vec::new())).1.extend(samples.times_of(row));
+        }
+        let range = TimeRange::new(first.saturating_sub(margin_ms), last.saturating_add(margin_ms));
+        let request = SelectRequest { matchers: selector_of(wanted.keys().copied())?, sight: range.into() };
         let local = self.barrier().await;
-        let hash_by_labels: HashMap<Labels, u64> = samples
-            .series
-            .iter()
-            .filter_map(|row| Some((Labels::from_canonical(samples.labels_of(row))?, row.hash)))
-            .collect();
-        let exact_matchers = |labels: &Labels| labels.iter().map(|(name, value)| Matcher::equal(name, value)).collect();
-        let selectors: Vec<Vec<Matcher>> = if hash_by_labels.len() <= MAX_EXACT_SELECTORS {
-            hash_by_labels.keys().map(exact_matchers).collect()
-        } else {
-            let metrics: BTreeSet<&str> = hash_by_labels.keys().map(Labels::metric).collect();
-            metrics.into_iter().map(|metric| vec![Matcher::equal(METRIC_NAME, metric)]).collect()
-        };
-        for matchers in selectors {
-            let request = SelectRequest { matchers, sight: TimeRange::new(first, last).into() };
-            for mut series in
-                self.select(&local, tenant, (&request, ReadMode::Raw), SeriesOrder::Labels, budget).await?.series
-            {
-                // Read each series once: if its labels are a superset of another's, it matches both selectors.
-                if let Some(hash) = hash_by_labels.get(&series.labels).filter(|hash| !stored.0.contains_key(hash)) {
-                    series.cursor.read_into(stored.0.entry(*hash).or_default(), &mut scratch)?;
-                }
-            }
+        for mut series in self.select(&local, tenant, (&request, ReadMode::Raw), SeriesOrder::Any, budget).await?.series
+        {
+            let Some((hash, times)) = wanted.get(series.labels.canonical()) else { continue };
+            let mut all = Columns::default();
+            series.cursor.read_into(&mut all, &mut scratch)?;
+            // No budget covers the result, so its size must follow the request, not the time that the request spans.
+            stored.0.insert(*hash, nearest(&all, times));
         }
         Ok(stored)
     }
+}
+
+/// One selector for all these canonical label sets. It lists the values of each label that they all have, so it may
+/// match other series too.
+fn selector_of<'a>(series: impl ExactSizeIterator<Item = &'a str>) -> Result<Vec<Matcher>, Error> {
+    let (count, mut values) = (series.len(), BTreeMap::<&str, Vec<&str>>::new());
+    for (name, value) in series.flat_map(LabelIter::over) {
+        values.entry(name).or_default().push(value);
+    }
+    let one_of = |(name, values): (&str, Vec<&str>)| {
+        let escaped: Vec<String> = BTreeSet::from_iter(values).into_iter().map(regex_syntax::escape).collect();
+        Matcher::accepted(name, MatchOp::Regex, &escaped.join("|"))
+            .map_err(|e| Error::new(Kind::Internal, format!("select the values of label {name}: {e}")))
+    };
+    values.into_iter().filter(|(_, values)| values.len() == count).map(one_of).collect()
+}
+
+/// For each of `times`, the sample at that time, or else those before and after it.
+fn nearest(all: &Columns, times: &[i64]) -> Columns {
+    let positions = times.iter().flat_map(|t| match all.timestamps.binary_search(t) {
+        Ok(at) => at..=at,
+        Err(next) => next.saturating_sub(1)..=next,
+    });
+    let kept: BTreeSet<i64> = positions.filter_map(|at| all.timestamps.get(at).copied()).collect();
+    let mut nearest = Columns::default();
+    nearest.append_where(all, |t| kept.contains(&t));
+    nearest
 }

@@ -11,6 +11,7 @@ mod cluster;
 mod connections;
 mod deleting;
 mod discovery;
+mod duplicates;
 mod events;
 mod explaining;
 mod federation;

@@ -24,12 +24,13 @@ use crate::env::work;
 use crate::env::work::spawn;
 use crate::ingest::IngestError;
 use crate::ingest::shard::entry::flushed_entry;
+use crate::ingest::stored::first_values;
 use crate::meta::upgrade::schema_for;
 use crate::meta::{Command, Commit, MetaReply, shard_group};
 use crate::model::time::{DAY_MS, WINDOW_MS, window_start};
 use crate::model::{
-    Batch, BlockName, Columns, Epoch, Exemplar, ExemplarRow, Histogram, HistogramRow, Labels, NodeId, SampleRow,
-    TenantId, TimeRange,
+    Batch, BlockName, Columns, Epoch, Exemplar, ExemplarRow, HistogramRow, Labels, NodeId, SampleRow, TenantId,
+    TimeRange,
 };
 use crate::proto::v1::ProposeRequest;
 use crate::raft::{GroupId, RaftError};
@@ -307,23 +308,8 @@ fn series_at<'a, 'b>(
 }
 
 impl HistorySeries<'_> {
-    /// Returns the samples sorted by time. The first sample wins for a repeated timestamp.
     fn columns(&self) -> Columns {
-        // `Result` serves as an either type here: `Ok` is a histogram and `Err` is a float.
-        let floats = self.floats.iter().map(|float| (float.t, float.start, Err(float.v)));
-        let histograms = self.histograms.iter().map(|row| (row.t, row.start, Ok(Arc::clone(&row.h))));
-        let mut all: Vec<(i64, i64, Result<Arc<Histogram>, f64>)> = floats.chain(histograms).collect();
-        all.sort_by_key(|(t, ..)| *t);
-        all.dedup_by_key(|(t, ..)| *t);
-        let mut columns = Columns::default();
-        for (t, start, value) in all {
-            match value {
-                Ok(histogram) => columns.push_histogram(t, histogram),
-                Err(float) => columns.push_float(t, float),
-            }
-            columns.set_last_start(start);
-        }
-        columns
+        first_values(self.floats.iter().copied(), self.histograms.iter().copied())
     }
 }
 
