@@ -228,6 +228,22 @@ async fn assert_start_timestamps_are_flushed(bucket: &std::path::Path, t: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_start_timestamp_is_stored_as_first_sent_even_if_it_is_later_than_its_sample() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), recent());
+    let features = [("query.features", "use-start-timestamps,promql-experimental-functions")];
+    let node = TestNode::start_with(dir.path(), &features, &[]).await;
+    for start_timestamp in [t + 5000, t - 5000] {
+        let (mut request, sample) = (RequestV2::new(), v2::Sample { value: 1.0, timestamp: t, start_timestamp });
+        request.push(&[("__name__", "m")], v2::TimeSeries { samples: vec![sample], ..v2::TimeSeries::default() });
+        assert_eq!(node.send(V2, request.body()).await.status, STORED);
+        let found = node.instant("start_timestamp(m) - timestamp(m)", t).await;
+        assert!(found.contains("\"5\""), "{found}");
+        node.flush().await;
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_write_requests_are_rejected_entirely() {
     let dir = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(dir.path(), &[("write.max_body_bytes", "64KiB")], &[]).await;
