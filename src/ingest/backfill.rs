@@ -9,14 +9,18 @@
 //!   retried.
 //! - Storing one part of a request never makes the remaining parts late, so a request that failed half-way can be
 //!   retried too.
+//! - Other requests do not make a request late once it is judged: not while it is stored, nor before this node gets its
+//!   retry.
 //!
 //! *Not here:* requests with only live samples (`pipeline`), history blocks (`flush::history`), order within a series
 //! (`head`).
 
 use super::limits::admit::{admit, format_time};
 use super::outcome::{Reason, Rejections, WriteOutcome};
+use super::retries::RequestId;
 use super::{Ingest, IngestError};
 use crate::config::Limits;
+use crate::error::Kind;
 use crate::model::labels::LabelBounds;
 use crate::model::time::{WINDOW_MS, format_duration_ms, window_start};
 use crate::model::{Batch, Labels, TenantId};
@@ -60,16 +64,36 @@ impl Ingest {
         now: i64,
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
-        let limits = &*self.config.limits_of(tenant);
-        let max_lateness = max_lateness_ms(limits);
+        let request = RequestId::of(batch);
+        let newest = self.history.retries.newest_for(request, self.newest_stored(tenant, now).await?);
+        let result = self.backfill_behind(tenant, batch, (now, newest), outcome).await;
+        let has_failed = result.is_err() || outcome.rejected.kind() == Some(Kind::Unavailable);
+        self.history.retries.record_attempt(request, newest, has_failed);
+        result
+    }
+
+    /// The time of the tenant's newest sample, but at most `now`.
+    async fn newest_stored(&self, tenant: &TenantId, now: i64) -> Result<Option<i64>, IngestError> {
         let stored = self.stored.get().ok_or(IngestError::NoShards)?;
         let newest = stored.newest(tenant.clone()).await.map_err(IngestError::ReadStored)?;
         // The local clock may be behind, and has not been compared with the other nodes' clocks yet.
         if newest.is_some_and(|newest| newest > now) && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
         }
+        Ok(newest.map(|newest| newest.min(now)))
+    }
+
+    /// Stores the samples that are not late, measured from `newest`.
+    async fn backfill_behind(
+        &self,
+        tenant: &TenantId,
+        batch: &mut Batch,
+        (now, newest): (i64, Option<i64>),
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let max_lateness = max_lateness_ms(&self.config.limits_of(tenant));
         let mut cutoff = window_start(now - HISTORY_AGE_MS);
-        match newest.map(|newest| newest.min(now)) {
+        match newest {
             Some(newest) if self.is_newest_from_self_monitoring(tenant, newest.saturating_sub(max_lateness)) => {
                 cutoff = cutoff.max(newest.saturating_sub(max_lateness))
             }
@@ -91,10 +115,7 @@ impl Ingest {
         }
         while let Some(oldest) = rest.times().min() {
             let end = oldest.saturating_add(max_lateness);
-            let part = rest.part(|t| t <= end);
-            let mut part_outcome = WriteOutcome::default();
-            self.append(tenant, &part, &mut part_outcome).await.inspect_err(|_| outcome.merge(&part_outcome))?;
-            outcome.merge(&self.correct_for_retry(tenant, &part, part_outcome).await?);
+            self.append_judged(tenant, &rest.part(|t| t <= end), outcome).await?;
             rest = rest.part(|t| t > end);
         }
         // Store metadata, and exemplars that arrived without a sample.
@@ -186,7 +207,7 @@ impl Ingest {
         if late.series.is_empty() {
             return Ok(());
         }
-        let missing = self.find_unstored(tenant, &late).await?;
+        let missing = self.read_stored_values(tenant, late.clone(), 0, self.config.write.timeout).await?.missing(&late);
         outcome.samples += (late.samples.len() - missing.samples.len()) as u64;
         outcome.histograms += (late.histograms.len() - missing.histograms.len()) as u64;
         for row in &missing.series {
@@ -205,25 +226,26 @@ impl Ingest {
         Ok(())
     }
 
-    /// Corrects the outcome if shards rejected samples as late although all are stored. This happens when another node
-    /// handles a retry of the same request and has already stored its newer samples.
-    async fn correct_for_retry(
+    /// Appends samples that were judged not to be late. Shards still reject them if another request has stored much
+    /// newer samples since. They then go into the table, because cached results rely on the heads' limit.
+    async fn append_judged(
         &self,
         tenant: &TenantId,
         part: &Batch,
-        mut outcome: WriteOutcome,
-    ) -> Result<WriteOutcome, IngestError> {
-        let has_late = outcome.rejected.count(Reason::SampleTooOld) > 0;
-        if has_late && self.find_unstored(tenant, part).await?.times().next().is_none() {
-            outcome = WriteOutcome { exemplars: outcome.exemplars, ..WriteOutcome::default() };
-            (outcome.samples, outcome.histograms) = (part.samples.len() as u64, part.histograms.len() as u64);
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let mut appended = WriteOutcome::default();
+        let result = self.append(tenant, part, &mut appended).await;
+        if result.is_err() || appended.rejected.count(Reason::SampleTooOld) == 0 {
+            outcome.merge(&appended);
+            return result;
         }
-        Ok(outcome)
-    }
-
-    /// Returns the samples of `late` that are not stored.
-    async fn find_unstored(&self, tenant: &TenantId, late: &Batch) -> Result<Batch, IngestError> {
-        Ok(self.read_stored_values(tenant, late.clone(), 0, self.config.write.timeout).await?.missing(late))
+        // Shards do not say which samples they took. Those are now counted as repeats.
+        let cutoff = live_from(self.clock.now_ms(), &self.config.limits_of(tenant)) + COMPUTED_MARGIN_MS;
+        let history = self.store_history(tenant, part.part(|t| t < cutoff)).await;
+        let history = history.inspect_err(|_| outcome.merge(&appended))?;
+        outcome.merge(&history);
+        self.append(tenant, &part.part(|t| t >= cutoff), outcome).await
     }
 }
 

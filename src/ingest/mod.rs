@@ -33,6 +33,7 @@ pub mod limits;
 pub(crate) mod metrics;
 pub(crate) mod outcome;
 pub(crate) mod pipeline;
+mod retries;
 pub mod shard;
 pub(crate) mod spread;
 pub(crate) mod stored;

@@ -23,6 +23,7 @@ use crate::config::LiveConfig;
 use crate::env::work;
 use crate::env::work::spawn;
 use crate::ingest::IngestError;
+use crate::ingest::retries::ExpectedRetries;
 use crate::ingest::shard::entry::flushed_entry;
 use crate::ingest::stored::first_values;
 use crate::meta::upgrade::schema_for;
@@ -69,6 +70,7 @@ pub struct HistoryWriter {
     config: LiveConfig,
     queue: mpsc::Sender<PendingHistory>,
     notifier: ShardNotifier,
+    pub(in crate::ingest) retries: ExpectedRetries,
 }
 
 impl HistoryWriter {
@@ -77,7 +79,7 @@ impl HistoryWriter {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let notifier = ShardNotifier { flusher: Arc::clone(&flusher), node };
         spawn(HistoryTask { flusher, node, notifier: notifier.clone(), commits: VecDeque::new() }.run(receiver));
-        Self { config, queue, notifier }
+        Self { config, queue, notifier, retries: ExpectedRetries::default() }
     }
 
     /// Makes the readers of all shards use at least this version of a tenant's table.

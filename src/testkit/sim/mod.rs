@@ -41,6 +41,8 @@ mod rules;
 mod trace;
 mod workload;
 mod world;
+#[cfg(test)]
+mod write_tests;
 
 use std::sync::Arc;
 use std::time::Duration;

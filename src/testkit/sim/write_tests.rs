@@ -1,0 +1,103 @@
+//! Tests of remote write that need minutes to pass, or an exact order of events.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use prometheus_client::registry::Registry;
+use prost::Message;
+use tokio::time::sleep;
+
+use super::Options;
+use super::node::SimProcess;
+use super::workload::{select_series, tenant};
+use super::world::{NODES, World, has_compared_clocks};
+use crate::alerting::elections::ReplicaElections;
+use crate::alerting::metrics::Metrics;
+use crate::config::Config;
+use crate::env::rng;
+use crate::ingest::IngestError;
+use crate::ingest::decode::WriteProtocol;
+use crate::model::time::DAY_MS;
+use crate::model::{Matcher, TimeRange};
+use crate::proto::prometheus::{Label, Sample, TimeSeries, WriteRequest};
+
+/// A cluster without faults. Its tenant sends from HA pairs, and may have two series.
+struct Cluster {
+    world: Arc<World>,
+    node: SimProcess,
+}
+
+impl Cluster {
+    async fn start() -> Self {
+        let seed = (0..100).find(|seed| has_compared_clocks(*seed)).unwrap();
+        rng::seed_thread(seed);
+        let mut config = Config::default();
+        (config.limits.accept_ha_samples, config.limits.max_global_series_per_user) = (true, 2);
+        config.query.threads = 1;
+        let mut world = World::new(Options { seed, seconds: 0, planted: None, print: false });
+        let settings = Arc::get_mut(&mut world).unwrap();
+        (settings.config, settings.has_expiring_client) = (config.into(), false);
+        world.heal();
+        world.start_cluster().await;
+        sleep(Duration::from_secs(10)).await;
+        let node = world.process(NODES).unwrap();
+        let client = node.rules.as_ref().unwrap().client.clone();
+        let elections = ReplicaElections::new(client, Metrics::register(&mut Registry::default()));
+        assert!(node.ingest.elections.set(Arc::new(elections)).is_ok());
+        Self { world, node }
+    }
+
+    /// Returns the numbers of written and rejected samples.
+    async fn write(&self, labels: &[(&str, &str)], times: &[i64]) -> Result<(u64, u64), IngestError> {
+        let series = TimeSeries {
+            labels: labels.iter().map(|&(name, value)| Label { name: name.into(), value: value.into() }).collect(),
+            samples: times.iter().map(|&timestamp| Sample { timestamp, value: 1.0 }).collect(),
+            ..TimeSeries::default()
+        };
+        let request = WriteRequest { timeseries: vec![series], ..WriteRequest::default() };
+        let body = snap::raw::Encoder::new().compress_vec(&request.encode_to_vec()).unwrap();
+        let permit = self.node.ingest.gate.enter(body.len())?;
+        let outcome = self.node.ingest.write(permit, None, &tenant(), WriteProtocol::V1, &body).await?;
+        Ok((outcome.samples, outcome.rejected.total()))
+    }
+
+    async fn stored_times(&self, metric: &str) -> Vec<i64> {
+        let found = select_series(&self.node, tenant(), Matcher::equal("__name__", metric), TimeRange::all()).await;
+        found.unwrap().into_iter().flat_map(|(_, samples)| samples).map(|(t, _)| t).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_does_not_become_late_while_it_is_stored() {
+    let cluster = Cluster::start().await;
+    let (now, labels) = (cluster.world.now_ms(), [("__name__", "up")]);
+    let times = [now - 3 * DAY_MS, now - DAY_MS / 2, now];
+    let mut first = pin!(cluster.write(&labels, &times[..2]));
+    // Suspend the request between its history and its other sample.
+    poll_fn(|context| match cluster.world.meta_state().tables.contains_key(&tenant()) {
+        true => Poll::Ready(()),
+        false => first.as_mut().poll(context).map(|result| panic!("ended early: {result:?}")),
+    })
+    .await;
+    assert_eq!(cluster.write(&labels, &[now]).await.unwrap(), (1, 0));
+    assert_eq!(first.await.unwrap(), (2, 0));
+    assert_eq!(cluster.stored_times("up").await, times);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_does_not_become_late_while_it_waits_for_its_retry() {
+    let cluster = Cluster::start().await;
+    let (now, labels) = (cluster.world.now_ms(), [("__name__", "up")]);
+    let times = [now - 3 * DAY_MS, now - DAY_MS / 2, now];
+    cluster.world.bucket.failures_per_mille.store(1000, Ordering::Relaxed);
+    cluster.write(&labels, &times[..2]).await.unwrap_err();
+    assert_eq!(cluster.write(&labels, &[now]).await.unwrap(), (1, 0));
+    cluster.world.bucket.heal();
+    assert_eq!(cluster.write(&labels, &[now - 2 * DAY_MS]).await.unwrap(), (0, 1), "another request is late");
+    assert_eq!(cluster.write(&labels, &times[..2]).await.unwrap(), (2, 0));
+    assert_eq!(cluster.stored_times("up").await, times);
+}
