@@ -126,37 +126,36 @@ pub(super) struct HaReplicaLabels {
     replica: String,
 }
 
+/// An election as this node last saw it, on a request from its cluster.
+struct KnownElection {
+    elected: ElectedReplica,
+    /// See [`HaElections::predecessor_until_ms`].
+    predecessor_until_ms: Option<i64>,
+}
+
+impl KnownElection {
+    /// The latest time at which the replica may have sent samples, if it was replaced at `replaced_ms`.
+    fn until_ms(&self, replaced_ms: i64) -> i64 {
+        self.elected.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(replaced_ms)
+    }
+}
+
+fn key_of(replica: &HaReplica) -> HaClusterKey {
+    (replica.tenant.clone(), replica.cluster.clone())
+}
+
 /// The HA tracker. Decides from the local state where possible, and proposes to the alerting group otherwise.
 pub(crate) struct ReplicaElections {
     client: Client,
     metrics: Metrics,
-    /// The replica currently exported in the metrics, per cluster.
-    exported: Mutex<BTreeMap<HaClusterKey, String>>,
+    known: Mutex<BTreeMap<HaClusterKey, KnownElection>>,
     /// Clusters with a last-seen update in flight.
     refreshing: Arc<Mutex<BTreeSet<HaClusterKey>>>,
 }
 
 impl ReplicaElections {
     pub(crate) fn new(client: Client, metrics: Metrics) -> Self {
-        Self { client, metrics, exported: Mutex::default(), refreshing: Arc::default() }
-    }
-
-    async fn decide(&self, replica: HaReplica, max_clusters: u64) -> Result<bool, Error> {
-        let (now, key) = (self.client.meta.clock.now_ms(), (replica.tenant.clone(), replica.cluster.clone()));
-        let elected = self.client.state.read().elected.get(&key).cloned();
-        let command = ObserveReplica { replica, seen_ms: now, max_clusters };
-        match elected {
-            Some(current) if current.replica == command.replica.name => {
-                let is_due = self.client.meta.clock.is_synchronised()
-                    && differ_by_at_least(now, current.seen_ms, REFRESH_INTERVAL_MS);
-                if is_due && self.refreshing.lock().insert(key.clone()) {
-                    self.refresh(key, command);
-                }
-                Ok(true)
-            }
-            Some(current) if !differ_by_at_least(now, current.seen_ms, FAILOVER_MS) => Ok(false),
-            _ => self.elect(command).await,
-        }
+        Self { client, metrics, known: Mutex::default(), refreshing: Arc::default() }
     }
 
     /// Updates the elected replica's last-seen time in the background, so its samples are not delayed.
@@ -188,33 +187,63 @@ impl ReplicaElections {
         Ok(is_elected)
     }
 
-    /// Exports the elected replica of a cluster that sends samples to this node.
-    fn export_metric(&self, replica: &HaReplica) {
-        let state = self.client.state.read();
-        let Some(elected) = state.elected.get(&(replica.tenant.clone(), replica.cluster.clone())) else { return };
+    /// Returns the elected replica of the sender's cluster. Remembers it, and exports it as a metric.
+    fn track(&self, replica: &HaReplica) -> Option<ElectedReplica> {
+        let (key, state) = (key_of(replica), self.client.state.read());
+        let elected = state.elected.get(&key)?;
         let labels = |name: &str| HaReplicaLabels {
             tenant: replica.tenant.to_string(),
             cluster: replica.cluster.clone(),
             replica: name.to_owned(),
         };
-        let cluster = (replica.tenant.clone(), replica.cluster.clone());
-        if let Some(previous) =
-            self.exported.lock().insert(cluster, elected.replica.clone()).filter(|name| *name != elected.replica)
-        {
-            self.metrics.elected.remove(&labels(&previous));
-        }
+        let mut known = self.known.lock();
+        let predecessor_until_ms = match known.get(&key) {
+            Some(previous) if previous.elected.replica != elected.replica => {
+                self.metrics.elected.remove(&labels(&previous.elected.replica));
+                Some(previous.until_ms(elected.since_ms))
+            }
+            same => same.and_then(|same| same.predecessor_until_ms),
+        };
+        known.insert(key, KnownElection { elected: elected.clone(), predecessor_until_ms });
+        drop(known);
         self.metrics.elected.get_or_create(&labels(&elected.replica)).set(elected.since_ms as f64 / 1000.0);
+        Some(elected.clone())
     }
 }
 
 impl HaElections for ReplicaElections {
+    fn status(&self, replica: &HaReplica) -> Option<bool> {
+        let (current, now) = (self.track(replica)?, self.client.meta.clock.now_ms());
+        let is_elected = current.replica == replica.name;
+        (is_elected || !differ_by_at_least(now, current.seen_ms, FAILOVER_MS)).then_some(is_elected)
+    }
+
     fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>> {
         async move {
-            let result = self.decide(replica.clone(), max_clusters).await;
-            self.export_metric(&replica);
+            let seen_ms = self.client.meta.clock.now_ms();
+            let result = self.elect(ObserveReplica { replica: replica.clone(), seen_ms, max_clusters }).await;
+            self.track(&replica);
             result
         }
         .boxed()
+    }
+
+    fn renew(&self, replica: &HaReplica, max_clusters: u64) {
+        let (key, now) = (key_of(replica), self.client.meta.clock.now_ms());
+        let is_due = self.client.state.read().elected.get(&key).is_some_and(|current| {
+            current.replica == replica.name && differ_by_at_least(now, current.seen_ms, REFRESH_INTERVAL_MS)
+        });
+        if is_due && self.client.meta.clock.is_synchronised() && self.refreshing.lock().insert(key.clone()) {
+            self.refresh(key, ObserveReplica { replica: replica.clone(), seen_ms: now, max_clusters });
+        }
+    }
+
+    fn predecessor_until_ms(&self, replica: &HaReplica) -> Option<i64> {
+        match self.known.lock().get(&key_of(replica))? {
+            known if known.elected.replica == replica.name => known.predecessor_until_ms,
+            // The local state does not have the election that the replica has just won.
+            known => Some(known.until_ms(self.client.meta.clock.now_ms())),
+        }
     }
 }
 

@@ -72,6 +72,13 @@ impl Ingest {
         result
     }
 
+    /// The time before which samples are rejected as late.
+    pub(super) async fn late_before(&self, tenant: &TenantId, now: i64) -> Result<i64, IngestError> {
+        let max_lateness = max_lateness_ms(&self.config.limits_of(tenant));
+        let oldest = self.newest_stored(tenant, now).await?.map(|newest| newest.saturating_sub(max_lateness));
+        Ok(oldest.filter(|oldest| !self.is_newest_from_self_monitoring(tenant, *oldest)).unwrap_or(i64::MIN))
+    }
+
     /// The time of the tenant's newest sample, but at most `now`.
     async fn newest_stored(&self, tenant: &TenantId, now: i64) -> Result<Option<i64>, IngestError> {
         let stored = self.stored.get().ok_or(IngestError::NoShards)?;
@@ -207,7 +214,7 @@ impl Ingest {
         if late.series.is_empty() {
             return Ok(());
         }
-        let missing = self.read_stored_values(tenant, late.clone(), 0, self.config.write.timeout).await?.missing(&late);
+        let missing = self.read_stored_values(tenant, &late, 0, self.config.write.timeout).await?.missing(&late);
         outcome.samples += (late.samples.len() - missing.samples.len()) as u64;
         outcome.histograms += (late.histograms.len() - missing.histograms.len()) as u64;
         for row in &missing.series {

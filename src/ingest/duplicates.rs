@@ -30,7 +30,7 @@ impl Ingest {
     /// the caller then writes the entire batch.
     pub(super) async fn without_flushed(&self, tenant: &TenantId, batch: &Batch) -> Option<(Batch, WriteOutcome)> {
         let newest = self.stored.get()?.newest_in_table(tenant)?;
-        match self.read_stored_values(tenant, batch.part(|t| t <= newest), 0, LOOKUP_TIMEOUT).await {
+        match self.read_stored_values(tenant, &batch.part(|t| t <= newest), 0, LOOKUP_TIMEOUT).await {
             Ok(stored) => Some(split_stored(batch, &stored)),
             Err(e) => {
                 tracing::debug!(%tenant, error = %e, "skipping the duplicate check against stored samples");
@@ -45,7 +45,7 @@ impl Ingest {
         tenant: &TenantId,
         history: Batch,
     ) -> Result<(Batch, WriteOutcome), IngestError> {
-        let stored = self.read_stored_values(tenant, history.clone(), 0, self.config.write.timeout).await?;
+        let stored = self.read_stored_values(tenant, &history, 0, self.config.write.timeout).await?;
         let (new, mut outcome) = split_stored(&history, &stored);
         let first = StoredValues::first_of(&new);
         reject_conflicts(&first.conflicting(&new), &mut outcome);
@@ -56,19 +56,19 @@ impl Ingest {
     pub(super) async fn read_stored_values(
         &self,
         tenant: &TenantId,
-        mut samples: Batch,
+        samples: &Batch,
         margin_ms: i64,
         timeout: Duration,
     ) -> Result<StoredValues, IngestError> {
         let stored = self.stored.get().ok_or(IngestError::NoShards)?;
         // Series with similar labels make a narrow selector.
-        let mut rows = std::mem::take(&mut samples.series);
+        let mut rows = samples.series.clone();
         rows.sort_by_key(|row| samples.labels_of(row));
         let series: Vec<&[SeriesRow]> = rows.chunk_by(|a, b| a.hash == b.hash).collect();
         let (mut pending, mut values) = (Vec::from_iter(series.chunks(SERIES_PER_READ)), StoredValues::default());
         while let Some(part) = pending.pop() {
-            samples.series = part.concat();
-            let read = stored.read_around(tenant.clone(), samples.part(|_| true), margin_ms);
+            let read =
+                stored.read_around(tenant.clone(), samples.with_series(part.iter().copied().flatten()), margin_ms);
             let timed_out = |_| Err(Error::new(Kind::Unavailable, format!("timed out after {timeout:?}")));
             match tokio::time::timeout(timeout, read).await.unwrap_or_else(timed_out) {
                 Ok(found) => values.0.extend(found.0),

@@ -25,7 +25,7 @@ use super::flush::history::HistoryWriter;
 use super::forward::distributor::Distributor;
 use super::limits::admit::admit;
 use super::limits::gate::{Gate, WritePermit};
-use super::limits::ha::{HaDropCounts, HaElections};
+use super::limits::ha::HaElections;
 use super::limits::rates::RateLimiter;
 use super::limits::sender_clocks::{SenderClockSkew, SenderClocks};
 use super::limits::series_budget::SeriesBudgets;
@@ -104,8 +104,7 @@ impl Ingest {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let (started_at, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
-        let record_rate_limited = |_: &IngestError| self.outcomes.record_rate_limited(tenant);
-        self.rates.admit_request(tenant, &limits).inspect_err(record_rate_limited)?;
+        self.rates.admit_request(tenant, &limits).inspect_err(|_| self.outcomes.record_rate_limited(tenant))?;
         // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
         let decompressed_len = snap::raw::decompress_len(body).unwrap_or(0).min(self.decode_limits.body_bytes);
         permit.grow(decompressed_len.saturating_mul(2))?;
@@ -116,22 +115,21 @@ impl Ingest {
         permit.grow(decoder.batch_bytes().saturating_sub(decompressed_len))?;
         outcome.rejected = std::mem::take(&mut decoder.rejected);
         self.compare_clock(sender, &decoder.batch, &limits)?;
-        let dropped = match limits.accept_ha_samples {
-            true => Box::pin(self.deduplicate_ha(tenant, &mut decoder.batch, &limits, &mut outcome.rejected)).await?,
-            false => HaDropCounts::default(),
-        };
-        // Count by series: the samples of dropped series are still in the batch.
-        let sample_count = decoder.batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
-        self.rates.admit_samples(tenant, &limits, sample_count).inspect_err(record_rate_limited)?;
-        // The bounds still hold: deduplication only removes labels, and never the metric name.
         let bounds = decoder.bounds;
-        self.store_bounded(tenant, (&mut decoder.batch, bounds), outcome).await?;
-        // Report dropped HA samples as written, so that their sender sees no error.
-        outcome.samples += dropped.samples;
-        outcome.histograms += dropped.histograms;
-        outcome.exemplars += dropped.exemplars;
+        if limits.accept_ha_samples {
+            Box::pin(self.store_elected(tenant, (&mut decoder.batch, bounds), &limits, outcome)).await?;
+        } else {
+            self.admit_rate(tenant, &decoder.batch, &limits)?;
+            self.store_bounded(tenant, (&mut decoder.batch, bounds), outcome).await?;
+        }
         self.metrics.write_seconds.observe(self.clock.monotonic().saturating_sub(started_at).as_secs_f64());
         Ok(())
+    }
+
+    pub(super) fn admit_rate(&self, tenant: &TenantId, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {
+        // Count by series: the samples of dropped series are still in the batch.
+        let samples = batch.series.iter().map(|row| row.samples.len() + row.histograms.len()).sum();
+        self.rates.admit_samples(tenant, limits, samples).inspect_err(|_| self.outcomes.record_rate_limited(tenant))
     }
 
     pub(super) fn is_single_node(&self) -> bool {
@@ -170,7 +168,7 @@ impl Ingest {
         self.store_bounded(tenant, (batch, LabelBounds::UNKNOWN), &mut outcome).await.map(|()| outcome)
     }
 
-    async fn store_bounded(
+    pub(super) async fn store_bounded(
         &self,
         tenant: &TenantId,
         (batch, bounds): (&mut Batch, LabelBounds),

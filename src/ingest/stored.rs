@@ -87,6 +87,13 @@ impl StoredValues {
         )
     }
 
+    /// Whether the series has a sample at `t`, or samples on both sides of it that are at most `max_gap_ms` apart.
+    pub(super) fn covers(&self, hash: u64, t: i64, max_gap_ms: i64) -> bool {
+        let Some(Columns { timestamps, .. }) = self.0.get(&hash) else { return false };
+        let Err(next) = timestamps.binary_search(&t) else { return true };
+        (1..timestamps.len()).contains(&next) && timestamps[next] - timestamps[next - 1] <= max_gap_ms
+    }
+
     /// The samples that are not stored with the same value.
     pub fn missing(&self, samples: &Batch) -> Batch {
         self.part(samples, |stored| stored != StoredMatch::SameValue, false)

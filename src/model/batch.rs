@@ -218,6 +218,19 @@ impl Batch {
         part
     }
 
+    /// Copies some series of this batch. Omits metadata.
+    pub(crate) fn with_series<'a>(&self, rows: impl Iterator<Item = &'a SeriesRow>) -> Self {
+        let mut part = Self::default();
+        for row in rows {
+            let begin = part.row_counts();
+            part.samples.extend_from_slice(self.samples_of(row));
+            part.histograms.extend_from_slice(self.histograms_of(row));
+            part.exemplars.extend_from_slice(self.exemplars_of(row));
+            part.push_series(self.labels_of(row), row.hash, begin);
+        }
+        part
+    }
+
     /// Timestamps of the floats and histograms of all series. Samples that no [`SeriesRow`] refers to are skipped.
     pub fn times(&self) -> impl Iterator<Item = i64> {
         self.series.iter().flat_map(|row| self.times_of(row))

@@ -65,10 +65,56 @@ impl Cluster {
         Ok((outcome.samples, outcome.rejected.total()))
     }
 
+    async fn write_as(&self, replica: &str, metric: &str, times: &[i64]) -> (u64, u64) {
+        self.write(&[("__name__", metric), ("__replica__", replica), ("cluster", "c")], times).await.unwrap()
+    }
+
     async fn stored_times(&self, metric: &str) -> Vec<i64> {
         let found = select_series(&self.node, tenant(), Matcher::equal("__name__", metric), TimeRange::all()).await;
         found.unwrap().into_iter().flat_map(|(_, samples)| samples).map(|(t, _)| t).collect()
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_whose_samples_are_all_rejected_is_not_elected() {
+    let cluster = Cluster::start().await;
+    let now = cluster.world.now_ms();
+    cluster.write(&[("__name__", "other")], &[now]).await.unwrap();
+    for (metric, t) in [("up", now + DAY_MS), ("up", now - DAY_MS), (&"x".repeat(5000), now)] {
+        assert_eq!(cluster.write_as("a", metric, &[t]).await, (0, 1));
+    }
+    cluster.write_as("b", "up", &[now]).await;
+    assert_eq!(cluster.stored_times("up").await, [now]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_stays_elected_only_while_samples_of_it_are_stored() {
+    let cluster = Cluster::start().await;
+    cluster.write(&[("__name__", "other")], &[cluster.world.now_ms()]).await.unwrap();
+    for (metric, rejected) in [("up", 0), ("beyond_the_series_limit", 1)] {
+        for _ in 0..3 {
+            assert_eq!(cluster.write_as("a", metric, &[cluster.world.now_ms()]).await.1, rejected);
+            sleep(Duration::from_secs(11)).await;
+        }
+        let now = cluster.world.now_ms();
+        cluster.write_as("b", "up", &[now]).await;
+        assert_eq!(cluster.stored_times("up").await.contains(&now), rejected > 0, "{metric}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backlog_of_a_new_replica_only_fills_what_the_old_one_left_out() {
+    let cluster = Cluster::start().await;
+    let now = cluster.world.now_ms();
+    let at = |seconds: &[i64]| seconds.iter().map(|s| now + s * 1000).collect::<Vec<_>>();
+    cluster.write_as("a", "up", &at(&[-900, -885, -60, -45, -30])).await;
+    sleep(Duration::from_secs(31)).await;
+    for backlog in [&[-890, -500][..], &[-50], &[-35, -20, -5, 30], &[15]] {
+        assert_eq!(cluster.write_as("b", "up", &at(backlog)).await, (backlog.len() as u64, 0));
+    }
+    assert_eq!(cluster.stored_times("up").await, at(&[-900, -885, -500, -60, -45, -30, -20, -5, 15, 30]));
+    cluster.write_as("b", "only_on_b", &at(&[-50])).await;
+    assert_eq!(cluster.stored_times("only_on_b").await, at(&[-50]));
 }
 
 #[tokio::test(start_paused = true)]
