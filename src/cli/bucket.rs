@@ -33,7 +33,7 @@ impl BucketTables {
             }
         }
         let bucket = Bucket::open(url).context("--bucket")?;
-        let tables = Tables::new(bucket.clone(), store::Metrics::register(&mut Registry::default()));
+        let tables = Tables::without_fail_fast(bucket.clone(), store::Metrics::register(&mut Registry::default()));
         Ok(Self { bucket, tables })
     }
 

@@ -198,7 +198,7 @@ impl Components {
                 if has_log {
                     bucket::probe(&bucket, &config, views.current().cluster.is_some()).await?;
                 }
-                let tables = Tables::new(bucket.clone(), metrics.store.clone());
+                let tables = Tables::without_fail_fast(bucket.clone(), metrics.store.clone());
                 startup::bootstrap_cluster(&config, &socket, &group, &views, &tables).await?;
                 startup::persist_identity(&config, &bucket, &group, &views).await?
             }

@@ -14,7 +14,8 @@
 //! 2. [`Bucket::probe`] checks access, and [`Bucket::claim`] records the owning cluster.
 //! 3. Queries read through [`Bucket::fail_fast`]; background jobs use the bucket directly.
 //!
-//! *Not here:* key names (`layout`), retries over hours (`meta::copier`), caching (`cache`).
+//! *Not here:* key names (`layout`), throttling and timeouts (`transport`), retries over hours (`meta::copier`),
+//! caching (`cache`).
 
 use std::fmt;
 use std::path::Path as FsPath;
@@ -24,30 +25,29 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
-use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    BackoffConfig, ClientConfigKey, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload,
-    RetryConfig, WriteMultipart,
+    BackoffConfig, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload, RetryConfig,
+    WriteMultipart,
 };
 
 use super::error::Error;
 use super::fail_fast::FailFastStore;
 use super::layout;
 use super::mounted::MountedStore;
+use super::transport::Connector;
 
 /// Larger objects use multipart uploads, so that a lost connection costs only one part.
 const MULTIPART_BYTES: usize = 16 << 20;
 /// Maximum concurrent parts per upload. Parts share bandwidth, so with a higher limit every part could time out on a
 /// slow link.
 const PARTS_IN_FLIGHT: usize = 2;
-/// Default timeout per request, including the body. `AWS_TIMEOUT`, `GOOGLE_TIMEOUT` or `AZURE_TIMEOUT` overrides it.
-const REQUEST_TIMEOUT: &str = "60 seconds";
 
 /// The bucket's support for conditional puts, as detected by the start-up probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -312,7 +312,8 @@ impl Bucket {
     }
 }
 
-/// Retries a request for at most 30 s. Callers that can wait longer retry the entire operation.
+/// Retries a failed request only briefly, so that an outage is reported soon. Callers that can wait longer retry the
+/// entire operation.
 fn retry_config() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig {
@@ -325,26 +326,20 @@ fn retry_config() -> RetryConfig {
     }
 }
 
-/// Reads the request timeout from the environment. The default is long enough to upload a part over a slow link.
-fn timeout(variable: &str) -> String {
-    std::env::var(variable).unwrap_or_else(|_| REQUEST_TIMEOUT.to_owned())
-}
-
 fn s3(name: &str) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
-    let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
-    let builder = AmazonS3Builder::from_env().with_config(key, timeout("AWS_TIMEOUT"));
+    let builder = AmazonS3Builder::from_env().with_http_connector(Connector::from_env("AWS_TIMEOUT"));
+    // Objects are deleted one at a time, and not every server has `DeleteObjects`.
+    let builder = builder.with_disable_bulk_delete(true);
     Ok(Arc::new(builder.with_bucket_name(name).with_retry(retry_config()).build()?))
 }
 
 fn gs(name: &str) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
-    let key = GoogleConfigKey::Client(ClientConfigKey::Timeout);
-    let builder = GoogleCloudStorageBuilder::from_env().with_config(key, timeout("GOOGLE_TIMEOUT"));
+    let builder = GoogleCloudStorageBuilder::from_env().with_http_connector(Connector::from_env("GOOGLE_TIMEOUT"));
     Ok(Arc::new(builder.with_bucket_name(name).with_retry(retry_config()).build()?))
 }
 
 fn az(name: &str) -> Result<Arc<dyn ObjectStore>, object_store::Error> {
-    let key = AzureConfigKey::Client(ClientConfigKey::Timeout);
-    let builder = MicrosoftAzureBuilder::from_env().with_config(key, timeout("AZURE_TIMEOUT"));
+    let builder = MicrosoftAzureBuilder::from_env().with_http_connector(Connector::from_env("AZURE_TIMEOUT"));
     Ok(Arc::new(builder.with_container_name(name).with_retry(retry_config()).build()?))
 }
 

@@ -33,6 +33,7 @@ pub(crate) mod metrics;
 mod mounted;
 mod owner;
 pub(crate) mod staged;
+mod transport;
 
 pub use bucket::{Bucket, ConditionalPut};
 pub use cache::{CacheConfig, CachedStore};

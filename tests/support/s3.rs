@@ -85,6 +85,10 @@ async fn handle_request(State(shared): State<ServerState>, request: Request) -> 
         S3Behaviour::Unavailable => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
         S3Behaviour::Hangs => std::future::pending().await,
     }
+    // Some S3 servers lack `DeleteObjects`, so nodes must not need it.
+    if request.uri().query() == Some("delete") {
+        return StatusCode::NOT_IMPLEMENTED.into_response();
+    }
     let is_write = matches!(*request.method(), Method::PUT | Method::POST | Method::DELETE);
     let lock = is_write.then(|| Arc::clone(shared.keys.lock().entry(request.uri().path().to_owned()).or_default()));
     // Hold the lock until the response is ready, to make check and write atomic.

@@ -92,7 +92,12 @@ struct CachedTable {
 impl Tables {
     /// Creates an empty cache without accessing `bucket`.
     pub fn new(bucket: Bucket, metrics: Metrics) -> Self {
-        Self { bucket: bucket.fail_fast(), metrics, cache: Mutex::default(), horizons: Horizons::default() }
+        Self::without_fail_fast(bucket.fail_fast(), metrics)
+    }
+
+    /// Like [`Self::new`], for callers that serve no queries and so can wait for a slow or throttling bucket.
+    pub(crate) fn without_fail_fast(bucket: Bucket, metrics: Metrics) -> Self {
+        Self { bucket, metrics, cache: Mutex::default(), horizons: Horizons::default() }
     }
 
     pub fn horizons(&self) -> &Horizons {

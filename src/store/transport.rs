@@ -1,0 +1,193 @@
+//! The HTTP transport of the object store clients: it waits out throttling, and times out only stalled transfers.
+//!
+//! *Invariants:* only a response that asks the client to slow down is retried here. Every other failure is passed on
+//! at once, so that a bucket that is down or mistyped is reported after the few retries of `bucket`.
+//!
+//! *Not here:* the shorter timeout of queries (`fail_fast`).
+
+use std::io;
+use std::time::Duration;
+
+use futures::stream;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::header::RETRY_AFTER;
+use hyper::{Method, StatusCode};
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
+    ReqwestConnector,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::env::{Rng, SystemRng};
+
+/// How long a throttled request is repeated. Its signature is valid for 15 minutes.
+const THROTTLING_TIMEOUT: Duration = Duration::from_secs(90);
+/// Initial and maximum delay after a throttled request; the delay doubles each time.
+const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(8));
+/// The error codes of throttling: that of S3 and Google, and that of Azure.
+const THROTTLING_CODES: [&str; 2] = ["SlowDown", "ServerBusy"];
+/// Maximum wait for a response, and for each further part of its body.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The client does not report the progress of an upload, so a large one gets the time that it needs at this rate.
+const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 32 << 10;
+
+#[derive(Debug)]
+pub(super) struct Connector {
+    /// Whether the operator has set a timeout for entire requests, which replaces the timeouts of this module.
+    has_total_timeout: bool,
+}
+
+impl Connector {
+    /// `timeout_variable` is the environment variable from which the store's client reads its timeout.
+    pub(super) fn from_env(timeout_variable: &str) -> Self {
+        Self { has_total_timeout: std::env::var_os(timeout_variable).is_some() }
+    }
+}
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let reqwest = ReqwestConnector::default();
+        let client = match self.has_total_timeout {
+            true => reqwest.connect(options)?,
+            false => HttpClient::new(IdleTimeout(reqwest.connect(&options.clone().with_timeout_disabled())?)),
+        };
+        Ok(HttpClient::new(RetryThrottled(client)))
+    }
+}
+
+#[derive(Debug)]
+struct RetryThrottled(HttpClient);
+
+#[async_trait::async_trait]
+impl HttpService for RetryThrottled {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let (deadline, mut delay) = (Instant::now() + THROTTLING_TIMEOUT, BACKOFF.0);
+        loop {
+            let response = self.0.execute(request.clone()).await?;
+            if !matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+                return Ok(response);
+            }
+            let (head, body) = response.into_parts();
+            let body = body.bytes().await?;
+            // A proxy in front of a dead store also answers 503. A response to HEAD has no body to tell them apart.
+            let is_throttled = head.status == StatusCode::TOO_MANY_REQUESTS
+                || head.headers.contains_key(RETRY_AFTER)
+                || request.method() == Method::HEAD
+                || THROTTLING_CODES.iter().any(|code| String::from_utf8_lossy(&body).contains(code));
+            if !is_throttled || Instant::now() >= deadline {
+                return Ok(HttpResponse::from_parts(head, body.into()));
+            }
+            tracing::debug!(path = request.uri().path(), ?delay, "the bucket throttles requests, backing off");
+            // Jitter keeps concurrent requests from returning together.
+            sleep(delay * (50 + SystemRng.next_u64() % 51) as u32 / 100).await;
+            delay = (delay * 2).min(BACKOFF.1);
+        }
+    }
+}
+
+#[derive(Debug)]
+struct IdleTimeout(HttpClient);
+
+#[async_trait::async_trait]
+impl HttpService for IdleTimeout {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let upload = Duration::from_secs(request.body().content_length() as u64 / MIN_UPLOAD_BYTES_PER_SECOND);
+        let response = within(IDLE_TIMEOUT.max(upload), self.0.execute(request)).await??;
+        let next_frame = |mut body: HttpResponseBody| async move {
+            let frame = within(IDLE_TIMEOUT, body.frame()).await?.transpose()?;
+            Ok::<_, HttpError>(frame.map(|frame| (frame, body)))
+        };
+        Ok(response.map(|body| HttpResponseBody::new(StreamBody::new(stream::try_unfold(body, next_frame)))))
+    }
+}
+
+async fn within<T>(limit: Duration, step: impl Future<Output = T>) -> Result<T, HttpError> {
+    timeout(limit, step).await.map_err(|_| {
+        let reason = format!("timed out: no data received for {} seconds", limit.as_secs());
+        HttpError::new(HttpErrorKind::Timeout, io::Error::new(io::ErrorKind::TimedOut, reason))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use bytes::Bytes;
+    use futures::StreamExt;
+    use hyper::body::Frame;
+
+    use super::*;
+
+    /// Answers with `status` and `body` for some time, and then with 200.
+    #[derive(Debug)]
+    struct Refusing {
+        status: u16,
+        body: &'static str,
+        until: Instant,
+        requests: Arc<AtomicU32>,
+    }
+
+    #[async_trait::async_trait]
+    impl HttpService for Refusing {
+        async fn call(&self, _: HttpRequest) -> Result<HttpResponse, HttpError> {
+            self.requests.fetch_add(1, Ordering::Relaxed);
+            let status = if Instant::now() < self.until { self.status } else { 200 };
+            Ok(hyper::Response::builder().status(status).body(Bytes::from(self.body).into()).unwrap())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_throttling_is_waited_out() {
+        for (status, body, seconds, expected, attempts) in [
+            (503, "<Code>SlowDown</Code>", 60, 200, 10..25),
+            (503, "<Code>ServerBusy</Code>", 60, 200, 10..25),
+            (429, "", 60, 200, 10..25),
+            (503, "<Code>SlowDown</Code>", 120, 503, 10..35),
+            (503, "no healthy upstream", 60, 503, 1..2),
+            (404, "<Code>NoSuchBucket</Code>", 60, 404, 1..2),
+        ] {
+            let (until, requests) = (Instant::now() + Duration::from_secs(seconds), Arc::new(AtomicU32::new(0)));
+            let client = RetryThrottled(HttpClient::new(Refusing { status, body, until, requests: requests.clone() }));
+            let response = client.call(HttpRequest::new(Bytes::new().into())).await.unwrap();
+            assert_eq!(response.status(), expected, "{status} {body}");
+            assert_eq!(response.into_body().bytes().await.unwrap(), body);
+            assert!(attempts.contains(&requests.load(Ordering::Relaxed)), "{status} {body}: {requests:?}");
+        }
+    }
+
+    /// Responds after `latency`, and sends ten bytes with `pause` before each.
+    #[derive(Debug)]
+    struct Slow {
+        latency: Duration,
+        pause: Duration,
+    }
+
+    #[async_trait::async_trait]
+    impl HttpService for Slow {
+        async fn call(&self, _: HttpRequest) -> Result<HttpResponse, HttpError> {
+            sleep(self.latency).await;
+            let frames = stream::iter([self.pause; 10]).then(sleep).map(|()| Ok(Frame::data(Bytes::from("x"))));
+            Ok(HttpResponse::new(HttpResponseBody::new(StreamBody::new(frames))))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_stalled_transfers_time_out() {
+        let timed_out = Err(HttpErrorKind::Timeout);
+        for (upload_bytes, latency, pause, expected) in [
+            (0, 0, 59, Ok(10)),
+            (0, 0, 61, timed_out),
+            (0, 61, 0, timed_out),
+            (8 << 20, 200, 0, Ok(10)),
+            (8 << 20, 300, 0, timed_out),
+        ] {
+            let [latency, pause] = [latency, pause].map(Duration::from_secs);
+            let client = IdleTimeout(HttpClient::new(Slow { latency, pause }));
+            let request = HttpRequest::new(vec![0_u8; upload_bytes].into());
+            let body = async { client.call(request).await?.into_body().bytes().await }.await;
+            assert_eq!(body.map(|body| body.len()).map_err(|e| e.kind()), expected, "{latency:?} {pause:?}");
+        }
+    }
+}
