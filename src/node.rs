@@ -32,6 +32,7 @@ pub(crate) mod repair;
 mod replacement;
 mod replicas;
 pub(crate) mod roles;
+mod rollback;
 mod rules;
 mod startup;
 
@@ -152,7 +153,7 @@ pub struct RunningNode {
     ingest: Arc<Ingest>,
     queries: Arc<Queries>,
     notifier: Arc<Notifier>,
-    /// Set to the reason if the cluster rejects this node.
+    /// Set to the reason if the cluster rejects this node, or if its data directory is older than the bucket.
     rejection_reason: Arc<SetOnce<String>>,
     _lock: data_dir::DataDirLock,
 }
@@ -188,8 +189,7 @@ impl RunningNode {
         let rules = components.start_rules(&ingest, &queries, shards.clone(), hangups, web, &mut background)?;
         let telemetry = root.finish();
         components.start_self_monitoring(&ingest, &telemetry, &mut background);
-        let ready = Arc::new(Readiness::default());
-        let notifier = Arc::clone(&rules.context.notifier);
+        let (ready, notifier) = (Arc::new(Readiness::default()), Arc::clone(&rules.context.notifier));
         components.refresh_limits().await;
         startup_router.open(http::router(Arc::new(AppState {
             ingest: Arc::clone(&ingest),
@@ -207,8 +207,11 @@ impl RunningNode {
             admin: components.config.enable_admin_api,
         })));
         startup::unless_failed(&components.host, &rejection_reason, components.catch_up()).await?;
-        let elapsed = components.clock.monotonic().saturating_sub(started_at);
-        tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms = elapsed.as_millis() as u64, "started");
+        if !components.is_single_node() {
+            components.refuse_rollback(&rejection_reason, &mut background).await?;
+        }
+        let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
+        tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
         components.report_readiness(&ready, &mut background);
         let (host, peers) = (components.host, components.meta.peers);
         Ok(Self {

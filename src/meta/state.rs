@@ -166,6 +166,11 @@ impl State {
         map.for_tenant(tenant, self.spread.get(&map.epoch).map(|spread| &**spread))
     }
 
+    /// Whether this cluster derives this Delta id for the tenant's table.
+    pub(crate) fn has_created(&self, tenant: &TenantId, id: &str) -> bool {
+        id == table_id(self.cluster, tenant, DirEncoding::of_table(id))
+    }
+
     pub fn apply(&mut self, command: Command) -> MetaReply {
         let reply = match command {
             Command::Init(init) => self.init(init),

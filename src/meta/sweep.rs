@@ -4,6 +4,7 @@
 //! - For each table the order is: list the files, read its version from meta, load its catalog at that version or a
 //!   later one; see [`gc`].
 //! - A table is skipped until all its versions are in the bucket, whose catalog may otherwise still list removed files.
+//! - A table with a version that meta lacks is skipped, because the files of that version would look like orphans.
 //! - A table changed by another tool is skipped, because the files that the tool removed still hold the table's data.
 //!
 //! *Not here:* the deletion rule (`store::gc`), scheduling (`node`).
@@ -56,6 +57,10 @@ impl Sweep<'_> {
         let Some(table) = state.tables.get(tenant).filter(|table| table.copied == table.version) else {
             return Ok(SweepStats::default());
         };
+        if let Some(version) = candidates.newest_version().filter(|newest| Some(*newest) > table.version) {
+            tracing::warn!(%tenant, version, "table not swept: the bucket has a version that the cluster lacks");
+            return Ok(SweepStats::default());
+        }
         let snapshot = self.tables.at(&dir, table.version, |version| table.pending_at(version)).await?;
         if let Some(commit) = snapshot.foreign() {
             let (tenant, bucket) = (tenant.clone(), self.bucket.url().to_owned());

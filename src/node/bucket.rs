@@ -30,7 +30,7 @@ use crate::store::catalog::tables::newest_version;
 use crate::store::{self, Bucket, layout};
 
 /// Timeout for reading the bucket's owner at start-up.
-const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const OWNER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens the bucket recorded in the node's identity. The configured bucket is used instead if there is no cluster yet,
 /// or if this cluster owns it: the bucket has then been moved, possibly along with the data directory.

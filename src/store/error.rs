@@ -68,6 +68,11 @@ impl Error {
         Self::Corrupt { key: key.to_string(), reason: reason.to_string() }
     }
 
+    /// Whether stored data is missing or corrupt, so that a retry would not help.
+    pub(crate) fn is_damage(&self) -> bool {
+        matches!(self, Self::Corrupt { .. } | Self::NoVersion { .. })
+    }
+
     /// Whether the requested object or table version does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Bucket { source: object_store::Error::NotFound { .. }, .. } | Self::NoVersion { .. })

@@ -79,6 +79,13 @@ pub(crate) struct SweepCandidates {
     grace: Duration,
 }
 
+impl SweepCandidates {
+    /// The newest version in the table's log.
+    pub(crate) fn newest_version(&self) -> Option<u64> {
+        self.entries.last().max(self.checkpoints.last()).copied()
+    }
+}
+
 /// Lists a table's log entries and checkpoints, and those of its data files that are older than `grace` at `now_ms`.
 pub(crate) async fn candidates(
     bucket: &Bucket,

@@ -21,6 +21,7 @@ mod operating;
 mod origins;
 mod reading;
 mod requests;
+mod restoring;
 mod retention;
 mod rollups;
 mod session;
@@ -66,6 +67,10 @@ impl TestNode {
 
     /// Like `start`, with settings (dotted key and value) and per-tenant limits.
     async fn start_with(dir: &Path, settings: &[(&str, &str)], overrides: &[(&str, Limits)]) -> Self {
+        Self::try_start(dir, settings, overrides).await.unwrap()
+    }
+
+    async fn try_start(dir: &Path, settings: &[(&str, &str)], overrides: &[(&str, Limits)]) -> anyhow::Result<Self> {
         let data = dir.join("data").display().to_string();
         let any_port = "127.0.0.1:0";
         let fixed =
@@ -75,9 +80,9 @@ impl TestNode {
             fixed.iter().chain(&small).chain(settings).map(|(k, v)| (k.to_string(), v.to_string())).collect();
         let mut config = Config::load(None, &|_| None, &flags).unwrap().config;
         config.overrides.extend(overrides.iter().map(|(t, limits)| (TenantId::new(t).unwrap(), limits.clone())));
-        let node = RunningNode::start(config, telemetry::RootRegistry::new()).await.unwrap();
+        let node = RunningNode::start(config, telemetry::RootRegistry::new()).await?;
         let url = format!("http://{}", node.address());
-        Self { node, url, client: Client::builder().no_proxy().build().unwrap() }
+        Ok(Self { node, url, client: Client::builder().no_proxy().build().unwrap() })
     }
 
     async fn stop(self) {

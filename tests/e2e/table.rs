@@ -301,3 +301,27 @@ async fn recent_samples_are_readable_after_a_restart_while_the_bucket_is_unavail
     assert_eq!(all.await[0]["value"][1], "2");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_on_an_old_data_directory_exits_once_the_bucket_is_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let s3 = S3::start(&dir.path().join("s3")).await;
+    let setup = Setup::new(dir.path()).flag("bucket", &format!("s3://{}", s3.bucket)).flag("shards", "1");
+    let setup = s3.env().iter().fold(setup.flag("store-cache-disk-bytes", "0"), |setup, (k, v)| setup.env(k, v));
+    setup.start().await.stop().await;
+    let (data, old) = (dir.path().join("data"), dir.path().join("old"));
+    assert!(std::process::Command::new("cp").arg("-r").args([&data, &old]).status().unwrap().success());
+    let node = setup.start().await;
+    let sample = encode(&[(vec![("__name__", METRIC.to_owned())], vec![(now_ms(), 7.0)])]);
+    assert_eq!(send(&node.api, sample).await.unwrap().0, 204);
+    assert_eq!(node.api.post("/api/v1/admin/cluster/flush", &[], Vec::new()).await.unwrap().0, 204);
+    node.stop().await;
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&old, &data).unwrap();
+
+    s3.set_behaviour(S3Behaviour::Unavailable);
+    let mut node = setup.start().await;
+    s3.set_behaviour(S3Behaviour::Healthy);
+    assert_eq!(node.program.wait_for_exit(TIMEOUT).await.code(), Some(2));
+    assert!(node.program.log().contains("older than bucket"), "{}", node.program.tail());
+}

@@ -179,6 +179,22 @@ async fn removes_only_orphans_older_than_the_grace_period() {
 }
 
 #[tokio::test]
+async fn table_with_versions_that_meta_lacks_is_skipped() {
+    let (mut current, app) = (Setup::new(), flush_app_id(Epoch(2), ShardId(0)));
+    let mut old = Setup { bucket: current.bucket.clone(), now: current.now, ..Setup::new() };
+    current.commit(&app, 1, &[], &[]).await;
+    old.commit(&app, 1, &[], &[]).await;
+    let newer = file(2, 2, "samples");
+    current.upload(&newer).await;
+    current.commit(&app, 2, &[add(newer.clone(), 2)], &[]).await;
+    // The old copy uses the same sequence number for a flush without this tenant.
+    let schema = TableSchema { version: 1, json: "{}".into(), rules: None };
+    old.apply(Command::Commit(Commit::new(app, 2, old.now, old.now, schema)));
+    old.sweep(old.now + 2 * DAY).await;
+    assert!(old.exists(&newer.key(&dir())).await);
+}
+
+#[tokio::test]
 async fn removed_file_is_kept_for_the_grace_period() {
     let mut s = Setup::new();
     let old = file(2, 1, "samples");

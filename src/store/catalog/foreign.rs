@@ -69,6 +69,11 @@ impl ForeignCommit {
     }
 }
 
+/// Whether a log entry is intact and Metrolith wrote it.
+pub(crate) fn is_own_commit(version: u64, bytes: &[u8]) -> bool {
+    parse_lines(bytes).is_ok_and(|lines| ForeignCommit::of(version, &lines).is_none())
+}
+
 /// The changes that other tools made to a table, as returned by [`find`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ForeignChanges {
@@ -168,8 +173,13 @@ pub(crate) struct LogListing {
 
 /// Lists the log of a table.
 pub(crate) async fn versions(bucket: &Bucket, dir: &TableDir) -> Result<LogListing, Error> {
-    let mut found = LogListing::default();
-    let mut listing = bucket.list(&layout::log(dir), None);
+    versions_after(bucket, dir, None).await
+}
+
+/// Lists the log of a table after version `offset`, or all of it.
+pub(crate) async fn versions_after(bucket: &Bucket, dir: &TableDir, offset: Option<u64>) -> Result<LogListing, Error> {
+    let (offset, mut found) = (offset.map(|version| layout::log_entry(dir, version)), LogListing::default());
+    let mut listing = bucket.list(&layout::log(dir), offset.as_ref());
     while let Some(object) = listing.try_next().await? {
         match layout::parse_log_name(object.location.filename().unwrap_or_default()) {
             Some(LogFile::Entry(version)) => found.entries.insert(version),

@@ -17,12 +17,13 @@ use parking_lot::Mutex;
 use super::actions::ActionLine;
 use super::base::ReplayBase;
 use super::checkpoint;
+use super::foreign;
 use super::horizon::{Horizon, Horizons};
 use super::log;
 use super::snapshot::TableSnapshot;
 use crate::store::bucket::Bucket;
 use crate::store::error::Error;
-use crate::store::layout::{self, LogFile, TableDir};
+use crate::store::layout::{self, TableDir};
 use crate::store::metrics::Metrics;
 
 /// Maximum number of log entries fetched concurrently.
@@ -270,13 +271,6 @@ pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Op
 
 /// The newest version after `offset` that has an entry or a checkpoint. An `offset` of `None` lists the entire log.
 async fn newest_after(bucket: &Bucket, dir: &TableDir, offset: Option<u64>) -> Result<Option<u64>, Error> {
-    let (offset, mut newest) = (offset.map(|version| layout::log_entry(dir, version)), None);
-    let mut listing = bucket.list(&layout::log(dir), offset.as_ref());
-    while let Some(object) = listing.try_next().await? {
-        let name = object.location.filename().unwrap_or_default();
-        if let Some(LogFile::Entry(version) | LogFile::Checkpoint(version)) = layout::parse_log_name(name) {
-            newest = newest.max(Some(version));
-        }
-    }
-    Ok(newest)
+    let listed = foreign::versions_after(bucket, dir, offset).await?;
+    Ok(listed.entries.last().max(listed.checkpoints.last()).copied())
 }

@@ -1,0 +1,150 @@
+//! Detects a *rollback*: a cluster that runs on old copies of its data directories, and so lacks table versions that
+//! the bucket has. It would hide their samples and reuse their numbers.
+//!
+//! *Invariants:*
+//! - Only a commit of this cluster that meta lacks after a read barrier is proof. A lagging replica, another tool's
+//!   commit, a damaged entry and a table that was copied into the bucket are not.
+//! - An unavailable bucket or table does not keep the node from starting. The check then goes on in the background.
+//!
+//! *Not here:* a bucket that is older than meta (`bucket`), keeping the newer files (`meta::sweep`).
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use futures::{StreamExt, stream};
+use tokio::sync::SetOnce;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::PermanentFailure;
+use super::bucket::OWNER_TIMEOUT;
+use super::components::Components;
+use crate::env::work::SpawnBoxed;
+use crate::meta;
+use crate::store::Tables;
+use crate::store::catalog::foreign;
+use crate::store::layout::{self, TableDir};
+
+/// How long a starting node waits for the check, if the bucket responds.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Tables checked at a time.
+const TABLES_IN_FLIGHT: usize = 32;
+
+impl Components {
+    /// A single node is checked before it serves or commits anything. Other nodes need a majority for the check, and
+    /// run it before they report ready.
+    pub(super) fn is_single_node(&self) -> bool {
+        self.meta.views.current().nodes.len() == 1
+    }
+
+    /// Fails after a rollback. If the check cannot finish now, it sets `rejection_reason` once it finds one.
+    pub(super) async fn refuse_rollback(
+        &self,
+        rejection_reason: &Arc<SetOnce<String>>,
+        background: &mut JoinSet<()>,
+    ) -> anyhow::Result<()> {
+        // The node's own cache must not hold versions that meta lacks.
+        let tables = Tables::new(self.bucket.clone(), self.metrics.store.clone());
+        let (meta, cluster) = (self.meta.clone(), self.me.cluster.clone());
+        let mut check = RollbackCheck { tables, meta, cluster, passed: BTreeSet::new() };
+        let first_attempt = async {
+            timeout(OWNER_TIMEOUT, self.bucket.owner()).await??;
+            timeout(STARTUP_TIMEOUT, check.attempt()).await?
+        };
+        match first_attempt.await {
+            Err(e) if !e.is::<PermanentFailure>() => {
+                tracing::warn!(error = format!("{e:#}"), "cannot compare the data directory with the bucket yet");
+                background.spawn_boxed(check.retry(Arc::clone(rejection_reason)));
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+}
+
+struct RollbackCheck {
+    tables: Tables,
+    meta: meta::Client,
+    cluster: String,
+    /// The tables that later attempts skip.
+    passed: BTreeSet<TableDir>,
+}
+
+impl RollbackCheck {
+    /// Runs until dropped.
+    async fn retry(mut self, rejection_reason: Arc<SetOnce<String>>) {
+        while let Err(e) = self.attempt().await {
+            if e.is::<PermanentFailure>() {
+                // If the cell is set, the node is exiting already.
+                let _ = rejection_reason.set(e.to_string());
+                break;
+            }
+            tracing::debug!(error = format!("{e:#}"), "cannot compare the data directory with the bucket yet");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+        std::future::pending().await
+    }
+
+    /// Returns a [`PermanentFailure`] if the node must exit, and any other error if the check is incomplete.
+    async fn attempt(&mut self) -> anyhow::Result<()> {
+        let (url, cluster) = (self.tables.bucket().url(), &self.cluster);
+        if let Some(owner) = self.tables.bucket().owner().await?.filter(|owner| owner != cluster) {
+            bail!(PermanentFailure(format!(
+                "bucket {url} belongs to cluster {owner}, but this node is in cluster {cluster}"
+            )));
+        }
+        let mut dirs = self.tables.all().await?;
+        dirs.retain(|dir| !self.passed.contains(dir));
+        let (tables, meta) = (&self.tables, &self.meta);
+        let check = |dir: TableDir| async move { (forgotten_version(tables, meta, &dir).await, dir) };
+        let (mut checks, mut outcome) = (stream::iter(dirs).map(check).buffer_unordered(TABLES_IN_FLIGHT), Ok(()));
+        while let Some((forgotten, dir)) = checks.next().await {
+            match forgotten {
+                Ok(None) => self.passed.extend([dir]),
+                Ok(Some(version)) => bail!(PermanentFailure(format!(
+                    "the data directory is older than bucket {url}: it lacks version {version} of the table of tenant \
+                     {}. Start with the current data directory. If that is lost, start with an empty one and \
+                     --take-over-bucket {cluster} (\"Restore\" in docs/backup.md)",
+                    dir.tenant()
+                ))),
+                Err(e) => outcome = Err(e),
+            }
+        }
+        outcome
+    }
+}
+
+/// Returns a version of the table that this cluster wrote to the bucket, but that meta does not have.
+async fn forgotten_version(tables: &Tables, meta: &meta::Client, dir: &TableDir) -> anyhow::Result<Option<u64>> {
+    let record = || meta.views.current().tables.get(dir.tenant()).cloned().unwrap_or_default();
+    let listed = foreign::versions_after(tables.bucket(), dir, record().copied).await?.entries;
+    if listed.is_empty() {
+        return Ok(None);
+    }
+    // Meta commits a version before the bucket gets it, so after the barrier it must have all that were listed.
+    meta.barrier().await.context("catch up with meta")?;
+    let table = record();
+    for version in listed.into_iter().filter(|version| Some(*version) > table.copied) {
+        let Some(entry) = tables.bucket().get_if_exists(&layout::log_entry(dir, version)).await? else { continue };
+        if table.pending_at(version).as_ref() != Some(&entry) && foreign::is_own_commit(version, &entry) {
+            let is_known = table.copied.is_some() && table.dir(dir.tenant()) == *dir;
+            return Ok((is_known || is_own_table(tables, meta, dir).await?).then_some(version));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether this cluster created the table in this directory.
+async fn is_own_table(tables: &Tables, meta: &meta::Client, dir: &TableDir) -> anyhow::Result<bool> {
+    let reason = match tables.latest(dir).await {
+        Ok(table) if meta.views.current().has_created(dir.tenant(), table.table_id()) => return Ok(true),
+        Ok(_) => "it was copied from another cluster or tenant".to_owned(),
+        Err(e) if e.is_damage() => e.to_string(),
+        Err(e) => return Err(e.into()),
+    };
+    tracing::warn!(table = %dir, reason, "the bucket has a table that this cluster does not serve");
+    Ok(false)
+}
