@@ -16,7 +16,8 @@ use super::upgrade::schema_for;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::TenantId;
 use crate::store::Bucket;
-use crate::store::catalog::{TableChange, TableSchema, TableSnapshot, Tables};
+use crate::store::catalog::actions::table_lines;
+use crate::store::catalog::{TableChange, TableSchema, TableSnapshot, Tables, checkpoint};
 
 /// Maximum attempts of a conditional commit. An attempt fails if another commit to the table comes first.
 pub(crate) const MAX_ATTEMPTS: usize = 50;
@@ -55,7 +56,28 @@ impl TableEditor {
         let state = self.meta.views.current();
         let Some(entry) = state.tables.get(tenant).filter(|entry| entry.version.is_some()) else { return Ok(None) };
         let table = self.tables.at(&entry.dir(tenant), entry.version, |version| entry.pending_at(version)).await;
-        Ok(Some(TableView { table: table.map_err(to_error)?, state }))
+        // Meta has committed this version, so its absence is not the client's mistake.
+        let table =
+            table.map_err(|e| if e.is_damage() { Error::new(Kind::Corrupt, e.to_string()) } else { to_error(e) });
+        Ok(Some(TableView { table: table?, state }))
+    }
+
+    /// If the table's log in the bucket is damaged, writes a checkpoint without files, from which the log goes on. This
+    /// gives up the table's samples: the sweep deletes their files.
+    pub(crate) async fn empty_if_damaged(&self, tenant: &TenantId) -> Result<(), Error> {
+        self.meta.barrier().await.map_err(to_error)?;
+        let state = self.meta.views.current();
+        let Some(table) = state.tables.get(tenant) else { return Ok(()) };
+        let (dir, Some(version)) = (table.dir(tenant), table.copied) else { return Ok(()) };
+        match self.tables.read(&dir, version, &|_| None).await {
+            Err(e) if e.is_damage() => tracing::warn!(%tenant, version, error = %e, "emptying a damaged table"),
+            outcome => return outcome.map(drop).map_err(to_error),
+        }
+        let header = table_lines(&table.id, &schema_for(&state, &self.schema), self.meta.clock.now_ms(), true);
+        let mut empty = TableSnapshot::without_files(&dir, version, &header).map_err(to_error)?;
+        let copied = table.transactions.iter().filter(|(_, transaction)| transaction.version <= version);
+        empty.txns = copied.map(|(app, transaction)| (app.clone(), transaction.sequence)).collect();
+        checkpoint::write(&self.bucket, &empty).await.map_err(to_error)
     }
 
     /// Like [`Self::read`], but creates a missing table. Fails while a node does not support conditional commits.

@@ -31,6 +31,7 @@ use tonic::transport::server::{Router, TcpIncoming};
 use super::announce::REJOIN_HINT;
 use super::bootstrap::{self, JoinList};
 use super::bucket;
+use super::components::SCHEMA_VERSION;
 use super::identity::NodeIdentity;
 use super::{PermanentFailure, joining};
 use crate::config::Config;
@@ -188,7 +189,7 @@ pub(super) async fn bootstrap_cluster(
     if views.current().cluster.is_some() {
         return Ok(());
     }
-    let restored = match rebuild::restore(tables).await {
+    let restored = match rebuild::restore(tables, SCHEMA_VERSION).await {
         // An operator must investigate first.
         Err(e @ store::Error::Foreign { .. }) => return Err(PermanentFailure(e.to_string()).into()),
         restored => restored.context("look for tables in the bucket")?,

@@ -40,7 +40,10 @@ pub enum Error {
     #[error("{key} is damaged: {reason}")]
     Corrupt { key: String, reason: String },
     /// The requested table version does not exist.
-    #[error("table of tenant {tenant} has no version {version}, and no intact checkpoint that replaces it")]
+    #[error(
+        "table of tenant {tenant} has no version {version}, and no intact checkpoint that replaces it: see \
+         \"A damaged table\" in docs/backup.md"
+    )]
     NoVersion { tenant: TenantId, version: u64 },
     /// Another tool changed a table. The files that it removed still hold the tenant's data.
     #[error(

@@ -61,3 +61,44 @@ async fn entries_that_the_cluster_did_not_write_do_not_stop_a_restart() {
     assert_eq!(node.count_stored("a").await, Ok(1));
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_table_affects_only_its_tenant_until_it_is_restored_or_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let (bucket, successor) = (dir.path().join("data/bucket"), dir.path().join("successor"));
+    let node = TestNode::start(dir.path()).await;
+    for tenant in ["intact", "gap", "garbled", "no-log", "gone"] {
+        node.store_sample(tenant, 60_000).await;
+        node.store_sample(tenant, 30_000).await;
+    }
+    node.stop().await;
+    let first_entry = |tenant: &str| bucket.join(format!("tables/{tenant}/_delta_log/{:020}.json", 0));
+    fs::rename(first_entry("gap"), dir.path().join("backup")).unwrap();
+    fs::write(first_entry("garbled"), "garbage").unwrap();
+    fs::remove_dir_all(bucket.join("tables/no-log/_delta_log")).unwrap();
+    let owner = fs::read_to_string(bucket.join("_metrolith/cluster")).unwrap();
+    let settings = [("bucket", bucket.to_str().unwrap()), ("take_over_bucket", owner.trim())];
+    TestNode::start_with(&successor, &settings, &[]).await.stop().await;
+    fs::remove_dir_all(bucket.join("tables/gone")).unwrap();
+
+    let node = TestNode::start_with(&successor, &settings, &[]).await;
+    node.store_sample("intact", 1000).await;
+    assert_eq!(node.count_stored("intact").await, Ok(3));
+    assert_eq!(node.api_get("admin/tenants", &[]).await.status, 200);
+    for tenant in ["gap", "garbled", "no-log", "gone"] {
+        assert_eq!(node.count_stored(tenant).await, Err(500), "{tenant}");
+        assert_eq!(node.api_get_as(Some(tenant), "admin/deletes", &[]).await.status, 500, "{tenant}");
+    }
+
+    fs::rename(dir.path().join("backup"), first_entry("gap")).unwrap();
+    node.store_sample("gap", 1000).await;
+    assert_eq!(node.count_stored("gap").await, Ok(3));
+    for tenant in ["garbled", "no-log", "gone"] {
+        let delete = node.client.post(format!("{}/compactor/delete_tenant", node.url)).header("X-Scope-OrgID", tenant);
+        assert_eq!(delete.send().await.unwrap().status(), 200, "{tenant}");
+        node.store_sample(tenant, 1000).await;
+        assert_eq!(node.count_stored(tenant).await, Ok(1), "{tenant}");
+    }
+    node.compact().await;
+    node.stop().await;
+}

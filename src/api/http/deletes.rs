@@ -163,13 +163,14 @@ fn describe(app: &App, table: &TableSnapshot, delete: &Delete) -> Value {
     })
 }
 
-/// `POST /compactor/delete_tenant`: deletes all samples that the tenant has now.
+/// `POST /compactor/delete_tenant`: deletes all samples that the tenant has now, also if its table is damaged.
 pub(super) async fn delete_tenant(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     params: Params,
 ) -> Result<Response, ApiError> {
     params.check_known(&[])?;
+    app.compactor.editor.empty_if_damaged(&tenant).await.map_err(|e| ApiError::of(&e))?;
     let request = DeleteRequest { selectors: vec![EVERYTHING.to_owned()], range: TimeRange::all() };
     Ok(run(&app, tenant, request).await.err().unwrap_or_else(|| StatusCode::OK.into_response()))
 }

@@ -320,7 +320,7 @@ async fn cluster_is_restored_from_the_bucket_alone() {
     }
     let old = NodeRun::start(&durable, i64::MAX, true).views.current();
     let bucket = Bucket::over(durable.bucket.clone(), "memory://");
-    let restored = rebuild::restore(&Tables::new(bucket, store::Metrics::default())).await.unwrap();
+    let restored = rebuild::restore(&Tables::new(bucket, store::Metrics::default()), 1).await.unwrap();
     assert_eq!(restored.epoch, Epoch(2), "old transaction ids are never reused");
     assert_eq!(restored.tables.len(), 2);
     for table in &restored.tables {
@@ -332,11 +332,11 @@ async fn cluster_is_restored_from_the_bucket_alone() {
 {"add":{"path":"x","partitionValues":{},"size":1,"modificationTime":1,"dataChange":false}}"#;
     let bucket = Bucket::over(durable.bucket.clone(), "memory://");
     bucket.put(&layout::log_entry(&dir("b"), 3), foreign_commit.into()).await.unwrap();
-    let error = rebuild::restore(&Tables::new(bucket, store::Metrics::default())).await.unwrap_err().to_string();
+    let error = rebuild::restore(&Tables::new(bucket, store::Metrics::default()), 1).await.unwrap_err().to_string();
     for word in ["tenant b", "version 3", "delta-rs:1", "removed x", "table repair --bucket memory:// --tenant b"] {
         assert!(error.contains(word), "{error}");
     }
     let empty = Bucket::open("memory://").unwrap();
-    let from_empty = rebuild::restore(&Tables::new(empty, store::Metrics::default())).await.unwrap();
+    let from_empty = rebuild::restore(&Tables::new(empty, store::Metrics::default()), 1).await.unwrap();
     assert_eq!((from_empty.epoch, from_empty.tables.len()), (Epoch(1), 0));
 }

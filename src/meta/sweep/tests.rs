@@ -195,6 +195,25 @@ async fn table_with_versions_that_meta_lacks_is_skipped() {
 }
 
 #[tokio::test]
+async fn unreadable_table_of_an_earlier_cluster_keeps_its_files() {
+    for lost_entries in [1, 2] {
+        let (mut earlier, app, live) = (Setup::new(), flush_app_id(Epoch(1), ShardId(0)), file(1, 1, "samples"));
+        earlier.upload(&live).await;
+        earlier.commit(&app, 1, &[add(live.clone(), 1)], &[]).await;
+        earlier.commit(&app, 2, &[], &[]).await;
+        for version in 0..lost_entries {
+            earlier.bucket.delete(&layout::log_entry(&dir(), version)).await.unwrap();
+        }
+        let restored = rebuild::restore(&earlier.tables(), 1).await.unwrap();
+        assert_eq!(restored.epoch, Epoch(2));
+        let mut s = Setup { bucket: earlier.bucket, ..Setup::with_tables(restored.tables) };
+        s.commit(&flush_app_id(Epoch(2), ShardId(0)), 1, &[], &[]).await;
+        s.sweep(s.now + 2 * DAY).await;
+        assert!(s.exists(&live.key(&dir())).await, "{lost_entries}");
+    }
+}
+
+#[tokio::test]
 async fn removed_file_is_kept_for_the_grace_period() {
     let mut s = Setup::new();
     let old = file(2, 1, "samples");
@@ -315,7 +334,7 @@ async fn trimmed_table_survives_the_loss_of_its_hint_or_of_one_checkpoint() {
         let table = s.tables().latest(&dir()).await.unwrap_or_else(|e| panic!("{fault}: {e}"));
         assert_eq!((table.version(), table.blocks().len()), (Some(9), 10), "{fault}");
         assert_eq!(table.blocks(), expected.unwrap().blocks(), "{fault}");
-        let restored = rebuild::restore(&s.tables()).await.unwrap();
+        let restored = rebuild::restore(&s.tables(), 1).await.unwrap();
         assert_eq!(restored.tables[0].transactions, [(flush_app_id(Epoch(2), ShardId(0)), 10)], "{fault}");
     }
 }

@@ -171,6 +171,13 @@ pub(crate) struct LogListing {
     pub(crate) checkpoints: BTreeSet<u64>,
 }
 
+impl LogListing {
+    /// The newest version that has an entry or a checkpoint.
+    pub(crate) fn newest(&self) -> Option<u64> {
+        self.entries.last().max(self.checkpoints.last()).copied()
+    }
+}
+
 /// Lists the log of a table.
 pub(crate) async fn versions(bucket: &Bucket, dir: &TableDir) -> Result<LogListing, Error> {
     versions_after(bucket, dir, None).await

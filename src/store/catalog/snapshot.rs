@@ -14,7 +14,9 @@ use super::block_entry::Block;
 use super::delete::Delete;
 use super::files::LiveFiles;
 use super::foreign::ForeignCommit;
+use super::log;
 use crate::model::{TenantId, TimeRange};
+use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
 
 /// How long the tombstone (`remove` action) of a file is kept, in milliseconds. The sweep reads the removal time from
@@ -56,6 +58,14 @@ impl TableSnapshot {
             blocks: Vec::new(),
             deletes: Arc::default(),
         }
+    }
+
+    /// A table at `version` that has only the protocol and metadata in the log lines `header`.
+    pub(crate) fn without_files(dir: &TableDir, version: u64, header: &[u8]) -> Result<Self, Error> {
+        let (mut table, key) = (Self::empty(dir), layout::checkpoint(dir, version));
+        table.apply(0, log::parse(&key, header)?).map_err(|e| Error::corrupt(&key, e))?;
+        table.finish_checkpoint_load(version);
+        Ok(table)
     }
 
     pub fn tenant(&self) -> &TenantId {

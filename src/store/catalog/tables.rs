@@ -150,7 +150,13 @@ impl Tables {
         }
         let snapshot = match cached.current.load_full() {
             Some(known) if known.version() >= version.checked_sub(checkpoint::VERSION_INTERVAL) => {
-                self.advance((*known).clone(), version, &pending).await?
+                match self.advance((*known).clone(), version, &pending).await {
+                    // A checkpoint may replace the damaged entry.
+                    Err(first) if first.is_damage() => {
+                        self.read(dir, version, &pending).await.map_err(|e| if e.is_damage() { first } else { e })?
+                    }
+                    advanced => advanced?,
+                }
             }
             // Queries of recent samples do not refresh the table, so the cached snapshot may be far behind. Starting
             // from a checkpoint is then cheaper.
@@ -201,7 +207,7 @@ impl Tables {
     }
 
     /// Loads the table at version `to` without using the cached snapshot.
-    async fn read(
+    pub(crate) async fn read(
         &self,
         dir: &TableDir,
         to: u64,
@@ -271,6 +277,5 @@ pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Op
 
 /// The newest version after `offset` that has an entry or a checkpoint. An `offset` of `None` lists the entire log.
 async fn newest_after(bucket: &Bucket, dir: &TableDir, offset: Option<u64>) -> Result<Option<u64>, Error> {
-    let listed = foreign::versions_after(bucket, dir, offset).await?;
-    Ok(listed.entries.last().max(listed.checkpoints.last()).copied())
+    Ok(foreign::versions_after(bucket, dir, offset).await?.newest())
 }
