@@ -230,7 +230,15 @@ impl ClusterAdmin<'_> {
         if shards.is_empty() {
             return Err(conflict("all nodes are draining: run `cluster activate` on one first".to_owned()));
         }
-        self.propose(Command::Reshard { epoch, shards, spread }).await
+        let replicas: BTreeSet<ReplicaId> = shards.iter().flat_map(|shard| shard.replicas.keys().copied()).collect();
+        let outcome = self.propose(Command::Reshard { epoch, shards, spread }).await;
+        if outcome.is_ok() {
+            return outcome;
+        }
+        // A proposal that is retried after a lost reply conflicts with itself. Its random replica ids identify it.
+        self.sync_meta().await?;
+        let is_proposed = |placement: &Placement| placement.replicas.keys().any(|replica| replicas.contains(replica));
+        if self.meta.views.current().groups.values().any(is_proposed) { Ok(()) } else { outcome }
     }
 
     /// Fails unless all `is_needed` nodes respond, except those marked as lost. A new shard, for example, never accepts
@@ -346,7 +354,12 @@ fn refusal_error(refusal: &Refusal) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+    use crate::env::{Clock, SeededRng, SimDisk, SystemClock};
+    use crate::meta::{ClusterId, Init, META, MetaMachine};
+    use crate::raft::{self, Bootstrap, Host, HostOptions};
 
     #[test]
     fn node_is_removed_only_if_no_group_depends_on_it() {
@@ -368,5 +381,35 @@ mod tests {
             assert_eq!(objection.is_some(), expected.is_some(), "{voters:?} {reachable:?}: {objection:?}");
             assert!(objection.unwrap_or_default().contains(expected.unwrap_or_default()), "{expected:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_repeated_reshard_succeeds_but_a_concurrent_one_conflicts() {
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
+        let metrics = raft::Metrics::register(&mut Default::default());
+        let (options, disk) = (HostOptions::new("/node", NodeId(1)), Arc::new(SimDisk::new(1)));
+        let host = Host::open(options, disk, Arc::clone(&clock), Arc::new(SeededRng::new(3)), metrics).await.unwrap();
+        let (machine, views) = MetaMachine::new();
+        let group = host.start_group(META, Box::new(machine), Bootstrap::SingleVoter).await.unwrap();
+        let meta = Client { group, views, peers: Default::default(), clock };
+        let init = Init {
+            cluster: ClusterId(uuid::Uuid::from_u128(7)),
+            node: Node { id: NodeId(1), name: "one".into(), grpc: "one:1".into(), ..Node::default() },
+            bucket: "memory://".into(),
+            replication: 1,
+            shards: 1,
+            shard_replicas: vec![ReplicaId(10)],
+            epoch: Epoch(1),
+            tables: Vec::new(),
+        };
+        meta.propose(Command::Init(init)).await.unwrap();
+        let before = meta.views.current();
+        // The same seed gives the same command, like a retry after a lost reply.
+        for (seed, succeeds) in [(1, true), (1, true), (2, false)] {
+            let admin = ClusterAdmin { meta: &meta, local_replica: Box::new(|_| None), rng: &SeededRng::new(seed) };
+            let outcome = admin.begin_epoch(&before, (2, None), &|_| true).await;
+            assert_eq!(outcome.is_ok(), succeeds, "{outcome:?}");
+        }
+        host.shutdown().await;
     }
 }
