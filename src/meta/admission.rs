@@ -39,7 +39,7 @@ pub(crate) async fn check_new_node(meta: &Client, request: &JoinRequest) -> Resu
 }
 
 /// An older node would fail at the first entry or snapshot that it does not know, and hold back the cluster's level.
-fn check_level(state: &State, version: &str) -> Result<(), Error> {
+pub(crate) fn check_level(state: &State, version: &str) -> Result<(), Error> {
     let (node, cluster) = (protocol::level_of(version), state.protocol_level());
     if node >= cluster {
         return Ok(());
@@ -101,6 +101,8 @@ mod tests {
         let text = "this node has protocol level 9, but the cluster has reached 10: upgrade this node";
         assert_eq!(refusal(&[newer], older), Some((Kind::Invalid, text.into())));
         assert!(refusal(&[older, newer], first).is_some());
+        let after_a_downgrade = [older, "0.1.0+level.10.reached.10"];
+        assert_eq!(refusal(&after_a_downgrade, older), Some((Kind::Invalid, text.into())));
     }
 
     #[test]

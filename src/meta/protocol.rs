@@ -7,6 +7,9 @@
 //! A node announces its level in its version string, as in `0.1.0+level.1`. Nodes that predate levels store and forward
 //! that string unchanged, so all meta replicas stay identical; they would drop a separate field.
 //!
+//! A node also announces the level that it has seen the cluster reach, as in `0.1.0+level.2.reached.1`. A downgraded
+//! member replaces only its own string, so the others keep the cluster's level from falling.
+//!
 //! *Invariants:* a level never changes its meaning. Only proposers check the level, never `apply`: a replica replaying
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice.
 
@@ -69,17 +72,33 @@ pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";
+/// Identifier that precedes the level of the cluster.
+const REACHED: &str = "reached";
 
 /// The version that this node announces: the package version plus the protocol level.
 pub(crate) fn announced_version() -> String {
     format!("{}+{LEVEL}.{CURRENT}", env!("CARGO_PKG_VERSION"))
 }
 
+/// The version that this node announces as a member of a cluster that has reached `level`.
+pub(crate) fn announced_version_at(level: u32) -> String {
+    format!("{}.{REACHED}.{level}", announced_version())
+}
+
 /// The level in an announced version; 0 if it has none.
 pub(crate) fn level_of(version: &str) -> u32 {
+    number_after(LEVEL, version)
+}
+
+/// The cluster's level in an announced version; 0 if it has none.
+pub(crate) fn reached_level_of(version: &str) -> u32 {
+    number_after(REACHED, version)
+}
+
+fn number_after(identifier: &str, version: &str) -> u32 {
     let mut build = version.split_once('+').map_or("", |(_, build)| build).split('.');
-    let level = build.find(|part| *part == LEVEL).and_then(|_| build.next());
-    level.and_then(|level| level.parse().ok()).unwrap_or(0)
+    let number = build.find(|part| *part == identifier).and_then(|_| build.next());
+    number.and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
 /// An announced version without its build metadata.
@@ -95,6 +114,8 @@ mod tests {
     fn a_level_is_read_from_the_version_that_announces_it() {
         let announced = announced_version();
         assert_eq!((release_of(&announced), level_of(&announced)), (env!("CARGO_PKG_VERSION"), CURRENT));
+        let member = announced_version_at(7);
+        assert_eq!((level_of(&member), reached_level_of(&member), reached_level_of(&announced)), (CURRENT, 7, 0));
         let levels = ["0.1.0+level.1", "0.3.0-rc.1+level.12", "1.0.0+git.abc.level.3.dirty"].map(level_of);
         assert_eq!(levels, [1, 12, 3], "other nodes announce these strings, so their meaning must not change");
     }

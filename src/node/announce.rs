@@ -4,6 +4,7 @@
 //! - A starting node that is no longer a member exits with the reason. It would otherwise wait for a leader for ever.
 //! - A single-node cluster exits if its `join` addresses belong to another cluster, which would never see its writes.
 //! - A node that is removed while running keeps running, because groups may need its vote to change their membership.
+//! - A node whose release is older than the cluster's protocol level exits.
 //! - A node whose new name is taken keeps running under its old name.
 //!
 //! *Not here:* joining (`joining`), applying an announcement (`meta::state`).
@@ -17,7 +18,7 @@ use super::bootstrap::JoinList;
 use super::identity::NodeIdentity;
 use super::{joining, startup};
 use crate::config::LiveConfig;
-use crate::meta::{self, Command, JoinDetails, MetaReply, State, protocol};
+use crate::meta::{self, Command, JoinDetails, MetaReply, State, admission, protocol};
 use crate::proto::v1::JoinRequest;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -47,7 +48,7 @@ impl Announcer {
     /// Runs until dropped.
     pub(super) async fn run(self) {
         let reason = self.announce_until_rejected().await;
-        // Only this task sets the cell.
+        // If the cell is set, the node is exiting already.
         let _ = self.rejection_reason.set(reason);
         std::future::pending().await
     }
@@ -62,6 +63,9 @@ impl Announcer {
         let mut has_announced = false;
         loop {
             let state = views.current();
+            if let Err(too_old) = admission::check_level(&state, &protocol::announced_version()) {
+                return too_old.message;
+            }
             if has_announced && self.is_up_to_date(&state) {
                 if views.changed().await.is_none() {
                     return std::future::pending().await;
@@ -89,7 +93,7 @@ impl Announcer {
     }
 
     fn is_up_to_date(&self, state: &State) -> bool {
-        let (config, version) = (&self.config, protocol::announced_version());
+        let (config, version) = (&self.config, protocol::announced_version_at(state.protocol_level()));
         state.nodes.get(&self.me.node()).is_some_and(|node| {
             (&node.grpc, &node.http, &node.version) == (&self.address, &config.http.to_string(), &version)
                 && (&node.name, &node.zone) == (&config.node_name, &config.zone)
@@ -105,7 +109,7 @@ impl Announcer {
             zone: self.config.zone.clone(),
             grpc: self.address.clone(),
             http: self.config.http.to_string(),
-            version: protocol::announced_version(),
+            version: protocol::announced_version_at(state.protocol_level()),
             meta_replica: self.me.meta_replica().ok(),
             bucket: String::new(),
         };
@@ -183,6 +187,7 @@ impl Announcer {
             cluster: self.me.cluster.clone(),
             meta_replica: self.me.meta_replica().map_or(0, |replica| replica.0),
             bucket: String::new(),
+            version: protocol::announced_version_at(self.meta.views.current().protocol_level()),
             ..startup::request(&self.config, &self.address)
         }
     }

@@ -211,6 +211,11 @@ impl ClusterStatus {
         let node_levels = || self.nodes.iter().map(ReportedNode::level);
         let cluster_level = self.protocol_level.or_else(|| node_levels().min()).unwrap_or(0);
         let newest = node_levels().max().unwrap_or(0);
+        let downgraded = self.nodes.iter().filter(|node| node.level() < cluster_level && !node.grpc.is_empty());
+        let downgraded = downgraded.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+        if !downgraded.is_empty() {
+            return format!("protocol level {cluster_level}; upgrade these nodes, which lack it: {downgraded}\n");
+        }
         if newest <= cluster_level {
             return format!("protocol level {cluster_level}\n");
         }

@@ -40,10 +40,12 @@ impl State {
     }
 
     /// The lowest [`protocol`] level of any node; 0 if a node announces none. Nodes that lost their disk are ignored,
-    /// because they never return.
+    /// because they never return. The result is at least the level that any node has seen the cluster reach, because
+    /// stored data keeps that level's formats when a member is downgraded.
     pub fn protocol_level(&self) -> u32 {
         let nodes = self.nodes.values().filter(|node| !node.is_lost());
-        nodes.map(|node| protocol::level_of(&node.version)).min().unwrap_or(0)
+        let lowest = nodes.map(|node| protocol::level_of(&node.version)).min().unwrap_or(0);
+        self.nodes.values().map(|node| protocol::reached_level_of(&node.version)).fold(lowest, u32::max)
     }
 
     /// Fails with the names of the outdated nodes unless the cluster has reached `level`.

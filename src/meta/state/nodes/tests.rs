@@ -133,6 +133,9 @@ fn the_protocol_level_is_the_lowest_that_a_node_announces() {
     let replacement = JoinDetails { version: "0.3.0+level.2".into(), ..join("two", 3) };
     assert_eq!(world.apply(Command::Join(replacement)), joined(3, 3));
     assert_eq!(world.0.protocol_level(), 2, "a node whose disk is lost never comes back");
+    let witness = JoinDetails { node: NodeId(3), version: "0.3.0+level.2.reached.2".into(), ..join("two", 3) };
+    assert_eq!(world.apply(Command::Join(witness)), joined(3, 3));
+    assert_eq!(announce(&mut world, 1, "0.1.0"), 2, "a downgrade does not lower a level that a member has recorded");
 }
 
 #[test]
