@@ -263,3 +263,32 @@ async fn a_damaged_block_is_not_rewritten() {
     assert_eq!(delete["unreadableBlocks"].as_array().map(Vec::len), Some(1), "{delete}");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_list_shows_whole_hours_where_only_rollups_are_left() {
+    let dir = tempfile::tempdir().unwrap();
+    let hour = (now_ms() / DAY - 5) * DAY + 60 * MINUTE;
+    let node = TestNode::start(dir.path()).await;
+    // A pass records the time, without which retention would pause.
+    node.compact().await;
+    let samples: Vec<_> = (1..180).map(|minute| (hour + minute * MINUTE, 1.0)).collect();
+    assert_eq!(node.write_as("anonymous", vec![metric("a", &samples)]).await.status, 204);
+    node.stop().await;
+    let node =
+        TestNode::start_with(dir.path(), &[("limits.retention", "1d"), ("limits.retention_1h", "1y")], &[]).await;
+    node.compact().await;
+    assert_ne!(node.compact().await["expired"], 0);
+
+    let cases =
+        [((10 * MINUTE, 20 * MINUTE), (1, 60 * MINUTE)), ((70 * MINUTE, 3 * DAY + 7), (60 * MINUTE + 1, 3 * DAY + 7))];
+    for (i, ((start, end), deleted)) in cases.into_iter().enumerate() {
+        let form = [("match[]", "a"), ("start", &seconds(hour + start)), ("end", &seconds(hour + end))];
+        assert_eq!(node.delete(&form).await.status, 204);
+        let listed = node.deletes().await[i].take();
+        let time =
+            |name: &str| listed[name].as_str().unwrap().parse::<jiff::Timestamp>().unwrap().as_millisecond() - hour;
+        assert_eq!((time("start"), time("end")), deleted, "{listed}");
+        assert_eq!(listed["wholeHours"], true);
+    }
+    node.stop().await;
+}

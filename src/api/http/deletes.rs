@@ -18,9 +18,10 @@ use super::params::Params;
 use super::reply::{ApiError, ErrorType, no_data, success};
 use super::tenant::Tenant;
 use crate::env::work::spawn;
-use crate::error::Kind;
+use crate::error::{Error, Kind};
 use crate::ingest::delete::DeleteRequest;
 use crate::ingest::limits::admit::format_time;
+use crate::model::hours::whole_hours;
 use crate::model::{Matcher, TenantId, TimeRange};
 use crate::query::{QueryJob, QueryKind};
 use crate::store::catalog::{Block, Delete, TableSnapshot, delete};
@@ -142,11 +143,32 @@ pub(super) async fn status(State(app): State<App>, Tenant(tenant): Tenant) -> Re
         let erased_ms = finished_ms.saturating_add((store.gc_age + store.gc_interval).as_millis() as i64);
         Some(json!({ "version": version, "state": "finished", "finished": time(finished_ms), "filesDeletedBy": time(erased_ms) }))
     });
-    let live = table.deletes().iter().map(|delete| describe(&app, &table, delete));
-    Ok(success(&finished.chain(live).collect::<Vec<Value>>()))
+    let (mut list, stored): (Vec<Value>, _) = (finished.collect(), table.without_deletes());
+    for delete in table.deletes() {
+        // The list must also work while a block is unreadable, because it names such blocks.
+        let deleted = deleted_range(&app, &stored, delete).await.inspect_err(|e| {
+            tracing::warn!(%tenant, delete.version, error = %e, "cannot tell whether a delete covers whole hours");
+        });
+        list.push(describe(&app, &table, delete, deleted.ok()));
+    }
+    Ok(success(&list))
 }
 
-fn describe(app: &App, table: &TableSnapshot, delete: &Delete) -> Value {
+/// The range of a delete, with each end widened to its hour if only rollups are left there.
+async fn deleted_range(app: &App, stored: &TableSnapshot, delete: &Delete) -> Result<TimeRange, Error> {
+    let mut range = delete.range;
+    if app.queries.querier.has_only_rollups(stored, &delete.matchers, range.start).await? {
+        range.start = whole_hours(range).start;
+    }
+    if app.queries.querier.has_only_rollups(stored, &delete.matchers, range.end).await? {
+        range.end = whole_hours(range).end;
+    }
+    Ok(range)
+}
+
+/// `deleted` is the [`deleted_range`], if it is known.
+fn describe(app: &App, table: &TableSnapshot, delete: &Delete, deleted: Option<TimeRange>) -> Value {
+    let range = deleted.unwrap_or(delete.range);
     let pending = || table.blocks().iter().filter(|block| delete.hides_in(&block.tags));
     let (blocks, bytes) = count(pending());
     let unreadable = pending().filter(|block| app.compactor.is_quarantined(block)).map(|block| block.name.to_string());
@@ -154,8 +176,9 @@ fn describe(app: &App, table: &TableSnapshot, delete: &Delete) -> Value {
         "version": delete.version,
         "state": "hidden",
         "selectors": delete.selectors,
-        "start": time(delete.range.start),
-        "end": time(delete.range.end),
+        "start": time(range.start),
+        "end": time(range.end),
+        "wholeHours": deleted.map(|deleted| deleted != delete.range),
         "requested": time(delete.created_ms),
         "blocksLeft": blocks,
         "bytesLeft": bytes,

@@ -104,6 +104,13 @@ impl TableSnapshot {
         &self.deletes
     }
 
+    /// The table as stored: its live deletes hide nothing.
+    pub(crate) fn without_deletes(&self) -> Self {
+        let mut table = Self { deletes: Arc::default(), ..self.clone() };
+        table.list_blocks();
+        table
+    }
+
     /// Builds the actions that give a block of this version new tags. Its files stay as they are.
     pub(crate) fn retag(&self, block: &Block, tags: &BlockTags) -> Vec<Add> {
         let retagged = |add: Add| Add { tags: Some(tags.to_map(&block.name)), data_change: false, ..add };
@@ -227,9 +234,13 @@ impl TableSnapshot {
     /// Lists the blocks and deletes. Call once after the last change.
     pub(crate) fn rebuild_blocks(&mut self) -> Result<(), String> {
         self.rebuild_deletes()?;
+        self.list_blocks();
+        Ok(())
+    }
+
+    fn list_blocks(&mut self) {
         self.blocks = self.files.blocks_with(&self.deletes);
         self.blocks.sort_by_key(|block| block.tags.range.start);
-        Ok(())
     }
 }
 
