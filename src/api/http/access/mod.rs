@@ -3,9 +3,9 @@
 //! *Terms:* a *caller* is a user with a password or a named token. Its *roles* are read, push, write and admin; it may
 //! be restricted to some tenants.
 //!
-//! *Invariants:* a node that has never had users or tokens allows every request. Otherwise only the health and readiness
-//! paths are open. A caller restricted to tenants gets no data of other tenants, and no access to `/metrics`, the
-//! configuration or the cluster status.
+//! *Invariants:* a node that has never had users or tokens allows every request. Otherwise only the health and
+//! readiness paths are open. A caller restricted to tenants gets no data of other tenants, and no access to `/metrics`,
+//! the configuration or the cluster status.
 //!
 //! *Not here:* the file and TLS (`file`, `reload`, `tls`), other nodes (`peers::tls`).
 

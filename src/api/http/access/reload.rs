@@ -19,7 +19,7 @@ use crate::env::work::run_blocking;
 
 /// How often the file and its certificates are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2500);
-/// The checks for which an empty file must stay so. It locks everyone out, and `slow-command > file` leaves one for long.
+/// The checks for which an empty file must stay so. It locks everyone out, and `slow-command > file` leaves one.
 const EMPTY_FILE_CHECKS: u32 = 4;
 /// The pause between two readings while somebody waits: at start-up, and for a requested reload.
 const SETTLE_TIME: Duration = Duration::from_secs(1);

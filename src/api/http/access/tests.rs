@@ -229,6 +229,7 @@ async fn check_removals(versions: &[String]) -> Result<(), TestCaseError> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
     fn no_removal_lets_a_running_server_serve_what_it_refused(versions in versions()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();

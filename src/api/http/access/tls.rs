@@ -1,6 +1,6 @@
 //! TLS configuration of the HTTP server.
 //!
-//! *Invariants:* a key that does not match the certificate is rejected, and so is a client CA that would have no effect.
+//! *Invariants:* a key that does not match the certificate is rejected, and so is a client CA without effect.
 
 use std::path::Path;
 use std::sync::Arc;

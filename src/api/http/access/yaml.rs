@@ -15,8 +15,8 @@ pub(super) fn present<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     Ok(Some(Option::deserialize(de)?.unwrap_or_default()))
 }
 
-/// Reads a list of names without its empty elements. Null, `""` and `{}` are empty lists: rejecting them would leave the
-/// previous list in force.
+/// Reads a list of names without its empty elements. Null, `""` and `{}` are empty lists: rejecting them would leave
+/// the previous list in force.
 pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(de: D) -> Result<Option<Vec<T>>, D::Error> {
     let names = de.deserialize_any(Names)?;
     names.into_iter().map(|name| T::deserialize(name.into_deserializer())).collect::<Result<_, _>>().map(Some)
