@@ -35,7 +35,7 @@ struct RetentionRule {
     selector: String,
     matchers: Vec<Matcher>,
     keep: Duration,
-    /// Zero means as long as `keep`.
+    /// Zero if it is not set; see [`Limits::keep_1h`].
     keep_1h: Duration,
 }
 
@@ -128,9 +128,20 @@ impl Limits {
         }
     }
 
+    /// A rule's retention of rollups: its own, or else `retention_1h` if that is set and longer than `keep`. Zero means
+    /// as long as `keep`.
+    fn keep_1h(&self, rule: &RetentionRule) -> Duration {
+        let inherits = rule.keep_1h.is_zero() && self.rollups && keep_ms(self.retention_1h) > keep_ms(rule.keep);
+        if inherits { self.retention_1h } else { rule.keep_1h }
+    }
+
     /// The retention of raw samples and of rollups: one pair for each rule, and a last one for all other series.
     fn periods(&self) -> impl Iterator<Item = (Duration, Duration)> {
-        self.retention_rules.0.iter().map(|rule| (rule.keep, rule.keep_1h)).chain([(self.retention, self.retention_1h)])
+        self.retention_rules
+            .0
+            .iter()
+            .map(|rule| (rule.keep, self.keep_1h(rule)))
+            .chain([(self.retention, self.retention_1h)])
     }
 
     /// The distinct keeps of the tenant's series, ascending.
@@ -176,7 +187,7 @@ impl Limits {
     /// Whether a series' raw samples or rollups have expired at this age.
     pub fn is_expired(&self, labels: &Labels, is_rollup: bool, age_ms: i64) -> bool {
         let rule = self.retention_rules.0.iter().find(|rule| all_match(&rule.matchers, labels.canonical()));
-        let periods = rule.map_or((self.retention, self.retention_1h), |rule| (rule.keep, rule.keep_1h));
+        let periods = rule.map_or((self.retention, self.retention_1h), |rule| (rule.keep, self.keep_1h(rule)));
         age_ms > keep_of(periods, is_rollup)
     }
 
@@ -199,10 +210,11 @@ impl Limits {
         if self.retention_rules.0.is_empty() && !self.rollups_outlive_raw() {
             return 0;
         }
-        xxh3_64(
-            format!("{} {} {}", self.retention.show(), self.retention_1h.show(), self.retention_rules.show())
-                .as_bytes(),
-        )
+        // Earlier releases take a missing `keep_1h` for `keep`. Hashing the effective value makes them disagree with
+        // this node, so they expire nothing that it would keep.
+        let effective = |rule: &RetentionRule| RetentionRule { keep_1h: self.keep_1h(rule), ..rule.clone() };
+        let rules = RetentionRules(self.retention_rules.0.iter().map(effective).collect());
+        xxh3_64(format!("{} {} {}", self.retention.show(), self.retention_1h.show(), rules.show()).as_bytes())
     }
 
     /// The maximum time span of a new raw block.
@@ -270,5 +282,23 @@ mod tests {
             let error = limits(0, rules).unwrap_err();
             assert!(error.contains(message), "{rules}: {error}");
         }
+    }
+
+    #[test]
+    fn a_rule_without_keep_1h_keeps_rollups_for_the_tenants_retention_1h() {
+        let with_rule = |rule: &str| Limits {
+            retention_1h: Duration::from_secs(100 * 86_400),
+            ..limits(30, &format!("[{{match: up, {rule}}}]")).unwrap()
+        };
+        let up = Labels::from_pairs([("__name__", "up")]);
+        for (rule, days) in [("keep: 7d", 100), ("keep: 60d", 100), ("keep: 200d", 200), ("keep: 7d, keep_1h: 7d", 7)] {
+            let is_expired = [days, days + 1].map(|days| with_rule(rule).is_expired(&up, true, days * DAY_MS));
+            assert_eq!(is_expired, [false, true], "{rule}");
+        }
+        assert_eq!(with_rule("keep: 0s").retention_ms(), None);
+        assert!(limits(30, "[{match: up, keep: 7d}]").unwrap().is_expired(&up, true, 8 * DAY_MS));
+        let [implied, explicit] = ["keep: 7d", "keep: 7d, keep_1h: 100d"].map(with_rule);
+        assert_eq!(implied.retention_fingerprint(), explicit.retention_fingerprint());
+        assert_eq!(Limits { rollups: false, retention: implied.retention_1h, ..implied }.check_retention(), Ok(()));
     }
 }

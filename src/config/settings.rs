@@ -318,7 +318,8 @@ section! {
         /// `compactor_blocks_retention_period`.
         retention: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
         /// Other retentions for some series, as in `[{match: '{env="dev"}', keep: 30d}]`. The first rule that matches
-        /// decides. `keep` corresponds to `retention`, and the optional `keep_1h` to `retention_1h`.
+        /// decides. `keep` corresponds to `retention`, and the optional `keep_1h` to `retention_1h`. Without it,
+        /// rollups stay for `keep`, or for `retention_1h` if that is set and longer.
         retention_rules: RetentionRules = RetentionRules::default();
         /// How long hourly rollups are kept, if longer than `retention`; 0s keeps them as long as the raw samples.
         retention_1h: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
