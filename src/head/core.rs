@@ -26,6 +26,7 @@ use super::exemplars::ExemplarRing;
 use super::index::InvertedIndex;
 use super::metadata::MetadataStore;
 use super::series::MemSeries;
+use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, start_of};
 use crate::model::{MetadataRow, SeriesId, TenantId};
 
@@ -54,6 +55,7 @@ pub(super) struct HeadTenant {
     pub(super) id: TenantId,
     /// Newest accepted timestamp; `i64::MIN` before the first.
     pub(super) newest: i64,
+    pub(super) watermark: Option<Watermark>,
     pub(super) index: InvertedIndex,
     pub(super) exemplars: ExemplarRing,
     pub(super) metadata: MetadataStore,
@@ -142,6 +144,7 @@ impl Head {
         self.tenants.push(HeadTenant {
             id: tenant.clone(),
             newest: i64::MIN,
+            watermark: None,
             index: InvertedIndex::default(),
             exemplars: ExemplarRing::default(),
             metadata: MetadataStore::default(),

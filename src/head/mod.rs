@@ -51,6 +51,7 @@ mod selected;
 mod series;
 mod shrink;
 mod snapshot;
+mod watermark;
 mod window;
 
 pub use append::Verdict;

@@ -23,8 +23,9 @@ use super::series::MemSeries;
 use super::snapshot::{
     MAGIC, SectionTag, SnapshotSection, push_exemplar, push_identity, push_metadata, push_window, tenant_section,
 };
+use super::watermark::Watermark;
 use crate::chunk::Chunk;
-use crate::chunk::bits::push_varint;
+use crate::chunk::bits::{push_varint, push_zigzag};
 use crate::model::{Matcher, MetadataRow, TimeRange};
 
 /// Size at which a [`SnapshotSection`] or a frame is full.
@@ -59,6 +60,18 @@ pub struct HeadPart {
 }
 
 impl HeadPart {
+    /// Adds the tenant's watermark, before the end section.
+    pub(crate) fn with_watermark(mut self, watermark: Option<Watermark>) -> Self {
+        if let Some(Watermark { t, since }) = watermark {
+            let mut section = SnapshotSection::new(SectionTag::Watermark);
+            push_zigzag(&mut section.inline_bytes, t);
+            push_varint(&mut section.inline_bytes, since.0);
+            push_varint(&mut section.inline_bytes, since.1);
+            self.sections.insert(self.sections.len() - 1, section);
+        }
+        self
+    }
+
     /// Encodes the part for a [`PartReader`]. A frame holds at most about 256 KiB plus one series.
     pub fn into_frames(self) -> impl Iterator<Item = io::Result<Vec<u8>>> + Send {
         let mut sections = self.sections.into_iter();

@@ -16,6 +16,7 @@ use super::exemplars::ExemplarEntry;
 use super::ooo::{OooBuffer, OooSample, OooValue, for_each_sample};
 use super::series::MemSeries;
 use super::snapshot::{MAGIC, SectionTag};
+use super::watermark::Watermark;
 use super::window::{HeadWindows, WindowInfo, WindowState, window_of};
 use crate::chunk::bits::{take_varint, take_zigzag};
 use crate::chunk::{self, Chunk};
@@ -194,6 +195,7 @@ impl Restorer {
             t if t == SectionTag::Exemplars as u8 => self.exemplar_section(data)?,
             t if t == SectionTag::Metadata as u8 => self.metadata_section(data)?,
             t if t == SectionTag::OmittedChunks as u8 && self.is_part => self.omitted_chunks_section(data)?,
+            t if t == SectionTag::Watermark as u8 && self.is_part => self.watermark_section(data)?,
             t if t == SectionTag::End as u8 => self.finish()?,
             _ => return Err(SectionError::Malformed("unknown section tag")),
         }
@@ -316,6 +318,13 @@ impl Restorer {
             return Err(SectionError::Malformed("the count of omitted chunks comes before its tenant"));
         };
         tenant.omitted_chunks = take_varint(data)?;
+        Ok(())
+    }
+
+    fn watermark_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
+        let tenant =
+            self.head.tenants.last_mut().ok_or(SectionError::Malformed("a watermark comes before its tenant"))?;
+        tenant.watermark = Some(Watermark { t: take_zigzag(data)?, since: (take_varint(data)?, take_varint(data)?) });
         Ok(())
     }
 

@@ -34,6 +34,8 @@ pub(super) enum SectionTag {
     End = 6,
     /// Occurs only in an extract for a query (`HeadPart`).
     OmittedChunks = 7,
+    /// Likewise.
+    Watermark = 8,
 }
 
 /// One section: bytes, into which shared chunks are spliced.

@@ -8,10 +8,10 @@
 //! range is evaluated. The cache uses at most `query.results_cache_bytes`, and one query at most a quarter of that.
 //!
 //! *Why cached steps stay valid:* [`Settled`] is read before evaluation. Its `until` is the newest settled timestamp,
-//! and only steps that read nothing later are cached. Heads that already hold the tenant accept only samples after
-//! `until`. Any other change to older samples changes the [`HistoryVersion`]: the tenant's first write to a shard, or a
+//! and only steps that read nothing later are cached. Any change to samples up to `until` changes the
+//! [`HistoryVersion`]: the tenant's first write to a shard, a write that only a raised out-of-order window admits, or a
 //! table commit that adds or deletes samples. Flushes and compactions only move samples. Cached steps are used only
-//! while the version is unchanged, and a version never recurs.
+//! while the version is unchanged, and a version never recurs after such a change.
 //!
 //! *Why a step does not depend on the range:* see `promql::stepwise`. An *entangled* result, whose steps do depend on
 //! each other, is never cached.

@@ -1,10 +1,14 @@
 //! Determines the time up to which a tenant's samples are final.
 //!
 //! *Invariants:* a read that starts after [`Querier::settled`] has returned sees the final set of samples up to the
-//! returned time. This holds as long as the tenant's limits and its `HistoryVersion` are unchanged. Once that version
-//! has changed, it never returns to an earlier value.
+//! returned time. This holds as long as the tenant's `HistoryVersion` is the same, whichever out-of-order windows the
+//! nodes have or had.
 //!
 //! *Not here:* caching (`query::results_cache`), rejecting late samples (`head::append`).
+
+use std::hash::BuildHasher;
+
+use xxhash_rust::xxh3::Xxh3Builder;
 
 use super::budget::QueryBudget;
 use super::heads::HeadRead;
@@ -29,6 +33,9 @@ pub struct HistoryVersion {
     /// The sum, over all heads, of the version of the last delete that each has applied. Heads apply a delete some time
     /// after the table has it, so `table` alone would miss that change.
     pub head_deletes: u64,
+    /// A hash of the log positions at which the heads' watermarks began. A head begins a new one when a raised
+    /// out-of-order window admits a sample before the old one.
+    pub watermarks: u64,
 }
 
 /// The time up to which a tenant's samples are final.
@@ -45,22 +52,27 @@ impl Querier {
     pub async fn settled(&self, tenant: &TenantId, budget: &QueryBudget, now: i64) -> Result<Settled, Error> {
         // Wait until this node has applied all acknowledged writes, so that `shards_without_tenant` reflects them.
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Tenant));
-        let newest =
-            |head: &mut HeadReader<'_>, _: &[Matcher]| head.head().tenant_stats(tenant).map(|stats| stats.newest_t);
+        let newest = |head: &mut HeadReader<'_>, _: &[Matcher]| {
+            Some((head.head().tenant_stats(tenant)?.newest_t, head.head().watermark(tenant)))
+        };
         let heads = self.read_heads(&local, query, budget, newest).await?;
         let table = self.history_version(tenant, &heads).await?;
         let newest_per_head = || heads.iter().filter_map(|head| head.found);
         let max_lateness_ms = leader_max_lateness_ms(&self.config.limits_of(tenant));
         // A head accepts samples at most `max_lateness_ms` older than the tenant's newest sample there, or than `now`
-        // if that sample lies in the future (`Shard::lateness`).
-        let newest = newest_per_head().map(|newest| newest.min(now)).min();
+        // if that sample lies in the future (`Shard::adjusted_out_of_order_ms`).
+        let newest = newest_per_head().map(|(newest, _)| newest.min(now)).min();
         let until = newest.map_or(i64::MIN, |newest| newest.saturating_sub(max_lateness_ms).saturating_sub(1));
+        // Other nodes may have a larger window. A head without a watermark guarantees nothing.
+        let marks = || newest_per_head().map(|(_, watermark)| watermark);
+        let until = marks().map(|mark| mark.map_or(i64::MIN, |mark| mark.t.saturating_sub(1))).fold(until, i64::min);
+        let watermarks = Xxh3Builder::new().hash_one(marks().map(|mark| Some(mark?.since)).collect::<Vec<_>>());
         // Samples before `oldest_in_heads` are written directly to the table, which changes the history version.
         let enforces_lateness = self.meta.current().protocol_level() >= protocol::LATENESS;
         let until = if enforces_lateness { until.max(oldest_in_heads(now) - 1) } else { until };
         let epoch = heads.iter().map(HeadRead::epoch).max().unwrap_or_default();
         let shards_without_tenant = heads.len() - newest_per_head().count();
         let head_deletes = heads.iter().map(|head| head.last_delete).sum();
-        Ok(Settled { until, history: HistoryVersion { epoch, shards_without_tenant, table, head_deletes } })
+        Ok(Settled { until, history: HistoryVersion { epoch, shards_without_tenant, table, head_deletes, watermarks } })
     }
 }

@@ -19,10 +19,12 @@ use crate::error::{Error, Kind};
 use crate::head::{Head, HeadOptions};
 use crate::ingest::Shards;
 use crate::ingest::limits::series_budget::SeriesBudgets;
+use crate::ingest::shard::entry::{SectionBuilder, append_entry};
 use crate::ingest::shard::ingester::Shard;
 use crate::ingest::shard::machine::{ShardMachine, ShardState};
 use crate::meta::{self, ClusterId, Command, Init, Views, shard_group};
-use crate::model::{Epoch, MetadataRow, MetricType, NodeId, ShardId, StepGrid, TenantId};
+use crate::model::time::HOUR_MS;
+use crate::model::{Epoch, Labels, MetadataRow, MetricType, NodeId, SampleRow, ShardId, StepGrid, TenantId};
 use crate::promql::exec::Times;
 use crate::promql::exec::control::{CancelToken, Limits};
 use crate::promql::exec::error::Error as EvalError;
@@ -249,6 +251,32 @@ async fn the_barrier_skips_retired_shards() {
     let local = querier.barrier().await;
     // Meta has dropped the first epoch. The third is also missing from meta, but it is newer and so still read.
     assert_eq!([1, 2, 3].map(|epoch| local.has(shard_group(Epoch(epoch), ShardId(0)))), [false, true, true]);
+}
+
+#[tokio::test]
+async fn a_sample_before_the_settled_time_changes_the_history_version() {
+    let (querier, _host) = querier_with_three_epochs().await;
+    let (tenant, now) = (TenantId::anonymous(), 100 * HOUR_MS);
+    let shard = querier.shards.get(shard_group(Epoch(2), ShardId(0))).unwrap();
+    let budget = QueryBudget::new(NodeBudget::new(1 << 20), 1 << 20, CancelToken::default());
+    // The window is that of the node that received the write. The querier's own stays at four hours.
+    let write = async |hours_ago: i64, window_hours: i64| {
+        let mut section = SectionBuilder::default();
+        let series = section.new_series(1, Labels::from_pairs([("__name__", "up")]).canonical());
+        section.float(series, &SampleRow { t: now - hours_ago * HOUR_MS, v: 1.0, start: 0 });
+        let section = section.finish(tenant.as_str(), window_hours * HOUR_MS);
+        shard.group.propose(append_entry([section.as_slice()].into_iter())).await.unwrap();
+        querier.settled(&tenant, &budget, now).await.unwrap()
+    };
+    querier.barrier().await;
+    for hours_ago in [6, 7] {
+        let before = write(0, 4).await;
+        assert!(before.until > now - 5 * HOUR_MS);
+        assert_eq!([write(3, 4).await, write(5, 4).await, write(2, 9).await, write(10, 9).await], [before; 4]);
+        let raised = write(hours_ago, 9).await;
+        assert_ne!(write(0, 4).await.history, before.history, "the window was raised and lowered again");
+        assert!(raised.until < now - 9 * HOUR_MS);
+    }
 }
 
 #[tokio::test]

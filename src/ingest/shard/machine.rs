@@ -122,7 +122,7 @@ impl Drop for ShardMachine {
 impl StateMachine for ShardMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
         let result =
-            Command::decode(entry).and_then(|command| self.state.write().apply_command(&command, &self.budgets));
+            Command::decode(entry).and_then(|command| self.state.write().apply_command(index, &command, &self.budgets));
         // The entry passed its CRC, so a malformed one means that an incompatible program wrote the log.
         // Continuing would let replicas diverge silently.
         result.unwrap_or_else(|e| panic!("BUG: entry {index} of a shard cannot be read: {e}"))
@@ -163,13 +163,18 @@ impl ShardState {
         Self { head, ledger: Ledger::default() }
     }
 
-    fn apply_command(&mut self, command: &Command<'_>, budgets: &SeriesBudgets) -> Result<Bytes, Malformed> {
+    fn apply_command(
+        &mut self,
+        index: u64,
+        command: &Command<'_>,
+        budgets: &SeriesBudgets,
+    ) -> Result<Bytes, Malformed> {
         match command {
             // An empty reply signals a sealed shard: see `reply`.
             Command::Append(_) if self.ledger.sealed => Ok(Bytes::new()),
             Command::Append(sections) => {
-                let replies = sections.iter().map(|s| self.append(s, budgets)).collect::<Result<Vec<_>, _>>()?;
-                Ok(append_reply(&replies))
+                let replies = sections.iter().zip(0..).map(|(section, at)| self.append((index, at), section, budgets));
+                Ok(append_reply(&replies.collect::<Result<Vec<_>, _>>()?))
             }
             Command::Close { window_start } => {
                 self.close(*window_start);
@@ -209,8 +214,20 @@ impl ShardState {
         *table_version = (*table_version).max(*to);
     }
 
-    fn append(&mut self, section: &Section<'_>, budgets: &SeriesBudgets) -> Result<SectionReply, Malformed> {
-        self.append_mapped(section, budgets, SeriesId)
+    fn append(
+        &mut self,
+        position: (u64, u64),
+        section: &Section<'_>,
+        budgets: &SeriesBudgets,
+    ) -> Result<SectionReply, Malformed> {
+        let tenant = TenantId::new(section.tenant).map_err(|_| Malformed { what: "tenant", at: 0 })?;
+        // `append_mapped` reports malformed rows.
+        let floats = section.floats().map_while(Result::ok).map(|(_, sample)| sample.t);
+        let histograms = section.histograms().map_while(Result::ok).map(|(_, sample)| sample.t);
+        self.head.check_watermark(&tenant, section.out_of_order_ms, floats.chain(histograms));
+        let reply = self.append_mapped(section, budgets, SeriesId)?;
+        self.head.advance_watermark(&tenant, section.out_of_order_ms, position);
+        Ok(reply)
     }
 
     /// Appends a section. `map_id` translates its series ids to ids in the head.

@@ -26,6 +26,10 @@ use crate::raft::GroupId;
 pub type EvaluateRpc =
     Arc<dyn Fn(NodeId, EvaluateRequest) -> BoxStream<'static, Result<EvaluateReply, PeerError>> + Send + Sync>;
 
+/// The `name` with which a request for a tenant asks for its watermark. Earlier releases ignore it, and would reject a
+/// part that has a watermark.
+const WITH_WATERMARK: &str = "watermark";
+
 /// Describes the data to read from each head.
 #[derive(Clone, Copy)]
 pub(crate) struct HeadQuery<'a> {
@@ -70,7 +74,7 @@ pub(crate) fn encode_request(group: GroupId, query: HeadQuery<'_>, max_bytes: u6
         HeadPartKind::Counts => (WirePartKind::Counts, ""),
         HeadPartKind::Metadata(Some(metric)) => (WirePartKind::MetadataOf, metric),
         HeadPartKind::Metadata(None) => (WirePartKind::Metadata, ""),
-        HeadPartKind::Tenant => (WirePartKind::Tenant, ""),
+        HeadPartKind::Tenant => (WirePartKind::Tenant, WITH_WATERMARK),
     };
     ReadHeadRequest {
         group: group.0,
@@ -101,6 +105,10 @@ impl DecodedHeadQuery {
         // Not `TimeRange::new`: an empty range is valid and matches nothing.
         let range = TimeRange { start: request.start, end: request.end };
         Ok(Self { tenant: TenantId::new(&request.tenant)?, matchers, range, kind, name: request.name })
+    }
+
+    pub(crate) fn wants_watermark(&self) -> bool {
+        self.kind == WirePartKind::Tenant && self.name == WITH_WATERMARK
     }
 
     pub(crate) fn kind(&self) -> HeadPartKind<'_> {

@@ -11,7 +11,8 @@ use crate::promql::position::Span;
 use crate::query::active::{ActiveQueries, QueryJob, QueryKind};
 use crate::query::budget::{NodeBudget, QueryBudget};
 
-const HISTORY: HistoryVersion = HistoryVersion { head_deletes: 0, epoch: 1, shards_without_tenant: 2, table: Some(7) };
+const HISTORY: HistoryVersion =
+    HistoryVersion { watermarks: 0, head_deletes: 0, epoch: 1, shards_without_tenant: 2, table: Some(7) };
 
 fn settled(until: i64) -> Settled {
     Settled { until, history: HISTORY }
