@@ -181,8 +181,12 @@ impl HourKernel {
             HourFunction::Edge(Edge::Last) => Some(last.last),
             HourFunction::Edge(Edge::FirstTime) => Some(first.first_t as f64 / 1000.0),
             HourFunction::Edge(Edge::LastTime) => Some(last.last_t as f64 / 1000.0),
-            HourFunction::Sum => Some(sum(pieces)),
-            HourFunction::Avg => Some(sum(pieces) / count as f64),
+            HourFunction::Sum => Some(sum(pieces, 1.0)),
+            HourFunction::Avg => match sum(pieces, 1.0) {
+                total if total.is_finite() => Some(total / count as f64),
+                // Dividing first is less exact, but cannot overflow.
+                _ => Some(sum(pieces, count as f64)),
+            },
             HourFunction::Min(extreme) => {
                 [before.map(|p| p.min), inside(extreme), after.map(|p| p.min)].into_iter().flatten().reduce(lower)
             }
@@ -257,9 +261,11 @@ fn for_each_reset(hours: &[Summary], mut each: impl FnMut(usize, f64)) {
     }
 }
 
-fn sum(pieces: &Pieces<'_>) -> f64 {
+/// The sum of all pieces, each divided by `divisor`.
+#[inline(always)]
+fn sum(pieces: &Pieces<'_>, divisor: f64) -> f64 {
     let all = pieces.before.into_iter().chain(pieces.hours).chain(pieces.after);
-    let (sum, compensation) = all.fold((0.0, 0.0), |(sum, c), piece| kahan::add(piece.sum, sum, c));
+    let (sum, compensation) = all.fold((0.0, 0.0), |(sum, c), piece| kahan::add(piece.sum / divisor, sum, c));
     if sum.is_infinite() { sum } else { sum + compensation }
 }
 
@@ -293,5 +299,15 @@ mod tests {
         let (mut kernel, mut out) = (HourKernel::new(FunctionName::Rate, HOUR_MS).unwrap(), [1.0; 4]);
         kernel.run(&[1, 2, 3, 4, 9, 6, 7, 8].map(hour), Points { ts: &[], vs: &[], starts: &[] }, &windows, &mut out);
         assert_eq!(out[0], 0.0);
+    }
+
+    #[test]
+    fn an_average_is_finite_although_the_sum_of_its_hours_overflows() {
+        let hours = [1, 2].map(|hour| Summary::of([(hour * HOUR_MS, 1e308)].into_iter()).unwrap());
+        let grid = crate::model::StepGrid::instant(2 * HOUR_MS);
+        let windows = Windows { grid, offset: 0, range: 2 * HOUR_MS, at: None, before: 0, after: 0 };
+        let (mut kernel, mut out) = (HourKernel::new(FunctionName::AvgOverTime, windows.range).unwrap(), [0.0]);
+        kernel.run(&hours, Points { ts: &[], vs: &[], starts: &[] }, &windows, &mut out);
+        assert_eq!(out, [1e308]);
     }
 }
