@@ -73,6 +73,8 @@ struct FetchedHours {
 #[derive(Clone)]
 pub struct PackedHours {
     pub labels: Labels,
+    /// Hash of tenant and labels.
+    pub(crate) hash: u64,
     /// Whether any selected hour has native histograms.
     pub has_histograms: bool,
     /// The number of selected hours.
@@ -173,8 +175,8 @@ impl BlockReader {
             let (row, timeline) =
                 (wanted[fetched.hits[at].series_index], fetched.timelines.get(&fetched.hits[at].timeline)?);
             let (labels, hidden) = (self.index.labels(row), self.tombstones.of(row).cloned());
-            let (has_histograms, len) = (timeline.has_histograms, timeline.hours.len());
-            Some(PackedHours { labels, has_histograms, len, batch, hidden, fetched: Arc::clone(&fetched), at })
+            let (hash, has_histograms, len) = (self.index.hash(row), timeline.has_histograms, timeline.hours.len());
+            Some(PackedHours { labels, hash, has_histograms, len, batch, hidden, fetched: Arc::clone(&fetched), at })
         });
         Ok(series.collect())
     }

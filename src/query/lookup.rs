@@ -173,22 +173,14 @@ impl Querier {
         selectors: &[Vec<Matcher>],
         t: i64,
     ) -> Result<bool, Error> {
-        let blocks = TableBlocks::of(table, TimeRange::new(t, t), true);
-        if !blocks.has_expired_series || blocks.expired.is_some() {
-            return Ok(blocks.expired.is_some());
-        }
-        let mut missing = HashSet::new();
-        for rollup in &blocks.rollups {
-            let (reader, hour) = (self.blocks.open(rollup).await?, whole_hours(TimeRange::new(t, t)));
-            missing.extend(selectors.iter().flat_map(|matchers| reader.series(matchers, hour)).map(|(_, hash)| hash));
-        }
-        for block in &blocks.raw {
-            let reader = self.blocks.open(block).await?;
-            for (_, hash) in selectors.iter().flat_map(|matchers| reader.series(matchers, TimeRange::all())) {
-                missing.remove(&hash);
+        let hour = whole_hours(TimeRange::new(t, t));
+        let blocks = TableBlocks::of(table, hour, true);
+        for matchers in selectors {
+            if blocks.expired_until(&self.blocks, matchers, hour).await?.is_some() {
+                return Ok(true);
             }
         }
-        Ok(!missing.is_empty())
+        Ok(false)
     }
 
     /// Distinct metadata rows of one metric, or of all metrics.

@@ -25,6 +25,7 @@ pub(crate) mod batch;
 pub mod blocks;
 pub mod budget;
 mod error;
+mod expired;
 mod federated;
 pub(crate) mod frontend;
 pub mod gather;

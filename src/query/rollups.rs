@@ -7,8 +7,8 @@
 //! - *stale* times are those whose rollups may be missing or outdated: every whole hour that overlaps a head's samples,
 //!   a pending delete, or a raw block that is not rolled up. They are unrelated to stale markers.
 //!
-//! *Invariants:* stale times are also read from raw blocks, and raw samples take precedence. A query therefore has the
-//! same result whichever rollups exist.
+//! *Invariants:* stale times are also read from raw blocks, and combined with the rollups as the compactor will. A
+//! query therefore has the same result whichever rollups exist.
 //!
 //! *Not here:* deciding whether hours can answer a selector (`promql::plan`), heads (`query::select`).
 
@@ -30,7 +30,7 @@ use crate::head::HeadSeries;
 use crate::ingest::limits::admit::format_time;
 use crate::model::hours::{TAIL_MS, ceil_hour, is_in_tail, whole_hours};
 use crate::model::time::{DAY_MS, HOUR_MS};
-use crate::model::{Matcher, SampleSelection, TimeRange, TimeRanges};
+use crate::model::{Labels, Matcher, SampleSelection, TimeRange, TimeRanges};
 use crate::promql::plan::HoursRequest;
 use crate::store::catalog::{Block, TableSnapshot};
 use crate::store::fetch_stats;
@@ -67,6 +67,8 @@ pub struct TableBlocks {
     pub rollups: Vec<Arc<Block>>,
     /// The times that only rollups cover, because their raw samples have expired.
     pub expired: Option<TimeRange>,
+    /// The raw blocks of all hours that the range touches, to compare them with the rollups.
+    pub(super) raw_of_hours: Vec<Arc<Block>>,
     /// Whether retention rules may have removed series from the raw blocks, whatever today's settings are.
     pub(crate) has_expired_series: bool,
     /// Whether the tenant keeps rollups longer than raw samples. Only then does a query fail if it needs raw samples in
@@ -85,8 +87,16 @@ impl TableBlocks {
         };
         let expired = rollups.iter().any(is_affected).then(all_expired).flatten();
         let raw: Vec<Arc<Block>> = table.blocks_in(RAW, range).cloned().collect();
-        let has_expired_series = raw.iter().any(|block| block.tags.expiry_mark.is_some());
-        Self { raw, rollups, expired, has_expired_series, outlive_raw }
+        // A block shrinks with its series, so the one that lost samples in `range` may no longer overlap it.
+        let has_expired_series = rollups.iter().any(|rollup| {
+            table.blocks_in(RAW, rollup.tags.range).any(|block| block.tags.expiry_mark.is_some())
+                || expired_part(table, rollup).is_some()
+        });
+        let raw_of_hours = match has_expired_series {
+            true => table.blocks_in(RAW, whole_hours(range)).filter(|block| block.has_samples()).cloned().collect(),
+            false => Vec::new(),
+        };
+        Self { raw, rollups, expired, raw_of_hours, has_expired_series, outlive_raw }
     }
 
     /// Whether the rollups may have samples that the raw blocks have lost. They must then be read wherever they can
@@ -119,7 +129,8 @@ impl TableBlocks {
 /// The part of a rollup's range whose raw samples have expired. Checking the two ends of the range suffices: each end
 /// is the time of a sample, so a raw block covers it unless that block has expired, and raw blocks expire oldest first.
 fn expired_part(table: &TableSnapshot, rollup: &Block) -> Option<TimeRange> {
-    let raw_start_in = |range| table.blocks_in(RAW, range).next().map(|block| block.tags.range.start);
+    let raw_start_in =
+        |range| table.blocks_in(RAW, range).find(|block| block.has_samples()).map(|block| block.tags.range.start);
     let is_expired = |t| {
         // A retention rule may have removed only the series that has the sample at `t`, so look at the whole day. A
         // delete that is still pending for the rollup may have removed days.
@@ -177,7 +188,7 @@ pub(crate) struct BlockSelector<'a> {
     pub matchers: &'a [Matcher],
     pub selection: SampleSelection,
     pub blocks: &'a TableBlocks,
-    /// The tenant's limits, if it has per-series retention rules and keeps rollups longer than raw samples.
+    /// The tenant's limits, unless the table is read without a cluster.
     pub retention: Option<&'a Limits>,
     /// Filters series by their hash.
     pub is_wanted: &'a (dyn Fn(u64) -> bool + Sync),
@@ -218,11 +229,32 @@ impl BlockSelector<'_> {
     /// Fails if raw samples at the `needed` times have expired while their rollups are meant to remain. If they remain
     /// from an earlier setting, records those times in the collector.
     async fn check_raw(&self, needed: &TimeRanges, collector: &mut SeriesCollector) -> Result<(), Error> {
-        let Some(limits) = self.retention else {
-            let Some(expired) = self.blocks.expired.filter(|expired| needed.overlaps(*expired)) else { return Ok(()) };
+        if let Some(limits) = self.rules_with_rollups() {
+            self.check_rules(limits, needed).await?;
+        } else if let Some(expired) = self.blocks.expired.filter(|expired| needed.overlaps(*expired)) {
             collector.expired_until = needed.within(expired).last().map(|missing| missing.end);
             return if self.blocks.outlive_raw { Err(expired_error(expired.end)) } else { Ok(()) };
+        }
+        // A rollup spans more time than a raw block, so it expires later even under the same retention.
+        let is_kept = |labels: &Labels, t: i64| {
+            self.retention.is_none_or(|limits| !limits.is_expired(labels, true, self.budget.now_ms().saturating_sub(t)))
         };
+        let admit = |bytes: usize| self.budget.charge_data(bytes as u64).map_err(block::Error::Refused);
+        match self.blocks.last_expired(self.readers, self.matchers, needed, &is_kept, &admit).await {
+            Ok(Some(until)) if self.blocks.outlive_raw => return Err(expired_error(until)),
+            Err(e) if (self.may_skip)(&e) => {}
+            until => collector.expired_until = until?,
+        }
+        Ok(())
+    }
+
+    /// The tenant's limits, if it has retention rules and keeps rollups longer than raw samples.
+    fn rules_with_rollups(&self) -> Option<&Limits> {
+        self.retention.filter(|limits| limits.has_retention_rules() && limits.rollups_outlive_raw())
+    }
+
+    /// Fails if today's rules keep only the rollups of a selected series at the `needed` times.
+    async fn check_rules(&self, limits: &Limits, needed: &TimeRanges) -> Result<(), Error> {
         // Retention rules expire some series earlier than others, so check each retention period, longest first.
         for keep_ms in limits.keeps(false).into_iter().rev() {
             let end = self.budget.now_ms().saturating_sub(keep_ms);
@@ -254,7 +286,7 @@ impl BlockSelector<'_> {
     async fn add_samples(&self, collector: &mut SeriesCollector, in_heads: Option<TimeRange>) -> Result<(), Error> {
         let (blocks, range) = (self.blocks, self.selection.range);
         let is_worthwhile = blocks.needs_rollups()
-            || self.retention.is_some()
+            || self.rules_with_rollups().is_some()
             || range.end.saturating_sub(range.start) >= MIN_TAIL_SPAN_MS;
         if blocks.rollups.is_empty() || !is_worthwhile || !is_short(&self.selection) {
             self.check_raw(&[range].into_iter().collect(), collector).await?;

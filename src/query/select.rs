@@ -135,7 +135,7 @@ impl Querier {
         let heads = heads.collect::<Result<Vec<_>, Error>>()?;
         let limits = self.config.limits_of(query.tenant);
         let selector = BlockSelector {
-            retention: Some(&*limits).filter(|limits| limits.has_retention_rules() && limits.rollups_outlive_raw()),
+            retention: Some(&limits),
             readers: &self.blocks,
             budget,
             matchers: query.matchers,

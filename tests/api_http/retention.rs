@@ -57,3 +57,31 @@ async fn a_query_fails_if_a_rule_left_only_the_rollups_of_its_series() {
     assert!(reply.status == 422 && reply.body.contains("have expired"), "{reply:?}");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sum_says_that_it_lacks_series_that_expired_under_an_earlier_rule() {
+    const HOUR: i64 = DAY / 24;
+    let (dir, day) = (tempfile::tempdir().unwrap(), (now_ms() / DAY - 40) * DAY);
+    let start = async |rules| {
+        TestNode::start_with(dir.path(), &[("write.timeout", "2m"), ("limits.retention_rules", rules)], &[]).await
+    };
+    let node = start("[{match: '{env=\"dev\"}', keep: 8d, keep_1h: 1y}]").await;
+    node.compact().await;
+    let up = |env, hours: [i64; 2]| series(&[("__name__", "up"), ("env", env)], &hours.map(|n| (day + n * HOUR, 1.0)));
+    assert_eq!(node.write(vec![up("dev", [2, 9]), up("prod", [2, 5])]).await.status, 204);
+    node.compact().await;
+    node.stop().await;
+
+    // At 9:00 no raw block is left. At 5:00 the expired series had no sample.
+    let cases = [("sum(up)", 2, true), ("sum(up)", 9, true), ("sum(up)", 5, false), ("up{env='prod'}", 2, false)];
+    let cases = cases.map(|(query, hour, is_partial)| (query, super::seconds(day + hour * HOUR + 1000), is_partial));
+    for (rules, status) in [("[{match: '{env=\"dev\"}', keep: 90d, keep_1h: 1y}]", 422), ("", 200)] {
+        let node = start(rules).await;
+        for (query, time, is_partial) in &cases {
+            let reply = node.api_get("query", &[("query", query), ("time", time)]).await;
+            let expected = if *is_partial { (status, true) } else { (200, false) };
+            assert_eq!((reply.status, reply.body.contains("expired")), expected, "{rules} {query} {time}: {reply:?}");
+        }
+        node.stop().await;
+    }
+}

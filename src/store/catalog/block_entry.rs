@@ -52,6 +52,11 @@ impl Block {
         self.resolution == layout::HOURLY
     }
 
+    /// Whether the block has more than exemplars.
+    pub(crate) fn has_samples(&self) -> bool {
+        self.tags.samples > 0
+    }
+
     pub fn has_pending_deletes(&self) -> bool {
         self.pending_deletes().next().is_some()
     }
