@@ -31,6 +31,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::merge::MergeInput;
 use super::output::{Output, OutputSpec, removes};
 use super::plan::{CompactionJob, Eligibility, jobs};
+use super::precedence::{IsHeld, UnflushedTimes};
 use super::{CompactError, Metrics};
 use crate::config::LiveConfig;
 use crate::env::{Clock, crash, work};
@@ -107,6 +108,7 @@ pub struct Compactor {
     pub editor: TableEditor,
     /// Completes deletes that some shard has not applied.
     pub deleter: Arc<Deleter>,
+    pub unflushed: Box<dyn UnflushedTimes>,
     pub clock: Arc<dyn Clock>,
     pub options: CompactOptions,
     pub metrics: Metrics,
@@ -198,9 +200,9 @@ impl Compactor {
         summary: &mut CompactionSummary,
     ) -> Result<(), CompactError> {
         let Some(view) = self.view(tenant).await? else { return Ok(()) };
-        let has_work = self.next_job(&view.table, eligibility).is_some()
+        let has_work = self.next_job(&view.table, eligibility, &|_| false).is_some()
             || !self.expired_blocks(&view.table, now).is_empty()
-            || self.next_rollup_job(&view.table, eligibility).is_some()
+            || self.next_rollup_job(&view.table, eligibility, &|_| false).is_some()
             || self.has_expired_series(&view.table, now)
             || !view.table.deletes().is_empty();
         if !has_work {
@@ -211,8 +213,9 @@ impl Compactor {
             return Ok(());
         };
         summary.expired += self.expire(tenant, now, &lease).await?;
+        let is_held = self.held_blocks(&view.table).await;
         loop {
-            let result = self.compact_period(tenant, eligibility, &lease).await;
+            let result = self.compact_period(tenant, eligibility, &is_held, &lease).await;
             match self.unless_unreadable(tenant, result)? {
                 Some(0) => break,
                 Some(blocks) => (summary.periods, summary.blocks) = (summary.periods + 1, summary.blocks + blocks),
@@ -220,7 +223,7 @@ impl Compactor {
             }
         }
         loop {
-            match self.unless_unreadable(tenant, self.roll_up(tenant, eligibility, &lease).await)? {
+            match self.unless_unreadable(tenant, self.roll_up(tenant, eligibility, &is_held, &lease).await)? {
                 Some(0) => break,
                 periods => summary.rollups += periods.unwrap_or(0),
             }
@@ -270,8 +273,9 @@ impl Compactor {
         Ok(view.map(|view| PlanningView { sequence: next_sequence(&view.state, tenant), table: view.table }))
     }
 
-    fn next_job(&self, table: &TableSnapshot, eligibility: Eligibility) -> Option<CompactionJob> {
-        let quarantined = self.quarantined.lock().keys().cloned().collect();
+    fn next_job(&self, table: &TableSnapshot, eligibility: Eligibility, is_held: &IsHeld<'_>) -> Option<CompactionJob> {
+        let held = table.blocks().iter().filter(|block| is_held(block)).map(|block| &block.name);
+        let excluded = self.quarantined.lock().keys().chain(held).cloned().collect();
         let (limits, now) = (self.config.limits_of(table.tenant()), self.clock.now_ms());
         // A tenant in one shard has only twelve flushes a day, too few to be worth merging before the day is over.
         // It therefore skips interim jobs, whose output would be merged again with the rest of the day.
@@ -282,7 +286,7 @@ impl Compactor {
         limits.block_lengths(false).into_iter().find_map(|(min_age_ms, longest_ms)| {
             let ended_by_ms = if min_age_ms == 0 { i64::MAX } else { now.saturating_sub(min_age_ms) };
             let eligibility = Eligibility { ended_by_ms: ended_by_ms.min(eligibility.ended_by_ms), ..eligibility };
-            let mut jobs = jobs(table, eligibility, &quarantined, longest_ms).into_iter();
+            let mut jobs = jobs(table, eligibility, &excluded, longest_ms).into_iter();
             jobs.find(|job| !(is_small && job.is_interim(longest_ms)))
         })
     }
@@ -292,12 +296,15 @@ impl Compactor {
         &self,
         tenant: &TenantId,
         eligibility: Eligibility,
+        is_held: &IsHeld<'_>,
         lease: &LeaseGuard,
     ) -> Result<u64, CompactError> {
         let Some(view) = self.view(tenant).await? else { return Ok(0) };
-        let Some(job) = self.next_job(&view.table, eligibility) else { return Ok(0) };
+        let Some(job) = self.next_job(&view.table, eligibility, is_held) else { return Ok(0) };
         let started = self.clock.monotonic();
-        let (output, inputs) = (self.output(&view), self.open(&job.blocks).await?);
+        let (output, mut inputs) = (self.output(&view), self.open(&job.blocks).await?);
+        let masks = self.open_unverified(&self.masks(&view.table, &job)).await?;
+        inputs.extend(masks.into_iter().map(|input| MergeInput { mask: Some(job.range()), ..input }));
         // Queries must still see that series have expired. No rule has the mark 0, so the rules are applied again.
         let expiry_mark = job.blocks.iter().any(|b| b.tags.expiry_mark.is_some()).then_some(0);
         let is_rolled_up = job.blocks.iter().all(|b| b.tags.is_rolled_up);
@@ -343,7 +350,7 @@ impl Compactor {
         let inputs = blocks.into_iter().map(|block| async move {
             let reader = block.open(Arc::clone(self.editor.bucket.store())).await;
             let reader = reader.map_err(|source| CompactError::Block { block: block.name.clone(), source })?;
-            Ok::<_, CompactError>(MergeInput { name: block.name.clone(), rank: block.rank(), reader })
+            Ok::<_, CompactError>(MergeInput { name: block.name.clone(), rank: block.rank(), reader, mask: None })
         });
         stream::iter(inputs).buffered(OPEN_CONCURRENCY).try_collect().await
     }

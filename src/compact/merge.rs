@@ -8,11 +8,11 @@
 //! *Not here:* writing (`compactor`).
 
 use std::cmp::{Ordering, Reverse};
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::BinaryHeap;
 
 use super::CompactError;
 use crate::block::{BlockReader, PackedSeries, order};
-use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, Matcher, ResetHint, TimeRange};
+use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, ResetHint, TimeRange};
 
 /// The number of series fetched from a block at a time: one row group.
 const SERIES_BATCH_SIZE: usize = 4096;
@@ -24,6 +24,8 @@ pub(crate) struct MergeInput {
     /// Epoch and sequence number of the block's commit. The lowest rank wins for duplicate timestamps.
     pub rank: (u64, u64),
     pub reader: BlockReader,
+    /// If set, the block adds nothing. Its samples in this range remove those that lose against them.
+    pub mask: Option<TimeRange>,
 }
 
 /// One series, merged from all inputs.
@@ -43,6 +45,8 @@ pub(crate) struct SeriesMerger {
     range: TimeRange,
     /// The next series of each input that has one.
     next: BinaryHeap<Reverse<HeapEntry>>,
+    /// The remaining exemplars of all inputs, as series without samples, last first.
+    exemplars: Vec<MergedSeries>,
 }
 
 struct InputCursor {
@@ -50,7 +54,6 @@ struct InputCursor {
     fetched_series: std::vec::IntoIter<PackedSeries>,
     /// Index of the first series not yet fetched.
     next_row: usize,
-    exemplars: HashMap<Labels, Vec<Exemplar>>,
 }
 
 struct HeapEntry {
@@ -65,44 +68,64 @@ impl SeriesMerger {
 
     /// Merges only the samples and exemplars in `range`.
     pub(crate) async fn within(inputs: Vec<MergeInput>, range: TimeRange) -> Result<Self, CompactError> {
-        let mut merger = Self { inputs: Vec::with_capacity(inputs.len()), range, next: BinaryHeap::new() };
+        let mut merger = Self { inputs: Vec::new(), range, next: BinaryHeap::new(), exemplars: Vec::new() };
         for (i, input) in inputs.into_iter().enumerate() {
-            let exemplars = input.reader.exemplars(&[] as &[Matcher], range).await;
-            let exemplars = exemplars.map_err(|e| input.block_error(e))?.into_iter().collect();
-            merger.inputs.push(InputCursor { input, fetched_series: Vec::new().into_iter(), next_row: 0, exemplars });
+            if input.mask.is_none() {
+                merger.exemplars.extend(input.exemplars(range).await?);
+            }
+            merger.inputs.push(InputCursor { input, fetched_series: Vec::new().into_iter(), next_row: 0 });
             merger.advance(i).await?;
         }
+        merger.exemplars.sort_by(|a, b| order::compare(&b.labels, &a.labels));
         Ok(merger)
     }
 
-    /// The next series that has samples. A series' exemplars come only from the blocks that hold samples of it.
+    /// The next series that has samples or exemplars.
     pub(crate) async fn next(&mut self) -> Result<Option<MergedSeries>, CompactError> {
-        while let Some(Reverse(first)) = self.next.pop() {
-            let (labels, hash) = (first.series.labels.clone(), first.series.hash);
-            let mut entries = vec![first];
-            while let Some(Reverse(next)) = self.next.peek()
-                && next.series.labels == labels
-            {
-                entries.extend(self.next.pop().map(|Reverse(next)| next));
+        while let Some((labels, hash)) = self.peek() {
+            let (samples, mut exemplars) = (self.take_samples(&labels).await?, Vec::new());
+            while let Some(series) = self.exemplars.pop_if(|series| series.labels == labels) {
+                exemplars.extend(series.exemplars);
             }
-            let (mut parts, mut exemplars) = (Vec::with_capacity(entries.len()), Vec::new());
-            for HeapEntry { series, input } in entries {
-                let cursor = &mut self.inputs[input];
-                exemplars.extend(cursor.exemplars.remove(&labels).unwrap_or_default());
-                let samples = series.samples().map_err(|e| cursor.input.block_error(e))?;
-                if !samples.is_empty() {
-                    parts.push((cursor.input.rank, samples));
-                }
-                self.advance(input).await?;
-            }
-            if parts.is_empty() {
-                continue;
-            }
-            exemplars.sort_by_key(|e| e.t);
+            exemplars.sort_by(|a, b| (a.t, &a.labels).cmp(&(b.t, &b.labels)));
             exemplars.dedup();
-            return Ok(Some(MergedSeries { labels, hash, samples: merge_samples(parts), exemplars }));
+            if !samples.is_empty() || !exemplars.is_empty() {
+                return Ok(Some(MergedSeries { labels, hash, samples, exemplars }));
+            }
         }
         Ok(None)
+    }
+
+    /// The labels and hash of the next series.
+    fn peek(&self) -> Option<(Labels, u64)> {
+        let with_samples = self.next.peek().map(|Reverse(entry)| (&entry.series.labels, entry.series.hash));
+        let with_exemplars = self.exemplars.last().map(|series| (&series.labels, series.hash));
+        let first = with_samples.into_iter().chain(with_exemplars).min_by(|a, b| order::compare(a.0, b.0));
+        first.map(|(labels, hash)| (labels.clone(), hash))
+    }
+
+    /// Consumes and merges the samples of the next series, if it has these labels.
+    async fn take_samples(&mut self, labels: &Labels) -> Result<Columns, CompactError> {
+        let (mut parts, mut masks) = (Vec::new(), Vec::new());
+        while self.next.peek().is_some_and(|Reverse(next)| next.series.labels == *labels)
+            && let Some(Reverse(HeapEntry { series, input: at })) = self.next.pop()
+        {
+            let input = &self.inputs[at].input;
+            let samples = series.samples().map_err(|e| input.block_error(e))?;
+            match input.mask {
+                Some(_) => masks.push((input.rank, samples.timestamps)),
+                None => parts.push((input.rank, samples)),
+            }
+            self.advance(at).await?;
+        }
+        for (mask_rank, times) in &masks {
+            for (_, samples) in parts.iter_mut().filter(|(rank, _)| *rank > *mask_rank) {
+                let all = std::mem::take(samples);
+                samples.append_where(&all, |t| times.binary_search(&t).is_err());
+            }
+        }
+        parts.retain(|(_, samples)| !samples.is_empty());
+        Ok(merge_samples(parts))
     }
 
     /// Pushes the next series of an input onto the heap, fetching a batch if necessary.
@@ -112,7 +135,8 @@ impl SeriesMerger {
         while cursor.fetched_series.as_slice().is_empty() && cursor.next_row < series_count {
             let end = series_count.min(cursor.next_row + SERIES_BATCH_SIZE);
             let rows: Vec<u32> = (cursor.next_row as u32..end as u32).collect();
-            let packed = cursor.input.reader.fetch_series(&rows, self.range.into(), &|_| Ok(())).await;
+            let range = cursor.input.mask.unwrap_or(self.range);
+            let packed = cursor.input.reader.fetch_series(&rows, range.into(), &|_| Ok(())).await;
             cursor.fetched_series = packed.map_err(|e| cursor.input.block_error(e))?.into_iter();
             cursor.next_row = end;
         }
@@ -124,6 +148,17 @@ impl SeriesMerger {
 }
 
 impl MergeInput {
+    /// The exemplars in `range`, as series without samples.
+    async fn exemplars(&self, range: TimeRange) -> Result<Vec<MergedSeries>, CompactError> {
+        let found = self.reader.exemplars(&[], range).await.map_err(|e| self.block_error(e))?;
+        let (count, mut found) = (found.len(), found.into_iter().peekable());
+        let series = self.reader.series(&[], range).filter_map(|(labels, hash)| {
+            let (_, exemplars) = found.next_if(|(next, _)| *next == labels)?;
+            Some(MergedSeries { labels, hash, samples: Columns::default(), exemplars })
+        });
+        Ok(series.take(count).collect())
+    }
+
     pub(super) fn block_error(&self, source: crate::block::Error) -> CompactError {
         CompactError::Block { block: self.name.clone(), source }
     }

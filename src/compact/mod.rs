@@ -15,6 +15,7 @@
 //! *Invariants:*
 //! - One commit replaces the inputs with the outputs, so a reader always sees every sample exactly once.
 //! - Scheduled passes compact a period only after ordinary writes can no longer change it.
+//! - The same sample wins a duplicate timestamp before and after a merge (`precedence`).
 //! - An unreadable block is skipped and reported, and the rest of its period is still compacted.
 //!
 //! *Not here:* the catalog (`store`), deciding commits (`meta`), deleting replaced files (`store::gc`).
@@ -27,6 +28,7 @@ pub(crate) mod merge;
 pub(crate) mod metrics;
 mod output;
 pub(crate) mod plan;
+pub(crate) mod precedence;
 mod rollup;
 mod rollup_plan;
 #[cfg(test)]

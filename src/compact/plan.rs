@@ -19,8 +19,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::BlockName;
 use crate::model::time::{DAY_MS, WINDOW_MS};
+use crate::model::{BlockName, TimeRange};
 use crate::store::catalog::Block;
 use crate::store::catalog::BlockTags;
 use crate::store::catalog::TableSnapshot;
@@ -79,6 +79,10 @@ pub(crate) struct CompactionJob {
 }
 
 impl CompactionJob {
+    pub(super) fn range(&self) -> TimeRange {
+        TimeRange::new(self.start, self.start.saturating_add(self.length - 1))
+    }
+
     /// Whether the job's blocks would be merged again with the rest of their day, in a table whose periods are at most
     /// `longest_ms` long.
     pub(super) fn is_interim(&self, longest_ms: i64) -> bool {
@@ -121,6 +125,12 @@ fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility) 
     for block in blocks.iter().filter(|block| period_length(block) <= length) {
         periods.entry(period_start(block.tags.window_start, length)).or_default().push(Arc::clone(block));
     }
+    for blocks in periods.values_mut() {
+        // Exemplars alone are not worth rewriting the samples of their period.
+        if is_fully_compacted(&blocks.iter().filter(|block| block.has_samples()).cloned().collect::<Vec<_>>()) {
+            blocks.retain(|block| !block.has_samples());
+        }
+    }
     let is_eligible = |(start, blocks): &(i64, Vec<Arc<Block>>)| {
         // A recent compaction does not indicate that more data will arrive.
         let ingested = || blocks.iter().filter(|block| is_ingested(block));
@@ -145,7 +155,7 @@ fn jobs_of_length(blocks: &[Arc<Block>], length: i64, eligibility: Eligibility) 
 }
 
 /// Whether a block was written by a shard's flush or as history, rather than by a compaction.
-fn is_ingested(block: &Arc<Block>) -> bool {
+pub(super) fn is_ingested(block: &Arc<Block>) -> bool {
     block.tags.epoch.is_some()
 }
 

@@ -20,6 +20,7 @@ use super::compactor::PlanningView;
 use super::merge::{MergeInput, MergedSeries, SeriesMerger, merge_samples};
 use super::output::{Output, OutputSpec, removes};
 use super::plan::{Eligibility, MAX_LONG_SAMPLES};
+use super::precedence::IsHeld;
 use super::rollup_plan::{RollupJob, RollupUnit, merge_job, summary_job};
 use super::{CompactError, Compactor};
 use crate::block::{BlockWriter, RollupSeries, SeriesInput, order};
@@ -35,7 +36,12 @@ use crate::store::layout::{HOURLY, RAW};
 const SERIES_BATCH_SIZE: u32 = 256;
 
 impl Compactor {
-    pub(super) fn next_rollup_job(&self, table: &TableSnapshot, eligibility: Eligibility) -> Option<RollupJob> {
+    pub(super) fn next_rollup_job(
+        &self,
+        table: &TableSnapshot,
+        eligibility: Eligibility,
+        is_held: &IsHeld<'_>,
+    ) -> Option<RollupJob> {
         let limits = self.config.limits_of(table.tenant());
         if !limits.writes_rollups() || self.views.current().protocol_level() < protocol::ROLLUPS {
             return None;
@@ -44,7 +50,7 @@ impl Compactor {
         let now = self.clock.now_ms();
         let eligibility = Eligibility { ended_by_ms: eligibility.ended_by_ms.min(now), ..eligibility };
         // A block is quarantined after the compactor has failed to read it.
-        let is_readable = |block: &Block| !self.is_quarantined(block);
+        let is_readable = |block: &Block| !self.is_quarantined(block) && !is_held(block);
         summary_job(table, eligibility, &is_readable).or_else(|| {
             limits.block_lengths(true).into_iter().find_map(|(min_age_ms, longest_ms)| {
                 merge_job(
@@ -61,10 +67,11 @@ impl Compactor {
         &self,
         tenant: &TenantId,
         eligibility: Eligibility,
+        is_held: &IsHeld<'_>,
         lease: &LeaseGuard,
     ) -> Result<u64, CompactError> {
         let Some(view) = self.view(tenant).await? else { return Ok(0) };
-        let Some(job) = self.next_rollup_job(&view.table, eligibility) else { return Ok(0) };
+        let Some(job) = self.next_rollup_job(&view.table, eligibility, is_held) else { return Ok(0) };
         let (mut output, mut change) = (self.output(&view), TableChange::default());
         for unit in &job.units {
             let stored = self.open(&unit.stored).await?;
@@ -197,8 +204,8 @@ impl RollupMerger {
         for part in self.stored.iter_mut().filter_map(|cursor| cursor.decoded.pop_if(|series| series.labels == labels))
         {
             stored.extend(part.hours);
-            // `(1, 0)` is a rank: for a duplicate timestamp, `merge_samples` keeps the sample with the lowest rank.
-            tails.push(((1, 0), part.tails));
+            // `(0, 0)` is a rank: for a duplicate timestamp, `merge_samples` keeps the sample with the lowest rank.
+            tails.push(((0, 0), part.tails));
         }
         stored.sort_by_key(|hour| hour.first_t);
         if self.stale.iter().count() > 1 {
@@ -207,10 +214,10 @@ impl RollupMerger {
         }
         let (mut computed, mut hours, mut raw_tails) = (Vec::new(), Vec::new(), Columns::default());
         hours::summarise(&raw, &mut computed);
-        hours::merge(&stored, &computed, &mut hours);
+        hours::update(&stored, &computed, &raw, &mut hours);
         raw_tails.append_where(&raw, is_in_tail);
-        // Raw samples get the lower rank, so they replace stored samples with the same timestamp.
-        tails.push(((0, 0), raw_tails));
+        // A raw sample that differs from the stored one was imported after the original had expired.
+        tails.push(((1, 0), raw_tails));
         tails.retain(|(_, samples)| !samples.is_empty());
         RollupSeries { labels, tails: merge_samples(tails), hours }
     }

@@ -48,7 +48,7 @@ async fn block(name: &str, rank: u64, mut series: Vec<(Labels, Columns, Vec<Exem
         store.put(&path, Bytes::clone(&file.bytes).into()).await.unwrap();
         files.push(FileRef { kind: file.kind, path, size });
     }
-    MergeInput { name, rank: (1, rank), reader: BlockReader::open(store, files).await.unwrap() }
+    MergeInput { name, mask: None, rank: (1, rank), reader: BlockReader::open(store, files).await.unwrap() }
 }
 
 async fn merge_all(inputs: Vec<MergeInput>) -> Vec<MergedSeries> {
@@ -211,6 +211,16 @@ fn compaction_output_is_merged_again_only_with_new_blocks() {
     assert!(sizes(&[part(0, 3), part(1, 3)]).is_empty());
     assert_eq!(sizes(&[part(0, 3), part(1, 3), flushed_file(0, 9, 50)]), [3]);
     assert_eq!(sizes(&[part(0, 3), part(0, 4)]), [2]);
+}
+
+#[test]
+fn exemplars_alone_do_not_rewrite_a_day() {
+    let mut adds = [compacted_days(0, 0, 1, 1000), flushed_file(0, 2, 50), flushed_file(0, 3, 50)];
+    adds[1..].iter_mut().for_each(|add| add.tags.samples = 0);
+    let sizes = |adds: &[AddFile]| -> Vec<usize> {
+        jobs(&table(adds), Eligibility::ALWAYS, &BTreeSet::new(), i64::MAX).iter().map(|j| j.blocks.len()).collect()
+    };
+    assert_eq!([sizes(&adds[..2]), sizes(&adds)], [vec![], vec![2]]);
 }
 
 #[test]

@@ -131,6 +131,11 @@ impl Summary {
         })
     }
 
+    /// The number of samples, where an hour with histograms outweighs any other.
+    fn weight(&self) -> u32 {
+        if self.has_histograms() { u32::MAX } else { self.count }
+    }
+
     pub fn has_histograms(&self) -> bool {
         self.count == 0
     }
@@ -165,21 +170,51 @@ pub fn summarise(samples: &Columns, out: &mut Vec<Summary>) {
     }
 }
 
-/// Merges stored summaries with those just computed from samples, and appends the result to `out`.
+/// Merges stored summaries with those just `computed` from `samples`, and appends the result to `out`.
 ///
-/// If both lists have a summary of the same hour:
-/// - The computed one is normally kept, because it includes the samples of the stored one.
-/// - The stored one is kept if it has more samples: then raw samples have expired, or only a tail was read.
-/// - The two are joined if their times do not overlap: then samples were imported after the others had expired.
+/// If both lists have a summary of the same hour, the computed one is kept if it has more samples, among them the first
+/// and the last stored one. Otherwise raw samples have expired, or only a tail was read. The stored summary then stays,
+/// and is extended by the samples before and after it.
+pub(crate) fn update(stored: &[Summary], computed: &[Summary], samples: &Columns, out: &mut Vec<Summary>) {
+    let (ts, vs) = (&samples.timestamps, &samples.values);
+    let has = |t: i64, v: f64| ts.binary_search(&t).is_ok_and(|at| vs[at] == v || (vs[at].is_nan() && v.is_nan()));
+    merge_by(stored, computed, out, |old, new| {
+        if old.has_histograms() {
+            return Summary { first_t: old.first_t.min(new.first_t), last_t: old.last_t.max(new.last_t), ..*old };
+        }
+        if new.weight() > old.weight() && has(old.first_t, old.first) && has(old.last_t, old.last) {
+            return *new;
+        }
+        let outside = [(new.first_t, old.first_t.saturating_sub(1)), (old.last_t.saturating_add(1), new.last_t)];
+        let parts =
+            outside.into_iter().filter(|(from, to)| from <= to && !new.has_histograms()).filter_map(|(from, to)| {
+                let rows = ts.partition_point(|t| *t < from)..ts.partition_point(|t| *t <= to);
+                Summary::of(rows.map(|at| (ts[at], vs[at])).filter(|(_, v)| !is_stale(*v)))
+            });
+        parts.fold(*old, |all, part| all.joined(&part).unwrap_or(all))
+    });
+}
+
+/// Merges two lists of summaries whose samples are unknown. Two summaries of the same hour are joined if their times do
+/// not overlap. Otherwise the one with more samples is kept, and the computed one on a tie.
 pub fn merge(stored: &[Summary], computed: &[Summary], out: &mut Vec<Summary>) {
-    let weight = |summary: &Summary| if summary.has_histograms() { u32::MAX } else { summary.count };
+    merge_by(stored, computed, out, |old, new| {
+        old.joined(new).unwrap_or(if old.weight() > new.weight() { *old } else { *new })
+    });
+}
+
+/// Merges two lists in time order. `combine` gets the stored and the computed summary of an hour that is in both.
+fn merge_by(
+    stored: &[Summary],
+    computed: &[Summary],
+    out: &mut Vec<Summary>,
+    combine: impl Fn(&Summary, &Summary) -> Summary,
+) {
     let mut stored = stored.iter().peekable();
     for new in computed {
         let hour = hour_of(new.last_t);
         out.extend(std::iter::from_fn(|| stored.next_if(|old| old.last_t < hour.start)));
-        let same_hour = stored.next_if(|old| old.last_t <= hour.end);
-        let joined = same_hour.and_then(|old| old.joined(new));
-        out.push(joined.unwrap_or(*same_hour.filter(|old| weight(old) > weight(new)).unwrap_or(new)));
+        out.push(stored.next_if(|old| old.last_t <= hour.end).map_or(*new, |old| combine(old, new)));
     }
     out.extend(stored);
 }
@@ -232,6 +267,23 @@ mod tests {
             let mut out = Vec::new();
             merge(stored, computed, &mut out);
             assert_eq!(out, whole);
+        }
+    }
+
+    #[test]
+    fn only_a_fuller_copy_replaces_a_stored_hour() {
+        let (stored, fuller) = ([(2, 1.0), (4, 1.0)], [(2, 1.0), (3, 7.0), (4, 1.0)]);
+        for (raw, expected) in [
+            (&fuller[..], &fuller[..]),
+            (&[(4, 1.0)], &stored),
+            (&[(2, 7.0), (3, 7.0), (4, 7.0)], &stored),
+            (&[(1, 7.0), (3, 7.0), (5, 7.0)], &[(1, 7.0), (2, 1.0), (4, 1.0), (5, 7.0)]),
+        ] {
+            let (mut samples, mut once, mut twice) = (Columns::default(), Vec::new(), Vec::new());
+            raw.iter().for_each(|(t, v)| samples.push_float(*t, *v));
+            update(&hours(&stored), &hours(raw), &samples, &mut once);
+            update(&once, &hours(raw), &samples, &mut twice);
+            assert_eq!([once, twice], [hours(expected), hours(expected)], "{raw:?}");
         }
     }
 }

@@ -15,6 +15,7 @@ use super::background;
 use super::components::Components;
 use super::eraser::Eraser;
 use crate::api::grpc;
+use crate::compact::precedence::UnflushedTimes;
 use crate::compact::{CompactOptions, Compactor};
 use crate::env::SystemRng;
 use crate::env::work::SpawnBoxed;
@@ -58,6 +59,7 @@ impl Components {
         let queries = Arc::new(self.queries(shards.clone(), heads.clone(), store));
         // The write path reads stored samples through the read path, so it gets its reader only now.
         let is_first_call = ingest.stored.set(Arc::new(self.stored(&queries, &heads))).is_ok();
+        let unflushed = Box::new(self.stored(&queries, &heads));
         let deleter = Arc::new(Deleter { me: self.me.node(), shards: shards.clone(), editor: self.editor() });
         let roles = grpc::Roles {
             ingest: Arc::clone(&ingest),
@@ -73,7 +75,7 @@ impl Components {
         let (host, query_timeout) = (self.host.clone(), self.config.query.timeout);
         let eraser = Eraser { host, editor: self.editor(), shards: shards.clone(), cache, query_timeout };
         tasks.spawn_boxed(eraser.run(self.config.store.gc_interval));
-        let compactor = Arc::new(self.compactor(deleter));
+        let compactor = Arc::new(self.compactor(deleter, unflushed));
         if self.config.compaction.enabled {
             tasks.spawn_boxed(Arc::clone(&compactor).run());
         }
@@ -151,7 +153,7 @@ impl Components {
         TableEditor { meta, tables, bucket, schema: Self::schema() }
     }
 
-    fn compactor(&self, deleter: Arc<Deleter>) -> Compactor {
+    fn compactor(&self, deleter: Arc<Deleter>, unflushed: Box<dyn UnflushedTimes>) -> Compactor {
         let config = &self.config.compaction;
         Compactor {
             me: self.me.node(),
@@ -161,6 +163,7 @@ impl Components {
             leases: Arc::clone(&self.leases),
             editor: self.editor(),
             deleter,
+            unflushed,
             clock: Arc::clone(&self.clock),
             options: CompactOptions {
                 interval: config.check_interval,

@@ -15,7 +15,7 @@ use hashbrown::HashTable;
 use smallvec::smallvec;
 
 use super::error::storage_error;
-use super::merge::{CommitOrder, IN_HEAD, SampleRun, SampleRuns, merge};
+use super::merge::{CommitOrder, SampleRun, SampleRuns, merge};
 use crate::block::ranks::{arrange, label_and_block_order};
 use crate::block::{PackedHours, PackedSeries};
 use crate::chunk::ChunkCursor;
@@ -24,6 +24,7 @@ use crate::head::HeadSeries;
 use crate::model::hours::Summary;
 use crate::model::{Columns, Labels};
 use crate::promql::source::{SampleCursor, SelectedSeries};
+use crate::store::catalog::Block;
 
 /// Overhead of a series with one run, excluding the run's data: its entries in the lists that collect and sort it.
 pub const SERIES_BYTES: usize = size_of::<CollectedSeries>() + 3 * size_of::<SelectedSeries>();
@@ -70,7 +71,7 @@ impl SeriesCollector {
     pub fn add_head(&mut self, epoch: u64, head_series: Vec<HeadSeries>) {
         let runs = head_series.into_iter().map(|series| {
             // Head samples were committed after all of the shard's samples in blocks.
-            let (rank, range, (labels, cursor)) = ((epoch, IN_HEAD), series.bounds(), series.into_parts());
+            let (rank, range, (labels, cursor)) = ((epoch, Block::HEAD_SEQUENCE), series.bounds(), series.into_parts());
             (labels, SampleRun { rank, range, cursor: Box::new(HeadSampleCursor(cursor)) })
         });
         if self.index.is_none() && *self.epoch.get_or_insert(epoch) == epoch {

@@ -16,11 +16,6 @@ use crate::promql::source::SampleCursor;
 /// The epoch and the sequence number of the flush, which restarts with each epoch.
 pub(crate) type CommitOrder = (u64, u64);
 
-/// The sequence number given to samples that are still in a head. They must rank as they will after their flush, so the
-/// number is above that of any flush. It is below those of history writes and imports, which use a timestamp in
-/// milliseconds as their sequence number.
-pub(crate) const IN_HEAD: u64 = 1 << 39;
-
 /// The samples of a series in one head or block.
 pub(crate) struct SampleRun {
     /// Commit order: for equal timestamps the lower rank wins.

@@ -63,6 +63,7 @@ pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 pub(crate) mod top;
+mod unflushed;
 pub(crate) mod usage;
 
 pub use active::{ActiveQueries, ActiveQuery, JobOutput, QueryId, QueryJob, QueryKind, with_caller};

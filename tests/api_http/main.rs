@@ -19,6 +19,7 @@ mod lateness;
 mod limits;
 mod operating;
 mod origins;
+mod precedence;
 mod reading;
 mod requests;
 mod restoring;

@@ -43,6 +43,11 @@ pub struct Block {
 }
 
 impl Block {
+    /// The sequence number given to samples that are still in a head. They must rank as they will after their flush, so
+    /// the number is above that of any flush. It is below those of history writes and imports, which use a timestamp in
+    /// milliseconds as their sequence number.
+    pub(crate) const HEAD_SEQUENCE: u64 = 1 << 39;
+
     /// The deletes that a reader of this block must apply, oldest first.
     pub fn pending_deletes(&self) -> impl Iterator<Item = &Delete> {
         self.deletes.iter().map(|delete| &**delete).filter(|delete| delete.hides_in(&self.tags))
@@ -89,12 +94,18 @@ impl Block {
     }
 
     /// The block's precedence: the epoch (0 for a compacted block) and sequence number of its commit. If blocks share a
-    /// timestamp of a series, the block with the lowest rank wins. A rollup holds copies, so it has the highest rank.
+    /// timestamp of a series, the block with the lowest rank wins. A rollup holds the samples that have won, and may
+    /// outlive them, so it has the lowest rank.
     pub fn rank(&self) -> (u64, u64) {
         if self.is_rollup() {
-            return (u64::MAX, u64::MAX);
+            return (0, 0);
         }
         (self.tags.epoch.map_or(0, |epoch| epoch.0), self.tags.sequence)
+    }
+
+    /// Whether the block was imported or written as history, and so ranks after the heads of its epoch.
+    pub(crate) fn ranks_after_heads(&self) -> bool {
+        self.rank().1 > Self::HEAD_SEQUENCE
     }
 
     /// The file of `kind`, if the block has one.

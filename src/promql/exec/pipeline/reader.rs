@@ -42,7 +42,7 @@ impl SeriesHours {
             self.all.clear();
             self.computed.clear();
             hours::summarise(samples, &mut self.computed);
-            hours::merge(&self.stored, &self.computed, &mut self.all);
+            hours::update(&self.stored, &self.computed, samples, &mut self.all);
         }
         Ok(())
     }
