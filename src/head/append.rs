@@ -191,7 +191,8 @@ impl Head {
         let Some(window) = window_of(row.t) else { return Verdict::TooOld };
         let tenant: &mut HeadTenant = &mut self.tenants[series.tenant as usize];
         let exemplar = crate::model::Exemplar { labels: row.labels.clone(), value: row.v, t: row.t };
-        let entry = ExemplarEntry { series: id.0, generation: self.windows.generation(window), exemplar };
+        let entry =
+            ExemplarEntry { series: id.0, generation: self.windows.generation(window), adopted_by: None, exemplar };
         tenant.exemplars.push(entry, self.options.exemplars)
     }
 }

@@ -27,6 +27,9 @@ pub(super) struct ExemplarEntry {
     pub(super) series: u32,
     /// The window generation that the exemplar is flushed with.
     pub(super) generation: u32,
+    /// If no sample has opened that generation: the window and generation that closed first after the exemplar arrived,
+    /// and flush it instead. Snapshots omit this, so the exemplar may be flushed twice; readers keep one copy.
+    pub(super) adopted_by: Option<(i32, u32)>,
     pub(super) exemplar: Exemplar,
 }
 
@@ -90,6 +93,10 @@ impl ExemplarRing {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &ExemplarEntry> {
         self.ring.iter()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut ExemplarEntry> {
+        self.ring.iter_mut()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {

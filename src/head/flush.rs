@@ -13,11 +13,11 @@ use roaring::RoaringBitmap;
 use smallvec::SmallVec;
 
 use super::core::Head;
-use super::exemplars::SeriesExemplars;
+use super::exemplars::{ExemplarEntry, SeriesExemplars};
 use super::series::MemSeries;
-use super::window::{start_of, window_of};
+use super::window::window_of;
 use crate::chunk::{Chunk, ChunkCursor, Error};
-use crate::model::{Columns, Labels, TenantId, TimeRange, time};
+use crate::model::{Columns, Labels, TenantId, TimeRange};
 
 /// The contents of one generation of a window. Owns its memory, so it can be read outside the lock.
 #[derive(Debug, Clone)]
@@ -35,7 +35,7 @@ pub struct TenantWindow {
     pub tenant: TenantId,
     /// Series with samples, in id order.
     pub series: Vec<WindowSeries>,
-    /// Grouped by series, in id order.
+    /// Grouped by series, in id order. Includes exemplars of other windows that no other flush would write.
     pub exemplars: Vec<SeriesExemplars>,
 }
 
@@ -126,6 +126,11 @@ impl Head {
             series.seal_generation(window, generation);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
         }
+        for entry in self.tenants.iter_mut().flat_map(|tenant| tenant.exemplars.iter_mut()) {
+            if window_of(entry.exemplar.t).is_some_and(|own| !self.windows.was_opened(own, entry.generation)) {
+                entry.adopted_by.get_or_insert((window, generation));
+            }
+        }
         Some(generation)
     }
 
@@ -143,13 +148,34 @@ impl Head {
                     tenant_window.series.push(WindowSeries { labels, hash: series.hash, chunks });
                 }
             }
-            let range = TimeRange::new(start_of(window), start_of(window) + time::WINDOW_MS - 1);
-            tenant_window.exemplars = self.exemplars_where(tenant, range, |e| e.generation == generation);
+            tenant_window.exemplars =
+                self.exemplars_where(tenant, TimeRange::all(), |e| self.is_flushed_with(e, (window, generation)));
             if !tenant_window.series.is_empty() || !tenant_window.exemplars.is_empty() {
                 out.tenants.push(tenant_window);
             }
         }
         out
+    }
+
+    /// Whether the flush of a window and generation writes an exemplar.
+    fn is_flushed_with(&self, entry: &ExemplarEntry, flushed: (i32, u32)) -> bool {
+        let Some(window) = window_of(entry.exemplar.t) else { return false };
+        let flushed_with = match self.windows.was_opened(window, entry.generation) {
+            true => (window, entry.generation),
+            false => entry.adopted_by.unwrap_or(flushed),
+        };
+        // The exemplars of a retired series are dropped, so they cannot wait for a later flush.
+        let is_retired = |series: &MemSeries| {
+            !series.is_open()
+                && series.extra.as_ref().is_none_or(|extra| extra.ooo.is_empty())
+                && series
+                    .sealed
+                    .iter()
+                    .all(|c| (window_of(c.chunk.first_t()), c.generation) == (Some(flushed.0), flushed.1))
+        };
+        flushed_with == flushed
+            || (self.windows.contains(flushed_with.0, flushed_with.1)
+                && self.series_by_id(entry.series).is_some_and(is_retired))
     }
 
     /// Drops a closed generation and retires all empty series. Returns `false` if there is no such closed generation.

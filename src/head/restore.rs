@@ -292,7 +292,7 @@ impl Restorer {
             let labels = Labels::from_canonical(take_text(data)?)
                 .ok_or(SectionError::Malformed("a label set is not canonical"))?;
             let exemplar = Exemplar { labels, value, t };
-            self.exemplars.push((tenant, ExemplarEntry { series, generation, exemplar }));
+            self.exemplars.push((tenant, ExemplarEntry { series, generation, adopted_by: None, exemplar }));
         }
         Ok(())
     }

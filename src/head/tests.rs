@@ -523,6 +523,21 @@ fn exemplars_and_metadata_are_bounded_and_survive_restores() {
     assert_eq!(head.window_snapshot(0, 0).tenants[0].exemplars[0].exemplars.len(), 2);
 }
 
+#[test]
+fn an_exemplar_in_a_window_without_samples_is_flushed_once() {
+    let mut head = Head::new(HeadOptions::default(), 0);
+    let (id, starts) = (create(&mut head, &tenant(), &numbered_labels(0)), [WINDOW_MS, 2 * WINDOW_MS]);
+    assert_eq!(starts.map(|t| head.append_float(id, t, 1.0, 0, OOO_LIMIT_MS)), [Verdict::Accepted; 2]);
+    head.append_exemplar(id, &ExemplarRow { t: 9, v: 0.5, labels: labels(&[("trace_id", "abc")]) });
+    let flushed = starts.map(|start| {
+        head.close(start);
+        let series_with_exemplars = head.window_snapshot(start, 0).tenants[0].exemplars.len();
+        head.mark_flushed(start, 0);
+        series_with_exemplars
+    });
+    assert_eq!(flushed, [1, 0]);
+}
+
 /// A head with every kind of data.
 fn head_with_all_data_kinds() -> Head {
     let mut head = Head::new(HeadOptions { exemplars: 2, metadata_metrics: 2 }, 0);

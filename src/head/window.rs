@@ -115,6 +115,16 @@ impl HeadWindows {
         at.checked_sub(1).is_some_and(|at| self.list[at].start == start && self.list[at].state == WindowState::Open)
     }
 
+    /// Whether a generation has ever been opened.
+    pub(super) fn was_opened(&self, number: i32, generation: u32) -> bool {
+        self.next.get(&number).is_some_and(|next| generation < *next)
+    }
+
+    /// Whether a generation is open or closed.
+    pub(super) fn contains(&self, number: i32, generation: u32) -> bool {
+        self.list.binary_search_by_key(&(start_of(number), generation), |w| (w.start, w.generation)).is_ok()
+    }
+
     /// Whether the head stays below the window limit after opening `more` windows.
     pub(super) fn has_capacity_for(&self, more: usize) -> bool {
         self.list.len() + more < MAX_WINDOWS

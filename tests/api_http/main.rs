@@ -13,6 +13,7 @@ mod deleting;
 mod discovery;
 mod duplicates;
 mod events;
+mod exemplars;
 mod explaining;
 mod federation;
 mod lateness;

@@ -1,4 +1,5 @@
-//! Builds the blocks of a closed window, one per tenant, with their catalog entries.
+//! Builds the blocks of a closed window, one per tenant, with their catalog entries. Exemplars outside the window get
+//! a block for each day, because a block must stay within its period.
 //!
 //! *Invariants:* a block's name ends with a hash of its bytes, so a repeated or delayed upload only overwrites
 //! identical files. The same window can produce different bytes, because exemplars may be evicted while it waits.
@@ -10,13 +11,20 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 
 use crate::block::{self, BlockWriter, EncodedFile, SeriesInput, WriterOptions};
-use crate::head::{TenantWindow, WindowSnapshot};
+use crate::head::{SeriesExemplars, WindowSeries, WindowSnapshot};
 use crate::ingest::IngestError;
 use crate::ingest::shard::machine::{AppliedDelete, ClosedWindow};
-use crate::model::{BlockName, Columns, Epoch, Labels, ShardId, TenantId, TimeRange};
+use crate::model::time::{DAY_MS, window_start};
+use crate::model::{BlockName, Columns, Epoch, Exemplar, Labels, ShardId, TenantId, TimeRange};
 use crate::store::AddFile;
 use crate::store::catalog::actions::{BlockTags, FileStats};
 use crate::store::layout::{DataFile, RAW};
+
+/// A flush writes a tenant's exemplars of at most this many days outside its window, since each day costs a block.
+const MAX_EXEMPLAR_DAYS: usize = 100;
+
+/// The hash and the exemplars of each series.
+type Exemplars = HashMap<Labels, (u64, Vec<Exemplar>)>;
 
 /// A tenant's block, ready to be uploaded.
 pub(crate) struct FlushBlock {
@@ -39,27 +47,58 @@ pub(crate) fn build(
 ) -> Result<Vec<FlushBlock>, IngestError> {
     let mut blocks = Vec::with_capacity(snapshot.tenants.len());
     for part in snapshot.tenants {
-        let tenant = part.tenant.clone();
-        let block = encode_block(part, &name)?;
-        if block.files.is_empty() {
-            continue;
+        let (inside, outside) = split_exemplars(&part.tenant, part.exemplars, window.start);
+        let mut flushed = FlushBlock { tenant: part.tenant, files: Vec::new(), samples: 0 };
+        let outside = outside.into_iter().map(|(start, exemplars)| (start, &[][..], exemplars));
+        for (start, series, exemplars) in std::iter::once((window.start, &part.series[..], inside)).chain(outside) {
+            let name = if start == window.start {
+                name.clone()
+            } else {
+                BlockName::of_flush(epoch, shard, start, window.sequence)
+            };
+            let block = encode_block(WriterOptions::flush(name).for_tenant(&flushed.tenant), series, exemplars)?;
+            let tags = BlockTags {
+                range: TimeRange::new(block.min_ts, block.max_ts),
+                shard: Some(shard),
+                epoch: Some(epoch),
+                window_start: start,
+                generation: window.generation,
+                sequence: window.sequence,
+                samples: block.samples,
+                deletes_applied: deletes.get(flushed.tenant.as_str()).map_or(0, |applied| applied.version),
+                is_rolled_up: block.samples == 0,
+                expiry_mark: None,
+            };
+            flushed.samples += block.samples;
+            flushed.files.extend(files_of(block, &tags, modified_ms));
         }
-        let tags = BlockTags {
-            range: TimeRange::new(block.min_ts, block.max_ts),
-            shard: Some(shard),
-            epoch: Some(epoch),
-            window_start: window.start,
-            generation: window.generation,
-            sequence: window.sequence,
-            samples: block.samples,
-            deletes_applied: deletes.get(tenant.as_str()).map_or(0, |applied| applied.version),
-            is_rolled_up: false,
-            expiry_mark: None,
-        };
-        let samples = block.samples;
-        blocks.push(FlushBlock { tenant, files: files_of(block, &tags, modified_ms), samples });
+        blocks.push(flushed);
     }
     Ok(blocks)
+}
+
+/// Returns the exemplars inside the window at `start`, and the others by day, with the start of their first window.
+fn split_exemplars(tenant: &TenantId, all: Vec<SeriesExemplars>, start: i64) -> (Exemplars, Vec<(i64, Exemplars)>) {
+    let (mut inside, mut days) = (Exemplars::new(), BTreeMap::new());
+    for SeriesExemplars { labels, hash, exemplars } in all {
+        for exemplar in exemplars {
+            let window = window_start(exemplar.t);
+            let group = if window == start {
+                &mut inside
+            } else {
+                let (first, group) = days.entry(window.div_euclid(DAY_MS)).or_insert((window, Exemplars::new()));
+                *first = window.min(*first);
+                group
+            };
+            group.entry(labels.clone()).or_insert((hash, Vec::new())).1.push(exemplar);
+        }
+    }
+    if days.len() > MAX_EXEMPLAR_DAYS {
+        let message =
+            "dropping the oldest exemplars of a flush, which has too many days of them: check their timestamps";
+        tracing::warn!(%tenant, days = days.len(), limit = MAX_EXEMPLAR_DAYS, "{message}");
+    }
+    (inside, days.into_values().rev().take(MAX_EXEMPLAR_DAYS).collect())
 }
 
 /// Pairs the files of a block with their catalog entries.
@@ -78,22 +117,25 @@ pub(crate) fn files_of(block: block::EncodedBlock, tags: &BlockTags, modified_ms
     block.files.into_iter().map(add).collect()
 }
 
-fn encode_block(part: TenantWindow, name: &BlockName) -> Result<block::EncodedBlock, IngestError> {
-    let mut exemplars: HashMap<Labels, Vec<crate::model::Exemplar>> =
-        part.exemplars.into_iter().map(|e| (e.labels, e.exemplars)).collect();
-    let mut series: Vec<_> = part.series.iter().map(|s| (block::order::Key::new(&s.labels), s)).collect();
-    series.sort_by(|a, b| a.0.cmp(&b.0));
-    let mut writer = BlockWriter::new(WriterOptions::flush(name.clone()).for_tenant(&part.tenant))?;
-    let mut samples = Columns::default();
-    for (_, window_series) in &series {
-        window_series.decode(&mut samples)?;
-        let exemplars = exemplars.remove(&window_series.labels).unwrap_or_default();
-        writer.push(SeriesInput {
-            labels: &window_series.labels,
-            hash: window_series.hash,
-            samples: &samples,
-            exemplars: &exemplars,
-        })?;
+fn encode_block(
+    options: WriterOptions,
+    series: &[WindowSeries],
+    exemplars: Exemplars,
+) -> Result<block::EncodedBlock, IngestError> {
+    let with_samples = series.iter().map(|series| (&series.labels, series.hash, Some(series)));
+    let with_exemplars = exemplars.iter().map(|(labels, (hash, _))| (labels, *hash, None));
+    let mut all: Vec<_> = with_samples.chain(with_exemplars).map(|row| (block::order::Key::new(row.0), row)).collect();
+    // The sort is stable, so a series that is listed twice keeps the entry with its samples.
+    all.sort_by(|a, b| a.0.cmp(&b.0));
+    all.dedup_by_key(|(_, (labels, ..))| *labels);
+    let (mut writer, mut samples) = (BlockWriter::new(options)?, Columns::default());
+    for (_, (labels, hash, series)) in all {
+        match series {
+            Some(series) => series.decode(&mut samples)?,
+            None => samples.clear(),
+        }
+        let exemplars = exemplars.get(labels).map_or(&[][..], |(_, exemplars)| exemplars);
+        writer.push(SeriesInput { labels, hash, samples: &samples, exemplars })?;
     }
     Ok(writer.finish()?)
 }

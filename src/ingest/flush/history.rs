@@ -8,7 +8,7 @@
 //!
 //! *Not here:* deciding which samples are history (`backfill`), merging their blocks (`compact`).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -279,7 +279,10 @@ async fn build(
 ) -> Result<Vec<FlushBlock>, IngestError> {
     let mut periods = Periods::new();
     for batch in &batches {
-        for row in &batch.series {
+        // An exemplar does not create a series. The samples may be in another row or period.
+        let with_samples = batch.series.iter().filter(|row| !(row.samples.is_empty() && row.histograms.is_empty()));
+        let with_samples: HashSet<u64> = with_samples.map(|row| row.hash).collect();
+        for row in batch.series.iter().filter(|row| with_samples.contains(&row.hash)) {
             let labels = batch.labels_of(row);
             for float in batch.samples_of(row) {
                 series_at(&mut periods, float.t.div_euclid(spec.period_ms), labels, row.hash).floats.push(float);
@@ -321,9 +324,7 @@ fn write(
     period: HashMap<&str, HistorySeries<'_>>,
     spec: HistoryBlockSpec,
 ) -> Result<FlushBlock, IngestError> {
-    // An exemplar without samples does not create a series.
-    let with_samples = period.into_iter().filter(|(_, entry)| !entry.floats.is_empty() || !entry.histograms.is_empty());
-    let series = with_samples.filter_map(|(labels, mut samples)| {
+    let series = period.into_iter().filter_map(|(labels, mut samples)| {
         samples.exemplars.sort_by_key(|exemplar| exemplar.t);
         // The decoder guarantees canonical labels.
         Some((Labels::from_canonical(labels)?, samples.hash, samples.columns(), samples.exemplars))
@@ -331,7 +332,11 @@ fn write(
     let series: Vec<(Labels, u64, Columns, Vec<Exemplar>)> = series.collect();
     let mut sorted_series: Vec<_> = series.iter().map(|entry| (block::order::Key::new(&entry.0), entry)).collect();
     sorted_series.sort_by(|a, b| a.0.cmp(&b.0));
-    let times = || series.iter().flat_map(|(_, _, samples, _)| &samples.timestamps);
+    let times = || {
+        series
+            .iter()
+            .flat_map(|(_, _, samples, exemplars)| samples.timestamps.iter().chain(exemplars.iter().map(|e| &e.t)))
+    };
     let (first, last) = (times().min().copied().unwrap_or(0), times().max().copied().unwrap_or(0));
     let start = window_start(first);
     let name = BlockName::of_history(spec.node, spec.sequence, start);
@@ -350,7 +355,7 @@ fn write(
         sequence: spec.written_ms.max(0).unsigned_abs(),
         samples: block.samples,
         deletes_applied: spec.deletes_applied,
-        is_rolled_up: false,
+        is_rolled_up: block.samples == 0,
         expiry_mark: None,
     };
     let samples = block.samples;
