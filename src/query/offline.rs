@@ -12,11 +12,10 @@ use object_store::ObjectStore;
 
 use super::blocks::BlockReaders;
 use super::budget::{NodeBudget, QueryBudget};
-use super::raw_gaps::{GapSearch, RawGaps};
+use super::raw_gaps::RawGaps;
 use super::resolution::Resolution;
 use super::rollups::{BlockSelector, ReadMode, TableBlocks};
 use crate::error::Error;
-use crate::model::hours::whole_hours;
 use crate::model::{Matcher, TimeRange};
 use crate::promql::exec::control::CancelToken;
 use crate::promql::plan::HoursRequest;
@@ -40,10 +39,9 @@ impl TableSource {
     }
 
     pub(crate) async fn raw_gaps(&self, matchers: &[Matcher], range: TimeRange) -> Result<RawGaps, Error> {
-        let budget = &QueryBudget::new(NodeBudget::new(u64::MAX), u64::MAX, CancelToken::default());
-        let blocks = &TableBlocks::of(&self.table, whole_hours(range), true);
-        let search = GapSearch { readers: &self.readers, budget, blocks, matchers, range, is_kept: &|_, _| true };
-        Ok(RawGaps { exceeds_lookback: false, only_rollups: search.run().await? })
+        let blocks = TableBlocks::of(&self.table, range, true);
+        let expired_until_ms = blocks.expired_until(&self.readers, matchers, range).await?;
+        Ok(RawGaps { exceeds_lookback: false, expired_until_ms })
     }
 
     async fn read(&self, request: &SelectRequest, hours: Option<HoursRequest>) -> Result<SeriesSet, Error> {

@@ -447,7 +447,7 @@ paths:
     get:
       tags: [status]
       operationId: raw_gaps
-      summary: 'What remote read and `export` miss in a range: `only_rollups` names one series of which only rollups are left, and `exceeds_lookback` is set if `max_query_lookback` shortens the range'
+      summary: 'What remote read and `export` miss in a range: `expired_until_ms` is the last time of which a series has only rollups left, and `exceeds_lookback` is set if `max_query_lookback` shortens the range'
       parameters:
       - *p_tenant
       - {name: 'match[]', in: query, required: true, description: One selector, schema: {type: string}}

@@ -7,15 +7,16 @@ use super::{Reader, is_too_large};
 use crate::cli::query::time;
 use crate::cli::server::Refusal;
 use crate::cli::units;
-use crate::model::time::WINDOW_MS;
 use crate::model::{Matcher, TimeRange};
-use crate::query::raw_gaps::{OnlyRollups, RawGaps};
+use crate::query::raw_gaps::RawGaps;
 
 #[derive(Default)]
 pub(super) struct Gaps {
     found: RawGaps,
     /// Whether the node's release lacks the check.
     is_unsupported: bool,
+    /// Describes the last check that exceeded a limit of the node.
+    unchecked: Option<String>,
 }
 
 impl Gaps {
@@ -30,10 +31,10 @@ impl Gaps {
                 eprintln!("warning: this node cannot tell where only rollups are left; upgrade it, or use --bucket");
                 self.is_unsupported = true;
             }
-            Err(e) if is_too_large(&e) && range.end - range.start > WINDOW_MS => {
-                let middle = range.start.midpoint(range.end);
-                self.check(reader, matchers, TimeRange::new(range.start, middle))?;
-                self.check(reader, matchers, TimeRange::new(middle + 1, range.end))?;
+            Err(e) if is_too_large(&e) => {
+                let end = units::time(range.end);
+                self.unchecked =
+                    Some(format!("cannot tell whether only rollups are left up to {end} (use --bucket): {e}"));
             }
             Err(e) => return Err(e.context("checking where only rollups are left")),
         }
@@ -42,23 +43,14 @@ impl Gaps {
 
     fn add(&mut self, gaps: RawGaps) {
         self.found.exceeds_lookback |= gaps.exceeds_lookback;
-        self.found.only_rollups =
-            self.found.only_rollups.take().into_iter().chain(gaps.only_rollups).reduce(|a, b| OnlyRollups {
-                start_ms: a.start_ms.min(b.start_ms),
-                end_ms: a.end_ms.max(b.end_ms),
-                ..a
-            });
+        self.found.expired_until_ms = self.found.expired_until_ms.max(gaps.expired_until_ms);
     }
 
     pub(super) fn losses(self) -> impl Iterator<Item = String> {
-        let rollups = self.found.only_rollups.map(|OnlyRollups { series, start_ms, end_ms }| {
-            let (start, end) = (units::time(start_ms), units::time(end_ms));
-            format!(
-                "left out history of series such as {series}, at least between {start} and {end}: only rollups remain"
-            )
-        });
+        let until = self.found.expired_until_ms.map(units::time);
+        let rollups = until.map(|until| format!("left out history up to {until}, of which only rollups remain"));
         let hidden = "left out the times before limits.max_query_lookback: start later, or use --bucket";
-        rollups.into_iter().chain(self.found.exceeds_lookback.then(|| hidden.to_owned()))
+        rollups.into_iter().chain(self.unchecked).chain(self.found.exceeds_lookback.then(|| hidden.to_owned()))
     }
 }
 
