@@ -8,7 +8,7 @@
 //!
 //! *Not here:* line endings and encodings (`lines`).
 
-use super::lines::{Lines, TEXT_LIMIT, excerpt, parse_value, parse_whole_time};
+use super::lines::{Lines, TEXT_LIMIT, excerpt, parse_ms, parse_value};
 use super::series::{Pairs, SeriesCache, build_labels};
 use super::sink::Sink;
 use super::text::{expected, split_string};
@@ -43,7 +43,7 @@ impl Parser {
         json.list(b'{', b'}', |json| match json.key()? {
             b"metric" => json.value().map(|text| metric = Some(text)),
             b"values" => json.array(&mut self.values, sample_value),
-            b"timestamps" => json.array(&mut self.times, |text| parse_whole_time(text, "milliseconds")),
+            b"timestamps" => json.array(&mut self.times, parse_ms),
             _ => json.value().map(drop),
         })?;
         if !json.0.is_empty() {

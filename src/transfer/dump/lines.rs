@@ -126,6 +126,14 @@ pub(super) fn parse_whole_time(text: &[u8], unit: &str) -> Result<i64, String> {
     time.ok_or_else(|| format!("expected a timestamp in whole {unit}, found {}", excerpt(text)))
 }
 
+/// Parses milliseconds. Refuses the seconds of the years 2001 to 2038, which would move samples to January 1970.
+pub(super) fn parse_ms(text: &[u8]) -> Result<i64, String> {
+    match parse_whole_time(text, "milliseconds")? {
+        t @ 1_000_000_000..=0x7fff_ffff => Err(format!("expected milliseconds, but {t} looks like seconds")),
+        t => Ok(t),
+    }
+}
+
 pub(super) fn time_or_default(time_ms: Option<i64>, options: &Options) -> Result<i64, String> {
     time_ms.or(options.default_time_ms).ok_or_else(|| "the sample has no timestamp".into())
 }

@@ -228,6 +228,15 @@ fn bad_lines_are_counted_and_the_first_ten_explained() {
 }
 
 #[test]
+fn seconds_are_not_read_as_milliseconds() {
+    let json = JSON.replace("[1,2]", "[1700000000,1700000060]");
+    for (format, input) in [(Format::JsonLines, json.as_str()), (csv("1:time:unix_ms,2:metric:m"), "1700000000,1")] {
+        let (got, report) = run(&format, input).unwrap();
+        assert!(got.is_empty() && report.examples[0].ends_with("1700000000 looks like seconds"), "{report:?}");
+    }
+}
+
+#[test]
 fn cached_series_are_not_confused() {
     let input = "a 1 1\nab 2 1\na {le=\"1\"} 3 1\n# TYPE a histogram\na {le=\"1\"} 4 1\na 5 1\n";
     let want = ["a 1 1", "ab 2 1", "a{le=\"1\"} 3 1", "a{le=\"1.0\"} 4 1", "a 5 1"];

@@ -2,7 +2,7 @@
 
 use crate::transfer::Error;
 use crate::transfer::dump::layout::Layout;
-use crate::transfer::dump::lines::{excerpt, parse_whole_time};
+use crate::transfer::dump::lines::{excerpt, parse_ms, parse_whole_time};
 
 /// The meaning of each column of a CSV file.
 #[derive(Debug, Clone)]
@@ -96,7 +96,7 @@ impl TimeFormat {
                 let ms = parse_whole_time(text, "seconds")?.checked_mul(1000);
                 ms.ok_or_else(|| format!("the timestamp {} is too large for unix_s; try unix_ns", excerpt(text)))
             }
-            Self::Milliseconds => parse_whole_time(text, "milliseconds"),
+            Self::Milliseconds => parse_ms(text),
             Self::Nanoseconds => Ok(parse_whole_time(text, "nanoseconds")? / 1_000_000),
             Self::Calendar(layout) => layout.parse(text),
         }
