@@ -1,4 +1,4 @@
-//! The properties of each decoder under arbitrary input. The main crate's `tests/fuzz_corpus.rs` runs the same checks.
+//! The properties of each decoder under arbitrary input. The main crate's `tests/project/fuzz_corpus.rs` runs the same checks.
 
 #[path = "checks/block.rs"]
 pub mod block;

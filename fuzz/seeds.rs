@@ -26,7 +26,7 @@ use parquet::basic::Encoding;
 use parquet::file::properties::WriterProperties;
 use prometheus_client::registry::Registry;
 
-use crate::{block_checks, entry_checks, head_checks, log_checks, peer_checks};
+use super::{block_checks, entry_checks, head_checks, log_checks, peer_checks};
 
 const START: i64 = 1_780_272_000_000;
 

@@ -65,6 +65,6 @@ if ! "$tools/venv/bin/python" -c 'import duckdb, deltalake, pyarrow, polars, pro
   echo "tools: making a Python environment with duckdb, deltalake, polars, prometheus-api-client and kubernetes-validate"
   python3 -m venv "$tools/venv"
   "$tools/venv/bin/pip" install -q --disable-pip-version-check -r tests/sql/requirements.txt \
-    -r tests/clients/requirements.txt -r tests/deploy/requirements.txt -r scripts/requirements.txt
+    -r tests/clients/requirements.txt -r tests/project/deploy/requirements.txt -r scripts/requirements.txt
 fi
 echo "tools: ready in $tools"

@@ -1,6 +1,6 @@
 //! Generates `docs/configuration.md`, the help of flags and the API's list of settings from the setting definitions.
 //!
-//! *Invariants:* the page matches the code; `tests/settings.rs` compares it with the committed file.
+//! *Invariants:* the page matches the code; `tests/project/settings.rs` compares it with the committed file.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! End-to-end engine tests: depth, limits, cancellation, name removal. `tests/promql_conformance.rs` checks values.
+//! End-to-end engine tests: depth, limits, cancellation, name removal. `tests/promql/conformance.rs` checks values.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;

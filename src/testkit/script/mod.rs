@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* each eval passes or fails independently; a parse error fails the entire script.
 //!
-//! *Not here:* the scripts (shared test data), which of them have to pass (`tests/promql_conformance.rs`).
+//! *Not here:* the scripts (shared test data), which of them have to pass (`tests/promql/conformance.rs`).
 
 pub mod compare;
 pub(crate) mod nhcb;

@@ -1,8 +1,6 @@
 //! Real scrapes written as blocks and to a head: every sample reads back bit for bit, and the sizes stay within their
 //! targets.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path as FsPath;

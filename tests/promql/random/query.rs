@@ -1,7 +1,7 @@
 //! Random queries, as text, that are well typed most of the time.
 //!
 //! *Invariants:* alternatives are ordered from simple to complex, because failing cases shrink towards the first. Some
-//! generated queries do not parse; `promql_equivalence` skips them.
+//! generated queries do not parse; `equivalence` skips them.
 
 use proptest::collection::vec;
 use proptest::option::weighted;

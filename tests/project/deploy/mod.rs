@@ -1,21 +1,19 @@
 //! Checks `deploy/` against the program: flags, ports, paths, users and metrics.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
 mod bootstrap;
 mod compose;
 mod helm;
 mod image;
 mod kubernetes;
 mod monitoring;
-#[path = "../support/mod.rs"]
-mod support;
 mod systemd;
 
 use std::path::PathBuf;
 
 use metrolith::config::{Config, docs};
 use serde_json::Value;
+
+use crate::support;
 
 /// The HTTP and gRPC ports.
 const PORTS: [u64; 2] = [9009, 9095];
@@ -118,7 +116,7 @@ fn assert_pinned(image: &str) {
 
 /// Asserts that the server has a route for `path`.
 fn assert_is_route(path: &str) {
-    let routes = include_str!("../../src/api/http/mod.rs");
+    let routes = include_str!("../../../src/api/http/mod.rs");
     assert!(routes.contains(&format!(".route({path:?}, ")), "the server has no {path}");
 }
 

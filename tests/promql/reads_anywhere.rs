@@ -7,19 +7,11 @@
 //!
 //! *Not here:* the encoding of parts (`head::part`), the connection itself (`peers`).
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-#[path = "random/data.rs"]
-mod data;
-#[path = "random/query.rs"]
-mod query;
-
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use data::RandomData;
 use futures::{FutureExt, StreamExt, stream};
 use metrolith::env::{SeededRng, SimDisk, SystemClock};
 use metrolith::error::{Error, Kind};
@@ -56,6 +48,9 @@ use prometheus_client::registry::Registry;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
+
+use crate::random::data::{self, RandomData};
+use crate::random::query;
 
 const SHARDS: u32 = 4;
 const EPOCH: Epoch = Epoch(1);

@@ -1,12 +1,8 @@
 //! Enforces the module order: a module imports only from modules listed before it.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod source;
-
 use std::collections::BTreeSet;
 
-use source::Source;
+use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
 const ORDER: [&str; 24] = [

@@ -1,7 +1,5 @@
 //! The settings reference matches the code, and invalid settings are rejected with helpful messages.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
 use std::path::Path;
 use std::process::Command;
 

@@ -35,7 +35,7 @@ fn images_are_pinned_and_the_compiler_is_new_enough() {
     for from in arguments_of("FROM") {
         assert!(from.starts_with("${"), "{from}: named by an ARG, so that a digest can be given");
     }
-    let manifest = include_str!("../../Cargo.toml");
+    let manifest = include_str!("../../../Cargo.toml");
     let min_version = manifest.lines().find_map(|l| l.strip_prefix("rust-version = ")).unwrap().trim_matches('"');
     assert!(arguments_of("ARG")[0].contains(&format!("/rust:{min_version}.")), "Cargo.toml requires {min_version}");
 }

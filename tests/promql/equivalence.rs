@@ -4,13 +4,9 @@
 //! results and statistics are bit-identical on one thread and on four. The seed and the number of pairs (a query with
 //! its data) determine a run.
 //!
-//! *Not here:* Prometheus' own scripts (`promql_conformance`, `promql_reference`).
+//! *Not here:* Prometheus' own scripts (`conformance`, `reference`).
 //!
 //! `METROLITH_PAIRS=100000` gives a long run; `METROLITH_SEED` selects other pairs.
-
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod random;
 
 use std::sync::Arc;
 
@@ -27,8 +23,10 @@ use metrolith::testkit::reference::Reference;
 use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::{Config, RngAlgorithm, TestCaseError, TestError, TestRng, TestRunner};
-use random::answers::{EvalResult, difference};
-use random::data::RandomData;
+
+use crate::random;
+use crate::random::answers::{EvalResult, difference};
+use crate::random::data::RandomData;
 
 /// The default number of query and data pairs.
 const PAIRS: u32 = 300;

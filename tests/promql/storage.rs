@@ -2,9 +2,7 @@
 //!
 //! *Invariants:* every eval gives the same result as in memory, wherever the samples are stored.
 //!
-//! *Not here:* the scripts in memory, with all variants of each eval (`promql_conformance`).
-
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
+//! *Not here:* the scripts in memory, with all variants of each eval (`conformance`).
 
 use std::sync::Arc;
 

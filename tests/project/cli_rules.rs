@@ -1,7 +1,5 @@
 //! `metrolith rules`: output and exit codes.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
 use std::path::Path;
 use std::process::{Command, Output};
 

@@ -3,7 +3,7 @@
 //! *Invariants:* every eval of every script passes, in each variant that `testkit::script` derives from it. This
 //! justifies using the reference evaluator as the oracle for the engine.
 //!
-//! *Not here:* the scripts (shared test data), the comparison (`promql_equivalence`).
+//! *Not here:* the scripts (shared test data), the comparison (`equivalence`).
 
 use metrolith::testkit::reference::Reference;
 use metrolith::testkit::{script, shared};

@@ -1,12 +1,8 @@
 //! Source hygiene: module documentation, file and function lengths, format descriptions and document links.
 
-#![allow(clippy::unwrap_used, reason = "test code, helpers included")]
-
-mod source;
-
 use std::path::Path;
 
-use source::Source;
+use crate::source::{self, Source};
 
 /// The maximum length of a file, excluding inline tests.
 const MAX_FILE_LINES: usize = 500;

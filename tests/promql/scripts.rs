@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* every eval passes, in the engine and in the reference evaluator.
 //!
-//! *Not here:* Prometheus' scripts (`promql_conformance`), the language of scripts (`testkit::script`).
+//! *Not here:* Prometheus' scripts (`conformance`), the language of scripts (`testkit::script`).
 
 use metrolith::promql::exec::EngineOptions;
 use metrolith::testkit::reference::Reference;
@@ -27,10 +27,10 @@ fn check(name: &str, outcomes: Result<Vec<EvalOutcome>, String>) {
 #[test]
 fn evals_pass_with_immediate_name_removal() {
     let options = EngineOptions { delayed_name_removal: false, ..script::options() };
-    run("names_at_once", include_str!("promql/names_at_once.test"), options);
+    run("names_at_once", include_str!("names_at_once.test"), options);
 }
 
 #[test]
 fn evals_pass_with_delayed_name_removal() {
-    run("names_delayed", include_str!("promql/names_delayed.test"), script::options());
+    run("names_delayed", include_str!("names_delayed.test"), script::options());
 }

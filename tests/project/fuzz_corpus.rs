@@ -1,24 +1,22 @@
 //! Replays the fuzz corpus through each target's checks, on stable Rust and without a fuzzer.
 
-#![allow(clippy::unwrap_used, clippy::expect_used)]
-
 use std::path::{Path, PathBuf};
 
-#[path = "../fuzz/checks/block.rs"]
+#[path = "../../fuzz/checks/block.rs"]
 pub mod block_checks;
-#[path = "../fuzz/checks/entry.rs"]
+#[path = "../../fuzz/checks/entry.rs"]
 pub mod entry_checks;
-#[path = "../fuzz/checks/head.rs"]
+#[path = "../../fuzz/checks/head.rs"]
 pub mod head_checks;
-#[path = "../fuzz/checks/log.rs"]
+#[path = "../../fuzz/checks/log.rs"]
 pub mod log_checks;
-#[path = "../fuzz/checks/peer.rs"]
+#[path = "../../fuzz/checks/peer.rs"]
 pub mod peer_checks;
-#[path = "../fuzz/checks/promql.rs"]
+#[path = "../../fuzz/checks/promql.rs"]
 pub mod promql_checks;
-#[path = "../fuzz/checks/remote_write.rs"]
+#[path = "../../fuzz/checks/remote_write.rs"]
 pub mod remote_write_checks;
-#[path = "../fuzz/seeds.rs"]
+#[path = "../../fuzz/seeds.rs"]
 pub mod seeds;
 
 fn corpus() -> PathBuf {
@@ -88,7 +86,7 @@ fn shard_entry() {
     replay("shard_entry", entry_checks::shard_entry);
 }
 
-/// Run by hand after a format has changed: `cargo test --test fuzz_corpus -- --ignored`.
+/// Run by hand after a format has changed: `cargo test --test project fuzz_corpus -- --ignored`.
 #[test]
 #[ignore = "writes the seed inputs of the fuzz targets"]
 fn write_seeds() {
