@@ -4,14 +4,22 @@
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
-verify: fmt ## all checks that must pass before a change lands
-	$(MAKE) --no-print-directory test AFTER_UNITS=lint AFTER_NODES='ui-run chaos-run'
-	$(MAKE) --no-print-directory deny
+verify: fmt deny test-build ## all checks that must pass before a change lands
+	$(MAKE) --no-print-directory --jobs=3 --output-sync=target foreground-checks background-checks
+
+# Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
+.PHONY: foreground-checks background-checks test-build more-seeds ui-run chaos-run
+foreground-checks: test
+	$(MAKE) --no-print-directory --jobs=1 ui-run chaos-run
+
+background-checks: more-seeds lint
 
 fmt:
 	cargo fmt --all --check
 
 lint:
+	@# cargo locks the target directory while it compiles: let the tests, which are already built, start first.
+	@sleep 15
 	nice -n 8 $(MAKE) --no-print-directory --jobs=1 clippy doc lint-python ui-lint
 
 venv := target/tools/venv/bin
@@ -26,38 +34,25 @@ clippy:
 	@# Again as releases are built: without the feature testkit, which the tests turn on.
 	cargo clippy --locked -- -D warnings
 
-test: test-build ## unit, end-to-end and documentation tests, 40 seeds of the simulated cluster among them
-	@# Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
-	$(MAKE) --no-print-directory --jobs=3 --output-sync=target test-nodes test-simulated test-units
+test: ## unit, end-to-end and documentation tests, 20 seeds of the simulated cluster among them
+	cargo test --locked
 
-.PHONY: test-build test-nodes test-simulated test-units ui-run chaos-run
 test-build:
-	cargo test --locked --bins --test '*' --no-run
-	cargo build --locked --examples
+	cargo test --locked --no-run
 
-tests := $(basename $(notdir $(wildcard tests/*.rs))) $(notdir $(patsubst %/main.rs,%,$(wildcard tests/*/main.rs)))
-test-nodes:
-	cargo test --locked --bins $(addprefix --test=,$(filter-out simulate,$(tests)))
-	$(if $(AFTER_NODES),$(MAKE) --no-print-directory --jobs=1 $(AFTER_NODES))
-
-test-simulated:
+more-seeds: # the next 20 seeds, and those that once failed
 	@# Simulated time is immune to a low priority, and seeds fill any idle core, so all other work goes first.
-	METROLITH_SEEDS=40 nice -n 19 cargo test --locked --test simulate
-
-test-units:
-	@# cargo locks the target directory while it compiles: let the other tests, which are already built, start first.
-	@sleep 15
-	nice -n 5 cargo test --locked --lib --no-run
-	cargo test --locked --lib
-	cargo test --locked --doc
-	$(if $(AFTER_UNITS),$(MAKE) --no-print-directory $(AFTER_UNITS))
+	METROLITH_FIRST_SEED=21 METROLITH_SEEDS=20 \
+	nice -n 19 cargo test --locked --test simulate -- --exact invariants_hold_for_every_seed
 
 doc:
 	RUSTDOCFLAGS="-D warnings -A rustdoc::private_intra_doc_links" cargo doc --locked --features metrolith/testkit --no-deps --document-private-items --quiet
 
-deny: # licences, sources and duplicates; advisories need the network and run elsewhere
-	@if command -v cargo-deny >/dev/null; then cargo deny --offline check licenses bans sources; \
-	else echo "deny: cargo-deny is not installed, skipped"; fi
+deny: export PATH := $(PATH):$(CURDIR)/target/tools/deny/bin
+deny: # licences, sources and banned crates; advisories need the network and run elsewhere
+	@if command -v cargo-deny >/dev/null || [ "$$CI" = true ]; then \
+	  cargo fetch --locked --quiet && cargo-deny --offline --log-level error check licenses bans sources; \
+	else echo "deny: skipped, run make tools"; fi
 
 buckets: ## a node against real object stores, with throttling and lost answers
 	cargo build --release --locked
@@ -71,7 +66,7 @@ chaos-run:
 fix: ## format, apply clippy's suggestions, regenerate docs/configuration.md
 	cargo clippy --fix --allow-dirty --allow-staged --all-targets
 	cargo fmt
-	cargo run --quiet -- config docs > target/configuration.md && mv target/configuration.md docs/configuration.md
+	cargo run --quiet --features testkit -- config docs > target/configuration.md && mv target/configuration.md docs/configuration.md
 
 tools: ## fetch the programs that the end-to-end tests need, into target/tools
 	./scripts/tools.sh

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Downloads the tools for the end-to-end tests into target/tools: Debian's Prometheus, node exporter, Alertmanager and
-# VictoriaMetrics, Chromium, Helm, Node.js, and a Python environment with DuckDB, deltalake, Polars, a Prometheus API
-# client and the Kubernetes schemas. The web UI's packages go into ui/node_modules. It installs nothing system-wide and
-# starts no services.
+# VictoriaMetrics, Chromium, Helm, cargo-deny, Node.js, and a Python environment with DuckDB, deltalake, Polars, a
+# Prometheus API client and the Kubernetes schemas. The web UI's packages go into ui/node_modules. It installs nothing
+# system-wide and starts no services.
 # Safe to rerun: existing tools are kept. Tests look in PATH first, then in target/tools.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -44,15 +44,19 @@ END
 }
 fetch_chromium
 
-# Debian has no Helm; conda-forge does.
-if ! command -v helm >/dev/null && [ ! -x "$tools/helm/bin/helm" ]; then
+# For programs that Debian lacks.
+fetch_conda() { # package, program, directory
+  command -v "$2" >/dev/null && return
+  [ -x "$tools/$3/bin/$2" ] && return
   if command -v micromamba >/dev/null; then
-    echo "tools: fetching helm"
-    micromamba create -q -y -p "$tools/helm" -c conda-forge kubernetes-helm >/dev/null
+    echo "tools: fetching $2"
+    micromamba create -q -y -p "$tools/$3" -c conda-forge "$1" >/dev/null
   else
-    echo "tools: there is no micromamba to fetch helm with: install Helm to test the chart"
+    echo "tools: there is no micromamba to fetch $2 with: install either of them"
   fi
-fi
+}
+fetch_conda kubernetes-helm helm helm
+fetch_conda cargo-deny=0.19 cargo-deny deny
 
 # The Node.js of Debian 12 is too old for the web UI's tests.
 if ! ./scripts/ui.sh has-node && command -v micromamba >/dev/null; then

@@ -153,6 +153,7 @@ async fn start(options: Options) -> Result<ExitCode> {
     let mut shutdown_signals = shutdown_signals()?;
     let hosts = match Hosts::create(options.profile.max_nodes).await {
         Ok(hosts) => hosts,
+        Err(e) if is_ci() => return Err(e.context("CI=true needs network namespaces: run as root, or pass --loopback")),
         Err(e) => {
             println!("no network namespaces: {e:#}");
             return run_on_loopback(options).await;
@@ -161,6 +162,10 @@ async fn start(options: Options) -> Result<ExitCode> {
     let outcome = inside(&hosts, &mut shutdown_signals).await;
     hosts.remove(options.profile.max_nodes).await;
     outcome
+}
+
+fn is_ci() -> bool {
+    std::env::var("CI").as_deref() == Ok("true")
 }
 
 async fn run_on_loopback(options: Options) -> Result<ExitCode> {
@@ -213,7 +218,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     for (kind, reason) in &unsupported_faults {
         println!("left out: {} {reason}", kind.name());
     }
-    if hosts.namespaces() && !unsupported_faults.is_empty() && std::env::var("CI").as_deref() == Ok("true") {
+    if hosts.namespaces() && !unsupported_faults.is_empty() && is_ci() {
         bail!("with CI=true a run in namespaces may not skip faults: install the missing tools");
     }
     let kinds = &options.profile.kinds;

@@ -82,7 +82,7 @@ fn the_unit_restarts_on_failure_and_allows_time_for_shutdown() {
 
 #[test]
 fn the_unit_passes_systemd_verify_and_security() {
-    let Some(analyze) = systemd_analyze() else { return };
+    let Some(analyze) = support::tool("systemd-analyze") else { return };
     let dir = tempfile::tempdir().unwrap();
     let unit = dir.path().join("metrolith.service");
     // `systemd-analyze verify` requires the executable to exist.
@@ -98,14 +98,4 @@ fn the_unit_passes_systemd_verify_and_security() {
         assert!(out.status.success(), "{arguments:?}: {printed}");
         assert!(arguments[0] != "verify" || printed.is_empty(), "{printed}");
     }
-}
-
-/// Finds `systemd-analyze`, which exists only on systemd machines; `scripts/tools.sh` does not install it.
-fn systemd_analyze() -> Option<std::path::PathBuf> {
-    let found =
-        std::env::split_paths(&std::env::var_os("PATH")?).map(|dir| dir.join("systemd-analyze")).find(|f| f.is_file());
-    if found.is_none() {
-        println!("skipped, systemd-analyze is not installed");
-    }
-    found
 }
