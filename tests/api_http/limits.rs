@@ -116,3 +116,16 @@ async fn known_series_above_the_series_limit_survive_a_reshard() {
     assert_eq!(write(&node, "new", t + 1).await, 400);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_list_of_series_obeys_the_series_limit_of_queries() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(dir.path(), &[("limits.max_fetched_series_per_query", "2")], &[]).await;
+    assert_eq!(node.write(["a", "b", "c"].map(|name| metric(name, &[(now_ms(), 1.0)])).to_vec()).await.status, STORED);
+    for (names, limit, status) in [("a|b", "0", 200), (".+", "2", 200), (".+", "3", 422), (".+", "0", 422)] {
+        let reply = node.api_get("series", &[("match[]", &format!("{{__name__=~'{names}'}}")), ("limit", limit)]).await;
+        assert_eq!(reply.status, status, "{names}, limit {limit}: {}", reply.body);
+        assert_eq!(reply.body.contains("max_fetched_series_per_query"), status == 422);
+    }
+    node.stop().await;
+}

@@ -39,10 +39,15 @@ pub(super) async fn series(
     }
     let (limit, range) = (params.limit()?, range(&params)?);
     let selectors = params.selectors().map_err(|e| ApiError::parameter("match[]", e))?;
+    let max_listed = if limit == 0 { usize::MAX } else { limit };
     // One more than the limit shows whether the list is truncated.
-    let wanted = (range, if limit == 0 { usize::MAX } else { limit.saturating_add(1) });
+    let wanted = (range, max_listed.saturating_add(1));
     let found = app.queries.look_up(job(tenant, QueryKind::Series, &params), move |querier, active| {
-        async move { querier.first_series(&active.job.tenant, &selectors, wanted, &active.budget).await }.boxed()
+        Box::pin(async move {
+            let series = querier.first_series(&active.job.tenant, &selectors, wanted, &active.budget).await?;
+            active.budget.check_series(series.len().min(max_listed) as u64)?;
+            Ok(series)
+        })
     });
     let found = found.await.map_err(|e| ApiError::of(&e))?;
     Ok(list_response(found, limit, |out, labels: Labels| push_labels(out, &labels)))
