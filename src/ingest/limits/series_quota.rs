@@ -39,6 +39,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum interval between polls of all nodes' series counts, while leaders are stable.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// Older counts are polled again even far below the limit: nodes report no series while a tenant has no limit.
+const MAX_COUNT_AGE: Duration = Duration::from_secs(30);
 /// The coordinator stops counting a grant after this time, even if the node has not yet reported a count that includes
 /// it.
 const GRANT_TTL: Duration = Duration::from_secs(2);
@@ -240,7 +242,7 @@ impl SeriesQuotas {
             ..QuotaReply::default()
         };
         coordinator.record(NodeId(request.node), usage, now);
-        let age = age(coordinator)?;
+        let age = age(coordinator).filter(|age| *age < MAX_COUNT_AGE)?;
         if age >= REFRESH_INTERVAL && coordinator.upper_bound().saturating_add(request.wanted) > request.limit {
             return None;
         }
@@ -355,8 +357,24 @@ mod tests {
         let request = |node, wanted| QuotaRequest { node, wanted, sequence: 1, limit: 10, ..QuotaRequest::default() };
         assert_eq!(quotas.decide(&tenant, &request(2, 7)).await, 7);
         on_node_two.store(7, Ordering::Relaxed);
-        clock.set(60_000);
+        clock.set(10_000);
         assert_eq!(quotas.decide(&tenant, &request(3, 5)).await, 3);
+    }
+
+    #[tokio::test]
+    async fn series_created_without_a_limit_count_once_it_is_set_again() {
+        let on_node_two = Arc::new(AtomicU64::default());
+        let series = Arc::clone(&on_node_two);
+        let quotas = first_of_three_nodes(Arc::new(move |node, _| {
+            let active = if node == NodeId(2) { series.load(Ordering::Relaxed) } else { 0 };
+            Box::pin(async move { Some(usage(active, 0)) })
+        }));
+        let clock = Arc::new(ManualClock::at(0));
+        let (quotas, tenant) = (SeriesQuotas { clock: clock.clone(), ..quotas }, TenantId::new("t").unwrap());
+        assert_eq!(quotas.decide(&tenant, &quota_request(3, 1, 5)).await, 5);
+        on_node_two.store(1000, Ordering::Relaxed);
+        clock.set(60_000);
+        assert_eq!(quotas.decide(&tenant, &quota_request(3, 2, 5)).await, 0);
     }
 
     #[tokio::test]
