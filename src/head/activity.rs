@@ -4,7 +4,7 @@
 //!
 //! *Invariants:* this state is not replicated, and it never affects whether the head accepts a sample. A series that a
 //! flush *retires* (removes from the head) while it is still being written is remembered for some minutes, so it keeps
-//! its share of the tenant's limit until its next sample.
+//! its share of the tenant's limit until its next sample, also across a restart.
 //!
 //! *Not here:* limits (`ingest::limits::series_quota`), early flushes (`ingest::flush::flusher`).
 
@@ -26,7 +26,7 @@ pub(super) struct ActiveSeriesCounts {
     /// Series that were being written at the last count, plus those created since.
     written: u64,
     /// Series that were retired while they were being written.
-    retired: RetiredSeries,
+    pub(super) retired: RetiredSeries,
 }
 
 impl ActiveSeriesCounts {

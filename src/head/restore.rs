@@ -14,6 +14,7 @@ use std::sync::Arc;
 use super::core::{Head, HeadOptions, TenantIdx};
 use super::exemplars::ExemplarEntry;
 use super::ooo::{OooBuffer, OooSample, OooValue, for_each_sample};
+use super::retired::HashPrefix;
 use super::series::MemSeries;
 use super::snapshot::{MAGIC, SectionTag};
 use super::watermark::Watermark;
@@ -196,6 +197,7 @@ impl Restorer {
             t if t == SectionTag::Metadata as u8 => self.metadata_section(data)?,
             t if t == SectionTag::OmittedChunks as u8 && self.is_part => self.omitted_chunks_section(data)?,
             t if t == SectionTag::Watermark as u8 && self.is_part => self.watermark_section(data)?,
+            t if t == SectionTag::Retired as u8 && !self.is_part => self.retired_section(data)?,
             t if t == SectionTag::End as u8 => self.finish()?,
             _ => return Err(SectionError::Malformed("unknown section tag")),
         }
@@ -325,6 +327,20 @@ impl Restorer {
         let tenant =
             self.head.tenants.last_mut().ok_or(SectionError::Malformed("a watermark comes before its tenant"))?;
         tenant.watermark = Some(Watermark { t: take_zigzag(data)?, since: (take_varint(data)?, take_varint(data)?) });
+        Ok(())
+    }
+
+    fn retired_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
+        let Some(tenant) = self.head.tenants.last_mut() else {
+            return Err(SectionError::Malformed("retired series come before their tenant"));
+        };
+        for _ in 0..take_varint(data)? {
+            let mut prefix = HashPrefix::default();
+            prefix.copy_from_slice(take(data, size_of::<HashPrefix>())?);
+            // The head's minute counter restarts at 0.
+            tenant.activity.retired.add_prefix(prefix, 0u16.wrapping_sub(take_u8(data)?.into()));
+        }
+        tenant.activity.finish_retiring();
         Ok(())
     }
 

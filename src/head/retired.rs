@@ -25,7 +25,7 @@ struct RetiredMinute {
 }
 
 /// The upper 39 bits of a hash, and the [`RETURNED`] flag.
-type HashPrefix = [u8; 5];
+pub(super) type HashPrefix = [u8; 5];
 
 /// Set in the last byte once a series has returned to the head.
 const RETURNED: u8 = 1;
@@ -46,14 +46,27 @@ impl RetiredMinute {
 impl RetiredSeries {
     /// Adds a series. Call [`RetiredSeries::sort`] before the next search.
     pub(super) fn add(&mut self, hash: u64, last_sample_minute: u16) {
+        self.add_prefix(key(hash), last_sample_minute);
+    }
+
+    /// Like [`RetiredSeries::add`], for an item of [`RetiredSeries::iter`].
+    pub(super) fn add_prefix(&mut self, prefix: HashPrefix, last_sample_minute: u16) {
         let at = self.minutes.iter().position(|minute| minute.last_sample_minute == last_sample_minute).unwrap_or_else(
             || {
                 self.minutes.push(RetiredMinute { last_sample_minute, hashes: Vec::new(), unreturned_count: 0 });
                 self.minutes.len() - 1
             },
         );
-        self.minutes[at].hashes.push(key(hash));
+        self.minutes[at].hashes.push(prefix);
         self.minutes[at].unreturned_count += 1;
+    }
+
+    /// The series that have not returned, each with the minute of its last sample.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (HashPrefix, u16)> {
+        self.minutes.iter().flat_map(|minute| {
+            let unreturned = minute.hashes.iter().filter(|prefix| prefix[4] & RETURNED == 0);
+            unreturned.map(|prefix| (*prefix, minute.last_sample_minute))
+        })
     }
 
     pub(super) fn sort(&mut self) {

@@ -3,7 +3,7 @@
 //! *Terms:* a *section* is a tagged, checksummed record of the stream; it is unrelated to the sections of a log entry.
 //!
 //! *Invariants:* the capture is consistent and cheap: sealed chunks are shared, and everything else is encoded into
-//! memory immediately. Equal heads produce equal bytes.
+//! memory immediately. Equal heads produce equal bytes, apart from their retired series.
 //!
 //! *Not here:* reading it back (`restore`), files (`raft::snapshot`).
 
@@ -36,6 +36,7 @@ pub(super) enum SectionTag {
     OmittedChunks = 7,
     /// Likewise.
     Watermark = 8,
+    Retired = 9,
 }
 
 /// One section: bytes, into which shared chunks are spliced.
@@ -127,11 +128,19 @@ impl HeadSnapshot {
 impl Head {
     /// Captures the current state of the head.
     pub fn snapshot(&self) -> HeadSnapshot {
+        self.capture(false)
+    }
+
+    /// `with_retired` adds the recently retired series, on which replicas need not agree.
+    pub(crate) fn capture(&self, with_retired: bool) -> HeadSnapshot {
         let mut sections = vec![self.head_section()];
         for tenant in &self.tenants {
             sections.push(tenant_section(tenant));
             sections.push(exemplar_section(tenant));
             sections.push(metadata_section(tenant));
+            if with_retired && tenant.activity.retired.len() > 0 {
+                sections.push(retired_section(tenant, self.minute));
+            }
         }
         // Write series in id order, not in the order of their slots in `slab`, because restore builds postings by
         // appending.
@@ -169,6 +178,16 @@ impl Head {
         }
         section
     }
+}
+
+fn retired_section(tenant: &HeadTenant, minute: u16) -> SnapshotSection {
+    let mut section = SnapshotSection::list(SectionTag::Retired);
+    for (prefix, last_sample_minute) in tenant.activity.retired.iter() {
+        let out = section.item();
+        out.extend_from_slice(&prefix);
+        out.push(u8::try_from(minute.wrapping_sub(last_sample_minute)).unwrap_or(u8::MAX));
+    }
+    section
 }
 
 pub(super) fn push_window(out: &mut Vec<u8>, w: &WindowInfo) {

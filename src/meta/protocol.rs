@@ -14,7 +14,7 @@
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice.
 
 /// The level of this build.
-pub(crate) const CURRENT: u32 = 10;
+pub(crate) const CURRENT: u32 = 11;
 
 /// Tables may require a Delta writer feature, which keeps other Delta tools from writing them.
 pub(crate) const TABLE_WRITER_FEATURE: u32 = 1;
@@ -69,6 +69,9 @@ pub(crate) const SETTINGS_REPORTS: u32 = 9;
 
 /// Snapshots and parts of heads may hold columnar chunks.
 pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
+
+/// Snapshots of heads may list their recently retired series.
+pub(crate) const RETIRED_SERIES: u32 = 11;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

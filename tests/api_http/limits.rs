@@ -129,3 +129,19 @@ async fn a_list_of_series_obeys_the_series_limit_of_queries() {
     }
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flushed_series_keep_their_quota_across_a_restart() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms());
+    let start = || TestNode::start_with(dir.path(), &[("limits.max_global_series_per_user", "10")], &[]);
+    let series = |prefix: &str, t| (0..10).map(|n| metric(&format!("{prefix}{n}"), &[(t, 1.0)])).collect();
+    let node = start().await;
+    assert_eq!(node.write(series("known", t)).await.status, STORED);
+    node.flush().await;
+    node.stop().await;
+
+    let node = start().await;
+    assert_eq!(node.write(series("new", t + 1)).await.status, 400);
+    assert_eq!(node.write(series("known", t + 1)).await.status, STORED);
+    node.stop().await;
+}

@@ -30,6 +30,7 @@ use super::reply::{RowRejection, SectionReply, append_reply};
 use crate::head::{Head, LateSamples, SharedHead, Verdict};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::ingest::limits::series_budget::SeriesBudgets;
+use crate::meta::{Views, protocol};
 use crate::model::{SeriesId, TenantId};
 use crate::raft::{SnapshotWriter, StateMachine};
 
@@ -103,12 +104,20 @@ pub struct ShardMachine {
     state: SharedShard,
     /// The node's series counts. They include this replica's series until the shard is sealed or the machine dropped.
     budgets: SeriesBudgets,
+    /// Tells which snapshot formats all nodes can read. `apply` never reads it.
+    views: Option<Views>,
 }
 
 impl ShardMachine {
     /// `state` must be empty, and is shared with readers. The machine counts its series in `budgets`.
     pub fn new(state: SharedShard, budgets: SeriesBudgets) -> Self {
-        Self { state, budgets }
+        Self { state, budgets, views: None }
+    }
+
+    /// Lets snapshots use the formats of the cluster's protocol level.
+    pub(crate) fn with_views(mut self, views: Views) -> Self {
+        self.views = Some(views);
+        self
     }
 }
 
@@ -131,7 +140,8 @@ impl StateMachine for ShardMachine {
     fn snapshot(&mut self) -> io::Result<SnapshotWriter> {
         let state = self.state.read();
         let ledger = state.ledger.encode();
-        let head = state.head.snapshot();
+        let level = self.views.as_ref().map_or(0, |views| views.current().protocol_level());
+        let head = state.head.capture(level >= protocol::RETIRED_SERIES);
         Ok(Box::new(move |out| {
             out.write_all(&(ledger.len() as u32).to_le_bytes())?;
             out.write_all(&ledger)?;
