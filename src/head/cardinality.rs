@@ -1,5 +1,9 @@
 //! Cardinality statistics, for finding the labels that cause the most series.
 
+use std::collections::HashSet;
+
+use roaring::RoaringBitmap;
+
 use super::matching::infallible;
 use super::reader::{HeadReader, ITEMS_PER_SLICE, VALUE_WORK};
 use crate::model::Matcher;
@@ -36,9 +40,35 @@ impl HeadReader<'_> {
     pub fn label_pairs<E>(
         &mut self,
         matchers: &[Matcher],
-        mut admit: impl FnMut(usize) -> Result<(), E>,
+        admit: impl FnMut(usize) -> Result<(), E>,
     ) -> Result<LabelPairs, E> {
         let selected = (!matchers.is_empty()).then(|| self.matching(matchers));
+        self.count_pairs(selected, admit)
+    }
+
+    /// Like [`HeadReader::label_pairs`], for the series whose hashes are not in `seen`. Adds them to it.
+    pub(crate) fn unseen_label_pairs<E>(
+        &mut self,
+        matchers: &[Matcher],
+        seen: &mut HashSet<u64>,
+        admit: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<LabelPairs, E> {
+        let (matching, mut unseen) = (self.matching(matchers), RoaringBitmap::new());
+        infallible(self.for_each_series(&matching, |_, _, series| {
+            if seen.insert(series.hash) {
+                unseen.insert(series.id);
+            }
+            Ok(VALUE_WORK)
+        }));
+        self.count_pairs(Some(unseen), admit)
+    }
+
+    /// `None` selects all series.
+    fn count_pairs<E>(
+        &mut self,
+        selected: Option<RoaringBitmap>,
+        mut admit: impl FnMut(usize) -> Result<(), E>,
+    ) -> Result<LabelPairs, E> {
         let mut admitted_bytes = 0;
         // The scan runs in slices, between which writers can take the lock. It resumes at value number `next` of the
         // last name in `out.names`.

@@ -1,23 +1,25 @@
 //! Cardinality statistics of a tenant's series in the heads.
 //!
-//! *Invariants:* series counts are summed over the heads, so during a reshard a series may count once per epoch. A
-//! label value is counted once, however many shards hold it.
+//! *Invariants:* a series and a label value count once, however many shards hold them.
 //!
 //! *Not here:* series that exist only in blocks, which use no memory.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, HashSet};
 
 use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 use hashbrown::hash_map::EntryRef;
 
 use super::budget::{BatchedCharge, ChargeGuard, QueryBudget, cancellable};
+use super::heads::LocalShards;
+use super::metric_series::SERIES_HASH_BYTES;
 use super::querier::Querier;
 use super::remote::wire::HeadQuery;
 use super::rollups::TableBlocks;
 use crate::error::Error;
 use crate::head::{HeadPartKind, HeadReader};
+use crate::meta::shard_of_group;
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
 
 /// A name and its count.
@@ -54,10 +56,24 @@ pub struct LabelCounts {
 }
 
 impl LabelCounts {
-    /// Adds the counts of one head. A series that another head also holds is counted again.
-    fn add(&mut self, head: &mut HeadReader<'_>, matchers: &[Matcher], budget: &QueryBudget) -> Result<(), Error> {
-        let mut charge_guard = ChargeGuard::new(budget);
-        let pairs = head.label_pairs(&cancellable(matchers, budget), |bytes| charge_guard.charge(bytes as u64))?;
+    /// Adds the counts of one head. `seen` has the hashes of the series counted so far, if heads can share series.
+    fn add(
+        &mut self,
+        head: &mut HeadReader<'_>,
+        matchers: &[Matcher],
+        seen: Option<&mut HashSet<u64>>,
+        budget: &QueryBudget,
+    ) -> Result<(), Error> {
+        let (matchers, mut charge_guard) = (cancellable(matchers, budget), ChargeGuard::new(budget));
+        let admit = |bytes| charge_guard.charge(bytes as u64);
+        let pairs = match seen {
+            None => head.label_pairs(&matchers, admit)?,
+            Some(seen) => {
+                let pairs = head.unseen_label_pairs(&matchers, seen, admit)?;
+                budget.charge(pairs.series * SERIES_HASH_BYTES)?;
+                pairs
+            }
+        };
         self.series += pairs.series;
         let mut charges = BatchedCharge::new(budget);
         pairs.iter().try_for_each(|(name, value, series)| {
@@ -83,19 +99,19 @@ impl Querier {
         // The barrier waits until the local replicas have applied all acknowledged writes, and returns their shards.
         let (local, query) = (self.barrier().await, HeadQuery::all(tenant, HeadPartKind::Counts));
         let mut out = Statistics::default();
-        let mut labels = LabelCounts::default();
+        let (mut labels, mut seen) = (LabelCounts::default(), self.spans_epochs(&local).then(HashSet::new));
         let read_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
             let Some(stats) = head.head().tenant_stats(tenant).filter(|s| s.series > 0) else { return Ok(()) };
-            out.series += stats.series as u64;
             out.chunks += head.chunks();
             if let Some(oldest) = head.head().windows().iter().map(|w| w.min_t).min() {
                 let before = out.range.unwrap_or(TimeRange::new(oldest, stats.newest_t));
                 out.range = Some(TimeRange::new(before.start.min(oldest), before.end.max(stats.newest_t)));
             }
-            labels.add(head, &[], budget)
+            labels.add(head, &[], seen.as_mut(), budget)
         };
         let heads = self.read_heads(&local, query, budget, read_head).await?;
         heads.into_iter().try_for_each(|h| h.found)?;
+        out.series = labels.series;
         rank(&labels.names, top, &mut out);
         Ok(out)
     }
@@ -109,11 +125,19 @@ impl Querier {
     ) -> Result<LabelCounts, Error> {
         let local = self.barrier().await;
         let query = HeadQuery { matchers, ..HeadQuery::all(tenant, HeadPartKind::Counts) };
-        let mut counts = LabelCounts::default();
-        let read_head = |head: &mut HeadReader<'_>, matchers: &[Matcher]| counts.add(head, matchers, budget);
+        let (mut counts, mut seen) = (LabelCounts::default(), self.spans_epochs(&local).then(HashSet::new));
+        let read_head =
+            |head: &mut HeadReader<'_>, matchers: &[Matcher]| counts.add(head, matchers, seen.as_mut(), budget);
         let heads = self.read_heads(&local, query, budget, read_head).await?;
         heads.into_iter().try_for_each(|h| h.found)?;
         Ok(counts)
+    }
+
+    /// Whether a read visits the heads of several epochs, which hold the same series.
+    fn spans_epochs(&self, local: &LocalShards) -> bool {
+        let state = self.meta.current();
+        let mut local_shards = local.groups().into_iter().filter_map(shard_of_group);
+        state.epochs.len() > 1 || local_shards.any(|(epoch, _)| epoch != state.shard_map.epoch)
     }
 
     /// The raw blocks and the rollups of a tenant's table, each by first timestamp.

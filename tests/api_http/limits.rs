@@ -145,3 +145,30 @@ async fn flushed_series_keep_their_quota_across_a_restart() {
     assert_eq!(node.write(series("known", t + 1)).await.status, STORED);
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cardinality_counts_a_series_once_during_a_reshard() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms());
+    let node = TestNode::start_with(dir.path(), &[("flush.check_interval", "100ms")], &[]).await;
+    let write = async |t| assert_eq!(node.write(vec![metric("up", &[(t, 1.0)])]).await.status, STORED);
+    let statistics = async || node.api_get("status/tsdb", &[]).await.json()["data"].clone();
+    // A file in place of the table keeps the old epoch from being flushed.
+    let tables = dir.path().join("data/bucket/tables");
+    std::fs::create_dir_all(&tables).unwrap();
+    std::fs::write(tables.join("anonymous"), "").unwrap();
+    write(t).await;
+    assert_eq!(node.post_form("admin/cluster/reshard?shards=2", &[]).await.status, 204);
+    for n in 1..=100 {
+        write(t + n).await;
+        if statistics().await["headStats"]["chunkCount"].as_u64() >= Some(2) {
+            break;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    }
+    let found = statistics().await;
+    assert!(found["headStats"]["chunkCount"].as_u64() >= Some(2), "both epochs have the series: {found}");
+    assert_eq!([&found["headStats"]["numSeries"], &found["seriesCountByMetricName"][0]["value"]], [1, 1]);
+    let values = node.api_get("cardinality/label_values", &[("label_names[]", "__name__")]).await.json();
+    assert_eq!(values["series_count_total"], 1);
+    node.stop().await;
+}
