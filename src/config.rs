@@ -157,6 +157,7 @@ impl Config {
             config.resolve_paths(path);
             rest_of_file = Some((path, parsed.overrides, parsed.lines));
         }
+        let Limits { retention, retention_1h, retention_rules, rollups, .. } = config.limits.clone();
         let variables =
             keys_of(&mut config).into_iter().filter_map(|key| Some((variables(&variable_name(&key))?, key)));
         let variables: Vec<_> = variables.map(|(text, key)| (SettingOrigin::Variable, key, text)).collect();
@@ -166,8 +167,14 @@ impl Config {
             origins.insert(key, origin);
         }
         if let Some((path, overrides, mut lines)) = rest_of_file {
-            warnings = yaml::apply_overrides(overrides, &mut config, &mut lines).map_err(|e| file_error(path, e))?;
-            warnings.extend(origins.keys().filter_map(|key| config.inherited_retention_warning(key, &lines)));
+            // A flag must not begin to expire the samples of tenants for which the file keeps them.
+            let inherited = Limits { retention, retention_1h, retention_rules, rollups, ..config.limits.clone() };
+            warnings = yaml::apply_overrides(overrides, &inherited, &mut config, &mut lines)
+                .map_err(|e| file_error(path, e))?;
+            for (key, origin) in origins.iter().filter(|_| inherited != config.limits) {
+                warnings
+                    .extend(config.check_retention_flag(key, &lines).map_err(|message| origin.error(key, message))?);
+            }
             for (key, line) in lines {
                 origins.entry(key).or_insert_with(|| SettingOrigin::File { path: path.to_owned(), line });
             }
@@ -185,15 +192,20 @@ impl Config {
         Ok(LoadedConfig { config, warnings, origins: origin_names })
     }
 
-    /// Names the tenants in `overrides` that inherit a retention from the flag or variable `key`. Their samples expire
-    /// although the file does not say so.
-    fn inherited_retention_warning(&self, key: &str, file_lines: &BTreeMap<String, u64>) -> Option<String> {
-        let limit = key.strip_prefix("limits.").filter(|limit| limit.starts_with("retention"))?;
-        let inherits = |tenant: &&str| !file_lines.contains_key(&format!("overrides.{tenant}.{limit}"));
-        let expiring = self.overrides.iter().filter(|(_, limits)| limits.has_retention());
-        let tenants = expiring.map(|(tenant, _)| tenant.as_str()).filter(inherits).collect::<Vec<_>>().join(", ");
-        let warning = format!("{key} from a flag or variable also applies to these tenants in overrides: {tenants}");
-        (!tenants.is_empty()).then_some(warning)
+    /// Warns of the tenants in `overrides` that the flag or variable `key` does not reach. Fails if samples of one of
+    /// them expire, because the flag may have been meant to keep them.
+    fn check_retention_flag(&self, key: &str, file_lines: &BTreeMap<String, u64>) -> Result<Option<String>, String> {
+        let is_retention = |limit: &&str| limit.starts_with("retention") || *limit == "rollups";
+        let Some(limit) = key.strip_prefix("limits.").filter(is_retention) else { return Ok(None) };
+        let lacks_limit = |tenant: &&TenantId| !file_lines.contains_key(&format!("overrides.{tenant}.{limit}"));
+        let tenants = || self.overrides.keys().filter(lacks_limit);
+        let names = tenants().map(TenantId::as_str).collect::<Vec<_>>().join(", ");
+        let message =
+            format!("overrides inherit {key} only from the file, so set it there, or for these tenants: {names}");
+        if limit != "rollups" && tenants().any(|tenant| self.limits_of(tenant).has_retention()) {
+            return Err(message);
+        }
+        Ok((!names.is_empty()).then_some(message))
     }
 
     /// The limits of one tenant.

@@ -51,6 +51,8 @@ const PAGE_FOOTER: &str = "
 Per-tenant overrides of `limits`: a map from tenant to any of the limits above, as in the
 `overrides` of a Mimir runtime file. A limit Metrolith does not have is skipped with a warning in the log.
 A tenant inherits the limits that it does not set, whether they come from the file, a variable or a flag.
+It inherits `retention`, `retention_1h`, `retention_rules` and `rollups` only from the file. A flag or variable for one of
+them gives a warning, or an error if the tenant could lose samples that the flag would keep.
 
 ## alerting
 

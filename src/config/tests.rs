@@ -7,7 +7,8 @@ const NO_VARIABLES: Variables<'_> = &|_| None;
 
 fn read(text: &str) -> Result<(Config, Vec<String>), String> {
     let mut file = yaml::read(text, NO_VARIABLES)?;
-    let warnings = yaml::apply_overrides(file.overrides, &mut file.config, &mut file.lines)?;
+    let warnings =
+        yaml::apply_overrides(file.overrides, &file.config.limits.clone(), &mut file.config, &mut file.lines)?;
     Ok((file.config, warnings))
 }
 
@@ -211,13 +212,15 @@ fn load(text: &str, variables: Variables<'_>, flags: &[(&str, &str)]) -> Result<
 }
 
 #[test]
-fn overrides_inherit_the_limits_of_flags_and_variables() {
+fn overrides_inherit_the_limits_of_flags_and_variables_except_retention() {
     let text = "overrides: {a: {request_rate: 1}, b: {retention: 2d}, c: {retenton: 2d}}";
     let variables = |name: &str| (name == "METROLITH_LIMITS_REQUEST_RATE").then(|| "7".to_owned());
     let LoadedConfig { config, warnings, .. } = load(text, &variables, &[("limits.retention", "1d")]).unwrap();
     let limits = config.overrides.values().map(|limits| (limits.request_rate, limits.retention.as_secs() / 86_400));
-    assert_eq!(limits.collect::<Vec<_>>(), [(1.0, 1), (7.0, 2), (7.0, 0)]);
-    assert!(warnings[1].contains("limits.retention") && warnings[1].ends_with(": a"), "{warnings:?}");
+    assert_eq!(limits.collect::<Vec<_>>(), [(1.0, 0), (7.0, 2), (7.0, 0)]);
+    assert!(warnings[1].contains("limits.retention") && warnings[1].ends_with(": a, c"), "{warnings:?}");
+    let error = load(text, &variables, &[("limits.retention", "1d"), ("limits.retention_1h", "5y")]).map(drop);
+    assert!(error.unwrap_err().to_string().contains("inherit limits.retention_1h only from the file"));
 }
 
 #[test]

@@ -17,7 +17,7 @@ use super::alerting::Alerting;
 use super::environment::{Variables, expand};
 use super::section::SettingsSection;
 use super::value::LIST_SEPARATOR;
-use super::{Config, keys_of, set_in, unknown_key_message};
+use super::{Config, Limits, keys_of, set_in, unknown_key_message};
 use crate::model::TenantId;
 
 #[derive(Debug)]
@@ -60,6 +60,7 @@ pub(super) fn read(text: &str, variables: Variables<'_>) -> Result<ParsedConfig,
 /// Fills in `config.overrides`, adds their keys to `lines`, and returns warnings about skipped keys.
 pub(super) fn apply_overrides(
     RawOverrides(overrides): RawOverrides,
+    inherited: &Limits,
     config: &mut Config,
     lines: &mut BTreeMap<String, u64>,
 ) -> Result<Vec<String>, String> {
@@ -67,7 +68,7 @@ pub(super) fn apply_overrides(
     for RawSetting { tenant, key, text, line } in overrides {
         let Some(tenant) = tenant else { continue };
         let name = TenantId::new(&tenant).map_err(|reason| format!("line {line}: overrides: {reason}"))?;
-        let limits = config.overrides.entry(name).or_insert_with(|| config.limits.clone());
+        let limits = config.overrides.entry(name).or_insert_with(|| inherited.clone());
         let known_keys = keys_of(limits);
         if !known_keys.contains(&key) {
             let message = unknown_key_message(&key, &known_keys);
