@@ -107,6 +107,10 @@ impl Compactor {
         let hides_anything = stored.iter().any(|input| input.reader.hides_anything());
         let stale = unit.clone().with_stale(unit.stale.iter().chain(deleted.filter(|_| hides_anything))).stale;
         let raw = view.table.blocks_in(RAW, unit.range()).filter(|block| stale.overlaps(block.tags.range));
+        // An import may still be held (`precedence`), so only the job that rolls it up may summarise it.
+        let raw = raw.filter(|block| {
+            block.tags.is_rolled_up || !block.ranks_after_heads() || unit.stale.overlaps(block.tags.range)
+        });
         let raw = self.open(&raw.cloned().collect::<Vec<Arc<Block>>>()).await?;
         let spec = OutputSpec { tags: view.tags(unit.start), length: unit.length };
         let write = async move {

@@ -8,7 +8,7 @@ use metrolith::store::catalog::FileStats;
 use serde_json::{Value, json};
 
 use super::requests::metric;
-use super::{TestNode, now_ms};
+use super::{TestNode, now_ms, seconds};
 
 const SETTINGS: [(&str, &str); 2] = [("flush.check_interval", "1h"), ("write.timeout", "2m")];
 
@@ -85,5 +85,23 @@ async fn an_hour_of_which_only_the_rollup_is_left_keeps_its_values() {
         node.compact().await;
     }
     assert_eq!(value(&node, "up", end).await, "1");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unflushed_value_stays_when_a_delete_rebuilds_its_hour() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), now_ms() / DAY_MS * DAY_MS - 1);
+    let node = TestNode::start_with(dir.path(), &SETTINGS, &[]).await;
+    import(&node, &[t - 600_000, t - 400_000], 20).await;
+    node.compact().await;
+    assert_eq!(node.write(vec![metric("up", &[(t, 1.0)])]).await.status, 204);
+    import(&node, &[t], 30).await;
+    let delete = format!("admin/tsdb/delete_series?match[]=up&end={}", seconds(t - 500_000));
+    for call in [delete.as_str(), "admin/tsdb/clean_tombstones"] {
+        assert_eq!(node.post_form(call, &[]).await.status, 204);
+    }
+    node.flush().await;
+    node.compact().await;
+    assert_eq!(value(&node, "sum_over_time(up[3d])", t + 1).await, "21");
     node.stop().await;
 }
