@@ -144,6 +144,12 @@ impl Limits {
             .chain([(self.retention, self.retention_1h)])
     }
 
+    /// Each rule's selector with the time for which anything of its series is kept, and last `None` for all others.
+    pub(crate) fn keeps_by_selector(&self) -> impl Iterator<Item = (Option<&str>, i64)> {
+        let selectors = self.retention_rules.0.iter().map(|rule| Some(rule.selector.as_str())).chain([None]);
+        selectors.zip(self.periods().map(|periods| keep_of(periods, true)))
+    }
+
     /// The distinct keeps of the tenant's series, ascending.
     pub fn keeps(&self, is_rollup: bool) -> Vec<i64> {
         let mut keeps: Vec<i64> = self.periods().map(|periods| keep_of(periods, is_rollup)).collect();

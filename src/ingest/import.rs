@@ -58,6 +58,18 @@ pub struct Registration {
     pub newest_ms: i64,
 }
 
+/// The answer to a registration.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct RegistrationReply {
+    #[serde(flatten)]
+    pub registration: Registration,
+    /// The oldest timestamp that is kept of a series: the first selector that matches decides, and `None` matches all.
+    /// Earlier releases do not send it.
+    #[serde(default)]
+    pub oldest_by_selector: Vec<(Option<String>, i64)>,
+}
+
 /// A block whose files are uploaded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

@@ -10,7 +10,7 @@ use super::App;
 use super::params::Params;
 use super::reply::{ApiError, ErrorType, no_data, success};
 use super::tenant::Tenant;
-use crate::ingest::import::{ImportedBlock, Importer};
+use crate::ingest::import::{ImportedBlock, Importer, RegistrationReply};
 use crate::model::TenantId;
 
 /// Maximum size of one uploaded file, and of the list of blocks.
@@ -38,7 +38,11 @@ pub(super) async fn register(
     params: Params,
 ) -> Result<Response, ApiError> {
     let registration = importer(&app, &tenant, &id).register(params.get("again") == Some("true")).await;
-    Ok(success(&registration.map_err(|e| ApiError::of(&e))?))
+    let (limits, now) = (app.ingest.config.limits_of(&tenant), app.ingest.clock.now_ms());
+    let oldest =
+        limits.keeps_by_selector().map(|(selector, keep)| (selector.map(str::to_owned), now.saturating_sub(keep)));
+    let registration = registration.map_err(|e| ApiError::of(&e))?;
+    Ok(success(&RegistrationReply { registration, oldest_by_selector: oldest.collect() }))
 }
 
 /// `PUT /api/v1/admin/imports/{id}/files/{block}/{kind}/{min_ts}`.

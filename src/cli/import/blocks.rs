@@ -16,11 +16,13 @@ use crate::block::{BlockWriter, SeriesInput, WriterOptions};
 use crate::cli::server::RetryingClient;
 use crate::cli::units;
 use crate::env::crash;
-use crate::ingest::import::{ImportedBlock, ImportedFile, Registration};
+use crate::ingest::import::{ImportedBlock, ImportedFile, RegistrationReply};
 use crate::ingest::limits::admit::EARLIEST_MS;
 use crate::model::labels::series_hash;
+use crate::model::matcher::all_match;
 use crate::model::time::{DAY_MS, WINDOW_MS};
-use crate::model::{BlockName, Columns, Labels, TenantId, TimeRange};
+use crate::model::{BlockName, Columns, Labels, Matcher, TenantId, TimeRange};
+use crate::promql::parse_selector;
 use crate::store::catalog::FileStats;
 
 /// A block ends at this many samples and histogram buckets, so that none of its files exceeds what the node accepts.
@@ -97,6 +99,8 @@ pub(super) struct BlockUploader<'a> {
     sequence: u64,
     /// The times at which the tenant accepts samples.
     accepted: TimeRange,
+    /// See [`RegistrationReply::oldest_by_selector`].
+    oldest_by_matchers: Vec<(Vec<Matcher>, i64)>,
     /// The length of the aligned periods in which series are pushed, in milliseconds.
     pub period_ms: i64,
     /// The block being written, and the number of its values.
@@ -106,7 +110,13 @@ pub(super) struct BlockUploader<'a> {
 }
 
 impl<'a> BlockUploader<'a> {
-    pub(super) fn new(client: &'a RetryingClient<'a>, id: String, state: Registration) -> anyhow::Result<Self> {
+    pub(super) fn new(client: &'a RetryingClient<'a>, id: String, reply: RegistrationReply) -> anyhow::Result<Self> {
+        let (state, mut oldest_by_matchers) = (reply.registration, Vec::new());
+        for (selector, oldest) in reply.oldest_by_selector {
+            let matchers = selector.as_deref().map(parse_selector).transpose();
+            let matchers = matchers.map_err(|e| anyhow!("a retention rule of the tenant: {e}"))?;
+            oldest_by_matchers.push((matchers.unwrap_or_default(), oldest));
+        }
         ensure!(!state.is_done, "another client has imported it meanwhile");
         Ok(Self {
             client,
@@ -114,6 +124,7 @@ impl<'a> BlockUploader<'a> {
             tenant: TenantId::new(&state.tenant).map_err(|reason| anyhow!(reason))?,
             sequence: state.sequence,
             accepted: TimeRange::new(state.oldest_ms.max(EARLIEST_MS), state.newest_ms),
+            oldest_by_matchers,
             period_ms: [DAY_MS, DAY_MS / 3].into_iter().find(|ms| *ms <= state.longest_block_ms).unwrap_or(WINDOW_MS),
             open: None,
             uploaded: Vec::new(),
@@ -129,13 +140,16 @@ impl<'a> BlockUploader<'a> {
 
     /// Adds the next series of the current period. Series must arrive sorted as in a block (`block::order`).
     pub(super) fn push(&mut self, labels: &Labels, mut samples: Columns) -> anyhow::Result<()> {
-        let too_old = samples.timestamps.partition_point(|t| *t < self.accepted.start);
-        let too_new = samples.len() - samples.timestamps.partition_point(|t| *t <= self.accepted.end);
+        let rule = self.oldest_by_matchers.iter().find(|(matchers, _)| all_match(matchers, labels.canonical()));
+        let oldest = rule.map_or(i64::MIN, |(_, oldest)| *oldest);
+        let accepted = TimeRange::new(self.accepted.start.max(oldest), self.accepted.end);
+        let too_old = samples.timestamps.partition_point(|t| *t < accepted.start);
+        let too_new = samples.len() - samples.timestamps.partition_point(|t| *t <= accepted.end);
         if too_old + too_new > 0 {
             (self.counts.too_old, self.counts.too_new) =
                 (self.counts.too_old + too_old as u64, self.counts.too_new + too_new as u64);
             let all = std::mem::take(&mut samples);
-            samples.append_where(&all, |t| self.accepted.contains(t));
+            samples.append_where(&all, |t| accepted.contains(t));
         }
         if samples.is_empty() {
             return Ok(());

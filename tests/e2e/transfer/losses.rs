@@ -64,7 +64,7 @@ async fn an_import_names_the_history_that_stays_in_the_source() {
 async fn an_import_that_left_samples_out_also_fails_when_repeated() {
     let (dir, t) = (tempfile::tempdir().unwrap(), origin());
     let (settings, file) = (dir.path().join("metrolith.yaml"), dir.path().join("samples.txt"));
-    std::fs::write(&settings, "limits: {retention: 30d}").unwrap();
+    std::fs::write(&settings, "limits: {retention: 30d, retention_rules: [{match: slo, keep: 1y}]}").unwrap();
     let node = Setup::new(dir.path()).flag("config", text(&settings)).flag("shards", "2").start().await;
     let args = ["import", "--url", &node.api.url, text(&file)];
     for (second, message) in [(t + 400 * DAY, "in the future"), (t, "another value"), (t - 40 * DAY, "retention")] {
