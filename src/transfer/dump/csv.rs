@@ -63,7 +63,11 @@ struct Parser<'f> {
 
 impl<'f> Parser<'f> {
     fn new(format: &'f CsvFormat, options: &'f Options, shape: Shape, preview: &[Row]) -> Self {
-        let mut marks = DecimalMarks { has_comma: format.has_decimal_comma, has_point: false };
+        let mut marks = DecimalMarks {
+            has_comma: format.has_decimal_comma,
+            has_point: format.has_decimal_point,
+            has_semicolons: shape.separator == b';',
+        };
         for fields in preview.iter().filter_map(|row| row.fields(shape.separator).ok()) {
             let values = cells(format, &fields).filter(|(_, column, _)| matches!(column, Column::Metric(_)));
             values.for_each(|(.., cell)| marks.learn(cell));
@@ -103,6 +107,12 @@ impl<'f> Parser<'f> {
                 }
                 Column::Skip => {}
             }
+        }
+        if time.is_none()
+            && !self.values.is_empty()
+            && let Some((position, _)) = format.columns.iter().find(|(_, column)| matches!(column, Column::Time(_)))
+        {
+            return Err(format!("column {position}: the sample has no timestamp"));
         }
         // No column has position 0, so this ends the labels.
         self.key.extend_from_slice(&0usize.to_le_bytes());

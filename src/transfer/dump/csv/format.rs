@@ -1,4 +1,4 @@
-//! The column descriptions of VictoriaMetrics' `/api/v1/import/csv`, extended by `N:skip` and `decimal:comma`.
+//! The column descriptions of VictoriaMetrics' `/api/v1/import/csv`, extended by `N:skip` and `decimal:…`.
 
 use crate::transfer::Error;
 use crate::transfer::dump::layout::Layout;
@@ -10,6 +10,7 @@ pub struct CsvFormat {
     /// Sorted by position, which counts from 1.
     pub(super) columns: Vec<(usize, Column)>,
     pub(super) has_decimal_comma: bool,
+    pub(super) has_decimal_point: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -34,8 +35,8 @@ impl CsvFormat {
     /// A column for the label `__name__` wins over the name of a metric column, so one file can hold many metrics.
     pub fn parse(spec: &str) -> Result<Self, Error> {
         let mut columns: Vec<(usize, Column)> = Vec::new();
-        let is_decimal_comma = |entry: &str| entry.trim() == "decimal:comma";
-        for entry in spec.split(',').filter(|entry| !is_decimal_comma(entry)) {
+        let marks = ["decimal:comma", "decimal:point"];
+        for entry in spec.split(',').filter(|entry| !marks.contains(&entry.trim())) {
             let invalid = |reason: &str| Error::invalid(format_args!("CSV format, entry {entry:?}"), reason);
             let (position, column) = parse_entry(entry.trim()).map_err(|reason| invalid(&reason))?;
             for (other_position, other) in &columns {
@@ -54,7 +55,9 @@ impl CsvFormat {
             return Err(Error::invalid(format_args!("CSV format {spec:?}"), reason));
         }
         columns.sort_by_key(|(position, _)| *position);
-        Ok(Self { columns, has_decimal_comma: spec.split(',').any(is_decimal_comma) })
+        let [has_decimal_comma, has_decimal_point] =
+            marks.map(|mark| spec.split(',').any(|entry| entry.trim() == mark));
+        Ok(Self { columns, has_decimal_comma, has_decimal_point })
     }
 
     /// The position of the last described column.

@@ -1,7 +1,8 @@
 //! Numbers with a decimal point or a decimal comma.
 //!
 //! *Invariants:* the mark in `1,200` or `1.200` may also separate thousands. The comma is read as decimal only if other
-//! numbers have decimal commas and none has a decimal point; the point, unless another has a decimal comma.
+//! numbers have decimal commas and none has a decimal point; the point, unless another has a decimal comma, or the
+//! file has semicolons and no other decimal point.
 
 use crate::transfer::dump::lines::{excerpt, parse_value};
 
@@ -9,6 +10,8 @@ use crate::transfer::dump::lines::{excerpt, parse_value};
 pub(super) struct DecimalMarks {
     pub has_comma: bool,
     pub has_point: bool,
+    /// Spreadsheets separate fields with semicolons where the point separates thousands.
+    pub has_semicolons: bool,
 }
 
 impl DecimalMarks {
@@ -22,6 +25,8 @@ impl DecimalMarks {
         self.learn(text);
         let advice = if self.has_comma && may_group(text, b'.') {
             "the file has decimal commas, so the point may separate thousands; save it with one decimal mark only"
+        } else if self.has_semicolons && !self.has_point && may_group(text, b'.') {
+            "if the point separates thousands, remove it; otherwise add decimal:point to the format"
         } else if (self.has_point || !self.has_comma) && may_group(text, b',') {
             "if the comma separates thousands, remove it; if the file has no decimal points, add decimal:comma to the format"
         } else {

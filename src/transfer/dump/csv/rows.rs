@@ -48,20 +48,20 @@ impl Row {
 
     pub(super) fn fields(&self, separator: u8) -> Result<Fields<'_>, String> {
         split(&self.text, &[separator]).map_err(|error| match error {
-            BadQuote::Unclosed(_) => format!("the closing quote is missing in {}", excerpt(&self.text)),
+            BadQuote::Unclosed => format!("the closing quote is missing in {}", excerpt(&self.text)),
             BadQuote::FollowedBy(text) => expected("a separator after the closing quote", text),
         })
     }
 }
 
 enum BadQuote<'a> {
-    Unclosed(u8),
+    Unclosed,
     FollowedBy(&'a [u8]),
 }
 
 /// Accepts every separator, because the file's own is detected from whole rows.
 fn ends_within_quotes(line: &[u8]) -> bool {
-    line.contains(&b'"') && matches!(split(line, &SEPARATORS), Err(BadQuote::Unclosed(b'"')))
+    line.contains(&b'"') && matches!(split(line, &SEPARATORS), Err(BadQuote::Unclosed))
 }
 
 fn split<'a>(text: &'a [u8], separators: &[u8]) -> Result<Fields<'a>, BadQuote<'a>> {
@@ -78,11 +78,18 @@ fn split<'a>(text: &'a [u8], separators: &[u8]) -> Result<Fields<'a>, BadQuote<'
 type Split<'a> = (Cow<'a, [u8]>, Option<&'a [u8]>);
 
 fn split_field<'a>(text: &'a [u8], separators: &[u8]) -> Result<Split<'a>, BadQuote<'a>> {
-    let [quote @ (b'"' | b'\''), body @ ..] = text else {
+    let unquoted = || {
         let end = text.iter().position(|byte| separators.contains(byte));
-        return Ok((Cow::Borrowed(text[..end.unwrap_or(text.len())].trim_ascii()), end.map(|at| &text[at + 1..])));
+        (Cow::Borrowed(text[..end.unwrap_or(text.len())].trim_ascii()), end.map(|at| &text[at + 1..]))
     };
-    split_quoted(*quote, body, separators).or_else(|error| split_json_string(text, separators).ok_or(error))
+    match text {
+        [b'"', body @ ..] => {
+            split_quoted(b'"', body, separators).or_else(|error| split_json_string(text, separators).ok_or(error))
+        }
+        // VictoriaMetrics reads single quotes too. One that does not enclose the field is an apostrophe.
+        [b'\'', body @ ..] => Ok(split_quoted(b'\'', body, separators).unwrap_or_else(|_| unquoted())),
+        _ => Ok(unquoted()),
+    }
 }
 
 /// Splits off a field that is quoted as a JSON string. VictoriaMetrics exports a quote within a label value as `\"`,
@@ -96,7 +103,7 @@ fn split_json_string<'a>(text: &'a [u8], separators: &[u8]) -> Option<Split<'a>>
 fn split_quoted<'a>(quote: u8, mut rest: &'a [u8], separators: &[u8]) -> Result<Split<'a>, BadQuote<'a>> {
     let mut field = Cow::<[u8]>::default();
     loop {
-        let at = memchr::memchr(quote, rest).ok_or(BadQuote::Unclosed(quote))?;
+        let at = memchr::memchr(quote, rest).ok_or(BadQuote::Unclosed)?;
         let is_doubled = rest.get(at + 1) == Some(&quote);
         let part = &rest[..at + usize::from(is_doubled)];
         if field.is_empty() {

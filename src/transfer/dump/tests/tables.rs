@@ -45,6 +45,8 @@ fn a_row_that_could_be_misread_is_invalid() {
         ("1,21.5,Washington, DC\n", 0, "line 1: expected 3 fields, found 4"),
         ("1,\"1,200\",a\n", 0, "line 1: column 2: \"1,200\" is ambiguous"),
         ("1;1.200;a\n2;2,5;a\n", 1, "line 1: column 2: \"1.200\" is ambiguous"),
+        ("1;950;a\n2;1.200;a\n", 1, "line 2: column 2: \"1.200\" is ambiguous"),
+        ("1,2,'s-Hertogenbosch\n,30,a\n", 1, "line 2: column 1: the sample has no timestamp"),
         ("1;1.200,5;a\n", 0, "without thousands separators"),
         ("Report,,\ntime,value,city\n1,2,a\n", 1, "line 1: only one header"),
     ] {
@@ -63,4 +65,5 @@ fn the_advice_resolves_each_ambiguity() {
     }
     assert_eq!(samples(&csv(&format!("{SPEC},5:skip")), "1,2,,x,y\n"), ["m 2 1"]);
     assert_eq!(samples(&csv(&format!("{SPEC},decimal:comma")), "1;1,200;\n"), ["m 1.2 1"]);
+    assert_eq!(samples(&csv(&format!("{SPEC},decimal:point")), "1;1.200;\n"), ["m 1.2 1"]);
 }
