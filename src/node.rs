@@ -118,8 +118,10 @@ async fn listen(
     let listener = TcpListener::bind(address).await;
     let listener = listener.with_context(|| format!("listen on {address} (setting http)"))?;
     let (startup_router, bound) = (StartupRouter::default(), listener.local_addr()?);
-    if !(bound.ip().is_loopback() || web.requires_authentication()) {
-        let hint = "set web_config_file, or let only a proxy reach this address";
+    // A web configuration whose users are all commented out must not open the node silently.
+    let expects_no_login = bound.ip().is_loopback() && config.web_config_file.is_empty();
+    if !(expects_no_login || web.requires_authentication()) {
+        let hint = "list users or tokens in web_config_file, or let only a proxy reach this address";
         tracing::warn!(address = %bound, hint, "HTTP authentication is off: every client has full access");
     }
     let (stop, stop_receiver) = oneshot::channel();
