@@ -23,7 +23,7 @@ use crate::config::Limits;
 use crate::meta::{Command, LeaseGuard, protocol};
 use crate::model::{NodeId, TenantId};
 use crate::store::TableSnapshot;
-use crate::store::catalog::{Block, TableChange};
+use crate::store::catalog::{Block, BlockTags, TableChange};
 use crate::store::layout::RAW;
 
 /// Timeout for requesting a tenant's retention from a peer.
@@ -49,6 +49,18 @@ pub(crate) fn expired(table: &TableSnapshot, limits: &Limits, now: i64) -> Vec<A
     let is_over =
         |block: &Block| limits.longest_keep_ms(block.is_rollup()).is_some_and(|keep| age_ms(block, now) > keep);
     table.blocks().iter().filter(|block| is_over(block) && may_expire(table, block, limits)).cloned().collect()
+}
+
+/// The rollups that outlive raw samples once `expired` are removed, and have no expiry mark. Without one, a later import
+/// into their time would make the raw samples look complete.
+fn rollups_to_mark<'a>(table: &'a TableSnapshot, expired: &'a [Arc<Block>]) -> impl Iterator<Item = &'a Arc<Block>> {
+    let raw_end = expired.iter().filter(|block| !block.is_rollup()).map(|block| block.tags.range.end).max();
+    table.blocks().iter().filter(move |block| {
+        block.is_rollup()
+            && block.tags.expiry_mark.is_none()
+            && Some(block.tags.range.start) <= raw_end
+            && !expired.iter().any(|other| Arc::ptr_eq(other, block))
+    })
 }
 
 impl Compactor {
@@ -101,7 +113,10 @@ impl Compactor {
         if blocks.is_empty() || !self.peers_agree_on_retention(tenant, &limits).await {
             return Ok(0);
         }
-        let change = TableChange { removes: removes(&view.table, &blocks, true), ..TableChange::default() };
+        let mark =
+            |rollup: &Arc<Block>| view.table.retag(rollup, &BlockTags { expiry_mark: Some(0), ..rollup.tags.clone() });
+        let actions = rollups_to_mark(&view.table, &blocks).flat_map(mark).collect();
+        let change = TableChange { removes: removes(&view.table, &blocks, true), actions, ..TableChange::default() };
         self.commit(&view, lease, self.clock.now_ms(), &change).await?;
         let bytes: u64 = blocks.iter().map(|block| block.bytes()).sum();
         self.metrics.expired.inc_by(blocks.len() as u64);

@@ -112,7 +112,8 @@ impl Compactor {
             block.tags.is_rolled_up || !block.ranks_after_heads() || unit.stale.overlaps(block.tags.range)
         });
         let raw = self.open(&raw.cloned().collect::<Vec<Arc<Block>>>()).await?;
-        let spec = OutputSpec { tags: view.tags(unit.start), length: unit.length };
+        let expiry_mark = unit.stored.iter().any(|block| block.tags.expiry_mark.is_some()).then_some(0);
+        let spec = OutputSpec { tags: BlockTags { expiry_mark, ..view.tags(unit.start) }, length: unit.length };
         let write = async move {
             output.write_rollup(RollupMerger::new(stored, raw, stale).await?, &spec).await.map(|()| output)
         };

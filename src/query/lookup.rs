@@ -159,6 +159,7 @@ impl Querier {
         let reduced: TimeRanges = raw.iter().filter(|b| b.tags.expiry_mark.is_some()).map(|b| b.tags.range).collect();
         let outlives_raw = |block: &Arc<Block>| {
             block.tags.range.start < complete_from_ms
+                || block.tags.expiry_mark.is_some()
                 || reduced.overlaps(block.tags.range)
                 || expired.is_some_and(|expired| expired.overlaps(&block.tags.range))
         };

@@ -89,7 +89,7 @@ impl TableBlocks {
         let raw: Vec<Arc<Block>> = table.blocks_in(RAW, range).cloned().collect();
         // A block shrinks with its series, so the one that lost samples in `range` may no longer overlap it.
         let has_expired_series = rollups.iter().any(|rollup| {
-            table.blocks_in(RAW, rollup.tags.range).any(|block| block.tags.expiry_mark.is_some())
+            table.blocks_in(RAW, rollup.tags.range).chain([rollup]).any(|block| block.tags.expiry_mark.is_some())
                 || expired_part(table, rollup).is_some()
         });
         let raw_of_hours = match has_expired_series {

@@ -105,3 +105,29 @@ async fn an_unflushed_value_stays_when_a_delete_rebuilds_its_hour() {
     assert_eq!(value(&node, "sum_over_time(up[3d])", t + 1).await, "21");
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_samples_do_not_hide_that_raw_samples_have_expired() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), (now_ms() / DAY_MS - 40) * DAY_MS + 5 * HOUR_MS / 2);
+    let start = async |retention| {
+        let limits = [("limits.retention", retention), ("limits.retention_1h", "1y")];
+        TestNode::start_with(dir.path(), &[SETTINGS, limits].concat(), &[]).await
+    };
+    let node = start("8d").await;
+    node.compact().await;
+    import(&node, &[t], 1).await;
+    node.compact().await;
+    assert_eq!(node.compact().await["expired"], 1);
+    node.stop().await;
+
+    let node = start("90d").await;
+    assert_eq!(node.write(vec![metric("other", &[(t - HOUR_MS, 1.0), (t + HOUR_MS, 1.0)])]).await.status, 204);
+    for stage in ["written", "rolled up"] {
+        for (query, status) in [("up", 422), ("other", 200)] {
+            let reply = node.api_get("query", &[("query", query), ("time", &seconds(t))]).await;
+            assert_eq!(reply.status, status, "{query}, {stage}: {}", reply.body);
+        }
+        node.compact().await;
+    }
+    node.stop().await;
+}

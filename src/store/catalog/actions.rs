@@ -107,7 +107,8 @@ pub struct BlockTags {
     pub deletes_applied: u64,
     /// Whether the table's rollups include the samples of this raw block.
     pub is_rolled_up: bool,
-    /// Identifies the retention rules whose expired series have been removed from the block.
+    /// Identifies the retention rules whose expired series have been removed from the block. No rules have the mark 0.
+    /// Any mark on a rollup also says that raw samples of its time have expired.
     pub expiry_mark: Option<u64>,
 }
 
