@@ -22,16 +22,21 @@
 
 pub(crate) mod alerting;
 pub(crate) mod api_limits;
+mod compat;
 pub(crate) mod container;
 pub mod docs;
 pub(crate) mod environment;
-pub(crate) mod features;
+#[doc(hidden)]
+pub mod features;
 pub(crate) mod live;
 mod paths;
 pub(crate) mod retention;
-mod section;
-pub(crate) mod settings;
-pub(crate) mod value;
+#[doc(hidden)]
+pub mod section;
+#[doc(hidden)]
+pub mod settings;
+#[doc(hidden)]
+pub mod value;
 mod yaml;
 
 use std::collections::BTreeMap;
@@ -413,6 +418,9 @@ fn check_bounds(section: &mut impl SettingsSection, prefix: &str) -> Result<(), 
     });
     first_error.map_or(Ok(()), Err)
 }
+
+#[doc(hidden)]
+pub use compat::in_config::*;
 
 #[cfg(test)]
 mod tests;

@@ -43,7 +43,8 @@ pub mod meta;
 // Roles.
 pub mod ingest;
 
-pub(crate) mod compact;
+#[doc(hidden)]
+pub mod compact;
 
 pub mod query;
 

@@ -19,6 +19,7 @@ mod background;
 mod bootstrap;
 mod bucket;
 mod clocks;
+mod compat;
 pub(crate) mod components;
 mod data_dir;
 mod eraser;
@@ -294,3 +295,6 @@ impl RunningNode {
         Ok(())
     }
 }
+
+#[doc(hidden)]
+pub use compat::in_node::*;

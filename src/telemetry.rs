@@ -15,7 +15,9 @@
 //!
 //! *Not here:* the HTTP route (`api`), the metrics of each module (its `Metrics`).
 
-pub(crate) mod exposition;
+mod compat;
+#[doc(hidden)]
+pub mod exposition;
 mod logfmt;
 mod process;
 
@@ -159,6 +161,9 @@ impl Metrics {
         Ok(exposition::filter_by_label(&self.encode(Exposition::OpenMetrics)?, TENANT, tenant.as_str()))
     }
 }
+
+#[doc(hidden)]
+pub use compat::in_telemetry::*;
 
 #[cfg(test)]
 mod tests {

@@ -15,6 +15,7 @@
 //!
 //! *Not here:* evaluation (`query`), ingestion (`ingest`).
 
+mod compat;
 pub mod grpc;
 pub mod http;
 mod report;

@@ -17,6 +17,7 @@
 //!
 //! *Not here:* names and paths of files, the catalog, caching, retries (`store`); merging blocks (`compact`).
 
+mod compat;
 pub(crate) mod deletes;
 pub mod order;
 pub(crate) mod ranks;
@@ -70,3 +71,6 @@ pub use sizes::{ColumnSize, FileSizes};
 pub use sparse::PART_BYTES;
 pub use usage::SeriesUsage;
 pub use writer::{BlockWriter, EncodedBlock, EncodedFile, FileBounds, SeriesInput};
+
+#[doc(hidden)]
+pub use compat::in_block::*;

@@ -10,11 +10,11 @@ use super::Error;
 /// The number of unused bits in the last byte of a buffer, and a copy of that byte. With the copy, appending only
 /// writes to the buffer, and so does not wait if the buffer is not in the CPU's cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct FreeBits(pub u8, u8);
+pub struct FreeBits(pub u8, u8);
 
 /// Appends the low `n` bits of `value` (the others must be zero), highest first; `n` is 1..=64.
 #[inline]
-pub(crate) fn push_bits(buf: &mut Vec<u8>, free: &mut FreeBits, value: u64, n: u32) {
+pub fn push_bits(buf: &mut Vec<u8>, free: &mut FreeBits, value: u64, n: u32) {
     #[cfg(feature = "testkit")]
     assert!((1..=64).contains(&n) && (n == 64 || value >> n == 0), "BUG: {n} bits cannot hold {value:#x}");
     let mut remaining = n;
@@ -58,19 +58,19 @@ fn grow(buf: &mut Vec<u8>, additional: usize) {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct BitReader<'a> {
+pub struct BitReader<'a> {
     data: &'a [u8],
     position: usize,
 }
 
 impl<'a> BitReader<'a> {
-    pub(crate) fn new(data: &'a [u8]) -> Self {
+    pub fn new(data: &'a [u8]) -> Self {
         Self { data, position: 0 }
     }
 
     /// Returns the next bits, left-aligned. At least 57 are valid, and bits past the end are zero.
     #[inline(always)]
-    pub(crate) fn peek(&self) -> u64 {
+    pub fn peek(&self) -> u64 {
         let byte = self.position >> 3;
         let word = match self.data.get(byte..byte + 8).and_then(<[u8]>::first_chunk) {
             Some(eight) => u64::from_be_bytes(*eight),
@@ -81,13 +81,13 @@ impl<'a> BitReader<'a> {
 
     /// Advances by `n` bits.
     #[inline]
-    pub(crate) fn skip(&mut self, n: u32) {
+    pub fn skip(&mut self, n: u32) {
         self.position += n as usize;
     }
 
     /// Reads `n` bits, 1..=64.
     #[inline(always)]
-    pub(crate) fn read(&mut self, n: u32) -> u64 {
+    pub fn read(&mut self, n: u32) -> u64 {
         let (mut value, mut n) = (0, n);
         if n > 56 {
             (value, n) = (self.peek() >> 32 << (n - 32), n - 32);
@@ -99,7 +99,7 @@ impl<'a> BitReader<'a> {
     }
 
     #[inline]
-    pub(crate) fn read_bit(&mut self) -> bool {
+    pub fn read_bit(&mut self) -> bool {
         self.read(1) == 1
     }
 
@@ -138,7 +138,7 @@ fn tail(data: &[u8], byte: usize) -> u64 {
 const CLASSES: [u32; 5] = [0, 6, 12, 24, 64];
 
 /// Appends a signed number: a unary class (`0`, `10`, `110`, `1110`, `1111`), then 0, 6, 12, 24 or 64 bits.
-pub(crate) fn push_signed(buf: &mut Vec<u8>, free: &mut FreeBits, n: i64) {
+pub fn push_signed(buf: &mut Vec<u8>, free: &mut FreeBits, n: i64) {
     match CLASSES[..4].iter().position(|bits| fits(n, *bits)) {
         Some(0) => push_bits(buf, free, 0, 1),
         Some(class) => {
@@ -154,7 +154,7 @@ pub(crate) fn push_signed(buf: &mut Vec<u8>, free: &mut FreeBits, n: i64) {
 }
 
 /// Reads a number written by [`push_signed`].
-pub(crate) fn read_signed(r: &mut BitReader<'_>) -> i64 {
+pub fn read_signed(r: &mut BitReader<'_>) -> i64 {
     let class = r.peek().leading_ones().min(4);
     if class == 0 {
         r.skip(1);
@@ -167,7 +167,7 @@ pub(crate) fn read_signed(r: &mut BitReader<'_>) -> i64 {
 
 /// Appends a timestamp delta-of-delta: a unary class (`0`, `10`, `110`, `1110`, `1111`), then 0, 5, 9, 16 or 33 bits.
 #[inline]
-pub(crate) fn push_dod(buf: &mut Vec<u8>, free: &mut FreeBits, dod: i64) {
+pub fn push_dod(buf: &mut Vec<u8>, free: &mut FreeBits, dod: i64) {
     let (prefix, prefix_len, bits) = match dod {
         0 => return push_bits(buf, free, 0, 1),
         -16..=15 => (0b10, 2, 5),
@@ -181,7 +181,7 @@ pub(crate) fn push_dod(buf: &mut Vec<u8>, free: &mut FreeBits, dod: i64) {
 
 /// Reads a delta-of-delta written by [`push_dod`]. `word` must be the current result of `r.peek()`.
 #[inline(always)]
-pub(crate) fn read_dod(r: &mut BitReader<'_>, word: u64) -> i64 {
+pub fn read_dod(r: &mut BitReader<'_>, word: u64) -> i64 {
     let (prefix, bits) = match word.leading_ones() {
         0 => {
             r.skip(1);
@@ -198,18 +198,18 @@ pub(crate) fn read_dod(r: &mut BitReader<'_>, word: u64) -> i64 {
 
 /// Whether `n` fits in `bits` bits of two's complement. Only 0 fits in zero bits.
 #[inline]
-pub(crate) fn fits(n: i64, bits: u32) -> bool {
+pub fn fits(n: i64, bits: u32) -> bool {
     if bits == 0 { n == 0 } else { sign_extend(n as u64, bits) == n }
 }
 
 /// Sign-extends the low `bits` (1..=64) of `raw`.
 #[inline]
-pub(crate) fn sign_extend(raw: u64, bits: u32) -> i64 {
+pub fn sign_extend(raw: u64, bits: u32) -> i64 {
     ((raw << (64 - bits)) as i64) >> (64 - bits)
 }
 
 /// Appends an unsigned LEB128 number.
-pub(crate) fn push_varint(buf: &mut Vec<u8>, mut n: u64) {
+pub fn push_varint(buf: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         buf.push(n as u8 | 0x80);
         n >>= 7;
@@ -218,12 +218,12 @@ pub(crate) fn push_varint(buf: &mut Vec<u8>, mut n: u64) {
 }
 
 /// Appends a signed number as a zigzag varint.
-pub(crate) fn push_zigzag(buf: &mut Vec<u8>, n: i64) {
+pub fn push_zigzag(buf: &mut Vec<u8>, n: i64) {
     push_varint(buf, ((n << 1) ^ (n >> 63)) as u64);
 }
 
 /// Consumes an unsigned LEB128 number from the front of `data`.
-pub(crate) fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
+pub fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
     let mut n = 0u64;
     for shift in (0..70).step_by(7) {
         let Some((byte, rest)) = data.split_first() else {
@@ -242,10 +242,13 @@ pub(crate) fn take_varint(data: &mut &[u8]) -> Result<u64, Error> {
 }
 
 /// Consumes a zigzag varint from the front of `data`.
-pub(crate) fn take_zigzag(data: &mut &[u8]) -> Result<i64, Error> {
+pub fn take_zigzag(data: &mut &[u8]) -> Result<i64, Error> {
     let n = take_varint(data)?;
     Ok((n >> 1) as i64 ^ -((n & 1) as i64))
 }
+
+#[doc(hidden)]
+pub use crate::chunk::compat::in_bits::*;
 
 #[cfg(test)]
 mod tests {

@@ -19,18 +19,26 @@
 #![doc = ""]
 #![doc = include_str!("format.md")]
 
-pub(crate) mod bits;
+#[doc(hidden)]
+pub mod bits;
 mod columnar;
+mod compat;
 pub mod error;
-pub(crate) mod float;
+#[doc(hidden)]
+pub mod float;
 mod float_decoder;
-pub(crate) mod histogram;
-pub(crate) mod iter;
+#[doc(hidden)]
+pub mod histogram;
+#[doc(hidden)]
+pub mod iter;
 mod join;
-pub(crate) mod packed;
-pub(crate) mod prometheus;
+#[doc(hidden)]
+pub mod packed;
+#[doc(hidden)]
+pub mod prometheus;
 mod quotient;
-pub(crate) mod starts;
+#[doc(hidden)]
+pub mod starts;
 
 pub use error::Error;
 pub use float::FloatEncoder;

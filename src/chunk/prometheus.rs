@@ -13,7 +13,7 @@ use super::bits::{FreeBits, push_bits};
 use crate::model::{Histogram, ResetHint, Span};
 
 /// The number of samples at which Prometheus cuts a chunk.
-pub(crate) const MAX_SAMPLES: u16 = 120;
+pub const MAX_SAMPLES: u16 = 120;
 
 /// Exponents (for a mantissa in `[0.5, 1)`) of the zero thresholds that can be encoded in one byte.
 const THRESHOLD_EXPONENTS: std::ops::RangeInclusive<i32> = -242..=11;
@@ -23,7 +23,7 @@ const MAX_THOUSANDTHS: f64 = 33_554_430.0;
 /// The encoding of a chunk. The discriminant is the wire value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Encoding {
+pub enum Encoding {
     /// The encoding for float samples.
     Xor = 1,
     /// Histograms with float counts.
@@ -31,7 +31,7 @@ pub(crate) enum Encoding {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct PrometheusChunk {
+pub struct PrometheusChunk {
     pub min_t: i64,
     pub max_t: i64,
     pub encoding: Encoding,
@@ -40,7 +40,7 @@ pub(crate) struct PrometheusChunk {
 
 /// Encodes the samples of one series, which must arrive in time order.
 #[derive(Debug, Default)]
-pub(crate) struct PrometheusEncoder {
+pub struct PrometheusEncoder {
     open: Option<OpenPrometheusChunk>,
 }
 
@@ -69,7 +69,7 @@ struct HistogramState {
 
 impl PrometheusEncoder {
     /// Appends a float. Returns the previous chunk if this sample starts a new one.
-    pub(crate) fn push_float(&mut self, t: i64, v: f64) -> Option<PrometheusChunk> {
+    pub fn push_float(&mut self, t: i64, v: f64) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
             && open.samples < MAX_SAMPLES
             && let ValueState::Floats(last) = &mut open.state
@@ -92,7 +92,7 @@ impl PrometheusEncoder {
     }
 
     /// Appends a histogram. Returns the previous chunk if this sample starts a new one.
-    pub(crate) fn push_histogram(&mut self, t: i64, h: &Histogram) -> Option<PrometheusChunk> {
+    pub fn push_histogram(&mut self, t: i64, h: &Histogram) -> Option<PrometheusChunk> {
         if let Some(open) = &mut self.open
             && open.samples < MAX_SAMPLES
             && let ValueState::Histograms(layout) = &mut open.state
@@ -113,7 +113,7 @@ impl PrometheusEncoder {
     }
 
     /// Finishes and returns the open chunk, if any.
-    pub(crate) fn finish(&mut self) -> Option<PrometheusChunk> {
+    pub fn finish(&mut self) -> Option<PrometheusChunk> {
         let mut open = self.open.take()?;
         open.out.buf[..2].copy_from_slice(&open.samples.to_be_bytes());
         let encoding = match open.state {
@@ -177,7 +177,7 @@ impl HistogramState {
 
 /// Encodes each float of a sequence as the XOR with its predecessor.
 #[derive(Debug, Clone, Copy)]
-struct Xor {
+pub struct Xor {
     bits: u64,
     /// The leading and trailing zeros of the last XOR that was written with its own counts. Later XORs reuse these
     /// counts while their set bits fit between them.
@@ -329,6 +329,9 @@ impl BitWriter {
 
 /// The bit width of each class of varbit, Prometheus' integer code in which a unary prefix selects the width.
 const VARBIT: [u32; 8] = [0, 3, 6, 9, 12, 18, 25, 56];
+
+#[doc(hidden)]
+pub use crate::chunk::compat::in_prometheus::*;
 
 #[cfg(test)]
 mod tests;

@@ -5,13 +5,15 @@
 //!
 //! *Not here:* measuring the server's memory or CPU; the target can be any remote-write receiver.
 
-pub(crate) mod ack_log;
+#[doc(hidden)]
+pub mod ack_log;
 mod encode;
 mod sender;
-mod stats;
+pub(super) mod stats;
 mod templates;
 mod verify;
-pub(crate) mod workload;
+#[doc(hidden)]
+pub mod workload;
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -50,7 +52,7 @@ The exit code is 1 if any sample was not acknowledged.";
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Args {
+pub struct Args {
     /// Comma-separated server URLs; on failure the next one is tried. The path defaults to /api/v1/write
     #[arg(long, env = "METROLITH_URL", hide_env_values = true, default_value = "http://127.0.0.1:9009", value_parser = server::addresses)]
     pub url: String,
@@ -102,7 +104,7 @@ pub(crate) struct Args {
 }
 
 /// Generates load, showing progress and a final report. Fails if any sample was not stored.
-pub(crate) fn run(args: Args) -> anyhow::Result<()> {
+pub fn run(args: Args) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")?;
     if let Some(log) = &args.verify {
         return runtime.block_on(verify_acks(&args, log));
@@ -145,7 +147,7 @@ fn tenant_name(args: &Args) -> String {
 }
 
 /// Generates load until completion or Ctrl-C, and returns the report.
-pub(crate) async fn generate_load(args: Args) -> anyhow::Result<LoadReport> {
+pub async fn generate_load(args: Args) -> anyhow::Result<LoadReport> {
     let clock = Arc::new(SystemClock::new());
     let run = Arc::new(prepare(&args, clock.clone())?);
     let servers: Vec<String> = run.urls.iter().map(|url| url.origin().ascii_serialization()).collect();
@@ -253,6 +255,9 @@ fn write_urls(list: &str) -> anyhow::Result<Vec<url::Url>> {
     };
     list.split(',').map(|text| parse_url(text.trim())).collect()
 }
+
+#[doc(hidden)]
+pub use crate::cli::compat::in_load::*;
 
 #[cfg(test)]
 mod tests;

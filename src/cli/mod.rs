@@ -19,10 +19,12 @@ mod about;
 mod bucket;
 mod cluster;
 mod columns;
+mod compat;
 mod config;
 mod export;
 mod import;
-pub(crate) mod load;
+#[doc(hidden)]
+pub mod load;
 mod log;
 mod loss;
 mod progress;

@@ -400,3 +400,6 @@ pub(super) async fn write_raw(
     let write = async move { output.write_raw(inputs, &spec).await.map(|()| output) };
     work::offload(write).await.map_err(|_| CompactError::Stopping)?
 }
+
+#[doc(hidden)]
+pub use crate::compact::compat::in_compactor::*;

@@ -11,7 +11,7 @@ use crate::raft::RaftError;
 use crate::{meta, store};
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum CompactError {
+pub enum CompactError {
     /// An input block cannot be read. If it is corrupt or missing, it is quarantined: later compactions skip it.
     #[error("block {block}: {source}")]
     Block { block: BlockName, source: block::Error },

@@ -18,7 +18,7 @@ use crate::model::{BlockName, Columns, Exemplar, Histogram, Labels, ResetHint, T
 const SERIES_BATCH_SIZE: usize = 4096;
 
 /// A block to be merged.
-pub(crate) struct MergeInput {
+pub struct MergeInput {
     /// Identifies the block in errors.
     pub name: BlockName,
     /// Epoch and sequence number of the block's commit. The lowest rank wins for duplicate timestamps.
@@ -30,7 +30,7 @@ pub(crate) struct MergeInput {
 
 /// One series, merged from all inputs.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct MergedSeries {
+pub struct MergedSeries {
     pub labels: Labels,
     /// Hash of tenant and labels.
     pub hash: u64,
@@ -40,7 +40,7 @@ pub(crate) struct MergedSeries {
 }
 
 /// A k-way merge over the series of several blocks.
-pub(crate) struct SeriesMerger {
+pub struct SeriesMerger {
     inputs: Vec<InputCursor>,
     range: TimeRange,
     /// The next series of each input that has one.
@@ -62,7 +62,7 @@ struct HeapEntry {
 }
 
 impl SeriesMerger {
-    pub(crate) async fn new(inputs: Vec<MergeInput>) -> Result<Self, CompactError> {
+    pub async fn new(inputs: Vec<MergeInput>) -> Result<Self, CompactError> {
         Self::within(inputs, TimeRange::all()).await
     }
 
@@ -81,7 +81,7 @@ impl SeriesMerger {
     }
 
     /// The next series that has samples or exemplars.
-    pub(crate) async fn next(&mut self) -> Result<Option<MergedSeries>, CompactError> {
+    pub async fn next(&mut self) -> Result<Option<MergedSeries>, CompactError> {
         while let Some((labels, hash)) = self.peek() {
             let (samples, mut exemplars) = (self.take_samples(&labels).await?, Vec::new());
             while let Some(series) = self.exemplars.pop_if(|series| series.labels == labels) {
@@ -228,3 +228,6 @@ impl PartialEq for HeapEntry {
 }
 
 impl Eq for HeapEntry {}
+
+#[doc(hidden)]
+pub use crate::compact::compat::in_merge::*;

@@ -21,19 +21,29 @@
 //! *Not here:* the catalog (`store`), deciding commits (`meta`), deleting replaced files (`store::gc`).
 
 mod cleanup;
-pub(crate) mod compactor;
-pub(crate) mod error;
+#[doc(hidden)]
+pub mod compactor;
+mod compat;
+#[doc(hidden)]
+pub mod error;
 pub(crate) mod expiry;
-pub(crate) mod merge;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod merge;
+#[doc(hidden)]
+pub mod metrics;
 mod output;
-pub(crate) mod plan;
+#[doc(hidden)]
+pub mod plan;
 pub(crate) mod precedence;
 mod rollup;
 mod rollup_plan;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use compactor::{CompactOptions, Compactor};
-pub(crate) use error::CompactError;
-pub(crate) use metrics::Metrics;
+pub use compactor::CompactOptions;
+pub use compactor::Compactor;
+pub use error::CompactError;
+pub use metrics::Metrics;
+
+#[doc(hidden)]
+pub use compat::in_compact::*;

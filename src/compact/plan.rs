@@ -19,26 +19,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::model::time::{DAY_MS, WINDOW_MS};
+pub use crate::model::time::DAY_MS;
+use crate::model::time::WINDOW_MS;
 use crate::model::{BlockName, TimeRange};
 use crate::store::catalog::Block;
 use crate::store::catalog::BlockTags;
 use crate::store::catalog::TableSnapshot;
-use crate::store::layout::RAW;
+pub use crate::store::layout::RAW;
 
 /// Recent data is queried most, so it is compacted every 8 h instead of staying in a hundred blocks until midnight.
-pub(crate) const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
+pub const EIGHT_HOURS_MS: i64 = DAY_MS / 3;
 
 /// Period lengths, each a multiple of the previous one. Longer blocks reduce the per-block cost of long queries. The
 /// first length is only for tables whose retention is too short for the others.
 const PERIOD_LENGTHS_MS: [i64; 5] = [WINDOW_MS, EIGHT_HOURS_MS, DAY_MS, 7 * DAY_MS, 28 * DAY_MS];
 
 /// An output block ends once it has this many samples, which take about 200 MB.
-pub(crate) const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
+pub const MAX_BLOCK_SAMPLES: u64 = 1 << 29;
 
 /// Sample limit for a block that spans more than a day. If no series share a timeline, a full scan holds one timestamp
 /// per sample in memory, and the block reader refuses to hold more than 2²⁷.
-pub(crate) const MAX_LONG_SAMPLES: u64 = 1 << 26;
+pub const MAX_LONG_SAMPLES: u64 = 1 << 26;
 
 /// Limit on the input bytes for a block that spans more than a day. Native histogram samples are large, and a file
 /// stays in memory until it is written.
@@ -69,7 +70,7 @@ impl Eligibility {
 
 /// Blocks of one period to merge into one block, or into several if they are large.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct CompactionJob {
+pub struct CompactionJob {
     /// Start of the period, in milliseconds.
     pub start: i64,
     /// Length of the period, in milliseconds.
@@ -92,7 +93,7 @@ impl CompactionJob {
 
 /// Plans the jobs of a table, oldest first. Periods are at most `longest_ms` long, except that 2 h is always allowed.
 /// Blocks in `excluded` are skipped.
-pub(crate) fn jobs(
+pub fn jobs(
     table: &TableSnapshot,
     eligibility: Eligibility,
     excluded: &BTreeSet<BlockName>,
@@ -184,3 +185,6 @@ pub(super) fn is_worth_merging(blocks: &[Arc<Block>]) -> bool {
 pub(super) fn period_start(t: i64, length: i64) -> i64 {
     t.div_euclid(length) * length
 }
+
+#[doc(hidden)]
+pub use crate::compact::compat::in_plan::*;

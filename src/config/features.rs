@@ -28,7 +28,7 @@ pub enum Feature {
 }
 
 /// Every feature with its name.
-pub(crate) const FEATURES: [(Feature, &str); 8] = [
+pub const FEATURES: [(Feature, &str); 8] = [
     (Feature::ExperimentalFunctions, "promql-experimental-functions"),
     (Feature::DurationExpressions, "promql-duration-expr"),
     (Feature::ExtendedRangeSelectors, "promql-extended-range-selectors"),

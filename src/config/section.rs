@@ -6,7 +6,7 @@
 use super::value::SettingValue;
 
 /// One setting, as passed to a visitor.
-pub(crate) struct Setting<'a> {
+pub struct Setting<'a> {
     /// Dotted path, as in a file: `query.timeout`.
     pub key: String,
     /// The setting's doc comment.
@@ -19,7 +19,7 @@ pub(crate) struct Setting<'a> {
 }
 
 /// A struct of settings.
-pub(crate) trait SettingsSection {
+pub trait SettingsSection {
     /// Calls `visitor` for every setting, in definition order; keys begin with `prefix`.
     fn visit(&mut self, prefix: &str, visitor: &mut dyn FnMut(Setting<'_>));
     /// Calls `visitor` with the key and documentation of every nested section.
@@ -94,3 +94,6 @@ macro_rules! section {
 }
 
 pub(super) use section;
+
+#[doc(hidden)]
+pub use crate::config::compat::in_section::*;

@@ -16,7 +16,7 @@ use tracing_subscriber::EnvFilter;
 use crate::model::time::{format_duration_ms, parse_duration_ms};
 
 /// A type a setting may have.
-pub(crate) trait SettingValue {
+pub trait SettingValue {
     /// Parses `text` and replaces the value. The error describes the expected syntax.
     fn set(&mut self, text: &str) -> Result<(), String>;
     /// The value as it would be written in a file.
@@ -316,6 +316,9 @@ choice! {
         All = "all",
     } kind "all"
 }
+
+#[doc(hidden)]
+pub use crate::config::compat::in_value::*;
 
 #[cfg(test)]
 mod tests {

@@ -56,10 +56,7 @@ pub trait Disk: Send + Sync + 'static {
 }
 
 /// Runs `work`, which blocks on `disk`, without stalling async tasks.
-pub(crate) async fn blocking<T: Send + 'static>(
-    disk: &dyn Disk,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> io::Result<T> {
+pub async fn blocking<T: Send + 'static>(disk: &dyn Disk, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     match disk.device_time() {
         None => run_blocking(work).await.map_err(io::Error::other),
         Some(time) => {

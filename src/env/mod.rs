@@ -12,12 +12,16 @@
 //! 2. A real node passes the system implementations; tests pass simulated ones.
 
 pub mod clock;
+mod compat;
 pub mod crash;
 pub(crate) mod descriptors;
-pub(crate) mod disk;
-pub(crate) mod rng;
+#[doc(hidden)]
+pub mod disk;
+#[doc(hidden)]
+pub mod rng;
 pub(crate) mod warm_threads;
-pub(crate) mod work;
+#[doc(hidden)]
+pub mod work;
 
 pub use clock::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock};
 pub use disk::{Disk, DiskFile, SimDisk, SystemDisk};

@@ -32,18 +32,17 @@ thread_local! {
 }
 
 /// Makes [`random_u64`] on this thread return the sequence of `seed`. A simulation runs on one thread.
-#[cfg(any(test, feature = "testkit"))]
-pub(crate) fn seed_thread(seed: u64) {
+pub fn seed_thread(seed: u64) {
     SEEDED_STATE.set(Some(seed));
 }
 
 /// Whether this thread is seeded, and therefore runs a simulation.
-pub(crate) fn is_seeded() -> bool {
+pub fn is_seeded() -> bool {
     SEEDED_STATE.get().is_some()
 }
 
 /// Returns a system random number, or the next in the sequence if the thread is seeded.
-pub(crate) fn random_u64() -> u64 {
+pub fn random_u64() -> u64 {
     let Some(state) = SEEDED_STATE.get() else { return rand::random() };
     let sequence = SeededRng::new(state);
     let next = sequence.next_u64();
@@ -71,6 +70,9 @@ impl Rng for SeededRng {
         z ^ (z >> 31)
     }
 }
+
+#[doc(hidden)]
+pub use crate::env::compat::in_rng::*;
 
 #[cfg(test)]
 mod tests {

@@ -40,7 +40,7 @@ pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + S
 }
 
 /// Runs a CPU-heavy future without stalling async tasks. Fails if it panics or the runtime shuts down.
-pub(crate) async fn offload<F>(work: F) -> Result<F::Output, JoinError>
+pub async fn offload<F>(work: F) -> Result<F::Output, JoinError>
 where
     F: Future<Output: Send> + Send + 'static,
 {
@@ -50,3 +50,6 @@ where
     let runtime = Handle::current();
     run_blocking(move || runtime.block_on(work)).await
 }
+
+#[doc(hidden)]
+pub use crate::env::compat::in_work::*;

@@ -31,6 +31,7 @@ mod append;
 mod arena;
 mod by_labels;
 mod cardinality;
+mod compat;
 mod core;
 mod delete;
 mod exemplars;
@@ -69,6 +70,9 @@ pub use restore::RestoreError;
 pub use selected::HeadSeries;
 pub use snapshot::HeadSnapshot;
 pub use window::{WindowInfo, WindowState};
+
+#[doc(hidden)]
+pub use compat::in_head::*;
 
 #[cfg(test)]
 mod tests;

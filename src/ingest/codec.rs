@@ -6,7 +6,7 @@
 //! *Not here:* the entry format (`ingest::shard::entry`).
 
 /// Appends a LEB128 varint.
-pub(crate) fn put_varint(buf: &mut Vec<u8>, mut n: u64) {
+pub fn put_varint(buf: &mut Vec<u8>, mut n: u64) {
     while n >= 0x80 {
         buf.push(n as u8 | 0x80);
         n >>= 7;
@@ -15,17 +15,17 @@ pub(crate) fn put_varint(buf: &mut Vec<u8>, mut n: u64) {
 }
 
 /// Appends a signed number as a zigzag varint.
-pub(crate) fn put_zigzag(buf: &mut Vec<u8>, n: i64) {
+pub fn put_zigzag(buf: &mut Vec<u8>, n: i64) {
     put_varint(buf, ((n << 1) ^ (n >> 63)) as u64);
 }
 
 /// Appends the bits of a float.
-pub(crate) fn put_f64(buf: &mut Vec<u8>, v: f64) {
+pub fn put_f64(buf: &mut Vec<u8>, v: f64) {
     buf.extend_from_slice(&v.to_bits().to_le_bytes());
 }
 
 /// Appends a length-prefixed string.
-pub(crate) fn put_str(buf: &mut Vec<u8>, text: &str) {
+pub fn put_str(buf: &mut Vec<u8>, text: &str) {
     put_varint(buf, text.len() as u64);
     buf.extend_from_slice(text.as_bytes());
 }
@@ -129,3 +129,6 @@ impl<'a> ByteReader<'a> {
         Ok(f64::from_bits(self.u64(what)?))
     }
 }
+
+#[doc(hidden)]
+pub use crate::ingest::compat::in_codec::*;

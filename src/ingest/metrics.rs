@@ -178,3 +178,6 @@ impl Metrics {
         self.flush_seconds.observe(duration.as_secs_f64());
     }
 }
+
+#[doc(hidden)]
+pub use crate::ingest::compat::in_metrics::*;

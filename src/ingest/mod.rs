@@ -21,18 +21,24 @@
 //! are independent of each other.
 
 pub(crate) mod backfill;
-pub(crate) mod codec;
+#[doc(hidden)]
+pub mod codec;
+mod compat;
 pub mod decode;
 pub mod delete;
 mod duplicates;
 pub mod error;
-pub(crate) mod flush;
+#[doc(hidden)]
+pub mod flush;
 pub mod forward;
 pub mod import;
 pub mod limits;
-pub(crate) mod metrics;
-pub(crate) mod outcome;
-pub(crate) mod pipeline;
+#[doc(hidden)]
+pub mod metrics;
+#[doc(hidden)]
+pub mod outcome;
+#[doc(hidden)]
+pub mod pipeline;
 mod retries;
 pub mod shard;
 pub(crate) mod spread;
@@ -41,3 +47,6 @@ pub(crate) mod stored;
 pub use error::IngestError;
 pub use pipeline::Ingest;
 pub use shard::registry::Shards;
+
+#[doc(hidden)]
+pub use compat::in_ingest::*;

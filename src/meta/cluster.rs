@@ -14,7 +14,7 @@ use crate::raft::{GroupId, ReplicaId};
 /// Group of the meta state machine.
 pub const META: GroupId = GroupId(0);
 /// Default number of replicas per shard.
-pub(crate) const DEFAULT_REPLICATION: u32 = 3;
+pub const DEFAULT_REPLICATION: u32 = 3;
 
 /// The Raft group of a shard.
 pub fn shard_group(epoch: Epoch, shard: ShardId) -> GroupId {

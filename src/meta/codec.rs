@@ -34,7 +34,7 @@ pub enum MetaDecodeError {
 
 /// Writes fields one after another.
 #[derive(Default)]
-pub(crate) struct FieldWriter(pub Vec<u8>);
+pub struct FieldWriter(pub Vec<u8>);
 
 impl FieldWriter {
     pub(super) fn tenants(&mut self, tenants: &BTreeSet<TenantId>) -> &mut Self {
@@ -48,7 +48,7 @@ impl FieldWriter {
     }
 
     /// Writes an unsigned number as LEB128.
-    pub(crate) fn number(&mut self, mut n: u64) -> &mut Self {
+    pub fn number(&mut self, mut n: u64) -> &mut Self {
         while n >= 0x80 {
             self.0.push(n as u8 | 0x80);
             n >>= 7;
@@ -58,31 +58,31 @@ impl FieldWriter {
     }
 
     /// Writes a signed number in zigzag encoding.
-    pub(crate) fn signed(&mut self, n: i64) -> &mut Self {
+    pub fn signed(&mut self, n: i64) -> &mut Self {
         self.number(((n << 1) ^ (n >> 63)) as u64)
     }
 
     /// Writes 0 for `None`, otherwise the number plus one.
-    pub(crate) fn optional(&mut self, n: Option<u64>) -> &mut Self {
+    pub fn optional(&mut self, n: Option<u64>) -> &mut Self {
         // Versions and sequences start at 0 and increase by one, so they never reach u64::MAX.
         self.number(n.map_or(0, |n| n.saturating_add(1)))
     }
 
     /// Writes length-prefixed bytes.
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
+    pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
         self
     }
 
     /// Writes a length-prefixed string.
-    pub(crate) fn text(&mut self, text: &str) -> &mut Self {
+    pub fn text(&mut self, text: &str) -> &mut Self {
         self.bytes(text.as_bytes())
     }
 }
 
 /// Reads fields one after another.
-pub(crate) struct FieldReader(pub Bytes);
+pub struct FieldReader(pub Bytes);
 
 impl FieldReader {
     pub(super) fn tenants(&mut self) -> Result<BTreeSet<TenantId>, MetaDecodeError> {
@@ -94,7 +94,7 @@ impl FieldReader {
     }
 
     /// See [`FieldWriter::number`].
-    pub(crate) fn number(&mut self) -> Result<u64, MetaDecodeError> {
+    pub fn number(&mut self) -> Result<u64, MetaDecodeError> {
         let mut n = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.0.try_get_u8().map_err(|_| MetaDecodeError::Truncated)?;
@@ -111,49 +111,49 @@ impl FieldReader {
     }
 
     /// See [`FieldWriter::signed`].
-    pub(crate) fn signed(&mut self) -> Result<i64, MetaDecodeError> {
+    pub fn signed(&mut self) -> Result<i64, MetaDecodeError> {
         let n = self.number()?;
         Ok((n >> 1) as i64 ^ -((n & 1) as i64))
     }
 
     /// See [`FieldWriter::optional`].
-    pub(crate) fn optional(&mut self) -> Result<Option<u64>, MetaDecodeError> {
+    pub fn optional(&mut self) -> Result<Option<u64>, MetaDecodeError> {
         Ok(self.number()?.checked_sub(1))
     }
 
     /// Reads a number that must fit in 32 bits.
-    pub(crate) fn number32(&mut self) -> Result<u32, MetaDecodeError> {
+    pub fn number32(&mut self) -> Result<u32, MetaDecodeError> {
         u32::try_from(self.number()?).map_err(|_| MetaDecodeError::Number)
     }
 
     /// Reads an item count. Each item takes at least one byte, so the count cannot exceed the remaining bytes.
-    pub(crate) fn count(&mut self) -> Result<usize, MetaDecodeError> {
+    pub fn count(&mut self) -> Result<usize, MetaDecodeError> {
         let n = self.number()?;
         if n > self.0.len() as u64 { Err(MetaDecodeError::Truncated) } else { Ok(n as usize) }
     }
 
     /// See [`FieldWriter::bytes`]; shares the buffer.
-    pub(crate) fn bytes(&mut self) -> Result<Bytes, MetaDecodeError> {
+    pub fn bytes(&mut self) -> Result<Bytes, MetaDecodeError> {
         let len = self.count()?;
         Ok(self.0.split_to(len))
     }
 
     /// See [`FieldWriter::text`].
-    pub(crate) fn text(&mut self) -> Result<String, MetaDecodeError> {
+    pub fn text(&mut self) -> Result<String, MetaDecodeError> {
         String::from_utf8(self.bytes()?.into()).map_err(|_| MetaDecodeError::Text)
     }
 
-    pub(crate) fn tenant(&mut self) -> Result<TenantId, MetaDecodeError> {
+    pub fn tenant(&mut self) -> Result<TenantId, MetaDecodeError> {
         TenantId::new(&self.text()?).map_err(|_| MetaDecodeError::Text)
     }
 
     /// Reads 16 length-prefixed bytes.
-    pub(crate) fn uuid(&mut self) -> Result<uuid::Uuid, MetaDecodeError> {
+    pub fn uuid(&mut self) -> Result<uuid::Uuid, MetaDecodeError> {
         uuid::Uuid::from_slice(&self.bytes()?).map_err(|_| MetaDecodeError::Text)
     }
 
     /// Reads 16 or 0 length-prefixed bytes.
-    pub(crate) fn optional_uuid(&mut self) -> Result<Option<uuid::Uuid>, MetaDecodeError> {
+    pub fn optional_uuid(&mut self) -> Result<Option<uuid::Uuid>, MetaDecodeError> {
         let bytes = self.bytes()?;
         if bytes.is_empty() {
             return Ok(None);
@@ -162,7 +162,10 @@ impl FieldReader {
     }
 
     /// Checks that nothing is left.
-    pub(crate) fn end(&self) -> Result<(), MetaDecodeError> {
+    pub fn end(&self) -> Result<(), MetaDecodeError> {
         if self.0.is_empty() { Ok(()) } else { Err(MetaDecodeError::TrailingBytes) }
     }
 }
+
+#[doc(hidden)]
+pub use crate::meta::compat::in_codec::*;

@@ -470,5 +470,8 @@ fn decode_rules(r: &mut FieldReader) -> Result<TableRules, MetaDecodeError> {
     Ok(TableRules { protocol, properties })
 }
 
+#[doc(hidden)]
+pub use crate::meta::compat::in_command::*;
+
 #[cfg(test)]
 mod tests;

@@ -38,10 +38,10 @@ const TABLES_IN_FLIGHT: usize = 32;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Initial and maximum delay after a failed round; the delay doubles each time.
-pub(crate) const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+pub const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 
 /// Proposes an entry to meta and returns the reply.
-pub(crate) type Propose = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Error>> + Send + Sync>;
+pub type Propose = Arc<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, Error>> + Send + Sync>;
 
 /// Copies table versions. Active only on meta's leader, to avoid duplicate work.
 pub struct Copier {
@@ -230,6 +230,9 @@ impl Copier {
         self.metrics.backlog_age.set(age.as_secs_f64());
     }
 }
+
+#[doc(hidden)]
+pub use crate::meta::compat::in_copier::*;
 
 #[cfg(test)]
 mod tests;

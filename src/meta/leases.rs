@@ -162,6 +162,9 @@ impl Drop for LeaseGuard {
     }
 }
 
+#[doc(hidden)]
+pub use crate::meta::compat::in_leases::*;
+
 #[cfg(test)]
 mod tests {
     use super::*;

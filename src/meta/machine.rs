@@ -99,5 +99,8 @@ impl StateMachine for MetaMachine {
     }
 }
 
+#[doc(hidden)]
+pub use crate::meta::compat::in_machine::*;
+
 #[cfg(test)]
 mod tests;

@@ -16,7 +16,7 @@ use crate::raft::{Members, ReplicaId};
 
 /// The leader's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum MembershipStep {
+pub enum MembershipStep {
     /// The group matches its placement, or must wait for replicas to catch up.
     Nothing,
     AddLearner(ReplicaId, NodeId),
@@ -29,7 +29,7 @@ pub(crate) enum MembershipStep {
 /// Adapts a placement to the existing members. A voter on a desired node stays even if the placement names a new
 /// replica there: the placement moved away and back before the voter left, and a node has only one replica per group. A
 /// learner is replaced instead, because its node may never have started it and the leader would wait for ever.
-pub(crate) fn attainable(desired: &Placement, members: &Members) -> Placement {
+pub fn attainable(desired: &Placement, members: &Members) -> Placement {
     let existing_voter = |node: &NodeId| {
         let is_on_node = |(_, voter_node): &(&ReplicaId, &NodeId)| *voter_node == node;
         members.voters.iter().find(is_on_node).map(|(replica, _)| *replica)
@@ -44,7 +44,7 @@ pub(crate) fn attainable(desired: &Placement, members: &Members) -> Placement {
 
 /// Returns the next step for the leader `me` from `members` towards `desired`. `caught_up` and `never_responded`
 /// describe replication from this leader. Leadership is transferred only to nodes that satisfy `may_lead`.
-pub(crate) fn next(
+pub fn next(
     members: &Members,
     desired: &Placement,
     caught_up: &BTreeSet<ReplicaId>,
@@ -111,6 +111,9 @@ pub(crate) fn next(
         _ => MembershipStep::Nothing,
     }
 }
+
+#[doc(hidden)]
+pub use crate::meta::compat::in_membership::*;
 
 #[cfg(test)]
 mod tests;

@@ -21,27 +21,41 @@
 pub(crate) mod admin;
 pub(crate) mod admission;
 pub(crate) mod barrier;
-pub(crate) mod client;
-pub(crate) mod cluster;
-pub(crate) mod codec;
-pub(crate) mod command;
-pub(crate) mod copier;
+#[doc(hidden)]
+pub mod client;
+#[doc(hidden)]
+pub mod cluster;
+#[doc(hidden)]
+pub mod codec;
+#[doc(hidden)]
+pub mod command;
+mod compat;
+#[doc(hidden)]
+pub mod copier;
 pub(crate) mod editor;
 pub(crate) mod horizons;
-pub(crate) mod leases;
+#[doc(hidden)]
+pub mod leases;
 pub mod machine;
 pub(crate) mod majority;
-pub(crate) mod membership;
-pub(crate) mod metrics;
-pub(crate) mod placement;
+#[doc(hidden)]
+pub mod membership;
+#[doc(hidden)]
+pub mod metrics;
+#[doc(hidden)]
+pub mod placement;
 pub(crate) mod protocol;
-pub(crate) mod rebuild;
+#[doc(hidden)]
+pub mod rebuild;
 mod recorded_time;
 pub mod reply;
-pub(crate) mod shard_map;
+#[doc(hidden)]
+pub mod shard_map;
 mod snapshot;
-pub(crate) mod state;
-pub(crate) mod sweep;
+#[doc(hidden)]
+pub mod state;
+#[doc(hidden)]
+pub mod sweep;
 pub(crate) mod tenant_limits;
 pub(crate) mod upgrade;
 
@@ -59,3 +73,6 @@ pub use recorded_time::RecordedTime;
 pub use reply::{Committed, MetaReply, Refusal};
 pub use shard_map::{ShardMap, TenantMap};
 pub use state::{ClusterId, Lease, State, Table};
+
+#[doc(hidden)]
+pub use compat::in_meta::*;

@@ -31,13 +31,13 @@ pub(crate) mod copies;
 mod leaders;
 
 /// Maximum number of groups changed per plan, because moving a shard's replica copies its head to another node.
-pub(crate) const MAX_MOVES: usize = 4;
+pub const MAX_MOVES: usize = 4;
 /// Maximum number of voters in the meta and alerting groups.
-pub(crate) const META_VOTERS: usize = 5;
+pub const META_VOTERS: usize = 5;
 
 /// Returns up to [`MAX_MOVES`] placement changes. The caller plans again once the groups have converged. `live` reports
 /// node liveness, with a grace period; `new_replica_id` generates unused replica ids.
-pub(crate) fn plan(
+pub fn plan(
     state: &State,
     live: &dyn Fn(NodeId) -> bool,
     new_replica_id: &mut dyn FnMut() -> ReplicaId,
@@ -52,7 +52,7 @@ pub(crate) fn plan(
 }
 
 /// Places the shards of a new epoch, for [`Command::Reshard`](super::Command::Reshard); empty if no node is usable.
-pub(crate) fn place_epoch(
+pub fn place_epoch(
     state: &State,
     epoch: Epoch,
     shards: u32,
@@ -380,6 +380,9 @@ impl<'a> PlacementPlan<'a> {
         self.changes.insert(group, after);
     }
 }
+
+#[doc(hidden)]
+pub use crate::meta::compat::in_placement::*;
 
 #[cfg(test)]
 mod tests;

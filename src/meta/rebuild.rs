@@ -34,7 +34,7 @@ const LOST_LOG_VERSION: u64 = 1_000_000_000;
 
 /// The state found in a bucket, for [`super::Init`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RestoredBucket {
+pub struct RestoredBucket {
     /// The first epoch free to use: 1 for an empty bucket.
     pub epoch: Epoch,
     /// Every table, by tenant.
@@ -43,7 +43,7 @@ pub(crate) struct RestoredBucket {
 
 /// Reads the newest version of every table in the bucket. A node calls this before it bootstraps a cluster.
 /// Unreadable tables are assumed to have `schema_version`, the newest, so that no upgrade writes to their logs.
-pub(crate) async fn restore(tables: &Tables, schema_version: u32) -> Result<RestoredBucket, Error> {
+pub async fn restore(tables: &Tables, schema_version: u32) -> Result<RestoredBucket, Error> {
     let found = tables.all().await?;
     if let Some(pair) = found.windows(2).find(|pair| pair[0].tenant() == pair[1].tenant()) {
         let reason = format!("it belongs to the same tenant as {}; move one of them out of the bucket", pair[0]);
@@ -135,3 +135,6 @@ fn restored_table(snapshot: &TableSnapshot) -> Option<RestoredTable> {
         transactions: snapshot.transactions().iter().map(|(app, sequence)| (app.clone(), *sequence)).collect(),
     })
 }
+
+#[doc(hidden)]
+pub use crate::meta::compat::in_rebuild::*;

@@ -21,7 +21,7 @@ mod leases;
 mod nodes;
 
 pub use leases::Lease;
-pub(crate) use nodes::SHARDS_MAX;
+pub use nodes::SHARDS_MAX;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -47,10 +47,10 @@ use crate::store::layout::{DirEncoding, TableDir, parse_flush_app_id};
 const RETIRED_SEQUENCE: u64 = u64::MAX;
 
 /// Maximum time from a file's upload to its commit. The sweep deletes only orphans that are older than this.
-pub(crate) const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
+pub const UPLOAD_GRACE_MS: i64 = 12 * 3600 * 1000;
 /// Maximum size of one table's pending versions. Flushes upload before they commit, so this is reached only if the
 /// bucket accepts data files but no catalog versions, or another Delta tool wrote into the catalog.
-pub(crate) const PENDING_MAX_BYTES: u64 = 64 << 20;
+pub const PENDING_MAX_BYTES: u64 = 64 << 20;
 /// Maximum size of the pending versions of all tables, which must fit in a snapshot.
 pub(crate) const ALL_PENDING_MAX_BYTES: u64 = 512 << 20;
 
@@ -442,6 +442,9 @@ fn table_id(cluster: Option<ClusterId>, tenant: &TenantId, encoding: DirEncoding
     seed.extend_from_slice(tenant.as_str().as_bytes());
     encoding.table_id(xxh3_128(&seed).to_be_bytes())
 }
+
+#[doc(hidden)]
+pub use crate::meta::compat::in_state::*;
 
 #[cfg(test)]
 mod tests;

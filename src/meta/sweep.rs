@@ -82,5 +82,8 @@ impl Sweep<'_> {
     }
 }
 
+#[doc(hidden)]
+pub use crate::meta::compat::in_sweep::*;
+
 #[cfg(test)]
 mod tests;

@@ -23,7 +23,7 @@ const POW10: [f64; MAX_SCALE + 1] =
 
 /// Parameters that convert stored integers to values: `integer × mul ÷ 10^scale`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Decimal {
+pub struct Decimal {
     /// Power of ten, 0..=18.
     pub scale: u8,
     /// The common divisor that was factored out, at least 1.
@@ -35,14 +35,14 @@ impl Decimal {
     pub(crate) const INTEGER: Self = Self { scale: 0, mul: 1 };
 
     /// Validates stored parameters; returns `None` if they are out of range.
-    pub(crate) fn from_stored(scale: i64, mul: i64) -> Option<Self> {
+    pub fn from_stored(scale: i64, mul: i64) -> Option<Self> {
         let scale = u8::try_from(scale).ok().filter(|s| usize::from(*s) <= MAX_SCALE)?;
         (mul >= 1).then_some(Self { scale, mul })
     }
 
     /// The value of a stored integer.
     #[inline]
-    pub(crate) fn value(self, integer: i64) -> f64 {
+    pub fn value(self, integer: i64) -> f64 {
         integer.wrapping_mul(self.mul) as f64 / POW10[usize::from(self.scale)]
     }
 
@@ -91,7 +91,7 @@ fn convert_small(integers: &[i64], mul: i64, divisor: f64, values: &mut [f64]) -
 }
 
 /// Appends the integer form of `values` to `out`. Returns `None`, with `out` unchanged, if any value has no exact form.
-pub(crate) fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
+pub fn split(values: &[f64], out: &mut Vec<i64>) -> Option<Decimal> {
     let from = out.len();
     let is_integers = append_dividends(values, 1.0, out) || try_integers(values, out);
     let scale = if is_integers { Some(0) } else { try_scaled(values, out, from) };

@@ -175,9 +175,8 @@ impl fmt::Debug for Matcher {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::CancelCheck as Stopped;
+pub use crate::model::compat::in_matcher::*;
 
 #[cfg(test)]
 mod tests {

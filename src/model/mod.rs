@@ -19,6 +19,7 @@
 
 pub mod batch;
 pub mod buckets;
+mod compat;
 pub(crate) mod decimal;
 pub mod histogram;
 pub mod hours;
@@ -47,6 +48,5 @@ pub use sample::{Columns, Exemplar, STALE_NAN_BITS, is_stale, stale_nan};
 pub use selection::{ReadWindows, SampleSelection};
 pub use time::{StepGrid, TimeRange};
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::{CancelCheck as Stopped, ReadWindows as Glances, SampleSelection as Sight, selection as sight};
+pub use compat::in_model::*;

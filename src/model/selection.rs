@@ -97,11 +97,8 @@ impl ReadWindows {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::ReadWindows as Glances;
-#[doc(hidden)]
-pub use self::SampleSelection as Sight;
+pub use crate::model::compat::in_selection::*;
 
 #[cfg(test)]
 mod tests {

@@ -15,6 +15,7 @@
 //! *Not here:* the content of requests (`raft`, `ingest`, `query`, `node`), the server side (`api::grpc`).
 
 mod channel;
+mod compat;
 mod compression;
 mod exchange;
 pub(crate) mod probes;
@@ -443,6 +444,9 @@ impl tonic::service::Interceptor for IdentityInterceptor {
         Ok(request)
     }
 }
+
+#[doc(hidden)]
+pub use compat::in_peers::*;
 
 #[cfg(test)]
 mod tests {

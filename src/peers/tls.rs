@@ -237,3 +237,6 @@ impl AsyncWrite for PeerConnection {
         Pin::new(&mut self.0).poll_shutdown(cx)
     }
 }
+
+#[doc(hidden)]
+pub use crate::peers::compat::in_tls::*;

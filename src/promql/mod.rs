@@ -34,6 +34,7 @@
 pub mod annotations;
 pub mod ast;
 mod check;
+mod compat;
 pub mod duration;
 pub mod error;
 pub mod exec;

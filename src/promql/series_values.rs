@@ -225,9 +225,8 @@ fn duration(text: &str) -> Result<i64, String> {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::ParsedValue as Written;
+pub use crate::promql::compat::in_series_values::*;
 
 #[cfg(test)]
 mod tests {

@@ -272,9 +272,8 @@ impl PropertyInference<'_> {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::StepDependency as Entangled;
+pub use crate::promql::compat::in_stepwise::*;
 
 #[cfg(test)]
 mod tests {

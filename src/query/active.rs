@@ -237,6 +237,9 @@ pub struct JobOutput<T> {
     pub active: Arc<ActiveQuery>,
 }
 
+#[doc(hidden)]
+pub use crate::query::compat::in_active::*;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -14,9 +14,10 @@ use tokio::runtime::Handle;
 
 use super::active::{ActiveQuery, JobOutcome, QueryJob, QueryKind};
 use super::error::QueryError;
-use super::frontend::{Queries, QueryEvaluator, StageTimer};
+use super::frontend::{Queries, QueryEvaluator};
 use super::job::JobContent;
 use super::querier::Querier;
+use super::stage_timer::StageTimer;
 use super::top::{Reads, Run};
 use crate::model::TenantId;
 use crate::promql::ast::Ast;

@@ -92,6 +92,9 @@ impl BlockReaders {
     }
 }
 
+#[doc(hidden)]
+pub use crate::query::compat::in_blocks::*;
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};

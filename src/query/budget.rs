@@ -296,6 +296,9 @@ pub(super) fn cancellable(matchers: &[Matcher], budget: &QueryBudget) -> Vec<Mat
     matchers.iter().map(|m| m.until(&cancel_check)).collect()
 }
 
+#[doc(hidden)]
+pub use crate::query::compat::in_budget::*;
+
 #[cfg(test)]
 mod tests {
     use super::*;

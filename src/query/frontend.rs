@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 
 use super::active::{ActiveQueries, ActiveQuery, JobOutput, QueryJob, QueryKind};
 use super::budget::{NodeBudget, QueryBudget, QueryScope};
-use super::error::QueryError;
+pub use super::error::QueryError;
 use super::label_cache::LabelCache;
 use super::last_queried::LastQueried;
 use super::metrics::{BypassReason, Metrics};
@@ -39,6 +39,7 @@ use super::results_cache::extent::StepAlignment;
 use super::results_cache::{CacheRequest, ResultsCache, ResultsKey};
 use super::slow::SlowLog;
 use super::source::{TenantSource, unless_cancelled};
+use super::stage_timer::StageTimer;
 use super::top::TopQueries;
 use crate::config::{self, Feature, Features};
 use crate::env::Clock;
@@ -476,21 +477,6 @@ pub(super) fn with_charge<T>(
     outcome
 }
 
-/// Times the stages of a query: a clock and the start of the current stage.
-pub(super) struct StageTimer(Arc<dyn Clock>, Duration);
-
-impl StageTimer {
-    pub(super) fn new(clock: &Arc<dyn Clock>) -> Self {
-        Self(Arc::clone(clock), Duration::ZERO)
-    }
-
-    /// Returns the duration of the current stage and starts the next.
-    pub(super) fn next(&mut self) -> Duration {
-        let now = self.0.monotonic();
-        now.saturating_sub(std::mem::replace(&mut self.1, now))
-    }
-}
-
 fn check_type(ast: &Ast, times: Times) -> Result<(), QueryError> {
     let value_type = ast.value_type(ast.root);
     match (times, value_type) {
@@ -498,3 +484,6 @@ fn check_type(ast: &Ast, times: Times) -> Result<(), QueryError> {
         (Times::Range(_), other) => Err(QueryError::RangeType(other.documented_name())),
     }
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_frontend::*;

@@ -262,6 +262,9 @@ impl SampleCursor for BlockSampleCursor {
     }
 }
 
+#[doc(hidden)]
+pub use crate::query::compat::in_gather::*;
+
 #[cfg(test)]
 mod tests {
     use super::*;

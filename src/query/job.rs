@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 
 use super::active::{ActiveQuery, JobOutcome, JobOutput, QueryJob, QueryKind};
 use super::budget::{QueryBudget, QueryScope};
-use super::error::Interrupted;
+pub use super::error::Interrupted;
 use super::frontend::Queries;
 use super::querier::Querier;
 use super::source::unless_cancelled;
@@ -214,3 +214,6 @@ impl Drop for CancelOnDrop<'_> {
         }
     }
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_job::*;

@@ -14,10 +14,10 @@ use crate::model::{Columns, Histogram, ResetHint, TimeRange};
 use crate::promql::source::SampleCursor;
 
 /// The epoch and the sequence number of the flush, which restarts with each epoch.
-pub(crate) type CommitOrder = (u64, u64);
+pub type CommitOrder = (u64, u64);
 
 /// The samples of a series in one head or block.
-pub(crate) struct SampleRun {
+pub struct SampleRun {
     /// Commit order: for equal timestamps the lower rank wins.
     pub rank: CommitOrder,
     /// Bounds of the run's timestamps.
@@ -26,10 +26,10 @@ pub(crate) struct SampleRun {
 }
 
 /// The runs of one series. Queries over many series mostly have one.
-pub(crate) type SampleRuns = SmallVec<[SampleRun; 1]>;
+pub type SampleRuns = SmallVec<[SampleRun; 1]>;
 
 /// Returns one cursor over all runs.
-pub(crate) fn merge(runs: impl Into<SampleRuns>) -> Box<dyn SampleCursor> {
+pub fn merge(runs: impl Into<SampleRuns>) -> Box<dyn SampleCursor> {
     let mut runs = runs.into();
     if runs.len() == 1
         && let Some(only) = runs.pop()
@@ -185,6 +185,9 @@ impl SampleCursor for Overlap {
         Box::new(Self { inputs, last: None })
     }
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_merge::*;
 
 #[cfg(test)]
 mod tests {

@@ -174,3 +174,6 @@ impl Metrics {
         self.cache_evicted.inc_by(evicted);
     }
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_metrics::*;

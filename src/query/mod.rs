@@ -20,45 +20,59 @@
 //!
 //! *Not here:* the language (`promql`), HTTP (`api`).
 
-pub(crate) mod active;
+#[doc(hidden)]
+pub mod active;
 pub(crate) mod batch;
 pub mod blocks;
 pub mod budget;
+mod compat;
 mod error;
 mod expired;
 mod federated;
-pub(crate) mod frontend;
+#[doc(hidden)]
+pub mod frontend;
 pub mod gather;
 mod heads;
-pub(crate) mod job;
+#[doc(hidden)]
+pub mod job;
 mod label_cache;
 pub(crate) mod last_queried;
-pub(crate) mod lookup;
+#[doc(hidden)]
+pub mod lookup;
 mod lookup_results;
-pub(crate) mod merge;
+#[doc(hidden)]
+pub mod merge;
 pub(crate) mod metric_series;
-pub(crate) mod metrics;
-pub(crate) mod newest;
+#[doc(hidden)]
+pub mod metrics;
+#[doc(hidden)]
+pub mod newest;
 pub(crate) mod observers;
 pub(crate) mod offline;
 mod partitions;
 mod permits;
 pub(crate) mod querier;
 pub(crate) mod raw_gaps;
-pub(crate) mod read;
+#[doc(hidden)]
+pub mod read;
 pub(crate) mod read_trace;
 pub mod remote;
 pub(crate) mod resolution;
-pub(crate) mod results_cache;
+#[doc(hidden)]
+pub mod results_cache;
 pub(crate) mod rollups;
-pub(crate) mod search;
+#[doc(hidden)]
+pub mod search;
 mod select;
 mod selections;
-pub(crate) mod settled;
+#[doc(hidden)]
+pub mod settled;
 mod slices;
 pub mod slow;
 pub mod source;
-pub(crate) mod statistics;
+mod stage_timer;
+#[doc(hidden)]
+pub mod statistics;
 pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
@@ -77,3 +91,6 @@ pub use read::ReadQuery;
 pub use remote::heads_client::RemoteHeads;
 pub use remote::heads_server::HeadServer;
 pub use resolution::Resolution;
+
+#[doc(hidden)]
+pub use compat::in_query::*;

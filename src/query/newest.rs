@@ -72,3 +72,6 @@ fn last_sample(cursor: &mut dyn SampleCursor, columns: &mut Columns) -> Result<O
     }
     Ok(last.filter(|(_, _, stale)| !stale).map(|(t, sample, _)| (t, sample)))
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_newest::*;

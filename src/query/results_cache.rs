@@ -18,9 +18,12 @@
 //!
 //! *Not here:* evaluation (`query::frontend`), which samples are settled (`query::settled`).
 
-pub(crate) mod cover;
-pub(crate) mod extent;
-pub(crate) mod lru;
+#[doc(hidden)]
+pub mod cover;
+#[doc(hidden)]
+pub mod extent;
+#[doc(hidden)]
+pub mod lru;
 #[cfg(test)]
 mod tests;
 
@@ -49,7 +52,7 @@ const KEY_CAPACITY_DIVISOR: usize = 4;
 
 /// Identifies queries that can share steps.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(crate) struct ResultsKey {
+pub struct ResultsKey {
     pub tenant: TenantId,
     /// The query in canonical form.
     pub query: Box<str>,
@@ -71,7 +74,7 @@ impl ResultsKey {
 
 /// A cacheable range query.
 #[derive(Debug)]
-pub(crate) struct CacheRequest {
+pub struct CacheRequest {
     pub key: ResultsKey,
     /// The query as the client wrote it.
     pub text: Arc<str>,
@@ -102,17 +105,17 @@ struct CachedExtents {
     extents: Vec<Arc<Extent>>,
 }
 
-pub(crate) struct ResultsCache {
+pub struct ResultsCache {
     cached: Mutex<Lru<ResultsKey, Arc<CachedExtents>>>,
     metrics: Metrics,
 }
 
 /// Evaluates the query over a sub-range.
-pub(crate) type Evaluate<'a> = dyn FnMut(StepGrid) -> Result<QueryResult, QueryError> + 'a;
+pub type Evaluate<'a> = dyn FnMut(StepGrid) -> Result<QueryResult, QueryError> + 'a;
 
 impl ResultsCache {
     /// An empty cache for `capacity` bytes.
-    pub(crate) fn new(capacity: usize, metrics: Metrics) -> Self {
+    pub fn new(capacity: usize, metrics: Metrics) -> Self {
         Self { cached: Mutex::new(Lru::new(capacity)), metrics }
     }
 
@@ -293,3 +296,6 @@ fn joined(request: &CacheRequest, new: &Extent, adjacent: &[&Arc<Extent>]) -> Ex
     }
     Extent { steps, series: join(&slices), annotated: None }
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_results_cache::*;

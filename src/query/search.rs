@@ -14,7 +14,7 @@ use crate::error::Error;
 
 /// How a name is compared with a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Algorithm {
+pub enum Algorithm {
     /// All characters of the term occur in order; consecutive matches raise the score and gaps lower it.
     Subsequence,
     /// Substring match, or Jaro-Winkler similarity.
@@ -23,7 +23,7 @@ pub(crate) enum Algorithm {
 
 /// Sort order of the results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Order {
+pub enum Order {
     /// Ascending by name.
     Ascending,
     /// Descending by name.
@@ -33,7 +33,7 @@ pub(crate) enum Order {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Search {
+pub struct Search {
     /// Alternative terms; an empty list matches every name.
     pub terms: Vec<String>,
     pub algorithm: Algorithm,
@@ -44,7 +44,7 @@ pub(crate) struct Search {
 
 /// A matching name and its score.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Hit {
+pub struct Hit {
     pub name: String,
     pub score: f64,
 }

@@ -23,7 +23,7 @@ use crate::meta::shard_of_group;
 use crate::model::{METRIC_NAME, Matcher, TenantId, TimeRange};
 
 /// A name and its count.
-pub(crate) type NamedCount = (String, u64);
+pub type NamedCount = (String, u64);
 
 /// Head statistics of one tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,7 +45,7 @@ pub struct Statistics {
 }
 
 /// Values of one label name, with the number of series of each.
-pub(crate) type LabelValueCounts = HashMap<String, u64, FixedState>;
+pub type LabelValueCounts = HashMap<String, u64, FixedState>;
 
 /// Series counts by label name and value.
 #[derive(Debug, Default)]
@@ -164,7 +164,7 @@ fn rank(labels: &HashMap<String, LabelValueCounts, FixedState>, top: usize, out:
 }
 
 /// Returns the `top` entries by descending count, then by name.
-pub(crate) fn highest<K: Ord>(entries: impl Iterator<Item = (K, u64)>, top: usize) -> Vec<(K, u64)> {
+pub fn highest<K: Ord>(entries: impl Iterator<Item = (K, u64)>, top: usize) -> Vec<(K, u64)> {
     let mut heap = BinaryHeap::with_capacity(top + 1);
     for (key, n) in entries {
         // The heap pops the lowest count first.
@@ -175,6 +175,9 @@ pub(crate) fn highest<K: Ord>(entries: impl Iterator<Item = (K, u64)>, top: usiz
     }
     heap.into_sorted_vec().into_iter().map(|(n, key)| (key, n.0)).collect()
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_statistics::*;
 
 #[cfg(test)]
 mod tests {

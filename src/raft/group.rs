@@ -86,7 +86,7 @@ pub(crate) struct GroupInner {
     pub(crate) is_transferring: AtomicBool,
 }
 
-type ReadIndexResult = Result<u64, RaftError>;
+pub(super) type ReadIndexResult = Result<u64, RaftError>;
 
 /// Read barriers waiting for the next round, and whether a round is running.
 #[derive(Default)]

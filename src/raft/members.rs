@@ -42,7 +42,7 @@ impl Members {
     }
 }
 
-type ChangeResult = Result<(), RaftError>;
+pub(super) type ChangeResult = Result<(), RaftError>;
 
 fn members_in(stored: &StoredMembership) -> Members {
     let members = stored.membership();

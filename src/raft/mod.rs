@@ -24,6 +24,7 @@
 
 mod activity;
 mod codec;
+mod compat;
 mod context;
 mod delivery;
 mod error;
@@ -44,7 +45,8 @@ mod salvage;
 mod segment;
 mod snapshot;
 mod snapshot_sender;
-pub(crate) mod state_machine;
+#[doc(hidden)]
+pub mod state_machine;
 mod store;
 mod summary;
 mod throttle;
@@ -71,3 +73,6 @@ pub use transport::Router;
 pub use types::{GroupId, GroupKind, Peer, ReplicaId};
 #[cfg(any(test, feature = "testkit"))]
 pub(crate) use wire::{Candidacy, leader_of, vote_of};
+
+#[doc(hidden)]
+pub use compat::in_raft::*;

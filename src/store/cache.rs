@@ -57,7 +57,7 @@ use disk::CacheDirectory;
 pub(crate) use disk::ErasedDeletes;
 
 /// The unit of caching.
-pub(crate) const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
+pub const CACHE_PART_BYTES: u64 = crate::block::PART_BYTES;
 /// Maximum parts per request (4 MiB).
 const MAX_PARTS_PER_FETCH: u64 = 64;
 /// The size of the largest fetch.
@@ -476,6 +476,9 @@ impl ObjectStore for CachedStore {
         self.inner.store.copy_opts(from, to, options).await
     }
 }
+
+#[doc(hidden)]
+pub use crate::store::compat::in_cache::*;
 
 #[cfg(test)]
 mod tests;

@@ -68,7 +68,7 @@ tokio::task_local! {
 }
 
 /// Runs `future` and records its reads in `stats`.
-pub(crate) async fn with_fetch_stats<F: Future>(stats: Arc<FetchStats>, future: F) -> F::Output {
+pub async fn with_fetch_stats<F: Future>(stats: Arc<FetchStats>, future: F) -> F::Output {
     CURRENT_STATS.scope(stats, future).await
 }
 

@@ -47,7 +47,7 @@ const MAX_CONCURRENT_DELETES: usize = 16;
 
 /// Which entries of a table's log the sweep keeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LogRetention {
+pub enum LogRetention {
     All,
     /// The entries from the oldest kept checkpoint onwards.
     SinceCheckpoint,
@@ -55,7 +55,7 @@ pub(crate) enum LogRetention {
 
 /// File counts from sweeping one table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct SweepStats {
+pub struct SweepStats {
     /// Orphans and checkpoints that were deleted; log entries are not counted.
     pub removed: u64,
     /// Orphans that cannot be deleted yet.
@@ -65,7 +65,7 @@ pub(crate) struct SweepStats {
 }
 
 /// A table's candidates for deletion, listed before its snapshot is taken.
-pub(crate) struct SweepCandidates {
+pub struct SweepCandidates {
     dir: TableDir,
     objects: Vec<(ObjectMeta, DataFile, BlockOrigin)>,
     /// Versions of all checkpoints.
@@ -87,7 +87,7 @@ impl SweepCandidates {
 }
 
 /// Lists a table's log entries and checkpoints, and those of its data files that are older than `grace` at `now_ms`.
-pub(crate) async fn candidates(
+pub async fn candidates(
     bucket: &Bucket,
     dir: &TableDir,
     now_ms: i64,
@@ -126,7 +126,7 @@ pub(crate) async fn candidates(
 }
 
 /// The commits that meta has accepted, which determine whether an unlisted file can still be committed.
-pub(crate) struct DecidedCommits<'a> {
+pub struct DecidedCommits<'a> {
     /// Last committed sequence number per transaction id (Delta Lake's `txn.appId`).
     pub applications: &'a BTreeMap<String, u64>,
     /// Shards of epochs below this one will never flush again.
@@ -135,7 +135,7 @@ pub(crate) struct DecidedCommits<'a> {
 
 /// Deletes the decided candidates that `snapshot` does not contain, then trims the log. `decided` must come from a view
 /// of meta taken after `candidates` were listed, and `snapshot` must be at least as new as that view.
-pub(crate) async fn sweep(
+pub async fn sweep(
     bucket: &Bucket,
     metrics: &Metrics,
     candidates: SweepCandidates,
@@ -238,3 +238,6 @@ impl ObjectDeleter<'_> {
 fn is_older_than(then_ms: i64, now_ms: i64, grace: Duration) -> bool {
     now_ms.saturating_sub(then_ms) > grace.as_millis() as i64
 }
+
+#[doc(hidden)]
+pub use crate::store::compat::in_gc::*;

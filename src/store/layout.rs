@@ -361,6 +361,9 @@ pub fn date_of(ms: i64) -> String {
     date.to_string()
 }
 
+#[doc(hidden)]
+pub use crate::store::compat::in_layout::*;
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

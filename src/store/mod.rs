@@ -18,21 +18,27 @@
 //!
 //! *Not here:* ordering commits (`meta`), the contents of data files (`block`).
 
-pub(crate) mod bucket;
-pub(crate) mod cache;
+#[doc(hidden)]
+pub mod bucket;
+#[doc(hidden)]
+pub mod cache;
 pub mod catalog;
 mod clock;
+mod compat;
 pub mod error;
 pub(crate) mod fail_fast;
-#[cfg(any(test, feature = "testkit"))]
+#[doc(hidden)]
 pub mod faulty;
 pub(crate) mod fetch_stats;
-pub(crate) mod gc;
+#[doc(hidden)]
+pub mod gc;
 pub mod layout;
-pub(crate) mod metrics;
+#[doc(hidden)]
+pub mod metrics;
 mod mounted;
 mod owner;
-pub(crate) mod staged;
+#[doc(hidden)]
+pub mod staged;
 mod transport;
 
 pub use bucket::{Bucket, ConditionalPut};
@@ -41,3 +47,6 @@ pub use catalog::{AddFile, RemoveFile, TableSnapshot, Tables};
 pub use error::Error;
 pub use fetch_stats::FetchStats;
 pub use metrics::Metrics;
+
+#[doc(hidden)]
+pub use compat::in_store::*;

@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 use super::layout;
 
 #[derive(Debug, Default)]
-pub(crate) struct RemovalStats {
+pub struct RemovalStats {
     /// Number of staging files deleted.
     pub files: u64,
     /// The last path that could not be inspected or deleted, with its error.
@@ -19,7 +19,7 @@ pub(crate) struct RemovalStats {
 }
 
 /// Deletes the staging files under the bucket's tables that were last modified before `before_ms`.
-pub(crate) fn remove(bucket: &Path, before_ms: i64) -> RemovalStats {
+pub fn remove(bucket: &Path, before_ms: i64) -> RemovalStats {
     let (mut stats, mut pending) = (RemovalStats::default(), vec![bucket.join(layout::TABLES)]);
     while let Some(dir) = pending.pop() {
         let entries = std::fs::read_dir(&dir).and_then(|entries| entries.collect::<io::Result<Vec<_>>>());
@@ -68,6 +68,9 @@ fn modified_ms(entry: &DirEntry) -> io::Result<i64> {
     let since_epoch = entry.metadata()?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
     Ok(since_epoch.as_millis() as i64)
 }
+
+#[doc(hidden)]
+pub use crate::store::compat::in_staged::*;
 
 #[cfg(test)]
 mod tests {

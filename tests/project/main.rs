@@ -13,5 +13,6 @@ mod deploy;
 pub mod fuzz_corpus;
 mod layering;
 mod real_scrapes;
+mod released_api;
 mod settings;
 mod tidy;

@@ -142,3 +142,6 @@ impl peer_server::Peer for PeerService {
         Ok(Response::new(join::join(&self.meta, request.into_inner()).await))
     }
 }
+
+#[doc(hidden)]
+pub use crate::api::compat::in_grpc::*;

@@ -341,3 +341,6 @@ fn tenant_limit_routes() -> Router<App> {
         .layer(DefaultBodyLimit::max(tenant_limits::MAX_BODY_BYTES))
         .layer(from_fn(access::require_all_tenants))
 }
+
+#[doc(hidden)]
+pub use crate::api::compat::in_http::*;

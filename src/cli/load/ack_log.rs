@@ -19,18 +19,18 @@ const MAGIC: &str = "metrolith-load 1 seed=";
 
 /// One acknowledged request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ack {
+pub struct Ack {
     pub series: Range<u64>,
     /// Timestamp of the samples, in milliseconds.
     pub t: i64,
 }
 
 /// An ack log open for appending.
-pub(crate) struct AckLog(File);
+pub struct AckLog(File);
 
 impl AckLog {
     /// Creates the file, or appends to an existing one with the same seed.
-    pub(crate) fn open(path: &Path, seed: u64) -> anyhow::Result<Self> {
+    pub fn open(path: &Path, seed: u64) -> anyhow::Result<Self> {
         let context = || format!("opening ack log {}", path.display());
         if path.exists() {
             let (existing_seed, _) = read(path)?;
@@ -44,13 +44,13 @@ impl AckLog {
         Ok(Self(file))
     }
 
-    pub(crate) fn write(&mut self, ack: &Ack) -> std::io::Result<()> {
+    pub fn write(&mut self, ack: &Ack) -> std::io::Result<()> {
         self.0.write_all(format!("{} {} {}\n", ack.series.start, ack.series.end, ack.t).as_bytes())
     }
 }
 
 /// Returns the file's seed and its acknowledgements, in order.
-pub(crate) fn read(path: &Path) -> anyhow::Result<(u64, Vec<Ack>)> {
+pub fn read(path: &Path) -> anyhow::Result<(u64, Vec<Ack>)> {
     let file = File::open(path).with_context(|| format!("opening ack log {}", path.display()))?;
     let mut lines = BufReader::new(file).lines();
     let first = lines.next().transpose()?.unwrap_or_default();

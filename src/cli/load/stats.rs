@@ -157,7 +157,7 @@ impl LoadStats {
 
 /// Latencies of acknowledged requests in milliseconds, including retries.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct Quantiles {
+pub struct Quantiles {
     pub p50: f64,
     pub p90: f64,
     pub p99: f64,
@@ -166,7 +166,7 @@ pub(crate) struct Quantiles {
 
 /// The result of a load run.
 #[derive(Debug, Clone, Serialize)]
-pub(crate) struct LoadReport {
+pub struct LoadReport {
     pub series: u64,
     /// Duration of the run.
     pub seconds: f64,

@@ -18,7 +18,7 @@ const PODS_PER_MACHINE: usize = 4;
 const LIFETIME_SECONDS: i64 = 7 * 86_400;
 
 /// All series of a run.
-pub(crate) struct Workload {
+pub struct Workload {
     seed: u64,
     /// The series of one machine and its pods, each with its target's index (0 is the machine). Every machine repeats
     /// this list.
@@ -47,7 +47,7 @@ impl TargetLabels {
 }
 
 impl Workload {
-    pub(crate) fn new(seed: u64) -> Self {
+    pub fn new(seed: u64) -> Self {
         let mut machine_templates: Vec<_> = machine().into_iter().map(|template| (0, template)).collect();
         for pod in 1..=PODS_PER_MACHINE as u32 {
             machine_templates.extend(service().into_iter().map(|template| (pod, template)));
@@ -56,7 +56,7 @@ impl Workload {
     }
 
     /// Labels of series `i`.
-    pub(crate) fn labels(&self, i: u64) -> Labels {
+    pub fn labels(&self, i: u64) -> Labels {
         let (template, target_id) = self.template(i);
         let mut target = TargetLabels::default();
         self.fill_target_labels(target_id, &mut target);
@@ -64,7 +64,7 @@ impl Workload {
     }
 
     /// Value of series `i` at `t` (milliseconds).
-    pub(crate) fn value(&self, i: u64, t: i64) -> f64 {
+    pub fn value(&self, i: u64, t: i64) -> f64 {
         let (template, target_id) = self.template(i);
         // The series of one histogram share a `noise_id` and so their random numbers, which keeps its buckets
         // cumulative.

@@ -24,5 +24,8 @@ pub use pool::{DecoderPool, PooledDecoder};
 pub use protocol::{UnsupportedMedia, WriteProtocol};
 pub use wire::{WireError, WireErrorKind};
 
+#[doc(hidden)]
+pub use crate::ingest::compat::in_decode::*;
+
 #[cfg(test)]
 mod tests;

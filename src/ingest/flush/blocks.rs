@@ -27,7 +27,7 @@ const MAX_EXEMPLAR_DAYS: usize = 100;
 type Exemplars = HashMap<Labels, (u64, Vec<Exemplar>)>;
 
 /// A tenant's block, ready to be uploaded.
-pub(crate) struct FlushBlock {
+pub struct FlushBlock {
     pub tenant: TenantId,
     /// Catalog entry and contents of each file.
     pub files: Vec<(AddFile, Bytes)>,
@@ -37,7 +37,7 @@ pub(crate) struct FlushBlock {
 /// Builds the blocks of a window. `snapshot` is a copy of the window's samples, not a Raft snapshot. `deletes` holds
 /// the last delete of each tenant that the shard had applied when the copy was taken. CPU-intensive: run it on a
 /// blocking thread.
-pub(crate) fn build(
+pub fn build(
     (snapshot, deletes): (WindowSnapshot, BTreeMap<String, AppliedDelete>),
     name: BlockName,
     shard: ShardId,

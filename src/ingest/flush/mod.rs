@@ -4,3 +4,6 @@ pub(crate) mod blocks;
 pub(crate) mod flusher;
 pub(crate) mod history;
 pub(crate) mod pressure;
+
+#[doc(hidden)]
+pub use crate::ingest::compat::in_flush::*;

@@ -55,11 +55,11 @@ const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const SHARD_MAP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sends rows to a node.
-pub(crate) type SendRows =
+pub type SendRows =
     Arc<dyn Fn(NodeId, AppendRequest) -> BoxFuture<'static, Result<AppendReply, PeerError>> + Send + Sync>;
 
 /// Sends rows over the peer connections. `timeout` is the timeout of the entire request.
-pub(crate) fn peer_row_sender(peers: Peers, timeout: Duration) -> SendRows {
+pub fn peer_row_sender(peers: Peers, timeout: Duration) -> SendRows {
     Arc::new(move |node, request| {
         let peers = peers.clone();
         Box::pin(async move { peers.append(node, request, timeout / ATTEMPT_TIMEOUT_DIVISOR).await })

@@ -9,7 +9,7 @@ use crate::model::{Histogram, ResetHint, Span};
 
 const INTEGER: u8 = 1;
 
-pub(crate) fn put_histogram(buf: &mut Vec<u8>, h: &Histogram) {
+pub fn put_histogram(buf: &mut Vec<u8>, h: &Histogram) {
     buf.push((u8::from(h.integer) * INTEGER) | ((h.reset_hint as u8) << 1));
     put_zigzag(buf, i64::from(h.schema));
     put_f64(buf, h.zero_threshold);
@@ -33,7 +33,7 @@ fn put_count(buf: &mut Vec<u8>, integer: bool, count: f64) {
     if integer { put_varint(buf, count as u64) } else { put_f64(buf, count) }
 }
 
-pub(crate) fn read_histogram(r: &mut ByteReader<'_>) -> Result<Histogram, Malformed> {
+pub fn read_histogram(r: &mut ByteReader<'_>) -> Result<Histogram, Malformed> {
     let flags = r.byte("histogram flags")?;
     let integer = flags & INTEGER != 0;
     let schema = i32::try_from(r.zigzag("schema")?).map_err(|_| r.malformed("schema"))?;

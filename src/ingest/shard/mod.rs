@@ -9,3 +9,6 @@ pub(crate) mod queue;
 pub mod registry;
 pub mod reply;
 mod tally;
+
+#[doc(hidden)]
+pub use crate::ingest::compat::in_shard::*;

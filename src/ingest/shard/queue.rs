@@ -52,20 +52,20 @@ struct PendingSection {
 
 /// The sending end of the queue.
 #[derive(Clone)]
-pub(crate) struct AppendQueue {
+pub struct AppendQueue {
     sender: mpsc::Sender<PendingSection>,
 }
 
 impl AppendQueue {
     /// Starts the task that proposes to `group`; it ends when all senders are gone.
-    pub(crate) fn start(group: Group) -> Self {
+    pub fn start(group: Group) -> Self {
         let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
         spawn(run(group, receiver));
         Self { sender }
     }
 
     /// Proposes a section and waits until it is applied: then it is durable on a majority.
-    pub(crate) async fn append(&self, section: Vec<u8>) -> SectionResult {
+    pub async fn append(&self, section: Vec<u8>) -> SectionResult {
         let (result_tx, result_rx) = oneshot::channel();
         self.sender.send(PendingSection { section, result_tx }).await.map_err(|_| IngestError::Stopping)?;
         result_rx.await.map_err(|_| IngestError::Stopping)?

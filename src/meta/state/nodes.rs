@@ -25,7 +25,7 @@ use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, GroupKind};
 
 /// Maximum number of shards per epoch.
-pub(crate) const SHARDS_MAX: u32 = 4096;
+pub const SHARDS_MAX: u32 = 4096;
 
 impl State {
     /// Looks up a node by name, then by id.

@@ -17,10 +17,6 @@ mod parse;
 mod shape;
 mod template;
 
-// Former names, for users of the library.
-#[doc(hidden)]
-pub use self::{MAX_LIST_BYTES as MOST_LIST_BYTES, MAX_PATTERN_BYTES as MOST_BYTES};
-
 #[cfg(test)]
 mod tests;
 
@@ -226,3 +222,6 @@ fn compile(hir: &Hir, pattern: &str) -> Result<meta::Regex, SyntaxError> {
     builder.configure(config).syntax(syntax::Config::new().utf8(true));
     builder.build_from_hir(hir).map_err(|_| SyntaxError::new("expression too large", pattern))
 }
+
+#[doc(hidden)]
+pub use crate::model::compat::in_regexp::*;

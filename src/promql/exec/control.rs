@@ -173,14 +173,6 @@ impl Drop for Budget {
     }
 }
 
-// Former names, for users of the library.
-#[doc(hidden)]
-impl Budget {
-    pub fn room(&mut self, bytes: usize) -> Result<(), Error> {
-        self.check_fits(bytes)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::AtomicUsize;

@@ -128,15 +128,8 @@ impl AnnotationRecorder {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::AnnotationRecorder as Said;
-#[doc(hidden)]
-pub use self::ConsumedValue as Taken;
-#[doc(hidden)]
-pub use self::FetchedSeries as Fetched;
-#[doc(hidden)]
-pub use self::ValueStore as Values;
+pub use crate::promql::compat::in_exec_shared::*;
 
 #[cfg(test)]
 mod tests {

@@ -127,9 +127,8 @@ impl ExtendedHistogramRate {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::ExtendedHistogramRate as Extended;
+pub use crate::promql::compat::in_functions_histogram_extended::*;
 
 #[cfg(test)]
 mod tests {

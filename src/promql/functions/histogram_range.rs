@@ -421,17 +421,8 @@ fn float_differs(resets: bool, points: Points<'_>, i: usize) -> bool {
     b < a || (!starts.is_empty() && is_start_reset(starts[i - 1], ts[i - 1], starts[i], ts[i]))
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-impl HintsSeen {
-    pub fn see(&mut self, hint: ResetHint) {
-        self.record(hint);
-    }
-}
-#[doc(hidden)]
-pub use self::MixedSchemas as Mixed;
-#[doc(hidden)]
-pub use self::MixedTransitions as Transitions;
+pub use crate::promql::compat::in_functions_histogram_range::*;
 
 #[cfg(test)]
 mod tests;

@@ -130,9 +130,8 @@ fn trim_leading_zeros(digits: &[u8]) -> &[u8] {
     &digits[zeros..]
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::MAX_VALUE_BYTES as MOST_BYTES;
+pub use crate::promql::compat::in_functions_label::*;
 
 #[cfg(test)]
 mod tests {

@@ -182,11 +182,8 @@ fn repair(buckets: &mut [ClassicBucket]) -> Option<MonotonicityRepair> {
     repair
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::ClassicBucket as Bucket;
-#[doc(hidden)]
-pub use self::MonotonicityRepair as Repair;
+pub use crate::promql::compat::in_functions_quantile::*;
 
 #[cfg(test)]
 mod tests {

@@ -406,13 +406,8 @@ impl Kernel for Transitions {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::ExtendedRate as Extended;
-#[doc(hidden)]
-pub use self::ExtrapolatedRate as Extrapolated;
-#[doc(hidden)]
-pub use self::InstantRate as Instant;
+pub use crate::promql::compat::in_functions_rate::*;
 
 #[cfg(test)]
 mod tests {

@@ -257,6 +257,5 @@ fn merge_into_zero<C: Cell>(
     merged
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::AdditionFlags as Added;
+pub use crate::promql::compat::in_histogram_accumulator::*;

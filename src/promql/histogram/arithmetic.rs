@@ -114,9 +114,8 @@ fn same_spans(a: &[Span], b: &[Span]) -> bool {
     a == b || folded(a).eq(folded(b))
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::CombinedHistogram as Combined;
+pub use crate::promql::compat::in_histogram_arithmetic::*;
 
 #[cfg(test)]
 mod tests {

@@ -62,6 +62,5 @@ fn magnitude(h: &Histogram) -> f64 {
     [h.zero_count, h.count, h.sum].iter().chain(buckets).fold(0.0, |m, v| m.max(v.abs()))
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::HistogramMean as Mean;
+pub use crate::promql::compat::in_histogram_mean::*;

@@ -27,9 +27,8 @@ pub use reset::detect_reset;
 pub use text::text;
 pub use trim::{TrimSide, trimmed};
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::{CombinedHistogram as Combined, HistogramMean as Mean, TrimSide as Keep};
+pub use crate::promql::compat::in_histogram::*;
 
 #[cfg(test)]
 mod tests {

@@ -161,9 +161,8 @@ impl<C: Cell, I: Iterator<Item = (i32, C)>> Iterator for SchemaReduction<I> {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::SchemaReduction as Coarser;
+pub use crate::promql::compat::in_histogram_side::*;
 
 #[cfg(test)]
 mod tests {

@@ -152,9 +152,8 @@ fn midpoint(lower: f64, upper: f64, geometric_sign: f64) -> f64 {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::TrimSide as Keep;
+pub use crate::promql::compat::in_histogram_trim::*;
 
 #[cfg(test)]
 mod tests {

@@ -272,8 +272,5 @@ fn is_per_sample(function: FunctionName) -> bool {
         || matches!(function, F::HistogramStddev | F::HistogramStdvar)
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::SelectorOutput as Pick;
-#[doc(hidden)]
-pub use self::SharedNode as Shared;
+pub use crate::promql::compat::in_plan::*;

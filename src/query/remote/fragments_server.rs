@@ -215,7 +215,7 @@ impl FragmentRequest {
 }
 
 /// Returns an [`EvaluateRpc`] that uses the peer connections.
-pub(crate) fn evaluate_rpc(peers: Peers) -> EvaluateRpc {
+pub fn evaluate_rpc(peers: Peers) -> EvaluateRpc {
     Arc::new(move |node, request| {
         let client = peers.client(node);
         let frames = async move {

@@ -141,7 +141,7 @@ fn failure(e: &Error) -> ReadHeadReply {
 }
 
 /// Returns a [`ReadHeadRpc`] that uses the peer connections, and calls the local server directly.
-pub(crate) fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
+pub fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
     Arc::new(move |node, request| {
         if peers.me().is_some_and(|me| me.node == node) {
             return local.serve(request).map(Ok).boxed();

@@ -9,3 +9,6 @@ pub mod heads_client;
 pub(crate) mod heads_server;
 pub(crate) mod quorum;
 pub mod wire;
+
+#[doc(hidden)]
+pub use crate::query::compat::in_remote::*;

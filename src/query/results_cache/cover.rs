@@ -12,7 +12,7 @@ const MAX_GAPS: usize = 3;
 
 /// Consecutive steps that all come from one extent, or that must all be evaluated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StepRun {
+pub struct StepRun {
     pub steps: StepRange,
     /// Index of the extent that holds the steps; `None` if they must be evaluated.
     pub extent_index: Option<usize>,
@@ -20,7 +20,7 @@ pub(crate) struct StepRun {
 
 /// Steps of an extent that may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct UsableSteps {
+pub struct UsableSteps {
     /// Index of the extent.
     pub extent: usize,
     pub steps: StepRange,
@@ -31,7 +31,7 @@ pub(crate) struct UsableSteps {
 
 /// Divides `requested`, which has at least two steps, into runs. If that leaves more than [`MAX_GAPS`] gaps, only the
 /// longest cached run is used.
-pub(crate) fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
+pub fn cover(requested: StepRange, usable: &[UsableSteps]) -> Vec<StepRun> {
     let mut runs = cover_greedily(requested, usable);
     widen_gaps(&mut runs, usable);
     if runs.iter().filter(|run| run.extent_index.is_none()).count() > MAX_GAPS {
@@ -103,6 +103,9 @@ fn join_gaps(runs: &mut Vec<StepRun>) {
         are_gaps
     });
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_results_cache_cover::*;
 
 #[cfg(test)]
 mod tests {

@@ -13,7 +13,7 @@ use crate::promql::exec::result::RangeSeries;
 
 /// The evaluation times `phase + n * step`, for every step number `n`. Queries with equal alignments can share extents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct StepAlignment {
+pub struct StepAlignment {
     /// Step width in milliseconds; positive.
     pub step: i64,
     /// Time of step 0, in `0..step`.
@@ -21,26 +21,26 @@ pub(crate) struct StepAlignment {
 }
 
 impl StepAlignment {
-    pub(crate) fn of(grid: StepGrid) -> Self {
+    pub fn of(grid: StepGrid) -> Self {
         Self { step: grid.step, phase: grid.start.rem_euclid(grid.step) }
     }
 
     /// The number of the last step at or before a time.
-    pub(crate) fn number(&self, t: i64) -> i64 {
+    pub fn number(&self, t: i64) -> i64 {
         t.saturating_sub(self.phase).div_euclid(self.step)
     }
 
     /// The time of a step.
-    pub(crate) fn time(&self, number: i64) -> i64 {
+    pub fn time(&self, number: i64) -> i64 {
         self.phase.saturating_add(number.saturating_mul(self.step))
     }
 
-    pub(crate) fn grid(&self, steps: StepRange) -> StepGrid {
+    pub fn grid(&self, steps: StepRange) -> StepGrid {
         StepGrid { start: self.time(steps.first), end: self.time(steps.last), step: self.step }
     }
 
     /// Converts a non-empty grid to step numbers.
-    pub(crate) fn steps(&self, grid: StepGrid) -> StepRange {
+    pub fn steps(&self, grid: StepGrid) -> StepRange {
         let first = self.number(grid.start);
         StepRange { first, last: first + grid.len() as i64 - 1 }
     }
@@ -48,46 +48,46 @@ impl StepAlignment {
 
 /// An inclusive range of step numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StepRange {
+pub struct StepRange {
     pub first: i64,
     /// Less than `first` if the range is empty.
     pub last: i64,
 }
 
 impl StepRange {
-    pub(crate) fn count(&self) -> usize {
+    pub fn count(&self) -> usize {
         usize::try_from(self.last.saturating_sub(self.first).saturating_add(1)).unwrap_or(0)
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.last < self.first
     }
 
     /// Returns the intersection with `other`.
-    pub(crate) fn clip(self, other: Self) -> Self {
+    pub fn clip(self, other: Self) -> Self {
         Self { first: self.first.max(other.first), last: self.last.min(other.last) }
     }
 
-    pub(crate) fn contains(&self, other: Self) -> bool {
+    pub fn contains(&self, other: Self) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 
     /// Whether the ranges overlap or are adjacent.
-    pub(crate) fn touches(&self, other: Self) -> bool {
+    pub fn touches(&self, other: Self) -> bool {
         self.first <= other.last.saturating_add(1) && other.first <= self.last.saturating_add(1)
     }
 }
 
 /// Annotations, with the exact query text that their positions refer to.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ExtentAnnotations {
+pub struct ExtentAnnotations {
     pub annotations: Annotations,
     pub text: Arc<str>,
 }
 
 /// The results of consecutive settled steps.
 #[derive(Debug)]
-pub(crate) struct Extent {
+pub struct Extent {
     pub steps: StepRange,
     pub series: Vec<RangeSeries>,
     /// Annotations of the extent as a whole; they cannot be attributed to single steps.
@@ -96,7 +96,7 @@ pub(crate) struct Extent {
 
 impl Extent {
     /// Inline size plus heap bytes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         // Annotations are a few short strings with positions; 200 bytes each is generous.
         let annotated =
             self.annotated.as_ref().map_or(0, |annotated| annotated.text.len() + 200 * annotated.annotations.len());
@@ -111,7 +111,7 @@ fn bytes_of(s: &RangeSeries) -> usize {
 
 /// A view of series restricted to a time range.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct SeriesSlice<'a> {
+pub struct SeriesSlice<'a> {
     /// Sorted by labels.
     pub series: &'a [RangeSeries],
     /// Times of the first and last step.
@@ -126,7 +126,7 @@ impl<'a> SeriesSlice<'a> {
     }
 
     /// Size of the samples in range, excluding labels, which are shared.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         let series_bytes = |s: &'a RangeSeries| {
             let histograms = self.within(&s.histograms);
             size_of::<RangeSeries>() + 16 * (self.within(&s.floats).len() + histograms.len())
@@ -136,7 +136,7 @@ impl<'a> SeriesSlice<'a> {
 }
 
 /// Concatenates the series of slices that are consecutive in time.
-pub(crate) fn join(parts: &[SeriesSlice<'_>]) -> Vec<RangeSeries> {
+pub fn join(parts: &[SeriesSlice<'_>]) -> Vec<RangeSeries> {
     let mut at = vec![0; parts.len()];
     let mut out = Vec::with_capacity(parts.iter().map(|p| p.series.len()).max().unwrap_or(0));
     loop {
@@ -158,6 +158,9 @@ pub(crate) fn join(parts: &[SeriesSlice<'_>]) -> Vec<RangeSeries> {
         }
     }
 }
+
+#[doc(hidden)]
+pub use crate::query::compat::in_results_cache_extent::*;
 
 #[cfg(test)]
 mod tests {

@@ -9,10 +9,10 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 /// Overhead per entry: its space in both maps, assuming that they are half full.
-pub(crate) const ENTRY_BYTES: usize = 256;
+pub const ENTRY_BYTES: usize = 256;
 
 #[derive(Debug)]
-pub(crate) struct Lru<K, V> {
+pub struct Lru<K, V> {
     capacity: usize,
     bytes: usize,
     /// Logical clock, incremented on every use.
@@ -31,22 +31,22 @@ struct LruEntry<V> {
 
 impl<K: Hash + Eq, V: Clone> Lru<K, V> {
     /// Creates an empty cache of `capacity` bytes.
-    pub(crate) fn new(capacity: usize) -> Self {
+    pub fn new(capacity: usize) -> Self {
         Self { capacity, bytes: 0, clock: 0, entries: HashMap::new(), last_use: BTreeMap::new() }
     }
 
     /// Bytes of all entries.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Maximum total size in bytes.
-    pub(crate) fn capacity(&self) -> usize {
+    pub fn capacity(&self) -> usize {
         self.capacity
     }
 
     /// Returns the value of `key` and marks it as most recently used.
-    pub(crate) fn get(&mut self, key: &K) -> Option<V> {
+    pub fn get(&mut self, key: &K) -> Option<V> {
         let (key, entry) = self.entries.get_key_value(key)?;
         let (key, last, value) = (Arc::clone(key), entry.last_use, entry.value.clone());
         self.last_use.remove(&last);
@@ -65,7 +65,7 @@ impl<K: Hash + Eq, V: Clone> Lru<K, V> {
     /// Inserts or replaces an entry of size `bytes`. Returns the removed values, for the caller to drop outside its
     /// lock, and the number of evictions. The replaced value comes first, then the evicted ones, least recently used
     /// first.
-    pub(crate) fn insert(&mut self, key: K, value: V, bytes: usize) -> (Vec<V>, u64) {
+    pub fn insert(&mut self, key: K, value: V, bytes: usize) -> (Vec<V>, u64) {
         let mut removed: Vec<V> = self.remove(&key).into_iter().collect();
         let bytes = bytes + ENTRY_BYTES;
         if bytes > self.capacity {

@@ -34,7 +34,7 @@ use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
 
 /// A checkpoint is written each time a table's version is a multiple of this.
-pub(crate) const VERSION_INTERVAL: u64 = 50;
+pub const VERSION_INTERVAL: u64 = 50;
 
 /// The number of actions that are rendered at once. All actions of a large table would take a gigabyte.
 const BATCH_ROWS: usize = 1024;
@@ -61,7 +61,7 @@ pub(crate) struct Checkpoint {
 }
 
 /// Writes a checkpoint of `snapshot`, then points the hint at it. Idempotent.
-pub(crate) async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(), Error> {
+pub async fn write(bucket: &Bucket, snapshot: &TableSnapshot) -> Result<(), Error> {
     let Some(version) = snapshot.version() else { return Ok(()) };
     let key = layout::checkpoint(snapshot.dir(), version);
     let (bytes, size) = encode(snapshot, version).map_err(|e| Error::corrupt(&key, e))?;
@@ -476,3 +476,6 @@ impl ActionCells {
         })
     }
 }
+
+#[doc(hidden)]
+pub use crate::store::compat::in_catalog_checkpoint::*;

@@ -22,16 +22,19 @@
 pub mod actions;
 mod base;
 mod block_entry;
-pub(crate) mod checkpoint;
+#[doc(hidden)]
+pub mod checkpoint;
 mod checksum;
 pub mod delete;
 mod files;
 pub(crate) mod foreign;
 pub(crate) mod horizon;
 pub(crate) mod horizon_file;
-pub(crate) mod log;
+#[doc(hidden)]
+pub mod log;
 pub mod snapshot;
-pub(crate) mod tables;
+#[doc(hidden)]
+pub mod tables;
 
 pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableChange, TableRules, TableSchema};
 pub use block_entry::{Block, BlockFile};
@@ -42,6 +45,9 @@ pub use horizon_file::HorizonFile;
 pub use log::{VersionWrite, write_version};
 pub use snapshot::TableSnapshot;
 pub use tables::Tables;
+
+#[doc(hidden)]
+pub use crate::store::compat::in_catalog::*;
 
 #[cfg(test)]
 mod tests;

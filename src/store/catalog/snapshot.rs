@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::actions::{ActionLine, Add, BlockTags, MetaData, Protocol, Remove};
-use super::block_entry::Block;
+pub use super::block_entry::Block;
 use super::delete::Delete;
 use super::files::LiveFiles;
 use super::foreign::ForeignCommit;
@@ -257,3 +257,6 @@ pub(super) fn is_flush_or_compaction(lines: &[ActionLine]) -> bool {
             && line.add.as_ref().is_none_or(|add| !add.data_change || is_flushed(add))
     })
 }
+
+#[doc(hidden)]
+pub use crate::store::compat::in_catalog_snapshot::*;

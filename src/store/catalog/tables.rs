@@ -265,7 +265,7 @@ impl Tables {
 }
 
 /// The newest version whose entry or checkpoint is in the bucket, `None` if there is no table.
-pub(crate) async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
+pub async fn newest_version(bucket: &Bucket, dir: &TableDir) -> Result<Option<u64>, Error> {
     let hint = match checkpoint::hinted_version(bucket, dir).await {
         Err(Error::Corrupt { .. }) => None, // the entire log is listed instead
         hint => hint?,

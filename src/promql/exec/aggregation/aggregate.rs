@@ -306,6 +306,5 @@ impl AggregationGroup {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::SeriesPosition as Place;
+pub use crate::promql::compat::in_exec_aggregate::*;

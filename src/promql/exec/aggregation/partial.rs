@@ -6,10 +6,6 @@
 //!
 //! *Not here:* computing and merging (`aggregation::aggregate`, `aggregation::grouping`), transport (`query`).
 
-// Former names, for users of the library.
-#[doc(hidden)]
-pub use self::encode_chunks as pieces;
-
 #[cfg(test)]
 mod tests;
 
@@ -280,3 +276,6 @@ fn take_flag(data: &mut &[u8]) -> Option<bool> {
         _ => None,
     }
 }
+
+#[doc(hidden)]
+pub use crate::promql::compat::in_exec_partial::*;

@@ -367,6 +367,5 @@ fn open_metrics_float(v: f64) -> String {
     if is_integer { format!("{text}.0") } else { text }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::EvaluatedCall as Call;
+pub use crate::promql::compat::in_exec_call::*;

@@ -223,10 +223,5 @@ impl BucketKeys {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::ClassicHistogram as Classic;
-#[doc(hidden)]
-pub use self::NativeHistograms as Native;
-#[doc(hidden)]
-pub use self::VectorHistograms as Histograms;
+pub use crate::promql::compat::in_exec_classic::*;

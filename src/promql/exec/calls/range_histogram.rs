@@ -211,6 +211,5 @@ pub fn note(found: Findings, metric: &str, span: Span, notes: &mut Annotations) 
     infos.into_iter().filter(|(f, _)| found.has(*f)).for_each(|(_, text)| notes.info(span, text));
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::WindowContents as Inside;
+pub use crate::promql::compat::in_exec_range_histogram::*;

@@ -202,6 +202,5 @@ fn map_with_scalar(values: &mut [f64], scalar: &ScalarColumn, f: impl Fn(f64, f6
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::ElementwiseOp as Elements;
+pub use crate::promql::compat::in_exec_binary::*;

@@ -112,6 +112,5 @@ fn filter(
     Ok(out)
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::signature_ids as numbers;
+pub use crate::promql::compat::in_exec_set::*;

@@ -78,11 +78,8 @@ impl Drop for HelperPermits<'_> {
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::HelperPermits as Borrowed;
-#[doc(hidden)]
-pub use self::WorkSplit as Cut;
+pub use crate::promql::compat::in_exec_helpers::*;
 
 #[cfg(test)]
 mod tests {

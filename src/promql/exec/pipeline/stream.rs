@@ -326,8 +326,5 @@ pub fn per_step(params: Vec<ScalarColumn>, steps: usize) -> Vec<Vec<f64>> {
     params.into_iter().map(|p| p.to_vec(steps)).collect()
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::RankedSeries as Ranked;
-#[doc(hidden)]
-pub use self::{computed_input as as_they_come, stored_input as as_stored};
+pub use crate::promql::compat::in_exec_stream::*;

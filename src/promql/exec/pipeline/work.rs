@@ -358,10 +358,5 @@ fn annotate_non_counter(
     }
 }
 
-// Former names, for users of the library.
 #[doc(hidden)]
-pub use self::InputSeries as Input;
-#[doc(hidden)]
-pub use self::ReadAmount as Read;
-#[doc(hidden)]
-pub use self::SeriesOptions as Rules;
+pub use crate::promql::compat::in_exec_work::*;

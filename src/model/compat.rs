@@ -1,0 +1,23 @@
+//! Former public names of `model`, for users of the library. A module `x` re-exports `in_x`.
+//!
+//! *Invariants:* this crate uses none of them.
+//!
+//! *Not here:* items that changed their meaning or signature (`CHANGELOG.md`).
+
+pub(super) mod in_model {
+    pub use crate::model::{
+        CancelCheck as Stopped, ReadWindows as Glances, SampleSelection as Sight, selection as sight,
+    };
+}
+
+pub(super) mod in_matcher {
+    pub use crate::model::matcher::CancelCheck as Stopped;
+}
+
+pub(super) mod in_regexp {
+    pub use crate::model::regexp::{MAX_LIST_BYTES as MOST_LIST_BYTES, MAX_PATTERN_BYTES as MOST_BYTES};
+}
+
+pub(super) mod in_selection {
+    pub use crate::model::selection::{ReadWindows as Glances, SampleSelection as Sight};
+}

@@ -1,0 +1,21 @@
+//! Times the stages of a query.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::env::Clock;
+
+/// A clock and the start of the current stage.
+pub(super) struct StageTimer(Arc<dyn Clock>, Duration);
+
+impl StageTimer {
+    pub(super) fn new(clock: &Arc<dyn Clock>) -> Self {
+        Self(Arc::clone(clock), Duration::ZERO)
+    }
+
+    /// Returns the duration of the current stage and starts the next.
+    pub(super) fn next(&mut self) -> Duration {
+        let now = self.0.monotonic();
+        now.saturating_sub(std::mem::replace(&mut self.1, now))
+    }
+}
