@@ -120,7 +120,8 @@ pub(super) fn run(args: &Args) -> anyhow::Result<()> {
     let mut losses: Vec<String> = copy(&reader, &selectors, range, &mut *exporter)?.losses().collect();
     let summary = exporter.finish()?;
     partial.map_or(Ok(()), PartialFile::complete)?;
-    eprintln!("exported {} samples in {}", summary.samples, units::bytes(summary.bytes));
+    let without = if args.bucket.is_some() { "exemplars" } else { "exemplars or start timestamps" };
+    eprintln!("exported {} samples in {}, without any {without}", summary.samples, units::bytes(summary.bytes));
     for (what, n) in summary.left_out {
         match Summary::is_loss(what) {
             true => losses.push(format!("left out {n} {what}")),
