@@ -23,6 +23,7 @@ pub mod order;
 pub(crate) mod ranks;
 pub mod schema;
 
+mod coverage;
 mod delta;
 mod directory;
 mod encoding;

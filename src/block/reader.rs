@@ -181,11 +181,6 @@ impl BlockReader {
         rows.into_iter().map(|row| (self.index.labels(row), self.index.hash(row)))
     }
 
-    /// Like [`BlockReader::series`], but returns each series' hash with its first and last timestamp.
-    pub(crate) fn spans(&self, matchers: &[Matcher], range: TimeRange) -> Vec<(u64, TimeRange)> {
-        self.matching(matchers, range).into_iter().map(|row| (self.index.hash(row), self.index.span(row))).collect()
-    }
-
     /// Returns the label names of the matching series that may have a sample in `range`.
     pub fn label_names<'a>(
         &'a self,

@@ -44,7 +44,7 @@ impl TableBlocks {
             if !needed.overlaps(range) || until >= Some(range.end) {
                 continue;
             }
-            let (raw, reader) = (self.raw_spans(readers, matchers, range).await?, readers.open(rollup).await?);
+            let (raw, reader) = (self.raw_spans(readers, matchers, range, admit).await?, readers.open(rollup).await?);
             let has_raw = |hash: u64, times| raw.get(&hash).is_some_and(|spans| spans.covers(times));
             let selection = HourSelection { samples: range.into(), aggregates: Aggregates::default() };
             let candidates = reader.select_hours(matchers, selection, |hash| !has_raw(hash, range), admit).await;
@@ -68,11 +68,14 @@ impl TableBlocks {
         readers: &BlockReaders,
         matchers: &[Matcher],
         range: TimeRange,
+        admit: &AllocationCheck<'_>,
     ) -> Result<HashMap<u64, TimeRanges>, Error> {
         let mut spans: HashMap<u64, Vec<TimeRange>> = HashMap::new();
         for block in &self.raw_of_hours {
             if block.tags.range.overlaps(&range) {
-                for (hash, span) in readers.open(block).await?.spans(matchers, range) {
+                let found = readers.open(block).await?.spans(matchers, range).await.map_err(storage_error)?;
+                admit(size_of_val(&*found)).map_err(storage_error)?;
+                for (hash, span) in found {
                     spans.entry(hash).or_default().push(span);
                 }
             }

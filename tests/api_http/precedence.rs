@@ -121,7 +121,8 @@ async fn new_samples_do_not_hide_that_raw_samples_have_expired() {
     node.stop().await;
 
     let node = start("90d").await;
-    assert_eq!(node.write(vec![metric("other", &[(t - HOUR_MS, 1.0), (t + HOUR_MS, 1.0)])]).await.status, 204);
+    let around = ["up", "other"].map(|name| metric(name, &[(t - HOUR_MS, 1.0), (t + HOUR_MS, 1.0)]));
+    assert_eq!(node.write(around.to_vec()).await.status, 204);
     for stage in ["written", "rolled up"] {
         for (query, status) in [("up", 422), ("other", 200)] {
             let reply = node.api_get("query", &[("query", query), ("time", &seconds(t))]).await;

@@ -1,0 +1,46 @@
+//! Finds the times at which series have samples, from their timelines. No value is read.
+//!
+//! *Invariants:* every sample in the requested range lies in a span, deleted ones included.
+//!
+//! *Not here:* comparing the spans with rollups (`query::expired`).
+
+use std::collections::HashMap;
+
+use super::timeline_view::read_timelines;
+use super::{BlockReader, Result};
+use crate::model::{Matcher, TimeRange};
+
+/// A longer pause between two samples ends a span. PromQL's default lookback bridges the others.
+const MAX_GAP_MS: i64 = 300_000;
+
+impl BlockReader {
+    /// The spans of the matching series around `range`, each with the hash of its series.
+    pub(crate) async fn spans(&self, matchers: &[Matcher], range: TimeRange) -> Result<Vec<(u64, TimeRange)>> {
+        let (wanted, mut found) = (self.matching(matchers, range), Vec::new());
+        if wanted.is_empty() {
+            return Ok(found);
+        }
+        // With the samples next to the range, a span reaches its ends.
+        let range = TimeRange::new(range.start.saturating_sub(MAX_GAP_MS), range.end.saturating_add(MAX_GAP_MS));
+        for rows in [&self.samples, &self.histograms] {
+            let Some(rows) = rows else { continue };
+            for group in rows.load_overlapping(&wanted, range).await? {
+                let hits = rows.directory(group).map(|directory| directory.hits(&wanted, range)).unwrap_or_default();
+                let ids = hits.iter().map(|hit| hit.timeline).collect();
+                let timelines = read_timelines(self.timelines.as_deref(), &rows.file, ids, &range.into()).await?;
+                let spans: HashMap<_, _> =
+                    timelines.iter().map(|(id, view)| (*id, spans_of(&view.timestamps))).collect();
+                for hit in &hits {
+                    let hash = self.index.hash(wanted[hit.series_index]);
+                    found.extend(spans.get(&hit.timeline).into_iter().flatten().map(|span| (hash, *span)));
+                }
+            }
+        }
+        Ok(found)
+    }
+}
+
+fn spans_of(timestamps: &[i64]) -> Vec<TimeRange> {
+    let runs = timestamps.chunk_by(|a, b| b.saturating_sub(*a) <= MAX_GAP_MS);
+    runs.map(|run| TimeRange::new(run[0], run[run.len() - 1])).collect()
+}
