@@ -294,7 +294,8 @@ impl Components {
         if tokio::time::timeout(CATCH_UP_TIMEOUT, all_caught_up).await.is_ok() {
             return;
         }
-        tracing::warn!("some groups are behind or have no leader yet");
+        let hint = "a member on an old copy of its data directory never catches up: give it an empty one, and join";
+        tracing::warn!(hint, "some groups are behind or have no leader yet");
         let groups = self.groups();
         // Wait for at least one group. If an isolated node reported ready, a rolling restart would stop the next node.
         select_all(groups.iter().map(|group| Box::pin(wait_caught_up(group)))).await;
