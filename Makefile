@@ -5,14 +5,14 @@ help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 verify: fmt deny test-build ## all checks that must pass before a change lands
-	$(MAKE) --no-print-directory --jobs=3 --output-sync=target foreground-checks background-checks
+	$(MAKE) --no-print-directory --jobs=4 --output-sync=target foreground-checks background-checks
 
 # Tests of real nodes mostly wait, while the compiler and simulated clusters only compute: they run side by side.
 .PHONY: foreground-checks background-checks test-build more-seeds ui-run chaos-run
 foreground-checks: test
-	$(MAKE) --no-print-directory --jobs=1 ui-run chaos-run
+	$(MAKE) --no-print-directory ui-run
 
-background-checks: more-seeds lint
+background-checks: chaos-run more-seeds lint
 
 fmt:
 	cargo fmt --all --check
