@@ -86,7 +86,7 @@ fn split_field<'a>(text: &'a [u8], separators: &[u8]) -> Result<Split<'a>, BadQu
         [b'"', body @ ..] => {
             split_quoted(b'"', body, separators).or_else(|error| split_json_string(text, separators).ok_or(error))
         }
-        // VictoriaMetrics reads single quotes too. One that does not enclose the field is an apostrophe.
+        // VictoriaMetrics reads single quotes too. A quote that does not enclose the field is an apostrophe.
         [b'\'', body @ ..] => Ok(split_quoted(b'\'', body, separators).unwrap_or_else(|_| unquoted())),
         _ => Ok(unquoted()),
     }
