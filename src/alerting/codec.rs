@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::ingest::codec::{ByteReader, Malformed, put_f64, put_str, put_varint};
 use crate::ingest::shard::histogram_codec::{put_histogram, read_histogram};
 use crate::model::Labels;
@@ -62,4 +64,14 @@ pub(super) fn read_sample(r: &mut ByteReader<'_>) -> Result<Sample, Malformed> {
         1 => Ok(Sample::Histogram(Arc::new(read_histogram(r)?))),
         _ => Err(r.malformed("sample")),
     }
+}
+
+pub(super) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_varint(out, bytes.len() as u64);
+    out.extend_from_slice(bytes);
+}
+
+pub(super) fn read_bytes(r: &mut ByteReader<'_>) -> Result<Bytes, Malformed> {
+    let length = r.count("bytes")?;
+    r.take(length, "part").map(Bytes::copy_from_slice)
 }

@@ -1,24 +1,20 @@
 //! The commands in the alerting group's log, each with its reply type.
 //!
 //! *Invariants:* a command number never changes its meaning. Every replica rejects a malformed entry in the same way.
-//! Applying an entry from a later release terminates the process (`machine`), so the leader checks [`is_known`] before
-//! it proposes an entry that another node forwarded.
 //!
-//! *Not here:* the effects of commands (`state`).
+//! *Not here:* the effects of commands (`state`), the table of all commands (`dispatch`).
 
 use bytes::Bytes;
 
 use super::definition::{Definition, GroupKey, GroupOrigin};
 use super::delta::{put_rule, put_time, read_rule, read_time};
-use super::elections::ObserveReplica;
 use super::log::Delivery;
-use super::parts::{DecideParts, DecisionPart};
 use super::state::{CommandRejection, Pulse, RuleGroup, RuleState, State, StepPosition};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
 
 /// Format version of entries and replies.
-const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 1;
 
 /// A command for the alerting state machine.
 pub trait Command {
@@ -74,41 +70,6 @@ impl CommandReply for u64 {
     }
 }
 
-/// Decodes a command, applies it and returns the encoded reply.
-type ApplyCommand = fn(&mut State, u64, &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed>;
-
-/// All commands by number.
-const COMMANDS: [(u8, ApplyCommand); 12] = [
-    (SetFiles::KIND, SetFiles::apply),
-    (SetGroup::KIND, SetGroup::apply),
-    (DeleteGroups::KIND, DeleteGroups::apply),
-    (RecordPulse::KIND, RecordPulse::apply),
-    (EvictNode::KIND, EvictNode::apply),
-    (Decide::KIND, Decide::apply),
-    (SkipSlots::KIND, SkipSlots::apply),
-    (RecordDelivery::KIND, RecordDelivery::apply),
-    (AdoptGroup::KIND, AdoptGroup::apply),
-    (DecisionPart::KIND, DecisionPart::apply),
-    (DecideParts::KIND, DecideParts::apply),
-    (ObserveReplica::KIND, ObserveReplica::apply),
-];
-
-/// Whether this release can apply an entry.
-pub(crate) fn is_known(entry: &[u8]) -> bool {
-    matches!(entry, [VERSION, kind, ..] if COMMANDS.iter().any(|(known, _)| known == kind))
-}
-
-/// Applies an entry. Returns `None` if the entry needs a later release.
-pub(super) fn apply(state: &mut State, index: u64, entry: &[u8]) -> Option<Bytes> {
-    let mut r = ByteReader::new(entry);
-    let header = is_known(entry).then(|| Some((r.byte("version").ok()?, r.byte("command").ok()?))).flatten()?;
-    let (_, apply) = COMMANDS.iter().find(|(kind, _)| *kind == header.1)?;
-    state.applied = index;
-    let response =
-        apply(state, index, &mut r).unwrap_or_else(|e| reply::<()>(Err(CommandRejection::Invalid(e.to_string()))));
-    Some(response.into())
-}
-
 pub(super) fn reply<A: CommandReply>(outcome: Result<A, CommandRejection>) -> Vec<u8> {
     let mut out = Vec::new();
     match outcome {
@@ -153,7 +114,7 @@ impl Command for SetFiles {
 }
 
 impl SetFiles {
-    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let node = NodeId(r.varint("node")?);
         let digest = u128::from(r.u64("digest")?) | u128::from(r.u64("digest")?) << 64;
         let group = |r: &mut ByteReader<'_>| Ok((GroupKey::read(r)?, Definition::read(r)?));
@@ -183,7 +144,7 @@ impl Command for SetGroup {
 }
 
 impl SetGroup {
-    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
         Ok(reply(Ok(())))
@@ -205,7 +166,7 @@ impl Command for AdoptGroup {
 }
 
 impl AdoptGroup {
-    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
         let alerts = state.alerts_in_other_groups(&key, &definition);
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
@@ -238,7 +199,7 @@ impl Command for DeleteGroups {
 }
 
 impl DeleteGroups {
-    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let tenant = r.str("tenant")?;
         let mut optional = || (r.varint("flag")? == 1).then(|| r.str("name")).transpose();
         let (namespace, name): (Option<&str>, Option<&str>) = (optional()?, optional()?);
@@ -279,7 +240,7 @@ impl Command for RecordPulse {
 }
 
 impl RecordPulse {
-    fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let node = NodeId(r.varint("node")?);
         let (wall_ms, now_ms, available_since_ms) = (r.zigzag("time")?, r.zigzag("time")?, r.zigzag("time")?);
         let pulse = Pulse { entry: index, wall_ms, now_ms, available_since_ms };
@@ -307,7 +268,7 @@ impl Command for EvictNode {
 }
 
 impl EvictNode {
-    fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (node, last_pulse) = (NodeId(r.varint("node")?), r.varint("entry")?);
         if state.nodes.get(&node).is_some_and(|pulse| pulse.entry == last_pulse) {
             state.nodes.remove(&node);
@@ -363,7 +324,7 @@ impl Decide {
         self.rules.len()
     }
 
-    fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (base, at) =
             (DecisionBase::read(r)?, StepPosition { slot: r.zigzag("slot")?, step: r.varint("step")? as u32 });
         Self::apply_results(state, &base, at, r)
@@ -417,7 +378,7 @@ impl Command for SkipSlots {
 }
 
 impl SkipSlots {
-    fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (base, to) = (DecisionBase::read(r)?, r.zigzag("slot")?);
         let checked = state.group_for_decision(&base.key, base.version, base.position).map(drop);
         Ok(reply(checked.and_then(|()| state.skip_slots(&base.key, to))))
@@ -442,7 +403,7 @@ impl Command for RecordDelivery {
 }
 
 impl RecordDelivery {
-    fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
+    pub(super) fn apply(state: &mut State, _: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let (key, delivery) = (GroupKey::read(r)?, Delivery::read(r)?);
         Ok(reply(state.record_delivery(&key, delivery)))
     }

@@ -5,10 +5,10 @@
 //!
 //! *Not here:* serving the log (`api::http::alert_log`).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
+use super::alert::Alert;
 use super::codec::{put_labels, read_labels};
-use super::state::RuleState;
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::Labels;
 use crate::rules::alert::AlertState;
@@ -90,16 +90,20 @@ impl AlertLog {
     }
 
     /// Records the state changes of a rule's alerts at slot `at`.
-    pub(super) fn record_changes(&mut self, at: i64, before: &RuleState, after: &RuleState) {
-        for (labels, alert) in &after.alerts {
-            let (previous_state, state) =
-                (before.alerts.get(labels).map(|alert| alert.times.state()), alert.times.state());
+    pub(super) fn record_changes(
+        &mut self,
+        at: i64,
+        before: &BTreeMap<Labels, Alert>,
+        after: &BTreeMap<Labels, Alert>,
+    ) {
+        for (labels, alert) in after {
+            let (previous_state, state) = (before.get(labels).map(|alert| alert.times.state()), alert.times.state());
             if previous_state.unwrap_or(AlertState::Inactive) != state {
                 self.push(AlertEvent::Changed { at, labels: labels.clone(), state });
             }
         }
-        let is_gone = |(labels, _): &(&Labels, _)| !after.alerts.contains_key(*labels);
-        for (labels, alert) in before.alerts.iter().filter(is_gone) {
+        let is_gone = |(labels, _): &(&Labels, _)| !after.contains_key(*labels);
+        for (labels, alert) in before.iter().filter(is_gone) {
             if alert.times.state() != AlertState::Inactive {
                 self.push(AlertEvent::Changed { at, labels: labels.clone(), state: AlertState::Inactive });
             }

@@ -15,9 +15,16 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::definition::GroupKey;
-use super::elections::HaReplicaLabels;
 use super::notify::http::DeliveryError;
 use super::state::{RuleGroup, StepPosition};
+
+/// Labels of the elected-replica metric.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub(super) struct HaReplicaLabels {
+    pub tenant: String,
+    pub cluster: String,
+    pub replica: String,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RuleGroupLabels {

@@ -19,24 +19,30 @@
 //!
 //! *Not here:* rule semantics (`rules`), HTTP (`api`).
 
+pub(crate) mod alert;
 pub(crate) mod backfill;
 pub(crate) mod client;
 pub(crate) mod codec;
 pub(crate) mod command;
 pub(crate) mod definition;
 pub(crate) mod delta;
+pub(crate) mod dispatch;
+pub(crate) mod elected;
 pub(crate) mod elections;
 pub(crate) mod evaluation;
 pub(crate) mod group_task;
+pub(crate) mod ha_tracker;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod metrics;
 pub(crate) mod notify;
 pub(crate) mod owners;
 pub(crate) mod parts;
+pub(crate) mod pending_parts;
 pub(crate) mod relabel;
 pub(crate) mod rule_files;
 pub(crate) mod ruler;
+pub(crate) mod snapshot;
 pub(crate) mod state;
 pub(crate) mod template_cache;
 #[cfg(test)]

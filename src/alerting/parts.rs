@@ -10,42 +10,12 @@
 
 use bytes::Bytes;
 
+use super::codec::{put_bytes, read_bytes};
 use super::command::{Command, Decide, DecisionBase, reply};
 use super::definition::GroupKey;
+use super::pending_parts::PendingParts;
 use super::state::{CommandRejection, State, StepPosition};
 use crate::ingest::codec::{ByteReader, Malformed, put_varint, put_zigzag};
-
-/// The parts received so far for a decision.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PendingParts {
-    /// Identifies the attempt.
-    pub token: u64,
-    pub parts: Vec<Bytes>,
-}
-
-impl PendingParts {
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
-        put_varint(out, self.token);
-        put_varint(out, self.parts.len() as u64);
-        self.parts.iter().for_each(|part| put_bytes(out, part));
-    }
-
-    pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
-        let token = r.varint("token")?;
-        let parts = (0..r.count("parts")?).map(|_| read_bytes(r)).collect::<Result<_, _>>()?;
-        Ok(Self { token, parts })
-    }
-}
-
-fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    put_varint(out, bytes.len() as u64);
-    out.extend_from_slice(bytes);
-}
-
-fn read_bytes(r: &mut ByteReader<'_>) -> Result<Bytes, Malformed> {
-    let length = r.count("bytes")?;
-    r.take(length, "part").map(Bytes::copy_from_slice)
-}
 
 /// A part of the results of a step.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,13 +17,14 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+pub(crate) use super::alert::Alert;
 use super::definition::{Definition, GroupKey, labels_of};
-use super::elections::{ElectedReplica, HaClusterKey};
+use super::elected::{ElectedReplica, HaClusterKey};
 use super::log::{AlertEvent, AlertLog, Delivery};
-use super::parts::PendingParts;
+use super::pending_parts::PendingParts;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::exec::column::Sample;
-use crate::rules::alert::{AlertState, AlertTimes, Alerts, alert_series};
+use crate::rules::alert::{AlertState, Alerts, alert_series};
 use crate::rules::file::{Rule, RuleKind};
 
 /// How far a decided slot may be ahead of the median of the nodes' clocks.
@@ -119,14 +120,6 @@ pub struct RuleState {
     pub ended: Vec<Labels>,
 }
 
-#[derive(Debug, Clone, PartialEq)]
-pub struct Alert {
-    pub times: AlertTimes,
-    /// Labels of the query result that triggered the alert.
-    pub result: Labels,
-    pub value: Sample,
-}
-
 /// The reason a command was rejected without changing the state.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandRejection {
@@ -181,7 +174,7 @@ impl RuleGroup {
         }
         let step = self.definition.step(at.step);
         for (before, after) in self.rules[step.clone()].iter().zip(&rules) {
-            self.log.record_changes(at.slot, before, after);
+            self.log.record_changes(at.slot, &before.alerts, &after.alerts);
         }
         self.rules.splice(step, rules);
         self.position = Some(at);

@@ -16,9 +16,9 @@ use tokio::task::JoinSet;
 
 use super::components::Components;
 use crate::alerting::backfill::Backfills;
-use crate::alerting::elections::ReplicaElections;
 use crate::alerting::evaluation::{RuleEvaluator, RuleQuerier};
 use crate::alerting::group_task::{PART_BYTES, RulerContext, run_group};
+use crate::alerting::ha_tracker::ReplicaElections;
 use crate::alerting::notify::Notifier;
 use crate::alerting::notify::http::{TransportFactory, http_transport};
 use crate::alerting::rule_files::RuleFiles;

@@ -15,7 +15,7 @@ use super::Options;
 use super::node::SimProcess;
 use super::workload::{select_series, tenant};
 use super::world::{NODES, World, has_compared_clocks};
-use crate::alerting::elections::ReplicaElections;
+use crate::alerting::ha_tracker::ReplicaElections;
 use crate::alerting::metrics::Metrics;
 use crate::config::Config;
 use crate::env::rng;

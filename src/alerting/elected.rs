@@ -1,0 +1,18 @@
+//! The replicated state of an HA pair of Prometheus servers.
+//!
+//! *Not here:* the command that elects (`elections`), and its proposer (`ha_tracker`).
+
+use crate::model::TenantId;
+
+/// The tenant and name of an HA cluster.
+pub(crate) type HaClusterKey = (TenantId, String);
+
+/// The replica whose samples are accepted for an HA cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ElectedReplica {
+    pub replica: String,
+    /// When the replica was elected.
+    pub since_ms: i64,
+    /// The last recorded time at which it sent samples.
+    pub seen_ms: i64,
+}

@@ -1,0 +1,145 @@
+//! Tells the write path which replica of an HA pair is elected, and proposes elections.
+//!
+//! *Invariants:* the samples of an elected replica never wait for the alerting group.
+//!
+//! *Not here:* the rules of an election (`elections`), dropping samples (`ingest::limits::ha`).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+
+use super::client::Client;
+use super::elected::{ElectedReplica, HaClusterKey};
+use super::elections::{FAILOVER_MS, ObserveReplica, differ_by_at_least};
+use super::metrics::{HaReplicaLabels, Metrics};
+use crate::env::work::spawn;
+use crate::error::{Error, Kind};
+use crate::ingest::limits::ha::{HaElections, HaReplica};
+use crate::meta::protocol;
+
+/// How often the elected replica's last-seen time is updated.
+const REFRESH_INTERVAL_MS: i64 = 10_000;
+
+/// An election as this node last saw it, on a request from its cluster.
+struct KnownElection {
+    elected: ElectedReplica,
+    /// See [`HaElections::predecessor_until_ms`].
+    predecessor_until_ms: Option<i64>,
+}
+
+impl KnownElection {
+    /// The latest time at which the replica may have sent samples, if it was replaced at `replaced_ms`.
+    fn until_ms(&self, replaced_ms: i64) -> i64 {
+        self.elected.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(replaced_ms)
+    }
+}
+
+fn key_of(replica: &HaReplica) -> HaClusterKey {
+    (replica.tenant.clone(), replica.cluster.clone())
+}
+
+/// The HA tracker. Decides from the local state where possible, and proposes to the alerting group otherwise.
+pub(crate) struct ReplicaElections {
+    client: Client,
+    metrics: Metrics,
+    known: Mutex<BTreeMap<HaClusterKey, KnownElection>>,
+    /// Clusters with a last-seen update in flight.
+    refreshing: Arc<Mutex<BTreeSet<HaClusterKey>>>,
+}
+
+impl ReplicaElections {
+    pub(crate) fn new(client: Client, metrics: Metrics) -> Self {
+        Self { client, metrics, known: Mutex::default(), refreshing: Arc::default() }
+    }
+
+    /// Updates the elected replica's last-seen time in the background, so its samples are not delayed.
+    fn refresh(&self, key: HaClusterKey, command: ObserveReplica) {
+        let (client, refreshing) = (self.client.clone(), Arc::clone(&self.refreshing));
+        spawn(async move {
+            if let Err(e) = client.propose(&command).await {
+                tracing::debug!(cluster = key.1, error = %e, "cannot update the last-seen time of an HA replica");
+            }
+            refreshing.lock().remove(&key);
+        });
+    }
+
+    async fn elect(&self, command: ObserveReplica) -> Result<bool, Error> {
+        if !self.client.meta.clock.is_synchronised() {
+            return Err(Error::new(Kind::Unavailable, "this node is still comparing its clock with the others"));
+        }
+        self.client.wait_for_replica().await?;
+        if self.client.meta.views.current().protocol_level() < protocol::ELECTIONS {
+            let message = "some nodes run a release without the HA tracker: upgrade them";
+            return Err(Error::new(Kind::Unavailable, message));
+        }
+        let response = self.client.propose(&command).await?;
+        let is_elected = response.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string()))? == 1;
+        if is_elected {
+            let HaReplica { tenant, cluster, name } = &command.replica;
+            tracing::info!(%tenant, cluster, replica = name, "elected an HA replica");
+        }
+        Ok(is_elected)
+    }
+
+    /// Returns the elected replica of the sender's cluster. Remembers it, and exports it as a metric.
+    fn track(&self, replica: &HaReplica) -> Option<ElectedReplica> {
+        let (key, state) = (key_of(replica), self.client.state.read());
+        let elected = state.elected.get(&key)?;
+        let labels = |name: &str| HaReplicaLabels {
+            tenant: replica.tenant.to_string(),
+            cluster: replica.cluster.clone(),
+            replica: name.to_owned(),
+        };
+        let mut known = self.known.lock();
+        let predecessor_until_ms = match known.get(&key) {
+            Some(previous) if previous.elected.replica != elected.replica => {
+                self.metrics.elected.remove(&labels(&previous.elected.replica));
+                Some(previous.until_ms(elected.since_ms))
+            }
+            same => same.and_then(|same| same.predecessor_until_ms),
+        };
+        known.insert(key, KnownElection { elected: elected.clone(), predecessor_until_ms });
+        drop(known);
+        self.metrics.elected.get_or_create(&labels(&elected.replica)).set(elected.since_ms as f64 / 1000.0);
+        Some(elected.clone())
+    }
+}
+
+impl HaElections for ReplicaElections {
+    fn status(&self, replica: &HaReplica) -> Option<bool> {
+        let (current, now) = (self.track(replica)?, self.client.meta.clock.now_ms());
+        let is_elected = current.replica == replica.name;
+        (is_elected || !differ_by_at_least(now, current.seen_ms, FAILOVER_MS)).then_some(is_elected)
+    }
+
+    fn is_elected(&self, replica: HaReplica, max_clusters: u64) -> BoxFuture<'_, Result<bool, Error>> {
+        async move {
+            let seen_ms = self.client.meta.clock.now_ms();
+            let result = self.elect(ObserveReplica { replica: replica.clone(), seen_ms, max_clusters }).await;
+            self.track(&replica);
+            result
+        }
+        .boxed()
+    }
+
+    fn renew(&self, replica: &HaReplica, max_clusters: u64) {
+        let (key, now) = (key_of(replica), self.client.meta.clock.now_ms());
+        let is_due = self.client.state.read().elected.get(&key).is_some_and(|current| {
+            current.replica == replica.name && differ_by_at_least(now, current.seen_ms, REFRESH_INTERVAL_MS)
+        });
+        if is_due && self.client.meta.clock.is_synchronised() && self.refreshing.lock().insert(key.clone()) {
+            self.refresh(key, ObserveReplica { replica: replica.clone(), seen_ms: now, max_clusters });
+        }
+    }
+
+    fn predecessor_until_ms(&self, replica: &HaReplica) -> Option<i64> {
+        match self.known.lock().get(&key_of(replica))? {
+            known if known.elected.replica == replica.name => known.predecessor_until_ms,
+            // The local state does not have the election that the replica has just won.
+            known => Some(known.until_ms(self.client.meta.clock.now_ms())),
+        }
+    }
+}
