@@ -27,6 +27,7 @@ use super::client::Client;
 use super::command::{Decide, DecisionBase, SkipSlots};
 use super::definition::GroupKey;
 use super::evaluation::RuleEvaluator;
+use super::liveness::Liveness;
 use super::metrics::Metrics;
 use super::notify::Notifier;
 use super::state::{CommandRejection, RuleGroup, RuleState, StepPosition};
@@ -69,6 +70,7 @@ pub(crate) const PART_BYTES: usize = 1 << 20;
 /// The dependencies shared by all rule group tasks.
 pub struct RulerContext {
     pub client: Client,
+    pub liveness: Arc<Liveness>,
     pub evaluator: Arc<RuleEvaluator>,
     pub writer: RuleResultWriter,
     pub notifier: Arc<Notifier>,

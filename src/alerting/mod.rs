@@ -32,6 +32,7 @@ pub(crate) mod elections;
 pub(crate) mod evaluation;
 pub(crate) mod group_task;
 pub(crate) mod ha_tracker;
+pub(crate) mod liveness;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod metrics;

@@ -31,6 +31,7 @@ use serde_json::{Value, json};
 use super::client::Client;
 use super::definition::GroupKey;
 use super::evaluation::RuleEvaluator;
+use super::liveness::Liveness;
 use super::metrics::Metrics;
 use super::relabel::{LabelMap, RelabelRule, relabel};
 use super::state::{Alert, RuleGroup};
@@ -54,8 +55,6 @@ const VALIDITY_INTERVALS: i64 = 4;
 const WITHDRAWN_RETENTION_MS: i64 = 15 * 60_000;
 /// How often to check for alerts whose resend is overdue.
 const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
-const PULSE_VALIDITY: Duration = Duration::from_secs(2);
 
 /// How long a starting node waits for Alertmanager discovery in order to send withdrawn alerts.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,8 +115,7 @@ pub struct Notifier {
     targets: AlertmanagerTargets,
     tracked_groups: Mutex<HashMap<GroupKey, TrackedGroup>>,
     withdrawn: Mutex<HashMap<AlertKey, WithdrawnAlert>>,
-    /// When the last committed pulse was proposed.
-    last_pulse_at: Mutex<Option<Duration>>,
+    liveness: Arc<Liveness>,
     clock: Arc<dyn Clock>,
     metrics: Metrics,
 }
@@ -126,6 +124,7 @@ impl Notifier {
     /// Creates a notifier for the configured Alertmanagers. `connect` builds the transport for each configuration.
     pub fn new(
         client: Client,
+        liveness: Arc<Liveness>,
         config: &Alerting,
         (external_labels, external_url): (BTreeMap<String, String>, String),
         evaluator: Arc<RuleEvaluator>,
@@ -140,7 +139,7 @@ impl Notifier {
             targets: AlertmanagerTargets::new(&config.alertmanagers, connect)?,
             tracked_groups: Mutex::default(),
             withdrawn: Mutex::default(),
-            last_pulse_at: Mutex::default(),
+            liveness,
             clock: Arc::clone(&evaluator.clock),
             evaluator,
             metrics,
@@ -196,22 +195,6 @@ impl Notifier {
     /// The URLs of the active Alertmanagers, and of those dropped by relabelling.
     pub fn alertmanagers(&self) -> [Vec<String>; 2] {
         self.targets.addresses()
-    }
-
-    /// Records that the pulse proposed at time `proposed_at` has committed.
-    pub(super) fn record_pulse(&self, proposed_at: Duration) {
-        let mut last_pulse_at = self.last_pulse_at.lock();
-        *last_pulse_at = (*last_pulse_at).max(Some(proposed_at));
-    }
-
-    /// When the last committed pulse was proposed.
-    pub(super) fn last_pulse(&self) -> Option<Duration> {
-        *self.last_pulse_at.lock()
-    }
-
-    fn has_recent_pulse(&self) -> bool {
-        let now = self.clock.monotonic();
-        self.last_pulse().is_some_and(|last_pulse_at| now.saturating_sub(last_pulse_at) <= PULSE_VALIDITY)
     }
 
     /// Queues the alerts that are due after a group's newest slot.

@@ -3,7 +3,7 @@
 //! *Invariants:* the owners depend only on the replicated state. With three or more nodes, a node whose clock is far
 //! from the median owns nothing. With fewer nodes, a wrong clock cannot be identified.
 //!
-//! *Not here:* evicting unreachable nodes (`ruler`).
+//! *Not here:* evicting unreachable nodes (`liveness`).
 
 use std::collections::BTreeSet;
 
@@ -31,7 +31,11 @@ impl Owners {
     pub(crate) fn owner_of(&self, key: &GroupKey) -> Option<NodeId> {
         let mut name = Vec::new();
         key.put(&mut name);
-        let hash = xxh3_64(&name);
+        self.owner_of_hash(xxh3_64(&name))
+    }
+
+    /// The owner of any piece of work, given the hash of its name.
+    pub(crate) fn owner_of_hash(&self, hash: u64) -> Option<NodeId> {
         let weight = |node: &NodeId| {
             let mut bytes = [0; 16];
             bytes[..8].copy_from_slice(&hash.to_le_bytes());

@@ -19,6 +19,7 @@ use crate::alerting::backfill::Backfills;
 use crate::alerting::evaluation::{RuleEvaluator, RuleQuerier};
 use crate::alerting::group_task::{PART_BYTES, RulerContext, run_group};
 use crate::alerting::ha_tracker::ReplicaElections;
+use crate::alerting::liveness::Liveness;
 use crate::alerting::notify::Notifier;
 use crate::alerting::notify::http::{TransportFactory, http_transport};
 use crate::alerting::rule_files::RuleFiles;
@@ -63,8 +64,8 @@ impl Components {
             self.config.clone(),
             Arc::clone(&ruler_context),
         ));
-        background
-            .spawn_boxed(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), shards, run_group }.run());
+        background.spawn_boxed(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), run_group }.run());
+        background.spawn_boxed(Arc::clone(&ruler_context.liveness).run(shards));
         Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), context: ruler_context, files })
     }
 
@@ -97,10 +98,19 @@ impl Components {
         let external = (config.external_labels.clone(), url);
         let client = Client { host: self.host.clone(), state: self.alerting.clone(), meta: self.meta.clone() };
         let (notifier_evaluator, notifier_metrics) = (Arc::clone(&evaluator), metrics.clone());
-        let notifier =
-            Notifier::new(client.clone(), &config.alerting, external, notifier_evaluator, notifier_metrics, connect);
+        let liveness = Arc::new(Liveness::new(self.me.node(), client.clone(), Arc::clone(&clock)));
+        let notifier = Notifier::new(
+            client.clone(),
+            Arc::clone(&liveness),
+            &config.alerting,
+            external,
+            notifier_evaluator,
+            notifier_metrics,
+            connect,
+        );
         Ok(RulerContext {
             client,
+            liveness,
             evaluator,
             writer: RuleResultWriter { ingest: Arc::clone(ingest), metrics: metrics.clone() },
             notifier: Arc::new(notifier.map_err(|reason| anyhow!("setting alerting: {reason}"))?),

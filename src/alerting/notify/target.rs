@@ -183,7 +183,7 @@ impl AlertmanagerTarget {
     async fn run(self: Arc<Self>, notifier: Arc<Notifier>) {
         let mut backoff = RETRY_BACKOFF[0];
         loop {
-            while !self.queue.lock().is_empty() && !notifier.has_recent_pulse() {
+            while !self.queue.lock().is_empty() && !notifier.liveness.has_recent_pulse() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let keys = self.next_batch();
@@ -197,7 +197,7 @@ impl AlertmanagerTarget {
             let payloads = keys.iter().cloned().zip(payloads).filter_map(|(key, payload)| Some((key, payload?)));
             let (transitions, alerts): (Vec<_>, Vec<_>) =
                 payloads.map(|(key, (transitions, alert))| ((key, transitions), alert)).unzip();
-            if !notifier.has_recent_pulse() {
+            if !notifier.liveness.has_recent_pulse() {
                 // Building the payloads took long, or the process was paused. Another node may own these alerts by now.
                 self.queue.lock().extend(keys);
                 self.is_sending.store(false, Ordering::Release);

@@ -220,7 +220,8 @@ pub(super) fn start(
     let context = Arc::new(context);
     tasks.spawn(Arc::clone(&context.notifier).run());
     let group_runner = if world.planted(Planted::NotWrittenAgain) { run_group_without_rewrite } else { run_group };
-    tasks.spawn(Ruler { me: NodeId(id), context: Arc::clone(&context), shards, run_group: group_runner }.run());
+    tasks.spawn(Ruler { me: NodeId(id), context: Arc::clone(&context), run_group: group_runner }.run());
+    tasks.spawn(Arc::clone(&context.liveness).run(shards));
     if world.planted(Planted::WrittenBeforeDecided) {
         tasks.spawn(write_early(Arc::clone(&context)));
     }

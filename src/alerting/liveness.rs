@@ -1,0 +1,212 @@
+//! Sends this node's pulses, and evicts nodes whose pulses have stopped.
+//!
+//! *Terms:* a *pulse* is the entry that each node proposes once a second to show that it is alive. An *evicted* node
+//! owns nothing until its next pulse. *Cluster time* is the time that the nodes agree on.
+//!
+//! *Invariants:* a node pulses only while a [`PulseDemand`] exists, so that an idle cluster writes nothing. The leader
+//! times pulses on its own monotonic clock, and an eviction takes effect only if no pulse arrived in the meantime.
+//!
+//! *Not here:* dividing work among the live nodes (`owners`).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+
+use super::client::Client;
+use super::command::{EvictNode, RecordPulse};
+use crate::env::Clock;
+use crate::env::work::SpawnBoxed;
+use crate::ingest::Shards;
+use crate::model::NodeId;
+
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+const PULSE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node that sends no pulse for this long loses its groups.
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// A shard that has no leader for this long counts as an outage: it accepts no samples and senders are backing off.
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
+const PULSE_VALIDITY: Duration = Duration::from_secs(2);
+
+/// Waits for the next multiple of [`TICK_INTERVAL`] in cluster time, so that ticks coincide with group evaluations.
+pub(super) async fn next_tick(clock: &dyn Clock) {
+    let interval_ms = TICK_INTERVAL.as_millis() as i64;
+    let delay_ms = interval_ms - clock.now_ms().rem_euclid(interval_ms);
+    tokio::time::sleep(Duration::from_millis(delay_ms.unsigned_abs())).await;
+}
+
+/// Keeps the node pulsing until it is dropped.
+pub(crate) struct PulseDemand {
+    _counted: Arc<()>,
+}
+
+pub struct Liveness {
+    me: NodeId,
+    client: Client,
+    clock: Arc<dyn Clock>,
+    /// Has one more reference for each [`PulseDemand`].
+    demands: Arc<()>,
+    /// When the last committed pulse was proposed.
+    last_pulse_at: Mutex<Option<Duration>>,
+}
+
+#[derive(Default)]
+struct TaskState {
+    /// The log index of each node's last pulse, and when this node first saw it.
+    last_seen: BTreeMap<NodeId, (u64, Duration)>,
+    tasks: JoinSet<()>,
+    /// When the last pulse was proposed.
+    last_pulse_at: Option<Duration>,
+    /// The time since which all shards have been available, ignoring brief elections. Pulses report it, because earlier
+    /// slots may lack samples.
+    available_since_ms: Option<i64>,
+    /// The time since which some shard has had no leader.
+    leaderless_since: Option<Duration>,
+}
+
+impl Liveness {
+    pub(crate) fn new(me: NodeId, client: Client, clock: Arc<dyn Clock>) -> Self {
+        Self { me, client, clock, demands: Arc::default(), last_pulse_at: Mutex::default() }
+    }
+
+    pub(crate) fn demand(&self) -> PulseDemand {
+        PulseDemand { _counted: Arc::clone(&self.demands) }
+    }
+
+    /// Runs until dropped, which is safe at any point.
+    pub(crate) async fn run(self: Arc<Self>, shards: Shards) {
+        let mut task = TaskState::default();
+        loop {
+            next_tick(&*self.clock).await;
+            self.tick(&shards, &mut task);
+            while task.tasks.try_join_next().is_some() {}
+        }
+    }
+
+    /// Records that the pulse proposed at time `proposed_at` has committed.
+    fn record_pulse(&self, proposed_at: Duration) {
+        let mut last_pulse_at = self.last_pulse_at.lock();
+        *last_pulse_at = (*last_pulse_at).max(Some(proposed_at));
+    }
+
+    /// When the last committed pulse was proposed.
+    fn last_pulse(&self) -> Option<Duration> {
+        *self.last_pulse_at.lock()
+    }
+
+    /// Whether this node has just been in contact with a majority.
+    pub(crate) fn has_recent_pulse(&self) -> bool {
+        let now = self.clock.monotonic();
+        self.last_pulse().is_some_and(|last_pulse_at| now.saturating_sub(last_pulse_at) <= PULSE_VALIDITY)
+    }
+
+    fn tick(self: &Arc<Self>, shards: &Shards, task: &mut TaskState) {
+        let now = self.clock.monotonic();
+        // `has_leaders` can be stale on a leader that lost its majority, or after a process pause. In both cases no
+        // recent pulse has committed, so availability also requires one.
+        let has_recent_pulse = self.last_pulse().is_some_and(|at| now.saturating_sub(at) < OUTAGE_THRESHOLD);
+        let has_leaders = shards.all().iter().all(|shard| shard.group.leader().is_some());
+        let now_ms = self.clock.is_synchronised().then(|| self.clock.now_ms());
+        // The live nodes' pulses report since when the shards have been available. Start from that time, so that a
+        // restart of this node does not look like an outage.
+        let since = now_ms.map(|now| self.client.state.read().inherited_availability_ms(now));
+        task.update_availability((has_recent_pulse, has_leaders), now, since);
+        let Some(group) = self.client.group().filter(|_| Arc::strong_count(&self.demands) > 1) else {
+            task.last_pulse_at = None;
+            return;
+        };
+        let pulses = self.client.state.read().nodes.clone();
+        if task.last_pulse_at.is_none_or(|last| now.saturating_sub(last) + TICK_INTERVAL / 2 >= PULSE_INTERVAL) {
+            task.last_pulse_at = Some(now);
+            self.pulse(task);
+        }
+        task.last_seen.retain(|node, _| pulses.contains_key(node));
+        for (node, pulse) in &pulses {
+            let last_seen = task.last_seen.entry(*node).or_insert((pulse.entry, now));
+            if last_seen.0 != pulse.entry {
+                *last_seen = (pulse.entry, now);
+            }
+            if group.is_leader() && *node != self.me && now.saturating_sub(last_seen.1) >= EVICTION_TIMEOUT {
+                self.evict(EvictNode { node: *node, last_pulse: pulse.entry }, task);
+            }
+        }
+    }
+
+    fn pulse(self: &Arc<Self>, task: &mut TaskState) {
+        let this = Arc::clone(self);
+        let now = this.clock.now_ms();
+        let available_since_ms = task.available_since_ms.unwrap_or(now);
+        let command = RecordPulse { node: self.me, wall_ms: this.clock.machine_ms(), now_ms: now, available_since_ms };
+        task.tasks.spawn_boxed(async move {
+            let proposed_at = this.clock.monotonic();
+            match tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+                Ok(Ok(_)) => this.record_pulse(proposed_at),
+                Ok(Err(e)) => tracing::debug!(error = %e, "cannot propose a pulse to the alerting group"),
+                Err(_) => tracing::debug!("cannot propose a pulse to the alerting group: timed out"),
+            }
+        });
+    }
+
+    fn evict(self: &Arc<Self>, command: EvictNode, task: &mut TaskState) {
+        let this = Arc::clone(self);
+        task.tasks.spawn_boxed(async move {
+            if let Ok(Ok(Ok(()))) = tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
+                tracing::info!(node = command.node.0, "node is unreachable, reassigning its rule groups");
+            }
+        });
+    }
+}
+
+impl TaskState {
+    /// Updates `available_since_ms`. Shards are available if a pulse committed recently and all of them have a leader.
+    /// `since` is the start time to record if they have just become available; it is `None` until cluster time is
+    /// known.
+    fn update_availability(
+        &mut self,
+        (has_recent_pulse, has_leaders): (bool, bool),
+        now: Duration,
+        since: Option<i64>,
+    ) {
+        if !has_recent_pulse {
+            self.available_since_ms = None;
+        } else if has_leaders {
+            self.leaderless_since = None;
+            self.available_since_ms = self.available_since_ms.or(since);
+        } else if now.saturating_sub(*self.leaderless_since.get_or_insert(now)) >= OUTAGE_THRESHOLD {
+            self.available_since_ms = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_are_available_while_they_have_leaders_and_pulses_commit() {
+        let (mut task, seconds) = (TaskState::default(), Duration::from_secs);
+        let mut update = |has_recent_pulse, has_leaders, s: u64| {
+            task.update_availability((has_recent_pulse, has_leaders), seconds(s), Some(s as i64 * 1000));
+            task.available_since_ms
+        };
+        assert_eq!(
+            [update(false, true, 1), update(true, true, 2), update(true, true, 3)],
+            [None, Some(2000), Some(2000)]
+        );
+        assert_eq!(
+            [update(true, false, 4), update(true, false, 13)],
+            [Some(2000); 2],
+            "a brief election is not an outage"
+        );
+        assert_eq!([update(true, false, 14), update(true, true, 15)], [None, Some(15_000)]);
+        assert_eq!(
+            [update(false, true, 40), update(true, true, 41)],
+            [None, Some(41_000)],
+            "the majority was unreachable"
+        );
+    }
+}
