@@ -34,6 +34,12 @@ pub mod v1 {
     pub use exchange_response::Payload as ResponsePayload;
 }
 
+/// Commands and snapshot sections of the alerting group.
+#[allow(clippy::all, clippy::pedantic, unreachable_pub)]
+pub(crate) mod alerting {
+    include!(concat!(env!("OUT_DIR"), "/metrolith.v1.alerting.rs"));
+}
+
 /// Appends `content` as the field `tag`, keeping the sign of `value`, which is its double field `value_tag`. prost omits
 /// a double that equals 0, and so turns -0 into 0.
 pub(crate) fn encode_signed(tag: u32, content: &impl Message, (value_tag, value): (u32, f64), out: &mut Vec<u8>) {

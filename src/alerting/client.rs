@@ -13,6 +13,7 @@ use super::machine::AlertingStateHandle;
 use super::state::CommandRejection;
 use crate::error::{Error, HasKind, Kind};
 use crate::meta;
+use crate::proto::alerting::RaiseLevel;
 use crate::raft::{Group, GroupId, Host};
 
 /// How long a request waits for the local replica on a starting node.
@@ -63,6 +64,21 @@ impl Client {
 
     /// Proposes a command and returns its reply.
     pub async fn propose<C: Command>(&self, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, Error> {
+        self.record_level().await?;
+        self.send(command).await
+    }
+
+    /// Makes sure that the next command is applied at the level that this node sees.
+    async fn record_level(&self) -> Result<(), Error> {
+        let level = self.meta.views.current().protocol_level();
+        if level < meta::protocol::ALERTING_SECTIONS || level <= self.state.read().level {
+            return Ok(());
+        }
+        let reply = self.send(&RaiseLevel { level }).await?;
+        reply.map_err(|rejection| Error::new(Kind::Internal, format!("record protocol level {level}: {rejection}")))
+    }
+
+    async fn send<C: Command>(&self, command: &C) -> Result<Result<C::CommandReply, CommandRejection>, Error> {
         let reply = self.group_client()?.propose_entry(command.encode()).await;
         let reply = reply.map_err(|e| Error::new(e.kind(), e.to_string()))?;
         C::decode_reply(&reply)

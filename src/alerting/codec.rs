@@ -75,3 +75,9 @@ pub(super) fn read_bytes(r: &mut ByteReader<'_>) -> Result<Bytes, Malformed> {
     let length = r.count("bytes")?;
     r.take(length, "part").map(Bytes::copy_from_slice)
 }
+
+/// Decodes the rest of `r` as a protobuf message.
+pub(super) fn read_message<M: prost::Message + Default>(r: &mut ByteReader<'_>) -> Result<M, Malformed> {
+    let bytes = r.take(r.rest().len(), "message")?;
+    M::decode(bytes).map_err(|_| r.malformed("message"))
+}

@@ -15,6 +15,7 @@ use super::elections::ObserveReplica;
 use super::parts::{DecideParts, DecisionPart};
 use super::state::{CommandRejection, State};
 use crate::ingest::codec::{ByteReader, Malformed};
+use crate::proto::alerting as proto;
 
 /// Decodes a command, applies it and returns the encoded reply.
 type ApplyCommand = fn(&mut State, u64, &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed>;
@@ -33,6 +34,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (DecisionPart::KIND, DecisionPart::apply),
     (DecideParts::KIND, DecideParts::apply),
     (ObserveReplica::KIND, ObserveReplica::apply),
+    (proto::RaiseLevel::KIND, super::level::apply),
 ];
 
 /// Whether this release can apply an entry.

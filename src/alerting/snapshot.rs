@@ -7,15 +7,19 @@
 use std::iter;
 use std::sync::Arc;
 
-use super::codec::{put_labels, read_labels};
+use prost::Message;
+
+use super::codec::{put_labels, read_labels, read_message};
 use super::definition::{Definition, GroupKey};
 use super::delta::{put_rule, put_time, read_rule, read_time};
 use super::elected::ElectedReplica;
 use super::log::AlertLog;
 use super::pending_parts::PendingParts;
+use super::sections;
 use super::state::{Pulse, RuleGroup, RuleState, SlotGap, State, StepPosition};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::{NodeId, TenantId};
+use crate::proto::alerting::Sections;
 
 const VERSION: u8 = 1;
 /// The snapshot format that adds incomplete decisions: a large decision arrives as several entries, its *parts*.
@@ -24,6 +28,8 @@ const VERSION_WITH_PARTS: u8 = 2;
 /// The format that also stores the elected replica of each HA pair of Prometheus servers. Written only if any replica
 /// is elected.
 const VERSION_WITH_ELECTIONS: u8 = 3;
+/// The format that ends with [`Sections`], which later additions extend. Written once a level is recorded.
+const VERSION_WITH_SECTIONS: u8 = 4;
 
 /// Encodes a snapshot one group at a time, because the whole state may be large.
 pub(crate) fn encode(state: &State) -> impl Iterator<Item = Vec<u8>> {
@@ -41,12 +47,14 @@ pub(crate) fn encode(state: &State) -> impl Iterator<Item = Vec<u8>> {
         out
     });
     let elections = (version >= VERSION_WITH_ELECTIONS).then(|| encode_elections(state));
-    iter::once(encode_header(state)).chain(groups).chain(count).chain(parts).chain(elections)
+    let sections = (version >= VERSION_WITH_SECTIONS).then(|| sections::collect(state).encode_to_vec());
+    iter::once(encode_header(state)).chain(groups).chain(count).chain(parts).chain(elections).chain(sections)
 }
 
 /// The oldest format version that can represent `state`, so that older nodes can still read it.
 fn version_of(state: &State) -> u8 {
     match (state.elected.is_empty(), state.parts.is_empty()) {
+        _ if state.level > 0 => VERSION_WITH_SECTIONS,
         (false, _) => VERSION_WITH_ELECTIONS,
         (true, false) => VERSION_WITH_PARTS,
         (true, true) => VERSION,
@@ -105,7 +113,7 @@ fn encode_group(key: &GroupKey, group: &RuleGroup) -> Vec<u8> {
 pub(super) fn decode(bytes: &[u8]) -> Result<State, Malformed> {
     let mut r = ByteReader::new(bytes);
     let version = r.byte("version")?;
-    if !(VERSION..=VERSION_WITH_ELECTIONS).contains(&version) {
+    if !(VERSION..=VERSION_WITH_SECTIONS).contains(&version) {
         return Err(r.malformed("version"));
     }
     let mut state = State { applied: r.varint("index")?, ..State::default() };
@@ -136,6 +144,9 @@ pub(super) fn decode(bytes: &[u8]) -> Result<State, Malformed> {
             let (since_ms, seen_ms) = (r.zigzag("time")?, r.zigzag("time")?);
             state.elected.insert((tenant, cluster), ElectedReplica { replica, since_ms, seen_ms });
         }
+    }
+    if version >= VERSION_WITH_SECTIONS {
+        sections::restore(&mut state, &read_message::<Sections>(&mut r)?)?;
     }
     if r.is_empty() { Ok(state) } else { Err(r.malformed("end")) }
 }

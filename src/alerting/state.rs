@@ -41,6 +41,8 @@ const LOOKBACK_MS: i64 = 5 * 60_000;
 pub struct State {
     /// Index of the last entry applied.
     pub applied: u64,
+    /// The protocol level at which entries are applied, or 0 before one is recorded (`level`).
+    pub level: u32,
     /// The latest pulse of each live node.
     pub nodes: BTreeMap<NodeId, Pulse>,
     /// The digest of the rule files that each node last proposed.

@@ -19,6 +19,7 @@ use crate::ingest::limits::ha::HaReplica;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::ParseOptions;
 use crate::promql::exec::column::Sample;
+use crate::proto::alerting::RaiseLevel;
 use crate::raft::StateMachine;
 use crate::rules::alert::{AlertState, AlertTimes};
 use crate::rules::file::{FileOptions, read};
@@ -315,6 +316,17 @@ fn a_restarted_node_does_not_reset_shard_availability() {
     assert_eq!(inherited(&fixture, NOW + 60_000), NOW + 60_000);
     (1..=2).for_each(|node| pulse(&mut fixture, node, NOW + 61_000, NOW + 61_000));
     assert_eq!(inherited(&fixture, NOW + 62_000), NOW + 62_000, "no node has confirmed availability");
+}
+
+#[test]
+fn the_recorded_level_never_falls_and_survives_a_snapshot() {
+    let mut fixture = Fixture::new(RULES);
+    [12, 11].into_iter().for_each(|level| fixture.run(&RaiseLevel { level }).unwrap());
+    let mut snapshot = Vec::new();
+    fixture.machine.snapshot().unwrap()(&mut snapshot).unwrap();
+    let restored = super::snapshot::decode(&snapshot).unwrap();
+    assert_eq!((snapshot[0], restored.level), (4, 12));
+    assert_eq!(restored, *fixture.handle.read());
 }
 
 #[test]

@@ -11,7 +11,8 @@
 //! member replaces only its own string, so the others keep the cluster's level from falling.
 //!
 //! *Invariants:* a level never changes its meaning. Only proposers check the level, never `apply`: a replica replaying
-//! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice.
+//! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice,
+//! unless its group records the level in its own log (`alerting::level`).
 
 /// The level of this build.
 pub(crate) const CURRENT: u32 = 11;
@@ -72,6 +73,9 @@ pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 
 /// Snapshots of heads may list their recently retired series.
 pub(crate) const RETIRED_SERIES: u32 = 11;
+
+/// The alerting group records the level, and may have commands from number 13 and snapshots with sections.
+pub(crate) const ALERTING_SECTIONS: u32 = 11;
 
 /// Identifier that precedes the level in the build metadata of a version.
 const LEVEL: &str = "level";

@@ -1,0 +1,20 @@
+//! The tagged sections at the end of a snapshot. Each has a pair of functions beside its command.
+//!
+//! *Not here:* the older, positional part of a snapshot (`snapshot`).
+
+use super::state::State;
+use crate::ingest::codec::Malformed;
+use crate::proto::alerting::Sections;
+
+pub(super) fn collect(state: &State) -> Sections {
+    Sections {
+        // Empty sections take no bytes.
+        level: state.level,
+    }
+}
+
+/// Completes a state whose positional part has been read.
+pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malformed> {
+    state.level = sections.level;
+    Ok(())
+}
