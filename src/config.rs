@@ -31,6 +31,7 @@ pub mod features;
 pub(crate) mod live;
 mod paths;
 pub(crate) mod retention;
+mod rule_default;
 #[doc(hidden)]
 pub mod section;
 #[doc(hidden)]
@@ -51,6 +52,7 @@ use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
 pub use live::LiveConfig;
 use section::{Setting, SettingsSection};
+pub use rule_default::RuleDefault;
 pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Ui, Write};
 pub use value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 

@@ -7,7 +7,9 @@
 //! *Not here:* validating a file (`rules::file`).
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::client::Client;
@@ -33,6 +35,7 @@ pub struct RuleFiles {
     pub defaults: GroupDefaults,
     pub parse: ParseOptions,
     pub metrics: Metrics,
+    rejection: Arc<Mutex<Option<String>>>,
 }
 
 impl RuleFiles {
@@ -47,7 +50,18 @@ impl RuleFiles {
             },
             parse: parse_options(config.query.features),
             metrics,
+            rejection: Arc::default(),
         }
+    }
+
+    /// Why this node's files were rejected, until a load succeeds. Clones share it.
+    pub(crate) fn rejection(&self) -> Option<String> {
+        self.rejection.lock().clone()
+    }
+
+    fn record_success(&self, client: &Client) {
+        *self.rejection.lock() = None;
+        self.metrics.record_reload(Some(client.meta.clock.now_ms()));
     }
 
     /// Reads all files. An error has one line per problem, prefixed with the file name.
@@ -98,14 +112,15 @@ impl RuleFiles {
     /// empty. The metrics record the time of a successful load, or `None` for invalid files.
     pub async fn load(&self, client: &Client, force: bool) -> Result<(), Error> {
         if self.patterns.is_empty() {
-            self.metrics.record_reload(Some(client.meta.clock.now_ms()));
+            self.record_success(client);
             return Ok(());
         }
         let result = self.try_load(client, force).await;
         match &result {
-            Ok(()) => self.metrics.record_reload(Some(client.meta.clock.now_ms())),
+            Ok(()) => self.record_success(client),
             Err(e) if e.kind == Kind::Invalid => {
                 tracing::error!(error = %e, "invalid rule files, keeping the current rules");
+                *self.rejection.lock() = Some(e.to_string());
                 self.metrics.record_reload(None);
             }
             Err(e) => tracing::debug!(error = %e, "cannot load rule files yet"),

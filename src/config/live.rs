@@ -83,6 +83,14 @@ impl LiveConfig {
         Arc::clone(self.0.current.load().limits_of(tenant))
     }
 
+    /// The default query offset of a tenant's rule groups, if one is set. An explicit `0s` counts as set.
+    pub(crate) fn rule_query_offset_of(&self, tenant: &TenantId) -> Option<Duration> {
+        let current = self.0.current.load();
+        let global = current.loaded.config.rule_query_offset;
+        let is_set = !global.is_zero() || current.loaded.origins.contains_key("rule_query_offset");
+        current.limits_of(tenant).ruler_query_offset.0.or(is_set.then_some(global))
+    }
+
     pub(crate) fn limit_layers(&self, tenant: &TenantId) -> LimitLayers {
         let current = self.0.current.load();
         LimitLayers {

@@ -20,6 +20,7 @@ use std::time::Duration;
 use super::alerting::Alerting;
 use super::features::Features;
 use super::retention::RetentionRules;
+use super::rule_default::RuleDefault;
 use super::section::section;
 use super::value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 use crate::model::TenantId;
@@ -297,6 +298,10 @@ section! {
         max_query_lookback: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
         /// Maximum time between the first and last step of a range query; 0s is unlimited.
         max_total_query_length: Duration = secs(0), within secs(0), hours(24 * 365 * 100);
+        /// Default evaluation interval of the tenant's rule groups, from 1s to 1d. Empty means `evaluation_interval`.
+        ruler_evaluation_interval: RuleDefault<1> = RuleDefault(None);
+        /// Default query offset of the tenant's rule groups, up to 1d. Empty means `rule_query_offset`.
+        ruler_query_offset: RuleDefault<0> = RuleDefault(None);
         /// Maximum number of rules per group accepted by the configuration API; 0 is unlimited.
         ruler_max_rules_per_rule_group: u64 = 0;
         /// Maximum number of rule groups a tenant may set through the configuration API; 0 is unlimited.
