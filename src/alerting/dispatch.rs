@@ -35,6 +35,8 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (DecideParts::KIND, DecideParts::apply),
     (ObserveReplica::KIND, ObserveReplica::apply),
     (proto::RaiseLevel::KIND, super::level::apply),
+    (proto::MissSlots::KIND, super::missed_slots::apply),
+    (proto::ForgetRules::KIND, super::removed_rules::apply),
 ];
 
 /// Whether this release can apply an entry.

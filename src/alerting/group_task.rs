@@ -4,18 +4,18 @@
 //! that is proposed as an entry of its own (`parts`). *Cluster time* is the time that the nodes agree on.
 //!
 //! *Flow:*
-//! 1. Wait for the next slot. Skip slots that are too old or fall in an outage.
-//! 2. Evaluate a step, propose the results, and write them once they are decided.
-//! 3. After the last step of the newest slot, queue notifications.
+//! 1. Wait for the next slot. Skip the slots of an outage, and those for which there is no room (`pace`).
+//! 2. Evaluate a step and propose the results.
+//! 3. Once they are decided, queue their samples and notifications.
 //!
-//! *Invariants:* the loop starts by reading the state and rewriting the samples of the last decision, because the
-//! previous owner may have died before writing them. It restarts after a rejection or a lost reply. It can be aborted
-//! at any point.
+//! *Invariants:*
+//! - The loop starts by reading the state and rewriting each rule's last samples, because the previous owner may have
+//!   died before writing them. It restarts after a rejection or a lost reply. It can be aborted at any point.
+//! - A rule fails while it would read results of its group that wait to be written.
 //!
-//! *Not here:* choosing the owner (`owners`, `ruler`).
+//! *Not here:* choosing the owner (`owners`, `ruler`), how long a write is awaited (`write_queue`).
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,19 +24,23 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::client::Client;
-use super::command::{Decide, DecisionBase, SkipSlots};
-use super::definition::GroupKey;
+use super::command::{Command, Decide, DecisionBase, SkipSlots};
+use super::definition::{Definition, GroupKey};
 use super::evaluation::RuleEvaluator;
 use super::liveness::Liveness;
 use super::metrics::Metrics;
 use super::notify::Notifier;
-use super::state::{CommandRejection, RuleGroup, RuleState, StepPosition};
-use super::writer::RuleResultWriter;
+use super::pace::{Pace, can_catch_up};
+use super::removed_rules::Orphans;
+use super::state::{RuleGroup, RuleState, StepPosition};
+use super::writer::{GroupWriter, RuleResultWriter};
 use crate::env::{Clock, rng};
-use crate::error::Error;
+use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::promql::ParseOptions;
+use crate::proto::alerting::MissSlots;
 use crate::rules::compiled::CompiledRule;
+use crate::rules::schedule::readers_of;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
@@ -46,18 +50,18 @@ const MAX_SLEEP_MS: i64 = 10_000;
 const START_ALIGNMENT_DIVISOR: i64 = 30;
 /// Limits the delay that this alignment adds to a group with a long interval.
 const MAX_START_ALIGNMENT_MS: i64 = 1000;
-/// How often to check for a fresh pulse once a slot is due.
-const PULSE_POLL_INTERVAL_MS: i64 = 100;
-/// A group that is further behind than this skips to its newest slot instead of catching up.
-const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
+/// How often to check for a fresh pulse and for late senders once a slot is due.
+const POLL_INTERVAL_MS: i64 = 250;
 /// The slots of an outage are skipped, except those in its last `OUTAGE_TOLERANCE_MS`. Remote-write senders deliver the
 /// samples from an outage late, so queries at the skipped slots would find nothing.
 const OUTAGE_TOLERANCE_MS: i64 = 10_000;
 /// Time allowed after an outage for senders to deliver their backlog.
 const SENDER_GRACE_MS: i64 = 10_000;
+/// How long after an outage a node without a fresh pulse may still show that there was none.
+const MAX_PULSE_WAIT_MS: i64 = 30_000;
 
-/// An evaluation that is this late logs a warning.
-const LAG_WARNING_MS: i64 = 60_000;
+/// A group that keeps missing slots logs a warning this often.
+const WARNING_INTERVAL_MS: i64 = 60_000;
 
 /// Size limit for the results of a step.
 const MAX_RESULT_BYTES: usize = 512 << 20;
@@ -90,18 +94,179 @@ pub(crate) type GroupRunner = fn(Arc<RulerContext>, GroupKey) -> BoxFuture<'stat
 /// Evaluates a group until it is deleted. The future can be dropped at any point.
 pub(crate) fn run_group(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
+        let mut previous: Option<GroupTask<'_>> = None;
         while let Some((group, rules)) = context.load_group(&key).await {
-            // `position` is the group's last decided step.
-            if let Some(last) = group.position {
-                context.writer.write(&key, &group, last).await;
-            }
-            context.evaluate_from(&key, group, &rules).await;
+            let mut task = match previous.take().filter(|task| task.group.version == group.version) {
+                Some(task) => GroupTask { group, ..task },
+                None => GroupTask::new(&context, &key, group, rules),
+            };
+            task.take_over().await;
+            task.run().await;
+            previous = Some(task);
         }
     }
     .boxed()
 }
 
+/// Evaluates one version of a group.
+pub(crate) struct GroupTask<'a> {
+    context: &'a RulerContext,
+    key: &'a GroupKey,
+    /// The state after this task's last command. The local replica may lag behind it.
+    group: Arc<RuleGroup>,
+    rules: Arc<Vec<CompiledRule>>,
+    writer: GroupWriter,
+    pace: Pace,
+    /// The slot at which missed slots were last logged.
+    warned_at: Option<i64>,
+}
+
+impl<'a> GroupTask<'a> {
+    pub(crate) fn new(
+        context: &'a RulerContext,
+        key: &'a GroupKey,
+        group: Arc<RuleGroup>,
+        rules: Arc<Vec<CompiledRule>>,
+    ) -> Self {
+        let (writer, mut pace) = (context.writer.open(key, &group), Pace::default());
+        // Rules run concurrently, so their sum would overstate the last evaluation.
+        pace.record(group.rules.iter().map(|rule| rule.duration_us / 1000).max().unwrap_or(0) as i64);
+        Self { context, key, group, rules, writer, pace, warned_at: None }
+    }
+
+    /// Does what may have been left undone after the last decisions.
+    async fn take_over(&mut self) {
+        for step in 0..=self.group.definition.last_step() {
+            self.writer.write(&self.group, step);
+        }
+        // If a slot is due, the alerts may be long outdated, and its evaluation notifies.
+        if self.group.position.is_some_and(|last| last.slot >= self.newest_slot()) {
+            self.context.notifier.queue_due_alerts(self.key, &self.group, &self.rules);
+        }
+        self.writer.queue.settle().await;
+    }
+
+    /// Evaluates until the state must be read again. Backs off after a failure.
+    pub(crate) async fn run(&mut self) {
+        if let Err(e) = self.run_slots().await {
+            tracing::debug!(group = self.key.label(), error = %e, "rules cannot be evaluated yet");
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn run_slots(&mut self) -> Result<(), Error> {
+        let (context, key, grid) = (self.context, self.key, self.key.grid(&self.group.definition));
+        loop {
+            let first = || StepPosition { slot: grid.after(grid.slot_at(context.clock.now_ms())), step: 0 };
+            let mut at = self.group.next(key).unwrap_or_else(first);
+            if !context.wait_for_slot(key, &self.group, at).await {
+                return Ok(());
+            }
+            // A slot that has begun is finished, or the last steps of a slow group would never run.
+            if at.step == 0 && self.group.position.is_some() {
+                if let Some(to) = context.end_of_outage(key, &self.group, at.slot) {
+                    tracing::warn!(
+                        group = key.label(),
+                        from = at.slot,
+                        to,
+                        "skipping the rule evaluations of an outage"
+                    );
+                    return context.commit(&SkipSlots { base: self.base(), to }).await;
+                }
+                let newest = self.newest_slot();
+                if !can_catch_up(newest - at.slot, self.group.definition.interval_ms, self.pace.cost_ms()) {
+                    self.miss_slots(grid.slot_at(newest - 1)).await?;
+                    at.slot = newest;
+                }
+            }
+            let started_at = context.clock.monotonic();
+            for step in at.step..=self.group.definition.last_step() {
+                self.run_step(StepPosition { slot: at.slot, step }).await?;
+            }
+            self.pace.record(context.clock.monotonic().saturating_sub(started_at).as_millis() as i64);
+        }
+    }
+
+    fn newest_slot(&self) -> i64 {
+        let definition = &self.group.definition;
+        self.key.grid(definition).slot_at(self.context.evaluable_until_ms(self.key, definition))
+    }
+
+    fn base(&self) -> DecisionBase {
+        DecisionBase { key: self.key.clone(), version: self.group.version, position: self.group.position }
+    }
+
+    /// Skips the slots up to and including `to`, for lack of time.
+    async fn miss_slots(&mut self, to: i64) -> Result<(), Error> {
+        match self.context.supports(protocol::ALERTING_SECTIONS) {
+            true => self.context.commit(&MissSlots::new(&self.base(), to)).await?,
+            // This records an outage. The copy that is evaluated does not, so the time still counts towards `for`.
+            false => self.context.commit(&SkipSlots { base: self.base(), to }).await?,
+        }
+        Arc::make_mut(&mut self.group).miss_slots(to);
+        if self.warned_at.is_none_or(|at| to - at >= WARNING_INTERVAL_MS) {
+            self.warned_at = Some(to);
+            let hint = "if this persists, the group takes longer than its interval: split it or raise the interval";
+            tracing::warn!(group = self.key.label(), missed = self.group.missed, hint, "skipping rule evaluations");
+        }
+        Ok(())
+    }
+
+    async fn run_step(&mut self, at: StepPosition) -> Result<(), Error> {
+        let (context, key) = (self.context, self.key);
+        let mut results = self.evaluate(at).await?;
+        let mut decision = Decide::new(self.base(), &self.group, at, &results);
+        let has_parts = context.supports(protocol::DECISIONS_IN_PARTS);
+        let max_bytes = if has_parts { MAX_RESULT_BYTES } else { MAX_UNSPLIT_RESULT_BYTES };
+        if decision.bytes() > max_bytes {
+            let reason = format!("the results of this step take more than {max_bytes} bytes");
+            results = self.group.failed_results(at, &reason);
+            decision = Decide::new(self.base(), &self.group, at, &results);
+        }
+        context.commit_decision(&decision).await?;
+        let notifies = at.step == self.group.definition.last_step() || fires_or_resolves(&results, at.slot);
+        let decided = Arc::new(self.group.with_decision(at, results));
+        log_failures(key, &self.group, &decided, at);
+        self.group = decided;
+        context.metrics.record_decision(key, &self.group, at);
+        self.writer.write(&self.group, at.step);
+        if notifies {
+            context.notifier.queue_due_alerts(key, &self.group, &self.rules);
+        }
+        self.writer.queue.settle().await;
+        Ok(())
+    }
+
+    async fn evaluate(&mut self, at: StepPosition) -> Result<Vec<RuleState>, Error> {
+        if at.step == 0 && !self.group.removed_series.is_empty() {
+            self.spare_shared_series(at.slot);
+        }
+        // Taken before the queries, which miss a write that ends while they run.
+        let held = readers_of(&self.writer.queue.unwritten(), &self.rules);
+        let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at).await?;
+        hold_rules(&self.group, at, &held, &mut results);
+        for (rule, state) in self.group.definition.step(at.step).zip(&mut results) {
+            state.error = state.error.take().or_else(|| self.writer.queue.error(rule));
+        }
+        Ok(results)
+    }
+
+    /// Keeps the first step, which knows only its own results, from ending series that other rules go on producing.
+    fn spare_shared_series(&mut self, slot: i64) {
+        let (groups, own) = (self.context.client.state.read().groups.clone(), self.key);
+        let step = self.group.definition.step(0);
+        let is_rival = |key: &GroupKey, rule: usize| key.tenant == own.tenant && !(key == own && step.contains(&rule));
+        let orphans = Orphans::among(&self.group.removed_series, slot, &groups, is_rival);
+        Arc::make_mut(&mut self.group).removed_series = orphans.ended;
+    }
+}
+
 impl RulerContext {
+    /// The newest time whose slots may be evaluated. It may stall or step back.
+    pub(crate) fn evaluable_until_ms(&self, _key: &GroupKey, _definition: &Definition) -> i64 {
+        self.clock.now_ms()
+    }
+
     /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
     pub(crate) async fn load_group(&self, key: &GroupKey) -> Option<(Arc<RuleGroup>, Arc<Vec<CompiledRule>>)> {
         loop {
@@ -125,85 +290,26 @@ impl RulerContext {
         }
     }
 
-    /// Evaluates from a freshly read state until that state is outdated. Backs off after a failure.
-    pub(crate) async fn evaluate_from(&self, key: &GroupKey, group: Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) {
-        if !self.run_steps(key, group, rules).await {
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+    /// Whether all nodes support a protocol level.
+    fn supports(&self, level: u32) -> bool {
+        self.client.meta.views.current().protocol_level() >= level
     }
 
-    /// Evaluates and proposes consecutive steps. Returns `false` if it stopped because of a failure.
-    async fn run_steps(&self, key: &GroupKey, mut group: Arc<RuleGroup>, rules: &Arc<Vec<CompiledRule>>) -> bool {
-        let (grid, mut write_errors, mut warned_lag_ms) = (key.grid(&group.definition), BTreeMap::new(), None);
-        loop {
-            let first = || StepPosition { slot: grid.after(grid.slot_at(self.clock.now_ms())), step: 0 };
-            let at = group.next(key).unwrap_or_else(first);
-            if !self.wait_for_slot(key, &group, at).await {
-                return true;
-            }
-            let base = DecisionBase { key: key.clone(), version: group.version, position: group.position };
-            if let Some(to) = self.last_slot_to_skip(key, &group, at) {
-                tracing::warn!(group = key.label(), from = at.slot, to, "skipping rule evaluations");
-                return matches!(self.client.propose(&SkipSlots { base, to }).await, Ok(Ok(())));
-            }
-            let results = match self.evaluator.step(key, &group, rules, at).await {
-                Ok(results) => with_write_errors(results, group.definition.step(at.step), &write_errors),
-                Err(e) => {
-                    tracing::debug!(group = key.label(), slot = at.slot, error = %e, "rules cannot be evaluated yet");
-                    return false;
-                }
-            };
-            let mut decision = Decide::new(base.clone(), &group, at, &results);
-            let mut results = results;
-            let max_bytes = if self.supports_parts() { MAX_RESULT_BYTES } else { MAX_UNSPLIT_RESULT_BYTES };
-            if decision.bytes() > max_bytes {
-                results =
-                    group.failed_results(at, &format!("the results of this step take more than {max_bytes} bytes"));
-                decision = Decide::new(base, &group, at, &results);
-            }
-            match self.propose_decision(&decision).await {
-                Ok(Ok(())) => {}
-                Ok(Err(rejection)) => {
-                    tracing::debug!(group = key.label(), slot = at.slot, refusal = %rejection, "rule results were rejected");
-                    return false;
-                }
-                Err(e) => {
-                    tracing::debug!(group = key.label(), slot = at.slot, error = %e, "cannot propose rule results");
-                    return false;
-                }
-            }
-            let decided = Arc::new(group.with_decision(at, results));
-            let before = std::mem::replace(&mut group, decided);
-            log_failures(key, &before, &group, at);
-            self.metrics.record_decision(key, &group, at);
-            let step = group.definition.step(at.step);
-            write_errors.retain(|rule, _| !step.contains(rule));
-            write_errors.extend(self.writer.write(key, &group, at).await);
-            let is_newest = grid.after(at.slot) > self.clock.now_ms();
-            if at.step == group.definition.last_step() && is_newest {
-                self.notifier.queue_due_alerts(key, &group, rules);
-            }
-            warn_if_late(key, self.clock.now_ms(), at, &mut warned_lag_ms);
-        }
-    }
-
-    /// Whether all nodes support decisions that are split into parts.
-    fn supports_parts(&self) -> bool {
-        self.client.meta.views.current().protocol_level() >= protocol::DECISIONS_IN_PARTS
+    /// Proposes a command. After a rejection, as after any other error, the state must be read again.
+    async fn commit<C: Command<CommandReply = ()>>(&self, command: &C) -> Result<(), Error> {
+        self.client.propose(command).await?.map_err(|rejection| Error::new(Kind::Unavailable, rejection.to_string()))
     }
 
     /// Proposes results, in parts if they are large.
-    async fn propose_decision(&self, decision: &Decide) -> Result<Result<(), CommandRejection>, Error> {
-        if decision.bytes() <= self.part_bytes || !self.supports_parts() {
-            return self.client.propose(decision).await;
+    async fn commit_decision(&self, decision: &Decide) -> Result<(), Error> {
+        if decision.bytes() <= self.part_bytes || !self.supports(protocol::DECISIONS_IN_PARTS) {
+            return self.commit(decision).await;
         }
-        let (parts, commit) = decision.split(rng::random_u64(), self.part_bytes);
+        let (parts, last) = decision.split(rng::random_u64(), self.part_bytes);
         for part in parts {
-            if let Err(rejection) = self.client.propose(&part).await? {
-                return Ok(Err(rejection));
-            }
+            self.commit(&part).await?;
         }
-        self.client.propose(&commit).await
+        self.commit(&last).await
     }
 
     /// Waits until a slot is due, pulses show whether it fell in an outage, and senders have had time to catch up.
@@ -217,11 +323,13 @@ impl RulerContext {
             }
             let now = self.clock.now_ms();
             let remaining_ms = start_time - now;
-            if remaining_ms <= 0 && self.was_available_at(at.slot, now).is_some() && self.senders_caught_up(group, now)
-            {
+            let is_due = remaining_ms <= 0 && at.slot <= self.evaluable_until_ms(key, &group.definition);
+            if is_due && self.was_available_at(at.slot, now).is_some() && self.senders_caught_up(group, now) {
                 return true;
             }
-            let delay = remaining_ms.max(PULSE_POLL_INTERVAL_MS).min(MAX_SLEEP_MS - now.rem_euclid(MAX_SLEEP_MS));
+            let delay =
+                if remaining_ms > 0 { remaining_ms } else { POLL_INTERVAL_MS - now.rem_euclid(POLL_INTERVAL_MS) };
+            let delay = delay.min(MAX_SLEEP_MS - now.rem_euclid(MAX_SLEEP_MS));
             let delay = Duration::from_millis(delay.unsigned_abs());
             // Both a timeout and a redefinition lead to another check.
             let _ = tokio::time::timeout(delay, redefined.changed()).await;
@@ -232,8 +340,10 @@ impl RulerContext {
     /// result.
     fn was_available_at(&self, slot: i64, now: i64) -> Option<bool> {
         let state = self.client.state.read();
-        let is_available = slot > state.available_since_ms(now)? - OUTAGE_TOLERANCE_MS;
-        (is_available || state.all_pulses_fresh(now)).then_some(is_available)
+        let since = state.available_since_ms(now)?;
+        let is_available = slot > since - OUTAGE_TOLERANCE_MS;
+        // The pulses of a node with a wrong time are never fresh, yet they keep it from being evicted.
+        (is_available || state.all_pulses_fresh(now) || now - since > MAX_PULSE_WAIT_MS).then_some(is_available)
     }
 
     /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
@@ -243,18 +353,12 @@ impl RulerContext {
         since.is_some_and(|since| last.slot >= since || now >= since + SENDER_GRACE_MS)
     }
 
-    /// The last slot to skip, or `None` if `at` should be evaluated.
-    fn last_slot_to_skip(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> Option<i64> {
-        if at.step != 0 || group.position.is_none() {
-            return None;
-        }
-        let (grid, now) = (key.grid(&group.definition), self.clock.now_ms());
-        let newest = grid.slot_at(now);
-        let lag_end = (newest - at.slot > MAX_CATCH_UP_MS).then(|| grid.slot_at(newest - 1));
-        let in_outage = self.was_available_at(at.slot, now) == Some(false);
-        let available_since = self.client.state.read().available_since_ms(now).filter(|_| in_outage);
-        let outage_end = available_since.map(|since| grid.slot_at(since - OUTAGE_TOLERANCE_MS));
-        lag_end.max(outage_end).filter(|to| *to >= at.slot)
+    /// The last slot to skip, if `slot` fell in an outage.
+    fn end_of_outage(&self, key: &GroupKey, group: &RuleGroup, slot: i64) -> Option<i64> {
+        let now = self.clock.now_ms();
+        let in_outage = self.was_available_at(slot, now) == Some(false);
+        let since = self.client.state.read().available_since_ms(now).filter(|_| in_outage)?;
+        Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)
     }
 }
 
@@ -264,29 +368,26 @@ fn start_time(slot: i64, interval_ms: i64) -> i64 {
     slot.saturating_add(alignment_ms - 1).div_euclid(alignment_ms) * alignment_ms
 }
 
-/// Marks rules as failed if the shards rejected their previous results, because queries will not find those samples.
-fn with_write_errors(
-    mut results: Vec<RuleState>,
-    step: Range<usize>,
-    write_errors: &BTreeMap<usize, String>,
-) -> Vec<RuleState> {
-    for (rule, state) in step.zip(&mut results) {
-        state.error = state.error.take().or_else(|| write_errors.get(&rule).cloned());
+/// Replaces the results of rules that read incomplete input with failures, which keep alerts and record nothing. `held`
+/// maps each such rule to the one whose results wait.
+pub(super) fn hold_rules(
+    group: &RuleGroup,
+    at: StepPosition,
+    held: &BTreeMap<usize, usize>,
+    results: &mut [RuleState],
+) {
+    for (rule, state) in group.definition.step(at.step).zip(results) {
+        if let Some(source) = held.get(&rule) {
+            let name = group.definition.group.rules[*source].name();
+            let reason = format!("it depends on the rule {name}, whose results wait to be stored");
+            *state = group.failed_result(rule, at.slot, &reason);
+        }
     }
-    results
 }
 
-/// Warns each time a group falls another [`LAG_WARNING_MS`] behind. The lag shrinks after an outage, but it keeps
-/// growing if the group's evaluation takes longer than its interval.
-fn warn_if_late(key: &GroupKey, now: i64, at: StepPosition, warned_lag_ms: &mut Option<i64>) {
-    let lag_ms = now - at.slot;
-    if lag_ms < LAG_WARNING_MS {
-        *warned_lag_ms = None;
-    } else if warned_lag_ms.is_none_or(|last| lag_ms >= last + LAG_WARNING_MS) {
-        *warned_lag_ms = Some(lag_ms);
-        let hint = "if this persists, the group takes longer than its interval: split it or raise the interval";
-        tracing::warn!(group = key.label(), late_s = lag_ms / 1000, hint, "rules are evaluated late");
-    }
+fn fires_or_resolves(results: &[RuleState], slot: i64) -> bool {
+    let mut alerts = results.iter().flat_map(|rule| rule.alerts.values());
+    alerts.any(|alert| alert.times.fired_at == Some(slot) || alert.times.resolved_at == Some(slot))
 }
 
 /// Logs the failed rules of a step, unless the error is the same as last time.

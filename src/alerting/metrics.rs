@@ -64,8 +64,9 @@ impl DurationHistogram {
 #[derive(Debug, Clone, Default)]
 pub struct Metrics {
     pub(super) owned: Gauge,
-    written: Counter,
-    refused: Counter,
+    pub(super) written: Counter,
+    pub(super) refused: Counter,
+    pub(super) dropped_samples: Counter,
     evaluations: Family<RuleGroupLabels, Counter>,
     failures: Family<RuleGroupLabels, Counter>,
     iterations: Family<RuleGroupLabels, Counter>,
@@ -96,6 +97,8 @@ impl Metrics {
         registry.register_with_unit("ha_elected_replica_timestamp", help, Unit::Seconds, m.elected.clone());
         registry.register("rule_samples_written", "Rule samples written to the shards", m.written.clone());
         registry.register("rule_samples_refused", "Rule samples that were rejected", m.refused.clone());
+        let help = "Rule samples that were given up while they waited to be written";
+        registry.register("rule_samples_dropped", help, m.dropped_samples.clone());
         m
     }
 

@@ -37,19 +37,24 @@ pub(crate) mod liveness;
 pub(crate) mod log;
 pub(crate) mod machine;
 pub(crate) mod metrics;
+pub(crate) mod missed_slots;
 pub(crate) mod notify;
 pub(crate) mod owners;
+pub(crate) mod pace;
 pub(crate) mod parts;
 pub(crate) mod pending_parts;
 pub(crate) mod relabel;
+pub(crate) mod removed_rules;
 pub(crate) mod rule_files;
 pub(crate) mod ruler;
 pub(crate) mod sections;
 pub(crate) mod snapshot;
+pub(crate) mod stale_markers;
 pub(crate) mod state;
 pub(crate) mod template_cache;
 #[cfg(test)]
 mod tests;
+pub(crate) mod write_queue;
 pub(crate) mod writer;
 
 pub(crate) use client::Client;

@@ -35,6 +35,10 @@ struct RulerState {
 impl Ruler {
     /// Runs until dropped, which is safe at any point.
     pub(crate) async fn run(self) {
+        tokio::join!(self.follow_assignment(), self.context.writer.run(), super::stale_markers::run(&self.context));
+    }
+
+    async fn follow_assignment(&self) {
         let mut ruler_state = RulerState::default();
         loop {
             next_tick(&*self.context.clock).await;

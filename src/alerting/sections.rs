@@ -10,11 +10,13 @@ pub(super) fn collect(state: &State) -> Sections {
     Sections {
         // Empty sections take no bytes.
         level: state.level,
+        removed_rules: super::removed_rules::collect(state),
     }
 }
 
 /// Completes a state whose positional part has been read.
 pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malformed> {
     state.level = sections.level;
+    super::removed_rules::restore(state, sections.removed_rules.as_ref())?;
     Ok(())
 }

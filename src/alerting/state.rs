@@ -1,6 +1,6 @@
 //! The replicated state: live nodes, rule groups and their decided results.
 //!
-//! *Terms:* a *position* is a slot and a step within it; a *gap* is a run of skipped slots.
+//! *Terms:* a *position* is a slot and a step within it; a *gap* is a run of slots skipped because of an outage.
 //!
 //! *Flow:* `define` installs groups, `decide` advances a group by one step, and `skip_slots` advances it over a gap.
 //!
@@ -8,7 +8,7 @@
 //! - The state is deterministic: the same commands in the same order give the same state.
 //! - A step is decided once. A decision names the version and position it was computed from, and is rejected if either
 //!   has changed.
-//! - A group advances one slot at a time unless `skip_slots` moves it. Only its latest [`SlotGap`] is kept.
+//! - A group advances one slot at a time unless it counts the others as missed. Only its latest gap is kept.
 //! - No clock is read. Time comes from the nodes' pulses.
 //!
 //! *Not here:* encoding commands (`command`) and rule state (`delta`), evaluating (`evaluation`).
@@ -22,6 +22,7 @@ use super::definition::{Definition, GroupKey, labels_of};
 use super::elected::{ElectedReplica, HaClusterKey};
 use super::log::{AlertEvent, AlertLog, Delivery};
 use super::pending_parts::PendingParts;
+use crate::meta::protocol::ALERTING_SECTIONS;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::exec::column::Sample;
 use crate::rules::alert::{AlertState, Alerts, alert_series};
@@ -48,6 +49,7 @@ pub struct State {
     /// The digest of the rule files that each node last proposed.
     pub files: BTreeMap<NodeId, u128>,
     pub groups: BTreeMap<GroupKey, Arc<RuleGroup>>,
+    pub removed: RemovedRules,
     /// The pieces received so far of results that are too large for one entry (`parts`).
     pub parts: BTreeMap<GroupKey, PendingParts>,
     /// For each HA pair of Prometheus servers, the server whose samples are accepted.
@@ -75,16 +77,34 @@ pub struct RuleGroup {
     pub version: u64,
     /// The last step that was decided.
     pub position: Option<StepPosition>,
-    /// The most recent run of skipped slots.
+    /// The most recent outage.
     pub gap: Option<SlotGap>,
     /// Number of slots skipped since the definition last changed.
     pub missed: u64,
     /// One state per rule, in definition order.
     pub rules: Vec<RuleState>,
-    /// Series of removed rules. The next decision marks them stale.
+    /// Series of removed rules. The next decision marks them stale, so that later steps do not read them beside
+    /// their replacements. [`RemovedRules`] covers the cases in which it does not.
     pub removed_series: Vec<Labels>,
     /// Recent changes of alerts and attempts to send them (not the Raft log).
     pub log: AlertLog,
+}
+
+/// Removed rules whose series still need stale markers, by an id that is never reused.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RemovedRules {
+    pub next_id: u64,
+    pub rules: BTreeMap<u64, Arc<RemovedRule>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct RemovedRule {
+    pub tenant: TenantId,
+    /// The slot at which the rule would have been evaluated next.
+    pub slot: i64,
+    /// The timestamp of the markers.
+    pub t: i64,
+    pub series: Vec<Labels>,
 }
 
 /// Identifies one step of one slot.
@@ -150,7 +170,7 @@ impl RuleGroup {
         self.gap.is_some_and(|gap| gap.to - gap.from > LOOKBACK_MS && slot - gap.to <= LOOKBACK_MS)
     }
 
-    /// The alerts of a rule going into its next evaluation. Skipped slots do not count towards `for`, as in Prometheus
+    /// The alerts of a rule going into its next evaluation. An outage does not count towards `for`, as in Prometheus
     /// after a restart.
     pub fn alerts_before(&self, rule: usize) -> Cow<'_, BTreeMap<Labels, Alert>> {
         let (rule, mut alerts) = (&self.rules[rule], Cow::Borrowed(&self.rules[rule].alerts));
@@ -182,6 +202,19 @@ impl RuleGroup {
         self.position = Some(at);
     }
 
+    /// Advances to the end of the slot `to`, and counts the slots on the way as missed.
+    pub(super) fn miss_slots(&mut self, to: i64) {
+        let from = self.position.map_or(to, |position| position.slot);
+        self.missed += ((to - from) / self.definition.interval_ms).max(1).unsigned_abs();
+        self.position = Some(StepPosition { slot: to, step: self.definition.last_step() });
+    }
+
+    /// The last gap, if one that begins at `from` continues it: nothing was evaluated since, or its grace period lasts.
+    fn unfinished_gap(&self, from: i64) -> Option<SlotGap> {
+        let evaluated_at = self.rules.iter().filter_map(|rule| rule.evaluated_at).max().unwrap_or(from);
+        self.gap.filter(|gap| evaluated_at <= gap.to || self.may_miss_samples(from))
+    }
+
     /// Returns a copy of the group with the results of a step applied.
     pub fn with_decision(&self, at: StepPosition, rules: Vec<RuleState>) -> Self {
         let mut group = self.clone();
@@ -191,17 +224,13 @@ impl RuleGroup {
 
     /// Returns results in which every rule of the step failed with `reason`.
     pub fn failed_results(&self, at: StepPosition, reason: &str) -> Vec<RuleState> {
-        let failed_results = |rule: usize| {
-            let (ended, alerts) = (Vec::new(), self.alerts_before(rule).into_owned());
-            RuleState {
-                evaluated_at: Some(at.slot),
-                error: Some(reason.to_owned()),
-                ended,
-                alerts,
-                ..self.rules[rule].clone()
-            }
-        };
-        self.definition.step(at.step).map(failed_results).collect()
+        self.definition.step(at.step).map(|rule| self.failed_result(rule, at.slot, reason)).collect()
+    }
+
+    /// The state of a rule after it failed: it keeps its series and alerts.
+    pub(super) fn failed_result(&self, rule: usize, slot: i64, reason: &str) -> RuleState {
+        let (error, alerts) = (Some(reason.to_owned()), self.alerts_before(rule).into_owned());
+        RuleState { evaluated_at: Some(slot), error, ended: Vec::new(), alerts, ..self.rules[rule].clone() }
     }
 
     /// The current samples of a rule, without their timestamp.
@@ -301,19 +330,25 @@ impl State {
         Ok(())
     }
 
-    /// Skips slots up to and including `to`.
-    pub(super) fn skip_slots(&mut self, key: &GroupKey, to: i64) -> Result<(), CommandRejection> {
+    /// Skips slots up to and including `to`. Returns the group and its previous slot.
+    pub(super) fn miss_slots(&mut self, key: &GroupKey, to: i64) -> Result<(&mut RuleGroup, i64), CommandRejection> {
         let group = self.groups.get_mut(key).ok_or(CommandRejection::Gone)?;
-        let (grid, last) = (key.grid(&group.definition), group.definition.last_step());
         let from = group.position.map(|position| position.slot);
-        let Some(from) = from.filter(|from| *from < to && grid.is_slot(to)) else {
+        let Some(from) = from.filter(|from| *from < to && key.grid(&group.definition).is_slot(to)) else {
             return Err(CommandRejection::Invalid(format!("cannot skip to {to}: not a later slot of the group")));
         };
         let group = Arc::make_mut(group);
-        group.missed += ((to - from) / group.definition.interval_ms).max(1).unsigned_abs();
-        group.position = Some(StepPosition { slot: to, step: last });
-        group.gap = Some(SlotGap { from, to });
+        group.miss_slots(to);
         self.parts.remove(key);
+        Ok((group, from))
+    }
+
+    /// Like `miss_slots`, and records the slots as a gap.
+    pub(super) fn skip_slots(&mut self, key: &GroupKey, to: i64) -> Result<(), CommandRejection> {
+        let joins_gaps = self.level >= ALERTING_SECTIONS;
+        let (group, from) = self.miss_slots(key, to)?;
+        let earlier = group.unfinished_gap(from).filter(|_| joins_gaps);
+        group.gap = Some(SlotGap { from: earlier.map_or(from, |gap| gap.from.min(from)), to });
         Ok(())
     }
 
@@ -356,16 +391,42 @@ impl State {
             .map(|(key, states)| (key.clone(), states.into_iter().map(Option::unwrap_or_default).collect()))
             .collect();
         for ((key, definition), (_, rules)) in new.into_iter().zip(rules) {
-            let before = before.get(&key);
+            let (replaced, before) = (&before, before.get(&key));
             let slot = before.and_then(|before| before.position).map(|position| position.slot);
             let position = slot.map(|slot| StepPosition { slot, step: definition.last_step() });
             let log = before.map(|before| before.log.clone()).unwrap_or_default();
             let removed_series = inheritable.uninherited_series(&key);
             let definition = Arc::new(definition);
-            let group = RuleGroup { definition, version, position, gap: None, missed: 0, rules, removed_series, log };
+            let mut group =
+                RuleGroup { definition, version, position, gap: None, missed: 0, rules, removed_series, log };
+            if self.level >= ALERTING_SECTIONS {
+                self.carry_over(&key, &mut group, replaced);
+            }
             self.groups.insert(key, Arc::new(group));
         }
+        if self.level >= ALERTING_SECTIONS {
+            for rule in inheritable.remaining.iter().flatten().filter_map(ReplacedRule::removal) {
+                self.removed.rules.insert(self.removed.next_id, Arc::new(rule));
+                self.removed.next_id += 1;
+            }
+        }
         self.parts.retain(|key, _| self.groups.get(key).is_some_and(|group| group.version != version));
+    }
+
+    /// Lets an edited or renamed group go on where its predecessor stopped, so that it still knows of an outage.
+    fn carry_over(&self, key: &GroupKey, group: &mut RuleGroup, replaced: &HashMap<GroupKey, Arc<RuleGroup>>) {
+        if let Some(before) = replaced.get(key) {
+            group.gap = before.gap;
+            group.removed_series.extend_from_slice(&before.removed_series);
+            return;
+        }
+        let slot = group.rules.iter().filter_map(|rule| rule.evaluated_at).max();
+        group.position = slot.map(|slot| StepPosition { slot, step: group.definition.last_step() });
+        // An outage hits all groups, but the length of its gap depends on the interval.
+        let interval_ms = group.definition.interval_ms;
+        let others = self.groups.iter().chain(replaced).filter(|(other, _)| other.tenant == key.tenant);
+        let alike = others.filter(|(_, other)| other.definition.interval_ms == interval_ms);
+        group.gap = alike.filter_map(|(_, other)| other.gap).max_by_key(|gap| (gap.to, gap.from));
     }
 }
 
@@ -405,6 +466,18 @@ struct ReplacedRule {
     key: GroupKey,
     group: Arc<RuleGroup>,
     rule: usize,
+}
+
+impl ReplacedRule {
+    /// The stale markers that the rule needs if no other inherits its state.
+    fn removal(&self) -> Option<RemovedRule> {
+        let (definition, state) = (&self.group.definition, &self.group.rules[self.rule]);
+        let last_slot = self.group.position.map(|position| position.slot).max(state.evaluated_at)?;
+        let slot = self.key.grid(definition).after(last_slot);
+        let t = (slot - definition.query_offset_ms).max(state.written_t? + 1);
+        let series: Vec<Labels> = self.group.samples_of(self.rule).into_iter().map(|(labels, _)| labels).collect();
+        (!series.is_empty()).then(|| RemovedRule { tenant: self.key.tenant.clone(), slot, t, series })
+    }
 }
 
 /// The key that matches a new rule to a replaced one.

@@ -1,6 +1,8 @@
 //! Tests of the alerting state machine: steps are decided once, and state survives rule changes, snapshots and
 //! upgrades.
 
+mod slots;
+
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

@@ -1,18 +1,23 @@
 //! Writes rule results to the shards, once the alerting group has committed (*decided*) them.
 //!
-//! *Invariants:* only samples held in the replicated state are written, so repeating a write is idempotent. If two
-//! rules of a step produce the same series, the first wins.
+//! *Invariants:* only decided samples are written, so repeating a write is idempotent. If two rules of a step produce
+//! the same series, the first wins. Writes run in tasks of their own, which go on if a group moves to another node.
 //!
-//! *Not here:* deciding (`state`), shards (`ingest`).
+//! *Not here:* deciding (`state`), retries (`write_queue`), shards (`ingest`).
 
-use std::collections::{BTreeMap, HashSet};
-use std::ops::Range;
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
 
 use super::definition::GroupKey;
 use super::metrics::Metrics;
-use super::state::{RuleGroup, StepPosition};
+use super::state::RuleGroup;
+use super::write_queue::{Attempt, Budget, Results, Store, WriteQueue};
 use crate::error::{HasKind, Kind};
 use crate::ingest::Ingest;
 use crate::ingest::outcome::{Reason, Rejections};
@@ -20,72 +25,115 @@ use crate::model::labels::series_hash;
 use crate::model::{Batch, HistogramRow, Labels, SampleRow, SeriesRow, TenantId, stale_nan};
 use crate::promql::exec::column::Sample;
 
-/// Delay before retrying a failed write.
-const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The memory of a node for results that wait.
+const MAX_WAITING_BYTES: usize = 64 << 20;
 
 pub struct RuleResultWriter {
     pub ingest: Arc<Ingest>,
-    pub metrics: Metrics,
+    metrics: Metrics,
+    budget: Arc<Budget>,
+    /// The tasks of new queues, until `run` starts them.
+    new_tasks: Mutex<Vec<BoxFuture<'static, ()>>>,
+    opened: Notify,
 }
 
 impl RuleResultWriter {
-    /// Writes the samples decided for the step `at` and waits for all shards to store them. Returns the reasons for any
-    /// rejections, by rule index.
-    pub async fn write(&self, key: &GroupKey, group: &RuleGroup, at: StepPosition) -> BTreeMap<usize, String> {
-        let step = group.definition.step(at.step);
-        if self.store(key, build_batch(&key.tenant, group, at, step.clone())).await.is_none() {
-            return BTreeMap::new();
-        }
-        // Write each rule separately to find the rejected ones. Rewriting stored samples changes nothing.
-        let mut write_errors = BTreeMap::new();
-        for rule in step {
-            if let Some(reason) = self.store(key, build_batch(&key.tenant, group, at, rule..rule + 1)).await {
-                write_errors.insert(rule, reason);
-            }
-        }
-        write_errors
+    pub(crate) fn new(ingest: Arc<Ingest>, metrics: Metrics) -> Self {
+        let budget = Budget::new(MAX_WAITING_BYTES);
+        Self { ingest, metrics, budget, new_tasks: Mutex::default(), opened: Notify::new() }
     }
 
-    /// Stores samples, retrying transient errors. Returns the reason if any were rejected.
-    async fn store(&self, key: &GroupKey, batch: Batch) -> Option<String> {
-        while !batch.series.is_empty() {
-            // Pass a clone, because enforcing limits removes samples from the batch.
-            let outcome = self.ingest.store(&key.tenant, &mut batch.clone(), Rejections::default()).await;
-            let reason = match outcome {
-                Ok(outcome) if is_head_full(&outcome.rejected) => "heads are full".to_owned(),
-                Ok(outcome) => {
-                    self.metrics.written(outcome.samples, outcome.rejected.total());
-                    return outcome.rejected.first().map(|(_, example)| format!("results are refused: {example}"));
-                }
-                Err(e) if matches!(e.kind(), Kind::Unavailable) => e.to_string(),
-                Err(e) => return Some(format!("results cannot be stored: {e}")),
-            };
-            tracing::debug!(group = key.label(), reason, "cannot store rule results, retrying");
-            tokio::time::sleep(RETRY_INTERVAL).await;
+    /// Runs the writes of all groups until dropped.
+    pub(super) async fn run(&self) {
+        let mut tasks = JoinSet::new();
+        loop {
+            self.opened.notified().await;
+            while tasks.try_join_next().is_some() {}
+            for task in self.new_tasks.lock().drain(..) {
+                tasks.spawn(task);
+            }
         }
-        None
+    }
+
+    pub(crate) fn open(&self, key: &GroupKey, group: &RuleGroup) -> GroupWriter {
+        let (ingest, tenant) = (Arc::clone(&self.ingest), key.tenant.clone());
+        let write: Store = Box::new(move |results| {
+            let (ingest, tenant, batch) = (Arc::clone(&ingest), tenant.clone(), build_batch(&tenant, results));
+            async move { store(&ingest, &tenant, batch).await }.boxed()
+        });
+        let (queue, task) = WriteQueue::new(group.rules.len(), write, Arc::clone(&self.budget), self.metrics.clone());
+        self.new_tasks.lock().push(task);
+        self.opened.notify_one();
+        GroupWriter { queue, queued_t: vec![None; group.rules.len()] }
+    }
+
+    /// Makes one attempt to write stale markers.
+    pub(super) async fn mark_stale(&self, tenant: &TenantId, t: i64, series: Vec<Labels>) -> Attempt {
+        if series.is_empty() {
+            return Attempt::Done { written: 0, refused: 0, error: None };
+        }
+        let results = Results { t, samples: series.into_iter().map(stale_marker).collect() };
+        store(&self.ingest, tenant, build_batch(tenant, &[Arc::new(results)])).await
     }
 }
 
-fn is_head_full(rejected: &Rejections) -> bool {
-    [Reason::TooManyWindows, Reason::HeadFull].iter().any(|reason| rejected.count(*reason) > 0)
+/// Writes the results of one version of a group.
+pub(crate) struct GroupWriter {
+    pub(super) queue: WriteQueue,
+    /// For each rule, the timestamp of the last results that were queued.
+    queued_t: Vec<Option<i64>>,
 }
 
-/// Collects the samples and stale markers that `rules` produced in the slot of `at`.
-fn build_batch(tenant: &TenantId, group: &RuleGroup, at: StepPosition, rules: Range<usize>) -> Batch {
-    let (mut batch, mut seen) = (Batch::default(), HashSet::new());
-    let t = at.slot - group.definition.query_offset_ms;
-    for rule_index in rules {
-        let rule = &group.rules[rule_index];
-        // `written_t` is the timestamp of the rule's newest samples. If it differs, this slot produced none.
-        if rule.written_t != Some(t) {
-            continue;
-        }
-        let ended = rule.ended.iter().map(|labels| (labels.clone(), Sample::Float(stale_nan())));
-        for (labels, sample) in group.samples_of(rule_index).into_iter().chain(ended) {
-            if seen.insert(labels.clone()) {
-                push(&mut batch, tenant, &labels, [(t, sample)]);
+impl GroupWriter {
+    /// Queues the samples and stale markers of the last decision of a step, unless they were queued before.
+    pub(crate) fn write(&mut self, group: &RuleGroup, step: u32) {
+        let (mut new, mut seen) = (Vec::new(), HashSet::new());
+        for index in group.definition.step(step) {
+            let rule = &group.rules[index];
+            let t = rule.evaluated_at.map(|slot| slot - group.definition.query_offset_ms);
+            let Some(t) = t.filter(|t| Some(*t) > self.queued_t[index]) else { continue };
+            self.queued_t[index] = Some(t);
+            let mut samples = Vec::new();
+            // `written_t` is the timestamp of the rule's newest samples. If it differs, this slot produced none.
+            if rule.written_t == Some(t) {
+                samples = group.samples_of(index);
+                samples.extend(rule.ended.iter().cloned().map(stale_marker));
+                samples.retain(|(labels, _)| seen.insert(labels.clone()));
             }
+            new.push((index, Results { t, samples }));
+        }
+        self.queue.push(new);
+    }
+}
+
+fn stale_marker(labels: Labels) -> (Labels, Sample) {
+    (labels, Sample::Float(stale_nan()))
+}
+
+async fn store(ingest: &Ingest, tenant: &TenantId, mut batch: Batch) -> Attempt {
+    let samples = (batch.samples.len() + batch.histograms.len()) as u64;
+    match ingest.store(tenant, &mut batch, Rejections::default()).await {
+        Ok(outcome) if outcome.rejected.count(Reason::HeadFull) > 0 => {
+            Attempt::Full("the heads have reached head.max_memory_bytes".to_owned())
+        }
+        Ok(outcome) if outcome.rejected.count(Reason::TooManyWindows) > 0 => {
+            Attempt::Full("a head must be flushed first: check the bucket".to_owned())
+        }
+        Ok(outcome) => Attempt::Done {
+            written: outcome.samples + outcome.histograms,
+            refused: outcome.rejected.total(),
+            error: outcome.rejected.first().map(|(_, example)| format!("results are refused: {example}")),
+        },
+        Err(e) if matches!(e.kind(), Kind::Unavailable) => Attempt::Unavailable(e.to_string()),
+        Err(e) => Attempt::Done { written: 0, refused: samples, error: Some(format!("results cannot be stored: {e}")) },
+    }
+}
+
+fn build_batch(tenant: &TenantId, all: &[Arc<Results>]) -> Batch {
+    let mut batch = Batch::default();
+    for results in all {
+        for (labels, sample) in &results.samples {
+            push(&mut batch, tenant, labels, [(results.t, sample.clone())]);
         }
     }
     batch

@@ -112,7 +112,7 @@ impl Components {
             client,
             liveness,
             evaluator,
-            writer: RuleResultWriter { ingest: Arc::clone(ingest), metrics: metrics.clone() },
+            writer: RuleResultWriter::new(Arc::clone(ingest), metrics.clone()),
             notifier: Arc::new(notifier.map_err(|reason| anyhow!("setting alerting: {reason}"))?),
             clock,
             parse: parse_options(config.query.features),

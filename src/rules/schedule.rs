@@ -8,6 +8,7 @@
 //!
 //! *Not here:* clocks and missed slots.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use xxhash_rust::xxh64::xxh64;
@@ -84,6 +85,23 @@ pub(crate) fn steps(rules: &[CompiledRule]) -> Vec<Range<usize>> {
         steps.push(begin..rules.len());
     }
     steps
+}
+
+/// The rules that read a result of `sources`, directly or through other rules, each with one such source.
+pub(crate) fn readers_of(sources: &BTreeSet<usize>, rules: &[CompiledRule]) -> BTreeMap<usize, usize> {
+    let mut readers = BTreeMap::new();
+    let mut inputs: Vec<(usize, usize)> = sources.iter().map(|source| (*source, *source)).collect();
+    while let Some((input, source)) = inputs.pop() {
+        for (index, rule) in rules.iter().enumerate() {
+            // An alert that selects without a metric name does not mean its own `ALERTS` series.
+            let is_own_alert = index == input && rule.alert.is_some();
+            if !is_own_alert && !readers.contains_key(&index) && depends_on(&rule.query, &rules[input..=input]) {
+                readers.insert(index, source);
+                inputs.push((index, source));
+            }
+        }
+    }
+    readers
 }
 
 /// Whether a query may read the output of any of `rules`.
@@ -163,6 +181,16 @@ mod tests {
         let alerts = "groups:\n- name: g\n  rules:\n  - {alert: A, expr: x}\n  - {record: r, expr: 'ALERTS{alertname=\"B\"}'}\n  \
                       - {record: s, expr: 'ALERTS{alertname=~\"A|C\"}'}\n";
         assert_eq!(steps_of(alerts), [[2, 1]]);
+    }
+
+    #[test]
+    fn readers_are_found_through_other_rules_and_in_both_directions() {
+        let text = "groups: [{name: g, rules: [{record: early, expr: b}, {record: a, expr: x}, {record: b, expr: a}, \
+                    {alert: B, expr: b > 1}, {alert: X, expr: x > 1}]}]";
+        let groups = read(text, FileOptions::default()).unwrap().groups;
+        let rules = CompiledRule::compile_group(&groups[0], ParseOptions::default()).unwrap();
+        assert_eq!(readers_of(&BTreeSet::from([1]), &rules), BTreeMap::from([(0, 1), (2, 1), (3, 1)]));
+        assert!(readers_of(&BTreeSet::from([0, 3, 4]), &rules).is_empty());
     }
 
     #[test]

@@ -28,6 +28,28 @@ pub(super) fn column(list: &Value, pointer: &str) -> Value {
     list.as_array().unwrap().iter().map(|item| item.pointer(pointer).unwrap().clone()).collect()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn deleting_the_last_group_ends_its_series() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    let until_series = |count: usize| {
+        let node = &node;
+        tokio::time::timeout(Duration::from_secs(120), async move {
+            let query = [("query", "{__name__=~'one|ALERTS', kind='test'}")];
+            while node.data_of("query", &query).await["result"].as_array().unwrap().len() != count {
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        })
+    };
+    let rules = "[{record: one, expr: 'vector(1)', labels: {kind: test}}, {alert: A, expr: one}]";
+    node.set_rule_group("anonymous", &format!("{{name: g, interval: 1s, rules: {rules}}}")).await;
+    until_series(2).await.unwrap();
+    let reply = node.client.delete(format!("{}/config/v1/rules/tests/g", node.url)).send().await.unwrap();
+    assert_eq!(reply.status().as_u16(), 202);
+    until_series(0).await.unwrap();
+    node.stop().await;
+}
+
 /// Starts a node with five evaluated rules over the series `load{host="h0"…"h4"}`, whose values are 0 to 4.
 async fn start_with_rules(dir: &std::path::Path) -> TestNode {
     let node = TestNode::start(dir).await;

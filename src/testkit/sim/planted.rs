@@ -10,7 +10,7 @@ use futures::future::BoxFuture;
 
 use crate::alerting::GroupKey;
 use crate::alerting::command::{Decide, DecisionBase};
-use crate::alerting::group_task::RulerContext;
+use crate::alerting::group_task::{GroupTask, RulerContext};
 use crate::alerting::state::{RuleGroup, RuleState, StepPosition};
 use crate::ingest::flush::blocks::build;
 use crate::ingest::flush::flusher::Flusher;
@@ -65,7 +65,7 @@ async fn flush_shard(flusher: &Flusher, shard: &Shard) -> Option<()> {
 pub(super) fn run_group_without_rewrite(context: Arc<RulerContext>, key: GroupKey) -> BoxFuture<'static, ()> {
     async move {
         while let Some((group, rules)) = context.load_group(&key).await {
-            context.evaluate_from(&key, group, &rules).await;
+            GroupTask::new(&context, &key, group, rules).run().await;
         }
     }
     .boxed()
@@ -90,7 +90,7 @@ pub(super) async fn write_early(context: Arc<RulerContext>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for (key, group, at, results) in evaluate_due_steps(&context).await {
-            context.writer.write(&key, &group.with_decision(at, results), at).await;
+            context.writer.open(&key, &group).write(&group.with_decision(at, results), at.step);
         }
     }
 }

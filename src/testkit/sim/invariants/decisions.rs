@@ -1,5 +1,5 @@
 //! Checks each rule decision when a replica of the alerting group applies it: replicas have equal states at equal
-//! indexes, a rule group skips no slot without recording a gap, series go stale exactly once, and alert states follow
+//! indexes, a rule group skips no slot without counting it, series go stale exactly once, and alert states follow
 //! from the results. A decision is one entry, so it cannot mix results of two evaluations; this is not checked.
 //!
 //! *Invariants:* the checks read only replica state, and derive stale markers and alert states from it again.
@@ -37,8 +37,10 @@ pub(in super::super) struct Decisions {
     groups: BTreeMap<GroupKey, BTreeMap<StepPosition, Arc<RuleGroup>>>,
     /// Decided samples that must be stored by now.
     written: RuleSamples,
-    /// The samples of each group's last step, which may not be stored yet.
-    last: BTreeMap<GroupKey, RuleSamples>,
+    /// The samples of each group's last decision of each step, which may not be stored yet.
+    last: BTreeMap<(GroupKey, u32), RuleSamples>,
+    /// Samples that may be lost, because the next decision of their step reported that they still waited.
+    reported: RuleSamples,
 }
 
 impl Decisions {
@@ -66,18 +68,21 @@ impl Decisions {
                 let details = format!("{}: slot {} is decided at {}", key.name, at.slot, world.now_ms());
                 world.record_violation("slots_are_not_early", details);
             }
-            if let Some(last) = self.last.insert(key.clone(), RuleSamples::new()) {
-                self.written.extend(last);
-            }
             if let Some(previous) = previous {
-                // `gap` is the latest run of skipped slots. After a new gap, this step need not follow from the last.
-                if previous.gap != group.gap {
+                if previous.missed != group.missed {
                     world.count("slots skipped");
+                    check_skip(world, key, &previous, group, at);
                     continue;
                 }
                 check(world, key, &previous, group, at);
             }
-            self.last.insert(key.clone(), results(group, at));
+            if let Some(last) = self.last.insert((key.clone(), at.step), results(group, at)) {
+                let mut errors = group.rules[group.definition.step(at.step)].iter().flat_map(|rule| &rule.error);
+                match errors.any(|error| error.contains("wait to be stored")) {
+                    true => self.reported.extend(last),
+                    false => self.written.extend(last),
+                }
+            }
             if let Some(owner) = Owners::of(state).owner_of(key) {
                 let world = Arc::clone(world);
                 // Sometimes crash the owner before it receives the reply and writes the results.
@@ -93,8 +98,17 @@ impl Decisions {
 
     /// Whether a sample was decided with the value `bits`.
     pub(in super::super) fn has(&self, sample: &(Labels, i64), bits: u64) -> bool {
-        let all = self.last.values().chain([&self.written]);
+        let all = self.last.values().chain([&self.written, &self.reported]);
         all.into_iter().any(|results| results.get(sample) == Some(&bits))
+    }
+}
+
+/// Checks that skipping to `at` counted each slot, and abandoned none that had begun.
+fn check_skip(world: &World, key: &GroupKey, previous: &RuleGroup, group: &RuleGroup, at: StepPosition) {
+    let counted = group.missed as i64 - previous.missed as i64;
+    let (next, slot) = (previous.next(key), at.slot - (counted - 1) * group.definition.interval_ms);
+    if next != Some(StepPosition { slot, step: 0 }) {
+        world.record_violation("no_gap", format!("{}: {counted} slots counted from {next:?} to {at:?}", key.name));
     }
 }
 
@@ -172,7 +186,7 @@ fn results(group: &RuleGroup, at: StepPosition) -> RuleSamples {
     let (mut results, t) = (RuleSamples::new(), at.slot - group.definition.query_offset_ms);
     for number in group.definition.step(at.step) {
         let rule = &group.rules[number];
-        if rule.error.is_some() || rule.written_t != Some(t) {
+        if rule.written_t != Some(t) {
             continue;
         }
         let ended = rule.ended.iter().map(|labels| (labels.clone(), Sample::Float(stale_nan())));

@@ -1,5 +1,5 @@
-//! Rule series contain only decided samples, and a step's samples are readable on every node once the next step is
-//! decided.
+//! Rule series contain only decided samples, and a step's samples are readable on every node once that step is
+//! decided again, unless that decision reports that they still wait.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,0 +1,80 @@
+//! Decides whether a rule group that is behind evaluates the slots that it missed, or skips to the newest.
+//!
+//! *Invariants:* the decision depends only on measured durations; no clock is read.
+//!
+//! *Not here:* the slots of an outage (`group_task`).
+
+/// Older slots are never evaluated.
+const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
+/// Catching up may take one interval, or as long as a failover if that is longer.
+const MIN_ROOM_MS: i64 = 5_000;
+/// An election can stall evaluations for this long, which says nothing about their cost.
+const MAX_STALL_MS: i64 = 10_000;
+
+/// The durations of a group's last evaluations, newest first.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    durations_ms: [i64; 4],
+}
+
+impl Pace {
+    pub(super) fn record(&mut self, duration_ms: i64) {
+        self.durations_ms.rotate_right(1);
+        self.durations_ms[0] = duration_ms;
+    }
+
+    /// The expected duration of an evaluation: the shortest of those that a stall cannot all explain.
+    pub(super) fn cost_ms(&self) -> i64 {
+        let (mut shortest_ms, mut total_ms) = (i64::MAX, 0);
+        for duration_ms in self.durations_ms {
+            shortest_ms = shortest_ms.min(duration_ms);
+            total_ms += duration_ms;
+            if total_ms > MAX_STALL_MS {
+                break;
+            }
+        }
+        shortest_ms
+    }
+}
+
+/// Whether a group whose next slot is `behind_ms` before its newest has room to evaluate them all in order.
+pub(super) fn can_catch_up(behind_ms: i64, interval_ms: i64, cost_ms: i64) -> bool {
+    // New slots keep falling due, so each evaluation gains only this much.
+    let gain_ms = interval_ms - cost_ms;
+    let room_ms = interval_ms.max(MIN_ROOM_MS);
+    behind_ms <= 0 || behind_ms <= MAX_CATCH_UP_MS && gain_ms > 0 && behind_ms * cost_ms / gain_ms <= room_ms
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missed_slots_are_evaluated_only_if_there_is_room() {
+        for (case, behind_ms, interval_ms, cost_ms, expected) in [
+            ("slow, but at its newest slot", 0, 1_000, 9_000, true),
+            ("a failover", 6_000, 1_000, 200, true),
+            ("slower than its interval", 1_000, 1_000, 2_000, false),
+            ("as slow as its interval", 1_000, 1_000, 1_000, false),
+            ("gains too little", 4_000, 1_000, 900, false),
+            ("three evaluations fill an interval", 120_000, 60_000, 20_000, true),
+            ("four exceed it", 180_000, 60_000, 20_000, false),
+            ("ten minutes", 600_000, 60_000, 1, true),
+            ("more than ten minutes", 660_000, 60_000, 1, false),
+        ] {
+            assert_eq!(can_catch_up(behind_ms, interval_ms, cost_ms), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_stall_does_not_make_a_group_slow() {
+        let cost_after = |durations_ms: &[i64]| {
+            let mut pace = Pace::default();
+            [10; 4].iter().chain(durations_ms).for_each(|duration_ms| pace.record(*duration_ms));
+            pace.cost_ms()
+        };
+        assert_eq!([cost_after(&[9_000]), cost_after(&[3_000, 3_000])], [10, 10]);
+        assert_eq!([cost_after(&[2_000; 4]), cost_after(&[6_000; 2]), cost_after(&[60_000])], [2_000, 6_000, 60_000]);
+        assert_eq!(cost_after(&[60_000, 20]), 20, "it is fast again");
+    }
+}
