@@ -2,10 +2,10 @@
 //!
 //! *Terms:* an alert is *present* if the rule's query returns it; a *batch* is consecutive rules queried together.
 //!
-//! *Invariants:* all results of a step come from one evaluation. If any data is temporarily unavailable, the whole step
+//! *Invariants:* all results of a step come from one evaluation. If a shard is temporarily unavailable, the whole step
 //! fails and is retried. A series produced by one rule of the step is never marked stale by another.
 //!
-//! *Not here:* applying decisions (`state`), query execution (`query`).
+//! *Not here:* applying decisions (`state`), running queries (`queries`).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
@@ -16,16 +16,15 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use super::definition::{Definition, GroupKey};
+use super::queries::GroupQuerier;
+pub(crate) use super::queries::RuleQuerier;
 use super::state::{Alert, RuleGroup, RuleState, StepPosition};
 use super::template_cache::TemplateQueryCache;
 use crate::env::Clock;
-use crate::error::{Error, HasKind, Kind};
+use crate::error::{Error, Kind};
 use crate::model::{Labels, TenantId};
-use crate::promql::exec::Times;
-use crate::promql::exec::error::Error as EvalError;
-use crate::promql::exec::result::QueryValue;
 use crate::query::batch::TimedResult;
-use crate::query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
+use crate::query::bucket_probe::BUCKET_FAILURE;
 use crate::rules::alert::{AlertState, AlertTimes, AlertTiming, Alerts, advance, alert_series};
 use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
 use crate::rules::result::{RuleSample, rule_samples, to_template_result};
@@ -37,27 +36,6 @@ const MAX_CONCURRENT_BATCHES: usize = 4;
 const BATCH_BUDGET_US: u64 = 20_000;
 /// Replaces [`BATCH_BUDGET_US`] for a query whose selectors the batch already reads, because it adds little work.
 const SHARED_BUDGET_US: u64 = 1_000_000;
-
-/// Runs the queries of rules.
-pub trait RuleQuerier: Send + Sync {
-    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>>;
-
-    /// Runs a batch and returns the results in order. `None` means that the query must be run on its own.
-    fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>>;
-}
-
-/// The caller of rules' queries in the lists of queries.
-const CALLER: &str = "ruler";
-
-impl RuleQuerier for Queries {
-    fn query_one(&self, request: QueryRequest) -> BoxFuture<'_, Result<QueryValue, QueryError>> {
-        with_caller(CALLER.into(), async { Ok(self.run(request).await?.result.value) }).boxed()
-    }
-
-    fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
-        with_caller(CALLER.into(), self.run_batch(query_batch)).boxed()
-    }
-}
 
 pub struct RuleEvaluator {
     pub querier: Arc<dyn RuleQuerier>,
@@ -126,9 +104,7 @@ impl RuleEvaluator {
         let batch_results = if batch.len() > 1 || group.rules[batch.start].evaluated_at.is_some() {
             let queries = rules[batch.clone()].iter().map(|rule| Arc::clone(&rule.query)).collect();
             let at = slot - group.definition.query_offset_ms;
-            self.querier
-                .query_batch(QueryBatch { tenant: tenant.clone(), sources: group.definition.sources(), at, queries })
-                .await
+            self.querier_of(tenant, &group.definition).batch(queries, at).await
         } else {
             vec![None]
         };
@@ -156,7 +132,7 @@ impl RuleEvaluator {
             Some(timed) => timed,
             None => {
                 let text = &eval.group.definition.group.rules[eval.rule_index].expr;
-                (self.query(eval.tenant, &eval.group.definition, text, t).await?, Duration::ZERO)
+                (self.querier_of(eval.tenant, &eval.group.definition).query(text, t).await?, Duration::ZERO)
             }
         };
         let outcome = match (results.and_then(rule_samples), &eval.rule.alert) {
@@ -202,6 +178,10 @@ impl RuleEvaluator {
             Ok(present) => present,
             Err(reason) => return Ok(Err(reason)),
         };
+        // The error text in a label would resolve the alert and start another one.
+        if present.iter().any(|alert| alert.labels.canonical().contains(BUCKET_FAILURE)) {
+            return Ok(Err(format!("expand the template of a label: {BUCKET_FAILURE}")));
+        }
         let before = eval.group.alerts_before(eval.rule_index);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
@@ -261,7 +241,7 @@ impl RuleEvaluator {
         if let Some(cached) = self.template_results.get(&cache_key) {
             return Ok(cached);
         }
-        let template_result = self.query(tenant, definition, query, t).await?.and_then(to_template_result);
+        let template_result = self.querier_of(tenant, definition).query(query, t).await?.and_then(to_template_result);
         self.template_results.insert(cache_key, &template_result);
         Ok(template_result)
     }
@@ -291,25 +271,8 @@ impl RuleEvaluator {
         }
     }
 
-    /// Runs an instant query. The inner error is permanent; the outer error is transient and worth a retry.
-    async fn query(
-        &self,
-        tenant: &TenantId,
-        definition: &Definition,
-        text: &str,
-        t: i64,
-    ) -> Result<Result<QueryValue, String>, Error> {
-        let (tenant, sources, text) = (tenant.clone(), definition.sources(), text.to_owned());
-        let request = QueryRequest::of_rule(tenant, sources, text, Times::Instant(t));
-        match self.querier.query_one(request).await {
-            Ok(value) => Ok(Ok(value)),
-            // A retry would time out too, and block the group for ever.
-            Err(e @ QueryError::Eval(EvalError::TimedOut)) => Ok(Err(e.to_string())),
-            Err(e) if matches!(e.kind(), Kind::Unavailable | Kind::Cancelled) => {
-                Err(Error::new(e.kind(), e.to_string()))
-            }
-            Err(e) => Ok(Err(e.to_string())),
-        }
+    fn querier_of<'a>(&'a self, tenant: &'a TenantId, definition: &'a Definition) -> GroupQuerier<'a> {
+        GroupQuerier { querier: &*self.querier, tenant, definition }
     }
 }
 
@@ -404,8 +367,10 @@ mod tests {
     use crate::alerting::state::SlotGap;
     use crate::env::SystemClock;
     use crate::promql::ParseOptions;
+    use crate::promql::exec::Times;
     use crate::promql::exec::column::Sample;
-    use crate::promql::exec::result::InstantSample;
+    use crate::promql::exec::result::{InstantSample, QueryValue};
+    use crate::query::{QueryBatch, QueryError, QueryRequest};
     use crate::rules::file::{FileOptions, read_group};
     use crate::rules::template::Strings;
 

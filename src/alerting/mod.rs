@@ -41,6 +41,7 @@ pub(crate) mod missed_slots;
 pub(crate) mod notify;
 pub(crate) mod owners;
 pub(crate) mod pace;
+pub(crate) mod queries;
 pub(crate) mod parts;
 pub(crate) mod pending_parts;
 pub(crate) mod relabel;

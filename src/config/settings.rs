@@ -240,6 +240,7 @@ section! {
         /// Maximum number of samples one query may hold in memory.
         max_samples: u64 = 50_000_000, within 1, u64::MAX;
         /// Maximum number of concurrent queries. Further queries wait, up to their timeout, and tenants take turns.
+        /// Rules have as many slots of their own, and half as many again for tenants that have no rule running.
         max_concurrency: usize = 20, within 1, 10_000;
         /// Maximum number of waiting queries; above it, the tenant with the most waiting queries gets 503.
         max_queued: usize = 5000, within 1, 1_000_000;
@@ -259,7 +260,7 @@ section! {
         results_cache_bytes: ByteSize = ByteSize::mib(64), within ByteSize(0), ByteSize::gib(1024);
         /// Memory limit for one query.
         max_bytes: ByteSize = ByteSize::gib(1), within ByteSize::mib(1), ByteSize::gib(1024);
-        /// Memory limit for all queries on the node together.
+        /// Memory limit for all queries on the node together. If others have used it up, rules get a quarter more.
         max_total_bytes: ByteSize = ByteSize::gib(2), within ByteSize::mib(1), ByteSize::gib(4096);
     }
 }

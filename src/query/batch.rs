@@ -1,9 +1,9 @@
 //! Batches of instant queries, evaluated in sequence under one permit. They share a thread and one read index per
 //! shard, and identical selections are read once.
 //!
-//! *Invariants:* a query yields the same value or PromQL error as it would alone. After any other failure, such as a
-//! timeout, the query has no result and must be retried alone: the rest of the batch may have used up its time or
-//! memory. All memory stays charged until the last query finishes.
+//! *Invariants:* a query yields the same value, PromQL error or bucket failure as it would alone. After any other
+//! failure, such as a timeout, the query has no result and must be retried alone: the rest of the batch may have used up
+//! its time or memory. All memory stays charged until the last query finishes.
 //!
 //! *Not here:* which queries are batched (`alerting::evaluation`).
 
@@ -17,6 +17,7 @@ use super::error::QueryError;
 use super::frontend::{Queries, QueryEvaluator};
 use super::job::JobContent;
 use super::querier::Querier;
+use super::rule::RuleQuery;
 use super::stage_timer::StageTimer;
 use super::top::{Reads, Run};
 use crate::model::TenantId;
@@ -41,10 +42,11 @@ pub(crate) type TimedResult = (Result<QueryValue, String>, Duration);
 
 /// Returns the result of a batched query, or `None` if running it alone might give a different one.
 pub(crate) fn definitive_result(result: Result<QueryValue, QueryError>) -> Option<Result<QueryValue, String>> {
+    let needs_bucket = RuleQuery::current().is_some_and(|rule| rule.take_bucket_failure());
     match result {
         Ok(value) => Some(Ok(value)),
         Err(e @ QueryError::Eval(EvalError::Query(_) | EvalError::Duration(_))) => Some(Err(e.to_string())),
-        Err(_) => None,
+        Err(e) => needs_bucket.then(|| Err(e.to_string())),
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* cached readers stay within the configured size, as measured on insertion. Blocks are immutable and
 //! the cache key includes the deletes that a reader applies, so a reader is never stale. Concurrent callers share one
-//! open of a block, and the number of concurrent opens is limited.
+//! open of a block, and the number of concurrent opens is limited. Rules share and limit their opens separately.
 //!
 //! *Not here:* cached file ranges (`store::cache`).
 
@@ -17,7 +17,9 @@ use object_store::path::Path;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::bucket_probe::BucketProbe;
 use super::error::storage_error;
+use super::rule::RuleQuery;
 use crate::block::BlockReader;
 use crate::error::{self, Error};
 use crate::store::catalog::Block;
@@ -34,9 +36,20 @@ type ReaderKey = (Path, Vec<u64>);
 pub struct BlockReaders {
     store: Arc<dyn ObjectStore>,
     open: Cache<ReaderKey, Arc<BlockReader>>,
-    /// Opens that are in flight.
-    opening: Mutex<HashMap<ReaderKey, WeakShared<OpenFuture>>>,
+    client_opens: Opens,
+    rule_opens: Opens,
+    pub(super) probe: BucketProbe,
+}
+
+struct Opens {
+    in_flight: Mutex<HashMap<ReaderKey, WeakShared<OpenFuture>>>,
     permits: Arc<Semaphore>,
+}
+
+impl Default for Opens {
+    fn default() -> Self {
+        Self { in_flight: Mutex::default(), permits: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)) }
+    }
 }
 
 impl BlockReaders {
@@ -48,7 +61,13 @@ impl BlockReaders {
                 key.0.as_ref().len() + 8 * key.1.len() + reader.heap_bytes()
             })
             .build();
-        Self { store, open, opening: Mutex::default(), permits: Arc::new(Semaphore::new(MAX_CONCURRENT_OPENS)) }
+        Self {
+            store,
+            open,
+            client_opens: Opens::default(),
+            rule_opens: Opens::default(),
+            probe: BucketProbe::default(),
+        }
     }
 
     /// Returns a block's reader, opening the block if it is not cached.
@@ -64,19 +83,20 @@ impl BlockReaders {
 
     /// Starts opening the block, or joins an open in progress. The open is cancelled when its last waiter is dropped.
     fn opening(&self, key: &ReaderKey, block: &Block) -> Shared<OpenFuture> {
-        let mut in_flight = self.opening.lock();
+        let opens = if RuleQuery::current().is_some() { &self.rule_opens } else { &self.client_opens };
+        let mut in_flight = opens.in_flight.lock();
         if let Some(opening) = in_flight.get(key).and_then(WeakShared::upgrade) {
             return opening;
         }
-        let opening = self.open_and_cache(key.clone(), block.clone()).shared();
+        let opening = self.open_and_cache(key.clone(), block.clone(), Arc::clone(&opens.permits)).shared();
         // Remove finished opens.
         in_flight.retain(|_, opening| opening.upgrade().is_some());
         in_flight.extend(opening.downgrade().map(|weak| (key.clone(), weak)));
         opening
     }
 
-    fn open_and_cache(&self, key: ReaderKey, block: Block) -> OpenFuture {
-        let (store, open, permits) = (Arc::clone(&self.store), self.open.clone(), Arc::clone(&self.permits));
+    fn open_and_cache(&self, key: ReaderKey, block: Block, permits: Arc<Semaphore>) -> OpenFuture {
+        let (store, open) = (Arc::clone(&self.store), self.open.clone());
         async move {
             let shutdown_error = |_| Error::new(error::Kind::Unavailable, "node is stopping");
             let _permit = permits.acquire_owned().await.map_err(shutdown_error)?;

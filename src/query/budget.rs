@@ -3,7 +3,7 @@
 //! *Invariants:* bytes are charged when read from storage and released when the query ends. The engine charges its
 //! intermediate results (*columns*) through [`Meter`], and releases them as soon as it drops them. A charge that would
 //! exceed the query's or the node's budget fails and changes nothing. [`QueryBudget::charge`] also fails after a
-//! cancellation.
+//! cancellation. Rules may exceed the node's budget as long as they hold no more than their reserve.
 //!
 //! *Not here:* tracking columns (`promql::exec::control`).
 
@@ -11,22 +11,43 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use super::rule::RuleQuery;
 use crate::config::Limits;
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{CancelCheck, Matcher, TimeRange};
 use crate::promql::exec::control::{CancelToken, Meter};
 
+/// Rules can always hold the node's budget divided by this, whatever other queries hold.
+const RULE_RESERVE_DIVISOR: u64 = 4;
+
 /// Memory budget shared by all queries of the node.
 #[derive(Debug)]
 pub struct NodeBudget {
     held: AtomicU64,
+    /// The part of `held` that rules hold.
+    held_by_rules: AtomicU64,
     limit: u64,
 }
 
 impl NodeBudget {
     /// A budget of `limit` bytes.
     pub fn new(limit: u64) -> Arc<Self> {
-        Arc::new(Self { held: AtomicU64::new(0), limit })
+        Arc::new(Self { held: AtomicU64::new(0), held_by_rules: AtomicU64::new(0), limit })
+    }
+
+    /// Returns the new total, and whether the bytes fit.
+    fn add(&self, bytes: u64, is_rule: bool) -> (u64, bool) {
+        let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let reserve = self.limit / RULE_RESERVE_DIVISOR;
+        let is_reserved = is_rule && self.held_by_rules.fetch_add(bytes, Ordering::Relaxed) + bytes <= reserve;
+        (held, is_reserved || held <= self.limit)
+    }
+
+    fn release(&self, bytes: u64, is_rule: bool) {
+        self.held.fetch_sub(bytes, Ordering::Relaxed);
+        if is_rule {
+            self.held_by_rules.fetch_sub(bytes, Ordering::Relaxed);
+        }
     }
 }
 
@@ -60,6 +81,7 @@ impl QueryScope {
 #[derive(Debug)]
 pub struct QueryBudget {
     node_budget: Arc<NodeBudget>,
+    is_rule: bool,
     scope: QueryScope,
     held: AtomicU64,
     peak: AtomicU64,
@@ -74,6 +96,7 @@ impl QueryBudget {
     pub fn new(node_budget: Arc<NodeBudget>, limit: u64, cancel: CancelToken) -> Self {
         Self {
             node_budget,
+            is_rule: RuleQuery::current().is_some(),
             scope: QueryScope::default(),
             held: AtomicU64::new(0),
             peak: AtomicU64::new(0),
@@ -144,7 +167,7 @@ impl QueryBudget {
 
     pub fn release(&self, bytes: u64) {
         self.held.fetch_sub(bytes, Ordering::Relaxed);
-        self.node_budget.held.fetch_sub(bytes, Ordering::Relaxed);
+        self.node_budget.release(bytes, self.is_rule);
     }
 
     /// Runs `work` with a callback that charges a number of bytes and returns whether they fit the budget.
@@ -167,10 +190,10 @@ impl QueryBudget {
 
     fn add(&self, bytes: u64) -> Result<(), Error> {
         let held = self.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let node_held = self.node_budget.held.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let (node_held, fits_node) = self.node_budget.add(bytes, self.is_rule);
         let message = if held > self.limit {
             format!("query holds {held} bytes, query.max_bytes is {}", self.limit)
-        } else if node_held > self.node_budget.limit {
+        } else if !fits_node {
             let limit = self.node_budget.limit;
             format!("queries of this node hold {node_held} bytes, query.max_total_bytes is {limit}: try again later")
         } else {
@@ -185,8 +208,8 @@ impl QueryBudget {
     pub fn set_held(&self, bytes: u64) {
         let before = self.held.swap(bytes, Ordering::Relaxed);
         // Add first: the total may briefly be too high, but never wraps.
-        self.node_budget.held.fetch_add(bytes, Ordering::Relaxed);
-        self.node_budget.held.fetch_sub(before, Ordering::Relaxed);
+        self.node_budget.add(bytes, self.is_rule);
+        self.node_budget.release(before, self.is_rule);
         self.peak.fetch_max(bytes, Ordering::Relaxed);
     }
 
@@ -286,7 +309,7 @@ impl Meter for QueryBudget {
 
 impl Drop for QueryBudget {
     fn drop(&mut self) {
-        self.node_budget.held.fetch_sub(*self.held.get_mut(), Ordering::Relaxed);
+        self.node_budget.release(*self.held.get_mut(), self.is_rule);
     }
 }
 
@@ -303,6 +326,7 @@ pub use crate::query::compat::in_budget::*;
 mod tests {
     use super::*;
     use crate::promql::exec::control::{Budget, Limits};
+    use crate::query::rule::call_with_rule;
 
     fn budget(node_budget: &Arc<NodeBudget>, limit: u64) -> QueryBudget {
         QueryBudget::new(Arc::clone(node_budget), limit, CancelToken::default())
@@ -318,6 +342,21 @@ mod tests {
         assert!(second_query.charge(50).unwrap_err().message.contains("query.max_total_bytes is 100"));
         drop((first_query, second_query));
         assert_eq!(node_budget.held.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn rules_have_a_reserve_and_may_use_what_is_free() {
+        let node_budget = NodeBudget::new(100);
+        let dashboard = budget(&node_budget, 100);
+        let rule = call_with_rule(Some(RuleQuery::new(std::time::Duration::ZERO)), || budget(&node_budget, 100));
+        dashboard.charge(100).unwrap();
+        rule.charge(25).unwrap();
+        assert!(rule.charge(1).is_err());
+        drop(dashboard);
+        rule.charge(75).unwrap();
+        rule.set_held(5);
+        drop(rule);
+        assert_eq!(node_budget.held_by_rules.load(Ordering::Relaxed), 0);
     }
 
     #[test]

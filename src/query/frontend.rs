@@ -32,7 +32,7 @@ use super::label_cache::LabelCache;
 use super::last_queried::LastQueried;
 use super::metrics::{BypassReason, Metrics};
 use super::observers::QueryObservers;
-use super::permits::FairSemaphore;
+use super::permits::Permits;
 use super::querier::Querier;
 use super::resolution::Resolution;
 use super::results_cache::extent::StepAlignment;
@@ -151,9 +151,9 @@ pub fn parse_options(features: Features) -> ParseOptions {
 pub struct Queries {
     pub querier: Arc<Querier>,
     pub(super) options: QueryOptions,
-    pub(super) permits: Arc<FairSemaphore>,
+    pub(super) permits: Permits,
     /// Separate permits for fragments of other nodes' queries.
-    pub(super) fragment_permits: Arc<FairSemaphore>,
+    pub(super) fragment_permits: Permits,
     pub(super) node_budget: Arc<NodeBudget>,
     pub(super) helpers: Arc<Helpers>,
     pub(super) active: Arc<ActiveQueries>,
@@ -197,7 +197,7 @@ impl Queries {
     ) -> Self {
         // The fragment queue is unbounded: the requesting nodes already limit their own concurrency.
         let [permits, fragment_permits] =
-            [options.queue, usize::MAX].map(|queue| FairSemaphore::new(options.concurrency, queue));
+            [options.queue, usize::MAX].map(|queue| Permits::new(options.concurrency, queue));
         let helpers = Helpers::new(options.threads.saturating_sub(1));
         let active = ActiveQueries::new(clock.now_ms());
         let slow = SlowLog { config: querier.config.clone() };

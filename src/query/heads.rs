@@ -24,6 +24,7 @@ use std::time::Duration;
 use futures::future::{OptionFuture, join_all};
 use parking_lot::Mutex;
 
+use super::bucket_probe::BucketRead;
 use super::budget::QueryBudget;
 use super::error::storage_error;
 use super::label_cache::LabelCache;
@@ -358,7 +359,8 @@ impl Querier {
         if let Some(horizon) = horizon.filter(is_committed) {
             return Ok(TableLookup::HorizonOnly(horizon));
         }
-        Box::pin(self.tables.at(&dir, Some(version), pending)).await.map(TableLookup::Read).map_err(storage_error)
+        let read = Box::pin(async { self.tables.at(&dir, Some(version), pending).await.map_err(storage_error) });
+        self.blocks.probe.guard(self.tables.bucket().store(), BucketRead::Catalog, read).await.map(TableLookup::Read)
     }
 
     /// Waits until the local meta replica has table version `version`. The bucket may not have that commit yet.

@@ -3,6 +3,7 @@
 //! *Invariants:*
 //! - At most `max_concurrency` jobs run, plus as many fragments of other nodes' queries. Fragments have their own
 //!   permits, so two nodes whose queries wait for each other's fragments cannot deadlock.
+//! - Rules and their fragments have further permits, which no other query takes.
 //! - Tenants are served round-robin; the timeout includes time in the queue.
 //! - A job that times out, is cancelled or is abandoned (its future is dropped) returns at once, but keeps its permit
 //!   until its thread ends.
@@ -22,6 +23,7 @@ use super::budget::{QueryBudget, QueryScope};
 pub use super::error::Interrupted;
 use super::frontend::Queries;
 use super::querier::Querier;
+use super::rule::{RuleQuery, call_with_rule};
 use super::source::unless_cancelled;
 use super::top::{Reads, Run};
 use crate::env::warm_threads::WarmThreads;
@@ -146,13 +148,13 @@ impl Queries {
         let permit = permits.acquire(&active.job.tenant).await.map_err(Interrupted::QueueFull)?;
         active.record_cost(|s| s.queue = self.clock.monotonic().saturating_sub(active.since));
         let (querier, active, clock) = (Arc::clone(&self.querier), Arc::clone(active), Arc::clone(&self.clock));
-        let runtime = Handle::current();
+        let (runtime, rule) = (Handle::current(), RuleQuery::current());
         // Decoding and evaluation are CPU-bound. The permit and memory are held until the thread ends, which for a
         // cancelled job is after its response.
         let blocking_task = move || {
             let _permit = permit;
             let before = clock.thread_cpu();
-            let outcome = work(&querier, &active, &runtime);
+            let outcome = call_with_rule(rule, || work(&querier, &active, &runtime));
             let cpu = clock.thread_cpu().zip(before).map(|(now, before)| now.saturating_sub(before));
             active.record_cost(|s| s.cpu = cpu);
             outcome

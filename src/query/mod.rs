@@ -24,6 +24,7 @@
 pub mod active;
 pub(crate) mod batch;
 pub mod blocks;
+pub(crate) mod bucket_probe;
 pub mod budget;
 mod compat;
 mod error;
@@ -61,6 +62,7 @@ pub(crate) mod resolution;
 #[doc(hidden)]
 pub mod results_cache;
 pub(crate) mod rollups;
+pub(crate) mod rule;
 #[doc(hidden)]
 pub mod search;
 mod select;

@@ -1,7 +1,8 @@
 //! A semaphore that serves tenants round-robin, so that a busy tenant cannot starve the others.
 //!
 //! *Invariants:*
-//! - The number of permits is fixed, and no request waits while one is free.
+//! - The number of permits is fixed, and no request waits while one is free that it may take.
+//! - *Reserved* permits go only to tenants that hold none, so that slow jobs of one tenant cannot occupy all.
 //! - Each released permit goes to the next waiting tenant; a tenant's own requests are served in order.
 //! - A dropped waiter leaves the queue.
 //! - When the queue is full, the tenant with the most waiters loses its newest one, or has its new request rejected.
@@ -14,11 +15,33 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::rule::RuleQuery;
 use crate::error::{Error, Kind};
 use crate::model::TenantId;
 
+/// Separate permits for rules and for all other queries. Clones share them.
+#[derive(Debug, Clone)]
+pub(super) struct Permits {
+    clients: Arc<FairSemaphore>,
+    rules: Arc<FairSemaphore>,
+}
+
+impl Permits {
+    /// `queue` limits only the waiting clients: the ruler limits the queries of each group itself.
+    pub(super) fn new(concurrency: usize, queue: usize) -> Self {
+        let rules = FairSemaphore::with_reserve(concurrency, concurrency.div_ceil(2), usize::MAX);
+        Self { clients: FairSemaphore::new(concurrency, queue), rules }
+    }
+
+    /// Waits for a permit for the running query.
+    pub(super) async fn acquire(&self, tenant: &TenantId) -> Result<FairPermit, Error> {
+        let semaphore = if RuleQuery::current().is_some() { &self.rules } else { &self.clients };
+        semaphore.acquire(tenant).await
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct FairSemaphore {
+struct FairSemaphore {
     /// Maximum number of waiters.
     queue: usize,
     state: Mutex<SemaphoreState>,
@@ -27,6 +50,9 @@ pub(super) struct FairSemaphore {
 #[derive(Debug)]
 struct SemaphoreState {
     free: usize,
+    reserved: usize,
+    /// The number of permits of each tenant that holds any.
+    held: HashMap<TenantId, usize>,
     waiting: usize,
     /// Sequence number of the next waiter.
     next: u64,
@@ -38,7 +64,7 @@ struct SemaphoreState {
 
 /// A permit, released on drop.
 #[derive(Debug)]
-pub(super) struct FairPermit(Arc<FairSemaphore>);
+pub(super) struct FairPermit(Arc<FairSemaphore>, TenantId);
 
 /// A queued request, which leaves the queue on drop.
 struct PermitWaiter<'a> {
@@ -51,9 +77,16 @@ struct PermitWaiter<'a> {
 
 impl FairSemaphore {
     /// Creates a semaphore with `permits` permits and capacity for `queue` waiters.
-    pub(super) fn new(permits: usize, queue: usize) -> Arc<Self> {
+    fn new(permits: usize, queue: usize) -> Arc<Self> {
+        Self::with_reserve(permits, 0, queue)
+    }
+
+    /// Like [`Self::new`], with `reserved` further permits.
+    fn with_reserve(permits: usize, reserved: usize, queue: usize) -> Arc<Self> {
         let state = SemaphoreState {
-            free: permits,
+            free: permits + reserved,
+            reserved,
+            held: HashMap::new(),
             waiting: 0,
             next: 0,
             tenant_order: VecDeque::new(),
@@ -63,19 +96,18 @@ impl FairSemaphore {
     }
 
     /// Waits for a permit, or fails if the queue is full. Dropping the future removes the request from the queue.
-    pub(super) async fn acquire(self: &Arc<Self>, tenant: &TenantId) -> Result<FairPermit, Error> {
-        let Some(mut waiter) = self.acquire_or_enqueue(tenant)? else { return Ok(FairPermit(Arc::clone(self))) };
-        match (&mut waiter.granted).await {
-            Ok(()) => Ok(FairPermit(Arc::clone(self))),
-            Err(_) => Err(self.queue_full_error()),
+    async fn acquire(self: &Arc<Self>, tenant: &TenantId) -> Result<FairPermit, Error> {
+        if let Some(mut waiter) = self.acquire_or_enqueue(tenant)? {
+            (&mut waiter.granted).await.map_err(|_| self.queue_full_error())?;
         }
+        Ok(FairPermit(Arc::clone(self), tenant.clone()))
     }
 
     /// Takes a free permit (`None`) or joins the queue.
     fn acquire_or_enqueue<'a>(&'a self, tenant: &'a TenantId) -> Result<Option<PermitWaiter<'a>>, Error> {
         let mut state = self.state.lock();
-        if state.free > 0 {
-            state.free -= 1;
+        if state.may_take(tenant) {
+            state.take(tenant);
             return Ok(None);
         }
         if state.waiting >= self.queue && !state.evict_waiter(tenant) {
@@ -99,24 +131,38 @@ impl FairSemaphore {
 }
 
 impl SemaphoreState {
-    /// Hands a released permit to the next waiter.
-    fn release(&mut self) {
-        while let Some(tenant) = self.tenant_order.pop_front() {
+    fn may_take(&self, tenant: &TenantId) -> bool {
+        self.free > self.reserved || (self.free > 0 && !self.held.contains_key(tenant))
+    }
+
+    fn take(&mut self, tenant: &TenantId) {
+        self.free -= 1;
+        *self.held.entry(tenant.clone()).or_default() += 1;
+    }
+
+    /// Hands a permit of `holder` to the next waiter that may take it.
+    fn release(&mut self, holder: &TenantId) {
+        self.free += 1;
+        if let Some((holder, count @ 2..)) = self.held.remove_entry(holder) {
+            self.held.insert(holder, count - 1);
+        }
+        while self.free > 0 {
+            let next = self.tenant_order.iter().position(|tenant| self.may_take(tenant));
+            let Some(tenant) = next.and_then(|at| self.tenant_order.remove(at)) else { return };
             let Some(queue) = self.queues.get_mut(&tenant) else { continue };
             let first = queue.pop_front();
             if queue.is_empty() {
                 self.queues.remove(&tenant);
             } else {
-                self.tenant_order.push_back(tenant);
+                self.tenant_order.push_back(tenant.clone());
             }
             if let Some((_, grant)) = first {
                 self.waiting -= 1;
                 // Cannot fail: a waiter leaves the queue before its receiver is dropped.
                 let _ = grant.send(());
-                return;
+                self.take(&tenant);
             }
         }
-        self.free += 1;
     }
 
     /// Makes room for a waiter of `tenant` by evicting the newest waiter of the longest queue, if that queue has at
@@ -152,14 +198,14 @@ impl Drop for PermitWaiter<'_> {
         let mut state = self.permits.state.lock();
         // The waiter may have been granted a permit since it was last polled.
         if !state.remove_waiter(self.tenant, self.number) && self.granted.try_recv().is_ok() {
-            state.release();
+            state.release(self.tenant);
         }
     }
 }
 
 impl Drop for FairPermit {
     fn drop(&mut self) {
-        self.0.state.lock().release();
+        self.0.state.lock().release(&self.1);
     }
 }
 
@@ -241,6 +287,22 @@ mod tests {
         assert_eq!(service_order(permit, waiting).await, ["a2"]);
         let state = permits.state.lock();
         assert_eq!((state.free, state.waiting, state.tenant_order.len(), state.queues.len()), (1, 0, 0, 0));
+    }
+
+    #[tokio::test]
+    async fn reserved_permits_go_to_tenants_that_hold_none() {
+        let permits = FairSemaphore::with_reserve(1, 1, 100);
+        let slow = permits.acquire(&TenantId::new("a").unwrap()).await.unwrap();
+        let mut second_of_a = enqueue(&permits, "a").await;
+        let reserved = permits.acquire(&TenantId::new("b").unwrap()).await.unwrap();
+        let first_of_c = enqueue(&permits, "c").await;
+        drop(reserved);
+        drop(first_of_c.await.unwrap());
+        assert!(poll!(&mut second_of_a).is_pending());
+        drop(slow);
+        drop(second_of_a.await.unwrap());
+        let state = permits.state.lock();
+        assert_eq!((state.free, state.held.len()), (2, 0));
     }
 
     #[tokio::test]

@@ -17,6 +17,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use super::bucket_probe::BucketRead;
 use super::budget::{BatchedCharge, QueryBudget, cancellable};
 use super::gather::{SERIES_BYTES, SeriesCollector, in_any_order};
 use super::heads::{HeadRead, LocalShards};
@@ -145,7 +146,8 @@ impl Querier {
             may_skip: &|e| local.skip_unavailable(e),
             trace,
         };
-        selector.collect(heads, mode).await
+        let read = Box::pin(selector.collect(heads, mode));
+        self.blocks.probe.guard(self.tables.bucket().store(), BucketRead::Blocks, read).await
     }
 
     /// Like [`Querier::read`], for samples. Series in `cached` take their labels from there.

@@ -12,6 +12,7 @@ use super::blocks::BlockReaders;
 use super::budget::{NodeBudget, QueryBudget};
 use super::error::QueryError;
 use super::frontend::{Queries, QueryOptions, QueryRequest};
+use super::rule::{RuleQuery, with_rule};
 use super::{Metrics, Querier, RemoteHeads};
 use crate::config::Features;
 use crate::env::{SeededRng, SimDisk, SystemClock};
@@ -112,6 +113,15 @@ async fn start_blocked_job(queries: &Arc<Queries>, text: &str) -> (BlockedJob, A
 
 fn active_texts(queries: &Queries) -> Vec<String> {
     queries.active().list(None).iter().map(|a| a.job.text.clone()).collect()
+}
+
+#[tokio::test]
+async fn a_rule_runs_while_clients_hold_all_permits() {
+    let (queries, _) = queries(Duration::from_secs(60));
+    let (blocked_job, _) = start_blocked_job(&queries, "dashboard").await;
+    with_rule(Some(RuleQuery::new(Duration::ZERO)), queries.run(instant_request("1"))).await.unwrap();
+    blocked_job.release.send(()).unwrap();
+    blocked_job.task.await.unwrap().unwrap();
 }
 
 #[tokio::test]

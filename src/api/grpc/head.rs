@@ -4,20 +4,24 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use tonic::Status;
+use tonic::{Request, Status};
 
 use crate::proto::v1::{EvaluateReply, EvaluateRequest, ReadHeadReply, ReadHeadRequest};
+use crate::query::rule::{RuleQuery, call_with_rule};
 use crate::query::{HeadServer, Queries};
 
 /// Streams the requested data from a head. A failure is reported in the last message.
-pub(super) fn read(heads: &HeadServer, request: ReadHeadRequest) -> BoxStream<'static, Result<ReadHeadReply, Status>> {
-    heads.serve(request).map(Ok).boxed()
+pub(super) fn read(
+    heads: &HeadServer,
+    request: Request<ReadHeadRequest>,
+) -> BoxStream<'static, Result<ReadHeadReply, Status>> {
+    call_with_rule(RuleQuery::of_request(&request), || heads.serve(request.into_inner())).map(Ok).boxed()
 }
 
 /// Streams partial results. A failure is reported in the last message.
 pub(super) fn evaluate(
     queries: &Arc<Queries>,
-    request: EvaluateRequest,
+    request: Request<EvaluateRequest>,
 ) -> BoxStream<'static, Result<EvaluateReply, Status>> {
-    queries.evaluate(request).map(Ok).boxed()
+    call_with_rule(RuleQuery::of_request(&request), || queries.evaluate(request.into_inner())).map(Ok).boxed()
 }

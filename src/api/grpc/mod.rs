@@ -115,7 +115,7 @@ impl peer_server::Peer for PeerService {
         request: Request<ReadHeadRequest>,
     ) -> Result<Response<ReplyStream<ReadHeadReply>>, Status> {
         self.meta.peers.check(request.metadata())?;
-        Ok(Response::new(head::read(&self.roles()?.heads, request.into_inner())))
+        Ok(Response::new(head::read(&self.roles()?.heads, request)))
     }
 
     async fn evaluate(
@@ -123,7 +123,7 @@ impl peer_server::Peer for PeerService {
         request: Request<EvaluateRequest>,
     ) -> Result<Response<ReplyStream<EvaluateReply>>, Status> {
         self.meta.peers.check(request.metadata())?;
-        Ok(Response::new(head::evaluate(&self.roles()?.queries, request.into_inner())))
+        Ok(Response::new(head::evaluate(&self.roles()?.queries, request)))
     }
 
     async fn read_file(&self, request: Request<ReadFileRequest>) -> Result<Response<ReadFileReply>, Status> {

@@ -35,6 +35,7 @@ use crate::query::active::{ActiveQuery, JobOutput, QueryJob, QueryKind};
 use crate::query::frontend::{AST_BUDGET_DIVISOR, PLAN_BYTES_PER_NODE, Queries};
 use crate::query::partitions::{ShardSubset, sole_shard_map};
 use crate::query::querier::Querier;
+use crate::query::rule::{RuleQuery, marked_request, with_rule};
 use crate::query::source::{RestrictedSource, TenantSource};
 
 /// Interval between empty messages while a fragment is being evaluated.
@@ -53,7 +54,7 @@ impl Queries {
     /// Serves another node's `Evaluate` request. The last message may carry a failure.
     pub fn evaluate(self: &Arc<Self>, request: EvaluateRequest) -> BoxStream<'static, EvaluateReply> {
         let this = Arc::clone(self);
-        let work = async move { this.partials(request).await }.boxed();
+        let work = with_rule(RuleQuery::current(), async move { this.partials(request).await }).boxed();
         stream::unfold(FragmentStreamState::Working(work), serve).boxed()
     }
 
@@ -71,7 +72,11 @@ impl Queries {
             active.budget.set_held(before + frames.iter().map(|p| p.len() as u64).sum::<u64>());
             Ok(frames)
         };
-        self.job(job, None, work).await
+        self.job(job, None, work).await.map_err(|e: Error| match RuleQuery::current() {
+            // After `Unavailable` the caller would ask each replica in turn, and each would wait for the bucket.
+            Some(rule) if rule.take_bucket_failure() => Error::new(Kind::Limited, e.message),
+            _ => e,
+        })
     }
 }
 
@@ -217,7 +222,7 @@ impl FragmentRequest {
 /// Returns an [`EvaluateRpc`] that uses the peer connections.
 pub fn evaluate_rpc(peers: Peers) -> EvaluateRpc {
     Arc::new(move |node, request| {
-        let client = peers.client(node);
+        let (client, request) = (peers.client(node), marked_request(request));
         let frames = async move {
             let reply = client?.evaluate(request).await.map_err(failed(node))?;
             Ok(reply.into_inner().map(move |reply| reply.map_err(failed(node))))

@@ -27,7 +27,8 @@ use crate::peers::{Peers, failed};
 use crate::promql::exec::control::CancelToken;
 use crate::proto::v1::{Failure, HeadFloors, ReadHeadReply, ReadHeadRequest};
 use crate::query::budget::{NodeBudget, QueryBudget, cancellable};
-use crate::query::permits::FairSemaphore;
+use crate::query::permits::Permits;
+use crate::query::rule::{RuleQuery, marked_request, with_rule};
 use crate::raft::GroupId;
 
 /// Timeout for the read index. The caller then tries another replica, and may retry this one later.
@@ -39,7 +40,7 @@ pub struct HeadServer {
     shards: Shards,
     node: Arc<NodeBudget>,
     /// Limits concurrent extractions.
-    permits: Arc<FairSemaphore>,
+    permits: Permits,
 }
 
 /// An extracted part and the budget it is charged to.
@@ -62,7 +63,7 @@ impl Drop for ExtractionGuard {
 impl HeadServer {
     /// Serves up to `concurrency` requests at a time. The queue is unbounded: the callers limit their own concurrency.
     pub fn new(shards: Shards, node: Arc<NodeBudget>, concurrency: usize) -> Self {
-        Self { shards, node, permits: FairSemaphore::new(concurrency, usize::MAX) }
+        Self { shards, node, permits: Permits::new(concurrency, usize::MAX) }
     }
 
     /// The node's memory budget, shared with its queries.
@@ -79,7 +80,7 @@ impl HeadServer {
                 Err(e) => stream::iter([failure(&e)]).right_stream(),
             }
         };
-        replies.into_stream().flatten().boxed()
+        with_rule(RuleQuery::current(), replies).into_stream().flatten().boxed()
     }
 
     async fn extract(&self, request: ReadHeadRequest) -> Result<ExtractedPart, Error> {
@@ -146,7 +147,7 @@ pub fn read_head_rpc(peers: Peers, local: HeadServer) -> ReadHeadRpc {
         if peers.me().is_some_and(|me| me.node == node) {
             return local.serve(request).map(Ok).boxed();
         }
-        let client = peers.client(node);
+        let (client, request) = (peers.client(node), marked_request(request));
         let replies = async move {
             let reply = client?.read_head(request).await.map_err(failed(node))?;
             Ok(reply.into_inner().map(move |reply| reply.map_err(failed(node))))
