@@ -16,6 +16,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use super::definition::{Definition, GroupKey};
+use super::for_state;
 use super::queries::GroupQuerier;
 pub(crate) use super::queries::RuleQuerier;
 use super::state::{Alert, RuleGroup, RuleState, StepPosition};
@@ -27,7 +28,7 @@ use crate::query::batch::TimedResult;
 use crate::query::bucket_probe::BUCKET_FAILURE;
 use crate::rules::alert::{AlertState, AlertTimes, AlertTiming, Alerts, advance, alert_series};
 use crate::rules::compiled::{CompiledAlert, CompiledRule, PresentAlert, TemplateEnv};
-use crate::rules::result::{RuleSample, rule_samples, to_template_result};
+use crate::rules::result::{RuleSample, to_template_result};
 use crate::rules::template::{NeedsQuery, TemplateQueryResult, TemplateQueryResults};
 
 /// Maximum number of a step's query batches that run concurrently.
@@ -128,14 +129,15 @@ impl RuleEvaluator {
     async fn rule(&self, mut eval: RuleEvaluation<'_>) -> Result<RuleState, Error> {
         let (started_at, t) = (self.clock.monotonic(), eval.slot - eval.group.definition.query_offset_ms);
         let before = &eval.group.rules[eval.rule_index];
+        let querier = self.querier_of(eval.tenant, &eval.group.definition);
         let (results, query_time) = match eval.batch_result.take() {
             Some(timed) => timed,
             None => {
                 let text = &eval.group.definition.group.rules[eval.rule_index].expr;
-                (self.querier_of(eval.tenant, &eval.group.definition).query(text, t).await?, Duration::ZERO)
+                (querier.query(text, t).await?, Duration::ZERO)
             }
         };
-        let outcome = match (results.and_then(rule_samples), &eval.rule.alert) {
+        let outcome = match (results.and_then(|value| querier.samples_of(value)), &eval.rule.alert) {
             (Err(reason), _) => Err(reason),
             (Ok(results), None) => eval.rule.record(results).map(|series| {
                 let mut series: Vec<_> = series.into_iter().map(|sample| (sample.labels, sample.value)).collect();
@@ -185,6 +187,11 @@ impl RuleEvaluator {
         let before = eval.group.alerts_before(eval.rule_index);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
+        // The rule has never succeeded here, and has inherited no alerts.
+        if times.is_empty() && eval.group.rules[eval.rule_index].written_t.is_none() {
+            let querier = self.querier_of(eval.tenant, &eval.group.definition);
+            times = Box::pin(for_state::restore(querier, &present_labels, alert.timing.hold_ms, eval.slot)).await?;
+        }
         if eval.group.may_miss_samples(eval.slot) {
             eval.keep_absent_alerts_active(&mut times, &mut present_labels);
         }

@@ -30,6 +30,7 @@ pub(crate) mod dispatch;
 pub(crate) mod elected;
 pub(crate) mod elections;
 pub(crate) mod evaluation;
+pub(crate) mod for_state;
 pub(crate) mod group_task;
 pub(crate) mod ha_tracker;
 pub(crate) mod level;

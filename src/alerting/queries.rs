@@ -21,6 +21,7 @@ use crate::promql::exec::result::QueryValue;
 use crate::query::batch::TimedResult;
 use crate::query::rule::{RuleQuery, with_rule};
 use crate::query::{Queries, QueryBatch, QueryError, QueryRequest, with_caller};
+use crate::rules::result::{RuleSample, rule_samples};
 
 /// The caller of rules' queries in the lists of queries.
 const CALLER: &str = "ruler";
@@ -35,6 +36,11 @@ pub trait RuleQuerier: Send + Sync {
 
     /// Runs a batch and returns the results in order. `None` means that the query must be run on its own.
     fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>>;
+
+    /// The number of series that the query of a tenant's rule may return; 0 is unlimited.
+    fn max_results(&self, _tenant: &TenantId) -> u64 {
+        0
+    }
 }
 
 impl RuleQuerier for Queries {
@@ -44,6 +50,10 @@ impl RuleQuerier for Queries {
 
     fn query_batch(&self, query_batch: QueryBatch) -> BoxFuture<'_, Vec<Option<TimedResult>>> {
         with_caller(CALLER.into(), self.run_batch(query_batch)).boxed()
+    }
+
+    fn max_results(&self, tenant: &TenantId) -> u64 {
+        self.querier.config.limits_of(tenant).ruler_max_rule_evaluation_results
     }
 }
 
@@ -64,6 +74,16 @@ impl GroupQuerier<'_> {
     pub(super) async fn batch(self, queries: Vec<Arc<Ast>>, at: i64) -> Vec<Option<TimedResult>> {
         let batch = QueryBatch { tenant: self.tenant.clone(), sources: self.definition.sources(), at, queries };
         with_rule(Some(self.mark()), self.querier.query_batch(batch)).await
+    }
+
+    /// The samples of a rule's result, unless they exceed the tenant's limit.
+    pub(super) fn samples_of(self, value: QueryValue) -> Result<Vec<RuleSample>, String> {
+        let samples = rule_samples(value)?;
+        let (count, max) = (samples.len() as u64, self.querier.max_results(self.tenant));
+        if max > 0 && count > max {
+            return Err(format!("the query returns {count} series, limits.ruler_max_rule_evaluation_results is {max}"));
+        }
+        Ok(samples)
     }
 
     /// Like [`Self::run`], on the tenants that the group reads.

@@ -307,6 +307,8 @@ section! {
         ruler_max_rules_per_rule_group: u64 = 0;
         /// Maximum number of rule groups a tenant may set through the configuration API; 0 is unlimited.
         ruler_max_rule_groups_per_tenant: u64 = 0;
+        /// Maximum number of series that a rule's query may return; above it, the rule fails. 0 is unlimited.
+        ruler_max_rule_evaluation_results: u64 = 0;
         /// How long a series counts as active after its last sample.
         active_series_idle_timeout: Duration = secs(1200), within secs(60), hours(24);
         /// Whether to deduplicate samples from HA pairs. One replica per HA cluster is elected, and samples from the

@@ -12,6 +12,7 @@ mod connections;
 mod deleting;
 mod discovery;
 mod duplicates;
+mod evaluating;
 mod events;
 mod exemplars;
 mod explaining;
