@@ -51,8 +51,8 @@ pub use api_limits::{ApiLimits, LimitValues};
 use environment::{Variables, variable_name};
 pub use features::{Feature, Features};
 pub use live::LiveConfig;
-use section::{Setting, SettingsSection};
 pub use rule_default::RuleDefault;
+use section::{Setting, SettingsSection};
 pub use settings::{Config, Flush, GrpcTls, Head, Limits, Log, Query, Raft, SelfMonitoring, Store, Ui, Write};
 pub use value::{ByteSize, LogFormat, LogLevel, Roles, StringList};
 

@@ -37,6 +37,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::RaiseLevel::KIND, super::level::apply),
     (proto::MissSlots::KIND, super::missed_slots::apply),
     (proto::ForgetRules::KIND, super::removed_rules::apply),
+    (proto::RecordArrivals::KIND, super::arrivals::apply),
 ];
 
 /// Whether this release can apply an entry.

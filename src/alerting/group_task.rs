@@ -33,9 +33,11 @@ use super::notify::Notifier;
 use super::pace::{Pace, can_catch_up};
 use super::removed_rules::Orphans;
 use super::state::{RuleGroup, RuleState, StepPosition};
+use super::waits::SenderWaits;
 use super::writer::{GroupWriter, RuleResultWriter};
 use crate::env::{Clock, rng};
 use crate::error::{Error, Kind};
+use crate::ingest::lag::MAX_LAG_MS;
 use crate::meta::protocol;
 use crate::promql::ParseOptions;
 use crate::proto::alerting::MissSlots;
@@ -75,6 +77,7 @@ pub(crate) const PART_BYTES: usize = 1 << 20;
 pub struct RulerContext {
     pub client: Client,
     pub liveness: Arc<Liveness>,
+    pub senders: Arc<SenderWaits>,
     pub evaluator: Arc<RuleEvaluator>,
     pub writer: RuleResultWriter,
     pub notifier: Arc<Notifier>,
@@ -263,8 +266,8 @@ impl<'a> GroupTask<'a> {
 
 impl RulerContext {
     /// The newest time whose slots may be evaluated. It may stall or step back.
-    pub(crate) fn evaluable_until_ms(&self, _key: &GroupKey, _definition: &Definition) -> i64 {
-        self.clock.now_ms()
+    pub(crate) fn evaluable_until_ms(&self, key: &GroupKey, definition: &Definition) -> i64 {
+        self.senders.evaluable_until_ms(key, definition, self.clock.now_ms())
     }
 
     /// Reads the latest state of a group and compiles its rules. Returns `None` if the group was deleted.
@@ -358,6 +361,10 @@ impl RulerContext {
         let now = self.clock.now_ms();
         let in_outage = self.was_available_at(slot, now) == Some(false);
         let since = self.client.state.read().available_since_ms(now).filter(|_| in_outage)?;
+        // After a short outage, a wait that has not hit its limit shows that the slot's samples have arrived after all.
+        if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&self.senders.wait_ms(key, &group.definition)) {
+            return None;
+        }
         Some(key.grid(&group.definition).slot_at(since - OUTAGE_TOLERANCE_MS)).filter(|to| *to >= slot)
     }
 }

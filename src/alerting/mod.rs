@@ -20,6 +20,7 @@
 //! *Not here:* rule semantics (`rules`), HTTP (`api`).
 
 pub(crate) mod alert;
+pub(crate) mod arrivals;
 pub(crate) mod backfill;
 pub(crate) mod client;
 pub(crate) mod codec;
@@ -42,20 +43,23 @@ pub(crate) mod missed_slots;
 pub(crate) mod notify;
 pub(crate) mod owners;
 pub(crate) mod pace;
-pub(crate) mod queries;
 pub(crate) mod parts;
 pub(crate) mod pending_parts;
+pub(crate) mod queries;
+pub(crate) mod queries;
 pub(crate) mod relabel;
 pub(crate) mod removed_rules;
 pub(crate) mod rule_files;
 pub(crate) mod ruler;
 pub(crate) mod sections;
+pub(crate) mod sender;
 pub(crate) mod snapshot;
 pub(crate) mod stale_markers;
 pub(crate) mod state;
 pub(crate) mod template_cache;
 #[cfg(test)]
 mod tests;
+pub(crate) mod waits;
 pub(crate) mod write_queue;
 pub(crate) mod writer;
 

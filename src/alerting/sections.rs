@@ -11,6 +11,7 @@ pub(super) fn collect(state: &State) -> Sections {
         // Empty sections take no bytes.
         level: state.level,
         removed_rules: super::removed_rules::collect(state),
+        senders: Some(state.senders.clone()).filter(|senders| *senders != Default::default()),
     }
 }
 
@@ -18,5 +19,6 @@ pub(super) fn collect(state: &State) -> Sections {
 pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malformed> {
     state.level = sections.level;
     super::removed_rules::restore(state, sections.removed_rules.as_ref())?;
+    state.senders = sections.senders.clone().unwrap_or_default();
     Ok(())
 }

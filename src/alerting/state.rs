@@ -25,6 +25,7 @@ use super::pending_parts::PendingParts;
 use crate::meta::protocol::ALERTING_SECTIONS;
 use crate::model::{Labels, NodeId, TenantId};
 use crate::promql::exec::column::Sample;
+use crate::proto::alerting::Senders;
 use crate::rules::alert::{AlertState, Alerts, alert_series};
 use crate::rules::file::{Rule, RuleKind};
 
@@ -44,6 +45,8 @@ pub struct State {
     pub applied: u64,
     /// The protocol level at which entries are applied, or 0 before one is recorded (`level`).
     pub level: u32,
+    /// How far the samples of each remote-write sender have arrived (`arrivals`).
+    pub senders: Senders,
     /// The latest pulse of each live node.
     pub nodes: BTreeMap<NodeId, Pulse>,
     /// The digest of the rule files that each node last proposed.

@@ -91,7 +91,7 @@ section! {
         rule_files_tenant: String = String::new();
         /// Default evaluation interval of rule groups.
         evaluation_interval: Duration = secs(60), within secs(1), hours(24);
-        /// Default query offset of rule groups. Set it above the time that samples take to arrive.
+        /// Default query offset of rule groups. If it is set, even to 0s, rules do not wait for late samples.
         rule_query_offset: Duration = secs(0), within secs(0), hours(24);
     }
     sections {

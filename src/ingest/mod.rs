@@ -32,6 +32,7 @@ pub mod error;
 pub mod flush;
 pub mod forward;
 pub mod import;
+pub(crate) mod lag;
 pub mod limits;
 #[doc(hidden)]
 pub mod metrics;

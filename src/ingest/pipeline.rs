@@ -23,6 +23,7 @@ use super::decode::{DecodeLimits, DecoderPool, WriteProtocol};
 use super::flush::flusher::Flusher;
 use super::flush::history::HistoryWriter;
 use super::forward::distributor::Distributor;
+use super::lag::recent_times;
 use super::limits::admit::admit;
 use super::limits::gate::{Gate, WritePermit};
 use super::limits::ha::HaElections;
@@ -40,7 +41,7 @@ use crate::env::Clock;
 use crate::head::WindowState;
 use crate::meta::protocol;
 use crate::model::labels::LabelBounds;
-use crate::model::{Batch, TenantId};
+use crate::model::{Batch, TenantId, TimeRange};
 use crate::raft::GroupId;
 
 /// Maximum [`Batch::weight`] sent to the shards in one append. A float sample weighs 1, a histogram more.
@@ -91,10 +92,11 @@ impl Ingest {
         body: &[u8],
     ) -> Result<WriteOutcome, IngestError> {
         let mut outcome = WriteOutcome::default();
-        self.write_counting(permit, (sender, tenant), protocol, body, &mut outcome).await.map(|()| outcome)
+        self.write_counting(permit, (sender, tenant), protocol, body, &mut outcome).await.map(|_| outcome)
     }
 
     /// Like [`Self::write`]. After a failure, `outcome` counts the samples that are known to be stored.
+    /// Returns the times of the samples that show the sender's lag.
     pub(crate) async fn write_counting(
         &self,
         mut permit: WritePermit<'_>,
@@ -102,7 +104,7 @@ impl Ingest {
         protocol: WriteProtocol,
         body: &[u8],
         outcome: &mut WriteOutcome,
-    ) -> Result<(), IngestError> {
+    ) -> Result<Option<TimeRange>, IngestError> {
         let (started_at, limits) = (self.clock.monotonic(), self.config.limits_of(tenant));
         self.rates.admit_request(tenant, &limits).inspect_err(|_| self.outcomes.record_rate_limited(tenant))?;
         // Reserve memory for the decompressed message and its batch. The decoder rejects an invalid declared length.
@@ -123,7 +125,7 @@ impl Ingest {
             self.store_bounded(tenant, (&mut decoder.batch, bounds), outcome).await?;
         }
         self.metrics.write_seconds.observe(self.clock.monotonic().saturating_sub(started_at).as_secs_f64());
-        Ok(())
+        Ok(recent_times(&decoder.batch, self.clock.now_ms()))
     }
 
     pub(super) fn admit_rate(&self, tenant: &TenantId, batch: &Batch, limits: &Limits) -> Result<(), IngestError> {

@@ -106,6 +106,7 @@ pub(crate) struct Metrics {
     ingest: ingest::metrics::Metrics,
     outcomes: ingest::outcome::Metrics,
     query: query::Metrics,
+    pub waits: alerting::waits::WaitMetrics,
     clocks: clocks::Metrics,
     pub alerting: alerting::Metrics,
 }
@@ -120,6 +121,7 @@ impl Metrics {
             ingest: ingest::metrics::Metrics::register(registry),
             outcomes: ingest::outcome::Metrics::register(registry),
             query: query::Metrics::register(registry),
+            waits: alerting::waits::WaitMetrics::register(registry),
             clocks: clocks::Metrics::register(registry),
             alerting: alerting::Metrics::register(registry),
         }

@@ -24,6 +24,7 @@ use crate::alerting::notify::Notifier;
 use crate::alerting::notify::http::{TransportFactory, http_transport};
 use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::template_cache::TemplateQueryCache;
+use crate::alerting::waits::SenderWaits;
 use crate::alerting::writer::RuleResultWriter;
 use crate::alerting::{Client, Ruler};
 use crate::api::http::{RulerHandles, WebConfig, reload_all};
@@ -51,6 +52,7 @@ impl Components {
     ) -> anyhow::Result<RulerHandles> {
         let files = RuleFiles::from_config(&self.config, self.me.node(), self.metrics.alerting.clone());
         let ruler_context = Arc::new(self.ruler_context(ingest, Arc::clone(queries) as _, &http_transport)?);
+        background.spawn_boxed(Arc::clone(&ruler_context.senders).run(ruler_context.redefined.subscribe()));
         // The alerting group also stores which Prometheus of each HA pair is elected, so the write path gets the
         // elections from here.
         let elections = ReplicaElections::new(ruler_context.client.clone(), self.metrics.alerting.clone());
@@ -109,6 +111,7 @@ impl Components {
             connect,
         );
         Ok(RulerContext {
+            senders: SenderWaits::new(client.clone(), config.clone(), self.metrics.waits.clone()),
             client,
             liveness,
             evaluator,

@@ -5,12 +5,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::alerts::column;
-use super::requests::series;
+use super::requests::{body, series};
 use super::{TestNode, now_ms};
 
-/// Sets a group and returns its rules after their first evaluation.
-async fn evaluated(node: &TestNode, rules: &str) -> Value {
-    node.set_rule_group("anonymous", &format!("{{name: g, interval: 1s, rules: [{rules}]}}")).await;
+/// Sets the first group and returns its rules after their first evaluation.
+async fn evaluated(node: &TestNode, fields: &str) -> Value {
+    node.set_rule_group("anonymous", &format!("{{name: g, interval: 1s, {fields}}}")).await;
     for _ in 0..2400 {
         let rules = node.data_of("rules", &[]).await["groups"][0]["rules"].clone();
         if rules.as_array().is_some_and(|rules| rules.iter().all(|rule| rule["health"] != "unknown")) {
@@ -27,7 +27,9 @@ async fn a_rule_with_too_many_results_fails() {
     let node = TestNode::start_with(dir.path(), &[(limit, "1")], &[]).await;
     let up = ["a", "b"].map(|host| series(&[("__name__", "up"), ("host", host)], &[(now_ms() - 5000, 1.0)]));
     assert_eq!(node.write(up.into()).await.status, 204);
-    let rules = evaluated(&node, "{record: all, expr: up}, {alert: All, expr: up}, {record: one, expr: sum(up)}").await;
+    let rules =
+        evaluated(&node, "rules: [{record: all, expr: up}, {alert: All, expr: up}, {record: one, expr: sum(up)}]")
+            .await;
     assert_eq!(column(&rules, "/health"), json!(["err", "err", "ok"]));
     assert!(rules[0]["lastError"].as_str().unwrap().contains(limit), "{rules}");
     node.stop().await;
@@ -44,8 +46,24 @@ async fn alerts_keep_the_age_that_they_had_in_another_system() {
     let mut all = vec![earlier("a", &[active]), earlier("b", &[active, ended])];
     all.extend(["a", "b", "c"].map(|host| series(&[("__name__", "up"), ("host", host)], &[(now_ms() - 5000, 0.0)])));
     assert_eq!(node.write(all).await.status, 204);
-    let rules = evaluated(&node, "{alert: Down, expr: up == 0, for: 1h}").await;
+    let rules = evaluated(&node, "rules: [{alert: Down, expr: up == 0, for: 1h}]").await;
     assert_eq!(column(&rules[0]["alerts"], "/state"), json!(["firing", "pending", "pending"]));
     assert!(rules[0]["alerts"][0]["activeAt"].as_str().unwrap().starts_with("2020-09-13T12:26:40"), "{rules}");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_groups_without_an_offset_wait_for_a_prometheus() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    let sent_at = now_ms();
+    let post = node.post_write("application/x-protobuf", body(vec![series(&[("__name__", "up")], &[(sent_at, 1.0)])]));
+    assert_eq!(post.header("User-Agent", "Prometheus/3.5.0").send().await.unwrap().status(), 204);
+    node.set_rule_group("anonymous", "{name: waits, interval: 1s, rules: [{record: a, expr: up}]}").await;
+    evaluated(&node, "query_offset: 0s, rules: [{record: b, expr: up}]").await;
+    let groups = node.data_of("alerting/groups", &[]).await["groups"].take();
+    assert_eq!(groups[0]["wait"], 0.0);
+    let is_waiting = groups[1]["wait"].as_f64() >= Some(15.0) && groups[1]["lastEvaluation"].is_null();
+    assert!(is_waiting || now_ms() - sent_at >= 60_000, "{groups}");
     node.stop().await;
 }

@@ -71,7 +71,7 @@ impl RequestV2 {
 }
 
 impl TestNode {
-    fn post_write(&self, content_type: &str, body: Vec<u8>) -> RequestBuilder {
+    pub(super) fn post_write(&self, content_type: &str, body: Vec<u8>) -> RequestBuilder {
         let post = self.client.post(format!("{}/api/v1/write", self.url)).body(body);
         post.header("Content-Type", content_type).header("Content-Encoding", "snappy")
     }

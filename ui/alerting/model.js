@@ -50,6 +50,7 @@ import { secondsOf } from '../core/time.js';
  * @property {string | null} lastEvaluation
  * @property {string | null} nextEvaluation
  * @property {number} evaluationTime
+ * @property {number} [wait] Seconds that the group waits for late samples. Earlier releases omit it.
  * @property {number} missed
  * @property {string | null} node
  */
@@ -88,11 +89,11 @@ export function rangeAround(alerts, now) {
 }
 
 /**
- * Whether a group's next evaluation is later than a slow query or a change of node explains.
- * @param {Pick<RuleGroup, 'nextEvaluation' | 'evaluationTime'>} group @param {number} now
+ * Whether a group's next evaluation is later than late samples, a slow query or a change of node explains.
+ * @param {Pick<RuleGroup, 'nextEvaluation' | 'evaluationTime' | 'wait'>} group @param {number} now
  */
-export function isOverdue({ nextEvaluation, evaluationTime }, now) {
-  return nextEvaluation !== null && now - secondsOf(nextEvaluation) > 60 + 2 * evaluationTime;
+export function isOverdue({ nextEvaluation, evaluationTime, wait = 0 }, now) {
+  return nextEvaluation !== null && now - secondsOf(nextEvaluation) > 60 + wait + 2 * evaluationTime;
 }
 
 /** The query that shows a rule's values on both sides of its threshold. @param {Pick<Rule, 'query' | 'type'>} rule */

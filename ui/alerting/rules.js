@@ -73,8 +73,10 @@ const GROUP_FACTS = [
   { title: 'Evaluated', numeric: true, cell: lastEvaluation },
   {
     title: 'Next', numeric: true,
-    cell: ({ nextEvaluation: time }) => (time ? h(When, { time: secondsOf(time), seconds: true }) : '–'),
+    cell: ({ nextEvaluation: time, wait = 0 }) =>
+      (time ? h(When, { time: secondsOf(time) + wait, seconds: true }) : '–'),
   },
+  { title: 'Sender wait', numeric: true, cell: ({ wait }) => (wait ? formatDuration(wait) : 'none') },
   { title: 'Time of interval', numeric: true, cell: groupLoad },
   {
     title: 'Missed slots', numeric: true,

@@ -135,6 +135,7 @@ fn describe_group(app: &App, owners: &Owners, rules: &[RuleView<'_>]) -> Option<
         "lastEvaluation": last_slot.map(format_timestamp),
         "nextEvaluation": last_slot.map(|slot| format_timestamp(key.grid(&group.definition).after(slot))),
         "evaluationTime": seconds(group.rules.iter().map(|rule| rule.duration_us).sum()),
+        "wait": app.rules.context.senders.wait_ms(key, &group.definition) as f64 / 1e3,
         "missed": group.missed,
         "node": owners.owner_of(key).and_then(|id| cluster.nodes.get(&id)).map(|node| &node.name),
     }))

@@ -6,7 +6,7 @@
 //!
 //! *Not here:* decoding, limits, durability (`ingest`).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,12 +21,13 @@ use super::App;
 use super::reply::write_error;
 use super::server::ClientAddress;
 use super::tenant::Tenant;
+use crate::alerting::waits::SenderId;
 use crate::env::work::spawn;
 use crate::error::{HasKind, Kind};
 use crate::ingest::IngestError;
 use crate::ingest::decode::WriteProtocol;
 use crate::ingest::outcome::WriteOutcome;
-use crate::model::TenantId;
+use crate::model::{TenantId, TimeRange};
 
 /// Timeout for receiving the request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,13 +67,28 @@ async fn respond(
     let length = header_value(header::CONTENT_LENGTH).and_then(|v| v.parse::<usize>().ok());
     // Run in a separate task, so that a client disconnect cannot cancel the write before its accounting is complete.
     let sender = client.map(|Extension(ClientAddress(address))| address);
-    let app = Arc::clone(app);
+    let (app, sender_id) = (Arc::clone(app), identify_sender(sender, headers));
     let work = spawn(async move {
         let mut outcome = WriteOutcome::default();
         let result = read_and_write(&app, (sender, &tenant), protocol, length, body, &mut outcome).await;
-        with_counts(result.map_or_else(IntoResponse::into_response, |()| reply(&outcome)), &outcome)
+        // The rest of a partly stored request is still on its way if the sender is told to retry.
+        let is_final = matches!(outcome.rejected.kind(), None | Some(Kind::Invalid));
+        if let (Ok(Some(times)), true) = (&result, is_final) {
+            app.rules.context.senders.record(&tenant, sender_id, *times);
+        }
+        with_counts(result.map_or_else(IntoResponse::into_response, |_| reply(&outcome)), &outcome)
     });
     work.await.unwrap_or_else(|e| write_error(Kind::Internal, format!("write request failed: {e}")))
+}
+
+/// The headers need not be trusted: they only affect how long the rules that read the sender's tenant wait.
+fn identify_sender(address: Option<IpAddr>, headers: &HeaderMap) -> SenderId {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let forwarded = text("x-forwarded-for").and_then(|list| list.split(',').next()).map(str::trim);
+    // Some proxies append the port.
+    let parse = |text: &str| text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|a| a.ip())).ok();
+    let address = forwarded.and_then(parse).or(address).map(|address| address.to_canonical().to_string());
+    SenderId::new(&address.unwrap_or_default(), text("user-agent").unwrap_or_default())
 }
 
 /// A failed write; some of its samples may still have been stored.
@@ -112,7 +128,7 @@ async fn read_and_write(
     length: Option<usize>,
     body: Body,
     outcome: &mut WriteOutcome,
-) -> Result<(), WriteFailure> {
+) -> Result<Option<TimeRange>, WriteFailure> {
     let limit = app.ingest.max_body_bytes();
     let too_long =
         || WriteFailure::from((Kind::Invalid, format!("read body: longer than write.max_body_bytes ({limit})")));

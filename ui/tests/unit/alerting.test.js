@@ -6,7 +6,7 @@ import {
   findDefinition, formatPairs, fromFields, parsePairs, replaceRule, toFields,
 } from '../../alerting/definition.js';
 import {
-  groupAttempts, historyQuery, mergeChanges, mergePeriods, rangeAround, sinceOf, valueQueryOf, webLink,
+  groupAttempts, historyQuery, isOverdue, mergeChanges, mergePeriods, rangeAround, sinceOf, valueQueryOf, webLink,
 } from '../../alerting/model.js';
 import { findThreshold } from '../../core/meaning.js';
 import { dayRuns, secondsOf } from '../../core/time.js';
@@ -140,4 +140,9 @@ test('the range around an alert does not end in the future', () => {
   const activeAt = '2026-12-22T11:00:00Z';
   const start = secondsOf(activeAt);
   assert.deepEqual(rangeAround([{ activeAt }], start + 10.5), { from: start - 3590, to: start + 10 });
+});
+
+test('a group that waits for its senders is not overdue', () => {
+  const group = { nextEvaluation: '1970-01-01T00:00:00Z', evaluationTime: 0 };
+  assert.deepEqual([isOverdue(group, 90), isOverdue({ ...group, wait: 60 }, 90)], [true, false]);
 });
