@@ -4,17 +4,20 @@
 //!
 //! *Not here:* interpreting responses (`check`, `cluster`).
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use prost::Message;
-use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderValue};
+use reqwest::header::{ACCEPT_ENCODING, HeaderMap, HeaderName, HeaderValue};
 use serde_json::Value;
 
 use crate::history::WorkloadShape;
 
 /// Name of the metric that is written.
 pub const METRIC: &str = "chaos_sample";
+/// The request header that names the tenant.
+pub const TENANT_HEADER: &str = "x-scope-orgid";
 
 #[derive(Clone, PartialEq, Message)]
 struct WriteRequest {
@@ -49,17 +52,48 @@ struct Sample {
 /// Encodes the remote-write body for one step of a batch.
 pub fn body(shape: &WorkloadShape, batch: usize, step: usize) -> Result<Vec<u8>> {
     let t = shape.time(step);
-    let label = |name: &str, value: String| Label { name: name.to_owned(), value };
-    let timeseries = (0..shape.series).map(|series| TimeSeries {
-        labels: vec![
-            label("__name__", METRIC.to_owned()),
-            label("batch", batch.to_string()),
-            label("series", series.to_string()),
-        ],
-        samples: vec![Sample { value: shape.value(batch, series, t), timestamp: t }],
+    encode((0..shape.series).map(|series| {
+        let labels = [("__name__", METRIC.to_owned()), ("batch", batch.to_string()), ("series", series.to_string())];
+        let labels = labels.map(|(name, value)| (name.to_owned(), value)).into();
+        LabelledSample { labels, timestamp: t, value: shape.value(batch, series, t) }
+    }))
+}
+
+/// A sample with the labels of its series.
+#[derive(Debug)]
+pub struct LabelledSample {
+    pub labels: BTreeMap<String, String>,
+    pub timestamp: i64,
+    pub value: f64,
+}
+
+/// Encodes a remote-write body.
+pub fn encode(samples: impl IntoIterator<Item = LabelledSample>) -> Result<Vec<u8>> {
+    let timeseries = samples.into_iter().map(|LabelledSample { labels, timestamp, value }| TimeSeries {
+        labels: labels.into_iter().map(|(name, value)| Label { name, value }).collect(),
+        samples: vec![Sample { value, timestamp }],
     });
     let request = WriteRequest { timeseries: timeseries.collect() };
     Ok(snap::raw::Encoder::new().compress_vec(&request.encode_to_vec())?)
+}
+
+/// Decodes a remote-write body.
+pub fn decode(body: &[u8]) -> Result<Vec<LabelledSample>> {
+    let request = WriteRequest::decode(snap::raw::Decoder::new().decompress_vec(body)?.as_slice())?;
+    let mut samples = Vec::new();
+    for series in request.timeseries {
+        let labels: BTreeMap<_, _> = series.labels.into_iter().map(|label| (label.name, label.value)).collect();
+        let label = |Sample { value, timestamp }| LabelledSample { labels: labels.clone(), timestamp, value };
+        samples.extend(series.samples.into_iter().map(label));
+    }
+    Ok(samples)
+}
+
+/// The timestamps and values of one series of a matrix.
+pub fn points(row: &Value) -> Result<Vec<(i64, f64)>> {
+    let point = |point: &Value| Some(((point[0].as_f64()? * 1000.0).round() as i64, point[1].as_str()?.parse().ok()?));
+    let points: Option<_> = row["values"].as_array().context("no samples")?.iter().map(point).collect();
+    points.context("non-numeric sample")
 }
 
 #[derive(Debug)]
@@ -82,8 +116,17 @@ pub struct Api {
 impl Api {
     /// Creates a client with its own connection pool.
     pub fn new() -> Result<Self> {
+        Self::with_headers(HeaderMap::new())
+    }
+
+    /// Like [`Self::new`], for another tenant than the default one.
+    pub fn for_tenant(tenant: &str) -> Result<Self> {
+        Self::with_headers(HeaderMap::from_iter([(TENANT_HEADER.parse()?, tenant.parse()?)]))
+    }
+
+    fn with_headers(mut headers: HeaderMap) -> Result<Self> {
         // Ask for uncompressed responses, which saves the nodes CPU time.
-        let headers = HeaderMap::from_iter([(ACCEPT_ENCODING, HeaderValue::from_static("identity"))]);
+        headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         let client = reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(1));
         let client = client.default_headers(headers).build()?;
         Ok(Self { client })
@@ -91,14 +134,24 @@ impl Api {
 
     /// Sends a remote-write request.
     pub async fn write(&self, url: &str, body: Vec<u8>, timeout: Duration) -> AttemptOutcome {
-        let request = self
-            .client
-            .post(format!("{url}/api/v1/write"))
-            .header("Content-Type", "application/x-protobuf")
-            .header("Content-Encoding", "snappy")
-            .header("X-Prometheus-Remote-Write-Version", "0.1.0")
-            .timeout(timeout)
-            .body(body);
+        let headers = [
+            ("content-type", "application/x-protobuf"),
+            ("content-encoding", "snappy"),
+            ("x-prometheus-remote-write-version", "0.1.0"),
+        ];
+        let headers = headers.map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
+        self.forward_write(url, HeaderMap::from_iter(headers), body, timeout).await
+    }
+
+    /// Sends a remote-write request with the headers of its sender, by which nodes tell senders apart.
+    pub async fn forward_write(
+        &self,
+        url: &str,
+        headers: HeaderMap,
+        body: Vec<u8>,
+        timeout: Duration,
+    ) -> AttemptOutcome {
+        let request = self.client.post(format!("{url}/api/v1/write")).headers(headers).timeout(timeout).body(body);
         let response = match request.send().await {
             Ok(response) => response,
             Err(e) if e.is_connect() => return AttemptOutcome::Unsent,
@@ -166,23 +219,43 @@ impl Api {
         Ok(value["data"].take())
     }
 
-    /// The clock offset that a node reports, in seconds.
-    pub async fn clock_offset(&self, url: &str) -> Result<f64> {
+    /// Calls an endpoint under `/api/v1` and returns the `data` of its response.
+    pub async fn get(&self, url: &str, path: &str, query: &[(&str, &str)], timeout: Duration) -> Result<Value> {
+        let response =
+            send(self.client.get(format!("{url}/api/v1/{path}")).query(query).timeout(timeout), path).await?;
+        let mut value: Value = serde_json::from_slice(&response.bytes().await?).context(path.to_owned())?;
+        Ok(value["data"].take())
+    }
+
+    /// Creates or replaces a rule group.
+    pub async fn set_rule_group(&self, url: &str, group: &Value, timeout: Duration) -> Result<()> {
+        let request = self.client.post(format!("{url}/prometheus/config/v1/rules/chaos")).timeout(timeout);
+        // JSON is valid YAML.
+        send(request.header("Content-Type", "application/yaml").body(group.to_string()), "rules").await.map(drop)
+    }
+
+    /// The value of one of a node's own metrics, which must have no labels.
+    pub async fn metric(&self, url: &str, name: &str) -> Result<f64> {
         let request = self.client.get(format!("{url}/metrics")).timeout(Duration::from_secs(5));
         let page = request.send().await.map_err(|e| anyhow::anyhow!(format_causes(&e)))?.text().await?;
-        let offset = page.lines().find_map(|line| line.strip_prefix("metrolith_clock_offset_seconds "));
-        Ok(offset.context("no clock offset in the metrics")?.parse()?)
+        let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        Ok(value.with_context(|| format!("no {name} in the metrics"))?.parse()?)
     }
 
     /// Posts to an endpoint under `/api/v1/admin`.
     pub async fn admin(&self, url: &str, path: &str, form: &[(&str, &str)], timeout: Duration) -> Result<()> {
         let request = self.client.post(format!("{url}/api/v1/admin/{path}")).timeout(timeout).form(form);
-        let response = request.send().await.map_err(|e| anyhow::anyhow!("{path}: {}", format_causes(&e)))?;
-        if !response.status().is_success() {
-            bail!("{path}: {}: {}", response.status().as_u16(), text(response).await);
-        }
-        Ok(())
+        send(request, path).await.map(drop)
     }
+}
+
+/// Sends a request, and fails unless the status is 2xx. Errors begin with `name`.
+async fn send(request: reqwest::RequestBuilder, name: &str) -> Result<reqwest::Response> {
+    let response = request.send().await.map_err(|e| anyhow::anyhow!("{name}: {}", format_causes(&e)))?;
+    if !response.status().is_success() {
+        bail!("{name}: {}: {}", response.status().as_u16(), text(response).await);
+    }
+    Ok(response)
 }
 
 /// Builds the range selector for steps `from..=to` of a batch.

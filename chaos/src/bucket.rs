@@ -11,24 +11,29 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{self, Poll};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use hyper::body::Incoming;
+use hyper::body::{Bytes, Frame, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use s3s::Body;
 use s3s::auth::SimpleAuth;
 use s3s::service::{S3Service, S3ServiceBuilder};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{mpsc, watch};
 
 const NAME: &str = "metrics";
 /// Serves as both access key and secret key.
 const KEY: &str = "chaos";
 /// Latency added to each response of a slow bucket.
 const SLOW_DELAY: Duration = Duration::from_millis(2_500);
+/// The pause between two bytes of a throttled read.
+const TRICKLE_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BucketFault {
@@ -52,6 +57,8 @@ struct FaultState {
     fault: Mutex<Option<BucketFault>>,
     /// Number of requests and connections affected by the current fault.
     hit: AtomicU64,
+    /// The tenant whose data files are sent byte by byte.
+    throttled: watch::Sender<Option<&'static str>>,
 }
 
 /// The error that closes a connection without a response.
@@ -65,6 +72,21 @@ impl std::fmt::Display for ConnectionLost {
 }
 
 impl std::error::Error for ConnectionLost {}
+
+/// A body that is fed through a channel.
+struct Chunks(mpsc::Receiver<Bytes>);
+
+impl hyper::body::Body for Chunks {
+    type Data = Bytes;
+    type Error = ConnectionLost;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut task::Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, ConnectionLost>>> {
+        self.0.poll_recv(context).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
+    }
+}
 
 type Locks = Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>;
 
@@ -110,6 +132,12 @@ impl Bucket {
         ]
     }
 
+    /// Sets or clears the tenant whose data files are sent so slowly that reads neither end nor time out. This takes
+    /// precedence over a fault.
+    pub fn throttle_reads(&self, tenant: Option<&'static str>) {
+        self.state.throttled.send_replace(tenant);
+    }
+
     /// Sets or clears the fault, and returns how many requests the previous fault affected.
     pub fn set_fault(&self, fault: Option<BucketFault>) -> u64 {
         *self.state.fault.lock().unwrap_or_else(PoisonError::into_inner) = fault;
@@ -153,6 +181,11 @@ impl Server {
     }
 
     async fn handle(&self, request: Request<Incoming>) -> Result<Response<Body>, ConnectionLost> {
+        let path = request.uri().path();
+        let is_throttled = self.state.throttled.borrow().is_some_and(|tenant| path.contains(tenant));
+        if is_throttled && request.method() == Method::GET && path.ends_with(".parquet") {
+            return self.trickle(self.execute(request).await).await;
+        }
         match self.state.hit() {
             None => Ok(self.execute(request).await),
             Some((BucketFault::Unavailable, _)) => Err(ConnectionLost),
@@ -173,6 +206,21 @@ impl Server {
                 _ => Ok(self.execute(request).await),
             },
         }
+    }
+
+    /// Sends a response's body byte by byte while reads are throttled, and then the rest.
+    async fn trickle(&self, response: Response<Body>) -> Result<Response<Body>, ConnectionLost> {
+        let (head, mut body) = response.into_parts();
+        let mut rest = body.store_all_limited(usize::MAX).await.map_err(|_| ConnectionLost)?;
+        let ((sender, chunks), state) = (mpsc::channel(1), Arc::clone(&self.state));
+        tokio::spawn(async move {
+            while rest.len() > 1 && state.throttled.borrow().is_some() {
+                sender.send(rest.split_to(1)).await?;
+                tokio::time::sleep(TRICKLE_INTERVAL).await;
+            }
+            sender.send(rest).await
+        });
+        Ok(Response::from_parts(head, Body::http_body(Chunks(chunks))))
     }
 
     /// Executes the S3 request.

@@ -179,7 +179,12 @@ impl Cluster {
     /// The clock offset that a node reports, in seconds.
     pub async fn clock_offset(&self, slot: usize) -> Result<f64> {
         let node = self.nodes.get(&slot).with_context(|| format!("there is no node at address {slot}"))?;
-        self.api.clock_offset(&node.url).await
+        self.api.metric(&node.url, "metrolith_clock_offset_seconds").await
+    }
+
+    /// The URLs of the nodes that are running.
+    pub fn running_urls(&self) -> Vec<String> {
+        self.nodes.values().filter(|node| node.is_running()).map(|node| node.url.clone()).collect()
     }
 
     /// The address slots in use.

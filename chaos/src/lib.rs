@@ -1,4 +1,4 @@
-//! `chaos`: injects faults into real nodes and verifies every acknowledged sample. See README.md.
+//! `chaos`: injects faults into real nodes and verifies every acknowledged sample, or every alert. See README.md.
 //!
 //! *Invariants:* the exit code is 0 for valid, 1 for invalid, 2 for unknown, 3 for valid with a missed target.
 //!
@@ -15,6 +15,7 @@
 //! 2. Start the bucket and run the profile.
 //! 3. Map the verdict to an exit code and clean up.
 
+mod alerts;
 mod api;
 mod bucket;
 mod check;
@@ -30,6 +31,7 @@ mod report;
 mod rules;
 mod run;
 mod schedule;
+mod server;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -39,13 +41,14 @@ use tokio::process::Command;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::hosts::Hosts;
+use crate::node::Setup;
 use crate::report::Verdict;
 use crate::run::Plan;
 use crate::schedule::{Capabilities, FaultKind, Profile};
 
 const USAGE: &str = "\
-chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long] [--seed N] [--dir DIR] [--seconds N]
-      [--shards N] [--only FAULT,FAULT] [--loopback] [--keep]
+chaos [--profile short|rules|kill-leader|kill-all|elastic|upgrade|mixed|long|alerts|alerts-short] [--seed N]
+      [--dir DIR] [--seconds N] [--shards N] [--only FAULT,FAULT] [--loopback] [--keep]
 
 METROLITH_BIN is the binary to test; the `upgrade` and `mixed` profiles start with METROLITH_OLD_BIN.
 Nodes run in network namespaces if possible (requires root), otherwise on loopback; --loopback forces that.
@@ -72,8 +75,40 @@ macro_rules! violation_error {
     ($($text:tt)*) => { anyhow::Error::new($crate::ClusterViolation(format!($($text)*))) };
 }
 
+/// What a run verifies.
+enum Workload {
+    Samples(Profile),
+    Alerts(alerts::Profile),
+}
+
+impl Workload {
+    /// The workload of a profile, with the values of `--only` and `--seconds` applied.
+    fn new(name: &str, only: Option<&str>, seconds: Option<u64>) -> Result<Self> {
+        if let Some(mut profile) = alerts::Profile::named(name) {
+            if seconds.is_some() {
+                bail!("--seconds does not apply to {name}, whose faults last until the alerts have arrived");
+            }
+            if let Some(only) = only {
+                profile.select(only)?;
+            }
+            return Ok(Self::Alerts(profile));
+        }
+        let names = [&Profile::NAMES[..], &alerts::Profile::NAMES].concat();
+        let mut profile =
+            Profile::named(name).with_context(|| format!("no profile {name:?}, expected one of {names:?}"))?;
+        profile.seconds = seconds.unwrap_or(profile.seconds);
+        if let Some(only) = only {
+            let all_kinds = Profile::named("long").context("no profile")?.kinds;
+            let kind = |name: &str| all_kinds.iter().copied().find(|kind: &FaultKind| kind.name() == name);
+            let kinds = only.split(',').map(|name| kind(name).with_context(|| format!("--only: no fault {name:?}")));
+            profile.kinds = kinds.collect::<Result<_>>()?;
+        }
+        Ok(Self::Samples(profile))
+    }
+}
+
 struct Options {
-    profile: Profile,
+    workload: Workload,
     seed: u64,
     dir: PathBuf,
     loopback: bool,
@@ -106,18 +141,15 @@ pub fn run(args: impl Iterator<Item = String>) -> ExitCode {
 
 fn options(args: impl Iterator<Item = String>) -> Result<Options> {
     let mut args = args;
-    let profile = Profile::named("short").context("no profile")?;
+    let mut name = "short".to_owned();
+    let workload = Workload::new(&name, None, None)?;
     let (shards, dir) = (6, PathBuf::new());
-    let mut parsed = Options { profile, seed: 1, dir, loopback: false, keep: false, shards, inside: None };
+    let mut parsed = Options { workload, seed: 1, dir, loopback: false, keep: false, shards, inside: None };
     let (mut only, mut seconds) = (None, None);
     while let Some(flag) = args.next() {
         let mut value = || args.next().with_context(|| format!("{flag} needs a value"));
         match flag.as_str() {
-            "--profile" => {
-                let name = value()?;
-                parsed.profile = Profile::named(&name)
-                    .with_context(|| format!("no profile {name:?}, expected one of {:?}", Profile::NAMES))?;
-            }
+            "--profile" => name = value()?,
             "--seed" => parsed.seed = value()?.parse().context("--seed")?,
             "--dir" => parsed.dir = value()?.into(),
             "--seconds" => seconds = Some(value()?.parse().context("--seconds")?),
@@ -129,15 +161,9 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
             _ => bail!("unknown flag {flag:?}"),
         }
     }
-    parsed.profile.seconds = seconds.unwrap_or(parsed.profile.seconds);
-    if let Some(only) = only {
-        let all_kinds = Profile::named("long").context("no profile")?.kinds;
-        let kind = |name: &str| all_kinds.iter().copied().find(|kind: &FaultKind| kind.name() == name);
-        let kinds = only.split(',').map(|name| kind(name).with_context(|| format!("--only: no fault {name:?}")));
-        parsed.profile.kinds = kinds.collect::<Result<_>>()?;
-    }
+    parsed.workload = Workload::new(&name, only.as_deref(), seconds)?;
     if parsed.dir.as_os_str().is_empty() {
-        parsed.dir = PathBuf::from(format!("target/chaos/{}-{}", parsed.profile.name, parsed.seed));
+        parsed.dir = PathBuf::from(format!("target/chaos/{name}-{}", parsed.seed));
     }
     Ok(parsed)
 }
@@ -147,11 +173,13 @@ async fn start(options: Options) -> Result<ExitCode> {
     if let Some(prefix) = options.inside.clone() {
         return execute(options, Hosts::Namespaces(prefix)).await;
     }
-    if options.loopback {
-        return run_on_loopback(options).await;
-    }
+    let max_nodes = match &options.workload {
+        Workload::Samples(profile) if !options.loopback => profile.max_nodes,
+        // No fault of the alert profiles needs namespaces.
+        _ => return run_on_loopback(options).await,
+    };
     let mut shutdown_signals = shutdown_signals()?;
-    let hosts = match Hosts::create(options.profile.max_nodes).await {
+    let hosts = match Hosts::create(max_nodes).await {
         Ok(hosts) => hosts,
         Err(e) if is_ci() => return Err(e.context("CI=true needs network namespaces: run as root, or pass --loopback")),
         Err(e) => {
@@ -160,7 +188,7 @@ async fn start(options: Options) -> Result<ExitCode> {
         }
     };
     let outcome = inside(&hosts, &mut shutdown_signals).await;
-    hosts.remove(options.profile.max_nodes).await;
+    hosts.remove(max_nodes).await;
     outcome
 }
 
@@ -197,46 +225,30 @@ async fn inside(hosts: &Hosts, shutdown_signals: &mut ShutdownSignals) -> Result
 
 async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     let binary = binary_from_env("METROLITH_BIN")?.context("set METROLITH_BIN to the binary to test")?;
-    let older = match options.profile.kinds.contains(&FaultKind::Upgrade) {
-        true => {
-            Some(binary_from_env("METROLITH_OLD_BIN")?.context("set METROLITH_OLD_BIN to the binary to upgrade from")?)
-        }
-        false => None,
-    };
     if options.dir.exists() {
         bail!("{} already exists", options.dir.display());
     }
     std::fs::create_dir_all(&options.dir)?;
     let dir = options.dir.canonicalize()?;
-    let exists = |path: &str| Path::new(path).exists();
-    let (strace, faketime) = (exists("/usr/bin/strace"), exists(FAKETIME));
-    let capabilities = Capabilities { namespaces: hosts.namespaces(), tap: exists("/dev/net/tun"), strace, faketime };
-    let with_reason = |kind: &FaultKind| Some((*kind, kind.unsupported_reason(capabilities)?));
-    let mut unsupported_faults: Vec<(FaultKind, &'static str)> =
-        options.profile.kinds.iter().filter_map(with_reason).collect();
-    unsupported_faults.dedup();
-    for (kind, reason) in &unsupported_faults {
-        println!("left out: {} {reason}", kind.name());
-    }
-    if hosts.namespaces() && !unsupported_faults.is_empty() && is_ci() {
-        bail!("with CI=true a run in namespaces may not skip faults: install the missing tools");
-    }
-    let kinds = &options.profile.kinds;
-    if kinds.contains(&FaultKind::DiskFull) && hosts.namespaces() {
-        faults::mount(&dir.join("n0")).await?;
-    }
-    let faketime = (faketime && kinds.contains(&FaultKind::Skew)).then(|| PathBuf::from(FAKETIME));
-    let setpriv = Path::new("/usr/bin/setpriv").exists();
     let bucket = bucket::Bucket::start(hosts.bucket(), &dir.join("bucket"))?;
-    let (shards, run_dir) = (options.shards, dir.clone());
-    let rules = match options.profile.rule_groups {
-        0 => None,
-        groups => Some(rules::Rules::start(hosts.bucket(), &dir, groups).await?),
+    let (shards, seed) = (options.shards, options.seed);
+    let setup = Setup {
+        binary,
+        older: None,
+        dir: dir.clone(),
+        hosts,
+        bucket,
+        faketime: None,
+        shards,
+        config: None,
+        environment: Vec::new(),
     };
-    let setup = node::Setup { binary, older, dir: run_dir, hosts, bucket, faketime, shards, setpriv, rules };
     let mut shutdown_signals = shutdown_signals()?;
-    let plan = Plan { profile: options.profile, seed: options.seed, setup, unsupported_faults };
-    let (verdict, met_targets) = run::run(plan, async move { shutdown_signals.next().await }).await?;
+    let interrupted = shutdown_signals.next();
+    let (verdict, met_targets) = match options.workload {
+        Workload::Samples(profile) => run::run(plan(profile, seed, setup).await?, interrupted).await?,
+        Workload::Alerts(profile) => (alerts::run(profile, seed, setup, interrupted).await?, true),
+    };
     println!("results are in {}", dir.display());
     if verdict == Verdict::Valid && !options.keep {
         remove_data(&dir)?;
@@ -247,6 +259,37 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
         Verdict::Invalid => 1,
         Verdict::Unknown => 2,
     }))
+}
+
+/// Finds out which of a profile's faults this machine supports, and prepares what they need.
+async fn plan(profile: Profile, seed: u64, mut setup: Setup) -> Result<Plan> {
+    let (kinds, hosts) = (&profile.kinds, &setup.hosts);
+    if kinds.contains(&FaultKind::Upgrade) {
+        let older = binary_from_env("METROLITH_OLD_BIN")?;
+        setup.older = Some(older.context("set METROLITH_OLD_BIN to the binary to upgrade from")?);
+    }
+    let exists = |path: &str| Path::new(path).exists();
+    let (strace, faketime) = (exists("/usr/bin/strace"), exists(FAKETIME));
+    let capabilities = Capabilities { namespaces: hosts.namespaces(), tap: exists("/dev/net/tun"), strace, faketime };
+    let with_reason = |kind: &FaultKind| Some((*kind, kind.unsupported_reason(capabilities)?));
+    let mut unsupported_faults: Vec<(FaultKind, &'static str)> = kinds.iter().filter_map(with_reason).collect();
+    unsupported_faults.dedup();
+    for (kind, reason) in &unsupported_faults {
+        println!("left out: {} {reason}", kind.name());
+    }
+    if hosts.namespaces() && !unsupported_faults.is_empty() && is_ci() {
+        bail!("with CI=true a run in namespaces may not skip faults: install the missing tools");
+    }
+    if kinds.contains(&FaultKind::DiskFull) && hosts.namespaces() {
+        faults::mount(&setup.dir.join("n0")).await?;
+    }
+    setup.faketime = (faketime && kinds.contains(&FaultKind::Skew)).then(|| PathBuf::from(FAKETIME));
+    let rules = match profile.rule_groups {
+        0 => None,
+        groups => Some(rules::Rules::start(hosts.bucket(), &setup.dir, groups).await?),
+    };
+    setup.config = rules.as_ref().map(|rules| rules.config.clone());
+    Ok(Plan { profile, seed, setup, rules, unsupported_faults })
 }
 
 /// The path of the binary named by an environment variable, if it is set.
@@ -295,6 +338,8 @@ mod tests {
         let cases = [
             (vec!["--profile", "shrot"], "no profile \"shrot\", expected one of"),
             (vec!["--only", "kill-leader,cat"], "--only: no fault \"cat\""),
+            (vec!["--profile", "alerts", "--only", "kill+cut"], "--only: no fault \"cut\""),
+            (vec!["--profile", "alerts", "--seconds", "9"], "--seconds does not apply to alerts"),
             (vec!["--sed", "7"], "unknown flag \"--sed\""),
             (vec!["--seed"], "--seed needs a value"),
         ];

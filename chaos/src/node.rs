@@ -14,7 +14,6 @@ use tokio::process::{Child, Command};
 
 use crate::bucket::Bucket;
 use crate::hosts::{Hosts, run};
-use crate::rules::Rules;
 use crate::violation_error;
 
 /// Startup options shared by all nodes.
@@ -31,10 +30,10 @@ pub struct Setup {
     /// Path of libfaketime, if the run skews clocks.
     pub faketime: Option<PathBuf>,
     pub shards: u32,
-    /// Whether `setpriv` is available to kill children when this process dies.
-    pub setpriv: bool,
-    /// The rules that the nodes evaluate.
-    pub rules: Option<Rules>,
+    /// The nodes' configuration file.
+    pub config: Option<PathBuf>,
+    /// More settings, as environment variables.
+    pub environment: Vec<(&'static str, String)>,
 }
 
 /// A node, running or not.
@@ -75,15 +74,8 @@ impl Node {
         let dir = self.dir(setup);
         std::fs::create_dir_all(&dir)?;
         let log = setup.dir.join(format!("{}.log", self.name));
-        let log = File::options().create(true).append(true).open(&log).with_context(|| format!("{}", log.display()))?;
-        let mut argv = setup.hosts.command_prefix(self.slot);
-        if setup.setpriv {
-            argv.extend(["setpriv", "--pdeathsig", "KILL"].map(str::to_owned));
-        }
-        argv.push(self.binary.display().to_string());
-        let mut command = Command::new(&argv[0]);
+        let mut command = server_command(setup.hosts.command_prefix(self.slot), &self.binary, &log)?;
         command
-            .args(&argv[1..])
             .arg("serve")
             .args(["--data-dir".as_ref(), dir.join("data").as_os_str()])
             .args(["--http", self.url.trim_start_matches("http://"), "--grpc", &self.grpc, "--node-name", &self.name])
@@ -91,13 +83,10 @@ impl Node {
             .args(["--shards", &setup.shards.to_string(), "--enable-admin-api", "true"])
             .args(["--self-monitoring-enabled", "false"])
             .envs(setup.bucket.environment())
-            .env("RUST_BACKTRACE", "1")
-            .stdin(std::process::Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .kill_on_drop(true);
-        if let Some(rules) = &setup.rules {
-            command.arg("--config").arg(&rules.config);
+            .envs(setup.environment.clone())
+            .env("RUST_BACKTRACE", "1");
+        if let Some(config) = &setup.config {
+            command.arg("--config").arg(config);
         }
         if !self.join.is_empty() {
             command.args(["--join", &self.join.join(",")]);
@@ -109,7 +98,7 @@ impl Node {
             command.env("FAKETIME_CACHE_DURATION", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
         self.paused = false;
-        self.child = Some(command.spawn().with_context(|| format!("starting {argv:?}"))?);
+        self.child = Some(command.spawn().with_context(|| format!("starting {}", self.binary.display()))?);
         Ok(())
     }
 
@@ -151,6 +140,19 @@ impl Node {
         self.paused = false;
         Ok(status?.to_string())
     }
+}
+
+/// Builds the command for a server that appends its output to `log` and does not outlive this process.
+pub fn server_command(prefix: Vec<String>, program: &Path, log: &Path) -> Result<Command> {
+    let log = File::options().create(true).append(true).open(log).with_context(|| format!("{}", log.display()))?;
+    let mut argv = prefix;
+    if Path::new("/usr/bin/setpriv").exists() {
+        argv.extend(["setpriv", "--pdeathsig", "KILL"].map(str::to_owned));
+    }
+    argv.push(program.display().to_string());
+    let mut command = Command::new(&argv[0]);
+    command.args(&argv[1..]).stdin(std::process::Stdio::null()).stdout(log.try_clone()?).stderr(log).kill_on_drop(true);
+    Ok(command)
 }
 
 /// Sends a signal to some nodes with one command.

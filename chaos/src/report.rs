@@ -171,15 +171,13 @@ pub fn write(dir: &Path, findings: &Findings<'_>) -> Result<(Verdict, bool)> {
         "left_out": findings.unsupported_faults.iter().map(|(kind, reason)| format!("{}: {reason}", kind.name())).collect::<Vec<_>>(),
         "errors": stats.errors.iter().map(|(text, times, first)| json!({"text": text, "times": times, "first_ms": first})).collect::<Vec<_>>(),
     });
-    std::fs::write(dir.join("verdict.json"), serde_json::to_string_pretty(&verdict)? + "\n")?;
-    let text = format_report(&verdict);
-    std::fs::write(dir.join("report.txt"), &text)?;
-    println!("\n{text}");
+    save(dir, &verdict, &format_statistics(&verdict))?;
     Ok((result, missed_targets.is_empty()))
 }
 
-/// Formats the verdict as readable text.
-fn format_report(verdict: &Value) -> String {
+/// Writes `verdict.json`, and writes and prints `report.txt`: the verdict with its reasons, then `statistics`.
+pub fn save(dir: &Path, verdict: &Value, statistics: &str) -> Result<()> {
+    std::fs::write(dir.join("verdict.json"), serde_json::to_string_pretty(verdict)? + "\n")?;
     let mut out = String::new();
     let title = verdict["verdict"].as_str().unwrap_or_default().to_uppercase();
     let _ = writeln!(out, "{title}   profile {}, seed {}\n", verdict["profile"], verdict["seed"]);
@@ -188,6 +186,14 @@ fn format_report(verdict: &Value) -> String {
             let _ = writeln!(out, "{name}: {}", text.as_str().unwrap_or_default());
         }
     }
+    out.push_str(statistics);
+    std::fs::write(dir.join("report.txt"), &out)?;
+    println!("\n{out}");
+    Ok(())
+}
+
+fn format_statistics(verdict: &Value) -> String {
+    let mut out = String::new();
     for (name, entry) in
         [("samples", &verdict["samples"]), ("writes", &verdict["writes"]), ("reads", &verdict["reads"])]
     {

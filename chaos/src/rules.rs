@@ -10,14 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use anyhow::{Context, Result};
-use hyper::body::Incoming;
+use hyper::body::Bytes;
 use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
-use s3s::Body;
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
 
-use crate::api::METRIC;
+use crate::api::{METRIC, points};
+use crate::server;
 
 /// The evaluation interval of all groups.
 pub const INTERVAL_MS: i64 = 5_000;
@@ -25,7 +23,6 @@ pub const INTERVAL_MS: i64 = 5_000;
 const RULES_PER_GROUP: usize = 20;
 /// Number of mock Alertmanagers.
 const RECEIVERS: usize = 2;
-const MAX_BODY_BYTES: usize = 16 << 20;
 
 /// The notifications an Alertmanager received: by alert name, each start time and whether the alert was resolved.
 type Notifications = BTreeMap<String, BTreeSet<(String, bool)>>;
@@ -63,11 +60,10 @@ impl Rules {
     pub async fn start(host: &str, dir: &Path, groups: usize) -> Result<Self> {
         let (mut received, mut targets) = (Vec::new(), Vec::new());
         for _ in 0..RECEIVERS {
-            let listener = TcpListener::bind((host, 0)).await.context("listening for alerts")?;
-            targets.push(listener.local_addr()?.to_string());
             let notifications: Arc<Mutex<Notifications>> = Arc::default();
             received.push(Arc::clone(&notifications));
-            tokio::spawn(listen(listener, notifications));
+            let receive = move |request| receive_alerts(request, Arc::clone(&notifications));
+            targets.push(server::start(host, receive).await?.to_string());
         }
         // JSON is valid YAML.
         let (rules, config) = (dir.join("rules.yml"), dir.join("metrolith.yml"));
@@ -95,28 +91,10 @@ impl Rules {
     }
 }
 
-async fn listen(listener: TcpListener, received: Arc<Mutex<Notifications>>) {
-    loop {
-        // A failed accept affects one connection, which its client retries.
-        let Ok((stream, _)) = listener.accept().await else { continue };
-        let received = Arc::clone(&received);
-        tokio::spawn(async move {
-            let service = hyper::service::service_fn(|request| receive_alerts(request, Arc::clone(&received)));
-            let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);
-            // An error only means that the connection closed.
-            let _ = connection.await;
-        });
-    }
-}
-
-async fn receive_alerts(
-    request: Request<Incoming>,
-    received: Arc<Mutex<Notifications>>,
-) -> Result<Response<Body>, s3s::StdError> {
-    let body = Body::from(request.into_body()).store_all_limited(MAX_BODY_BYTES).await?;
-    let alerts: Vec<Value> = serde_json::from_slice(&body)?;
+async fn receive_alerts(request: Request<Bytes>, received: Arc<Mutex<Notifications>>) -> Result<Response<Bytes>> {
+    let alerts: Vec<Value> = serde_json::from_slice(request.body())?;
     record_alerts(&mut received.lock().unwrap_or_else(PoisonError::into_inner), &alerts, crate::run::now_ms());
-    Ok(Response::new(Body::empty()))
+    Ok(Response::default())
 }
 
 fn record_alerts(received: &mut Notifications, alerts: &[Value], now_ms: i64) {
@@ -151,11 +129,7 @@ pub fn check_group(group: usize, response: &[u8], end: i64) -> Result<Vec<String
     }
     for row in rows {
         let name = row["metric"]["__name__"].as_str().unwrap_or_default();
-        let point =
-            |point: &Value| Some(((point[0].as_f64()? * 1000.0).round() as i64, point[1].as_str()?.parse().ok()?));
-        let points: Option<Vec<(i64, f64)>> =
-            row["values"].as_array().context("no samples")?.iter().map(point).collect();
-        violations.extend(check_series(name, &points.context("non-numeric sample")?, end));
+        violations.extend(check_series(name, &points(row)?, end));
     }
     Ok(violations)
 }

@@ -34,7 +34,7 @@ use crate::history::{History, WorkloadShape, WriteOutcome};
 use crate::load::{ClientStats, Clients};
 use crate::node::{Node, Setup, find_panics};
 use crate::report::{self, Events, Fault, Findings, Verdict};
-use crate::rules::{self, INTERVAL_MS};
+use crate::rules::{self, INTERVAL_MS, Rules};
 use crate::schedule::{FaultKind, Profile};
 use crate::{ClusterViolation, faults, violation_error};
 
@@ -47,8 +47,8 @@ const FLUSH_ROUNDS: u64 = 6;
 /// The interval between two samples of a series.
 const STEP_MS: i64 = 100;
 
-/// How long the final check waits for the newest rule evaluations.
-const RULES_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the final check waits for the newest rule evaluations. Rules may wait a minute for the stopped clients.
+const RULES_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The ack log of the background load.
 const ACK_LOG: &str = "load.acks";
@@ -59,6 +59,8 @@ pub struct Plan {
     /// Seed for the schedule, victims and sample values.
     pub seed: u64,
     pub setup: Setup,
+    /// The rules that the nodes evaluate.
+    pub rules: Option<Rules>,
     /// Fault kinds that this machine does not support, with the reasons.
     pub unsupported_faults: Vec<(FaultKind, &'static str)>,
 }
@@ -264,7 +266,7 @@ impl Run {
 
     /// Waits until all rules have been evaluated and the Alertmanagers have received every alert.
     async fn wait_for_rules(&mut self) -> Result<()> {
-        let Some(rules) = self.plan.setup.rules.clone() else { return Ok(()) };
+        let Some(rules) = self.plan.rules.clone() else { return Ok(()) };
         let deadline = Instant::now() + STABILISE_TIMEOUT;
         while let Some(violation) = rules.alert_violations().first() {
             if Instant::now() > deadline {
@@ -279,7 +281,7 @@ impl Run {
 
     /// Checks the recorded series and the alert notifications. The nodes take turns: each query reads one rule group.
     async fn check_rules(&mut self) -> Result<()> {
-        let Some(rules) = self.plan.setup.rules.clone() else { return Ok(()) };
+        let Some(rules) = self.plan.rules.clone() else { return Ok(()) };
         let begin = self.clients.history().shape.base;
         let urls: Vec<String> = self.cluster.nodes.values().map(|node| node.url.clone()).collect();
         let deadline = Instant::now() + RULES_TIMEOUT;

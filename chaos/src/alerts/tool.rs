@@ -1,0 +1,50 @@
+//! A Prometheus or Alertmanager process.
+//!
+//! *Invariants:* programs are looked up in `PATH`, then where `make tools` puts them. Dropping a tool kills it.
+//!
+//! *Not here:* their configuration (`sender`, `receiver`).
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use serde_json::Value;
+use tokio::process::Child;
+
+use crate::node::server_command;
+
+const TOOLS_DIR: &str = "target/tools/root/usr/bin";
+
+pub struct Tool {
+    name: &'static str,
+    child: Child,
+}
+
+impl Tool {
+    /// Starts a program in a directory of its own below `dir`.
+    pub fn start(name: &'static str, dir: &Path, config: &Value, args: &[&str]) -> Result<Self> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let dirs = std::env::split_paths(&path).chain([TOOLS_DIR.into()]);
+        // Debian adds a prefix to Alertmanager's name.
+        let mut candidates = dirs.flat_map(|dir| [dir.join(name), dir.join(format!("prometheus-{name}"))]);
+        let program = candidates.find(|file| file.is_file());
+        let program = program.with_context(|| format!("{name} is not in PATH or {TOOLS_DIR}: run `make tools`"))?;
+        let own_dir = dir.join(name);
+        std::fs::create_dir(&own_dir)?;
+        // JSON is valid YAML.
+        std::fs::write(own_dir.join("config.yml"), config.to_string())?;
+        let mut command = server_command(Vec::new(), &program.canonicalize()?, &own_dir.with_extension("log"))?;
+        command.current_dir(own_dir).arg("--config.file=config.yml").args(args);
+        Ok(Self { name, child: command.spawn().with_context(|| format!("starting {}", program.display()))? })
+    }
+
+    pub fn check_running(&mut self) -> Result<()> {
+        match self.child.try_wait()? {
+            None => Ok(()),
+            Some(status) => bail!("{0} exited: {status}, see {0}.log", self.name),
+        }
+    }
+
+    pub async fn stop(&mut self) -> Result<()> {
+        self.child.kill().await.with_context(|| format!("stopping {}", self.name))
+    }
+}
