@@ -46,7 +46,6 @@ pub(crate) mod pace;
 pub(crate) mod parts;
 pub(crate) mod pending_parts;
 pub(crate) mod queries;
-pub(crate) mod queries;
 pub(crate) mod relabel;
 pub(crate) mod removed_rules;
 pub(crate) mod rule_files;
