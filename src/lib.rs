@@ -21,6 +21,10 @@ pub mod proto;
 
 pub mod peers;
 
+pub(crate) mod relabel;
+
+pub(crate) mod discovery;
+
 pub mod chunk;
 
 pub(crate) mod rules;

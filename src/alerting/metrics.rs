@@ -15,7 +15,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
 use super::definition::GroupKey;
-use super::notify::http::DeliveryError;
+use super::delivery::DeliveryError;
 use super::state::{RuleGroup, StepPosition};
 
 /// Labels of the elected-replica metric.

@@ -16,7 +16,6 @@
 //!
 //! *Not here:* alert state (`state`), addresses and requests (`notify::target`).
 
-mod dns;
 pub(crate) mod http;
 mod reports;
 mod target;
@@ -33,12 +32,12 @@ use super::definition::GroupKey;
 use super::evaluation::RuleEvaluator;
 use super::liveness::Liveness;
 use super::metrics::Metrics;
-use super::relabel::{LabelMap, RelabelRule, relabel};
 use super::state::{Alert, RuleGroup};
 use crate::config::Alerting;
 use crate::env::Clock;
 use crate::model::{Labels, TENANT_LABEL, TenantId};
 use crate::promql::ParseOptions;
+use crate::relabel::Relabeller;
 use crate::rules::alert::AlertState;
 use crate::rules::compiled::CompiledRule;
 use http::TransportFactory;
@@ -111,7 +110,7 @@ pub struct Notifier {
     evaluator: Arc<RuleEvaluator>,
     external_labels: BTreeMap<String, String>,
     external_url: String,
-    relabel: Vec<RelabelRule>,
+    relabel: Relabeller,
     targets: AlertmanagerTargets,
     tracked_groups: Mutex<HashMap<GroupKey, TrackedGroup>>,
     withdrawn: Mutex<HashMap<AlertKey, WithdrawnAlert>>,
@@ -135,7 +134,7 @@ impl Notifier {
             client,
             external_labels,
             external_url,
-            relabel: RelabelRule::compile_all(&config.alert_relabel_configs)?,
+            relabel: Relabeller::new(&config.alert_relabel_configs)?,
             targets: AlertmanagerTargets::new(&config.alertmanagers, connect)?,
             tracked_groups: Mutex::default(),
             withdrawn: Mutex::default(),
@@ -334,18 +333,22 @@ impl Notifier {
             // The owner is added for relabelling only.
             false => key.labels.with_tenant_label_renamed().set(TENANT_LABEL, owner).build(),
         };
-        let mut labels: LabelMap = labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+        let mut labels = labels.to_builder();
         for (name, value) in &self.external_labels {
-            labels.entry(name.clone()).or_insert_with(|| value.clone());
+            if labels.get(name).is_empty() {
+                labels.set(name, value);
+            }
         }
-        let mut labels = relabel(&set.alert_relabel, relabel(&self.relabel, labels)?)?;
+        if !(self.relabel.apply(&mut labels) && set.alert_relabel.apply(&mut labels)) {
+            return None;
+        }
         if !has_tenant_label {
             labels.remove(TENANT_LABEL);
         }
         let valid_until = queued_at + VALIDITY_MS.max(VALIDITY_INTERVALS * definition.interval_ms);
         let transitions = (alert.times.fired_at, alert.times.resolved_at);
         let body = json!({
-            "labels": labels,
+            "labels": BTreeMap::from_iter(labels.iter()),
             "annotations": annotations,
             "startsAt": format_timestamp(alert.times.fired_at.unwrap_or(slot)),
             "endsAt": format_timestamp(alert.times.resolved_at.unwrap_or(valid_until)),

@@ -2,18 +2,17 @@
 //!
 //! *Invariants:* unknown fields, and fields that would have no effect, are rejected. Secrets are never printed.
 //!
-//! *Not here:* sending (`alerting::notify`), applying relabelling (`alerting::relabel`).
+//! *Not here:* sending (`alerting::notify`), applying relabelling (`relabel`).
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use serde::de::IntoDeserializer;
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 
-use super::value::SettingValue;
-use crate::model::regexp::Pattern;
+use super::de::duration;
+pub(crate) use super::discovery::{DnsConfig, StaticConfig};
+pub(crate) use super::relabel::Relabel;
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -69,44 +68,6 @@ impl Default for Alertmanagers {
             relabel_configs: Vec::new(),
             alert_relabel_configs: Vec::new(),
         }
-    }
-}
-
-/// A fixed list of targets.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct StaticConfig {
-    /// Addresses in the form `host:port`.
-    pub targets: Vec<String>,
-    /// Target labels, available to relabelling.
-    pub labels: BTreeMap<String, String>,
-}
-
-/// DNS-based discovery of targets.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct DnsConfig {
-    pub names: Vec<String>,
-    #[serde(rename = "type")]
-    pub kind: DnsKind,
-    /// Port for A and AAAA records; SRV records carry their own.
-    pub port: u16,
-    #[serde(deserialize_with = "duration")]
-    pub refresh_interval: Duration,
-}
-
-/// The DNS record type to query.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "UPPERCASE")]
-pub enum DnsKind {
-    Srv,
-    A,
-    Aaaa,
-}
-
-impl Default for DnsConfig {
-    fn default() -> Self {
-        Self { names: Vec::new(), kind: DnsKind::Srv, port: 0, refresh_interval: Duration::from_secs(30) }
     }
 }
 
@@ -190,67 +151,6 @@ pub struct TlsConfig {
     pub insecure_skip_verify: bool,
 }
 
-/// One relabelling rule, as in Prometheus' `relabel_config`.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Relabel {
-    /// Labels whose values are joined to form the source value.
-    pub source_labels: Vec<String>,
-    /// Separator between the joined values.
-    pub separator: String,
-    /// Pattern that must match the entire source value.
-    pub regex: String,
-    /// The label that is set.
-    pub target_label: String,
-    /// The value written to the target label.
-    pub replacement: String,
-    /// Modulus of the `hashmod` action.
-    pub modulus: u64,
-    #[serde(deserialize_with = "action")]
-    pub action: RelabelAction,
-}
-
-impl Default for Relabel {
-    fn default() -> Self {
-        Self {
-            source_labels: Vec::new(),
-            separator: ";".into(),
-            regex: "(.*)".into(),
-            target_label: String::new(),
-            replacement: "$1".into(),
-            modulus: 0,
-            action: RelabelAction::Replace,
-        }
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum RelabelAction {
-    /// Sets the target label to the replacement.
-    Replace,
-    /// Drops label sets that do not match.
-    Keep,
-    /// Drops label sets that match.
-    Drop,
-    /// Drops label sets whose target label differs from the source value.
-    KeepEqual,
-    /// Drops label sets whose target label equals the source value.
-    DropEqual,
-    /// Copies labels whose names match.
-    LabelMap,
-    /// Removes labels whose names match.
-    LabelDrop,
-    /// Removes labels whose names do not match.
-    LabelKeep,
-    /// Sets the target label to the source value in lower case.
-    Lowercase,
-    /// Sets the target label to the source value in upper case.
-    Uppercase,
-    /// Sets the target label to the hash of the source value, modulo `modulus`.
-    HashMod,
-}
-
 impl Alerting {
     /// Returns the first validation error, if any.
     pub fn validation_error(&self) -> Option<String> {
@@ -272,48 +172,9 @@ impl Alertmanagers {
         if self.basic_auth.is_some() && self.authorization.is_some() {
             return Some("at most one of basic_auth and authorization may be set".into());
         }
-        let is_address = |target: &&String| !target.contains('/') && !target.is_empty();
-        if let Some(target) = self.static_configs.iter().flat_map(|config| &config.targets).find(|t| !is_address(t)) {
-            return Some(format!("static_configs: {target:?} is not a valid host:port"));
-        }
-        for dns in &self.dns_sd_configs {
-            if dns.kind != DnsKind::Srv && dns.port == 0 {
-                let names = dns.names.join(", ");
-                return Some(format!("dns_sd_configs of {names}: a port is required, only SRV records have one"));
-            }
+        if let Some(reason) = super::discovery::validation_error(&self.static_configs, &self.dns_sd_configs) {
+            return Some(reason);
         }
         self.relabel_configs.iter().chain(&self.alert_relabel_configs).find_map(Relabel::validation_error)
     }
-}
-
-impl Relabel {
-    fn validation_error(&self) -> Option<String> {
-        let needs_target_label = matches!(
-            self.action,
-            RelabelAction::Replace
-                | RelabelAction::KeepEqual
-                | RelabelAction::DropEqual
-                | RelabelAction::Lowercase
-                | RelabelAction::Uppercase
-                | RelabelAction::HashMod
-        );
-        if needs_target_label && self.target_label.is_empty() {
-            return Some(format!("relabel configuration for {:?} action requires 'target_label' value", self.action));
-        }
-        if self.action == RelabelAction::HashMod && self.modulus == 0 {
-            return Some("relabel configuration for hashmod requires non-zero modulus".into());
-        }
-        Pattern::new(&self.regex).err().map(|e| format!("regex: {e}"))
-    }
-}
-
-/// Parses an action case-insensitively, as Prometheus does.
-fn action<'de, D: Deserializer<'de>>(de: D) -> Result<RelabelAction, D::Error> {
-    RelabelAction::deserialize(String::deserialize(de)?.to_lowercase().into_deserializer())
-}
-
-fn duration<'de, D: Deserializer<'de>>(de: D) -> Result<Duration, D::Error> {
-    let mut duration = Duration::ZERO;
-    duration.set(&String::deserialize(de)?).map_err(serde::de::Error::custom)?;
-    Ok(duration)
 }

@@ -402,6 +402,16 @@ impl LabelsBuilder {
         Self::default()
     }
 
+    /// The value of `name`, or `""` if there is none.
+    pub(crate) fn get(&self, name: &str) -> &str {
+        self.iter().find(|(n, _)| *n == name).map_or("", |(_, value)| value)
+    }
+
+    /// The labels, in no particular order.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.pairs.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
     /// Sets `name`; an empty value removes it.
     pub fn set(&mut self, name: &str, value: &str) -> &mut Self {
         if value.is_empty() {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 24] = [
+const ORDER: [&str; 26] = [
     "error",
     "model",
     "promql",
@@ -14,6 +14,8 @@ const ORDER: [&str; 24] = [
     "env",
     "proto",
     "peers",
+    "relabel",
+    "discovery",
     "chunk",
     "rules",
     "raft",

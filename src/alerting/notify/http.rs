@@ -13,15 +13,9 @@ use reqwest::StatusCode;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE};
 use serde_json::Value;
 
+pub(crate) use crate::alerting::delivery::DeliveryError;
 use crate::config::alerting::{Alertmanagers, TlsConfig};
 use crate::model::TenantId;
-
-pub enum DeliveryError {
-    /// A permanent failure.
-    Refused(String),
-    /// A retry may succeed.
-    Failed(String),
-}
 
 /// Posts a tenant's alerts to a URL.
 pub(crate) type PostAlerts =

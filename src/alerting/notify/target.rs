@@ -15,13 +15,13 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use super::dns::addresses;
 use super::http::{DeliveryError, PostAlerts, TransportFactory};
 use super::reports::DeliveryRecorder;
 use super::{AlertKey, Notifier};
-use crate::alerting::relabel::{LabelMap, RelabelRule, relabel};
 use crate::config::alerting::Alertmanagers;
+use crate::discovery::{ADDRESS_LABEL, Discovery, TargetGroup};
 use crate::env::work::SpawnBoxed;
+use crate::relabel::Relabeller;
 
 /// Maximum number of alerts per request.
 const MAX_BATCH_SIZE: usize = 256;
@@ -29,16 +29,14 @@ const MAX_BATCH_SIZE: usize = 256;
 const RETRY_BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 /// How often to check for a recently committed pulse. Without one, this node sends no alerts.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Discovery interval if no DNS configuration sets one.
-const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The settings and transport shared by the Alertmanagers of one configuration entry.
 pub(super) struct AlertmanagerSet {
     config: Alertmanagers,
     post: PostAlerts,
-    relabel: Vec<RelabelRule>,
+    relabel: Relabeller,
     /// Relabelling of the alerts sent to this set.
-    pub(super) alert_relabel: Vec<RelabelRule>,
+    pub(super) alert_relabel: Relabeller,
 }
 
 struct AlertmanagerTarget {
@@ -63,8 +61,8 @@ impl AlertmanagerTargets {
         let set = |config: &Alertmanagers| {
             Ok(Arc::new(AlertmanagerSet {
                 post: connect(config)?,
-                relabel: RelabelRule::compile_all(&config.relabel_configs)?,
-                alert_relabel: RelabelRule::compile_all(&config.alert_relabel_configs)?,
+                relabel: Relabeller::new(&config.relabel_configs)?,
+                alert_relabel: Relabeller::new(&config.alert_relabel_configs)?,
                 config: config.clone(),
             }))
         };
@@ -99,12 +97,16 @@ impl AlertmanagerTargets {
     pub(super) async fn run(&self, notifier: &Arc<Notifier>) {
         let mut senders = JoinSet::new();
         let mut send_tasks = BTreeMap::new();
-        let refresh_intervals =
-            self.sets.iter().flat_map(|set| &set.config.dns_sd_configs).map(|dns| dns.refresh_interval);
-        let refresh_interval = refresh_intervals.min().unwrap_or(DEFAULT_REFRESH_INTERVAL).max(RETRY_BACKOFF[0]);
+        let mut discoveries: Vec<_> = self
+            .sets
+            .iter()
+            .map(|set| Discovery::new(&set.config.static_configs, &set.config.dns_sd_configs))
+            .collect();
+        let Some(refresh_interval) = discoveries.iter().map(Discovery::refresh_interval).min() else { return };
         loop {
+            let groups = join_all(discoveries.iter_mut().map(Discovery::refresh)).await;
             self.dropped.lock().clear();
-            let found = join_all(self.sets.iter().map(|set| self.discover(set))).await;
+            let found: Vec<_> = self.sets.iter().zip(&groups).map(|(set, groups)| self.urls(set, groups)).collect();
             let found: BTreeMap<String, Arc<AlertmanagerSet>> = found.into_iter().flatten().collect();
             {
                 let mut active = self.active.lock();
@@ -134,42 +136,22 @@ impl AlertmanagerTargets {
         }
     }
 
-    /// Discovers the URLs of a set.
-    async fn discover(&self, set: &Arc<AlertmanagerSet>) -> Vec<(String, Arc<AlertmanagerSet>)> {
-        let mut targets: Vec<(String, LabelMap)> = Vec::new();
-        let mut urls: Vec<(String, Arc<AlertmanagerSet>)> = Vec::new();
-        for list in &set.config.static_configs {
-            targets.extend(list.targets.iter().map(|target| (target.clone(), list.labels.clone())));
-        }
-        for dns in &set.config.dns_sd_configs {
-            for name in &dns.names {
-                match addresses(dns, name).await {
-                    Ok(found) => targets.extend(found.into_iter().map(|address| (address, LabelMap::new()))),
-                    Err(reason) => {
-                        tracing::warn!(name, reason, "DNS lookup failed, keeping the known Alertmanagers");
-                        let active = self.active.lock();
-                        let in_set = active.values().filter(|target| Arc::ptr_eq(&target.set, set));
-                        urls.extend(in_set.map(|target| (target.url.clone(), Arc::clone(set))));
-                    }
-                }
-            }
-        }
-        for (address, mut labels) in targets {
+    /// The URLs of a set's targets after relabelling.
+    fn urls(&self, set: &Arc<AlertmanagerSet>, groups: &[TargetGroup]) -> Vec<(String, Arc<AlertmanagerSet>)> {
+        let mut urls = Vec::new();
+        for mut labels in groups.iter().flat_map(TargetGroup::targets) {
             let (scheme, prefix) = (&set.config.scheme, set.config.path_prefix.trim_end_matches('/'));
             let path = format!(
                 "{}{prefix}/api/v2/alerts",
                 if prefix.starts_with('/') || prefix.is_empty() { "" } else { "/" }
             );
-            let original_url = format!("{scheme}://{address}{path}");
-            labels.extend(
-                [("__address__", address), ("__scheme__", scheme.clone()), ("__alerts_path__", path)]
-                    .map(|(n, v)| (n.to_owned(), v)),
-            );
-            let Some(labels) = relabel(&set.relabel, labels) else {
+            let original_url = format!("{scheme}://{}{path}", labels.get(ADDRESS_LABEL));
+            labels.set("__scheme__", scheme).set("__alerts_path__", &path);
+            if !set.relabel.apply(&mut labels) {
                 self.dropped.lock().insert(original_url);
                 continue;
-            };
-            let label = |name: &str| labels.get(name).map_or("", String::as_str);
+            }
+            let label = |name: &str| labels.get(name);
             urls.push((
                 format!("{}://{}{}", label("__scheme__"), label("__address__"), label("__alerts_path__")),
                 Arc::clone(set),

@@ -1,33 +1,40 @@
-//! DNS discovery of Alertmanagers.
+//! DNS discovery of targets.
 //!
-//! *Not here:* scheduling lookups and handling their failures (`target`).
+//! *Not here:* scheduling lookups and handling their failures (`discovery`).
 
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::RData;
 
-use crate::config::alerting::{DnsConfig, DnsKind};
+use super::ADDRESS_LABEL;
+use crate::config::discovery::DnsKind;
+use crate::model::Labels;
 
-/// Resolves a name to `host:port` addresses.
-pub(super) async fn addresses(dns: &DnsConfig, name: &str) -> Result<Vec<String>, String> {
-    if dns.kind == DnsKind::Srv {
+/// Resolves a name to targets. `port` applies to A and AAAA records.
+pub(super) async fn lookup(name: &str, kind: DnsKind, port: u16) -> Result<Vec<Labels>, String> {
+    if kind == DnsKind::Srv {
         // A new resolver for each lookup picks up changes to the system configuration.
         let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
         return lookup_srv(&resolver.map_err(|e| e.to_string())?, name).await;
     }
-    let found = tokio::net::lookup_host((name, dns.port)).await.map_err(|e| e.to_string())?;
+    let found = tokio::net::lookup_host((name, port)).await.map_err(|e| e.to_string())?;
     Ok(found
-        .filter(|address| address.is_ipv4() == (dns.kind == DnsKind::A))
-        .map(|address| address.to_string())
+        .filter(|address| address.is_ipv4() == (kind == DnsKind::A))
+        .map(|address| Labels::from_pairs([(ADDRESS_LABEL, address.to_string())]))
         .collect())
 }
 
 /// Returns the targets of a name's SRV records. Their host names are resolved later, when requests are sent.
-async fn lookup_srv(resolver: &TokioResolver, name: &str) -> Result<Vec<String>, String> {
+async fn lookup_srv(resolver: &TokioResolver, name: &str) -> Result<Vec<Labels>, String> {
     let found = resolver.srv_lookup(name).await.map_err(|e| e.to_string())?;
     let service = |data: &RData| match data {
         // A target of `.` means that the service does not exist.
         RData::SRV(service) if !service.target.is_root() => {
-            Some(format!("{}:{}", service.target.to_utf8().trim_end_matches('.'), service.port))
+            let (host, port) = (service.target.to_utf8(), service.port.to_string());
+            Some(Labels::from_pairs([
+                (ADDRESS_LABEL, format!("{}:{port}", host.trim_end_matches('.'))),
+                ("__meta_dns_srv_record_target", host),
+                ("__meta_dns_srv_record_port", port),
+            ]))
         }
         _ => None,
     };
@@ -77,6 +84,10 @@ mod tests {
         let found = lookup_srv(&resolver, "_web._tcp.alertmanager.test.");
         let records = [("am-0.alertmanager.test", 9093), ("am-1.alertmanager.test", 9094), (".", 0)];
         let (found, ()) = tokio::join!(found, respond(&server, &records));
-        assert_eq!(found.unwrap(), ["am-0.alertmanager.test:9093", "am-1.alertmanager.test:9094"]);
+        let found = found.unwrap();
+        let values = |name| found.iter().map(|target| target.get(name)).collect::<Vec<_>>();
+        assert_eq!(values("__meta_dns_srv_record_target"), ["am-0.alertmanager.test.", "am-1.alertmanager.test."]);
+        assert_eq!(values("__meta_dns_srv_record_port"), ["9093", "9094"]);
+        assert_eq!(values(ADDRESS_LABEL), ["am-0.alertmanager.test:9093", "am-1.alertmanager.test:9094"]);
     }
 }

@@ -1,21 +1,32 @@
-//! Relabelling of alerts and Alertmanager addresses.
+//! Relabelling of alerts and targets.
 //!
 //! *Invariants:* the semantics are those of Prometheus. An empty value removes the label.
 //!
-//! *Not here:* the configuration syntax (`config::alerting`).
-
-use std::collections::BTreeMap;
+//! *Not here:* the configuration syntax (`config::relabel`).
 
 use md5::{Digest, Md5};
 
-use crate::config::alerting::{Relabel, RelabelAction};
+use crate::config::relabel::{Relabel, RelabelAction};
+use crate::model::LabelsBuilder;
 use crate::model::regexp::{Pattern, Replacer, Template};
 
-/// A mutable label set.
-pub(crate) type LabelMap = BTreeMap<String, String>;
+/// A compiled list of relabelling rules.
+pub(crate) struct Relabeller(Vec<RelabelRule>);
 
-/// A compiled relabelling rule.
-pub(crate) struct RelabelRule {
+impl Relabeller {
+    /// Compiles the rules. Cannot fail for a validated configuration.
+    pub(crate) fn new(configs: &[Relabel]) -> Result<Self, String> {
+        configs.iter().map(RelabelRule::new).collect::<Result<_, _>>().map(Self)
+    }
+
+    /// Applies the rules in order. Returns `false` if the label set is dropped.
+    #[must_use]
+    pub(crate) fn apply(&self, labels: &mut LabelsBuilder) -> bool {
+        self.0.iter().all(|rule| rule.apply(labels))
+    }
+}
+
+struct RelabelRule {
     config: Relabel,
     pattern: Pattern,
     replacer: Replacer,
@@ -24,11 +35,6 @@ pub(crate) struct RelabelRule {
 }
 
 impl RelabelRule {
-    /// Compiles the rules. Cannot fail for a validated configuration.
-    pub(crate) fn compile_all(configs: &[Relabel]) -> Result<Vec<Self>, String> {
-        configs.iter().map(Self::new).collect()
-    }
-
     fn new(config: &Relabel) -> Result<Self, String> {
         let regex_error = |e| format!("regex: {e}");
         let replacer = Replacer::new(&config.regex).map_err(regex_error)?;
@@ -42,8 +48,8 @@ impl RelabelRule {
     }
 
     /// Applies the rule. Returns `false` if the label set is dropped.
-    fn apply(&self, labels: &mut LabelMap) -> bool {
-        let label_value = |name: &String| labels.get(name).map_or("", String::as_str);
+    fn apply(&self, labels: &mut LabelsBuilder) -> bool {
+        let label_value = |name: &String| labels.get(name);
         let value = self.config.source_labels.iter().map(label_value).collect::<Vec<_>>().join(&self.config.separator);
         let target = &self.config.target_label;
         match self.config.action {
@@ -54,21 +60,24 @@ impl RelabelRule {
             RelabelAction::Replace => {
                 let name = self.replacer.replace(&value, &self.target);
                 if let Some((name, text)) = name.zip(self.replacer.replace(&value, &self.replacement)) {
-                    set(labels, name, text);
+                    set(labels, &name, &text);
                 }
             }
-            RelabelAction::Lowercase => set(labels, target.clone(), value.to_lowercase()),
-            RelabelAction::Uppercase => set(labels, target.clone(), value.to_uppercase()),
-            RelabelAction::HashMod => set(labels, target.clone(), hash_mod(&value, self.config.modulus).to_string()),
+            RelabelAction::Lowercase => set(labels, target, &value.to_lowercase()),
+            RelabelAction::Uppercase => set(labels, target, &value.to_uppercase()),
+            RelabelAction::HashMod => set(labels, target, &hash_mod(&value, self.config.modulus).to_string()),
             RelabelAction::LabelMap => {
-                let renamed = |(name, value): (&String, &String)| {
-                    Some((self.replacer.replace(name, &self.replacement)?, value.clone()))
-                };
-                let new: Vec<(String, String)> = labels.iter().filter_map(renamed).collect();
-                new.into_iter().for_each(|(name, value)| set(labels, name, value));
+                // `build` sorts by name, so that the result is defined if two labels map to one name.
+                for (name, value) in labels.build().iter() {
+                    if let Some(name) = self.replacer.replace(name, &self.replacement) {
+                        set(labels, &name, value);
+                    }
+                }
             }
-            RelabelAction::LabelDrop => labels.retain(|name, _| !self.pattern.matches(name)),
-            RelabelAction::LabelKeep => labels.retain(|name, _| self.pattern.matches(name)),
+            RelabelAction::LabelDrop | RelabelAction::LabelKeep => {
+                let keeps_matches = self.config.action == RelabelAction::LabelKeep;
+                labels.retain(|name| self.pattern.matches(name) == keeps_matches);
+            }
         }
         true
     }
@@ -80,27 +89,23 @@ fn hash_mod(value: &str, modulus: u64) -> u64 {
     hash.checked_rem(modulus).unwrap_or(0)
 }
 
-fn set(labels: &mut LabelMap, name: String, value: String) {
-    if value.is_empty() {
-        labels.remove(&name);
-    } else if !name.is_empty() {
-        labels.insert(name, value);
+/// Ignores a name that expanded to nothing.
+fn set(labels: &mut LabelsBuilder, name: &str, value: &str) {
+    if !name.is_empty() {
+        labels.set(name, value);
     }
-}
-
-/// Applies the rules in order. Returns `None` if the label set is dropped.
-pub(crate) fn relabel(rules: &[RelabelRule], mut labels: LabelMap) -> Option<LabelMap> {
-    rules.iter().all(|rule| rule.apply(&mut labels)).then_some(labels)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::Labels;
 
     fn relabelled(config: Relabel) -> Option<Vec<(String, String)>> {
         let labels = [("a", "x"), ("b", "Y"), ("severity_old", "page")];
-        let labels = labels.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
-        relabel(&RelabelRule::compile_all(&[config]).unwrap(), labels).map(|labels| labels.into_iter().collect())
+        let mut labels = Labels::from_pairs(labels).to_builder();
+        let is_kept = Relabeller::new(&[config]).unwrap().apply(&mut labels);
+        is_kept.then(|| labels.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
 
     #[test]

@@ -1,0 +1,95 @@
+//! Relabelling rules, in the format of Prometheus' `relabel_config`.
+//!
+//! *Not here:* applying them (`relabel`).
+
+use serde::de::IntoDeserializer;
+use serde::{Deserialize, Deserializer};
+
+use crate::model::regexp::Pattern;
+
+/// One relabelling rule, as in Prometheus' `relabel_config`.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Relabel {
+    /// Labels whose values are joined to form the source value.
+    pub source_labels: Vec<String>,
+    /// Separator between the joined values.
+    pub separator: String,
+    /// Pattern that must match the entire source value.
+    pub regex: String,
+    /// The label that is set.
+    pub target_label: String,
+    /// The value written to the target label.
+    pub replacement: String,
+    /// Modulus of the `hashmod` action.
+    pub modulus: u64,
+    #[serde(deserialize_with = "action")]
+    pub action: RelabelAction,
+}
+
+impl Default for Relabel {
+    fn default() -> Self {
+        Self {
+            source_labels: Vec::new(),
+            separator: ";".into(),
+            regex: "(.*)".into(),
+            target_label: String::new(),
+            replacement: "$1".into(),
+            modulus: 0,
+            action: RelabelAction::Replace,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RelabelAction {
+    /// Sets the target label to the replacement.
+    Replace,
+    /// Drops label sets that do not match.
+    Keep,
+    /// Drops label sets that match.
+    Drop,
+    /// Drops label sets whose target label differs from the source value.
+    KeepEqual,
+    /// Drops label sets whose target label equals the source value.
+    DropEqual,
+    /// Copies labels whose names match.
+    LabelMap,
+    /// Removes labels whose names match.
+    LabelDrop,
+    /// Removes labels whose names do not match.
+    LabelKeep,
+    /// Sets the target label to the source value in lower case.
+    Lowercase,
+    /// Sets the target label to the source value in upper case.
+    Uppercase,
+    /// Sets the target label to the hash of the source value, modulo `modulus`.
+    HashMod,
+}
+
+impl Relabel {
+    pub(super) fn validation_error(&self) -> Option<String> {
+        let needs_target_label = matches!(
+            self.action,
+            RelabelAction::Replace
+                | RelabelAction::KeepEqual
+                | RelabelAction::DropEqual
+                | RelabelAction::Lowercase
+                | RelabelAction::Uppercase
+                | RelabelAction::HashMod
+        );
+        if needs_target_label && self.target_label.is_empty() {
+            return Some(format!("relabel configuration for {:?} action requires 'target_label' value", self.action));
+        }
+        if self.action == RelabelAction::HashMod && self.modulus == 0 {
+            return Some("relabel configuration for hashmod requires non-zero modulus".into());
+        }
+        Pattern::new(&self.regex).err().map(|e| format!("regex: {e}"))
+    }
+}
+
+/// Parses an action case-insensitively, as Prometheus does.
+fn action<'de, D: Deserializer<'de>>(de: D) -> Result<RelabelAction, D::Error> {
+    RelabelAction::deserialize(String::deserialize(de)?.to_lowercase().into_deserializer())
+}
