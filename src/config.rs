@@ -30,6 +30,7 @@ pub mod docs;
 pub(crate) mod environment;
 #[doc(hidden)]
 pub mod features;
+pub(crate) mod http;
 pub(crate) mod live;
 mod paths;
 pub(crate) mod relabel;
@@ -189,6 +190,7 @@ impl Config {
                 origins.entry(key).or_insert_with(|| SettingOrigin::File { path: path.to_owned(), line });
             }
         }
+        warnings.extend(config.alerting.warnings());
         if origins.contains_key("roles") {
             warnings.push("the setting roles has no effect and can be removed: every node runs all roles".to_owned());
         }

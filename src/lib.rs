@@ -21,6 +21,8 @@ pub mod proto;
 
 pub mod peers;
 
+pub(crate) mod http_client;
+
 pub(crate) mod relabel;
 
 pub(crate) mod discovery;

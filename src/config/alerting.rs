@@ -1,17 +1,18 @@
 //! Alertmanager configuration, in the format of Prometheus' `alerting` section.
 //!
-//! *Invariants:* unknown fields, and fields that would have no effect, are rejected. Secrets are never printed.
+//! *Invariants:* unknown fields are rejected. Secrets are never printed.
 //!
-//! *Not here:* sending (`alerting::notify`), applying relabelling (`relabel`).
+//! *Not here:* sending (`alerting::notify`), the parts that other sections share (`http`, `discovery`, `relabel`).
 
-use std::fmt;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::de::duration;
+use super::de::{duration, optional_path};
 pub(crate) use super::discovery::{DnsConfig, StaticConfig};
+use super::http::{Authorization, BasicAuth, Expandable, Header, HttpConfig, OAuth2, ProxyConfig, Secret, TlsConfig};
 pub(crate) use super::relabel::Relabel;
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
@@ -44,7 +45,16 @@ pub struct Alertmanagers {
     pub basic_auth: Option<BasicAuth>,
     /// A bearer token or other `Authorization` header.
     pub authorization: Option<Authorization>,
+    pub bearer_token: Secret,
+    #[serde(deserialize_with = "optional_path")]
+    pub bearer_token_file: Option<PathBuf>,
+    pub oauth2: Option<OAuth2>,
+    pub http_headers: BTreeMap<String, Header>,
     pub tls_config: TlsConfig,
+    pub proxy_url: Secret,
+    pub no_proxy: String,
+    pub proxy_from_environment: bool,
+    pub proxy_connect_header: BTreeMap<String, Vec<Secret>>,
     /// Relabelling applied to Alertmanager targets; dropped targets receive no alerts.
     pub relabel_configs: Vec<Relabel>,
     /// Relabelling applied to alerts sent to this set.
@@ -64,7 +74,15 @@ impl Default for Alertmanagers {
             dns_sd_configs: Vec::new(),
             basic_auth: None,
             authorization: None,
+            bearer_token: Secret::default(),
+            bearer_token_file: None,
+            oauth2: None,
+            http_headers: BTreeMap::new(),
             tls_config: TlsConfig::default(),
+            proxy_url: Secret::default(),
+            no_proxy: String::new(),
+            proxy_from_environment: false,
+            proxy_connect_header: BTreeMap::new(),
             relabel_configs: Vec::new(),
             alert_relabel_configs: Vec::new(),
         }
@@ -75,83 +93,19 @@ impl Alerting {
     /// The strings in which environment variables are expanded. Relabelling is excluded, because it uses the same
     /// syntax for capture groups.
     pub(super) fn expandable_strings_mut(&mut self) -> Vec<&mut String> {
-        let mut texts = Vec::new();
-        for config in &mut self.alertmanagers {
-            texts.extend([&mut config.scheme, &mut config.path_prefix]);
-            for static_config in &mut config.static_configs {
-                texts.extend(static_config.targets.iter_mut().chain(static_config.labels.values_mut()));
-            }
-            texts.extend(config.dns_sd_configs.iter_mut().flat_map(|dns| &mut dns.names));
-            texts.extend(config.basic_auth.iter_mut().flat_map(|basic| [&mut basic.username, &mut basic.password.0]));
-            texts.extend(config.authorization.iter_mut().flat_map(|auth| [&mut auth.kind, &mut auth.credentials.0]));
-        }
-        texts
+        self.alertmanagers.iter_mut().flat_map(|config| config.expandable().texts).collect()
     }
 
     /// All file paths in the Alertmanager settings.
     pub fn files_mut(&mut self) -> impl Iterator<Item = &mut PathBuf> {
-        self.alertmanagers.iter_mut().flat_map(|config| {
-            let TlsConfig { ca_file, cert_file, key_file, .. } = &mut config.tls_config;
-            let password = config.basic_auth.as_mut().and_then(|basic| basic.password_file.as_mut());
-            let credentials = config.authorization.as_mut().and_then(|auth| auth.credentials_file.as_mut());
-            [ca_file.as_mut(), cert_file.as_mut(), key_file.as_mut(), password, credentials].into_iter().flatten()
-        })
+        self.alertmanagers.iter_mut().flat_map(|config| config.expandable().files)
     }
-}
 
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct BasicAuth {
-    pub username: String,
-    pub password: Secret,
-    /// File with the password, read before each request.
-    pub password_file: Option<PathBuf>,
-}
-
-/// The value of the `Authorization` header.
-#[derive(Debug, Clone, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct Authorization {
-    /// The scheme, such as `Bearer`.
-    #[serde(rename = "type")]
-    pub kind: String,
-    pub credentials: Secret,
-    /// File with the credentials, read before each request.
-    pub credentials_file: Option<PathBuf>,
-}
-
-impl Default for Authorization {
-    fn default() -> Self {
-        Self { kind: "Bearer".into(), credentials: Secret::default(), credentials_file: None }
+    pub(super) fn warnings(&self) -> impl Iterator<Item = String> {
+        let warnings = self.alertmanagers.iter().flat_map(|config| config.http_config().warnings());
+        warnings.map(|warning| format!("alerting: {warning}"))
     }
-}
 
-/// A string that is redacted in debug output.
-#[derive(Clone, Default, PartialEq, Deserialize)]
-#[serde(transparent)]
-pub struct Secret(pub String);
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("<secret>")
-    }
-}
-
-/// TLS settings for connections to Alertmanagers.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct TlsConfig {
-    /// PEM file with the CAs to trust instead of the system's.
-    pub ca_file: Option<PathBuf>,
-    /// PEM file with the client certificate.
-    pub cert_file: Option<PathBuf>,
-    /// PEM file with the client's private key.
-    pub key_file: Option<PathBuf>,
-    /// Disables verification of the server certificate.
-    pub insecure_skip_verify: bool,
-}
-
-impl Alerting {
     /// Returns the first validation error, if any.
     pub fn validation_error(&self) -> Option<String> {
         let relabel_error = self.alert_relabel_configs.iter().find_map(Relabel::validation_error);
@@ -162,6 +116,43 @@ impl Alerting {
 }
 
 impl Alertmanagers {
+    pub(crate) fn http_config(&self) -> HttpConfig {
+        HttpConfig {
+            basic_auth: self.basic_auth.clone(),
+            authorization: self.authorization.clone(),
+            bearer_token: self.bearer_token.clone(),
+            bearer_token_file: self.bearer_token_file.clone(),
+            oauth2: self.oauth2.clone(),
+            http_headers: self.http_headers.clone(),
+            tls_config: self.tls_config.clone(),
+            proxy: ProxyConfig {
+                url: self.proxy_url.clone(),
+                no_proxy: self.no_proxy.clone(),
+                from_environment: self.proxy_from_environment,
+                connect_header: self.proxy_connect_header.clone(),
+            },
+            follow_redirects: self.follow_redirects,
+            enable_http2: self.enable_http2,
+        }
+    }
+
+    fn expandable(&mut self) -> Expandable<'_> {
+        let mut values = Expandable::default();
+        values.texts.extend([&mut self.scheme, &mut self.path_prefix, &mut self.proxy_url.0, &mut self.no_proxy]);
+        for static_config in &mut self.static_configs {
+            values.texts.extend(static_config.targets.iter_mut().chain(static_config.labels.values_mut()));
+        }
+        values.texts.extend(self.dns_sd_configs.iter_mut().flat_map(|dns| &mut dns.names));
+        values.tls(&mut self.tls_config);
+        self.basic_auth.iter_mut().for_each(|basic| values.basic_auth(basic));
+        self.authorization.iter_mut().for_each(|auth| values.authorization(auth));
+        self.oauth2.iter_mut().for_each(|oauth2| values.oauth2(oauth2));
+        self.http_headers.values_mut().for_each(|header| values.header(header));
+        values.text_or_file(&mut self.bearer_token.0, &mut self.bearer_token_file);
+        values.secrets(self.proxy_connect_header.values_mut().flatten());
+        values
+    }
+
     fn validation_error(&self) -> Option<String> {
         if !["http", "https"].contains(&self.scheme.as_str()) {
             return Some(format!("scheme: expected http or https, got {:?}", self.scheme));
@@ -169,8 +160,8 @@ impl Alertmanagers {
         if self.api_version != "v2" {
             return Some(format!("api_version: only v2 is supported, got {:?}", self.api_version));
         }
-        if self.basic_auth.is_some() && self.authorization.is_some() {
-            return Some("at most one of basic_auth and authorization may be set".into());
+        if let Err(reason) = self.http_config().validate() {
+            return Some(reason);
         }
         if let Some(reason) = super::discovery::validation_error(&self.static_configs, &self.dns_sd_configs) {
             return Some(reason);

@@ -2,6 +2,7 @@
 //!
 //! *Not here:* scalar settings (`value`), the file as a whole (`yaml`).
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use serde::{Deserialize, Deserializer};
@@ -12,4 +13,9 @@ pub(super) fn duration<'de, D: Deserializer<'de>>(de: D) -> Result<Duration, D::
     let mut duration = Duration::ZERO;
     duration.set(&String::deserialize(de)?).map_err(serde::de::Error::custom)?;
     Ok(duration)
+}
+
+/// Reads an empty path as none, as Prometheus does.
+pub(super) fn optional_path<'de, D: Deserializer<'de>>(de: D) -> Result<Option<PathBuf>, D::Error> {
+    Ok(Option::<PathBuf>::deserialize(de)?.filter(|path| !path.as_os_str().is_empty()))
 }

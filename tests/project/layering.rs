@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::source::{self, Source};
 
 /// The modules in dependency order, as in `src/lib.rs`.
-const ORDER: [&str; 26] = [
+const ORDER: [&str; 27] = [
     "error",
     "model",
     "promql",
@@ -14,6 +14,7 @@ const ORDER: [&str; 26] = [
     "env",
     "proto",
     "peers",
+    "http_client",
     "relabel",
     "discovery",
     "chunk",

@@ -1,0 +1,151 @@
+//! Opens connections: TCP, then a proxy's handshake, then TLS.
+//!
+//! *Invariants:* [`dial`] opens every socket of the client. A proxy never sees the content of an `https` request.
+//!
+//! *Not here:* choosing the proxy (`proxy`), pooling (`transport`).
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use hyper::Uri;
+use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
+use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tower::{Service, ServiceExt, service_fn};
+
+use super::proxy::{Proxies, Proxy, host_of, is_https, port_of};
+use super::tls::{HTTP_2, Tls};
+use crate::error::root_cause;
+
+/// The pool finishes a connection in the background if another became free first. No request's timeout covers that.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
+
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+#[derive(Clone)]
+pub(super) struct Connector {
+    pub tls: Arc<Tls>,
+    pub proxies: Arc<Proxies>,
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Stream>;
+    type Error = String;
+    type Future = BoxFuture<'static, Result<Self::Response, String>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), String>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, server: Uri) -> Self::Future {
+        let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.clone().connect(server));
+        Box::pin(async { connecting.await.map_err(|_| "connecting timed out")?.map(TokioIo::new) })
+    }
+}
+
+impl Connector {
+    async fn connect(self, server: Uri) -> Result<Stream, String> {
+        let stream = match self.proxies.find(&server) {
+            Some(proxy) => self.through(proxy, &server).await.map_err(|e| format!("proxy {}: {e}", proxy.uri))?,
+            None => dial(&server).await?,
+        };
+        if !is_https(&server) {
+            return Ok(stream);
+        }
+        let name = self.tls.server_name.clone().map_or_else(|| name_of(&server), Ok)?;
+        stream.encrypt(&self.tls.to_server, name).await
+    }
+
+    async fn through(&self, proxy: &Proxy, server: &Uri) -> Result<Stream, String> {
+        let mut stream = dial(&proxy.uri).await?;
+        if is_https(&proxy.uri) {
+            stream = stream.encrypt(&self.tls.to_proxy, name_of(&proxy.uri)?).await?;
+        }
+        if proxy.forwards(server) {
+            return Ok(Stream { is_forwarded: true, ..stream });
+        }
+        // hyper's handshakes take a connector, and assume port 443 for any scheme.
+        let mut stream = Some(TokioIo::new(stream));
+        let connected = service_fn(move |_: Uri| {
+            std::future::ready(stream.take().ok_or(io::Error::from(io::ErrorKind::NotConnected)))
+        });
+        let address = format!("{}:{}", server.host().unwrap_or_default(), port_of(server));
+        let address: Uri = address.parse().map_err(|e| root_cause(&e))?;
+        let tunnel = if proxy.is_socks() {
+            let mut socks = SocksV5::new(proxy.uri.clone(), connected);
+            if let Some((user, password)) = proxy.login.clone() {
+                socks = socks.with_auth(user, password);
+            }
+            socks.oneshot(address).await.map_err(|e| root_cause(&e))?
+        } else {
+            let tunnel = Tunnel::new(proxy.uri.clone(), connected).with_headers(proxy.connect_headers.clone());
+            tunnel.oneshot(address).await.map_err(|e| root_cause(&e))?
+        };
+        Ok(tunnel.into_inner())
+    }
+}
+
+async fn dial(uri: &Uri) -> Result<Stream, String> {
+    let mut tcp = HttpConnector::new();
+    tcp.enforce_http(false);
+    tcp.set_nodelay(true);
+    tcp.set_keepalive(Some(TCP_KEEPALIVE));
+    let socket = tcp.oneshot(uri.clone()).await.map_err(|e| root_cause(&e))?;
+    Ok(Stream { io: Box::new(socket.into_inner()), is_http2: false, is_forwarded: false })
+}
+
+fn name_of(uri: &Uri) -> Result<ServerName<'static>, String> {
+    let host = host_of(uri);
+    host.to_owned().try_into().map_err(|_| format!("{host:?} is not a valid name for TLS"))
+}
+
+pub(super) struct Stream {
+    io: Box<dyn Io>,
+    is_http2: bool,
+    /// Whether the other end is a proxy that expects absolute URLs.
+    is_forwarded: bool,
+}
+
+impl Stream {
+    async fn encrypt(self, tls: &TlsConnector, name: ServerName<'static>) -> Result<Self, String> {
+        let io = tls.connect(name, self.io).await.map_err(|e| format!("TLS handshake: {e}"))?;
+        Ok(Self { is_http2: io.get_ref().1.alpn_protocol() == Some(HTTP_2), io: Box::new(io), is_forwarded: false })
+    }
+}
+
+impl Connection for Stream {
+    fn connected(&self) -> Connected {
+        let connected = Connected::new().proxy(self.is_forwarded);
+        if self.is_http2 { connected.negotiated_h2() } else { connected }
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,164 @@
+//! Sends a request on pooled connections, follows redirects and reads the response.
+//!
+//! *Invariants:*
+//! - When TLS files change, the pool is replaced, so no new request uses a connection with the old certificates.
+//! - Files that are missing or do not fit together, as in the middle of a renewal, leave the last valid ones in use.
+//! - A redirect never changes the method, so a success always means that a server got the body.
+//!
+//! *Not here:* opening connections (`connector`), timeouts and credentials (`http_client`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use hyper::header::{LOCATION, PROXY_AUTHORIZATION};
+use hyper::{StatusCode, Uri};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tokio::sync::Mutex;
+use url::{Position, Url};
+
+use super::connector::Connector;
+use super::credentials::Credentials;
+use super::message::{Request, Response};
+use super::proxy::Proxies;
+use super::tls::{Tls, TlsPems};
+use crate::config::http::{ProxyConfig, TlsConfig, within};
+use crate::error::root_cause;
+
+const MAX_REDIRECTS: usize = 10;
+/// An HTTP/2 connection outlives the requests that time out on it, so only a ping finds a server that has vanished.
+/// This is both the silence before a ping and the time allowed for its answer.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+
+type Pool = Client<Connector, Full<Bytes>>;
+
+/// Which redirects are followed.
+#[derive(Clone, Copy)]
+pub(super) enum Redirects {
+    Never,
+    SameOrigin,
+    All,
+}
+
+pub(super) struct Transport {
+    tls: Arc<TlsConfig>,
+    proxies: Arc<Proxies>,
+    enable_http2: bool,
+    redirects: Redirects,
+    current: Mutex<CurrentPool>,
+}
+
+struct CurrentPool {
+    pool: Pool,
+    /// Valid or not, so that each change is loaded or reported once.
+    last_read: Result<TlsPems, String>,
+}
+
+impl Transport {
+    pub(super) fn new(
+        tls: &TlsConfig,
+        proxy: &ProxyConfig,
+        enable_http2: bool,
+        redirects: Redirects,
+    ) -> Result<Self, String> {
+        let proxies = Arc::new(Proxies::new(proxy, |name| std::env::var(name).ok())?);
+        let pems = TlsPems::read(tls).map_err(within("tls_config"))?;
+        let pool = new_pool(Tls::new(tls, &pems, enable_http2).map_err(within("tls_config"))?, &proxies);
+        let current = Mutex::new(CurrentPool { pool, last_read: Ok(pems) });
+        Ok(Self { tls: Arc::new(tls.clone()), proxies, enable_http2, redirects, current })
+    }
+
+    pub(super) async fn send(&self, request: &Request, credentials: &Credentials) -> Result<Response, String> {
+        let pool = self.pool().await;
+        let (mut url, mut has_left_origin) = (request.url.clone(), false);
+        for _ in 0..=MAX_REDIRECTS {
+            // Credentials stay off after a detour, or the other server could choose a path that receives them.
+            has_left_origin |= url.origin() != request.url.origin();
+            let mut message = self.message(request, &url)?;
+            if !has_left_origin {
+                message.headers_mut().extend(credentials.headers.clone());
+            }
+            let response = pool.request(message).await.map_err(|e| root_cause(&e))?;
+            if let Some(next) = self.redirect(request, &url, &response) {
+                url = next;
+                continue;
+            }
+            let (head, body) = response.into_parts();
+            let body = read_body(body, request.max_response_bytes).await;
+            let secrets = credentials.secrets.iter().cloned().chain(self.proxies.secrets()).collect();
+            return Ok(Response { status: head.status, body, secrets });
+        }
+        Err(format!("stopped after {MAX_REDIRECTS} redirects"))
+    }
+
+    fn message(&self, request: &Request, url: &Url) -> Result<hyper::Request<Full<Bytes>>, String> {
+        let scheme @ ("http" | "https") = url.scheme() else {
+            return Err(format!("expected the scheme http or https, got {:?}", url.scheme()));
+        };
+        let without_login = format!("{scheme}://{}", &url[Position::BeforeHost..Position::AfterQuery]);
+        let uri: Uri = without_login.parse().map_err(|e| format!("invalid URL: {e}"))?;
+        let mut message = hyper::Request::new(Full::new(request.body.clone()));
+        *message.headers_mut() = request.headers.clone();
+        if let Some(proxy) = self.proxies.find(&uri).filter(|proxy| proxy.forwards(&uri)) {
+            message.headers_mut().extend(proxy.authorization.clone().map(|value| (PROXY_AUTHORIZATION, value)));
+        }
+        (*message.method_mut(), *message.uri_mut()) = (request.method.clone(), uri);
+        Ok(message)
+    }
+
+    /// The URL at which to repeat the request, if any.
+    fn redirect(&self, request: &Request, url: &Url, response: &hyper::Response<Incoming>) -> Option<Url> {
+        let may_repeat = match response.status() {
+            StatusCode::MOVED_PERMANENTLY | StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT => true,
+            // These ask for a GET, often of a login page, whose 200 says nothing about a POST.
+            StatusCode::FOUND | StatusCode::SEE_OTHER => request.method.is_safe(),
+            _ => false,
+        };
+        let next = url.join(response.headers().get(LOCATION)?.to_str().ok()?).ok()?;
+        let is_allowed = match self.redirects {
+            Redirects::Never => false,
+            Redirects::SameOrigin => next.origin() == url.origin(),
+            Redirects::All => true,
+        };
+        (may_repeat && is_allowed).then_some(next)
+    }
+
+    /// The pool for the current content of the TLS files.
+    async fn pool(&self) -> Pool {
+        let mut current = self.current.lock().await;
+        if [&self.tls.ca_file, &self.tls.cert_file, &self.tls.key_file].iter().all(|file| file.is_none()) {
+            return current.pool.clone();
+        }
+        let tls = Arc::clone(&self.tls);
+        let read = tokio::task::spawn_blocking(move || TlsPems::read(&tls)).await;
+        let read = read.unwrap_or_else(|e| Err(e.to_string()));
+        if read != current.last_read {
+            match read.as_ref().map_err(String::clone).and_then(|pems| Tls::new(&self.tls, pems, self.enable_http2)) {
+                Ok(tls) => current.pool = new_pool(tls, &self.proxies),
+                Err(error) => tracing::warn!(error, "the files of a tls_config are invalid, keeping the previous ones"),
+            }
+            current.last_read = read;
+        }
+        current.pool.clone()
+    }
+}
+
+fn new_pool(tls: Tls, proxies: &Arc<Proxies>) -> Pool {
+    Client::builder(TokioExecutor::new())
+        .timer(TokioTimer::new())
+        .pool_timer(TokioTimer::new())
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .http2_keep_alive_timeout(PING_INTERVAL)
+        .build(Connector { tls: Arc::new(tls), proxies: Arc::clone(proxies) })
+}
+
+async fn read_body(body: Incoming, max_bytes: usize) -> Result<Bytes, String> {
+    match Limited::new(body, max_bytes).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(e) if e.is::<LengthLimitError>() => Err(format!("the response is larger than {max_bytes} bytes")),
+        Err(e) => Err(format!("read the response: {}", root_cause(&*e))),
+    }
+}
