@@ -38,6 +38,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::MissSlots::KIND, super::missed_slots::apply),
     (proto::ForgetRules::KIND, super::removed_rules::apply),
     (proto::RecordArrivals::KIND, super::arrivals::apply),
+    (proto::ServedTenants::KIND, super::served_tenants::apply),
 ];
 
 /// Whether this release can apply an entry.

@@ -52,6 +52,7 @@ pub(crate) mod rule_files;
 pub(crate) mod ruler;
 pub(crate) mod sections;
 pub(crate) mod sender;
+pub(crate) mod served_tenants;
 pub(crate) mod snapshot;
 pub(crate) mod stale_markers;
 pub(crate) mod state;

@@ -20,7 +20,7 @@ pub(crate) mod http;
 mod reports;
 mod target;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -177,6 +177,11 @@ impl Notifier {
             }
         }
         self.targets.queue(&due);
+    }
+
+    /// The tenants for which Alertmanagers are configured, or `None` for all.
+    pub(super) fn served_tenants(&self) -> Option<BTreeSet<TenantId>> {
+        (!self.targets.is_configured()).then(BTreeSet::new)
     }
 
     /// Whether all queued alerts have been sent.

@@ -12,6 +12,7 @@ pub(super) fn collect(state: &State) -> Sections {
         level: state.level,
         removed_rules: super::removed_rules::collect(state),
         senders: Some(state.senders.clone()).filter(|senders| *senders != Default::default()),
+        served_tenants: super::served_tenants::collect(state),
     }
 }
 
@@ -20,5 +21,6 @@ pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malf
     state.level = sections.level;
     super::removed_rules::restore(state, sections.removed_rules.as_ref())?;
     state.senders = sections.senders.clone().unwrap_or_default();
+    super::served_tenants::restore(state, &sections.served_tenants)?;
     Ok(())
 }

@@ -49,6 +49,8 @@ pub struct State {
     pub senders: Senders,
     /// The latest pulse of each live node.
     pub nodes: BTreeMap<NodeId, Pulse>,
+    /// The tenants for which a node has Alertmanagers, unless it has them for all (`served_tenants`).
+    pub served_tenants: BTreeMap<NodeId, Arc<std::collections::BTreeSet<TenantId>>>,
     /// The digest of the rule files that each node last proposed.
     pub files: BTreeMap<NodeId, u128>,
     pub groups: BTreeMap<GroupKey, Arc<RuleGroup>>,

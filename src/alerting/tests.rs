@@ -278,8 +278,11 @@ fn evicted_nodes_and_nodes_with_wrong_clocks_own_no_groups() {
     (2..=4).for_each(|node| fixture.pulse(node, NOW + if node == 4 { 60_000 } else { 0 }));
     let owners = |fixture: &Fixture| -> Vec<u64> {
         let owners = Owners::of(&fixture.handle.read());
-        let mut all: Vec<u64> =
-            (0..99).filter_map(|n| owners.owner_of(&key("f", &n.to_string()))).map(|n| n.0).collect();
+        let group = fixture.handle.group(&key("f", "g")).unwrap();
+        let mut all: Vec<u64> = (0..99)
+            .filter_map(|n| owners.owner_of(&key("f", &n.to_string()), &group.definition))
+            .map(|n| n.0)
+            .collect();
         all.sort_unstable();
         all.dedup();
         all
@@ -291,6 +294,34 @@ fn evicted_nodes_and_nodes_with_wrong_clocks_own_no_groups() {
     assert_eq!(owners(&fixture), [1, 2, 3], "node 2 has sent a newer pulse");
     fixture.run(&EvictNode { node: NodeId(2), last_pulse: fixture.index - 1 }).unwrap();
     assert_eq!(owners(&fixture), [1, 3]);
+}
+
+#[test]
+fn only_groups_with_alerts_leave_a_node_that_cannot_send_them() {
+    let mut fixture = Fixture::new(&format!("{RULES}- {{name: records, rules: [{{record: c, expr: x}}]}}\n"));
+    fixture.run(&RaiseLevel { level: crate::meta::protocol::ALERTING_SECTIONS }).unwrap();
+    (2..=3).for_each(|node| fixture.pulse(node, NOW));
+    // Returns the owners of 99 groups with alerts, and of 99 without.
+    let mut serve = |node: u64, tenants: Option<&[&str]>| {
+        let tenants = tenants.map(|names| names.iter().map(|name| TenantId::new(name).unwrap()).collect());
+        fixture.run(&super::served_tenants::command(NodeId(node), tenants.as_ref())).unwrap();
+        let state = fixture.handle.read();
+        let snapshot: Vec<u8> = super::snapshot::encode(&state).flatten().collect();
+        assert_eq!(super::snapshot::decode(&snapshot).unwrap().served_tenants, state.served_tenants);
+        ["g", "records"].map(|name| {
+            let definition = &state.groups[&key("f", name)].definition;
+            let owner = |n: u32| Owners::of(&state).owner_of(&key("f", &n.to_string()), definition).unwrap().0;
+            (0..99).map(owner).collect::<Vec<u64>>()
+        })
+    };
+    let before = serve(1, None);
+    let [alerting, recording] = serve(1, Some(&[]));
+    assert!(alerting.iter().zip(&before[0]).all(|(now, before)| *now != 1 && (now == before || *before == 1)));
+    assert_eq!(recording, before[1]);
+    assert_eq!(serve(2, Some(&["anonymous"]))[0], alerting);
+    assert_eq!(serve(2, Some(&["other"]))[0], [3; 99]);
+    assert_eq!(serve(3, Some(&[])), before, "if no node can send, all evaluate");
+    assert_eq!(serve(1, None)[0], [1; 99]);
 }
 
 #[test]

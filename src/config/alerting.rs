@@ -14,6 +14,7 @@ use super::de::{duration, optional_path};
 pub(crate) use super::discovery::{DnsConfig, StaticConfig};
 use super::http::{Authorization, BasicAuth, Expandable, Header, HttpConfig, OAuth2, ProxyConfig, Secret, TlsConfig};
 pub(crate) use super::relabel::Relabel;
+use crate::model::TenantId;
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -36,6 +37,8 @@ pub struct Alertmanagers {
     pub timeout: Duration,
     /// Only `v2` is supported.
     pub api_version: String,
+    /// The tenants whose alerts go here. Empty means all tenants that no entry names.
+    pub tenants: Vec<String>,
     pub follow_redirects: bool,
     /// Whether HTTP/2 is offered.
     pub enable_http2: bool,
@@ -68,6 +71,7 @@ impl Default for Alertmanagers {
             path_prefix: "/".into(),
             timeout: Duration::from_secs(10),
             api_version: "v2".into(),
+            tenants: Vec::new(),
             follow_redirects: true,
             enable_http2: true,
             static_configs: Vec::new(),
@@ -116,6 +120,12 @@ impl Alerting {
 }
 
 impl Alertmanagers {
+    /// Whether the entry names any address or DNS name.
+    pub(crate) fn has_targets(&self) -> bool {
+        self.static_configs.iter().any(|list| !list.targets.is_empty())
+            || self.dns_sd_configs.iter().any(|dns| !dns.names.is_empty())
+    }
+
     pub(crate) fn http_config(&self) -> HttpConfig {
         HttpConfig {
             basic_auth: self.basic_auth.clone(),
@@ -143,6 +153,7 @@ impl Alertmanagers {
             values.texts.extend(static_config.targets.iter_mut().chain(static_config.labels.values_mut()));
         }
         values.texts.extend(self.dns_sd_configs.iter_mut().flat_map(|dns| &mut dns.names));
+        values.texts.extend(&mut self.tenants);
         values.tls(&mut self.tls_config);
         self.basic_auth.iter_mut().for_each(|basic| values.basic_auth(basic));
         self.authorization.iter_mut().for_each(|auth| values.authorization(auth));
@@ -159,6 +170,9 @@ impl Alertmanagers {
         }
         if self.api_version != "v2" {
             return Some(format!("api_version: only v2 is supported, got {:?}", self.api_version));
+        }
+        if let Some(reason) = self.tenants.iter().find_map(|name| TenantId::new(name).err()) {
+            return Some(format!("tenants: {reason}"));
         }
         if let Err(reason) = self.http_config().validate() {
             return Some(reason);

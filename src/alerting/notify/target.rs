@@ -75,6 +75,10 @@ impl AlertmanagerTargets {
         [self.active.lock().keys().cloned().collect(), self.dropped.lock().iter().cloned().collect()]
     }
 
+    pub(super) fn is_configured(&self) -> bool {
+        self.sets.iter().any(|set| set.config.has_targets())
+    }
+
     /// Whether no alert is queued or in flight.
     pub(super) fn is_empty(&self) -> bool {
         self.active

@@ -137,6 +137,6 @@ fn describe_group(app: &App, owners: &Owners, rules: &[RuleView<'_>]) -> Option<
         "evaluationTime": seconds(group.rules.iter().map(|rule| rule.duration_us).sum()),
         "wait": app.rules.context.senders.wait_ms(key, &group.definition) as f64 / 1e3,
         "missed": group.missed,
-        "node": owners.owner_of(key).and_then(|id| cluster.nodes.get(&id)).map(|node| &node.name),
+        "node": owners.owner_of(key, &group.definition).and_then(|id| cluster.nodes.get(&id)).map(|node| &node.name),
     }))
 }

@@ -83,7 +83,7 @@ impl Decisions {
                     false => self.written.extend(last),
                 }
             }
-            if let Some(owner) = Owners::of(state).owner_of(key) {
+            if let Some(owner) = Owners::of(state).owner_of(key, &group.definition) {
                 let world = Arc::clone(world);
                 // Sometimes crash the owner before it receives the reply and writes the results.
                 tokio::spawn(async move { maybe_crash(&world, owner.0, 10, "after a decision") });
