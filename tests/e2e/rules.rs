@@ -568,24 +568,25 @@ async fn the_log_of_one_alert_shows_where_it_was_sent() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_alertmanagers_leaves_alerts_to_the_others() {
-let dir = tempfile::tempdir().unwrap();
-let (alertmanager, address) = MockAlertmanager::start().await;
-let config = dir.path().join("metrolith.yml");
-let alerting = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}");
-std::fs::write(&config, alerting).unwrap();
-let mut cluster = Cluster::start(dir.path(), 1, &[("config", config.to_str().unwrap())]).await;
-std::fs::write(&config, "").unwrap();
-cluster.add().await;
-let (api, timeout) = (cluster.apis().remove(1), Duration::from_secs(60));
-for n in 0..GROUPS {
-// `for` gives both nodes time to pulse before an alert fires.
-let group = format!("{{name: g{n}, interval: 1s, rules: [{{alert: A{n}, expr: vector(1), for: 2s}}]}}");
-until("the group to be accepted", timeout, async || {
-let (status, _) = api.post("/config/v1/rules/tests", &[], group.clone().into_bytes()).await.ok()?;
-(status == 202).then_some(())
-}).await;
-}
-until("all alerts to arrive", timeout, async || (alertmanager.received().len() == GROUPS).then_some(())).await;
+    let dir = tempfile::tempdir().unwrap();
+    let (alertmanager, address) = MockAlertmanager::start().await;
+    let config = dir.path().join("metrolith.yml");
+    let alerting = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}");
+    std::fs::write(&config, alerting).unwrap();
+    let mut cluster = Cluster::start(dir.path(), 1, &[("config", config.to_str().unwrap())]).await;
+    std::fs::write(&config, "").unwrap();
+    cluster.add().await;
+    let (api, timeout) = (cluster.apis().remove(1), Duration::from_secs(60));
+    for n in 0..GROUPS {
+        // `for` gives both nodes time to pulse before an alert fires.
+        let group = format!("{{name: g{n}, interval: 1s, rules: [{{alert: A{n}, expr: vector(1), for: 2s}}]}}");
+        until("the group to be accepted", timeout, async || {
+            let (status, _) = api.post("/config/v1/rules/tests", &[], group.clone().into_bytes()).await.ok()?;
+            (status == 202).then_some(())
+        })
+        .await;
+    }
+    until("all alerts to arrive", timeout, async || (alertmanager.received().len() == GROUPS).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
