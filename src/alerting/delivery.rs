@@ -2,7 +2,7 @@
 //!
 //! *Not here:* sending (`notify`), the replicated record of attempts (`log`).
 
-pub enum DeliveryError {
+pub(crate) enum DeliveryError {
     /// A permanent failure.
     Refused(String),
     /// A retry may succeed.
