@@ -35,6 +35,7 @@ pub(crate) mod evaluation;
 pub(crate) mod for_state;
 pub(crate) mod group_task;
 pub(crate) mod ha_tracker;
+pub(crate) mod inheritance;
 pub(crate) mod level;
 pub(crate) mod liveness;
 pub(crate) mod log;
