@@ -149,7 +149,13 @@ impl World {
         if compares_clocks {
             let skews = SeededRng::new(options.seed ^ 0x5CE3);
             let apply_skew = |node: &SimNode| node.clock.set_skew(skews.below(2 * SKEW_MS) as i64 - SKEW_MS as i64);
-            nodes.values().take(SKEWED_CLOCKS).for_each(apply_skew);
+            if options.planted == Some(Planted::SlotsByOwnClock) {
+                // This mistake shows only if the clock of a rule group's owner is ahead.
+                let skewed = nodes.values().cycle().skip((options.seed % NODES) as usize).take(SKEWED_CLOCKS);
+                skewed.for_each(|node| node.clock.set_skew(SKEW_MS as i64));
+            } else {
+                nodes.values().take(SKEWED_CLOCKS).for_each(apply_skew);
+            }
         }
         if expires_early {
             nodes.values().for_each(|node| node.clock.set_skew(expiring::PLANTED_SKEW_MS));
