@@ -176,9 +176,9 @@ impl<'a> GroupTask<'a> {
                     );
                     return context.commit(&SkipSlots { base: self.base(), to }).await;
                 }
-                let newest = self.newest_slot();
-                if !can_catch_up(newest - at.slot, self.group.definition.interval_ms, self.pace.cost_ms()) {
-                    self.miss_slots(grid.slot_at(newest - 1)).await?;
+                let (newest, interval_ms) = (self.newest_slot(), self.group.definition.interval_ms);
+                if !can_catch_up(newest - at.slot, interval_ms, self.pace.cost_ms()) {
+                    self.miss_slots(newest - interval_ms).await?;
                     at.slot = newest;
                 }
             }

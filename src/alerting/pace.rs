@@ -14,7 +14,7 @@ const MAX_STALL_MS: i64 = 10_000;
 /// The durations of a group's last evaluations, newest first.
 #[derive(Debug, Default)]
 pub(super) struct Pace {
-    durations_ms: [i64; 4],
+    durations_ms: [i64; 8],
 }
 
 impl Pace {
@@ -70,11 +70,11 @@ mod tests {
     fn a_stall_does_not_make_a_group_slow() {
         let cost_after = |durations_ms: &[i64]| {
             let mut pace = Pace::default();
-            [10; 4].iter().chain(durations_ms).for_each(|duration_ms| pace.record(*duration_ms));
+            [10; 8].iter().chain(durations_ms).for_each(|duration_ms| pace.record(*duration_ms));
             pace.cost_ms()
         };
         assert_eq!([cost_after(&[9_000]), cost_after(&[3_000, 3_000])], [10, 10]);
-        assert_eq!([cost_after(&[2_000; 4]), cost_after(&[6_000; 2]), cost_after(&[60_000])], [2_000, 6_000, 60_000]);
+        assert_eq!([cost_after(&[2_000; 6]), cost_after(&[6_000; 2]), cost_after(&[60_000])], [2_000, 6_000, 60_000]);
         assert_eq!(cost_after(&[60_000, 20]), 20, "it is fast again");
     }
 }

@@ -138,6 +138,24 @@ async fn wait_until_caught_up(api: &Api) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_group_slower_than_its_interval_notifies() {
+    let dir = tempfile::tempdir().unwrap();
+    let (alertmanager, address) = MockAlertmanager::start().await;
+    let rule = "{alert: Slow, expr: 'count_over_time(sin(vector(time()))[1d:1s])', for: 1s}";
+    let groups = format!("groups: [{{name: g, interval: 1ms, rules: [{rule}]}}]\n");
+    std::fs::write(dir.path().join("rules.yml"), groups).unwrap();
+    let config = dir.path().join("metrolith.yml");
+    let targets = format!("alerting: {{alertmanagers: [{{static_configs: [{{targets: ['{address}']}}]}}]}}\n");
+    std::fs::write(&config, format!("rule_files: [rules.yml]\n{targets}")).unwrap();
+    let node = Setup::new(dir.path()).flag("config", config.to_str().unwrap()).start().await;
+    until("the alert to be sent", Duration::from_secs(50), || async {
+        alertmanager.received().contains_key("Slow").then_some(())
+    })
+    .await;
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_slot_is_evaluated_once_while_nodes_die() {
     let dir = tempfile::tempdir().unwrap();
     let (alertmanager, address) = MockAlertmanager::start().await;
