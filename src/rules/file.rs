@@ -116,14 +116,15 @@ const RULE_FIELDS: [&str; 7] = ["record", "alert", "expr", "for", "keep_firing_f
 
 /// Parses a rule file. An error has one line per problem.
 pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
-    let (root, has_more_documents) = yaml::parse(text)?;
+    let documents = yaml::parse(text)?;
+    let (root, has_more_documents) = (documents.first().cloned(), documents.has_more());
     let Some(root) = root else { return Ok(RuleFile { has_more_documents, ..RuleFile::default() }) };
     let mut decoder = YamlDecoder::new(options.ignores_unknown);
     // Files for mimirtool and cortextool have a namespace.
     let known = if options.allows_mimir_fields { &["groups", "namespace"][..] } else { &["groups"][..] };
     let fields = decoder.fields(&root, FILE_TYPE_NAME, known);
     let namespace = fields.get("namespace").map(|node| decoder.text(Some(node)));
-    let nodes = decoder.list(fields.get("groups"), "[]rulefmt.RuleGroup");
+    let nodes = decoder.items(fields.get("groups"), "[]rulefmt.RuleGroup");
     let mut validator = RuleValidator { options, errors: Vec::new() };
     let groups: Vec<GroupSpec> = nodes.iter().map(|node| group(&mut decoder, node, &mut validator)).collect();
     if let Err(reason) = decoder.finish() {
@@ -152,7 +153,7 @@ pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String>
 
 /// Parses a single group without the enclosing `groups` list, as Mimir's ruler configuration API sends it.
 pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<GroupSpec, String> {
-    let (root, _) = yaml::parse(text)?;
+    let root = yaml::parse(text)?.first().cloned();
     let mut decoder = YamlDecoder::new(options.ignores_unknown);
     let mut validator = RuleValidator { options, errors: Vec::new() };
     let empty = Arc::new(YamlNode::empty_map());
@@ -184,7 +185,7 @@ fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidat
     let fields = decoder.fields(node, GROUP_TYPE_NAME, known);
     let tenants = decoder.list(fields.get("source_tenants"), "[]string");
     let offset = fields.get("query_offset").or_else(|| fields.get("evaluation_delay"));
-    let nodes = decoder.list(fields.get("rules"), "[]rulefmt.Rule");
+    let nodes = decoder.items(fields.get("rules"), "[]rulefmt.Rule");
     let mut group = GroupSpec {
         name: decoder.text(fields.get("name")),
         interval_ms: decoder.duration(fields.get("interval")).filter(|ms| *ms > 0),

@@ -67,12 +67,13 @@ pub(crate) struct QueryCase {
 /// Reads a test file.
 pub(crate) fn read(text: &str, ignores_unknown: bool) -> Result<TestFile, String> {
     const FIELDS: [&str; 5] = ["rule_files", "evaluation_interval", "group_eval_order", "fuzzy_compare", "tests"];
-    let (Some(root), _) = yaml::parse(text)? else {
+    let documents = yaml::parse(text)?;
+    let Some(root) = documents.first() else {
         return Ok(TestFile { interval_ms: DEFAULT_INTERVAL_MS, ..TestFile::default() });
     };
     let mut decoder = YamlDecoder::new(ignores_unknown);
     // Names such as `main.unitTestFile` are promtool's Go types, which its error messages quote.
-    let fields = decoder.fields(&root, "main.unitTestFile", &FIELDS);
+    let fields = decoder.fields(root, "main.unitTestFile", &FIELDS);
     let interval_ms =
         decoder.duration(fields.get("evaluation_interval")).filter(|ms| *ms > 0).unwrap_or(DEFAULT_INTERVAL_MS);
     let texts = |decoder: &mut YamlDecoder, name: &str| -> Vec<String> {

@@ -3,12 +3,12 @@
 //! *Invariants:* decoding continues after an error, so one pass reports all errors in a file. Only an invalid duration
 //! or excessive aliasing is reported alone.
 //!
-//! *Not here:* scanning the text (`document`).
+//! *Not here:* scanning the text (`scanner`).
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use super::document::{YamlKind, YamlNode};
+use super::document::{YamlKind, YamlNode, parse_float, parse_int};
 use crate::model::labels::Quoted;
 use crate::model::time::parse_duration_ms;
 
@@ -105,7 +105,7 @@ impl YamlDecoder {
             match &**name {
                 "<<" => merged.push(value),
                 name if known.contains(&name) => drop(fields.0.insert(name, value)),
-                _ if self.ignores_unknown => {}
+                _ if self.ignores_unknown || key.is_null() => {}
                 name => {
                     self.errors.push(format!("line {}: field {name} not found in type {type_name}", key.position.line))
                 }
@@ -120,6 +120,14 @@ impl YamlDecoder {
                 fields.0.entry(name).or_insert(value);
             }
         }
+        fields
+    }
+
+    /// Like [`Self::fields`], for a mapping whose other fields are another system's concern.
+    pub(crate) fn some_fields<'a>(&mut self, node: &'a YamlNode, type_name: &str, known: &[&str]) -> Fields<'a> {
+        let ignores_unknown = std::mem::replace(&mut self.ignores_unknown, true);
+        let fields = self.fields(node, type_name, known);
+        self.ignores_unknown = ignores_unknown;
         fields
     }
 
@@ -152,6 +160,11 @@ impl YamlDecoder {
         }
     }
 
+    /// The items of a list that are not null. An item is null if all but its dash is commented out.
+    pub(crate) fn items<'a>(&mut self, node: Option<&'a Arc<YamlNode>>, type_name: &str) -> Vec<&'a Arc<YamlNode>> {
+        self.list(node, type_name).iter().filter(|item| !item.is_null()).collect()
+    }
+
     /// Decodes any scalar, including a number, as a string.
     pub(crate) fn text(&mut self, node: Option<&Arc<YamlNode>>) -> String {
         match node.map(|node| (node, &node.kind)) {
@@ -179,7 +192,7 @@ impl YamlDecoder {
             return BTreeMap::new();
         }
         let mut string_map = BTreeMap::new();
-        for (key, value) in entries {
+        for (key, value) in entries.iter().filter(|(key, _)| !key.is_null()) {
             if matches!(&key.kind, YamlKind::Scalar(name, true) if &**name == "<<") {
                 let merged = match &value.kind {
                     YamlKind::List(nodes) => nodes.iter().collect(),
@@ -199,7 +212,9 @@ impl YamlDecoder {
     pub(crate) fn int(&mut self, node: Option<&Arc<YamlNode>>) -> i64 {
         let Some(node) = node else { return 0 };
         let number = match &node.kind {
-            YamlKind::Scalar(text, true) => text.replace('_', "").parse().ok(),
+            // Generators write a million as 1e+06. Prometheus drops a fraction.
+            YamlKind::Scalar(text, true) => parse_int(text)
+                .or_else(|| parse_float(text).filter(|number| *number <= i64::MAX as f64).map(|number| number as i64)),
             _ => None,
         };
         number.unwrap_or_else(|| {
@@ -211,12 +226,7 @@ impl YamlDecoder {
     pub(crate) fn float(&mut self, node: Option<&Arc<YamlNode>>) -> f64 {
         let Some(node) = node else { return 0.0 };
         let number = match &node.kind {
-            YamlKind::Scalar(text, true) => match text.trim_start_matches(['+', '-']).to_ascii_lowercase().as_str() {
-                ".inf" if text.starts_with('-') => Some(f64::NEG_INFINITY),
-                ".inf" => Some(f64::INFINITY),
-                ".nan" => Some(f64::NAN),
-                _ => text.replace('_', "").parse().ok(),
-            },
+            YamlKind::Scalar(text, true) => parse_float(text),
             _ => None,
         };
         number.unwrap_or_else(|| {
@@ -229,6 +239,8 @@ impl YamlDecoder {
         let Some(node) = node else { return false };
         match &node.kind {
             YamlKind::Scalar(text, true) if node.tag() == "!!bool" => text.eq_ignore_ascii_case("true"),
+            YamlKind::Scalar(text, _) if matches!(&*text.to_ascii_lowercase(), "y" | "yes" | "on") => true,
+            YamlKind::Scalar(text, _) if matches!(&*text.to_ascii_lowercase(), "n" | "no" | "off") => false,
             _ => {
                 self.report_mismatch(node, "bool");
                 false
