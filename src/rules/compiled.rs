@@ -81,7 +81,12 @@ impl CompiledRule {
             RuleKind::Alert(alert) => {
                 let (hold_ms, keep_firing_ms) = (alert.hold_ms, alert.keep_firing_ms);
                 let timing = AlertTiming { hold_ms, keep_firing_ms, limit: group.limit };
-                let (labels, annotations) = (templates(&labels)?, templates(&alert.annotations)?);
+                let (mut labels, annotations) = (templates(&rule.labels)?, templates(&alert.annotations)?);
+                // Prometheus loads a file without checking the templates in the labels of its groups.
+                let inherited = group.labels.iter().filter(|(name, _)| !rule.labels.contains_key(*name));
+                labels.extend(
+                    inherited.map(|(name, text)| (name.as_str().into(), Template::unchecked(&alert.name, text))),
+                );
                 Some(CompiledAlert { timing, labels, annotations })
             }
         };

@@ -33,7 +33,7 @@ const DEFINITIONS: &str = "{{$labels := .Labels}}{{$externalLabels := .ExternalL
 pub(crate) struct Template {
     name: Box<str>,
     text: Box<str>,
-    trees: Arc<tree::ParsedTemplate>,
+    trees: Result<Arc<tree::ParsedTemplate>, String>,
 }
 
 /// The result or error of a template query.
@@ -49,9 +49,17 @@ pub struct NeedsQuery(pub String);
 impl Template {
     /// Parses a template of the alert named `alert`.
     pub(crate) fn parse(alert: &str, text: &str) -> Result<Self, String> {
+        match Self::unchecked(alert, text) {
+            Self { trees: Err(reason), .. } => Err(reason),
+            template => Ok(template),
+        }
+    }
+
+    /// Like [`Self::parse`], but an invalid template expands to its error.
+    pub(crate) fn unchecked(alert: &str, text: &str) -> Self {
         let (name, text) = (format!("__alert_{alert}"), format!("{DEFINITIONS}{text}"));
-        let trees = parser::parse(&name, &text)?;
-        Ok(Self { name: name.into(), text: text.into(), trees: Arc::new(trees) })
+        let trees = parser::parse(&name, &text).map(Arc::new);
+        Self { name: name.into(), text: text.into(), trees }
     }
 
     /// Expands the template at `now_ms`. As in Prometheus, an execution error is returned as the output.
@@ -62,9 +70,15 @@ impl Template {
         external_url: Option<&str>,
         results: &TemplateQueryResults,
     ) -> Result<String, NeedsQuery> {
+        let trees = match &self.trees {
+            Ok(trees) => trees,
+            Err(reason) => {
+                return Ok(format!("<error expanding template: error parsing template {}: {reason}>", self.name));
+            }
+        };
         let lookup = |query: &str| results.get(query).cloned();
         let context = functions::FunctionContext { now_ms, external_url, query_lookup: &lookup };
-        match exec::execute(&self.name, &self.text, &self.trees, TemplateValue::Data(Arc::clone(data)), &context) {
+        match exec::execute(&self.name, &self.text, trees, TemplateValue::Data(Arc::clone(data)), &context) {
             Ok(text) => Ok(text),
             Err(exec::ExecInterrupt::NeedsQuery(query)) => Err(NeedsQuery(query)),
             Err(exec::ExecInterrupt::Failed(reason)) => {
