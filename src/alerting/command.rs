@@ -88,6 +88,13 @@ pub(super) fn reply<A: CommandReply>(outcome: Result<A, CommandRejection>) -> Ve
     out
 }
 
+/// Reads a proposed group. The cluster's defaults replace those of the proposing node.
+fn read_group(state: &State, r: &mut ByteReader<'_>) -> Result<(GroupKey, Definition), Malformed> {
+    let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
+    let definition = definition.revised(&key.tenant, &state.defaults).unwrap_or(definition);
+    Ok((key, definition))
+}
+
 /// Replaces the groups of all rule files.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct SetFiles {
@@ -117,8 +124,7 @@ impl SetFiles {
     pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
         let node = NodeId(r.varint("node")?);
         let digest = u128::from(r.u64("digest")?) | u128::from(r.u64("digest")?) << 64;
-        let group = |r: &mut ByteReader<'_>| Ok((GroupKey::read(r)?, Definition::read(r)?));
-        let groups = (0..r.count("groups")?).map(|_| group(r)).collect::<Result<_, Malformed>>()?;
+        let groups = (0..r.count("groups")?).map(|_| read_group(state, r)).collect::<Result<_, Malformed>>()?;
         state.files.insert(node, digest);
         // `define` replaces the rule groups that match the predicate with the given ones.
         state.define(index, |key| key.origin == GroupOrigin::File, groups);
@@ -145,7 +151,7 @@ impl Command for SetGroup {
 
 impl SetGroup {
     pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
-        let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
+        let (key, definition) = read_group(state, r)?;
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
         Ok(reply(Ok(())))
     }
@@ -167,7 +173,7 @@ impl Command for AdoptGroup {
 
 impl AdoptGroup {
     pub(super) fn apply(state: &mut State, index: u64, r: &mut ByteReader<'_>) -> Result<Vec<u8>, Malformed> {
-        let (key, definition) = (GroupKey::read(r)?, Definition::read(r)?);
+        let (key, definition) = read_group(state, r)?;
         let alerts = state.alerts_in_other_groups(&key, &definition);
         state.define(index, |other| *other == key, vec![(key.clone(), definition)]);
         state.adopt(&key, alerts);

@@ -1,7 +1,7 @@
 //! Replicated definitions of rule groups.
 //!
-//! *Invariants:* the proposing node fills in the default interval and query offset, so nodes with different settings
-//! use the same slots and timestamps. That node also computes the step boundaries and stores them in the definition,
+//! *Invariants:* a definition holds the interval and query offset in force, so nodes with different settings use the
+//! same slots and timestamps. The proposing node computes the step boundaries and stores them in the definition,
 //! because a later release might compute them differently.
 //!
 //! *Not here:* the state of groups (`state`), reading files (`rule_files`).
@@ -10,12 +10,18 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::codec::{put_bool, put_string_map, read_bool, read_string_map};
+use crate::config::{Config, Limits, LiveConfig};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::model::TenantId;
 use crate::promql::ParseOptions;
+use crate::proto::alerting::Defaults;
 use crate::rules::compiled::CompiledRule;
 use crate::rules::file::{AlertRule, GroupSpec, Rule, RuleKind};
 use crate::rules::schedule::{SlotGrid, steps};
+
+/// Flags of an encoded definition. Nodes below `protocol::ALERTING_SECTIONS` know only the first.
+const IS_ALIGNED: u8 = 1;
+const HAS_OFFSET_FIELDS: u8 = 2;
 
 /// Where a group comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -55,6 +61,20 @@ pub struct Definition {
 pub struct GroupDefaults {
     pub interval_ms: i64,
     pub query_offset_ms: i64,
+}
+
+impl GroupDefaults {
+    pub(crate) fn new(config: &Config, limits: &Limits) -> Self {
+        Self {
+            interval_ms: limits.ruler_evaluation_interval.0.unwrap_or(config.evaluation_interval).as_millis() as i64,
+            query_offset_ms: limits.ruler_query_offset.0.unwrap_or(config.rule_query_offset).as_millis() as i64,
+        }
+    }
+
+    /// The defaults that this node now has for a tenant.
+    pub(crate) fn of(config: &LiveConfig, tenant: &TenantId) -> Self {
+        Self::new(&config.reloaded().config, &config.limits_of(tenant))
+    }
 }
 
 impl GroupKey {
@@ -112,6 +132,20 @@ impl Definition {
         })
     }
 
+    /// The definition with the cluster's defaults, if they change it.
+    pub(super) fn revised(&self, tenant: &TenantId, defaults: &Defaults) -> Option<Self> {
+        let timings = || {
+            let layers = defaults.api.iter().chain(&defaults.configured);
+            layers.flat_map(|layer| layer.tenants.get(tenant.as_str()).into_iter().chain(&layer.global))
+        };
+        let interval = timings().find_map(|timing| timing.interval_ms.filter(|ms| *ms > 0));
+        let offset = timings().find_map(|timing| timing.query_offset_ms);
+        let interval_ms = interval.filter(|_| self.group.interval_ms.is_none()).unwrap_or(self.interval_ms);
+        let query_offset_ms = offset.filter(|_| self.group.query_offset_ms.is_none()).unwrap_or(self.query_offset_ms);
+        let has_changed = (interval_ms, query_offset_ms) != (self.interval_ms, self.query_offset_ms);
+        has_changed.then(|| Self { interval_ms, query_offset_ms, ..self.clone() })
+    }
+
     /// The source tenants of the rules. Empty if they read only their own tenant.
     pub fn sources(&self) -> Vec<TenantId> {
         // `Definition::new` has already rejected invalid names.
@@ -144,7 +178,13 @@ impl Definition {
         put_string_map(out, &group.labels);
         put_varint(out, group.source_tenants.len() as u64);
         group.source_tenants.iter().for_each(|tenant| put_str(out, tenant));
-        put_bool(out, group.is_aligned);
+        let flags = if group.is_aligned { IS_ALIGNED } else { 0 };
+        if group.offset_fields.is_empty() {
+            out.push(flags);
+        } else {
+            out.push(flags | HAS_OFFSET_FIELDS);
+            put_string_map(out, &group.offset_fields);
+        }
         put_varint(out, group.rules.len() as u64);
         group.rules.iter().for_each(|rule| put_rule(out, rule));
         put_zigzag(out, self.interval_ms);
@@ -154,7 +194,7 @@ impl Definition {
     }
 
     pub(super) fn read(r: &mut ByteReader<'_>) -> Result<Self, Malformed> {
-        let group = GroupSpec {
+        let mut group = GroupSpec {
             name: r.str("group")?.to_owned(),
             interval_ms: read_optional(r)?,
             query_offset_ms: read_optional(r)?,
@@ -163,9 +203,17 @@ impl Definition {
             source_tenants: (0..r.count("tenants")?)
                 .map(|_| r.str("tenant").map(str::to_owned))
                 .collect::<Result<_, _>>()?,
-            is_aligned: read_bool(r)?,
-            rules: (0..r.count("rules")?).map(|_| read_rule(r)).collect::<Result<_, _>>()?,
+            ..GroupSpec::default()
         };
+        let flags = r.byte("flag")?;
+        if flags & !(IS_ALIGNED | HAS_OFFSET_FIELDS) != 0 {
+            return Err(r.malformed("flag"));
+        }
+        group.is_aligned = flags & IS_ALIGNED != 0;
+        if flags & HAS_OFFSET_FIELDS != 0 {
+            group.offset_fields = read_string_map(r)?;
+        }
+        group.rules = (0..r.count("rules")?).map(|_| read_rule(r)).collect::<Result<_, _>>()?;
         let (interval_ms, query_offset_ms) = (r.zigzag("interval")?, r.zigzag("query offset")?);
         let steps: Vec<u32> =
             (0..r.count("steps")?).map(|_| Ok(r.varint("step")? as u32)).collect::<Result<_, Malformed>>()?;

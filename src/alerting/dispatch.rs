@@ -23,6 +23,9 @@ type ApplyCommand = fn(&mut State, u64, &mut ByteReader<'_>) -> Result<Vec<u8>, 
 /// All commands by number.
 const COMMANDS: &[(u8, ApplyCommand)] = &[
     (SetFiles::KIND, SetFiles::apply),
+    (proto::SetDefaults::KIND, super::defaults::apply),
+    (proto::SetFirstFiles::KIND, super::file_commands::apply_first),
+    (proto::ReleaseFiles::KIND, super::file_commands::apply_release),
     (SetGroup::KIND, SetGroup::apply),
     (DeleteGroups::KIND, DeleteGroups::apply),
     (RecordPulse::KIND, RecordPulse::apply),

@@ -1,13 +1,21 @@
 //! Reads this node's rule files and proposes their groups to the cluster.
 //!
-//! *Invariants:* loading is all or nothing: one invalid file leaves the current rules unchanged. At start-up a node
-//! proposes its files only if they differ from its own last proposal. Otherwise a restart could overwrite newer files
-//! that another node has loaded.
+//! *Invariants:*
+//! - One invalid file leaves the rules in force unchanged. Only if no file's rules are in force does a starting node
+//!   load the valid files alone.
+//! - At start-up a node proposes its files only if they differ from its own last proposal. Otherwise a restart could
+//!   overwrite newer files that another node has loaded.
+//! - A node without `rule_files` removes no rules, unless it was the last node that had some.
 //!
-//! *Not here:* validating a file (`rules::file`).
+//! *Not here:* finding the files (`paths`), validating one (`rules::file`).
 
-use std::path::PathBuf;
+mod paths;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::xxh3_128;
@@ -15,14 +23,18 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::client::Client;
 use super::command::{Command, SetFiles};
 use super::definition::{Definition, GroupDefaults, GroupKey, GroupOrigin};
+use super::file_commands::has_file_groups;
 use super::metrics::Metrics;
 use crate::config::{Config, LiveConfig};
 use crate::env::work::run_blocking;
 use crate::error::{Error, Kind};
+use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 use crate::promql::ParseOptions;
+use crate::proto::alerting::{ReleaseFiles, SetFirstFiles};
 use crate::query::parse_options;
-use crate::rules::file::{FileOptions, read};
+use crate::rules::file::{FileOptions, GroupSpec, read};
+use crate::rules::yaml::read_text;
 
 /// The rule files of a node.
 #[derive(Debug, Clone)]
@@ -35,83 +47,95 @@ pub struct RuleFiles {
     pub defaults: GroupDefaults,
     pub parse: ParseOptions,
     pub metrics: Metrics,
-    rejection: Arc<Mutex<Option<String>>>,
+    status: Arc<Status>,
+}
+
+/// What the clones of [`RuleFiles`] share.
+#[derive(Debug, Default)]
+struct Status {
+    rejection: Mutex<Option<String>>,
+    /// Whether `rule_files` is set, after all reloads.
+    has_patterns: AtomicBool,
+    /// Keeps the release of removed files from overtaking the load of new ones.
+    proposing: tokio::sync::Mutex<()>,
+}
+
+/// The groups of the valid files, and one line for each problem, prefixed with the name of its file.
+#[derive(Debug, Default)]
+pub(crate) struct FileContents {
+    pub groups: Vec<(GroupKey, Definition)>,
+    pub warnings: Vec<String>,
+    pub errors: Vec<String>,
 }
 
 impl RuleFiles {
     pub fn from_config(config: &Config, me: NodeId, metrics: Metrics) -> Self {
+        let tenant = TenantId::new(&config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous());
         Self {
             me,
             patterns: config.rule_files.0.clone(),
-            tenant: TenantId::new(&config.rule_files_tenant).unwrap_or_else(|_| TenantId::anonymous()),
-            defaults: GroupDefaults {
-                interval_ms: config.evaluation_interval.as_millis() as i64,
-                query_offset_ms: config.rule_query_offset.as_millis() as i64,
-            },
+            defaults: GroupDefaults::new(config, config.limits_of(&tenant)),
+            tenant,
             parse: parse_options(config.query.features),
             metrics,
-            rejection: Arc::default(),
+            status: Arc::new(Status {
+                has_patterns: AtomicBool::new(!config.rule_files.0.is_empty()),
+                ..Status::default()
+            }),
         }
     }
 
     /// Why this node's files were rejected, until a load succeeds. Clones share it.
     pub(crate) fn rejection(&self) -> Option<String> {
-        self.rejection.lock().clone()
+        self.status.rejection.lock().clone()
     }
 
     fn record_success(&self, client: &Client) {
-        *self.rejection.lock() = None;
+        *self.status.rejection.lock() = None;
         self.metrics.record_reload(Some(client.meta.clock.now_ms()));
     }
 
-    /// Reads all files. An error has one line per problem, prefixed with the file name.
-    pub fn groups(&self) -> Result<Vec<(GroupKey, Definition)>, String> {
-        let (mut groups, mut errors, paths) = (Vec::new(), Vec::new(), self.paths()?);
-        if paths.is_empty() && !self.patterns.is_empty() {
-            // An unmounted directory must not delete the rules of the whole cluster.
-            return Err(format!("setting rule_files: no file matches {}", self.patterns.join(" or ")));
-        }
+    /// Reads all files.
+    pub(crate) fn read(&self) -> FileContents {
+        let mut contents = FileContents::default();
+        let paths = paths::expand(&self.patterns).unwrap_or_else(|reason| {
+            contents.errors.push(format!("setting rule_files: {reason}"));
+            Vec::new()
+        });
         for path in paths {
-            let name = path.display().to_string();
-            let text = std::fs::read_to_string(&path).map_err(|e| e.to_string());
-            let options = FileOptions { allows_mimir_fields: true, parse: self.parse, ..FileOptions::default() };
-            let found = text.and_then(|text| read(&text, options)).and_then(|file| {
-                let group = |group: crate::rules::file::GroupSpec| {
-                    let (tenant, namespace) = (self.tenant.clone(), name.clone());
-                    let key = GroupKey { tenant, origin: GroupOrigin::File, namespace, name: group.name.clone() };
-                    Ok((key, Definition::new(group, self.defaults, self.parse)?))
-                };
-                file.groups.into_iter().map(group).collect::<Result<Vec<_>, String>>()
-            });
-            match found {
-                Ok(found) => groups.extend(found),
-                Err(message) => errors.extend(message.lines().map(|line| format!("{name}: {line}"))),
+            if let Err(message) = self.read_file(&path, &mut contents) {
+                contents.errors.extend(message.lines().map(|line| format!("{}: {line}", path.display())));
             }
         }
-        if errors.is_empty() { Ok(groups) } else { Err(errors.join("\n")) }
+        contents
     }
 
-    /// Expands the patterns into sorted, unique paths.
-    fn paths(&self) -> Result<Vec<PathBuf>, String> {
-        let mut paths = Vec::new();
-        for pattern in &self.patterns {
-            let found = glob::glob(pattern).map_err(|e| format!("setting rule_files: {pattern:?}: {e}"))?;
-            let mut found: Vec<PathBuf> = found.filter_map(Result::ok).collect();
-            if found.is_empty() && !pattern.contains(['*', '?', '[']) {
-                // A literal path must exist. Keep it, so that reading it reports the error.
-                found.push(PathBuf::from(pattern));
-            }
-            paths.extend(found);
+    fn read_file(&self, path: &Path, contents: &mut FileContents) -> Result<(), String> {
+        let text = File::open(path).and_then(read_text).map_err(|e| e.to_string())?;
+        let options = FileOptions { allows_extensions: true, parse: self.parse, ..FileOptions::default() };
+        let (file, path, mut groups) = (read(&text, options)?, path.display(), Vec::new());
+        for (object, group) in file.all_groups() {
+            let namespace = object.map_or_else(|| path.to_string(), |object| format!("{path}#{object}"));
+            let key = GroupKey {
+                tenant: self.tenant.clone(),
+                origin: GroupOrigin::File,
+                namespace,
+                name: group.name.clone(),
+            };
+            // Only the configuration API returns these fields, and older nodes cannot decode them.
+            let group = GroupSpec { offset_fields: BTreeMap::new(), ..group.clone() };
+            groups.push((key, Definition::new(group, self.defaults, self.parse)?));
         }
-        paths.sort();
-        paths.dedup();
-        Ok(paths)
+        contents.groups.extend(groups);
+        contents.warnings.extend(file.warnings.iter().map(|warning| format!("{path}: {warning}")));
+        Ok(())
     }
 
     /// Reads the files and proposes their groups if they changed or `force` is set. Proposes nothing if `rule_files` is
     /// empty. The metrics record the time of a successful load, or `None` for invalid files.
     pub async fn load(&self, client: &Client, force: bool) -> Result<(), Error> {
         if self.patterns.is_empty() {
+            self.status.has_patterns.store(false, Ordering::SeqCst);
             self.record_success(client);
             return Ok(());
         }
@@ -120,7 +144,7 @@ impl RuleFiles {
             Ok(()) => self.record_success(client),
             Err(e) if e.kind == Kind::Invalid => {
                 tracing::error!(error = %e, "invalid rule files, keeping the current rules");
-                *self.rejection.lock() = Some(e.to_string());
+                *self.status.rejection.lock() = Some(e.to_string());
                 self.metrics.record_reload(None);
             }
             Err(e) => tracing::debug!(error = %e, "cannot load rule files yet"),
@@ -138,7 +162,8 @@ impl RuleFiles {
             self.metrics.record_reload(None);
             Error::new(Kind::Invalid, e.to_string())
         })?;
-        let files = Self { patterns: new_config.config().rule_files.0.clone(), ..self.clone() };
+        let defaults = GroupDefaults::new(new_config.config(), new_config.config().limits_of(&self.tenant));
+        let files = Self { patterns: new_config.config().rule_files.0.clone(), defaults, ..self.clone() };
         let result = files.load(client, true).await;
         if !matches!(&result, Err(e) if e.kind == Kind::Invalid) {
             new_config.apply();
@@ -148,24 +173,58 @@ impl RuleFiles {
 
     async fn try_load(&self, client: &Client, force: bool) -> Result<(), Error> {
         let this = self.clone();
-        let read = run_blocking(move || this.groups()).await;
-        let read = read.map_err(|_| Error::new(Kind::Internal, "reading rule files stopped unexpectedly"))?;
-        let groups = read.map_err(|message| Error::new(Kind::Invalid, message))?;
+        let read = run_blocking(move || this.read()).await;
+        let FileContents { groups, warnings, errors } =
+            read.map_err(|_| Error::new(Kind::Internal, "reading rule files stopped unexpectedly"))?;
+        let verdict = if errors.is_empty() { Ok(()) } else { Err(Error::new(Kind::Invalid, errors.join("\n"))) };
+        if verdict.is_err() && (force || groups.is_empty()) {
+            return verdict;
+        }
+        self.status.has_patterns.store(true, Ordering::SeqCst);
         let (count, mut files) = (groups.len(), SetFiles { node: self.me, digest: 0, groups });
         files.digest = xxh3_128(&files.encode());
         // Wait for the local replica to catch up, so that it has the digest of this node's last proposal.
         client.barrier().await?;
+        for warning in warnings {
+            tracing::warn!("rule file {warning}");
+        }
         let previous_digest = client.state.read().files.get(&self.me).copied();
-        let is_new = match previous_digest {
-            None => force || count > 0,
-            Some(previous_digest) => force || previous_digest != files.digest,
+        let is_new = force || previous_digest.map_or(count > 0, |digest| digest != files.digest);
+        if !is_new || (verdict.is_err() && has_file_groups(&client.state.read())) {
+            return verdict;
+        }
+        let _proposing = self.status.proposing.lock().await;
+        let level = client.meta.views.current().protocol_level();
+        let reply = match verdict.is_err() && level >= protocol::ALERTING_SECTIONS {
+            true => client.propose(&SetFirstFiles::of(&files)).await?,
+            false => client.propose(&files).await?,
         };
-        if !is_new {
+        if reply.is_ok() {
+            tracing::info!(groups = count, "rule files loaded");
+        }
+        verdict.and(reply.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string())))
+    }
+
+    /// Whether this node has loaded files and has no `rule_files` any more.
+    pub(super) fn are_removed(&self, client: &Client) -> bool {
+        !self.status.has_patterns.load(Ordering::SeqCst) && client.state.read().files.contains_key(&self.me)
+    }
+
+    /// Tells the cluster if `rule_files` was removed.
+    pub(super) async fn release(&self, client: &Client) -> Result<(), Error> {
+        let _proposing = self.status.proposing.lock().await;
+        if !self.are_removed(client) {
             return Ok(());
         }
-        let reply = client.propose(&files).await?;
-        reply.map_err(|rejection| Error::new(Kind::Invalid, rejection.to_string()))?;
-        tracing::info!(groups = count, "rule files loaded");
+        let cluster = client.meta.views.current();
+        let has_left = |node: &NodeId| node.0 < cluster.next_node && !cluster.nodes.contains_key(node);
+        let nodes =
+            client.state.read().files.keys().copied().filter(has_left).chain([self.me]).map(|node| node.0).collect();
+        let reply = client.propose(&ReleaseFiles { nodes }).await?;
+        match reply.map_err(|rejection| Error::new(Kind::Internal, rejection.to_string()))? {
+            0 => tracing::info!("no node has rule_files any more, so their rules were removed"),
+            nodes => tracing::warn!(nodes, "rule_files was removed, but its rules stay while other nodes have it"),
+        }
         Ok(())
     }
 }

@@ -8,6 +8,7 @@ use crate::proto::alerting::Sections;
 
 pub(super) fn collect(state: &State) -> Sections {
     Sections {
+        defaults: Some(state.defaults.clone()).filter(|defaults| *defaults != Default::default()),
         // Empty sections take no bytes.
         level: state.level,
         removed_rules: super::removed_rules::collect(state),
@@ -18,6 +19,7 @@ pub(super) fn collect(state: &State) -> Sections {
 
 /// Completes a state whose positional part has been read.
 pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malformed> {
+    state.defaults = sections.defaults.clone().unwrap_or_default();
     state.level = sections.level;
     super::removed_rules::restore(state, sections.removed_rules.as_ref())?;
     state.senders = sections.senders.clone().unwrap_or_default();

@@ -53,6 +53,8 @@ pub struct State {
     pub served_tenants: BTreeMap<NodeId, Arc<std::collections::BTreeSet<TenantId>>>,
     /// The digest of the rule files that each node last proposed.
     pub files: BTreeMap<NodeId, u128>,
+    /// The interval and query offset of groups that set none (`defaults`).
+    pub defaults: crate::proto::alerting::Defaults,
     pub groups: BTreeMap<GroupKey, Arc<RuleGroup>>,
     pub removed: RemovedRules,
     /// The pieces received so far of results that are too large for one entry (`parts`).

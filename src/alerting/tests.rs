@@ -27,6 +27,8 @@ use crate::rules::alert::{AlertState, AlertTimes};
 use crate::rules::file::{FileOptions, read};
 use crate::testkit::golden::golden_list;
 
+mod settings;
+
 const DEFAULTS: GroupDefaults = GroupDefaults { interval_ms: 15_000, query_offset_ms: 0 };
 const NOW: i64 = 1_700_000_000_000;
 

@@ -60,10 +60,12 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
             }
             WebConfig::open(&loaded.config.web_config_file).map_err(|e| invalid("web_config_file", e.to_string()))?;
             check_grpc_tls(&loaded.config)?;
-            let files = RuleFiles::from_config(&loaded.config, NodeId(0), Metrics::default());
-            files
-                .groups()
-                .map_err(|error| invalid("rule_files", error.trim_start_matches("setting rule_files: ").to_owned()))?;
+            let files = RuleFiles::from_config(&loaded.config, NodeId(0), Metrics::default()).read();
+            files.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            if !files.errors.is_empty() {
+                let reason = files.errors.join("\n").trim_start_matches("setting rule_files: ").to_owned();
+                return Err(invalid("rule_files", reason).into());
+            }
             match print {
                 true => out.write_all(LiveConfig::from(loaded).to_yaml_with_overrides().as_bytes())?,
                 false => writeln!(out, "{} is valid", file.display())?,

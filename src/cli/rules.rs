@@ -60,7 +60,7 @@ struct ServerArgs {
 
 #[derive(Debug, clap::Args)]
 struct SyncArgs {
-    /// Rule files; a file's namespace is its `namespace:` field, or else its name without the extension
+    /// Rule files; the namespace is the `namespace:` field, a PrometheusRule's NAMESPACE/NAME, or the file's stem
     #[arg(required = true)]
     files: Vec<PathBuf>,
     /// Also delete all groups in other namespaces
@@ -97,6 +97,9 @@ struct ParsingArgs {
     /// Allow experimental functions and modifiers
     #[arg(long)]
     experimental: bool,
+    /// Allow what nodes load and promtool rejects: PrometheusRule objects, and fields of Mimir, Thanos and vmalert
+    #[arg(long)]
+    extensions: bool,
 }
 
 impl ParsingArgs {

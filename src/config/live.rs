@@ -78,6 +78,11 @@ impl LiveConfig {
         Self(Arc::new(LiveConfigState { startup, current, update_lock: Mutex::new(()), loader, set_log_level }))
     }
 
+    /// The configuration with all reloads applied, but without the limits from the admin API.
+    pub(crate) fn reloaded(&self) -> Arc<LoadedConfig> {
+        Arc::clone(&self.0.current.load().loaded)
+    }
+
     /// The limits of one tenant.
     pub fn limits_of(&self, tenant: &TenantId) -> Arc<Limits> {
         Arc::clone(self.0.current.load().limits_of(tenant))
@@ -262,6 +267,7 @@ impl Reload {
         let (old, new) = (&previous.loaded.config, &loaded.config);
         let mut effective = old.clone();
         // Only these settings are reloadable.
+        (effective.evaluation_interval, effective.rule_query_offset) = (new.evaluation_interval, new.rule_query_offset);
         (effective.limits, effective.overrides) = (new.limits.clone(), new.overrides.clone());
         effective.rule_files = new.rule_files.clone();
         (effective.log.level, effective.query.slow_log_threshold) =

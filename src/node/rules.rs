@@ -26,7 +26,7 @@ use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::template_cache::TemplateQueryCache;
 use crate::alerting::waits::SenderWaits;
 use crate::alerting::writer::RuleResultWriter;
-use crate::alerting::{Client, Ruler};
+use crate::alerting::{Client, Ruler, rule_settings};
 use crate::api::http::{RulerHandles, WebConfig, reload_all};
 use crate::config::LiveConfig;
 use crate::env::work::SpawnBoxed;
@@ -68,6 +68,7 @@ impl Components {
         ));
         background.spawn_boxed(Ruler { me: self.me.node(), context: Arc::clone(&ruler_context), run_group }.run());
         background.spawn_boxed(Arc::clone(&ruler_context.liveness).run(shards));
+        background.spawn_boxed(rule_settings::follow(files.clone(), self.config.clone(), ruler_context.client.clone()));
         Ok(RulerHandles { backfills: Backfills::new(Arc::clone(&ruler_context)), context: ruler_context, files })
     }
 

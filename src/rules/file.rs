@@ -8,11 +8,15 @@
 //!
 //! *Not here:* finding the files and assigning their tenant (`alerting`).
 
+mod extensions;
+mod kubernetes;
+
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
+use self::extensions::{IgnoredFields, QUERY_OFFSET};
 use super::template::Template;
-use super::yaml::{self, Fields, YamlDecoder, YamlNode, YamlPosition};
+use super::yaml::{self, Documents, Fields, YamlDecoder, YamlNode, YamlPosition};
 use crate::model::METRIC_NAME;
 use crate::model::labels::{Quoted, is_legacy_label_name, is_legacy_metric_name};
 use crate::promql::{ParseOptions, parse};
@@ -26,6 +30,8 @@ pub struct GroupSpec {
     pub interval_ms: Option<i64>,
     /// How far queries are shifted into the past; `None` uses the configured default.
     pub query_offset_ms: Option<i64>,
+    /// The fields that gave the query offset, with their durations. Empty if only `query_offset` did.
+    pub offset_fields: BTreeMap<String, String>,
     /// Maximum number of series or alerts per rule; 0 means no limit.
     pub limit: i64,
     /// Labels added to every rule, unless the rule overrides them.
@@ -78,92 +84,112 @@ impl Rule {
 pub(crate) struct FileOptions {
     /// Ignores unknown fields instead of reporting them.
     pub ignores_unknown: bool,
-    /// Accepts Mimir's additional fields.
-    pub allows_mimir_fields: bool,
+    /// Accepts Kubernetes manifests, and the additional fields of Mimir, Thanos and vmalert.
+    pub allows_extensions: bool,
     /// Accepts only names that are valid in Prometheus 2.
     pub legacy_names: bool,
     pub parse: ParseOptions,
+}
+
+impl FileOptions {
+    /// The fields that a mapping may have.
+    fn known(self, standard: &[&'static str], extensions: &[&[&'static str]]) -> Vec<&'static str> {
+        let extensions = extensions.iter().copied().flatten().filter(|_| self.allows_extensions);
+        standard.iter().chain(extensions).copied().collect()
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RuleFile {
     /// The file's `namespace` field, if present.
     pub namespace: Option<String>,
-    /// In the order of the file.
+    /// In the order of the file. Empty in a Kubernetes manifest.
     pub groups: Vec<GroupSpec>,
-    /// Whether the file has further YAML documents. Only the first is read.
-    pub has_more_documents: bool,
+    /// In a Kubernetes manifest, the groups of each object, by `NAMESPACE/NAME` or its name alone.
+    pub objects: Option<BTreeMap<String, Vec<GroupSpec>>>,
+    /// One line for each part of the file that has no effect.
+    pub warnings: Vec<String>,
+}
+
+impl RuleFile {
+    /// All groups, each with the name of its Kubernetes object.
+    pub(crate) fn all_groups(&self) -> impl Iterator<Item = (Option<&str>, &GroupSpec)> {
+        let objects = self.objects.iter().flatten().map(|(name, groups)| (Some(name.as_str()), groups));
+        objects.chain([(None, &self.groups)]).flat_map(|(name, groups)| groups.iter().map(move |group| (name, group)))
+    }
 }
 
 // Prometheus's Go type names, which appear in error messages.
 const FILE_TYPE_NAME: &str = "rulefmt.RuleGroups";
 const GROUP_TYPE_NAME: &str = "rulefmt.RuleGroup";
 const RULE_TYPE_NAME: &str = "rulefmt.Rule";
-const GROUP_FIELDS: [&str; 9] = [
-    "name",
-    "interval",
-    "query_offset",
-    "limit",
-    "labels",
-    "rules",
-    "source_tenants",
-    "align_evaluation_time_on_interval",
-    "evaluation_delay",
-];
-/// The number of leading `GROUP_FIELDS` that Prometheus supports.
-const PROMETHEUS_FIELD_COUNT: usize = 6;
+const GROUP_FIELDS: [&str; 6] = ["name", "interval", QUERY_OFFSET, "limit", "labels", "rules"];
 const RULE_FIELDS: [&str; 7] = ["record", "alert", "expr", "for", "keep_firing_for", "labels", "annotations"];
 
 /// Parses a rule file. An error has one line per problem.
 pub(crate) fn read(text: &str, options: FileOptions) -> Result<RuleFile, String> {
     let documents = yaml::parse(text)?;
-    let (root, has_more_documents) = (documents.first().cloned(), documents.has_more());
-    let Some(root) = root else { return Ok(RuleFile { has_more_documents, ..RuleFile::default() }) };
-    let mut decoder = YamlDecoder::new(options.ignores_unknown);
+    if options.allows_extensions && kubernetes::is_manifest(&documents) {
+        return read_manifest(&documents, options);
+    }
+    let (mut decoder, mut validator) = (YamlDecoder::new(options.ignores_unknown), RuleValidator::new(options));
+    validator.warn_of_more(&documents);
+    let Some(root) = documents.first() else { return validator.finish(RuleFile::default()) };
     // Files for mimirtool and cortextool have a namespace.
-    let known = if options.allows_mimir_fields { &["groups", "namespace"][..] } else { &["groups"][..] };
-    let fields = decoder.fields(&root, FILE_TYPE_NAME, known);
+    let fields = decoder.fields(root, FILE_TYPE_NAME, &options.known(&["groups"], &[&["namespace"]]));
     let namespace = fields.get("namespace").map(|node| decoder.text(Some(node)));
-    let nodes = decoder.items(fields.get("groups"), "[]rulefmt.RuleGroup");
-    let mut validator = RuleValidator { options, errors: Vec::new() };
-    let groups: Vec<GroupSpec> = nodes.iter().map(|node| group(&mut decoder, node, &mut validator)).collect();
+    let groups = groups(&mut decoder, fields.get("groups"), &mut validator);
     if let Err(reason) = decoder.finish() {
         // Prometheus decodes a file twice, into different types. If the root is not a map, it reports both failures.
         let repeated_error =
             if root.tag() == "!!map" { None } else { Some(reason.replace(FILE_TYPE_NAME, "rulefmt.ruleGroups")) };
         return Err([Some(reason), repeated_error].into_iter().flatten().collect::<Vec<_>>().join("\n"));
     }
-    let mut errors = Vec::new();
-    let mut names = HashSet::new();
-    for ((node, group), group_errors) in nodes.iter().zip(&groups).zip(validator.errors) {
-        if group.name.is_empty() {
-            errors.push(format!("{}Groupname must not be empty", position_prefix(node.position)));
-        }
-        if !names.insert(&group.name) {
-            errors.push(format!(
-                "{}groupname: \"{}\" is repeated in the same file",
-                position_prefix(node.position),
-                group.name
-            ));
-        }
-        errors.extend(group_errors);
-    }
-    if errors.is_empty() { Ok(RuleFile { namespace, groups, has_more_documents }) } else { Err(errors.join("\n")) }
+    validator.finish(RuleFile { namespace, groups, ..RuleFile::default() })
 }
 
-/// Parses a single group without the enclosing `groups` list, as Mimir's ruler configuration API sends it.
-pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<GroupSpec, String> {
-    let root = yaml::parse(text)?.first().cloned();
-    let mut decoder = YamlDecoder::new(options.ignores_unknown);
-    let mut validator = RuleValidator { options, errors: Vec::new() };
-    let empty = Arc::new(YamlNode::empty_map());
-    let group = group(&mut decoder, &root.unwrap_or(empty), &mut validator);
+fn read_manifest(documents: &Documents, options: FileOptions) -> Result<RuleFile, String> {
+    let (mut decoder, mut validator) = (YamlDecoder::new(options.ignores_unknown), RuleValidator::new(options));
+    let objects = kubernetes::rule_objects(&mut decoder, documents, &mut validator.warnings).map(|found| {
+        found.into_iter().map(|(name, list)| (name, groups(&mut decoder, list, &mut validator))).collect()
+    });
     decoder.finish()?;
-    let mut errors = validator.errors.concat();
-    if group.name.is_empty() {
-        errors.insert(0, "Groupname must not be empty".into());
+    validator.finish(RuleFile { objects: Some(objects?), ..RuleFile::default() })
+}
+
+/// Parses a request to the configuration API: a group without the enclosing list, or a Kubernetes manifest.
+pub(crate) fn read_posted(text: &str, options: FileOptions) -> Result<RuleFile, String> {
+    let documents = yaml::parse(text)?;
+    if options.allows_extensions && kubernetes::is_manifest(&documents) {
+        return read_manifest(&documents, options);
     }
-    if errors.is_empty() { Ok(group) } else { Err(errors.join("\n")) }
+    if let Some(error) = documents.error {
+        return Err(error);
+    }
+    let (mut decoder, mut validator) = (YamlDecoder::new(options.ignores_unknown), RuleValidator::new(options));
+    validator.warn_of_more(&documents);
+    let empty = Arc::new(YamlNode::empty_map());
+    let (group, errors) = group(&mut decoder, documents.first().unwrap_or(&empty), &mut validator);
+    decoder.finish()?;
+    if group.name.is_empty() {
+        validator.errors.push("Groupname must not be empty".into());
+    }
+    validator.errors.extend(errors);
+    validator.finish(RuleFile { groups: vec![group], ..RuleFile::default() })
+}
+
+/// Parses the configuration API's listing into groups, each with its namespace.
+pub(crate) fn read_listing(text: &str, options: FileOptions) -> Result<Vec<(String, GroupSpec)>, String> {
+    let (documents, mut listed) = (yaml::parse(text)?, Vec::new());
+    let root = documents.first().filter(|root| root.tag() == "!!map").ok_or("expected groups by namespace")?;
+    for (namespace, list) in root.entries() {
+        let (mut decoder, mut validator) = (YamlDecoder::new(options.ignores_unknown), RuleValidator::new(options));
+        // The cluster has accepted these groups, so only errors of decoding matter.
+        let found = groups(&mut decoder, Some(list), &mut validator);
+        decoder.finish()?;
+        listed.extend(found.into_iter().map(|group| (namespace.to_owned(), group)));
+    }
+    Ok(listed)
 }
 
 /// Limits on the number of errors and on the length of names in them. Every error repeats the names of its group and
@@ -179,23 +205,44 @@ fn position_prefix(position: YamlPosition) -> String {
     format!("{}:{}: ", position.line, position.column)
 }
 
-fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidator) -> GroupSpec {
-    let known =
-        if validator.options.allows_mimir_fields { &GROUP_FIELDS[..] } else { &GROUP_FIELDS[..PROMETHEUS_FIELD_COUNT] };
-    let fields = decoder.fields(node, GROUP_TYPE_NAME, known);
+fn groups(decoder: &mut YamlDecoder, list: Option<&Arc<YamlNode>>, validator: &mut RuleValidator) -> Vec<GroupSpec> {
+    let (mut groups, mut names) = (Vec::new(), HashSet::new());
+    for node in decoder.items(list, "[]rulefmt.RuleGroup") {
+        let ((group, errors), position) = (group(decoder, node, validator), position_prefix(node.position));
+        if group.name.is_empty() {
+            validator.errors.push(format!("{position}Groupname must not be empty"));
+        }
+        if !names.insert(group.name.clone()) {
+            validator.errors.push(format!("{position}groupname: \"{}\" is repeated in the same file", group.name));
+        }
+        validator.errors.extend(errors);
+        groups.push(group);
+    }
+    groups
+}
+
+/// Decodes a group, and returns it with its validation errors.
+fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidator) -> (GroupSpec, Vec<String>) {
+    let fields = decoder.fields(node, GROUP_TYPE_NAME, &validator.options.known(&GROUP_FIELDS, extensions::OF_GROUPS));
+    validator.ignored.record(&fields);
     let tenants = decoder.list(fields.get("source_tenants"), "[]string");
-    let offset = fields.get("query_offset").or_else(|| fields.get("evaluation_delay"));
+    let (query_offset_ms, offset_fields) = extensions::query_offset(decoder, &fields);
     let nodes = decoder.items(fields.get("rules"), "[]rulefmt.Rule");
     let mut group = GroupSpec {
         name: decoder.text(fields.get("name")),
         interval_ms: decoder.duration(fields.get("interval")).filter(|ms| *ms > 0),
-        query_offset_ms: decoder.duration(offset),
+        query_offset_ms,
+        offset_fields,
         limit: decoder.int(fields.get("limit")),
         labels: decoder.string_map(fields.get("labels")),
         rules: Vec::new(),
         source_tenants: tenants.iter().map(|tenant| decoder.text(Some(tenant))).collect(),
         is_aligned: decoder.boolean(fields.get("align_evaluation_time_on_interval")),
     };
+    if let Some(reason) = extensions::other_language(decoder, &fields) {
+        let error = format!("{}group \"{}\": {reason}", position_prefix(node.position), shortened(&group.name));
+        return (group, vec![error]);
+    }
     let (mut errors, mut omitted_errors) = (Vec::new(), 0);
     validator.labels(&group.labels, &mut errors);
     for (number, node) in (1..).zip(nodes) {
@@ -212,8 +259,7 @@ fn group(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidat
     if omitted_errors > 0 {
         errors.push(format!("group \"{}\" has {omitted_errors} more errors", shortened(&group.name)));
     }
-    validator.errors.push(errors);
-    group
+    (group, errors)
 }
 
 struct RuleError {
@@ -222,8 +268,9 @@ struct RuleError {
     detail: String,
 }
 
-fn rule(decoder: &mut YamlDecoder, node: &YamlNode, validator: &RuleValidator) -> (Rule, Vec<RuleError>) {
-    let fields = decoder.fields(node, RULE_TYPE_NAME, &RULE_FIELDS);
+fn rule(decoder: &mut YamlDecoder, node: &YamlNode, validator: &mut RuleValidator) -> (Rule, Vec<RuleError>) {
+    let fields = decoder.fields(node, RULE_TYPE_NAME, &validator.options.known(&RULE_FIELDS, extensions::OF_RULES));
+    validator.ignored.record(&fields);
     let (record, alert) = (decoder.text(fields.get("record")), decoder.text(fields.get("alert")));
     let (labels, expr) = (decoder.string_map(fields.get("labels")), decoder.text(fields.get("expr")));
     let alert_rule = AlertRule {
@@ -240,11 +287,33 @@ fn rule(decoder: &mut YamlDecoder, node: &YamlNode, validator: &RuleValidator) -
 /// Validates rules after their fields have been decoded.
 struct RuleValidator {
     options: FileOptions,
-    /// One list per group.
-    errors: Vec<Vec<String>>,
+    errors: Vec<String>,
+    warnings: Vec<String>,
+    ignored: IgnoredFields,
 }
 
 impl RuleValidator {
+    fn new(options: FileOptions) -> Self {
+        Self { options, errors: Vec::new(), warnings: Vec::new(), ignored: IgnoredFields::default() }
+    }
+
+    fn warn_of_more(&mut self, documents: &Documents) {
+        if documents.has_more() {
+            let error = documents.error.as_ref().map(|error| format!("; after it: {error}")).unwrap_or_default();
+            self.warnings.push(format!("only the first YAML document of the file is read{error}"));
+        }
+    }
+
+    /// Returns the errors, or else `file` with the warnings.
+    fn finish(mut self, file: RuleFile) -> Result<RuleFile, String> {
+        self.warnings.extend(self.ignored.warnings());
+        if self.errors.is_empty() {
+            Ok(RuleFile { warnings: self.warnings, ..file })
+        } else {
+            Err(self.errors.join("\n"))
+        }
+    }
+
     fn is_label_name(&self, name: &str) -> bool {
         !name.is_empty() && (!self.options.legacy_names || is_legacy_label_name(name))
     }
@@ -319,6 +388,11 @@ impl RuleValidator {
         }
         errors
     }
+}
+
+#[cfg(test)]
+pub(crate) fn read_group(text: &str, options: FileOptions) -> Result<GroupSpec, String> {
+    read_posted(text, options).map(|mut file| file.groups.remove(0))
 }
 
 #[cfg(test)]

@@ -17,6 +17,8 @@ pub(crate) struct SerializedGroup<'a> {
     interval: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     query_offset: Option<String>,
+    #[serde(flatten)]
+    offset_fields: &'a BTreeMap<String, String>,
     #[serde(skip_serializing_if = "is_zero")]
     limit: i64,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -55,7 +57,8 @@ impl<'a> From<&'a GroupSpec> for SerializedGroup<'a> {
         Self {
             name: &group.name,
             interval: group.interval_ms.map(format_duration_ms),
-            query_offset: group.query_offset_ms.map(format_duration_ms),
+            query_offset: group.query_offset_ms.filter(|_| group.offset_fields.is_empty()).map(format_duration_ms),
+            offset_fields: &group.offset_fields,
             limit: group.limit,
             labels: &group.labels,
             align_evaluation_time_on_interval: group.is_aligned,
@@ -87,21 +90,22 @@ impl<'a> From<&'a Rule> for SerializedRule<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rules::file::{FileOptions, read, read_group};
+    use crate::rules::file::{FileOptions, read, read_posted};
+    use crate::rules::yaml::to_yaml;
     use crate::testkit::shared;
 
     #[test]
     fn public_mixin_groups_round_trip_through_yaml_and_json() {
         let Some(dir) = shared() else { return };
-        let (options, mut count) = (FileOptions { allows_mimir_fields: true, ..FileOptions::default() }, 0);
+        let (options, mut count) = (FileOptions { allows_extensions: true, ..FileOptions::default() }, 0);
         for entry in std::fs::read_dir(dir.join("rules/testdata/mixins")).unwrap() {
             let text = std::fs::read_to_string(entry.unwrap().path()).unwrap();
             for group in read(&text, options).unwrap().groups {
                 for text in [
-                    serde_saphyr::to_string(&SerializedGroup::from(&group)).unwrap(),
+                    to_yaml(&SerializedGroup::from(&group)).unwrap(),
                     serde_json::to_string(&SerializedGroup::from(&group)).unwrap(),
                 ] {
-                    assert_eq!(read_group(&text, options).as_ref(), Ok(&group), "{text}");
+                    assert_eq!(read_posted(&text, options).unwrap().groups[0], group, "{text}");
                 }
                 count += 1;
             }

@@ -27,6 +27,7 @@ mod requests;
 mod restoring;
 mod retention;
 mod rollups;
+mod rule_sources;
 mod session;
 mod small_tenants;
 mod tenant_limits;

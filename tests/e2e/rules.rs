@@ -312,6 +312,26 @@ async fn alerts_reach_a_real_alertmanager_and_survive_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn sync_renames_a_group_at_the_group_limit() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Setup::new(dir.path()).flag("limits-ruler-max-rule-groups-per-tenant", "2").start().await;
+    let file = dir.path().join("t.yml");
+    let sync = |groups: &[(&str, &str)]| {
+        let group = |(name, expr): &(&str, &str)| format!("- {{name: {name}, rules: [{{alert: A, expr: {expr}}}]}}\n");
+        std::fs::write(&file, format!("groups:\n{}", groups.iter().map(group).collect::<String>())).unwrap();
+        rules_command(&node.api.url, "sync", &file)
+    };
+    until("the first sync", Duration::from_secs(30), async || {
+        (sync(&[("a", "x"), ("b", "y")]).1 == Some(0)).then_some(())
+    })
+    .await;
+    assert_eq!(sync(&[("c", "z"), ("d", "y"), ("e", "x")]).1, Some(1), "three groups do not fit");
+    assert_eq!(sync(&[("c", "z"), ("d", "y")]), ("+ t/d\n- t/b\n+ t/c\n- t/a".to_owned(), Some(0)));
+    assert_eq!(rules_command(&node.api.url, "ls", &file).0, "t/c: 1 rules\nt/d: 1 rules");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn alerts_inherited_by_a_group_survive_updates_of_that_group() {
     let dir = tempfile::tempdir().unwrap();
     let node = Setup::new(dir.path()).start().await;

@@ -9,7 +9,10 @@ import { labelValue } from '../core/promql.js';
 import { parseDuration } from '../core/time.js';
 
 /** @typedef {import('../core/promql.js').Labels} Labels */
-/** @typedef {{name: string, interval?: string, query_offset?: string, labels?: Labels, rules: Definition[]}} Group */
+/**
+ * @typedef {{name: string, interval?: string, query_offset?: string, evaluation_delay?: string, eval_delay?: string,
+ *   labels?: Labels, rules: Definition[]}} Group
+ */
 
 /**
  * @typedef {object} Definition a rule as a rule file has it

@@ -127,7 +127,7 @@ async function toAttempt(fields, stored, options) {
   const interval = parseDuration(group?.interval ?? fields.interval) || undefined;
   return {
     definition: { ...definition, labels: { ...group?.labels, ...definition.labels } },
-    interval, offset: group?.query_offset,
+    interval, offset: group?.query_offset ?? group?.evaluation_delay ?? group?.eval_delay,
   };
 }
 

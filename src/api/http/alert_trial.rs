@@ -24,6 +24,7 @@ use super::query::{parse_query_parameter, query_error};
 use super::reply::{ApiError, ErrorDetails, ErrorType, success};
 use super::rules::label_map;
 use super::tenant::Tenant;
+use crate::alerting::definition::GroupDefaults;
 use crate::alerting::notify::format_timestamp;
 use crate::model::labels::Quoted;
 use crate::model::time::format_duration_ms;
@@ -59,9 +60,10 @@ pub(super) async fn try_rule(
     params: Params,
 ) -> Result<Response, ApiError> {
     let page = Page::of(&params, &PARAMETERS)?;
-    let (trial, slots) = (parse_trial(&app, &params)?, parse_slots(&app, &params)?);
+    let defaults = GroupDefaults::of(&app.ingest.config, &tenant);
+    let (trial, slots) = (parse_trial(&app, &params)?, parse_slots(&app, &params, defaults)?);
     check_length(&app.ingest.config.limits_of(&tenant), slots.start, slots.end).map_err(|e| ApiError::of(&e))?;
-    let offset_ms = duration_ms(&params, "query_offset")?.unwrap_or(app.rules.files.defaults.query_offset_ms);
+    let offset_ms = duration_ms(&params, "query_offset")?.unwrap_or(defaults.query_offset_ms);
     let queries = TrialQueries { app: &app, tenant, text: params.get("query").unwrap_or_default(), slots, offset_ms };
     let timed_out = |_| ApiError::new(ErrorType::Timeout, "the trial exceeded query.timeout: shorten the range");
     let (trial, evaluation_time) =
@@ -99,13 +101,13 @@ fn parse_trial(app: &App, params: &Params) -> Result<Trial, ApiError> {
     Trial::new(rule, context.evaluator.template_env.clone()).map_err(|reason| ApiError::parameter("query", reason))
 }
 
-fn parse_slots(app: &App, params: &Params) -> Result<StepGrid, ApiError> {
+fn parse_slots(app: &App, params: &Params, defaults: GroupDefaults) -> Result<StepGrid, ApiError> {
     let (now, start) = (app.queries.now_ms(), params.required_time("start")?);
     if start < 0 {
         return Err(ApiError::parameter("start", "the time must not be before 1970"));
     }
     let end = params.time("end")?.unwrap_or(now).min(now);
-    let step = duration_ms(params, "interval")?.unwrap_or(app.rules.files.defaults.interval_ms);
+    let step = duration_ms(params, "interval")?.unwrap_or(defaults.interval_ms);
     if step == 0 {
         return Err(ApiError::parameter("interval", "the duration must be at least 1ms"));
     }

@@ -6,13 +6,15 @@
 //! *Not here:* the state of rules (`api::http::rules`).
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
-use axum::extract::{Extension, Path, Request, State};
+use axum::extract::{Extension, Path, RawQuery, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
+use serde_json::json;
 
 use super::params::Params;
 use super::reply::{ApiError, ErrorType, read_error, success};
@@ -20,6 +22,7 @@ use super::tenant::Tenant;
 use super::{App, WebConfig};
 use crate::alerting::backfill::Backfills;
 use crate::alerting::command::{AdoptGroup, Command, DeleteGroups, SetGroup};
+use crate::alerting::definition::GroupDefaults;
 use crate::alerting::group_task::RulerContext;
 use crate::alerting::rule_files::RuleFiles;
 use crate::alerting::state::{CommandRejection, RuleState};
@@ -28,8 +31,9 @@ use crate::config::LiveConfig;
 use crate::error::{Error, Kind};
 use crate::meta::protocol;
 use crate::model::TenantId;
-use crate::rules::file::{FileOptions, GroupSpec, read_group};
+use crate::rules::file::{FileOptions, GroupSpec, read_posted};
 use crate::rules::serialize::SerializedGroup;
+use crate::rules::yaml::to_yaml;
 
 /// Timeout for a rule change; clients do not wait longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +56,7 @@ async fn propose<C: Command>(app: &App, command: &C) -> Result<Result<C::Command
 }
 
 fn yaml(data: &impl Serialize) -> Response {
-    match serde_saphyr::to_string(data) {
+    match to_yaml(data) {
         Ok(text) => ([(header::CONTENT_TYPE, "application/yaml")], text).into_response(),
         Err(e) => ApiError::new(ErrorType::Internal, format!("encode response: {e}")).into_response(),
     }
@@ -123,33 +127,89 @@ pub(super) async fn group(
     })
 }
 
-fn accepted() -> Response {
-    let body = "{\"status\":\"success\",\"data\":null,\"errorType\":\"\",\"error\":\"\"}";
-    (StatusCode::ACCEPTED, [(header::CONTENT_TYPE, "application/json")], body).into_response()
+fn accepted(warnings: &[String]) -> Response {
+    let mut body = json!({"status": "success", "data": null, "errorType": "", "error": ""});
+    if !warnings.is_empty() {
+        body["warnings"] = json!(warnings);
+    }
+    (StatusCode::ACCEPTED, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
 }
 
-/// Creates or replaces a group in a namespace.
+fn invalid(reason: impl Display) -> ApiError {
+    ApiError::new(ErrorType::BadData, reason.to_string().replace('\n', ", "))
+}
+
+/// Creates or replaces a group in a namespace, or all groups of a Kubernetes manifest. Sets none unless all are valid.
 pub(super) async fn set(
     State(app): State<App>,
     Tenant(tenant): Tenant,
     Path(namespace): Path<String>,
+    RawQuery(query): RawQuery,
     body: String,
 ) -> Result<Response, ApiError> {
-    let context = &app.rules.context;
-    let invalid = |reason: String| ApiError::new(ErrorType::BadData, reason.replace('\n', ", "));
-    let options = FileOptions { allows_mimir_fields: true, parse: context.parse, ..FileOptions::default() };
-    let group = read_group(&body, options).map_err(invalid)?;
+    let options = FileOptions { allows_extensions: true, parse: app.rules.context.parse, ..FileOptions::default() };
+    let file = read_posted(&body, options).map_err(invalid)?;
+    let key = |namespace: &str, name: &str| GroupKey {
+        tenant: tenant.clone(),
+        origin: GroupOrigin::Api,
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+    };
+    let (mut posted, mut warnings) = (BTreeMap::new(), file.warnings.clone());
+    for (object, group) in file.all_groups() {
+        if object.is_some() && group.rules.is_empty() {
+            warnings.push(format!("group {:?} has no rules and is skipped", group.name));
+        } else if posted.insert(key(&namespace, &group.name), define(&app, &tenant, group.clone())?).is_some() {
+            return Err(invalid(format!(
+                "two objects have a group '{}': post them to different namespaces",
+                group.name
+            )));
+        }
+    }
+    if posted.is_empty() {
+        return Err(invalid("the manifest has no rules"));
+    }
+    let query: BTreeMap<_, _> = url::form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes()).collect();
+    let old_namespace = query.get("replaces_namespace").map_or(namespace.as_str(), |name| &**name);
+    let replaced = query.get("replaces").map(|name| key(old_namespace, name)).filter(|old| !posted.contains_key(old));
+    app.rules.context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
+    check_group_limit(&app, &tenant, &posted, replaced.as_ref())?;
+    for (key, definition) in posted {
+        set_group(&app, key, definition).await?;
+    }
+    if let Some(GroupKey { tenant, namespace, name, .. }) = replaced {
+        propose(&app, &DeleteGroups { tenant, namespace: Some(namespace), name: Some(name) })
+            .await?
+            .map_err(invalid)?;
+    }
+    if !warnings.is_empty() {
+        // Most clients do not show the answer.
+        tracing::warn!(%tenant, namespace, warnings = warnings.join("; "), "parts of posted rules have no effect");
+    }
+    Ok(accepted(&warnings))
+}
+
+/// Checks a posted group, and resolves its defaults.
+fn define(app: &App, tenant: &TenantId, mut group: GroupSpec) -> Result<Definition, ApiError> {
+    let (context, config) = (&app.rules.context, &app.ingest.config);
     if !group.source_tenants.is_empty() {
-        return Err(invalid("source_tenants: only groups of the nodes' rule files may read other tenants".into()));
+        return Err(invalid("source_tenants: only groups of the nodes' rule files may read other tenants"));
     }
     if group.rules.is_empty() {
         return Err(invalid(format!("rule group '{}' has no rules", group.name)));
     }
-    let key = GroupKey { tenant, origin: GroupOrigin::Api, namespace, name: group.name.clone() };
-    check_limits(&app, &key, &group).await?;
-    let definition = Definition::new(group, app.rules.files.defaults, context.parse).map_err(invalid)?;
+    let max = config.limits_of(tenant).ruler_max_rules_per_rule_group;
+    check_limit("rules per rule group", "ruler_max_rules_per_rule_group", max, group.rules.len())?;
+    if context.client.meta.views.current().protocol_level() < protocol::ALERTING_SECTIONS {
+        // Older nodes cannot decode them. The offset applies all the same.
+        group.offset_fields.clear();
+    }
+    Definition::new(group, GroupDefaults::of(config, tenant), context.parse).map_err(invalid)
+}
+
+async fn set_group(app: &App, key: GroupKey, definition: Definition) -> Result<(), ApiError> {
+    let context = &app.rules.context;
     let supports_adoption = context.client.meta.views.current().protocol_level() >= protocol::ADOPTED_ALERTS;
-    context.client.barrier().await.map_err(|e| ApiError::of(&e))?;
     // With `AdoptGroup`, new rules inherit the alerts of identical rules in other groups. A second `AdoptGroup` before
     // the first evaluation would overwrite the inherited alerts, so `SetGroup` is proposed in that case.
     let has_unevaluated_alerts = |rule: &RuleState| rule.evaluated_at.is_none() && !rule.alerts.is_empty();
@@ -157,41 +217,41 @@ pub(super) async fn set(
         context.client.state.group(&key).is_some_and(|group| group.rules.iter().any(has_unevaluated_alerts));
     let command = SetGroup { key, definition };
     let result = match supports_adoption && !has_adopted {
-        true => propose(&app, &AdoptGroup(command)).await?,
-        false => propose(&app, &command).await?,
+        true => propose(app, &AdoptGroup(command)).await?,
+        false => propose(app, &command).await?,
     };
-    result.map_err(|rejection| invalid(rejection.to_string()))?;
-    Ok(accepted())
+    result.map_err(invalid)
 }
 
-/// Rejects a group that exceeds its tenant's limits.
-async fn check_limits(app: &App, key: &GroupKey, group: &GroupSpec) -> Result<(), ApiError> {
-    let limits = app.ingest.config.limits_of(&key.tenant);
-    let limit_error = |resource: &str, setting: &str, max: u64, count: u64| {
-        let reason = format!("per-user {resource} limit (limit: {max} actual: {count}) exceeded: limits.{setting}");
-        Err(ApiError::new(ErrorType::BadData, reason))
-    };
-    let (max, rules) = (limits.ruler_max_rules_per_rule_group, group.rules.len() as u64);
-    if max > 0 && rules > max {
-        return limit_error("rules per rule group", "ruler_max_rules_per_rule_group", max, rules);
-    }
-    let max = limits.ruler_max_rule_groups_per_tenant;
-    if max == 0 {
+/// Rejects a change that raises the number of a tenant's groups above its limit.
+fn check_group_limit(
+    app: &App,
+    tenant: &TenantId,
+    posted: &BTreeMap<GroupKey, Definition>,
+    replaced: Option<&GroupKey>,
+) -> Result<(), ApiError> {
+    let state = app.rules.context.client.state.read();
+    let existing = state.groups.keys().filter(|key| key.tenant == *tenant && key.origin == GroupOrigin::Api);
+    let count =
+        existing.clone().filter(|key| !posted.contains_key(*key) && Some(*key) != replaced).count() + posted.len();
+    if count <= existing.count() {
         return Ok(());
     }
-    let groups = groups(app, &key.tenant).await?;
-    let exists = groups.get(&key.namespace).is_some_and(|groups| groups.iter().any(|group| group.name == key.name));
-    let count = groups.values().map(Vec::len).sum::<usize>() as u64 + 1;
-    match exists || count <= max {
-        true => Ok(()),
-        false => limit_error("rule groups", "ruler_max_rule_groups_per_tenant", max, count),
+    let max = app.ingest.config.limits_of(tenant).ruler_max_rule_groups_per_tenant;
+    check_limit("rule groups", "ruler_max_rule_groups_per_tenant", max, count)
+}
+
+fn check_limit(resource: &str, setting: &str, max: u64, count: usize) -> Result<(), ApiError> {
+    if max == 0 || count as u64 <= max {
+        return Ok(());
     }
+    Err(invalid(format!("per-user {resource} limit (limit: {max} actual: {count}) exceeded: limits.{setting}")))
 }
 
 async fn remove(app: &App, command: DeleteGroups, not_found_message: &str) -> Result<Response, ApiError> {
-    match propose(app, &command).await?.map_err(|rejection| ApiError::new(ErrorType::BadData, rejection.to_string()))? {
+    match propose(app, &command).await?.map_err(invalid)? {
         0 => Ok(not_found(not_found_message)),
-        _ => Ok(accepted()),
+        _ => Ok(accepted(&[])),
     }
 }
 

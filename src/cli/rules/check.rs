@@ -1,12 +1,13 @@
 //! `rules check`: validates and lints rule files.
 
 use std::collections::BTreeMap;
-use std::io::Read;
+use std::fs::File;
 use std::process::ExitCode;
 
 use super::super::columns::printable;
 use super::{CheckArgs, Lint};
 use crate::rules::file::{FileOptions, RuleFile, read};
+use crate::rules::yaml::read_text;
 
 /// Exit code for lint findings with `--lint-fatal`.
 const LINT_FAILED: u8 = 3;
@@ -14,16 +15,16 @@ const LINT_FAILED: u8 = 3;
 pub(super) fn run(args: &CheckArgs) -> ExitCode {
     let (mut has_errors, mut has_findings) = (false, false);
     let files: Vec<(String, std::io::Result<String>)> = match args.files.is_empty() {
-        true => {
-            let mut text = String::new();
-            vec![("standard input".into(), std::io::stdin().read_to_string(&mut text).map(|_| text))]
+        true => vec![("standard input".into(), read_text(std::io::stdin()))],
+        false => {
+            args.files.iter().map(|path| (path.display().to_string(), File::open(path).and_then(read_text))).collect()
         }
-        false => args.files.iter().map(|path| (path.display().to_string(), std::fs::read_to_string(path))).collect(),
     };
     for (name, text) in files {
         println!("Checking {}", printable(&name));
         let options = FileOptions {
             ignores_unknown: args.parsing.ignore_unknown_fields,
+            allows_extensions: args.parsing.extensions,
             parse: args.parsing.options(),
             ..FileOptions::default()
         };
@@ -35,12 +36,10 @@ pub(super) fn run(args: &CheckArgs) -> ExitCode {
                 error.lines().for_each(|line| eprintln!("{}: {}", printable(&name), printable(line)));
             }
             Ok(file) => {
-                if file.has_more_documents {
-                    eprintln!("  warning: only the first YAML document of the file is read");
-                }
+                file.warnings.iter().for_each(|warning| eprintln!("  warning: {}", printable(warning)));
                 let duplicate_rules = if args.lint == Lint::None { Vec::new() } else { duplicates(&file) };
                 if duplicate_rules.is_empty() {
-                    let rules: usize = file.groups.iter().map(|group| group.rules.len()).sum();
+                    let rules: usize = file.all_groups().map(|(_, group)| group.rules.len()).sum();
                     println!("  SUCCESS: {rules} rules found");
                 } else {
                     has_findings = true;
@@ -62,7 +61,7 @@ type NameAndLabels = (String, BTreeMap<String, String>);
 /// Returns the name and labels of each rule that duplicates another.
 fn duplicates(file: &RuleFile) -> Vec<NameAndLabels> {
     let mut seen: BTreeMap<NameAndLabels, usize> = BTreeMap::new();
-    for (group, rule) in file.groups.iter().flat_map(|group| group.rules.iter().map(move |rule| (group, rule))) {
+    for (group, rule) in file.all_groups().flat_map(|(_, group)| group.rules.iter().map(move |rule| (group, rule))) {
         let mut labels = group.labels.clone();
         labels.extend(rule.labels.clone());
         *seen.entry((rule.name().to_owned(), labels)).or_default() += 1;

@@ -5,7 +5,9 @@
 //!
 //! *Not here:* the nodes' own rule files, which the API does not expose.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
@@ -16,15 +18,21 @@ use super::{ServerArgs, SyncArgs};
 use crate::cli::columns::printable;
 use crate::cli::server::{client, without_passwords};
 use crate::promql::ParseOptions;
-use crate::rules::file::{FileOptions, GroupSpec, read, read_group};
+use crate::rules::file::{FileOptions, GroupSpec, read, read_listing};
 use crate::rules::serialize::SerializedGroup;
+use crate::rules::yaml::{read_text, to_yaml};
 
-/// Groups by namespace and name.
-type GroupsByName = BTreeMap<(String, String), GroupSpec>;
+/// The namespace and name of a group.
+type GroupName = (String, String);
+type GroupsByName = BTreeMap<GroupName, GroupSpec>;
+type NamedGroup<'a> = (&'a GroupName, &'a GroupSpec);
+
+/// The cluster names this setting when it rejects a valid group for lack of room.
+const GROUP_LIMIT: &str = "limits.ruler_max_rule_groups_per_tenant";
 
 fn file_options() -> FileOptions {
     // Accept experimental syntax here; the cluster checks whether it is enabled.
-    FileOptions { allows_mimir_fields: true, parse: ParseOptions::all(), ..FileOptions::default() }
+    FileOptions { allows_extensions: true, parse: ParseOptions::all(), ..FileOptions::default() }
 }
 
 /// Prints the error, if there is one, and returns the exit code.
@@ -51,38 +59,65 @@ pub(super) fn sync(args: &SyncArgs, dry_run: bool) -> ExitCode {
         let (server, (namespaces, desired)) = (RulesClient::new(&args.server)?, read_files(args)?);
         let mut existing = server.groups().await?;
         existing.retain(|(namespace, _), _| args.all_namespaces || namespaces.contains(namespace));
-        let (mut changes, mut rejected) = (0, 0);
+        let (mut rejected, mut over_limit) = (0, Vec::new());
         for (key, group) in desired.iter().filter(|(key, group)| existing.get(key) != Some(group)) {
-            let name = format!("{}/{}", printable(&key.0), printable(&key.1));
-            if !dry_run && let Err(reason) = server.set(&key.0, group).await {
+            if !dry_run && let Err(reason) = server.set(&key.0, group, None).await {
                 let RequestRejected(reason) = reason.downcast()?;
-                eprintln!("{name}: {}", without_passwords(&reason));
-                rejected += 1;
+                let message = format!("{}: {}", shown(key), without_passwords(&reason));
+                if reason.contains(GROUP_LIMIT) {
+                    over_limit.push((key, message));
+                } else {
+                    eprintln!("{message}");
+                    rejected += 1;
+                }
                 continue;
             }
-            changes += 1;
             match existing.get(key) {
                 Some(current) => {
-                    println!("~ {name}");
+                    println!("~ {}", shown(key));
                     show_difference(current, group)?;
                 }
-                None => println!("+ {name}"),
+                None => println!("+ {}", shown(key)),
             }
         }
-        let obsolete: Vec<_> = existing.keys().filter(|key| !desired.contains_key(key)).collect();
-        if rejected > 0 {
+        let mut obsolete: Vec<NamedGroup<'_>> = existing.iter().filter(|(key, _)| !desired.contains_key(key)).collect();
+        if rejected > 0 || over_limit.len() > obsolete.len() {
+            over_limit.iter().for_each(|(_, message)| eprintln!("{message}"));
+            rejected += over_limit.len();
             // Delete nothing: a rejected group may be the renamed replacement of a group in `obsolete`.
             bail!("{rejected} groups were rejected, so {} groups that are in no file were not deleted", obsolete.len());
         }
-        for key in obsolete {
+        replace(&server, over_limit.iter().map(|(key, _)| (*key, &desired[*key])).collect(), &mut obsolete).await?;
+        for (key, _) in obsolete {
             if !dry_run {
-                server.request(Method::DELETE, &[&key.0, &key.1], None).await?;
+                server.request(Method::DELETE, &[&key.0, &key.1], &[], None).await?;
             }
-            changes += 1;
-            println!("- {}/{}", printable(&key.0), printable(&key.1));
+            println!("- {}", shown(key));
         }
-        Ok(if dry_run && changes > 0 { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+        Ok(if dry_run && existing != desired { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }))
+}
+
+/// Lets each new group take the place of the obsolete group with the most rules in common, whose alerts it inherits.
+async fn replace(
+    server: &RulesClient<'_>,
+    mut new: Vec<NamedGroup<'_>>,
+    obsolete: &mut Vec<NamedGroup<'_>>,
+) -> anyhow::Result<()> {
+    let common = |a: &GroupSpec, b: &GroupSpec| a.rules.iter().filter(|rule| b.rules.contains(rule)).count();
+    // Renamed groups choose first, so that an unrelated group does not take their predecessor.
+    new.sort_by_cached_key(|(_, group)| Reverse(obsolete.iter().map(|(_, old)| common(group, old)).max()));
+    for (key, group) in new {
+        let best = (0..obsolete.len()).max_by_key(|at| common(group, obsolete[*at].1));
+        let (old, _) = obsolete.remove(best.context("no obsolete group is left to replace")?);
+        server.set(&key.0, group, Some(old)).await.with_context(|| shown(key))?;
+        println!("+ {}\n- {}", shown(key), shown(old));
+    }
+    Ok(())
+}
+
+fn shown((namespace, name): &GroupName) -> String {
+    format!("{}/{}", printable(namespace), printable(name))
 }
 
 pub(super) fn run_async(work: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
@@ -92,7 +127,7 @@ pub(super) fn run_async(work: impl Future<Output = anyhow::Result<ExitCode>>) ->
 
 /// Prints the lines that only one of two groups has.
 fn show_difference(before: &GroupSpec, after: &GroupSpec) -> anyhow::Result<()> {
-    let [before, after] = [before, after].map(|group| serde_saphyr::to_string(&SerializedGroup::from(group)));
+    let [before, after] = [before, after].map(|group| to_yaml(&SerializedGroup::from(group)));
     let (before, after) = (before?, after?);
     for (sign, lines, others) in [('-', &before, &after), ('+', &after, &before)] {
         let unique_lines = lines.lines().filter(|line| !others.lines().any(|other| other == *line));
@@ -105,18 +140,22 @@ fn show_difference(before: &GroupSpec, after: &GroupSpec) -> anyhow::Result<()> 
 fn read_files(args: &SyncArgs) -> anyhow::Result<(BTreeSet<String>, GroupsByName)> {
     let (mut namespaces, mut groups) = (BTreeSet::new(), GroupsByName::new());
     for path in &args.files {
-        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        let text = File::open(path).and_then(read_text).with_context(|| format!("read {}", path.display()))?;
         let file = read(&text, file_options()).map_err(|reason| anyhow::anyhow!("{}: {reason}", path.display()))?;
         let file_stem = || path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let namespace = file.namespace.unwrap_or_else(file_stem);
-        namespaces.insert(namespace.clone());
-        for group in file.groups {
+        file.warnings.iter().for_each(|warning| eprintln!("{}: warning: {}", path.display(), printable(warning)));
+        let namespace = file.namespace.clone().unwrap_or_else(file_stem);
+        match &file.objects {
+            Some(objects) => namespaces.extend(objects.keys().cloned()),
+            None => namespaces.extend([namespace.clone()]),
+        }
+        for (object, group) in file.all_groups() {
             if group.rules.is_empty() {
                 eprintln!("{}: group {:?} has no rules and is skipped", path.display(), group.name);
                 continue;
             }
-            let key = (namespace.clone(), group.name.clone());
-            if let Some(duplicate) = groups.insert(key, group) {
+            let key = (object.unwrap_or(&namespace).to_owned(), group.name.clone());
+            if let Some(duplicate) = groups.insert(key, group.clone()) {
                 bail!("{}: another file has a group {:?} in this namespace", path.display(), duplicate.name);
             }
         }
@@ -140,13 +179,19 @@ impl<'a> RulesClient<'a> {
     }
 
     /// Sends a request and returns the response body, or `None` if a GET or DELETE gets a 404.
-    async fn request(&self, method: Method, path: &[&str], body: Option<String>) -> anyhow::Result<Option<String>> {
+    async fn request(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &[(&str, &str)],
+        body: Option<String>,
+    ) -> anyhow::Result<Option<String>> {
         let mut url = format!("{}/prometheus/config/v1/rules", self.args.url.trim_end_matches('/'));
         for part in path {
             url.push('/');
             url.extend(utf8_percent_encode(part, NON_ALPHANUMERIC));
         }
-        let mut request = self.client.request(method.clone(), &url);
+        let mut request = self.client.request(method.clone(), &url).query(query);
         if let Some(tenant) = &self.args.tenant {
             request = request.header("X-Scope-OrgID", tenant);
         }
@@ -166,25 +211,18 @@ impl<'a> RulesClient<'a> {
         }
     }
 
-    /// Creates or replaces a group.
-    async fn set(&self, namespace: &str, group: &GroupSpec) -> anyhow::Result<()> {
-        let body = serde_json::to_string(&SerializedGroup::from(group))?;
-        self.request(Method::POST, &[namespace], Some(body)).await.map(drop)
+    /// Creates or replaces a group. The cluster then deletes `replaced`, and does not count it towards the limit.
+    async fn set(&self, namespace: &str, group: &GroupSpec, replaced: Option<&GroupName>) -> anyhow::Result<()> {
+        let body = to_yaml(&SerializedGroup::from(group))?;
+        let query = replaced.map(|old| vec![("replaces_namespace", old.0.as_str()), ("replaces", old.1.as_str())]);
+        self.request(Method::POST, &[namespace], &query.unwrap_or_default(), Some(body)).await.map(drop)
     }
 
     /// Fetches the groups set through the API.
     async fn groups(&self) -> anyhow::Result<GroupsByName> {
-        let Some(text) = self.request(Method::GET, &[], None).await? else { return Ok(GroupsByName::new()) };
-        let all: BTreeMap<String, Vec<serde_json::Value>> =
-            serde_saphyr::from_str(&text).context("read the groups of the cluster")?;
-        let mut groups = GroupsByName::new();
-        for (namespace, namespace_groups) in all {
-            for group in namespace_groups {
-                // JSON is valid YAML.
-                let group = read_group(&group.to_string(), file_options()).map_err(anyhow::Error::msg)?;
-                groups.insert((namespace.clone(), group.name.clone()), group);
-            }
-        }
-        Ok(groups)
+        let Some(text) = self.request(Method::GET, &[], &[], None).await? else { return Ok(GroupsByName::new()) };
+        let listed = read_listing(&text, file_options()).map_err(anyhow::Error::msg);
+        let listed = listed.context("read the groups of the cluster")?;
+        Ok(listed.into_iter().map(|(namespace, group)| ((namespace, group.name.clone()), group)).collect())
     }
 }

@@ -1,5 +1,6 @@
 //! `rules test`: runs rule unit tests.
 
+use std::fs::File;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -9,6 +10,7 @@ use super::junit::{self, JunitCase, JunitSuite};
 use crate::model::regexp::Search;
 use crate::rules::file::{self, FileOptions, GroupSpec};
 use crate::rules::unit_test::{RunOptions, read, run as run_test};
+use crate::rules::yaml::read_text;
 
 /// Runs the tests of all files.
 pub(super) fn run(args: &TestArgs) -> ExitCode {
@@ -52,10 +54,11 @@ pub(super) fn run(args: &TestArgs) -> ExitCode {
 }
 
 fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<JunitSuite, String> {
-    let text = std::fs::read_to_string(path).map_err(|e| e.to_string())?;
+    let text = File::open(path).and_then(read_text).map_err(|e| e.to_string())?;
     let (ignores_unknown, parse) = (args.parsing.ignore_unknown_fields, args.parsing.options());
     let tests = read(&text, ignores_unknown)?;
-    let options = FileOptions { ignores_unknown, parse, ..FileOptions::default() };
+    let options =
+        FileOptions { ignores_unknown, allows_extensions: args.parsing.extensions, parse, ..FileOptions::default() };
     let mut groups: Vec<GroupSpec> = Vec::new();
     for pattern in &tests.rule_files {
         let found = expand_glob(path, pattern)?;
@@ -63,10 +66,10 @@ fn test_file(args: &TestArgs, path: &Path, patterns: &[Search]) -> Result<JunitS
             eprintln!("  WARNING: no file match pattern {}", printable(pattern));
         }
         for path in found {
-            let text = std::fs::read_to_string(&path).map_err(|e| format!("{}: {e}", path.display()))?;
+            let text = File::open(&path).and_then(read_text).map_err(|e| format!("{}: {e}", path.display()))?;
             let with_path =
                 |error: String| error.lines().map(|line| format!("{}: {line}\n", path.display())).collect::<String>();
-            groups.extend(file::read(&text, options).map_err(with_path)?.groups);
+            groups.extend(file::read(&text, options).map_err(with_path)?.all_groups().map(|(_, group)| group.clone()));
         }
     }
     let selected_tests = tests

@@ -8,7 +8,7 @@ use crate::testkit::shared;
 /// Positions of the invalid `for` and `interval` durations in the test data. Prometheus does not report them.
 const DURATION_POSITIONS: [&str; 2] = ["6:10: ", "3:13: "];
 
-/// Cases whose message differs, because our YAML library words scanner errors differently.
+/// Cases whose message differs, because ours names the tab.
 const DIFFERENT_WORDING: [&str; 1] = ["tab indentation"];
 
 #[test]
@@ -71,7 +71,7 @@ fn public_mixin_rules_load() {
 fn api_groups_may_have_mimir_fields() {
     let text = "name: g\nsource_tenants: [a, b]\nalign_evaluation_time_on_interval: true\nevaluation_delay: 1m\n\
                 rules: [{record: r, expr: up}]\n";
-    let mimir = FileOptions { allows_mimir_fields: true, ..FileOptions::default() };
+    let mimir = FileOptions { allows_extensions: true, ..FileOptions::default() };
     let group = read_group(text, mimir).unwrap();
     assert_eq!((group.source_tenants.len(), group.is_aligned, group.query_offset_ms), (2, true, Some(60_000)));
     assert!(read_group(text, FileOptions::default()).unwrap_err().contains("field source_tenants not found"));
@@ -128,4 +128,52 @@ fn excessive_aliasing_is_rejected_early() {
     for text in texts {
         assert_eq!(read(&text, options).unwrap_err(), "yaml: document contains excessive aliasing");
     }
+}
+
+fn read_extended(text: &str) -> Result<RuleFile, String> {
+    read(text, FileOptions { allows_extensions: true, ..FileOptions::default() })
+}
+
+#[test]
+fn null_items_and_keys_are_skipped() {
+    let text = "groups:\n-\n- name: g\n  rules:\n  - # alert: B\n  - {record: r, expr: up, labels: {null: a}}\n";
+    assert_eq!(read_extended(text), read_extended("groups: [{name: g, rules: [{record: r, expr: up}]}]"));
+}
+
+#[test]
+fn foreign_fields_give_warnings_and_typos_give_errors() {
+    let text = "groups:\n- name: g\n  type: prometheus\n  eval_delay: 5s\n  params: {nocache: ['1']}\n  \
+                rules: [{alert: A, expr: up, debug: true}]\n";
+    let file = read_extended(text).unwrap();
+    assert_eq!(file.groups[0].query_offset_ms, Some(5000));
+    assert_eq!(file.warnings, ["line 6: field debug has no effect", "line 5: field params has no effect"]);
+    assert!(read_extended(&text.replace("debug", "fro")).unwrap_err().contains("line 6: field fro not found"));
+    assert!(read_extended(&text.replace("prometheus", "vlogs")).unwrap_err().contains("only groups of type"));
+}
+
+#[test]
+fn manifests_have_several_documents_and_lists() {
+    let object =
+        |metadata: &str| format!("{{kind: PrometheusRule, metadata: {{{metadata}}}, spec: {{groups: [name: g]}}}}");
+    let (a, b) = (object("name: a, uid: 1"), object("name: a, namespace: n"));
+    let file = read_extended(&format!("---\n---\nkind: Service\n---\n{a}\n---\nkind: List\nitems: [{b}]\n")).unwrap();
+    let names: Vec<_> = file.all_groups().map(|(object, group)| (object, group.name.as_str())).collect();
+    assert_eq!(names, [(Some("a"), "g"), (Some("n/a"), "g")]);
+    assert_eq!(file.warnings, ["line 3: objects of kind \"Service\" are skipped"]);
+    for (text, expected) in [
+        (format!("{a}\n---\n{a}"), "is repeated"),
+        (format!("{a}\n---\n'"), "line 3: found unexpected end"),
+        (format!("{a}\n---\ngroups: []"), "has no kind"),
+        (a.replace("Rule", "Rules"), "expected an object of kind"),
+        (a.replace("spec", "sepc"), "has no spec"),
+        (a.replace("groups", "group"), "field group not found"),
+    ] {
+        assert!(read_extended(&text).unwrap_err().contains(expected), "{text}");
+    }
+}
+
+#[test]
+fn an_invalid_template_in_the_labels_of_a_group_loads() {
+    let file = read_extended("groups: [{name: g, labels: {a: '{{'}, rules: [{alert: A, expr: up}]}]").unwrap();
+    assert!(crate::rules::compiled::CompiledRule::compile_group(&file.groups[0], ParseOptions::default()).is_ok());
 }
