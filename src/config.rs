@@ -298,12 +298,17 @@ impl Config {
         if let Some(message) = self.alerting.validation_error() {
             return invalid("alerting", &message);
         }
-        if let (false, Err(message)) = (self.rule_files_tenant.is_empty(), TenantId::new(&self.rule_files_tenant)) {
-            return invalid("rule_files_tenant", &message);
+        if self.external_labels.contains_key("") {
+            return invalid("external_labels", "a label name may not be empty");
         }
-        let monitoring_tenant = &self.self_monitoring.tenant;
-        if let (false, Err(message)) = (monitoring_tenant.is_empty(), TenantId::new(monitoring_tenant)) {
-            return invalid("self_monitoring.tenant", &message);
+        for (key, tenant) in [
+            ("rule_files_tenant", &self.rule_files_tenant),
+            ("builtin_alerts_tenant", &self.builtin_alerts_tenant),
+            ("self_monitoring.tenant", &self.self_monitoring.tenant),
+        ] {
+            if let (false, Err(message)) = (tenant.is_empty(), TenantId::new(tenant)) {
+                return invalid(key, &message);
+            }
         }
         let tls = &self.grpc_tls;
         let files = [("cert_file", &tls.cert_file), ("key_file", &tls.key_file), ("ca_file", &tls.ca_file)];
@@ -338,11 +343,15 @@ impl Config {
         self.join =
             peers.map(|peer| peer.trim_start_matches("http://").trim_end_matches('/')).collect::<Vec<_>>().join(",");
         if self.node_name.is_empty() {
-            let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-            self.node_name = if name.trim().is_empty() { "localhost".to_owned() } else { name.trim().to_owned() };
+            self.node_name = hostname();
         }
         Ok(())
     }
+}
+
+pub(crate) fn hostname() -> String {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    if name.trim().is_empty() { "localhost".to_owned() } else { name.trim().to_owned() }
 }
 
 /// Converts a bucket directory to an absolute `file://` URL; other values are returned unchanged.

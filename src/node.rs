@@ -23,6 +23,7 @@ mod compat;
 pub(crate) mod components;
 mod data_dir;
 mod eraser;
+mod external_url;
 mod failover;
 pub(crate) mod identity;
 mod joining;

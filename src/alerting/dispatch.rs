@@ -42,6 +42,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (proto::ForgetRules::KIND, super::removed_rules::apply),
     (proto::RecordArrivals::KIND, super::arrivals::apply),
     (proto::ServedTenants::KIND, super::served_tenants::apply),
+    (proto::UpdateOpenAlerts::KIND, super::open_alerts_command::apply),
 ];
 
 /// Whether this release can apply an entry.

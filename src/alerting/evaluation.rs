@@ -40,7 +40,8 @@ const SHARED_BUDGET_US: u64 = 1_000_000;
 
 pub struct RuleEvaluator {
     pub querier: Arc<dyn RuleQuerier>,
-    pub template_env: TemplateEnv,
+    /// Replaced by a reload.
+    pub template_env: arc_swap::ArcSwap<TemplateEnv>,
     /// Measures evaluation durations.
     pub clock: Arc<dyn Clock>,
     pub template_results: TemplateQueryCache,
@@ -221,7 +222,8 @@ impl RuleEvaluator {
     ) -> Result<Result<Vec<PresentAlert>, String>, Error> {
         let mut template_results = TemplateQueryResults::new();
         loop {
-            match alert.present(&eval.rule.name, results, eval.slot, &self.template_env, &template_results) {
+            match alert.present(&eval.rule.name, results, eval.slot, &self.template_env.load_full(), &template_results)
+            {
                 Ok(present) => return Ok(present),
                 Err(NeedsQuery(query)) => {
                     let template_result =
@@ -267,7 +269,7 @@ impl RuleEvaluator {
         let slot = last_present(&alert.times, compiled.timing, slot, definition.interval_ms);
         let mut template_results = TemplateQueryResults::new();
         loop {
-            match compiled.present(&rule.name, &result, slot, &self.template_env, &template_results) {
+            match compiled.present(&rule.name, &result, slot, &self.template_env.load_full(), &template_results) {
                 Ok(Ok(mut present)) => return present.pop().ok_or_else(missing_alert),
                 Ok(Err(reason)) => return Err(Error::new(Kind::Internal, reason)),
                 Err(NeedsQuery(query)) => {
@@ -463,7 +465,7 @@ mod tests {
             }
             let evaluator = RuleEvaluator {
                 querier: Arc::new(StubQuerier(mark == '+')),
-                template_env: template_env.clone(),
+                template_env: Arc::new(template_env.clone()).into(),
                 clock: Arc::new(SystemClock::default()),
                 template_results: TemplateQueryCache::default(),
             };

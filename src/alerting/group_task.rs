@@ -142,10 +142,6 @@ impl<'a> GroupTask<'a> {
         for step in 0..=self.group.definition.last_step() {
             self.writer.write(&self.group, step);
         }
-        // If a slot is due, the alerts may be long outdated, and its evaluation notifies.
-        if self.group.position.is_some_and(|last| last.slot >= self.newest_slot()) {
-            self.context.notifier.queue_due_alerts(self.key, &self.group, &self.rules);
-        }
         self.writer.queue.settle().await;
     }
 

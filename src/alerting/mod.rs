@@ -45,6 +45,8 @@ pub(crate) mod machine;
 pub(crate) mod metrics;
 pub(crate) mod missed_slots;
 pub(crate) mod notify;
+pub(crate) mod open_alerts;
+pub(crate) mod open_alerts_command;
 pub(crate) mod owners;
 pub(crate) mod pace;
 pub(crate) mod parts;

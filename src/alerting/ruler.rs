@@ -1,6 +1,6 @@
 //! Runs the rule groups that this node owns: on every tick, it starts and stops group tasks to match the assignment.
 //!
-//! *Invariants:* the ruler asks for no pulses while there are no rules and no alerts left to send.
+//! *Invariants:* the ruler asks for no pulses while there are no rules.
 //!
 //! *Not here:* evaluating a group (`group_task`), computing owners (`owners`), pulses (`liveness`).
 
@@ -73,8 +73,7 @@ impl Ruler {
         }
         let changes = {
             let state = context.client.state.read();
-            // Keep running until the alerts of the last removed rules are resolved.
-            if state.groups.is_empty() && ruler_state.owned.is_empty() && context.notifier.is_drained() {
+            if state.groups.is_empty() && ruler_state.owned.is_empty() {
                 drop(state);
                 return ruler_state.stop(context);
             }

@@ -14,6 +14,7 @@ pub(super) fn collect(state: &State) -> Sections {
         removed_rules: super::removed_rules::collect(state),
         senders: Some(state.senders.clone()).filter(|senders| *senders != Default::default()),
         served_tenants: super::served_tenants::collect(state),
+        open_alerts: state.open_alerts.to_updates(),
     }
 }
 
@@ -24,5 +25,6 @@ pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malf
     super::removed_rules::restore(state, sections.removed_rules.as_ref())?;
     state.senders = sections.senders.clone().unwrap_or_default();
     super::served_tenants::restore(state, &sections.served_tenants)?;
+    super::open_alerts_command::restore(state, &sections.open_alerts)?;
     Ok(())
 }

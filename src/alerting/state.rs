@@ -21,6 +21,7 @@ pub(crate) use super::alert::Alert;
 use super::definition::{Definition, GroupKey, labels_of};
 use super::elected::{ElectedReplica, HaClusterKey};
 use super::log::{AlertEvent, AlertLog, Delivery};
+use super::open_alerts::OpenAlerts;
 use super::pending_parts::PendingParts;
 use crate::meta::protocol::ALERTING_SECTIONS;
 use crate::model::{Labels, NodeId, TenantId};
@@ -59,6 +60,7 @@ pub struct State {
     pub removed: RemovedRules,
     /// The pieces received so far of results that are too large for one entry (`parts`).
     pub parts: BTreeMap<GroupKey, PendingParts>,
+    pub open_alerts: OpenAlerts,
     /// For each HA pair of Prometheus servers, the server whose samples are accepted.
     pub elected: BTreeMap<HaClusterKey, ElectedReplica>,
 }

@@ -58,7 +58,8 @@ them gives a warning, or an error if the tenant could lose samples that the flag
 
 As in Prometheus' `alerting` section: `alert_relabel_configs` and `alertmanagers`, each with `static_configs` or
 `dns_sd_configs` (types `SRV`, `A` and `AAAA`), `scheme`, `path_prefix`, `timeout`, `relabel_configs`,
-`alert_relabel_configs` and the settings of the [HTTP client](http-client.md).
+`alert_relabel_configs` and the settings of the [HTTP client](http-client.md). `tenants` reserves an entry for
+[some tenants](rules.md#notifications).
 
 ## external_labels
 

@@ -8,13 +8,13 @@
 //!
 //! *Flow:*
 //! 1. [`LiveConfig::prepare_reload`] loads and validates the configuration.
-//! 2. [`Reload::apply`] swaps in limits, overrides, rule files, the log level and the slow query threshold.
+//! 2. [`Reload::apply`] swaps in limits, overrides, rule files, alerting, the log level and the slow query threshold.
 //!
 //! *Not here:* triggering a reload (`alerting::rule_files`), files and flags (`config`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -33,6 +33,10 @@ pub(crate) type ConfigLoader = Box<dyn Fn() -> Result<LoadedConfig, Error> + Sen
 /// Applies a new log level.
 pub(crate) type SetLogLevel = Box<dyn Fn(&LogLevel) + Send + Sync>;
 
+/// Checks what only the notifier can check, such as certificates, and returns the step that applies the settings.
+pub(crate) type PrepareAlerting = Box<dyn Fn(&Config) -> Result<ApplyAlerting, String> + Send + Sync>;
+pub(crate) type ApplyAlerting = Box<dyn FnOnce() + Send + Sync>;
+
 /// A shared handle to the configuration. Dereferences to the startup configuration.
 #[derive(Clone)]
 pub struct LiveConfig(Arc<LiveConfigState>);
@@ -44,6 +48,7 @@ struct LiveConfigState {
     update_lock: Mutex<()>,
     loader: ConfigLoader,
     set_log_level: SetLogLevel,
+    prepare_alerting: OnceLock<PrepareAlerting>,
 }
 
 struct EffectiveConfig {
@@ -69,13 +74,15 @@ pub(crate) struct LimitLayers {
 pub struct Reload {
     live: LiveConfig,
     loaded: LoadedConfig,
+    apply_alerting: Option<ApplyAlerting>,
 }
 
 impl LiveConfig {
     /// Wraps the startup configuration.
     pub fn new(loaded: LoadedConfig, loader: ConfigLoader, set_log_level: SetLogLevel) -> Self {
         let (startup, current) = (loaded.config.clone(), ArcSwap::from_pointee(EffectiveConfig::of(loaded)));
-        Self(Arc::new(LiveConfigState { startup, current, update_lock: Mutex::new(()), loader, set_log_level }))
+        let (update_lock, prepare_alerting) = (Mutex::new(()), OnceLock::new());
+        Self(Arc::new(LiveConfigState { startup, current, update_lock, loader, set_log_level, prepare_alerting }))
     }
 
     /// The configuration with all reloads applied, but without the limits from the admin API.
@@ -165,7 +172,15 @@ impl LiveConfig {
 
     /// Reads file, variables and flags again.
     pub fn prepare_reload(&self) -> Result<Reload, Error> {
-        Ok(Reload { live: self.clone(), loaded: (self.0.loader)()? })
+        let loaded = (self.0.loader)()?;
+        let prepared = self.0.prepare_alerting.get().map(|prepare| prepare(&loaded.config)).transpose();
+        let apply_alerting = prepared.map_err(|message| Error::InvalidSetting { key: "alerting".into(), message })?;
+        Ok(Reload { live: self.clone(), loaded, apply_alerting })
+    }
+
+    /// Adds the notifier to each reload. Only the first call has an effect.
+    pub(crate) fn on_alerting_reload(&self, prepare: PrepareAlerting) {
+        self.0.prepare_alerting.get_or_init(|| prepare);
     }
 }
 
@@ -258,7 +273,7 @@ impl Reload {
 
     /// Applies the reload, logging which settings changed and which need a restart.
     pub fn apply(self) {
-        let Self { live: LiveConfig(inner), loaded } = self;
+        let Self { live: LiveConfig(inner), loaded, apply_alerting } = self;
         for warning in &loaded.warnings {
             tracing::warn!("configuration: {warning}");
         }
@@ -272,6 +287,9 @@ impl Reload {
         effective.rule_files = new.rule_files.clone();
         (effective.log.level, effective.query.slow_log_threshold) =
             (new.log.level.clone(), new.query.slow_log_threshold);
+        (effective.alerting, effective.external_labels) = (new.alerting.clone(), new.external_labels.clone());
+        (effective.builtin_alerts, effective.builtin_alerts_for) = (new.builtin_alerts, new.builtin_alerts_for);
+        effective.builtin_alerts_tenant = new.builtin_alerts_tenant.clone();
         let (from, to, mut unapplied) =
             (values_of(&mut old.clone()), values_of(&mut effective.clone()), values_of(&mut new.clone()));
         for (setting, to) in to.iter().filter(|(setting, to)| from.get(*setting) != Some(*to)) {
@@ -290,11 +308,16 @@ impl Reload {
             ("alerting", old.alerting != new.alerting),
             ("external_labels", old.external_labels != new.external_labels),
         ];
-        let structured = structured.into_iter().filter(|(_, has_changed)| *has_changed).map(|(name, _)| name);
-        let needs_restart: Vec<&str> = unapplied.keys().map(String::as_str).chain(structured).collect();
+        for (setting, _) in structured.into_iter().filter(|(_, has_changed)| *has_changed) {
+            tracing::info!(setting, "a setting has changed");
+        }
+        let needs_restart: Vec<&str> = unapplied.keys().map(String::as_str).collect();
         if !needs_restart.is_empty() {
             let settings = needs_restart.join(", ");
             tracing::warn!(settings, "these changed settings only take effect once this node is restarted");
+        }
+        if let Some(apply) = apply_alerting {
+            apply();
         }
         (inner.set_log_level)(&effective.log.level);
         // A setting that keeps its startup value also keeps its origin (the file line, variable or flag that set it).

@@ -80,6 +80,14 @@ section! {
         small_tenant_series: u64 = 10_000;
         /// Has no effect, and logs a warning if set: every node runs all roles.
         roles: Roles = Roles::All;
+        /// Whether to send alerts about failing rules, rule groups that are behind, undelivered notifications and
+        /// rejected rule files.
+        builtin_alerts: bool = true;
+        /// How long such a problem must last before its alert fires.
+        builtin_alerts_for: Duration = secs(60), within secs(1), hours(24);
+        /// The operator's tenant, whose Alertmanagers get the built-in alerts about notifications and rule files. These
+        /// alerts name other tenants. Empty means `rule_files_tenant`.
+        builtin_alerts_tenant: String = String::new();
         /// Whether to serve the admin API (`/api/v1/admin/…`): flushes, compaction, draining and removing nodes, and
         /// the queries of all tenants.
         enable_admin_api: bool = false;

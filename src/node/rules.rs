@@ -5,7 +5,6 @@
 //!
 //! *Not here:* evaluating (`alerting`), the configuration API (`api::http::ruler`).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::components::Components;
+use super::external_url::external_url;
 use crate::alerting::backfill::Backfills;
 use crate::alerting::evaluation::{RuleEvaluator, RuleQuerier};
 use crate::alerting::group_task::{PART_BYTES, RulerContext, run_group};
@@ -28,7 +28,7 @@ use crate::alerting::waits::SenderWaits;
 use crate::alerting::writer::RuleResultWriter;
 use crate::alerting::{Client, Ruler, rule_settings};
 use crate::api::http::{RulerHandles, WebConfig, reload_all};
-use crate::config::LiveConfig;
+use crate::config::{LiveConfig, hostname};
 use crate::env::work::SpawnBoxed;
 use crate::error::Kind;
 use crate::ingest::{Ingest, Shards};
@@ -58,6 +58,8 @@ impl Components {
         let elections = ReplicaElections::new(ruler_context.client.clone(), self.metrics.alerting.clone());
         // Cannot fail: this runs once for the node's only write path.
         let _ = ingest.elections.set(Arc::new(elections));
+        ruler_context.notifier.watch(&files);
+        follow_reloads(&self.config, &ruler_context.notifier);
         background.spawn_boxed(Arc::clone(&ruler_context.notifier).run());
         background.spawn_boxed(watch_rule_files(
             hangups,
@@ -80,12 +82,8 @@ impl Components {
         connect: TransportFactory<'_>,
     ) -> anyhow::Result<RulerContext> {
         let (config, metrics) = (&self.config, self.metrics.alerting.clone());
-        let url = match config.external_url.as_str() {
-            "" => format!("http://{}", config.http),
-            url => url.trim_end_matches('/').to_owned(),
-        };
         let labels = config.external_labels.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        let shared_url: Arc<str> = url.as_str().into();
+        let shared_url: Arc<str> = external_url(config, &hostname()).into();
         let template_env = TemplateEnv {
             external_labels: string_map(labels),
             external_url: Some(Arc::clone(&shared_url)),
@@ -94,21 +92,19 @@ impl Components {
         let clock = Arc::clone(&self.clock);
         let evaluator = Arc::new(RuleEvaluator {
             querier,
-            template_env,
+            template_env: Arc::new(template_env).into(),
             clock: Arc::clone(&clock),
             template_results: TemplateQueryCache::default(),
         });
-        let external = (config.external_labels.clone(), url);
         let client = Client { host: self.host.clone(), state: self.alerting.clone(), meta: self.meta.clone() };
-        let (notifier_evaluator, notifier_metrics) = (Arc::clone(&evaluator), metrics.clone());
         let liveness = Arc::new(Liveness::new(self.me.node(), client.clone(), Arc::clone(&clock)));
         let notifier = Notifier::new(
+            self.me.node(),
             client.clone(),
             Arc::clone(&liveness),
-            &config.alerting,
-            external,
-            notifier_evaluator,
-            notifier_metrics,
+            config,
+            Arc::clone(&evaluator),
+            metrics.clone(),
             connect,
         );
         Ok(RulerContext {
@@ -127,6 +123,17 @@ impl Components {
     }
 }
 
+/// Makes each reload check and apply the notifier's settings.
+fn follow_reloads(config: &LiveConfig, notifier: &Arc<Notifier>) {
+    // The notifier refers to the configuration, so a strong reference would keep both for ever.
+    let notifier = Arc::downgrade(notifier);
+    config.on_alerting_reload(Box::new(move |config| {
+        let notifier = notifier.upgrade().ok_or("the node has stopped")?;
+        let settings = notifier.prepare(config, &http_transport)?;
+        Ok(Box::new(move || notifier.configure(settings)))
+    }));
+}
+
 /// Loads the rule files at start-up, and reloads them with the configuration on SIGHUP.
 async fn watch_rule_files(
     mut hangups: Signal,
@@ -137,11 +144,6 @@ async fn watch_rule_files(
 ) {
     let (client, mut is_reload) = (&ruler_context.client, false);
     loop {
-        // At start-up, remember the rule groups that the files may replace, so that their firing alerts can be sent as
-        // resolved (withdrawn) after loading. On a reload the notifier already tracks the rule groups and does this
-        // itself.
-        let may_replace = !is_reload && !files.patterns.is_empty() && client.barrier().await.is_ok();
-        let previous_groups = if may_replace { client.state.read().groups.clone() } else { BTreeMap::new() };
         let result = match is_reload {
             true => reload_all(&web, &files, &config, client).await,
             false => files.load(client, false).await,
@@ -150,7 +152,6 @@ async fn watch_rule_files(
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         }
-        ruler_context.notifier.withdraw_replaced(&previous_groups, ruler_context.parse).await;
         if hangups.recv().await.is_none() {
             return std::future::pending().await;
         }

@@ -19,6 +19,7 @@ mod lateness;
 mod log;
 mod membership;
 mod node;
+mod notifications;
 mod pairs;
 mod prometheus;
 mod reports;

@@ -2,7 +2,7 @@
 //!
 //! *Invariants:* a failure is either permanent or retryable.
 //!
-//! *Not here:* when requests are made (`notify::target`), credentials, TLS and proxies (`http_client`).
+//! *Not here:* when requests are made (`notify::queue`), credentials, TLS and proxies (`http_client`).
 
 use std::sync::Arc;
 

@@ -9,12 +9,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use futures::future::join_all;
-use parking_lot::Mutex;
 
-use super::http::DeliveryError;
-use super::{AlertKey, Notifier};
-use crate::alerting::GroupKey;
+use super::notification::{AlertKey, Notification};
+use crate::alerting::client::Client;
 use crate::alerting::command::RecordDelivery;
+use crate::alerting::definition::GroupKey;
 use crate::alerting::log::Delivery;
 
 /// Timeout of a proposal. It is short because the next batch of alerts waits for the proposal.
@@ -23,69 +22,69 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ERROR_CHARS: usize = 300;
 
 /// When an alert began to fire, and when it was resolved.
-pub(super) type AlertTransitions = (Option<i64>, Option<i64>);
+type AlertTransitions = (i64, Option<i64>);
 
-/// Tracks the attempts already recorded for one Alertmanager.
+/// The attempts of one queue that are already recorded.
 #[derive(Default)]
-pub(super) struct DeliveryRecorder(Mutex<RecordedDeliveries>);
-
-#[derive(Default)]
-struct RecordedDeliveries {
+pub(super) struct DeliveryRecorder {
     delivered: HashMap<AlertKey, AlertTransitions>,
     /// Alerts whose last attempt failed.
     failed: HashMap<AlertKey, AlertTransitions>,
+    last_error: Option<String>,
 }
 
 impl DeliveryRecorder {
-    /// Records the outcome of a request.
-    pub(super) async fn record(
-        &self,
-        notifier: &Notifier,
+    /// Notes the outcome of a request, and returns the events to propose.
+    pub(super) fn record(
+        &mut self,
         url: &str,
-        alerts: &[(AlertKey, AlertTransitions)],
-        outcome: &Result<(), DeliveryError>,
-    ) {
-        let error: Option<String> = match outcome {
-            Ok(()) => None,
-            Err(DeliveryError::Refused(reason) | DeliveryError::Failed(reason)) => {
-                Some(reason.chars().take(MAX_ERROR_CHARS).collect())
-            }
-        };
+        alerts: &[Notification],
+        error: Option<&str>,
+        at: i64,
+    ) -> Vec<RecordDelivery> {
+        let error: Option<String> = error.map(|error| error.chars().take(MAX_ERROR_CHARS).collect());
+        self.last_error = error.clone().or(self.last_error.take());
         let mut groups: BTreeMap<&GroupKey, u64> = BTreeMap::new();
-        {
-            let mut recorded = self.0.lock();
-            for (key, transitions) in alerts {
-                let is_new = match &error {
-                    None => {
-                        recorded.failed.remove(key);
-                        recorded.delivered.insert(key.clone(), *transitions) != Some(*transitions)
-                    }
-                    Some(_) => recorded.failed.insert(key.clone(), *transitions) != Some(*transitions),
-                };
-                if is_new {
-                    *groups.entry(&key.group).or_default() += 1;
-                }
+        for alert in alerts {
+            let AlertKey::Rule { group, .. } = &alert.key else { continue };
+            if error.is_none() {
+                self.failed.remove(&alert.key);
+            }
+            let recorded = if error.is_none() { &mut self.delivered } else { &mut self.failed };
+            let transitions = (alert.starts_at, alert.resolved_at);
+            if recorded.insert(alert.key.clone(), transitions) != Some(transitions) {
+                *groups.entry(&**group).or_default() += 1;
             }
         }
-        let at = notifier.clock.now_ms();
         let reports = groups.into_iter().map(|(key, alerts)| {
             let delivery = Delivery { at, alertmanager: url.to_owned(), alerts, error: error.clone() };
             RecordDelivery { key: key.clone(), delivery }
         });
-        let reports: Vec<RecordDelivery> = reports.collect();
-        let propose = |report| tokio::time::timeout(TIMEOUT, notifier.client.propose(report));
-        for response in join_all(reports.iter().map(propose)).await {
-            // From the outside in: the timeout, the proposal, and the state machine's reply.
-            if !matches!(response, Ok(Ok(Ok(())))) {
-                tracing::debug!(url, ?response, "cannot record a notification in the alert log");
-            }
-        }
+        reports.collect()
+    }
+
+    /// The last error, as long as the alert of some rule is undelivered.
+    pub(super) fn failure(&self) -> Option<String> {
+        self.last_error.clone().filter(|_| !self.failed.is_empty())
+    }
+
+    /// Drops an alert that needs no sending any more.
+    pub(super) fn forget_failure(&mut self, key: &AlertKey) {
+        self.failed.remove(key);
     }
 
     /// Drops the alerts that this node no longer sends.
-    pub(super) fn retain(&self, is_tracked: impl Fn(&AlertKey) -> bool) {
-        let mut recorded = self.0.lock();
-        recorded.delivered.retain(|key, _| is_tracked(key));
-        recorded.failed.retain(|key, _| is_tracked(key));
+    pub(super) fn retain(&mut self, is_tracked: impl Fn(&AlertKey) -> bool) {
+        self.delivered.retain(|key, _| is_tracked(key));
+        self.failed.retain(|key, _| is_tracked(key));
+    }
+}
+
+pub(super) async fn propose(client: &Client, reports: &[RecordDelivery]) {
+    for response in join_all(reports.iter().map(|report| tokio::time::timeout(TIMEOUT, client.propose(report)))).await {
+        // From the outside in: the timeout, the proposal, and the state machine's reply.
+        if !matches!(response, Ok(Ok(Ok(())))) {
+            tracing::debug!(?response, "cannot record a notification in the alert log");
+        }
     }
 }

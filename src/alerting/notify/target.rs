@@ -1,234 +1,221 @@
-//! Alertmanager discovery, and a send queue for each Alertmanager.
+//! Which Alertmanagers receive a tenant's alerts, and with which labels.
 //!
-//! *Invariants:* a request has at most [`MAX_BATCH_SIZE`] alerts. After a retryable failure its alerts are queued
-//! again, without duplicates.
+//! *Invariants:* a tenant that some entry of `alertmanagers` names uses only those entries. An Alertmanager has the
+//! same id on all nodes, and keeps it when its HTTP settings change.
 //!
-//! *Not here:* selecting alerts and building payloads (`notify`), requests (`notify::http`).
+//! *Not here:* sending (`queue`), requests (`http`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::JoinSet;
+use xxhash_rust::xxh3::xxh3_64;
 
-use super::http::{DeliveryError, PostAlerts, TransportFactory};
-use super::reports::DeliveryRecorder;
-use super::{AlertKey, Notifier};
+use super::http::{PostAlerts, TransportFactory};
+use crate::config::Config;
 use crate::config::alerting::Alertmanagers;
 use crate::discovery::{ADDRESS_LABEL, Discovery, TargetGroup};
-use crate::env::work::SpawnBoxed;
+use crate::model::{Labels, LabelsBuilder, TENANT_LABEL, TenantId};
 use crate::relabel::Relabeller;
 
-/// Maximum number of alerts per request.
-const MAX_BATCH_SIZE: usize = 256;
-/// Initial and maximum delay after a failure.
-const RETRY_BACKOFF: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
-/// How often to check for a recently committed pulse. Without one, this node sends no alerts.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SCHEME_LABEL: &str = "__scheme__";
+const PATH_LABEL: &str = "__alerts_path__";
 
-/// The settings and transport shared by the Alertmanagers of one configuration entry.
+#[derive(Clone, Default)]
+struct Urls {
+    active: BTreeSet<String>,
+    /// Dropped by relabelling.
+    dropped: BTreeSet<String>,
+}
+
+/// A URL as it may be shown: a target can be `user:password@host`.
+pub(super) fn without_login(url: &str) -> String {
+    let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
+    let authority = rest.split('/').next().unwrap_or(rest);
+    format!("{scheme}://{}", &rest[authority.rfind('@').map_or(0, |at| at + 1)..])
+}
+
+/// One entry of `alertmanagers`.
 pub(super) struct AlertmanagerSet {
     config: Alertmanagers,
-    post: PostAlerts,
-    relabel: Relabeller,
-    /// Relabelling of the alerts sent to this set.
-    pub(super) alert_relabel: Relabeller,
+    pub post: PostAlerts,
+    target_relabeller: Relabeller,
+    external_labels: Labels,
+    /// The rules for all entries, then its own.
+    alert_relabeller: Relabeller,
+    /// Outlives a reload, so that a failing lookup still keeps its last targets.
+    discovery: Arc<tokio::sync::Mutex<Discovery>>,
+    /// `None` until the first discovery ends.
+    urls: Mutex<Option<Urls>>,
 }
 
-struct AlertmanagerTarget {
-    url: String,
-    set: Arc<AlertmanagerSet>,
-    queue: Mutex<BTreeSet<AlertKey>>,
-    wake: Notify,
-    /// Whether a request is in flight.
-    is_sending: AtomicBool,
-    /// Records the outcome of deliveries to this Alertmanager.
-    reports: DeliveryRecorder,
-}
-
-pub(super) struct AlertmanagerTargets {
-    sets: Vec<Arc<AlertmanagerSet>>,
-    active: Mutex<BTreeMap<String, Arc<AlertmanagerTarget>>>,
-    dropped: Mutex<BTreeSet<String>>,
-}
-
-impl AlertmanagerTargets {
-    pub(super) fn new(configs: &[Alertmanagers], connect: TransportFactory<'_>) -> Result<Self, String> {
-        let set = |config: &Alertmanagers| {
-            Ok(Arc::new(AlertmanagerSet {
-                post: connect(config)?,
-                relabel: Relabeller::new(&config.relabel_configs)?,
-                alert_relabel: Relabeller::new(&config.alert_relabel_configs)?,
-                config: config.clone(),
-            }))
-        };
-        let sets = configs.iter().map(set).collect::<Result<_, String>>()?;
-        Ok(Self { sets, active: Mutex::default(), dropped: Mutex::default() })
-    }
-
-    /// The URLs of the active Alertmanagers, and of those that relabelling dropped.
-    pub(super) fn addresses(&self) -> [Vec<String>; 2] {
-        [self.active.lock().keys().cloned().collect(), self.dropped.lock().iter().cloned().collect()]
-    }
-
-    pub(super) fn is_configured(&self) -> bool {
-        self.sets.iter().any(|set| set.config.has_targets())
-    }
-
-    /// Whether no alert is queued or in flight.
-    pub(super) fn is_empty(&self) -> bool {
-        self.active
-            .lock()
-            .values()
-            .all(|target| target.queue.lock().is_empty() && !target.is_sending.load(Ordering::Acquire))
-    }
-
-    pub(super) fn queue(&self, alerts: &[AlertKey]) {
-        if alerts.is_empty() {
-            return;
+impl AlertmanagerSet {
+    /// The labels with which an alert is sent, or `None` if relabelling drops it.
+    pub(super) fn sent_labels(&self, tenant: &TenantId, alert: &Labels) -> Option<Labels> {
+        let mut labels = self.external_labels.to_builder();
+        // Unless the alert has this label itself, it is for relabelling only.
+        labels.set(TENANT_LABEL, tenant.as_str());
+        for (name, value) in alert.iter() {
+            labels.set(name, value);
         }
-        for target in self.active.lock().values() {
-            target.queue.lock().extend(alerts.iter().cloned());
-            target.wake.notify_one();
+        let is_kept = self.alert_relabeller.apply(&mut labels);
+        if !alert.has(TENANT_LABEL) {
+            labels.remove(TENANT_LABEL);
         }
+        Some(labels.build()).filter(|labels| is_kept && !labels.is_empty())
     }
 
-    /// Runs discovery and the send tasks until dropped.
-    pub(super) async fn run(&self, notifier: &Arc<Notifier>) {
-        let mut senders = JoinSet::new();
-        let mut send_tasks = BTreeMap::new();
-        let mut discoveries: Vec<_> = self
-            .sets
-            .iter()
-            .map(|set| Discovery::new(&set.config.static_configs, &set.config.dns_sd_configs))
-            .collect();
-        let Some(refresh_interval) = discoveries.iter().map(Discovery::refresh_interval).min() else { return };
+    pub(super) fn names(&self, tenant: &TenantId) -> bool {
+        self.config.tenants.iter().any(|named| named == tenant.as_str())
+    }
+
+    fn urls(&self) -> Urls {
+        self.urls.lock().clone().unwrap_or_default()
+    }
+
+    async fn discover(&self, refreshed: &Notify) {
         loop {
-            let groups = join_all(discoveries.iter_mut().map(Discovery::refresh)).await;
-            self.dropped.lock().clear();
-            let found: Vec<_> = self.sets.iter().zip(&groups).map(|(set, groups)| self.urls(set, groups)).collect();
-            let found: BTreeMap<String, Arc<AlertmanagerSet>> = found.into_iter().flatten().collect();
-            {
-                let mut active = self.active.lock();
-                active.retain(|url, _| found.contains_key(url));
-                for (url, set) in found {
-                    let (queue, wake, is_sending) = (Mutex::default(), Notify::new(), AtomicBool::new(false));
-                    let reports = DeliveryRecorder::default();
-                    let target = || AlertmanagerTarget { url: url.clone(), set, queue, wake, is_sending, reports };
-                    active.entry(url.clone()).or_insert_with(|| Arc::new(target()));
-                }
-                send_tasks.retain(|url: &String, task: &mut tokio::task::AbortHandle| {
-                    let is_active = active.contains_key(url);
-                    if !is_active {
-                        task.abort();
-                    }
-                    is_active
-                });
-                for (url, target) in &*active {
-                    let (target, notifier) = (Arc::clone(target), Arc::clone(notifier));
-                    send_tasks.entry(url.clone()).or_insert_with(|| senders.spawn_boxed(target.run(notifier)));
-                }
-                active.values().for_each(|target| target.reports.retain(|key| notifier.is_tracked(key)));
-                notifier.metrics.discovered.set(active.len() as i64);
-            }
-            while senders.try_join_next().is_some() {}
-            tokio::time::sleep(refresh_interval).await;
+            let mut discovery = self.discovery.lock().await;
+            let (groups, interval) = (discovery.refresh().await, discovery.refresh_interval());
+            drop(discovery);
+            *self.urls.lock() = Some(self.urls_of(&groups));
+            refreshed.notify_one();
+            tokio::time::sleep(interval).await;
         }
     }
 
-    /// The URLs of a set's targets after relabelling.
-    fn urls(&self, set: &Arc<AlertmanagerSet>, groups: &[TargetGroup]) -> Vec<(String, Arc<AlertmanagerSet>)> {
-        let mut urls = Vec::new();
-        for mut labels in groups.iter().flat_map(TargetGroup::targets) {
-            let (scheme, prefix) = (&set.config.scheme, set.config.path_prefix.trim_end_matches('/'));
-            let path = format!(
-                "{}{prefix}/api/v2/alerts",
-                if prefix.starts_with('/') || prefix.is_empty() { "" } else { "/" }
-            );
-            let original_url = format!("{scheme}://{}{path}", labels.get(ADDRESS_LABEL));
-            labels.set("__scheme__", scheme).set("__alerts_path__", &path);
-            if !set.relabel.apply(&mut labels) {
-                self.dropped.lock().insert(original_url);
-                continue;
-            }
-            let label = |name: &str| labels.get(name);
-            urls.push((
-                format!("{}://{}{}", label("__scheme__"), label("__address__"), label("__alerts_path__")),
-                Arc::clone(set),
-            ));
+    fn urls_of(&self, groups: &[TargetGroup]) -> Urls {
+        let path = match self.config.path_prefix.trim_matches('/') {
+            "" => "/api/v2/alerts".to_owned(),
+            prefix => format!("/{prefix}/api/v2/alerts"),
+        };
+        let url = |target: &LabelsBuilder| {
+            format!("{}://{}{}", target.get(SCHEME_LABEL), target.get(ADDRESS_LABEL), target.get(PATH_LABEL))
+        };
+        let mut urls = Urls::default();
+        for mut target in groups.iter().flat_map(TargetGroup::targets) {
+            target.set(SCHEME_LABEL, &self.config.scheme).set(PATH_LABEL, &path);
+            let original = url(&target);
+            match self.target_relabeller.apply(&mut target) {
+                true => urls.active.insert(url(&target)),
+                false => urls.dropped.insert(original),
+            };
         }
         urls
     }
 }
 
-impl AlertmanagerTarget {
-    async fn run(self: Arc<Self>, notifier: Arc<Notifier>) {
-        let mut backoff = RETRY_BACKOFF[0];
-        loop {
-            while !self.queue.lock().is_empty() && !notifier.liveness.has_recent_pulse() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            let keys = self.next_batch();
-            let Some(tenant) = keys.first().map(|key| key.group.tenant.clone()) else {
-                self.wake.notified().await;
-                continue;
-            };
-            self.is_sending.store(true, Ordering::Release);
-            notifier.metrics.queued(&self.url, self.queue.lock().len() + keys.len());
-            let payloads = join_all(keys.iter().map(|key| notifier.describe(key, &self.set))).await;
-            let payloads = keys.iter().cloned().zip(payloads).filter_map(|(key, payload)| Some((key, payload?)));
-            let (transitions, alerts): (Vec<_>, Vec<_>) =
-                payloads.map(|(key, (transitions, alert))| ((key, transitions), alert)).unzip();
-            if !notifier.liveness.has_recent_pulse() {
-                // Building the payloads took long, or the process was paused. Another node may own these alerts by now.
-                self.queue.lock().extend(keys);
-                self.is_sending.store(false, Ordering::Release);
-                continue;
-            }
-            let count = alerts.len();
-            let outcome =
-                if alerts.is_empty() { Ok(()) } else { (self.set.post)(self.url.clone(), tenant, alerts).await };
-            notifier.metrics.sent(&self.url, count, &outcome);
-            self.reports.record(&notifier, &self.url, &transitions, &outcome).await;
-            backoff = match outcome {
-                Ok(()) => RETRY_BACKOFF[0],
-                // No retry: the request would be refused again. After a 400, Alertmanager has stored the valid alerts.
-                Err(DeliveryError::Refused(reason)) => {
-                    tracing::warn!(alertmanager = self.url, alerts = count, error = reason, "alerts were rejected");
-                    RETRY_BACKOFF[0]
-                }
-                Err(DeliveryError::Failed(reason)) => {
-                    tracing::warn!(
-                        alertmanager = self.url,
-                        alerts = count,
-                        error = reason,
-                        "sending alerts failed, trying again"
-                    );
-                    self.queue.lock().extend(keys);
-                    tokio::time::sleep(backoff).await;
-                    (backoff * 2).min(RETRY_BACKOFF[1])
-                }
-            };
-            self.is_sending.store(false, Ordering::Release);
-            notifier.metrics.queued(&self.url, self.queue.lock().len());
-        }
+/// The `alerting` section and the external labels, ready for use.
+#[derive(Default)]
+pub(super) struct Targets {
+    sets: Vec<Arc<AlertmanagerSet>>,
+}
+
+impl Targets {
+    /// An error names the invalid entry.
+    pub(super) fn new(config: &Config, connect: TransportFactory<'_>, previous: &Self) -> Result<Self, String> {
+        let set = |entry: &Alertmanagers| -> Result<Arc<AlertmanagerSet>, String> {
+            let (lists, names) = (&entry.static_configs, &entry.dns_sd_configs);
+            let mut known = previous.sets.iter();
+            let known = known.find(|set| set.config.static_configs == *lists && set.config.dns_sd_configs == *names);
+            let new_discovery = || Arc::new(tokio::sync::Mutex::new(Discovery::new(lists, names)));
+            let alert_rules = [&config.alerting.alert_relabel_configs[..], &entry.alert_relabel_configs[..]].concat();
+            Ok(Arc::new(AlertmanagerSet {
+                config: entry.clone(),
+                post: connect(entry)?,
+                target_relabeller: Relabeller::new(&entry.relabel_configs)?,
+                external_labels: Labels::from_pairs(&config.external_labels),
+                alert_relabeller: Relabeller::new(&alert_rules)?,
+                discovery: known.map_or_else(new_discovery, |set| Arc::clone(&set.discovery)),
+                urls: Mutex::default(),
+            }))
+        };
+        let entries = config.alerting.alertmanagers.iter().enumerate();
+        let sets = entries.map(|(at, entry)| set(entry).map_err(|reason| format!("alertmanagers[{at}]: {reason}")));
+        Ok(Self { sets: sets.collect::<Result<_, String>>()? })
     }
 
-    /// Dequeues the next batch of alerts, all from one tenant.
-    fn next_batch(&self) -> Vec<AlertKey> {
-        let mut queue = self.queue.lock();
-        let tenant = queue.first().map(|key| key.group.tenant.clone());
-        let mut keys = Vec::new();
-        while keys.len() < MAX_BATCH_SIZE && queue.first().map(|key| &key.group.tenant) == tenant.as_ref() {
-            match queue.pop_first() {
-                Some(key) => keys.push(key),
-                None => break,
-            }
+    /// Runs until dropped. Each entry refreshes by itself, so a slow lookup delays no other.
+    pub(super) async fn discover(&self, refreshed: &Notify) {
+        join_all(self.sets.iter().map(|set| set.discover(refreshed))).await;
+        std::future::pending().await
+    }
+
+    fn sets_of(&self, tenant: &TenantId) -> Vec<&Arc<AlertmanagerSet>> {
+        let own: Vec<_> = self.sets.iter().filter(|set| set.names(tenant)).collect();
+        if own.is_empty() { self.shared_sets() } else { own }
+    }
+
+    fn shared_sets(&self) -> Vec<&Arc<AlertmanagerSet>> {
+        self.sets.iter().filter(|set| set.config.tenants.is_empty()).collect()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.sets.is_empty()
+    }
+
+    pub(super) fn serves(&self, tenant: &TenantId) -> bool {
+        self.sets_of(tenant).iter().any(|set| set.config.has_targets())
+    }
+
+    /// `None` means all tenants.
+    pub(super) fn served_tenants(&self) -> Option<BTreeSet<TenantId>> {
+        let sets = || self.sets.iter().filter(|set| set.config.has_targets());
+        let named = sets().flat_map(|set| &set.config.tenants).filter_map(|name| TenantId::new(name).ok());
+        sets().all(|set| !set.config.tenants.is_empty()).then(|| named.collect())
+    }
+
+    /// Whether the first discovery has ended for all entries of a tenant.
+    pub(super) fn is_discovered(&self, tenant: &TenantId) -> bool {
+        self.sets_of(tenant).iter().all(|set| set.urls.lock().is_some())
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.sets.iter().map(|set| set.urls().active.len()).sum()
+    }
+
+    /// A tenant's active URLs, and those that relabelling dropped.
+    pub(super) fn urls(&self, tenant: Option<&TenantId>) -> [Vec<String>; 2] {
+        let (mut active, mut dropped) = (BTreeSet::new(), BTreeSet::new());
+        let sets = tenant.map_or_else(|| self.shared_sets(), |tenant| self.sets_of(tenant));
+        for urls in sets.into_iter().map(|set| set.urls()) {
+            active.extend(urls.active);
+            dropped.extend(urls.dropped);
         }
-        keys
+        [active, dropped].map(|urls: BTreeSet<String>| urls.iter().map(|url| without_login(url)).collect())
+    }
+
+    /// A tenant's Alertmanagers by id, each with its URL and its entry.
+    pub(super) fn alertmanagers(&self, tenant: &TenantId) -> BTreeMap<u64, (String, Arc<AlertmanagerSet>)> {
+        let (sets, mut found) = (self.sets_of(tenant), BTreeMap::new());
+        let all: Vec<_> =
+            sets.into_iter().flat_map(|set| set.urls().active.into_iter().map(move |url| (url, set))).collect();
+        for (url, set) in &all {
+            // Entries with one URL differ in the alerts that they take. With ids by position, removing one entry would
+            // have the next resolve its alerts.
+            let is_shared = all.iter().filter(|(other, _)| other == url).count() > 1;
+            let rules = set.config.alert_relabel_configs.iter().filter(|_| is_shared);
+            let name = rules.fold(url.clone(), |name, rule| {
+                format!("{name}\n{}\n{}\n{:?}", rule.source_labels.join(","), rule.regex, rule.action)
+            });
+            let mut id = xxh3_64(name.as_bytes());
+            while found.contains_key(&id) {
+                id = id.wrapping_add(1);
+            }
+            found.insert(id, (url.clone(), Arc::clone(*set)));
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shown_url_has_no_login() {
+        assert_eq!(["http://u:p@ss@am:1/a@b", "http://am:1/a@b"].map(without_login), ["http://am:1/a@b"; 2]);
     }
 }

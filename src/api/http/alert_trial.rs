@@ -98,7 +98,8 @@ fn parse_trial(app: &App, params: &Params) -> Result<Trial, ApiError> {
     let context = &app.rules.context;
     let rule = CompiledRule::compile(&GroupSpec::default(), &rule, context.parse);
     let rule = rule.map_err(|reason| ApiError::parameter("label", reason))?;
-    Trial::new(rule, context.evaluator.template_env.clone()).map_err(|reason| ApiError::parameter("query", reason))
+    let template_env = context.evaluator.template_env.load_full();
+    Trial::new(rule, (*template_env).clone()).map_err(|reason| ApiError::parameter("query", reason))
 }
 
 fn parse_slots(app: &App, params: &Params, defaults: GroupDefaults) -> Result<StepGrid, ApiError> {

@@ -310,10 +310,11 @@ pub(super) async fn alerts(State(app): State<App>, Tenant(tenant): Tenant) -> Re
     Ok(success(&json!({ "alerts": all })))
 }
 
-/// `GET /api/v1/alertmanagers`.
-pub(super) async fn alertmanagers(State(app): State<App>) -> Response {
+/// `GET /api/v1/alertmanagers`. A request without one valid tenant gets those that tenants share.
+pub(super) async fn alertmanagers(State(app): State<App>, tenant: Result<Tenant, ApiError>) -> Response {
+    let tenant = tenant.ok().map(|Tenant(tenant)| tenant);
     let to_json = |urls: Vec<String>| urls.into_iter().map(|url| json!({ "url": url })).collect::<Vec<_>>();
-    let [active, dropped] = app.rules.context.notifier.alertmanagers().map(to_json);
+    let [active, dropped] = app.rules.context.notifier.alertmanagers(tenant.as_ref()).map(to_json);
     success(&json!({"activeAlertmanagers": active, "droppedAlertmanagers": dropped}))
 }
 

@@ -1,0 +1,209 @@
+//! What Alertmanagers receive while they fail, and while nodes restart and reload.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::{Json, Router};
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use crate::support::http::Api;
+use crate::support::node::Setup;
+use crate::support::{now_ms, until};
+
+/// Shorter than the resend delay, so that no resend hides a lost notification.
+const TIMEOUT: Duration = Duration::from_secs(45);
+
+/// A mock Alertmanager. It never answers the tenant `hanging`, and rejects requests with the alert `Poison`.
+#[derive(Default)]
+struct Receiver {
+    address: String,
+    /// The tenant that gets 429.
+    limited: Mutex<&'static str>,
+    /// For each alert, its labels and annotations, with `org`, `token`, `status` and `resolved`.
+    alerts: Mutex<Vec<Value>>,
+}
+
+impl Receiver {
+    async fn start() -> Arc<Self> {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let this = Arc::new(Self { address: listener.local_addr().unwrap().to_string(), ..Self::default() });
+        let router = Router::new().route("/api/v2/alerts", axum::routing::post(receive)).with_state(Arc::clone(&this));
+        tokio::spawn(async move { axum::serve(listener, router).await });
+        this
+    }
+
+    /// Completes an entry of `alertmanagers`.
+    fn entry(&self, mut entry: Value) -> Value {
+        entry["static_configs"] = json!([{"targets": [self.address]}]);
+        entry
+    }
+
+    fn count(&self, fields: &Value) -> usize {
+        let matches = |alert: &&Value| fields.as_object().unwrap().iter().all(|(name, value)| alert[name] == *value);
+        self.alerts.lock().iter().filter(matches).count()
+    }
+
+    async fn expect(&self, fields: Value) {
+        until(&fields.to_string(), TIMEOUT, || async { (self.count(&fields) > 0).then_some(()) }).await;
+    }
+}
+
+async fn receive(
+    State(receiver): State<Arc<Receiver>>,
+    headers: HeaderMap,
+    Json(alerts): Json<Vec<Value>>,
+) -> StatusCode {
+    let [org, token] =
+        ["X-Scope-OrgID", "Authorization"].map(|name| headers.get(name).map_or("", |value| value.to_str().unwrap()));
+    let status: u16 = match alerts.iter().any(|alert| alert["labels"]["alertname"] == "Poison") {
+        true => 422,
+        false if org == *receiver.limited.lock() => 429,
+        false => 200,
+    };
+    for alert in &alerts {
+        let ends_at = alert["endsAt"].as_str().unwrap().parse::<jiff::Timestamp>().unwrap().as_millisecond();
+        let mut fields = json!({"org": org, "token": token, "status": status, "resolved": ends_at < now_ms() + 60_000});
+        for part in ["labels", "annotations"] {
+            fields.as_object_mut().unwrap().extend(alert[part].as_object().unwrap().clone());
+        }
+        receiver.alerts.lock().push(fields);
+    }
+    if org == "hanging" {
+        std::future::pending::<()>().await;
+    }
+    StatusCode::from_u16(status).unwrap()
+}
+
+fn setup(dir: &Path, config: &Value) -> Setup {
+    let file = dir.join("metrolith.yml");
+    std::fs::write(&file, config.to_string()).unwrap();
+    Setup::new(dir).flag("shards", "1").flag("config", file.to_str().unwrap())
+}
+
+async fn reload(api: &Api, dir: &Path, config: &Value) -> u16 {
+    std::fs::write(dir.join("metrolith.yml"), config.to_string()).unwrap();
+    api.post("/-/reload", &[], Vec::new()).await.unwrap().0
+}
+
+async fn set_group(api: &Api, tenant: &str, name: &str, rules: &[Value]) {
+    let (body, headers) =
+        (json!({"name": name, "interval": "1s", "rules": rules}).to_string(), [("X-Scope-OrgID", tenant)]);
+    until("the group to be accepted", TIMEOUT, || async {
+        (api.post("/prometheus/config/v1/rules/ns", &headers, body.clone().into_bytes()).await.ok()?.0 == 202)
+            .then_some(())
+    })
+    .await;
+}
+
+fn firing(name: &str) -> Value {
+    json!({"alert": name, "expr": "vector(1)", "annotations": {"place": "in {{ $externalLabels.zone }}"}})
+}
+
+fn inactive(name: &str) -> Value {
+    json!({"alert": name, "expr": "vector(1) > 1"})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_tenant_or_alert_holds_up_no_other() {
+    let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().await);
+    let entries =
+        ["x", "y"].map(|token| receiver.entry(json!({"timeout": "1h", "authorization": {"credentials": token}})));
+    let mut node = setup(dir.path(), &json!({"alerting": {"alertmanagers": entries}})).start().await;
+    *receiver.limited.lock() = "limited";
+    for tenant in ["hanging", "limited"] {
+        set_group(&node.api, tenant, "g", &[firing("A")]).await;
+        receiver.expect(json!({"org": tenant})).await;
+    }
+    set_group(&node.api, "other", "g", &[firing("Poison"), firing("A")]).await;
+    for token in ["Bearer x", "Bearer y"] {
+        receiver.expect(json!({"org": "other", "token": token, "status": 200})).await;
+    }
+    *receiver.limited.lock() = "";
+    receiver.expect(json!({"org": "limited", "status": 200})).await;
+    node.program.kill9();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_neither_loses_nor_repeats_a_resolution_and_none_ends_a_firing_alert() {
+    let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().await);
+    let merge = json!({"source_labels": ["alertname"], "regex": "(Twin).", "target_label": "alertname"});
+    let entry = receiver.entry(json!({"alert_relabel_configs": [merge]}));
+    let setup = setup(dir.path(), &json!({"alerting": {"alertmanagers": [entry]}}));
+    let mut node = setup.start().await;
+    set_group(&node.api, "a", "twin", &["Twin1", "First"].map(firing)).await;
+    set_group(&node.api, "a", "g", &["Twin2", "Early", "Late", "Removed"].map(firing)).await;
+    for name in ["First", "Removed"] {
+        receiver.expect(json!({"alertname": name})).await;
+    }
+    set_group(&node.api, "a", "g", &[inactive("Twin2"), inactive("Early"), firing("Late"), firing("Removed")]).await;
+    receiver.expect(json!({"alertname": "Early", "resolved": true})).await;
+    *receiver.limited.lock() = "a";
+    set_group(&node.api, "a", "g", &["Twin2", "Early", "Late"].map(inactive)).await;
+    receiver.expect(json!({"alertname": "Late", "resolved": true})).await;
+    node.program.kill9();
+    node = setup.start().await;
+    *receiver.limited.lock() = "";
+    for name in ["Late", "Removed"] {
+        receiver.expect(json!({"alertname": name, "resolved": true, "status": 200})).await;
+    }
+    node.stop().await;
+    assert_eq!(["Twin", "Early"].map(|name| receiver.count(&json!({"alertname": name, "resolved": true}))), [0, 1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reload_changes_labels_and_alertmanagers() {
+    let (dir, shared, own) = (tempfile::tempdir().unwrap(), Receiver::start().await, Receiver::start().await);
+    let config =
+        |zone: &str, entries: Value| json!({"external_labels": {"zone": zone}, "alerting": {"alertmanagers": entries}});
+    let entry = shared.entry(json!({}));
+    let node = setup(dir.path(), &config("old", json!([entry]))).start().await;
+    set_group(&node.api, "a", "g", &[firing("A")]).await;
+    shared.expect(json!({"zone": "old"})).await;
+    let invalid = own.entry(json!({"tls_config": {"ca_file": "missing.pem"}}));
+    assert_eq!(reload(&node.api, dir.path(), &config("invalid", json!([entry, invalid]))).await, 500);
+    let entries = json!([entry, own.entry(json!({"tenants": ["b"]}))]);
+    assert_eq!(reload(&node.api, dir.path(), &config("new", entries)).await, 200);
+    shared.expect(json!({"zone": "new", "place": "in new", "resolved": false})).await;
+    shared.expect(json!({"zone": "old", "place": "in old", "resolved": true})).await;
+    set_group(&node.api, "b", "g", &[firing("B")]).await;
+    own.expect(json!({"org": "b"})).await;
+    let listed = node.api.get("/api/v1/alertmanagers").await.unwrap().1;
+    assert!(listed.contains(&shared.address) && !listed.contains(&own.address), "{listed}");
+    node.stop().await;
+    let strays = [
+        shared.count(&json!({"zone": "invalid"})),
+        shared.count(&json!({"org": "b"})),
+        own.count(&json!({"org": "a"})),
+    ];
+    assert_eq!(strays, [0; 3]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_ruler_reports_its_own_problems() {
+    let (dir, receiver) = (tempfile::tempdir().unwrap(), Receiver::start().await);
+    std::fs::write(dir.path().join("rules.yml"), "groups: 1").unwrap();
+    let alerting = json!({"alertmanagers": [receiver.entry(json!({}))]});
+    let mut config = json!({"rule_files": ["rules.yml"], "builtin_alerts_for": "1s", "builtin_alerts_tenant": "ops", "alerting": alerting});
+    let node = setup(dir.path(), &config).start().await;
+    receiver.expect(json!({"alertname": "MetrolithRuleFilesRejected", "org": "ops"})).await;
+    *receiver.limited.lock() = "limited";
+    set_group(&node.api, "limited", "g", &[firing("A")]).await;
+    let duplicate = json!({"alert": "A", "expr": "vector(1) or absent(none{a='b'})", "labels": {"a": "c"}});
+    set_group(&node.api, "broken", "g", &[duplicate]).await;
+    receiver.expect(json!({"alertname": "MetrolithNotificationsFailing", "org": "ops"})).await;
+    receiver.expect(json!({"alertname": "MetrolithRuleFailing", "org": "broken", "rule_group": "ns;g"})).await;
+    *receiver.limited.lock() = "";
+    std::fs::write(dir.path().join("rules.yml"), "groups: []").unwrap();
+    assert_eq!(reload(&node.api, dir.path(), &config).await, 200);
+    for name in ["MetrolithRuleFilesRejected", "MetrolithNotificationsFailing"] {
+        receiver.expect(json!({"alertname": name, "resolved": true})).await;
+    }
+    config["builtin_alerts"] = false.into();
+    assert_eq!(reload(&node.api, dir.path(), &config).await, 200);
+    receiver.expect(json!({"alertname": "MetrolithRuleFailing", "resolved": true})).await;
+    node.stop().await;
+}
