@@ -197,6 +197,13 @@ impl Limits {
         age_ms > keep_of(periods, is_rollup)
     }
 
+    /// The item of [`Self::keeps_by_selector`] that applies to a label set in canonical form.
+    pub(crate) fn keep_of_series(&self, canonical: &str) -> (Option<&str>, i64) {
+        let rules = &self.retention_rules.0;
+        let at = rules.iter().position(|rule| all_match(&rule.matchers, canonical)).unwrap_or(rules.len());
+        self.keeps_by_selector().nth(at).unwrap_or((None, FOREVER))
+    }
+
     /// A hash that identifies which retention rules have expired at this age. The compactor tags blocks with it, so
     /// that it applies these rules only once. `None` if no series or all series have expired.
     pub fn expiry_mark(&self, is_rollup: bool, age_ms: i64) -> Option<u64> {

@@ -174,7 +174,7 @@ impl Ingest {
         admit(
             (&mut history, LabelBounds::UNKNOWN),
             &limits,
-            (self.clock.latest_ms(), self.retention_start_ms(&limits, now)),
+            (self.clock.latest_ms(), self.expiry_time(&limits, now)),
             &mut outcome.rejected,
         );
         // `admit` leaves rejected samples in the batch's vectors. Copying the batch drops them.

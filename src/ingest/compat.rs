@@ -27,7 +27,7 @@ pub(super) mod in_ingest {
         use crate::model::labels::LabelBounds;
 
         pub fn admit(batch: &mut Batch, limits: &Limits, now_ms: i64, rejected: &mut Rejections) {
-            crate::ingest::limits::admit::admit((batch, LabelBounds::UNKNOWN), limits, (now_ms, i64::MIN), rejected);
+            crate::ingest::limits::admit::admit((batch, LabelBounds::UNKNOWN), limits, (now_ms, None), rejected);
         }
     }
 

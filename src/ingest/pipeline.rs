@@ -178,7 +178,7 @@ impl Ingest {
     ) -> Result<(), IngestError> {
         let (limits, rejected) = (&*self.config.limits_of(tenant), &mut outcome.rejected);
         let (now, earlier_future_rejections) = (self.clock.now_ms(), rejected.count(Reason::TooFarInFuture));
-        let times = (self.clock.latest_ms(), self.retention_start_ms(limits, now));
+        let times = (self.clock.latest_ms(), self.expiry_time(limits, now));
         let oldest = admit((batch, bounds), limits, times, rejected);
         if rejected.count(Reason::TooFarInFuture) > earlier_future_rejections && !self.clock.is_synchronised() {
             return Err(IngestError::ClockNotCompared);
@@ -196,12 +196,11 @@ impl Ingest {
         Ok(())
     }
 
-    /// The oldest timestamp within retention at `now`. While the clock is not trusted enough to expire data, retention
-    /// rejects no samples either.
-    pub(super) fn retention_start_ms(&self, limits: &Limits, now: i64) -> i64 {
+    /// Returns `now` if samples expire by it. While the clock is not trusted enough to expire data, retention rejects
+    /// no samples either.
+    pub(super) fn expiry_time(&self, limits: &Limits, now: i64) -> Option<i64> {
         let time = || self.distributor.context.views.current().time.filter(|_| self.clock.is_synchronised());
-        let retention = limits.longest_keep_ms(false).filter(|_| time().is_some_and(|time| time.is_trusted(now)));
-        retention.map_or(i64::MIN, |retention_ms| now.saturating_sub(retention_ms))
+        (limits.has_retention() && time().is_some_and(|time| time.is_trusted(now))).then_some(now)
     }
 
     /// Whether the node that receives a request checks its lateness. Until all nodes support that, only the shards

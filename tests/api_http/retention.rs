@@ -12,13 +12,15 @@ async fn each_series_is_kept_as_long_as_its_first_rule_says() {
     let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
     let rules = "[{match: audit, keep: 0s}, {match: '{env=\"dev\"}', keep: 16d}]";
     let settings = [("write.timeout", "2m"), ("limits.retention", "64d"), ("limits.retention_rules", rules)];
-    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    let node = TestNode::start_with(dir.path(), &settings[..1], &[]).await;
     // Records the time before there is data, without which retention would pause.
     node.compact().await;
     let samples = [100, 30, 5].map(|days| (now - days * DAY, days as f64));
     let labels = [("audit", "dev"), ("up", "dev"), ("up", "prod")];
     let all = labels.map(|(name, env)| series(&[("__name__", name), ("env", env)], &samples));
     assert_eq!(node.write_as("anonymous", all.to_vec()).await.status, 204);
+    node.stop().await;
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
     node.compact().await;
     // `changes` makes the first query read raw samples. The second reads rollups.
     for query in ["max_over_time({}[1y]) + 0 * changes({}[1y])", "max_over_time({}[1y])"] {
@@ -84,4 +86,27 @@ async fn a_sum_says_that_it_lacks_series_that_expired_under_an_earlier_rule() {
         }
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn samples_that_have_expired_for_their_series_are_rejected() {
+    let (dir, now) = (tempfile::tempdir().unwrap(), now_ms());
+    let rules = "[{match: audit, keep: 0s}, {match: dev, keep: 16d}]";
+    let settings = [("write.timeout", "2m"), ("limits.retention", "64d"), ("limits.retention_rules", rules)];
+    let node = TestNode::start_with(dir.path(), &settings, &[]).await;
+    node.compact().await;
+    let samples = [100, 30, 5].map(|days| (now - days * DAY, 1.0));
+    for (name, status, written, message) in [
+        ("audit", 204, "3", ""),
+        ("dev", 400, "1", "is older than 16d (limits.retention_rules: dev)"),
+        ("other", 400, "2", "is older than 64d (limits.retention)"),
+    ] {
+        let reply = node.write_as(name, vec![series(&[("__name__", name)], &samples)]).await;
+        assert_eq!(reply.written(), (status, [written, "0", "0"]), "{name}: {}", reply.body);
+        assert!(reply.body.contains(message), "{}", reply.body);
+        let import = node.client.post(format!("{}/api/v1/import/prometheus", node.url));
+        let reply = super::Reply::of(import.body(format!("{name} 1 {}\n", samples[0].0)).send().await.unwrap()).await;
+        assert!(reply.status == status && reply.body.contains(message), "{reply:?}");
+    }
+    node.stop().await;
 }

@@ -16,13 +16,13 @@ use crate::model::{Batch, Labels, METRIC_NAME, MetadataRow, SeriesRow};
 /// The start of the year 1. Readers of the tables cannot represent earlier times.
 pub(crate) const EARLIEST_MS: i64 = -62_135_596_800_000;
 
-/// Removes rows that violate `limits` at `now_ms` or are older than `retention_start_ms`, and counts them in
-/// `rejected`. Removed samples stay in the batch's vectors, outside every series' range. Returns the oldest timestamp
-/// that remains, or `i64::MAX` if there is none.
+/// Removes rows that violate `limits` at `now_ms` or have expired at `expiry_ms`, and counts them in `rejected`.
+/// Removed samples stay in the batch's vectors, outside every series' range. Returns the oldest timestamp that remains,
+/// or `i64::MAX` if there is none.
 pub(crate) fn admit(
     (batch, bounds): (&mut Batch, LabelBounds),
     limits: &Limits,
-    (now_ms, retention_start_ms): (i64, i64),
+    (now_ms, expiry_ms): (i64, Option<i64>),
     rejected: &mut Rejections,
 ) -> i64 {
     let grace = i64::try_from(limits.creation_grace_period.as_millis()).unwrap_or(i64::MAX);
@@ -33,11 +33,16 @@ pub(crate) fn admit(
     let are_labels_valid = !bounds.may_lack_metric_name
         && bounds.max_labels <= limits.max_label_names_per_series
         && bounds.max_bytes <= limits.max_label_name_length.min(limits.max_label_value_length);
-    let accepted_times = retention_start_ms.max(EARLIEST_MS)..=latest;
+    let times_within = |keep: i64| expiry_ms.map_or(i64::MIN, |now| now.saturating_sub(keep)).max(EARLIEST_MS)..=latest;
+    let shortest_keep = limits.keeps_by_selector().map(|(_, keep)| keep).chain(limits.longest_keep_ms(false)).min();
+    let always_accepted = times_within(shortest_keep.unwrap_or(i64::MAX));
     let has_only_floats = histograms.is_empty() && exemplars.is_empty();
-    if are_labels_valid && has_only_floats && samples.iter().all(|sample| accepted_times.contains(&sample.t)) {
+    if are_labels_valid && has_only_floats && samples.iter().all(|sample| always_accepted.contains(&sample.t)) {
         return batch.times().fold(i64::MAX, i64::min);
     }
+    // Current samples need not be matched against the retention rules.
+    let times = samples.iter().map(|s| s.t).chain(histograms.iter().map(|h| h.t));
+    let may_have_expired = times.chain(exemplars.iter().map(|e| e.t)).any(|t| t < *always_accepted.start());
     series.retain_mut(|row| {
         let label_range = row.labels.start as usize..row.labels.end as usize;
         let canonical = || &labels[label_range.clone()];
@@ -46,21 +51,15 @@ pub(crate) fn admit(
             rejected.add(reason, count as u64, || describe_violation(reason, canonical(), limits));
             return false;
         }
+        let accepted_times =
+            if may_have_expired { times_within(max_age_ms(canonical(), limits).1) } else { always_accepted.clone() };
         let mut reject = |t: i64| {
             if t < EARLIEST_MS {
                 let text = || format!("{} at {t} ms is before the year 1", describe(canonical()));
                 return rejected.add(Reason::SampleTooOld, 1, text);
             }
-            if t < retention_start_ms {
-                let text = || {
-                    let retention = Limits::format_retention(limits.longest_keep_ms(false));
-                    format!(
-                        "{} at {} is older than {retention} (limits.retention)",
-                        describe(canonical()),
-                        format_time(t)
-                    )
-                };
-                return rejected.add(Reason::SampleTooOld, 1, text);
+            if t < *accepted_times.start() {
+                return rejected.add(Reason::SampleTooOld, 1, || describe_expired(canonical(), t, limits));
             }
             rejected.add(Reason::TooFarInFuture, 1, || {
                 // Include this node's time, so that the sender can see when this node's clock is wrong.
@@ -80,6 +79,21 @@ pub(crate) fn admit(
         has_data(row)
     });
     batch.times().fold(i64::MAX, i64::min)
+}
+
+/// The age at which samples of a series are rejected, and the selector of the retention rule that says so. Within the
+/// tenant's longest raw retention, a sample is accepted as long as a rollup would keep it.
+fn max_age_ms<'a>(canonical: &str, limits: &'a Limits) -> (Option<&'a str>, i64) {
+    let (selector, keep) = limits.keep_of_series(canonical);
+    limits.longest_keep_ms(false).filter(|longest| *longest < keep).map_or((selector, keep), |longest| (None, longest))
+}
+
+#[cold]
+fn describe_expired(canonical: &str, t: i64, limits: &Limits) -> String {
+    let (selector, keep) = max_age_ms(canonical, limits);
+    let setting = selector.map_or("limits.retention".to_owned(), |rule| format!("limits.retention_rules: {rule}"));
+    let keep = Limits::format_retention(Some(keep));
+    format!("{} at {} is older than {keep} ({setting})", describe(canonical), format_time(t))
 }
 
 /// Removes metadata whose metric name no series could have. Heads keep metadata across flushes, so it must be small.
@@ -230,7 +244,7 @@ mod tests {
 
     fn run_admit(b: &mut Batch) -> Rejections {
         let mut rejected = Rejections::default();
-        admit((b, LabelBounds::UNKNOWN), &limits(), (NOW, i64::MIN), &mut rejected);
+        admit((b, LabelBounds::UNKNOWN), &limits(), (NOW, None), &mut rejected);
         rejected
     }
 
@@ -266,7 +280,8 @@ mod tests {
         let exemplar = |t| ExemplarRow { t, v: 1.0, labels: Labels::empty() };
         b.exemplars.extend([0, NOW, NOW + 600_001].map(exemplar));
         b.series[0].exemplars = 0..3;
-        admit((&mut b, LabelBounds::UNKNOWN), &limits(), (NOW, NOW - 7_200_000), &mut rejected);
+        let limits = Limits { retention: Duration::from_secs(7200), ..limits() };
+        admit((&mut b, LabelBounds::UNKNOWN), &limits, (NOW, Some(NOW)), &mut rejected);
         assert_eq!(
             (b.series[0].exemplars.len(), rejected.count(Reason::ExemplarInvalid), rejected.kind()),
             (1, 2, None)
@@ -278,10 +293,7 @@ mod tests {
         let (mut b, mut rejected) =
             (batch(&[(&[("__name__", "a")], &[1, NOW - 7_200_000, NOW])]), Rejections::default());
         let limits = Limits { retention: Duration::from_secs(7200), ..limits() };
-        assert_eq!(
-            admit((&mut b, LabelBounds::UNKNOWN), &limits, (NOW, NOW - 7_200_000), &mut rejected),
-            NOW - 7_200_000
-        );
+        assert_eq!(admit((&mut b, LabelBounds::UNKNOWN), &limits, (NOW, Some(NOW)), &mut rejected), NOW - 7_200_000);
         let kept = b.samples_of(&b.series[0]).iter().map(|sample| sample.t);
         assert_eq!(kept.collect::<Vec<_>>(), [NOW - 7_200_000, NOW]);
         assert_eq!(rejected.count(Reason::SampleTooOld), 1);

@@ -181,7 +181,7 @@ impl Ingest {
     ) -> Result<bool, IngestError> {
         let now = self.clock.now_ms();
         keep_elected(&mut sent, tenant, limits, |_, _| true);
-        let times = (self.clock.latest_ms(), self.retention_start_ms(limits, now));
+        let times = (self.clock.latest_ms(), self.expiry_time(limits, now));
         admit((&mut sent, LabelBounds::UNKNOWN), limits, times, &mut Rejections::default());
         let Some(newest) = sent.times().max() else { return Ok(false) };
         if newest < live_from(now, limits) && late_before.is_none() {
