@@ -183,17 +183,27 @@ impl Head {
         Some(Verdict::Accepted)
     }
 
-    /// Stores an exemplar. Returns `TooOld` if its series has a newer one, or if the exemplar limit is 0.
+    /// Stores an exemplar. Returns `TooOld` if its series has a newer one, if no window can carry it, or if the
+    /// exemplar limit is 0.
     pub fn append_exemplar(&mut self, id: SeriesId, row: &ExemplarRow) -> Verdict {
         let Some(series) = self.ids.get(id.0).and_then(|slot| self.slab.get(slot)) else {
             return Verdict::UnknownSeries;
         };
         let Some(window) = window_of(row.t) else { return Verdict::TooOld };
+        let adopted_by = if self.carries_exemplars && !self.windows.is_open(window) {
+            let Some(adopter) = self.adopter_for(id.0) else { return Verdict::TooOld };
+            Some(adopter)
+        } else {
+            None
+        };
         let tenant: &mut HeadTenant = &mut self.tenants[series.tenant as usize];
         let exemplar = crate::model::Exemplar { labels: row.labels.clone(), value: row.v, t: row.t };
-        let entry =
-            ExemplarEntry { series: id.0, generation: self.windows.generation(window), adopted_by: None, exemplar };
-        tenant.exemplars.push(entry, self.options.exemplars)
+        let entry = ExemplarEntry { series: id.0, generation: self.windows.generation(window), adopted_by, exemplar };
+        let verdict = tenant.exemplars.push(entry, self.options.exemplars);
+        if let (Verdict::Accepted, Some((window, _))) = (verdict, adopted_by) {
+            self.windows.open(window);
+        }
+        verdict
     }
 }
 

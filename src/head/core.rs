@@ -94,6 +94,8 @@ pub struct Head {
     pub(super) labels: LabelArena,
     pub(super) windows: HeadWindows,
     pub(super) next_id: u32,
+    /// See `carriers`.
+    pub(super) carries_exemplars: bool,
     /// Replaced whenever a flush or a delete removes series, because that may change the ids and list positions of
     /// label pairs. Readers compare the token by pointer to detect such a change.
     pub(super) layout_token: Arc<()>,
@@ -121,6 +123,7 @@ impl Head {
             labels: LabelArena::default(),
             windows: HeadWindows::default(),
             next_id: 1,
+            carries_exemplars: false,
             layout_token: Arc::default(),
             series: 0,
             series_bytes: 0,
@@ -294,7 +297,8 @@ impl Head {
                 *actual_counts.entry((start_of(window), generation)).or_default() += n;
             });
         }
-        let recorded_counts = self.windows.list().iter().map(|w| ((w.start, w.generation), w.samples));
+        let with_samples = self.windows.list().iter().filter(|w| w.samples > 0 || !self.carries_exemplars);
+        let recorded_counts = with_samples.map(|w| ((w.start, w.generation), w.samples));
         self.windows.is_valid() && recorded_counts.eq(actual_counts)
     }
 }

@@ -1,7 +1,8 @@
 //! Removes a time range from series.
 //!
 //! *Invariants:* afterwards the head behaves as if it had never received the removed samples: their timestamps can be
-//! written again, a series without samples is retired, and a generation without samples is no longer listed.
+//! written again, a series without samples is retired, and a generation without samples is no longer listed, unless
+//! an exemplar outside the range needs them (`carriers`).
 //!
 //! *Not here:* resolving selectors and ordering deletes (`ingest::delete`).
 
@@ -37,6 +38,10 @@ impl Head {
         }
         let exemplars = &mut self.tenants[tenant.0 as usize].exemplars;
         exemplars.retain(|entry| !(ids.contains(entry.series) && range.contains(entry.exemplar.t)));
+        if self.windows.list().iter().any(|window| window.samples == 0) {
+            let carriers = self.carried_exemplars().map(|entry| entry.carrier()).collect();
+            self.windows.remove_empty(&carriers);
+        }
         self.retire(&empty_slots);
     }
 }

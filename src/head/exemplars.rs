@@ -10,6 +10,7 @@ use foldhash::fast::FixedState;
 use hashbrown::HashMap;
 
 use super::append::Verdict;
+use super::window::window_of;
 use crate::model::{Exemplar, Labels};
 
 #[derive(Debug, Clone, PartialEq)]
@@ -25,12 +26,18 @@ pub struct SeriesExemplars {
 #[derive(Debug, Clone)]
 pub(super) struct ExemplarEntry {
     pub(super) series: u32,
-    /// The window generation that the exemplar is flushed with.
+    /// The generation that a sample at the exemplar's time would have joined.
     pub(super) generation: u32,
-    /// If no sample has opened that generation: the window and generation that closed first after the exemplar arrived,
-    /// and flush it instead. Snapshots omit this, so the exemplar may be flushed twice; readers keep one copy.
+    /// If that generation was not open: the window and generation that flush the exemplar instead.
     pub(super) adopted_by: Option<(i32, u32)>,
     pub(super) exemplar: Exemplar,
+}
+
+impl ExemplarEntry {
+    /// The window and generation that flush the exemplar.
+    pub(super) fn carrier(&self) -> (i32, u32) {
+        self.adopted_by.unwrap_or((window_of(self.exemplar.t).unwrap_or(i32::MIN), self.generation))
+    }
 }
 
 #[derive(Debug, Clone, Default)]

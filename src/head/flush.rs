@@ -3,7 +3,7 @@
 //! *Terms:* a *generation* is the samples that a window receives between opening and closing.
 //!
 //! *Invariants:* only a delete changes the samples of a closed generation. Dropping a generation does not affect chunks
-//! that readers hold. A flush *retires* (removes from the head) every series that has no samples left.
+//! that readers hold. A flush *retires* (removes from the head) every series that has nothing left to flush.
 //!
 //! *Not here:* blocks (`block`), the order of these steps in the log (`ingest::shard::machine`).
 
@@ -126,11 +126,6 @@ impl Head {
             series.seal_generation(window, generation);
             self.series_bytes = self.series_bytes + series.heap_bytes() - before;
         }
-        for entry in self.tenants.iter_mut().flat_map(|tenant| tenant.exemplars.iter_mut()) {
-            if window_of(entry.exemplar.t).is_some_and(|own| !self.windows.was_opened(own, entry.generation)) {
-                entry.adopted_by.get_or_insert((window, generation));
-            }
-        }
         Some(generation)
     }
 
@@ -159,12 +154,11 @@ impl Head {
 
     /// Whether the flush of a window and generation writes an exemplar.
     fn is_flushed_with(&self, entry: &ExemplarEntry, flushed: (i32, u32)) -> bool {
-        let Some(window) = window_of(entry.exemplar.t) else { return false };
-        let flushed_with = match self.windows.was_opened(window, entry.generation) {
-            true => (window, entry.generation),
-            false => entry.adopted_by.unwrap_or(flushed),
-        };
-        // The exemplars of a retired series are dropped, so they cannot wait for a later flush.
+        let (window, generation) = entry.carrier();
+        if (window, generation) == flushed || !self.windows.was_opened(window, generation) {
+            return true;
+        }
+        // Unless they are carried, the exemplars of a retired series are dropped, and cannot wait for a later flush.
         let is_retired = |series: &MemSeries| {
             !series.is_open()
                 && series.extra.as_ref().is_none_or(|extra| extra.ooo.is_empty())
@@ -173,9 +167,9 @@ impl Head {
                     .iter()
                     .all(|c| (window_of(c.chunk.first_t()), c.generation) == (Some(flushed.0), flushed.1))
         };
-        flushed_with == flushed
-            || (self.windows.contains(flushed_with.0, flushed_with.1)
-                && self.series_by_id(entry.series).is_some_and(is_retired))
+        !self.carries_exemplars
+            && self.windows.contains(window, generation)
+            && self.series_by_id(entry.series).is_some_and(is_retired)
     }
 
     /// Drops a closed generation and retires all empty series. Returns `false` if there is no such closed generation.
@@ -199,15 +193,18 @@ impl Head {
         true
     }
 
-    /// Removes the series at these positions of the slab from the head and its indexes.
+    /// Removes the series at these positions of the slab from the head and its indexes, unless they have carried
+    /// exemplars.
     pub(super) fn retire(&mut self, slots: &[u32]) {
+        let mut with_exemplars = RoaringBitmap::new();
         if !slots.is_empty() {
+            with_exemplars.extend(self.carried_exemplars().filter_map(|entry| self.ids.get(entry.series)));
             // Readers release the lock between pieces of work. A new token tells them that the ids and positions of
             // label pairs may have changed meanwhile.
             self.layout_token = Arc::default();
         }
         let mut per_tenant = vec![(RoaringBitmap::new(), RoaringBitmap::new()); self.tenants.len()];
-        for slot in slots {
+        for slot in slots.iter().filter(|slot| !with_exemplars.contains(**slot)) {
             let Some(series) = self.slab.remove(*slot) else { continue };
             self.series_bytes -= series.heap_bytes();
             let idle_minutes = self.minute.wrapping_sub(series.last_sample_minute);

@@ -4,7 +4,7 @@
 //! - *generation*: the samples a window receives between opening and closing. Later samples open the next generation.
 //! - *verdict*: the result of appending one sample.
 //! - *sealed chunk*: an immutable chunk that readers can share. A series also has at most one *open* chunk.
-//! - *retire*: remove a series that has no samples left after a flush or a delete.
+//! - *retire*: remove a series that has nothing left to flush, after a flush or a delete.
 //! - *part*: an extract of a head, sent to another node for a query.
 //!
 //! *Flow:*
@@ -31,6 +31,7 @@ mod append;
 mod arena;
 mod by_labels;
 mod cardinality;
+mod carriers;
 mod compat;
 mod core;
 mod delete;

@@ -198,6 +198,7 @@ impl Restorer {
             t if t == SectionTag::OmittedChunks as u8 && self.is_part => self.omitted_chunks_section(data)?,
             t if t == SectionTag::Watermark as u8 && self.is_part => self.watermark_section(data)?,
             t if t == SectionTag::Retired as u8 && !self.is_part => self.retired_section(data)?,
+            t if t == SectionTag::Carriers as u8 && !self.is_part => self.carriers_section(data)?,
             t if t == SectionTag::End as u8 => self.finish()?,
             _ => return Err(SectionError::Malformed("unknown section tag")),
         }
@@ -341,6 +342,17 @@ impl Restorer {
             tenant.activity.retired.add_prefix(prefix, 0u16.wrapping_sub(take_u8(data)?.into()));
         }
         tenant.activity.finish_retiring();
+        Ok(())
+    }
+
+    fn carriers_section(&mut self, data: &mut &[u8]) -> Result<(), SectionError> {
+        self.head.carries_exemplars = true;
+        for _ in 0..take_varint(data)? {
+            let Some((_, entry)) = self.exemplars.get_mut(take_varint(data)? as usize) else {
+                return Err(SectionError::Malformed("a carrier comes before its exemplar"));
+            };
+            entry.adopted_by = Some((take_window(data)?, take_u32(data)?));
+        }
         Ok(())
     }
 

@@ -37,6 +37,7 @@ pub(super) enum SectionTag {
     /// Likewise.
     Watermark = 8,
     Retired = 9,
+    Carriers = 10,
 }
 
 /// One section: bytes, into which shared chunks are spliced.
@@ -142,6 +143,9 @@ impl Head {
                 sections.push(retired_section(tenant, self.minute));
             }
         }
+        if self.carries_exemplars {
+            sections.push(carriers_section(&self.tenants));
+        }
         // Write series in id order, not in the order of their slots in `slab`, because restore builds postings by
         // appending.
         let mut slots: Vec<(u32, u32)> = self.slab.iter().map(|(slot, s)| (s.id, slot)).collect();
@@ -178,6 +182,18 @@ impl Head {
         }
         section
     }
+}
+
+fn carriers_section(tenants: &[HeadTenant]) -> SnapshotSection {
+    let mut section = SnapshotSection::list(SectionTag::Carriers);
+    for (position, entry) in tenants.iter().flat_map(|tenant| tenant.exemplars.iter()).enumerate() {
+        let Some((window, generation)) = entry.adopted_by else { continue };
+        let out = section.item();
+        push_varint(out, position as u64);
+        push_zigzag(out, start_of(window));
+        push_varint(out, u64::from(generation));
+    }
+    section
 }
 
 fn retired_section(tenant: &HeadTenant, minute: u16) -> SnapshotSection {

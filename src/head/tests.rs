@@ -529,13 +529,35 @@ fn an_exemplar_in_a_window_without_samples_is_flushed_once() {
     let (id, starts) = (create(&mut head, &tenant(), &numbered_labels(0)), [WINDOW_MS, 2 * WINDOW_MS]);
     assert_eq!(starts.map(|t| head.append_float(id, t, 1.0, 0, OOO_LIMIT_MS)), [Verdict::Accepted; 2]);
     head.append_exemplar(id, &ExemplarRow { t: 9, v: 0.5, labels: labels(&[("trace_id", "abc")]) });
+    head.start_carrying_exemplars();
     let flushed = starts.map(|start| {
         head.close(start);
         let series_with_exemplars = head.window_snapshot(start, 0).tenants[0].exemplars.len();
         head.mark_flushed(start, 0);
         series_with_exemplars
     });
-    assert_eq!(flushed, [1, 0]);
+    assert_eq!(flushed, [0, 1]);
+}
+
+#[test]
+fn an_exemplar_that_arrives_during_the_last_flush_of_its_series_gets_another() {
+    for t in [9, WINDOW_MS, -5 * WINDOW_MS] {
+        let mut head = Head::new(HeadOptions::default(), 0);
+        head.start_carrying_exemplars();
+        let id = create(&mut head, &tenant(), &numbered_labels(0));
+        head.append_float(id, 1000, 1.0, 0, OOO_LIMIT_MS);
+        head.close(0);
+        let row = ExemplarRow { t, v: 0.5, labels: labels(&[("trace_id", "abc")]) };
+        assert_eq!(head.append_exemplar(id, &row), Verdict::Accepted);
+        let mut head = snapshot_and_restore(&head);
+        head.mark_flushed(0, 0);
+        let mut head = snapshot_and_restore(&head);
+        assert_eq!(head.exemplars(&tenant(), &[equal("n", "0")], TimeRange::all()).len(), 1, "{t}");
+        assert_eq!(head.close(0), Some(1));
+        assert_eq!(head.window_snapshot(0, 1).tenants[0].exemplars.len(), 1);
+        head.mark_flushed(0, 1);
+        assert_eq!((head.stats().series, head.windows().len()), (0, 0));
+    }
 }
 
 /// A head with every kind of data.

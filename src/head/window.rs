@@ -7,7 +7,7 @@
 //!
 //! *Not here:* the samples (`series`), when to close (`ingest::shard::machine`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::model::time::WINDOW_MS;
 
@@ -37,6 +37,7 @@ pub struct WindowInfo {
     pub min_t: i64,
     /// Newest sample, milliseconds.
     pub max_t: i64,
+    /// 0 if the generation only carries exemplars.
     pub samples: u64,
     /// Encoded size of the samples. An out-of-order sample counts as 16 bytes.
     pub bytes: u64,
@@ -183,7 +184,7 @@ impl HeadWindows {
         }
     }
 
-    /// Records that a generation has lost `samples`, and removes it if it has none left.
+    /// Records that a generation has lost `samples`.
     pub(super) fn subtract(&mut self, number: i32, generation: u32, samples: u64) {
         let key = (start_of(number), generation);
         let Ok(at) = self.list.binary_search_by_key(&key, |w| (w.start, w.generation)) else { return };
@@ -192,10 +193,12 @@ impl HeadWindows {
         // early, and when to reject writes because too much is waiting to be flushed.
         window.bytes -= window.bytes / window.samples * samples;
         window.samples -= samples;
-        if window.samples == 0 {
-            self.list.remove(at);
-            self.last_used = 0;
-        }
+    }
+
+    /// Removes the generations without samples, except those in `kept`.
+    pub(super) fn remove_empty(&mut self, kept: &BTreeSet<(i32, u32)>) {
+        self.list.retain(|w| w.samples > 0 || window_of(w.start).is_some_and(|n| kept.contains(&(n, w.generation))));
+        self.last_used = 0;
     }
 
     /// Closes the open generation of window `number` and returns that generation.

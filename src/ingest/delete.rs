@@ -196,6 +196,10 @@ impl Deleter {
             if applied.version >= newest {
                 return Ok(ApplyDeletesReply { is_flushed: flushed >= applied.last_sequence });
             }
+            let level = self.editor.meta.views.current().protocol_level();
+            if let Some(entry) = shard.upgrade_entry(level) {
+                shard.group.propose(entry).await.map_err(to_error)?;
+            }
             let (replica, name, deletes) = (Arc::clone(&shard), tenant.clone(), Arc::clone(&deletes));
             let cuts = work::offload(async move { resolve(&replica, &name, &deletes, applied.version) }).await;
             let cuts = cuts.map_err(|_| unavailable("the node is stopping".to_owned()))??;

@@ -74,6 +74,9 @@ pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 /// Snapshots of heads may list their recently retired series.
 pub(crate) const RETIRED_SERIES: u32 = 11;
 
+/// Shards may be told to keep series and windows for their unflushed exemplars.
+pub(crate) const CARRIED_EXEMPLARS: u32 = 11;
+
 /// The alerting group records the level, and may have commands from number 13 and snapshots with sections.
 pub(crate) const ALERTING_SECTIONS: u32 = 11;
 

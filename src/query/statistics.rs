@@ -103,7 +103,7 @@ impl Querier {
         let read_head = |head: &mut HeadReader<'_>, _: &[Matcher]| {
             let Some(stats) = head.head().tenant_stats(tenant).filter(|s| s.series > 0) else { return Ok(()) };
             out.chunks += head.chunks();
-            if let Some(oldest) = head.head().windows().iter().map(|w| w.min_t).min() {
+            if let Some(oldest) = head.head().windows().iter().filter(|w| w.samples > 0).map(|w| w.min_t).min() {
                 let before = out.range.unwrap_or(TimeRange::new(oldest, stats.newest_t));
                 out.range = Some(TimeRange::new(before.start.min(oldest), before.end.max(stats.newest_t)));
             }

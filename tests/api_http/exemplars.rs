@@ -4,7 +4,7 @@ use metrolith::model::time::{DAY_MS, WINDOW_MS, window_start};
 use metrolith::proto::prometheus::{Exemplar, Label, TimeSeries};
 
 use super::requests::metric;
-use super::{TestNode, now_ms};
+use super::{TestNode, now_ms, seconds};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn exemplars_stay_without_samples_in_their_block() {
@@ -38,5 +38,26 @@ async fn exemplars_stay_without_samples_in_their_block() {
     assert_eq!(node.post_form("admin/tsdb/delete_series", &[("match[]", "to_delete")]).await.status, 204);
     node.compact().await;
     assert_eq!(traces().await, names[..4], "rewritten");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_of_all_samples_leaves_the_exemplars_outside_its_range() {
+    let (dir, t) = (tempfile::tempdir().unwrap(), window_start(now_ms()) - 10_000);
+    let node = TestNode::start_with(dir.path(), &[("shards", "1"), ("flush.check_interval", "1h")], &[]).await;
+    let labels = vec![Label { name: "trace_id".into(), value: "abc".into() }];
+    let exemplars =
+        [t - WINDOW_MS, t - 1000, t].map(|timestamp| Exemplar { labels: labels.clone(), value: 1.0, timestamp });
+    let reply = node.write(vec![TimeSeries { exemplars: exemplars.into(), ..metric("up", &[(t, 1.0)]) }]).await;
+    assert_eq!(reply.written(), (204, ["1", "0", "3"]));
+    let delete = format!("admin/tsdb/delete_series?match[]=up&start={}", seconds(t));
+    assert_eq!(node.post_form(&delete, &[]).await.status, 204);
+    for stage in ["deleted", "flushed"] {
+        let data = node.data_as(None, "query_exemplars", &[("query", "up")]).await;
+        assert_eq!(data[0]["exemplars"].as_array().map(Vec::len), Some(2), "{stage}: {data}");
+        assert_eq!(node.instant("up", t).await, "[]");
+        node.flush().await;
+    }
+    assert_eq!(node.data_as(None, "status/tsdb", &[]).await["headStats"]["numSeries"], 0);
     node.stop().await;
 }

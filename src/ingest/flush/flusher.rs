@@ -241,6 +241,10 @@ impl Flusher {
 
     async fn close(&self, shard: &Shard, starts: &[i64]) -> Result<(), IngestError> {
         for start in starts {
+            let level = self.views.current().protocol_level();
+            if let Some(entry) = shard.upgrade_entry(level) {
+                self.propose_entry(shard, entry).await?;
+            }
             self.propose_entry(shard, close_entry(*start)).await?;
             crash::point("flush-closed");
         }

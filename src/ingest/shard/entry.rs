@@ -21,6 +21,10 @@ const CLOSE: u8 = 2;
 const FLUSHED: u8 = 3;
 const SEAL: u8 = 4;
 const DROP: u8 = 5;
+const CARRY_EXEMPLARS: u8 = 6;
+
+/// The entry from which on a head carries exemplars (`head::carriers`). It has nothing to decode, and no [`Command`].
+pub(super) const CARRY_EXEMPLARS_ENTRY: &[u8] = &[VERSION, CARRY_EXEMPLARS];
 
 /// A reference to a series within a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 
-use super::entry::{SectionBuilder, SeriesRef, with_out_of_order_limit};
+use super::entry::{CARRY_EXEMPLARS_ENTRY, SectionBuilder, SeriesRef, with_out_of_order_limit};
 use super::machine::SharedShard;
 use super::queue::AppendQueue;
 use super::reply::SectionReply;
@@ -27,7 +27,7 @@ use crate::ingest::limits::admit::describe;
 use crate::ingest::limits::series_budget::{ReserveGuard, SeriesBudget, SeriesReservation};
 use crate::ingest::limits::series_quota::SeriesQuotas;
 use crate::ingest::outcome::{Reason, WriteOutcome};
-use crate::meta::shard_of_group;
+use crate::meta::{protocol, shard_of_group};
 use crate::model::time::format_duration_ms;
 use crate::model::{Batch, Epoch, ShardId, TenantId};
 use crate::raft::Group;
@@ -84,6 +84,12 @@ impl Shard {
         let queue = AppendQueue::start(group.clone());
         let epoch = shard_of_group(group.id()).map_or_else(Epoch::default, |(epoch, _)| epoch);
         Self { id, epoch, state, group, queue }
+    }
+
+    /// The entry that must precede a close or a delete at this protocol level, unless the shard has applied it.
+    pub(crate) fn upgrade_entry(&self, level: u32) -> Option<Bytes> {
+        let is_due = level >= protocol::CARRIED_EXEMPLARS && !self.state.read().head.carries_exemplars();
+        is_due.then(|| Bytes::from_static(CARRY_EXEMPLARS_ENTRY))
     }
 
     /// Appends the given series and metadata rows of the request, and waits until they are durable.

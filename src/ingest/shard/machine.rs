@@ -25,7 +25,7 @@ use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::drop::DropSamples;
-use super::entry::{Command, Section, SeriesRef};
+use super::entry::{CARRY_EXEMPLARS_ENTRY, Command, Section, SeriesRef};
 use super::reply::{RowRejection, SectionReply, append_reply};
 use crate::head::{Head, LateSamples, SharedHead, Verdict};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
@@ -130,6 +130,10 @@ impl Drop for ShardMachine {
 
 impl StateMachine for ShardMachine {
     fn apply(&mut self, index: u64, entry: &Bytes) -> Bytes {
+        if entry[..] == *CARRY_EXEMPLARS_ENTRY {
+            self.state.write().head.start_carrying_exemplars();
+            return Bytes::new();
+        }
         let result =
             Command::decode(entry).and_then(|command| self.state.write().apply_command(index, &command, &self.budgets));
         // The entry passed its CRC, so a malformed one means that an incompatible program wrote the log.
@@ -259,16 +263,36 @@ impl ShardState {
             SeriesRef::New(index) => ids.get(index as usize).copied().unwrap_or(NO_SERIES),
         };
         let refused = self.append_samples(section, id)?;
-        let mut dropped_exemplars = 0;
-        for exemplar in section.exemplars() {
-            let (series, e) = exemplar?;
-            // `UnknownSeries` is not counted as dropped: the series is proposed again with its exemplars.
-            dropped_exemplars += u64::from(self.head.append_exemplar(id(series), &e) == Verdict::TooOld);
-        }
+        let dropped_exemplars = self.append_exemplars(section, id)?;
         for metadata in section.metadata() {
             self.head.put_metadata(&tenant, metadata?);
         }
         Ok(SectionReply { created, refused, dropped_exemplars })
+    }
+
+    /// Appends the exemplars of a section, and returns how many are dropped.
+    fn append_exemplars(
+        &mut self,
+        section: &Section<'_>,
+        id: impl Fn(SeriesRef) -> SeriesId,
+    ) -> Result<u64, Malformed> {
+        let (mut dropped, mut by_unknown_series) = (0, BTreeMap::<u32, u64>::new());
+        for exemplar in section.exemplars() {
+            let (series, row) = exemplar?;
+            match self.head.append_exemplar(id(series), &row) {
+                Verdict::TooOld => dropped += 1,
+                Verdict::UnknownSeries => *by_unknown_series.entry(id(series).0).or_default() += 1,
+                _ => {}
+            }
+        }
+        if !by_unknown_series.is_empty() {
+            // A series with samples is proposed again, with its exemplars.
+            let floats = section.floats().map_while(Result::ok).map(|(series, _)| series);
+            for series in floats.chain(section.histograms().map_while(Result::ok).map(|(series, _)| series)) {
+                by_unknown_series.remove(&id(series).0);
+            }
+        }
+        Ok(dropped + by_unknown_series.values().sum::<u64>())
     }
 
     /// Appends the floats, then the histograms of a section. Returns the rejected rows in ascending order.

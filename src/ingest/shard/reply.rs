@@ -36,7 +36,7 @@ pub struct SectionReply {
     pub created: u64,
     /// Rows not stored, ascending.
     pub refused: Vec<(u32, RowRejection)>,
-    /// Exemplars not kept, because their series have newer ones.
+    /// Exemplars not kept, because their series have newer ones or are retired.
     pub dropped_exemplars: u64,
 }
 

@@ -2,6 +2,8 @@
 //!
 //! *Terms:* a *row* of a batch is an index into `batch.series`; a row of a section is one sample.
 
+use std::collections::BTreeSet;
+
 use super::entry::{SectionBuilder, SeriesRef};
 use super::reply::{RowRejection, SectionReply};
 use crate::ingest::limits::admit::describe;
@@ -56,7 +58,7 @@ impl SentRows {
         outcome.samples += self.floats;
         outcome.histograms += self.histograms;
         let origins = if reply.refused.is_empty() { Vec::new() } else { self.origins(batch) };
-        let mut retry = Vec::new();
+        let mut retired = BTreeSet::new();
         for (row, rejection) in &reply.refused {
             let Some(origin) = origins.get(*row as usize) else { continue };
             let stored = if origin.histogram { &mut outcome.histograms } else { &mut outcome.samples };
@@ -64,7 +66,7 @@ impl SentRows {
             let row = &batch.series[origin.series as usize];
             let labels = || describe(batch.labels_of(row));
             match rejection {
-                RowRejection::UnknownSeries => retry.push(origin.series),
+                RowRejection::UnknownSeries => _ = retired.insert(row.hash),
                 RowRejection::Conflict => outcome.rejected.add(Reason::NewValueForTimestamp, 1, || {
                     format!("another value is stored for this timestamp of {}: {}", labels(), origin.t)
                 }),
@@ -76,8 +78,10 @@ impl SentRows {
                 }),
             }
         }
+        // All rows of a retired series are retried: Prometheus sends exemplars in rows of their own.
+        let rows = self.resolved.iter().map(|(row, _)| *row).take_while(|_| !retired.is_empty());
+        let mut retry: Vec<u32> = rows.filter(|row| retired.contains(&batch.series[*row as usize].hash)).collect();
         retry.sort_unstable();
-        retry.dedup();
         let retried_exemplars: u64 = retry.iter().map(|row| batch.series[*row as usize].exemplars.len() as u64).sum();
         outcome.exemplars += (self.exemplars - retried_exemplars).saturating_sub(reply.dropped_exemplars);
         retry

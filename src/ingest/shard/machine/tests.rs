@@ -6,7 +6,7 @@ use crate::ingest::shard::entry::{SectionBuilder, append_entry, close_entry, flu
 use crate::ingest::shard::reply::read_append_reply;
 use crate::model::labels::series_hash;
 use crate::model::time::WINDOW_MS;
-use crate::model::{Columns, Labels, Matcher, SampleRow, TimeRange};
+use crate::model::{Columns, ExemplarRow, Labels, Matcher, SampleRow, TimeRange};
 
 const HOUR: i64 = 3_600_000;
 const TENANT: &str = "team-a";
@@ -201,4 +201,15 @@ fn a_sealed_shard_rejects_appends_and_drains() {
         assert!(state.read().is_drained());
         assert_eq!(budget_count(m), 0);
     }
+}
+
+#[test]
+fn an_exemplar_of_a_retired_series_counts_as_dropped_unless_a_sample_brings_it_back() {
+    let ((mut m, _), mut section) = (machine(), SectionBuilder::default());
+    section.float(SeriesRef::Known(7), &SampleRow { t: 1, v: 1.0, start: 0 });
+    for id in [7, 8] {
+        section.exemplar(SeriesRef::Known(id), &ExemplarRow { t: 1, v: 1.0, labels: Labels::empty() });
+    }
+    let reply = m.apply(1, &append_entry([section.finish(TENANT, HOUR).as_slice()].into_iter()));
+    assert_eq!(read_append_reply(&reply, 1).unwrap()[0].dropped_exemplars, 1);
 }
