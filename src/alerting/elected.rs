@@ -15,4 +15,6 @@ pub struct ElectedReplica {
     pub since_ms: i64,
     /// The last recorded time at which it sent samples.
     pub seen_ms: i64,
+    /// The time until which the replica that it replaced may have sent samples.
+    pub predecessor_until_ms: Option<i64>,
 }

@@ -12,8 +12,12 @@ use super::elected::{ElectedReplica, HaClusterKey};
 use super::state::{CommandRejection, State};
 use crate::ingest::codec::{ByteReader, Malformed, put_str, put_varint, put_zigzag};
 use crate::ingest::limits::ha::HaReplica;
+use crate::meta::protocol;
 use crate::model::TenantId;
+use crate::proto::alerting::HaFailover;
 
+/// How often the elected replica's last-seen time is updated.
+pub(super) const REFRESH_INTERVAL_MS: i64 = 10_000;
 /// Another replica can take over once the elected one has not been seen for this long.
 pub(crate) const FAILOVER_MS: i64 = 30_000;
 /// An HA cluster that has been idle for this long is removed when its tenant adds a new cluster.
@@ -56,7 +60,7 @@ impl State {
     fn observe(&mut self, replica: HaReplica, seen_ms: i64, max_clusters: u64) -> Result<bool, CommandRejection> {
         let HaReplica { tenant, cluster, name } = replica;
         let key = (tenant, cluster);
-        let candidate = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms };
+        let candidate = ElectedReplica { replica: name, since_ms: seen_ms, seen_ms, predecessor_until_ms: None };
         if let Some(current) = self.elected.get_mut(&key) {
             if current.replica == candidate.replica {
                 // A slightly earlier time is skew between nodes and is ignored; a much earlier one is a clock
@@ -64,7 +68,9 @@ impl State {
                 let is_late = current.seen_ms > seen_ms && !differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS);
                 current.seen_ms = if is_late { current.seen_ms } else { seen_ms };
             } else if differ_by_at_least(current.seen_ms, seen_ms, FAILOVER_MS) {
-                *current = candidate;
+                let until_ms = current.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(seen_ms);
+                let predecessor_until_ms = (self.level >= protocol::ALERTING_SECTIONS).then_some(until_ms);
+                *current = ElectedReplica { predecessor_until_ms, ..candidate };
             } else {
                 return Ok(false);
             }
@@ -85,6 +91,22 @@ impl State {
     }
 }
 
+pub(super) fn collect(state: &State) -> Vec<HaFailover> {
+    let failovers = state.elected.iter().filter_map(|((tenant, cluster), elected)| {
+        let predecessor_until_ms = elected.predecessor_until_ms?;
+        Some(HaFailover { tenant: tenant.as_str().to_owned(), cluster: cluster.clone(), predecessor_until_ms })
+    });
+    failovers.collect()
+}
+
+pub(super) fn restore(state: &mut State, failovers: &[HaFailover]) -> Result<(), Malformed> {
+    for HaFailover { tenant, cluster, predecessor_until_ms } in failovers {
+        let elected = TenantId::new(tenant).ok().and_then(|tenant| state.elected.get_mut(&(tenant, cluster.clone())));
+        elected.ok_or(Malformed { what: "HA failover", at: 0 })?.predecessor_until_ms = Some(*predecessor_until_ms);
+    }
+    Ok(())
+}
+
 /// Whether two times differ by at least `ms`. Both directions count, because otherwise a last-seen time from a clock
 /// that was ahead would keep an idle replica elected.
 pub(super) fn differ_by_at_least(a: i64, b: i64, ms: i64) -> bool {
@@ -94,6 +116,21 @@ pub(super) fn differ_by_at_least(a: i64, b: i64, ms: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::alerting::snapshot;
+
+    #[test]
+    fn the_end_of_a_predecessor_is_recorded_once_snapshots_can_hold_it() {
+        for (level, expected) in [(0, None), (protocol::ALERTING_SECTIONS, Some(11_000))] {
+            let mut state = State { level, ..State::default() };
+            for (name, seen_ms) in [("a", 1000), ("b", 40_000), ("b", 50_000)] {
+                let replica = HaReplica { tenant: TenantId::anonymous(), cluster: "c".into(), name: name.into() };
+                assert_eq!(state.observe(replica, seen_ms, 1), Ok(true));
+            }
+            assert_eq!(state.elected.values().next().unwrap().predecessor_until_ms, expected);
+            let bytes: Vec<u8> = snapshot::encode(&state).flatten().collect();
+            assert_eq!(snapshot::decode(&bytes).unwrap().elected, state.elected);
+        }
+    }
 
     #[test]
     fn another_replica_takes_over_after_thirty_seconds_without_samples() {

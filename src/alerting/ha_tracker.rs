@@ -13,29 +13,12 @@ use parking_lot::Mutex;
 
 use super::client::Client;
 use super::elected::{ElectedReplica, HaClusterKey};
-use super::elections::{FAILOVER_MS, ObserveReplica, differ_by_at_least};
+use super::elections::{FAILOVER_MS, ObserveReplica, REFRESH_INTERVAL_MS, differ_by_at_least};
 use super::metrics::{HaReplicaLabels, Metrics};
 use crate::env::work::spawn;
 use crate::error::{Error, Kind};
 use crate::ingest::limits::ha::{HaElections, HaReplica};
 use crate::meta::protocol;
-
-/// How often the elected replica's last-seen time is updated.
-const REFRESH_INTERVAL_MS: i64 = 10_000;
-
-/// An election as this node last saw it, on a request from its cluster.
-struct KnownElection {
-    elected: ElectedReplica,
-    /// See [`HaElections::predecessor_until_ms`].
-    predecessor_until_ms: Option<i64>,
-}
-
-impl KnownElection {
-    /// The latest time at which the replica may have sent samples, if it was replaced at `replaced_ms`.
-    fn until_ms(&self, replaced_ms: i64) -> i64 {
-        self.elected.seen_ms.saturating_add(REFRESH_INTERVAL_MS).min(replaced_ms)
-    }
-}
 
 fn key_of(replica: &HaReplica) -> HaClusterKey {
     (replica.tenant.clone(), replica.cluster.clone())
@@ -45,14 +28,15 @@ fn key_of(replica: &HaReplica) -> HaClusterKey {
 pub(crate) struct ReplicaElections {
     client: Client,
     metrics: Metrics,
-    known: Mutex<BTreeMap<HaClusterKey, KnownElection>>,
+    /// The replica that the metric names for each cluster.
+    exported: Mutex<BTreeMap<HaClusterKey, String>>,
     /// Clusters with a last-seen update in flight.
     refreshing: Arc<Mutex<BTreeSet<HaClusterKey>>>,
 }
 
 impl ReplicaElections {
     pub(crate) fn new(client: Client, metrics: Metrics) -> Self {
-        Self { client, metrics, known: Mutex::default(), refreshing: Arc::default() }
+        Self { client, metrics, exported: Mutex::default(), refreshing: Arc::default() }
     }
 
     /// Updates the elected replica's last-seen time in the background, so its samples are not delayed.
@@ -80,11 +64,13 @@ impl ReplicaElections {
         if is_elected {
             let HaReplica { tenant, cluster, name } = &command.replica;
             tracing::info!(%tenant, cluster, replica = name, "elected an HA replica");
+            // The request needs the end of the predecessor, which it reads from the local state.
+            self.client.barrier().await?;
         }
         Ok(is_elected)
     }
 
-    /// Returns the elected replica of the sender's cluster. Remembers it, and exports it as a metric.
+    /// Returns the elected replica of the sender's cluster, and exports it as a metric.
     fn track(&self, replica: &HaReplica) -> Option<ElectedReplica> {
         let (key, state) = (key_of(replica), self.client.state.read());
         let elected = state.elected.get(&key)?;
@@ -93,16 +79,10 @@ impl ReplicaElections {
             cluster: replica.cluster.clone(),
             replica: name.to_owned(),
         };
-        let mut known = self.known.lock();
-        let predecessor_until_ms = match known.get(&key) {
-            Some(previous) if previous.elected.replica != elected.replica => {
-                self.metrics.elected.remove(&labels(&previous.elected.replica));
-                Some(previous.until_ms(elected.since_ms))
-            }
-            same => same.and_then(|same| same.predecessor_until_ms),
-        };
-        known.insert(key, KnownElection { elected: elected.clone(), predecessor_until_ms });
-        drop(known);
+        let previous = self.exported.lock().insert(key, elected.replica.clone());
+        if let Some(previous) = previous.filter(|previous| *previous != elected.replica) {
+            self.metrics.elected.remove(&labels(&previous));
+        }
         self.metrics.elected.get_or_create(&labels(&elected.replica)).set(elected.since_ms as f64 / 1000.0);
         Some(elected.clone())
     }
@@ -136,10 +116,6 @@ impl HaElections for ReplicaElections {
     }
 
     fn predecessor_until_ms(&self, replica: &HaReplica) -> Option<i64> {
-        match self.known.lock().get(&key_of(replica))? {
-            known if known.elected.replica == replica.name => known.predecessor_until_ms,
-            // The local state does not have the election that the replica has just won.
-            known => Some(known.until_ms(self.client.meta.clock.now_ms())),
-        }
+        self.client.state.read().elected.get(&key_of(replica))?.predecessor_until_ms
     }
 }

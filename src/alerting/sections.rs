@@ -4,11 +4,13 @@
 
 use super::state::State;
 use crate::ingest::codec::Malformed;
-use crate::proto::alerting::Sections;
+use crate::proto::alerting::{Sections, WriteSections};
 
 pub(super) fn collect(state: &State) -> Sections {
+    let writes = WriteSections { failovers: super::elections::collect(state) };
     Sections {
         defaults: Some(state.defaults.clone()).filter(|defaults| *defaults != Default::default()),
+        writes: (writes != WriteSections::default()).then_some(writes),
         // Empty sections take no bytes.
         level: state.level,
         removed_rules: super::removed_rules::collect(state),
@@ -21,6 +23,9 @@ pub(super) fn collect(state: &State) -> Sections {
 /// Completes a state whose positional part has been read.
 pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malformed> {
     state.defaults = sections.defaults.clone().unwrap_or_default();
+    if let Some(writes) = &sections.writes {
+        super::elections::restore(state, &writes.failovers)?;
+    }
     state.level = sections.level;
     super::removed_rules::restore(state, sections.removed_rules.as_ref())?;
     state.senders = sections.senders.clone().unwrap_or_default();

@@ -142,7 +142,9 @@ pub(super) fn decode(bytes: &[u8]) -> Result<State, Malformed> {
             let tenant = TenantId::new(r.str("tenant")?).map_err(|_| r.malformed("tenant"))?;
             let (cluster, replica) = (r.str("cluster")?.to_owned(), r.str("replica")?.to_owned());
             let (since_ms, seen_ms) = (r.zigzag("time")?, r.zigzag("time")?);
-            state.elected.insert((tenant, cluster), ElectedReplica { replica, since_ms, seen_ms });
+            state
+                .elected
+                .insert((tenant, cluster), ElectedReplica { replica, since_ms, seen_ms, predecessor_until_ms: None });
         }
     }
     if version >= VERSION_WITH_SECTIONS {

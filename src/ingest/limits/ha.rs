@@ -56,7 +56,7 @@ pub trait HaElections: Send + Sync {
     /// Records that an elected replica has just sent samples, so that it stays elected.
     fn renew(&self, replica: &HaReplica, max_clusters: u64);
 
-    /// The time until which the predecessor of an elected replica may have sent samples, if this node knew it.
+    /// The time until which the predecessor of an elected replica may have sent samples.
     fn predecessor_until_ms(&self, replica: &HaReplica) -> Option<i64>;
 }
 

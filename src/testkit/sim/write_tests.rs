@@ -44,11 +44,17 @@ impl Cluster {
         world.heal();
         world.start_cluster().await;
         sleep(Duration::from_secs(10)).await;
-        let node = world.process(NODES).unwrap();
-        let client = node.rules.as_ref().unwrap().client.clone();
-        let elections = ReplicaElections::new(client, Metrics::register(&mut Registry::default()));
-        assert!(node.ingest.elections.set(Arc::new(elections)).is_ok());
-        Self { world, node }
+        for node in (1..=NODES).filter_map(|id| world.process(id)) {
+            let client = node.rules.as_ref().unwrap().client.clone();
+            let elections = ReplicaElections::new(client, Metrics::register(&mut Registry::default()));
+            assert!(node.ingest.elections.set(Arc::new(elections)).is_ok());
+        }
+        Self { node: world.process(NODES).unwrap(), world }
+    }
+
+    /// The same cluster, reached through another node.
+    fn through(&self, node: u64) -> Self {
+        Self { world: Arc::clone(&self.world), node: self.world.process(node).unwrap() }
     }
 
     /// Returns the numbers of written and rejected samples.
@@ -109,8 +115,8 @@ async fn the_backlog_of_a_new_replica_only_fills_what_the_old_one_left_out() {
     let at = |seconds: &[i64]| seconds.iter().map(|s| now + s * 1000).collect::<Vec<_>>();
     cluster.write_as("a", "up", &at(&[-900, -885, -60, -45, -30])).await;
     sleep(Duration::from_secs(31)).await;
-    for backlog in [&[-890, -500][..], &[-50], &[-35, -20, -5, 30], &[15]] {
-        assert_eq!(cluster.write_as("b", "up", &at(backlog)).await, (backlog.len() as u64, 0));
+    for (node, backlog) in [(1, &[-890, -500][..]), (2, &[-50]), (NODES, &[-35, -20, -5, 30]), (NODES, &[15])] {
+        assert_eq!(cluster.through(node).write_as("b", "up", &at(backlog)).await, (backlog.len() as u64, 0));
     }
     assert_eq!(cluster.stored_times("up").await, at(&[-900, -885, -500, -60, -45, -30, -20, -5, 15, 30]));
     cluster.write_as("b", "only_on_b", &at(&[-50])).await;
