@@ -37,6 +37,7 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (DecisionPart::KIND, DecisionPart::apply),
     (DecideParts::KIND, DecideParts::apply),
     (ObserveReplica::KIND, ObserveReplica::apply),
+    (proto::FailedWrite::KIND, super::failed_writes::apply),
     (proto::RaiseLevel::KIND, super::level::apply),
     (proto::MissSlots::KIND, super::missed_slots::apply),
     (proto::ForgetRules::KIND, super::removed_rules::apply),

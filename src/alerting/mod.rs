@@ -35,6 +35,8 @@ pub(crate) mod elections;
 pub(crate) mod evaluation;
 pub(crate) mod file_commands;
 pub(crate) mod for_state;
+pub(crate) mod failed_writes;
+pub(crate) mod failed_writes_client;
 pub(crate) mod group_task;
 pub(crate) mod ha_tracker;
 pub(crate) mod inheritance;

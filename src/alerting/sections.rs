@@ -7,7 +7,8 @@ use crate::ingest::codec::Malformed;
 use crate::proto::alerting::{Sections, WriteSections};
 
 pub(super) fn collect(state: &State) -> Sections {
-    let writes = WriteSections { failovers: super::elections::collect(state) };
+    let failed_writes = state.failed_writes.0.clone().into();
+    let writes = WriteSections { failovers: super::elections::collect(state), failed_writes };
     Sections {
         defaults: Some(state.defaults.clone()).filter(|defaults| *defaults != Default::default()),
         writes: (writes != WriteSections::default()).then_some(writes),
@@ -25,6 +26,7 @@ pub(super) fn restore(state: &mut State, sections: &Sections) -> Result<(), Malf
     state.defaults = sections.defaults.clone().unwrap_or_default();
     if let Some(writes) = &sections.writes {
         super::elections::restore(state, &writes.failovers)?;
+        state.failed_writes.0 = writes.failed_writes.clone().into();
     }
     state.level = sections.level;
     super::removed_rules::restore(state, sections.removed_rules.as_ref())?;

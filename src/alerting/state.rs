@@ -63,6 +63,8 @@ pub struct State {
     pub open_alerts: OpenAlerts,
     /// For each HA pair of Prometheus servers, the server whose samples are accepted.
     pub elected: BTreeMap<HaClusterKey, ElectedReplica>,
+    /// Write requests with old samples that their senders will retry.
+    pub(crate) failed_writes: crate::ingest::retries::FailedWrites,
 }
 
 /// A node's periodic report that it is alive.

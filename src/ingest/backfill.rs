@@ -9,8 +9,7 @@
 //!   retried.
 //! - Storing one part of a request never makes the remaining parts late, so a request that failed half-way can be
 //!   retried too.
-//! - Other requests do not make a request late once it is judged: not while it is stored, nor before this node gets its
-//!   retry.
+//! - Other requests do not make a request late once it is judged: not while it is stored, nor before its retry.
 //!
 //! *Not here:* requests with only live samples (`pipeline`), history blocks (`flush::history`), order within a series
 //! (`head`).
@@ -65,10 +64,16 @@ impl Ingest {
         outcome: &mut WriteOutcome,
     ) -> Result<(), IngestError> {
         let request = RequestId::of(batch);
-        let newest = self.history.retries.newest_for(request, self.newest_stored(tenant, now).await?);
+        let mut newest = self.newest_stored(tenant, now).await?;
+        let max_lateness = max_lateness_ms(&self.config.limits_of(tenant));
+        if newest.is_some_and(|newest| batch.times().any(|t| t < newest.saturating_sub(max_lateness))) {
+            let lookup_error = |e| IngestError::History(format!("check whether late samples are a retry: {e}"));
+            newest = self.history.retries.newest_for(request, newest).await.map_err(lookup_error)?;
+        }
         let result = self.backfill_behind(tenant, batch, (now, newest), outcome).await;
-        let has_failed = result.is_err() || outcome.rejected.kind() == Some(Kind::Unavailable);
-        self.history.retries.record_attempt(request, newest, has_failed);
+        if result.is_err() || outcome.rejected.kind() == Some(Kind::Unavailable) {
+            self.history.retries.record_failure(request, newest).await;
+        }
         result
     }
 

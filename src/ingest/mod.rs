@@ -40,7 +40,7 @@ pub mod metrics;
 pub mod outcome;
 #[doc(hidden)]
 pub mod pipeline;
-mod retries;
+pub(crate) mod retries;
 pub mod shard;
 pub(crate) mod spread;
 pub(crate) mod stored;

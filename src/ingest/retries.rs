@@ -1,22 +1,30 @@
 //! Remembers how failed requests with old samples were judged, so that they do not become late before their retry.
 //!
-//! *Invariants:* memory is bounded. A request that was forgotten is judged like a new one.
+//! *Invariants:* memory is bounded. A request that was forgotten is judged like a new one. The node that judged a
+//! request remembers it even if it cannot tell the others, because the cluster may be what failed.
 //!
-//! *Not here:* judging lateness (`backfill`).
+//! *Not here:* judging lateness (`backfill`), replication (`alerting::failed_writes`).
 
 use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::error::{Error, Kind};
 use crate::model::Batch;
+use crate::proto::alerting::FailedWrite;
 
-/// A sender retries one request per connection, so this is enough for hundreds of senders.
+/// A sender retries one request per connection, so this is enough for hundreds of senders. Replicas must agree on it.
 const CAPACITY: usize = 8192;
+/// How long a failed request waits for the other nodes to learn of it.
+const SHARE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Identifies a request by its tenant, series and timestamps.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct RequestId(u64);
+pub(crate) struct RequestId(pub(crate) u64);
 
 impl RequestId {
     pub(super) fn of(batch: &Batch) -> Self {
@@ -29,22 +37,60 @@ impl RequestId {
     }
 }
 
-/// Failed requests, each with the time of the tenant's newest sample that it was judged by, if there was one.
-#[derive(Default)]
-pub(super) struct ExpectedRetries(Mutex<VecDeque<(RequestId, Option<i64>)>>);
+/// The latest failed requests, newest first.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct FailedWrites(pub(crate) VecDeque<FailedWrite>);
 
-impl ExpectedRetries {
-    /// The time to judge a request by: that of its first attempt, or else `newest`.
-    pub(super) fn newest_for(&self, request: RequestId, newest: Option<i64>) -> Option<i64> {
-        self.0.lock().iter().find(|(failed, _)| *failed == request).map_or(newest, |(_, first)| newest.min(*first))
+impl FailedWrites {
+    pub(crate) fn get(&self, request: RequestId) -> Option<FailedWrite> {
+        self.0.iter().find(|failed| failed.request == request.0).copied()
     }
 
-    pub(super) fn record_attempt(&self, request: RequestId, newest: Option<i64>, has_failed: bool) {
-        let mut requests = self.0.lock();
-        requests.retain(|(failed, _)| *failed != request);
-        if has_failed {
-            requests.truncate(CAPACITY - 1);
-            requests.push_front((request, newest));
+    /// Adds a request, unless an earlier attempt is known.
+    pub(crate) fn insert(&mut self, failed: FailedWrite) {
+        if self.get(RequestId(failed.request)).is_none() {
+            self.0.truncate(CAPACITY - 1);
+            self.0.push_front(failed);
+        }
+    }
+}
+
+/// The [`FailedWrites`] of the whole cluster.
+pub(crate) trait SharedFailedWrites: Send + Sync {
+    /// Sees every request that was shared before the call.
+    fn find(&self, request: RequestId) -> BoxFuture<'_, Result<Option<FailedWrite>, Error>>;
+
+    fn share(&self, failed: FailedWrite) -> BoxFuture<'_, Result<(), Error>>;
+}
+
+/// The requests that failed on this node or another.
+#[derive(Default)]
+pub(crate) struct ExpectedRetries {
+    local: Mutex<FailedWrites>,
+    shared: OnceLock<Arc<dyn SharedFailedWrites>>,
+}
+
+impl ExpectedRetries {
+    pub(crate) fn share_through(&self, shared: Arc<dyn SharedFailedWrites>) {
+        self.shared.get_or_init(|| shared);
+    }
+
+    /// The time to judge a request by: that of its first attempt, or else `newest`.
+    pub(super) async fn newest_for(&self, request: RequestId, newest: Option<i64>) -> Result<Option<i64>, Error> {
+        let mut first = self.local.lock().get(request);
+        if let (None, Some(shared)) = (first, self.shared.get()) {
+            first = shared.find(request).await?;
+        }
+        Ok(first.map_or(newest, |first| newest.min(first.newest_ms)))
+    }
+
+    pub(super) async fn record_failure(&self, request: RequestId, newest_ms: Option<i64>) {
+        let failed = FailedWrite { request: request.0, newest_ms };
+        self.local.lock().insert(failed);
+        let Some(shared) = self.shared.get() else { return };
+        let timed_out = |_| Err(Error::new(Kind::Unavailable, format!("timed out after {SHARE_TIMEOUT:?}")));
+        if let Err(e) = tokio::time::timeout(SHARE_TIMEOUT, shared.share(failed)).await.unwrap_or_else(timed_out) {
+            tracing::warn!(error = %e, "cannot tell other nodes of a failed write: they may reject its retry as late");
         }
     }
 }

@@ -56,6 +56,7 @@ impl Components {
         // The alerting group also stores which Prometheus of each HA pair is elected, so the write path gets the
         // elections from here.
         let elections = ReplicaElections::new(ruler_context.client.clone(), self.metrics.alerting.clone());
+        ingest.history.retries.share_through(Arc::new(ruler_context.client.clone()));
         // Cannot fail: this runs once for the node's only write path.
         let _ = ingest.elections.set(Arc::new(elections));
         ruler_context.notifier.watch(&files);

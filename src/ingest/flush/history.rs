@@ -70,7 +70,7 @@ pub struct HistoryWriter {
     config: LiveConfig,
     queue: mpsc::Sender<PendingHistory>,
     notifier: ShardNotifier,
-    pub(in crate::ingest) retries: ExpectedRetries,
+    pub(crate) retries: ExpectedRetries,
 }
 
 impl HistoryWriter {

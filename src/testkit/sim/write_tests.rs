@@ -46,8 +46,9 @@ impl Cluster {
         sleep(Duration::from_secs(10)).await;
         for node in (1..=NODES).filter_map(|id| world.process(id)) {
             let client = node.rules.as_ref().unwrap().client.clone();
-            let elections = ReplicaElections::new(client, Metrics::register(&mut Registry::default()));
+            let elections = ReplicaElections::new(client.clone(), Metrics::register(&mut Registry::default()));
             assert!(node.ingest.elections.set(Arc::new(elections)).is_ok());
+            node.ingest.history.retries.share_through(Arc::new(client));
         }
         Self { node: world.process(NODES).unwrap(), world }
     }
@@ -150,6 +151,6 @@ async fn a_request_does_not_become_late_while_it_waits_for_its_retry() {
     assert_eq!(cluster.write(&labels, &[now]).await.unwrap(), (1, 0));
     cluster.world.bucket.heal();
     assert_eq!(cluster.write(&labels, &[now - 2 * DAY_MS]).await.unwrap(), (0, 1), "another request is late");
-    assert_eq!(cluster.write(&labels, &times[..2]).await.unwrap(), (2, 0));
+    assert_eq!(cluster.through(1).write(&labels, &times[..2]).await.unwrap(), (2, 0));
     assert_eq!(cluster.stored_times("up").await, times);
 }
