@@ -14,6 +14,8 @@
 //! *Not here:* requests with only live samples (`pipeline`), history blocks (`flush::history`), order within a series
 //! (`head`).
 
+use std::sync::Arc;
+
 use super::limits::admit::{admit, format_time};
 use super::outcome::{Reason, Rejections, WriteOutcome};
 use super::retries::RequestId;
@@ -139,19 +141,20 @@ impl Ingest {
 
     /// Writes samples to the tenant's table, skipping timestamps that it already holds.
     async fn store_history(&self, tenant: &TenantId, history: Batch) -> Result<WriteOutcome, IngestError> {
+        let checked_version =
+            self.distributor.context.views.current().tables.get(tenant).and_then(|table| table.version);
         let (new, mut outcome) = self.new_history(tenant, history).await?;
-        if !new.series.is_empty() {
-            outcome.merge(&self.write_history(tenant, new).await?);
+        if new.series.is_empty() {
+            return Ok(outcome);
+        }
+        let new = Arc::new(new);
+        let version = self.history.write_shared(tenant, &new).await?;
+        outcome.merge(&written_history(&new));
+        // Another request may have stored these timestamps since the check.
+        if version != Some(checked_version.map_or(0, |checked| checked + 1)) {
+            self.reject_overtaken(tenant, &new, &mut outcome).await?;
         }
         Ok(outcome)
-    }
-
-    async fn write_history(&self, tenant: &TenantId, history: Batch) -> Result<WriteOutcome, IngestError> {
-        let (samples, histograms) = (history.samples.len() as u64, history.histograms.len() as u64);
-        let with_samples = history.series.iter().filter(|row| !(row.samples.is_empty() && row.histograms.is_empty()));
-        let exemplars = with_samples.map(|row| row.exemplars.len() as u64).sum();
-        self.history.write(tenant, history).await?;
-        Ok(WriteOutcome { samples, histograms, exemplars, ..WriteOutcome::default() })
     }
 
     /// Stores locally computed samples (rule results), which are never rejected as late. Samples too old for the heads
@@ -159,10 +162,10 @@ impl Ingest {
     pub async fn store_computed(&self, tenant: &TenantId, batch: &Batch) -> Result<WriteOutcome, IngestError> {
         let cutoff = live_from(self.clock.now_ms(), &self.config.limits_of(tenant)) + COMPUTED_MARGIN_MS;
         let (history, mut live) = (batch.part(|t| t < cutoff), batch.part(|t| t >= cutoff));
-        let mut outcome = match history.series.is_empty() {
-            true => WriteOutcome::default(),
-            false => self.write_history(tenant, history).await?,
-        };
+        let mut outcome = written_history(&history);
+        if !history.series.is_empty() {
+            self.history.write(tenant, history).await?;
+        }
         if !live.series.is_empty() {
             outcome.merge(&self.store(tenant, &mut live, Rejections::default()).await?);
         }
@@ -259,6 +262,14 @@ impl Ingest {
         outcome.merge(&history);
         self.append(tenant, &part.part(|t| t >= cutoff), outcome).await
     }
+}
+
+/// The outcome of writing all of `history` to the table.
+fn written_history(history: &Batch) -> WriteOutcome {
+    let (samples, histograms) = (history.samples.len() as u64, history.histograms.len() as u64);
+    let with_samples = history.series.iter().filter(|row| !(row.samples.is_empty() && row.histograms.is_empty()));
+    let exemplars = with_samples.map(|row| row.exemplars.len() as u64).sum();
+    WriteOutcome { samples, histograms, exemplars, ..WriteOutcome::default() }
 }
 
 fn describe_lateness(newest: i64, limits: &Limits) -> String {

@@ -52,6 +52,20 @@ impl Ingest {
         Ok((first.without_conflicting(&new), outcome))
     }
 
+    /// Rejects the `written` samples that lose against a value that was committed first. `outcome` counts them so far.
+    pub(super) async fn reject_overtaken(
+        &self,
+        tenant: &TenantId,
+        written: &Batch,
+        outcome: &mut WriteOutcome,
+    ) -> Result<(), IngestError> {
+        let lost = self.read_stored_values(tenant, written, 0, self.config.write.timeout).await?.conflicting(written);
+        outcome.samples -= lost.samples.len() as u64;
+        outcome.histograms -= lost.histograms.len() as u64;
+        reject_conflicts(&lost, outcome);
+        Ok(())
+    }
+
     /// Like [`super::stored::StoredSamples::read_around`], for any number of series. `timeout` applies to each read.
     pub(super) async fn read_stored_values(
         &self,

@@ -28,6 +28,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use super::Ingest;
+use super::precedence::sequence_after;
 use crate::block::{BlockReader, FileKind, FileRef};
 use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
@@ -205,9 +206,8 @@ impl Importer<'_> {
         Err(overtaken(self.tenant))
     }
 
-    /// Builds the catalog entries of a block of the import with this `sequence`. The block's tags get the current time
-    /// as their sequence number, as in a history block. For a duplicate timestamp the lower number wins, so the sample
-    /// that is already stored stays.
+    /// Builds the catalog entries of a block of the import with this `sequence`. It ranks after the blocks of
+    /// `view`, so a sample that is already stored stays.
     fn files_of(
         &self,
         view: &TableView,
@@ -215,11 +215,12 @@ impl Importer<'_> {
         block: &ImportedBlock,
     ) -> Result<(Vec<AddFile>, Vec<FileRef>), Error> {
         let (now, range) = (self.ingest.clock.now_ms(), TimeRange::new(block.min_ts, block.max_ts));
+        let rank = sequence_after(&view.state, view.table.version()).unwrap_or(now.max(0).unsigned_abs());
         let tags = BlockTags {
             epoch: Some(view.state.shard_map.epoch),
             samples: block.samples,
             deletes_applied: sequence / 2,
-            ..BlockTags::new(range, window_start(block.min_ts), now.max(0).unsigned_abs())
+            ..BlockTags::new(range, window_start(block.min_ts), rank)
         };
         let entries = block.files.iter().map(|ImportedFile { kind, size, stats }| {
             let (file, kind) = self.locate(Some(sequence), &block.name, kind, block.min_ts)?;

@@ -40,6 +40,7 @@ pub mod metrics;
 pub mod outcome;
 #[doc(hidden)]
 pub mod pipeline;
+mod precedence;
 pub(crate) mod retries;
 pub mod shard;
 pub(crate) mod spread;

@@ -74,6 +74,9 @@ pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 /// Snapshots of heads may list their recently retired series.
 pub(crate) const RETIRED_SERIES: u32 = 11;
 
+/// Blocks of history and imports rank by their table version, not by the time of their writer.
+pub(crate) const RANK_BY_VERSION: u32 = 11;
+
 /// Shards may be told to keep series and windows for their unflushed exemplars.
 pub(crate) const CARRIED_EXEMPLARS: u32 = 11;
 

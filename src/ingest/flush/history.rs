@@ -23,11 +23,13 @@ use crate::config::LiveConfig;
 use crate::env::work;
 use crate::env::work::spawn;
 use crate::ingest::IngestError;
+use crate::ingest::precedence::sequence_after;
 use crate::ingest::retries::ExpectedRetries;
 use crate::ingest::shard::entry::flushed_entry;
 use crate::ingest::stored::first_values;
+use crate::meta::editor::{MAX_ATTEMPTS, overtaken};
 use crate::meta::upgrade::schema_for;
-use crate::meta::{Command, Commit, MetaReply, shard_group};
+use crate::meta::{Command, Commit, MetaReply, Refusal, shard_group};
 use crate::model::time::{DAY_MS, WINDOW_MS, window_start};
 use crate::model::{
     Batch, BlockName, Columns, Epoch, Exemplar, ExemplarRow, HistogramRow, Labels, NodeId, SampleRow, TenantId,
@@ -62,7 +64,7 @@ struct PendingHistory {
     samples: Weak<Batch>,
     /// How much time a block may span.
     period_ms: i64,
-    result_tx: oneshot::Sender<Result<(), IngestError>>,
+    result_tx: oneshot::Sender<Result<Option<u64>, IngestError>>,
 }
 
 /// Queues history for the task that writes it.
@@ -89,12 +91,20 @@ impl HistoryWriter {
 
     /// Stores samples of one tenant. Returns when they are durable, or fails after `write.timeout`.
     pub async fn write(&self, tenant: &TenantId, samples: Batch) -> Result<(), IngestError> {
-        let ((result_tx, result), samples) = (oneshot::channel(), Arc::new(samples));
+        self.write_shared(tenant, &Arc::new(samples)).await.map(drop)
+    }
+
+    /// Like [`Self::write`]. Returns the new table version, unless it also adds samples of other requests.
+    pub(crate) async fn write_shared(
+        &self,
+        tenant: &TenantId,
+        samples: &Arc<Batch>,
+    ) -> Result<Option<u64>, IngestError> {
+        let (result_tx, result) = oneshot::channel();
         let queue_full = || IngestError::History(format!("history queue is full ({QUEUE_CAPACITY} requests)"));
         let longest_ms = self.config.limits_of(tenant).longest_block_ms();
         let period_ms = PERIODS_MS.into_iter().find(|period| *period <= longest_ms).unwrap_or(WINDOW_MS);
-        let pending =
-            PendingHistory { tenant: tenant.clone(), samples: Arc::downgrade(&samples), period_ms, result_tx };
+        let pending = PendingHistory { tenant: tenant.clone(), samples: Arc::downgrade(samples), period_ms, result_tx };
         self.queue.try_send(pending).map_err(|_| queue_full())?;
         let timeout = self.config.write.timeout;
         match tokio::time::timeout(timeout, result).await {
@@ -128,6 +138,7 @@ impl HistoryTask {
                 let (batches, waiting): (Vec<_>, Vec<PendingHistory>) = requests.into_iter().unzip();
                 let period_ms = waiting.iter().map(|request| request.period_ms).min().unwrap_or(WINDOW_MS);
                 let result = self.store(tenant, batches, period_ms).await;
+                let result = result.map(|version| version.filter(|_| waiting.len() == 1));
                 for request in waiting {
                     let _ = request.result_tx.send(result.clone());
                 }
@@ -145,7 +156,13 @@ impl HistoryTask {
         (PAUSE_STEP * excess_commits).min(MAX_PAUSE)
     }
 
-    async fn store(&mut self, tenant: TenantId, batches: Vec<Arc<Batch>>, period_ms: i64) -> Result<(), IngestError> {
+    /// Returns the new table version, if there was anything to store.
+    async fn store(
+        &mut self,
+        tenant: TenantId,
+        batches: Vec<Arc<Batch>>,
+        period_ms: i64,
+    ) -> Result<Option<u64>, IngestError> {
         let flusher = &self.flusher;
         flusher.meta.barrier().await?;
         let state = flusher.views.current();
@@ -159,17 +176,45 @@ impl HistoryTask {
         let schema = schema_for(&flusher.views.current(), &flusher.schema);
         let bucket_error = |e: IngestError| IngestError::History(format!("upload history to the bucket: {e}"));
         flusher.upload(&history_blocks, &schema).await.map_err(bucket_error)?;
-        let Some(tenant) = history_blocks.first().map(|block| block.tenant.clone()) else { return Ok(()) };
-        let mut commit = Commit::new(app_id, sequence, flusher.clock.now_ms(), written_ms, schema);
+        let Some(tenant) = history_blocks.first().map(|block| block.tenant.clone()) else { return Ok(None) };
+        let commit = Commit::new(app_id, sequence, flusher.clock.now_ms(), written_ms, schema);
         let adds: Vec<AddFile> =
             history_blocks.iter().flat_map(|block| &block.files).map(|(add, _)| add.clone()).collect();
-        commit.table(tenant.clone(), &adds, &[]);
-        let versions = new_versions(flusher.meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta)?)?;
+        let versions = new_versions(self.commit(&commit, &tenant, adds).await?)?;
         self.commits.push_back(self.flusher.clock.monotonic());
         let versions: Vec<(String, u64)> = versions.into_iter().map(|(t, v)| (t.as_str().to_owned(), v)).collect();
         let samples: u64 = history_blocks.iter().map(|block| block.samples).sum();
         tracing::info!(%tenant, samples, blocks = history_blocks.len(), "history stored");
-        self.notifier.notify_shards(&versions).await
+        self.notifier.notify_shards(&versions).await?;
+        Ok(versions.first().map(|(_, version)| *version))
+    }
+
+    /// Adds files to the tenant's table, ranked after all that it has. `empty` is the commit without its files.
+    async fn commit(
+        &self,
+        empty: &Commit,
+        tenant: &TenantId,
+        mut adds: Vec<AddFile>,
+    ) -> Result<MetaReply, IngestError> {
+        let meta = &self.flusher.meta;
+        for _ in 0..MAX_ATTEMPTS {
+            let (state, mut commit) = (self.flusher.views.current(), empty.clone());
+            let (version, epoch) = (state.tables.get(tenant).and_then(|table| table.version), state.shard_map.epoch);
+            let Some(sequence) = sequence_after(&state, version) else {
+                commit.table(tenant.clone(), &adds, &[]);
+                return meta.propose(Command::Commit(commit)).await.map_err(IngestError::Meta);
+            };
+            for add in &mut adds {
+                (add.tags.epoch, add.tags.sequence) = (Some(epoch), sequence);
+            }
+            commit.table(tenant.clone(), &adds, &[]);
+            let reply = meta.propose(Command::CommitIf { commit, version, epoch }).await.map_err(IngestError::Meta)?;
+            if !matches!(reply, MetaReply::Refused(Refusal::Conflict(_))) {
+                return Ok(reply);
+            }
+            meta.barrier().await?;
+        }
+        Err(IngestError::Meta(overtaken(tenant)))
     }
 }
 
@@ -250,7 +295,7 @@ struct HistoryBlockSpec {
     node: NodeId,
     epoch: Epoch,
     sequence: u64,
-    /// Time of writing. Of two history blocks that conflict, the earlier wins; a flushed block wins over both.
+    /// Time of writing. It ranks the blocks until the cluster ranks them by version (`precedence`).
     written_ms: i64,
     /// How much time a block spans.
     period_ms: i64,

@@ -99,7 +99,7 @@ pub struct BlockTags {
     pub window_start: i64,
     /// 0 for the first flush of a window, incremented for each late generation.
     pub generation: u32,
-    /// Sequence number of the flush or compaction. For history, the time of the write in milliseconds.
+    /// Sequence number of the flush or compaction. For history and imports, see `ingest::precedence`.
     pub sequence: u64,
     /// Samples in the block (floats and histograms).
     pub samples: u64,

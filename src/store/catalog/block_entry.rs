@@ -44,8 +44,7 @@ pub struct Block {
 
 impl Block {
     /// The sequence number given to samples that are still in a head. They must rank as they will after their flush, so
-    /// the number is above that of any flush. It is below those of history writes and imports, which use a timestamp in
-    /// milliseconds as their sequence number.
+    /// the number is above that of any flush. It is below those of history writes and imports.
     pub(crate) const HEAD_SEQUENCE: u64 = 1 << 39;
 
     /// The deletes that a reader of this block must apply, oldest first.

@@ -21,9 +21,17 @@ use crate::config::Config;
 use crate::env::rng;
 use crate::ingest::IngestError;
 use crate::ingest::decode::WriteProtocol;
+use crate::ingest::decode::exposition::push;
+use crate::ingest::outcome::{Reason, Rejections};
 use crate::model::time::DAY_MS;
-use crate::model::{Matcher, TimeRange};
+use crate::model::{Batch, Labels, Matcher, SampleRow, TimeRange};
 use crate::proto::prometheus::{Label, Sample, TimeSeries, WriteRequest};
+
+fn sample_of_up(t: i64, v: f64) -> Batch {
+    let mut batch = Batch::default();
+    push(&mut batch, &tenant(), &Labels::from_pairs([("__name__", "up")]), SampleRow { t, v, start: 0 });
+    batch
+}
 
 /// A cluster without faults. Its tenant sends from HA pairs, and may have two series.
 struct Cluster {
@@ -74,6 +82,18 @@ impl Cluster {
 
     async fn write_as(&self, replica: &str, metric: &str, times: &[i64]) -> (u64, u64) {
         self.write(&[("__name__", metric), ("__replica__", replica), ("cluster", "c")], times).await.unwrap()
+    }
+
+    /// Writes a sample of `up`, and returns whether it was accepted.
+    async fn write_value(&self, t: i64, v: f64) -> Result<bool, IngestError> {
+        let outcome = self.node.ingest.store(&tenant(), &mut sample_of_up(t, v), Rejections::default()).await?;
+        assert_eq!(outcome.samples + outcome.rejected.count(Reason::NewValueForTimestamp), 1);
+        Ok(outcome.samples == 1)
+    }
+
+    async fn stored_value(&self, t: i64) -> f64 {
+        let found = select_series(&self.node, tenant(), Matcher::equal("__name__", "up"), TimeRange::all()).await;
+        found.unwrap()[0].1.iter().find(|sample| sample.0 == t).unwrap().1
     }
 
     async fn stored_times(&self, metric: &str) -> Vec<i64> {
@@ -153,4 +173,17 @@ async fn a_request_does_not_become_late_while_it_waits_for_its_retry() {
     assert_eq!(cluster.write(&labels, &[now - 2 * DAY_MS]).await.unwrap(), (0, 1), "another request is late");
     assert_eq!(cluster.through(1).write(&labels, &times[..2]).await.unwrap(), (2, 0));
     assert_eq!(cluster.stored_times("up").await, times);
+}
+
+#[tokio::test(start_paused = true)]
+async fn of_concurrent_values_in_history_only_the_stored_one_is_acknowledged() {
+    let cluster = Cluster::start().await;
+    let (start, senders) = (cluster.world.now_ms() - 3 * DAY_MS, [1, 1, 1, 2, NODES].map(|node| cluster.through(node)));
+    cluster.world.bucket.latency_us.store(50_000, Ordering::Relaxed);
+    for t in start..start + 4 {
+        let writes = senders.iter().enumerate().map(|(n, sender)| sender.write_value(t, n as f64));
+        let accepted = futures::future::try_join_all(writes).await.unwrap();
+        let stored = cluster.stored_value(t).await;
+        assert_eq!(accepted, [0.0, 1.0, 2.0, 3.0, 4.0].map(|v| v == stored));
+    }
 }
