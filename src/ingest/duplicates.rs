@@ -1,7 +1,8 @@
 //! Detects the duplicates and conflicts that heads cannot: those with flushed samples, and those of history.
 //!
 //! *Invariants:* history is never written unchecked. Samples for the heads are looked up only if they are at or before
-//! the horizon of the tenant's table, and are written even if that fails, so that they do not depend on the bucket.
+//! the horizon of the tenant's table. If that fails they are still written, so that they do not depend on the bucket: a
+//! flushed value ranks before them. An imported value does not, so samples that could replace one fail (`precedence`).
 //!
 //! *Not here:* duplicates of samples that heads still hold (`head::late`), samples that are too old for the heads
 //! (`backfill`).
@@ -9,6 +10,7 @@
 use std::time::Duration;
 
 use super::outcome::{Reason, WriteOutcome};
+use super::precedence::newest_imported;
 use super::stored::StoredValues;
 use super::{Ingest, IngestError};
 use crate::error::{Error, Kind};
@@ -17,26 +19,48 @@ use crate::model::{Batch, Labels, SeriesRow, TenantId};
 /// Series per read. A request of Prometheus has at most this many by default.
 const SERIES_PER_READ: usize = 2_000;
 /// Limits how long live samples wait for one read of a slow or unavailable bucket.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit once a read has timed out, so that senders keep their throughput. It is enough for cached blocks.
+const SHORT_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl Ingest {
-    /// Whether any sample of the batch is at or before the horizon of the tenant's table.
-    pub(super) fn overlaps_table(&self, tenant: &TenantId, batch: &Batch) -> bool {
-        let newest = self.stored.get().and_then(|stored| stored.newest_in_table(tenant));
-        newest.is_some_and(|newest| batch.times().any(|t| t <= newest))
+    /// The horizon of the tenant's table, if any sample of the batch is at or before it.
+    pub(super) fn overlapped_horizon(&self, tenant: &TenantId, batch: &Batch) -> Option<i64> {
+        let imported = newest_imported(&self.distributor.context.views.current(), tenant);
+        let horizon = self.stored.get()?.newest_in_table(tenant).max(imported)?;
+        batch.times().any(|t| t <= horizon).then_some(horizon)
     }
 
-    /// Returns the samples that are not stored yet, and the outcome of the others. Returns `None` if the lookup fails;
-    /// the caller then writes the entire batch.
-    pub(super) async fn without_flushed(&self, tenant: &TenantId, batch: &Batch) -> Option<(Batch, WriteOutcome)> {
-        let newest = self.stored.get()?.newest_in_table(tenant)?;
-        match self.read_stored_values(tenant, &batch.part(|t| t <= newest), 0, LOOKUP_TIMEOUT).await {
-            Ok(stored) => Some(split_stored(batch, &stored)),
-            Err(e) => {
-                tracing::debug!(%tenant, error = %e, "skipping the duplicate check against stored samples");
-                None
-            }
+    /// Returns the samples that are not stored yet, and the outcome of the others. Returns `None` if the lookup fails
+    /// and the caller may write the entire batch.
+    pub(super) async fn without_flushed(
+        &self,
+        tenant: &TenantId,
+        batch: &Batch,
+        horizon: i64,
+    ) -> Result<Option<(Batch, WriteOutcome)>, IngestError> {
+        let (overlap, started_at) = (batch.part(|t| t <= horizon), self.clock.monotonic());
+        let imported = newest_imported(&self.distributor.context.views.current(), tenant);
+        let could_replace = overlap.times().any(|t| Some(t) <= imported);
+        let timeout = match (could_replace, self.history.slow_tables.contains(tenant, started_at)) {
+            (true, _) => self.config.write.timeout,
+            (false, true) => SHORT_LOOKUP_TIMEOUT,
+            (false, false) => LOOKUP_TIMEOUT,
+        };
+        let error = match self.read_stored_values(tenant, &overlap, 0, timeout).await {
+            Ok(stored) => return Ok(Some(split_stored(batch, &stored))),
+            Err(e) if could_replace => return Err(e),
+            Err(e) => e,
+        };
+        self.metrics.unchecked.inc_by(overlap.times().count() as u64);
+        let (now, message) = (self.clock.monotonic(), "accepting samples without comparing them with flushed ones");
+        let has_waited = timeout == LOOKUP_TIMEOUT && now.saturating_sub(started_at) > SHORT_LOOKUP_TIMEOUT;
+        if has_waited && self.history.slow_tables.insert(tenant, now) {
+            tracing::warn!(%tenant, %error, "{message}");
+        } else {
+            tracing::debug!(%tenant, %error, "{message}");
         }
+        Ok(None)
     }
 
     /// Returns the samples of `history` that have to be written, and the outcome of the others.

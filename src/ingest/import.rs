@@ -28,7 +28,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 
 use super::Ingest;
-use super::precedence::sequence_after;
+use super::precedence::{raise_newest_imported, sequence_after};
 use crate::block::{BlockReader, FileKind, FileRef};
 use crate::error::{Error, Kind};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken, to_error};
@@ -195,6 +195,8 @@ impl Importer<'_> {
             let (adds, refs): (Vec<Vec<AddFile>>, Vec<Vec<FileRef>>) = files.into_iter().unzip();
             if attempt == 0 {
                 self.check_uploaded(refs).await?;
+                let newest = blocks.iter().map(|block| block.max_ts).max();
+                raise_newest_imported(&self.ingest.flusher, self.tenant, newest).await.map_err(to_error)?;
             }
             let change = TableChange { adds: adds.concat(), ..TableChange::default() };
             if self.editor.commit_if_unchanged(&view, (self.app()?, sequence + 1), &change).await? {

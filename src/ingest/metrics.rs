@@ -88,6 +88,8 @@ pub struct Metrics {
     pub forwarded_bytes: Counter,
     /// Samples dropped because their HA replica is not elected.
     pub ha_dropped: Counter,
+    /// Samples that could not be compared with flushed ones.
+    pub(crate) unchecked: Counter,
     retries: Family<RetryLabel, Counter>,
     flush_seconds: Histogram,
     flushed_samples: Counter,
@@ -112,6 +114,7 @@ impl Metrics {
             forwarded_rows: Counter::default(),
             forwarded_bytes: Counter::default(),
             ha_dropped: Counter::default(),
+            unchecked: Counter::default(),
             retries: Family::default(),
             flush_seconds: Histogram::new(exponential_buckets(0.01, 2.0, 14)),
             flushed_samples: Counter::default(),
@@ -137,6 +140,8 @@ impl Metrics {
         registry.register("write_overloaded", "Write requests rejected with 503 due to overload", m.overloaded.clone());
         let help = "Samples dropped because their HA replica is not elected";
         registry.register("ha_samples_dropped", help, m.ha_dropped.clone());
+        let help = "Samples that could not be compared with flushed ones";
+        registry.register("write_unchecked_samples", help, m.unchecked.clone());
         registry.register("head_series", "Series in memory", m.head_series.clone());
         registry.register("head_samples", "Samples in memory", m.head_samples.clone());
         registry.register_with_unit("head", "Memory of all heads", bytes.clone(), m.head_bytes.clone());

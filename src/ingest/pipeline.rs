@@ -232,8 +232,8 @@ impl Ingest {
     ) -> Result<(), IngestError> {
         // Samples at or before the table's horizon may already be flushed, and must not be stored twice. The check is
         // boxed to keep the future of every append small.
-        if self.overlaps_table(tenant, batch)
-            && let Some((rest, flushed)) = Box::pin(self.without_flushed(tenant, batch)).await
+        if let Some(horizon) = self.overlapped_horizon(tenant, batch)
+            && let Some((rest, flushed)) = Box::pin(self.without_flushed(tenant, batch, horizon)).await?
         {
             outcome.merge(&flushed);
             return self.append_all(tenant, &rest, outcome).await;

@@ -1,11 +1,15 @@
 //! Gives the write path access to a tenant's stored samples. Like a query, it covers all heads and the tenant's table.
 //!
+//! *Invariants:* floats are compared by their bits, so a repeated NaN or stale marker is no conflict.
+//!
 //! *Not here:* the implementation (`query::stored`), its uses (`ingest::backfill`, `ingest::duplicates`).
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
+use parking_lot::Mutex;
 
 use crate::error::Error;
 use crate::model::{Batch, Columns, Histogram, HistogramRow, SampleRow, SeriesRow, TenantId};
@@ -31,6 +35,26 @@ pub trait StoredSamples: Send + Sync {
         samples: Batch,
         margin_ms: i64,
     ) -> BoxFuture<'static, Result<StoredValues, Error>>;
+}
+
+/// The tenants for which a read has recently timed out, each with the monotonic time until which it counts as slow.
+#[derive(Default)]
+pub(super) struct SlowTables(Mutex<HashMap<TenantId, Duration>>);
+
+impl SlowTables {
+    /// How long a table counts as slow.
+    const PERIOD: Duration = Duration::from_secs(30);
+
+    pub(super) fn contains(&self, tenant: &TenantId, now: Duration) -> bool {
+        self.0.lock().get(tenant).is_some_and(|until| now < *until)
+    }
+
+    /// Returns whether the table did not count as slow yet.
+    pub(super) fn insert(&self, tenant: &TenantId, now: Duration) -> bool {
+        let mut tables = self.0.lock();
+        tables.retain(|_, until| now < *until);
+        tables.insert(tenant.clone(), now + Self::PERIOD).is_none()
+    }
 }
 
 /// Stored samples by the hash of their series. The samples of a series are sorted by timestamp.

@@ -23,10 +23,10 @@ use crate::config::LiveConfig;
 use crate::env::work;
 use crate::env::work::spawn;
 use crate::ingest::IngestError;
-use crate::ingest::precedence::sequence_after;
+use crate::ingest::precedence::{raise_newest_imported, sequence_after};
 use crate::ingest::retries::ExpectedRetries;
 use crate::ingest::shard::entry::flushed_entry;
-use crate::ingest::stored::first_values;
+use crate::ingest::stored::{SlowTables, first_values};
 use crate::meta::editor::{MAX_ATTEMPTS, overtaken};
 use crate::meta::upgrade::schema_for;
 use crate::meta::{Command, Commit, MetaReply, Refusal, shard_group};
@@ -73,6 +73,7 @@ pub struct HistoryWriter {
     queue: mpsc::Sender<PendingHistory>,
     notifier: ShardNotifier,
     pub(crate) retries: ExpectedRetries,
+    pub(in crate::ingest) slow_tables: SlowTables,
 }
 
 impl HistoryWriter {
@@ -81,7 +82,7 @@ impl HistoryWriter {
         let (queue, receiver) = mpsc::channel(QUEUE_CAPACITY);
         let notifier = ShardNotifier { flusher: Arc::clone(&flusher), node };
         spawn(HistoryTask { flusher, node, notifier: notifier.clone(), commits: VecDeque::new() }.run(receiver));
-        Self { config, queue, notifier, retries: ExpectedRetries::default() }
+        Self { config, queue, notifier, retries: ExpectedRetries::default(), slow_tables: SlowTables::default() }
     }
 
     /// Makes the readers of all shards use at least this version of a tenant's table.
@@ -196,7 +197,8 @@ impl HistoryTask {
         tenant: &TenantId,
         mut adds: Vec<AddFile>,
     ) -> Result<MetaReply, IngestError> {
-        let meta = &self.flusher.meta;
+        let (meta, newest) = (&self.flusher.meta, adds.iter().map(|add| add.tags.range.end).max());
+        raise_newest_imported(&self.flusher, tenant, newest).await?;
         for _ in 0..MAX_ATTEMPTS {
             let (state, mut commit) = (self.flusher.views.current(), empty.clone());
             let (version, epoch) = (state.tables.get(tenant).and_then(|table| table.version), state.shard_map.epoch);

@@ -1,4 +1,8 @@
 //! Tests of remote write that need minutes to pass, or an exact order of events.
+//!
+//! *Invariants:* time is paused, and the only faults are those that a test injects.
+//!
+//! *Not here:* random faults (`faults`), status codes (`tests/api_http`).
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -89,6 +93,12 @@ impl Cluster {
         let outcome = self.node.ingest.store(&tenant(), &mut sample_of_up(t, v), Rejections::default()).await?;
         assert_eq!(outcome.samples + outcome.rejected.count(Reason::NewValueForTimestamp), 1);
         Ok(outcome.samples == 1)
+    }
+
+    async fn flush(&self) {
+        for node in 1..=NODES {
+            self.through(node).node.ingest.flush_now().await.unwrap();
+        }
     }
 
     async fn stored_value(&self, t: i64) -> f64 {
@@ -186,4 +196,41 @@ async fn of_concurrent_values_in_history_only_the_stored_one_is_acknowledged() {
         let stored = cluster.stored_value(t).await;
         assert_eq!(accepted, [0.0, 1.0, 2.0, 3.0, 4.0].map(|v| v == stored));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_bucket_hides_no_conflict_and_a_silent_one_delays_few_writes() {
+    let cluster = Cluster::start().await;
+    let now = cluster.world.now_ms();
+    assert!(cluster.write_value(now, 1.0).await.unwrap());
+    cluster.flush().await;
+    sleep(Duration::from_secs(1)).await;
+    cluster.world.bucket.latency_us.store(800_000, Ordering::Relaxed);
+    assert!(!cluster.write_value(now, 2.0).await.unwrap());
+
+    cluster.world.bucket.heal();
+    assert!(cluster.write_value(now + 1000, 1.0).await.unwrap());
+    cluster.flush().await;
+    cluster.world.bucket.latency_us.store(3_600_000_000, Ordering::Relaxed);
+    let started_at = tokio::time::Instant::now();
+    for _ in 0..10 {
+        assert!(cluster.write_value(now + 1000, 1.0).await.unwrap());
+    }
+    assert!(started_at.elapsed() < Duration::from_secs(8), "{:?}", started_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_imported_value_is_not_replaced_while_the_bucket_is_away() {
+    let cluster = Cluster::start().await;
+    let now = cluster.world.now_ms();
+    // Still young enough for a head.
+    let t = now - DAY_MS / 6 + 55_000;
+    cluster.through(1).node.ingest.store_imported(&tenant(), &mut sample_of_up(t, 1.0)).await.unwrap();
+    cluster.world.bucket.failures_per_mille.store(1000, Ordering::Relaxed);
+    let conflict = cluster.write_value(t, 2.0).await;
+    assert!(cluster.write_value(now, 1.0).await.unwrap());
+    cluster.world.bucket.heal();
+    assert_eq!(cluster.stored_value(t).await, 1.0);
+    assert!(matches!(conflict, Err(IngestError::ReadStored(_))), "{conflict:?}");
+    assert!(!cluster.write_value(t, 2.0).await.unwrap());
 }
