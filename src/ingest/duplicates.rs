@@ -22,12 +22,16 @@ const SERIES_PER_READ: usize = 2_000;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit once a read has timed out, so that senders keep their throughput. It is enough for cached blocks.
 const SHORT_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+/// While a node does not know how far a table reaches, only samples younger than this are taken to be beyond it.
+const CURRENT_MS: i64 = 60_000;
 
 impl Ingest {
     /// The horizon of the tenant's table, if any sample of the batch is at or before it.
     pub(super) fn overlapped_horizon(&self, tenant: &TenantId, batch: &Batch) -> Option<i64> {
         let imported = newest_imported(&self.distributor.context.views.current(), tenant);
-        let horizon = self.stored.get()?.newest_in_table(tenant).max(imported)?;
+        let stored = self.stored.get()?;
+        let assumed = stored.is_horizon_outdated(tenant).then(|| self.clock.now_ms() - CURRENT_MS);
+        let horizon = stored.newest_in_table(tenant).max(imported).max(assumed)?;
         batch.times().any(|t| t <= horizon).then_some(horizon)
     }
 

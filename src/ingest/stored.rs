@@ -22,6 +22,9 @@ pub trait StoredSamples: Send + Sync {
     /// The horizon of the tenant's table according to this node's local state, milliseconds.
     fn newest_in_table(&self, tenant: &TenantId) -> Option<i64>;
 
+    /// Whether [`Self::newest_in_table`] has missed a version, as after a restart. A successful read corrects it.
+    fn is_horizon_outdated(&self, tenant: &TenantId) -> bool;
+
     /// Reads the stored values at the timestamps of `samples`.
     fn read(&self, tenant: TenantId, samples: Batch) -> BoxFuture<'static, Result<StoredValues, Error>> {
         self.read_around(tenant, samples, 0)

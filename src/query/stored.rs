@@ -49,6 +49,11 @@ impl StoredSamples for StoredReader {
         Some(horizon.newest_ms).filter(|newest| *newest != i64::MAX)
     }
 
+    fn is_horizon_outdated(&self, tenant: &TenantId) -> bool {
+        let committed = self.querier.meta.current().tables.get(tenant).and_then(|table| table.version);
+        self.querier.tables.horizons().get(tenant).map(|horizon| horizon.version) < committed
+    }
+
     fn read_around(
         &self,
         tenant: TenantId,

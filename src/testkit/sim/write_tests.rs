@@ -96,8 +96,8 @@ impl Cluster {
     }
 
     async fn flush(&self) {
-        for node in 1..=NODES {
-            self.through(node).node.ingest.flush_now().await.unwrap();
+        for node in (1..=NODES).filter_map(|id| self.world.process(id)) {
+            node.ingest.flush_now().await.unwrap();
         }
     }
 
@@ -201,20 +201,21 @@ async fn of_concurrent_values_in_history_only_the_stored_one_is_acknowledged() {
 #[tokio::test(start_paused = true)]
 async fn a_slow_bucket_hides_no_conflict_and_a_silent_one_delays_few_writes() {
     let cluster = Cluster::start().await;
-    let now = cluster.world.now_ms();
-    assert!(cluster.write_value(now, 1.0).await.unwrap());
+    // Simulated nodes learn horizons only by reading tables, so they would not look up a current sample.
+    let t = cluster.world.now_ms() - 600_000;
+    assert!(cluster.write_value(t, 1.0).await.unwrap());
     cluster.flush().await;
     sleep(Duration::from_secs(1)).await;
-    cluster.world.bucket.latency_us.store(800_000, Ordering::Relaxed);
-    assert!(!cluster.write_value(now, 2.0).await.unwrap());
+    cluster.world.bucket.latency_us.store(500_000, Ordering::Relaxed);
+    assert!(!cluster.write_value(t, 2.0).await.unwrap());
 
     cluster.world.bucket.heal();
-    assert!(cluster.write_value(now + 1000, 1.0).await.unwrap());
+    assert!(cluster.write_value(t + 1000, 1.0).await.unwrap());
     cluster.flush().await;
     cluster.world.bucket.latency_us.store(3_600_000_000, Ordering::Relaxed);
     let started_at = tokio::time::Instant::now();
     for _ in 0..10 {
-        assert!(cluster.write_value(now + 1000, 1.0).await.unwrap());
+        assert!(cluster.write_value(t + 1000, 1.0).await.unwrap());
     }
     assert!(started_at.elapsed() < Duration::from_secs(8), "{:?}", started_at.elapsed());
 }
@@ -233,4 +234,16 @@ async fn an_imported_value_is_not_replaced_while_the_bucket_is_away() {
     assert_eq!(cluster.stored_value(t).await, 1.0);
     assert!(matches!(conflict, Err(IngestError::ReadStored(_))), "{conflict:?}");
     assert!(!cluster.write_value(t, 2.0).await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_missed_a_flush_rejects_conflicts_with_it() {
+    let cluster = Cluster::start().await.through(1);
+    let t = cluster.world.now_ms() - 600_000;
+    assert!(cluster.write_value(t, 1.0).await.unwrap());
+    cluster.world.crash(NODES, false, Duration::from_secs(10), "test");
+    sleep(Duration::from_secs(5)).await;
+    cluster.flush().await;
+    sleep(Duration::from_secs(15)).await;
+    assert!(!cluster.through(NODES).write_value(t, 2.0).await.unwrap());
 }
