@@ -105,6 +105,14 @@ impl Workload {
         }
         Ok(Self::Samples(profile))
     }
+
+    fn default_shards(&self) -> u32 {
+        match self {
+            // Each shard adds to the CPU time of every write and query.
+            Self::Alerts(profile) if profile.shares_machine => 2,
+            _ => 6,
+        }
+    }
 }
 
 struct Options {
@@ -113,7 +121,7 @@ struct Options {
     dir: PathBuf,
     loopback: bool,
     keep: bool,
-    shards: u32,
+    shards: Option<u32>,
     /// The namespace prefix, if this process has been re-executed inside the namespaces.
     inside: Option<String>,
 }
@@ -143,7 +151,7 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
     let mut args = args;
     let mut name = "short".to_owned();
     let workload = Workload::new(&name, None, None)?;
-    let (shards, dir) = (6, PathBuf::new());
+    let (shards, dir) = (None, PathBuf::new());
     let mut parsed = Options { workload, seed: 1, dir, loopback: false, keep: false, shards, inside: None };
     let (mut only, mut seconds) = (None, None);
     while let Some(flag) = args.next() {
@@ -153,7 +161,7 @@ fn options(args: impl Iterator<Item = String>) -> Result<Options> {
             "--seed" => parsed.seed = value()?.parse().context("--seed")?,
             "--dir" => parsed.dir = value()?.into(),
             "--seconds" => seconds = Some(value()?.parse().context("--seconds")?),
-            "--shards" => parsed.shards = value()?.parse().context("--shards")?,
+            "--shards" => parsed.shards = Some(value()?.parse().context("--shards")?),
             "--only" => only = Some(value()?),
             "--loopback" => parsed.loopback = true,
             "--keep" => parsed.keep = true,
@@ -231,7 +239,7 @@ async fn execute(options: Options, hosts: Hosts) -> Result<ExitCode> {
     std::fs::create_dir_all(&options.dir)?;
     let dir = options.dir.canonicalize()?;
     let bucket = bucket::Bucket::start(hosts.bucket(), &dir.join("bucket"))?;
-    let (shards, seed) = (options.shards, options.seed);
+    let (shards, seed) = (options.shards.unwrap_or(options.workload.default_shards()), options.seed);
     let setup = Setup {
         binary,
         older: None,

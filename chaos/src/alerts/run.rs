@@ -259,10 +259,10 @@ impl Run {
             (true, false) => Verdict::Unknown,
             (true, true) => Verdict::Valid,
         };
-        let mut table = format!("{:<40} {:<42} {:>8} {:>8}\n", "faults", "alert", "took ms", "bound ms");
+        let mut table = format!("{:<54} {:<42} {:>8} {:>8}\n", "faults", "alert", "took ms", "bound ms");
         let mut list = Vec::new();
         for Arrival { faults, alert, took_ms, bound_ms } in arrivals {
-            table += &format!("{faults:<40} {alert:<42} {took_ms:>8} {bound_ms:>8}\n");
+            table += &format!("{faults:<54} {alert:<42} {took_ms:>8} {bound_ms:>8}\n");
             list.push(json!({"faults": faults, "alert": alert, "took_ms": took_ms, "bound_ms": bound_ms}));
         }
         let (broken_promises, reasons) = (violations.len(), [violations, self.doubts].concat());
