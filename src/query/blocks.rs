@@ -78,6 +78,10 @@ impl BlockReaders {
         if let Some(entry) = self.open.get(key) {
             return Ok(Arc::clone(entry.value()));
         }
+        // Only the query that runs an open sees its cache misses, which tell a rule to give up at once.
+        if RuleQuery::current().is_some_and(|rule| self.probe.is_silent_for(rule.bucket_timeout)) {
+            return self.open_and_cache(key.clone(), block.clone(), Arc::clone(&self.rule_opens.permits)).await;
+        }
         self.opening(key, block).await
     }
 

@@ -10,7 +10,6 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::task::{Poll, ready};
 use std::time::Duration;
@@ -23,7 +22,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::rule::RuleQuery;
 use crate::env::work::spawn;
 use crate::error::{Error, Kind};
-use crate::store::{fetch_stats, layout};
+use crate::store::fetch_stats::{self, FetchTotals};
+use crate::store::layout;
 
 /// How often a waiting read starts a probe, and the pause between the attempts of a probe.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
@@ -54,18 +54,19 @@ impl BucketProbe {
         mut read: impl Future<Output = Result<T, Error>> + Unpin,
     ) -> Result<T, Error> {
         let Some(rule) = RuleQuery::current() else { return read.await };
-        let (started, earlier_misses, mut tick) = (Instant::now(), cache_misses(), pin!(sleep(PROBE_INTERVAL)));
-        // A read that has joined another query's fetch counts no miss.
-        let needs_bucket = || {
-            kind == BucketRead::Catalog || cache_misses() > earlier_misses || started.elapsed() >= rule.bucket_timeout
-        };
+        let (earlier, mut tick) = (fetch_totals(), pin!(sleep(PROBE_INTERVAL)));
+        // A read that waits for another query's fetch counts no miss, but it has no hits either.
+        let (mut hits_at_tick, mut is_stuck) = (earlier.cache_hits, false);
         let guarded = poll_fn(|context| {
             if let Poll::Ready(result) = read.poll_unpin(context) {
                 return Poll::Ready(result);
             }
-            while !(self.is_silent_for(rule.bucket_timeout) && needs_bucket()) {
+            let totals = fetch_totals();
+            let is_uncached = kind == BucketRead::Catalog || totals.cache_misses > earlier.cache_misses;
+            while !((is_uncached || is_stuck) && self.is_silent_for(rule.bucket_timeout)) {
                 ready!(tick.as_mut().poll(context));
                 tick.as_mut().reset(Instant::now() + PROBE_INTERVAL);
+                is_stuck = std::mem::replace(&mut hits_at_tick, totals.cache_hits) == totals.cache_hits;
                 self.start(bucket);
             }
             let reason = format!("it has served no request for more than {:?}", rule.bucket_timeout);
@@ -80,7 +81,7 @@ impl BucketProbe {
         }
     }
 
-    fn is_silent_for(&self, duration: Duration) -> bool {
+    pub(super) fn is_silent_for(&self, duration: Duration) -> bool {
         self.0.lock().is_some_and(|since| since.elapsed() >= duration)
     }
 
@@ -93,8 +94,8 @@ impl BucketProbe {
     }
 }
 
-fn cache_misses() -> u64 {
-    fetch_stats::current().map_or(0, |stats| stats.cache_misses.load(Ordering::Relaxed))
+fn fetch_totals() -> FetchTotals {
+    fetch_stats::current().map(|stats| stats.totals()).unwrap_or_default()
 }
 
 /// Runs until the bucket answers or the node stops.
@@ -114,7 +115,7 @@ async fn probe(bucket: Arc<dyn ObjectStore>, since: Weak<Mutex<Option<Instant>>>
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicBool;
+    use std::sync::atomic::{AtomicBool, Ordering};
 
     use object_store::memory::InMemory;
     use object_store::path::Path;
@@ -142,6 +143,7 @@ mod tests {
             let bucket = FaultyStore::with_latency(Arc::new(InMemory::new()), fault, latency);
             let (probe, bucket) = (BucketProbe::default(), bucket.store());
             assert_eq!(read(&probe, bucket, BucketRead::Blocks, 60_000).await, (false, 2));
+            assert_eq!(read(&probe, bucket, BucketRead::Blocks, 60_000).await, (false, 0));
             assert_eq!(read(&probe, bucket, BucketRead::Catalog, 60_000).await, (false, 0));
             assert_eq!(read(&probe, bucket, BucketRead::Blocks, 10).await, (true, 0), "the cache still serves");
             is_away.store(false, Ordering::Relaxed);

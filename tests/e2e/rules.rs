@@ -20,6 +20,7 @@ use crate::support::cluster::Cluster;
 use crate::support::http::Api;
 use crate::support::node::Setup;
 use crate::support::program::Program;
+use crate::support::s3::{S3, S3Behaviour};
 use crate::support::writer::{Ledger, encode, send, send_as};
 use crate::support::{missing, now_ms, tool, until};
 
@@ -417,6 +418,34 @@ async fn rule_backfill_is_idempotent() {
         assert_eq!(count("count(by:zone)", middle).await, "1", "the other series is stale");
         assert_eq!(count("zones:last", gap.start - 60 * MINUTE).await, "2");
     }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_rules_that_need_an_unavailable_bucket_fail() {
+    let dir = tempfile::tempdir().unwrap();
+    let s3 = S3::start(&dir.path().join("s3")).await;
+    let setup = Setup::new(dir.path()).flag("bucket", &format!("s3://{}/history", s3.bucket));
+    let node = s3.env().into_iter().fold(setup, |setup, (name, value)| setup.env(name, &value)).start().await;
+    let row = (vec![("__name__", "old".to_owned())], vec![(now_ms() - 1_800_000, 1.0)]);
+    assert_eq!(send(&node.api, encode(&[row])).await.unwrap().0, 204);
+    node.api.flush().await;
+    node.api.instant("old", now_ms()).await.unwrap();
+    s3.set_behaviour(S3Behaviour::Hangs);
+    let (file, template) = (dir.path().join("team.yml"), r#"{a: '{{ query "old offset 30m" | len }}'}"#);
+    let rules = format!(
+        "{{record: history, expr: old offset 30m}}, {{alert: Label, expr: absent(old), labels: {template}}}, \
+         {{alert: Annotation, expr: absent(old), for: 1h, annotations: {template}}}"
+    );
+    std::fs::write(&file, format!("groups: [{{name: g, interval: 1s, rules: [{rules}]}}]\n")).unwrap();
+    assert_eq!(rules_command(&node.api.url, "sync", &file).1, Some(0));
+    until("two of three rules to fail", Duration::from_secs(60), || async {
+        let response: Value = serde_json::from_str(&node.api.get("/api/v1/rules").await.ok()?.1).ok()?;
+        let rules = &response["data"]["groups"][0]["rules"];
+        (rules[0]["health"] == "err" && rules[1]["health"] == "err" && rules[2]["state"] == "pending").then_some(())
+    })
+    .await;
+    s3.set_behaviour(S3Behaviour::Healthy);
     node.stop().await;
 }
 
