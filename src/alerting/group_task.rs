@@ -33,7 +33,7 @@ use super::notify::Notifier;
 use super::pace::{Pace, can_catch_up};
 use super::removed_rules::Orphans;
 use super::state::{RuleGroup, RuleState, StepPosition};
-use super::waits::SenderWaits;
+use super::waits::{SenderWaits, recheck_delay_ms};
 use super::writer::{GroupWriter, RuleResultWriter};
 use crate::env::{Clock, rng};
 use crate::error::{Error, Kind};
@@ -52,7 +52,7 @@ const MAX_SLEEP_MS: i64 = 10_000;
 const START_ALIGNMENT_DIVISOR: i64 = 30;
 /// Limits the delay that this alignment adds to a group with a long interval.
 const MAX_START_ALIGNMENT_MS: i64 = 1000;
-/// How often to check for a fresh pulse and for late senders once a slot is due.
+/// How often to check for a fresh pulse once a slot is due.
 const POLL_INTERVAL_MS: i64 = 250;
 /// The slots of an outage are skipped, except those in its last `OUTAGE_TOLERANCE_MS`. Remote-write senders deliver the
 /// samples from an outage late, so queries at the skipped slots would find nothing.
@@ -321,9 +321,12 @@ impl RulerContext {
                 return false;
             }
             let now = self.clock.now_ms();
-            let remaining_ms = start_time - now;
-            let is_due = remaining_ms <= 0 && at.slot <= self.evaluable_until_ms(key, &group.definition);
-            if is_due && self.was_available_at(at.slot, now).is_some() && self.senders_caught_up(group, now) {
+            let remaining_ms = match start_time - now {
+                ..=0 => recheck_delay_ms(at.slot - self.evaluable_until_ms(key, &group.definition), now),
+                until_start_ms => until_start_ms,
+            };
+            if remaining_ms == 0 && self.was_available_at(at.slot, now).is_some() && self.senders_caught_up(group, now)
+            {
                 return true;
             }
             let delay =

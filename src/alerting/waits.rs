@@ -32,6 +32,8 @@ use crate::model::{TenantId, TimeRange};
 use crate::proto::alerting::{Arrival, RecordArrivals, Sender, SenderReport, Senders};
 
 const REPORT_INTERVAL_MS: i64 = 1000;
+/// A report is usually applied on all nodes after this time.
+const REPORT_LATENCY_MS: i64 = 250;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the tenants whose rules wait are listed again, because a changed setting redefines no group.
 const RELIST_INTERVAL: Duration = Duration::from_secs(10);
@@ -41,6 +43,17 @@ const FIRST_REPORT_MS: i64 = 500;
 const SENDERS_PER_TENANT: u64 = 256;
 /// Prefixes of the `User-Agent` of programs that send continuously.
 const SCRAPERS: [&str; 6] = ["Prometheus/", "Alloy/", "GrafanaAgent/", "vmagent", "opentelemetry-collector", "otelcol"];
+
+/// When to look again at a slot that is `ahead_ms` ahead of the samples that have arrived; 0 if it is not ahead. It
+/// becomes evaluable as time passes or with the next reports. Groups that wait wake up together.
+pub(super) fn recheck_delay_ms(ahead_ms: i64, now_ms: i64) -> i64 {
+    let interval_ms = match ahead_ms {
+        ..=0 => return 0,
+        1..REPORT_INTERVAL_MS => REPORT_LATENCY_MS,
+        _ => REPORT_INTERVAL_MS,
+    };
+    interval_ms - (now_ms - REPORT_LATENCY_MS).rem_euclid(interval_ms)
+}
 
 /// Tells the senders of a tenant apart.
 #[derive(Debug, Clone, Copy)]
@@ -219,6 +232,11 @@ mod tests {
     use crate::alerting::command::Command;
     use crate::alerting::state::State;
     use crate::alerting::{dispatch, snapshot};
+
+    #[test]
+    fn a_waiting_group_wakes_once_per_report_until_its_slot_is_near() {
+        assert_eq!([-1, 0, 400, 9000].map(|ahead_ms| recheck_delay_ms(ahead_ms, 7300)), [0, 0, 200, 950]);
+    }
 
     #[test]
     fn any_node_waits_for_the_slowest_sender_wherever_its_requests_arrive() {
