@@ -472,10 +472,11 @@ async fn a_rule_fails_while_its_results_are_refused() {
     .await;
     assert!(last_error.contains("limit of 1 active series"), "{last_error}");
     let record = "{record: more, expr: seen}";
-    for (name, rules, limit) in
-        [("g", format!("{record}, {record}"), "rules per rule group"), ("h", record.into(), "rule groups")]
-    {
-        std::fs::write(&file, format!("groups: [{{name: {name}, rules: [{rules}]}}]\n")).unwrap();
+    for (groups, limit) in [
+        (format!("{{name: g, rules: [{record}, {record}]}}"), "rules per rule group"),
+        (format!("{{name: g, rules: [{record}]}}, {{name: h, rules: [{record}]}}"), "rule groups"),
+    ] {
+        std::fs::write(&file, format!("groups: [{groups}]\n")).unwrap();
         let (printed, code) = rules_command(&node.api.url, "sync", &file);
         let expected = format!("per-user {limit} limit (limit: 1 actual: 2) exceeded");
         assert!(code != Some(0) && printed.contains(&expected), "{printed}");
