@@ -192,3 +192,42 @@ impl Announcer {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::{SimDisk, SystemClock};
+    use crate::model::{Epoch, NodeId};
+    use crate::peers::Peers;
+    use crate::raft::ReplicaId;
+    use crate::raft::tests::{options, single_replica};
+
+    #[tokio::test]
+    async fn a_downgraded_member_exits_without_lowering_the_level() {
+        let (host, ..) = single_replica(&SimDisk::new(1), options(1)).await.unwrap();
+        let (group, views) = startup::start_meta(&host, None).await.unwrap();
+        let (cluster, level) = (meta::ClusterId(uuid::Uuid::from_u128(1)), protocol::CURRENT + 1);
+        let me = NodeIdentity::new(cluster.to_string(), NodeId(1), group.replica(), String::new());
+        let (version, meta_replica) = (format!("9.0.0+level.{level}"), Some(group.replica()));
+        let init = meta::Init {
+            cluster,
+            node: meta::Node { id: me.node(), name: "n".into(), version, meta_replica, ..meta::Node::default() },
+            bucket: "memory://".into(),
+            replication: 1,
+            shards: 1,
+            shard_replicas: vec![ReplicaId(1)],
+            epoch: Epoch(1),
+            tables: Vec::new(),
+        };
+        group.propose(Command::Init(init).encode()).await.unwrap();
+        let clock = Arc::new(SystemClock::new());
+        let meta = meta::Client { group, views: views.clone(), peers: Peers::default(), clock };
+        let (config, rejection) = (LiveConfig::default(), Arc::new(SetOnce::new()));
+        let announcer = Announcer { config, address: String::new(), meta, me, rejection_reason: rejection.clone() };
+        let running = tokio::time::timeout(Duration::from_secs(60), announcer.run());
+        let error = startup::unless_failed(&host, &rejection, running).await.unwrap_err().to_string();
+        assert!(error.ends_with(&format!("the cluster has reached {level}: upgrade this node")), "{error}");
+        assert_eq!(views.current().protocol_level(), level);
+        host.shutdown().await;
+    }
+}
