@@ -18,9 +18,10 @@ pub use format::CsvFormat;
 use super::lines::{Lines, TEXT_LIMIT, time_or_default};
 use super::series::{Pairs, SeriesCache, build_labels};
 use super::sink::Sink;
+use super::truncation::TruncationCheck;
 use super::{Error, Options};
 use crate::model::{Labels, METRIC_NAME};
-use format::Column;
+use format::{Column, TimeFormat};
 use numbers::DecimalMarks;
 use rows::{Fields, Row};
 use shape::{Shape, cells};
@@ -54,6 +55,7 @@ struct Parser<'f> {
     options: &'f Options,
     shape: Shape,
     marks: DecimalMarks,
+    truncation: TruncationCheck,
     cache: SeriesCache,
     /// The key into `cache`: position, length and contents of each label cell, then the metric name.
     key: Vec<u8>,
@@ -72,8 +74,8 @@ impl<'f> Parser<'f> {
             let values = cells(format, &fields).filter(|(_, column, _)| matches!(column, Column::Metric(_)));
             values.for_each(|(.., cell)| marks.learn(cell));
         }
-        let cache = SeriesCache::default();
-        Self { format, options, shape, marks, cache, key: Vec::new(), values: Vec::new(), samples: Vec::new() }
+        let (truncation, cache, key, values, samples) = Default::default();
+        Self { format, options, shape, marks, truncation, cache, key, values, samples }
     }
 
     fn decode(&mut self, row: &Row, sink: &mut Sink) {
@@ -98,7 +100,12 @@ impl<'f> Parser<'f> {
         for (position, column, cell) in cells(format, &fields) {
             let in_column = |reason| format!("column {position}: {reason}");
             match column {
-                Column::Time(format) => time = Some(format.parse(cell).map_err(in_column)?),
+                Column::Time(format) => {
+                    if position == fields.len() && !matches!(format, TimeFormat::Calendar(_)) {
+                        self.truncation.check(cell, row.has_line_break)?;
+                    }
+                    time = Some(format.parse(cell).map_err(in_column)?);
+                }
                 Column::Metric(name) => self.values.push((name, self.marks.parse(cell).map_err(in_column)?)),
                 Column::Label(_) => {
                     self.key.extend_from_slice(&position.to_le_bytes());

@@ -9,7 +9,7 @@
 use jiff::civil::{Date, Time};
 use jiff::tz::Offset;
 
-use super::lines::excerpt;
+use super::lines::{excerpt, fraction_ms};
 
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Layout {
@@ -189,7 +189,7 @@ impl<'a> Reader<'a> {
         if let [b'.' | b',', b'0'..=b'9', ..] = self.rest {
             self.rest = &self.rest[1..];
             let digits = self.take_while(usize::MAX, u8::is_ascii_digit);
-            self.ms = digits.iter().chain(b"00").take(3).fold(0, |ms, digit| ms * 10 + i64::from(digit - b'0'));
+            self.ms = fraction_ms(digits);
         }
     }
 

@@ -1,4 +1,8 @@
 //! Splits text into lines of bounded length, strips byte order marks and trailing white space, and parses numbers.
+//!
+//! *Invariants:* only one line is in memory. Only the last line can lack a line break.
+//!
+//! *Not here:* whether that line is cut off (`truncation`).
 
 use std::fmt::Display;
 use std::io::{BufRead, Read};
@@ -39,8 +43,8 @@ impl<'a> Lines<'a> {
     pub(super) fn next(&mut self, sink: &mut Sink) -> Result<Option<&[u8]>, Error> {
         while !sink.is_stopped() && self.read()? {
             sink.count_line();
-            if !trim(&self.line).is_empty() {
-                return Ok(Some(trim(&self.line)));
+            if !self.current().is_empty() {
+                return Ok(Some(self.current()));
             }
         }
         Ok(None)
@@ -55,6 +59,16 @@ impl<'a> Lines<'a> {
         let line = self.line.strip_prefix(UTF8_BOM).unwrap_or(&self.line);
         let ([line @ .., b'\r', b'\n'] | [line @ .., b'\n'] | line) = line;
         Ok(Some(line))
+    }
+
+    /// Whether the line that was read last ends with a line break.
+    pub(super) fn has_line_break(&self) -> bool {
+        self.line.ends_with(b"\n")
+    }
+
+    /// The line that [`Self::next`] returned last.
+    pub(super) fn current(&self) -> &[u8] {
+        trim(&self.line)
     }
 
     /// The number of the line that was read last.
@@ -78,7 +92,7 @@ impl<'a> Lines<'a> {
             return Ok(false);
         }
         self.number += 1;
-        let is_terminated = self.line.ends_with(b"\n");
+        let is_terminated = self.has_line_break();
         if self.number == 1 && is_utf16(&self.line) {
             return Err(self.error("the text is UTF-16; save it as UTF-8, or run `iconv -f UTF-16 -t UTF-8`"));
         }
@@ -124,6 +138,11 @@ pub(super) fn parse_value(text: &[u8]) -> Result<f64, String> {
 pub(super) fn parse_whole_time(text: &[u8], unit: &str) -> Result<i64, String> {
     let time = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
     time.ok_or_else(|| format!("expected a timestamp in whole {unit}, found {}", excerpt(text)))
+}
+
+/// The whole milliseconds in the digits after the decimal mark of a second.
+pub(super) fn fraction_ms(digits: &[u8]) -> i64 {
+    digits.iter().chain(b"00").take(3).fold(0, |ms, digit| ms * 10 + i64::from(digit - b'0'))
 }
 
 /// Parses milliseconds. Refuses the seconds of the years 2001 to 2038, which would move samples to January 1970.

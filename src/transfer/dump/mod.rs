@@ -18,6 +18,7 @@ mod sink;
 #[cfg(test)]
 mod tests;
 mod text;
+mod truncation;
 
 use std::io::BufRead;
 use std::ops::ControlFlow;

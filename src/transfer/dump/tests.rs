@@ -237,6 +237,39 @@ fn seconds_are_not_read_as_milliseconds() {
 }
 
 #[test]
+fn a_last_line_that_is_cut_off_gives_no_sample() {
+    for (format, line) in [
+        (Format::PrometheusText, "m 25 1700000000123"),
+        (Format::PrometheusText, "m 25 1700000000"),
+        (csv("1:metric:m,2:time:unix_s"), "25,1700000000"),
+        (csv("1:metric:m,2:time:unix_ms"), "25,1700000000123"),
+        (csv("1:metric:m,2:time:unix_ns"), "25,1700000000123456789"),
+    ] {
+        for length in 1..line.len() {
+            let (got, report) = run(&format, format!("{line}\n{}", &line[..length])).unwrap();
+            assert_eq!((got.len(), report.skipped_lines), (1, 1), "{got:?}");
+        }
+        let shortened = &line[..line.len() - 1];
+        assert!(run(&format, shortened).unwrap().1.examples[0].contains("cut off"));
+        assert_eq!(samples(&format, line).len(), 1);
+        for whole in [format!("{line}\n{line}"), format!("{line}\n{shortened}\n")] {
+            assert_eq!(samples(&format, whole).len(), 2);
+        }
+    }
+}
+
+#[test]
+fn unix_seconds_may_have_a_fraction() {
+    let format = csv("1:time:unix_s,2:metric:m");
+    let want = ["m 1 1700000000500", "m 2 1700000001001", "m 3 -250"];
+    assert_eq!(samples(&format, "1700000000.5;1\n1700000001,001999;2\n-0.25;3\n"), want);
+    let (got, report) = run(&format, "1.7E+09;1\n1.700.000.000;1\n1700000000.;1\n9223372036854775.999;1\n").unwrap();
+    assert_eq!((got.len(), report.skipped_lines), (0, 4));
+    // The fraction must not become the value.
+    assert_eq!(run(&format, "1700000000,5,1\n").unwrap().1.skipped_lines, 1);
+}
+
+#[test]
 fn cached_series_are_not_confused() {
     let input = "a 1 1\nab 2 1\na {le=\"1\"} 3 1\n# TYPE a histogram\na {le=\"1\"} 4 1\na 5 1\n";
     let want = ["a 1 1", "ab 2 1", "a{le=\"1\"} 3 1", "a{le=\"1.0\"} 4 1", "a 5 1"];

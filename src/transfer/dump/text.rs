@@ -11,6 +11,7 @@
 use super::lines::{Lines, excerpt, parse_value, parse_whole_time, time_or_default};
 use super::series::{Pairs, SeriesCache, build_labels};
 use super::sink::Sink;
+use super::truncation::TruncationCheck;
 use super::{Error, Options};
 use crate::model::number::format_g;
 use crate::model::{Labels, METRIC_NAME};
@@ -24,18 +25,18 @@ pub(super) enum Dialect {
 pub(super) fn decode(dialect: Dialect, mut lines: Lines, options: &Options, sink: &mut Sink) -> Result<(), Error> {
     let is_open_metrics = dialect == Dialect::OpenMetrics;
     let (cache, labels) = (SeriesCache::default(), Labels::empty());
-    let mut parser =
-        Parser { dialect, options, cache, family: Family::Other, typed_name: Vec::new(), key: Vec::new(), labels };
+    let (typed_name, key, truncation) = Default::default();
+    let mut parser = Parser { dialect, options, cache, family: Family::Other, typed_name, key, labels, truncation };
     let mut has_ended = false;
-    while let Some(line) = lines.next(sink)? {
-        let line = line.trim_ascii_start();
+    while lines.next(sink)?.is_some() {
+        let line = lines.current().trim_ascii_start();
         if has_ended {
             return Err(lines.error("there is text after `# EOF`; keep `# EOF` only as the last line"));
         } else if let Some(comment) = line.strip_prefix(b"#") {
             has_ended = is_open_metrics && comment == b" EOF";
             parser.comment(comment);
         } else {
-            match parser.sample(line) {
+            match parser.sample(line, lines.has_line_break()) {
                 Ok(sample) => sink.push(&parser.labels, [sample]),
                 Err(reason) if is_open_metrics => return Err(lines.error(reason)),
                 Err(reason) => sink.skip("line", reason),
@@ -74,6 +75,7 @@ struct Parser<'a> {
     /// The cache key of `labels`: `family` and whether the series has a type in one byte each, then the text of the series.
     key: Vec<u8>,
     labels: Labels,
+    truncation: TruncationCheck,
 }
 
 impl Parser<'_> {
@@ -99,11 +101,14 @@ impl Parser<'_> {
     }
 
     /// Parses a sample, and leaves its series in `self.labels`.
-    fn sample(&mut self, line: &[u8]) -> Result<(i64, f64), String> {
+    fn sample(&mut self, line: &[u8], has_line_break: bool) -> Result<(i64, f64), String> {
         let rest = self.series(line)?;
         let (time, value) = match self.dialect {
             Dialect::OpenMetrics => open_metrics_sample(rest)?,
-            Dialect::Prometheus => prometheus_sample(rest)?,
+            Dialect::Prometheus => {
+                self.truncation.check(words(rest).nth(1).unwrap_or_default(), has_line_break)?;
+                prometheus_sample(rest)?
+            }
         };
         Ok((time_or_default(time, self.options)?, value))
     }

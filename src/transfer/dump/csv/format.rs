@@ -2,7 +2,7 @@
 
 use crate::transfer::Error;
 use crate::transfer::dump::layout::Layout;
-use crate::transfer::dump::lines::{excerpt, parse_ms, parse_whole_time};
+use crate::transfer::dump::lines::{excerpt, fraction_ms, parse_ms, parse_whole_time};
 
 /// The meaning of each column of a CSV file.
 #[derive(Debug, Clone)]
@@ -95,13 +95,24 @@ impl TimeFormat {
     /// Returns milliseconds.
     pub(super) fn parse(&self, text: &[u8]) -> Result<i64, String> {
         match self {
-            Self::Seconds => {
-                let ms = parse_whole_time(text, "seconds")?.checked_mul(1000);
-                ms.ok_or_else(|| format!("the timestamp {} is too large for unix_s; try unix_ns", excerpt(text)))
-            }
+            Self::Seconds => parse_seconds(text),
             Self::Milliseconds => parse_ms(text),
             Self::Nanoseconds => Ok(parse_whole_time(text, "nanoseconds")? / 1_000_000),
             Self::Calendar(layout) => layout.parse(text),
         }
     }
+}
+
+/// Parses seconds with an optional fraction into milliseconds. A float would turn 1.001 into 1000, and accept the
+/// `1.7E+09` to which spreadsheets round.
+fn parse_seconds(text: &[u8]) -> Result<i64, String> {
+    let mut parts = text.splitn(2, |byte| matches!(byte, b'.' | b','));
+    let (whole, fraction) = (parts.next().unwrap_or_default(), parts.next().unwrap_or(b"0"));
+    let has_valid_fraction = !fraction.is_empty() && fraction.iter().all(u8::is_ascii_digit);
+    let (Ok(seconds), true) = (parse_whole_time(whole, "seconds"), has_valid_fraction) else {
+        return Err(format!("expected a timestamp in seconds, such as 1700000000.5, found {}", excerpt(text)));
+    };
+    let ms = if whole.starts_with(b"-") { -fraction_ms(fraction) } else { fraction_ms(fraction) };
+    let ms = seconds.checked_mul(1000).and_then(|whole_ms| whole_ms.checked_add(ms));
+    ms.ok_or_else(|| format!("the timestamp {} is too large for unix_s; try unix_ns", excerpt(text)))
 }

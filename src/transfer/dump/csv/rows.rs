@@ -21,6 +21,7 @@ pub(super) struct Row {
     /// The number of its first line.
     pub line: u64,
     pub text: Vec<u8>,
+    pub has_line_break: bool,
 }
 
 impl Row {
@@ -43,7 +44,7 @@ impl Row {
             text.push(b'\n');
             text.extend_from_slice(more);
         }
-        Ok(Some(Self { line, text }))
+        Ok(Some(Self { line, text, has_line_break: lines.has_line_break() }))
     }
 
     pub(super) fn fields(&self, separator: u8) -> Result<Fields<'_>, String> {
