@@ -14,6 +14,7 @@
 //!
 //! *Not here:* the roles themselves (their modules), flags (`cli`).
 
+mod amnesia;
 mod announce;
 mod background;
 mod bootstrap;
@@ -157,7 +158,7 @@ pub struct RunningNode {
     ingest: Arc<Ingest>,
     queries: Arc<Queries>,
     notifier: Arc<Notifier>,
-    /// Set to the reason if the cluster rejects this node, or if its data directory is older than the bucket.
+    /// Set to the reason if the cluster rejects this node, or if its data directory is an old copy.
     rejection_reason: Arc<SetOnce<String>>,
     _lock: data_dir::DataDirLock,
 }
@@ -184,6 +185,8 @@ impl RunningNode {
             Components::open(config, clock, metrics, tls, Arc::clone(&rejection_reason), &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
         let shards = components.start_shards(&mut background).await?;
+        let proof = amnesia::forgotten_flush(components.meta.views.clone(), shards.clone());
+        background.spawn_boxed(amnesia::exit_on(proof, components.config.data_dir.clone(), rejection_reason.clone()));
         components.persist_horizons(&mut background);
         let cache = components.cache().await?;
         let RunningRoles { ingest, queries, compactor } =

@@ -28,7 +28,7 @@ use super::reconciler::Reconciler;
 use super::replacement::ReplacementNode;
 use super::replicas::ReplicaManager;
 use super::startup::{self, GrpcSocket};
-use super::{background, bucket};
+use super::{amnesia, background, bucket};
 use crate::alerting;
 use crate::api::grpc;
 use crate::api::http::{ProcessInfo, Readiness};
@@ -216,6 +216,8 @@ impl Components {
         });
         background.spawn_boxed(startup::sync_addresses(peers, meta.views.clone()));
         let rejection = Arc::clone(&rejection_reason);
+        let proof = amnesia::forgotten_entry(host.clone());
+        background.spawn_boxed(amnesia::exit_on(proof, config.data_dir.clone(), Arc::clone(&rejection)));
         let announcer =
             Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), rejection_reason };
         // Announce before waiting for meta: a node whose address has changed receives nothing until it does.
@@ -296,8 +298,7 @@ impl Components {
         if tokio::time::timeout(CATCH_UP_TIMEOUT, all_caught_up).await.is_ok() {
             return;
         }
-        let hint = "a member on an old copy of its data directory never catches up: give it an empty one, and join";
-        tracing::warn!(hint, "some groups are behind or have no leader yet");
+        tracing::warn!("some groups are behind or have no leader yet");
         let groups = self.groups();
         // Wait for at least one group. If an isolated node reported ready, a rolling restart would stop the next node.
         select_all(groups.iter().map(|group| Box::pin(wait_caught_up(group)))).await;

@@ -33,7 +33,7 @@ use super::bootstrap::{self, JoinList};
 use super::bucket;
 use super::components::SCHEMA_VERSION;
 use super::identity::NodeIdentity;
-use super::{PermanentFailure, joining};
+use super::{PermanentFailure, amnesia, joining};
 use crate::config::Config;
 use crate::env::{Clock, Rng, SystemRng};
 use crate::meta::{self, ClusterId, Command, Init, META, MetaReply, Views, protocol, rebuild};
@@ -107,6 +107,7 @@ pub(super) async fn identify(
     peers: &Peers,
     socket: &GrpcSocket,
 ) -> anyhow::Result<Option<NodeIdentity>> {
+    amnesia::refuse_marked(&config.data_dir)?;
     let stored = NodeIdentity::read(&config.data_dir)?;
     let join_list = JoinList::parse(&config.join, &socket.address);
     let provisional = match stored {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, SetOnce, watch};
 
 use super::metrics::Metrics;
 use crate::env::Clock;
@@ -22,6 +22,8 @@ pub(crate) struct LogContext {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) metrics: Metrics,
     fatal: watch::Sender<Option<String>>,
+    /// The first proof that a replica has lost what it had acknowledged.
+    pub(crate) amnesia: SetOnce<String>,
     stalled: AtomicBool,
     pub(crate) stopping: AtomicBool,
     usage: Mutex<LogUsage>,
@@ -44,6 +46,7 @@ impl LogContext {
             clock,
             metrics,
             fatal: watch::Sender::new(None),
+            amnesia: SetOnce::new(),
             stalled: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             usage: Mutex::default(),

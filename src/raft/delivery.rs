@@ -1,8 +1,12 @@
 //! Delivers Raft requests from other nodes to local replicas.
 //!
+//! *Terms:* a replica has *amnesia* if it has lost entries or votes that it had acknowledged, as on an old copy of its
+//! disk. Its leader never sends those entries again, and its vote could elect a leader that lacks committed entries.
+//!
 //! *Invariants:* a message reaches only the replica whose id it names, never a later replica of the same group on this
 //! node. An incoming snapshot reaches the replica only when complete: the sender sends the last chunk only after
-//! verifying the checksum (`snapshot`).
+//! verifying the checksum (`snapshot`). A replica acknowledges only what is durable, so no crash, delay or repeated
+//! message passes for amnesia.
 //!
 //! *Not here:* message encoding (`wire`), the server (`api::grpc`).
 
@@ -14,6 +18,8 @@ use futures::stream::BoxStream;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
 
 use super::error::RaftError;
+use super::group::Group;
+use super::heartbeat::is_sole_voter;
 use super::host::Host;
 use super::machine::Snapshot;
 use super::transport::{OpenraftError, Raft, handle_request};
@@ -27,13 +33,24 @@ impl Host {
         let group = GroupId(message.group);
         let raft = self.replica(group, message.to)?;
         let request = RaftRequest::decode(&message.body).ok_or_else(|| decode_error(group))?;
-        // Count vote and leadership transfer requests, because they must wake a quiesced replica (`activity`).
-        if !matches!(request, RaftRequest::Append(_))
-            && let Some(local_replica) = self.group(group)
-        {
-            local_replica.inner.vote_requests.fetch_add(1, Ordering::Relaxed);
+        let local_replica = self.group(group).filter(|local_replica| local_replica.replica().0 == message.to);
+        match (&request, &local_replica) {
+            (RaftRequest::Append(rpc), Some(local_replica)) => local_replica.check_leader(rpc.vote)?,
+            (RaftRequest::Confirm(..), _) | (_, None) => {}
+            // Count vote and leadership transfer requests, because they must wake a quiesced replica (`activity`).
+            (_, Some(local_replica)) => {
+                local_replica.inner.vote_requests.fetch_add(1, Ordering::Relaxed);
+            }
         }
+        let is_confirmation = matches!(request, RaftRequest::Confirm(..));
         let reply = handle_request(&raft, request).await.map_err(|e| self.replica_error(group, e))?;
+        // If a later leader had removed the entry, the reply would be its higher vote.
+        if is_confirmation
+            && reply == RaftResponse::Append(AppendEntriesResponse::Conflict)
+            && let Some(local_replica) = local_replica
+        {
+            return Err(local_replica.report_amnesia("lacks entries that it has acknowledged"));
+        }
         Ok(RaftMessage { body: reply.encode(), ..message })
     }
 
@@ -93,6 +110,79 @@ impl Host {
     }
 }
 
+impl Group {
+    /// Fails if this replica is its group's only member, but a leader was elected without its vote. The replica has
+    /// forgotten that the group grew, and has committed entries of its own since.
+    fn check_leader(&self, leader: Vote) -> Result<(), RaftError> {
+        let is_new = || self.inner.log.state.lock().vote.is_some_and(|own| own.leader_id < leader.leader_id);
+        if is_sole_voter(&self.inner.raft, self.replica().0) && is_new() {
+            return Err(self.report_amnesia("does not know the members that it has admitted"));
+        }
+        Ok(())
+    }
+
+    fn report_amnesia(&self, symptom: &str) -> RaftError {
+        let proof = format!("this node's replica of {} {symptom}", self.id().name());
+        // One proof is enough.
+        let _ = self.inner.shared.amnesia.set(proof.clone());
+        self.unavailable(&proof)
+    }
+}
+
 fn decode_error(group: GroupId) -> RaftError {
     RaftError::Unavailable { group, reason: "cannot decode the message: does the sender run another release?".into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::env::SimDisk;
+    use crate::raft::codec::log_id;
+    use crate::raft::tests::{GROUP, Journal, host, options, single_replica};
+    use crate::raft::types::{Entry, LeaderId, Payload};
+    use crate::raft::{Bootstrap, ReplicaId};
+
+    fn leader(term: u64) -> Vote {
+        Vote { leader_id: LeaderId { term, node_id: 9 }, committed: true }
+    }
+
+    fn append(term: u64, prev_log_id: Option<LogId>, entries: Vec<Entry>) -> RaftRequest {
+        RaftRequest::Append(AppendEntriesRequest { vote: leader(term), prev_log_id, entries, leader_commit: None })
+    }
+
+    async fn proves_amnesia(host: &Host, request: RaftRequest) -> bool {
+        let to = host.stored_replica(GROUP).unwrap().0;
+        let message = RaftMessage { group: GROUP.0, to, body: request.encode(), uncompressed_bytes: 0 };
+        let is_refused = host.deliver(message).await.is_err();
+        assert_eq!(host.amnesia().now_or_never().is_some(), is_refused);
+        is_refused
+    }
+
+    #[tokio::test]
+    async fn only_an_entry_that_was_acknowledged_to_the_current_leader_must_exist() {
+        let host = host(&SimDisk::new(1), options(1)).await.unwrap();
+        let joining = Bootstrap::Joining { replica: ReplicaId(1) };
+        host.start_group(GROUP, Box::new(Journal::default()), joining).await.unwrap();
+        let (stored, missing) = (log_id(2, 9, 0), log_id(2, 9, 1));
+        for harmless in [
+            append(2, None, vec![Entry { log_id: stored, payload: Payload::Blank }]),
+            append(2, Some(missing), vec![]),
+            RaftRequest::Confirm(leader(2), stored),
+            RaftRequest::Confirm(leader(1), log_id(1, 9, 5)),
+        ] {
+            assert!(!proves_amnesia(&host, harmless).await);
+        }
+        assert!(proves_amnesia(&host, RaftRequest::Confirm(leader(2), missing)).await);
+        host.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn the_only_member_of_a_group_can_have_had_an_earlier_leader_but_no_later_one() {
+        let (host, ..) = single_replica(&SimDisk::new(1), options(1)).await.unwrap();
+        assert!(!proves_amnesia(&host, append(0, None, vec![])).await);
+        assert!(proves_amnesia(&host, append(100, None, vec![])).await);
+        host.shutdown().await;
+    }
 }

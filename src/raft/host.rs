@@ -372,6 +372,12 @@ impl Host {
         RaftError::fatal(self.inner.shared.failed().await)
     }
 
+    /// Resolves with the proof once a replica turns out to have lost what it had acknowledged. The node must then stop
+    /// for good.
+    pub(crate) async fn amnesia(&self) -> String {
+        self.inner.shared.amnesia.wait().await.clone()
+    }
+
     /// Whether leadership may be transferred to this node: true once the node accepts writes, until it stops.
     pub fn accepts_leadership(&self) -> bool {
         self.inner.accepts_leadership.load(Ordering::Relaxed)

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{Backoff, RPCOption};
@@ -26,7 +27,7 @@ use super::snapshot::{SnapshotFile, Snapshots};
 use super::snapshot_sender::{SendError, SnapshotSender};
 use super::throttle::ByteThrottle;
 use super::transfers::Transfers;
-use super::types::{GroupId, Peer, ReplicaId, TypeConfig, Vote};
+use super::types::{GroupId, LogId, Peer, ReplicaId, TypeConfig, Vote};
 use super::wire::{self, RaftRequest, RaftResponse};
 use crate::env::work::spawn;
 use crate::model::NodeId;
@@ -214,6 +215,14 @@ impl Link {
         }
     }
 
+    /// The last entry that the follower has acknowledged to this replica, while it leads with `vote`.
+    fn acknowledged(&self, vote: Vote) -> Option<LogId> {
+        let metrics = self.router.replica(self.group, self.from)?.metrics();
+        let metrics = metrics.borrow_watched();
+        let is_same_leader = metrics.vote == vote && metrics.current_term == vote.leader_id.term;
+        metrics.replication.as_ref().filter(|_| is_same_leader)?.get(&self.to).copied().flatten()
+    }
+
     fn unexpected_response(&self) -> Unreachable<TypeConfig> {
         self.unreachable("unexpected response type")
     }
@@ -234,6 +243,10 @@ impl Link {
 pub(crate) async fn handle_request(raft: &Raft, request: RaftRequest) -> Result<RaftResponse, OpenraftError> {
     Ok(match request {
         RaftRequest::Append(rpc) => RaftResponse::Append(raft.append_entries(rpc).await?),
+        RaftRequest::Confirm(vote, id) => {
+            let rpc = AppendEntriesRequest { vote, prev_log_id: Some(id), entries: vec![], leader_commit: None };
+            RaftResponse::Append(raft.append_entries(rpc).await?)
+        }
         RaftRequest::Vote(rpc) => RaftResponse::Vote(raft.vote(rpc).await?),
         RaftRequest::PreVote(rpc) => RaftResponse::Vote(raft.pre_vote(rpc).await?),
         RaftRequest::Transfer(rpc) => {
@@ -271,10 +284,18 @@ impl RaftNetworkV2<TypeConfig> for Link {
         if !rpc.entries.is_empty() && !self.log.serves_entries_after(rpc.prev_log_id.as_ref()) {
             return Err(self.unreachable("too far behind, it needs a snapshot").into());
         }
-        match self.call(RaftRequest::Append(rpc), &option).await? {
-            RaftResponse::Append(reply) => Ok(reply),
-            _ => Err(self.unexpected_response().into()),
+        let (vote, previous) = (rpc.vote, rpc.prev_log_id);
+        let RaftResponse::Append(reply) = self.call(RaftRequest::Append(rpc), &option).await? else {
+            return Err(self.unexpected_response().into());
+        };
+        // This conflict may be older than the acknowledgement. One in reply to a new request proves amnesia.
+        if reply == AppendEntriesResponse::Conflict
+            && let Some(acknowledged) = self.acknowledged(vote).filter(|id| Some(*id) >= previous)
+        {
+            // The follower acts on the outcome (`delivery`). If the request is lost, the next heartbeat repeats it.
+            drop(self.call(RaftRequest::Confirm(vote, acknowledged), &option).await);
         }
+        Ok(reply)
     }
 
     async fn vote(

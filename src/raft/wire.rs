@@ -26,6 +26,8 @@ pub(crate) enum RaftRequest {
     Vote(VoteRequest<TypeConfig>),
     PreVote(VoteRequest<TypeConfig>),
     Transfer(TransferLeaderRequest<TypeConfig>),
+    /// Asks whether the replica still has an entry that it has acknowledged to this leader.
+    Confirm(Vote, LogId),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +83,11 @@ impl RaftRequest {
                 out.extend_from_slice(&transfer.to_node_id().to_le_bytes());
                 codec::put_log_id(&mut out, transfer.last_log_id());
             }
+            Self::Confirm(vote, acknowledged) => {
+                out.push(5);
+                codec::put_vote(&mut out, vote);
+                codec::put_log_id(&mut out, Some(acknowledged));
+            }
         }
         out.into()
     }
@@ -104,6 +111,7 @@ impl RaftRequest {
                 let (from, to) = (input.vote()?, input.u64()?);
                 Self::Transfer(TransferLeaderRequest::new(from, to, input.option(ByteCursor::log_id)?))
             }
+            5 => Self::Confirm(input.vote()?, input.option(ByteCursor::log_id)??),
             _ => return None,
         };
         input.end()?;
@@ -299,6 +307,7 @@ mod tests {
                 entries,
                 leader_commit
             })),
+            (vote(), id()).prop_map(|(vote, id)| RaftRequest::Confirm(vote, id)),
             request().prop_map(RaftRequest::Vote),
             request().prop_map(RaftRequest::PreVote),
             (vote(), any::<u64>(), prop::option::of(id()))

@@ -142,3 +142,48 @@ async fn a_node_with_a_new_disk_is_ready_only_once_its_old_replicas_are_replaced
     }
     cluster.stop_all().await;
 }
+
+/// Copies the data directory of a stopped node, and returns a function that puts the copy back.
+fn back_up(setup: &Setup) -> impl FnOnce() + use<> {
+    let (data, copy) = (setup.dir.join("data"), setup.dir.join("copy"));
+    assert!(std::process::Command::new("cp").arg("-a").args([&data, &copy]).status().unwrap().success());
+    move || {
+        std::fs::remove_dir_all(&data).unwrap();
+        std::fs::rename(copy, data).unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_on_an_old_copy_of_its_data_directory_exits() {
+    for restarts_leader in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        // With two nodes, the first always leads meta, and each has the only replica of a shard.
+        let mut cluster = Cluster::start(dir.path(), 2, &[("shards", "4")]).await;
+        until("the second node to lead a shard", Duration::from_secs(60), || async {
+            let status: Value = serde_json::from_str(&cluster.apis()[1].get("/api/v1/cluster").await.ok()?.1).ok()?;
+            let is_moved = |group: &Value| group["leader"] == 2 && group["members"].as_array().map(Vec::len) == Some(1);
+            // Meta and the alerting group come first.
+            status["data"]["groups"].as_array()?.iter().skip(2).any(is_moved).then_some(())
+        })
+        .await;
+        cluster.wait_until_converged().await;
+        cluster.kill9(1);
+        let roll_back = back_up(cluster.setup(1));
+        cluster.restart(1).await;
+        assert!(Ledger::default().write(&cluster.apis()[1], METRIC, 0..50, now_ms()).await);
+        cluster.apis()[1].flush().await;
+        cluster.kill9(1);
+        roll_back();
+        let restarted_leader = restarts_leader.then(|| {
+            // The leader forgets what the member has acknowledged, so only the missing flush gives the copy away.
+            cluster.kill9(0);
+            cluster.setup(0).run()
+        });
+        let member = cluster.setup(1).clone();
+        let message = member.start_expecting_failure().await;
+        assert!(message.contains("is an old copy") && message.contains("an empty one"), "{message}");
+        // The next start needs no other node to tell.
+        drop((cluster, restarted_leader));
+        member.start_expecting_failure().await;
+    }
+}

@@ -1,0 +1,95 @@
+//! Stops a member that has lost what it had acknowledged, usually because it runs on an old copy of its data directory.
+//!
+//! It must not catch up instead: it has forgotten its votes, and it may have the only replica of a shard.
+//!
+//! *Invariants:* the directory is marked, and never starts again. The proof may be gone by the next start, because only
+//! a leader's memory holds it.
+//!
+//! *Not here:* Raft's proofs (`raft::delivery`), an entire cluster on old copies (`rollback`).
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, bail};
+use tokio::sync::SetOnce;
+
+use super::PermanentFailure;
+use crate::ingest::Shards;
+use crate::meta::{State, Views};
+use crate::raft::Host;
+use crate::store::layout::flush_app_id;
+
+/// The file that marks a data directory. It holds the proof.
+const MARKER: &str = "outdated";
+
+/// Fails if an earlier process has marked the directory.
+pub(super) fn refuse_marked(data_dir: &Path) -> anyhow::Result<()> {
+    let path = data_dir.join(MARKER);
+    match fs::read_to_string(&path) {
+        Ok(proof) => bail!(PermanentFailure(explain(data_dir, &format!("{} (says the file {MARKER})", proof.trim())))),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
+        Err(e) => Err(e).with_context(|| format!("read {}", path.display())),
+    }
+}
+
+/// Marks the directory and sets `rejection_reason` once there is a proof. Runs until dropped.
+pub(super) async fn exit_on(
+    proof: impl Future<Output = String>,
+    data_dir: PathBuf,
+    rejection_reason: Arc<SetOnce<String>>,
+) {
+    let proof = proof.await;
+    if let Err(e) = fs::write(data_dir.join(MARKER), format!("{proof}\n")) {
+        tracing::warn!(error = %e, "cannot mark the data directory as outdated: do not start it again");
+    }
+    // If the cell is set, the node is exiting already.
+    let _ = rejection_reason.set(explain(&data_dir, &proof));
+    std::future::pending().await
+}
+
+fn explain(data_dir: &Path, proof: &str) -> String {
+    format!(
+        "data directory {} is an old copy, or its disk has lost writes: {proof}. Move it away, and start with the \
+         current one, or with an empty one and the setting join (\"An old copy\" in docs/backup.md)",
+        data_dir.display()
+    )
+}
+
+/// Resolves with a proof from Raft.
+pub(super) async fn forgotten_entry(host: Host) -> String {
+    host.amnesia().await
+}
+
+/// Resolves with a proof if the only replica of a shard lacks a flush that meta has. No leader can notice that, and the
+/// replica would drop its next windows as flushed already.
+pub(super) async fn forgotten_flush(mut views: Views, shards: Shards) -> String {
+    loop {
+        let state = views.current();
+        if let Some(proof) = find_forgotten_flush(&state, &shards).await {
+            return proof;
+        }
+        if views.changed().await.is_none() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+async fn find_forgotten_flush(state: &State, shards: &Shards) -> Option<String> {
+    // A single node has meta and its shards in one log, and nothing to join.
+    if state.nodes.len() == 1 {
+        return None;
+    }
+    let mut shards = Vec::clone(&shards.all());
+    shards.retain(|shard| shard.epoch == state.shard_map.epoch && shard.group.is_sole_replica());
+    for shard in shards {
+        let flushed = state.applications.get(&flush_app_id(shard.epoch, shard.id)).copied().unwrap_or(0);
+        let is_behind = || shard.state.read().ledger.last_sequence < flushed;
+        // The shard numbers a flush before meta commits it, so after a barrier it must know all those of `state`.
+        if is_behind() && shard.group.leader_read_index().await.is_ok() && is_behind() {
+            return Some(format!("the only replica of {} lacks its flush {flushed}", shard.group.id().name()));
+        }
+    }
+    None
+}
