@@ -183,10 +183,10 @@ impl RunningNode {
         let rejection_reason = Arc::new(SetOnce::new());
         let components =
             Components::open(config, clock, metrics, tls, Arc::clone(&rejection_reason), &mut background).await?;
+        let rollback_check = components.begin_rollback_check(&rejection_reason, &mut background).await?;
         components.start_clock_sync(cluster_clock, &mut background);
         let shards = components.start_shards(&mut background).await?;
-        let proof = amnesia::forgotten_flush(components.meta.views.clone(), shards.clone());
-        background.spawn_boxed(amnesia::exit_on(proof, components.config.data_dir.clone(), rejection_reason.clone()));
+        components.watch_flushes(&shards, &rejection_reason, &mut background);
         components.persist_horizons(&mut background);
         let cache = components.cache().await?;
         let RunningRoles { ingest, queries, compactor } =
@@ -213,10 +213,7 @@ impl RunningNode {
             process_info: components.process_info(),
             admin: components.config.enable_admin_api,
         })));
-        startup::unless_failed(&components.host, &rejection_reason, components.catch_up()).await?;
-        if !components.is_single_node() {
-            components.refuse_rollback(&rejection_reason, &mut background).await?;
-        }
+        components.catch_up_and_check(rollback_check, &rejection_reason, &mut background).await?;
         let took_ms = components.clock.monotonic().saturating_sub(started_at).as_millis() as u64;
         tracing::info!(%address, node = components.me.node, bucket = components.bucket.url(), took_ms, "started");
         components.report_readiness(&ready, &mut background);

@@ -14,8 +14,11 @@ use std::sync::Arc;
 
 use anyhow::{Context, bail};
 use tokio::sync::SetOnce;
+use tokio::task::JoinSet;
 
 use super::PermanentFailure;
+use super::components::Components;
+use crate::env::work::SpawnBoxed;
 use crate::ingest::Shards;
 use crate::meta::{State, Views};
 use crate::raft::Host;
@@ -23,6 +26,14 @@ use crate::store::layout::flush_app_id;
 
 /// The file that marks a data directory. It holds the proof.
 const MARKER: &str = "outdated";
+
+impl Components {
+    /// Makes the node exit if one of its shards has forgotten a flush.
+    pub(super) fn watch_flushes(&self, shards: &Shards, rejection: &Arc<SetOnce<String>>, tasks: &mut JoinSet<()>) {
+        let proof = forgotten_flush(self.meta.views.clone(), shards.clone());
+        tasks.spawn_boxed(exit_on(proof, self.config.data_dir.clone(), Arc::clone(rejection)));
+    }
+}
 
 /// Fails if an earlier process has marked the directory.
 pub(super) fn refuse_marked(data_dir: &Path) -> anyhow::Result<()> {
@@ -64,7 +75,7 @@ pub(super) async fn forgotten_entry(host: Host) -> String {
 
 /// Resolves with a proof if the only replica of a shard lacks a flush that meta has. No leader can notice that, and the
 /// replica would drop its next windows as flushed already.
-pub(super) async fn forgotten_flush(mut views: Views, shards: Shards) -> String {
+async fn forgotten_flush(mut views: Views, shards: Shards) -> String {
     loop {
         let state = views.current();
         if let Some(proof) = find_forgotten_flush(&state, &shards).await {

@@ -226,11 +226,7 @@ impl Components {
         let (bucket, me) = bucket::resolve_location(&config, bucket, me, &meta).await?;
         meta::tenant_limits::publish(&meta.views, &config);
         background.spawn_boxed(meta::tenant_limits::follow(meta.views.clone(), config.clone()));
-        let components = Self::new(config, me, service, bucket, metrics, background);
-        if components.is_single_node() {
-            components.refuse_rollback(&rejection, background).await?;
-        }
-        Ok(components)
+        Ok(Self::new(config, me, service, bucket, metrics, background))
     }
 
     /// Starts probing the other nodes and synchronising cluster time.

@@ -4,9 +4,11 @@
 //! *Invariants:*
 //! - Only a commit of this cluster that meta lacks after a read barrier is proof. A lagging replica, another tool's
 //!   commit, a damaged entry and a table that was copied into the bucket are not.
-//! - An unavailable bucket or table does not keep the node from starting. The check then goes on in the background.
+//! - An unavailable bucket or table does not keep the node from starting. The check then goes on in the background,
+//!   and answers carry a warning until it has passed.
 //!
-//! *Not here:* a bucket that is older than meta (`bucket`), keeping the newer files (`meta::sweep`).
+//! *Not here:* a bucket that is older than meta (`bucket`), keeping the newer files (`meta::sweep`), one member on an
+//! old copy (`amnesia`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,10 +23,12 @@ use tokio::time::timeout;
 use super::PermanentFailure;
 use super::bucket::OWNER_TIMEOUT;
 use super::components::Components;
+use super::startup::unless_failed;
 use crate::env::work::SpawnBoxed;
 use crate::meta;
 use crate::store::Tables;
 use crate::store::catalog::foreign;
+use crate::store::catalog::uncompared::Uncompared;
 use crate::store::layout::{self, TableDir};
 
 /// How long a starting node waits for the check, if the bucket responds.
@@ -34,39 +38,45 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const TABLES_IN_FLIGHT: usize = 32;
 
 impl Components {
-    /// A single node is checked before it serves or commits anything. Other nodes need a majority for the check, and
-    /// run it before they report ready.
-    pub(super) fn is_single_node(&self) -> bool {
-        self.meta.views.current().nodes.len() == 1
-    }
-
-    /// Fails after a rollback. If the check cannot finish now, it sets `rejection_reason` once it finds one.
-    pub(super) async fn refuse_rollback(
+    /// Checks a single node at once, before it serves or commits anything. Other nodes need a majority for the check:
+    /// it is returned, and they run it before they report ready.
+    pub(super) async fn begin_rollback_check(
         &self,
         rejection_reason: &Arc<SetOnce<String>>,
         background: &mut JoinSet<()>,
-    ) -> anyhow::Result<()> {
-        // The node's own cache must not hold versions that meta lacks.
-        let tables = Tables::new(self.bucket.clone(), self.metrics.store.clone());
-        let (meta, cluster) = (self.meta.clone(), self.me.cluster.clone());
-        let mut check = RollbackCheck { tables, meta, cluster, passed: BTreeSet::new() };
-        let first_attempt = async {
-            timeout(OWNER_TIMEOUT, self.bucket.owner()).await??;
-            timeout(STARTUP_TIMEOUT, check.attempt()).await?
+    ) -> anyhow::Result<Option<RollbackCheck>> {
+        self.tables.set_uncompared(Uncompared::All);
+        let check = RollbackCheck {
+            tables: Tables::new(self.bucket.clone(), self.metrics.store.clone()),
+            served: Arc::clone(&self.tables),
+            meta: self.meta.clone(),
+            cluster: self.me.cluster.clone(),
+            passed: BTreeSet::new(),
         };
-        match first_attempt.await {
-            Err(e) if !e.is::<PermanentFailure>() => {
-                tracing::warn!(error = format!("{e:#}"), "cannot compare the data directory with the bucket yet");
-                background.spawn_boxed(check.retry(Arc::clone(rejection_reason)));
-                Ok(())
-            }
-            outcome => outcome,
+        if self.meta.views.current().nodes.len() > 1 {
+            return Ok(Some(check));
         }
+        check.run(rejection_reason, background).await.map(|()| None)
+    }
+
+    /// Catches up with the cluster, then runs the check that needed a majority.
+    pub(super) async fn catch_up_and_check(
+        &self,
+        check: Option<RollbackCheck>,
+        rejection_reason: &Arc<SetOnce<String>>,
+        background: &mut JoinSet<()>,
+    ) -> anyhow::Result<()> {
+        unless_failed(&self.host, rejection_reason, self.catch_up()).await?;
+        let Some(check) = check else { return Ok(()) };
+        check.run(rejection_reason, background).await
     }
 }
 
-struct RollbackCheck {
+pub(super) struct RollbackCheck {
+    /// A cache apart from `served`, which must not hold versions that meta lacks.
     tables: Tables,
+    /// The tables that queries read.
+    served: Arc<Tables>,
     meta: meta::Client,
     cluster: String,
     /// The tables that later attempts skip.
@@ -74,6 +84,26 @@ struct RollbackCheck {
 }
 
 impl RollbackCheck {
+    /// Fails after a rollback. If the check cannot finish now, it sets `rejection_reason` once it finds one.
+    async fn run(
+        mut self,
+        rejection_reason: &Arc<SetOnce<String>>,
+        background: &mut JoinSet<()>,
+    ) -> anyhow::Result<()> {
+        let first_attempt = async {
+            timeout(OWNER_TIMEOUT, self.tables.bucket().owner()).await??;
+            timeout(STARTUP_TIMEOUT, self.attempt()).await?
+        };
+        match first_attempt.await {
+            Err(e) if !e.is::<PermanentFailure>() => {
+                tracing::warn!(error = format!("{e:#}"), "cannot compare the data directory with the bucket yet");
+                background.spawn_boxed(self.retry(Arc::clone(rejection_reason)));
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+
     /// Runs until dropped.
     async fn retry(mut self, rejection_reason: Arc<SetOnce<String>>) {
         while let Err(e) = self.attempt().await {
@@ -101,6 +131,7 @@ impl RollbackCheck {
         let (tables, meta) = (&self.tables, &self.meta);
         let check = |dir: TableDir| async move { (forgotten_version(tables, meta, &dir).await, dir) };
         let (mut checks, mut outcome) = (stream::iter(dirs).map(check).buffer_unordered(TABLES_IN_FLIGHT), Ok(()));
+        let mut failed = BTreeSet::new();
         while let Some((forgotten, dir)) = checks.next().await {
             match forgotten {
                 Ok(None) => self.passed.extend([dir]),
@@ -110,9 +141,13 @@ impl RollbackCheck {
                      --take-over-bucket {cluster} (\"Restore\" in docs/backup.md)",
                     dir.tenant()
                 ))),
-                Err(e) => outcome = Err(e),
+                Err(e) => {
+                    failed.insert(dir.tenant().clone());
+                    outcome = Err(e);
+                }
             }
         }
+        self.served.set_uncompared(Uncompared::Only(failed));
         outcome
     }
 }

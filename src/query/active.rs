@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -133,6 +133,8 @@ pub struct ActiveQuery {
     /// Statistics of the query's bucket reads.
     pub fetched: Arc<FetchStats>,
     pub cost: Mutex<QueryCost>,
+    /// Set to a warning if the node may lack some of the tenant's data.
+    pub(crate) caveat: OnceLock<&'static str>,
     /// Cancels the evaluation thread.
     pub(super) cancel: CancelToken,
     /// Wakes the tasks that wait for the query.
@@ -199,6 +201,7 @@ impl ActiveQueries {
             budget: Arc::new(make_budget(cancel.clone())),
             fetched: Arc::default(),
             cost: Mutex::default(),
+            caveat: OnceLock::new(),
             cancel,
             stop: CancellationToken::new(),
             list: Arc::clone(self),

@@ -68,6 +68,10 @@ impl Queries {
         E: From<Interrupted> + std::fmt::Display + Send + 'static,
     {
         let active = self.begin(job);
+        // The results cache needs no bypass: if data is missing indeed, the process ends before the caveat does.
+        if let Some(caveat) = self.querier.tables.caveat(&active.job.tenant) {
+            active.caveat.get_or_init(|| caveat);
+        }
         let recorder = JobRecorder { queries: self, active: &active, content, is_pending: true };
         let outcome = self.run_with_timeout(&active, timeout, work).await;
         match &outcome {

@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
-use super::requests::metric;
+use super::requests::{compress, metric};
 use super::{TestNode, now_ms};
 
 impl TestNode {
@@ -44,6 +45,43 @@ async fn a_node_refuses_an_old_copy_of_its_data_directory() {
             assert!(error.contains(words), "{error}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_carry_a_warning_until_the_node_has_compared_itself_with_the_bucket() {
+    let dir = tempfile::tempdir().unwrap();
+    TestNode::start(dir.path()).await.stop().await;
+    // A link to itself fails every read.
+    let (owner, saved) = (dir.path().join("data/bucket/_metrolith/cluster"), dir.path().join("saved"));
+    fs::rename(&owner, &saved).unwrap();
+    std::os::unix::fs::symlink(&owner, &owner).unwrap();
+    let node = TestNode::start(dir.path()).await;
+    assert_eq!(node.write_as("a", vec![metric("up", &[(now_ms() - 1000, 1.0)])]).await.status, 204);
+    assert_eq!(node.count_stored("a").await, Ok(1));
+
+    let range = "query_range?query=up&start=0&end=600&step=60";
+    let paths = [range, "query?query=sum(up)", "labels", "series?match[]=up", "query_exemplars?query=up"];
+    let others = ["search/metric_names", "status/tsdb", "status/usage"];
+    let check = async |has_warning: bool| {
+        for path in paths.iter().chain(&others) {
+            let reply = node.get(&format!("/api/v1/{path}")).await;
+            let is_uncached = reply.headers.get("cache-control").is_some_and(|value| value == "no-store");
+            let found = (reply.status, reply.body.contains("may be incomplete"), is_uncached);
+            assert_eq!(found, (200, has_warning, has_warning), "{path}: {}", reply.body);
+        }
+    };
+    let read = async || node.client.post(format!("{}/api/v1/read", node.url)).body(compress(&[])).send().await.unwrap();
+    check(true).await;
+    assert_eq!(read().await.status(), 503);
+    fs::rename(&saved, &owner).unwrap();
+    let compared = async {
+        while read().await.status() == 503 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), compared).await.unwrap();
+    check(false).await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

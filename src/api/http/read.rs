@@ -42,6 +42,10 @@ pub(super) async fn read(State(app): State<App>, Tenant(tenant): Tenant, body: B
         Ok(decoded) => decoded,
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
+    if let Some(caveat) = app.queries.querier.tables.caveat(&tenant) {
+        let message = format!("{caveat}. Remote read cannot warn: ask another node, or retry when the bucket is back");
+        return read_error(&Error::new(Kind::Unavailable, message));
+    }
     let selector = |q: &ReadQuery| {
         let matchers: Vec<String> = q.matchers.iter().map(Matcher::to_string).collect();
         format!("{{{}}}", matchers.join(","))

@@ -158,8 +158,13 @@ pub(super) fn read_error(error: &Error) -> Response {
 
 /// `{"status":"success","data":…}` around serialisable data.
 pub(super) fn success(data: &impl Serialize) -> Response {
+    success_of(data, None)
+}
+
+/// Like [`success`], for data that `query` has found.
+pub(super) fn success_of(data: &impl Serialize, query: impl Into<Option<Arc<ActiveQuery>>>) -> Response {
     match html_safe(data) {
-        Ok(data) => enveloped(data, &[], &[], None),
+        Ok(data) => enveloped(data, &[], &[], query),
         Err(e) => ApiError::new(ErrorType::Internal, format!("encode response: {e}")).into_response(),
     }
 }
@@ -169,15 +174,19 @@ pub(super) fn no_data() -> Response {
     StatusCode::NO_CONTENT.into_response()
 }
 
-/// Wraps incrementally encoded `data` in the envelope. `query` stays active until the response is sent.
+/// Wraps incrementally encoded `data` in the envelope. `query` stays active until the response is sent, and its
+/// caveat joins the warnings.
 pub(super) fn enveloped(
     data: impl ChunkedBody,
     warnings: &[String],
     infos: &[String],
     query: impl Into<Option<Arc<ActiveQuery>>>,
 ) -> Response {
+    let query: Option<Arc<ActiveQuery>> = query.into();
+    let caveat = query.as_ref().and_then(|query| query.caveat.get().copied());
+    let warnings: Vec<String> = warnings.iter().cloned().chain(caveat.map(str::to_owned)).collect();
     let mut tail = String::new();
-    for (key, list) in [("warnings", warnings), ("infos", infos)] {
+    for (key, list) in [("warnings", &warnings[..]), ("infos", infos)] {
         // Serialising a list of strings cannot fail.
         if let (false, Ok(list)) = (list.is_empty(), html_safe(&list)) {
             tail.push_str(&format!(",\"{key}\":{list}"));
@@ -185,7 +194,15 @@ pub(super) fn enveloped(
     }
     tail.push('}');
     let head = "{\"status\":\"success\",\"data\":".to_owned();
-    json_response(StatusCode::OK, body_of(Envelope { head, data, tail }, query))
+    with_caveat(json_response(StatusCode::OK, body_of(Envelope { head, data, tail }, query)), caveat)
+}
+
+/// Keeps a response that has a caveat out of the caches of proxies and query frontends.
+pub(super) fn with_caveat(mut response: Response, caveat: Option<&str>) -> Response {
+    if caveat.is_some() {
+        response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    }
+    response
 }
 
 struct Envelope<P> {

@@ -18,7 +18,7 @@ use super::body::{BODY_CHUNK_BYTES, ChunkedBody, body_of};
 use super::metric_metadata::MetricMetadata;
 use super::metric_stats::{MetricStats, StatsKey, StatsRecord, StatsRequest};
 use super::params::Params;
-use super::reply::{ApiError, ErrorType, push_html_safe};
+use super::reply::{ApiError, ErrorType, push_html_safe, with_caveat};
 use super::tenant::Tenant;
 use super::times::parse_time;
 use crate::alerting::notify::format_timestamp;
@@ -101,7 +101,11 @@ async fn respond(
     let job = QueryJob { tenant, kind: QueryKind::Labels, text, times: None };
     let found = app.queries.look_up(job, move |querier, active| find(querier, active, search_request, target, stats));
     let found = found.await.map_err(|e| ApiError::of(&e))?;
-    let SearchResults { hits, trailer, metadata, stats } = found.value;
+    let SearchResults { hits, mut trailer, metadata, stats } = found.value;
+    let caveat = found.active.caveat.get().copied();
+    if let Some(caveat) = caveat {
+        trailer["warnings"] = serde_json::json!([caveat]);
+    }
     let lines = SearchEncoder {
         rest: hits.into_iter(),
         metadata,
@@ -114,7 +118,7 @@ async fn respond(
     let mut response = Response::new(body_of(lines, found.active));
     let content_type = HeaderValue::from_static("application/x-ndjson; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    Ok(response)
+    Ok(with_caveat(response, caveat))
 }
 
 struct SearchResults {

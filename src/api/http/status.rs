@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use super::App;
 use super::params::Params;
-use super::reply::{ApiError, ErrorType, enveloped, success};
+use super::reply::{ApiError, ErrorType, enveloped, success, success_of};
 use super::tenant::Tenant;
 use crate::config::Feature;
 use crate::promql::signature::FUNCTIONS;
@@ -170,12 +170,12 @@ pub(super) async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params:
     let found = app.queries.look_up(job, move |querier, active| {
         async move { querier.statistics(&active.job.tenant, top_limit, &active.budget).await }.boxed()
     });
-    let JobOutput { value: found, .. } = found.await.map_err(|e| ApiError::of(&e))?;
+    let JobOutput { value: found, active } = found.await.map_err(|e| ApiError::of(&e))?;
     let to_json =
         |list: &[NamedCount]| list.iter().map(|(name, n)| json!({"name": name, "value": n})).collect::<Vec<Value>>();
     // Without samples, report the bounds that Prometheus reports for an empty head.
     let (min, max) = found.range.map_or((i64::MAX, i64::MIN), |r| (r.start, r.end));
-    Ok(success(&json!({
+    let data = json!({
         "headStats": {
             "numSeries": found.series,
             "numLabelPairs": found.label_pairs,
@@ -187,7 +187,8 @@ pub(super) async fn tsdb(State(app): State<App>, Tenant(tenant): Tenant, params:
         "labelValueCountByLabelName": to_json(&found.values_by_label),
         "memoryInBytesByLabelName": to_json(&found.bytes_by_label),
         "seriesCountByLabelValuePair": to_json(&found.series_by_pair),
-    })))
+    });
+    Ok(success_of(&data, active))
 }
 
 fn top_limit(params: &Params) -> Result<usize, ApiError> {
@@ -210,10 +211,10 @@ pub(super) async fn blocks(
     let job = QueryJob { tenant, kind: QueryKind::Statistics, text: String::new(), times: None };
     let found =
         app.queries.look_up(job, |querier, active| querier.table_blocks(&active.job.tenant, &active.budget).boxed());
-    let found = found.await.map_err(|e| ApiError::of(&e))?.value;
+    let JobOutput { value: found, active } = found.await.map_err(|e| ApiError::of(&e))?;
     let listed = found.raw.iter().chain(found.rollups.iter().filter(|_| includes_rollups));
     let blocks: Vec<Value> = listed.map(|block| describe(block, app.compactor.is_quarantined(block))).collect();
-    Ok(success(&json!({ "blocks": blocks })))
+    Ok(success_of(&json!({ "blocks": blocks }), active))
 }
 
 /// Describes a block with Prometheus' field names; `maxTime` is exclusive. The last three fields are Metrolith's own.

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::App;
 use super::listing::{Page, choices};
 use super::params::Params;
-use super::reply::{ApiError, success};
+use super::reply::{ApiError, success_of};
 use super::tenant::Tenant;
 use super::tenant_survey::TenantSurvey;
 use crate::alerting::notify::format_timestamp;
@@ -59,7 +59,8 @@ pub(super) async fn of_tenant(
         async move { Ok(report.describe(&querier.usage(&active.job.tenant, &report.request, &active.budget).await?)) }
             .boxed()
     });
-    Ok(success(&lookup.await.map_err(|e| ApiError::of(&e))?.value))
+    let found = lookup.await.map_err(|e| ApiError::of(&e))?;
+    Ok(success_of(&found.value, found.active))
 }
 
 /// `GET /api/v1/admin/usage`.
@@ -76,7 +77,8 @@ pub(super) async fn of_all_tenants(State(app): State<App>, params: Params) -> Re
     let lookup = app.queries.look_up(job, move |querier, active| {
         async move { Ok(report.describe(&querier.usage_by_tenant(&tenants, scope, &active.budget).await?)) }.boxed()
     });
-    Ok(success(&lookup.await.map_err(|e| ApiError::of(&e))?.value))
+    let found = lookup.await.map_err(|e| ApiError::of(&e))?;
+    Ok(success_of(&found.value, found.active))
 }
 
 impl UsageReport {

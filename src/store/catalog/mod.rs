@@ -35,6 +35,7 @@ pub mod log;
 pub mod snapshot;
 #[doc(hidden)]
 pub mod tables;
+pub(crate) mod uncompared;
 
 pub use actions::{AddFile, BlockTags, FileStats, RemoveFile, TableChange, TableRules, TableSchema};
 pub use block_entry::{Block, BlockFile};

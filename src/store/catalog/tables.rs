@@ -21,6 +21,8 @@ use super::foreign;
 use super::horizon::{Horizon, Horizons};
 use super::log;
 use super::snapshot::TableSnapshot;
+use super::uncompared::Uncompared;
+use crate::model::TenantId;
 use crate::store::bucket::Bucket;
 use crate::store::error::Error;
 use crate::store::layout::{self, TableDir};
@@ -44,6 +46,7 @@ pub struct Tables {
     metrics: Metrics,
     cache: Mutex<TableCache>,
     horizons: Horizons,
+    uncompared: Mutex<Uncompared>,
 }
 
 #[derive(Default)]
@@ -98,7 +101,19 @@ impl Tables {
 
     /// Like [`Self::new`], for callers that serve no queries and so can wait for a slow or throttling bucket.
     pub(crate) fn without_fail_fast(bucket: Bucket, metrics: Metrics) -> Self {
-        Self { bucket, metrics, cache: Mutex::default(), horizons: Horizons::default() }
+        Self { bucket, metrics, cache: Mutex::default(), horizons: Horizons::default(), uncompared: Mutex::default() }
+    }
+
+    pub(crate) fn set_uncompared(&self, tables: Uncompared) {
+        *self.uncompared.lock() = tables;
+    }
+
+    /// The warning for every answer to `tenant`, while its table is [`Uncompared`].
+    pub(crate) fn caveat(&self, tenant: &TenantId) -> Option<&'static str> {
+        self.uncompared.lock().contains(tenant).then_some(
+            "the answer may be incomplete: since its start, this node could not check with the bucket that its data \
+             directory is current",
+        )
     }
 
     pub fn horizons(&self) -> &Horizons {
