@@ -10,8 +10,8 @@ use crate::config;
 use crate::model::TenantId;
 use crate::query::Resolution;
 use crate::query::offline::TableSource;
-use crate::store::layout::TableDir;
-use crate::store::{self, Bucket, CacheConfig, CachedStore, Tables};
+use crate::store::layout::{self, TableDir};
+use crate::store::{self, Bucket, CacheConfig, CachedStore, TableSnapshot, Tables};
 
 /// Memory for ranges of files that are read twice, such as footers.
 const CACHE_BYTES: usize = 64 << 20;
@@ -37,13 +37,30 @@ impl BucketTables {
         Ok(Self { bucket, tables })
     }
 
-    /// Lists all tables; fails if there are none.
+    /// Lists all tables, including registered ones that are gone; fails if there are none.
     pub(super) async fn all(&self) -> anyhow::Result<Vec<TableDir>> {
-        let tables = self.tables.all().await.with_context(|| format!("listing tables in {}", self.bucket.url()))?;
+        let mut tables = self.tables.all().await.with_context(|| format!("listing tables in {}", self.bucket.url()))?;
+        match self.bucket.registered_tables().await {
+            Ok(registered) => tables.extend(registered),
+            // A reader's credentials may cover only the tables.
+            Err(e) => eprintln!("warning: cannot tell whether a table is missing: {e}"),
+        }
+        tables.sort();
+        tables.dedup();
         if tables.is_empty() {
             bail!("no tables in bucket {}: nothing was flushed yet, or the URL is wrong", self.bucket.url());
         }
         Ok(tables)
+    }
+
+    /// Reads the newest version of a table.
+    pub(super) async fn latest(&self, dir: &TableDir) -> anyhow::Result<Arc<TableSnapshot>> {
+        let (table, entry) = (self.tables.latest(dir).await?, layout::register_entry(dir));
+        // An unregistered table without a version is in the middle of its first flush.
+        if table.version().is_none() && self.bucket.exists(&entry).await? {
+            bail!("{} is missing, although {entry} shows that the table existed", layout::log(dir));
+        }
+        Ok(table)
     }
 
     /// The table of `tenant`, or all tables.
@@ -56,7 +73,7 @@ impl BucketTables {
 
     /// Opens the newest version of a tenant's table for queries.
     pub(super) async fn source(&self, tenant: Option<&str>, resolution: Resolution) -> anyhow::Result<TableSource> {
-        let table = self.tables.latest(&self.table_of(tenant.unwrap_or(TenantId::anonymous().as_str())).await?).await?;
+        let table = self.latest(&self.table_of(tenant.unwrap_or(TenantId::anonymous().as_str())).await?).await?;
         let cache = CacheConfig { memory_bytes: CACHE_BYTES, disk: None, namespace: String::new() };
         let metrics = store::Metrics::register(&mut Registry::default());
         let store = CachedStore::open(Arc::clone(self.bucket.store()), cache, metrics).await?;

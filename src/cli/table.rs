@@ -13,10 +13,11 @@ mod verify;
 
 use std::io::Write;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use clap::{Subcommand, ValueEnum};
 
 use super::bucket::BucketTables;
+use crate::store::layout::TableDir;
 
 const LS_EXAMPLES: &str = "\
 Examples:
@@ -165,6 +166,25 @@ pub(super) fn run(args: Args) -> anyhow::Result<()> {
         }
     })?;
     print(&text)
+}
+
+/// The errors of the tables that a listing leaves out.
+#[derive(Default)]
+struct UnreadableTables(Vec<String>);
+
+impl UnreadableTables {
+    fn skip<T>(&mut self, dir: &TableDir, read: anyhow::Result<T>) -> Option<T> {
+        read.inspect_err(|e| self.0.push(format!("tenant {}: {}", dir.tenant(), super::chain(e)))).ok()
+    }
+
+    /// Returns `output` if it is complete. Otherwise prints it, and fails.
+    fn finish(self, output: String) -> anyhow::Result<String> {
+        if self.0.is_empty() {
+            return Ok(output);
+        }
+        print(&output)?;
+        bail!("left out unreadable tables (\"A damaged table\" in docs/backup.md): {}", self.0.join("; "))
+    }
 }
 
 fn print(text: &str) -> anyhow::Result<()> {

@@ -195,6 +195,12 @@ impl Copier {
                 }
             }
         }
+        if table.copied.is_none()
+            && last_copied.is_some()
+            && let Err(e) = self.bucket.register_table(&dir).await
+        {
+            tracing::warn!(%tenant, error = %e, "table not registered, the next sweep tries again");
+        }
         last_copied
     }
 

@@ -31,6 +31,9 @@ pub(crate) struct Sweep<'a> {
 impl Sweep<'_> {
     /// Sweeps the table of every known tenant. A failure is logged and does not stop the other tables.
     pub(crate) async fn run(&self, log_retention: impl Fn(&TenantId) -> LogRetention) -> SweepStats {
+        if let Err(e) = self.register_tables().await {
+            tracing::warn!(error = %e, "tables not registered, the next pass tries again");
+        }
         let mut total = SweepStats::default();
         let tenants: Vec<TenantId> = self.views.current().tables.keys().cloned().collect();
         for tenant in tenants {
@@ -44,6 +47,19 @@ impl Sweep<'_> {
             }
         }
         total
+    }
+
+    /// Registers the tables that the copier has not: those of an earlier release or of a backup.
+    async fn register_tables(&self) -> Result<(), Error> {
+        let registered = self.bucket.registered_tables().await?;
+        let state = self.views.current();
+        for (tenant, table) in &state.tables {
+            let dir = table.dir(tenant);
+            if table.copied.is_some() && !registered.contains(&dir) {
+                self.bucket.register_table(&dir).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn table(&self, tenant: &TenantId, log_retention: LogRetention) -> Result<SweepStats, Error> {

@@ -105,10 +105,15 @@ async fn check_up_to_date(copy: &Bucket, state: &meta::State, original: &str) ->
     for (tenant, table) in &state.tables {
         // `copied` is the newest version that is known to have reached the original bucket.
         let Some(expected) = table.copied else { continue };
-        if newest_version(copy, &table.dir(tenant)).await? < Some(expected) {
+        let newest = newest_version(copy, &table.dir(tenant)).await.with_context(|| {
+            let url = copy.url();
+            format!("setting bucket: make the table of tenant {tenant} readable in {url}, or set bucket to {original}")
+        })?;
+        if newest < Some(expected) {
             bail!(PermanentFailure(format!(
                 "setting bucket: {} is an outdated copy, without version {expected} of the table of tenant {tenant}. \
-                 Set bucket to {original}, or copy it again. To restore a backup, see docs/backup.md",
+                 Set bucket to {original}, or copy it again. If the original lacks that version too, restore the \
+                 table or delete the tenant there before the move (\"A damaged table\" in docs/backup.md)",
                 copy.url()
             )));
         }

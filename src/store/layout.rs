@@ -140,6 +140,21 @@ pub fn table(dir: &TableDir) -> Path {
     Path::from_iter([PathPart::from(TABLES), PathPart::from(name)])
 }
 
+/// Directory of the register of tables.
+pub(crate) fn register() -> Path {
+    Path::from_iter([METADATA_DIR, TABLES])
+}
+
+/// Key of the object that registers a table.
+pub(crate) fn register_entry(dir: &TableDir) -> Path {
+    std::iter::once(PathPart::from(METADATA_DIR)).chain(table(dir).parts()).collect()
+}
+
+/// The inverse of [`register_entry`].
+pub(crate) fn parse_register_entry(key: &Path) -> Option<TableDir> {
+    TableDir::parse(&key.parts().skip(1).collect::<Path>())
+}
+
 /// Directory of a table's log.
 pub fn log(dir: &TableDir) -> Path {
     table(dir).join(LOG)

@@ -37,6 +37,7 @@ pub mod layout;
 pub mod metrics;
 mod mounted;
 mod owner;
+mod register;
 #[doc(hidden)]
 pub mod staged;
 mod transport;

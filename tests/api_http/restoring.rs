@@ -140,3 +140,35 @@ async fn a_damaged_table_affects_only_its_tenant_until_it_is_restored_or_deleted
     node.compact().await;
     node.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn table_commands_and_a_bucket_move_name_each_damaged_table() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = TestNode::start(dir.path()).await;
+    for tenant in ["intact", "garbled", "gone*"] {
+        node.store_sample(tenant, 1000).await;
+    }
+    node.stop().await;
+    let bucket = dir.path().join("moved");
+    fs::rename(dir.path().join("data/bucket"), &bucket).unwrap();
+    fs::remove_dir_all(bucket.join("tables/gone@")).unwrap();
+    fs::write(bucket.join(format!("tables/garbled/_delta_log/{:020}.json", 0)), "garbage").unwrap();
+    let table = |args: &[&str]| {
+        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_metrolith"));
+        let output = command.arg("table").args(args).arg("--bucket").arg(&bucket).output().unwrap();
+        (output.status.code(), String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+    };
+    for args in [&["verify"][..], &["verify", "--tenant", "gone*"]] {
+        let (code, out, _) = table(args);
+        assert!(code == Some(1) && out.contains("gone* catalog"), "{out}");
+    }
+    assert_eq!(table(&["verify", "--tenant", "intact"]).0, Some(0));
+    for command in ["ls", "stats"] {
+        let (code, out, error) = table(&[command]);
+        assert!(code == Some(1) && out.contains("intact"), "{out}");
+        assert!(error.contains("tenant garbled") && error.contains("tenant gone*"), "{error}");
+    }
+    let settings = [("bucket", bucket.to_str().unwrap())];
+    let error = TestNode::try_start(dir.path(), &settings, &[]).await.err().expect("started").to_string();
+    assert!(error.contains("tenant gone*") && error.contains("A damaged table"), "{error}");
+}

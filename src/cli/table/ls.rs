@@ -4,10 +4,10 @@
 //!
 //! *Not here:* the contents of a block (`cli::table::inspect`).
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use serde::Serialize;
 
-use super::{BucketTables, LsArgs, TableFormat};
+use super::{BucketTables, LsArgs, TableFormat, UnreadableTables};
 use crate::block::FileKind;
 use crate::cli::columns::aligned;
 use crate::cli::units;
@@ -55,7 +55,7 @@ pub(super) async fn run(args: &LsArgs) -> anyhow::Result<String> {
     match &args.tenant {
         None => tables(&bucket_tables, args.bucket_args.format).await,
         Some(name) => {
-            let snapshot = bucket_tables.tables.latest(&bucket_tables.table_of(name).await?).await?;
+            let snapshot = bucket_tables.latest(&bucket_tables.table_of(name).await?).await?;
             let lines: Vec<BlockLine> = snapshot.blocks().iter().map(|block| BlockLine::of(block)).collect();
             render(args.bucket_args.format, &lines, BlockLine::HEADING, BlockLine::cells)
         }
@@ -63,11 +63,13 @@ pub(super) async fn run(args: &LsArgs) -> anyhow::Result<String> {
 }
 
 async fn tables(bucket_tables: &BucketTables, format: TableFormat) -> anyhow::Result<String> {
-    let read = |dir: TableDir| async move { bucket_tables.tables.latest(&dir).await };
-    let snapshots: Vec<_> =
-        stream::iter(bucket_tables.all().await?).map(read).buffered(TABLES_IN_FLIGHT).try_collect().await?;
-    let lines: Vec<TableLine> = snapshots.iter().map(|snapshot| TableLine::of(snapshot)).collect();
-    render(format, &lines, TableLine::HEADING, TableLine::cells)
+    let read = |dir: TableDir| async move { (bucket_tables.latest(&dir).await, dir) };
+    let mut snapshots = stream::iter(bucket_tables.all().await?).map(read).buffered(TABLES_IN_FLIGHT);
+    let (mut lines, mut unreadable) = (Vec::new(), UnreadableTables::default());
+    while let Some((snapshot, dir)) = snapshots.next().await {
+        lines.extend(unreadable.skip(&dir, snapshot).map(|snapshot| TableLine::of(&snapshot)));
+    }
+    unreadable.finish(render(format, &lines, TableLine::HEADING, TableLine::cells)?)
 }
 
 pub(super) fn render<T: Serialize, const N: usize>(

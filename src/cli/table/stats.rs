@@ -8,7 +8,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use super::ls::render;
-use super::{BucketTables, StatsArgs};
+use super::{BucketTables, StatsArgs, UnreadableTables};
 use crate::block::{BlockReader, SeriesUsage};
 use crate::cli::progress::Progress;
 use crate::cli::units;
@@ -53,9 +53,10 @@ struct Line {
 pub(super) async fn run(args: &StatsArgs) -> anyhow::Result<String> {
     let tables = BucketTables::new(&args.bucket_args.bucket)?;
     let label = args.by.as_deref().map(|label| if label == "metric" { METRIC_NAME } else { label });
-    let mut lines = Vec::new();
+    let (mut lines, mut unreadable) = (Vec::new(), UnreadableTables::default());
     for dir in tables.selected(args.tenant.as_deref()).await? {
-        for (value, totals) in group(&tables, &*tables.tables.latest(&dir).await?, label).await? {
+        let Some(table) = unreadable.skip(&dir, tables.latest(&dir).await) else { continue };
+        for (value, totals) in unreadable.skip(&dir, group(&tables, &table, label).await).unwrap_or_default() {
             let (tenant, value, samples) = (dir.tenant().to_string(), label.map(|_| value), totals.samples);
             let [bytes, rollup_bytes] =
                 [totals.raw_bytes + totals.rollup_bytes, totals.rollup_bytes].map(|n| n.round() as u64);
@@ -71,7 +72,7 @@ pub(super) async fn run(args: &StatsArgs) -> anyhow::Result<String> {
     }
     let by = args.by.as_deref().unwrap_or_default().to_uppercase();
     let heading = ["TENANT", &by, "SAMPLES", "SIZE", "OF IT ROLLUPS", "BYTES/SAMPLE", "SHARE"];
-    render(args.bucket_args.format, &lines, heading, |line| {
+    let output = render(args.bucket_args.format, &lines, heading, |line| {
         [
             line.tenant.clone(),
             line.value.clone().unwrap_or_default(),
@@ -81,7 +82,8 @@ pub(super) async fn run(args: &StatsArgs) -> anyhow::Result<String> {
             units::bytes_per(line.bytes, line.samples),
             format!("{:.1} %", line.share * 100.0),
         ]
-    })
+    })?;
+    unreadable.finish(output)
 }
 
 /// Sums a table's samples and bytes by the values of `label`. Without a label, only the catalog is read.

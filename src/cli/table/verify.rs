@@ -25,7 +25,7 @@ pub(super) async fn run(args: &VerifyArgs) -> anyhow::Result<String> {
     for dir in tables.selected(args.tenant.as_deref()).await? {
         let mut report =
             |block: Option<String>, problem: String| problems.push((dir.tenant().to_string(), block, problem));
-        let table = match tables.tables.latest(&dir).await {
+        let table = match tables.latest(&dir).await {
             Ok(table) => table,
             Err(e) => {
                 report(None, e.to_string());

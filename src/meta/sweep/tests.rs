@@ -356,3 +356,14 @@ async fn a_file_committed_between_listing_and_snapshot_is_live() {
         gc::sweep(&s.bucket, &Metrics::default(), candidates, &snapshot, decided, LogRetention::All).await.unwrap();
     assert_eq!((stats.removed, s.exists(&late.key(&dir())).await), (0, true));
 }
+
+#[tokio::test]
+async fn a_table_of_an_earlier_release_is_registered_even_if_it_is_gone() {
+    let table_id = DirEncoding::At.table_id([1; 16]);
+    let table = RestoredTable { tenant: tenant(), table_id, version: 3, schema_version: 1, transactions: Vec::new() };
+    let (setup, metrics) = (Setup::with_tables(vec![table]), &Metrics::default());
+    let (bucket, views, now_ms) = (&setup.bucket, &setup.views, setup.now);
+    let tables = &Tables::new(bucket.clone(), metrics.clone());
+    Sweep { bucket, tables, views, metrics, now_ms, grace: GRACE }.run(|_| LogRetention::All).await;
+    assert_eq!(Vec::from_iter(bucket.registered_tables().await.unwrap()), [dir()]);
+}
