@@ -1,6 +1,6 @@
 //! Enforces the module order: a module imports only from modules listed before it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::source::{self, Source};
 
@@ -44,6 +44,9 @@ const RESTRICTED: [(&str, &[&str]); 3] = [
 
 /// Modules that must not import each other; `ingest` connects them.
 const INDEPENDENT: [&str; 3] = ["raft", "head", "block"];
+
+/// Modules whose files must not import each other in a circle.
+const WITHOUT_CIRCLES: [&str; 4] = ["alerting", "discovery", "http_client", "relabel"];
 
 /// The module that only tests, benches and fuzz targets may use.
 const TEST_ONLY_MODULE: &str = "testkit";
@@ -205,4 +208,62 @@ fn every_kind_of_forbidden_import_is_detected() {
     ] {
         assert!(violation(module, target, in_test).is_some(), "{module} imports {target}");
     }
+}
+
+/// The modules that each module imports.
+type ImportGraph = BTreeMap<String, BTreeSet<String>>;
+
+/// Returns which of `modules` the paths in `code`, the code of `module`, lead to.
+fn imported_modules(module: &str, code: &str, modules: &BTreeSet<String>) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for prefix in regex::Regex::new(r"\b(\w+::)+").unwrap().find_iter(code) {
+        let rest = &code[prefix.end()..];
+        for last in rest.strip_prefix('{').map_or_else(|| vec![ident(rest)], first_segments) {
+            let mut path: Vec<&str> = module.split("::").collect();
+            for segment in prefix.as_str().split_terminator("::").chain([last.as_str()]) {
+                match segment {
+                    "crate" => path.clear(),
+                    "super" => drop(path.pop()),
+                    "self" => {}
+                    name => path.push(name),
+                }
+            }
+            found.extend((1..=path.len()).rev().map(|end| path[..end].join("::")).find(|path| modules.contains(path)));
+        }
+    }
+    found.remove(module);
+    found
+}
+
+/// Returns the part of `graph` that lies on or between circles.
+fn circles(mut graph: ImportGraph) -> ImportGraph {
+    loop {
+        let before = graph.clone();
+        graph.values_mut().for_each(|imports| imports.retain(|import| before.contains_key(import)));
+        graph.retain(|module, imports| !imports.is_empty() && before.values().any(|other| other.contains(module)));
+        if graph == before {
+            return graph;
+        }
+    }
+}
+
+#[test]
+fn files_do_not_import_each_other_in_a_circle() {
+    let mut sources = source::all();
+    sources.retain(|source| WITHOUT_CIRCLES.contains(&source.module()[0]));
+    let modules = sources.iter().map(|source| source.module().join("::")).collect();
+    let imports_of = |source: &Source| {
+        let code: Vec<&str> = source.code.lines().take(source.lines_before_tests()).collect();
+        let module = source.module().join("::");
+        (module.clone(), imported_modules(&module, &code.join("\n"), &modules))
+    };
+    assert_eq!(circles(sources.iter().map(imports_of).collect()), ImportGraph::new());
+}
+
+#[test]
+fn a_circle_through_a_parent_is_detected() {
+    let files = [("a", "use b::B;"), ("a::b", "crate::a::c::f()"), ("a::c", "use super::{A, d};"), ("a::d", "X::y()")];
+    let modules = files.iter().map(|(module, _)| (*module).to_owned()).collect();
+    let graph = files.map(|(module, code)| (module.to_owned(), imported_modules(module, code, &modules)));
+    assert_eq!(circles(graph.into()).into_keys().collect::<Vec<_>>(), ["a", "a::b", "a::c"]);
 }
