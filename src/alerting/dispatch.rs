@@ -23,9 +23,6 @@ type ApplyCommand = fn(&mut State, u64, &mut ByteReader<'_>) -> Result<Vec<u8>, 
 /// All commands by number.
 const COMMANDS: &[(u8, ApplyCommand)] = &[
     (SetFiles::KIND, SetFiles::apply),
-    (proto::SetDefaults::KIND, super::defaults::apply),
-    (proto::SetFirstFiles::KIND, super::file_commands::apply_first),
-    (proto::ReleaseFiles::KIND, super::file_commands::apply_release),
     (SetGroup::KIND, SetGroup::apply),
     (DeleteGroups::KIND, DeleteGroups::apply),
     (RecordPulse::KIND, RecordPulse::apply),
@@ -37,13 +34,16 @@ const COMMANDS: &[(u8, ApplyCommand)] = &[
     (DecisionPart::KIND, DecisionPart::apply),
     (DecideParts::KIND, DecideParts::apply),
     (ObserveReplica::KIND, ObserveReplica::apply),
-    (proto::FailedWrite::KIND, super::failed_writes::apply),
     (proto::RaiseLevel::KIND, super::level::apply),
     (proto::MissSlots::KIND, super::missed_slots::apply),
     (proto::ForgetRules::KIND, super::removed_rules::apply),
-    (proto::RecordArrivals::KIND, super::arrivals::apply),
     (proto::ServedTenants::KIND, super::served_tenants::apply),
+    (proto::SetDefaults::KIND, super::defaults::apply),
+    (proto::SetFirstFiles::KIND, super::file_commands::apply_first),
+    (proto::ReleaseFiles::KIND, super::file_commands::apply_release),
     (proto::UpdateOpenAlerts::KIND, super::open_alerts_command::apply),
+    (proto::RecordArrivals::KIND, super::arrivals::apply),
+    (proto::FailedWrite::KIND, super::failed_writes::apply),
 ];
 
 /// Whether this release can apply an entry.

@@ -6,14 +6,14 @@ use super::state::State;
 use crate::ingest::codec::Malformed;
 use crate::proto::alerting::{Sections, WriteSections};
 
+/// Empty sections take no bytes.
 pub(super) fn collect(state: &State) -> Sections {
     let failed_writes = state.failed_writes.0.clone().into();
     let writes = WriteSections { failovers: super::elections::collect(state), failed_writes };
     Sections {
+        level: state.level,
         defaults: Some(state.defaults.clone()).filter(|defaults| *defaults != Default::default()),
         writes: (writes != WriteSections::default()).then_some(writes),
-        // Empty sections take no bytes.
-        level: state.level,
         removed_rules: super::removed_rules::collect(state),
         senders: Some(state.senders.clone()).filter(|senders| *senders != Default::default()),
         served_tenants: super::served_tenants::collect(state),
