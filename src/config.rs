@@ -246,6 +246,10 @@ impl Config {
             }
             let indent = if section.is_empty() { "" } else { "  " };
             let origin = origins.get(&setting.key).map_or_else(String::new, |origin| format!(" # {origin}"));
+            // Read back as a configuration, an explicit 0s would keep rules from waiting for the senders.
+            if setting.key == "rule_query_offset" && origin.is_empty() && self.rule_query_offset.is_zero() {
+                yaml.push_str("# ");
+            }
             yaml.push_str(&format!("{indent}{name}: {}{origin}\n", yaml::scalar(&setting.value.show())));
         });
         yaml

@@ -44,6 +44,15 @@ mod tests {
     use crate::model::TenantId;
 
     #[test]
+    fn a_printed_configuration_sets_an_offset_only_if_one_was_set() {
+        let sets_offset = |flags: &[(String, String)]| {
+            Config::load(None, &|_| None, flags).unwrap().to_yaml().contains("\nrule_query_offset: ")
+        };
+        assert!(!sets_offset(&[]));
+        assert!(sets_offset(&[("rule_query_offset".into(), "0s".into())]));
+    }
+
+    #[test]
     fn an_offset_of_zero_differs_from_none() {
         let offset = |flags: &[(&str, &str)]| {
             let flags: Vec<_> = flags.iter().map(|(key, text)| (key.to_string(), text.to_string())).collect();
