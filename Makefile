@@ -58,10 +58,11 @@ buckets: ## a node against real object stores, with throttling and lost answers
 	cargo build --release --locked
 	python3 scripts/buckets.py
 
-chaos-short: test-build chaos-run # two minutes of faults on the debug build
+chaos-short: test-build chaos-run # a few minutes of faults on the debug build
 
 chaos-run:
 	METROLITH_BIN=target/debug/metrolith CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh short
+	METROLITH_BIN=target/debug/metrolith CHAOS_BIN=target/debug/examples/chaos ./scripts/chaos.sh alerts-short
 
 fix: ## format, apply clippy's suggestions, regenerate docs/configuration.md
 	cargo clippy --fix --allow-dirty --allow-staged --all-targets
@@ -122,7 +123,7 @@ simulate: ## SEEDS seeds (default 1000) of the simulated cluster, 60 s of faults
 fuzz: ## every fuzz target for SECONDS (default 60)
 	./scripts/fuzz.sh $(or $(SECONDS),60)
 
-chaos: ## real nodes and faults: PROFILE (long: an hour; short, rules, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
+chaos: ## real nodes and faults: PROFILE (long: an hour; short, alerts, rules, kill-leader, kill-all, elastic), SEED, METROLITH_BIN
 	./scripts/chaos.sh $(or $(PROFILE),long) $(or $(SEED),1)
 
 upgrade: ## a cluster of revision FROM, upgraded node by node under load: nothing fails or is lost for clients behind a balancer that follows /-/ready; SEED, METROLITH_OLD_BIN, METROLITH_BIN
