@@ -188,8 +188,7 @@ impl RuleEvaluator {
         let before = eval.group.alerts_before(eval.rule_index);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
-        // The rule has never succeeded here, and has inherited no alerts.
-        if times.is_empty() && eval.group.rules[eval.rule_index].written_t.is_none() {
+        if for_state::may_restore(eval.group, eval.rule_index) {
             let querier = self.querier_of(eval.tenant, &eval.group.definition);
             times = Box::pin(for_state::restore(querier, &present_labels, alert.timing.hold_ms, eval.slot)).await?;
         }

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::queries::GroupQuerier;
+use super::state::RuleGroup;
 use crate::error::Error;
 use crate::model::labels::Quoted;
 use crate::model::{Labels, METRIC_NAME};
@@ -23,6 +24,14 @@ use crate::rules::result::{RuleSample, rule_samples};
 const GRACE_MS: i64 = 10 * 60_000;
 /// Prometheus' `--rules.alert.for-outage-tolerance`, then a range that usually needs no bucket.
 const LOOKBACKS_MS: [i64; 2] = [60 * 60_000, 5 * 60_000];
+
+/// Whether a rule has never succeeded here, and no rule of its name in the group has alerts. Their series would look like
+/// its own with external labels.
+pub(super) fn may_restore(group: &RuleGroup, rule: usize) -> bool {
+    let rules = &group.definition.group.rules;
+    let mut namesakes = rules.iter().zip(&group.rules).filter(|(other, _)| other.name() == rules[rule].name());
+    group.rules[rule].written_t.is_none() && namesakes.all(|(_, state)| state.alerts.is_empty())
+}
 
 /// Returns those of the `present` alerts of one rule that were active before `slot`. An error is transient.
 pub(super) async fn restore(

@@ -120,6 +120,9 @@ pub(crate) struct GroupTask<'a> {
     rules: Arc<Vec<CompiledRule>>,
     writer: GroupWriter,
     pace: Pace,
+    /// The rules whose input is incomplete in this slot (see [`hold_rules`]). They stay held if it is written between
+    /// two steps, because a rule in between has recorded nothing.
+    held: BTreeMap<usize, usize>,
     /// The slot at which missed slots were last logged.
     warned_at: Option<i64>,
 }
@@ -134,7 +137,7 @@ impl<'a> GroupTask<'a> {
         let (writer, mut pace) = (context.writer.open(key, &group), Pace::default());
         // Rules run concurrently, so their sum would overstate the last evaluation.
         pace.record(group.rules.iter().map(|rule| rule.duration_us / 1000).max().unwrap_or(0) as i64);
-        Self { context, key, group, rules, writer, pace, warned_at: None }
+        Self { context, key, group, rules, writer, pace, held: BTreeMap::new(), warned_at: None }
     }
 
     /// Does what may have been left undone after the last decisions.
@@ -240,10 +243,13 @@ impl<'a> GroupTask<'a> {
         if at.step == 0 && !self.group.removed_series.is_empty() {
             self.spare_shared_series(at.slot);
         }
+        if at.step == 0 {
+            self.held.clear();
+        }
         // Taken before the queries, which miss a write that ends while they run.
-        let held = readers_of(&self.writer.queue.unwritten(), &self.rules);
+        self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));
         let mut results = self.context.evaluator.step(self.key, &self.group, &self.rules, at).await?;
-        hold_rules(&self.group, at, &held, &mut results);
+        hold_rules(&self.group, at, &self.held, &mut results);
         for (rule, state) in self.group.definition.step(at.step).zip(&mut results) {
             state.error = state.error.take().or_else(|| self.writer.queue.error(rule));
         }

@@ -111,10 +111,25 @@ impl State {
         definition.group.rules.iter().map(|rule| alerts(rule).unwrap_or_default()).collect()
     }
 
+    /// The last slot of the groups that `alerts` come from, if they have the interval of the group `key`.
+    fn last_slot_of_donors(&self, key: &GroupKey, alerts: &[BTreeMap<Labels, Alert>]) -> Option<i64> {
+        let interval_ms = self.groups.get(key)?.definition.interval_ms;
+        let donors = self.groups.iter().filter(|(other, group)| {
+            other.tenant == key.tenant
+                && group.definition.interval_ms == interval_ms
+                && group.rules.iter().any(|rule| !rule.alerts.is_empty() && alerts.contains(&rule.alerts))
+        });
+        donors.filter_map(|(_, group)| group.position).map(|position| position.slot).max()
+    }
+
     /// Seeds the alerts of those rules in a group that have never been evaluated.
     pub(super) fn adopt(&mut self, key: &GroupKey, alerts: Vec<BTreeMap<Labels, Alert>>) {
-        let Some(group) = self.groups.get_mut(key) else { return };
-        for (rule, alerts) in Arc::make_mut(group).rules.iter_mut().zip(alerts) {
+        let slot = self.last_slot_of_donors(key, &alerts).filter(|_| self.level >= ALERTING_SECTIONS);
+        let Some(group) = self.groups.get_mut(key).map(Arc::make_mut) else { return };
+        // Without a position, a group that is renamed during an outage would not notice the outage.
+        let step = group.definition.last_step();
+        group.position = group.position.or(slot.map(|slot| StepPosition { slot, step }));
+        for (rule, alerts) in group.rules.iter_mut().zip(alerts) {
             if rule.evaluated_at.is_none() {
                 rule.alerts = alerts;
             }

@@ -132,8 +132,10 @@ impl WriteQueue {
         let (shared, mut rules) = (&*self.shared, self.shared.rules.lock());
         for (rule, results) in new {
             let (queue, t) = (&mut rules[rule], results.t);
+            // The newest results stay until others replace them.
+            let kept = usize::from(results.samples.is_empty());
             while let Some(oldest_t) = queue.waiting.front().map(|oldest| oldest.t)
-                && (t - oldest_t > MAX_AGE_MS || shared.budget.is_exceeded())
+                && (t - oldest_t > MAX_AGE_MS || (shared.budget.is_exceeded() && queue.waiting.len() > kept))
             {
                 shared.discard(queue, oldest_t);
             }
@@ -390,6 +392,16 @@ mod tests {
             assert_eq!(counts(&metrics), [2, 0, 3]);
             assert_eq!(queue.shared.budget.used_bytes.load(Ordering::Relaxed), 0);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_evaluation_without_results_drops_none() {
+        let (queue, shard, _) = start(Shard { is_full: true, ..Shard::default() }, 0);
+        slot(&queue, 1, ["new", ""]).await;
+        slot(&queue, 2, ["", ""]).await;
+        shard.lock().is_full = false;
+        sleep(2 * MAX_BACKOFF).await;
+        assert_eq!(shard.lock().stored, ["new@1"]);
     }
 
     #[tokio::test(start_paused = true)]

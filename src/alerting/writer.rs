@@ -17,7 +17,7 @@ use tokio::task::JoinSet;
 use super::definition::GroupKey;
 use super::metrics::Metrics;
 use super::state::RuleGroup;
-use super::write_queue::{Attempt, Budget, Results, Store, WriteQueue};
+use super::write_queue::{Attempt, Budget, MAX_AGE_MS, Results, Store, WriteQueue};
 use crate::error::{HasKind, Kind};
 use crate::ingest::Ingest;
 use crate::ingest::outcome::{Reason, Rejections};
@@ -64,7 +64,7 @@ impl RuleResultWriter {
         let (queue, task) = WriteQueue::new(group.rules.len(), write, Arc::clone(&self.budget), self.metrics.clone());
         self.new_tasks.lock().push(task);
         self.opened.notify_one();
-        GroupWriter { queue, queued_t: vec![None; group.rules.len()] }
+        GroupWriter::new(queue, group)
     }
 
     /// Makes one attempt to write stale markers.
@@ -85,6 +85,10 @@ pub(crate) struct GroupWriter {
 }
 
 impl GroupWriter {
+    pub(super) fn new(queue: WriteQueue, group: &RuleGroup) -> Self {
+        Self { queue, queued_t: vec![None; group.rules.len()] }
+    }
+
     /// Queues the samples and stale markers of the last decision of a step, unless they were queued before.
     pub(crate) fn write(&mut self, group: &RuleGroup, step: u32) {
         let (mut new, mut seen) = (Vec::new(), HashSet::new());
@@ -92,7 +96,16 @@ impl GroupWriter {
             let rule = &group.rules[index];
             let t = rule.evaluated_at.map(|slot| slot - group.definition.query_offset_ms);
             let Some(t) = t.filter(|t| Some(*t) > self.queued_t[index]) else { continue };
-            self.queued_t[index] = Some(t);
+            let is_takeover = self.queued_t[index].replace(t).is_none();
+            // The results from before a failure may still have been waiting on the previous owner.
+            if is_takeover
+                && rule.error.is_some()
+                && let Some(t) = rule.written_t.filter(|written_t| (1..=MAX_AGE_MS).contains(&(t - written_t)))
+            {
+                let mut samples = rule.series.clone();
+                samples.retain(|(labels, _)| !seen.contains(labels));
+                new.push((index, Results { t, samples }));
+            }
             let mut samples = Vec::new();
             // `written_t` is the timestamp of the rule's newest samples. If it differs, this slot produced none.
             if rule.written_t == Some(t) {

@@ -1,13 +1,20 @@
 //! Tests of missed slots, outages, held rules and the stale markers of removed rules.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use parking_lot::Mutex;
 
 use super::{Fixture, RULES, base, fake_results, key};
 use crate::alerting::command::{AdoptGroup, SetGroup, SkipSlots};
+use crate::alerting::for_state::may_restore;
 use crate::alerting::group_task::hold_rules;
 use crate::alerting::removed_rules::Orphans;
 use crate::alerting::state::{CommandRejection, StepPosition};
-use crate::alerting::{GroupKey, GroupOrigin};
+use crate::alerting::write_queue::{Attempt, Budget, Store, WriteQueue};
+use crate::alerting::writer::GroupWriter;
+use crate::alerting::{GroupKey, GroupOrigin, Metrics};
 use crate::meta::protocol::ALERTING_SECTIONS;
 use crate::proto::alerting::{ForgetRules, MissSlots, RaiseLevel};
 
@@ -125,4 +132,40 @@ fn the_series_of_a_renamed_group_do_not_end() {
     (0..2).for_each(|_| fixture.step(&copied).unwrap());
     assert_eq!(alert_series(&fixture, true), (0, 0), "the copy produces them");
     assert_eq!(alert_series(&fixture, false), (2, 0));
+}
+
+#[test]
+fn a_group_that_is_renamed_during_an_outage_gets_the_grace_period() {
+    let (mut fixture, key, slot) = evaluated(ALERTING_SECTIONS);
+    let copied = copy(&mut fixture, &key);
+    let end = copied.grid(&fixture.handle.group(&copied).unwrap().definition).slot_at(slot + 10 * MINUTE);
+    outage(&mut fixture, &copied, end);
+    assert!(fixture.handle.group(&copied).unwrap().may_miss_samples(end + INTERVAL));
+}
+
+#[test]
+fn a_new_rule_does_not_take_the_age_of_a_namesake() {
+    let (mut fixture, key, _) = evaluated(ALERTING_SECTIONS);
+    fixture.set_rule_file("f", &[RULES, "  - {alert: A, expr: x > 2}\n  - {alert: B, expr: x > 2}\n"].concat());
+    let group = fixture.handle.group(&key).unwrap();
+    assert_eq!([2, 3, 4].map(|rule| may_restore(&group, rule)), [false, false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_owner_writes_the_results_from_before_a_failure() {
+    let (fixture, key, slot) = evaluated(ALERTING_SECTIONS);
+    let (group, at) = (fixture.handle.group(&key).unwrap(), StepPosition { slot: slot + INTERVAL, step: 0 });
+    let group = group.with_decision(at, group.failed_results(at, "the bucket is away"));
+    let times = Arc::new(Mutex::new(Vec::<i64>::new()));
+    let stored = Arc::clone(&times);
+    let store: Store = Box::new(move |all| {
+        stored.lock().extend(all.iter().map(|results| results.t));
+        std::future::ready(Attempt::Done { written: 1, refused: 0, error: None }).boxed()
+    });
+    let (queue, task) = WriteQueue::new(group.rules.len(), store, Budget::new(usize::MAX), Metrics::default());
+    tokio::spawn(task);
+    let mut writer = GroupWriter::new(queue, &group);
+    writer.write(&group, 0);
+    writer.queue.settle().await;
+    assert_eq!(*times.lock(), [slot]);
 }
