@@ -5,7 +5,7 @@
 use hickory_resolver::TokioResolver;
 use hickory_resolver::proto::rr::RData;
 
-use super::ADDRESS_LABEL;
+use super::target::ADDRESS_LABEL;
 use crate::config::discovery::DnsKind;
 use crate::model::Labels;
 

@@ -5,38 +5,17 @@
 //! *Not here:* relabelling targets (`relabel`), when to refresh and what to do with a target (the caller).
 
 mod dns;
+mod target;
 
 use std::time::Duration;
 
 use futures::future::join_all;
 
 use crate::config::discovery::{DnsConfig, DnsKind, StaticConfig};
-use crate::model::{Labels, LabelsBuilder};
-
-/// The label with a target's `host:port`.
-pub(crate) const ADDRESS_LABEL: &str = "__address__";
+use crate::model::Labels;
+pub(crate) use target::{ADDRESS_LABEL, TargetGroup};
 
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The targets of one static list or DNS name.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct TargetGroup {
-    common_labels: Labels,
-    targets: Vec<Labels>,
-}
-
-impl TargetGroup {
-    /// The labels of each target. Its own take precedence over those of the group.
-    pub(crate) fn targets(&self) -> impl Iterator<Item = LabelsBuilder> {
-        self.targets.iter().map(|target| {
-            let mut labels = self.common_labels.to_builder();
-            for (name, value) in target.iter() {
-                labels.set(name, value);
-            }
-            labels
-        })
-    }
-}
 
 /// The sources of one list of targets.
 pub(crate) struct Discovery {
