@@ -143,7 +143,7 @@ impl RuleFiles {
         match &result {
             Ok(()) => self.record_success(client),
             Err(e) if e.kind == Kind::Invalid => {
-                tracing::error!(error = %e, "invalid rule files, keeping the current rules");
+                tracing::error!(error = %e, "invalid rule files: correct them and reload; rules in force stay");
                 *self.status.rejection.lock() = Some(e.to_string());
                 self.metrics.record_reload(None);
             }

@@ -60,7 +60,7 @@ impl ProblemSettings {
 
     /// How long a problem must be absent before its alert is resolved.
     pub(super) fn keep_firing(&self) -> Duration {
-        self.hold.min(MAX_KEEP_FIRING)
+        if self.is_enabled { self.hold.min(MAX_KEEP_FIRING) } else { Duration::ZERO }
     }
 
     fn problem(&self, tenant: &TenantId, labels: &[(&str, &str)], summary: &str, description: &str) -> Problem {
@@ -81,7 +81,7 @@ impl ProblemSettings {
 
     pub(super) fn rejected_files(&self, reason: &str) -> Problem {
         let labels = [(ALERT_NAME, "MetrolithRuleFilesRejected"), ("node", self.node.as_str())];
-        self.problem(&self.operator, &labels, "Rule files are not in force. Correct them and reload.", reason)
+        self.problem(&self.operator, &labels, "Rule files were rejected. Correct them and reload.", reason)
     }
 
     /// One problem per Alertmanager for the operator, and one for each tenant whose own Alertmanager it is.

@@ -225,7 +225,10 @@ impl Sender {
             let age = now.saturating_sub(found_at);
             if age > ORPHAN_RETENTION {
                 expired.push(labels.clone());
-            } else if alert.builtin_labels.is_empty() || age >= keep_firing {
+            } else if alert.builtin_labels.is_empty()
+                || age >= keep_firing
+                || self.is_relabelled(&alert.builtin_labels, labels)
+            {
                 due.extend(Labels::from_canonical(labels).map(AlertKey::Orphan));
             }
         }
@@ -236,6 +239,12 @@ impl Sender {
         state.backlog.retain_retries(|key| known.contains(key));
         state.backlog.extend(due);
         expired
+    }
+
+    /// Whether an alert that was sent with the labels `sent` would get others now. Both are in canonical form.
+    fn is_relabelled(&mut self, own: &str, sent: &str) -> bool {
+        let current = Labels::from_canonical(own).into_iter().find_map(|own| self.sent_labels(&own));
+        current.is_none_or(|current| current.canonical() != sent)
     }
 
     /// Builds the alerts to send, and opens those that fire. Returns `None` if this node may be out of date.

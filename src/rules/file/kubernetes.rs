@@ -50,7 +50,7 @@ pub(super) fn rule_objects<'a>(
         }
     }
     if let Some((kind, line)) = other_kinds.first_key_value().filter(|_| objects.is_empty()) {
-        return Err(format!("line {line}: expected an object of kind PrometheusRule, found {kind:?}"));
+        return Err(format!("line {line}: expected an object of kind PrometheusRule or VMRule, found {kind:?}"));
     }
     warnings
         .extend(other_kinds.iter().map(|(kind, line)| format!("line {line}: objects of kind {kind:?} are skipped")));
