@@ -38,8 +38,9 @@ async fn busy_node(setup: &Setup) -> (Node, i64) {
     (node, base)
 }
 
-/// Metrics that exist only with rate limits, with TLS, with a table modified by another tool, or with HA pairs.
-const CONDITIONAL_METRICS: [&str; 4] = [
+/// Metrics that exist only with rules, rate limits, TLS, a table modified by another tool, or HA pairs.
+const CONDITIONAL_METRICS: [&str; 5] = [
+    "metrolith_rule_wait_seconds",
     "metrolith_write_rate_limited_total",
     "metrolith_grpc_certificate_expiry_timestamp_seconds",
     "metrolith_catalog_blocked_versions",
