@@ -23,7 +23,7 @@ use super::group_task::RulerContext;
 use super::notify::format_timestamp;
 use super::state::RuleGroup;
 use super::writer::push;
-use crate::env::work::SpawnBoxed;
+use crate::env::work::{SpawnBoxed, reap};
 use crate::error::{Error, HasKind, Kind};
 use crate::model::{Batch, StepGrid, TenantId, is_stale};
 use crate::promql::exec::Times;
@@ -165,7 +165,7 @@ impl Backfills {
             return Err(Error::new(Kind::NotFound, "no recording rule matches the request"));
         }
         let mut jobs = self.jobs.lock();
-        while jobs.tasks.try_join_next().is_some() {}
+        reap(&mut jobs.tasks, "rule backfill");
         if jobs.tasks.len() >= MAX_UNFINISHED_JOBS {
             return Err(Error::new(Kind::Limited, format!("{MAX_UNFINISHED_JOBS} backfill jobs are already queued")));
         }

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::client::Client;
 use super::command::{EvictNode, RecordPulse};
 use crate::env::Clock;
-use crate::env::work::SpawnBoxed;
+use crate::env::work::{SpawnBoxed, reap};
 use crate::ingest::Shards;
 use crate::model::NodeId;
 
@@ -83,7 +83,7 @@ impl Liveness {
         loop {
             next_tick(&*self.clock).await;
             self.tick(&shards, &mut task);
-            while task.tasks.try_join_next().is_some() {}
+            reap(&mut task.tasks, "pulse");
         }
     }
 

@@ -46,6 +46,7 @@ use super::metrics::Metrics;
 use super::rule_files::RuleFiles;
 use super::state::RuleGroup;
 use crate::config::Config;
+use crate::env::work::reap;
 use crate::model::{NodeId, TenantId};
 use crate::promql::ParseOptions;
 use crate::query::parse_options;
@@ -163,7 +164,7 @@ impl Notifier {
         loop {
             self.queues.outdated.notified().await;
             self.queues.update(&self.context, &self.settings().targets, &mut tasks);
-            while tasks.try_join_next().is_some() {}
+            reap(&mut tasks, "notification queue");
         }
     }
 

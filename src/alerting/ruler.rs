@@ -15,7 +15,7 @@ use super::group_task::{GroupRunner, RulerContext};
 use super::liveness::{PulseDemand, next_tick};
 use super::owners::Assignment;
 use super::served_tenants;
-use crate::env::work::SpawnBoxed;
+use crate::env::work::{SpawnBoxed, reap};
 use crate::meta::protocol;
 use crate::model::{NodeId, TenantId};
 
@@ -56,13 +56,7 @@ impl Ruler {
         loop {
             next_tick(&*self.context.clock).await;
             self.tick(&mut ruler_state);
-            while let Some(result) = ruler_state.tasks.try_join_next() {
-                if let Err(e) = result
-                    && e.is_panic()
-                {
-                    tracing::error!(error = %e, "rule evaluation panicked, restarting it");
-                }
-            }
+            reap(&mut ruler_state.tasks, "rule evaluation");
         }
     }
 

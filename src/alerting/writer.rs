@@ -18,6 +18,7 @@ use super::definition::GroupKey;
 use super::metrics::Metrics;
 use super::state::RuleGroup;
 use super::write_queue::{Attempt, Budget, MAX_AGE_MS, Results, Store, WriteQueue};
+use crate::env::work::reap;
 use crate::error::{HasKind, Kind};
 use crate::ingest::Ingest;
 use crate::ingest::outcome::{Reason, Rejections};
@@ -48,7 +49,7 @@ impl RuleResultWriter {
         let mut tasks = JoinSet::new();
         loop {
             self.opened.notified().await;
-            while tasks.try_join_next().is_some() {}
+            reap(&mut tasks, "write of rule results");
             for task in self.new_tasks.lock().drain(..) {
                 tasks.spawn(task);
             }

@@ -29,6 +29,13 @@ impl SpawnBoxed for JoinSet<()> {
     }
 }
 
+/// Removes the tasks that have ended, and logs those that panicked. `task` says what they do.
+pub(crate) fn reap(tasks: &mut JoinSet<()>, task: &str) {
+    for error in std::iter::from_fn(|| tasks.try_join_next()).filter_map(Result::err).filter(JoinError::is_panic) {
+        tracing::error!(task, %error, "a task panicked; please report this as a bug");
+    }
+}
+
 type AnyOutput = Box<dyn Any + Send>;
 
 /// Runs `work` on a thread that may block. Fails if it panics or the runtime shuts down.

@@ -27,7 +27,7 @@ use super::problems::DeliveryFailure;
 use super::reports::{self, DeliveryRecorder};
 use super::target::{AlertmanagerSet, without_login};
 use crate::alerting::open_alerts::Destination;
-use crate::env::work::SpawnBoxed;
+use crate::env::work::{SpawnBoxed, reap};
 use crate::model::Labels;
 
 /// How long an open alert that cannot be resolved is kept.
@@ -154,7 +154,7 @@ impl Sender {
             let expired = self.audit();
             self.context.ledger.close(&queue.destination, &expired).await;
         }
-        while self.expansions.try_join_next().is_some() {}
+        reap(&mut self.expansions, "template expansion");
         while self.expansions.len() >= MAX_EXPANSIONS {
             self.expansions.join_next().await;
         }

@@ -22,7 +22,7 @@ use crate::alerting::definition::GroupKey;
 use crate::alerting::liveness::PulseDemand;
 use crate::alerting::open_alerts::{Destination, OpenAlerts};
 use crate::alerting::owners::Owners;
-use crate::env::work::SpawnBoxed;
+use crate::env::work::{SpawnBoxed, reap};
 use crate::promql::ParseOptions;
 use crate::rules::compiled::CompiledRule;
 
@@ -143,7 +143,7 @@ impl<'a> Upkeep<'a> {
 
     /// Closes the alerts of Alertmanagers that have been gone for a while.
     fn forget_unknown(&mut self, open: Vec<Destination>) {
-        while self.tasks.try_join_next().is_some() {}
+        reap(&mut self.tasks, "closing of alerts");
         let (queues, now, before) =
             (self.queues, self.context.clock.monotonic(), std::mem::take(&mut self.unknown_since));
         for destination in open.into_iter().filter(|destination| !queues.contains(destination)) {
