@@ -17,6 +17,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 
 use super::definition::{Definition, GroupKey};
 use super::for_state;
+use super::machine::AlertingStateHandle;
 use super::queries::GroupQuerier;
 pub(crate) use super::queries::RuleQuerier;
 use super::state::{Alert, RuleGroup, RuleState, StepPosition};
@@ -40,6 +41,7 @@ const SHARED_BUDGET_US: u64 = 1_000_000;
 
 pub struct RuleEvaluator {
     pub querier: Arc<dyn RuleQuerier>,
+    pub state: AlertingStateHandle,
     /// Replaced by a reload.
     pub template_env: arc_swap::ArcSwap<TemplateEnv>,
     /// Measures evaluation durations.
@@ -188,9 +190,11 @@ impl RuleEvaluator {
         let before = eval.group.alerts_before(eval.rule_index);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
-        if for_state::may_restore(eval.group, eval.rule_index) {
+        if for_state::may_restore(&eval.group.rules[eval.rule_index]) {
+            let known = |name: &str| for_state::known_alerts(&self.state.read(), eval.tenant, name);
             let querier = self.querier_of(eval.tenant, &eval.group.definition);
-            times = Box::pin(for_state::restore(querier, &present_labels, alert.timing.hold_ms, eval.slot)).await?;
+            times =
+                Box::pin(for_state::restore(querier, &present_labels, known, alert.timing.hold_ms, eval.slot)).await?;
         }
         if eval.group.may_miss_samples(eval.slot) {
             eval.keep_absent_alerts_active(&mut times, &mut present_labels);
@@ -463,6 +467,7 @@ mod tests {
                 continue;
             }
             let evaluator = RuleEvaluator {
+                state: AlertingStateHandle::default(),
                 querier: Arc::new(StubQuerier(mark == '+')),
                 template_env: Arc::new(template_env.clone()).into(),
                 clock: Arc::new(SystemClock::default()),

@@ -10,10 +10,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::queries::GroupQuerier;
-use super::state::RuleGroup;
+use super::state::{RuleState, State};
 use crate::error::Error;
 use crate::model::labels::Quoted;
-use crate::model::{Labels, METRIC_NAME};
+use crate::model::{Labels, METRIC_NAME, TenantId};
 use crate::promql::exec::Times;
 use crate::promql::exec::column::Sample;
 use crate::query::QueryRequest;
@@ -25,18 +25,25 @@ const GRACE_MS: i64 = 10 * 60_000;
 /// Prometheus' `--rules.alert.for-outage-tolerance`, then a range that usually needs no bucket.
 const LOOKBACKS_MS: [i64; 2] = [60 * 60_000, 5 * 60_000];
 
-/// Whether a rule has never succeeded here, and no rule of its name in the group has alerts. Their series would look like
-/// its own with external labels.
-pub(super) fn may_restore(group: &RuleGroup, rule: usize) -> bool {
-    let rules = &group.definition.group.rules;
-    let mut namesakes = rules.iter().zip(&group.rules).filter(|(other, _)| other.name() == rules[rule].name());
-    group.rules[rule].written_t.is_none() && namesakes.all(|(_, state)| state.alerts.is_empty())
+/// Whether a rule has neither succeeded here nor inherited alerts.
+pub(super) fn may_restore(rule: &RuleState) -> bool {
+    rule.written_t.is_none() && rule.alerts.is_empty()
 }
 
-/// Returns those of the `present` alerts of one rule that were active before `slot`. An error is transient.
+/// The alerts that a tenant's rules of this name have here. Their series look like those of a new namesake with external
+/// labels, but say nothing about its age.
+pub(super) fn known_alerts(state: &State, tenant: &TenantId, name: &str) -> BTreeSet<Labels> {
+    let groups = state.groups.iter().filter(|(key, _)| key.tenant == *tenant);
+    let rules = groups.flat_map(|(_, group)| group.definition.group.rules.iter().zip(&group.rules));
+    rules.filter(|(rule, _)| rule.name() == name).flat_map(|(_, state)| state.alerts.keys().cloned()).collect()
+}
+
+/// Returns those of the `present` alerts of one rule that were active before `slot`. `known` gives the
+/// [`known_alerts`] of a name. An error is transient.
 pub(super) async fn restore(
     querier: GroupQuerier<'_>,
     present: &BTreeSet<Labels>,
+    known: impl FnOnce(&str) -> BTreeSet<Labels>,
     hold_ms: i64,
     slot: i64,
 ) -> Result<Alerts, Error> {
@@ -53,7 +60,7 @@ pub(super) async fn restore(
                     let seen_at = *timestamps.get(&labels)?;
                     (0..=slot).contains(&since).then(|| (labels, active_at(since, seen_at, hold_ms, slot)))
                 });
-                return Ok(assign(present, series));
+                return Ok(assign(present, &known(name), series));
             }
             (Err(error), _) | (_, Err(error)) => {
                 let tenant = querier.tenant.as_str();
@@ -93,10 +100,11 @@ fn active_at(since: i64, seen_at: i64, hold_ms: i64, slot: i64) -> i64 {
 
 /// Finds each alert's series. It may have more labels, because remote write adds the sender's external labels. The
 /// closest match wins, and then the oldest.
-fn assign(present: &BTreeSet<Labels>, series: impl Iterator<Item = (Labels, i64)>) -> Alerts {
+fn assign(present: &BTreeSet<Labels>, known: &BTreeSet<Labels>, series: impl Iterator<Item = (Labels, i64)>) -> Alerts {
     let name_sets: BTreeSet<Vec<&str>> =
         present.iter().map(|labels| labels.iter().map(|(name, _)| name).collect()).collect();
-    let (mut series, mut alerts) = (Vec::from_iter(series), Alerts::new());
+    let (mut series, mut alerts) =
+        (Vec::from_iter(series.filter(|(labels, _)| !known.contains(labels))), Alerts::new());
     series.sort_by_key(|(labels, active_at)| (labels.len(), *active_at));
     for (labels, active_at) in series {
         let reduced = name_sets.iter().map(|names| Labels::from_pairs(names.iter().map(|n| (*n, labels.get(n)))));
@@ -110,6 +118,13 @@ fn assign(present: &BTreeSet<Labels>, series: impl Iterator<Item = (Labels, i64)
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_series_of_a_known_alert_gives_no_age() {
+        let (new, other) = (Labels::from_pairs([("i", "a")]), Labels::from_pairs([("i", "a"), ("severity", "info")]));
+        let restored = |known| assign(&BTreeSet::from([new.clone()]), &known, [(other.clone(), 5)].into_iter()).len();
+        assert_eq!([BTreeSet::new(), BTreeSet::from([other.clone()])].map(restored), [1, 0]);
+    }
 
     #[test]
     fn a_pending_alert_skips_the_downtime_and_gets_the_grace_period() {

@@ -93,6 +93,7 @@ impl Components {
         let clock = Arc::clone(&self.clock);
         let evaluator = Arc::new(RuleEvaluator {
             querier,
+            state: self.alerting.clone(),
             template_env: Arc::new(template_env).into(),
             clock: Arc::clone(&clock),
             template_results: TemplateQueryCache::default(),

@@ -194,6 +194,7 @@ mod tests {
     async fn a_hanging_template_query_costs_only_its_own_annotation() {
         let env = TemplateEnv { external_labels: Arc::default(), external_url: None, external_url_variable: "".into() };
         let evaluator = Arc::new(RuleEvaluator {
+            state: crate::alerting::machine::AlertingStateHandle::default(),
             querier: Arc::new(HangingQuerier),
             template_env: Arc::new(env).into(),
             clock: Arc::new(SystemClock::new()),

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::{Fixture, RULES, base, fake_results, key};
 use crate::alerting::command::{AdoptGroup, SetGroup, SkipSlots};
-use crate::alerting::for_state::may_restore;
+use crate::alerting::for_state::{known_alerts, may_restore};
 use crate::alerting::group_task::hold_rules;
 use crate::alerting::removed_rules::Orphans;
 use crate::alerting::state::{CommandRejection, StepPosition};
@@ -16,6 +16,7 @@ use crate::alerting::write_queue::{Attempt, Budget, Store, WriteQueue};
 use crate::alerting::writer::GroupWriter;
 use crate::alerting::{GroupKey, GroupOrigin, Metrics};
 use crate::meta::protocol::ALERTING_SECTIONS;
+use crate::model::TenantId;
 use crate::proto::alerting::{ForgetRules, MissSlots, RaiseLevel};
 
 const MINUTE: i64 = 60_000;
@@ -148,7 +149,9 @@ fn a_new_rule_does_not_take_the_age_of_a_namesake() {
     let (mut fixture, key, _) = evaluated(ALERTING_SECTIONS);
     fixture.set_rule_file("f", &[RULES, "  - {alert: A, expr: x > 2}\n  - {alert: B, expr: x > 2}\n"].concat());
     let group = fixture.handle.group(&key).unwrap();
-    assert_eq!([2, 3, 4].map(|rule| may_restore(&group, rule)), [false, false, true]);
+    assert_eq!([2, 3, 4].map(|rule| may_restore(&group.rules[rule])), [false, true, true]);
+    let known = |tenant, name| known_alerts(&fixture.handle.read(), &TenantId::new(tenant).unwrap(), name).len();
+    assert_eq!([known("anonymous", "A"), known("anonymous", "B"), known("other", "A")], [1, 0, 0]);
 }
 
 #[tokio::test(start_paused = true)]
