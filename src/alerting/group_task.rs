@@ -42,7 +42,7 @@ use crate::meta::protocol;
 use crate::promql::ParseOptions;
 use crate::proto::alerting::MissSlots;
 use crate::rules::compiled::CompiledRule;
-use crate::rules::schedule::readers_of;
+use crate::rules::schedule::{late_readers_of, readers_of};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// While waiting for a slot, wake at multiples of this, because cluster time may be corrected in the meantime.
@@ -244,7 +244,7 @@ impl<'a> GroupTask<'a> {
             self.spare_shared_series(at.slot);
         }
         if at.step == 0 {
-            self.held.clear();
+            self.held = late_readers_of(&self.held, &self.rules);
         }
         // Taken before the queries, which miss a write that ends while they run.
         self.held.extend(readers_of(&self.writer.queue.unwritten(), &self.rules));

@@ -104,6 +104,21 @@ pub(crate) fn readers_of(sources: &BTreeSet<usize>, rules: &[CompiledRule]) -> B
     readers
 }
 
+/// The rules that lack input one slot after the `held` ones recorded nothing: those that come before a held rule that they
+/// read, and their readers. Each keeps the source of that rule.
+pub(crate) fn late_readers_of(held: &BTreeMap<usize, usize>, rules: &[CompiledRule]) -> BTreeMap<usize, usize> {
+    let mut late = BTreeMap::new();
+    for (rule, source) in held {
+        let readers = readers_of(&BTreeSet::from([*rule]), rules);
+        // Rules that read each other would hold each other for ever.
+        if !readers.contains_key(rule) {
+            let earlier: BTreeSet<usize> = readers.into_keys().filter(|reader| reader < rule).collect();
+            late.extend(readers_of(&earlier, rules).into_keys().chain(earlier).map(|reader| (reader, *source)));
+        }
+    }
+    late
+}
+
 /// Whether a query may read the output of any of `rules`.
 fn depends_on(query: &Ast, rules: &[CompiledRule]) -> bool {
     let nodes = query.post_order(query.root);
@@ -191,6 +206,17 @@ mod tests {
         let rules = CompiledRule::compile_group(&groups[0], ParseOptions::default()).unwrap();
         assert_eq!(readers_of(&BTreeSet::from([1]), &rules), BTreeMap::from([(0, 1), (2, 1), (3, 1)]));
         assert!(readers_of(&BTreeSet::from([0, 3, 4]), &rules).is_empty());
+    }
+
+    #[test]
+    fn a_rule_before_its_held_input_is_held_for_one_more_slot() {
+        let text = "groups: [{name: g, rules: [{record: early, expr: b}, {alert: E, expr: early}, {record: a, expr: x}, \
+                    {record: b, expr: a}, {alert: B, expr: b}, {record: c, expr: a or d}, {record: d, expr: c}]}]";
+        let groups = read(text, FileOptions::default()).unwrap().groups;
+        let rules = CompiledRule::compile_group(&groups[0], ParseOptions::default()).unwrap();
+        let late = late_readers_of(&readers_of(&BTreeSet::from([2]), &rules), &rules);
+        assert_eq!(late, BTreeMap::from([(0, 2), (1, 2)]));
+        assert!(late_readers_of(&late, &rules).is_empty());
     }
 
     #[test]
