@@ -183,10 +183,6 @@ impl RuleEvaluator {
             Ok(present) => present,
             Err(reason) => return Ok(Err(reason)),
         };
-        // The error text in a label would resolve the alert and start another one.
-        if present.iter().any(|alert| alert.labels.canonical().contains(BUCKET_FAILURE)) {
-            return Ok(Err(format!("expand the template of a label: {BUCKET_FAILURE}")));
-        }
         let before = eval.group.alerts_before(eval.rule_index);
         let mut times: Alerts = before.iter().map(|(labels, alert)| (labels.clone(), alert.times)).collect();
         let mut present_labels: BTreeSet<Labels> = present.iter().map(|alert| alert.labels.clone()).collect();
@@ -227,7 +223,7 @@ impl RuleEvaluator {
         loop {
             match alert.present(&eval.rule.name, results, eval.slot, &self.template_env.load_full(), &template_results)
             {
-                Ok(present) => return Ok(present),
+                Ok(present) => return Ok(present.and_then(|alerts| check_labels(alerts, &template_results))),
                 Err(NeedsQuery(query)) => {
                     let template_result =
                         self.template_result(eval.tenant, &eval.group.definition, &query, eval.slot).await?;
@@ -286,6 +282,16 @@ impl RuleEvaluator {
     fn querier_of<'a>(&'a self, tenant: &'a TenantId, definition: &'a Definition) -> GroupQuerier<'a> {
         GroupQuerier { querier: &*self.querier, tenant, definition }
     }
+}
+
+/// Fails if a label shows the error of a template query that needed the bucket. That label would resolve the alert and
+/// start another one.
+fn check_labels(alerts: Vec<PresentAlert>, queries: &TemplateQueryResults) -> Result<Vec<PresentAlert>, String> {
+    let has_failed = queries.values().any(Result::is_err);
+    if has_failed && alerts.iter().any(|alert| alert.labels.canonical().contains(BUCKET_FAILURE)) {
+        return Err(format!("expand the template of a label: {BUCKET_FAILURE}"));
+    }
+    Ok(alerts)
 }
 
 /// Resolves firing alerts and drops pending ones, for a rule that exceeds its limit. Prometheus instead stops sending
@@ -413,6 +419,14 @@ mod tests {
         assert_eq!(alerts.keys().collect::<Vec<_>>(), [&labels("fires")]);
         let times = alerts[&labels("fires")].times;
         assert_eq!((times.state(), times.resolved_at), (AlertState::Inactive, Some(3000)));
+    }
+
+    #[test]
+    fn a_label_may_quote_the_bucket_error_if_no_template_query_failed() {
+        let labels = Labels::from_pairs([("message", BUCKET_FAILURE)]);
+        let alerts = vec![PresentAlert { labels, annotations: BTreeMap::new() }];
+        assert!(check_labels(alerts.clone(), &TemplateQueryResults::new()).is_ok());
+        assert!(check_labels(alerts, &[("up".to_owned(), Err(BUCKET_FAILURE.to_owned()))].into()).is_err());
     }
 
     /// Returns one series for every query if `true`, otherwise an empty result.
