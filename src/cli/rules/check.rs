@@ -28,7 +28,7 @@ pub(super) fn run(args: &CheckArgs) -> ExitCode {
             parse: args.parsing.options(),
             ..FileOptions::default()
         };
-        let result = text.map_err(|e| e.to_string()).and_then(|text| read(&text, options));
+        let result = text.map_err(|e| e.to_string()).and_then(|text| read_with_hint(&text, options));
         match result {
             Err(error) => {
                 has_errors = true;
@@ -56,6 +56,16 @@ pub(super) fn run(args: &CheckArgs) -> ExitCode {
     }
 }
 
+fn read_with_hint(text: &str, options: FileOptions) -> Result<RuleFile, String> {
+    read(text, options).map_err(|error| match read(text, FileOptions { allows_extensions: true, ..options }) {
+        Ok(_) => format!(
+            "{}\nMetrolith loads this file, but Prometheus does not: check it with --extensions",
+            error.trim_end()
+        ),
+        Err(_) => error,
+    })
+}
+
 type NameAndLabels = (String, BTreeMap<String, String>);
 
 /// Returns the name and labels of each rule that duplicates another.
@@ -76,4 +86,18 @@ fn format_duplicates(duplicate_rules: &[NameAndLabels]) -> String {
         labels.iter().for_each(|(name, value)| text += &format!("\t{}: {}\n", printable(name), printable(value)));
     }
     text + "Might cause inconsistency while recording expressions"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_file_that_needs_extensions_gets_the_hint() {
+        let has_hint = |field| {
+            let text = format!("groups: [{{name: g, {field}: 1m, rules: []}}]");
+            read_with_hint(&text, FileOptions::default()).unwrap_err().contains("--extensions")
+        };
+        assert_eq!(["evaluation_delay", "evaluation_dealy"].map(has_hint), [true, false]);
+    }
 }
