@@ -30,7 +30,7 @@ pub trait StoredSamples: Send + Sync {
         self.read_around(tenant, samples, 0)
     }
 
-    /// Like [`Self::read`]. Where a timestamp is not stored, the result has the stored samples just before and after
+    /// Like [`Self::read`]. Where a timestamp is not stored, the result has the two stored samples before and after
     /// it, at least if they are within `margin_ms`.
     fn read_around(
         &self,
@@ -114,11 +114,15 @@ impl StoredValues {
         )
     }
 
-    /// Whether the series has a sample at `t`, or samples on both sides of it that are at most `max_gap_ms` apart.
+    /// Whether the series has a sample at `t`, or samples on both sides of it without a hole between them. A hole is longer
+    /// than `max_gap_ms`, or lacks two scrapes or more, judged by the intervals next to it.
     pub(super) fn covers(&self, hash: u64, t: i64, max_gap_ms: i64) -> bool {
         let Some(Columns { timestamps, .. }) = self.0.get(&hash) else { return false };
         let Err(next) = timestamps.binary_search(&t) else { return true };
-        (1..timestamps.len()).contains(&next) && timestamps[next] - timestamps[next - 1] <= max_gap_ms
+        let gap_before = |at: usize| Some(timestamps.get(at)? - timestamps.get(at.checked_sub(1)?)?);
+        let gap_before = |at: usize| gap_before(at).filter(|gap| *gap <= max_gap_ms);
+        let Some(gap) = gap_before(next) else { return false };
+        gap_before(next - 1).max(gap_before(next + 1)).is_none_or(|interval| gap <= interval * 5 / 2)
     }
 
     /// The samples that are not stored with the same value.

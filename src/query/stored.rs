@@ -124,11 +124,11 @@ fn selector_of<'a>(series: impl ExactSizeIterator<Item = &'a str>) -> Result<Vec
     values.into_iter().filter(|(_, values)| values.len() == count).map(one_of).collect()
 }
 
-/// For each of `times`, the sample at that time, or else those before and after it.
+/// For each of `times`, the sample at that time, or else the two before and after it.
 fn nearest(all: &Columns, times: &[i64]) -> Columns {
     let positions = times.iter().flat_map(|t| match all.timestamps.binary_search(t) {
         Ok(at) => at..=at,
-        Err(next) => next.saturating_sub(1)..=next,
+        Err(next) => next.saturating_sub(2)..=next + 1,
     });
     let kept: BTreeSet<i64> = positions.filter_map(|at| all.timestamps.get(at).copied()).collect();
     let mut nearest = Columns::default();

@@ -32,7 +32,7 @@ use crate::model::{Batch, METRIC_NAME, SeriesRow, TenantId};
 const MAX_REJECTED_REPLICAS: usize = 100;
 /// A replica counts as seen once its request takes this long, so that slow shards do not cause a failover.
 const SLOW_REQUEST: Duration = Duration::from_secs(1);
-/// The backlog of a new replica fills longer gaps between stored samples. PromQL's default lookback bridges the others.
+/// The backlog of a new replica fills all longer gaps between stored samples. This is PromQL's default lookback.
 const MAX_COVERED_GAP_MS: i64 = 300_000;
 
 /// One sender of an HA pair.

@@ -155,6 +155,19 @@ async fn the_backlog_of_a_new_replica_only_fills_what_the_old_one_left_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backlog_that_arrives_scrape_by_scrape_fills_a_hole_to_its_end() {
+    let cluster = Cluster::start().await;
+    let now = cluster.world.now_ms();
+    let at = |seconds: &[i64]| seconds.iter().map(|s| now + s * 1000).collect::<Vec<_>>();
+    cluster.write_as("a", "up", &at(&[-600, -540, -120, -60])).await;
+    sleep(Duration::from_secs(31)).await;
+    for second in (-570..-60).step_by(60) {
+        cluster.write_as("b", "up", &at(&[second])).await;
+    }
+    assert_eq!(cluster.stored_times("up").await, at(&[-600, -540, -510, -450, -390, -330, -270, -120, -60]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_request_does_not_become_late_while_it_is_stored() {
     let cluster = Cluster::start().await;
     let (now, labels) = (cluster.world.now_ms(), [("__name__", "up")]);
