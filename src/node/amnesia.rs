@@ -1,6 +1,7 @@
 //! Stops a member that has lost what it had acknowledged, usually because it runs on an old copy of its data directory.
 //!
-//! It must not catch up instead: it has forgotten its votes, and it may have the only replica of a shard.
+//! It must not catch up instead: it has forgotten its votes, and it may have the only replica of a shard. If its vote
+//! has already elected a leader that lacks committed entries, the members that have them stop too.
 //!
 //! *Invariants:* the directory is marked, and never starts again. The proof may be gone by the next start, because only
 //! a leader's memory holds it.
@@ -24,53 +25,83 @@ use crate::meta::{State, Views};
 use crate::raft::Host;
 use crate::store::layout::flush_app_id;
 
-/// The file that marks a data directory. It holds the proof.
-const MARKER: &str = "outdated";
+/// A reason never to start on a data directory again.
+struct Mark {
+    /// The file in that directory which holds the proof.
+    file: &'static str,
+    problem: &'static str,
+    remedy: &'static str,
+}
+
+const OUTDATED: Mark = Mark {
+    file: "outdated",
+    problem: "is an old copy, or its disk has lost writes",
+    remedy: "Move it away, and start with the current one, or with an empty one and the setting join",
+};
+
+const DIVERGED: Mark = Mark {
+    file: "diverged",
+    problem: "has acknowledged writes that the cluster has lost, because another member ran on an old copy",
+    remedy: "Keep it, and start with an empty one and the setting join",
+};
+
+impl Mark {
+    fn explain(&self, data_dir: &Path, proof: &str) -> String {
+        let Self { problem, remedy, .. } = self;
+        format!(
+            "data directory {} {problem}: {proof}. {remedy} (\"An old copy\" in docs/backup.md)",
+            data_dir.display()
+        )
+    }
+}
 
 impl Components {
     /// Makes the node exit if one of its shards has forgotten a flush.
     pub(super) fn watch_flushes(&self, shards: &Shards, rejection: &Arc<SetOnce<String>>, tasks: &mut JoinSet<()>) {
         let proof = forgotten_flush(self.meta.views.clone(), shards.clone());
-        tasks.spawn_boxed(exit_on(proof, self.config.data_dir.clone(), Arc::clone(rejection)));
+        tasks.spawn_boxed(exit_on(OUTDATED, proof, self.config.data_dir.clone(), Arc::clone(rejection)));
     }
 }
 
 /// Fails if an earlier process has marked the directory.
 pub(super) fn refuse_marked(data_dir: &Path) -> anyhow::Result<()> {
-    let path = data_dir.join(MARKER);
-    match fs::read_to_string(&path) {
-        Ok(proof) => bail!(PermanentFailure(explain(data_dir, &format!("{} (says the file {MARKER})", proof.trim())))),
-        Err(e) if e.kind() == ErrorKind::NotFound => Ok(()),
-        Err(e) => Err(e).with_context(|| format!("read {}", path.display())),
+    for mark in [OUTDATED, DIVERGED] {
+        let path = data_dir.join(mark.file);
+        let proof = match fs::read_to_string(&path) {
+            Err(e) if e.kind() == ErrorKind::NotFound => continue,
+            read => read.with_context(|| format!("read {}", path.display()))?,
+        };
+        bail!(PermanentFailure(mark.explain(data_dir, &format!("{} (says the file {})", proof.trim(), mark.file))));
     }
+    Ok(())
 }
 
 /// Marks the directory and sets `rejection_reason` once there is a proof. Runs until dropped.
-pub(super) async fn exit_on(
+async fn exit_on(
+    mark: Mark,
     proof: impl Future<Output = String>,
     data_dir: PathBuf,
     rejection_reason: Arc<SetOnce<String>>,
 ) {
     let proof = proof.await;
-    if let Err(e) = fs::write(data_dir.join(MARKER), format!("{proof}\n")) {
-        tracing::warn!(error = %e, "cannot mark the data directory as outdated: do not start it again");
+    if let Err(e) = fs::write(data_dir.join(mark.file), format!("{proof}\n")) {
+        tracing::warn!(error = %e, "cannot mark the data directory as {}: do not start it again", mark.file);
     }
     // If the cell is set, the node is exiting already.
-    let _ = rejection_reason.set(explain(&data_dir, &proof));
+    let _ = rejection_reason.set(mark.explain(&data_dir, &proof));
     std::future::pending().await
 }
 
-fn explain(data_dir: &Path, proof: &str) -> String {
-    format!(
-        "data directory {} is an old copy, or its disk has lost writes: {proof}. Move it away, and start with the \
-         current one, or with an empty one and the setting join (\"An old copy\" in docs/backup.md)",
-        data_dir.display()
-    )
-}
-
-/// Resolves with a proof from Raft.
-pub(super) async fn forgotten_entry(host: Host) -> String {
-    host.amnesia().await
+/// Makes the node exit on a proof from Raft.
+pub(super) fn watch_replicas(host: &Host, data_dir: &Path, rejection: &Arc<SetOnce<String>>, tasks: &mut JoinSet<()>) {
+    let (first, second) = (host.clone(), host.clone());
+    tasks.spawn_boxed(exit_on(OUTDATED, async move { first.amnesia().await }, data_dir.into(), Arc::clone(rejection)));
+    tasks.spawn_boxed(exit_on(
+        DIVERGED,
+        async move { second.divergence().await },
+        data_dir.into(),
+        Arc::clone(rejection),
+    ));
 }
 
 /// Resolves with a proof if the only replica of a shard lacks a flush that meta has. No leader can notice that, and the

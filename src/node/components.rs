@@ -216,8 +216,7 @@ impl Components {
         });
         background.spawn_boxed(startup::sync_addresses(peers, meta.views.clone()));
         let rejection = Arc::clone(&rejection_reason);
-        let proof = amnesia::forgotten_entry(host.clone());
-        background.spawn_boxed(amnesia::exit_on(proof, config.data_dir.clone(), Arc::clone(&rejection)));
+        amnesia::watch_replicas(&host, &config.data_dir, &rejection, background);
         let announcer =
             Announcer { config: config.clone(), address, meta: meta.clone(), me: me.clone(), rejection_reason };
         // Announce before waiting for meta: a node whose address has changed receives nothing until it does.

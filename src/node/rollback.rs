@@ -138,7 +138,8 @@ impl RollbackCheck {
                 Ok(Some(version)) => bail!(PermanentFailure(format!(
                     "the data directory is older than bucket {url}: it lacks version {version} of the table of tenant \
                      {}. Start with the current data directory. If that is lost, start with an empty one and \
-                     --take-over-bucket {cluster} (\"Restore\" in docs/backup.md)",
+                     --take-over-bucket {cluster} (\"Restore\" in docs/backup.md). Samples that only this directory \
+                     holds must be sent again",
                     dir.tenant()
                 ))),
                 Err(e) => {

@@ -24,6 +24,8 @@ pub(crate) struct LogContext {
     fatal: watch::Sender<Option<String>>,
     /// The first proof that a replica has lost what it had acknowledged.
     pub(crate) amnesia: SetOnce<String>,
+    /// The proof that a leader lacks entries that a replica on this node has committed.
+    pub(crate) divergence: SetOnce<String>,
     stalled: AtomicBool,
     pub(crate) stopping: AtomicBool,
     usage: Mutex<LogUsage>,
@@ -47,6 +49,7 @@ impl LogContext {
             metrics,
             fatal: watch::Sender::new(None),
             amnesia: SetOnce::new(),
+            divergence: SetOnce::new(),
             stalled: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             usage: Mutex::default(),

@@ -2,6 +2,7 @@
 //!
 //! *Terms:* a replica has *amnesia* if it has lost entries or votes that it had acknowledged, as on an old copy of its
 //! disk. Its leader never sends those entries again, and its vote could elect a leader that lacks committed entries.
+//! The replicas that have those entries then *diverge* from that leader.
 //!
 //! *Invariants:* a message reaches only the replica whose id it names, never a later replica of the same group on this
 //! node. An incoming snapshot reaches the replica only when complete: the sender sends the last chunk only after
@@ -35,7 +36,10 @@ impl Host {
         let request = RaftRequest::decode(&message.body).ok_or_else(|| decode_error(group))?;
         let local_replica = self.group(group).filter(|local_replica| local_replica.replica().0 == message.to);
         match (&request, &local_replica) {
-            (RaftRequest::Append(rpc), Some(local_replica)) => local_replica.check_leader(rpc.vote)?,
+            (RaftRequest::Append(rpc), Some(local_replica)) => {
+                local_replica.check_leader(rpc.vote)?;
+                local_replica.check_committed(rpc)?;
+            }
             (RaftRequest::Confirm(..), _) | (_, None) => {}
             // Count vote and leadership transfer requests, because they must wake a quiesced replica (`activity`).
             (_, Some(local_replica)) => {
@@ -121,6 +125,24 @@ impl Group {
         Ok(())
     }
 
+    /// Fails if the leader has an entry of a later term where this replica has committed one. openraft takes committed
+    /// entries for equal without comparing them, so the replicas would differ for good.
+    fn check_committed(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> Result<(), RaftError> {
+        let state = self.inner.log.state.lock();
+        // A deposed leader may well have such entries.
+        let is_current = state.vote.is_none_or(|own| own.leader_id <= rpc.vote.leader_id);
+        let Some(committed) = state.committed.filter(|_| is_current) else { return Ok(()) };
+        drop(state);
+        let mut ids = rpc.prev_log_id.into_iter().chain(rpc.entries.iter().map(|entry| entry.log_id));
+        if !ids.any(|id| id.index() <= committed.index() && id > committed) {
+            return Ok(());
+        }
+        let proof = format!("the leader of {} lacks the committed entry {}", self.id().name(), committed.index());
+        // One proof is enough.
+        let _ = self.inner.shared.divergence.set(proof.clone());
+        Err(self.unavailable(&proof))
+    }
+
     fn report_amnesia(&self, symptom: &str) -> RaftError {
         let proof = format!("this node's replica of {} {symptom}", self.id().name());
         // One proof is enough.
@@ -175,6 +197,28 @@ mod tests {
             assert!(!proves_amnesia(&host, harmless).await);
         }
         assert!(proves_amnesia(&host, RaftRequest::Confirm(leader(2), missing)).await);
+        host.shutdown().await;
+    }
+
+    #[tokio::test]
+    async fn a_current_leader_must_have_all_committed_entries() {
+        let host = host(&SimDisk::new(1), options(1)).await.unwrap();
+        let joining = Bootstrap::Joining { replica: ReplicaId(1) };
+        let group = host.start_group(GROUP, Box::new(Journal::default()), joining).await.unwrap();
+        let diverges = async |request: RaftRequest| {
+            let message = RaftMessage { group: GROUP.0, to: 1, body: request.encode(), uncompressed_bytes: 0 };
+            let is_refused = host.deliver(message).await.is_err();
+            assert_eq!(host.divergence().now_or_never().is_some(), is_refused);
+            is_refused
+        };
+        let entry = |term, index| Entry { log_id: log_id(term, 9, index), payload: Payload::Blank };
+        let (entries, leader_commit) = (vec![entry(2, 0), entry(2, 1), entry(4, 2)], Some(log_id(2, 9, 1)));
+        let first = AppendEntriesRequest { vote: leader(4), prev_log_id: None, entries, leader_commit };
+        assert!(!diverges(RaftRequest::Append(first)).await);
+        group.wait_until_applied(1).await.unwrap();
+        assert!(!diverges(append(3, Some(log_id(3, 9, 1)), vec![])).await, "a deposed leader");
+        assert!(!diverges(append(5, leader_commit, vec![entry(5, 2)])).await, "an entry that is not committed");
+        assert!(diverges(append(6, Some(log_id(2, 9, 0)), vec![entry(6, 1)])).await);
         host.shutdown().await;
     }
 

@@ -378,6 +378,11 @@ impl Host {
         self.inner.shared.amnesia.wait().await.clone()
     }
 
+    /// Like [`Self::amnesia`], once a leader turns out to lack entries that a replica on this node has committed.
+    pub(crate) async fn divergence(&self) -> String {
+        self.inner.shared.divergence.wait().await.clone()
+    }
+
     /// Whether leadership may be transferred to this node: true once the node accepts writes, until it stops.
     pub fn accepts_leadership(&self) -> bool {
         self.inner.accepts_leadership.load(Ordering::Relaxed)

@@ -265,6 +265,7 @@ async fn crash_on_disk_failure(world: Arc<World>, id: u64, process: SimProcess) 
     let reason = tokio::select! {
         reason = host.fatal() => reason.to_string(),
         proof = host.amnesia() => proof,
+        proof = host.divergence() => proof,
         () = power_lost => "power lost".to_owned(),
     };
     drop(host);
