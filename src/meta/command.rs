@@ -29,6 +29,7 @@ use crate::config::LimitValues;
 use crate::model::{Epoch, NodeId, TenantId};
 use crate::raft::{GroupId, ReplicaId};
 use crate::store::catalog::actions::{self, AddFile, RemoveFile, TableChange, TableRules, TableSchema};
+use crate::store::catalog::entry_checksum::seal;
 
 /// Format version of entries and replies.
 pub(super) const VERSION: u64 = 1;
@@ -206,13 +207,14 @@ impl Commit {
     /// Adds the changes to one tenant's table.
     pub fn table(&mut self, tenant: TenantId, adds: &[AddFile], removes: &[RemoveFile]) -> &mut Self {
         let lines = actions::commit_lines(&self.app, self.sequence, self.timestamp_ms, adds, removes);
-        self.tables.push(TableCommit { tenant, lines });
+        self.tables.push(TableCommit { tenant, lines: seal(lines, self.schema.version) });
         self
     }
 
     /// Like [`Commit::table`], for any change.
     pub fn with_change(mut self, tenant: TenantId, change: &TableChange) -> Self {
-        self.tables.push(TableCommit { tenant, lines: change.lines(&self.app, self.sequence, self.timestamp_ms) });
+        let lines = change.lines(&self.app, self.sequence, self.timestamp_ms);
+        self.tables.push(TableCommit { tenant, lines: seal(lines, self.schema.version) });
         self
     }
 

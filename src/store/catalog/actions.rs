@@ -434,9 +434,14 @@ pub fn commit_lines(app: &str, sequence: u64, timestamp_ms: i64, adds: &[AddFile
     change.lines(app, sequence, timestamp_ms)
 }
 
-/// Parses a log entry, skipping blank lines.
+/// Parses and verifies a log entry, skipping blank lines.
 pub(crate) fn parse_lines(bytes: &[u8]) -> Result<Vec<ActionLine>, String> {
     let text = std::str::from_utf8(bytes).map_err(|e| e.to_string())?;
     let lines = text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty());
-    lines.map(|(n, line)| serde_json::from_str(line).map_err(|e| format!("line {}: {e}", n + 1))).collect()
+    let parse = |(n, line): (usize, &str)| serde_json::from_str(line).map_err(|e| format!("line {}: {e}", n + 1));
+    let actions: Vec<ActionLine> = lines.clone().map(parse).collect::<Result<_, String>>()?;
+    if let Some((at, info)) = actions.iter().enumerate().find_map(|(at, line)| Some((at, line.commit_info.as_ref()?))) {
+        super::entry_checksum::verify(info, lines.skip(at + 1).map(|(_, line)| line))?;
+    }
+    Ok(actions)
 }

@@ -26,6 +26,7 @@ mod block_entry;
 pub mod checkpoint;
 mod checksum;
 pub mod delete;
+pub(crate) mod entry_checksum;
 mod files;
 pub(crate) mod foreign;
 pub(crate) mod horizon;
