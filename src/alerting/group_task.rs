@@ -344,20 +344,26 @@ impl RulerContext {
         }
     }
 
+    /// The time by which pulses are judged fresh.
+    fn pulse_time(&self, now: i64) -> i64 {
+        now - self.liveness.slack().as_millis() as i64
+    }
+
     /// Whether the shards were accepting samples at `slot`. Returns `None` while an outstanding pulse could change the
     /// result.
     fn was_available_at(&self, slot: i64, now: i64) -> Option<bool> {
         let state = self.client.state.read();
-        let since = state.available_since_ms(now)?;
+        let since = state.available_since_ms(self.pulse_time(now))?;
         let is_available = slot > since - OUTAGE_TOLERANCE_MS;
         // The pulses of a node with a wrong time are never fresh, yet they keep it from being evicted.
-        (is_available || state.all_pulses_fresh(now) || now - since > MAX_PULSE_WAIT_MS).then_some(is_available)
+        (is_available || state.all_pulses_fresh(self.pulse_time(now)) || now - since > MAX_PULSE_WAIT_MS)
+            .then_some(is_available)
     }
 
     /// Whether there was no outage since the group's last slot, or senders have had time to deliver their backlog.
     fn senders_caught_up(&self, group: &RuleGroup, now: i64) -> bool {
         let Some(last) = group.position else { return true };
-        let since = self.client.state.read().available_since_ms(now);
+        let since = self.client.state.read().available_since_ms(self.pulse_time(now));
         since.is_some_and(|since| last.slot >= since || now >= since + SENDER_GRACE_MS)
     }
 
@@ -365,7 +371,7 @@ impl RulerContext {
     fn end_of_outage(&self, key: &GroupKey, group: &RuleGroup, slot: i64) -> Option<i64> {
         let now = self.clock.now_ms();
         let in_outage = self.was_available_at(slot, now) == Some(false);
-        let since = self.client.state.read().available_since_ms(now).filter(|_| in_outage)?;
+        let since = self.client.state.read().available_since_ms(self.pulse_time(now)).filter(|_| in_outage)?;
         // After a short outage, a wait that has not hit its limit shows that the slot's samples have arrived after all.
         if since - slot < MAX_LAG_MS && (1..MAX_LAG_MS).contains(&self.senders.wait_ms(key, &group.definition)) {
             return None;

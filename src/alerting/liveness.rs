@@ -1,7 +1,8 @@
 //! Sends this node's pulses, and evicts nodes whose pulses have stopped.
 //!
 //! *Terms:* a *pulse* is the entry that each node proposes once a second to show that it is alive. An *evicted* node
-//! owns nothing until its next pulse. *Cluster time* is the time that the nodes agree on.
+//! owns nothing until its next pulse. *Cluster time* is the time that the nodes agree on. *Slack* extends all limits on
+//! the age of pulses while commits are slow, so that slow disks or starved nodes delay alerts but do not silence them.
 //!
 //! *Invariants:* a node pulses only while a [`PulseDemand`] exists, so that an idle cluster writes nothing. The leader
 //! times pulses on its own monotonic clock, and an eviction takes effect only if no pulse arrived in the meantime.
@@ -28,7 +29,7 @@ const PULSE_INTERVAL: Duration = Duration::from_secs(1);
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// A shard that has no leader for this long counts as an outage: it accepts no samples and senders are backing off.
 const OUTAGE_THRESHOLD: Duration = Duration::from_secs(10);
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after its proposal a committed pulse counts as proof that this node is not partitioned.
 const PULSE_VALIDITY: Duration = Duration::from_secs(2);
 
@@ -50,8 +51,36 @@ pub struct Liveness {
     clock: Arc<dyn Clock>,
     /// Has one more reference for each [`PulseDemand`].
     demands: Arc<()>,
+    pulses: Mutex<OwnPulses>,
+}
+
+#[derive(Default)]
+struct OwnPulses {
     /// When the last committed pulse was proposed.
-    last_pulse_at: Mutex<Option<Duration>>,
+    last_proposed_at: Option<Duration>,
+    /// The commit latencies of the last two pulses that did not overlap. One election or pause delays only one of them.
+    latencies: [Duration; 2],
+    /// When the later of these was committed.
+    timed_until: Duration,
+}
+
+impl OwnPulses {
+    fn record(&mut self, proposed_at: Duration, committed_at: Duration) {
+        self.last_proposed_at = self.last_proposed_at.max(Some(proposed_at));
+        if proposed_at >= self.timed_until {
+            let latency = committed_at.saturating_sub(proposed_at).min(PROPOSAL_TIMEOUT);
+            (self.latencies, self.timed_until) = ([self.latencies[1], latency], committed_at);
+        }
+    }
+
+    /// A pulse is one latency old when it commits, and the next commit may take twice as long.
+    fn slack(&self) -> Duration {
+        3 * self.latencies[0].min(self.latencies[1]).saturating_sub(TICK_INTERVAL)
+    }
+
+    fn is_recent(&self, now: Duration, max_age: Duration) -> bool {
+        self.last_proposed_at.is_some_and(|at| now.saturating_sub(at) <= max_age + self.slack())
+    }
 }
 
 #[derive(Default)]
@@ -70,7 +99,7 @@ struct TaskState {
 
 impl Liveness {
     pub(crate) fn new(me: NodeId, client: Client, clock: Arc<dyn Clock>) -> Self {
-        Self { me, client, clock, demands: Arc::default(), last_pulse_at: Mutex::default() }
+        Self { me, client, clock, demands: Arc::default(), pulses: Mutex::default() }
     }
 
     pub(crate) fn demand(&self) -> PulseDemand {
@@ -87,28 +116,20 @@ impl Liveness {
         }
     }
 
-    /// Records that the pulse proposed at time `proposed_at` has committed.
-    fn record_pulse(&self, proposed_at: Duration) {
-        let mut last_pulse_at = self.last_pulse_at.lock();
-        *last_pulse_at = (*last_pulse_at).max(Some(proposed_at));
-    }
-
-    /// When the last committed pulse was proposed.
-    fn last_pulse(&self) -> Option<Duration> {
-        *self.last_pulse_at.lock()
+    pub(crate) fn slack(&self) -> Duration {
+        self.pulses.lock().slack()
     }
 
     /// Whether this node has just been in contact with a majority.
     pub(crate) fn has_recent_pulse(&self) -> bool {
-        let now = self.clock.monotonic();
-        self.last_pulse().is_some_and(|last_pulse_at| now.saturating_sub(last_pulse_at) <= PULSE_VALIDITY)
+        self.pulses.lock().is_recent(self.clock.monotonic(), PULSE_VALIDITY)
     }
 
     fn tick(self: &Arc<Self>, shards: &Shards, task: &mut TaskState) {
         let now = self.clock.monotonic();
         // `has_leaders` can be stale on a leader that lost its majority, or after a process pause. In both cases no
         // recent pulse has committed, so availability also requires one.
-        let has_recent_pulse = self.last_pulse().is_some_and(|at| now.saturating_sub(at) < OUTAGE_THRESHOLD);
+        let has_recent_pulse = self.pulses.lock().is_recent(now, OUTAGE_THRESHOLD);
         let has_leaders = shards.all().iter().all(|shard| shard.group.leader().is_some());
         let now_ms = self.clock.is_synchronised().then(|| self.clock.now_ms());
         // The live nodes' pulses report since when the shards have been available. Start from that time, so that a
@@ -125,12 +146,13 @@ impl Liveness {
             self.pulse(task);
         }
         task.last_seen.retain(|node, _| pulses.contains_key(node));
+        let timeout = EVICTION_TIMEOUT + self.slack();
         for (node, pulse) in &pulses {
             let last_seen = task.last_seen.entry(*node).or_insert((pulse.entry, now));
             if last_seen.0 != pulse.entry {
                 *last_seen = (pulse.entry, now);
             }
-            if group.is_leader() && *node != self.me && now.saturating_sub(last_seen.1) >= EVICTION_TIMEOUT {
+            if group.is_leader() && *node != self.me && now.saturating_sub(last_seen.1) >= timeout {
                 self.evict(EvictNode { node: *node, last_pulse: pulse.entry }, task);
             }
         }
@@ -144,7 +166,7 @@ impl Liveness {
         task.tasks.spawn_boxed(async move {
             let proposed_at = this.clock.monotonic();
             match tokio::time::timeout(PROPOSAL_TIMEOUT, this.client.propose(&command)).await {
-                Ok(Ok(_)) => this.record_pulse(proposed_at),
+                Ok(Ok(_)) => this.pulses.lock().record(proposed_at, this.clock.monotonic()),
                 Ok(Err(e)) => tracing::debug!(error = %e, "cannot propose a pulse to the alerting group"),
                 Err(_) => tracing::debug!("cannot propose a pulse to the alerting group: timed out"),
             }
@@ -185,6 +207,19 @@ impl TaskState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slow_commits_keep_a_node_in_contact_but_one_stall_does_not() {
+        // Each pulse is the second of its proposal and that of its commit.
+        let is_recent = |history: &[(u64, u64)], now| {
+            let (mut pulses, seconds) = (OwnPulses::default(), Duration::from_secs);
+            history.iter().for_each(|(from, to)| pulses.record(seconds(*from), seconds(*to)));
+            pulses.is_recent(seconds(now), PULSE_VALIDITY)
+        };
+        assert_eq!([6, 12, 14].map(|now| is_recent(&[(0, 3), (1, 6), (3, 6)], now)), [true, true, false]);
+        assert!(!is_recent(&[(0, 0), (1, 9), (2, 9), (3, 9)], 9), "a stall");
+        assert!(!is_recent(&[(0, 3), (3, 6), (6, 6)], 9), "commits are fast again");
+    }
 
     #[test]
     fn shards_are_available_while_they_have_leaders_and_pulses_commit() {

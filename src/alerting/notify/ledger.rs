@@ -17,7 +17,8 @@ use crate::error::Error;
 use crate::meta::protocol;
 use crate::proto::alerting::{OpenAlert, UpdateOpenAlerts};
 
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The first and the longest wait for an update. It grows, or updates would never end on slow disks.
+const PROPOSAL_TIMEOUTS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Bounds the size of a log entry.
 const MAX_CLOSED_PER_UPDATE: usize = 1024;
@@ -65,11 +66,13 @@ impl Ledger {
             self.local.lock().apply(update);
             return;
         }
+        let mut timeout = PROPOSAL_TIMEOUTS[0];
         loop {
-            match tokio::time::timeout(PROPOSAL_TIMEOUT, self.propose(&update)).await {
+            match tokio::time::timeout(timeout, self.propose(&update)).await {
                 Ok(Ok(())) => return,
                 failure => tracing::debug!(?failure, "cannot record open alerts yet"),
             }
+            timeout = PROPOSAL_TIMEOUTS[1].min(timeout * 2);
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }

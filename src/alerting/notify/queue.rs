@@ -253,7 +253,10 @@ impl Sender {
         let mut alerts = self.look_up(keys);
         if !alerts.iter().all(Notification::is_firing) {
             // Another node may just have fired an equal alert, or delivered this resolution.
-            tokio::time::timeout(BARRIER_TIMEOUT, context.client.barrier()).await.ok()?.ok()?;
+            tokio::time::timeout(BARRIER_TIMEOUT + context.liveness.slack(), context.client.barrier())
+                .await
+                .ok()?
+                .ok()?;
             alerts = self.look_up(keys);
             self.drop_needless_resolutions(&mut alerts);
         }
