@@ -44,6 +44,11 @@ impl<K: Ord + Clone> Backlog<K> {
         self.new.extend(keys.into_iter().filter(|key| !self.retried.contains(key)));
     }
 
+    /// Whether halves of a rejected batch have not been tried yet.
+    pub(super) fn has_rejected_halves(&self) -> bool {
+        self.retries.keys().next().is_some_and(|(failures, _)| *failures == 0)
+    }
+
     /// Drops retries, which otherwise pile up while an Alertmanager is down.
     pub(super) fn retain_retries(&mut self, keep: impl Fn(&K) -> bool) {
         self.retried.retain(keep);
@@ -103,6 +108,15 @@ impl<K: Ord + Clone> Backlog<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rejection_is_known_until_its_halves_are_taken() {
+        let mut backlog = Backlog::new();
+        backlog.halve(Batch { keys: vec![1, 2], failures: 0 });
+        backlog.record_failure(Batch { keys: vec![3], failures: 0 }, Duration::ZERO);
+        let known = std::iter::from_fn(|| backlog.pop(Duration::ZERO).map(|_| backlog.has_rejected_halves()));
+        assert_eq!(Vec::from_iter(known), [true, false]);
+    }
 
     #[test]
     fn an_alert_that_always_fails_ends_up_alone_and_delays_no_new_one() {

@@ -56,12 +56,14 @@ struct QueueState {
     expansions: HashMap<AlertKey, Option<Annotations>>,
     needs_audit: bool,
     reports: DeliveryRecorder,
+    /// Why the last batch was rejected. Finding the invalid alerts among thousands takes minutes.
+    rejection: Option<String>,
 }
 
 impl Queue {
     pub(super) fn new(destination: Destination, url: String, set: Arc<AlertmanagerSet>) -> Self {
         let (backlog, expansions, reports) = (Backlog::new(), HashMap::new(), DeliveryRecorder::default());
-        let state = QueueState { set, backlog, in_flight: 0, expansions, needs_audit: true, reports };
+        let state = QueueState { set, backlog, in_flight: 0, expansions, needs_audit: true, reports, rejection: None };
         Self {
             destination,
             url: without_login(&url),
@@ -98,7 +100,8 @@ impl Queue {
 
     pub(super) fn failure(&self) -> Option<DeliveryFailure> {
         let (state, tenant) = (self.state.lock(), &self.destination.0);
-        let error = state.reports.failure()?;
+        let rejection = || state.rejection.clone().filter(|_| state.backlog.has_rejected_halves());
+        let error = state.reports.failure().or_else(rejection)?;
         Some(DeliveryFailure { tenant: tenant.clone(), url: self.url.clone(), error, is_own: state.set.names(tenant) })
     }
 
@@ -339,8 +342,13 @@ impl Sender {
                 queue.state.lock().backlog.record_success();
                 None
             }
-            Err(DeliveryError::Refused(_)) if alerts.len() > 1 => {
-                queue.state.lock().backlog.halve(Batch { keys, failures: 0 });
+            Err(DeliveryError::Refused(error)) if alerts.len() > 1 => {
+                let mut state = queue.state.lock();
+                if !state.backlog.has_rejected_halves() {
+                    tracing::warn!(alertmanager, %tenant, error, "alerts were rejected, sending them in smaller requests");
+                }
+                state.rejection = Some(error.clone());
+                state.backlog.halve(Batch { keys, failures: 0 });
                 return;
             }
             Err(DeliveryError::Refused(error)) => {
