@@ -1,5 +1,5 @@
 # verify changes no tracked file; fix may. Everything else is cargo.
-.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
+.PHONY: help verify fmt lint lint-python clippy test doc deny fix tools ui-lint ui-test ui-vendor bench peers query-peers rule-peers cluster-cost idle-cost history-cost churn-cost storage-cost tenant-cost catalog-cost buckets memory simulate fuzz chaos chaos-short upgrade
 
 help: ## this list
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -103,6 +103,9 @@ idle-cost: ## CPU time of a cluster with a thousand quiesced shards, and the lat
 
 history-cost: ## queries over a generated year, with and without rollups
 	PEERS=$${PEERS-} ./scripts/peers.sh history_cost
+
+churn-cost: ## queries and compaction over a million series of churning pods, beside VictoriaMetrics: ROWS, SERIES, KEEP
+	PEERS=$${PEERS-victoria-metrics} ./scripts/peers.sh churn_cost
 
 storage-cost: ## bytes per sample of real scrapes over four weeks, compared with VictoriaMetrics
 	./scripts/peers.sh storage_cost

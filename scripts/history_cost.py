@@ -40,11 +40,14 @@ PEER_FLAGS = {
 
 
 @contextlib.contextmanager
-def running(server: peers.Server, directory: str) -> Iterator[tuple[str, int]]:
-    """Runs a server, and yields its URL and process id."""
+def running(
+    server: peers.Server, directory: str, flags: list[str] | None = None, variables: dict[str, str] | None = None
+) -> Iterator[tuple[str, int]]:
+    """Runs a server, and yields its URL and process id. `flags` replaces those of this benchmark."""
     port = peers.free_port()
     url, command = f"http://127.0.0.1:{port}", server.command(port, directory)
-    child = peers.start([*command, *PEER_FLAGS.get(server.kind, NODE_FLAGS)], url, f"{directory}/log")
+    command += flags or PEER_FLAGS.get(server.kind, NODE_FLAGS)
+    child = peers.start(command, url, f"{directory}/log", variables)
     try:
         yield url, child.pid
     finally:
@@ -59,7 +62,7 @@ def measured(name: str, pid: int) -> Iterator[list[str]]:
     started, before = time.monotonic(), peers.cpu_seconds(pid)
     notes: list[str] = []
     yield notes
-    peak = int(pathlib.Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) // 1024
+    peak = peers.peak_mebibytes(pid)
     seconds, cpu = time.monotonic() - started, peers.cpu_seconds(pid) - before
     print(f"{name:<28} {seconds:8.2f} s {cpu:8.2f} CPU-s {peak:6} MiB ", *notes, flush=True)
 

@@ -160,6 +160,10 @@ def resident_bytes(pid: int) -> int:
     return int(next(line for line in status.splitlines() if line.startswith("VmRSS")).split()[1]) * 1024
 
 
+def peak_mebibytes(pid: int) -> int:
+    return int(pathlib.Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]) // 1024
+
+
 def wait_ready(url: str, child: subprocess.Popen[bytes], log: str) -> None:
     for _ in range(600):
         if child.poll() is not None:
@@ -177,10 +181,10 @@ def wait_ready(url: str, child: subprocess.Popen[bytes], log: str) -> None:
     sys.exit(f"{url} was not ready within 60 s")
 
 
-def start(command: list[str], url: str, log: str) -> subprocess.Popen[bytes]:
-    """Starts a server and waits until it is ready."""
+def start(command: list[str], url: str, log: str, variables: dict[str, str] | None = None) -> subprocess.Popen[bytes]:
+    """Starts a server and waits until it is ready. `variables` replaces its environment."""
     with open(log, "ab") as out:
-        child = subprocess.Popen(command, stdout=out, stderr=out)
+        child = subprocess.Popen(command, env=variables, stdout=out, stderr=out)
     try:
         wait_ready(url, child, log)
     except BaseException:

@@ -34,36 +34,45 @@ def write(connection: http.client.HTTPConnection, tenants: int) -> None:
         call(connection, "POST", "import/prometheus", f"t{tenant}", body)
 
 
-def measure(connection: http.client.HTTPConnection, pid: int, bucket: pathlib.Path) -> None:
+def measure(connection: http.client.HTTPConnection, pid: int, bucket: pathlib.Path) -> dict[str, float]:
     write(connection, 100)
     while [epoch["epoch"] for epoch in json.loads(call(connection, "GET", "cluster"))["data"]["epochs"]] != [2]:
         time.sleep(0.5)
     idle, files = peers.resident_bytes(pid), len(list(bucket.rglob("*.parquet")))
     write(connection, TENANTS)
-    print(f"{(peers.resident_bytes(pid) - idle) / TENANTS / 1000:.1f} KB a tenant with its series in the head")
+    in_head = (peers.resident_bytes(pid) - idle) / TENANTS / 1000
+    print(f"{in_head:.1f} KB a tenant with its series in the head")
     started, before = time.monotonic(), peers.cpu_seconds(pid)
     call(connection, "POST", "admin/cluster/flush")
-    print(f"flushed {TENANTS} tenants in {time.monotonic() - started:.1f} s, {peers.cpu_seconds(pid) - before:.1f} CPU-s")
+    cpu = peers.cpu_seconds(pid) - before
+    print(f"flushed {TENANTS} tenants in {time.monotonic() - started:.1f} s, {cpu:.1f} CPU-s")
     print(f"{(len(list(bucket.rglob('*.parquet'))) - files) / TENANTS:.1f} Parquet files a tenant, and one log entry")
     time.sleep(peers.SETTLE)
-    print(f"{(peers.resident_bytes(pid) - idle) / TENANTS / 1000:.1f} KB a tenant after the flush")
+    flushed = (peers.resident_bytes(pid) - idle) / TENANTS / 1000
+    print(f"{flushed:.1f} KB a tenant after the flush")
+    sizes = [file.stat().st_size for file in bucket.rglob("*") if file.is_file()]
+    memory = {"KB a tenant in the head": in_head, "KB a flushed tenant": flushed}
+    return {"CPU-s of the flush": cpu, "files": len(sizes), "MB at rest": sum(sizes) / 1e6, **memory}
 
 
-def main() -> None:
+def run(build: peers.Server) -> dict[str, float]:
+    """Prints the report, and returns its main figures."""
     port = peers.free_port()
     with tempfile.TemporaryDirectory(prefix="tenants-", dir=peers.ROOT / "target") as directory:
         flags = ["--enable-admin-api", "true", "--flush-check-interval", "1s"]
         flags += ["--log-level", "info,metrolith::meta::client=debug"]
-        command = [*peers.builds()[-1].command(port, directory), *flags]
+        command = [*build.command(port, directory), *flags]
         child = peers.start(command, f"http://127.0.0.1:{port}", f"{directory}/log")
         try:
-            measure(http.client.HTTPConnection("127.0.0.1", port), child.pid, pathlib.Path(directory, "data/bucket"))
+            connection = http.client.HTTPConnection("127.0.0.1", port)
+            figures = measure(connection, child.pid, pathlib.Path(directory, "data/bucket"))
             sizes = re.findall(r"proposing a command to meta.*bytes\W+(\d+)", pathlib.Path(directory, "log").read_text())
             print(f"largest commit: {max(map(int, sizes)) / 2**20:.2f} MiB")
+            return figures
         finally:
             child.kill()
             child.wait()
 
 
 if __name__ == "__main__":
-    main()
+    run(peers.builds()[-1])
