@@ -10,6 +10,8 @@ const MAX_CATCH_UP_MS: i64 = 10 * 60_000;
 const MIN_ROOM_MS: i64 = 5_000;
 /// An election can stall evaluations for this long, which says nothing about their cost.
 const MAX_STALL_MS: i64 = 10_000;
+/// One stall delays at most this many evaluations by much.
+const MAX_STALLED_EVALUATIONS: i64 = 2;
 
 /// The durations of a group's last evaluations, newest first.
 #[derive(Debug, Default)]
@@ -26,10 +28,11 @@ impl Pace {
     /// The expected duration of an evaluation: the shortest of those that a stall cannot all explain.
     pub(super) fn cost_ms(&self) -> i64 {
         let (mut shortest_ms, mut total_ms) = (i64::MAX, 0);
-        for duration_ms in self.durations_ms {
+        for (count, duration_ms) in (1..).zip(self.durations_ms) {
             shortest_ms = shortest_ms.min(duration_ms);
             total_ms += duration_ms;
-            if total_ms > MAX_STALL_MS {
+            let is_steady = count > MAX_STALLED_EVALUATIONS && count * shortest_ms > MIN_ROOM_MS;
+            if is_steady || total_ms > MAX_STALL_MS {
                 break;
             }
         }
@@ -75,6 +78,7 @@ mod tests {
         };
         assert_eq!([cost_after(&[9_000]), cost_after(&[3_000, 3_000])], [10, 10]);
         assert_eq!([cost_after(&[2_000; 6]), cost_after(&[6_000; 2]), cost_after(&[60_000])], [2_000, 6_000, 60_000]);
+        assert_eq!([cost_after(&[2_000; 3]), cost_after(&[900, 6_000, 900])], [2_000, 10]);
         assert_eq!(cost_after(&[60_000, 20]), 20, "it is fast again");
     }
 }
