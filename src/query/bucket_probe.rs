@@ -15,6 +15,7 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use futures::FutureExt;
+use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -100,8 +101,8 @@ fn fetch_totals() -> FetchTotals {
 
 /// Runs until the bucket answers or the node stops.
 async fn probe(bucket: Arc<dyn ObjectStore>, since: Weak<Mutex<Option<Instant>>>) {
-    // No object has this key, but "not found" is an answer too.
-    let key = layout::tables();
+    // The key of a real object: S3 servers on a file system answer 500 for a prefix. "Not found" is an answer too.
+    let key = Path::from(layout::OWNER);
     loop {
         let answer = timeout(ATTEMPT_TIMEOUT, bucket.head(&key)).await;
         let Some(since) = since.upgrade() else { return };
@@ -118,7 +119,6 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use object_store::memory::InMemory;
-    use object_store::path::Path;
 
     use super::*;
     use crate::query::rule::with_rule;
@@ -138,7 +138,9 @@ mod tests {
         for hangs in [false, true] {
             let is_away = Arc::new(AtomicBool::new(true));
             let (refuses, is_slow) = (Arc::clone(&is_away), Arc::clone(&is_away));
-            let fault = move |_, _: &Path| if refuses.load(Ordering::Relaxed) { Fault::Reject } else { Fault::None };
+            let fault = move |_, key: &Path| {
+                if refuses.load(Ordering::Relaxed) || *key == layout::tables() { Fault::Reject } else { Fault::None }
+            };
             let latency = move || Duration::from_secs(if hangs && is_slow.load(Ordering::Relaxed) { 3600 } else { 0 });
             let bucket = FaultyStore::with_latency(Arc::new(InMemory::new()), fault, latency);
             let (probe, bucket) = (BucketProbe::default(), bucket.store());
