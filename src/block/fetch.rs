@@ -4,7 +4,7 @@
 //! selected rows and small gaps between them are fetched. Every decoder failure, including a panic, becomes
 //! [`Error::Corrupt`].
 //!
-//! *Not here:* caching, metrics and retries, which the given object store provides.
+//! *Not here:* checksums (`verified`); caching, metrics and retries, which the given object store provides.
 
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use arrow_array::RecordBatch;
 use bytes::Bytes;
+use object_store::ObjectStore;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReaderBuilder, RowSelection, RowSelectionPolicy,
@@ -23,9 +23,11 @@ use parquet::errors::ParquetError;
 use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
 use parquet::file::page_index::offset_index::PageLocation;
 
-use super::schema::{FileKind, VERSION, VERSION_KEY};
+use super::schema::{FileKind, VERSION_KEY};
 use super::size_checks;
 use super::sparse::{self, SparseFile};
+use super::stored::{Check, StoredFile, Version};
+use super::verified::VerifiedFile;
 use super::{Error, Result};
 
 /// Number of bytes fetched from the end of a file in the first attempt to read the footer and page index.
@@ -47,34 +49,38 @@ pub struct FileRef {
 }
 
 pub(crate) struct OpenFile {
-    store: Arc<dyn ObjectStore>,
-    file: FileRef,
+    file: VerifiedFile,
     metadata: ArrowReaderMetadata,
 }
 
 impl OpenFile {
     /// Fetches and checks the footer.
-    pub(crate) async fn open(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<Self> {
-        let mut tail = TAIL_BYTES.min(file.size);
+    pub(crate) async fn open(store: Arc<dyn ObjectStore>, file: impl Into<StoredFile>) -> Result<Self> {
+        let (file, mut tail) = VerifiedFile::open(store, file.into(), TAIL_BYTES).await?;
         loop {
-            let bytes = fetch(&*store, &file, file.size - tail..file.size).await?;
-            match catch_decoder_panic(&file, || parse_footer(&bytes, file.size))? {
-                Ok(metadata) => return Ok(Self { store, file, metadata }),
-                Err(ParquetError::NeedMoreData(needed)) if needed as u64 > tail && needed as u64 <= file.size => {
-                    tail = needed as u64;
+            match catch_decoder_panic(&file, || parse_footer(&tail, &file))? {
+                Ok(metadata) => return Ok(Self { file, metadata }),
+                Err(ParquetError::NeedMoreData(needed)) if needed > tail.len() && needed as u64 <= file.size() => {
+                    tail = file.read(file.size() - needed as u64..file.size()).await?;
                 }
-                Err(e) => return Err(corrupt(&file, e)),
+                Err(e) => return Err(file.corrupt(e)),
             }
         }
     }
 
     /// Fetches the entire file and parses its footer.
-    pub(crate) async fn open_fully_fetched(store: Arc<dyn ObjectStore>, file: FileRef) -> Result<(Self, SparseFile)> {
-        let bytes = fetch(&*store, &file, 0..file.size).await?;
-        let metadata =
-            catch_decoder_panic(&file, || parse_footer(&bytes, file.size))?.map_err(|e| corrupt(&file, e))?;
-        let whole = SparseFile::new(file.size, vec![(0, bytes)]);
-        Ok((Self { store, file, metadata }, whole))
+    pub(crate) async fn open_fully_fetched(
+        store: Arc<dyn ObjectStore>,
+        file: impl Into<StoredFile>,
+    ) -> Result<(Self, SparseFile)> {
+        let (file, bytes) = VerifiedFile::open(store, file.into(), u64::MAX).await?;
+        let metadata = catch_decoder_panic(&file, || parse_footer(&bytes, &file))?.map_err(|e| file.corrupt(e))?;
+        let whole = SparseFile::new(file.size(), vec![(0, bytes)]);
+        Ok((Self { file, metadata }, whole))
+    }
+
+    pub(crate) fn version(&self) -> Version {
+        self.file.version()
     }
 
     pub(crate) fn footer(&self) -> &ParquetMetaData {
@@ -98,12 +104,12 @@ impl OpenFile {
 
     /// Builds an [`Error::Corrupt`] for this file.
     pub(crate) fn corrupt(&self, reason: impl ToString) -> Error {
-        corrupt(&self.file, reason)
+        self.file.corrupt(reason)
     }
 
-    /// Heap bytes held by the footer.
+    /// Heap bytes held by the footer and the checksums.
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.footer().memory_size()
+        self.footer().memory_size() + self.file.heap_bytes()
     }
 
     /// Appends to `byte_ranges` the ranges that hold `rows` (ascending) of `columns` in a row group.
@@ -138,7 +144,7 @@ impl OpenFile {
                 _ => byte_ranges.push(start..end),
             }
         }
-        match byte_ranges.iter().find(|r| r.start >= r.end || r.end > self.file.size) {
+        match byte_ranges.iter().find(|r| r.start >= r.end || r.end > self.file.size()) {
             Some(r) => Err(self.corrupt(format!("page at {}..{} is not in the file", r.start, r.end))),
             None => Ok(()),
         }
@@ -166,14 +172,9 @@ impl OpenFile {
                 _ => merged.push(range),
             }
         }
-        let path = &self.file.path;
         let ranges = sparse::parts(merged);
-        let parts = match ranges.as_slice() {
-            [] => Vec::new(),
-            [one] => vec![fetch(&*self.store, &self.file, one.clone()).await?],
-            all => self.store.get_ranges(path, all).await.map_err(|source| store_error(&self.file, source))?,
-        };
-        Ok(SparseFile::new(self.file.size, ranges.iter().map(|r| r.start).zip(parts).collect()))
+        let parts = self.file.read_ranges(&ranges).await?;
+        Ok(SparseFile::new(self.file.size(), ranges.iter().map(|r| r.start).zip(parts).collect()))
     }
 
     /// Decodes `rows` of `columns` in a row group and passes each batch to `each`, whose errors count as corruption.
@@ -269,7 +270,8 @@ impl RowSet {
     }
 }
 
-fn parse_footer(tail: &Bytes, size: u64) -> std::result::Result<ArrowReaderMetadata, ParquetError> {
+fn parse_footer(tail: &Bytes, file: &VerifiedFile) -> std::result::Result<ArrowReaderMetadata, ParquetError> {
+    let size = file.size();
     size_checks::check_footer(tail, size)?;
     let mut reader = ParquetMetaDataReader::new();
     reader.try_parse_sized(tail, size)?;
@@ -280,44 +282,33 @@ fn parse_footer(tail: &Bytes, size: u64) -> std::result::Result<ArrowReaderMetad
         .with_offset_index_policy(PageIndexPolicy::Optional);
     reader.read_page_indexes_sized(tail, size)?;
     let metadata = reader.finish()?;
-    let version =
-        metadata.file_metadata().key_value_metadata().and_then(|kv| kv.iter().find(|kv| kv.key == VERSION_KEY));
-    match version.and_then(|kv| kv.value.as_deref()) {
-        Some(VERSION) => {}
-        other => {
-            let found = other.unwrap_or("none");
-            return Err(ParquetError::General(format!("block format version is {found}, expected {VERSION}")));
-        }
-    }
+    check_identity(&metadata, file).map_err(ParquetError::General)?;
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
     ArrowReaderMetadata::try_new(Arc::new(metadata), options)
 }
 
-async fn fetch(store: &dyn ObjectStore, file: &FileRef, range: Range<u64>) -> Result<Bytes> {
-    if range.is_empty() {
-        // Object stores reject empty ranges.
-        return Err(corrupt(file, "file is empty"));
+/// Checks that the footer is of the expected version and block: another block's file has a valid seal too.
+fn check_identity(metadata: &ParquetMetaData, file: &VerifiedFile) -> std::result::Result<(), String> {
+    let version =
+        metadata.file_metadata().key_value_metadata().and_then(|kv| kv.iter().find(|kv| kv.key == VERSION_KEY));
+    let (found, expected) = (version.and_then(|kv| kv.value.as_deref()).unwrap_or("none"), file.version().as_str());
+    if found != expected {
+        return Err(format!("block format version is {found}, expected {expected}"));
     }
-    let wanted = range.end - range.start;
-    let bytes = store.get_range(&file.path, range).await.map_err(|source| store_error(file, source))?;
-    if bytes.len() as u64 != wanted {
-        return Err(corrupt(file, format!("requested {wanted} bytes, received {}", bytes.len())));
+    // `block` is the first column. Its statistics may be truncated.
+    let block = metadata.row_groups().first().and_then(|group| group.columns().first()?.statistics()?.min_bytes_opt());
+    match (&file.stored().check, block) {
+        (Check::Seal(name), Some(block)) if !name.0.as_bytes().starts_with(block) => {
+            Err(format!("the file belongs to block {}", String::from_utf8_lossy(block)))
+        }
+        _ => Ok(()),
     }
-    Ok(bytes)
-}
-
-fn store_error(file: &FileRef, source: object_store::Error) -> Error {
-    Error::Store { path: file.path.to_string(), source }
-}
-
-fn corrupt(file: &FileRef, reason: impl ToString) -> Error {
-    Error::Corrupt { path: file.path.to_string(), reason: reason.to_string() }
 }
 
 /// Runs a decoder and converts a panic to an error: corrupt pages can trigger assertions in the `parquet` crate.
-fn catch_decoder_panic<T>(file: &FileRef, run: impl FnOnce() -> T) -> Result<T> {
+fn catch_decoder_panic<T>(file: &VerifiedFile, run: impl FnOnce() -> T) -> Result<T> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let reason = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        corrupt(file, format!("decoder panicked: {}", reason.unwrap_or("no reason given")))
+        file.corrupt(format!("decoder panicked: {}", reason.unwrap_or("no reason given")))
     })
 }

@@ -17,18 +17,21 @@
 //!
 //! *Not here:* names and paths of files, the catalog, caching, retries (`store`); merging blocks (`compact`).
 
+pub(crate) mod checksums;
 mod compat;
 pub(crate) mod deletes;
 pub mod order;
 pub(crate) mod ranks;
 pub mod schema;
 
+mod copies;
 mod coverage;
 mod delta;
 mod directory;
 mod encoding;
 mod error;
 mod fetch;
+mod hashed;
 mod histograms;
 mod hours;
 mod index;
@@ -47,11 +50,13 @@ mod size_checks;
 mod sizes;
 mod slices;
 mod sparse;
+mod stored;
 mod thrift;
 mod timeline_view;
 mod timelines;
 mod tombstones;
 mod usage;
+mod verified;
 mod writer;
 
 #[cfg(test)]
@@ -72,6 +77,10 @@ pub use sizes::{ColumnSize, FileSizes};
 pub use sparse::PART_BYTES;
 pub use usage::SeriesUsage;
 pub use writer::{BlockWriter, EncodedBlock, EncodedFile, FileBounds, SeriesInput};
+
+pub(crate) use copies::{Damage, FileCache};
+pub(crate) use hashed::HashedBlock;
+pub(crate) use stored::{StoredFile, StoredKind, StoredName, Version};
 
 #[doc(hidden)]
 pub use compat::in_block::*;

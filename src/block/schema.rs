@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::model::labels::is_legacy_label_name;
 
-/// Version of the layout, written into every file's key-value metadata under [`VERSION_KEY`].
+/// The first version of the layout, as written into a file's key-value metadata under [`VERSION_KEY`].
 pub const VERSION: &str = "1";
 
 /// Key of the layout version in a file's metadata.
@@ -247,6 +247,27 @@ pub fn file_schema(kind: FileKind, promoted: &[Arc<str>]) -> Schema {
     Schema::new(fields)
 }
 
+/// The column that names a row's stripe.
+pub(crate) const STRIPE_COLUMN: &str = "stripe";
+
+/// Columns of a samples, histograms or hours file that has stripes.
+pub(crate) fn striped_schema(kind: FileKind) -> Schema {
+    let mut fields = file_schema(kind, &[]).fields().to_vec();
+    fields.push(Arc::new(Field::new(STRIPE_COLUMN, DataType::Int32, false)));
+    Schema::new(fields)
+}
+
+/// Columns of a postings file.
+pub(crate) fn postings_schema() -> Schema {
+    Schema::new(vec![
+        Field::new("block", DataType::Utf8, false),
+        Field::new("label_name", DataType::Utf8, false),
+        Field::new("label_value", DataType::Utf8, false),
+        Field::new("series_count", DataType::Int32, false),
+        Field::new("series_ids", list(DataType::Int32, false), false),
+    ])
+}
+
 /// Columns of the file that records a request to delete series. Such a file belongs to no block.
 pub(crate) fn deletes_schema() -> Schema {
     Schema::new(vec![
@@ -261,7 +282,9 @@ pub(crate) fn deletes_schema() -> Schema {
 /// The union of the columns of all kinds, without the partition columns.
 pub fn union_schema(promoted: &[Arc<str>]) -> Schema {
     let mut fields: Vec<Field> = Vec::new();
-    for schema in FileKind::ALL.into_iter().map(|kind| file_schema(kind, promoted)).chain([deletes_schema()]) {
+    // Later columns come last, so that the earlier ones keep their positions.
+    let later = [deletes_schema(), striped_schema(FileKind::Samples), postings_schema()];
+    for schema in FileKind::ALL.into_iter().map(|kind| file_schema(kind, promoted)).chain(later) {
         for field in schema.fields() {
             if !fields.iter().any(|f| f.name() == field.name()) {
                 fields.push(field.as_ref().clone().with_nullable(true));

@@ -14,6 +14,8 @@
 //! old entries may see different nodes than the proposer did. A command therefore carries every level-dependent choice,
 //! unless its group records the level in its own log (`alerting::level`).
 
+use crate::block::Version;
+
 /// The level of this build.
 pub(crate) const CURRENT: u32 = 11;
 
@@ -71,6 +73,9 @@ pub(crate) const SETTINGS_REPORTS: u32 = 9;
 /// Snapshots and parts of heads may hold columnar chunks.
 pub(crate) const COLUMNAR_CHUNKS: u32 = 10;
 
+/// Tables may hold blocks of version 2. Older nodes would take them for corrupt.
+pub(crate) const BLOCK_VERSION_2: u32 = 11;
+
 /// Snapshots of heads may list their recently retired series.
 pub(crate) const RETIRED_SERIES: u32 = 11;
 
@@ -87,6 +92,11 @@ pub(crate) const ALERTING_SECTIONS: u32 = 11;
 const LEVEL: &str = "level";
 /// Identifier that precedes the level of the cluster.
 const REACHED: &str = "reached";
+
+/// The version of the blocks that a cluster at `level` writes.
+pub(crate) fn block_version(level: u32) -> Version {
+    if level >= BLOCK_VERSION_2 { Version::V2 } else { Version::V1 }
+}
 
 /// The version that this node announces: the package version plus the protocol level.
 pub(crate) fn announced_version() -> String {

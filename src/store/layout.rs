@@ -8,7 +8,7 @@
 //! *Terms:*
 //! - *transaction id*: Delta Lake's `txn.appId`, `app` in the code. It names a writer, such as one shard, which numbers
 //!   its commits in sequence.
-//! - *stored name*: a block's name followed by the hash of its content, as it appears in keys.
+//! - *stored name*: a block's name followed by its version and the hash of its content, as it appears in keys.
 //!
 //! *Not here:* object contents (`catalog`, `block`).
 
@@ -18,7 +18,7 @@ use jiff::civil::Date;
 use jiff::tz::TimeZone;
 use object_store::path::{Path, PathPart};
 
-use crate::block::FileKind;
+use crate::block::{FileKind, StoredKind, StoredName};
 use crate::model::{BlockName, Epoch, NodeId, ShardId, TenantId};
 
 /// The resolution of blocks that hold every sample.
@@ -32,13 +32,23 @@ const ROLLUP_PREFIX: &str = "rollup_";
 
 /// The value of the partition column `kind` for a file of a block.
 pub fn kind_name(resolution: &str, kind: FileKind) -> String {
-    let has_prefix = resolution == HOURLY && !matches!(kind, FileKind::Hours | FileKind::HourTimelines);
-    format!("{}{kind}", if has_prefix { ROLLUP_PREFIX } else { "" })
+    stored_kind_name(resolution, kind.into())
 }
 
 /// The inverse of [`kind_name`].
 pub fn parse_kind(name: &str) -> Option<FileKind> {
-    FileKind::parse(name.strip_prefix(ROLLUP_PREFIX).unwrap_or(name))
+    parse_stored_kind(name)?.data()
+}
+
+/// Like [`kind_name`], for postings too.
+pub(crate) fn stored_kind_name(resolution: &str, kind: StoredKind) -> String {
+    let has_prefix = resolution == HOURLY && !matches!(kind.data(), Some(FileKind::Hours | FileKind::HourTimelines));
+    format!("{}{kind}", if has_prefix { ROLLUP_PREFIX } else { "" })
+}
+
+/// The inverse of [`stored_kind_name`].
+pub(crate) fn parse_stored_kind(name: &str) -> Option<StoredKind> {
+    StoredKind::parse(name.strip_prefix(ROLLUP_PREFIX).unwrap_or(name))
 }
 
 /// Directory of all tables.
@@ -283,10 +293,9 @@ impl FlushId {
     }
 }
 
-/// Strips the hash suffix that [`BlockName::stored`] appends.
+/// Strips the version and the hash from a stored name.
 fn without_hash(block: &BlockName) -> Option<&str> {
-    let (name, hash) = block.0.rsplit_once('-')?;
-    (hash.len() == 16 && u64::from_str_radix(hash, 16).is_ok()).then_some(name)
+    Some(StoredName::parse(block)?.name)
 }
 
 /// The transaction id under which compactions of a tenant's table are committed.
@@ -426,6 +435,20 @@ mod tests {
             let expected = |app: String| Some(BlockOrigin { app, sequence, epoch: None });
             prop_assert_eq!(origin(BlockName::of_history(NodeId(node), sequence, start)), expected(history_app_id(NodeId(node))));
             prop_assert_eq!(origin(BlockName::of_compaction(start, sequence, 3)), expected(compaction_app_id(dir.tenant())));
+        }
+    }
+
+    #[test]
+    fn names_of_version_2_are_pinned() {
+        use crate::block::Version;
+        let name = BlockName::of_flush(Epoch(1), ShardId(7), -5, 12);
+        let [old, new] = [Version::V1, Version::V2].map(|version| version.stored_name(&name, 0xabc));
+        assert_eq!(new.to_string(), "1-007--5-00000012-v2-0000000000000abc");
+        assert_eq!([&old, &new].map(Version::of_stored), [Version::V1, Version::V2]);
+        assert_eq!(FlushId::parse(&new).unwrap(), FlushId::parse(&old).unwrap());
+        for (resolution, kind) in [(RAW, "postings"), (HOURLY, "rollup_postings")] {
+            assert_eq!(stored_kind_name(resolution, StoredKind::Postings), kind);
+            assert_eq!((parse_stored_kind(kind), parse_kind(kind)), (Some(StoredKind::Postings), None));
         }
     }
 

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
+use object_store::ObjectStore;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt};
-use xxhash_rust::xxh3::Xxh3;
 
 use super::actions::BlockTags;
 use super::delete::Delete;
-use crate::block::{self, BlockReader, FileRef};
+use crate::block::{self, BlockReader, FileRef, HashedBlock, StoredFile, Version};
 use crate::model::BlockName;
 use crate::store::layout;
 
@@ -72,24 +71,19 @@ impl Block {
         Ok(reader.hiding(deletes.flat_map(|delete| delete.matchers.iter().map(|m| (&m[..], delete.range)))))
     }
 
-    /// Reads the files, and fails unless they have the hash that the block's name ends with. Pages have no checksums,
-    /// so a damaged one may decode to wrong values.
+    /// Reads the files, and fails unless they have the hash that the block's name ends with.
     pub(crate) async fn verify_hash(&self, store: &dyn ObjectStore) -> block::Result<()> {
-        const PART_BYTES: u64 = 4 << 20;
-        let (mut files, mut hash) = (self.file_refs()?, Xxh3::new());
-        files.sort_by_key(|file| file.kind);
-        for file in &files {
-            for start in (0..file.size).step_by(PART_BYTES as usize) {
-                let part = store.get_range(&file.path, start..file.size.min(start + PART_BYTES)).await;
-                hash.update(&part.map_err(|source| block::Error::Store { path: file.path.to_string(), source })?);
-            }
-        }
-        let hash = format!("{:016x}", hash.digest());
-        if self.name.0.ends_with(&hash) {
-            return Ok(());
-        }
-        let reason = format!("its files have changed: their hash is {hash}, not that in the block's name");
-        Err(block::Error::Corrupt { path: self.name.to_string(), reason })
+        let block = HashedBlock::new(&self.name, &self.stored_files()?);
+        block.verify(store).await
+    }
+
+    pub(crate) fn version(&self) -> Version {
+        Version::of_stored(&self.name)
+    }
+
+    /// Whether the block should be rewritten in a cluster that writes blocks of version `current`.
+    pub(crate) fn is_outdated(&self, current: Version) -> bool {
+        self.version() < current
     }
 
     /// The block's precedence: the epoch (0 for a compacted block) and sequence number of its commit. If blocks share a
@@ -112,17 +106,28 @@ impl Block {
         self.files.iter().find(|file| file.kind == kind)
     }
 
-    /// Returns the files in the form that the block reader takes.
+    /// Returns the files in the form that [`BlockReader::open`] takes, which leaves out the postings.
     pub fn file_refs(&self) -> Result<Vec<FileRef>, block::Error> {
+        let file_ref = |file: StoredFile| Some(FileRef { kind: file.kind.data()?, path: file.path, size: file.size });
+        Ok(self.parse_files()?.into_iter().filter_map(file_ref).collect())
+    }
+
+    /// Returns all files, sorted by kind. Whatever is read from them is verified. Those of a version 1 block share one
+    /// pass over the whole block, so keep them rather than calling this for each.
+    pub(crate) fn stored_files(&self) -> block::Result<Vec<StoredFile>> {
+        Ok(StoredFile::of_block(&self.name, self.parse_files()?))
+    }
+
+    fn parse_files(&self) -> block::Result<Vec<StoredFile>> {
         let unknown = |file: &BlockFile| block::Error::Corrupt {
             path: file.key.to_string(),
             reason: format!("unknown kind of file {:?}", file.kind),
         };
-        let file_ref = |file: &BlockFile| {
-            let kind = layout::parse_kind(&file.kind).ok_or_else(|| unknown(file))?;
-            Ok(FileRef { kind, path: file.key.clone(), size: file.size })
+        let parse = |file: &BlockFile| {
+            let kind = layout::parse_stored_kind(&file.kind).ok_or_else(|| unknown(file))?;
+            Ok(StoredFile::new(kind, file.key.clone(), file.size))
         };
-        self.files.iter().map(file_ref).collect()
+        self.files.iter().map(parse).collect()
     }
 
     /// Total size of the block's files.
